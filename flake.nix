@@ -74,6 +74,10 @@
       # { pkgs, hosts } → a check that fails if two NixOS configurations carry different manifests.
       lib.oneManifest = { pkgs, hosts }: pkgs.callPackage ./modules/one-manifest.nix { inherit hosts; };
 
+      # Files for services.prometheus.ruleFiles, and for a provider of Grafana's dashboards.
+      lib.alerts = ./monitoring/alerts.yml;
+      lib.dashboard = ./monitoring/dashboard.json;
+
       templates.default = {
         path = ./hosts;
         description = "Three NixOS hosts that run microVMs as one cluster";

@@ -16,5 +16,6 @@
     ./tasks.nix
     ./units.nix
     ./vms.nix
+    ./watching.nix
   ];
 }

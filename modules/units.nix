@@ -68,6 +68,8 @@ let
       RestartPreventExitStatus = 79;
       SuccessExitStatus = 79;
       TimeoutStartSec = "300s";
+      # For the metrics of its disks.
+      IOAccounting = true;
       LimitNOFILE = 1048576;
       LimitMEMLOCK = "infinity";
       UMask = "0077";
@@ -157,7 +159,7 @@ in
         StateDirectory = "blixard";
         StateDirectoryMode = "0711";
         # It looks which volumes there are.
-        SupplementaryGroups = cfg.settings.vms.group;
+        SupplementaryGroups = [ cfg.settings.vms.group ];
         # nix-store asks the daemon, so that of the store only the roots are written. /run/systemd: the limits that were
         # set on an instance are removed with it (system.control).
         ReadWritePaths = [

@@ -12,8 +12,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use blixard::api::proto;
-use blixard::api::proto::api_client::ApiClient;
 use blixard::cli;
+use blixard::cli::Client;
 use blixard::units::vm_unit;
 use blixard_core::types::{Failover, InstanceId};
 use futures_util::StreamExt;
@@ -33,7 +33,7 @@ type Done<T = ()> = Result<T, Box<dyn Error>>;
 
 /// Whom to ask, by a connection that is open.
 enum Asked {
-    Blixard(ApiClient<Channel>),
+    Blixard(Client),
     Etcd(Channel),
 }
 
@@ -88,12 +88,12 @@ impl Asked {
     }
 }
 
-async fn set_running(client: &mut ApiClient<Channel>, instance: &InstanceId, running: bool) -> Done {
+async fn set_running(client: &mut Client, instance: &InstanceId, running: bool) -> Done {
     client.set_vm_running(proto::SetVmRunningRequest { name: instance.vm.to_string(), running }).await?;
     Ok(())
 }
 
-async fn await_state(client: &mut ApiClient<Channel>, instance: &InstanceId, state: &str) -> Done {
+async fn await_state(client: &mut Client, instance: &InstanceId, state: &str) -> Done {
     let name = instance.to_string();
     let mut statuses = client.watch_status(proto::StatusRequest::default()).await?.into_inner();
     while let Some(status) = statuses.message().await? {

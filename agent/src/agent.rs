@@ -5,7 +5,7 @@
 //! | `servers` | the connections to the other servers, and the node's event loop |
 //! | `log`, `store` | writes that take longer than handing them over: see `node/disk` |
 //! | `snapshot`, `backup` | the rows for one follower, or one person, that fetches them |
-//! | two of tokio | everything else: API, units, worker, manifest |
+//! | two of tokio | everything else: API, page, metrics, units, worker, manifest |
 //!
 //! The threads `store`, `snapshot` and `backup` get the processor when the others leave it.
 
@@ -32,10 +32,11 @@ use crate::node::{self, End, Handle, NodeError};
 use crate::probe::{MachineId, ProbeError};
 use crate::seat::SeatError;
 use crate::store::StoreError;
+use crate::telemetry::traces;
 use crate::transport::TransportError;
 use crate::units::{self, Systemd, Units, UnitsError};
 use crate::worker::offer::Occasion;
-use crate::{probe, telemetry, worker};
+use crate::{probe, telemetry, web, worker};
 
 pub mod boot;
 mod data;
@@ -43,6 +44,7 @@ mod inbound;
 mod machine;
 mod others;
 mod pause;
+mod ports;
 mod reached;
 pub mod recovery;
 mod renewal;
@@ -201,7 +203,15 @@ where
         Err(error) => return failed(&AgentError::Signals(error)),
     };
     let (run_dir, raft_dir) = (config.node.run_dir.clone(), config.raft_dir());
-    let Err(error) = serve(config, traits, connect, &mut told).await else { return ExitCode::SUCCESS };
+    let traced = config
+        .traces
+        .as_ref()
+        .map_or(Ok(()), |to| traces::start(to.endpoint.as_str(), "blixard-agent", config.name().as_str()));
+    let warn = |error| tracing::warn!(error = crate::error_chain(&error), "traces are lost");
+    traced.unwrap_or_else(warn);
+    let served = serve(config, traits, connect, &mut told).await;
+    traces::flush().await.unwrap_or_else(warn);
+    let Err(error) = served else { return ExitCode::SUCCESS };
     let status = failed(&error);
     if error.is_of_disk() {
         pause::pause(&run_dir, &raft_dir, crate::error_chain(&error), &mut told).await;
@@ -294,7 +304,9 @@ where
     let socket = api::listen(&config.node.run_dir.join("api.sock")).map_err(AgentError::Api)?;
     let (stop_api, api_stopped) = tokio::sync::oneshot::channel::<()>();
     let service = api::Service::new(stages, secrets.clone());
-    let api = tokio::spawn(api::serve(socket, service.clone(), async {
+    let routes = web::routes(service.clone(), config.name().clone());
+    let mut ports = ports::open(&config, &service, &routes);
+    let api = tokio::spawn(api::serve(socket, routes.into(), async {
         let _ = api_stopped.await;
     }));
     let watchdog = watchdog::start();
@@ -317,6 +329,7 @@ where
     drop(host);
     // Streams that people watch end with the agent.
     api.abort();
+    ports.shutdown().await;
     result
 }
 

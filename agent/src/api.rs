@@ -1,4 +1,5 @@
-//! The local API, for the command line: a Unix socket that root and the group `blixard` may open.
+//! The API, for the command line and the page. Its Unix socket is open to root and the group `blixard`; users come over the
+//! network. All people pass the `door`.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -10,31 +11,43 @@ use blixard_core::manifest;
 use blixard_core::state::State;
 use blixard_core::types::{InvalidValue, NodeId, NodeName};
 use tokio::net::UnixListener;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::Status;
+use tonic::service::Routes;
 
 use crate::identity::Secrets;
 use crate::node::{Handle, ProposeError, Standing};
 use crate::transport::{ApiRequest, ApiResponse, HeldRequest, NOT_HERE, unmark_for_host};
 
 mod attach;
+mod caller;
+mod deeds;
+mod door;
 mod drain;
 mod elsewhere;
 mod events;
 mod identities;
 mod instance;
 mod logs;
+mod losses;
 mod manifests;
+mod own;
+pub mod rights;
 mod status;
 mod tasks;
+mod turns;
+mod users;
 mod verbs;
 pub mod view;
 
+pub use caller::Caller;
+pub use door::{Credential, Door};
 pub use elsewhere::Front;
 use elsewhere::is_one;
 use instance::OF_ONE_HOST;
 pub use instance::{Instances, Soon, Way};
+pub use own::{Own, Ports};
 use status::status;
 
 /// Generated from `proto/api.proto`.
@@ -44,6 +57,8 @@ pub mod proto {
 
     /// The reason of an instance that waits only for the leader's next decision.
     pub const ABOUT_TO_BE_PLACED: &str = "about to be placed";
+    /// The header in which the command line of root names the account that has called sudo.
+    pub const SUDO_USER: &str = "blixard-sudo-user";
     /// Largest answer that clients take: the status of a large cluster is larger than tonic's default of 4 MiB.
     pub const MAX_REPLY_BYTES: usize = 64 << 20;
 }
@@ -88,12 +103,12 @@ pub fn listen(path: &Path) -> Result<UnixListener, ApiError> {
 /// Only when the listener itself fails.
 pub async fn serve(
     listener: UnixListener,
-    service: Service,
+    routes: Routes,
     stop: impl Future<Output = ()> + Send,
 ) -> Result<(), ApiError> {
     tonic::transport::Server::builder()
         .max_concurrent_streams(Some(128))
-        .add_service(Front::new(service))
+        .add_routes(routes)
         .serve_with_incoming_shutdown(UnixListenerStream::new(listener), stop)
         .await
         .map_err(ApiError::Serve)
@@ -104,6 +119,8 @@ pub async fn serve(
 pub struct Service {
     stage: watch::Receiver<Stage>,
     instances: Arc<OnceLock<Box<dyn Instances>>>,
+    ports: watch::Sender<Ports>,
+    turns: turns::Turns,
     inner: proto::api_server::ApiServer<Api>,
 }
 
@@ -111,9 +128,18 @@ impl Service {
     /// Needs a tokio runtime, on which slow work is done.
     pub fn new(stage: watch::Receiver<Stage>, secrets: Option<Secrets>) -> Self {
         let (instances, runtime) = (Arc::<OnceLock<_>>::default(), tokio::runtime::Handle::current());
-        let api = Api { stage: stage.clone(), secrets, instances: instances.clone(), runtime };
+        let examining = Arc::new(Semaphore::new(own::MAX_EXAMINATIONS));
+        let ports = watch::Sender::default();
+        let api = Api {
+            stage: stage.clone(),
+            secrets,
+            instances: instances.clone(),
+            ports: ports.subscribe(),
+            examining,
+            runtime,
+        };
         let inner = proto::api_server::ApiServer::new(api).max_decoding_message_size(MAX_REQUEST_BYTES);
-        Self { stage, instances, inner }
+        Self { stage, instances, ports, turns: turns::Turns::default(), inner }
     }
 
     /// Lets this host answer questions about its instances from now on.
@@ -153,7 +179,8 @@ impl Service {
     }
 
     async fn answer_here(&self, question: ApiRequest) -> ApiResponse {
-        match tower::Service::call(&mut self.inner.clone(), question).await {
+        let caller = Caller::read(question.headers());
+        match Caller::serve(caller, tower::Service::call(&mut self.inner.clone(), question)).await {
             Ok(answer) => answer,
         }
     }
@@ -180,33 +207,33 @@ pub enum Stage {
     Broken(String),
 }
 
+impl Stage {
+    fn handle(&self) -> Result<Handle, Status> {
+        let reason = match self {
+            // A worker is asked only questions that it can answer: see `elsewhere`.
+            Self::Member(handle) | Self::Worker(handle) => return Ok(handle.clone()),
+            Self::Starting => "this host is not a member yet: the agent is starting".to_owned(),
+            Self::Waiting(reason) => format!("this host is not a member yet: {reason}"),
+            Self::Changing => "this host is becoming a server, or ceases to be one".to_owned(),
+            Self::Broken(reason) => format!("this host's agent has stopped: {reason}"),
+        };
+        Err(elsewhere::not_here(reason))
+    }
+}
+
 pub struct Api {
     stage: watch::Receiver<Stage>,
     secrets: Option<Secrets>,
     /// Nothing until this host's units are reached.
     instances: Arc<OnceLock<Box<dyn Instances>>>,
+    ports: watch::Receiver<Ports>,
+    examining: Arc<Semaphore>,
     runtime: tokio::runtime::Handle,
 }
 
 impl Api {
     fn handle(&self) -> Result<Handle, Status> {
-        let reason = match &*self.stage.borrow() {
-            // A worker is asked only questions that it can answer: see `elsewhere`.
-            Stage::Member(handle) | Stage::Worker(handle) => return Ok(handle.clone()),
-            Stage::Starting => "this host is not a member yet: the agent is starting".to_owned(),
-            Stage::Waiting(reason) => format!("this host is not a member yet: {reason}"),
-            Stage::Changing => "this host is becoming a server, or ceases to be one".to_owned(),
-            Stage::Broken(reason) => format!("this host's agent has stopped: {reason}"),
-        };
-        Err(elsewhere::not_here(reason))
-    }
-
-    async fn propose(&self, command: Command) -> Result<Answer, Status> {
-        match self.handle()?.propose(command).await {
-            Ok(Answer { reply: Reply::Refused(why), .. }) => Err(Status::failed_precondition(why)),
-            Ok(answer) => Ok(answer),
-            Err(error) => Err(to_status(&error)),
-        }
+        self.stage.borrow().handle()
     }
 
     fn read<T>(&self, read: impl FnOnce(&State, &Standing) -> T) -> Result<T, Status> {
@@ -231,7 +258,7 @@ impl Api {
             }
         };
         let expected = confirmed || freshness == proto::Freshness::Stale;
-        let mut reply = status(&self.handle()?).await?;
+        let mut reply = status(&self.handle()?, &self.ports).await?;
         let mut has_quorum = false;
         if let Some(cluster) = &mut reply.cluster {
             cluster.confirmed = confirmed;

@@ -16,6 +16,7 @@ mod backup;
 mod client;
 mod cluster;
 mod console;
+mod doctor;
 mod due;
 mod events;
 mod fence;
@@ -27,6 +28,7 @@ mod manual;
 mod moving;
 mod node;
 mod overview;
+mod remote;
 mod restart;
 mod rollout;
 mod show;
@@ -36,18 +38,22 @@ mod table;
 mod task;
 mod token;
 mod top;
+mod traced;
+mod user;
 mod value;
 mod vm;
 mod volume;
 mod watch;
+mod web;
 
 use answer::{Answer, Changing, Reading, Socket};
-pub use client::{ConnectError, connect};
+pub use client::{Client, ConnectError, connect};
 pub use overview::command;
 
 /// Run the microVMs that a Nix flake declares on a cluster of NixOS hosts, each exactly once
 ///
 /// Most commands ask the agent of the host that they are typed on. Root may do that, and members of the group `blixard`.
+/// A user asks from any machine, with --host before the command.
 ///
 /// The exit status is 0 if the command did what it says, 1 if it failed or `status` found something wrong, and 2 if no
 /// agent answers or the command line is wrong.
@@ -56,6 +62,11 @@ pub use overview::command;
 pub struct Cli {
     #[command(subcommand)]
     command: Verb,
+    #[command(flatten)]
+    remote: remote::RemoteArgs,
+    /// The command without its arguments, such as `blixard vm move`.
+    #[arg(skip)]
+    name: String,
 }
 
 impl Cli {
@@ -71,7 +82,9 @@ impl Cli {
             }
             error.exit()
         });
-        Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+        let verbs = std::iter::successors(Some(("blixard", &matches)), |(_, matches)| matches.subcommand());
+        let name = verbs.map(|(verb, _)| verb).collect::<Vec<_>>().join(" ");
+        Self { name, ..Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()) }
     }
 }
 
@@ -146,6 +159,23 @@ Examples:
   blixard top
   blixard top --json")]
     Top(top::TopArgs),
+    /// Print a link that opens the cluster's page in a browser
+    ///
+    /// The link works once, and leads to a port of this machine alone. The page has your rights, for as long as the command runs.
+    #[command(after_long_help = "\
+Examples:
+  blixard web
+  ssh -t -L 7423:127.0.0.1:7423 root@alpha blixard web    # from your own machine")]
+    Web(web::WebArgs),
+    /// Examine all hosts, and say how to fix what is wrong
+    ///
+    /// It checks clocks, watchdogs, KVM, bridges, MTUs, disks, ports, certificates, versions, leases, and units and volumes
+    /// that are left over. The exit status is 1 if there is a fault; warnings don't count.
+    #[command(after_long_help = "\
+Examples:
+  blixard doctor
+  blixard doctor alpha    # with all that was measured there")]
+    Doctor(doctor::DoctorArgs),
     /// List, create, start, stop, restart, update, move or remove VMs
     #[command(subcommand)]
     Vm(vm::VmVerb),
@@ -192,6 +222,9 @@ Examples:
     /// Create, list or revoke the tokens by which hosts join
     #[command(subcommand)]
     Token(token::TokenVerb),
+    /// Add, list or remove the users of the page and of --host
+    #[command(subcommand)]
+    User(user::UserVerb),
     /// Change the leader, rotate secrets, or recover the cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterVerb),
@@ -269,9 +302,23 @@ Examples:
     },
 }
 
+impl Verb {
+    /// Whether it changes files or units of the host that it runs on, so that the agent of another one is of no use to it.
+    fn works_here(&self) -> bool {
+        use cluster::ClusterVerb::{Recover, Rejoin};
+        matches!(
+            self,
+            Self::Restore(_) | Self::Volume(_) | Self::Vm(vm::VmVerb::Adopt(_)) | Self::Cluster(Recover(_) | Rejoin(_))
+        )
+    }
+}
+
 /// Carries out one command line; the exit status is part of each verb's description.
 pub fn run(cli: Cli) -> ExitCode {
+    // A switch may have inherited a person's BLIXARD_HOST.
+    let remote = cli.remote.remote().filter(|_| !matches!(cli.command, Verb::Switching(_)));
     match cli.command {
+        verb if remote.is_some() && verb.works_here() => finish(Err(ask::AskError::OnlyHere)),
         Verb::Agent { config } => agent::run(&config, Traits::of_this_machine(), agent::systemd),
         Verb::Gate(args) => crate::gate::run(&args),
         Verb::Fence(verb) => finish(fence::run(&verb)),
@@ -282,7 +329,10 @@ pub fn run(cli: Cli) -> ExitCode {
         verb => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.expect("a runtime of one thread needs nothing that could be missing");
-            finish(runtime.block_on(ask(verb)))
+            finish(runtime.block_on(traced::run(&cli.name, async |trace| {
+                client::Route { remote, trace }.take();
+                ask(verb).await
+            })))
         }
     }
 }
@@ -307,6 +357,9 @@ async fn ask(verb: Verb) -> Result<ExitCode, ask::AskError> {
         Verb::Ssh(args) => ssh::ssh(&args).await,
         Verb::Way(args) => ssh::way(&args).await,
         Verb::Top(args) => top::top(&args).await,
+        Verb::Web(args) => web::web(&args).await,
+        Verb::Doctor(args) => doctor::doctor(&args).await,
+        Verb::User(verb) => user::ask(verb).await,
         Verb::Manifest(verb) => manifest::ask(verb).await,
         Verb::Task(verb) => task::ask(verb).await,
         Verb::Due(args) => due::submit(&args).await,

@@ -9,8 +9,10 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use toml::Spanned;
 
+mod ports;
 mod rules;
 
+pub use ports::{Collector, Metrics, Traces, Web};
 use rules::Fault;
 
 /// The configuration of one agent.
@@ -29,6 +31,10 @@ pub struct Config {
     pub fence: Fence,
     /// Absent on a host that carries no manifest.
     pub manifest: Option<ManifestFile>,
+    /// Each of these is off where it is absent.
+    pub web: Option<Web>,
+    pub metrics: Option<Metrics>,
+    pub traces: Option<Traces>,
 }
 
 #[derive(Debug, Clone, Deserialize)]

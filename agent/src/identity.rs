@@ -18,6 +18,8 @@ mod secret;
 mod secrets;
 mod tls;
 mod token;
+pub mod user;
+pub mod user_port;
 mod verify;
 
 use std::fmt;

@@ -17,8 +17,10 @@ mod inside;
 pub mod journal;
 pub mod log;
 pub mod memory;
+mod metrics;
 pub mod nix;
 pub mod node;
+mod port;
 pub mod probe;
 pub mod seat;
 pub mod store;
@@ -26,6 +28,7 @@ pub mod telemetry;
 pub mod transport;
 pub mod units;
 pub mod volumes;
+mod web;
 pub mod worker;
 
 /// An error and its causes on one line, each once.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use blixard_core::types::{Hypervisor, Resources};
 
+pub mod devices;
 mod usage;
 
 pub use usage::usage;
@@ -130,7 +131,7 @@ pub fn machine(data_dir: &Path) -> Result<Machine, ProbeError> {
             disk_mib: disk_mib(data_dir)?,
         },
         system: system(),
-        kvm: fs::OpenOptions::new().read(true).write(true).open("/dev/kvm").is_ok(),
+        kvm: devices::has_kvm(),
         hypervisors: Hypervisor::ALL.into(),
     })
 }

@@ -64,11 +64,13 @@ pub use frame::Refused;
 pub use heartbeat::{Denials, Heartbeat, LeaseError, Passed};
 pub use held::Held;
 pub use join::{Answer, AskError, Asking, JoinError, Joined, ask_all, join, join_declared};
-pub use passing::{ApiRequest, ApiResponse, HeldRequest, NOT_HERE, PassError, mark_for_host, unmark_for_host};
+pub use listener::bind;
+pub use passing::{API, ApiRequest, ApiResponse, HeldRequest, NOT_HERE, PassError, mark_for_host, unmark_for_host};
 pub use redeem::redeem;
 pub use renew::Certificate;
 pub use renew::RenewError;
 pub use snapshot::Chunks;
+pub use strangers::origin_of;
 use tasks::Tasks;
 
 /// Largest encoded command that is forwarded: 5 MiB.

@@ -4,6 +4,7 @@
 //! change leaves something that [`Units::observe`] shows, so the next reconcile finishes it.
 
 mod bus;
+mod counters;
 mod error;
 mod guest;
 mod interface;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{Command, Directory, InstancePhase, Reply};
+use blixard_core::command::{Command, Directory, InstancePhase, Reply, TraceParent};
 use blixard_core::reconcile::{self, UnitChange};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::checks::Checks;
-use crate::node::{Handle, ProposeError};
+use crate::node::{Handle, ProposeError, now};
 use crate::units::Units;
 
 mod attempts;
@@ -105,7 +105,7 @@ pub async fn clear<U: Units>(own: NodeId, units: &Arc<U>) {
                     return;
                 }
                 let mut changing = JoinSet::new();
-                begin(attempts.choose(stops, &observed, |_| true), units, &mut changing);
+                begin(attempts.choose(stops, &observed, |_| true), |_| None, units, &mut changing);
                 changing.join_all().await.into_iter().for_each(|tried| attempts.note(tried));
                 wait = attempts
                     .next_retry()
@@ -124,10 +124,15 @@ pub async fn clear<U: Units>(own: NodeId, units: &Arc<U>) {
 }
 
 /// Begins all attempts side by side: a guest may take minutes to start or to stop, and none waits for another.
-fn begin<U: Units>(chosen: Vec<Attempt>, units: &Arc<U>, changing: &mut JoinSet<(String, Outcome)>) {
+fn begin<U: Units>(
+    chosen: Vec<Attempt>,
+    trace_of: impl Fn(&InstanceId) -> Option<TraceParent>,
+    units: &Arc<U>,
+    changing: &mut JoinSet<(String, Outcome)>,
+) {
     for attempt in chosen {
-        let units = Arc::clone(units);
-        changing.spawn(async move { attempt.make(units.as_ref()).await });
+        let (units, trace) = (Arc::clone(units), attempt.instance().and_then(|id| trace_of(&id)));
+        changing.spawn(async move { attempt.make(units.as_ref(), trace).await });
     }
 }
 
@@ -290,7 +295,8 @@ impl<U: Units> Worker<U> {
         }
         let chosen = self.attempts.choose(actions, observed, |unit| self.units.is_prepared(unit));
         files::give(&self.handle, self.units.as_ref());
-        begin(chosen, &self.units, changing);
+        let trace_of = |id: &InstanceId| self.handle.read(|state, _| state.trace_of(id, now())).ok().flatten();
+        begin(chosen, trace_of, &self.units, changing);
         if !reporting.is_empty() {
             return;
         }

@@ -4,12 +4,33 @@
 
 use std::path::Path;
 
+/// The messages that the page gets as JSON.
+const SHOWN: [&str; 14] = [
+    "Amount",
+    "Cluster",
+    "Event",
+    "Explained",
+    "Instance",
+    "LogLine",
+    "Loss",
+    "MeasureReply",
+    "Node",
+    "Reboots",
+    "Rollout",
+    "Upgrade",
+    "Verdict",
+    "Worker",
+];
+
 #[test]
 fn the_generated_code_is_that_of_the_protocols() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto");
     let fresh = tempfile::tempdir().unwrap();
     let compiled = protox::compile([folder.join("api.proto"), folder.join("peer.proto")], [&folder]).unwrap();
-    tonic_prost_build::configure().out_dir(fresh.path()).compile_fds(compiled).unwrap();
+    let builder = SHOWN.iter().fold(tonic_prost_build::configure(), |builder, message| {
+        builder.message_attribute(format!(".blixard.api.v1.{message}"), "#[derive(serde::Serialize)]")
+    });
+    builder.out_dir(fresh.path()).compile_fds(compiled).unwrap();
 
     let mut names: Vec<_> = std::fs::read_dir(fresh.path()).unwrap().map(|file| file.unwrap().file_name()).collect();
     names.sort();

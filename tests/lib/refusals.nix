@@ -35,6 +35,20 @@ let
 
   # says → what of services.blixard must be refused so
   cases = {
+    "the page has only one of a certificate and its key" = {
+      web.keyFile = "/run/secrets/key";
+    };
+    "web.keyFile is in the Nix store" = {
+      web.certificateFile = "/run/secrets/certificate";
+      web.keyFile = "/nix/store/key";
+    };
+    "web.useACMEHost names no certificate" = {
+      web.useACMEHost = "alpha.example.org";
+    };
+    "can't listen on port 443" = {
+      web.enable = true;
+      web.port = 443;
+    };
     "can't all have the host name \"mail\"" = {
       vms.web = {
         replicas = 2;

@@ -78,12 +78,7 @@ impl Cluster for Blixard {
         let client = |number: usize| Client {
             channel: channels[number % connections].clone(),
             local: to_socket(member.dir.join("run/api.sock")),
-            request: Request {
-                client: ClientId(u128::from_be_bytes(blixard::identity::random())),
-                sequence: 0,
-                answered: 0,
-                until: WINDOW,
-            },
+            request: Request::new(ClientId(u128::from_be_bytes(blixard::identity::random())), 0, 0, WINDOW),
         };
         (0..clients).map(client).collect()
     }
@@ -142,7 +137,7 @@ impl cluster::Client for Client {
     async fn write(&mut self, key: u32) -> Result<(), String> {
         self.request.sequence += 1;
         self.request.answered = self.request.sequence;
-        let command = encode(self.request, put(&vm(key), None));
+        let command = encode(self.request.clone(), put(&vm(key), None));
         assert!(command.len() >= BYTES, "{} bytes", command.len());
         let answer = forward(&self.channel, command).await??;
         self.request.until = answer.index + WINDOW;

@@ -223,7 +223,7 @@ impl Commands<'_> {
         self.sequence += 1;
         let (client, sequence) = (self.client, self.sequence);
         let until = self.applied.load(Ordering::Relaxed) + WINDOW;
-        let request = Request { client, sequence, answered: sequence, until };
+        let request = Request::new(client, sequence, sequence, until);
         let (begun, command) = (Instant::now(), encode(request, command));
         loop {
             match forward(link.asked(), command.clone()).await {

@@ -12,23 +12,27 @@ use serde::{Deserialize, Serialize};
 use crate::format::{self, Unreadable};
 use crate::manifest::{Manifest, VmSpec};
 use crate::types::{
-    Address, Availability, ClientId, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeEpoch, NodeId,
-    NodeRole, Nonce, PublicKey, RotationStep, SecretIds, TaskId, Term, Timestamp, TokenId, VmName,
+    Address, Availability, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeEpoch, NodeId, NodeRole,
+    Nonce, PublicKey, RotationStep, SecretIds, TaskId, Term, Timestamp, TokenId, UserName, VmName,
 };
 
 mod files;
 mod host;
 mod reply;
 mod report;
+mod request;
 mod rollout;
 mod task;
+mod user;
 
 pub use files::{MAX_SAVED_BYTES, SavedFiles};
 pub use host::{NewNode, Worker};
 pub use reply::{Answer, ManifestReply, Reply};
 pub use report::{Directory, InstancePhase, TaskPhase, TaskReport, VmReport};
+pub use request::{Deed, Request, TraceParent};
 pub use rollout::RolloutStep;
 pub use task::{Due, TaskSpec, TaskTerms};
+pub use user::User;
 
 /// Longest message of a report, in characters; the rest is cut off.
 pub const MAX_MESSAGE_CHARS: usize = 500;
@@ -45,18 +49,6 @@ pub struct Entry {
     /// The client's request, where it would matter that the command is carried out twice.
     pub request: Option<Request>,
     pub command: Command,
-}
-
-/// A client's request: the state recognises it when it comes again.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Request {
-    pub client: ClientId,
-    /// Counts the client's requests.
-    pub sequence: u64,
-    /// The client waits for no answer to a request below this number any more.
-    pub answered: u64,
-    /// The last log index at which it may be carried out.
-    pub until: u64,
 }
 
 /// A change of the state. New kinds go to the end: the position is part of the encoding.
@@ -315,6 +307,17 @@ pub enum Command {
         instance: InstanceId,
         saved: SavedFiles,
     },
+    /// A person adds a user.
+    AddUser {
+        name: UserName,
+        user: User,
+    },
+    /// A person removes a user.
+    RemoveUser {
+        name: UserName,
+    },
+    /// Changes nothing. Its request has a deed that no other command records, such as a console that was opened.
+    Note,
     /// A node's agent says that it understands the level behind the newest.
     #[cfg(feature = "next-level")]
     Greet {
@@ -424,10 +427,11 @@ impl Command {
             | Self::Restart { .. } => Level(3),
             Self::ExpireTask { .. } => Level(4),
             Self::SaveFiles { .. } => Level(5),
+            Self::AddUser { .. } | Self::RemoveUser { .. } | Self::Note => Level(6),
             // From this entry on an older agent must not go on.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]
-            Self::Greet { .. } => Level(6),
+            Self::Greet { .. } => Level(7),
         }
     }
 

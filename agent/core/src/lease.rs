@@ -39,6 +39,7 @@
 mod grants;
 pub mod keep;
 mod liveness;
+pub mod margin;
 
 pub use grants::{Denial, Grants};
 pub use liveness::Liveness;

@@ -22,12 +22,14 @@ use crate::state::{Instance, Placement, State};
 use crate::types::{Failover, Generation, InstanceId, NodeId, Priority, StorePath, TaskId, Timestamp, VmName};
 
 mod capacity;
+mod loss;
 mod obstacle;
 pub mod reboots;
 mod rollouts;
 mod search;
 
 pub use capacity::{Capacity, Change};
+pub use loss::{Loss, Losses};
 pub use obstacle::Obstacle;
 use obstacle::closed;
 use rollouts::Rollouts;

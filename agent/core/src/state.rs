@@ -8,14 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Answer, Command, Directory, Entry, InstancePhase, NewNode, Reply, SavedFiles, Worker};
+use crate::command::{Answer, Command, Directory, Entry, NewNode, Reply, SavedFiles, User, Worker};
 use crate::format;
-use crate::manifest::{ClusterSettings, Constraints, DeclaredNode, VmSpec};
+use crate::manifest::{ClusterSettings, DeclaredNode, VmSpec};
 use crate::types::{
-    Address, Availability, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeEpoch, NodeId, NodeName,
-    NodeRole, RaftId, Resources, RotationStep, SecretIds, TaskId, TaskName, Term, Timestamp, TokenId, VmName,
+    Address, Availability, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeId, NodeName, NodeRole,
+    RaftId, Resources, RotationStep, SecretIds, TaskId, TaskName, Term, Timestamp, TokenId, UserName, VmName,
 };
-use crate::unit::VmUnit;
 use packed::Packed;
 use sessions::Known;
 
@@ -38,6 +37,7 @@ mod manifests;
 mod needs;
 mod nodes;
 mod packed;
+mod placement;
 mod placements;
 mod reboots;
 mod removal;
@@ -46,8 +46,11 @@ mod rollouts;
 mod rows;
 mod secret;
 mod sessions;
+mod table;
 mod tasks;
 mod tokens;
+mod traces;
+mod users;
 mod vms;
 mod volumes;
 
@@ -61,12 +64,15 @@ pub use events::{
 pub use instance::{End, Failed, Instance, Past};
 pub use lease::{Arming, EpochPhase, Lease, ManualBecause, Takeover};
 pub use manifests::{HeadRecord, HeldManifest};
+pub use placement::Placement;
 pub use reboots::Reboots;
 pub use rollouts::{Rollout, RolloutPhase, Take, Turn};
-pub use rows::{Change, Loading, RowError, Table};
+pub use rows::{Change, Loading, RowError};
 pub use sessions::WINDOW;
+pub use table::Table;
 pub use tasks::{MAX_TASKS, Task, TaskTurn};
 pub use tokens::{MAX_TOKENS, MAX_TTL_MS, MIN_TTL_MS, Token, TokenUse};
+pub use users::{MAX_USERS, Proof};
 pub use vms::{Conflict, MAX_VMS};
 pub use volumes::{Home, MAX_DIRECTORIES, Volumes};
 
@@ -104,6 +110,9 @@ pub struct State {
     greetings: greetings::Greetings,
     /// The files that guests have saved.
     files: BTreeMap<InstanceId, SavedFiles>,
+    users: BTreeMap<UserName, User>,
+    /// The traces of the orders that instances have yet to carry out.
+    traces: BTreeMap<InstanceId, traces::Traced>,
     events: events::Events,
     sessions: sessions::Sessions,
     index: index::Index,
@@ -199,37 +208,6 @@ pub enum Owner {
     Cli,
 }
 
-/// The node on which an instance is to run, or still runs, and its unit there.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Placement {
-    pub node: NodeId,
-    pub unit: VmUnit,
-    /// The node's epoch when the instance was placed.
-    pub epoch: NodeEpoch,
-    pub request: Resources,
-    /// The resources that it takes of the node: more than `request` until the node has confirmed that it runs this
-    /// generation.
-    pub reserved: Resources,
-    pub constraints: Constraints,
-    /// It is to stop; once that is confirmed the placement ends.
-    pub stopping: bool,
-    pub placed_at: Timestamp,
-    pub phase: InstancePhase,
-    pub phase_since: Timestamp,
-    pub restarts: u32,
-    pub message: String,
-    /// The level by whose rule `request` follows from the declaration. The rule of a later one neither moves nor stops
-    /// the instance.
-    #[serde(default, with = "format::since_2")]
-    pub sized: Level,
-    /// The runs that have ended one after the other, each soon after its start.
-    #[serde(default, with = "format::since_4")]
-    pub ends: u32,
-    /// Its guest is to take its new system while it runs, where only that has changed.
-    #[serde(default, with = "format::since_5")]
-    pub in_place: bool,
-}
-
 /// The result of an entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Outcome {
@@ -291,6 +269,10 @@ impl State {
                 } else {
                     refuse("there is no cluster yet")
                 };
+                if reply.is_ok() {
+                    self.follow_traces(entry);
+                    self.note_deed(entry);
+                }
                 self.enter_events(index, entry.at);
                 reply.unwrap_or_else(|Refusal(why)| Reply::Refused(why))
             }
@@ -304,10 +286,8 @@ impl State {
             }
             Command::Admit(host) => self.check_undeclared(&host.name).and_then(|()| self.admit(host, at)),
             Command::RegisterWorker { node, address, understands, role, worker, secrets, boot } => {
-                let reply = self.register_worker(*node, address, *understands, *role, worker, at)?;
-                self.note_secrets(*node, *secrets);
-                self.note_boot(*node, *boot, at);
-                Ok(reply)
+                let reply = self.register_worker(*node, address, *understands, *role, worker, at);
+                reply.inspect(|_| self.note_secrets(*node, *secrets)).inspect(|_| self.note_boot(*node, *boot, at))
             }
             Command::SetWorkerAlive { node, alive } => self.set_worker_alive(*node, *alive, at),
             Command::OfferManifest { manifest, from } => self.offer_manifest(index, manifest, from, at),
@@ -337,9 +317,7 @@ impl State {
             }
             Command::Enlist { node } => self.enlist(*node),
             Command::AdmitDeclared { key, host, was_in } => self.admit_declared(key, host, *was_in, at),
-            Command::RotateAuthority { certificate, sealed_key } => {
-                self.rotate_authority(index, certificate, sealed_key)
-            }
+            Command::RotateAuthority { certificate, sealed_key: key } => self.rotate_authority(index, certificate, key),
             Command::Rotated { node, step } => self.note_rotated(*node, *step),
             Command::Reseal { keys } => self.reseal(keys),
             Command::SetAvailability { node, availability, abandon_volumes } => {
@@ -362,6 +340,9 @@ impl State {
             Command::RemoveTask { task } => self.remove_task(*task),
             Command::ExpireTask { task } => self.expire_task(*task, at),
             Command::SaveFiles { node, instance, saved } => self.save_files(*node, instance, saved),
+            Command::AddUser { name, user } => self.add_user(name, user),
+            Command::RemoveUser { name } => self.remove_user(name),
+            Command::Note => Ok(Reply::Done),
             #[cfg(feature = "next-level")]
             Command::Greet { node, words } => self.greet(*node, words),
         }
@@ -465,21 +446,6 @@ impl State {
     /// The level by whose rule instances are placed; the first level has no room to say it.
     fn sizing(&self) -> Level {
         self.level().filter(|level| *level > Level::OLDEST).unwrap_or_default()
-    }
-}
-
-impl Placement {
-    /// Whether the placement is what `spec` asks for now. Its addresses stay as long as it does.
-    pub fn is_as_declared(&self, id: &InstanceId, spec: &VmSpec) -> bool {
-        let unit = spec.unit(id, self.unit.generation, self.unit.failover, self.sized);
-        unit.is_none_or(|unit| VmUnit { addresses: self.unit.addresses.clone(), ..unit } == self.unit)
-            && spec.request(self.sized) == self.request
-            && spec.constraints() == self.constraints
-    }
-
-    /// Whether the instance has ended, and its policy doesn't start it again.
-    pub fn is_over(&self) -> bool {
-        matches!(&self.phase, InstancePhase::Ended(exit) if !self.unit.restart.restarts_after(exit))
     }
 }
 

@@ -24,6 +24,7 @@ mod secret;
 mod task;
 mod token;
 mod trust_anchor;
+mod user;
 
 pub use address::{Address, Server};
 pub use availability::Availability;
@@ -43,6 +44,7 @@ pub use secret::{SecretId, SecretIds};
 pub use task::{TaskId, TaskName};
 pub use token::TokenId;
 pub use trust_anchor::TrustAnchor;
+pub use user::{UserName, UserRole};
 
 /// Longest VM name: `-` and a replica number of up to five digits still make a DNS label of it.
 pub const MAX_VM_NAME: usize = 57;
@@ -92,6 +94,8 @@ pub enum InvalidValue {
     Range { text: String },
     #[error("{text:?} is not a role: write auto, server or worker")]
     Role { text: String },
+    #[error("{text:?} is not a user's role: write viewer, operator or admin")]
+    UserRole { text: String },
     #[error("{text:?} is not a server: write NAME@HOST:PORT, like alpha@192.168.1.1:7420")]
     Server { text: String },
 }
@@ -177,7 +181,7 @@ impl Level {
     /// The level that every agent understands.
     pub const OLDEST: Self = Self(1);
     /// The newest level that this agent understands.
-    pub const NEWEST: Self = Self(if cfg!(feature = "next-level") { 6 } else { 5 });
+    pub const NEWEST: Self = Self(if cfg!(feature = "next-level") { 7 } else { 6 });
 }
 number_newtype!(
     /// Raft's term: at most one leader decides in it.

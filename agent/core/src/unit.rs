@@ -116,6 +116,9 @@ pub struct Usage {
     /// By its guest, since its last start.
     pub received_bytes: Option<u64>,
     pub sent_bytes: Option<u64>,
+    /// From and to the disks of its host, since its last start.
+    pub read_bytes: Option<u64>,
+    pub written_bytes: Option<u64>,
 }
 
 /// The resources of a host, and their use. Times and traffic are counted from some moment on.

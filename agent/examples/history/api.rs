@@ -3,10 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use blixard::api::proto;
-use blixard::api::proto::api_client::ApiClient;
 use blixard::cli;
 use blixard_core::command::Presence;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::record::{Answer, Ask, Cell, Change, Value};
@@ -15,7 +13,7 @@ use crate::vm;
 /// A connection, made anew after each failure.
 pub struct Client {
     socket: PathBuf,
-    connection: Option<ApiClient<Channel>>,
+    connection: Option<blixard::cli::Client>,
 }
 
 impl Client {
@@ -53,7 +51,7 @@ impl Client {
     }
 }
 
-async fn change_vm(client: &mut ApiClient<Channel>, register: &str, change: Change) -> Result<Answer, Status> {
+async fn change_vm(client: &mut blixard::cli::Client, register: &str, change: Change) -> Result<Answer, Status> {
     let name = register.to_owned();
     let index = match change {
         Change::Put { value, must } => {
@@ -74,7 +72,7 @@ async fn change_vm(client: &mut ApiClient<Channel>, register: &str, change: Chan
     Ok(Answer::Done { index })
 }
 
-async fn read(client: &mut ApiClient<Channel>, registers: &[String]) -> Result<Answer, Status> {
+async fn read(client: &mut blixard::cli::Client, registers: &[String]) -> Result<Answer, Status> {
     let status = client.status(proto::StatusRequest::default()).await?.into_inner();
     let cluster = status.cluster.unwrap_or_default();
     if !cluster.confirmed {
@@ -84,7 +82,7 @@ async fn read(client: &mut ApiClient<Channel>, registers: &[String]) -> Result<A
     Ok(Answer::Cells { index: Some(cluster.applied), cells: registers.iter().map(cell).collect() })
 }
 
-async fn explain(client: &mut ApiClient<Channel>, register: &str) -> Result<Answer, Status> {
+async fn explain(client: &mut blixard::cli::Client, register: &str) -> Result<Answer, Status> {
     let request = proto::ExplainRequest { vm: register.to_owned(), ..proto::ExplainRequest::default() };
     let explained = match client.explain(request).await {
         Ok(reply) => reply.into_inner().instances,

@@ -73,7 +73,7 @@ enum Attempt {
 impl Client {
     pub fn of(identity: &NodeIdentity, addresses: &[SocketAddr], mut rng: Rng) -> Self {
         let client = ClientId(rng.u128(..));
-        let request = Request { client, sequence: 0, answered: 0, until: WINDOW };
+        let request = Request::new(client, 0, 0, WINDOW);
         let tls = Arc::new(member_client(identity, Expected::AnyMember).expect("it was read from a member's store"));
         let mut pauses = interval(PAUSE);
         pauses.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -113,7 +113,7 @@ impl Client {
         let entry = Entry {
             at: Timestamp(0),
             decided_in: None,
-            request: Some(self.request),
+            request: Some(self.request.clone()),
             command: command_of(register, change),
         };
         let request = proto::ForwardRequest { command: entry.encode(), timeout_ms: 5000 };

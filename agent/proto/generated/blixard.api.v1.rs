@@ -25,6 +25,7 @@ pub struct StatusReply {
     #[prost(message, optional, tag = "7")]
     pub reboots: ::core::option::Option<Reboots>,
 }
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Reboots {
     /// The node that is being emptied, or whose host reboots; empty between two.
@@ -39,6 +40,7 @@ pub struct Reboots {
     #[prost(bool, tag = "4")]
     pub halted: bool,
 }
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Rollout {
     #[prost(string, tag = "1")]
@@ -58,6 +60,7 @@ pub struct Rollout {
     #[prost(string, tag = "6")]
     pub reason: ::prost::alloc::string::String,
 }
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Cluster {
     #[prost(string, tag = "1")]
@@ -112,6 +115,7 @@ pub struct Cluster {
     pub upgrade: ::core::option::Option<Upgrade>,
 }
 /// The feature level that the cluster comes to.
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Upgrade {
     #[prost(uint64, tag = "1")]
@@ -124,6 +128,7 @@ pub struct Upgrade {
     #[prost(uint64, tag = "3")]
     pub rises_at: u64,
 }
+#[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Amount {
     #[prost(uint64, tag = "1")]
@@ -131,6 +136,7 @@ pub struct Amount {
     #[prost(uint64, tag = "2")]
     pub total: u64,
 }
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Node {
     #[prost(string, tag = "1")]
@@ -165,7 +171,11 @@ pub struct Node {
     /// How often it has armed.
     #[prost(uint64, tag = "12")]
     pub epoch: u64,
+    /// It is a server whose copy of the state differs from the majority's, or that doesn't follow the leader.
+    #[prost(bool, tag = "13")]
+    pub out_of_sync: bool,
 }
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Worker {
     #[prost(message, optional, tag = "1")]
@@ -189,6 +199,7 @@ pub struct Worker {
     #[prost(string, tag = "8")]
     pub no_fence: ::prost::alloc::string::String,
 }
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Instance {
     #[prost(string, tag = "1")]
@@ -331,6 +342,7 @@ pub struct ExplainReply {
     #[prost(message, repeated, tag = "1")]
     pub instances: ::prost::alloc::vec::Vec<Explained>,
 }
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Explained {
     #[prost(message, optional, tag = "1")]
@@ -342,6 +354,7 @@ pub struct Explained {
     #[prost(string, tag = "3")]
     pub failover: ::prost::alloc::string::String,
 }
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Verdict {
     #[prost(string, tag = "1")]
@@ -364,6 +377,9 @@ pub struct EventsRequest {
     pub node: ::prost::alloc::string::String,
     #[prost(enumeration = "Freshness", tag = "5")]
     pub freshness: i32,
+    /// Begin no earlier than so many events before the end, whatever they are about; 0 for no such limit.
+    #[prost(uint32, tag = "6")]
+    pub newest: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct EventsReply {
@@ -373,6 +389,7 @@ pub struct EventsReply {
     #[prost(uint64, tag = "2")]
     pub until: u64,
 }
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Event {
     /// Grows by one from event to event, in the whole cluster.
@@ -399,6 +416,9 @@ pub struct Event {
     /// The name of a VM; empty where it is about one instance or none.
     #[prost(string, tag = "8")]
     pub vm: ::prost::alloc::string::String,
+    /// The person who has given the order, in an event of the kind asked.
+    #[prost(string, tag = "9")]
+    pub person: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutVmRequest {
@@ -578,6 +598,9 @@ pub struct Volumes {
     /// Unix time in milliseconds of the last backup; 0 before the first one.
     #[prost(uint64, tag = "5")]
     pub backed_up: u64,
+    /// Unix time in milliseconds from which the next backup is late; 0 where none is planned.
+    #[prost(uint64, tag = "6")]
+    pub backup_due: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListTokensRequest {
@@ -830,6 +853,7 @@ pub struct MeasureRequest {
     pub instance: ::prost::alloc::string::String,
 }
 /// As that host's systemd measures them; absent where it doesn't.
+#[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MeasureReply {
     /// In use now.
@@ -865,6 +889,7 @@ pub struct LogsReply {
     #[prost(message, repeated, tag = "1")]
     pub lines: ::prost::alloc::vec::Vec<LogLine>,
 }
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogLine {
     /// Unix time in microseconds.
@@ -930,6 +955,11 @@ pub struct InstanceUse {
     /// Taken by its volumes on the disk of its host.
     #[prost(uint64, optional, tag = "6")]
     pub disk_bytes: ::core::option::Option<u64>,
+    /// From and to the disks of its host.
+    #[prost(uint64, optional, tag = "7")]
+    pub read_bytes: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "8")]
+    pub written_bytes: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetInstancePausedRequest {
@@ -996,6 +1026,168 @@ pub struct AttachRequest {
 pub struct AttachReply {
     #[prost(bytes = "vec", tag = "1")]
     pub data: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddUserRequest {
+    #[prost(message, optional, tag = "1")]
+    pub user: ::core::option::Option<User>,
+    /// SHA-256 of the user's certificate (DER) and of the password, in hexadecimal.
+    #[prost(string, tag = "2")]
+    pub certificate: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub password: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddUserReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct User {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// viewer, operator or admin.
+    #[prost(string, tag = "2")]
+    pub role: ::prost::alloc::string::String,
+    /// Unix time in milliseconds.
+    #[prost(uint64, tag = "3")]
+    pub expires: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListUsersRequest {
+    #[prost(enumeration = "Freshness", tag = "1")]
+    pub freshness: i32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListUsersReply {
+    #[prost(message, repeated, tag = "1")]
+    pub users: ::prost::alloc::vec::Vec<User>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveUserRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveUserReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IdentifyRequest {
+    #[prost(enumeration = "Freshness", tag = "1")]
+    pub freshness: i32,
+    /// SHA-256 of a certificate or of a password, in hexadecimal.
+    #[prost(string, tag = "2")]
+    pub hash: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub is_password: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForeseeLossRequest {
+    /// A node's name; empty for each node, one at a time.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ForeseeLossReply {
+    #[prost(message, repeated, tag = "1")]
+    pub losses: ::prost::alloc::vec::Vec<Loss>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Loss {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// The instances that would start elsewhere.
+    #[prost(string, repeated, tag = "2")]
+    pub moved: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Those for which no other node would do.
+    #[prost(string, repeated, tag = "3")]
+    pub stranded: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Those that would wait for the node, or for a person.
+    #[prost(string, repeated, tag = "4")]
+    pub waiting: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// No majority of the servers would be left: nothing would start elsewhere, and all automatic instances would stop.
+    #[prost(bool, tag = "5")]
+    pub ends_quorum: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExamineRequest {
+    /// The name of the host.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Examination {
+    /// Unix time in milliseconds by the host's clock, when it was asked and when it answered.
+    #[prost(uint64, tag = "1")]
+    pub asked_at: u64,
+    #[prost(uint64, tag = "2")]
+    pub answered_at: u64,
+    #[prost(string, tag = "3")]
+    pub version: ::prost::alloc::string::String,
+    /// The newest feature level that its agent understands, and its fence; 0 without a fence.
+    #[prost(uint64, tag = "4")]
+    pub agent_level: u64,
+    #[prost(uint64, tag = "5")]
+    pub fence_level: u64,
+    /// Whether a watchdog device is configured, and the identities of the devices that count.
+    #[prost(bool, tag = "6")]
+    pub wants_watchdog: bool,
+    #[prost(string, repeated, tag = "7")]
+    pub watchdogs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "8")]
+    pub kvm: bool,
+    /// The bridge of its configuration, and those of VMs that it has.
+    #[prost(message, repeated, tag = "9")]
+    pub bridges: ::prost::alloc::vec::Vec<Bridge>,
+    /// Times of small writes with fdatasync in its data directory, in microseconds; or why they failed.
+    #[prost(uint64, repeated, tag = "10")]
+    pub fsync_us: ::prost::alloc::vec::Vec<u64>,
+    #[prost(string, tag = "11")]
+    pub fsync_fault: ::prost::alloc::string::String,
+    /// Of the file system with its data directory.
+    #[prost(uint64, tag = "12")]
+    pub disk_bytes: u64,
+    #[prost(uint64, tag = "13")]
+    pub free_disk_bytes: u64,
+    /// The servers that it can't reach, by name, with the reason.
+    #[prost(message, repeated, tag = "14")]
+    pub unreached: ::prost::alloc::vec::Vec<Verdict>,
+    /// The reasons why its ports for the page and for metrics don't work, each with what to do.
+    #[prost(string, repeated, tag = "15")]
+    pub port_faults: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Unix time in milliseconds when its certificate expires, and the one that it was given for browsers; 0 for none.
+    #[prost(uint64, tag = "16")]
+    pub certificate_expires: u64,
+    #[prost(uint64, tag = "17")]
+    pub web_certificate_expires: u64,
+    /// Why its certificate can't be renewed; empty where nothing is wrong.
+    #[prost(string, tag = "18")]
+    pub certificate_fault: ::prost::alloc::string::String,
+    /// Absent where it has had no lease lately.
+    #[prost(message, optional, tag = "19")]
+    pub lease: ::core::option::Option<LeaseMargin>,
+    /// The instances that have a live unit there, and aren't placed there.
+    #[prost(string, repeated, tag = "20")]
+    pub orphans: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Bridge {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub exists: bool,
+    #[prost(bool, tag = "3")]
+    pub up: bool,
+    #[prost(uint32, tag = "4")]
+    pub mtu: u32,
+    /// Its ports that aren't taps, with their MTUs.
+    #[prost(map = "string, uint32", tag = "5")]
+    pub uplinks: ::std::collections::HashMap<::prost::alloc::string::String, u32>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseMargin {
+    /// The least time that was left of the lease lately, and the time that is left when a renewal is on time.
+    #[prost(uint64, tag = "1")]
+    pub least_ms: u64,
+    #[prost(uint64, tag = "2")]
+    pub usual_ms: u64,
 }
 /// How much a reader wants to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -2145,6 +2337,144 @@ pub mod api_client {
             req.extensions_mut().insert(GrpcMethod::new("blixard.api.v1.Api", "Attach"));
             self.inner.streaming(req, path, codec).await
         }
+        pub async fn add_user(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddUserRequest>,
+        ) -> std::result::Result<tonic::Response<super::AddUserReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/AddUser",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "AddUser"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn list_users(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListUsersRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListUsersReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/ListUsers",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "ListUsers"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn remove_user(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveUserRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveUserReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/RemoveUser",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "RemoveUser"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The user with a certificate or a password. A host asks this for each call that comes over the network.
+        pub async fn identify(
+            &mut self,
+            request: impl tonic::IntoRequest<super::IdentifyRequest>,
+        ) -> std::result::Result<tonic::Response<super::User>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/Identify",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "Identify"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The fate of a node's instances if that node were lost now.
+        pub async fn foresee_loss(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ForeseeLossRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ForeseeLossReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/ForeseeLoss",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "ForeseeLoss"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Facts about one host, for `blixard doctor`. That host answers, whichever is asked, with one message.
+        pub async fn examine(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExamineRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::Examination>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blixard.api.v1.Api/Examine",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blixard.api.v1.Api", "Examine"));
+            self.inner.server_streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2457,6 +2787,42 @@ pub mod api_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::AttachRequest>>,
         ) -> std::result::Result<tonic::Response<Self::AttachStream>, tonic::Status>;
+        async fn add_user(
+            &self,
+            request: tonic::Request<super::AddUserRequest>,
+        ) -> std::result::Result<tonic::Response<super::AddUserReply>, tonic::Status>;
+        async fn list_users(
+            &self,
+            request: tonic::Request<super::ListUsersRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListUsersReply>, tonic::Status>;
+        async fn remove_user(
+            &self,
+            request: tonic::Request<super::RemoveUserRequest>,
+        ) -> std::result::Result<tonic::Response<super::RemoveUserReply>, tonic::Status>;
+        /// The user with a certificate or a password. A host asks this for each call that comes over the network.
+        async fn identify(
+            &self,
+            request: tonic::Request<super::IdentifyRequest>,
+        ) -> std::result::Result<tonic::Response<super::User>, tonic::Status>;
+        /// The fate of a node's instances if that node were lost now.
+        async fn foresee_loss(
+            &self,
+            request: tonic::Request<super::ForeseeLossRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ForeseeLossReply>,
+            tonic::Status,
+        >;
+        /// Server streaming response type for the Examine method.
+        type ExamineStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::Examination, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Facts about one host, for `blixard doctor`. That host answers, whichever is asked, with one message.
+        async fn examine(
+            &self,
+            request: tonic::Request<super::ExamineRequest>,
+        ) -> std::result::Result<tonic::Response<Self::ExamineStream>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct ApiServer<T> {
@@ -4330,6 +4696,267 @@ pub mod api_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/AddUser" => {
+                    #[allow(non_camel_case_types)]
+                    struct AddUserSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::AddUserRequest>
+                    for AddUserSvc<T> {
+                        type Response = super::AddUserReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AddUserRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::add_user(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AddUserSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/ListUsers" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListUsersSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::ListUsersRequest>
+                    for ListUsersSvc<T> {
+                        type Response = super::ListUsersReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListUsersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::list_users(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListUsersSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/RemoveUser" => {
+                    #[allow(non_camel_case_types)]
+                    struct RemoveUserSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::RemoveUserRequest>
+                    for RemoveUserSvc<T> {
+                        type Response = super::RemoveUserReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RemoveUserRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::remove_user(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RemoveUserSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/Identify" => {
+                    #[allow(non_camel_case_types)]
+                    struct IdentifySvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::IdentifyRequest>
+                    for IdentifySvc<T> {
+                        type Response = super::User;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::IdentifyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::identify(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = IdentifySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/ForeseeLoss" => {
+                    #[allow(non_camel_case_types)]
+                    struct ForeseeLossSvc<T: Api>(pub Arc<T>);
+                    impl<T: Api> tonic::server::UnaryService<super::ForeseeLossRequest>
+                    for ForeseeLossSvc<T> {
+                        type Response = super::ForeseeLossReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ForeseeLossRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::foresee_loss(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ForeseeLossSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blixard.api.v1.Api/Examine" => {
+                    #[allow(non_camel_case_types)]
+                    struct ExamineSvc<T: Api>(pub Arc<T>);
+                    impl<
+                        T: Api,
+                    > tonic::server::ServerStreamingService<super::ExamineRequest>
+                    for ExamineSvc<T> {
+                        type Response = super::Examination;
+                        type ResponseStream = T::ExamineStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ExamineRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Api>::examine(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ExamineSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
+use tonic::service::Routes;
 
 use super::{Told, notify, stopped, watchdog};
 use crate::api::{self, Stage};
@@ -30,7 +31,14 @@ pub async fn pause(run_dir: &Path, dir: &Path, reason: String, told: &mut mpsc::
     let (_stage, stages) = watch::channel(Stage::Broken(reason));
     let answer = async {
         let served = match api::listen(&run_dir.join("api.sock")) {
-            Ok(socket) => api::serve(socket, api::Service::new(stages, None), std::future::pending()).await,
+            Ok(socket) => {
+                api::serve(
+                    socket,
+                    Routes::new(api::Front::new(api::Service::new(stages, None))),
+                    std::future::pending(),
+                )
+                .await
+            }
             Err(error) => Err(error),
         };
         if let Err(error) = served {

@@ -1,19 +1,22 @@
 //! This host's instances, for the API.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 
 use blixard_core::types::{InstanceId, StorePath};
-use blixard_core::unit::{HostUsage, Usage, VmUnit};
+use blixard_core::unit::{HostUsage, UnitPhase, Usage, VmUnit};
 
-use crate::api::{Instances, Soon, Way};
+use crate::api::{Instances, Soon, Way, proto};
+use crate::config::Config;
 use crate::nix::Archives;
+use crate::probe::devices::{self, Bridge};
 use crate::units::Units;
+use crate::worker::lease;
 use crate::{error_chain, probe};
 
 pub struct Reached<U> {
     pub units: Arc<U>,
-    pub data_dir: PathBuf,
+    pub config: Config,
 }
 
 impl<U: Units> Instances for Reached<U> {
@@ -54,8 +57,50 @@ impl<U: Units> Instances for Reached<U> {
         Box::pin(async move { units.bring(&runner).await.map_err(|error| error_chain(&error)) })
     }
 
+    fn live(&self) -> Soon<Vec<InstanceId>> {
+        let units = self.units.clone();
+        Box::pin(async move {
+            let observed = units.observe().await.map_err(|error| error_chain(&error))?;
+            Ok(observed.vms.into_iter().filter(|(_, vm)| vm.phase != UnitPhase::Inactive).map(|(id, _)| id).collect())
+        })
+    }
+
+    fn examine(&self, bridges: Vec<String>) -> Soon<proto::Examination> {
+        let config = self.config.clone();
+        Box::pin(async move {
+            let fence_level = lease::level(&config.node.run_dir).await.map_or(0, |level| level.0);
+            let machine = tokio::task::spawn_blocking(move || examine(&config, bridges)).await;
+            Ok(proto::Examination { fence_level, ..machine.map_err(|_| "the agent stops")?? })
+        })
+    }
+
     fn host(&self) -> Soon<HostUsage> {
-        let data_dir = self.data_dir.clone();
+        let data_dir = self.config.node.data_dir.clone();
         Box::pin(async move { probe::usage(&data_dir).map_err(|error| error_chain(&error)) })
     }
+}
+
+/// The facts about this machine; blocks while the disk is timed. A host needn't have all bridges that VMs need.
+fn examine(config: &Config, mut needed: Vec<String>) -> Result<proto::Examination, String> {
+    let (classes, own) = (Path::new(devices::CLASSES), config.vms.bridge.clone());
+    let bridge = |name: String| {
+        let found = devices::bridge(classes, &name);
+        let (exists, Bridge { up, mtu, uplinks }) = (found.is_some(), found.unwrap_or_default());
+        proto::Bridge { name, exists, up, mtu, uplinks: uplinks.into_iter().collect() }
+    };
+    needed.retain(|name| Some(name) != own.as_ref());
+    let others = needed.into_iter().map(bridge).filter(|bridge| bridge.exists);
+    let usage = probe::usage(&config.node.data_dir).map_err(|error| error_chain(&error))?;
+    let writes = devices::time_writes(&config.raft_dir());
+    Ok(proto::Examination {
+        wants_watchdog: config.fence.watchdog.is_some(),
+        watchdogs: devices::watchdogs(classes),
+        kvm: devices::has_kvm(),
+        bridges: own.map(bridge).into_iter().chain(others).collect(),
+        fsync_us: writes.iter().flatten().map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)).collect(),
+        fsync_fault: writes.err().map(|error| error.to_string()).unwrap_or_default(),
+        disk_bytes: usage.disk_bytes,
+        free_disk_bytes: usage.free_disk_bytes,
+        ..proto::Examination::default()
+    })
 }

@@ -280,7 +280,7 @@ where
         return Ok(units);
     }
     let units = Arc::new(connect(config.clone()).await?);
-    api.reach(Box::new(Reached { units: units.clone(), data_dir: config.node.data_dir.clone() }));
+    api.reach(Box::new(Reached { units: units.clone(), config: config.clone() }));
     units.meet(Arc::new(Others::of(config.name(), api)));
     Ok(units)
 }

@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 use tonic::{Status, Streaming};
 
 use super::instance::Way;
-use super::{Api, proto};
+use super::{Api, deeds, proto};
 
 /// Largest piece of output in one message.
 const PIECE: usize = 16 << 10;
@@ -21,11 +21,14 @@ impl Api {
         let proto::AttachRequest { instance, data, port } = request.message().await?.ok_or_else(none)?;
         let unit = self.unit_here(&instance)?;
         let port = u16::try_from(port).map_err(|_| Status::invalid_argument(format!("there is no port {port}")))?;
+        let verb = if port == 0 { "open the console of".to_owned() } else { format!("connect to port {port} of") };
+        let deed = deeds::of_instance(&verb, &unit.instance);
         let way = match port {
             0 => self.instances()?.console(unit.instance).await,
             port => self.instances()?.port(unit, port).await,
         };
         let (output, keys) = tokio::io::split(way.map_err(Status::failed_precondition)?);
+        self.note(deed);
         let mut typing = JoinSet::new();
         typing.spawn_on(pass_keys(data, request, keys), &self.runtime);
         // Dropped with the stream, which ends the typing.

@@ -1,4 +1,4 @@
-//! The door of the local socket. A server answers questions itself. Another host passes them on to a server, the leader
+//! The way of a question. A server answers questions itself. Another host passes them on to a server, the leader
 //! first, over a connection of its own, since streams of people who watch may fill one. Questions that only one host
 //! can answer go there: see `instance`.
 
@@ -21,6 +21,7 @@ use crate::transport::{ApiRequest, ApiResponse, Held, HeldRequest, NOT_HERE, Pas
 /// Verbs that only propose a command. The node's handle does that from any host, and exactly once even if a connection
 /// breaks on the way.
 const PROPOSALS: &[&str] = &[
+    "AddUser",
     "Apply",
     "CreateToken",
     "PutVm",
@@ -41,10 +42,14 @@ const READS: &[&str] = &[
     "Backup",
     "BringRunner",
     "Events",
+    "Examine",
     "Explain",
+    "ForeseeLoss",
+    "Identify",
     "ListManifests",
     "ListTasks",
     "ListTokens",
+    "ListUsers",
     "ListVolumes",
     "LoginKey",
     "Logs",
@@ -66,7 +71,7 @@ pub fn is_one<B>(verbs: &[&str], question: &http::Request<B>) -> bool {
     question.uri().path().rsplit('/').next().is_some_and(|verb| verbs.contains(&verb))
 }
 
-/// The service that the socket's clients reach, and this agent itself.
+/// The service that the door leads to, and that is asked by this agent itself.
 #[derive(Clone)]
 pub struct Front {
     stage: watch::Receiver<Stage>,
@@ -94,15 +99,15 @@ impl tower::Service<ApiRequest> for Front {
 
     fn call(&mut self, question: ApiRequest) -> Self::Future {
         let front = self.clone();
-        async move { Ok(front.answer(question).await.unwrap_or_else(Status::into_http)) }.boxed()
+        async move { Ok(async { front.answer(read(question).await?).await }.await.unwrap_or_else(Status::into_http)) }
+            .boxed()
     }
 }
 
 impl Front {
     /// While the agent starts, and while this host becomes a server or ceases to be one, the question waits.
-    async fn answer(mut self, question: ApiRequest) -> Result<ApiResponse, Status> {
+    pub(super) async fn answer(mut self, asked: HeldRequest) -> Result<ApiResponse, Status> {
         let deadline = Instant::now() + PATIENCE;
-        let asked = read(question).await?;
         loop {
             let stage = self.stage.borrow_and_update().clone();
             let question = asked.clone();
@@ -179,8 +184,7 @@ mod tests {
 
     #[test]
     fn of_each_verb_it_is_known_whether_it_may_be_asked_twice() {
-        let proto = include_str!("../../proto/api.proto");
-        let verbs = proto.lines().filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next());
+        let verbs = super::super::rights::tests::calls();
         // These look something up first, and propose it then.
         let known = [PROPOSALS, READS, TWO_WAY, OF_LEADERS].concat();
         let others: Vec<_> = verbs.filter(|verb| !known.contains(verb)).collect();
@@ -194,7 +198,8 @@ mod tests {
                 "SetAvailability",
                 "Move",
                 "ConfirmDead",
-                "RotateSecret"
+                "RotateSecret",
+                "RemoveUser"
             ]
         );
     }

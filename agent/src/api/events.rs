@@ -1,5 +1,7 @@
 //! The events of the cluster: those that are kept, and those that follow.
 
+use std::sync::Arc;
+
 use blixard_core::state::{Event, State};
 use futures_util::stream;
 use tokio::sync::watch;
@@ -7,7 +9,7 @@ use tokio_stream::Stream;
 use tonic::Status;
 
 use super::{Api, proto, to_status};
-use crate::node::Handle;
+use crate::node::{Handle, ProposeError};
 
 /// Events that are looked at at once; nothing is applied meanwhile.
 const AT_ONCE: usize = 500;
@@ -25,7 +27,8 @@ struct Reader {
     news: watch::Receiver<u64>,
     after: u64,
     follow: bool,
-    about: About,
+    about: Arc<About>,
+    runtime: tokio::runtime::Handle,
 }
 
 impl Api {
@@ -36,8 +39,20 @@ impl Api {
     ) -> Result<impl Stream<Item = Result<proto::EventsReply, Status>> + use<>, Status> {
         self.await_fresh(request.freshness()).await?;
         let handle = self.handle()?;
-        let proto::EventsRequest { after, follow, vm, node, .. } = request;
-        let reader = Reader { news: handle.changes(), handle, after, follow, about: About { vm, node } };
+        let proto::EventsRequest { after, follow, vm, node, newest, .. } = request;
+        let skipped = self.read(|state, _| {
+            let skipped = state.newest_event().saturating_sub(newest.into());
+            if newest > 0 && Some(skipped) >= state.oldest_event() { skipped } else { 0 }
+        });
+        let after = after.max(skipped?);
+        let reader = Reader {
+            news: handle.changes(),
+            handle,
+            after,
+            follow,
+            about: Arc::new(About { vm, node }),
+            runtime: self.runtime.clone(),
+        };
         Ok(stream::unfold(Some(reader), |reader| async move { reader?.next().await }))
     }
 }
@@ -46,7 +61,10 @@ impl Reader {
     /// The next events, or the reason why there are none, after which nobody reads on.
     async fn next(mut self) -> Option<(Result<proto::EventsReply, Status>, Option<Self>)> {
         loop {
-            let page = self.handle.read(|state, _| page(state, self.after, &self.about));
+            // A stream for another host is otherwise read on the thread of Raft's connections.
+            let (handle, after, about) = (self.handle.clone(), self.after, self.about.clone());
+            let page = self.runtime.spawn(async move { handle.read(|state, _| page(state, after, &about)) });
+            let page = page.await.unwrap_or(Err(ProposeError::Stopped));
             match page.unwrap_or_else(|error| Err(to_status(&error))) {
                 Err(status) => return Some((Err(status), None)),
                 Ok(reply) if reply.until > self.after => {
@@ -93,6 +111,7 @@ fn page(state: &State, after: u64, about: &About) -> Result<proto::EventsReply, 
                 node: event.node().map(ToString::to_string).unwrap_or_default(),
                 reason: event.reason(),
                 vm: event.vm().map(ToString::to_string).unwrap_or_default(),
+                person: event.person().unwrap_or_default().to_owned(),
             });
         }
     }

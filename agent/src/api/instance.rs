@@ -26,9 +26,18 @@ use crate::node::Handle;
 use crate::transport::{ApiResponse, HeldRequest, PassError, mark_for_host};
 
 /// Verbs that one host answers; the first field of each request names that host, or its instance.
-pub const OF_ONE_HOST: &[&str] =
-    &["Attach", "BringRunner", "LoginKey", "Logs", "Measure", "MeasureHost", "ReadStore", "SetInstancePaused"];
-const OF_NAMED_HOST: &[&str] = &["BringRunner", "Logs", "MeasureHost", "ReadStore"];
+pub const OF_ONE_HOST: &[&str] = &[
+    "Attach",
+    "BringRunner",
+    "Examine",
+    "LoginKey",
+    "Logs",
+    "Measure",
+    "MeasureHost",
+    "ReadStore",
+    "SetInstancePaused",
+];
+const OF_NAMED_HOST: &[&str] = &["BringRunner", "Examine", "Logs", "MeasureHost", "ReadStore"];
 /// The longest wait until a server begins its answer to one, and until the instance's host does.
 pub const SERVER_PATIENCE: Duration = Duration::from_millis(1500);
 const HOST_PATIENCE: Duration = Duration::from_secs(1);
@@ -58,6 +67,10 @@ pub trait Instances: Send + Sync {
     fn bring(&self, runner: StorePath) -> Soon<()>;
     /// Resources that this host uses.
     fn host(&self) -> Soon<HostUsage>;
+    /// The part of an examination that is about the machine, with those of these bridges that it has.
+    fn examine(&self, bridges: Vec<String>) -> Soon<proto::Examination>;
+    /// The instances whose units run here.
+    fn live(&self) -> Soon<Vec<InstanceId>>;
     /// The archives of some store paths that a runner needs, in parts.
     ///
     /// # Errors
@@ -167,12 +180,29 @@ impl Api {
         let instances = self.instances()?;
         let names: Vec<_> = units.iter().map(|unit| unit.instance.to_string()).collect();
         let usages = futures_util::future::join_all(units.into_iter().map(|unit| instances.measure(unit))).await;
-        let uses = names.into_iter().zip(usages).map(|(instance, usage)| {
-            // One that has gone meanwhile uses nothing.
-            let Usage { memory_bytes, processor_ns, disk_bytes, received_bytes, sent_bytes } =
-                usage.unwrap_or_default();
-            proto::InstanceUse { instance, memory_bytes, processor_ns, received_bytes, sent_bytes, disk_bytes }
-        });
+        let uses =
+            names.into_iter().zip(usages).map(|(instance, usage)| {
+                // One that has gone meanwhile uses nothing.
+                let Usage {
+                    memory_bytes,
+                    processor_ns,
+                    disk_bytes,
+                    received_bytes,
+                    sent_bytes,
+                    read_bytes,
+                    written_bytes,
+                } = usage.unwrap_or_default();
+                proto::InstanceUse {
+                    instance,
+                    memory_bytes,
+                    processor_ns,
+                    received_bytes,
+                    sent_bytes,
+                    disk_bytes,
+                    read_bytes,
+                    written_bytes,
+                }
+            });
         let host = instances.host().await.map_err(Status::unavailable)?;
         Ok(proto::MeasureHostReply {
             at_ns: host.at_ns,

@@ -5,7 +5,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::{Api, parse, proto};
+use super::{Api, Caller, parse, proto, rights};
 use crate::journal::{Journal, JournalError, Line, Source, Wanted};
 
 /// Most lines in one message.
@@ -22,6 +22,10 @@ impl Api {
         // Without a unit journalctl would read everything.
         if !(1..=MAX_SOURCES).contains(&(instances.len() + tasks.len())) {
             return Err(Status::invalid_argument(format!("name 1 to {MAX_SOURCES} instances or tasks")));
+        }
+        let (role, many) = rights::MANY_LINES;
+        if let Some(caller) = Caller::current().filter(|_| newest > Some(many)) {
+            caller.needs(Some(role), format_args!("--lines above {many}"))?;
         }
         let instances = instances.iter().map(|instance| parse(instance).map(Source::Instance));
         let sources = instances.chain(tasks.iter().map(|task| parse(task).map(Source::Task)));

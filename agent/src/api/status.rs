@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use blixard_core::state::State;
-use blixard_core::types::InstanceId;
+use blixard_core::types::{InstanceId, NodeId};
+use tokio::sync::watch;
 use tonic::Status;
 
-use super::{identities, proto, to_status, view};
+use super::{Ports, identities, proto, to_status, view};
 use crate::node::{Handle, now};
 
 /// How long a look at the state may keep it from being changed, unless it is a look at no more instances than this.
@@ -15,7 +16,7 @@ const AT_ONCE: usize = 200;
 
 /// The whole picture. Nothing is applied during a look at the state, so a look at many instances lets the loop have its
 /// turn in between: the later ones are then newer than the index in the reply says.
-pub(super) async fn status(handle: &Handle) -> Result<proto::StatusReply, Status> {
+pub(super) async fn status(handle: &Handle, ports: &watch::Receiver<Ports>) -> Result<proto::StatusReply, Status> {
     let page_after = |state: &State, after: Option<&InstanceId>| {
         let until = Instant::now() + LOOK;
         view::page(state, after, |count| count < AT_ONCE || Instant::now() < until)
@@ -36,12 +37,16 @@ pub(super) async fn status(handle: &Handle) -> Result<proto::StatusReply, Status
     }
     let straying = handle.straying();
     if !straying.is_empty() {
+        for node in reply.nodes.iter_mut().filter(|node| node.alive) {
+            node.out_of_sync |= straying.contains(&NodeId(node.id));
+        }
         let problems = handle.read(|state, _| view::straying(state, &straying));
         reply.problems.extend(problems.map_err(|error| to_status(&error))?);
     }
     if let Some(certificate) = handle.certificate() {
         identities::show_certificate(&mut reply, certificate);
     }
+    reply.problems.extend(ports.borrow().faults.values().cloned());
     loop {
         reply.instances.extend(page.instances);
         reply.problems.extend(page.problems);

@@ -14,7 +14,7 @@ use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::status::status;
-use super::{Api, elsewhere, parse, proto, tasks, to_status, view};
+use super::{Api, deeds, elsewhere, parse, proto, tasks, to_status, view};
 
 #[tonic::async_trait]
 impl proto::api_server::Api for Api {
@@ -31,10 +31,10 @@ impl proto::api_server::Api for Api {
         let handle = self.handle()?;
         let changes = WatchStream::from_changes(handle.changes());
         let first = self.read_status(request.into_inner().freshness()).await?;
-        let runtime = self.runtime.clone();
+        let (runtime, ports) = (self.runtime.clone(), self.ports.clone());
         let replies = changes.then(move |_| {
-            let handle = handle.clone();
-            let replied = runtime.spawn(async move { status(&handle).await });
+            let (handle, ports) = (handle.clone(), ports.clone());
+            let replied = runtime.spawn(async move { status(&handle, &ports).await });
             async { replied.await.unwrap_or_else(|_| Err(Status::cancelled("the agent stops"))) }
         });
         Ok(Response::new(Box::pin(tokio_stream::once(Ok(first)).chain(replies))))
@@ -94,7 +94,11 @@ impl proto::api_server::Api for Api {
         let request = request.into_inner();
         self.await_fresh(request.freshness()).await?;
         let name = request.vm;
-        let instances = self.read(|state, _| view::explain(state, &name))?;
+        let mut instances = Vec::new();
+        // Each instance takes a look at every node, so entries are applied in between.
+        while self.read(|state, _| view::explain(state, &name, &mut instances))? {
+            tokio::task::yield_now().await;
+        }
         if instances.is_empty() {
             return Err(Status::not_found(format!("there is no VM {name:?}: see `blixard vm ls`")));
         }
@@ -256,6 +260,7 @@ impl proto::api_server::Api for Api {
     async fn backup(&self, request: Request<proto::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
         self.await_fresh(request.into_inner().freshness()).await?;
         let pieces = self.handle()?.backup().await.map_err(|error| to_status(&error))?;
+        self.note(deeds::of_cluster("back up the cluster"));
         let pieces = ReceiverStream::new(pieces)
             .map(|piece| piece.map(|bytes| proto::BackupPiece { bytes }).map_err(Status::internal));
         Ok(Response::new(Box::pin(pieces)))
@@ -282,6 +287,7 @@ impl proto::api_server::Api for Api {
         }
         let node = handle.transfer(to).await.map_err(Status::failed_precondition)?;
         let leader = self.read(|state, _| state.nodes().get(&node).map(|member| member.name.to_string()))?;
+        self.note(deeds::of_cluster("change the leader"));
         Ok(Response::new(proto::TransferLeaderReply { leader: leader.unwrap_or_default() }))
     }
 
@@ -367,6 +373,7 @@ impl proto::api_server::Api for Api {
     ) -> Result<Response<proto::LoginKeyReply>, Status> {
         let unit = self.unit_here(&request.into_inner().instance)?;
         let private_key = self.instances()?.login(&unit.instance).map_err(Status::failed_precondition)?;
+        self.note(deeds::of_instance("take the key to log in to", &unit.instance));
         Ok(Response::new(proto::LoginKeyReply { private_key }))
     }
 
@@ -383,7 +390,9 @@ impl proto::api_server::Api for Api {
         if paused && stops {
             return Err(Status::failed_precondition(format!("{instance} is being stopped")));
         }
+        let deed = deeds::of_instance(if paused { "pause" } else { "resume" }, &unit.instance);
         self.instances()?.pause(unit, paused).await.map_err(Status::failed_precondition)?;
+        self.note(deed);
         Ok(Response::new(proto::SetInstancePausedReply {}))
     }
 
@@ -397,6 +406,41 @@ impl proto::api_server::Api for Api {
     async fn measure(&self, request: Request<proto::MeasureRequest>) -> Result<Response<proto::MeasureReply>, Status> {
         let Usage { memory_bytes, processor_ns, .. } = self.usage(&request.into_inner().instance).await?;
         Ok(Response::new(proto::MeasureReply { memory_bytes, processor_ns }))
+    }
+
+    async fn add_user(&self, request: Request<proto::AddUserRequest>) -> Result<Response<proto::AddUserReply>, Status> {
+        self.enter_user(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_users(
+        &self,
+        request: Request<proto::ListUsersRequest>,
+    ) -> Result<Response<proto::ListUsersReply>, Status> {
+        self.users(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn remove_user(
+        &self,
+        request: Request<proto::RemoveUserRequest>,
+    ) -> Result<Response<proto::RemoveUserReply>, Status> {
+        self.forget_user(&request.into_inner().name).await.map(Response::new)
+    }
+
+    async fn identify(&self, request: Request<proto::IdentifyRequest>) -> Result<Response<proto::User>, Status> {
+        self.find_user(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn foresee_loss(
+        &self,
+        request: Request<proto::ForeseeLossRequest>,
+    ) -> Result<Response<proto::ForeseeLossReply>, Status> {
+        self.losses(&request.into_inner().node).await.map(Response::new)
+    }
+
+    type ExamineStream = Pin<Box<dyn Stream<Item = Result<proto::Examination, Status>> + Send>>;
+
+    async fn examine(&self, _: Request<proto::ExamineRequest>) -> Result<Response<Self::ExamineStream>, Status> {
+        Ok(Response::new(Box::pin(self.examination()?)))
     }
 }
 

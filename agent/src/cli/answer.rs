@@ -8,11 +8,13 @@ use serde_json::Value;
 use super::ask::{AskError, Asked, print, write_out};
 use crate::api::proto::Freshness;
 
+pub const SOCKET: &str = "/run/blixard/api.sock";
+
 /// Where the agent of this host listens.
 #[derive(Args, Debug, Clone)]
 pub struct Socket {
     /// Socket of this host's agent
-    #[arg(long, value_name = "PATH", default_value = "/run/blixard/api.sock")]
+    #[arg(long, value_name = "PATH", default_value = SOCKET)]
     pub socket: PathBuf,
 }
 

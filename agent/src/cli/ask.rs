@@ -10,7 +10,7 @@ use blixard_core::manifest::{MAX_BYTES, Manifest, ManifestError, unmarked};
 use tokio_stream::StreamExt as _;
 
 use super::backup::BackupError;
-use super::client::{ConnectError, connect};
+use super::client::{ConnectError, Route, connect};
 use super::show::{self, Look};
 use super::volume::{AdoptError, ImportError, NotHere, RestoreError};
 use super::{Reading, json, table};
@@ -18,6 +18,7 @@ use crate::agent::recovery::RecoveryError;
 use crate::api::proto;
 use crate::config::ConfigError;
 use crate::fence::{self, FenceError};
+use crate::identity::user::UserError;
 
 /// The errors of a verb.
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +35,10 @@ pub enum AskError {
     Manifest { path: PathBuf, source: ManifestError },
     #[error("{}", refusal(.0))]
     Refused(tonic::Status),
-    #[error("the agent at {path} has stopped: see `journalctl -u blixard`, or start it with `systemctl start blixard`")]
+    #[error(
+        "the agent at {} has stopped: see `journalctl -u blixard`, or start it with `systemctl start blixard`",
+        Route::place(path)
+    )]
     Ended { path: PathBuf },
     #[error("there is no {kind} {name:?}: see `blixard {kind} ls`")]
     Unknown { kind: &'static str, name: String },
@@ -62,6 +66,18 @@ pub enum AskError {
     Fence(FenceError),
     #[error(transparent)]
     EndFence(fence::AskError),
+    #[error(transparent)]
+    User(UserError),
+    #[error("cannot write {path}, so no user was added: name a new file with --out")]
+    WriteIdentity { path: PathBuf, source: std::io::Error },
+    #[error(
+        "this command works on the files of the host that it runs on: run it there, without --host or BLIXARD_HOST"
+    )]
+    OnlyHere,
+    #[error("the agent at {agent} serves no page: it is of an earlier release, or has stopped; see `blixard status`")]
+    NoPage { agent: String },
+    #[error("cannot listen for the browser: choose another --port")]
+    Listen(#[source] std::io::Error),
     #[error("cannot read what was typed")]
     Confirm(#[source] std::io::Error),
     #[error("nothing was changed: to go on, type {cluster} when asked, or add --confirm {cluster}")]
@@ -107,6 +123,9 @@ fn has_ended(status: &tonic::Status) -> bool {
 fn refusal(status: &tonic::Status) -> &str {
     if has_ended(status) {
         return "the agent ended before it answered, so it is unknown whether anything was changed: see `blixard status` first";
+    }
+    if status.code() == tonic::Code::Unimplemented && status.message().is_empty() {
+        return "the agent is of an earlier release, and doesn't know this command: upgrade it";
     }
     status.message()
 }

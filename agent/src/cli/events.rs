@@ -47,6 +47,7 @@ struct Event<'a> {
     vm: Option<&'a str>,
     node: Option<&'a str>,
     reason: Option<&'a str>,
+    person: Option<&'a str>,
 }
 
 /// Prints events. With `--follow` it reads on from the last one, whichever agent answers next.
@@ -72,6 +73,7 @@ async fn read(args: &EventsArgs, after: &mut u64, heard: &mut Option<Instant>) -
     let request = proto::EventsRequest {
         after: *after,
         follow: *follow,
+        newest: 0,
         vm: vm.clone().unwrap_or_default(),
         node: node.as_ref().map(ToString::to_string).unwrap_or_default(),
         freshness: reading.freshness().into(),
@@ -95,11 +97,12 @@ async fn read(args: &EventsArgs, after: &mut u64, heard: &mut Option<Instant>) -
 }
 
 fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
-    let proto::Event { number, index, at, kind, instance, node, reason, vm } = event;
+    let proto::Event { number, index, at, kind, instance, node, reason, vm, person } = event;
     if as_json {
         let some = |text| Some(text).filter(|text: &&str| !text.is_empty());
         let (instance, vm, node, reason) = (some(instance), some(vm), some(node), some(reason));
-        let event = Event { number: *number, index: *index, at: *at, kind, instance, vm, node, reason };
+        let event =
+            Event { number: *number, index: *index, at: *at, kind, instance, vm, node, reason, person: some(person) };
         return serde_json::to_string(&event).expect("an event has only text and numbers") + "\n";
     }
     let about = match (&**instance, &**node) {
@@ -113,8 +116,13 @@ fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
         "lost" | "ended" | "silent" | "fenced" | "dead" | "frozen" => Colour::Bad,
         _ => Colour::Waiting,
     };
-    let behind = if reason.is_empty() { String::new() } else { format!(": {reason}") };
-    format!("{}  {}  {about}{behind}\n", moment(*at), paint(&format!("{kind:<10}"), colour, coloured))
+    let said = match (&**person, &**reason) {
+        (_, "") => about,
+        ("", reason) => format!("{about}: {reason}"),
+        // An order names what it is about.
+        (_, order) => format!("by {order}"),
+    };
+    format!("{}  {}  {said}\n", moment(*at), paint(&format!("{kind:<10}"), colour, coloured))
 }
 
 /// Of a Unix time in milliseconds, the second in UTC.
@@ -133,7 +141,17 @@ mod tests {
     fn a_line_says_when_what_of_whom_and_why() {
         let event = |instance: &str, vm: &str, node: &str, reason: &str| {
             let [kind, instance, vm, node, reason] = ["placed", instance, vm, node, reason].map(str::to_owned);
-            proto::Event { number: 7, index: 9, at: 1_700_000_000_999, kind, instance, node, reason, vm }
+            proto::Event {
+                number: 7,
+                index: 9,
+                at: 1_700_000_000_999,
+                kind,
+                instance,
+                node,
+                reason,
+                vm,
+                person: String::new(),
+            }
         };
         let lines = [
             event("web-0", "", "beta", "it was nowhere"),
@@ -153,7 +171,7 @@ mod tests {
         assert_eq!(
             line(&lines[1], true, true),
             "{\"number\":7,\"index\":9,\"at\":1700000000999,\"kind\":\"placed\",\"instance\":null,\"vm\":null,\
-             \"node\":\"beta\",\"reason\":null}\n"
+             \"node\":\"beta\",\"reason\":null,\"person\":null}\n"
         );
     }
 }

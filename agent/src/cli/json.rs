@@ -369,7 +369,7 @@ struct Volumes {
 
 /// The volumes of all nodes.
 pub fn volumes(volumes: Vec<proto::Volumes>) -> String {
-    let of = |proto::Volumes { node, directory, instance, state, backed_up }| Volumes {
+    let of = |proto::Volumes { node, directory, instance, state, backed_up, .. }| Volumes {
         directory,
         instance,
         node,

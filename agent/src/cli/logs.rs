@@ -256,7 +256,7 @@ async fn watch_places(mut client: Client, vm: String, mut after: u64, news: mpsc
     let freshness = proto::Freshness::Stale.into();
     loop {
         let (vm, node) = (vm.clone(), String::new());
-        let request = proto::EventsRequest { after, follow: true, vm, node, freshness };
+        let request = proto::EventsRequest { after, follow: true, vm, node, freshness, newest: 0 };
         if let Ok(replies) = client.events(request).await {
             let mut replies = replies.into_inner();
             while let Ok(Some(reply)) = replies.message().await {

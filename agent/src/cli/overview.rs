@@ -9,10 +9,10 @@ use super::Cli;
 
 /// The commands for each purpose. Those that only units run are in no group.
 const GROUPS: [(&str, &[&str]); 5] = [
-    ("See what runs", &["status", "explain", "events", "logs", "console", "ssh", "top"]),
+    ("See what runs", &["status", "explain", "events", "logs", "console", "ssh", "top", "web", "doctor"]),
     ("Run VMs and tasks", &["vm", "volume", "task"]),
     ("Change what is declared", &["plan", "apply", "manifest"]),
-    ("Manage hosts and the cluster", &["node", "rollout", "token", "cluster", "backup", "restore"]),
+    ("Manage hosts and the cluster", &["node", "rollout", "token", "user", "cluster", "backup", "restore"]),
     ("Check files, run the agent", &["check-config", "check-manifest", "agent"]),
 ];
 

@@ -14,7 +14,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::Socket;
 use super::ask::{AskError, Asked};
-use super::client::connect;
+use super::client::{Route, connect};
 use super::console::{open, read_keys};
 use super::vm::only_instance;
 use crate::api::proto;
@@ -55,6 +55,9 @@ pub async fn ssh(args: &SshArgs) -> Asked {
         _ => None,
     };
     let mut ssh = Command::new("ssh");
+    if let Some(remote) = &Route::taken().remote {
+        ssh.env("BLIXARD_HOST", remote.address.as_str()).env("BLIXARD_IDENTITY", &remote.identity);
+    }
     // The hosts know each other, and whose guest this is. A guest without volumes has other keys after each start.
     ssh.args(["-o", &format!("ProxyCommand={way}"), "-o", "StrictHostKeyChecking=no"])
         .args(["-o", "UserKnownHostsFile=/dev/null", "-o", "LogLevel=ERROR"])

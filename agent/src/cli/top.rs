@@ -233,6 +233,8 @@ mod tests {
 
     fn answer(at: u64, busy: u64, received: u64) -> Look {
         let vm = |instance: &str, processor_ns| proto::InstanceUse {
+            read_bytes: None,
+            written_bytes: None,
             instance: instance.to_owned(),
             memory_bytes: Some(96 << 20),
             disk_bytes: Some(5 << 20),

@@ -61,7 +61,7 @@ impl Config {
             );
             return Err((self.tasks.user.span().start, "tasks.user", reason));
         }
-        Ok(())
+        self.validate_ports()
     }
 
     /// The fault of the credential by which this host joins, if it has one.

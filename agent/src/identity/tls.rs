@@ -285,26 +285,26 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
     PROVIDER.get_or_init(|| Arc::new(rustls::crypto::ring::default_provider())).clone()
 }
 
-fn client_builder() -> rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier> {
+pub(super) fn client_builder() -> rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier> {
     ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("the ring provider has TLS 1.3")
 }
 
-fn server_builder() -> rustls::ConfigBuilder<ServerConfig, rustls::WantsVerifier> {
+pub(super) fn server_builder() -> rustls::ConfigBuilder<ServerConfig, rustls::WantsVerifier> {
     ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("the ring provider has TLS 1.3")
 }
 
 /// HTTP/2 only; no name is sent; no session is resumed, so each connection checks its peer anew.
-fn finish_client(config: &mut ClientConfig) {
+pub(super) fn finish_client(config: &mut ClientConfig) {
     config.alpn_protocols = vec![b"h2".to_vec()];
     config.enable_sni = false;
     config.resumption = Resumption::disabled();
 }
 
-fn finish_server(mut config: ServerConfig, certificate: &[u8]) -> ServerSide {
+pub(super) fn finish_server(mut config: ServerConfig, certificate: &[u8]) -> ServerSide {
     config.alpn_protocols = vec![b"h2".to_vec()];
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use blixard_core::driver::{Message, Position};
+use blixard_core::lease::margin::Margins;
 use blixard_core::state::State;
 use blixard_core::types::{Level, NodeId, RaftId};
 use blixard_core::upgrade::{Agent, Outlook};
@@ -36,6 +37,7 @@ pub struct Handle {
     pub(super) agent: watch::Sender<Agent>,
     pub(super) outlook: watch::Sender<Option<Outlook>>,
     pub(super) straying: watch::Sender<Vec<NodeId>>,
+    margins: watch::Sender<Margins>,
     pub(super) transport: Arc<Transport>,
     pub(super) directory: watch::Receiver<Arc<Directory>>,
     pub(super) client: Arc<Client>,
@@ -67,6 +69,7 @@ impl Handle {
             agent: news.agent.clone(),
             outlook: news.outlook.clone(),
             straying: news.straying.clone(),
+            margins: watch::Sender::default(),
             transport: common.transport.clone(),
             directory: common.directory.subscribe(),
             client: Arc::new(Client::new(common.client)),
@@ -96,6 +99,15 @@ impl Handle {
     /// The certificate that this node shows.
     pub fn certificate(&self) -> Option<Certificate> {
         self.transport.certificate()
+    }
+
+    /// The margins of this node's lease, which its keeper notes.
+    pub fn margins(&self) -> &watch::Sender<Margins> {
+        &self.margins
+    }
+
+    pub fn transport(&self) -> &Transport {
+        &self.transport
     }
 
     /// Reads the state of this node. Nothing is applied meanwhile, and `read` must not read again.

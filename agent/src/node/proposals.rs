@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use blixard_core::command::{self, Answer, Command, Entry, Reply, Request};
+use blixard_core::command::{self, Answer, Command, Deed, Entry, Reply, Request, TraceParent};
 use blixard_core::format;
 use blixard_core::state::WINDOW;
 use blixard_core::types::{ClientId, RaftId, Timestamp};
@@ -60,9 +60,23 @@ impl Handle {
     /// # Errors
     /// Within [`PATIENCE`], always. Only `OutcomeUnknown` leaves open whether the command took effect.
     pub async fn propose(&self, command: Command) -> Result<Answer, ProposeError> {
+        self.propose_for(command, None, None).await
+    }
+
+    /// The same for a person, whose deed is in the events if the command is carried out.
+    ///
+    /// # Errors
+    /// As [`Self::propose`].
+    pub async fn propose_for(
+        &self,
+        command: Command,
+        deed: Option<Deed>,
+        trace: Option<TraceParent>,
+    ) -> Result<Answer, ProposeError> {
         let deadline = Instant::now() + PATIENCE;
-        let asked = self.client.ask(self.applied.load(Ordering::Relaxed));
-        let encoded = encode(&command, asked.request);
+        let mut asked = self.client.ask(self.applied.load(Ordering::Relaxed));
+        (asked.request.deed, asked.request.trace) = (deed.map(Box::new), trace);
+        let encoded = encode(&command, asked.request.clone());
         if encoded.len() > command::MAX_BYTES {
             return Err(ProposeError::TooLarge { bytes: encoded.len() });
         }
@@ -71,7 +85,7 @@ impl Handle {
         let mut may_be_done = false;
         loop {
             let leader = *leaders.borrow_and_update();
-            let attempt = match self.propose_here(command.clone(), Some(asked.request), deadline).await {
+            let attempt = match self.propose_here(command.clone(), Some(asked.request.clone()), deadline).await {
                 Ok(Err(Attempt::NotLeader(Some(leader)))) => self.forward(leader, &encoded, deadline).await,
                 Ok(attempt) => attempt,
                 // That nothing comes of this attempt says nothing of those before it.
@@ -207,10 +221,7 @@ impl Client {
         let sequence = open.last;
         open.waiting.insert(sequence);
         let answered = *open.waiting.first().expect("it was put there just now");
-        Asked {
-            client: self,
-            request: Request { client: self.id, sequence, answered, until: applied.saturating_add(WINDOW) },
-        }
+        Asked { client: self, request: Request::new(self.id, sequence, answered, applied.saturating_add(WINDOW)) }
     }
 }
 

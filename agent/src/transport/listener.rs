@@ -70,6 +70,9 @@ pub struct Caller {
 }
 
 /// Opens the port. `[::]` is every address of the host, so those of IPv4 where its kernel has no IPv6.
+///
+/// # Errors
+/// The operating system's.
 pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let bound = TcpListener::bind(address).await;
     match &bound {

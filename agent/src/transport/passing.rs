@@ -13,7 +13,7 @@ use crate::error_chain;
 /// The common beginning of both kinds of paths below.
 pub(super) const API_PATHS: &str = "/blixard.api.v1.";
 /// Paths of the local API's calls.
-const API: &str = "/blixard.api.v1.Api/";
+pub const API: &str = "/blixard.api.v1.Api/";
 /// Paths of the same calls for a host that has to answer itself and must not pass them on. Agents that don't know these
 /// paths say so.
 const HOST: &str = "/blixard.api.v1.Host/";

@@ -59,6 +59,11 @@ impl Transport {
         Some(Certificate { expires, left, fault: self.shared.certificate_fault.borrow().clone() })
     }
 
+    /// The identity that this node shows; nothing before it is a member.
+    pub fn identity(&self) -> Option<std::sync::Arc<NodeIdentity>> {
+        self.shared.identity.borrow().clone()
+    }
+
     /// Notes why this node's certificate can't be renewed, or that nothing is wrong with it.
     pub fn set_certificate_fault(&self, fault: Option<String>) {
         self.shared.certificate_fault.send_replace(fault);

@@ -194,7 +194,8 @@ impl Drop for Place {
     }
 }
 
-fn origin_of(remote: IpAddr) -> IpAddr {
+/// The address by which a remote one is counted: for IPv6 that of its network.
+pub fn origin_of(remote: IpAddr) -> IpAddr {
     match remote.to_canonical() {
         IpAddr::V6(address) => {
             let network = u128::from(address) & (u128::MAX << 64);

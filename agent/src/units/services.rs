@@ -12,7 +12,7 @@ use zbus::{OwnedObjectPath, Variant};
 
 use super::bus::{Bus, BusError, Job};
 use super::observe::{self, SERVICE_INTERFACE};
-use super::{STOP_PREFIX, UNIT_INTERFACE, UnitsError};
+use super::{STOP_PREFIX, UNIT_INTERFACE, UnitsError, counters};
 
 /// How long tidying up after a task may take before its record is read.
 const MAX_SETTLE: Duration = Duration::from_secs(10);
@@ -150,16 +150,14 @@ impl Services {
         sent.map_err(|source| UnitsError::Signal { unit: unit.to_owned(), source })
     }
 
-    /// Memory that a unit has in use, and processor time since its last start.
+    /// Memory that a unit has in use, and its processor time and traffic with disks since its last start.
     pub async fn usage(&self, unit: &str) -> Result<Usage, BusError> {
-        // Systemd still reports the processor time of the last run for a unit that is over.
-        let is_over = self.phase(unit).await? == UnitPhase::Inactive;
-        let Some(path) = self.find(unit).await?.filter(|_| !is_over) else { return Ok(Usage::default()) };
-        let (memory, processor) = tokio::try_join!(
+        let Some(path) = self.find(unit).await? else { return Ok(Usage::default()) };
+        let (memory, group) = tokio::try_join!(
             self.bus.property(&path, SERVICE_INTERFACE, "MemoryCurrent"),
-            self.bus.property(&path, SERVICE_INTERFACE, "CPUUsageNSec"),
+            self.bus.property(&path, SERVICE_INTERFACE, "ControlGroup"),
         )?;
-        Ok(Usage { memory_bytes: measured(&memory), processor_ns: measured(&processor), ..Usage::default() })
+        Ok(Usage { memory_bytes: measured(&memory), ..counters::of(<&str>::try_from(&*group).unwrap_or_default()) })
     }
 
     async fn phase(&self, unit: &str) -> Result<UnitPhase, BusError> {

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{TaskPhase, TaskReport};
+use blixard_core::command::{TaskPhase, TaskReport, TraceParent};
 use blixard_core::reconcile::{self, Reason, UnitAction, UnitChange};
 use blixard_core::types::{Generation, InstanceId, StorePath, TaskId};
 use blixard_core::unit::{Observed, UnitPhase, VmUnit};
 use tokio::sync::oneshot;
 
+use crate::telemetry::traces::Span;
 use crate::units::{Units, UnitsError};
 
 /// A change that failed is tried again after this long.
@@ -200,18 +201,23 @@ impl Attempt {
         matches!(&self.work, Work::Change(actions, _) if actions.first().is_some_and(|action| action.change.is_stop()))
     }
 
-    /// Makes the attempt.
-    pub async fn make<U: Units>(self, units: &U) -> (String, Outcome) {
+    /// The instance that it is about, unless that is a task.
+    pub fn instance(&self) -> Option<InstanceId> {
+        self.name.parse().ok()
+    }
+
+    /// Makes the attempt, as a part of this trace.
+    pub async fn make<U: Units>(self, units: &U, trace: Option<TraceParent>) -> (String, Outcome) {
         let Self { name, work } = self;
         let outcome = match work {
             Work::Prepare(unit, change, dropped) => tokio::select! {
-                prepared = units.prepare(&unit) => match prepared {
+                prepared = traced(trace, "prepare", &name, units.prepare(&unit)) => match prepared {
                     Ok(()) => Outcome::Prepared(unit.runner),
                     Err(error) => failed(&name, *change, &error),
                 },
                 _ = dropped => Outcome::GivenUp,
             },
-            Work::Change(actions, dropped) => perform(&name, actions, dropped, units).await,
+            Work::Change(actions, dropped) => perform(&name, actions, dropped, units, trace).await,
         };
         (name, outcome)
     }
@@ -222,6 +228,7 @@ async fn perform<U: Units>(
     actions: Vec<UnitAction>,
     mut dropped: oneshot::Receiver<()>,
     units: &U,
+    trace: Option<TraceParent>,
 ) -> Outcome {
     for action in actions {
         let is_last = started(std::slice::from_ref(&action)).is_some();
@@ -230,7 +237,7 @@ async fn perform<U: Units>(
         let performed = tokio::select! {
             biased;
             _ = &mut dropped, if is_last => return Outcome::Changed,
-            performed = units.perform(&change) => performed,
+            performed = traced(trace, change.verb(), name, units.perform(&change)) => performed,
         };
         match (performed, change) {
             (Ok(()), _) => {}
@@ -247,6 +254,22 @@ async fn perform<U: Units>(
         }
     }
     Outcome::Changed
+}
+
+/// Does some work on a unit, in a span of its own where there is a trace.
+async fn traced(
+    trace: Option<TraceParent>,
+    verb: &str,
+    name: &str,
+    work: impl Future<Output = Result<(), UnitsError>>,
+) -> Result<(), UnitsError> {
+    let span =
+        trace.and_then(|_| Some(Span::begin(format_args!("{verb} unit"), trace)?.with("blixard.instance", name)));
+    let done = work.await;
+    if let (Some(span), Err(error)) = (span, &done) {
+        span.fail(&crate::error_chain(error));
+    }
+    done
 }
 
 fn failed(name: &str, change: UnitChange, error: &UnitsError) -> Outcome {

@@ -133,7 +133,13 @@ impl Keeper {
                 tracing::info!(%epoch, "this node's fence is armed");
                 Ok(Duration::ZERO)
             }
-            Step::Renew { epoch, terms } => self.renew(epoch, terms).await,
+            Step::Renew { epoch, terms } => {
+                let renewed = self.renew(epoch, terms).await;
+                if let Stage::Armed { deadline: Some(deadline), .. } = status.stage {
+                    self.handle.margins().send_modify(|margins| margins.note(boot_time::now(), deadline, terms));
+                }
+                renewed
+            }
         }
     }
 
@@ -166,7 +172,7 @@ impl Keeper {
 
 /// The reason why a step failed.
 #[derive(Debug, thiserror::Error)]
-enum StepError {
+pub(crate) enum StepError {
     #[error("cannot keep this node's lease")]
     Ask(#[source] AskError),
     #[error("this host's fence can't be armed")]
@@ -209,7 +215,7 @@ async fn status(run_dir: &Path) -> Result<Status, StepError> {
 }
 
 /// The newest level that this host's fence understands.
-async fn level(run_dir: &Path) -> Result<Level, StepError> {
+pub(crate) async fn level(run_dir: &Path) -> Result<Level, StepError> {
     match ask_fence(run_dir, Request::Level).await.map_err(StepError::Ask)? {
         fence::Reply::Level(level) => Ok(level),
         _ => Ok(Level::OLDEST),

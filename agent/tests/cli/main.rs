@@ -13,6 +13,7 @@ mod manual;
 mod page;
 mod promise;
 mod switching;
+mod users;
 mod vm;
 
 use std::path::Path;
@@ -20,7 +21,10 @@ use std::process::{Command, Output, Stdio};
 
 fn blixard() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_blixard"));
-    command.stdin(Stdio::null()).env_remove("NO_COLOR");
+    command.stdin(Stdio::null());
+    for variable in ["NO_COLOR", "SUDO_USER", "BLIXARD_HOST", "BLIXARD_IDENTITY", "BLIXARD_TRACES"] {
+        command.env_remove(variable);
+    }
     command
 }
 

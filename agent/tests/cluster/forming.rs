@@ -1,8 +1,7 @@
 //! Blank hosts become a cluster.
 
 use blixard::api::proto;
-use blixard::api::proto::api_client::ApiClient;
-use tonic::transport::Channel;
+use blixard::cli::Client;
 
 use super::support::{Host, manifest, manifest_of};
 use super::{PATIENCE, apply, cluster, leader, no_vm_runs_twice, node, sees_running, sees_whole, start};
@@ -68,7 +67,7 @@ async fn a_proposal_on_any_node_is_answered_with_its_outcome() {
         }
         // So is what comes of going back, which only the state knows.
         let mut client = agent.client().await;
-        let back = async |client: &mut ApiClient<Channel>| {
+        let back = async |client: &mut Client| {
             let request = proto::RollBackManifestRequest { from: "a test".to_owned() };
             client.roll_back_manifest(request).await.unwrap().into_inner().hash
         };

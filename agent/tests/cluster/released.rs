@@ -138,7 +138,7 @@ fn a_refusal_keeps_the_words_of_its_feature_level() {
         ),
     ];
     for (sequence, (command, words)) in (1..).zip(refused) {
-        let request = Request { client: ClientId(7), sequence, answered: 1, until: u64::MAX };
+        let request = Request::new(ClientId(7), sequence, 1, u64::MAX);
         let entry = Entry { at: Timestamp(1_800_000_000_000), decided_in: None, request: Some(request), command };
         let answer = state.apply(position.index + sequence, Term(9), &entry).answer;
         assert_eq!(answer.reply, Reply::Refused(words.to_owned()));

@@ -78,7 +78,7 @@ impl Writers {
                 channels: members.iter().map(|member| connect(member.address, tls.clone())).collect(),
                 sockets: members.iter().map(|member| member.dir.join("run/api.sock")).collect(),
                 at: 0,
-                request: Request { client, sequence: 0, answered: 1, until: WINDOW },
+                request: Request::new(client, 0, 1, WINDOW),
                 last: 0,
                 there: VecDeque::new(),
                 shared: shared.clone(),
@@ -147,7 +147,7 @@ impl Writer {
     async fn write(&mut self, command: &Command) -> Answer {
         let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
         loop {
-            let seen = match forward(&self.channels[self.at], encode(self.request, command.clone())).await {
+            let seen = match forward(&self.channels[self.at], encode(self.request.clone(), command.clone())).await {
                 // These clients give no reason for that.
                 Ok(answer) => return answer.unwrap_or_else(|why| panic!("a write was refused: {why}")),
                 Err(seen) => seen,

@@ -8,18 +8,17 @@ use std::time::{Duration, Instant};
 
 use blixard::agent::{AgentError, Told, Traits};
 use blixard::api::proto;
-use blixard::api::proto::api_client::ApiClient;
+use blixard::cli::Client;
 use blixard::config::Config;
 use blixard::log::LogError;
 use blixard::store::StoreError;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tonic::transport::Channel;
 
 mod address;
 mod units;
 
-use address::free_address;
+pub use address::free_address;
 pub use units::FakeUnits;
 
 /// Longest that anything is waited for: far more than it takes, for a machine with much else to do.
@@ -58,6 +57,8 @@ pub struct Host {
     pub authority: bool,
     /// `cluster.raise_level_after_seconds`
     pub level_after: u32,
+    /// Further tables of the configuration.
+    pub tables: String,
     pub traits: Traits,
     pub units: FakeUnits,
 }
@@ -82,6 +83,7 @@ impl Host {
             cpus: 4,
             authority: false,
             level_after: 0,
+            tables: String::new(),
             traits: Traits::default(),
             units: FakeUnits::default(),
         })
@@ -99,7 +101,7 @@ impl Host {
     /// Written to its place, too.
     pub fn config(&self) -> Config {
         let dir = self.dir.path().display();
-        let Self { name, address, servers, zone, role, cpus, authority, level_after, .. } = self;
+        let Self { name, address, servers, zone, role, cpus, authority, level_after, tables, .. } = self;
         let is_listed = servers.iter().any(|server| server.starts_with(&format!("{name}@")));
         let reached = if is_listed { String::new() } else { format!("address = \"{address}\"\n") };
         let carried = if self.manifest().exists() {
@@ -126,7 +128,7 @@ impl Host {
              role = \"{role}\"\n{reached}{of_node}labels = {{ zone = \"{zone}\" }}\n\
              [cluster]\nservers = {servers:?}\nraise_level_after_seconds = {level_after}\n{of_cluster}{next}\
              [resources]\ncpus = {cpus}\nmemory_mib = 4096\ndisk_mib = 2048\nhypervisors = [\"qemu\"]\n\
-             reserve = {{ memory_mib = 96, disk_mib = 48 }}\n{carried}"
+             reserve = {{ memory_mib = 96, disk_mib = 48 }}\n{carried}{tables}"
         );
         let path = self.dir.path().join("config.toml");
         std::fs::write(&path, text).unwrap();
@@ -208,7 +210,7 @@ impl Deref for Agent {
 
 impl Api {
     /// A client of its API socket, as soon as that is there.
-    pub async fn client(&self) -> ApiClient<Channel> {
+    pub async fn client(&self) -> Client {
         wait_for("the API socket", async || {
             blixard::cli::connect(&self.socket).await.map_err(|error| blixard::error_chain(&error))
         })

@@ -58,6 +58,9 @@ fn read(folder: &Path, path: &str, sources: &mut Vec<Source>) {
             read(&entry.path(), &format!("{path}{name}/"), sources);
         } else if let Ok(text) = std::fs::read_to_string(entry.path()) {
             sources.push(Source::new(format!("{path}{name}"), text));
+        } else {
+            // A picture has no text, and links lead to it.
+            sources.push(Source::new(format!("{path}{name}"), ""));
         }
     }
 }

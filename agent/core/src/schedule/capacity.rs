@@ -50,6 +50,12 @@ impl Capacity {
         }
     }
 
+    pub(super) fn give_back(&mut self, node: NodeId, taken: Resources) {
+        if let Some(free) = self.free.get_mut(&node) {
+            *free = free.checked_add(taken).expect("it was taken from there");
+        }
+    }
+
     /// The change that `spec` asks of a placement; nothing if the placement is as declared.
     #[must_use]
     pub fn change(&self, state: &State, id: &InstanceId, placement: &Placement, spec: &VmSpec) -> Option<Change> {

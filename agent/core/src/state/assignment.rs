@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::rows::{Dirty, RowError, Table};
-use super::{Change, Counters, State};
+use super::rows::{Dirty, RowError};
+use super::{Change, Counters, State, Table};
 use crate::format::{self, Unreadable};
 use crate::types::{Need, NodeId, RaftId};
 
@@ -45,6 +45,7 @@ impl State {
             nodes: self.servers().map(|(id, _)| *id).chain([node]).collect(),
             instances: self.placed_on(node).cloned().collect(),
             files: self.placed_on(node).filter(|id| self.files.contains_key(*id)).cloned().collect(),
+            traces: self.placed_on(node).filter(|id| self.traces.contains_key(*id)).cloned().collect(),
             tasks: self.tasks_on(node).collect(),
             leases: BTreeSet::from([node]),
             directories: self.directories.get_key_value(&node).map(|(node, _)| *node).into_iter().collect(),

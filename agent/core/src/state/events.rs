@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::State;
 use super::packed::Packed;
+use crate::command::Entry;
 use crate::types::{InstanceId, NodeId, Timestamp};
 
 mod happening;
@@ -91,6 +92,11 @@ impl State {
         self.events.kept.keys().next().copied()
     }
 
+    /// The number of the newest event; 0 before the first.
+    pub fn newest_event(&self) -> u64 {
+        self.events.kept.keys().next_back().copied().unwrap_or_default()
+    }
+
     /// The reason for a placement: how the instance left the node where it was before.
     pub(super) fn placed_because(&self, id: &InstanceId) -> PlacedBecause {
         let departure = self.events.departures.get(id).and_then(|number| self.events.row(*number));
@@ -116,6 +122,13 @@ impl State {
 
     pub(super) fn happened(&mut self, what: OfCluster) {
         self.dirty.happened.push(Happening::Cluster(what));
+    }
+
+    /// Notes the person who has asked for an entry, ahead of the events that come of it.
+    pub(super) fn note_deed(&mut self, entry: &Entry) {
+        if let Some(deed) = entry.request.as_ref().and_then(|request| request.deed.clone()) {
+            self.dirty.happened.insert(0, Happening::Asked(deed));
+        }
     }
 
     /// Numbers and keeps the events that were noted since the last call.

@@ -3,142 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
 use super::events::{Event, Events, Happening};
 use super::packed::Packed;
 use super::vms::{Head, RunnerKey};
-use super::{
-    HeadRecord, HeldManifest, Instance, Lease, Node, Rollout, State, Task, Token, Vm, WorkerStatus, rollouts, volumes,
-};
+use super::{HeadRecord, HeldManifest, Instance, Lease, Node, Rollout, State, Table, Task, Token, Vm, WorkerStatus};
 use crate::command::Worker;
 use crate::format::{self, Unreadable};
-use crate::types::{InstanceId, Level, NodeId, TaskId, TaskName, TokenId, VmName};
-
-/// A kind of row. The names are those of the store's tables.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum Table {
-    /// One row, with an empty key.
-    Cluster,
-    /// One row, with an empty key.
-    Counters,
-    Nodes,
-    Workers,
-    WorkerStatus,
-    Vms,
-    /// An instance that was never placed has no row: it follows from its VM.
-    Placements,
-    Tasks,
-    Manifests,
-    Held,
-    /// One row, with an empty key.
-    Check,
-    /// One row, with an empty key: the outcomes that clients may ask for again. It changes with every request, so it
-    /// isn't among an entry's changes: [`State::sessions_row`] gives it.
-    Sessions,
-    Tokens,
-    Leases,
-    /// Events, by their numbers.
-    Events,
-    Kept,
-    Directories,
-    Rollouts,
-    Earlier,
-    /// One row, with an empty key.
-    Reboots,
-    /// The last occasions of scheduled tasks, by their names.
-    Occasions,
-    /// The files that guests have saved.
-    Files,
-    #[cfg(feature = "next-level")]
-    Greetings,
-}
-
-impl Table {
-    pub const ALL: [Self; if cfg!(feature = "next-level") { 23 } else { 22 }] = [
-        Self::Cluster,
-        Self::Counters,
-        Self::Nodes,
-        Self::Workers,
-        Self::WorkerStatus,
-        Self::Vms,
-        Self::Placements,
-        Self::Tasks,
-        Self::Manifests,
-        Self::Held,
-        Self::Check,
-        Self::Sessions,
-        Self::Tokens,
-        Self::Leases,
-        Self::Events,
-        Self::Kept,
-        Self::Directories,
-        Self::Rollouts,
-        Self::Earlier,
-        Self::Reboots,
-        Self::Occasions,
-        Self::Files,
-        #[cfg(feature = "next-level")]
-        Self::Greetings,
-    ];
-
-    /// The level from which it has rows.
-    pub const fn since(self) -> Level {
-        match self {
-            Self::Cluster
-            | Self::Counters
-            | Self::Nodes
-            | Self::Workers
-            | Self::WorkerStatus
-            | Self::Vms
-            | Self::Placements
-            | Self::Tasks
-            | Self::Manifests
-            | Self::Held
-            | Self::Check
-            | Self::Sessions
-            | Self::Tokens
-            | Self::Leases
-            | Self::Events => Level::OLDEST,
-            Self::Kept | Self::Directories => volumes::SINCE,
-            Self::Rollouts | Self::Earlier | Self::Reboots => rollouts::SINCE,
-            Self::Occasions => Level(4),
-            Self::Files => Level(5),
-            #[cfg(feature = "next-level")]
-            Self::Greetings => Level(6),
-        }
-    }
-
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Cluster => "cluster",
-            Self::Counters => "counters",
-            Self::Nodes => "nodes",
-            Self::Workers => "workers",
-            Self::WorkerStatus => "worker_status",
-            Self::Vms => "vms",
-            Self::Placements => "placements",
-            Self::Tasks => "tasks",
-            Self::Manifests => "manifests",
-            Self::Held => "held",
-            Self::Check => "check",
-            Self::Sessions => "sessions",
-            Self::Tokens => "tokens",
-            Self::Leases => "leases",
-            Self::Events => "events",
-            Self::Kept => "kept",
-            Self::Directories => "directories",
-            Self::Rollouts => "rollouts",
-            Self::Earlier => "earlier",
-            Self::Reboots => "reboots",
-            Self::Occasions => "occasions",
-            Self::Files => "files",
-            #[cfg(feature = "next-level")]
-            Self::Greetings => "greetings",
-        }
-    }
-}
+use crate::types::{InstanceId, Level, NodeId, TaskId, TaskName, TokenId, UserName, VmName};
 
 /// One row to write, or to remove where there is no value.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -173,6 +47,8 @@ pub(super) struct Dirty {
     pub earlier: BTreeSet<VmName>,
     pub occasions: BTreeSet<TaskName>,
     pub files: BTreeSet<InstanceId>,
+    pub users: BTreeSet<UserName>,
+    pub traces: BTreeSet<InstanceId>,
     #[cfg(feature = "next-level")]
     pub greetings: BTreeSet<NodeId>,
     /// Events that have no number yet, in their order.
@@ -241,9 +117,7 @@ impl State {
         for event in dirty.events {
             put(Table::Events, number(event), self.events.row(event).map(Packed::bytes));
         }
-        for id in dirty.kept {
-            put(Table::Kept, text(&id), row(self.kept.get(&id)));
-        }
+        dirty.kept.iter().for_each(|id| put(Table::Kept, text(id), row(self.kept.get(id))));
         for id in dirty.directories {
             put(Table::Directories, number(id.0), row(self.directories.get(&id)));
         }
@@ -254,6 +128,8 @@ impl State {
         dirty.earlier.iter().for_each(|name| put(Table::Earlier, text(name), earlier(name)));
         dirty.occasions.iter().for_each(|name| put(Table::Occasions, text(name), row(self.occasions.get(name))));
         dirty.files.iter().for_each(|id| put(Table::Files, text(id), row(self.files.get(id))));
+        dirty.users.iter().for_each(|name| put(Table::Users, text(name), row(self.users.get(name))));
+        dirty.traces.iter().for_each(|id| put(Table::Traces, text(id), row(self.traces.get(id))));
         #[cfg(feature = "next-level")]
         for id in dirty.greetings {
             put(Table::Greetings, number(id.0), row(self.greetings.get(&id)));
@@ -285,6 +161,8 @@ impl State {
             earlier: self.earlier.keys().cloned().collect(),
             occasions: self.occasions.keys().cloned().collect(),
             files: self.files.keys().cloned().collect(),
+            users: self.users.keys().cloned().collect(),
+            traces: self.traces.keys().cloned().collect(),
             #[cfg(feature = "next-level")]
             greetings: self.greetings.keys().copied().collect(),
             happened: Vec::new(),
@@ -378,6 +256,8 @@ impl Loading {
             Table::Earlier => _ = self.state.earlier.insert(text_key(key)?, Packed::read(value)?),
             Table::Occasions => _ = self.state.occasions.insert(text_key(key)?, format::read_row(value)?),
             Table::Files => _ = self.state.files.insert(text_key(key)?, format::read_row(value)?),
+            Table::Users => _ = self.state.users.insert(text_key(key)?, format::read_row(value)?),
+            Table::Traces => _ = self.state.traces.insert(text_key(key)?, format::read_row(value)?),
             #[cfg(feature = "next-level")]
             Table::Greetings => _ = self.state.greetings.insert(node_key(key)?, format::read_row(value)?),
         }

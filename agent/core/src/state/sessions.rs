@@ -102,7 +102,7 @@ mod tests {
     const CLIENT: ClientId = ClientId(7);
 
     fn request(sequence: u64, answered: u64) -> Request {
-        Request { client: CLIENT, sequence, answered, until: 1000 + WINDOW }
+        Request::new(CLIENT, sequence, answered, 1000 + WINDOW)
     }
 
     fn reply(number: u64) -> Reply {
@@ -137,7 +137,7 @@ mod tests {
     fn a_client_that_is_forgotten_cannot_have_an_old_request_done_again() {
         let mut sessions = Sessions::default();
         sessions.record(1000, &request(1, 1), reply(1));
-        let other = Request { client: ClientId(8), sequence: 1, answered: 1, until: u64::MAX };
+        let other = Request::new(ClientId(8), 1, 1, u64::MAX);
         sessions.record(1000 + WINDOW, &other, reply(2));
         assert!(sessions.clients.contains_key(&CLIENT));
         sessions.record(1001 + WINDOW, &Request { sequence: 2, ..other }, reply(3));
@@ -162,11 +162,11 @@ mod tests {
     fn there_are_never_more_clients_than_the_limit_and_the_last_to_ask_stay() {
         let mut sessions = Sessions::default();
         for number in 1..=MAX_CLIENTS as u64 + 10 {
-            let request = Request { client: ClientId(number.into()), sequence: 1, answered: 1, until: WINDOW };
+            let request = Request::new(ClientId(number.into()), 1, 1, WINDOW);
             sessions.record(number, &request, reply(1));
         }
         assert_eq!((sessions.clients.len(), sessions.by_index.len()), (MAX_CLIENTS, MAX_CLIENTS));
-        let first = Request { client: ClientId(1), sequence: 1, answered: 1, until: WINDOW };
+        let first = Request::new(ClientId(1), 1, 1, WINDOW);
         assert_eq!(known(5000, &sessions, &first), Some((0, Reply::Expired)), "it was pushed out");
     }
 }

@@ -1,7 +1,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::command::{MAX_MESSAGE_CHARS, ManifestReply, Origin, Presence, TaskPhase, TaskSpec, VmReport};
+use crate::command::{
+    InstancePhase, MAX_MESSAGE_CHARS, ManifestReply, Origin, Presence, TaskPhase, TaskSpec, VmReport,
+};
 use crate::schedule::schedule;
 use crate::types::{Exit, StorePath};
 

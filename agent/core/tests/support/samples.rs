@@ -145,9 +145,12 @@ pub fn samples() -> Vec<Entry> {
     ];
     let others = of_members().into_iter().chain(of_failover()).chain(of_two_manifests());
     let mut samples: Vec<Entry> = commands.into_iter().chain(others).map(entry).collect();
-    let request = Request { client: ClientId(3), sequence: 2, answered: 1, until: 40 };
-    let asked =
-        samples.iter().skip(5).map(|entry| Entry { request: Some(request), ..entry.clone() }).collect::<Vec<_>>();
+    let request = Request::new(ClientId(3), 2, 1, 40);
+    let asked = samples
+        .iter()
+        .skip(5)
+        .map(|entry| Entry { request: Some(request.clone()), ..entry.clone() })
+        .collect::<Vec<_>>();
     samples.extend(asked);
     samples
 }

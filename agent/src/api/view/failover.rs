@@ -229,7 +229,9 @@ mod tests {
 
         /// Its state, and the reason.
         fn shown(&self) -> (String, String) {
-            let shown = super::super::explain(&self.0, "web").remove(0).instance.unwrap();
+            let mut all = Vec::new();
+            super::super::explain(&self.0, "web", &mut all);
+            let shown = all.remove(0).instance.unwrap();
             (shown.state, shown.reason)
         }
     }

@@ -42,14 +42,16 @@ pub fn page(state: &State, after: Option<&InstanceId>, may_go_on: impl Fn(usize)
     page
 }
 
-/// Every instance of the VM, or the one instance, of that name.
-pub fn explain(state: &State, name: &str) -> Vec<proto::Explained> {
+/// Adds the next few instances of the VM, or the one instance, of that name. Returns whether there may be more.
+pub fn explain(state: &State, name: &str, known: &mut Vec<proto::Explained>) -> bool {
+    const AT_ONCE: usize = 16;
+    let before = known.len();
     let capacity = Capacity::new(state);
     // One name can be both: `web-0` is the first instance of `web`, and may be a VM.
     let (vm, one) = (name.parse::<VmName>().ok(), name.parse::<InstanceId>().ok());
     let one = one.iter().filter_map(|id| state.instances().get_key_value(id));
     let named = one.chain(vm.iter().flat_map(|vm| state.instances_of(vm)));
-    let explained = named.map(|(id, inner)| {
+    let explained = named.skip(before).take(AT_ONCE).map(|(id, inner)| {
         let own = inner.placement.as_ref().map(|placement| placement.node);
         let verdicts = state.desired(id).map(|spec| capacity.explain(state, id, &spec)).unwrap_or_default();
         // The instance takes room on its own node, so the question makes no sense for that one.
@@ -65,7 +67,8 @@ pub fn explain(state: &State, name: &str) -> Vec<proto::Explained> {
         let failover = failover::explained(state, placement, state.declared(id).map(|vm| vm.spec).as_ref());
         proto::Explained { instance: Some(instance), verdicts, failover }
     });
-    explained.collect()
+    known.extend(explained);
+    known.len() == before + AT_ONCE
 }
 
 fn instance(state: &State, id: &InstanceId, inner: &Instance) -> proto::Instance {
@@ -174,10 +177,17 @@ fn explain_pending(
     instance.reason.clone_from(reason);
 }
 
+impl proto::Instance {
+    /// Whether it is to run, and doesn't.
+    pub fn is_down(&self) -> bool {
+        !matches!(self.state.as_str(), "running" | "stopped" | "paused")
+    }
+}
+
 fn problem_of(instance: &proto::Instance) -> Option<String> {
     let proto::Instance { name, state, reason, .. } = instance;
     match state.as_str() {
-        "running" | "stopped" | "paused" => None,
+        _ if !instance.is_down() => None,
         state if reason.is_empty() => Some(format!("{name} is {state}")),
         state => Some(format!("{name} is {state}: {reason}")),
     }

@@ -44,6 +44,7 @@ pub fn node(state: &State, standing: &Standing, id: NodeId, member: &Node) -> pr
         held: count(state.held_by(id)),
         lease: failover::lease(member).to_owned(),
         epoch: member.lease.epoch.0,
+        out_of_sync: state.check().is_some_and(|check| check.diverged.contains_key(&id)),
     }
 }
 

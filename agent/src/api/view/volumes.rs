@@ -13,6 +13,7 @@ pub fn volumes(state: &State) -> Vec<proto::Volumes> {
         instance: instance(&directory.name).to_owned(),
         state: word(state, node, directory).to_owned(),
         backed_up: directory.backed_up.0,
+        backup_due: directory.backup_due.0,
     });
     let mut shown: Vec<_> = shown.collect();
     shown.sort_by(|one, other| (&one.directory, &one.node).cmp(&(&other.directory, &other.node)));

@@ -79,17 +79,17 @@ fn flatten(name: &str, value: &Value, lines: &mut Vec<String>) {
 fn find(refusal: &dyn Fn(&str) -> String, below: &str, known: &mut Vec<String>) {
     let named = |line: String, what: &str| -> Vec<String> {
         let refusal = refusal(&line);
-        let names = refusal.split_once(&format!("unknown {what} `web`, expected ")).map_or("", |(_, names)| names);
+        let names = refusal.split_once(&format!("unknown {what} `wrong`, expected ")).map_or("", |(_, names)| names);
         names.lines().next().unwrap_or_default().split('`').skip(1).step_by(2).map(str::to_owned).collect()
     };
     // Below a map is any name, and the keys are below that.
     let maybe = [below.to_owned(), format!("{below}web.")];
     let keys = maybe
-        .map(|below| named(format!("{below}web = 1"), "field").into_iter().map(|key| below.clone() + &key).collect());
+        .map(|below| named(format!("{below}wrong = 1"), "field").into_iter().map(|key| below.clone() + &key).collect());
     for key in keys.into_iter().find(|keys: &Vec<_>| !keys.is_empty()).unwrap_or_default() {
         let count = known.len();
         find(refusal, &format!("{key}."), known);
-        known.extend(named(format!("{key} = \"web\""), "variant").iter().map(|value| format!("{key} = \"{value}\"")));
+        known.extend(named(format!("{key} = \"wrong\""), "variant").iter().map(|value| format!("{key} = \"{value}\"")));
         if known.len() == count {
             known.push(format!("{key} ="));
         }

@@ -150,9 +150,10 @@ let
   functions = concatMap (
     name:
     let
-      arguments = functionArgs flake.lib.${name};
+      isFile = builtins.isPath flake.lib.${name};
+      arguments = if isFile then { } else functionArgs flake.lib.${name};
     in
-    offer "lib.${name}" [ "function" ]
+    offer "lib.${name}" [ (if isFile then "file" else "function") ]
     ++ concatMap (
       argument:
       offer "lib.${name}.${argument}" (

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::Event;
+use crate::command::Deed;
 use crate::state::Renewal;
 use crate::types::{
     Availability, ClusterEpoch, Exit, Failover, Generation, Hash, InstanceId, Level, NodeEpoch, NodeName, VmName,
@@ -17,6 +18,7 @@ pub enum Happening {
     Node { node: NodeName, what: OfNode },
     Cluster(OfCluster),
     Rollout { vm: VmName, what: OfRollout },
+    Asked(Box<Deed>),
 }
 
 /// An event of an instance on a node.
@@ -204,6 +206,7 @@ impl Event {
                 OfRollout::Returning { .. } => "returning",
                 OfRollout::Returned => "returned",
             },
+            Happening::Asked(_) => "asked",
         }
     }
 
@@ -211,6 +214,7 @@ impl Event {
     pub fn instance(&self) -> Option<&InstanceId> {
         match &self.what {
             Happening::Instance { instance, .. } => Some(instance),
+            Happening::Asked(deed) => deed.instance.as_ref(),
             _ => None,
         }
     }
@@ -219,6 +223,7 @@ impl Event {
     pub fn vm(&self) -> Option<&VmName> {
         match &self.what {
             Happening::Rollout { vm, .. } => Some(vm),
+            Happening::Asked(deed) => deed.vm.as_ref(),
             _ => None,
         }
     }
@@ -227,7 +232,16 @@ impl Event {
     pub fn node(&self) -> Option<&NodeName> {
         match &self.what {
             Happening::Instance { node, .. } | Happening::Node { node, .. } => Some(node),
+            Happening::Asked(deed) => deed.node.as_ref(),
             Happening::Cluster(_) | Happening::Rollout { .. } => None,
+        }
+    }
+
+    /// The person who has given the order, if the event is one.
+    pub fn person(&self) -> Option<&str> {
+        match &self.what {
+            Happening::Asked(deed) => Some(&deed.person),
+            _ => None,
         }
     }
 
@@ -238,6 +252,7 @@ impl Event {
             Happening::Node { what, .. } => what.reason(),
             Happening::Cluster(what) => what.reason(),
             Happening::Rollout { what, .. } => what.reason().to_owned(),
+            Happening::Asked(deed) => format!("{}: {}", deed.person, deed.words),
         }
     }
 }

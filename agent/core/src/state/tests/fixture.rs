@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::super::*;
 use super::{index, vms};
-use crate::command::{Origin, VmReport};
+use crate::command::{InstancePhase, Origin, VmReport};
 use crate::manifest::Manifest;
 use crate::schedule::schedule;
 use crate::types::{Failover, Hypervisor, NodeRole, Nonce, RaftId};
@@ -124,7 +124,7 @@ impl Fixture {
         the_rows_are_the_state(self);
     }
 
-    fn keep(&mut self, changes: Vec<Change>) {
+    pub fn keep(&mut self, changes: Vec<Change>) {
         for change in changes {
             let key = (change.table, change.key);
             match change.value {

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use super::*;
-use crate::command::{TaskPhase, TaskSpec};
+use crate::command::{InstancePhase, TaskPhase, TaskSpec};
 use crate::types::Priority;
 
 pub fn what_is_used_is_the_sum_of_what_is_placed(state: &State) {

@@ -8,7 +8,7 @@ use crate::types::ClientId;
 fn a_request_that_comes_twice_is_carried_out_once_and_gets_one_answer() {
     let mut fixture = Fixture::of_nodes(1);
     let spec = TaskSpec::new(vec!["true".to_owned()], Resources { cpus: 1, memory_mib: 1, disk_mib: 0 });
-    let request = Request { client: ClientId(1), sequence: 1, answered: 1, until: 1_000 };
+    let request = Request::new(ClientId(1), 1, 1, 1_000);
     let entry = Entry { at: Timestamp(1), decided_in: None, request: Some(request), command: Command::RunTask(spec) };
     let first = fixture.state.apply(100, TERM, &entry);
     assert_eq!(first.answer, Answer { index: 100, reply: Reply::Task(TaskId(1)) });

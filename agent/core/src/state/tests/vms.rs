@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::command::InstancePhase;
 
 pub fn what_is_not_to_run_is_nowhere_or_going(state: &State) {
     for (id, instance) in &state.instances {

@@ -1,0 +1,137 @@
+//! The tables in which the state's rows are kept.
+
+use serde::{Deserialize, Serialize};
+
+use super::{rollouts, volumes};
+use crate::types::Level;
+
+/// A kind of row. The names are those of the store's tables.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum Table {
+    /// One row, with an empty key.
+    Cluster,
+    /// One row, with an empty key.
+    Counters,
+    Nodes,
+    Workers,
+    WorkerStatus,
+    Vms,
+    /// An instance that was never placed has no row: it follows from its VM.
+    Placements,
+    Tasks,
+    Manifests,
+    Held,
+    /// One row, with an empty key.
+    Check,
+    /// One row, with an empty key: the outcomes that clients may ask for again. It changes with every request, so it
+    /// isn't among an entry's changes: [`State::sessions_row`] gives it.
+    Sessions,
+    Tokens,
+    Leases,
+    /// Events, by their numbers.
+    Events,
+    Kept,
+    Directories,
+    Rollouts,
+    Earlier,
+    /// One row, with an empty key.
+    Reboots,
+    /// The last occasions of scheduled tasks, by their names.
+    Occasions,
+    /// The files that guests have saved.
+    Files,
+    Users,
+    Traces,
+    #[cfg(feature = "next-level")]
+    Greetings,
+}
+
+impl Table {
+    pub const ALL: [Self; if cfg!(feature = "next-level") { 25 } else { 24 }] = [
+        Self::Cluster,
+        Self::Counters,
+        Self::Nodes,
+        Self::Workers,
+        Self::WorkerStatus,
+        Self::Vms,
+        Self::Placements,
+        Self::Tasks,
+        Self::Manifests,
+        Self::Held,
+        Self::Check,
+        Self::Sessions,
+        Self::Tokens,
+        Self::Leases,
+        Self::Events,
+        Self::Kept,
+        Self::Directories,
+        Self::Rollouts,
+        Self::Earlier,
+        Self::Reboots,
+        Self::Occasions,
+        Self::Files,
+        Self::Users,
+        Self::Traces,
+        #[cfg(feature = "next-level")]
+        Self::Greetings,
+    ];
+
+    /// The level from which it has rows.
+    pub const fn since(self) -> Level {
+        match self {
+            Self::Cluster
+            | Self::Counters
+            | Self::Nodes
+            | Self::Workers
+            | Self::WorkerStatus
+            | Self::Vms
+            | Self::Placements
+            | Self::Tasks
+            | Self::Manifests
+            | Self::Held
+            | Self::Check
+            | Self::Sessions
+            | Self::Tokens
+            | Self::Leases
+            | Self::Events => Level::OLDEST,
+            Self::Kept | Self::Directories => volumes::SINCE,
+            Self::Rollouts | Self::Earlier | Self::Reboots => rollouts::SINCE,
+            Self::Occasions => Level(4),
+            Self::Files => Level(5),
+            Self::Users | Self::Traces => Level(6),
+            #[cfg(feature = "next-level")]
+            Self::Greetings => Level(7),
+        }
+    }
+
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Cluster => "cluster",
+            Self::Counters => "counters",
+            Self::Nodes => "nodes",
+            Self::Workers => "workers",
+            Self::WorkerStatus => "worker_status",
+            Self::Vms => "vms",
+            Self::Placements => "placements",
+            Self::Tasks => "tasks",
+            Self::Manifests => "manifests",
+            Self::Held => "held",
+            Self::Check => "check",
+            Self::Sessions => "sessions",
+            Self::Tokens => "tokens",
+            Self::Leases => "leases",
+            Self::Events => "events",
+            Self::Kept => "kept",
+            Self::Directories => "directories",
+            Self::Rollouts => "rollouts",
+            Self::Earlier => "earlier",
+            Self::Reboots => "reboots",
+            Self::Occasions => "occasions",
+            Self::Files => "files",
+            Self::Users => "users",
+            Self::Traces => "traces",
+            #[cfg(feature = "next-level")]
+            Self::Greetings => "greetings",
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! Whole agents in one process, with units that are made up: a cluster of hundreds of hosts on one machine.
+//!
+//! Each line of standard input names the configuration of one more agent. All end with the input.
+
+use std::path::Path;
+
+use blixard::agent::{self, Traits};
+use blixard::config::Config;
+use tokio::sync::mpsc;
+
+#[path = "../tests/support/units.rs"]
+pub mod units;
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    blixard::telemetry::start();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    for line in std::io::stdin().lines() {
+        let (config, units) = (Config::load(Path::new(&line?))?, units::FakeUnits::default());
+        runtime.spawn(async move {
+            let (_tell, mut told) = mpsc::channel(1);
+            // The servers share their processors with all other hosts.
+            let traits = Traits { election_ticks: 200, ..Traits::default() };
+            let connect = move |_| std::future::ready(Ok(units.clone()));
+            if let Err(error) = agent::serve(config, traits, connect, &mut told).await {
+                eprintln!("an agent has ended: {}", blixard::error_chain(&error));
+            }
+        });
+    }
+    std::process::exit(0)
+}

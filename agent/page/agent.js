@@ -1,0 +1,82 @@
+// Requests to the agent, and the key that they carry: a user's password, or the key that `blixard web` gave for its link.
+
+const KEY = "blixard-key";
+const ASK_AGAIN_MS = 1000;
+
+/** An answer that says no. */
+export class Refusal extends Error {
+  /** @param {number} status @param {string} message */
+  constructor(status, message) {
+    super(message);
+    this.status = status;
+  }
+}
+
+export const key = () => sessionStorage.getItem(KEY) ?? localStorage.getItem(KEY);
+
+export function forgetKey() {
+  sessionStorage.removeItem(KEY);
+  localStorage.removeItem(KEY);
+}
+
+/** @param {string} typed @param {boolean} outlivesTab */
+export function keepKey(typed, outlivesTab) {
+  forgetKey();
+  (outlivesTab ? localStorage : sessionStorage).setItem(KEY, typed.replace(/[^a-z0-9]/gi, ""));
+}
+
+/** @param {unknown} error */
+export const explain = (error) => (error instanceof Refusal ? error.message : "the agent doesn't answer");
+
+/** @param {string} path @param {RequestInit} options */
+export async function ask(path, options = {}) {
+  const answer = await fetch(`page/${path}`, {
+    ...options,
+    headers: { authorization: `Bearer ${key()}`, ...options.headers },
+  });
+  if (!answer.ok) throw new Refusal(answer.status, await answer.text());
+  return answer;
+}
+
+/** The text of an answer, as it comes. @param {Response} answer */
+export async function* pieces(answer) {
+  const reader = answer.body?.pipeThrough(new TextDecoderStream()).getReader();
+  for (let piece = await reader?.read(); piece && !piece.done; piece = await reader?.read()) yield piece.value;
+}
+
+/**
+ * The objects of an answer that has one a line.
+ * @param {string} path @param {AbortSignal} signal @returns {AsyncGenerator<any>}
+ */
+export async function* objects(path, signal) {
+  let rest = "";
+  for await (const piece of pieces(await ask(path, { signal }))) {
+    const whole = (rest + piece).split("\n");
+    rest = whole.pop() ?? "";
+    for (const object of whole.map((line) => JSON.parse(line))) {
+      if (object.error !== undefined) throw new Refusal(0, object.error);
+      yield object;
+    }
+  }
+}
+
+/** @param {number} ms */
+export const pause = (ms) => new Promise((resume) => setTimeout(resume, ms));
+
+/**
+ * Does something again whenever it has ended, until the signal comes. It rests while the tab is hidden: over HTTP/1.1, a
+ * browser has six connections for all its tabs.
+ * @param {AbortSignal} signal @param {(signal: AbortSignal) => Promise<unknown>} work @param {(error: unknown) => void} failed
+ */
+export async function again(signal, work, failed) {
+  while (!signal.aborted) {
+    if (document.hidden)
+      await new Promise((shown) => document.addEventListener("visibilitychange", shown, { once: true }));
+    const turn = new AbortController();
+    const either = AbortSignal.any([signal, turn.signal]);
+    document.addEventListener("visibilitychange", () => turn.abort(), { signal: either });
+    await work(either).catch((error) => either.aborted || failed(error));
+    if (!either.aborted) await pause(ASK_AGAIN_MS);
+    turn.abort();
+  }
+}

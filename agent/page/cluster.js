@@ -1,0 +1,185 @@
+// The cluster as the agent has told it last, and the small pieces by which all views show it.
+
+import { ask, explain } from "./agent.js";
+import { badge, bar, duration, h, lines, moment, size } from "./dom.js";
+
+const MAX_EVENTS = 500;
+/** A host counts as full from this part of its scarcest resource on. */
+const FULL = 0.9;
+/** Details are read anew when their subject has changed, and otherwise so often. */
+const DETAILS_EVERY_MS = 15000;
+
+export const cluster = {
+  visitor: { name: "", role: "", calls: /** @type {string[]} */ ([]) },
+  status: /** @type {Status | null} */ (null),
+  hosts: /** @type {Map<string, Host>} */ (new Map()),
+  instances: /** @type {Map<string, Instance>} */ (new Map()),
+  /** The newest comes last. */
+  events: /** @type {Happening[]} */ ([]),
+};
+
+/** @param {Status} status @param {boolean} isWhole */
+export function takeStatus(status, isWhole) {
+  cluster.status = status;
+  cluster.hosts = merged(isWhole ? new Map() : cluster.hosts, status.hosts);
+  cluster.instances = merged(isWhole ? new Map() : cluster.instances, status.instances);
+}
+
+/**
+ * The rows in the order of their names, with web-2 before web-10.
+ * @template {{name: string}} Row @param {Map<string, Row>} rows @param {Difference<Row>} difference
+ */
+function merged(rows, { changed, gone }) {
+  gone.forEach((name) => rows.delete(name));
+  const known = rows.size;
+  changed.forEach((row) => rows.set(row.name, row));
+  if (rows.size === known) return rows;
+  const keyed = [...rows.values()].map((row) => ({
+    row,
+    key: row.name.replace(/\d+/g, (number) => number.padStart(6, "0")),
+  }));
+  return new Map(keyed.sort((one, other) => (one.key < other.key ? -1 : 1)).map(({ row }) => [row.name, row]));
+}
+
+/** A connection that is made anew repeats some events. @param {Happening[]} events */
+export function takeEvents(events) {
+  const earlier = cluster.events.filter((event) => event.number < (events[0]?.number ?? Infinity));
+  cluster.events = [...earlier, ...events].slice(-MAX_EVENTS);
+}
+
+/**
+ * A function that returns the details at a path, and has them read anew when they may be out of date.
+ * @template Details @param {string} path @param {Place} place
+ * @returns {(subject: unknown) => {details: Details | null, fault: string}}
+ */
+export function detailsAt(path, { name, signal, redraw }) {
+  const known = { details: null, fault: "" };
+  let [readFor, isReading] = ["", false];
+  return (subject) => {
+    const event = cluster.events.findLast((event) => event.instance === name || event.node === name);
+    const wanted = JSON.stringify([subject, event?.number, Math.floor(performance.now() / DETAILS_EVERY_MS)]);
+    if (wanted === readFor || isReading) return known;
+    [readFor, isReading] = [wanted, true];
+    ask(path, { signal })
+      .then(async (answer) => Object.assign(known, { details: await answer.json(), fault: "" }))
+      .catch((error) => (known.fault = `The details are missing or out of date: ${explain(error)}`))
+      .finally(() => {
+        isReading = false;
+        redraw();
+      });
+    return known;
+  };
+}
+
+/** @type {Record<string, string>} */
+const TONES = {};
+for (const [tone, words] of Object.entries({
+  good: "running started ready back joined rejoined armed uncordoned updated",
+  busy: "starting stopping restarted draining rebooting leaving updating returning held",
+  bad: "pending failed unknown unready ended lost silent fenced dead frozen halted",
+})) {
+  for (const word of words.split(" ")) TONES[word] = tone;
+}
+
+/** The tone of an instance's state, or of an event's kind. @param {string} word */
+export const toneOf = (word) => TONES[word] ?? "idle";
+
+/** @param {Instance} instance */
+export const isUnwell = (instance) => ["bad", "busy"].includes(toneOf(instance.state));
+
+/** @param {Instance[]} instances */
+export const unwellFirst = (instances) =>
+  instances.toSorted((one, other) => Number(isUnwell(other)) - Number(isUnwell(one)));
+
+/** @param {Amount} amount */
+const taken = ({ free, total }) => (total ? 1 - free / total : 0);
+
+/** @param {Host} host */
+export const fullness = ({ worker }) =>
+  worker ? Math.max(...[worker.cpus, worker.memory_mib, worker.disk_mib].map(taken)) : 0;
+
+/** @param {number} part */
+const fillBar = (part) => bar(part, part >= FULL ? "full" : "");
+
+/** The one word for a host, and its tone. @param {Host} host */
+export function condition(host) {
+  if (!host.alive) return { word: host.lease === "dead" ? "dead" : "silent", tone: "bad silent" };
+  if (host.out_of_sync) return { word: "out of sync", tone: "bad" };
+  if (host.leaving) return { word: "leaving", tone: "busy" };
+  if (host.availability === "draining" && !host.held) return { word: "drained", tone: "busy" };
+  if (host.availability !== "active") return { word: host.availability, tone: "busy" };
+  return fullness(host) >= FULL ? { word: "full", tone: "full" } : { word: "up", tone: "good" };
+}
+
+/** @param {Host} host */
+export const hostBadge = (host) => badge(condition(host).tone, condition(host).word);
+
+/** The resources of a host that are promised to VMs. @param {Host} host */
+export function promised({ worker }) {
+  /** @param {string} name @param {Amount} amount @param {(number: number) => string} unit */
+  const of = (name, amount, unit) => ({
+    name,
+    part: taken(amount),
+    text: `${unit(amount.total - amount.free)} of ${unit(amount.total)}`,
+  });
+  return worker
+    ? [of("CPUs", worker.cpus, String), of("Memory", worker.memory_mib, size), of("Disk", worker.disk_mib, size)]
+    : [];
+}
+
+/** @param {Host} host */
+export const meters = (host) =>
+  h(
+    "div",
+    "meters",
+    promised(host).map(({ name, part, text }) => [h("span", "", name), fillBar(part), h("span", "", text)]),
+  );
+
+/** @param {number} at */
+export const since = (at) => (at && cluster.status ? duration(cluster.status.now - at) : "");
+
+/** @param {string} name */
+export const hostLink = (name) => name && h("a", { href: `#/hosts/${name}` }, name);
+
+/** @param {string} name */
+export const instanceLink = (name) => h("a", { href: `#/vms/${name}` }, name);
+
+/** A sentence of the agent, with its commands as code and its names as links. @param {string} text */
+export function linked(text) {
+  /** @param {string} word */
+  const link = (word) =>
+    cluster.instances.has(word) ? instanceLink(word) : cluster.hosts.has(word) ? hostLink(word) : word;
+  const parts = text
+    .split("`")
+    .map((part, place) => (place % 2 ? h("code", "", part) : part.split(/([\w-]+)/).map(link)));
+  const sentence = h("span", "", parts);
+  sentence.normalize();
+  return sentence;
+}
+
+/** @param {Happening} event */
+export function subject({ instance, vm, node }) {
+  return h(
+    "span",
+    "",
+    instance ? [instanceLink(instance), node && " on ", hostLink(node)] : vm || hostLink(node) || "the cluster",
+  );
+}
+
+/** Events as a list, the newest first. @param {Happening[]} events */
+export function story(events) {
+  /** @param {Happening} event */
+  const told = (event) => [
+    h(
+      "div",
+      "",
+      moment(event.at),
+      " ",
+      h("b", `words ${toneOf(event.kind)}`, event.kind),
+      " ",
+      event.person ? `by ${event.reason}` : subject(event),
+    ),
+    !event.person && h("div", "faint", event.reason),
+  ];
+  return events.length ? h("div", "events", lines(events.toReversed().map(told))) : h("p", "faint", "No events.");
+}

@@ -1,0 +1,80 @@
+// One host: its VMs, what its loss would mean, and its history.
+
+import { buttons } from "./actions.js";
+import { cluster, detailsAt, hostBadge, linked, meters, since, story } from "./cluster.js";
+import { facts, h, panel, update } from "./dom.js";
+import { instanceTable, labels } from "./tables.js";
+
+/** @type {View} */
+export function oneHost(place) {
+  const { root, name } = place;
+  /** @type {ReturnType<typeof detailsAt<HostDetails>>} */
+  const read = detailsAt(`hosts/${name}`, place);
+  return () => {
+    const shown = cluster.hosts.get(name);
+    const { details, fault } = read(shown);
+    const history = details && panel("History", "", story(details.history));
+    if (!shown) return update(root, h("h1", "", name), h("p", "", "The cluster has no host of this name."), history);
+    const offered = { active: ["cordon", "drain"], cordoned: ["uncordon", "drain"] }[shown.availability] ?? [
+      "uncordon",
+    ];
+    update(
+      root,
+      h("div", "row", h("h1", "", name), hostBadge(shown), h("div", "row last", buttons(name, offered))),
+      h(
+        "div",
+        "columns",
+        h(
+          "div",
+          "stack",
+          panel("Promised to VMs", "", meters(shown)),
+          instanceTable([...cluster.instances.values()].filter((instance) => instance.node === name)),
+          details?.loss && loss(shown, details.loss),
+          fault && h("p", "bad words", fault),
+        ),
+        h("div", "stack", aboutHost(shown), history),
+      ),
+    );
+  };
+}
+
+/** @param {Host} shown @param {NonNullable<HostDetails["loss"]>} foreseen */
+function loss(shown, { moved, stranded, waiting, ends_quorum }) {
+  const title = shown.alive ? "If this host is lost" : "If this host stays away";
+  if (ends_quorum) {
+    return panel(
+      title,
+      "bad",
+      "No majority of the servers is left. Nothing starts elsewhere, and all VMs with automatic failover stop.",
+    );
+  }
+  if (moved.length + stranded.length + waiting.length === 0) return null;
+  /** @param {string[]} names */
+  const list = (names) => names.length > 0 && linked(names.join(", "));
+  return panel(
+    title,
+    stranded.length ? "bad" : "",
+    facts({
+      "Start elsewhere": list(moved),
+      "Find no other host": list(stranded),
+      "Wait for it, or for a person": list(waiting),
+    }),
+  );
+}
+
+/** @param {Host} shown */
+function aboutHost(shown) {
+  const { worker } = shown;
+  return panel(
+    "About",
+    "",
+    facts({
+      [shown.alive ? "Answers for" : "Silent for"]: since(shown.since),
+      Role: shown.role,
+      Address: shown.address,
+      Lease: worker?.no_fence ? `none: ${worker.no_fence}` : shown.lease,
+      System: worker && `${worker.system}, ${worker.kvm ? "with" : "without"} KVM`,
+      Labels: labels(shown),
+    }),
+  );
+}

@@ -1,0 +1,89 @@
+// The log of an instance: the lines of its host as they come, and those of the hosts where it was before.
+
+import { again, explain, objects } from "./agent.js";
+import { h, keepingEnd, moment, panel, update } from "./dom.js";
+
+const MAX_LINES = 1000;
+const EARLIER_HOSTS = 3;
+
+export class Log {
+  #box = h("div", { class: "screen", role: "log", "aria-label": "Lines", "aria-live": "off", tabindex: "0" });
+  #remarks = h("div", "faint");
+  panel = panel("Log", "", this.#box, this.#remarks);
+  /** The lines that are shown, in the order of their times. @type {{at: number, element: HTMLElement}[]} */
+  #lines = [];
+  /** Of each host that was asked: the time of its last line, and why its lines are missing. @type {Map<string, {last: number, fault: string}>} */
+  #hosts = new Map();
+  #followed = { host: "", end: new AbortController() };
+
+  /** @param {string} instance @param {AbortSignal} signal */
+  constructor(instance, signal) {
+    this.instance = instance;
+    this.signal = signal;
+  }
+
+  /** @param {string} host empty while the instance is nowhere @param {string[]} earlier the oldest first */
+  read(host, earlier) {
+    if (host !== this.#followed.host) {
+      this.#followed.end.abort();
+      // Its last words there may not have come yet.
+      if (this.#followed.host) this.#readOnce(this.#followed.host);
+      this.#followed = { host, end: new AbortController() };
+      const signal = AbortSignal.any([this.signal, this.#followed.end.signal]);
+      if (host)
+        again(
+          signal,
+          (turn) => this.#ask(host, true, turn),
+          (error) => this.#failed(host, error),
+        );
+    }
+    const others = [...new Set(earlier.toReversed())]
+      .filter((other) => other && other !== host)
+      .slice(0, EARLIER_HOSTS);
+    others.filter((other) => !this.#hosts.has(other)).forEach((other) => this.#readOnce(other));
+    this.#remark();
+  }
+
+  /** @param {string} host */
+  #readOnce(host) {
+    this.#ask(host, false, this.signal).catch((error) => this.#failed(host, error));
+  }
+
+  /** @param {string} host @param {boolean} follow @param {AbortSignal} signal */
+  async #ask(host, follow, signal) {
+    const known = this.#hosts.get(host) ?? { last: 0, fault: "" };
+    this.#hosts.set(host, known);
+    const shownUntil = known.last;
+    let mayHaveGap = shownUntil > 0;
+    for await (const news of objects(`instances/${this.instance}/log?host=${host}&follow=${follow}`, signal)) {
+      const lines = /** @type {LogLine[]} */ (news.lines).filter((line) => line.at > shownUntil);
+      if (mayHaveGap && lines.length && lines.length === news.lines.length) {
+        lines.unshift({ at: lines[0].at, text: "[lines are left out here: `blixard logs` has all]", by_systemd: true });
+      }
+      mayHaveGap &&= !news.lines.length;
+      Object.assign(known, { last: lines.at(-1)?.at ?? known.last, fault: "" });
+      keepingEnd(this.#box, () => lines.forEach((line) => this.#add(host, line)));
+      this.#remark();
+    }
+  }
+
+  /** @param {string} host @param {LogLine} line */
+  #add(host, { at, text, by_systemd }) {
+    const element = h("div", by_systemd ? "faint" : "", moment(at / 1000), h("span", "faint", ` ${host}  `), text);
+    const place = this.#lines.findLastIndex((line) => line.at <= at) + 1;
+    this.#box.insertBefore(element, this.#lines[place]?.element ?? null);
+    this.#lines.splice(place, 0, { at, element });
+    if (this.#lines.length > MAX_LINES) this.#lines.shift()?.element.remove();
+  }
+
+  /** @param {string} host @param {unknown} error */
+  #failed(host, error) {
+    Object.assign(this.#hosts.get(host) ?? {}, { fault: `The lines of ${host} are missing: ${explain(error)}` });
+    this.#remark();
+  }
+
+  #remark() {
+    const faults = [...this.#hosts.values()].map(({ fault }) => fault && h("p", "bad words", fault));
+    update(this.#remarks, !this.#lines.length && "No lines yet.", faults);
+  }
+}

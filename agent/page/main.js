@@ -1,0 +1,186 @@
+// The frame of the page: signing in, the connection to the agent, and the choice of a view.
+
+import { Refusal, again, ask, explain, forgetKey, keepKey, key, objects } from "./agent.js";
+import { cluster, linked, takeEvents, takeStatus } from "./cluster.js";
+import { count, h, moment, update } from "./dom.js";
+import { oneHost } from "./host.js";
+import { oneInstance } from "./instance.js";
+import { allProblems, overview } from "./overview.js";
+import { allEvents, allHosts, allInstances } from "./tables.js";
+
+/** A status that is so much later than the agent has announced means that the connection is dead. */
+const LATE_MS = 5000;
+const THEME = "blixard-theme";
+
+/** The views by their paths. @type {Record<string, View>} */
+const VIEWS = {
+  "": overview,
+  problems: allProblems,
+  vms: allInstances,
+  hosts: allHosts,
+  events: allEvents,
+  "vms/": oneInstance,
+  "hosts/": oneHost,
+};
+
+/** @param {string} id */
+const part = (id) => /** @type {HTMLInputElement} */ (document.getElementById(id));
+/** The port for users has TLS, and `blixard web` has none. */
+const takesPassword = location.protocol === "https:";
+
+/** @type {{draw: ReturnType<View>, end: AbortController} | null} */
+let view = null;
+/** The reason why the picture is out of date; empty while it isn't. */
+let fault = "";
+let frame = 0;
+
+function redraw() {
+  cancelAnimationFrame(frame);
+  frame = requestAnimationFrame(() => {
+    drawFrame();
+    const wanted = part("filter").value.toLowerCase().split(/\s+/).filter(Boolean);
+    view?.draw((...words) => wanted.every((piece) => words.some((word) => word.toLowerCase().includes(piece))));
+  });
+}
+
+function drawFrame() {
+  const { status, visitor } = cluster;
+  const noLeader =
+    status &&
+    !status.cluster.quorum &&
+    `${status.cluster.answered_by} knows no leader, so this picture may be out of date.`;
+  const notice = fault
+    ? [
+        `Not connected: ${fault}. `,
+        status && ["This is the cluster as of ", moment(status.now).textContent, ". "],
+        "Trying again; each host serves this page.",
+      ]
+    : noLeader;
+  part("notice").hidden = !notice;
+  update(part("notice"), notice);
+  document.body.classList.toggle("stale", Boolean(fault));
+  if (!status) return;
+  const verdict = fault
+    ? "Not connected"
+    : status.problem_count
+      ? count(status.problem_count, "problem")
+      : "All is well";
+  part("verdict").className = `badge ${fault || status.problem_count ? "bad" : "good"}`;
+  update(part("verdict"), verdict);
+  update(part("visitor"), `${visitor.name} (${visitor.role}), answered by ${status.cluster.answered_by}`);
+}
+
+function route() {
+  if (location.hash.startsWith("#link=")) return location.reload();
+  if (!cluster.status) return;
+  const [, kind = "", name = ""] = /^#\/(problems$|events$|vms|hosts)(?:\/([a-z0-9-]+))?$/.exec(location.hash) ?? [];
+  view?.end.abort();
+  const end = new AbortController();
+  const root = h("div", { id: "view" });
+  part("view").replaceWith(root);
+  view = { draw: VIEWS[name ? `${kind}/` : kind]({ root, name, signal: end.signal, redraw }), end };
+  for (const link of document.querySelectorAll("nav a"))
+    link.ariaCurrent = link.getAttribute("href") === `#/${kind}` ? "page" : null;
+  document.title = [name || kind, "Blixard"].filter(Boolean).join(" · ");
+  Object.assign(part("filter"), { value: "", hidden: Boolean(name) });
+  part("main").focus({ preventScroll: true });
+  scrollTo(0, 0);
+  redraw();
+}
+
+/** Follows the cluster over one connection. @param {AbortSignal} signal */
+async function follow(signal) {
+  const late = new AbortController();
+  if (cluster.status) {
+    // The tab was hidden, perhaps for hours.
+    fault ||= "the page has rested";
+    redraw();
+  }
+  let [timer, isWhole] = [setTimeout(() => late.abort(), 3 * LATE_MS), true];
+  for await (const news of objects("live", AbortSignal.any([signal, late.signal]))) {
+    if (news.visitor) cluster.visitor = news.visitor;
+    else if (news.events) takeEvents(news.events);
+    else {
+      takeStatus(news, isWhole);
+      clearTimeout(timer);
+      [timer, isWhole, fault] = [setTimeout(() => late.abort(), news.next_ms + LATE_MS), false, ""];
+      if (!view) route();
+    }
+    redraw();
+  }
+}
+
+function connect() {
+  const end = new AbortController();
+  showSignIn(null);
+  again(end.signal, follow, (error) => {
+    fault = explain(error);
+    if (error instanceof Refusal && error.status === 401) {
+      end.abort();
+      view?.end.abort();
+      forgetKey();
+      showSignIn(fault);
+      [view, cluster.status, fault] = [null, null, ""];
+    }
+    redraw();
+  });
+}
+
+/** @param {string | null} why null hides the form */
+function showSignIn(why) {
+  document.body.classList.toggle("signed-out", why !== null);
+  part("sign-in").hidden = why === null;
+  part("by-password").hidden = !takesPassword;
+  part("sign-out").hidden = why !== null || !takesPassword;
+  update(part("refusal"), why && linked(why));
+  ["view", "visitor"].forEach((id) => update(part(id)));
+  if (why !== null) part("password").focus();
+}
+
+/** @param {KeyboardEvent} event */
+function shortcut(event) {
+  const isTyping = event.target instanceof Element && event.target.closest("input, textarea, select, dialog");
+  if (event.target === part("filter") && ["Escape", "Enter"].includes(event.key)) part("main").focus();
+  if (isTyping || event.ctrlKey || event.altKey || event.metaKey) return;
+  const target = document.querySelector(`[aria-keyshortcuts="${CSS.escape(event.key)}"]`);
+  if (!(target instanceof HTMLElement)) return;
+  event.preventDefault();
+  target.focus();
+  target.click();
+}
+
+/** @param {string} theme */
+function setTheme(theme) {
+  document.documentElement.dataset.theme = part("theme").value = theme;
+  localStorage.setItem(THEME, theme);
+}
+
+async function start() {
+  let refusal = takesPassword ? "" : "open the link that `blixard web` has printed";
+  const [, link] = /^#link=([\w-]*)/.exec(location.hash) ?? [];
+  if (link !== undefined) {
+    history.replaceState(null, "", "#/");
+    await ask("link", { method: "POST", headers: { authorization: `Bearer ${link}` } })
+      .then(async (answer) => keepKey(await answer.text(), true))
+      .catch((error) => (refusal = explain(error)));
+  }
+  if (key() === null) showSignIn(refusal);
+  else connect();
+}
+
+addEventListener("hashchange", route);
+addEventListener("keydown", shortcut);
+part("filter").oninput = redraw;
+part("theme").onchange = () => setTheme(part("theme").value);
+part("sign-out").onclick = () => {
+  forgetKey();
+  location.reload();
+};
+part("sign-in").onsubmit = (event) => {
+  event.preventDefault();
+  keepKey(part("password").value, part("remember").checked);
+  part("password").value = "";
+  connect();
+};
+setTheme(localStorage.getItem(THEME) ?? "");
+start();

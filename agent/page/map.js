@@ -1,0 +1,79 @@
+// The hosts, drawn with the VMs that run on them.
+
+import { condition, fullness, hostBadge, hostLink, isUnwell, meters, since, toneOf } from "./cluster.js";
+import { h } from "./dom.js";
+
+/** With more hosts than this, each is a small tile, and only some that need a look have a card, too. */
+const MAX_CARDS = 24;
+const MAX_NOTABLE = 6;
+const MAX_CHIPS = 30;
+/** A tile has the number of its VMs, or the sign of its tone. @type {Record<string, string>} */
+const SIGNS = { "bad silent": "×", bad: "!", busy: "↓" };
+
+/** @param {Host[]} hosts @param {Map<string, Instance[]>} placed */
+export function drawn(hosts, placed) {
+  /** @param {Host} host */
+  const on = (host) => placed.get(host.name) ?? [];
+  const isCrowd = hosts.length > MAX_CARDS;
+  const notable = hosts.filter((host) => !["good", "full"].includes(condition(host).tone) || on(host).some(isUnwell));
+  const large = isCrowd
+    ? notable.sort((one, other) => Number(one.alive) - Number(other.alive)).slice(0, MAX_NOTABLE)
+    : hosts;
+  const tally = [...Map.groupBy(hosts, (host) => condition(host).word)].map(([word, all]) =>
+    h("span", `badge ${condition(all[0]).tone}`, `${all.length} ${word}`),
+  );
+  const legend = isCrowd ? "A square is a host, as full as its VMs make it" : "Bars: promised to VMs";
+  const tiles = isCrowd && hosts.map((host) => tile(host, on(host)));
+  const cards = large.map((host) => card(host, on(host)));
+  return [
+    h("div", "row", h("h2", "", "Hosts"), tally, h("span", "faint last", hosts.length ? legend : "None matches.")),
+    // The table of hosts is the way for keyboards and screen readers.
+    tiles && h("div", { class: "tiles", "aria-hidden": "true" }, tiles),
+    h("div", "cards", cards),
+  ];
+}
+
+/** @param {Host} host @param {Instance[]} instances */
+function card(host, instances) {
+  return h(
+    "article",
+    { class: `panel ${condition(host).tone}`, "aria-label": host.name },
+    h(
+      "div",
+      "row",
+      h("h3", "", hostLink(host.name)),
+      hostBadge(host),
+      h("span", "faint last", host.alive ? host.role : `for ${since(host.since)}`),
+    ),
+    meters(host),
+    instances.length ? chips(instances) : h("p", "faint", "No VMs"),
+  );
+}
+
+/** @param {Instance[]} instances */
+export function chips(instances) {
+  /** @param {Instance} instance */
+  const chip = ({ name, state, reason }) =>
+    h(
+      "a",
+      { class: `badge ${toneOf(state)}`, href: `#/vms/${name}`, title: reason },
+      state === "running" ? name : `${name} · ${state}`,
+    );
+  const more = instances.length - MAX_CHIPS;
+  return h("div", "chips", instances.slice(0, MAX_CHIPS).map(chip), more > 0 && h("span", "faint", `and ${more} more`));
+}
+
+/** @param {Host} host @param {Instance[]} instances */
+function tile(host, instances) {
+  const { word, tone } = condition(host);
+  const hasUnwell = host.alive && instances.some(isUnwell);
+  const names = instances.slice(0, MAX_CHIPS).map(({ name }) => name);
+  const attributes = {
+    class: `tile ${hasUnwell ? "bad" : tone}`,
+    href: `#/hosts/${host.name}`,
+    title: `${host.name}, ${word}: ${names.join(", ") || "no VMs"}`,
+    style: `--part: ${Math.round(100 * fullness(host))}%;`,
+    tabindex: "-1",
+  };
+  return h("a", attributes, hasUnwell ? "!" : (SIGNS[tone] ?? instances.length));
+}

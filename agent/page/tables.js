@@ -1,0 +1,125 @@
+// Plain tables of VMs, hosts and events. They have all that the overview draws, for screen readers too.
+
+import {
+  cluster,
+  condition,
+  hostBadge,
+  hostLink,
+  instanceLink,
+  linked,
+  promised,
+  since,
+  subject,
+  toneOf,
+  unwellFirst,
+} from "./cluster.js";
+import { badge, h, moment, size, update } from "./dom.js";
+
+const MAX_ROWS = 500;
+
+/**
+ * @template Row @param {string} name @param {Row[]} rows
+ * @param {Record<string, (row: Row) => import("./dom.js").Child>} columns the first one names the row
+ */
+function table(name, rows, columns) {
+  const cells = Object.values(columns);
+  /** @param {Row} row */
+  const line = (row) =>
+    h(
+      "tr",
+      "",
+      cells.map((cell, place) => (place ? h("td", "", cell(row)) : h("th", { scope: "row" }, cell(row)))),
+    );
+  return h(
+    "div",
+    { class: "panel sideways", tabindex: "0" },
+    h(
+      "table",
+      { "aria-label": name },
+      h(
+        "thead",
+        "",
+        h(
+          "tr",
+          "",
+          Object.keys(columns).map((title) => h("th", { scope: "col" }, title)),
+        ),
+      ),
+      h("tbody", "", rows.slice(0, MAX_ROWS).map(line)),
+    ),
+    rows.length > MAX_ROWS && h("p", "faint", `These are ${MAX_ROWS} of ${rows.length}: the filter finds the others.`),
+    !rows.length && h("p", "faint", "None."),
+  );
+}
+
+/** @param {Instance[]} instances */
+export function instanceTable(instances) {
+  return table("VMs", unwellFirst(instances), {
+    VM: (instance) => instanceLink(instance.name),
+    State: (instance) => badge(toneOf(instance.state), instance.state),
+    Host: (instance) => hostLink(instance.node),
+    For: (instance) => since(instance.since),
+    Restarts: (instance) => instance.restarts,
+    CPUs: (instance) => instance.vcpus,
+    Memory: (instance) => size(instance.memory_mib),
+    Reason: (instance) => instance.reason && linked(instance.reason),
+  });
+}
+
+/** @type {View} */
+export const allInstances =
+  ({ root }) =>
+  (matches) => {
+    const shown = [...cluster.instances.values()].filter(({ name, state, node }) => matches(name, state, node));
+    update(root, h("h1", "", "VMs"), instanceTable(shown));
+  };
+
+/** @param {Host} host */
+export const labels = (host) =>
+  Object.entries(host.worker?.labels ?? {})
+    .map((pair) => pair.join("="))
+    .sort()
+    .join(", ");
+
+/** @type {View} */
+export const allHosts =
+  ({ root }) =>
+  (matches) => {
+    const shown = [...cluster.hosts.values()].filter((host) =>
+      matches(host.name, condition(host).word, host.role, labels(host)),
+    );
+    shown.sort((one, other) => Number(one.alive) - Number(other.alive));
+    update(
+      root,
+      h("h1", "", "Hosts"),
+      table("Hosts", shown, {
+        Host: (host) => hostLink(host.name),
+        State: hostBadge,
+        Role: (host) => host.role,
+        "VMs and tasks": (host) => host.held,
+        "CPUs promised": (host) => promised(host)[0]?.text,
+        "Memory promised": (host) => promised(host)[1]?.text,
+        "Disk promised": (host) => promised(host)[2]?.text,
+        Labels: labels,
+      }),
+    );
+  };
+
+/** @type {View} */
+export const allEvents =
+  ({ root }) =>
+  (matches) => {
+    const shown = cluster.events.filter(({ kind, instance, vm, node, reason }) =>
+      matches(kind, instance, vm, node, reason),
+    );
+    update(
+      root,
+      h("div", "row", h("h1", "", "Events"), h("span", "faint", linked("The newest; `blixard events` has all."))),
+      table("Events", shown.reverse(), {
+        Time: (event) => moment(event.at),
+        Event: (event) => badge(toneOf(event.kind), event.kind),
+        About: subject,
+        Details: (event) => event.reason,
+      }),
+    );
+  };

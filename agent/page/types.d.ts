@@ -1,0 +1,80 @@
+// The things that the agent sends: the messages of proto/api.proto, as far as the page reads them.
+
+type Amount = { free: number; total: number };
+
+interface Host {
+  name: string;
+  address: string;
+  role: string;
+  alive: boolean;
+  since: number;
+  leaving: boolean;
+  out_of_sync: boolean;
+  availability: string;
+  held: number;
+  lease: string;
+  worker: {
+    cpus: Amount;
+    memory_mib: Amount;
+    disk_mib: Amount;
+    system: string;
+    kvm: boolean;
+    labels: Record<string, string>;
+    no_fence: string;
+  } | null;
+}
+
+interface Instance {
+  name: string;
+  vm: string;
+  state: string;
+  node: string;
+  since: number;
+  restarts: number;
+  reason: string;
+  runner: string;
+  vcpus: number;
+  memory_mib: number;
+  disk_mib: number;
+}
+
+type Happening = {
+  number: number;
+  at: number;
+  kind: string;
+  instance: string;
+  vm: string;
+  node: string;
+  reason: string;
+  person: string;
+};
+type LogLine = { at: number; text: string; by_systemd: boolean };
+type Difference<Row> = { changed: Row[]; gone: string[] };
+
+interface Status {
+  now: number;
+  next_ms: number;
+  cluster: { leader: string; quorum: boolean; servers: number; answered_by: string };
+  problems: string[];
+  problem_count: number;
+  rollouts: { vm: string; state: string; replicas: number; ready: number; reason: string }[];
+  reboots: { now: string; left: string[]; reason: string; halted: boolean } | null;
+  hosts: Difference<Host>;
+  instances: Difference<Instance>;
+}
+
+interface InstanceDetails {
+  history: Happening[];
+  explained: { instance: Instance; failover: string; verdicts: { node: string; obstacle: string }[] } | null;
+  uses: { memory_bytes: number | null; processor_ns: number | null } | null;
+}
+
+interface HostDetails {
+  history: Happening[];
+  loss: { moved: string[]; stranded: string[]; waiting: string[]; ends_quorum: boolean } | null;
+}
+
+/** The place of a view. Its signal comes when the person goes elsewhere. */
+type Place = { root: HTMLElement; name: string; signal: AbortSignal; redraw: () => void };
+/** A view returns the function that draws it, with only the rows that match the filter. */
+type View = (place: Place) => (matches: (...words: string[]) => boolean) => void;

@@ -1,0 +1,69 @@
+//! The limit on the calls that users have open at one agent. Each may hold a process, or a stream to another host.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use http_body_util::BodyExt as _;
+use tokio::sync::watch;
+use tonic::Status;
+use tonic::body::Body;
+
+/// Most open calls: of all users, and of one. A connection between hosts has 64 streams, and root needs some.
+const MAX_CALLS: (usize, usize) = (56, 32);
+/// How long a call waits for another one to end: `blixard top` asks all hosts at once.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// The number of open calls of each user.
+#[derive(Clone, Default)]
+pub(super) struct Turns(watch::Sender<BTreeMap<String, usize>>);
+
+/// One open call, until this is dropped.
+pub(super) struct Turn {
+    turns: Turns,
+    user: String,
+}
+
+impl Turns {
+    pub async fn take(&self, user: &str) -> Result<Turn, Status> {
+        let mut changes = self.0.subscribe();
+        let taken = async {
+            while !self.0.send_if_modified(|open| enter(open, user)) {
+                changes.changed().await.expect("this has the sender");
+            }
+            Turn { turns: self.clone(), user: user.to_owned() }
+        };
+        let (all, own) = MAX_CALLS;
+        let refusal = |_| {
+            format!("this host takes {own} open calls of one user, and {all} of all: close pages, logs or consoles")
+        };
+        tokio::time::timeout(PATIENCE, taken).await.map_err(refusal).map_err(Status::resource_exhausted)
+    }
+}
+
+/// Counts one more call, if there is room for it.
+fn enter(open: &mut BTreeMap<String, usize>, user: &str) -> bool {
+    let has_room = open.values().sum::<usize>() < MAX_CALLS.0 && open.get(user).is_none_or(|own| *own < MAX_CALLS.1);
+    if has_room {
+        *open.entry(user.to_owned()).or_default() += 1;
+    }
+    has_room
+}
+
+impl Turn {
+    /// The same answer, with which this turn ends.
+    pub fn keep_for(self, answer: Body) -> Body {
+        Body::new(answer.map_frame(move |frame| {
+            let _kept = &self;
+            frame
+        }))
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        self.turns.0.send_modify(|open| {
+            *open.get_mut(&self.user).expect("it was counted") -= 1;
+            open.retain(|_, calls| *calls > 0);
+        });
+    }
+}

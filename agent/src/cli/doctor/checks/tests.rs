@@ -1,0 +1,89 @@
+use super::Severity::{Fault, Warning};
+use super::*;
+
+const NOW: u64 = 1_800_000_000_000;
+
+fn well(name: &str) -> Host {
+    let worker = Some(proto::Worker { kvm: true, ..proto::Worker::default() });
+    let uplinks = [("eth0".to_owned(), 1500)].into();
+    let facts = proto::Examination {
+        asked_at: NOW + 1,
+        answered_at: NOW + 9,
+        version: "0.10.0".to_owned(),
+        agent_level: 6,
+        fence_level: 6,
+        wants_watchdog: true,
+        watchdogs: vec!["iTCO_wdt".to_owned()],
+        kvm: true,
+        bridges: vec![proto::Bridge { name: "br0".to_owned(), exists: true, up: true, mtu: 1500, uplinks }],
+        fsync_us: vec![900, 500_000, 1000],
+        disk_bytes: 1000,
+        free_disk_bytes: 500,
+        certificate_expires: NOW + 2 * CERTIFICATE_MS,
+        lease: Some(proto::LeaseMargin { least_ms: 7000, usual_ms: 8000 }),
+        ..proto::Examination::default()
+    };
+    Host::new(proto::Node { name: name.to_owned(), worker, ..proto::Node::default() }, facts, NOW, NOW + 10)
+}
+
+/// All that is wrong in a cluster of two hosts that are well, and this one.
+fn wrong(gamma: Result<Host, (proto::Node, Status)>, volumes: Vec<proto::Volumes>) -> Vec<(&'static str, Severity)> {
+    let mut findings = Cluster::new(vec![Ok(well("alpha")), Ok(well("beta")), gamma], volumes).findings();
+    findings.retain(|finding| finding.severity > Severity::Ok);
+    for finding in &findings {
+        assert!(finding.host == "gamma" && finding.fix.as_ref().is_some_and(|fix| !fix.is_empty()), "{finding:?}");
+    }
+    findings.iter().map(|finding| (finding.check, finding.severity)).collect()
+}
+
+#[test]
+fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
+    type Flaw = fn(&mut Host);
+    let flaws: [(&str, Severity, Flaw); 23] = [
+        ("clock", Warning, |host| host.ahead_ms = (2000, 2010)),
+        ("clock", Fault, |host| host.ahead_ms = (-90_000, -89_990)),
+        ("watchdog", Warning, |host| host.facts.wants_watchdog = false),
+        ("watchdog", Warning, |host| host.facts.watchdogs = vec![SOFTDOG.to_owned()]),
+        ("watchdog", Warning, |host| host.facts.watchdogs.clear()),
+        ("watchdog", Warning, |host| host.node.worker.as_mut().unwrap().no_fence.push('x')),
+        ("kvm", Fault, |host| host.facts.kvm = false),
+        ("bridge", Fault, |host| host.facts.bridges[0].exists = false),
+        ("bridge", Fault, |host| host.facts.bridges[0].up = false),
+        ("bridge", Warning, |host| host.facts.bridges[0].uplinks.clear()),
+        ("mtu", Fault, |host| host.facts.bridges[0].mtu = 1400),
+        ("mtu", Fault, |host| _ = host.facts.bridges[0].uplinks.insert("eth0".to_owned(), 1400)),
+        ("fsync", Warning, |host| host.facts.fsync_us[0] = 30_000),
+        ("fsync", Fault, |host| host.facts.fsync_fault.push('x')),
+        ("disk", Warning, |host| host.facts.free_disk_bytes = 50),
+        ("ports", Fault, |host| host.facts.port_faults.push("taken".to_owned())),
+        ("certificates", Warning, |host| host.facts.certificate_expires = NOW + 1000),
+        ("certificates", Fault, |host| host.facts.web_certificate_expires = NOW),
+        ("certificates", Fault, |host| host.facts.certificate_fault.push('x')),
+        ("versions", Warning, |host| "0.9.0".clone_into(&mut host.facts.version)),
+        ("versions", Warning, |host| host.facts.fence_level = 5),
+        ("lease", Warning, |host| host.facts.lease.as_mut().unwrap().least_ms = 3000),
+        ("orphans", Fault, |host| host.facts.orphans.push("web-0".to_owned())),
+    ];
+    assert_eq!(wrong(Ok(well("gamma")), Vec::new()), []);
+    for (check, severity, flaw) in flaws {
+        let mut gamma = well("gamma");
+        flaw(&mut gamma);
+        assert_eq!(wrong(Ok(gamma), Vec::new()), [(check, severity)]);
+    }
+    let volumes =
+        |state: &str| proto::Volumes { node: "gamma".to_owned(), state: state.to_owned(), ..proto::Volumes::default() };
+    assert_eq!(wrong(Ok(well("gamma")), vec![volumes("used"), volumes("given-up")]), [("orphans", Warning)]);
+}
+
+#[test]
+fn a_slow_answer_is_not_taken_for_a_wrong_clock() {
+    let Host { node, facts, .. } = well("gamma");
+    assert_eq!(wrong(Ok(Host::new(node, facts, NOW - 5000, NOW + 10)), Vec::new()), []);
+}
+
+#[test]
+fn a_host_that_is_not_examined_is_a_finding() {
+    let refused = |status| wrong(Err((well("gamma").node, status)), Vec::new());
+    assert_eq!(refused(Status::unavailable("silent")), [("ports", Fault)]);
+    assert_eq!(refused(Status::failed_precondition("gamma runs an older Blixard")), [("versions", Warning)]);
+}

@@ -1,0 +1,141 @@
+//! The verb that opens the page. It passes a browser's requests on to the agent, in the name of the person who runs it.
+//!
+//! Any account of this machine can connect to its port. So the link has a key, which the first browser exchanges for
+//! another one: the link is of no use to anybody who finds it in a history later.
+
+use std::net::Ipv4Addr;
+use std::process::ExitCode;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{any, get, post};
+use axum::{Extension, Router};
+use blixard_core::types::Hash;
+use clap::Args;
+use http::{HeaderMap, StatusCode, header};
+use tokio::net::TcpListener;
+use tonic::body::Body;
+use tower::ServiceExt as _;
+
+use super::Changing;
+use super::ask::{AskError, Asked};
+use super::client::{Connection, Route, connection};
+use crate::identity::user::{draw_password, password_hash};
+use crate::port::{self, Known};
+use crate::web::bearer;
+
+const USUAL_PORT: u16 = 7423;
+const LINK_LASTS: Duration = Duration::from_secs(600);
+
+#[derive(Args, Debug)]
+pub struct WebArgs {
+    /// Port on 127.0.0.1 [default: 7423, or any if that is taken]
+    #[arg(long)]
+    port: Option<u16>,
+    #[command(flatten)]
+    changing: Changing,
+}
+
+/// The one key that counts, by its hash.
+#[derive(Clone, Copy)]
+enum Key {
+    Link { hash: Hash, until: Instant },
+    Browser(Hash),
+}
+
+#[derive(Clone)]
+struct Passage {
+    agent: Connection,
+    key: Arc<Mutex<Key>>,
+}
+
+/// Serves until the process is ended.
+pub async fn web(WebArgs { port, changing }: &WebArgs) -> Asked {
+    let agent = connection(changing.path()).await.map_err(AskError::Connect)?;
+    let page = pass_on(agent.clone(), Request::default()).await;
+    if !page.headers().contains_key(header::CONTENT_SECURITY_POLICY) {
+        return Err(AskError::NoPage { agent: Route::place(changing.path()) });
+    }
+    let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, port.unwrap_or(USUAL_PORT))).await {
+        Err(_) if port.is_none() => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await,
+        bound => bound,
+    };
+    let listener = listener.map_err(AskError::Listen)?;
+    let (address, link_key) = (listener.local_addr().map_err(AskError::Listen)?, draw_password());
+    let link = format!("http://{address}/#link={link_key}");
+    changing.answer.give(&link, || serde_json::json!({ "link": link }))?;
+    eprintln!(
+        "Open this link within 10 minutes; it works once. The page is served until you press Ctrl-C.\n\
+         From another machine, forward the port first: ssh -L {}:{address} THIS-HOST",
+        address.port()
+    );
+    let key = Key::Link { hash: password_hash(&link_key), until: Instant::now() + LINK_LASTS };
+    // The page itself is no secret. The API's calls aren't passed on.
+    let document = get(async |State(passage): State<Passage>, request: Request| pass_on(passage.agent, request).await);
+    let routes = Router::new()
+        .route("/", document)
+        .route("/page/link", post(exchange))
+        .route("/page/{*rest}", any(admit))
+        .with_state(Passage { agent, key: Arc::new(Mutex::new(key)) });
+    port::accept(listener, |tcp| port::answer(tcp, routes.clone(), http::Extensions::new())).await;
+    Ok(ExitCode::SUCCESS)
+}
+
+impl Key {
+    /// The browser's key, for that of the link.
+    fn exchange(&mut self, shown: Hash, now: Instant) -> Option<String> {
+        let is_link = matches!(*self, Self::Link { hash, until } if hash.equals_secretly(&shown) && now < until);
+        is_link.then(draw_password).inspect(|key| *self = Self::Browser(password_hash(key)))
+    }
+
+    fn admits(self, shown: Hash) -> bool {
+        matches!(self, Self::Browser(hash) if hash.equals_secretly(&shown))
+    }
+}
+
+fn shown(headers: &HeaderMap) -> Hash {
+    password_hash(bearer(headers).unwrap_or_default())
+}
+
+async fn exchange(State(passage): State<Passage>, headers: HeaderMap) -> Response {
+    let key =
+        passage.key.lock().expect("nothing panics while it holds this lock").exchange(shown(&headers), Instant::now());
+    key.ok_or((StatusCode::UNAUTHORIZED, "this link was used, or is too old: run `blixard web` again")).into_response()
+}
+
+async fn admit(State(passage): State<Passage>, request: Request) -> Response {
+    if !passage.key.lock().expect("nothing panics while it holds this lock").admits(shown(request.headers())) {
+        return (StatusCode::UNAUTHORIZED, "open the link that `blixard web` has printed").into_response();
+    }
+    (Extension(Known), pass_on(passage.agent, request).await).into_response()
+}
+
+async fn pass_on(agent: Connection, request: Request) -> Response {
+    let (mut head, body) = request.into_parts();
+    let kept = [header::ACCEPT_ENCODING, header::CONTENT_TYPE].into_iter();
+    head.headers = kept.filter_map(|name| Some((name.clone(), head.headers.remove(name)?))).collect();
+    head.version = http::Version::HTTP_2;
+    match agent.oneshot(http::Request::from_parts(head, Body::new(body))).await {
+        Ok(answer) => answer.into_response(),
+        Err(error) => (StatusCode::BAD_GATEWAY, format!("the agent doesn't answer: {}", crate::error_chain(&error)))
+            .into_response(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_link_lets_one_browser_in_and_only_in_time() {
+        let (link, now) = (password_hash("link"), Instant::now());
+        let mut key = Key::Link { hash: link, until: now + LINK_LASTS };
+        assert_eq!([key.exchange(password_hash(""), now), key.exchange(link, now + LINK_LASTS)], [None, None]);
+        assert!(!key.admits(link));
+        let browser = password_hash(&key.exchange(link, now).unwrap());
+        assert_eq!([key.exchange(link, now), key.exchange(browser, now)], [None, None]);
+        assert!(key.admits(browser) && !key.admits(link));
+    }
+}

@@ -1,0 +1,102 @@
+//! A host's side of TLS on its port for users.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use blixard_core::types::Timestamp;
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::crypto::verify_tls13_signature;
+use rustls::pki_types::pem::{self, PemObject as _};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{DigitallySignedStruct, DistinguishedName, PeerIncompatible, ServerConfig, SignatureScheme};
+
+use super::NodeIdentity;
+use super::tls::{finish_server, provider, server_builder, validity};
+
+/// The server name that a client with a user's certificate asks for. Others aren't asked for one, as a browser would
+/// open a dialog.
+pub const API_NAME: &str = "api.blixard.invalid";
+
+#[derive(Debug, thiserror::Error)]
+pub enum GivenError {
+    #[error("cannot read {path} as PEM: the agent reads only files that belong to root or to one of its groups")]
+    Read { path: PathBuf, source: pem::Error },
+    #[error("{certificate} has no certificate for the key in {key}")]
+    Unfit { certificate: PathBuf, key: PathBuf, source: rustls::Error },
+}
+
+/// The side for a command line: this host's own certificate, for any certificate of the client.
+pub fn for_command_lines(identity: &NodeIdentity) -> Option<Arc<ServerConfig>> {
+    let config = server_builder().with_client_cert_verifier(Arc::new(AnyHolder));
+    let config = config.with_single_cert(identity.chain(), identity.private_key()).ok()?;
+    Some(finish_server(config, &identity.issued.certificate).config)
+}
+
+/// The side for a browser, with this host's own certificate.
+pub fn for_browsers(identity: &NodeIdentity) -> Option<Arc<ServerConfig>> {
+    without_clients(identity.chain(), identity.private_key()).ok()
+}
+
+/// The side for a browser, with the certificates and the key in these files; and the expiry of the first certificate.
+///
+/// # Errors
+/// The file that is wrong.
+pub fn given(certificate: &Path, key: &Path) -> Result<(Arc<ServerConfig>, Option<Timestamp>), GivenError> {
+    let unread = |path: &Path, source| GivenError::Read { path: path.to_owned(), source };
+    let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let chain = chain.map_err(|source| unread(certificate, source))?;
+    let expires = chain
+        .first()
+        .and_then(|own| validity(own).ok())
+        .map(|(_, until)| Timestamp(until.as_secs().saturating_mul(1000)));
+    let config = without_clients(chain, PrivateKeyDer::from_pem_file(key).map_err(|source| unread(key, source))?);
+    let unfit = |source| GivenError::Unfit { certificate: certificate.to_owned(), key: key.to_owned(), source };
+    Ok((config.map_err(unfit)?, expires))
+}
+
+fn without_clients(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<Arc<ServerConfig>, rustls::Error> {
+    let mut config = server_builder().with_no_client_auth().with_single_cert(chain, key)?;
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(Arc::new(config))
+}
+
+/// Accepts any client that has the key of its certificate. Each call then looks the certificate up among the users.
+#[derive(Debug)]
+struct AnyHolder;
+
+impl ClientCertVerifier for AnyHolder {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        Ok(ClientCertVerified::assertion())
+    }
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(PeerIncompatible::Tls12NotOffered.into())
+    }
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &provider().signature_verification_algorithms)
+    }
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        provider().signature_verification_algorithms.supported_schemes()
+    }
+}

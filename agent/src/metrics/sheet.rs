@@ -1,0 +1,94 @@
+//! The metrics of one scrape, and their text.
+
+use std::fmt;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
+
+/// The values are names of hosts and VMs, or words of the agent: no text of a person or a guest.
+pub type Labels = Vec<(&'static str, String)>;
+
+#[derive(Debug, Default)]
+pub struct Sheet(Vec<Family>);
+
+#[derive(Debug)]
+struct Family {
+    name: &'static str,
+    help: &'static str,
+    samples: Vec<(Labels, f64)>,
+}
+
+/// The things that some metrics are about, each with its labels.
+pub struct Rows<'a, T> {
+    sheet: &'a mut Sheet,
+    rows: Vec<(Labels, T)>,
+}
+
+impl Sheet {
+    pub fn about<T>(&mut self, things: impl IntoIterator<Item = T>, labels: impl Fn(&T) -> Labels) -> Rows<'_, T> {
+        Rows { sheet: self, rows: things.into_iter().map(|thing| (labels(&thing), thing)).collect() }
+    }
+
+    pub fn encode(self) -> String {
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        registry.register_collector(Box::new(self));
+        text::encode(&mut text, &registry).expect("a string takes any text");
+        text
+    }
+}
+
+impl<T> Rows<'_, T> {
+    /// Adds a metric, with a sample for each thing that has a value. A name that ends in `_total` is a counter's.
+    pub fn add<V: Into<Option<f64>>>(
+        &mut self,
+        name: &'static str,
+        help: &'static str,
+        value: impl Fn(&T) -> V,
+    ) -> &mut Self {
+        let samples = self.rows.iter().filter_map(|(labels, thing)| Some((labels.clone(), value(thing).into()?)));
+        self.sheet.0.push(Family { name, help, samples: samples.collect() });
+        self
+    }
+}
+
+impl Collector for Sheet {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
+        for Family { name, help, samples } in self.0.iter().filter(|family| !family.samples.is_empty()) {
+            let counted = name.strip_suffix("_total");
+            let kind = if counted.is_some() { MetricType::Counter } else { MetricType::Gauge };
+            let mut family = encoder.encode_descriptor(counted.unwrap_or(name), help, None, kind)?;
+            for (labels, value) in samples {
+                let mut sample = family.encode_family(labels)?;
+                match counted {
+                    Some(_) => sample.encode_counter::<NoLabelSet, _, f64>(value, None)?,
+                    None => sample.encode_gauge(value)?,
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "Prometheus keeps no more digits")]
+pub fn number(count: impl TryInto<u64>) -> f64 {
+    count.try_into().unwrap_or(u64::MAX) as f64
+}
+
+pub fn of_host(host: &str) -> Labels {
+    vec![("host", host.to_owned())]
+}
+
+/// The labels of an instance. Prometheus itself has the label `instance`, for the address that it scrapes.
+pub fn of_instance(instance: &str) -> Labels {
+    let (vm, replica) = instance.rsplit_once('-').unwrap_or((instance, ""));
+    vec![("vm", vm.to_owned()), ("replica", replica.to_owned())]
+}
+
+#[cfg(test)]
+impl Sheet {
+    pub fn names(&self) -> impl Iterator<Item = String> {
+        self.0.iter().map(|family| family.name.to_owned())
+    }
+}

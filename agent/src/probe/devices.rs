@@ -1,0 +1,100 @@
+//! The devices that VMs depend on, as they are now: KVM, watchdogs, bridges and the disk.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// The kernel's directory of devices by their kinds.
+pub const CLASSES: &str = "/sys/class";
+/// Writes that are timed, unless they take longer than this together.
+const WRITES: usize = 15;
+const WRITE_FOR: Duration = Duration::from_secs(1);
+/// Set in the flags of a link that is up (`netdevice(7)`).
+const IFF_UP: u32 = 1;
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Bridge {
+    pub up: bool,
+    pub mtu: u32,
+    /// Its ports that aren't taps, with their MTUs.
+    pub uplinks: BTreeMap<String, u32>,
+}
+
+/// Whether this process may use `/dev/kvm`.
+pub fn has_kvm() -> bool {
+    File::options().read(true).write(true).open("/dev/kvm").is_ok()
+}
+
+/// The identities of the watchdogs that count now.
+pub fn watchdogs(classes: &Path) -> Vec<String> {
+    let active = entries(&classes.join("watchdog")).filter(|device| value(device, "state") == "active");
+    active.map(|device| value(&device, "identity")).collect()
+}
+
+/// The bridge of this name, if there is one.
+pub fn bridge(classes: &Path, name: &str) -> Option<Bridge> {
+    let link = |name: &str| classes.join("net").join(name);
+    let mtu = |name: &str| value(&link(name), "mtu").parse().unwrap_or_default();
+    let ports = entries(&link(name).join("brif")).filter_map(|port| Some(port.file_name()?.to_str()?.to_owned()));
+    let uplinks = ports.filter(|port| !link(port).join("tun_flags").exists()).map(|port| (port.clone(), mtu(&port)));
+    let flags = u32::from_str_radix(value(&link(name), "flags").trim_start_matches("0x"), 16).unwrap_or_default();
+    link(name).join("bridge").exists().then(|| Bridge {
+        up: flags & IFF_UP != 0,
+        mtu: mtu(name),
+        uplinks: uplinks.collect(),
+    })
+}
+
+/// The times of some small appends with `fdatasync` in a directory, as the log makes them. Blocks for as long.
+///
+/// # Errors
+/// Those of the file system.
+pub fn time_writes(dir: &Path) -> io::Result<Vec<Duration>> {
+    let path = dir.join("timed-writes");
+    let mut file = File::create(&path)?;
+    let begun = Instant::now();
+    let times = (0..WRITES).take_while(|count| *count == 0 || begun.elapsed() < WRITE_FOR).map(|_| {
+        let begun = Instant::now();
+        file.write_all(&[1; 4096]).and_then(|()| file.sync_data()).map(|()| begun.elapsed())
+    });
+    let times = times.collect();
+    // Another examination may have removed it.
+    let _ = fs::remove_file(path);
+    times
+}
+
+fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+fn value(device: &Path, name: &str) -> String {
+    fs::read_to_string(device.join(name)).unwrap_or_default().trim().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_watchdog_that_counts_is_named() {
+        let classes = tempfile::tempdir().unwrap();
+        for (device, state, identity) in
+            [("watchdog0", "inactive\n", "iTCO_wdt\n"), ("watchdog1", "active\n", "Software Watchdog\n")]
+        {
+            let dir = classes.path().join("watchdog").join(device);
+            fs::create_dir_all(&dir).unwrap();
+            fs::write(dir.join("state"), state).unwrap();
+            fs::write(dir.join("identity"), identity).unwrap();
+        }
+        assert_eq!(watchdogs(classes.path()), ["Software Watchdog"]);
+    }
+
+    #[test]
+    fn timed_writes_leave_nothing_behind() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(!time_writes(dir.path()).unwrap().is_empty());
+        assert_eq!(entries(dir.path()).count(), 0);
+    }
+}

@@ -1,0 +1,108 @@
+//! Traces for OpenTelemetry. Nothing is recorded, and no thread runs for them, until [`start`] is called.
+
+use std::collections::HashMap;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use blixard_core::command::TraceParent;
+use opentelemetry::propagation::TextMapPropagator as _;
+use opentelemetry::trace::{
+    Span as _, SpanContext, SpanId, Status, TraceContextExt as _, TraceFlags, TraceId, TraceState, Tracer as _,
+    TracerProvider as _,
+};
+use opentelemetry::{Context, KeyValue};
+use opentelemetry_otlp::{ExporterBuildError, SpanExporter, WithExportConfig as _};
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::OTelSdkError;
+use opentelemetry_sdk::propagation::TraceContextPropagator;
+use opentelemetry_sdk::trace::SdkTracerProvider;
+
+/// The header of W3C Trace Context that names the caller's span.
+pub const HEADER: &str = "traceparent";
+/// The longest wait for a collector, which is also how long it may hold up the end of a process.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+static PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
+
+#[derive(Debug, thiserror::Error)]
+pub enum TraceError {
+    #[error("cannot send traces to {endpoint}")]
+    Start { endpoint: String, source: ExporterBuildError },
+    #[error("the collector has not taken the last spans: does it listen for OTLP over gRPC?")]
+    Flush(#[source] OTelSdkError),
+}
+
+/// Sends the spans of this process to a collector from now on, by OTLP over gRPC. Needs a tokio runtime.
+///
+/// # Errors
+/// `Start`. A collector that is away is no error: its spans are dropped.
+pub fn start(endpoint: &str, service: &'static str, host: &str) -> Result<(), TraceError> {
+    let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).with_timeout(PATIENCE).build();
+    let exporter = exporter.map_err(|source| TraceError::Start { endpoint: endpoint.to_owned(), source })?;
+    let resource =
+        Resource::builder().with_service_name(service).with_attribute(KeyValue::new("host.name", host.to_owned()));
+    PROVIDER.get_or_init(|| {
+        SdkTracerProvider::builder().with_resource(resource.build()).with_batch_exporter(exporter).build()
+    });
+    Ok(())
+}
+
+/// Sends the spans that still wait.
+///
+/// # Errors
+/// `Flush`.
+pub async fn flush() -> Result<(), TraceError> {
+    let Some(provider) = PROVIDER.get() else { return Ok(()) };
+    // The connection to the collector runs on this runtime, which therefore must not block.
+    let flushed = tokio::task::spawn_blocking(|| provider.force_flush()).await;
+    flushed.expect("sending doesn't panic").map_err(TraceError::Flush)
+}
+
+/// A span, which ends when it is dropped.
+pub struct Span(opentelemetry_sdk::trace::Span);
+
+impl Span {
+    /// Begins a span, and without a parent a trace; nothing where traces are off.
+    pub fn begin(name: impl std::fmt::Display, parent: Option<TraceParent>) -> Option<Self> {
+        let tracer = PROVIDER.get()?.tracer("blixard");
+        Some(Self(tracer.start_with_context(name.to_string(), &parent.map(context).unwrap_or_default())))
+    }
+
+    #[must_use]
+    pub fn with(mut self, key: &'static str, value: &str) -> Self {
+        self.0.set_attribute(KeyValue::new(key, value.to_owned()));
+        self
+    }
+
+    pub fn fail(mut self, why: &str) {
+        self.0.set_status(Status::error(why.to_owned()));
+    }
+
+    /// This span as the parent of others; nothing if it isn't sampled.
+    pub fn as_parent(&self) -> Option<TraceParent> {
+        parent(self.0.span_context())
+    }
+}
+
+/// The span that the value of [`HEADER`] names, if that is valid and sampled.
+pub fn read_header(value: &str) -> Option<TraceParent> {
+    let headers = HashMap::from([(HEADER.to_owned(), value.to_owned())]);
+    parent(TraceContextPropagator::new().extract(&headers).span().span_context())
+}
+
+/// The value of [`HEADER`] that names a span.
+pub fn header(parent: TraceParent) -> String {
+    let mut headers = HashMap::new();
+    TraceContextPropagator::new().inject_context(&context(parent), &mut headers);
+    headers.remove(HEADER).unwrap_or_default()
+}
+
+fn context(TraceParent { trace, span }: TraceParent) -> Context {
+    let (trace, span) = (TraceId::from_bytes(trace), SpanId::from_bytes(span));
+    Context::new().with_remote_span_context(SpanContext::new(trace, span, TraceFlags::SAMPLED, true, TraceState::NONE))
+}
+
+fn parent(span: &SpanContext) -> Option<TraceParent> {
+    let parent = TraceParent { trace: span.trace_id().to_bytes(), span: span.span_id().to_bytes() };
+    (span.is_valid() && span.is_sampled()).then_some(parent)
+}

@@ -1,0 +1,44 @@
+//! The counters of a unit's control group. They are read from the kernel: each would be one more call to systemd, for each
+//! VM at each scrape.
+
+use blixard_core::unit::Usage;
+
+use crate::fence::control_groups;
+
+/// The counters of the group with this path. A unit that is over has an empty one, and no counters.
+pub fn of(group: &str) -> Usage {
+    let Some(group) = group.strip_prefix('/').map(|group| control_groups().join(group)) else {
+        return Usage::default();
+    };
+    let [cpu, io] = ["cpu.stat", "io.stat"].map(|file| std::fs::read_to_string(group.join(file)).ok());
+    read(cpu.as_deref().unwrap_or_default(), io.as_deref())
+}
+
+/// `io` has a line for each device, and is missing where its controller is off.
+fn read(cpu: &str, io: Option<&str>) -> Usage {
+    let micros = cpu.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse::<u64>().ok());
+    let sum = |key: &str| {
+        Some(
+            io?.split_whitespace().filter_map(|pair| pair.strip_prefix(key)?.parse().ok()).fold(0, u64::saturating_add),
+        )
+    };
+    Usage {
+        processor_ns: micros.map(|micros| micros.saturating_mul(1000)),
+        read_bytes: sum("rbytes="),
+        written_bytes: sum("wbytes="),
+        ..Usage::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_traffic_of_all_devices_is_added_up() {
+        let io = "8:16 rbytes=100 wbytes=7 rios=1 wios=2 dbytes=9 dios=1\n7:0 \n8:0 rbytes=20 wbytes=0 rios=3 wios=0\n";
+        let Usage { processor_ns, read_bytes, written_bytes, .. } = read("usage_usec 5\nuser_usec 3\n", Some(io));
+        assert_eq!([processor_ns, read_bytes, written_bytes], [5000, 120, 7].map(Some));
+        assert_eq!([read("", None), of("")], [Usage::default(); 2]);
+    }
+}

@@ -1,0 +1,51 @@
+//! An answer that goes on: one JSON object a line, each sent at once.
+
+use std::convert::Infallible;
+use std::io::Write as _;
+
+use axum::body::Body;
+use axum::response::{IntoResponse as _, Response};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use http::{HeaderMap, header};
+use serde::Serialize;
+use tonic::Status;
+
+/// Has nginx in front of an agent pass on each piece of an answer at once.
+pub const UNBUFFERED: (&str, &str) = ("x-accel-buffering", "no");
+
+pub type Lines = BoxStream<'static, Result<Vec<u8>, Status>>;
+
+pub fn line(value: &impl Serialize) -> Vec<u8> {
+    let mut line = serde_json::to_vec(value).expect("it has only text and numbers");
+    line.push(b'\n');
+    line
+}
+
+pub fn takes_gzip(request: &HeaderMap) -> bool {
+    let accepted = request.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    accepted.split(',').any(|encoding| encoding.trim() == "gzip")
+}
+
+/// The answer with these lines. The first error is its last line, `{"error": "…"}`.
+pub fn answer(request: &HeaderMap, lines: Lines) -> Response {
+    let packer = takes_gzip(request).then(|| GzEncoder::new(Vec::new(), Compression::new(2)));
+    let encoding = packer.as_ref().map(|_| [(header::CONTENT_ENCODING, "gzip")]);
+    let pieces = stream::unfold(Some((lines, packer)), async |open| {
+        let (mut lines, mut packer) = open?;
+        let (mut piece, is_last) = match lines.next().await {
+            Some(Ok(line)) => (line, false),
+            Some(Err(error)) => (line(&serde_json::json!({ "error": error.message() })), true),
+            None => (Vec::new(), true),
+        };
+        if let Some(packer) = &mut packer {
+            let written =
+                packer.write_all(&piece).and_then(|()| if is_last { packer.try_finish() } else { packer.flush() });
+            written.expect("memory takes any bytes");
+            piece = std::mem::take(packer.get_mut());
+        }
+        Some((Ok::<_, Infallible>(piece), (!is_last).then_some((lines, packer))))
+    });
+    ([("content-type", "application/x-ndjson"), UNBUFFERED], encoding, Body::from_stream(pieces.fuse())).into_response()
+}

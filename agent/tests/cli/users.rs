@@ -1,0 +1,286 @@
+//! Users, who ask over the network: what each role may, and when that ends.
+
+use std::io::{BufRead as _, BufReader};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::Arc;
+
+use blixard::api::proto::api_client::ApiClient;
+use blixard::api::{proto, rights};
+use blixard::identity::user;
+use blixard::identity::user_port::API_NAME;
+use blixard_core::types::{Level, UserRole};
+use hyper_util::rt::TokioIo;
+use prost::Message as _;
+use rustls::ClientConfig;
+use serde_json::Value;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
+use tonic::transport::{Channel, Endpoint};
+use tower::ServiceExt as _;
+
+use super::support::{Agent, Host, free_address, wait_for};
+use super::{blixard, refusal, run, told};
+
+/// A host with a port for users.
+struct Open {
+    host: Host,
+    port: SocketAddr,
+    agent: Agent,
+}
+
+async fn start<const N: usize>(hosts: [Host; N]) -> [Open; N] {
+    let all = hosts.map(|mut host| {
+        let port = free_address();
+        host.tables = format!("[web]\nlisten = \"{port}\"\n");
+        Open { agent: host.start(), host, port }
+    });
+    for open in &all {
+        open.agent.sees("all hosts", |status| status.nodes.len() == N && status.problems.is_empty()).await;
+    }
+    all
+}
+
+impl Open {
+    /// The output of a command on the host itself, which has to succeed.
+    fn here(&self, command: &str) -> String {
+        let socket = self.host.dir.path().join("run/api.sock");
+        let output =
+            blixard().args(command.split(' ')).arg("--socket").arg(socket).current_dir(&self.host.dir).output();
+        let (code, out, err) = told(&output.unwrap());
+        assert_eq!(code, 0, "{command}: {err}");
+        out
+    }
+
+    /// The file of a new user, who is named after the role.
+    fn add(&self, role: &str) -> String {
+        self.here(&format!("user add {role} --role {role}"));
+        format!("{}/{role}.pem", self.host.dir.path().display())
+    }
+
+    /// The exit status of a user's command, and all that it prints.
+    fn ask(&self, identity: &str, command: &str) -> (i32, String) {
+        let port = self.port.to_string();
+        let (code, out, err) =
+            run(&[vec!["--host", &port, "--identity", identity], command.split(' ').collect()].concat());
+        (code, out + &err)
+    }
+
+    fn refuses(&self, identity: &str, command: &str, words: &str) {
+        let (code, said) = self.ask(identity, command);
+        assert!(code != 0 && said.contains(words), "{command}: {code}: {said}");
+    }
+
+    fn orders(&self) -> Vec<String> {
+        let events = self.here("events --json");
+        let events = events.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+        events
+            .filter(|event| event["person"].is_string())
+            .map(|event| event["reason"].as_str().unwrap().to_owned())
+            .collect()
+    }
+}
+
+fn channel(port: SocketAddr, tls: ClientConfig) -> Channel {
+    let tls = tokio_rustls::TlsConnector::from(Arc::new(tls));
+    Endpoint::from_static("http://agent").connect_with_connector_lazy(tower::service_fn(move |_| {
+        let tls = tls.clone();
+        async move {
+            tls.connect(API_NAME.try_into().unwrap(), tokio::net::TcpStream::connect(port).await?)
+                .await
+                .map(TokioIo::new)
+        }
+    }))
+}
+
+/// The code of the answer to a call without a message, which changes nothing.
+async fn knock(channel: &Channel, call: &str) -> Code {
+    let request = http::Request::post(format!("/blixard.api.v1.Api/{call}")).body(tonic::body::Body::empty());
+    let answer = channel.clone().oneshot(request.unwrap()).await.unwrap();
+    tonic::Status::from_header_map(answer.headers()).expect(call).code()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_call_is_refused_to_each_role_below_that_of_the_table_and_to_strangers() {
+    let [alpha] = start(Host::blank(["alpha"])).await;
+    let proto = include_str!("../../proto/api.proto").lines();
+    let calls: Vec<_> =
+        proto.filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next()).chain(["Later"]).collect();
+    for role in UserRole::ALL {
+        let channel = channel(alpha.port, user::client(Path::new(&alpha.add(role.as_str()))).unwrap());
+        for call in &calls {
+            let is_refused = knock(&channel, call).await == Code::PermissionDenied;
+            assert_eq!(is_refused, !rights::calls_of(role).contains(call), "{role}: {call}");
+        }
+        alpha.here(&format!("user rm {role}"));
+        for call in &calls {
+            assert_eq!(knock(&channel, call).await, Code::Unauthenticated, "the connection was open before: {call}");
+        }
+    }
+    let anonymous = channel(alpha.port, blixard::identity::stranger_client());
+    assert_eq!(knock(&anonymous, "Status").await, Code::Unauthenticated);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_passes_an_order_on_in_the_users_name_and_with_the_users_role() {
+    let mut hosts = Host::blank(["alpha", "beta"]);
+    hosts[1].role = "worker";
+    for host in &mut hosts {
+        host.servers.truncate(1);
+    }
+    let [alpha, beta] = start(hosts).await;
+    let (viewer, operator) = (beta.add("viewer"), alpha.add("operator"));
+    assert_eq!(beta.ask(&viewer, "status").0, 0);
+    beta.refuses(
+        &viewer,
+        "node cordon beta",
+        "viewer has the role viewer, and the call SetAvailability takes the role operator",
+    );
+    beta.refuses(&operator, "node drain beta --abandon-volumes", "giving up volumes takes the role admin");
+    beta.refuses(&operator, "volume backup --to /nowhere", "run it there");
+    assert_eq!(beta.ask(&operator, "node cordon beta").0, 0);
+
+    let mut client = ApiClient::new(channel(beta.port, user::client(Path::new(&operator)).unwrap()));
+    for abandon_volumes in [true, false] {
+        let mut request = tonic::Request::new(proto::SetAvailabilityRequest {
+            name: "beta".to_owned(),
+            availability: 0,
+            abandon_volumes,
+        });
+        for name in ["blixard-person", "blixard-role", proto::SUDO_USER] {
+            request.metadata_mut().insert(name, "admin".parse().unwrap());
+        }
+        let refused = client.set_availability(request).await.err().map(|status| status.code());
+        assert_eq!(refused, abandon_volumes.then_some(Code::PermissionDenied), "a user's own word doesn't count");
+    }
+    let orders = alpha.orders();
+    assert!(orders[0].ends_with("@beta: add the user viewer as viewer"), "{orders:?}");
+    assert_eq!(orders[2..], ["operator: cordon beta", "operator: uncordon beta"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_ends_with_its_user_and_a_user_expires() {
+    let [alpha] = start(Host::blank(["alpha"])).await;
+    let viewer = alpha.add("viewer");
+    let mut command = blixard();
+    command.env("BLIXARD_HOST", alpha.port.to_string()).env("BLIXARD_IDENTITY", &viewer).args(["events", "--follow"]);
+    let mut following = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    assert!(BufReader::new(following.stdout.as_mut().unwrap()).lines().next().is_some());
+    alpha.here("user rm viewer");
+    wait_for("its end", async || following.try_wait().unwrap().ok_or("it runs".to_owned())).await;
+    let (code, _, err) = told(&following.wait_with_output().unwrap());
+    assert!(code == 1 && err.contains("no user of this cluster has this certificate"), "{code}: {err}");
+
+    alpha.here("user add brief --role viewer --ttl 1s");
+    wait_for("its expiry", async || {
+        Some(alpha.here("user ls")).filter(|list| list.contains("expired")).ok_or(String::new())
+    })
+    .await;
+    alpha.refuses(&viewer.replace("viewer", "brief"), "status", "the user brief has expired");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_quorum_a_user_may_look_and_do_nothing_else() {
+    let [alpha, beta, gamma] = start(Host::blank(["alpha", "beta", "gamma"])).await;
+    alpha
+        .agent
+        .sees("three servers", |status| status.cluster.as_ref().is_some_and(|cluster| cluster.servers == 3))
+        .await;
+    let admin = alpha.add("admin");
+    assert_eq!(alpha.ask(&admin, "user ls").0, 0);
+    beta.agent.stop().await;
+    gamma.agent.stop().await;
+    assert_eq!(alpha.ask(&admin, "node ls --stale").0, 0);
+    alpha.refuses(&admin, "user ls --stale", "no quorum confirmed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_users_certificate_opens_no_other_port_and_trusts_no_other_authority() {
+    let ([alpha], [other]) = tokio::join!(start(Host::blank(["alpha"])), start(Host::blank(["other"])));
+    let admin = alpha.add("admin");
+    let mut between_hosts = ApiClient::new(channel(alpha.host.address, user::client(Path::new(&admin)).unwrap()));
+    let refused = between_hosts.status(proto::StatusRequest::default()).await.unwrap_err();
+    assert!(std::error::Error::source(&refused).is_some(), "the connection itself is refused: {refused:?}");
+    other.refuses(&admin, "status", "is a host of another cluster");
+
+    let before = alpha.here("cluster authority");
+    alpha.here("cluster rotate-ca");
+    alpha.agent.is_healthy().await;
+    alpha.refuses(&admin, "status", "behind `Cluster:` in the file");
+    std::fs::write(&admin, std::fs::read_to_string(&admin).unwrap().replace(&before, &alpha.here("cluster authority")))
+        .unwrap();
+    assert_eq!(alpha.ask(&admin, "status").0, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_file_is_overwritten_and_none_is_left_of_a_user_who_was_refused() {
+    let [alpha] = start(Host::blank(["alpha"])).await;
+    let admin = alpha.add("admin");
+    alpha.refuses(&admin, &format!("user add second --role viewer --out {admin}"), "so no user was added");
+    alpha.refuses(&admin, &format!("user add admin --role viewer --out {admin}.2"), "there is a user admin already");
+    assert!(!Path::new(&format!("{admin}.2")).exists());
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&admin).unwrap()) & 0o777, 0o600);
+    alpha.refuses(&admin, "status --socket /run/other.sock", "leave one of them out");
+    let closed = free_address().to_string();
+    assert!(refusal(&["--host", &closed, "--identity", &admin, "status"], 2).contains("services.blixard.web"));
+    assert!(refusal(&["--host", &closed, "--identity", "/dev/zero", "status"], 2).contains("is no identity"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_order_does_not_raise_the_level_and_the_first_user_does() {
+    let [mut host] = Host::blank(["alpha"]);
+    (host.traits.understands, host.level_after) = (Level(5), 3600);
+    let [Open { mut host, agent, .. }] = start([host]).await;
+    agent.stop().await;
+    host.traits.understands = Level::NEWEST;
+    let [alpha] = start([host]).await;
+    let level = async || alpha.agent.is_healthy().await.cluster.unwrap().feature_level;
+    alpha.here("node cordon alpha");
+    alpha.agent.client().await.remove_user(proto::RemoveUserRequest { name: "nobody".to_owned() }).await.unwrap_err();
+    assert_eq!((level().await, alpha.orders().len()), (5, 0));
+    alpha.add("viewer");
+    assert_eq!((level().await, alpha.orders().len()), (6, 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_that_is_finished_after_its_users_removal_is_not_carried_out() {
+    let [alpha] = start(Host::blank(["alpha"])).await;
+    let channel = channel(alpha.port, user::client(Path::new(&alpha.add("admin"))).unwrap());
+    let message = proto::CreateTokenRequest { ttl_ms: 600_000, role: String::new() }.encode_to_vec();
+    let frame = [&[0, 0, 0, 0, u8::try_from(message.len()).unwrap()], &message[..]].concat();
+    let (unfinished, pieces) = tokio::sync::mpsc::channel::<std::io::Result<_>>(1);
+    unfinished.send(Ok(frame)).await.unwrap();
+    let body = tonic::body::Body::new(axum::body::Body::from_stream(ReceiverStream::new(pieces)));
+    let answer = tokio::spawn(
+        channel.clone().oneshot(http::Request::post("/blixard.api.v1.Api/CreateToken").body(body).unwrap()),
+    );
+    drop(unfinished.reserve().await);
+    // It has come behind the other call, on the same connection.
+    ApiClient::new(channel).list_users(proto::ListUsersRequest::default()).await.unwrap();
+    alpha.here("user rm admin");
+    drop(unfinished);
+    let refusal = tonic::Status::from_header_map(answer.await.unwrap().unwrap().headers());
+    assert!(refusal.is_some_and(|refusal| refusal.message().contains("no user of this cluster")));
+    assert_eq!(alpha.here("token ls --json").trim(), r#"{"tokens":[]}"#);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_with_many_open_calls_keeps_nobody_else_out() {
+    let [alpha] = start(Host::blank(["alpha"])).await;
+    let (viewer, operator) = (alpha.add("viewer"), alpha.add("operator"));
+    let (mut client, mut open) =
+        (ApiClient::new(channel(alpha.port, user::client(Path::new(&viewer)).unwrap())), Vec::new());
+    for _ in 0..32 {
+        open.push(client.watch_status(proto::StatusRequest::default()).await.unwrap());
+    }
+    alpha.refuses(&viewer, "status", "32 open calls of one user");
+    assert_eq!(alpha.ask(&operator, "status").0, 0);
+    open.pop();
+    assert_eq!(alpha.ask(&viewer, "status").0, 0);
+    let (host, instances) = ("alpha".to_owned(), vec!["web-0".to_owned()]);
+    let refused = client
+        .logs(proto::LogsRequest { host, instances, newest: Some(10_001), ..proto::LogsRequest::default() })
+        .await;
+    assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
+}

@@ -1,0 +1,84 @@
+# Alert rules for Prometheus. One job scrapes all hosts of one cluster.
+# The rules drop the label `instance` and look back a minute, so that an alert goes on under a new leader.
+groups:
+  - name: blixard
+    rules:
+      - alert: BlixardVmDown
+        expr: max by (job, vm, replica) (max_over_time(blixard_vm_down[1m])) == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.vm }}-{{ $labels.replica }} is down, or ends again and again"
+          description: "See: blixard explain {{ $labels.vm }}"
+
+      - alert: BlixardHostDown
+        expr: min by (job, host) (last_over_time(blixard_host_up[1m])) == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.host }} doesn't answer"
+          description: "See: blixard node show {{ $labels.host }}"
+
+      - alert: BlixardNoLeader
+        expr: >-
+          max by (job) (blixard_agent_is_leader) == 0
+          or (max by (job) (up) == 0 and on (job) last_over_time(blixard_agent_is_leader[1d]))
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "The cluster has no leader, or Prometheus doesn't reach it"
+          description: "See: blixard status"
+
+      - alert: BlixardCopyOutOfSync
+        expr: >-
+          max by (job, host) (blixard_host_out_of_sync == 1
+          or blixard_agent_applied_index < on (job) group_left () max by (job) (blixard_agent_applied_index offset 2m))
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: "The copy of the cluster's state on {{ $labels.host }} is wrong, or stays behind"
+          description: "See: blixard status"
+
+      - alert: BlixardBackupTooOld
+        expr: max by (job, vm, replica, host) (last_over_time(blixard_vm_backup_due_timestamp_seconds[1m])) < time()
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The backup of {{ $labels.vm }}-{{ $labels.replica }} is late"
+          description: "See: journalctl -u blixard-backup, on {{ $labels.host }}"
+
+      - alert: BlixardDiskNearlyFull
+        expr: min by (job, host) (blixard_machine_disk_free_bytes / blixard_machine_disk_bytes) < 0.1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.host }} is more than 90 % full"
+          description: "See: blixard doctor {{ $labels.host }}"
+
+      - alert: BlixardOneLossFromNoQuorum
+        expr: >-
+          max by (job) (last_over_time(blixard_cluster_spare_servers[1m]) == 0
+          and last_over_time(blixard_cluster_servers[1m]) > 1)
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The loss of one more server would stop the cluster"
+          description: "See: blixard node ls"
+
+      - alert: BlixardOneLossFromNoRoom
+        expr: count by (job) (last_over_time(blixard_host_loss_stranded_vms[1m]) > 0)
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The loss of one host would leave VMs without room"
+          description: "See: blixard node ls; add a host, or stop VMs"
+
+      - alert: BlixardMetricsMissing
+        expr: >-
+          min by (job, host) (blixard_agent_scrape_whole) == 0
+          or max by (job, host) (blixard_host_up == 1 unless on (job, host) blixard_agent_scrape_whole)
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.host }} isn't scraped, or leaves out a part of its metrics"
+          description: "See: journalctl -u blixard, on {{ $labels.host }}"

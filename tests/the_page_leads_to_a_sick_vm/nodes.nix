@@ -1,0 +1,15 @@
+{ cluster }:
+let
+  host.services.blixard = {
+    web.enable = true;
+  };
+in
+cluster {
+  hosts = {
+    alpha = host;
+    beta = host;
+    gamma = host;
+  };
+  vms.web.replicas = 2;
+  vms.db = { };
+}
