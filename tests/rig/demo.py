@@ -2,6 +2,7 @@
 
     demo.py [--keep]                  run it; --keep leaves the hosts up, in the background
     demo.py --shell HOST [COMMAND…]   a root shell in a host that was left up
+    demo.py --web HOST                a link to its page
     demo.py --stop                    end it
 """
 
@@ -28,6 +29,7 @@ OWN = "web-2"  # a guest whose runner is on the hosts, and that the manifest doe
 KEPT = "everything stays up"  # in the first line of LOOK_AROUND
 LOOK_AROUND = f"""done; {KEPT} except {{lost}}, which is off. To look around:
     tests/demo --shell {{up}}                        a root shell on that host, where `blixard status` and the like work
+    tests/demo --web {{up}}                          a link to its page, for your browser
     tests/demo --shell {{up}} curl -s {{web}}   ask the VM
     tests/demo --shell {{up}} blixard console web-1  a shell in it; Ctrl-] leaves
     tests/demo --shell {{up}} blixard node remove {{lost}} --dead   what to do if a host is gone for good
@@ -169,13 +171,16 @@ def stop() -> None:
 
 def main(arguments: list[str]) -> int:
     match arguments:
-        case ["--shell", name, *command]:
+        case ["--shell" | "--web" as way, name, *command]:
             supervisor = kept_up()
             if supervisor is None:
                 sys.exit("demo: nothing is up: `tests/demo --keep` leaves two hosts up")
             leader = find_host(name, str(supervisor))
             if leader is None:
                 sys.exit(f"demo: {name} is off, or there is no such host: see `blixard status` on another one")
+            if way == "--web":
+                socket = f"/proc/{leader}/root/run/blixard/api.sock"
+                os.execv(agent_binary(os.environ.get("BLIXARD_BIN")), ["blixard", "web", "--socket", socket, *command])
             shell_in(leader, command)
         case ["--stop"]:
             stop()
