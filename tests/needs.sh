@@ -63,13 +63,34 @@ need_build() {
   fi
 }
 
-# ruff and mypy, in a folder of their own below cargo's; `python_tools` says where.
+# ruff, mypy, the driver of a browser and a collector of traces, in a folder of their own below cargo's; `python_tools` says where.
 install_python_tools() {
   python_tools=${CARGO_TARGET_DIR:-target}/python/bin
-  [ -x "$python_tools/mypy" ] && [ -x "$python_tools/ruff" ] && return
+  [ -x "$python_tools/mypy" ] && [ -x "$python_tools/playwright" ] && return
   need python3=python3
   { python3 -m venv "${python_tools%/bin}" || { need /nowhere=python3-venv && python3 -m venv "${python_tools%/bin}"; }; } &&
-    "$python_tools/pip" install --quiet --disable-pip-version-check ruff==0.17.8 mypy==2.5.0
+    "$python_tools/pip" install --quiet --disable-pip-version-check ruff==0.17.8 mypy==2.5.0 playwright==1.66.1 \
+      grpcio==1.86.1 opentelemetry-proto==1.46.2
+} >&2
+
+# The checkers of the page's scripts, likewise; `page_tools` says where.
+install_page_tools() {
+  page_tools=${CARGO_TARGET_DIR:-target}/npm/node_modules/.bin
+  [ -x "$page_tools/tsc" ] ||
+    npm install --silent --no-audit --no-fund --prefix "${page_tools%/node_modules/.bin}" typescript@7.1.2 prettier@3.10.3
+} >&2
+
+# Prometheus and promtool, in `prometheus_tools` or the PATH. They are only unpacked: the package would start a service.
+install_prometheus() {
+  prometheus_tools=${CARGO_TARGET_DIR:-target}/prometheus/usr/bin
+  PATH=$prometheus_tools:$PATH command -v promtool >/dev/null && return
+  mkdir -p "$prometheus_tools" && (
+    cd "$prometheus_tools/../.." || exit
+    apt-get -q -q download prometheus || { as_root apt-get -q -q update && apt-get -q -q download prometheus; } || exit
+    # Later releases of Debian have it in a package of its own.
+    apt-get -q -q download promtool 2>/dev/null
+    for package in *.deb; do dpkg-deb --extract "$package" . && rm "$package" || exit; done
+  )
 } >&2
 
 # To run hosts.

@@ -18,6 +18,7 @@ ALONE = {
     "an_agent_that_does_nothing_loses_its_vms": "it measures leases",
     "no_instance_lives_twice": "it measures takeovers",
     "the_fence_needs_nobody": "it measures how soon a fence stops VMs",
+    "the_page_shows_300_hosts": "its 300 agents take the processors",
     "what_was_answered_is_linearizable": "its clients ask as often as the processors allow",
 }
 # Scenario → the number of usual guests that take as much of the processors. Its own boot; others go on from a saved one.

@@ -1,0 +1,106 @@
+# For `promtool test rules`: each alert fires for its cause, in time, and for nothing else.
+rule_files: [../../monitoring/alerts.yml]
+tests:
+  - name: a VM stays down under two leaders, and another one only boots
+    interval: 1m
+    input_series:
+      - { series: 'blixard_agent_is_leader{host="a"}', values: 1x30 }
+      - { series: 'blixard_vm_down{vm="db", instance="a"}', values: 1x2 stale }
+      - { series: 'blixard_vm_down{vm="db", instance="b"}', values: _x3 1x20 }
+      - { series: 'blixard_vm_down{vm="web"}', values: 1 1 0x20 }
+    promql_expr_test:
+      - expr: &firing count by (alertname, vm, host) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="BlixardVmDown", vm="db"}', value: 1 }
+
+  - name: a server of three is lost, and another one isn't scraped
+    interval: 1m
+    input_series:
+      - { series: 'blixard_agent_is_leader{host="a"}', values: 1x30 }
+      - { series: 'blixard_host_up{host="a"}', values: 1x20 }
+      - { series: 'blixard_host_up{host="c"}', values: 0x20 }
+      - { series: 'blixard_cluster_servers', values: 3x20 }
+      - { series: 'blixard_cluster_spare_servers', values: 0x20 }
+      - { series: 'blixard_host_loss_stranded_vms{host="a"}', values: 2x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - { labels: '{alertname="BlixardHostDown", host="c"}', value: 1 }
+          - { labels: '{alertname="BlixardMetricsMissing", host="a"}', value: 1 }
+          - { labels: '{alertname="BlixardOneLossFromNoQuorum"}', value: 1 }
+          - { labels: '{alertname="BlixardOneLossFromNoRoom"}', value: 1 }
+
+  - name: a cluster of one host is as it is meant
+    interval: 1m
+    input_series:
+      - { series: 'blixard_agent_is_leader{host="a"}', values: 1x30 }
+      - { series: 'blixard_cluster_servers', values: 1x20 }
+      - { series: 'blixard_cluster_spare_servers', values: 0x20 }
+      - { series: 'blixard_host_loss_stranded_vms{host="a"}', values: 0x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: []
+
+  - name: nobody leads in one of two clusters, and then nobody answers
+    interval: 1m
+    input_series:
+      - { series: 'blixard_agent_is_leader{job="one"}', values: 1 0x5 stale }
+      - { series: 'up{job="one"}', values: 1x6 0x20 }
+      - { series: 'blixard_agent_is_leader{job="two"}', values: 1x30 }
+      - { series: 'up{job="printer"}', values: 0x30 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - { labels: '{alertname="BlixardNoLeader"}', value: 1 }
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="BlixardNoLeader"}', value: 1 }
+
+  - name: one copy is a little behind, one is stuck and one is wrong
+    interval: 1m
+    input_series:
+      - { series: 'blixard_agent_is_leader{host="a"}', values: 1x30 }
+      - { series: 'blixard_agent_applied_index{host="a"}', values: 100+10x20 }
+      - { series: 'blixard_agent_applied_index{host="b"}', values: 95+10x20 }
+      - { series: 'blixard_agent_applied_index{host="c"}', values: 100x20 }
+      - { series: 'blixard_host_out_of_sync{host="b"}', values: 0x20 }
+      - { series: 'blixard_host_out_of_sync{host="d"}', values: 1x20 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="BlixardCopyOutOfSync", host="c"}', value: 1 }
+          - { labels: '{alertname="BlixardCopyOutOfSync", host="d"}', value: 1 }
+
+  - name: a backup gets late, a disk fills up and metrics go missing
+    interval: 1m
+    input_series:
+      - { series: 'blixard_agent_is_leader{host="a"}', values: 1x30 }
+      - { series: 'blixard_vm_backup_due_timestamp_seconds{vm="db"}', values: 600x30 }
+      - { series: 'blixard_machine_disk_bytes{host="a"}', values: 100x30 }
+      - { series: 'blixard_machine_disk_free_bytes{host="a"}', values: 11x10 9x20 }
+      - { series: 'blixard_agent_scrape_whole{host="a"}', values: 1x5 0x25 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 12m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="BlixardBackupTooOld", vm="db"}', value: 1 }
+          - { labels: '{alertname="BlixardDiskNearlyFull", host="a"}', value: 1 }
+          - { labels: '{alertname="BlixardMetricsMissing", host="a"}', value: 1 }

@@ -1,0 +1,85 @@
+"""The page and `blixard status` with 300 hosts and 1,000 VMs. All agents and the browser share this machine."""
+
+import urllib.request
+from pathlib import Path
+
+from browser import Browser, expect, weigh
+from crowd import Crowd
+
+time_limit(900)
+PAGES, SECONDS = 10, 20
+# Notes when the first frame with the hosts is drawn, and that with each newest event.
+WATCH = """
+    const drawn = (note) => setTimeout(note);  // the page changes within a frame, and a timer runs after it
+    window.events = {};
+    new MutationObserver(() => {
+      if (document.querySelector(".tile")) drawn(() => window.firstView ??= performance.now());
+      const newest = document.querySelector(".events li")?.textContent.slice(9);
+      drawn(() => events[newest] ??= Date.now());
+    }).observe(document, { subtree: true, childList: true });
+"""
+
+
+def timed(work):
+    begun = time.monotonic()
+    work()
+    return 1000 * (time.monotonic() - begun)
+
+
+def opened(page):
+    page.add_init_script(WATCH)
+    link = crowd.link()
+    page.wait_for_timeout(2500)  # a new window of the browser takes both processors for a second or two
+    page.goto(link)
+    page.wait_for_timeout(1500)  # Playwright's own looks would take a processor
+    expect(page.locator(".tile")).to_have_count(300)
+    return page
+
+
+def busy(each_second):
+    """The agent's processor time, in percent of one processor."""
+    def used():
+        threads = Path(f"/proc/{crowd.processes[0].pid}/task").glob("*/schedstat")
+        return sum(int(thread.read_text().split()[0]) for thread in threads)
+
+    before, begun = used(), time.monotonic()
+    for second in range(SECONDS):
+        clock.wait_for_timeout(max(0, 1000 - timed(lambda: each_second(second))))
+    return (used() - before) / 1e7 / (time.monotonic() - begun)
+
+
+crowd = Crowd(300)
+crowd.declare(1000)
+report.at_most("blixard status, as a whole process, ms", [timed(lambda: crowd.run("status")) for _ in range(30)], 100, 30)
+scrapes = [timed(lambda: urllib.request.urlopen("http://127.0.0.1:25000/metrics").read()) for _ in range(10)]
+assert crowd.status()["cluster"]["leader"] == "host-001"
+report.at_most("a scrape of the leader, ms", scrapes, 1000, 100)
+
+browser = Browser()
+clock, views = browser.page(), []
+for _ in range(10):
+    page = opened(browser.page())
+    views.append(page.evaluate("firstView"))
+    page.context.close()
+report.at_most("from the link to the first view, in a new profile, ms", views, 200, 200)
+
+page = browser.page()
+weight = weigh(page)
+opened(page)
+report.at_most("the page and its first status, kB", [weight() / 1000], 100, 100)
+delays = []
+for host in [f"host-{number}" for number in range(100, 130)]:
+    begun = 1000 * time.time()
+    crowd.run("node", "cordon", host)
+    page.wait_for_timeout(700)
+    delays.append(page.evaluate("events")[f"cordoned {host}"] - begun)
+page.context.close()
+report.at_most("from the start of a command until its event is drawn, ms", delays, 200, 200, part=1)
+
+loads = {"nothing happens": lambda _: None,
+         "a change a second": lambda second: crowd.run("node", ["cordon", "uncordon"][second % 2], "host-200")}
+without = {load: busy(work) for load, work in loads.items()}
+pages = [opened(browser.page()) for _ in range(PAGES)]
+for load, work in loads.items():
+    cost = (busy(work) - without[load]) / PAGES
+    report.at_most(f"the cost of one of {PAGES} open pages, {load}, thousandths of a processor", [10 * cost], 10, 10)

@@ -1,0 +1,79 @@
+"""A real browser for scenarios: the Chromium in the PATH, without a window, driven by Playwright."""
+
+import os
+import shutil
+import site
+from collections.abc import Callable
+from pathlib import Path
+
+from install import TARGET
+
+for packages in TARGET.glob("python/lib/*/site-packages"):  # tests/all installs them
+    site.addsitedir(str(packages))
+
+from playwright.sync_api import Page, ViewportSize, expect, sync_playwright  # noqa: E402
+
+__all__ = ["Browser", "expect", "photograph", "weigh"]
+
+DESK: ViewportSize = {"width": 1360, "height": 860}
+PHONE: ViewportSize = {"width": 390, "height": 844}
+MAX_WAIT_MS = 1000 * int(os.environ.get("BLIXARD_TEST_MAX_WAIT", "60"))
+
+
+class Browser:
+    """It ends with the rig."""
+
+    def __init__(self) -> None:
+        program = shutil.which("chromium")
+        assert program, "there is no chromium in the PATH"
+        self._browser = sync_playwright().start().chromium.launch(executable_path=program, args=["--no-proxy-server"])
+        self.errors: list[str] = []  # of the scripts of all pages, and what their security policy has stopped
+        expect.set_options(timeout=MAX_WAIT_MS)
+
+    def page(self) -> Page:
+        """A blank page of somebody who has never been here."""
+        page = self._browser.new_context(viewport=DESK, ignore_https_errors=True).new_page()
+        page.set_default_timeout(MAX_WAIT_MS)
+        page.on("pageerror", lambda error: self.errors.append(f"{error.stack}"))
+        page.on("console", lambda said: self.errors.append(said.text) if "Content Security" in said.text else None)
+        return page
+
+    def sign_in(self, url: str, identity: str) -> Page:
+        """The page, for the user whose file has this text."""
+        page = self.page()
+        page.goto(url)
+        page.get_by_label("Password").fill(identity.split("Password:")[1].splitlines()[0])
+        page.keyboard.press("Enter")
+        expect(page.get_by_role("heading", name="Overview")).to_be_visible()
+        return page
+
+
+def photograph(page: Page, name: str, subject: str = "body") -> None:
+    """Checks that the view fits a phone, and that dark is another look. BLIXARD_PICTURES names a folder for pictures."""
+    folder, grounds = os.environ.get("BLIXARD_PICTURES"), set()
+    for look in ["phone", "dark", "light"]:
+        size = PHONE if look == "phone" else DESK
+        page.set_viewport_size(size)
+        page.emulate_media(color_scheme="dark" if look == "dark" else "light")
+        assert page.evaluate("document.documentElement.scrollWidth") <= size["width"], f"{name} is too wide: {look}"
+        grounds.add(page.evaluate("getComputedStyle(document.body).backgroundColor"))
+        if folder:
+            page.evaluate("scrollTo(0, 0)")
+            page.locator(subject).scroll_into_view_if_needed()
+            page.screenshot(path=Path(folder, f"{name}-{look}.png"), caret="initial")
+    assert len(grounds) == 2, grounds
+
+
+def weigh(page: Page) -> Callable[[], int]:
+    """A function that returns the bytes which this page has got over the network from now on, with headers."""
+    got: dict[str, int] = {}
+
+    def add(request: str, more: int) -> None:
+        got[request] = got.get(request, 0) + more
+
+    tools = page.context.new_cdp_session(page)
+    tools.on("Network.responseReceived", lambda news: add(news["requestId"], news["response"]["encodedDataLength"]))
+    tools.on("Network.dataReceived", lambda news: add(news["requestId"], news["encodedDataLength"]))
+    tools.on("Network.loadingFinished", lambda news: got.update({news["requestId"]: news["encodedDataLength"]}))
+    tools.send("Network.enable")
+    return lambda: sum(got.values())

@@ -1,0 +1,92 @@
+"""A cluster of hundreds of hosts on the rig's loopback: whole agents, whose units are made up (agent/examples/crowd.rs)."""
+
+import json
+import os
+import resource
+import subprocess
+from pathlib import Path
+from typing import Any
+
+from driver import retry
+from host import RUN
+from install import SECRET, agent_binary, example
+
+SERVERS = 3
+# All come from one address, of which a server takes only so many strangers at a time.
+JOIN_AT_ONCE = 10
+KINDS = ["api", "build", "cache", "git", "mail", "proxy", "queue", "search", "shop", "web"]
+
+
+def name(number: int) -> str:
+    return f"host-{number + 1:03}"
+
+
+class Crowd:
+    """Each server is a process, and so is the last host, which can be lost. Another process has all other hosts."""
+
+    def __init__(self, hosts: int) -> None:
+        _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+        self.folder = RUN / "crowd"
+        self.folder.mkdir()
+        (self.folder / "secret").write_text(SECRET)
+        self.processes = [
+            subprocess.Popen([example("crowd")], stdin=subprocess.PIPE, bufsize=0, env={"BLIXARD_LOG": "error"})
+            for _ in range(SERVERS + 2)
+        ]
+        for number in range(hosts):
+            configurations = self.processes[-1 if number == hosts - 1 else min(number, SERVERS)].stdin
+            assert configurations
+            configurations.write(f"{self._configure(number)}\n".encode())
+            if number % JOIN_AT_ONCE == SERVERS - 1 or number == hosts - 1:
+                self._await_hosts(number + 1)
+
+    def _await_hosts(self, count: int) -> None:
+        retry(lambda _: sum(bool(node["system"]) for node in self.status().get("nodes", [])) == count, timeout=120)
+
+    def _configure(self, number: int) -> Path:
+        home, cpus = self.folder / name(number), [8, 12, 16][number % 3]
+        home.mkdir()
+        (home / "config.toml").write_text(f"""
+            node.name = "{name(number)}"
+            node.data_dir = "{home}/data"
+            node.run_dir = "{home}"
+            node.listen = "127.0.0.1:{20000 + number}"
+            node.address = "127.0.0.1:{20000 + number}"
+            node.role = "{"server" if number < SERVERS else "worker"}"
+            node.labels.rack = "r{number // 20}"
+            cluster.servers = {[f"{name(server)}@127.0.0.1:{20000 + server}" for server in range(SERVERS)]}
+            cluster.secret_file = "{self.folder}/secret"
+            resources = {{ cpus = {cpus}, memory_mib = {4096 * cpus + 512}, disk_mib = 513024 }}
+            metrics.listen = "127.0.0.1:{25000 + number}"
+        """)
+        return home / "config.toml"
+
+    def command(self, *arguments: str, host: int = 0) -> list[str]:
+        socket = self.folder / name(host) / "api.sock"
+        return [str(agent_binary(os.environ.get("BLIXARD_BIN"))), *arguments, "--socket", str(socket)]
+
+    def run(self, *arguments: str) -> str:
+        return subprocess.run(self.command(*arguments), stdout=subprocess.PIPE, text=True, check=True).stdout
+
+    def status(self) -> dict[str, Any]:
+        said = subprocess.run(self.command("status", "--json"), capture_output=True, check=False).stdout
+        return dict(json.loads(said or "{}"))
+
+    def declare(self, instances: int) -> None:
+        """Has so many instances run: five replicas of each VM, in several sizes."""
+        vms = {}
+        for number in range(instances // 5):
+            vm, cpus = f"{KINDS[number % len(KINDS)]}{number // len(KINDS)}", [1, 1, 2, 1, 2, 6, 1][number % 7]
+            hashes = [os.urandom(16).hex().replace("e", "z") for _ in range(5)]
+            vms[vm] = {"runners": [f"/nix/store/{of}-microvm-qemu-{vm}" for of in hashes], "system": "x86_64-linux",
+                       "hypervisor": "qemu", "vcpus": cpus, "memoryMiB": 2048 * cpus, "kvm": False}
+        (self.folder / "manifest.json").write_text(json.dumps({"version": 1, "vms": vms}))
+        self.run("apply", str(self.folder / "manifest.json"))
+        retry(lambda _: sum(vm["state"] == "running" for vm in self.status()["vms"]) == instances, timeout=120)
+
+    def link(self, host: int = 0) -> str:
+        """The link of a `blixard web` on this host, which runs on."""
+        serving = subprocess.Popen(self.command("web", host=host), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+        assert serving.stdout
+        return str(serving.stdout.readline().decode().strip())

@@ -1,0 +1,138 @@
+"""In a real browser: a sick VM, its reason and its log are found; an operator acts; a host is lost as one watches."""
+
+import re
+
+from browser import Browser, expect, photograph
+
+time_limit(400)
+hosts = [alpha, beta, gamma]
+PAGE = "https://192.168.1.1:7421"
+MARKUP = "<img src=x onerror=alert(1)>"
+# A runner whose VM ends at once.
+ENDS = (f"printf '#!/bin/sh\\necho \"cannot parse {MARKUP} in aliases\"; exit 3\\n' > bin/microvm-run; "
+        "rm -f share/microvm/tap-interfaces")
+
+
+def visit(name, role):
+    identity = alpha.succeed(f"cd /run; blixard user add {name} --role {role} > /dev/null; cat {name}.pem")
+    return browser.sign_in(PAGE, identity)
+
+
+def region(page, name):
+    return page.get_by_role("region", name=name, exact=True)
+
+
+def card(name):
+    return viewer.get_by_role("article", name=name)
+
+
+def act(path, button, to=None):
+    operator.goto(f"{PAGE}/#/{path}")
+    expect(operator.get_by_role("heading", level=1)).to_have_text(path.split("/")[1])
+    operator.get_by_role("button", name=button, exact=True).click()
+    if to:
+        operator.get_by_role("dialog").get_by_role("combobox").select_option(to)
+    operator.get_by_role("dialog").get_by_role("button", name=button).click()
+    expect(operator.get_by_role("dialog")).to_have_count(0)
+
+
+with subtest("the page takes a user's password, and no other"):
+    start_all()
+    network.attach_rig()
+    browser = Browser()
+    wait_for_cluster(hosts)
+    declare_anew(hosts)
+    for instance in ["web-0", "web-1", "db-0"]:
+        wait_for_vm(hosts, instance)
+    stranger = browser.page()
+    stranger.goto("https://192.168.1.2:7421")
+    stranger.get_by_label("Password").fill("gëraten")
+    stranger.keyboard.press("Enter")
+    expect(stranger.get_by_role("alert")).to_contain_text("no user of this cluster has this password")
+    stranger.close()
+    viewer, operator = visit("wall", "viewer"), visit("oncall", "operator")
+    expect(viewer.locator("#verdict")).to_have_text("All is well")
+
+with subtest("a sick VM is on the first view, and one click leads to its reason and its log, which stays text"):
+    [ends, *_] = [add_changed_runner(host, manifest(alpha)["vms"]["web"]["runners"][0], ENDS) for host in hosts]
+    alpha.succeed(f"blixard vm create mail --runner {ends} --vcpus 1 --memory 256M --no-kvm")
+    expect(region(viewer, "Problems")).to_contain_text("times in a row")
+    photograph(viewer, "3-hosts")
+    region(viewer, "Problems").get_by_role("link", name="mail-0").click()
+    expect(region(viewer, "Reason")).to_contain_text("exit status 3")
+    expect(viewer.get_by_role("log")).to_contain_text(f"cannot parse {MARKUP} in aliases")
+    expect(region(viewer, "History")).to_contain_text("root@alpha: declare mail")
+    assert viewer.locator("main img").count() == 0
+    photograph(viewer, "sick-vm")
+
+with subtest("a viewer has no buttons, and the agent refuses what they would do"):
+    assert viewer.get_by_role("main").get_by_role("button").count() == 0
+    own = {"authorization": "Bearer " + viewer.evaluate("sessionStorage['blixard-key']")}
+    assert viewer.request.post(f"{PAGE}/page/actions", headers=own, data={"action": "drain", "host": "beta"}).status == 403
+    assert viewer.request.get(f"{PAGE}/page/instances/web-0/console", headers=own).status == 403
+    alpha.succeed("blixard vm rm mail")
+
+with subtest("the keyboard alone leads through a plain table to a VM"):
+    viewer.keyboard.press("v")
+    expect(viewer.get_by_role("rowheader")).to_have_text(["db-0", "web-0", "web-1"])
+    viewer.keyboard.type("/web-1\n")
+    expect(viewer.get_by_role("rowheader")).to_have_text(["web-1"])
+    for key in ["Tab", "Tab", "Enter"]:
+        viewer.keyboard.press(key)
+    expect(viewer.get_by_role("heading", level=1)).to_have_text("web-1")
+    viewer.keyboard.press("o")
+
+with subtest("an operator restarts, moves and drains, and the events say who did"):
+    before = wait_for_answer(alpha, "db-0")
+    act("vms/db-0", "Restart")
+    wait_for("another boot", lambda: answer(alpha, "db-0"), lambda seen: seen and seen != before)
+    act("hosts/beta", "Drain")
+    expect(card("beta")).to_contain_text("drained")
+    act("hosts/beta", "Uncordon")
+    wait_for_health(alpha)
+    act("vms/web-0", "Move", to="beta")
+    expect(card("beta").get_by_role("link", name="web-0", exact=True)).to_be_visible()
+    orders = re.findall("by oncall: (.*)", alpha.succeed("blixard events"))
+    assert orders == ["restart db-0", "drain beta", "uncordon beta", "move web-0 to beta"], orders
+
+with subtest("an operator types into the console of a VM on another host, until the user is removed"):
+    wait_for_answer(alpha, "web-0")
+    operator.get_by_role("button", name="Open console").click()
+    expect(operator.get_by_label("Keys for web-0")).to_be_focused()
+    operator.keyboard.type("echo \"<b>$((6 * 7))x")
+    operator.keyboard.press("Backspace")
+    operator.keyboard.type('</b>"\n')
+    expect(region(operator, "Console")).to_contain_text("<b>42</b>")
+    expect(operator.get_by_role("log")).to_contain_text("<b>42</b>")
+    expect(region(viewer, "Events")).to_contain_text("oncall: open the console of web-0")
+    photograph(operator, "console")
+    alpha.succeed("blixard user rm oncall")
+    expect(operator.get_by_label("Password")).to_be_visible()
+    operator.close()
+
+with subtest("an admin logs in to a guest from another machine"):
+    gamma.succeed("blixard user add boss --role admin --out /run/boss.pem")
+    remote = "blixard --host 192.168.1.3 --identity /run/boss.pem ssh web-0 hostname"
+    assert gamma.succeed(remote, timeout=MAX_WAIT) == "web-0\n"
+    expect(region(viewer, "Events")).to_contain_text("boss: connect to port 22 of web-0")
+
+with subtest("the loss of a host is foreseen, and seen as it happens"):
+    card("beta").get_by_role("link", name="beta").click()
+    expect(region(viewer, "If this host is lost")).to_contain_text(re.compile("Start elsewhere.*web-0"))
+    photograph(viewer, "host")
+    viewer.keyboard.press("o")
+    beta.crash()
+    expect(card("beta")).to_contain_text(re.compile("silent.*web-0 · unknown"))
+    photograph(viewer, "lost-host")
+    expect(card("beta")).to_contain_text("No VMs")
+    expect(viewer.get_by_role("main")).to_contain_text("3 of 3 VMs running")
+    card("gamma").get_by_role("link", name="gamma").click()
+    expect(region(viewer, "If this host is lost")).to_contain_text("No majority of the servers is left")
+
+with subtest("a page says that its agent is away, and comes back by itself, without a quorum too"):
+    alpha.succeed("systemctl stop blixard")
+    expect(viewer.get_by_role("alert")).to_contain_text("Not connected")
+    gamma.crash()
+    alpha.succeed("systemctl start blixard")
+    expect(viewer.get_by_role("alert")).to_contain_text("alpha knows no leader")
+    assert browser.errors == []

@@ -1,0 +1,59 @@
+"""The page of `blixard web` with 300 hosts and 1,000 VMs: its link, its weight, and what stands out among so many."""
+
+import re
+
+from browser import Browser, expect, photograph, weigh
+from crowd import Crowd
+
+time_limit(400)
+
+with subtest("300 hosts run 1,000 VMs"):
+    crowd = Crowd(300)
+    crowd.declare(1000)
+
+with subtest("the first view has them all in 100 kB, also on a host that is no server"):
+    browser, link = Browser(), crowd.link(host=7)
+    page = browser.page()
+    weight = weigh(page)
+    page.goto(link)
+    expect(page.get_by_role("main")).to_contain_text("1000 of 1000 VMs running")
+    expect(page.locator(".tile")).to_have_count(300)
+    assert 20_000 < weight() <= 100_000, weight()
+
+with subtest("the link works once, and the port leads nowhere without it"):
+    second = browser.page()
+    second.goto(link)
+    expect(second.get_by_role("alert")).to_contain_text("this link was used")
+    for path, refused in [("page/live", 401), ("page/actions", 401), ("blixard.api.v1.Api/Status", 404)]:
+        assert second.request.post(link.split("#")[0] + path).status == refused, path
+    second.close()
+    page.reload()
+    expect(page.locator("#verdict")).to_have_text("All is well")
+
+with subtest("a silent host, and the drain and the update that wait for it, stand out"):
+    [stuck, *_] = [vm for vm in crowd.status()["vms"] if vm["node"] == "host-300"]
+    [sibling, *_] = [vm for vm in crowd.status()["vms"] if vm["name"] == stuck["name"] and vm != stuck]
+    crowd.processes[-1].kill()
+    expect(page.get_by_role("article", name="host-300")).to_contain_text("silent")
+    crowd.run("node", "drain", sibling["node"], "--no-wait")
+    declared = json.loads((crowd.folder / "manifest.json").read_text())
+    changed = declared["vms"][stuck["name"]]
+    changed["runners"] = [f"{runner}-next" for runner in changed["runners"]]
+    (scratch / "changed.json").write_text(json.dumps(declared))
+    crowd.run("apply", str(scratch / "changed.json"))
+    progress = page.get_by_role("region", name="In progress")
+    expect(progress).to_contain_text(re.compile(f"{sibling['node']} is being drained.*once {stuck['instance']} runs"))
+    expect(progress).to_contain_text(f"{stuck['name']} is being updated")
+    photograph(page, "300-hosts", subject=".tiles")
+
+with subtest("a VM that fits nowhere has a short reason, and the filter finds it"):
+    crowd.run("vm", "create", "huge", "--runner", f"{stuck['runner']}-huge", "--vcpus", "1", "--memory", "1G",
+              "--label", "gpu=any")
+    page.keyboard.press("v")
+    expect(page.get_by_role("main")).to_contain_text("These are 500 of 1001")
+    photograph(page, "table")
+    page.keyboard.type("/pending")
+    expect(page.get_by_role("rowheader")).to_have_text(["huge-0"])
+    page.get_by_role("link", name="huge-0").click()
+    expect(page.get_by_role("region", name="Reason")).to_contain_text("and 290 more")
+    assert browser.errors == []
