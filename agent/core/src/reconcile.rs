@@ -272,7 +272,7 @@ fn last_end(id: &InstanceId, placement: &Placement, vm: &ObservedVm, failing: Op
         Exit::NotStarted => "its last start failed".to_owned(),
         exit => format!("its last run ended with {exit}"),
     };
-    Some(format!("{ended}: see `journalctl -u 'blixard-*@{id}.service'` there"))
+    Some(format!("{ended}: see `blixard logs {id}`"))
 }
 
 /// The exit of this generation, if its policy doesn't start it again.

@@ -193,7 +193,7 @@ fn a_vm_that_starts_again_says_how_it_ended() {
         let (vms, _) = report(HERE, &fixture.state, &units, &KnownAttempts::default());
         vms.into_iter().map(|report| report.message).collect::<String>()
     };
-    let there = ": see `journalctl -u 'blixard-*@web-0.service'` there";
+    let there = ": see `blixard logs web-0`";
     let exit = Exit::Exited(1);
     assert_eq!(told(UnitPhase::Starting, generation, exit), format!("its last run ended with exit status 1{there}"));
     assert_eq!(told(UnitPhase::Starting, generation, Exit::NotStarted), format!("its last start failed{there}"));
