@@ -80,6 +80,10 @@ impl Cli {
                 );
                 std::process::exit(2);
             }
+            if let Some(option) = overview::misplaced(&error) {
+                eprintln!("error: {option} stands before the command: blixard {option} … COMMAND");
+                std::process::exit(2);
+            }
             error.exit()
         });
         let verbs = std::iter::successors(Some(("blixard", &matches)), |(_, matches)| matches.subcommand());

@@ -43,8 +43,9 @@ impl Api {
         self.await_fresh(request.freshness()).await?;
         match self.read(|state, _| state.user_with(proof).map(shown))? {
             Some(user) if user.expires > now().0 => Ok(user),
-            Some(proto::User { name, .. }) => Err(Status::unauthenticated(format!(
-                "the user {name} has expired: an admin runs `blixard user rm {name}`, and `blixard user add {name}`"
+            Some(proto::User { name, role, .. }) => Err(Status::unauthenticated(format!(
+                "the user {name} has expired: an admin runs `blixard user rm {name}`, and \
+                     `blixard user add {name} --role {role}`"
             ))),
             None => Err(Status::unauthenticated(format!(
                 "no user of this cluster has this {secret}: an admin adds one by `blixard user add`"

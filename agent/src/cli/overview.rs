@@ -39,6 +39,12 @@ pub fn meant(error: &clap::Error) -> Option<String> {
     (!longer(verb).is_empty()).then(|| verb.clone())
 }
 
+/// The option of `blixard` itself that was given to one of its commands, if that is the error.
+pub fn misplaced(error: &clap::Error) -> Option<&str> {
+    let Some(ContextValue::String(option)) = error.get(ContextKind::InvalidArg) else { return None };
+    matches!(option.as_str(), "--host" | "--identity").then_some(option)
+}
+
 /// The commands that end with a verb.
 pub fn longer(verb: &str) -> Vec<String> {
     let command = Cli::command();

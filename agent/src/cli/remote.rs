@@ -13,6 +13,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
+use tower::ServiceExt as _;
 
 use crate::identity::user::{self, UserError};
 use crate::identity::user_port::API_NAME;
@@ -32,7 +33,7 @@ pub struct RemoteArgs {
     /// Your file from `blixard user add`, for --host
     ///
     /// By default it is `BLIXARD_IDENTITY` of the environment, or else ~/.config/blixard/identity.pem.
-    #[arg(long, env = "BLIXARD_IDENTITY", hide_env = true, value_name = "FILE")]
+    #[arg(long, requires = "host", value_name = "FILE")]
     identity: Option<PathBuf>,
 }
 
@@ -46,7 +47,7 @@ pub struct Remote {
 pub enum RemoteError {
     #[error(transparent)]
     Identity(UserError),
-    #[error("cannot reach {address}: is services.blixard.web enabled there, and its port open?")]
+    #[error("cannot reach {address}: the host has to be up, with services.blixard.web enabled and its port open")]
     Reach { address: Address, source: io::Error },
     #[error("{address} doesn't answer as the port for users of a member does: see `blixard status` there")]
     Handshake { address: Address, source: io::Error },
@@ -59,7 +60,9 @@ pub enum RemoteError {
     OtherAuthority { address: Address, identity: PathBuf },
     #[error("cannot trust {address}")]
     Untrusted { address: Address, source: PeerError },
-    #[error("cannot talk to the agent at {address}")]
+    #[error(
+        "{address} has ended the connection: the port for users is {PORT} by default, and not the one between hosts"
+    )]
     Talk { address: Address, source: tonic::transport::Error },
 }
 
@@ -71,7 +74,8 @@ impl RemoteArgs {
                 .unwrap_or_else(|| std::env::home_dir().unwrap_or_default().join(".config"))
                 .join("blixard/identity.pem")
         };
-        Some(Remote { address: self.host?, identity: self.identity.unwrap_or_else(usual) })
+        let identity = self.identity.or_else(|| std::env::var_os("BLIXARD_IDENTITY").map(PathBuf::from));
+        Some(Remote { address: self.host?, identity: identity.unwrap_or_else(usual) })
     }
 }
 
@@ -92,7 +96,12 @@ impl Remote {
         let endpoint =
             Endpoint::from_static("http://agent").http2_keep_alive_interval(PATIENCE).keep_alive_timeout(PATIENCE);
         let channel = endpoint.connect_with_connector(connector).await;
-        channel.map_err(|source| RemoteError::Talk { address: self.address.clone(), source })
+        let refused = |source| RemoteError::Talk { address: self.address.clone(), source };
+        let channel = channel.map_err(refused)?;
+        // In TLS 1.3 a client learns only from the first answer whether its certificate was refused.
+        let question = http::Request::get("/health").body(tonic::body::Body::empty()).expect("the path is one");
+        channel.clone().oneshot(question).await.map_err(refused)?;
+        Ok(channel)
     }
 
     async fn open(&self, tls: &TlsConnector) -> Result<TlsStream<TcpStream>, RemoteError> {

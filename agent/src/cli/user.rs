@@ -112,7 +112,8 @@ async fn add(AddArgs { name, role, ttl, out, changing }: AddArgs) -> Asked {
     }
     let file = path.display().to_string();
     let text = format!(
-        "{name} is added as {role}, until {}. Give {file} to that person alone.\n  \
+        "{name} is added as {role}, until {}. Give {file} to that person alone.\n\
+         It works on each host with services.blixard.web.enable:\n  \
          command line:  blixard --host HOST --identity {file} status\n  \
          page:          https://HOST:7421, with the password in the file",
         moment(expires)
@@ -135,6 +136,9 @@ async fn list(reading: &Reading) -> Asked {
 }
 
 fn ttl(text: &str) -> Result<Duration, String> {
+    if text.parse::<u64>().is_ok() {
+        return Err(format!("add a unit, such as {text}d"));
+    }
     Some(duration(text)?)
         .filter(|ttl| !ttl.is_zero() && *ttl <= MAX_TTL)
         .ok_or_else(|| "it has to be from 1s to 3650d".to_owned())

@@ -53,7 +53,8 @@ impl TryFrom<String> for Collector {
         match text.strip_prefix("http://").map(|rest| Address::from_str(rest.trim_end_matches('/'))) {
             Some(Ok(_)) => Ok(Self(text)),
             _ => Err(format!(
-                "{text:?} is not a collector's port for OTLP over gRPC, without TLS: write it like \"http://127.0.0.1:4317\""
+                "{text:?} is not a collector's port for OTLP over gRPC, without TLS: write \
+                     it like \"http://127.0.0.1:4317\""
             )),
         }
     }

@@ -67,7 +67,7 @@ impl Picture {
         sheet
             .about(instances, |vm| of_instance(&vm.name))
             .add("blixard_vm_down", "Whether it is to run, and doesn't.", |vm| number(vm.is_down()))
-            .add("blixard_vm_restarts_total", "Restarts since it was placed.", |vm| number(vm.restarts))
+            .add("blixard_vm_restarts_total", "Restarts by systemd.", |vm| number(vm.restarts))
             .add("blixard_vm_cpus", "CPUs that it is promised.", |vm| number(vm.vcpus))
             .add("blixard_vm_memory_promised_bytes", "Memory that it is promised.", |vm| number(vm.memory_mib) * MIB);
         let seconds = |at: u64| (at > 0).then(|| number(at) / 1e3);

@@ -202,6 +202,10 @@ async fn a_users_certificate_opens_no_other_port_and_trusts_no_other_authority()
     let mut between_hosts = ApiClient::new(channel(alpha.host.address, user::client(Path::new(&admin)).unwrap()));
     let refused = between_hosts.status(proto::StatusRequest::default()).await.unwrap_err();
     assert!(std::error::Error::source(&refused).is_some(), "the connection itself is refused: {refused:?}");
+    assert!(
+        refusal(&["--host", &alpha.host.address.to_string(), "--identity", &admin, "status"], 2)
+            .contains("not the one between hosts")
+    );
     other.refuses(&admin, "status", "is a host of another cluster");
 
     let before = alpha.here("cluster authority");
@@ -222,6 +226,8 @@ async fn no_file_is_overwritten_and_none_is_left_of_a_user_who_was_refused() {
     assert!(!Path::new(&format!("{admin}.2")).exists());
     assert_eq!(std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&admin).unwrap()) & 0o777, 0o600);
     alpha.refuses(&admin, "status --socket /run/other.sock", "leave one of them out");
+    assert!(refusal(&["--identity", &admin, "status"], 2).contains("--host"), "root would ask in the user's place");
+    assert!(refusal(&["status", "--host", "alpha"], 2).contains("before the command"));
     let closed = free_address().to_string();
     assert!(refusal(&["--host", &closed, "--identity", &admin, "status"], 2).contains("services.blixard.web"));
     assert!(refusal(&["--host", &closed, "--identity", "/dev/zero", "status"], 2).contains("is no identity"));

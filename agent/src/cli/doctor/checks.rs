@@ -227,7 +227,8 @@ fn watchdog(host: &Host, _: &Cluster) -> Vec<Verdict> {
         ),
         (_, [only]) if only == SOFTDOG => warning(
             "its watchdog is the kernel's own software, which fails with the kernel",
-            "enable the watchdog in its firmware, and add the driver to boot.kernelModules: iTCO_wdt, sp5100_tco or ipmi_watchdog",
+            "enable the watchdog in its firmware, and add the driver to \
+                 boot.kernelModules: iTCO_wdt, sp5100_tco or ipmi_watchdog",
         ),
         (_, all) => ok(format!("its watchdog is {}", all.join(", "))),
     }]
@@ -359,7 +360,8 @@ fn lease(host: &Host, _: &Cluster) -> Vec<Verdict> {
     let judge = |proto::LeaseMargin { least_ms, usual_ms }| {
         let found =
             format!("its lease had {} s left at the least, of the usual {} s", tenths(least_ms), tenths(usual_ms));
-        let fix = "look for stalls of its network and its leader in the last two hours, or lengthen services.blixard.cluster.lease";
+        let fix = "look for stalls of its network and its leader in the last two hours, or \
+             lengthen services.blixard.cluster.lease";
         if least_ms < usual_ms / 2 { warning(found, fix) } else { ok(found) }
     };
     vec![host.facts.lease.map_or_else(|| ok("it holds no lease"), judge)]
@@ -367,7 +369,13 @@ fn lease(host: &Host, _: &Cluster) -> Vec<Verdict> {
 
 fn orphans(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
     let units = host.facts.orphans.iter().map(|instance| {
-        fault(format!("{instance} has a live unit there, and isn't placed there"), format!("`journalctl -u blixard` there says why it isn't stopped; `systemctl stop 'blixard-*@{instance}.service'` stops it"))
+        fault(
+            format!("{instance} has a live unit there, and isn't placed there"),
+            format!(
+                "`journalctl -u blixard` there says why it isn't stopped; `systemctl stop \
+             'blixard-*@{instance}.service'` stops it"
+            ),
+        )
     });
     let left = cluster.volumes.iter().filter(|volumes| volumes.node == host.node.name && volumes.state != "used");
     let volumes = left.map(|proto::Volumes { directory, state, .. }| {
