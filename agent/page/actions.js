@@ -72,6 +72,8 @@ function confirm(action, name) {
     proceed.disabled = cancel.disabled = false;
   };
   if (action === "move") targets(name).then((options) => to.append(...options), refuse);
+  if (action === "drain") checkRoom(name).catch(refuse);
+  addEventListener("hashchange", () => dialog.close(), { once: true });
   cancel.onclick = () => dialog.close();
   dialog.onclose = () => dialog.remove();
   form.onsubmit = (event) => {
@@ -94,7 +96,19 @@ async function targets(instance) {
   const verdicts = (explained?.verdicts ?? []).toSorted(
     (one, other) => Number(!!one.obstacle) - Number(!!other.obstacle),
   );
+  if (verdicts.every(({ obstacle }) => obstacle)) {
+    const reasons = verdicts.slice(0, 5).map(({ node, obstacle }) => `${node}: ${obstacle}.`);
+    throw new Refusal(0, ["No other host will do.", ...reasons].join(" "));
+  }
   return verdicts.map(({ node, obstacle }) =>
     h("option", { value: node, disabled: obstacle && "disabled" }, node, obstacle && `: ${obstacle}`),
   );
+}
+
+/** Throws a warning if the VMs of a host don't all fit elsewhere. @param {string} host */
+async function checkRoom(host) {
+  /** @type {HostDetails} */
+  const { loss } = await (await ask(`hosts/${host}`)).json();
+  if (loss?.stranded.length)
+    throw new Refusal(0, `No other host will do for ${loss.stranded.join(", ")}: a drain may leave VMs stopped.`);
 }

@@ -85,6 +85,12 @@ for (const [tone, words] of Object.entries({
 export const toneOf = (word) => TONES[word] ?? "idle";
 
 /** @param {Instance} instance */
+export const hasCrashed = (instance) => instance.state === "starting" && instance.restarts > 0;
+
+/** @param {Instance} instance */
+export const instanceTone = (instance) => (hasCrashed(instance) ? "bad" : toneOf(instance.state));
+
+/** @param {Instance} instance */
 export const isUnwell = (instance) => ["bad", "busy"].includes(toneOf(instance.state));
 
 /** @param {Instance[]} instances */
@@ -181,5 +187,5 @@ export function story(events) {
     ),
     !event.person && h("div", "faint", event.reason),
   ];
-  return events.length ? h("div", "events", lines(events.toReversed().map(told))) : h("p", "faint", "No events.");
+  return events.length ? h("div", "events", lines(events.toReversed().map(told))) : h("p", "faint", "None.");
 }

@@ -69,7 +69,7 @@ function aboutHost(shown) {
     "About",
     "",
     facts({
-      [shown.alive ? "Answers for" : "Silent for"]: since(shown.since),
+      [shown.alive ? "Up for" : "Silent for"]: since(shown.since),
       Role: shown.role,
       Address: shown.address,
       Lease: worker?.no_fence ? `none: ${worker.no_fence}` : shown.lease,

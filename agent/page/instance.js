@@ -1,7 +1,7 @@
 // One instance: its state and the reason for it, its log, its console and its history.
 
 import { buttons } from "./actions.js";
-import { cluster, detailsAt, hostLink, linked, since, story, toneOf } from "./cluster.js";
+import { cluster, detailsAt, hasCrashed, hostLink, instanceTone, linked, since, story } from "./cluster.js";
 import { consolePanel } from "./console.js";
 import { badge, count, duration, facts, h, lines, panel, size, update } from "./dom.js";
 import { Log } from "./log.js";
@@ -11,7 +11,7 @@ const MAX_NAMED = 8;
 
 /** @type {Record<string, string>} */
 const HEALTH = {
-  running: "it runs, and passes its checks if it has any",
+  running: "it runs, and no check fails",
   starting: "it isn't ready yet",
   unready: "it runs, and its guest doesn't answer",
   unknown: "not known, since its host is silent",
@@ -28,7 +28,7 @@ export function oneInstance(place) {
   return () => {
     const shown = cluster.instances.get(name);
     const { details, fault } = read(shown);
-    const tone = toneOf(shown?.state ?? "");
+    const tone = shown ? instanceTone(shown) : "";
     update(
       head,
       h(
@@ -77,7 +77,7 @@ function about(shown, details) {
     "About",
     "",
     facts({
-      Health: HEALTH[shown.state],
+      Health: hasCrashed(shown) ? "it has ended, and is started again" : HEALTH[shown.state],
       Restarts: shown.restarts,
       Processor: count(shown.vcpus, "CPU") + (processor ? `, used for ${duration(processor / 1e6)}` : ""),
       Memory: (memory ? `${size(memory / 2 ** 20)} in use, of ` : "") + size(shown.memory_mib),

@@ -53,7 +53,9 @@ function drawFrame() {
     ? [
         `Not connected: ${fault}. `,
         status && ["This is the cluster as of ", moment(status.now).textContent, ". "],
-        "Trying again; each host serves this page.",
+        takesPassword
+          ? "Trying again; other hosts may serve this page."
+          : "Trying again; is blixard web still running?",
       ]
     : noLeader;
   part("notice").hidden = !notice;

@@ -1,6 +1,6 @@
 // The hosts, drawn with the VMs that run on them.
 
-import { condition, fullness, hostBadge, hostLink, isUnwell, meters, since, toneOf } from "./cluster.js";
+import { condition, fullness, hostBadge, hostLink, instanceTone, isUnwell, meters, since } from "./cluster.js";
 import { h } from "./dom.js";
 
 /** With more hosts than this, each is a small tile, and only some that need a look have a card, too. */
@@ -20,7 +20,7 @@ export function drawn(hosts, placed) {
     ? notable.sort((one, other) => Number(one.alive) - Number(other.alive)).slice(0, MAX_NOTABLE)
     : hosts;
   const tally = [...Map.groupBy(hosts, (host) => condition(host).word)].map(([word, all]) =>
-    h("span", `badge ${condition(all[0]).tone}`, `${all.length} ${word}`),
+    h("span", `badge ${condition(all[0]).tone}`, `${all.length} ${word === "up" ? "with room" : word}`),
   );
   const legend = isCrowd ? "A square is a host, as full as its VMs make it" : "Bars: promised to VMs";
   const tiles = isCrowd && hosts.map((host) => tile(host, on(host)));
@@ -53,12 +53,14 @@ function card(host, instances) {
 /** @param {Instance[]} instances */
 export function chips(instances) {
   /** @param {Instance} instance */
-  const chip = ({ name, state, reason }) =>
-    h(
+  const chip = (instance) => {
+    const { name, state, reason } = instance;
+    return h(
       "a",
-      { class: `badge ${toneOf(state)}`, href: `#/vms/${name}`, title: reason },
+      { class: `badge ${instanceTone(instance)}`, href: `#/vms/${name}`, title: reason },
       state === "running" ? name : `${name} · ${state}`,
     );
+  };
   const more = instances.length - MAX_CHIPS;
   return h("div", "chips", instances.slice(0, MAX_CHIPS).map(chip), more > 0 && h("span", "faint", `and ${more} more`));
 }

@@ -6,6 +6,7 @@ import {
   hostBadge,
   hostLink,
   instanceLink,
+  instanceTone,
   linked,
   promised,
   since,
@@ -56,7 +57,7 @@ function table(name, rows, columns) {
 export function instanceTable(instances) {
   return table("VMs", unwellFirst(instances), {
     VM: (instance) => instanceLink(instance.name),
-    State: (instance) => badge(toneOf(instance.state), instance.state),
+    State: (instance) => badge(instanceTone(instance), instance.state),
     Host: (instance) => hostLink(instance.node),
     For: (instance) => since(instance.since),
     Restarts: (instance) => instance.restarts,

@@ -129,6 +129,13 @@ with subtest("the loss of a host is foreseen, and seen as it happens"):
     card("gamma").get_by_role("link", name="gamma").click()
     expect(region(viewer, "If this host is lost")).to_contain_text("No majority of the servers is left")
 
+with subtest("a drain that would leave a VM without room is warned of"):
+    operator = visit("night", "operator")
+    operator.get_by_role("article", name="gamma").get_by_role("link", name="gamma").click()
+    operator.get_by_role("button", name="Drain").click()
+    expect(operator.get_by_role("dialog")).to_contain_text("No other host will do for")
+    operator.close()
+
 with subtest("a page says that its agent is away, and comes back by itself, without a quorum too"):
     alpha.succeed("systemctl stop blixard")
     expect(viewer.get_by_role("alert")).to_contain_text("Not connected")
