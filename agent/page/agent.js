@@ -1,7 +1,10 @@
-// Requests to the agent, and the key that they carry: a user's password, or the key that `blixard web` gave for its link.
+// Requests to the agent, and the key that they carry: a user's password, or one that `blixard web` has taken for its link.
 
 const KEY = "blixard-key";
 const ASK_AGAIN_MS = 1000;
+
+/** @type {{shown: string, drawn: string} | null} */
+let redeeming = null;
 
 /** An answer that says no. */
 export class Refusal extends Error {
@@ -28,12 +31,23 @@ export function keepKey(typed, outlivesTab) {
 /** @param {unknown} error */
 export const explain = (error) => (error instanceof Refusal ? error.message : "the agent doesn't answer");
 
-/** @param {string} path @param {RequestInit} options */
+/** Has the next request show the key of a link, with a new one that is to take its place. @param {string} shown */
+export function redeem(shown) {
+  const drawn = [...crypto.getRandomValues(new Uint32Array(6))].map((number) => number.toString(16)).join("");
+  redeeming = { shown, drawn };
+}
+
+/** @param {string} path @param {RequestInit} options @returns {Promise<Response>} */
 export async function ask(path, options = {}) {
-  const answer = await fetch(`page/${path}`, {
-    ...options,
-    headers: { authorization: `Bearer ${key()}`, ...options.headers },
-  });
+  const link = redeeming;
+  const own = { authorization: `Bearer ${link?.drawn ?? key()}`, ...(link && { "blixard-link": link.shown }) };
+  const answer = await fetch(`page/${path}`, { ...options, headers: { ...own, ...options.headers } });
+  if (link) {
+    redeeming = null;
+    if (answer.status !== 401) keepKey(link.drawn, true);
+    // This browser itself may have used the link before.
+    else if (key() !== null) return ask(path, options);
+  }
   if (!answer.ok) throw new Refusal(answer.status, await answer.text());
   return answer;
 }

@@ -1,6 +1,6 @@
 // The frame of the page: signing in, the connection to the agent, and the choice of a view.
 
-import { Refusal, again, ask, explain, forgetKey, keepKey, key, objects } from "./agent.js";
+import { Refusal, again, explain, forgetKey, keepKey, key, objects, redeem } from "./agent.js";
 import { cluster, linked, takeEvents, takeStatus } from "./cluster.js";
 import { count, h, moment, update } from "./dom.js";
 import { oneHost } from "./host.js";
@@ -157,17 +157,12 @@ function setTheme(theme) {
   localStorage.setItem(THEME, theme);
 }
 
-async function start() {
-  let refusal = takesPassword ? "" : "open the link that `blixard web` has printed";
-  const [, link] = /^#link=([\w-]*)/.exec(location.hash) ?? [];
-  if (link !== undefined) {
-    history.replaceState(null, "", "#/");
-    await ask("link", { method: "POST", headers: { authorization: `Bearer ${link}` } })
-      .then(async (answer) => keepKey(await answer.text(), true))
-      .catch((error) => (refusal = explain(error)));
-  }
-  if (key() === null) showSignIn(refusal);
-  else connect();
+function start() {
+  const [, link] = /^#link=([\w-]+)/.exec(location.hash) ?? [];
+  if (link) redeem(link);
+  if (link || key() !== null) connect();
+  else showSignIn(takesPassword ? "" : "open the link that `blixard web` has printed");
+  if (location.hash.startsWith("#link=")) history.replaceState(null, "", "#/");
 }
 
 addEventListener("hashchange", route);
@@ -184,5 +179,5 @@ part("sign-in").onsubmit = (event) => {
   part("password").value = "";
   connect();
 };
-setTheme(localStorage.getItem(THEME) ?? "");
 start();
+setTheme(localStorage.getItem(THEME) ?? "");

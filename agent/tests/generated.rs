@@ -22,6 +22,16 @@ const SHOWN: [&str; 14] = [
     "Worker",
 ];
 
+/// Their fields that the page doesn't show, and that would be a quarter of its first status.
+const UNSHOWN: [&str; 6] = [
+    "Instance.failover",
+    "Instance.generation",
+    "Instance.owner",
+    "Instance.priority",
+    "Instance.replica",
+    "Worker.hypervisors",
+];
+
 #[test]
 fn the_generated_code_is_that_of_the_protocols() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto");
@@ -30,6 +40,9 @@ fn the_generated_code_is_that_of_the_protocols() {
     let builder = SHOWN.iter().fold(tonic_prost_build::configure(), |builder, message| {
         builder.message_attribute(format!(".blixard.api.v1.{message}"), "#[derive(serde::Serialize)]")
     });
+    let builder = UNSHOWN
+        .iter()
+        .fold(builder, |builder, field| builder.field_attribute(format!(".blixard.api.v1.{field}"), "#[serde(skip)]"));
     builder.out_dir(fresh.path()).compile_fds(compiled).unwrap();
 
     let mut names: Vec<_> = std::fs::read_dir(fresh.path()).unwrap().map(|file| file.unwrap().file_name()).collect();

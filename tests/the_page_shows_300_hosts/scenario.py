@@ -27,7 +27,8 @@ with subtest("the link works once, and the port leads nowhere without it"):
     for path, refused in [("page/live", 401), ("page/actions", 401), ("blixard.api.v1.Api/Status", 404)]:
         assert second.request.post(link.split("#")[0] + path).status == refused, path
     second.close()
-    page.reload()
+    page.goto("about:blank")
+    page.goto(link)
     expect(page.locator("#verdict")).to_have_text("All is well")
 
 with subtest("a silent host, and the drain and the update that wait for it, stand out"):

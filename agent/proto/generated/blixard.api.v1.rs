@@ -189,6 +189,7 @@ pub struct Worker {
     #[prost(bool, tag = "5")]
     pub kvm: bool,
     #[prost(string, repeated, tag = "6")]
+    #[serde(skip)]
     pub hypervisors: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(map = "string, string", tag = "7")]
     pub labels: ::std::collections::HashMap<
@@ -207,6 +208,7 @@ pub struct Instance {
     #[prost(string, tag = "2")]
     pub vm: ::prost::alloc::string::String,
     #[prost(uint32, tag = "3")]
+    #[serde(skip)]
     pub replica: u32,
     /// pending, starting, running, stopping, stopped, failed or unknown.
     #[prost(string, tag = "4")]
@@ -223,6 +225,7 @@ pub struct Instance {
     #[prost(string, tag = "8")]
     pub reason: ::prost::alloc::string::String,
     #[prost(uint64, tag = "9")]
+    #[serde(skip)]
     pub generation: u64,
     #[prost(string, tag = "10")]
     pub runner: ::prost::alloc::string::String,
@@ -235,12 +238,15 @@ pub struct Instance {
     pub disk_mib: u64,
     /// manifest or cli; empty while it is being removed.
     #[prost(string, tag = "14")]
+    #[serde(skip)]
     pub owner: ::prost::alloc::string::String,
     /// automatic or manual: as what it is placed, or would be.
     #[prost(string, tag = "15")]
+    #[serde(skip)]
     pub failover: ::prost::alloc::string::String,
     /// Of the VM; those of the highest are placed first.
     #[prost(uint32, tag = "16")]
+    #[serde(skip)]
     pub priority: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

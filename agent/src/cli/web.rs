@@ -1,7 +1,7 @@
 //! The verb that opens the page. It passes a browser's requests on to the agent, in the name of the person who runs it.
 //!
-//! Any account of this machine can connect to its port. So the link has a key, which the first browser exchanges for
-//! another one: the link is of no use to anybody who finds it in a history later.
+//! Any account of this machine can connect to its port. So the link has a key, which the first browser replaces with
+//! one of its own: the link is of no use to anybody who finds it in a history later.
 
 use std::net::Ipv4Addr;
 use std::process::ExitCode;
@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::{any, get, post};
+use axum::routing::{any, get};
 use axum::{Extension, Router};
 use blixard_core::types::Hash;
 use clap::Args;
-use http::{HeaderMap, StatusCode, header};
+use http::{StatusCode, header};
 use tokio::net::TcpListener;
 use tonic::body::Body;
 use tower::ServiceExt as _;
@@ -76,7 +76,6 @@ pub async fn web(WebArgs { port, changing }: &WebArgs) -> Asked {
     let document = get(async |State(passage): State<Passage>, request: Request| pass_on(passage.agent, request).await);
     let routes = Router::new()
         .route("/", document)
-        .route("/page/link", post(exchange))
         .route("/page/{*rest}", any(admit))
         .with_state(Passage { agent, key: Arc::new(Mutex::new(key)) });
     port::accept(listener, |tcp| port::answer(tcp, routes.clone(), http::Extensions::new())).await;
@@ -84,30 +83,25 @@ pub async fn web(WebArgs { port, changing }: &WebArgs) -> Asked {
 }
 
 impl Key {
-    /// The browser's key, for that of the link.
-    fn exchange(&mut self, shown: Hash, now: Instant) -> Option<String> {
-        let is_link = matches!(*self, Self::Link { hash, until } if hash.equals_secretly(&shown) && now < until);
-        is_link.then(draw_password).inspect(|key| *self = Self::Browser(password_hash(key)))
+    /// Whether a browser's own key counts. It does from the request on that is the first to show the link's key with it.
+    fn admits(&mut self, own: Hash, link: Option<Hash>, now: Instant) -> bool {
+        if let (Self::Link { hash, until }, Some(link)) = (*self, link)
+            && hash.equals_secretly(&link)
+            && now < until
+        {
+            *self = Self::Browser(own);
+        }
+        matches!(self, Self::Browser(hash) if hash.equals_secretly(&own))
     }
-
-    fn admits(self, shown: Hash) -> bool {
-        matches!(self, Self::Browser(hash) if hash.equals_secretly(&shown))
-    }
-}
-
-fn shown(headers: &HeaderMap) -> Hash {
-    password_hash(bearer(headers).unwrap_or_default())
-}
-
-async fn exchange(State(passage): State<Passage>, headers: HeaderMap) -> Response {
-    let key =
-        passage.key.lock().expect("nothing panics while it holds this lock").exchange(shown(&headers), Instant::now());
-    key.ok_or((StatusCode::UNAUTHORIZED, "this link was used, or is too old: run `blixard web` again")).into_response()
 }
 
 async fn admit(State(passage): State<Passage>, request: Request) -> Response {
-    if !passage.key.lock().expect("nothing panics while it holds this lock").admits(shown(request.headers())) {
-        return (StatusCode::UNAUTHORIZED, "open the link that `blixard web` has printed").into_response();
+    let link = request.headers().get("blixard-link").and_then(|key| key.to_str().ok()).map(password_hash);
+    let admits =
+        |own| passage.key.lock().expect("nothing panics while it holds this lock").admits(own, link, Instant::now());
+    if !bearer(request.headers()).map(password_hash).is_some_and(admits) {
+        return (StatusCode::UNAUTHORIZED, "this link was used, or is too old: run `blixard web` again")
+            .into_response();
     }
     (Extension(Known), pass_on(passage.agent, request).await).into_response()
 }
@@ -132,10 +126,10 @@ mod tests {
     fn a_link_lets_one_browser_in_and_only_in_time() {
         let (link, now) = (password_hash("link"), Instant::now());
         let mut key = Key::Link { hash: link, until: now + LINK_LASTS };
-        assert_eq!([key.exchange(password_hash(""), now), key.exchange(link, now + LINK_LASTS)], [None, None]);
-        assert!(!key.admits(link));
-        let browser = password_hash(&key.exchange(link, now).unwrap());
-        assert_eq!([key.exchange(link, now), key.exchange(browser, now)], [None, None]);
-        assert!(key.admits(browser) && !key.admits(link));
+        let [first, second] = ["first", "second"].map(password_hash);
+        assert!(!key.admits(link, None, now) && !key.admits(first, Some(first), now));
+        assert!(!key.admits(first, Some(link), now + LINK_LASTS));
+        assert!(key.admits(first, Some(link), now) && key.admits(first, None, now + LINK_LASTS));
+        assert!(!key.admits(second, Some(link), now) && !key.admits(link, None, now));
     }
 }

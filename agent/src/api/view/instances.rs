@@ -273,5 +273,11 @@ pub mod tests {
             after = Some(last);
         }
         assert_eq!((paged.instances, paged.problems), (whole.instances, whole.problems));
+
+        let many = Command::PutVm { name: "many".parse().unwrap(), spec: spec("many", 40), running: true, must: None };
+        apply(&mut state, 9, None, many);
+        let mut explained = Vec::new();
+        while explain(&state, "many", &mut explained) {}
+        assert!(explained.iter().map(|one| one.instance.as_ref().unwrap().replica).eq(0..40));
     }
 }
