@@ -50,11 +50,12 @@ with subtest("a silent host, and the drain and the update that wait for it, stan
 with subtest("a VM that fits nowhere has a short reason, and the filter finds it"):
     crowd.run("vm", "create", "huge", "--runner", f"{stuck['runner']}-huge", "--vcpus", "1", "--memory", "1G",
               "--label", "gpu=any")
+    assert row(crowd.status()["vms"], "name", "huge")["reason"].endswith(" · and 290 more")
     page.keyboard.press("v")
     expect(page.get_by_role("main")).to_contain_text("These are 500 of 1001")
     photograph(page, "table")
     page.keyboard.type("/pending")
     expect(page.get_by_role("rowheader")).to_have_text(["huge-0"])
     page.get_by_role("link", name="huge-0").click()
-    expect(page.get_by_role("region", name="Reason")).to_contain_text("and 290 more")
+    expect(page.get_by_role("region", name="Reason")).to_contain_text("and 290 more: has no label gpu")
     assert browser.errors == []

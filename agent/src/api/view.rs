@@ -26,6 +26,9 @@ pub use problems::straying;
 pub use tasks::tasks;
 pub use volumes::volumes;
 
+/// Most nodes in the reason of one instance: a status would otherwise grow with nodes times instances. `explain` has all.
+const MAX_NAMED: usize = 10;
+
 /// The status without the instances, of which there may be many.
 pub fn overview(state: &State, standing: &Standing) -> proto::StatusReply {
     let nodes: Vec<_> = state.nodes().iter().map(|(id, member)| node(state, standing, *id, member)).collect();
@@ -100,7 +103,8 @@ fn pending_reason(state: &State, verdicts: &[(NodeId, Option<Obstacle>)]) -> Str
     let each = verdicts
         .iter()
         .filter_map(|(node, obstacle)| Some(format!("{}: {}", state.name_of(*node), obstacle.as_ref()?)));
-    format!("no node will do: {}", each.collect::<Vec<_>>().join(" · "))
+    let more = (verdicts.len() > MAX_NAMED).then(|| format!("and {} more", verdicts.len() - MAX_NAMED));
+    format!("no node will do: {}", each.take(MAX_NAMED).chain(more).collect::<Vec<_>>().join(" · "))
 }
 
 pub fn held(state: &State) -> Vec<proto::Held> {

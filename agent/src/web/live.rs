@@ -24,7 +24,7 @@ use crate::node::now;
 
 /// The events that a page begins with.
 const EVENTS: u32 = 200;
-/// Most problems, and the longest reason: that of a VM which fits nowhere names every host. The VM's details have it all.
+/// Most problems, and the longest reason. A VM's details say more.
 const MAX_PROBLEMS: usize = 200;
 const MAX_REASON_CHARS: usize = 400;
 /// The least pause between two readings of the status, for each host and VM in it; and its bounds.
