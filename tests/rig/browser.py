@@ -24,7 +24,8 @@ class Browser:
     """It ends with the rig."""
 
     def __init__(self) -> None:
-        program = shutil.which("chromium")
+        # The whole browser draws a window of its own even when headless, on the processors that the cluster has, too.
+        program = shutil.which("chromium-headless-shell") or shutil.which("chromium")
         assert program, "there is no chromium in the PATH"
         self._browser = sync_playwright().start().chromium.launch(executable_path=program, args=["--no-proxy-server"])
         self.errors: list[str] = []  # of the scripts of all pages, and what their security policy has stopped
