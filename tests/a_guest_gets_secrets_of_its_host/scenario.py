@@ -20,8 +20,8 @@ with subtest("a VM whose host lacks a secret doesn't start, and the reason is sa
     runner = add_changed_runner(alpha, runner, wants)
     size = "--vcpus 1 --memory 96M --memory-overhead 256M --no-kvm"
     alpha.succeed(f"blixard vm create db --runner {runner} {size}")
-    wait_for("the reason", db, lambda vm: "journalctl" in (vm.get("reason") or ""))
-    assert refusals() > 0
+    wait_for("the reason", db, lambda vm: "see `blixard logs db-0`" in (vm.get("reason") or ""))
+    assert "may the user of its VMs read it" in alpha.succeed("blixard logs db-0")
 
 with subtest("it starts once the host has it, and the guest sees it"):
     alpha.succeed(f"mkdir -m 751 /run/secrets && umask 077 && printf {SECRET} > /run/secrets/db-password")
