@@ -288,7 +288,7 @@ impl<N: NixStore> Units for Systemd<N> {
                 _ => Err(io::ErrorKind::InvalidData.into()),
             }
         };
-        look().await.map_err(|source| UnitsError::Console { instance: instance.clone(), source })
+        look().await.map_err(|cause| UnitsError::Console { instance: instance.clone(), cause })
     }
 
     async fn pause(&self, vm: &VmUnit, paused: bool) -> Result<(), UnitsError> {

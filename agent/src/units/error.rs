@@ -31,10 +31,10 @@ pub enum UnitsError {
     #[error("cannot bring the runner of {instance} into the store")]
     Realise { instance: InstanceId, source: NixError },
     #[error(
-        "{instance} has no console now: it doesn't run, or was started while blixard-consoles.service didn't, and \
-         `blixard vm restart {instance}` gives it one"
+        "{instance} has no console now ({cause}). If it doesn't run, see `blixard logs {instance}`. If it runs, it was \
+         started without blixard-consoles.service, and `blixard vm restart {instance}` gives it one"
     )]
-    Console { instance: InstanceId, source: io::Error },
+    Console { instance: InstanceId, cause: io::Error },
     #[error("cannot start {instance}: {runner} has no bin/microvm-run; is it a microVM's runner?")]
     NotARunner { instance: InstanceId, runner: StorePath },
     #[error("cannot use the files of {unit}")]

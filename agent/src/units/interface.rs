@@ -52,7 +52,7 @@ pub trait Units: Send + Sync + 'static {
     /// It has none.
     fn console(&self, instance: &InstanceId) -> impl Future<Output = Result<UnixStream, UnitsError>> + Send {
         let instance = instance.clone();
-        async { Err(UnitsError::Console { instance, source: io::ErrorKind::NotFound.into() }) }
+        async { Err(UnitsError::Console { instance, cause: io::ErrorKind::NotFound.into() }) }
     }
 
     /// A TCP port of a VM's guest.
