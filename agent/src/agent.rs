@@ -47,6 +47,7 @@ mod pause;
 mod ports;
 mod reached;
 pub mod recovery;
+mod registration;
 mod renewal;
 mod role;
 mod servers;

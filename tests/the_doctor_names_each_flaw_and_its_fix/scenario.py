@@ -20,19 +20,33 @@ def wait_for_findings(*wanted):
     )
 
 
+def wait_for_problems(words, of):
+    """Until the status on each host says this once of each of these hosts, and of no other."""
+    for asked in hosts:
+        wait_for(
+            f"the status on {asked.name}",
+            lambda asked=asked: sorted(line.split()[0] for line in status(asked)["problems"] if words in line),
+            lambda seen: seen == [host.name for host in of],
+        )
+
+
 with subtest("a certificate for browsers that is missing or short is found, and a new one takes no restart"):
     gamma.skewable("blixard.service")
     start_all()
     leader = named(hosts, wait_for_cluster(hosts)["leader"])
     [one, other] = [host for host in hosts if host is not leader]
     assert "/etc/blixard/web.crt" in wait_for_findings(*[(host, "ports") for host in hosts])[0]["found"]
-    assert "can't use its certificate for browsers" in leader.fail("blixard status")
+    wait_for_problems("can't use its certificate for browsers", hosts)
     for host in hosts:
         host.succeed(f"{CERTIFY} {3 if host is one else 90}")
     assert "expires in 2d" in wait_for_findings((one, "certificates"))[0]["found"]
     one.succeed(f"{CERTIFY} 90")
     wait_for_findings()
     assert one.succeed("curl --silent --cacert /etc/blixard/web.crt https://localhost:7421/health") == "ok\n"
+    wait_for_problems("can't use its certificate for browsers", [])
+
+with subtest("a browser that comes without TLS is told so"):
+    assert "begin the address with https://" in one.fail("curl --silent --fail-with-body localhost:7421/health")
 
 with subtest("each check is made on each host"):
     seen = findings()
@@ -71,5 +85,7 @@ with subtest("a host whose agent is away; then a port that is taken, a bridge th
     upgrade(one)
     rest = [(one, "bridge"), *[(host, "versions") for host in hosts]]
     assert "can't listen on [::]:7421" in row(wait_for_findings((one, "ports"), *rest), "check", "ports")["found"]
+    wait_for_problems("can't listen on", [one])
     one.succeed("systemctl stop taker")
     wait_for_findings(*rest)
+    wait_for_problems("can't listen on", [])

@@ -8,11 +8,13 @@ use std::time::Duration;
 use axum::Router;
 use blixard_core::state::Proof;
 use blixard_core::types::{Hash, NodeName};
+use http::StatusCode;
 use rustls::ServerConfig;
 use rustls::server::Acceptor;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
 use tokio_rustls::LazyConfigAcceptor;
 
 use crate::api::Service;
@@ -98,6 +100,13 @@ impl Ports {
     }
 
     async fn serve_user(self, tcp: TcpStream, routes: Router) {
+        let (deadline, mut first) = (Instant::now() + HANDSHAKE_TIMEOUT, [0]);
+        let Ok(Ok(1)) = timeout_at(deadline, tcp.peek(&mut first)).await else { return };
+        // A request begins with its method, and TLS with the byte 22. Browsers try plain HTTP when `HOST:PORT` is typed.
+        if first[0].is_ascii_uppercase() {
+            let refusal = (StatusCode::BAD_REQUEST, "This port speaks only TLS: begin the address with https://\n");
+            return port::answer(tcp, Router::new().fallback(refusal), http::Extensions::new()).await;
+        }
         let handshake = async {
             let begun = LazyConfigAcceptor::new(Acceptor::default(), tcp).await.ok()?;
             let tls = if begun.client_hello().server_name() == Some(API_NAME) {
@@ -107,7 +116,7 @@ impl Ports {
             };
             begun.into_stream(tls?).await.ok()
         };
-        let Ok(Some(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await else { return };
+        let Ok(Some(stream)) = timeout_at(deadline, handshake).await else { return };
         let mut facts = http::Extensions::new();
         if let Some([certificate, ..]) = stream.get_ref().1.peer_certificates() {
             facts.insert(Proof::Certificate(Hash::of(certificate)));

@@ -10,39 +10,32 @@
 //! meanwhile. The units don't notice: they are observed anew, as after a restart of the agent.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use blixard_core::command::{Command, Worker};
 use blixard_core::driver::{Driver, Settings};
 use blixard_core::types::{ClientId, Hash, NodeId, RaftId};
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use super::boot::boot;
 use super::data::{Data, Replica};
 use super::inbound::Inward;
 use super::others::Others;
 use super::reached::Reached;
+use super::registration::start_worker;
 use super::renewal::{self, Renewer};
 use super::servers::ServerThread;
 use super::{AgentError, Told, Traits, notify, offer, stop, stopped};
 use crate::api::{self, Stage};
 use crate::config::Config;
-use crate::gate::files::Account;
-use crate::gate::needs;
 use crate::identity::{self, Secrets};
 use crate::node::{self, Ahead, Common, End, Ended, Handle, Parts};
 use crate::seat::Seat;
 use crate::store::Store;
 use crate::transport::{self, Directory, Transport};
 use crate::units::{Units, UnitsError};
+use crate::worker;
 use crate::worker::lease::{self, HeldLease};
 use crate::worker::offer::Occasion;
-use crate::{probe, worker};
-
-/// How often a host looks whether it has what VMs need.
-const LOOK: Duration = Duration::from_secs(5);
 
 /// The parts of an agent that stay the same in each of its host's roles.
 pub struct Host<U, F> {
@@ -214,7 +207,7 @@ where
                     let started = match units {
                         Ok(units) => {
                             self.units = Some(units.clone());
-                            start_worker(&config, &handle, self.secrets.as_ref(), (units, lease.clone()), &mut tasks)
+                            start_worker(self, &handle, (units, lease.clone()), &mut tasks)
                         }
                         Err(error) => Err(AgentError::Units(error)),
                     };
@@ -293,83 +286,4 @@ struct Life {
     /// The store of a worker, for its seat; a server's loop has its own.
     store: Option<Store>,
     directories: watch::Receiver<Arc<Directory>>,
-}
-
-fn start_worker<U: Units>(
-    config: &Config,
-    handle: &Handle,
-    secrets: Option<&Secrets>,
-    (units, (mut held, registered)): (Arc<U>, (watch::Receiver<HeldLease>, watch::Sender<bool>)),
-    tasks: &mut JoinSet<()>,
-) -> Result<(), AgentError> {
-    let machine = probe::machine(&config.node.data_dir).map_err(AgentError::Probe)?;
-    let offered = Worker {
-        kvm: machine.kvm,
-        hypervisors: config.resources.hypervisors.clone().unwrap_or_else(|| machine.hypervisors.into_iter().collect()),
-        labels: config.node.labels.clone(),
-        ..Worker::new(config.offered(machine.resources), &machine.system)
-    };
-    let (own, address, role, secrets) =
-        (handle.clone(), config.own().address, config.role(), secrets.map(Secrets::ids));
-    let boot = boot(&config.node.run_dir).map_err(AgentError::Boot)?;
-    let (node, fences) = (handle.node(), held.clone());
-    let account = Account { user: config.vms.user.clone(), group: config.vms.group.clone() };
-    // Describes this host as it is when it is called.
-    let registering = move || {
-        let HeldLease { no_fence, fence, .. } = fences.borrow().clone();
-        let understands = own.registered_level();
-        let has = needs::met(own.read(|state, _| state.needs().clone()).unwrap_or_default(), &account);
-        let worker = Worker { no_fence, fence: Worker::fence_at(understands, fence), has, ..offered.clone() };
-        Command::RegisterWorker { node, address: address.clone(), understands, role, worker, secrets, boot }
-    };
-    let (own, holds) = (handle.clone(), held.clone());
-    tasks.spawn(async move {
-        // Before the lease is kept: an order about this host's last boot is carried out by then, or refused.
-        let mut said = registering();
-        worker::register(&own, &registering).await;
-        registered.send_replace(true);
-        let again = async {
-            while next_registration(&own, &mut held, &registering, &said).await {
-                said = registering();
-                worker::register(&own, &registering).await;
-            }
-        };
-        #[cfg(feature = "next-level")]
-        let again = async { tokio::join!(again, worker::greet::greet(&own)) };
-        tokio::join!(worker::files::follow(own.clone(), units.clone()), worker::work(own.clone(), units, holds), again);
-    });
-    Ok(())
-}
-
-/// Returns once this host has to register again because something about it has changed; or returns that it never will.
-async fn next_registration(
-    own: &Handle,
-    held: &mut watch::Receiver<HeldLease>,
-    registering: impl Fn() -> Command,
-    said: &Command,
-) -> bool {
-    let mut revisions = own.changes();
-    loop {
-        held.mark_unchanged();
-        revisions.mark_unchanged();
-        if registering() != *said {
-            return true;
-        }
-        // An agent that has registered with its newest level needs no news of the cluster's level.
-        let may_rise = own.registered_level() < own.understands();
-        let Ok(needs) = own.read(|state, _| state.needs().clone()) else { return false };
-        let other_needs = async {
-            let mut revisions = own.changes();
-            while own.read(|state, _| state.needs() == &needs).unwrap_or(false) && revisions.changed().await.is_ok() {}
-        };
-        let news = tokio::select! {
-            news = held.changed() => news,
-            news = revisions.changed(), if may_rise => news,
-            () = other_needs => Ok(()),
-            () = tokio::time::sleep(LOOK), if !needs.is_empty() => Ok(()),
-        };
-        if news.is_err() {
-            return false;
-        }
-    }
 }

@@ -16,6 +16,7 @@ mod forming;
 mod levels;
 mod manifests;
 mod newer;
+mod ports;
 mod questions;
 mod quorum;
 mod recovery;

@@ -37,6 +37,9 @@ pub struct Worker {
     /// The needs of VMs that it can meet: the bridges and files that it has.
     #[serde(default, with = "format::since_5")]
     pub has: BTreeSet<Need>,
+    /// The faults of its ports for users and for metrics, each a line for the status.
+    #[serde(default, with = "format::since_6")]
+    pub port_faults: Vec<String>,
 }
 
 impl Worker {
@@ -51,11 +54,17 @@ impl Worker {
             no_fence: None,
             fence: Level::default(),
             has: BTreeSet::new(),
+            port_faults: Vec::new(),
         }
     }
 
     /// The level of a running fence, as a cluster of this level can be told it.
     pub fn fence_at(cluster: Level, fence: Level) -> Level {
         if cluster > Level::OLDEST { fence } else { Level::default() }
+    }
+
+    /// The faults of ports, as a cluster of this level can be told them.
+    pub fn port_faults_at(cluster: Level, faults: Vec<String>) -> Vec<String> {
+        if cluster >= Level(6) { faults } else { Vec::new() }
     }
 }

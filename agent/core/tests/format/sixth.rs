@@ -1,4 +1,4 @@
-//! The bytes of the sixth level: users, the person behind a request, and its trace.
+//! The bytes of the sixth level: users, the person behind a request, its trace, and the faults of ports.
 
 use blixard_core::command::{Command, Deed, Entry, Request, TraceParent, User};
 use blixard_core::manifest::Manifest;
@@ -25,6 +25,9 @@ fn log() -> Vec<Entry> {
     let trace = Some(TraceParent { trace: [1; 16], span: [2; 8] });
     let request = Some(Request { deed: Some(Box::new(deed)), trace, ..Request::new(ClientId(3), 1, 1, 40) });
     let ordered = Entry { request, ..entry(offer(Manifest::parse(MANIFEST.as_bytes()).expect("it is valid"))) };
+    let mut faulty = samples().swap_remove(1);
+    let Command::RegisterWorker { understands, worker, .. } = &mut faulty.command else { panic!("{faulty:?}") };
+    (*understands, worker.port_faults) = (Level(6), vec!["it is taken".to_owned()]);
     let new = [
         Command::RaiseLevel { level: Level(6) },
         add(UserRole::Viewer),
@@ -33,7 +36,7 @@ fn log() -> Vec<Entry> {
         Command::RemoveUser { name: "viewer".parse().expect("a name") },
         Command::Note,
     ];
-    samples().into_iter().take(2).chain(new.map(entry)).chain([ordered]).collect()
+    samples().into_iter().take(2).chain(new.map(entry)).chain([ordered, faulty]).collect()
 }
 
 #[test]

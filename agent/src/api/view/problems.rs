@@ -40,6 +40,7 @@ pub fn problems(state: &State, standing: &Standing, nodes: &[proto::Node]) -> Ve
         problems.push(format!("node {} has not registered yet", node.name));
     }
     problems.extend(failover::unfenced(state, nodes));
+    problems.extend(port_faults(state, standing.node));
     problems.extend(diverged(state));
     problems.extend(rotating(state));
     problems.extend(absent(state));
@@ -78,6 +79,13 @@ pub fn straying(state: &State, nodes: &[NodeId]) -> Vec<String> {
         )
     };
     members.map(problem).collect()
+}
+
+/// The faults of the ports of other hosts that answer. A host knows its own without a quorum, and at any level.
+fn port_faults(state: &State, own: NodeId) -> impl Iterator<Item = String> {
+    let answers = |node: NodeId| state.worker_status(node).is_some_and(|status| status.alive);
+    let others = state.nodes().iter().filter(move |(node, _)| **node != own && answers(**node));
+    others.filter_map(|(_, member)| member.worker.as_ref()).flat_map(|worker| worker.port_faults.clone())
 }
 
 /// The problem of a rotation of the authority that waits for some nodes.

@@ -1,0 +1,107 @@
+//! This host's registration with its cluster: before its worker starts, and again whenever the host has changed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_core::command::{Command, Worker};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::AgentError;
+use super::boot::boot;
+use super::role::Host;
+use crate::api::Ports;
+use crate::gate::files::Account;
+use crate::gate::needs;
+use crate::identity::Secrets;
+use crate::node::Handle;
+use crate::units::Units;
+use crate::worker::lease::HeldLease;
+use crate::{probe, worker};
+
+/// How often a host looks whether it has what VMs need.
+const LOOK: Duration = Duration::from_secs(5);
+
+pub fn start_worker<U: Units, F>(
+    Host { config, secrets, api, .. }: &Host<U, F>,
+    handle: &Handle,
+    (units, (mut held, registered)): (Arc<U>, (watch::Receiver<HeldLease>, watch::Sender<bool>)),
+    tasks: &mut JoinSet<()>,
+) -> Result<(), AgentError> {
+    let machine = probe::machine(&config.node.data_dir).map_err(AgentError::Probe)?;
+    let offered = Worker {
+        kvm: machine.kvm,
+        hypervisors: config.resources.hypervisors.clone().unwrap_or_else(|| machine.hypervisors.into_iter().collect()),
+        labels: config.node.labels.clone(),
+        ..Worker::new(config.offered(machine.resources), &machine.system)
+    };
+    let (own, address, role, secrets) =
+        (handle.clone(), config.own().address, config.role(), secrets.as_ref().map(Secrets::ids));
+    let boot = boot(&config.node.run_dir).map_err(AgentError::Boot)?;
+    let mut ports = api.ports().subscribe();
+    let (node, fences, served) = (handle.node(), held.clone(), ports.clone());
+    let account = Account { user: config.vms.user.clone(), group: config.vms.group.clone() };
+    // Describes this host as it is when it is called.
+    let registering = move || {
+        let HeldLease { no_fence, fence, .. } = fences.borrow().clone();
+        let understands = own.registered_level();
+        let has = needs::met(own.read(|state, _| state.needs().clone()).unwrap_or_default(), &account);
+        let fence = Worker::fence_at(understands, fence);
+        let port_faults = Worker::port_faults_at(understands, served.borrow().faults.values().cloned().collect());
+        let worker = Worker { no_fence, fence, has, port_faults, ..offered.clone() };
+        Command::RegisterWorker { node, address: address.clone(), understands, role, worker, secrets, boot }
+    };
+    let (own, holds) = (handle.clone(), held.clone());
+    tasks.spawn(async move {
+        // Before the lease is kept: an order about this host's last boot is carried out by then, or refused.
+        let mut said = registering();
+        worker::register(&own, &registering).await;
+        registered.send_replace(true);
+        let again = async {
+            while next_registration(&own, &mut held, &mut ports, &registering, &said).await {
+                said = registering();
+                worker::register(&own, &registering).await;
+            }
+        };
+        #[cfg(feature = "next-level")]
+        let again = async { tokio::join!(again, worker::greet::greet(&own)) };
+        tokio::join!(worker::files::follow(own.clone(), units.clone()), worker::work(own.clone(), units, holds), again);
+    });
+    Ok(())
+}
+
+/// Returns once this host has to register again because something about it has changed; or returns that it never will.
+async fn next_registration(
+    own: &Handle,
+    held: &mut watch::Receiver<HeldLease>,
+    ports: &mut watch::Receiver<Ports>,
+    registering: impl Fn() -> Command,
+    said: &Command,
+) -> bool {
+    let mut revisions = own.changes();
+    loop {
+        held.mark_unchanged();
+        ports.mark_unchanged();
+        revisions.mark_unchanged();
+        if registering() != *said {
+            return true;
+        }
+        // An agent that has registered with its newest level needs no news of the cluster's level.
+        let may_rise = own.registered_level() < own.understands();
+        let Ok(needs) = own.read(|state, _| state.needs().clone()) else { return false };
+        let other_needs = async {
+            let mut revisions = own.changes();
+            while own.read(|state, _| state.needs() == &needs).unwrap_or(false) && revisions.changed().await.is_ok() {}
+        };
+        let news = tokio::select! {
+            news = held.changed() => news,
+            news = ports.changed() => news,
+            news = revisions.changed(), if may_rise => news,
+            () = other_needs => Ok(()),
+            () = tokio::time::sleep(LOOK), if !needs.is_empty() => Ok(()),
+        };
+        if news.is_err() {
+            return false;
+        }
+    }
+}
