@@ -93,7 +93,7 @@ struct Candidate {
 
 impl Candidate {
     fn of(id: NodeId, node: &Node, state: &State, servers: &Membership, is_lost: bool) -> Self {
-        let is_away = state.worker_status(id).is_none_or(|status| !status.alive);
+        let is_away = !state.is_alive(id);
         Self {
             is_poor: is_lost || node.leaving || (node.raft.is_none() && is_away),
             is_no_voter: node.raft.is_none_or(|raft| !servers.voters.contains(&raft)),

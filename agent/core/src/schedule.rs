@@ -152,7 +152,7 @@ fn change(search: &mut Search<'_>, evictions: &mut Evictions, id: &InstanceId) -
     let (spec, instance) = (state.desired(id)?, state.instances().get(id)?);
     let placement = instance.placement.as_ref()?;
     let unplace = Command::Unplace { instance: id.clone(), generation: placement.unit.generation };
-    if instance.fails() && is_alive(state, placement.node) && search.for_leaving(id).is_some() {
+    if instance.fails() && state.is_alive(placement.node) && search.for_leaving(id).is_some() {
         return Some(unplace);
     }
     match search.capacity.change(state, id, placement, &spec)? {
@@ -160,7 +160,7 @@ fn change(search: &mut Search<'_>, evictions: &mut Evictions, id: &InstanceId) -
         Change::Restart | Change::InPlace if state.awaits_turn(id) => None,
         Change::Move(obstacle) if state.awaits_turn(id) && !obstacle.empties() => None,
         _ if state.has_outlived_its_epoch(placement) => Some(unplace),
-        _ if !is_alive(state, placement.node) => None,
+        _ if !state.is_alive(placement.node) => None,
         Change::Move(obstacle) if obstacle.empties() && !evictions.begin(state, id, placement.node, &spec) => None,
         // It isn't stopped for a change that no node has room for.
         Change::Move(obstacle) if !obstacle.empties() && search.for_leaving(id).is_none() => None,
@@ -181,7 +181,7 @@ pub fn next_home(state: &State, id: &InstanceId) -> Option<(NodeId, StorePath)> 
     let placement = state.instances().get(id)?.placement.as_ref()?;
     let runs = matches!(placement.phase, InstancePhase::Running | InstancePhase::Unready | InstancePhase::Paused);
     let is_over = placement.stopping || state.has_outlived_its_epoch(placement);
-    if !runs || is_over || !is_alive(state, placement.node) {
+    if !runs || is_over || !state.is_alive(placement.node) {
         return None;
     }
     let runner = state.desired(id)?.runners.get(usize::from(id.replica))?.clone();
@@ -246,7 +246,7 @@ fn is_away(state: &State, id: &InstanceId, instance: &Instance) -> bool {
         let is_up = placement.is_over()
             || (!matches!(placement.phase, InstancePhase::Starting | InstancePhase::Unready | InstancePhase::Paused)
                 && !state.is_taking(id, instance));
-        placement.stopping || !is_up || !is_alive(state, placement.node)
+        placement.stopping || !is_up || !state.is_alive(placement.node)
     })
 }
 
@@ -255,10 +255,6 @@ fn is_away(state: &State, id: &InstanceId, instance: &Instance) -> bool {
 fn may_change(state: &State, placement: &Placement) -> bool {
     let node = state.nodes().get(&placement.node);
     placement.unit.failover == Failover::Manual || node.is_some_and(|node| node.lease.arming().is_some())
-}
-
-fn is_alive(state: &State, node: NodeId) -> bool {
-    state.worker_status(node).is_some_and(|status| status.alive)
 }
 
 fn next(generation: Generation) -> Generation {

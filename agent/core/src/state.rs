@@ -388,6 +388,10 @@ impl State {
     pub fn worker_status(&self, node: NodeId) -> Option<WorkerStatus> {
         self.worker_status.get(&node).copied()
     }
+    /// Whether a node is a member that answers.
+    pub fn is_alive(&self, node: NodeId) -> bool {
+        self.worker_status(node).is_some_and(|status| status.alive)
+    }
     pub fn vm(&self, name: &VmName) -> Option<Vm> {
         self.vms.get(name).map(Packed::value)
     }

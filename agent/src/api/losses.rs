@@ -37,6 +37,6 @@ fn ends_quorum(state: &State, standing: &Standing, gone: NodeId) -> bool {
     let is_voter =
         state.nodes().get(&gone).and_then(|node| node.raft).is_some_and(|raft| standing.voters.contains(&raft));
     let voters = standing.voters.iter().filter_map(|raft| Some(state.node_of_raft(*raft)?.0));
-    let left = voters.filter(|node| *node != gone && state.worker_status(*node).is_some_and(|status| status.alive));
+    let left = voters.filter(|node| *node != gone && state.is_alive(*node));
     is_voter && left.count() <= standing.voters.len() / 2
 }

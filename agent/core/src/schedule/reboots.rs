@@ -3,7 +3,7 @@
 //! A majority of the servers must stay, so no host reboots while a server is away. What the last host ran has some time to
 //! start again. It isn't waited for longer than that: a VM may be in trouble for another reason.
 
-use super::{is_alive, is_away};
+use super::is_away;
 use crate::command::Command;
 use crate::state::{Instance, State};
 use crate::types::{InstanceId, NodeId, Timestamp};
@@ -32,8 +32,8 @@ pub fn next(state: &State, leader: NodeId, is_well: impl Fn(NodeId) -> bool, now
 /// The reason why no host may reboot: a server is away, or lags.
 #[must_use]
 pub fn missing_server(state: &State, is_well: impl Fn(NodeId) -> bool) -> Option<String> {
-    let (server, node) = state.servers().find(|(id, _)| !is_alive(state, **id) || !is_well(**id))?;
-    let what = if is_alive(state, *server) { "isn't up to date yet" } else { "doesn't answer" };
+    let (server, node) = state.servers().find(|(id, _)| !state.is_alive(**id) || !is_well(**id))?;
+    let what = if state.is_alive(*server) { "isn't up to date yet" } else { "doesn't answer" };
     Some(format!("{}, a server, {what}", node.name))
 }
 

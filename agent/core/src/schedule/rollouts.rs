@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Capacity, Change, is_alive, is_away};
+use super::{Capacity, Change, is_away};
 use crate::command::{Command, InstancePhase, RolloutStep};
 use crate::manifest::VmSpec;
 use crate::state::{Instance, Placement, Rollout, RolloutPhase, State, Take, Turn};
@@ -107,7 +107,7 @@ impl<'a> Rollouts<'a> {
         let has_run_for = self.now.0.saturating_sub(placement.phase_since.0);
         placement.is_as_declared(id, target)
             && !placement.stopping
-            && is_alive(self.state, placement.node)
+            && self.state.is_alive(placement.node)
             && (placement.is_over()
                 || (placement.phase == InstancePhase::Running && has_run_for >= target.min_healthy_ms()))
     }
@@ -125,7 +125,7 @@ impl<'a> Rollouts<'a> {
             let is_lost = take.is_some_and(|take| take.was_placed && self.is_late(take, MAX_SEARCH_MS));
             return (searches && is_lost).then(|| NO_HOST.to_owned());
         };
-        if placement.stopping || !is_alive(self.state, placement.node) {
+        if placement.stopping || !self.state.is_alive(placement.node) {
             return None;
         }
         if placement.is_as_declared(id, target) {

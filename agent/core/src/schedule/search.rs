@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::capacity::{Capacity, Needs};
-use super::is_alive;
 use super::obstacle::closed;
 use crate::command::TaskSpec;
 use crate::manifest::{Constraints, VmSpec};
@@ -52,7 +51,7 @@ struct Spread {
 impl<'a> Search<'a> {
     pub fn new(state: &'a State, hopeless: Hopeless) -> Self {
         let capacity = Capacity::new(state);
-        let open = state.nodes().iter().filter(|(id, node)| closed(node).is_none() && is_alive(state, **id));
+        let open = state.nodes().iter().filter(|(id, node)| closed(node).is_none() && state.is_alive(**id));
         let open = open.map(|(id, _)| (capacity.fullness(state, *id), *id)).collect();
         Self { state, capacity, looks: 0, open, last: None, hopeless, hopeless_tasks: Vec::new(), has_reserved: false }
     }

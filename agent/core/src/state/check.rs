@@ -79,8 +79,7 @@ impl State {
     pub fn divergence(&self, node: NodeId) -> Option<Diverged> {
         let check = self.check.as_ref()?;
         let nobody_is_right = || {
-            let is_silent = |id| self.worker_status.get(id).is_none_or(|status| !status.alive);
-            let all_have_spoken = self.servers().all(|(id, _)| is_silent(id) || check.hashes.contains_key(id));
+            let all_have_spoken = self.servers().all(|(id, _)| !self.is_alive(*id) || check.hashes.contains_key(id));
             all_have_spoken && check.equal() <= self.servers().count() / 2
         };
         check.diverged.get(&node).copied().or_else(|| check.difference(node).filter(|_| nobody_is_right()))

@@ -220,7 +220,7 @@ impl State {
 
     /// The tasks that take longer than they may. Nobody can end one on a node that doesn't answer.
     pub fn overdue_tasks(&self, now: Timestamp) -> impl Iterator<Item = TaskId> {
-        let is_alive = |node| self.worker_status(node).is_some_and(|status| status.alive);
+        let is_alive = |node| self.is_alive(node);
         let is_running = move |id: &TaskId| self.tasks.get(id).and_then(|task| task.node).is_some_and(is_alive);
         self.index.due.until(now).filter(is_running)
     }

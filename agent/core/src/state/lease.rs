@@ -194,7 +194,7 @@ impl State {
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
-        if self.worker_status(node).is_some_and(|status| status.alive) {
+        if self.is_alive(node) {
             return refuse(self.why_not_dead(node));
         }
         if self.absent().contains_key(&node) {

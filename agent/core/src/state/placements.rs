@@ -223,7 +223,7 @@ impl State {
         if member.leaving {
             return refuse(format!("node {} is being removed", member.name));
         }
-        if !self.worker_status(node).is_some_and(|status| status.alive) {
+        if !self.is_alive(node) {
             return refuse(format!("node {} does not answer", member.name));
         }
         if !growth.fits_in(worker.resources.saturating_sub(self.used(node))) {

@@ -58,7 +58,7 @@ impl State {
         if self.nodes.iter().all(|(id, other)| *id == node || other.leaving) {
             return refuse(format!("{name} is the only node: a cluster without one would be none"));
         }
-        let is_alive = self.worker_status(node).is_some_and(|status| status.alive);
+        let is_alive = self.is_alive(node);
         if dead && is_alive {
             return refuse(format!(
                 "{name} answers, so it isn't dead: shut it down first, or leave out --dead, and what it runs is moved"

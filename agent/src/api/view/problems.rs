@@ -69,8 +69,7 @@ pub fn problems(state: &State, standing: &Standing, nodes: &[proto::Node]) -> Ve
 
 /// The problems of servers that answer, and don't follow the leader.
 pub fn straying(state: &State, nodes: &[NodeId]) -> Vec<String> {
-    let answers = |node: &&NodeId| state.worker_status(**node).is_some_and(|status| status.alive);
-    let members = nodes.iter().filter(answers).filter_map(|node| state.nodes().get(node));
+    let members = nodes.iter().filter(|node| state.is_alive(**node)).filter_map(|node| state.nodes().get(node));
     let problem = |member: &Node| {
         format!(
             "{0} is a server, and doesn't follow the leader, which looks for it at {1}: if it has another address, \
@@ -83,8 +82,7 @@ pub fn straying(state: &State, nodes: &[NodeId]) -> Vec<String> {
 
 /// The faults of the ports of other hosts that answer. A host knows its own without a quorum, and at any level.
 fn port_faults(state: &State, own: NodeId) -> impl Iterator<Item = String> {
-    let answers = |node: NodeId| state.worker_status(node).is_some_and(|status| status.alive);
-    let others = state.nodes().iter().filter(move |(node, _)| **node != own && answers(**node));
+    let others = state.nodes().iter().filter(move |(node, _)| **node != own && state.is_alive(**node));
     others.filter_map(|(_, member)| member.worker.as_ref()).flat_map(|worker| worker.port_faults.clone())
 }
 
