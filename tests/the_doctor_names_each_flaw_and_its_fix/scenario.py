@@ -36,6 +36,7 @@ with subtest("a certificate for browsers that is missing or short is found, and 
     leader = named(hosts, wait_for_cluster(hosts)["leader"])
     [one, other] = [host for host in hosts if host is not leader]
     assert "/etc/blixard/web.crt" in wait_for_findings(*[(host, "ports") for host in hosts])[0]["found"]
+    assert "can't use its certificate for browsers" in leader.fail("blixard status")
     wait_for_problems("can't use its certificate for browsers", hosts)
     for host in hosts:
         host.succeed(f"{CERTIFY} {3 if host is one else 90}")
