@@ -15,10 +15,15 @@ in
   lib = {
     mkManifest =
       { pkgs, modules }:
-      import ./modules/mk-manifest.nix { inherit (pkgs) lib; inherit microvm; } {
-        inherit pkgs modules;
-        package = package pkgs;
-      };
+      import ./modules/mk-manifest.nix
+        {
+          inherit (pkgs) lib;
+          inherit microvm;
+        }
+        {
+          inherit pkgs modules;
+          package = package pkgs;
+        };
     oneManifest = { pkgs, hosts }: pkgs.callPackage ./modules/one-manifest.nix { inherit hosts; };
   };
 }

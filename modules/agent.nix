@@ -41,7 +41,9 @@ let
   inherit (settings.vms) bridge;
   bridges =
     lib.attrNames (config.networking.bridges or { })
-    ++ lib.mapAttrsToList (_: device: device.netdevConfig.Name or "") (config.systemd.network.netdevs or { });
+    ++ lib.mapAttrsToList (_: device: device.netdevConfig.Name or "") (
+      config.systemd.network.netdevs or { }
+    );
 
   usesZfs = config.boot.zfs.enabled or false;
   limitsZfs = lib.any (lib.hasInfix "zfs_arc_max") (
@@ -149,7 +151,10 @@ in
         assertion = ignored == [ ];
         message = ''
           services.blixard on ${config.networking.hostName}: ${lib.concatStringsSep ", " ignored} would be ignored, as this host ${
-            if hasFile then "carries a manifest that is made elsewhere" else "declares no VMs, and so carries no manifest"
+            if hasFile then
+              "carries a manifest that is made elsewhere"
+            else
+              "declares no VMs, and so carries no manifest"
           }.
           ${
             if hasFile then
@@ -223,32 +228,35 @@ in
         '';
       }
     ]
-    ++ lib.mapAttrsToList (option: file: {
-      assertion =
-        file == null
-        || !(builtins.isPath file || lib.hasPrefix "${builtins.storeDir}/" (toString file));
-      message = ''
-        services.blixard on ${config.networking.hostName}: ${option} (${toString file}) is in the Nix store, which everybody on the host can read, or would be copied there.
-        Give the path of a file outside of it as a string, for example "/run/secrets/blixard".
-      '';
-    })
-      {
-        inherit (cfg)
-          clusterSecretFile
-          clusterTokenFile
-          nextClusterSecretFile
-          nodeKeyFile
-          ;
-        "settings.cluster.next_secret_file" = settings.cluster.next_secret_file;
-        "settings.cluster.secret_file" = settings.cluster.secret_file;
-        "settings.cluster.token_file" = settings.cluster.token_file;
-        "settings.node.key_file" = settings.node.key_file;
-      };
+    ++
+      lib.mapAttrsToList
+        (option: file: {
+          assertion =
+            file == null || !(builtins.isPath file || lib.hasPrefix "${builtins.storeDir}/" (toString file));
+          message = ''
+            services.blixard on ${config.networking.hostName}: ${option} (${toString file}) is in the Nix store, which everybody on the host can read, or would be copied there.
+            Give the path of a file outside of it as a string, for example "/run/secrets/blixard".
+          '';
+        })
+        {
+          inherit (cfg)
+            clusterSecretFile
+            clusterTokenFile
+            nextClusterSecretFile
+            nodeKeyFile
+            ;
+          "settings.cluster.next_secret_file" = settings.cluster.next_secret_file;
+          "settings.cluster.secret_file" = settings.cluster.secret_file;
+          "settings.cluster.token_file" = settings.cluster.token_file;
+          "settings.node.key_file" = settings.node.key_file;
+        };
 
     # Settings that may be meant: a port can be forwarded, and another program can make the bridge.
     warnings =
       let
-        warn = condition: text: lib.optional condition "services.blixard on ${config.networking.hostName}: ${text}";
+        warn =
+          condition: text:
+          lib.optional condition "services.blixard on ${config.networking.hostName}: ${text}";
       in
       warn (own != [ ] && port (head own) != port settings.node.listen) ''
         the other hosts reach this one at port ${port (head own)} (settings.cluster.servers), and it listens on port ${port settings.node.listen}.

@@ -125,9 +125,9 @@ let
       uses = import ./uses.nix { inherit lib; } microvm;
       ofHost = uses.words ++ map (share: share.source) uses.shares;
       # Addresses that no replica can be told apart by.
-      common = concatMap (
-        network: lib.optionals (!(network.matchConfig ? Host)) network.address
-      ) (lib.attrValues vm.evaluated.config.systemd.network.networks);
+      common = concatMap (network: lib.optionals (!(network.matchConfig ? Host)) network.address) (
+        lib.attrValues vm.evaluated.config.systemd.network.networks
+      );
       badBridges = lib.filter (
         interface:
         interface.bridge or null != null && builtins.match "[^/: [:cntrl:]]{1,15}" interface.bridge == null
@@ -203,8 +203,11 @@ let
       {
         assertion =
           microvm.machineId == null
-          || vm.replicas == 1
-          && builtins.match "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}" microvm.machineId != null;
+          ||
+            vm.replicas == 1
+            &&
+              builtins.match "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}" microvm.machineId
+              != null;
         message = ''
           ${option}: microvm.machineId is "${toString microvm.machineId}", and has to be a UUID in small letters, of a VM with one replica.
           Leave it out: each replica has a machine id of its own.
@@ -242,7 +245,8 @@ let
   # Two VMs of this manifest may meet on one host, and all of them on one network.
   identities = concatLists (
     mapAttrsToList (
-      name: vm: genList (k: identity name null vm.evaluated.config.microvm k // { inherit name; }) vm.replicas
+      name: vm:
+      genList (k: identity name null vm.evaluated.config.microvm k // { inherit name; }) vm.replicas
     ) guests
   );
   interfaces = concatMap (

@@ -20,7 +20,9 @@ let
           // own
           // lib.optionalAttrs (guest.config.blixard.networks != [ ]) {
             binScripts = own.binScripts // {
-              blixard-addresses = lib.concatLines (map (interface: "#: ${interface.mac} ${interface.id}") addressed);
+              blixard-addresses = lib.concatLines (
+                map (interface: "#: ${interface.mac} ${interface.id}") addressed
+              );
             };
           };
       }
@@ -32,7 +34,16 @@ let
     let
       name = if interface.bridge or null == null then "default" else interface.bridge;
     in
-    if lib.elem interface.type [ "bridge" "tap" ] && cfg.networks ? ${name} then name else null;
+    if
+      lib.elem interface.type [
+        "bridge"
+        "tap"
+      ]
+      && cfg.networks ? ${name}
+    then
+      name
+    else
+      null;
   # Those of a guest's interfaces, if it declares no network itself. NixOS' own begin with 99.
   networksOf =
     guest:
@@ -60,57 +71,57 @@ let
 
   evaluated =
     name: vm:
-      import (vm.pkgs.path + "/nixos/lib/eval-config.nix") {
-        inherit lib;
-        inherit (vm) pkgs specialArgs;
-        inherit (vm.pkgs.stdenv.hostPlatform) system;
-        prefix = [
-          "services"
-          "blixard"
-          "vms"
-          name
-          "config"
-        ];
-        modules = [
-          (cfg.microvm + "/nixos-modules/microvm")
+    import (vm.pkgs.path + "/nixos/lib/eval-config.nix") {
+      inherit lib;
+      inherit (vm) pkgs specialArgs;
+      inherit (vm.pkgs.stdenv.hostPlatform) system;
+      prefix = [
+        "services"
+        "blixard"
+        "vms"
+        name
+        "config"
+      ];
+      modules = [
+        (cfg.microvm + "/nixos-modules/microvm")
+        {
+          networking.hostName = lib.mkDefault name;
+          # Every replica gets its own host name when it starts, and /etc/hostname would sometimes win over that.
+          environment.etc.hostname.enable = lib.mkDefault false;
+          microvm.machineId = lib.mkDefault null;
+        }
+        {
+          # The unit confines the hypervisor, and lets it make no namespaces of its own.
+          microvm.crosvm.extraArgs = [ "--disable-sandbox" ];
+          # A guest is asked to stop by keys, and this machine has no keyboard by itself.
+          microvm.qemu.extraArgs = lib.optionals vm.pkgs.stdenv.hostPlatform.isAarch64 [
+            "-device"
+            "virtio-keyboard-pci"
+          ];
+          boot.kernelModules = lib.optional vm.pkgs.stdenv.hostPlatform.isAarch64 "virtio_input";
+        }
+        {
+          # They are printed among those of the host that is built.
+          options.warnings = mkOption { apply = map (text: "services.blixard.vms.${name}: ${text}"); };
+          options.assertions = mkOption {
+            apply = map (each: each // { message = "services.blixard.vms.${name}: ${each.message}"; });
+          };
+        }
+        ./addresses.nix
+        ./credentials.nix
+        ./saved-files.nix
+        (
+          { config, ... }:
           {
-            networking.hostName = lib.mkDefault name;
-            # Every replica gets its own host name when it starts, and /etc/hostname would sometimes win over that.
-            environment.etc.hostname.enable = lib.mkDefault false;
-            microvm.machineId = lib.mkDefault null;
-          }
-          {
-            # The unit confines the hypervisor, and lets it make no namespaces of its own.
-            microvm.crosvm.extraArgs = [ "--disable-sandbox" ];
-            # A guest is asked to stop by keys, and this machine has no keyboard by itself.
-            microvm.qemu.extraArgs = lib.optionals vm.pkgs.stdenv.hostPlatform.isAarch64 [
-              "-device"
-              "virtio-keyboard-pci"
-            ];
-            boot.kernelModules = lib.optional vm.pkgs.stdenv.hostPlatform.isAarch64 "virtio_input";
-          }
-          {
-            # They are printed among those of the host that is built.
-            options.warnings = mkOption { apply = map (text: "services.blixard.vms.${name}: ${text}"); };
-            options.assertions = mkOption {
-              apply = map (each: each // { message = "services.blixard.vms.${name}: ${each.message}"; });
+            blixard = {
+              inherit (vm) credentials savedFiles;
+              networks = map (network: cfg.networks.${network}) (networksOf config);
             };
           }
-          ./addresses.nix
-          ./credentials.nix
-          ./saved-files.nix
-          (
-            { config, ... }:
-            {
-              blixard = {
-                inherit (vm) credentials savedFiles;
-                networks = map (network: cfg.networks.${network}) (networksOf config);
-              };
-            }
-          )
-          vm.config
-        ];
-      };
+        )
+        vm.config
+      ];
+    };
 in
 {
   inherit buildRunners evaluate networksOf;

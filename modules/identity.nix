@@ -57,7 +57,11 @@ name: ownName: microvm: k:
 let
   instance = "${name}-${toString k}";
   # A person has given it one, such as that of the machine from which it was moved.
-  ownId = if microvm.machineId == null then machineId instance else lib.replaceStrings [ "-" ] [ "" ] microvm.machineId;
+  ownId =
+    if microvm.machineId == null then
+      machineId instance
+    else
+      lib.replaceStrings [ "-" ] [ "" ] microvm.machineId;
   # QEMU would attach an interface of the type "bridge" itself, by a program that is root.
   interfaces = map (
     interface:
@@ -78,12 +82,10 @@ in
     cid = if microvm.vsock.cid == null then null else microvm.vsock.cid + k;
   };
   inherit interfaces;
-  kernelParams =
-    microvm.kernelParams
-    ++ [
-      "systemd.hostname=${if ownName == null then instance else ownName}"
-      "systemd.machine_id=${ownId}"
-    ];
+  kernelParams = microvm.kernelParams ++ [
+    "systemd.hostname=${if ownName == null then instance else ownName}"
+    "systemd.machine_id=${ownId}"
+  ];
   # systemd listens there, and starts the daemon of a share once a hypervisor connects.
   shares = map (
     share:
@@ -93,15 +95,18 @@ in
     }
   ) microvm.shares;
   # They name the guest's interfaces, not the replica's, and another user; Blixard makes all of that itself.
-  binScripts = removeAttrs microvm.binScripts [
-    "macvtap-down"
-    "macvtap-up"
-    "pci-setup"
-    "tap-down"
-    "tap-up"
-    "virtiofsd-run"
-  ]
-  // lib.optionalAttrs (bridged != [ ]) {
-    blixard-bridges = lib.concatLines (map (interface: "#: ${interface.id} ${interface.bridge}") bridged);
-  };
+  binScripts =
+    removeAttrs microvm.binScripts [
+      "macvtap-down"
+      "macvtap-up"
+      "pci-setup"
+      "tap-down"
+      "tap-up"
+      "virtiofsd-run"
+    ]
+    // lib.optionalAttrs (bridged != [ ]) {
+      blixard-bridges = lib.concatLines (
+        map (interface: "#: ${interface.id} ${interface.bridge}") bridged
+      );
+    };
 }

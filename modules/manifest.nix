@@ -45,21 +45,23 @@ let
   };
   # Left out, the agent takes its own figure. Each option that came with a later feature level belongs here, null by default: a
   # manifest that doesn't use it stays what it was, also to agents that don't know it.
-  optional = vm: filterAttrs (_: value: value != null) {
-    uses = if vm.uses.words or [ ] == [ ] then null else vm.uses.words;
-    needs = if vm.needs == [ ] then null else vm.needs;
-    addresses = if vm.addresses == [ ] then null else vm.addresses;
-    inherit (vm)
-      memoryOverheadMiB
-      minAvailable
-      hotplugMiB
-      updatePolicy
-      minHealthySeconds
-      ready
-      live
-      host
-      ;
-  };
+  optional =
+    vm:
+    filterAttrs (_: value: value != null) {
+      uses = if vm.uses.words or [ ] == [ ] then null else vm.uses.words;
+      needs = if vm.needs == [ ] then null else vm.needs;
+      addresses = if vm.addresses == [ ] then null else vm.addresses;
+      inherit (vm)
+        memoryOverheadMiB
+        minAvailable
+        hotplugMiB
+        updatePolicy
+        minHealthySeconds
+        ready
+        live
+        host
+        ;
+    };
 in
 {
   options.services.blixard = {

@@ -20,7 +20,9 @@ let
   cfg = config.services.blixard;
   inherit (cfg.settings) node vms;
   confined = import ./confined.nix;
-  inherit (import (pkgs.path + "/nixos/lib/utils.nix") { inherit config lib pkgs; }) escapeSystemdExecArg;
+  inherit (import (pkgs.path + "/nixos/lib/utils.nix") { inherit config lib pkgs; })
+    escapeSystemdExecArg
+    ;
 
   none = {
     shares = [ ];
@@ -31,7 +33,9 @@ let
     usb = [ ];
   };
   # name → what it uses
-  here = lib.mapAttrs (_: uses: none // uses) (lib.filterAttrs (_: uses: uses.host == node.name) cfg.rendered.uses);
+  here = lib.mapAttrs (_: uses: none // uses) (
+    lib.filterAttrs (_: uses: uses.host == node.name) cfg.rendered.uses
+  );
   each = of: lib.concatMapAttrs of here;
   all = of: concatMap of (lib.attrValues here);
 
@@ -40,11 +44,13 @@ let
   ip = "${pkgs.iproute2}/bin/ip";
   isDevice = hasPrefix "/dev/";
   # As ProtectHome= has it.
-  isAtHome = path: any (home: hasPrefix "/${home}/" "${path}/") [
-    "home"
-    "root"
-    "run/user"
-  ];
+  isAtHome =
+    path:
+    any (home: hasPrefix "/${home}/" "${path}/") [
+      "home"
+      "root"
+      "run/user"
+    ];
   parent = disk: dirOf disk.image;
 
   # A hypervisor connects to the socket, and only then is there a daemon. It ends with the hypervisor.
@@ -165,12 +171,14 @@ let
       }
       // lib.optionalAttrs (any isAtHome paths) { ProtectHome = false; }
       // lib.optionalAttrs (uses.interfaces != [ ]) {
-        ExecStopPost = "+${shell (
-          concatMapStrings (interface: ''
-            ${ip} link delete ${interface.id} 2> /dev/null
-          '') uses.interfaces
-          + "true"
-        )}";
+        ExecStopPost = "+${
+          shell (
+            concatMapStrings (interface: ''
+              ${ip} link delete ${interface.id} 2> /dev/null
+            '') uses.interfaces
+            + "true"
+          )
+        }";
       }
       // lib.optionalAttrs (uses.usb != [ ]) {
         # libusb hears of devices by it.
@@ -220,13 +228,15 @@ in
           ) (lib.splitString "," device)
         );
         matches = lib.concatStrings (
-          lib.mapAttrsToList (key: attribute: lib.optionalString (keys ? ${key}) '', ATTR{${attribute}}=="${keys.${key}}"'') {
-            vendorid = "idVendor";
-            productid = "idProduct";
-            hostbus = "busnum";
-            hostaddr = "devnum";
-            hostport = "devpath";
-          }
+          lib.mapAttrsToList
+            (key: attribute: lib.optionalString (keys ? ${key}) '', ATTR{${attribute}}=="${keys.${key}}"'')
+            {
+              vendorid = "idVendor";
+              productid = "idProduct";
+              hostbus = "busnum";
+              hostaddr = "devnum";
+              hostport = "devpath";
+            }
         );
       in
       ''

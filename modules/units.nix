@@ -51,57 +51,60 @@ let
   ];
 
   # A VM: the gate, and in its place the runner.
-  instance = template // drained // {
-    after = [
-      "blixard-consoles.service"
-      "network.target"
-      "systemd-modules-load.service"
-    ];
-    startLimitIntervalSec = 0;
-    serviceConfig = confined // {
-      Type = "notify";
-      NotifyAccess = "all";
-      ExecStopPost = "${blixard} gate clean %i";
-      Restart = "always";
-      RestartSec = "2s";
-      # 79: the gate says that this instance isn't to be started here, or not again.
-      RestartPreventExitStatus = 79;
-      SuccessExitStatus = 79;
-      TimeoutStartSec = "300s";
-      # For the metrics of its disks.
-      IOAccounting = true;
-      LimitNOFILE = 1048576;
-      LimitMEMLOCK = "infinity";
-      UMask = "0077";
-      StateDirectory = "blixard/vms";
-      StateDirectoryMode = "0711";
-      ReadWritePaths = [
-        "-/run/blixard/vms"
-      ]
-      ++ optional (cfg.settings.node.data_dir != "/var/lib/blixard") "-${cfg.settings.node.data_dir}/vms";
-      # Capabilities of the gate, before it becomes an ordinary user and the runner: to make taps, to give away the
-      # working directory.
-      CapabilityBoundingSet = [
-        "CAP_CHOWN"
-        "CAP_NET_ADMIN"
-        "CAP_SETGID"
-        "CAP_SETUID"
+  instance =
+    template
+    // drained
+    // {
+      after = [
+        "blixard-consoles.service"
+        "network.target"
+        "systemd-modules-load.service"
       ];
-      DevicePolicy = "closed";
-      DeviceAllow = [
-        "/dev/kvm rw"
-        "/dev/net/tun rw"
-        "/dev/vhost-net rw"
-        "/dev/vhost-vsock rw"
-      ];
-      # Not MemoryDenyWriteExecute: QEMU without KVM compiles. Hypervisors sandbox themselves (seccomp, landlock).
-      SystemCallFilter = [
-        "@system-service"
-        "~@resources"
-      ]
-      ++ sandboxing;
+      startLimitIntervalSec = 0;
+      serviceConfig = confined // {
+        Type = "notify";
+        NotifyAccess = "all";
+        ExecStopPost = "${blixard} gate clean %i";
+        Restart = "always";
+        RestartSec = "2s";
+        # 79: the gate says that this instance isn't to be started here, or not again.
+        RestartPreventExitStatus = 79;
+        SuccessExitStatus = 79;
+        TimeoutStartSec = "300s";
+        # For the metrics of its disks.
+        IOAccounting = true;
+        LimitNOFILE = 1048576;
+        LimitMEMLOCK = "infinity";
+        UMask = "0077";
+        StateDirectory = "blixard/vms";
+        StateDirectoryMode = "0711";
+        ReadWritePaths = [
+          "-/run/blixard/vms"
+        ]
+        ++ optional (cfg.settings.node.data_dir != "/var/lib/blixard") "-${cfg.settings.node.data_dir}/vms";
+        # Capabilities of the gate, before it becomes an ordinary user and the runner: to make taps, to give away the
+        # working directory.
+        CapabilityBoundingSet = [
+          "CAP_CHOWN"
+          "CAP_NET_ADMIN"
+          "CAP_SETGID"
+          "CAP_SETUID"
+        ];
+        DevicePolicy = "closed";
+        DeviceAllow = [
+          "/dev/kvm rw"
+          "/dev/net/tun rw"
+          "/dev/vhost-net rw"
+          "/dev/vhost-vsock rw"
+        ];
+        # Not MemoryDenyWriteExecute: QEMU without KVM compiles. Hypervisors sandbox themselves (seccomp, landlock).
+        SystemCallFilter = [
+          "@system-service"
+          "~@resources"
+        ]
+        ++ sandboxing;
+      };
     };
-  };
 in
 {
   config = mkIf cfg.enable {
@@ -134,52 +137,55 @@ in
       reloadTriggers = optional (cfg.manifestFile != null) cfg.rendered.manifestFile;
       startLimitIntervalSec = 0;
       # root, for the units and the GC roots; it gives its socket to the group by being in it.
-      serviceConfig = confined // inRunDirectory // {
-        Type = "notify";
-        WatchdogSec = "15s";
-        ExecStart = "${blixard} agent --config /etc/blixard/config.toml";
-        ExecReload = "${pkgs.coreutils}/bin/kill -HUP $MAINPID";
-        Restart = "always";
-        RestartSec = "1s";
-        TimeoutStopSec = "30s";
-        # Only the agent is told to stop, and it ends nix-store itself. If systemd ended nix-store, the agent would take
-        # the store for faulty.
-        KillMode = "mixed";
-        OOMScoreAdjust = -900;
-        # A connection or two for every host of the cluster.
-        LimitNOFILE = 65536;
-        LoadCredential =
-          optional (cfg.clusterSecretFile != null) "cluster-secret:${toString cfg.clusterSecretFile}"
-          ++ optional (
-            cfg.nextClusterSecretFile != null
-          ) "next-cluster-secret:${toString cfg.nextClusterSecretFile}"
-          ++ optional (cfg.clusterTokenFile != null) "join-token:${toString cfg.clusterTokenFile}"
-          ++ optional (cfg.nodeKeyFile != null) "node-key:${toString cfg.nodeKeyFile}";
-        # The hypervisors' user passes through to the working directories; the cluster's state below is 0700.
-        StateDirectory = "blixard";
-        StateDirectoryMode = "0711";
-        # It looks which volumes there are.
-        SupplementaryGroups = [ cfg.settings.vms.group ];
-        # nix-store asks the daemon, so that of the store only the roots are written. /run/systemd: the limits that were
-        # set on an instance are removed with it (system.control).
-        ReadWritePaths = [
-          "-/nix/var/nix/gcroots"
-          "/run/systemd"
-        ]
-        ++ optional (cfg.settings.node.data_dir != "/var/lib/blixard") cfg.settings.node.data_dir;
-        # The way to guests that needs no network.
-        RestrictAddressFamilies = confined.RestrictAddressFamilies ++ [ "AF_VSOCK" ];
-        # Opened once, to know whether this host has it.
-        DevicePolicy = "closed";
-        DeviceAllow = [ "/dev/kvm rw" ];
-        MemoryDenyWriteExecute = true;
-        SystemCallFilter = [
-          "@system-service"
-          "~@privileged @resources"
-          "@chown"
-          "setpriority"
-        ];
-      };
+      serviceConfig =
+        confined
+        // inRunDirectory
+        // {
+          Type = "notify";
+          WatchdogSec = "15s";
+          ExecStart = "${blixard} agent --config /etc/blixard/config.toml";
+          ExecReload = "${pkgs.coreutils}/bin/kill -HUP $MAINPID";
+          Restart = "always";
+          RestartSec = "1s";
+          TimeoutStopSec = "30s";
+          # Only the agent is told to stop, and it ends nix-store itself. If systemd ended nix-store, the agent would take
+          # the store for faulty.
+          KillMode = "mixed";
+          OOMScoreAdjust = -900;
+          # A connection or two for every host of the cluster.
+          LimitNOFILE = 65536;
+          LoadCredential =
+            optional (cfg.clusterSecretFile != null) "cluster-secret:${toString cfg.clusterSecretFile}"
+            ++ optional (
+              cfg.nextClusterSecretFile != null
+            ) "next-cluster-secret:${toString cfg.nextClusterSecretFile}"
+            ++ optional (cfg.clusterTokenFile != null) "join-token:${toString cfg.clusterTokenFile}"
+            ++ optional (cfg.nodeKeyFile != null) "node-key:${toString cfg.nodeKeyFile}";
+          # The hypervisors' user passes through to the working directories; the cluster's state below is 0700.
+          StateDirectory = "blixard";
+          StateDirectoryMode = "0711";
+          # It looks which volumes there are.
+          SupplementaryGroups = [ cfg.settings.vms.group ];
+          # nix-store asks the daemon, so that of the store only the roots are written. /run/systemd: the limits that were
+          # set on an instance are removed with it (system.control).
+          ReadWritePaths = [
+            "-/nix/var/nix/gcroots"
+            "/run/systemd"
+          ]
+          ++ optional (cfg.settings.node.data_dir != "/var/lib/blixard") cfg.settings.node.data_dir;
+          # The way to guests that needs no network.
+          RestrictAddressFamilies = confined.RestrictAddressFamilies ++ [ "AF_VSOCK" ];
+          # Opened once, to know whether this host has it.
+          DevicePolicy = "closed";
+          DeviceAllow = [ "/dev/kvm rw" ];
+          MemoryDenyWriteExecute = true;
+          SystemCallFilter = [
+            "@system-service"
+            "~@privileged @resources"
+            "@chown"
+            "setpriority"
+          ];
+        };
     };
 
     # Its ExecStop does the work: at a shutdown systemd stops this unit before those that it starts after.
@@ -216,41 +222,44 @@ in
       wants = optional (fence.watchdog == "/dev/watchdog") "blixard-softdog.service";
       after = optional (fence.watchdog == "/dev/watchdog") "blixard-softdog.service";
       startLimitIntervalSec = 0;
-      serviceConfig = confined // inRunDirectory // {
-        Type = "notify";
-        ExecStart = "${blixard} fence run --config /etc/blixard/config.toml";
-        ExecStop = "${blixard} fence end --config /etc/blixard/config.toml";
-        Restart = "always";
-        RestartSec = "100ms";
-        # Until it is armed; the terms of its lease say how long from then on.
-        WatchdogSec = "2s";
-        WatchdogSignal = "SIGKILL";
-        # Processes that the fence found at its start may take any time to die.
-        TimeoutStartSec = "infinity";
-        TimeoutStopSec = "30s";
-        OOMScoreAdjust = -1000;
-        LimitMEMLOCK = "infinity";
-        LimitRTPRIO = 1;
-        RestrictRealtime = false;
-        # It kills by the control group of blixard-fenced.slice.
-        ProtectControlGroups = false;
-        PrivateNetwork = true;
-        RestrictAddressFamilies = [ "AF_UNIX" ];
-        # A directory of its own below /tmp would take a disk that may be full.
-        PrivateTmp = false;
-        DevicePolicy = "closed";
-        # Where none is named, any that resets the host will do.
-        DeviceAllow =
-          optional (fence.watchdog != "none") "${fence.watchdog} rw"
-          ++ optional (fence.watchdog == "/dev/watchdog") "char-watchdog rw";
-        MemoryDenyWriteExecute = true;
-        SystemCallFilter = [
-          "@system-service"
-          "~@privileged @resources"
-          "@chown"
-          "sched_setscheduler"
-        ];
-      };
+      serviceConfig =
+        confined
+        // inRunDirectory
+        // {
+          Type = "notify";
+          ExecStart = "${blixard} fence run --config /etc/blixard/config.toml";
+          ExecStop = "${blixard} fence end --config /etc/blixard/config.toml";
+          Restart = "always";
+          RestartSec = "100ms";
+          # Until it is armed; the terms of its lease say how long from then on.
+          WatchdogSec = "2s";
+          WatchdogSignal = "SIGKILL";
+          # Processes that the fence found at its start may take any time to die.
+          TimeoutStartSec = "infinity";
+          TimeoutStopSec = "30s";
+          OOMScoreAdjust = -1000;
+          LimitMEMLOCK = "infinity";
+          LimitRTPRIO = 1;
+          RestrictRealtime = false;
+          # It kills by the control group of blixard-fenced.slice.
+          ProtectControlGroups = false;
+          PrivateNetwork = true;
+          RestrictAddressFamilies = [ "AF_UNIX" ];
+          # A directory of its own below /tmp would take a disk that may be full.
+          PrivateTmp = false;
+          DevicePolicy = "closed";
+          # Where none is named, any that resets the host will do.
+          DeviceAllow =
+            optional (fence.watchdog != "none") "${fence.watchdog} rw"
+            ++ optional (fence.watchdog == "/dev/watchdog") "char-watchdog rw";
+          MemoryDenyWriteExecute = true;
+          SystemCallFilter = [
+            "@system-service"
+            "~@privileged @resources"
+            "@chown"
+            "sched_setscheduler"
+          ];
+        };
     };
 
     # Starts the fence after a sleep. It stops before the sleep, with all automatic VMs, since they start elsewhere
@@ -400,41 +409,44 @@ in
       };
     };
 
-    systemd.services."blixard-task@" = template // drained // {
-      description = "Blixard task %i";
-      after = [ "network.target" ];
-      # A task finds the same programs as a person who logs in.
-      path = [ "/run/current-system/sw" ];
-      serviceConfig = confined // {
-        Type = "exec";
-        Slice = "blixard-tasks.slice";
-        ExecStart = "${blixard} gate task %i";
-        ExecStopPost = "${blixard} gate clean-task %i";
-        Restart = "no";
-        TimeoutStopSec = "30s";
-        UMask = "0077";
-        StateDirectory = "blixard/tasks";
-        StateDirectoryMode = "0711";
-        ReadWritePaths = [
-          "-/run/blixard/tasks"
-        ]
-        ++ optional (
-          cfg.settings.node.data_dir != "/var/lib/blixard"
-        ) "-${cfg.settings.node.data_dir}/tasks";
-        # Capabilities of the gate, before it becomes an ordinary user and after: to give away the scratch directory, to
-        # remove it.
-        CapabilityBoundingSet = [
-          "CAP_CHOWN"
-          "CAP_DAC_OVERRIDE"
-          "CAP_SETGID"
-          "CAP_SETUID"
-        ];
-        # A task may be a microVM, whose hypervisor sandboxes itself.
-        DevicePolicy = "closed";
-        DeviceAllow = [ "/dev/kvm rw" ];
-        SystemCallFilter = [ "@system-service" ] ++ sandboxing;
+    systemd.services."blixard-task@" =
+      template
+      // drained
+      // {
+        description = "Blixard task %i";
+        after = [ "network.target" ];
+        # A task finds the same programs as a person who logs in.
+        path = [ "/run/current-system/sw" ];
+        serviceConfig = confined // {
+          Type = "exec";
+          Slice = "blixard-tasks.slice";
+          ExecStart = "${blixard} gate task %i";
+          ExecStopPost = "${blixard} gate clean-task %i";
+          Restart = "no";
+          TimeoutStopSec = "30s";
+          UMask = "0077";
+          StateDirectory = "blixard/tasks";
+          StateDirectoryMode = "0711";
+          ReadWritePaths = [
+            "-/run/blixard/tasks"
+          ]
+          ++ optional (
+            cfg.settings.node.data_dir != "/var/lib/blixard"
+          ) "-${cfg.settings.node.data_dir}/tasks";
+          # Capabilities of the gate, before it becomes an ordinary user and after: to give away the scratch directory, to
+          # remove it.
+          CapabilityBoundingSet = [
+            "CAP_CHOWN"
+            "CAP_DAC_OVERRIDE"
+            "CAP_SETGID"
+            "CAP_SETUID"
+          ];
+          # A task may be a microVM, whose hypervisor sandboxes itself.
+          DevicePolicy = "closed";
+          DeviceAllow = [ "/dev/kvm rw" ];
+          SystemCallFilter = [ "@system-service" ] ++ sandboxing;
+        };
       };
-    };
 
     systemd.slices.blixard-fenced.description = "Blixard VMs that the fence stops";
     systemd.slices.blixard-vms.description = "Blixard VMs that no fence stops";

@@ -2,7 +2,12 @@
 # `microvm` is the guest's config.microvm, with the identity of its one replica.
 { lib }:
 let
-  inherit (lib) filter hasPrefix optionals unique;
+  inherit (lib)
+    filter
+    hasPrefix
+    optionals
+    unique
+    ;
   isOfHost = volume: hasPrefix "/" volume.image;
 in
 microvm:
@@ -56,7 +61,9 @@ uses
 // {
   # For people.
   words = unique (
-    filter (source: source != builtins.storeDir) (map (share: share.source) uses.shares ++ uses.directories)
+    filter (source: source != builtins.storeDir) (
+      map (share: share.source) uses.shares ++ uses.directories
+    )
     ++ map (disk: disk.image) uses.disks
     ++ map (interface: "the interface ${interface.link}") uses.interfaces
     ++ map (path: "the PCI device ${path}") uses.pci

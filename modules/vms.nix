@@ -74,7 +74,8 @@ let
         };
         runners = mkOption {
           type = types.listOf types.pathInStore;
-          default = if fromGuest then buildRunners name config.hostName config.evaluated config.replicas else [ ];
+          default =
+            if fromGuest then buildRunners name config.hostName config.evaluated config.replicas else [ ];
           defaultText = literalMD "one for each replica, built from {option}`config`";
           description = ''
             Finished runners, as microvm.nix builds them, one for each replica; set instead of {option}`config`. Each
@@ -348,9 +349,7 @@ let
           internal = true;
           default =
             if fromGuest && config.host != null then
-              import ./uses.nix { inherit lib; } (
-                guest.microvm // identity name config.hostName guest.microvm 0
-              )
+              import ./uses.nix { inherit lib; } (guest.microvm // identity name config.hostName guest.microvm 0)
             else
               { };
           description = "The things of its host that the VM uses, as uses.nix lists them.";

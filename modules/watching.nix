@@ -34,7 +34,9 @@ let
   };
   listen =
     { listenAddress, port, ... }:
-    "${if lib.hasInfix ":" listenAddress then "[${listenAddress}]" else listenAddress}:${toString port}";
+    "${
+      if lib.hasInfix ":" listenAddress then "[${listenAddress}]" else listenAddress
+    }:${toString port}";
   enabled = lib.filterAttrs (_: port: port.enable) { inherit metrics web; };
 
   acme =

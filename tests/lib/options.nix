@@ -69,8 +69,7 @@ let
     }'';
   section =
     title: text: has:
-    "\n## ${title}\n\n${text}\n"
-    + concatMapStrings entry (filter (option: has option.name) listed);
+    "\n## ${title}\n\n${text}\n" + concatMapStrings entry (filter (option: has option.name) listed);
 in
 ''
   # Options of the NixOS module
@@ -80,7 +79,10 @@ in
 ''
 + section "Host" "Set these options on each host." isOfHost
 + section "VMs" "Declare VMs in one file, and import it on every host that declares them." isOfVms
-+ section "Cluster" "These options are part of the manifest, as the VMs are: set them in the same file." isOfCluster
++
+  section "Cluster"
+    "These options are part of the manifest, as the VMs are: set them in the same file."
+    isOfCluster
 +
   section "Agent"
     "These options become the agent's [config.toml](formats.md#configtoml), whose other keys can be set here, too."

@@ -378,7 +378,11 @@ let
     { }
     declared
     # A runner as people have it: the output of a derivation.
-    { vms.web = ready // { runners = [ (pkgs.writeText "runner" "") ]; }; }
+    {
+      vms.web = ready // {
+        runners = [ (pkgs.writeText "runner" "") ];
+      };
+    }
   ];
   taken = lib.attrNames (lib.filterAttrs (_: fits) unfit);
 
@@ -393,7 +397,8 @@ let
   };
   warned = blixard: lib.concatStrings (evaluated blixard).warnings;
   isWarnedOfZfs =
-    boot: lib.hasInfix "zfs.zfs_arc_max" (lib.concatStrings (evaluatedOn { inherit boot; } { }).warnings);
+    boot:
+    lib.hasInfix "zfs.zfs_arc_max" (lib.concatStrings (evaluatedOn { inherit boot; } { }).warnings);
   zfs.zfs.enabled = true;
   unsaid = lib.attrNames (
     lib.filterAttrs (says: blixard: !lib.hasInfix says (warned blixard)) doubtful

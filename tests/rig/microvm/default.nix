@@ -103,9 +103,9 @@ let
   firmware = is: ''-fw_cfg "name=opt/vm,string=$(printf %-100s "${is}")"'';
 
   # The disk with the key of this run, which is no disk here: a saved machine keeps those that it has.
-  login = ''-fw_cfg name=opt/io.systemd.credentials/blixard-login,file=login.pub'';
+  login = "-fw_cfg name=opt/io.systemd.credentials/blixard-login,file=login.pub";
   noLogin = "printf '%4095s\\n' > login.pub";
-  credentials = ''-fw_cfg name=opt/credentials,file=credentials.disk'';
+  credentials = "-fw_cfg name=opt/credentials,file=credentials.disk";
   noCredentials = "rm -f credentials.disk; printf '%8191s\\n' > credentials.disk";
 
   # A boot takes an emulated processor four seconds. So one guest has booted here until it wants to know which one it is, and
