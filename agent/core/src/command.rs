@@ -431,7 +431,7 @@ impl Command {
             // From this entry on an older agent must not go on.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]
-            Self::Greet { .. } => Level(7),
+            Self::Greet { .. } => Level(8),
         }
     }
 

@@ -217,8 +217,9 @@ since!(since_3, 3);
 since!(since_4, 4);
 since!(since_5, 5);
 since!(since_6, 6);
-#[cfg(feature = "next-level")]
 since!(since_7, 7);
+#[cfg(feature = "next-level")]
+since!(since_8, 8);
 
 /// A value of a field that came with level 3, and has been able to hold more since.
 pub trait Grown {

@@ -126,7 +126,7 @@ pub struct VmSpec {
     pub addresses: Vec<String>,
     /// A text without effect. A fence of the first level counts as one that doesn't understand it.
     #[cfg(feature = "next-level")]
-    #[serde(default, with = "format::since_7")]
+    #[serde(default, with = "format::since_8")]
     pub motto: Option<String>,
 }
 

@@ -181,7 +181,7 @@ impl Level {
     /// The level that every agent understands.
     pub const OLDEST: Self = Self(1);
     /// The newest level that this agent understands.
-    pub const NEWEST: Self = Self(if cfg!(feature = "next-level") { 7 } else { 6 });
+    pub const NEWEST: Self = Self(if cfg!(feature = "next-level") { 8 } else { 7 });
 }
 number_newtype!(
     /// Raft's term: at most one leader decides in it.

@@ -100,7 +100,7 @@ impl Table {
             Self::Files => Level(5),
             Self::Users | Self::Traces => Level(6),
             #[cfg(feature = "next-level")]
-            Self::Greetings => Level(7),
+            Self::Greetings => Level(8),
         }
     }
 
