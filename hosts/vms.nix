@@ -20,9 +20,9 @@ in
       imports = [ blixard.nixosModules.guest ];
       system.stateVersion = "26.05";
       microvm = {
-        hypervisor = "cloud-hypervisor";
+        hypervisor = "qemu";
         mem = 512;
-        # Lets the VM say when it has booted. The second replica has 101, so the next VM's may be 110.
+        # Lets `blixard ssh` reach the guest without a network. The second replica has 101, so the next VM's may be 110.
         vsock.cid = 100;
         interfaces = [
           {

@@ -19,7 +19,7 @@ let
     ;
   cfg = config.services.blixard;
   hypervisors = import ./hypervisors.nix;
-  identity = import ./identity.nix { inherit lib; };
+  replica = import ./replica.nix { inherit lib; };
 
   vms = if cfg.vms == null then { } else cfg.vms;
   guests = filterAttrs (_: vm: vm.config != null) vms;
@@ -53,7 +53,24 @@ let
         '';
       }
     ]
+    ++ mapAttrsToList (other: fix: {
+      assertion = !vm.stated.${other};
+      message = ''
+        ${option}.${other} is an option of microvm.nix's microvm.vms, and a Blixard VM does not have it.
+        ${fix}
+      '';
+    }) (import ./microvm-host-options.nix)
     ++ lib.optionals (given == 1 && vm.config == null) [
+      {
+        assertion =
+          vm.scratchVolumes == [ ]
+          && vm.unbridgedInterfaces == [ ]
+          && !(vm.stated.clusterAddresses && vm.clusterAddresses);
+        message = ''
+          ${option} has finished runners, which scratchVolumes, unbridgedInterfaces and clusterAddresses cannot change.
+          Use config, or remove these options.
+        '';
+      }
       {
         assertion = vm.credentials == { };
         message = ''
@@ -121,8 +138,18 @@ let
       strayVolumes = lib.filter (volume: hasInfix ".." volume.image) microvm.volumes;
       unmade = lib.filter (
         volume: volume.autoCreate && hasPrefix "/" volume.image && !(hasPrefix "/dev/" volume.image)
-      ) microvm.volumes;
-      uses = import ./uses.nix { inherit lib; } microvm;
+      ) vm.persistentVolumes;
+      badScratch = lib.subtractLists (map (volume: volume.image) (
+        lib.filter (volume: volume.autoCreate && !hasPrefix "/dev/" volume.image) microvm.volumes
+      )) vm.scratchVolumes;
+      # QEMU resolves a 9p source in the VM's working directory, where only volumes are kept.
+      relativeShares = lib.filter (
+        share: !hasPrefix "/" share.source && !(share.proto == "9p" && share.readOnly)
+      ) microvm.shares;
+      badUnbridged = lib.subtractLists (map (interface: interface.id) (
+        lib.filter (interface: interface.type == "tap") microvm.interfaces
+      )) vm.unbridgedInterfaces;
+      uses = import ./uses.nix { inherit lib; } vm microvm;
       ofHost = uses.words ++ map (share: share.source) uses.shares;
       # Addresses that no replica can be told apart by.
       common = concatMap (network: lib.optionals (!(network.matchConfig ? Host)) network.address) (
@@ -190,7 +217,7 @@ let
         assertion = vm.host != null || ofHost == [ ];
         message = ''
           ${option}: it uses ${head ofHost} of its host, and could run on any.
-          Set ${option}.host to the name of that host. To have the VM run on any, use volumes with plain file names, shares with proto = "9p" and readOnly = true, and interfaces with type = "tap".
+          Set ${option}.host to the name of that host. A VM can run on any host if its volumes have plain file names, it shares only ${builtins.storeDir}, and it has no passthrough devices.
         '';
       }
       {
@@ -221,6 +248,48 @@ let
         '';
       }
       {
+        assertion = relativeShares == [ ];
+        message = ''
+          ${option}: the share "${(head relativeShares).tag}" has the relative source "${(head relativeShares).source}", and a VM has no directory of its own to resolve that in.
+          Use an absolute path and set ${option}.host, or keep the data in a volume. Under microvm.nix the directory was /var/lib/microvms/NAME/${(head relativeShares).source}.
+        '';
+      }
+      {
+        assertion = badScratch == [ ];
+        message = ''
+          ${option}.scratchVolumes: "${head badScratch}" is not the image of a volume that microvm.nix creates.
+          List the image as it is written in microvm.volumes. It must be a file, with autoCreate = true.
+        '';
+      }
+      {
+        assertion = badUnbridged == [ ];
+        message = ''
+          ${option}.unbridgedInterfaces: "${head badUnbridged}" is not the id of a tap.
+          List the id as it is written in microvm.interfaces, for an interface with type = "tap".
+        '';
+      }
+      {
+        assertion = vm.unbridgedInterfaces == [ ] || vm.host != null;
+        message = ''
+          ${option}: an unbridged tap is reachable only through its host's network configuration, and the VM could run on any host.
+          Set ${option}.host, or remove unbridgedInterfaces.
+        '';
+      }
+      {
+        assertion = vm.keepInterfaceNames != true || vm.replicas == 1;
+        message = ''
+          ${option}: its ${toString vm.replicas} replicas cannot all keep the same interface names.
+          Remove keepInterfaceNames, and match the names on the host with a pattern such as "vm-web-*".
+        '';
+      }
+      {
+        assertion = microvm.credentialFiles == { } || microvm.hypervisor == "qemu";
+        message = ''
+          ${option}: ${microvm.hypervisor} does not support microvm.credentialFiles.
+          Use ${option}.credentials instead, which works with every hypervisor.
+        '';
+      }
+      {
         assertion = strayVolumes == [ ];
         message = ''
           ${option}: the volume "${(head strayVolumes).image}" has ".." in its path.
@@ -236,22 +305,37 @@ let
       }
     ];
 
-  # Whether the guest of a VM can take another system while it runs.
-  takesSystems =
-    vm:
-    vm.config == null
-    || (!vm.evaluated.config.microvm.storeOnDisk && vm.evaluated.config.blixard ? ready);
-
   # Two VMs of this manifest may meet on one host, and all of them on one network.
   identities = concatLists (
     mapAttrsToList (
-      name: vm:
-      genList (k: identity name null vm.evaluated.config.microvm k // { inherit name; }) vm.replicas
+      name: vm: genList (k: replica name vm k // { inherit (vm) host; }) vm.replicas
     ) guests
   );
   interfaces = concatMap (
-    identity: map (interface: interface // { vm = identity.hostName; }) identity.interfaces
+    identity:
+    map (
+      interface:
+      interface
+      // {
+        inherit (identity) host;
+        vm = identity.hostName;
+      }
+    ) identity.interfaces
   ) identities;
+  links = lib.filter (interface: interface.type != "user") interfaces;
+  linksByName = groupBy (interface: interface.id) links;
+  # VMs that are pinned to different hosts never meet.
+  mayCollide =
+    interface:
+    interface.host == null
+    || lib.any (
+      other:
+      other.vm != interface.vm
+      && elem other.host [
+        null
+        interface.host
+      ]
+    ) linksByName.${interface.id};
   taken =
     what: fix: of: owners:
     mapAttrsToList (value: same: {
@@ -271,7 +355,15 @@ let
       interfaces
     )
     (taken "tap" "Give their interfaces different ids." (interface: interface.id) (
-      lib.filter (interface: interface.type == "tap") interfaces
+      lib.filter mayCollide links
+    ))
+    (taken "share socket" "Give their shares different tags." (share: share.socket) (
+      concatMap (
+        identity:
+        map (share: share // { vm = identity.hostName; }) (
+          lib.filter (share: share.proto == "virtiofs") identity.shares
+        )
+      ) identities
     ))
     (taken "vsock id"
       "Replica K adds K to the guest's microvm.vsock.cid: leave as many ids free after each as its VM has replicas."
@@ -297,18 +389,5 @@ in
   # Identities are only compared once every VM can have some.
   config = lib.mkIf (cfg.enable or true) {
     assertions = each ++ lib.optionals (sound each) apart;
-    warnings = concatLists (
-      mapAttrsToList (
-        name: vm:
-        lib.optional (vm.hypervisor == "firecracker" && hasPrefix "aarch64" vm.system) ''
-          services.blixard.vms.${name}: Firecracker can't ask a guest to stop on ${vm.system}, so each stop takes 150 seconds and cuts the guest off.
-          Use microvm.hypervisor = "qemu" or "cloud-hypervisor".
-        ''
-        ++ lib.optional (vm.updatePolicy == "live" && !takesSystems vm) ''
-          services.blixard.vms.${name}: updatePolicy = "live" restarts it, as "rolling" does: its guest has a store of its own, or doesn't let its host in.
-          Have it use the host's store and import Blixard's module for guests, as the page VMs of the documentation shows.
-        ''
-      ) vms
-    );
   };
 }

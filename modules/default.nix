@@ -6,6 +6,8 @@
     ./backups.nix
     ./bridges.nix
     ./disabled.nix
+    ./interface-names.nix
+    ./macvtap.nix
     ./manifest.nix
     ./networks.nix
     ./package.nix
@@ -13,9 +15,11 @@
     ./runners.nix
     ./secret.nix
     ./settings.nix
+    ./store-share.nix
     ./tasks.nix
     ./units.nix
     ./vms.nix
+    ./warnings.nix
     ./watching.nix
   ];
 }

@@ -2,22 +2,22 @@
 { cfg, lib }:
 let
   inherit (lib) genList mkOption;
-  identity = import ./identity.nix { inherit lib; };
+  replica = import ./replica.nix { inherit lib; };
 
   buildRunners =
-    name: ownName: guest: replicas:
+    name: vm:
     genList (
       k:
       let
-        own = identity name ownName guest.config.microvm k;
+        guest = vm.evaluated;
+        own = replica name vm k;
         addressed = lib.filter (interface: networkOf interface != null) own.interfaces;
       in
       (import (cfg.microvm + "/lib") { inherit lib; }).buildRunner {
         inherit (guest) pkgs;
         inherit (guest.config.system.build) toplevel;
         microvmConfig =
-          guest.config.microvm
-          // own
+          own
           // lib.optionalAttrs (guest.config.blixard.networks != [ ]) {
             binScripts = own.binScripts // {
               blixard-addresses = lib.concatLines (
@@ -26,7 +26,7 @@ let
             };
           };
       }
-    ) replicas;
+    ) vm.replicas;
 
   # The network in which the cluster gives an address to an interface, or null.
   networkOf =
@@ -44,12 +44,16 @@ let
       name
     else
       null;
-  # Those of a guest's interfaces, if it declares no network itself. NixOS' own begin with 99.
+  # The networks in which a VM gets addresses, in the order of its interfaces.
   networksOf =
-    guest:
-    lib.optionals (lib.all (lib.hasPrefix "99-") (lib.attrNames guest.systemd.network.networks)) (
-      lib.filter (name: name != null) (map networkOf guest.microvm.interfaces)
-    );
+    vm:
+    let
+      bridged = lib.filter (
+        interface: !lib.elem interface.id vm.unbridgedInterfaces
+      ) vm.evaluated.config.microvm.interfaces;
+      networks = lib.filter (name: name != null) (map networkOf bridged);
+    in
+    lib.optionals (networks != [ ] && vm.clusterAddresses) networks;
 
   evaluate =
     name: vm:
@@ -110,15 +114,12 @@ let
         ./addresses.nix
         ./credentials.nix
         ./saved-files.nix
-        (
-          { config, ... }:
-          {
-            blixard = {
-              inherit (vm) credentials savedFiles;
-              networks = map (network: cfg.networks.${network}) (networksOf config);
-            };
-          }
-        )
+        {
+          blixard = {
+            inherit (vm) credentials savedFiles;
+            networks = map (network: cfg.networks.${network}) (networksOf vm);
+          };
+        }
         vm.config
       ];
     };

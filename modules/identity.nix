@@ -31,6 +31,17 @@ let
     else
       "${substring 0 6 id}-${substring 0 8 (builtins.hashString "sha256" name)}";
 
+  # The path of a Unix socket has at most 107 bytes.
+  shareSocket =
+    instance: tag:
+    let
+      path = name: "/run/blixard-shares/${instance}-${name}.sock";
+    in
+    if stringLength (path tag) <= 107 then
+      path tag
+    else
+      path (substring 0 12 (builtins.hashString "sha256" tag));
+
   # k is added to the last three bytes.
   macAddress =
     mac: k:
@@ -52,9 +63,10 @@ let
       (substring 20 12 id)
     ];
 in
-# Replica k of the VM `name`, given the guest's config.microvm. `ownName` is the host name that is declared, or null.
-name: ownName: microvm: k:
+# Replica k of the VM `name`, whose options are `vm`.
+name: vm: k:
 let
+  inherit (vm.evaluated.config) microvm;
   instance = "${name}-${toString k}";
   # A person has given it one, such as that of the machine from which it was moved.
   ownId =
@@ -68,7 +80,10 @@ let
     interface
     // {
       type = if interface.type == "bridge" then "tap" else interface.type;
-      id = interfaceName interface.id k;
+      id = if vm.keepInterfaceNames == true then interface.id else interfaceName interface.id k;
+      declaredId = interface.id;
+      # The gate attaches a tap with this in place of a bridge to none.
+      bridge = if lib.elem interface.id vm.unbridgedInterfaces then "/none" else interface.bridge;
       mac = macAddress interface.mac k;
     }
   ) microvm.interfaces;
@@ -83,7 +98,7 @@ in
   };
   inherit interfaces;
   kernelParams = microvm.kernelParams ++ [
-    "systemd.hostname=${if ownName == null then instance else ownName}"
+    "systemd.hostname=${if vm.hostName == null then instance else vm.hostName}"
     "systemd.machine_id=${ownId}"
   ];
   # systemd listens there, and starts the daemon of a share once a hypervisor connects.
@@ -91,7 +106,7 @@ in
     share:
     share
     // lib.optionalAttrs (share.proto == "virtiofs") {
-      socket = "/run/blixard-shares/${instance}-${share.tag}.sock";
+      socket = shareSocket instance share.tag;
     }
   ) microvm.shares;
   # They name the guest's interfaces, not the replica's, and another user; Blixard makes all of that itself.

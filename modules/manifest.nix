@@ -31,6 +31,21 @@ let
       ;
     runners = map (runner: "${runner}") vm.runners;
   };
+  renamedInterfaces =
+    name: vm:
+    lib.optionals (vm.config != null && vm.keepInterfaceNames == null) (
+      map
+        (interface: {
+          inherit (vm) host;
+          vm = name;
+          declared = interface.declaredId;
+          actual = interface.id;
+        })
+        (
+          lib.filter (interface: interface.type != "user")
+            (import ./identity.nix { inherit lib; } name vm 0).interfaces
+        )
+    );
   milliseconds =
     most: what:
     mkOption {
@@ -51,6 +66,7 @@ let
       uses = if vm.uses.words or [ ] == [ ] then null else vm.uses.words;
       needs = if vm.needs == [ ] then null else vm.needs;
       addresses = if vm.addresses == [ ] then null else vm.addresses;
+      sharesStore = if vm.storeShare == null then null else true;
       inherit (vm)
         memoryOverheadMiB
         minAvailable
@@ -195,6 +211,18 @@ in
             filterAttrs (_: vm: vm.host != null && vm.uses != { }) cfg.vms
           );
       description = "VMs that may use things of their host, by name: that host, and the things.";
+    };
+
+    rendered.renamedInterfaces = mkOption {
+      type = types.listOf types.attrs;
+      internal = true;
+      readOnly = true;
+      default =
+        if cfg.vms == null then
+          cfg.manifestFile.renamedInterfaces or [ ]
+        else
+          lib.concatLists (lib.mapAttrsToList renamedInterfaces cfg.vms);
+      description = "Taps and macvtaps whose name on the host differs from the declared one, where the VM has not confirmed that.";
     };
 
     rendered.runners = mkOption {

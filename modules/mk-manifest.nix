@@ -22,6 +22,7 @@ let
         ./networks.nix
         ./package.nix
         ./vms.nix
+        ./warnings.nix
         {
           _module.args = { inherit pkgs; };
           services.blixard = {
@@ -37,6 +38,12 @@ let
 in
 if failed == [ ] then
   # Each host lets its VMs use what they declare, and may leave out runners.
-  config.services.blixard.manifestFile // { inherit (config.services.blixard.rendered) runners uses; }
+  lib.showWarnings config.warnings (
+    config.services.blixard.manifestFile
+    // {
+      inherit (config) warnings;
+      inherit (config.services.blixard.rendered) renamedInterfaces runners uses;
+    }
+  )
 else
   throw (lib.concatMapStringsSep "\n" (assertion: assertion.message) failed)

@@ -19,14 +19,13 @@ let
     ;
   cfg = config.services.blixard;
   inherit (cfg.settings) node vms;
-  confined = import ./confined.nix;
-  inherit (import (pkgs.path + "/nixos/lib/utils.nix") { inherit config lib pkgs; })
-    escapeSystemdExecArg
-    ;
+  virtiofsd = import ./virtiofsd-units.nix { inherit config lib pkgs; };
+  inherit (virtiofsd) shell;
 
   none = {
     shares = [ ];
     directories = [ ];
+    readOnlyDirectories = [ ];
     disks = [ ];
     interfaces = [ ];
     pci = [ ];
@@ -39,9 +38,7 @@ let
   each = of: lib.concatMapAttrs of here;
   all = of: concatMap of (lib.attrValues here);
 
-  shell = script: "${pkgs.runtimeShell} -c ${escapeSystemdExecArg script}";
   path = import ./unit-path.nix { inherit lib; };
-  ip = "${pkgs.iproute2}/bin/ip";
   isDevice = hasPrefix "/dev/";
   # As ProtectHome= has it.
   isAtHome =
@@ -53,28 +50,14 @@ let
     ];
   parent = disk: dirOf disk.image;
 
-  # A hypervisor connects to the socket, and only then is there a daemon. It ends with the hypervisor.
   share = name: share: {
     unit = "blixard-share-${name}-0-${share.tag}";
     inherit (share) socket;
-    service = {
+    service = lib.recursiveUpdate (virtiofsd.service "${name}-0") {
       description = "${share.source} for the Blixard VM ${name}-0";
-      # Without it the guest's file system hangs, also where a switch changes or removes it.
-      restartIfChanged = false;
-      stopIfChanged = false;
-      unitConfig = {
-        RequiresMountsFor = path share.source;
-        X-StopOnRemoval = false;
-      };
-      startLimitIntervalSec = 0;
-      serviceConfig = confined // {
+      unitConfig.RequiresMountsFor = path share.source;
+      serviceConfig = {
         ExecStart = shell "exec ${share.command} --fd=3 --sandbox=chroot";
-        # A hypervisor can't go on without it.
-        ExecStopPost = "+${shell ''
-          [ "$SERVICE_RESULT" = success ] || systemctl kill --signal=KILL 'blixard-*@${name}-0.service'
-        ''}";
-        Slice = "blixard-vms.slice";
-        LimitNOFILE = 1048576;
         ReadWritePaths = optional (!share.readOnly) (path share.source);
         ProtectHome = !isAtHome share.source;
         # A guest sets any owner and mode.
@@ -92,10 +75,8 @@ let
           "CAP_SETUID"
           "CAP_SYS_CHROOT"
         ];
-        PrivateNetwork = true;
         # Not PrivateDevices, which takes CAP_MKNOD away.
         DevicePolicy = "closed";
-        RestrictAddressFamilies = [ "AF_UNIX" ];
       };
     };
   };
@@ -116,6 +97,7 @@ let
     + concatMapStrings need (
       map (share: share.source) uses.shares
       ++ uses.directories
+      ++ uses.readOnlyDirectories
       ++ map (disk: disk.image) uses.disks
       ++ map (interface: "/sys/class/net/${interface.link}") uses.interfaces
       ++ map (path: "/sys/bus/pci/devices/${path}") uses.pci
@@ -127,13 +109,6 @@ let
     + lib.optionalString (uses.usb != [ ]) ''
       ${config.systemd.package}/bin/udevadm trigger --settle --subsystem-match=usb
     ''
-    + concatMapStrings (interface: ''
-      ${ip} link delete ${interface.id} 2> /dev/null || true
-      ${ip} link add link ${interface.link} name ${interface.id} address ${interface.mac} type macvtap mode ${interface.mode}
-      ${ip} link set ${interface.id} allmulticast on up
-      read -r index < /sys/class/net/${interface.id}/ifindex
-      ${own} "/dev/tap$index"
-    '') uses.interfaces
     + concatMapStrings (path: ''
       cd /sys/bus/pci/devices/${path}
       echo vfio-pci > driver_override
@@ -149,6 +124,8 @@ let
     name: uses:
     let
       paths = lib.filter (used: !isDevice used) (uses.directories ++ map parent uses.disks);
+      visible = paths ++ uses.readOnlyDirectories;
+      passthru = lib.filter (interface: interface.mode == "passthru") uses.interfaces;
     in
     {
       overrideStrategy = "asDropin";
@@ -156,34 +133,22 @@ let
       stopIfChanged = false;
       # So systemd stops the VM before the daemons of its shares.
       after = map (share: "blixard-share-${name}-0-${share.tag}.service") uses.shares;
-      unitConfig.RequiresMountsFor = map path paths;
+      unitConfig.RequiresMountsFor = map path visible;
+      environment = lib.optionalAttrs (passthru != [ ]) {
+        BLIXARD_PASSTHRU_LINKS = toString (map (interface: interface.link) passthru);
+      };
       serviceConfig = {
         ExecStartPre = "+${shell (prepare name uses)}";
         ReadWritePaths = map (used: path "-${used}") paths;
         DeviceAllow =
           map (disk: "${path disk.image} rw") (lib.filter (disk: isDevice disk.image) uses.disks)
-          ++ optional (uses.interfaces != [ ]) "char-macvtap rw"
           ++ optionals (uses.pci != [ ]) [
             "/dev/vfio/vfio rw"
             "char-vfio rw"
           ]
           ++ optional (uses.usb != [ ]) "char-usb_device rw";
       }
-      // lib.optionalAttrs (any isAtHome paths) { ProtectHome = false; }
-      // lib.optionalAttrs (uses.interfaces != [ ]) {
-        ExecStopPost = "+${
-          shell (
-            concatMapStrings (interface: ''
-              ${ip} link delete ${interface.id} 2> /dev/null
-            '') uses.interfaces
-            + "true"
-          )
-        }";
-      }
-      // lib.optionalAttrs (uses.usb != [ ]) {
-        # libusb hears of devices by it.
-        RestrictAddressFamilies = [ "AF_NETLINK" ];
-      };
+      // lib.optionalAttrs (any isAtHome visible) { ProtectHome = false; };
     };
 in
 {
@@ -204,11 +169,7 @@ in
           description = "Socket of ${share.service.description}";
           wantedBy = [ "sockets.target" ];
           listenStreams = [ share.socket ];
-          socketConfig = {
-            SocketUser = vms.user;
-            SocketMode = "0600";
-            RemoveOnStop = true;
-          };
+          inherit (virtiofsd) socketConfig;
         }
       ) shares
     );
@@ -244,8 +205,6 @@ in
       ''
     ) (all (uses: uses.usb));
 
-    boot.kernelModules =
-      optional (all (uses: uses.interfaces) != [ ]) "macvtap"
-      ++ optional (all (uses: uses.pci) != [ ]) "vfio-pci";
+    boot.kernelModules = optional (all (uses: uses.pci) != [ ]) "vfio-pci";
   };
 }

@@ -1,58 +1,48 @@
-# The things of its host that a VM uses, beside those that every host has: directories, disks, interfaces and devices.
-# `microvm` is the guest's config.microvm, with the identity of its one replica.
+# The things of one host that a VM uses: directories, disks, interfaces and devices. `microvm` is the configuration of its first
+# replica.
 { lib }:
 let
-  inherit (lib)
-    filter
-    hasPrefix
-    optionals
-    unique
-    ;
-  isOfHost = volume: hasPrefix "/" volume.image;
+  inherit (lib) filter hasPrefix unique;
+  virtiofsd = import ./virtiofsd.nix { inherit lib; };
+  isInStore = path: hasPrefix "${builtins.storeDir}/" "${path}/";
 in
-microvm:
+vm: microvm:
 let
-  shares = proto: filter (share: share.proto == proto) microvm.shares;
-  disks = filter isOfHost microvm.volumes;
-  interfaces = filter (interface: interface.type == "macvtap") microvm.interfaces;
+  # A relative source must not reach the host's units, which would resolve it against the host's root.
+  shares = proto: filter (share: share.proto == proto && hasPrefix "/" share.source) microvm.shares;
+  isPortable = share: vm.storeShare != null && share.tag == vm.storeShare.tag;
+  # Any host that has the link can create a macvtap, except in the mode that takes the link away from it.
+  interfaces = filter (
+    interface: interface.type == "macvtap" && (vm.host != null || interface.macvtap.mode == "passthru")
+  ) microvm.interfaces;
   ofBus = bus: map (device: device.path) (filter (device: device.bus == bus) microvm.devices);
+  sources = map (share: share.source);
   uses = {
-    # Served by a virtiofs daemon each, which is root.
-    shares = map (share: {
-      inherit (share)
-        readOnly
-        socket
-        source
-        tag
-        ;
-      # A line for a shell: microvm.nix lets one fill in the number of processors.
-      command = lib.concatStringsSep " " (
-        [
-          (lib.getExe microvm.virtiofsd.package)
-          "--shared-dir=${lib.escapeShellArg share.source}"
-          "--thread-pool-size=${toString microvm.virtiofsd.threadPoolSize}"
-          "--cache=${share.cache}"
-        ]
-        ++ optionals share.posixAcl [
-          "--posix-acl"
-          "--xattr"
-        ]
-        ++ optionals (microvm.virtiofsd.inodeFileHandles != null) [
-          "--inode-file-handles=${microvm.virtiofsd.inodeFileHandles}"
-        ]
-        ++ optionals (microvm.hypervisor == "crosvm") [ "--tag=${share.tag}" ]
-        ++ optionals share.readOnly [ "--readonly" ]
-        ++ microvm.virtiofsd.extraArgs
-        ++ share.extraArgs
-      );
-    }) (shares "virtiofs");
+    # Served by a virtiofs daemon each, which is root. A guest never writes to its host's store.
+    shares = map (
+      declared:
+      let
+        share = declared // {
+          readOnly = declared.readOnly || isInStore declared.source;
+        };
+      in
+      {
+        inherit (share)
+          readOnly
+          socket
+          source
+          tag
+          ;
+        command = virtiofsd microvm share;
+      }
+    ) (filter (share: !isPortable share) (shares "virtiofs"));
     # Opened by the hypervisor itself, as its user.
-    directories = map (share: share.source) (filter (share: !share.readOnly) (shares "9p"));
-    disks = map (volume: { inherit (volume) image; }) disks;
-    interfaces = map (interface: {
-      inherit (interface) id mac;
-      inherit (interface.macvtap) link mode;
-    }) interfaces;
+    directories = sources (filter (share: !share.readOnly) (shares "9p"));
+    readOnlyDirectories = sources (filter (share: share.readOnly) (shares "9p"));
+    disks = map (volume: { inherit (volume) image; }) (
+      filter (volume: hasPrefix "/" volume.image) vm.persistentVolumes
+    );
+    interfaces = map (interface: { inherit (interface.macvtap) link mode; }) interfaces;
     pci = ofBus "pci";
     usb = ofBus "usb";
   };
@@ -61,9 +51,7 @@ uses
 // {
   # For people.
   words = unique (
-    filter (source: source != builtins.storeDir) (
-      map (share: share.source) uses.shares ++ uses.directories
-    )
+    filter (source: source != builtins.storeDir) (sources uses.shares ++ uses.directories)
     ++ map (disk: disk.image) uses.disks
     ++ map (interface: "the interface ${interface.link}") uses.interfaces
     ++ map (path: "the PCI device ${path}") uses.pci

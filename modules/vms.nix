@@ -18,7 +18,8 @@ let
 
   hypervisors = import ./hypervisors.nix;
   check = types.strMatching "(tcp|http)://[^[:space:]]+|exec:.+";
-  identity = import ./identity.nix { inherit lib; };
+  replica = import ./replica.nix { inherit lib; };
+  microvmHostOptions = import ./microvm-host-options.nix;
   isStated = import ./is-stated.nix { inherit lib; };
   inherit (import ./guests.nix { inherit cfg lib; }) buildRunners evaluate networksOf;
 
@@ -35,8 +36,30 @@ let
       fromRunner =
         attribute: default:
         if config.runners == [ ] then default else (head config.runners).${attribute} or default;
+      # A volume that microvm.nix does not create may have no size, and counts all the same.
+      sizeOf = volume: lib.max 1 (if (builtins.tryEval volume.size).success then volume.size else 0);
+      # A read-only image that preStart provides, such as a seed disk, exists on any host.
+      isLocal =
+        volume:
+        !lib.hasPrefix "/" volume.image
+        && (volume.autoCreate || !volume.readOnly || !lib.hasInfix volume.image guest.microvm.preStart);
+      macvtaps = lib.filter (interface: interface.type == "macvtap") guest.microvm.interfaces;
     in
     {
+      imports = [
+        ./vm-devices.nix
+        {
+          # assertions.nix refuses them, and names what to use instead.
+          options = lib.mapAttrs (
+            _: _:
+            mkOption {
+              type = types.raw;
+              visible = false;
+            }
+          ) microvmHostOptions;
+        }
+      ];
+
       options = {
         config = mkOption {
           type = types.nullOr types.deferredModule;
@@ -74,8 +97,7 @@ let
         };
         runners = mkOption {
           type = types.listOf types.pathInStore;
-          default =
-            if fromGuest then buildRunners name config.hostName config.evaluated config.replicas else [ ];
+          default = if fromGuest then buildRunners name config else [ ];
           defaultText = literalMD "one for each replica, built from {option}`config`";
           description = ''
             Finished runners, as microvm.nix builds them, one for each replica; set instead of {option}`config`. Each
@@ -168,18 +190,14 @@ let
         };
         diskMiB = mkOption {
           type = types.ints.unsigned;
-          default =
-            if fromGuest then
-              lib.foldl' (
-                sum: volume: sum + (if volume.autoCreate && !lib.hasPrefix "/" volume.image then volume.size else 0)
-              ) 0 guest.microvm.volumes
-            else
-              0;
-          defaultText = literalMD "the sizes of `config.microvm.volumes` that microvm.nix creates";
+          default = lib.foldl' (sum: volume: sum + sizeOf volume) 0 (
+            lib.filter isLocal config.persistentVolumes
+          );
+          defaultText = literalMD "the sizes of the `config.microvm.volumes` in the VM's own directory, without {option}`scratchVolumes`";
           description = ''
             Disk space in MiB that the volumes of a replica take on its host. With more than 0 the VM stays on the
             host where its volumes are, and its failover is manual. With 0 it starts on other hosts without its data,
-            so set this for {option}`runners` with volumes, and for volumes that microvm.nix doesn't create itself.
+            so set this for {option}`runners` with volumes.
           '';
         };
         kvm = mkOption {
@@ -208,8 +226,8 @@ let
           example = "alpha";
           description = ''
             Host on which alone the VM runs ({option}`services.blixard.settings.node.name`). It may then use directories, disks,
-            interfaces and devices of that host: shares with `proto = "virtiofs"`, volumes whose image is a path such as
-            {file}`/dev/zvol/tank/web`, interfaces of `type = "macvtap"`, and `microvm.devices`. The VM waits while the host is
+            interfaces and devices of that host: shares other than the Nix store, volumes whose image is a path such as
+            {file}`/dev/zvol/tank/web`, macvtaps in `passthru` mode, and `microvm.devices`. The VM waits while the host is
             drained or lost.
           '';
         };
@@ -252,8 +270,9 @@ let
         };
         notifies = mkOption {
           type = types.bool;
-          default = fromRunner "supportsNotifySocket" false;
-          defaultText = literalMD "as the runner says";
+          # cloud-hypervisor passes the socket's address to the guest by SMBIOS, which it has only on x86_64.
+          default = fromRunner "supportsNotifySocket" false && config.system == "x86_64-linux";
+          defaultText = literalMD "as the runner says on x86_64, otherwise false";
           description = ''
             Whether the runner itself tells systemd that the guest has booted. With true for a runner that doesn't,
             each start fails after five minutes.
@@ -339,9 +358,11 @@ let
           type = types.attrsOf types.bool;
           internal = true;
           readOnly = true;
-          default = lib.genAttrs [ "runners" "vcpus" "memoryMiB" "hypervisor" ] (
-            option: isStated options.${option}
-          );
+          default =
+            lib.genAttrs [ "runners" "vcpus" "memoryMiB" "hypervisor" "clusterAddresses" ] (
+              option: isStated options.${option}
+            )
+            // lib.mapAttrs (option: _: options.${option}.isDefined) microvmHostOptions;
           description = "Which of the options that config fills in were set by a person.";
         };
         uses = mkOption {
@@ -349,7 +370,7 @@ let
           internal = true;
           default =
             if fromGuest && config.host != null then
-              import ./uses.nix { inherit lib; } (guest.microvm // identity name config.hostName guest.microvm 0)
+              import ./uses.nix { inherit lib; } config (replica name config 0)
             else
               { };
           description = "The things of its host that the VM uses, as uses.nix lists them.";
@@ -363,14 +384,17 @@ let
                 lib.filter (interface: interface.bridge or null != null) guest.microvm.interfaces
               )
             )
+            ++ lib.optionals (fromGuest && config.host == null) (
+              map (interface: "link:${interface.macvtap.link}") macvtaps
+            )
             ++ map (path: "file:${path}") (lib.attrValues config.credentials)
           );
-          description = "The bridges and files that a host must have to run the VM.";
+          description = "The bridges, links and files that a host must have to run the VM.";
         };
         addresses = mkOption {
           type = types.listOf types.str;
           internal = true;
-          default = if fromGuest then networksOf guest else [ ];
+          default = if fromGuest then networksOf config else [ ];
           description = "The networks of the interfaces to which the cluster gives addresses.";
         };
         evaluated = mkOption {

@@ -389,9 +389,8 @@ fn check_manifest(file: &Path, answer: Answer) -> Result<ExitCode, ask::AskError
     for (vm, spec) in &manifest.vms {
         for (replica, runner) in spec.runners.iter().enumerate() {
             // The runners are there when the manifest is built, and perhaps not elsewhere.
-            if let Some(reason) = gate::runner::unfit(Path::new(runner.as_str())) {
-                let (path, reason) = (format!("vms.{vm}.runners[{replica}]"), reason.to_owned());
-                let source = ManifestError::Invalid { path, reason };
+            if let Some(reason) = gate::runner::unfit(Path::new(runner.as_str()), spec) {
+                let source = ManifestError::Invalid { path: format!("vms.{vm}.runners[{replica}]"), reason };
                 return Err(ask::AskError::Manifest { path: file.to_owned(), source });
             }
         }

@@ -13,19 +13,23 @@
 //!
 //! `gate taps` and `gate consoles` run all the time, for all VMs: see [`ports`] and [`consoles`].
 //!
-//! It runs as root and without the agent, so it uses files and system calls only: no threads, no bus, no async.
+//! It runs as root and without the agent, so it uses only files, system calls and standard programs: no threads, no bus,
+//! no async.
 
 pub mod account;
 mod announce;
+mod command;
 mod console;
 pub mod consoles;
 mod credentials;
+mod devices;
 pub mod ends;
 mod error;
 mod exit;
 pub mod files;
 mod guard;
 mod login;
+pub mod macvtap;
 mod names;
 pub mod needs;
 pub mod ports;
@@ -34,6 +38,7 @@ pub mod runner;
 pub mod saved;
 mod shares;
 mod stop;
+mod store_share;
 mod tap;
 pub mod vsock;
 
@@ -233,6 +238,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &Installed) -> Result<(), GateError> 
     let taps = Taps::of(Path::new(installed.unit.runner.as_str()));
     taps.and_then(|taps| taps.make(ids.uid, installed.bridge.as_deref()))
         .map_err(|source| GateError::Taps { name: name(), source })?;
+    devices::set_up(run_dir, installed, &ids).map_err(|source| GateError::Devices { name: name(), source })?;
     let saved_files = saved::read(&run_dir.vm_files(&installed.unit.instance), 0);
     ids.assume().map_err(|source| GateError::Account { name: name(), source })?;
     let runner = Path::new(installed.unit.runner.as_str());
@@ -279,6 +285,8 @@ fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), GateError> {
             let taps = Taps::of(Path::new(installed.unit.runner.as_str())).and_then(|taps| taps.remove(ids.uid));
             taps.map_err(|source| GateError::Taps { name: id.to_string(), source })
         });
+    let devices = devices::tear_down(run_dir, &installed);
+    let taps = taps.and(devices.map_err(|source| GateError::Devices { name: id.to_string(), source }));
     let (unit, exit) = (&installed.unit, exit());
     if unit.failover == Failover::Automatic && exit::is_from_outside(exit, var("SERVICE_RESULT").as_deref()) {
         return taps;

@@ -7,6 +7,8 @@
   microvm,
 }:
 let
+  inherit (pkgs.stdenv.hostPlatform) system;
+  otherSystem = if system == "x86_64-linux" then "aarch64-linux" else "x86_64-linux";
   runner = name: "/nix/store/${lib.concatStrings (lib.genList (_: "0") 32)}-${name}";
   ready = {
     runners = [ (runner "a") ];
@@ -170,13 +172,13 @@ let
       vms.web = ready;
       vms.db = ready;
     };
-    "its guest is built for x86_64-linux, and not for aarch64-linux" = {
+    "its guest is built for ${system}, and not for ${otherSystem}" = {
       vms.web = {
         config = { };
-        system = "aarch64-linux";
+        system = otherSystem;
       };
     };
-    "x86_64-linux, and not for riscv64-linux" = {
+    "${system}, and not for riscv64-linux" = {
       vms.web.config.nixpkgs.hostPlatform = "riscv64-linux";
     };
     "Set microvm.vcpu" = {
@@ -220,16 +222,6 @@ let
           tag = "data";
           source = "/srv";
           mountPoint = "/srv";
-        }
-      ];
-    };
-    "it uses /nix/store of its host" = guest {
-      shares = [
-        {
-          tag = "store";
-          proto = "virtiofs";
-          source = "/nix/store";
-          mountPoint = "/nix/.ro-store";
         }
       ];
     };

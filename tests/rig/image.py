@@ -1,6 +1,6 @@
 """The Debian root that every host has as its read-only lower layer, and the parts that a microVM is made of.
 
-Both come from one run of mmdebstrap (about 20 s, downloads), so a machine needs neither Nix nor QEMU of its own. Nothing
+Both come from mmdebstrap (about 20 s, downloads), so a machine needs neither Nix nor QEMU of its own. Nothing
 of the machine's own configuration leaks in.
 """
 
@@ -74,16 +74,13 @@ KillMode=process
     "etc/machine-id": "",  # filled in per host, from nspawn's --uuid
 }
 
-# Debian's virtiofsd is the old one, which takes other options.
+# SUITE has only the old virtiofsd, which takes other options and requires root. The current one comes with its own libraries, and
+# its loader is named after it, which gives the process its name.
+VIRTIOFSD_SUITE = "trixie"
+VIRTIOFSD_LIBRARIES = "libc.so.6 libm.so.6 libgcc_s.so.1 libcap-ng.so.0 libseccomp.so.2".split()
 VIRTIOFSD = """#!/bin/sh
-for option; do
-  case $option in
-    --fd=*) fd=$option ;;
-    --shared-dir=*) source=${option#*=} ;;
-    --sandbox=*) sandbox=${option#--} ;;
-  esac
-done
-exec /usr/lib/qemu/virtiofsd "$fd" -o "source=$source,$sandbox"
+top=/usr/lib/virtiofsd
+exec $top/virtiofsd --library-path $top $top/program "$@"
 """
 
 # What services.blixard makes on NixOS: the group that may use the agent's socket, and who runners and tasks run as.
@@ -111,7 +108,7 @@ DOWNLOAD_KERNEL = f"""
 def image() -> Path:
     """The directory with `root` and `parts` in it."""
     recipe = (SUITE, PACKAGES, MASKED, FIRST_PROCESS, VIRTIOFSD, FILES, ACCOUNTS, GUEST_MODULES, GUEST_FIRMWARE, DOWNLOAD_KERNEL,
-              LAUNCHER)
+              LAUNCHER, VIRTIOFSD_SUITE, VIRTIOFSD_LIBRARIES)
     return obtain("image", digest(recipe), _make)
 
 
@@ -135,7 +132,7 @@ def _make(into: Path) -> None:
     for path, text in FILES.items():
         put(root / path, text)
     put(root / "rig-init", FIRST_PROCESS, 0o755)
-    put(root / "usr/bin/virtiofsd", VIRTIOFSD, 0o755)
+    _add_virtiofsd(root, into / "virtiofsd")
     wanted = root / "etc/systemd/system/sockets.target.wants/nix-daemon.socket"
     wanted.parent.mkdir(exist_ok=True)
     wanted.symlink_to("../nix-daemon.socket")
@@ -143,6 +140,19 @@ def _make(into: Path) -> None:
         (root / path).mkdir(parents=True, exist_ok=True)
     _collect_parts(root, parts)
     shutil.rmtree(root / "usr/share/doc", ignore_errors=True)
+
+
+def _add_virtiofsd(root: Path, unpacked: Path) -> None:
+    subprocess.run(["mmdebstrap", "--quiet", "--mode=root", "--variant=extract", "--format=directory", "--include=virtiofsd",
+                    VIRTIOFSD_SUITE, str(unpacked)], stdin=subprocess.DEVNULL, check=True)
+    top, libraries = root / "usr/lib/virtiofsd", unpacked / "usr/lib/x86_64-linux-gnu"
+    top.mkdir()
+    for library in VIRTIOFSD_LIBRARIES:
+        shutil.copy(libraries / library, top)
+    shutil.copy(libraries / "ld-linux-x86-64.so.2", top / "virtiofsd")
+    shutil.copy(unpacked / "usr/libexec/virtiofsd", top / "program")
+    put(root / "usr/bin/virtiofsd", VIRTIOFSD, 0o755)
+    shutil.rmtree(unpacked)
 
 
 def put(path: Path, text: str, mode: int = 0o644) -> None:

@@ -23,6 +23,8 @@ SECRET = "only-for-tests-" + "0123456789abcdef" * 2 + "\n"
 
 # A NixOS unit finds programs by store paths; here they are where Debian has them.
 ON_DEBIAN = f"[Service]\nEnvironment=PATH={PATH}\n"
+# For a unit whose root directory has only the store.
+DEBIAN_PROGRAMS = "BindReadOnlyPaths=/bin /lib /lib64 /usr\n"
 
 
 def agent_binary(given: str | None) -> Path:
@@ -109,7 +111,7 @@ def install(machine: Machine, claim: str, agent: Path, runners: dict[str, str]) 
             name = str(rendered.relative_to(top))
             put(units / name, text)
             if rendered.suffix == ".service":
-                put(units / f"{name}.d/debian.conf", ON_DEBIAN)
+                put(units / f"{name}.d/debian.conf", ON_DEBIAN + (DEBIAN_PROGRAMS if "\nRootDirectory=" in text else ""))
             for target in re.findall(r"^WantedBy=(multi-user|sockets)\.target$", text, re.MULTILINE):
                 wanted = units / f"{target}.target.wants" / name
                 wanted.parent.mkdir(exist_ok=True)

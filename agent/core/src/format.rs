@@ -221,7 +221,7 @@ since!(since_7, 7);
 #[cfg(feature = "next-level")]
 since!(since_8, 8);
 
-/// A value of a field that came with level 3, and has been able to hold more since.
+/// The value of a field that accepts more at later levels than at the level that introduced it.
 pub trait Grown {
     /// The level that knows this value.
     fn since(&self) -> Level;
@@ -235,21 +235,28 @@ impl Grown for Option<Check> {
 }
 
 /// The functions for a field whose value has [`Grown`].
-pub mod grown_since_3 {
-    use super::{Grown, Serialize, Serializer};
+macro_rules! grown_since {
+    ($name:ident, $since:ident) => {
+        pub mod $name {
+            use super::{Grown, Serialize, Serializer};
 
-    pub use super::since_3::deserialize;
+            pub use super::$since::deserialize;
 
-    /// # Errors
-    /// The serializer's.
-    pub fn serialize<T, S>(value: &T, to: S) -> Result<S::Ok, S::Error>
-    where
-        T: Grown + Serialize + Default + PartialEq,
-        S: Serializer,
-    {
-        super::serialize_since(value.since(), value, to)
-    }
+            /// # Errors
+            /// The serializer's.
+            pub fn serialize<T, S>(value: &T, to: S) -> Result<S::Ok, S::Error>
+            where
+                T: Grown + Serialize + Default + PartialEq,
+                S: Serializer,
+            {
+                super::serialize_since(value.since(), value, to)
+            }
+        }
+    };
 }
+
+grown_since!(grown_since_3, since_3);
+grown_since!(grown_since_5, since_5);
 
 #[cfg(test)]
 mod tests;

@@ -119,11 +119,14 @@ pub struct VmSpec {
     #[serde(default, with = "format::since_5")]
     pub uses: Vec<String>,
     /// Things that its node must have. Others lack them.
-    #[serde(default, with = "format::since_5")]
+    #[serde(default, with = "format::grown_since_5")]
     pub needs: Vec<Need>,
     /// The networks of the interfaces to which the cluster gives addresses.
     #[serde(default, with = "format::since_5")]
     pub addresses: Vec<String>,
+    /// Whether any host must serve the Nix store to the VM by virtiofs. Hosts of earlier levels cannot.
+    #[serde(default, with = "format::since_7")]
+    pub shares_store: bool,
     /// A text without effect. A fence of the first level counts as one that doesn't understand it.
     #[cfg(feature = "next-level")]
     #[serde(default, with = "format::since_8")]
@@ -142,7 +145,7 @@ pub struct Constraints {
     pub fence: Level,
     #[serde(default, with = "format::since_5")]
     pub host: Option<NodeName>,
-    #[serde(default, with = "format::since_5")]
+    #[serde(default, with = "format::grown_since_5")]
     pub needs: Vec<Need>,
 }
 
@@ -268,6 +271,7 @@ impl VmSpec {
             uses: Vec::new(),
             needs: Vec::new(),
             addresses: Vec::new(),
+            shares_store: false,
             #[cfg(feature = "next-level")]
             motto: None,
         }

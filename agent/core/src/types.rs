@@ -88,7 +88,7 @@ pub enum InvalidValue {
          http://192.168.1.21/health or tcp://:22; or exec:COMMAND"
     )]
     Check { text: String },
-    #[error("{text:?} is not a thing that a host can have: write bridge:NAME or file:/PATH")]
+    #[error("{text:?} is not a thing that a host can have: write bridge:NAME, link:NAME or file:/PATH")]
     Need { text: String },
     #[error("{text:?} is not a range of addresses in one network: write 10.0.0.100-10.0.0.199/24")]
     Range { text: String },

@@ -9,6 +9,7 @@ use blixard_core::unit::ExitRecord;
 
 use super::account::AccountError;
 use super::credentials::CredentialsError;
+use super::devices::DeviceError;
 use super::files::FileError;
 use super::tap::TapError;
 use super::{ports, shares, template};
@@ -56,6 +57,8 @@ pub enum GateError {
     Shares { name: String, source: shares::Unserved },
     #[error("cannot use the taps of {name}")]
     Taps { name: String, source: TapError },
+    #[error("cannot configure the devices of {name}")]
+    Devices { name: String, source: DeviceError },
     #[error("cannot make the working directory {}", path.display())]
     WorkDir { path: PathBuf, source: io::Error },
     #[error("cannot tell systemd that {name} has started")]

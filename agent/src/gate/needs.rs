@@ -18,6 +18,7 @@ pub fn met(needs: BTreeSet<Need>, account: &Account) -> BTreeSet<Need> {
 fn met_by(needs: BTreeSet<Need>, user: Option<&Ids>) -> BTreeSet<Need> {
     let is_met = |need: &Need| match need {
         Need::Bridge(name) => is_bridge(name),
+        Need::Link(name) => Path::new("/sys/class/net").join(name).join("ifindex").exists(),
         Need::File(path) => user.is_some_and(|user| may_read(user, Path::new(path))),
     };
     needs.into_iter().filter(is_met).collect()

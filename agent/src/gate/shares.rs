@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 /// The list in a runner: a directory for each share, with a file that names its socket and one that names its source.
 const LIST: &str = "share/microvm/virtiofs";
+/// The directory in which hosts listen for shares.
+pub const SOCKETS: &str = "/run/blixard-shares";
 
 /// The reason why a hypervisor would find nobody who serves a share.
 #[derive(Debug, thiserror::Error)]
@@ -17,16 +19,26 @@ pub struct Unserved {
     source_dir: PathBuf,
 }
 
+/// A virtiofs share that a runner declares.
+pub struct Share {
+    pub source: PathBuf,
+    /// Relative to the VM's working directory, unless it is absolute.
+    pub socket: PathBuf,
+}
+
+/// Returns the virtiofs shares of a runner.
+pub fn of(runner: &Path) -> Vec<Share> {
+    let share = |entry: fs::DirEntry| {
+        let named = |file: &str| PathBuf::from(fs::read_to_string(entry.path().join(file)).unwrap_or_default().trim());
+        Share { source: named("source"), socket: named("socket") }
+    };
+    fs::read_dir(runner.join(LIST)).into_iter().flatten().flatten().map(share).collect()
+}
+
 /// Checks that somebody listens for each share of a runner, which starts in `work_dir`.
 pub fn look(runner: &Path, work_dir: &Path) -> Result<(), Unserved> {
-    let Ok(shares) = fs::read_dir(runner.join(LIST)) else { return Ok(()) };
-    for share in shares.flatten() {
-        let named = |file: &str| PathBuf::from(fs::read_to_string(share.path().join(file)).unwrap_or_default().trim());
-        if !work_dir.join(named("socket")).exists() {
-            return Err(Unserved { source_dir: named("source") });
-        }
-    }
-    Ok(())
+    let unserved = of(runner).into_iter().find(|share| !work_dir.join(&share.socket).exists());
+    unserved.map_or(Ok(()), |share| Err(Unserved { source_dir: share.source }))
 }
 
 #[cfg(test)]

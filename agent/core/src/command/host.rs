@@ -35,7 +35,7 @@ pub struct Worker {
     #[serde(default, with = "format::since_2")]
     pub fence: Level,
     /// The needs of VMs that it can meet: the bridges and files that it has.
-    #[serde(default, with = "format::since_5")]
+    #[serde(default, with = "format::grown_since_5")]
     pub has: BTreeSet<Need>,
     /// The faults of its ports for users and for metrics, each a line for the status.
     #[serde(default, with = "format::since_6")]

@@ -96,6 +96,7 @@ impl fmt::Display for Obstacle {
             Self::Label { key, has: Some(has), needs } => write!(f, "label {key} is {has:?}, needs {needs:?}"),
             Self::Label { key, has: None, needs } => write!(f, "has no label {key}, needs {needs:?}"),
             Self::Lacks(Need::Bridge(name)) => write!(f, "has no bridge {name}"),
+            Self::Lacks(Need::Link(name)) => write!(f, "has no network interface {name}"),
             Self::Lacks(Need::File(path)) => write!(f, "has no file {path} that its VMs may read"),
             Self::Cpus { needs, free, total } => write!(f, "{free} of {total} CPUs free, needs {needs}"),
             Self::Memory { needs, free, total } => write!(f, "{free} of {total} MiB memory free, needs {needs} MiB"),

@@ -22,7 +22,7 @@ pub struct Assignment {
     pub applied: u64,
     rows: Vec<(Table, Vec<u8>, Vec<u8>)>,
     /// See [`State::needs`].
-    #[serde(default, with = "format::since_5")]
+    #[serde(default, with = "format::grown_since_5")]
     needs: BTreeSet<Need>,
 }
 

@@ -1,17 +1,19 @@
 //! Things that a VM needs of its host, and that one host has and another lacks.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{InvalidValue, excerpt, text_newtype};
+use super::{InvalidValue, Level, excerpt, text_newtype};
+use crate::format::Grown;
 
 /// The most bytes of a link's name, and of a path.
 const MAX_LINK: usize = 15;
 const MAX_PATH: usize = 1024;
 
-/// A thing that a VM needs of its host: `bridge:br-dmz`, or `file:/run/secrets/db-password`.
+/// A thing that a VM needs of its host: `bridge:br-dmz`, `link:eno1`, or `file:/run/secrets/db-password`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Need {
@@ -19,6 +21,25 @@ pub enum Need {
     Bridge(String),
     /// A file that the user of the VMs may read.
     File(String),
+    /// A network interface of this name, for a macvtap.
+    Link(String),
+}
+
+/// Returns the oldest feature level that can parse all of these needs.
+fn level_of<'a>(needs: impl IntoIterator<Item = &'a Need>) -> Level {
+    Level(if needs.into_iter().any(|need| matches!(need, Need::Link(_))) { 7 } else { 5 })
+}
+
+impl Grown for Vec<Need> {
+    fn since(&self) -> Level {
+        level_of(self)
+    }
+}
+
+impl Grown for BTreeSet<Need> {
+    fn since(&self) -> Level {
+        level_of(self)
+    }
 }
 
 impl FromStr for Need {
@@ -33,7 +54,8 @@ impl FromStr for Need {
         };
         let bridge = text.strip_prefix("bridge:").filter(is_link).map(|name| Self::Bridge(name.to_owned()));
         let file = || text.strip_prefix("file:").filter(is_path).map(|path| Self::File(path.to_owned()));
-        bridge.or_else(file).ok_or_else(|| InvalidValue::Need { text: excerpt(text) })
+        let link = || text.strip_prefix("link:").filter(is_link).map(|name| Self::Link(name.to_owned()));
+        bridge.or_else(file).or_else(link).ok_or_else(|| InvalidValue::Need { text: excerpt(text) })
     }
 }
 
@@ -42,6 +64,7 @@ impl fmt::Display for Need {
         match self {
             Self::Bridge(name) => write!(f, "bridge:{name}"),
             Self::File(path) => write!(f, "file:{path}"),
+            Self::Link(name) => write!(f, "link:{name}"),
         }
     }
 }
@@ -53,8 +76,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_need_is_a_bridge_or_a_file() {
-        for text in ["bridge:br-dmz", "bridge:br0.20", "file:/run/secrets/db-password"] {
+    fn a_need_is_a_bridge_a_file_or_a_link() {
+        for text in ["bridge:br-dmz", "bridge:br0.20", "link:eno1", "file:/run/secrets/db-password"] {
             assert_eq!(text.parse::<Need>().unwrap().to_string(), text);
         }
         for text in ["", "br-dmz", "bridge:", "bridge:..", "bridge:a/b", "bridge:a-name-of-16-char", "file:secrets/db"]

@@ -1,0 +1,81 @@
+# The microvm.nix configuration of one replica: the guest's own, with the changes that running it in a cluster requires.
+#
+# Each step leaves a guest that does not need it untouched, because any change to a runner restarts the VM.
+{ lib }:
+let
+  inherit (lib) elem optionalAttrs;
+  identity = import ./identity.nix { inherit lib; };
+  virtiofsd = import ./virtiofsd.nix { inherit lib; };
+
+  # Any host serves the store to a VM that is not pinned; see store-share.nix. pinned.nix serves all shares of a pinned VM.
+  withStoreShare =
+    vm: microvm:
+    let
+      share = vm.storeShare;
+      # File handles require a capability that would expose the host's whole file system.
+      unprivileged = lib.recursiveUpdate microvm { virtiofsd.inodeFileHandles = "never"; };
+      socket = "/run/blixard-shares/${microvm.hostName}.store";
+    in
+    optionalAttrs (share != null) {
+      shares = map (
+        each: each // optionalAttrs (each.tag == share.tag) { inherit socket; }
+      ) microvm.shares;
+      binScripts = microvm.binScripts // {
+        blixard-store-share = "exec ${
+          virtiofsd unprivileged (share // { readOnly = true; })
+        } --fd=3 --sandbox=none";
+      };
+    };
+
+  # The agent takes nothing in .scratch for a volume. microvm.nix creates the images that are missing.
+  withScratchVolumes =
+    vm: microvm:
+    optionalAttrs (vm.scratchVolumes != [ ]) {
+      volumes = lib.imap0 (
+        index: volume:
+        volume
+        // optionalAttrs (elem volume.image vm.scratchVolumes) { image = ".scratch/${toString index}"; }
+      ) microvm.volumes;
+      preStart = ''
+        rm -rf .scratch
+        mkdir .scratch
+        ${microvm.preStart}
+      '';
+    };
+
+  # Firecracker's default cache type ignores the guest's flush requests. microvm.nix has no option for it, and extraConfig replaces
+  # the whole list of drives, so the list is repeated here.
+  withFirecrackerFlush =
+    vm: microvm:
+    let
+      drive = id: path: readOnly: {
+        drive_id = id;
+        path_on_host = path;
+        is_root_device = false;
+        is_read_only = readOnly;
+        io_engine = microvm.firecracker.driveIoEngine;
+      };
+      ofVolume =
+        volume:
+        drive volume.image volume.image volume.readOnly
+        // optionalAttrs (elem volume.image durable) { cache_type = "Writeback"; };
+      durable = map (volume: volume.image) (lib.filter (volume: !volume.readOnly) vm.persistentVolumes);
+      drives = [ (drive "store" microvm.storeDisk true) ] ++ map ofVolume microvm.volumes;
+    in
+    optionalAttrs (microvm.hypervisor == "firecracker" && durable != [ ]) {
+      firecracker = microvm.firecracker // {
+        extraConfig = {
+          inherit drives;
+        }
+        // microvm.firecracker.extraConfig;
+      };
+    };
+in
+# Replica k of the VM `name`, whose options are `vm`.
+name: vm: k:
+lib.foldl' (microvm: step: microvm // step vm microvm) vm.evaluated.config.microvm [
+  (_: _: identity name vm k)
+  withStoreShare
+  withScratchVolumes
+  withFirecrackerFlush
+]

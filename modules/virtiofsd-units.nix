@@ -1,0 +1,51 @@
+# What the units of all virtiofs shares have in common. The hypervisor connects to a socket, systemd then starts the daemon, and
+# the daemon exits when the hypervisor disconnects.
+{
+  config,
+  lib,
+  pkgs,
+}:
+let
+  inherit (import (pkgs.path + "/nixos/lib/utils.nix") { inherit config lib pkgs; })
+    escapeSystemdExecArg
+    ;
+  shell = script: "${pkgs.runtimeShell} -c ${escapeSystemdExecArg script}";
+
+  # Runs a script as root with the instance in $1 and a file for the hypervisor's PID in $2.
+  privileged = instance: script: "+${shell script} - ${instance} /run/blixard-shares/%n.pid";
+  hypervisorPid = ''systemctl show --value --property=MainPID "blixard-auto@$1" "blixard-vm@$1" | sort -n | tail -n 1'';
+in
+{
+  inherit shell;
+
+  socketConfig = {
+    SocketUser = config.services.blixard.settings.vms.user;
+    SocketMode = "0600";
+    RemoveOnStop = true;
+  };
+
+  service = instance: {
+    # The guest's file system hangs without the daemon, so a switch must neither restart nor stop it.
+    restartIfChanged = false;
+    stopIfChanged = false;
+    unitConfig.X-StopOnRemoval = false;
+    startLimitIntervalSec = 0;
+    serviceConfig = import ./confined.nix // {
+      # A VM that outlives its daemon is killed, and so restarted. virtiofsd also exits with status 0 after some errors, so the
+      # status does not tell. The PID is noted first, because the VM may already have started again when the daemon is gone.
+      ExecStartPre = privileged instance ''${hypervisorPid} > "$2"'';
+      ExecStopPost = privileged instance ''
+        pid=0
+        if [ -e "$2" ]; then pid=$(cat "$2"); rm "$2"; elif [ "$SERVICE_RESULT" != success ]; then pid=$(${hypervisorPid}); fi
+        [ "$pid" -gt 0 ] || exit 0
+        timeout 3 tail --pid="$pid" --sleep-interval=0.05 --follow /dev/null && exit
+        echo "virtiofsd exited while $1 was running; killing the VM" >&2
+        kill -KILL "$pid"
+      '';
+      Slice = "blixard-vms.slice";
+      LimitNOFILE = 1048576;
+      PrivateNetwork = true;
+      RestrictAddressFamilies = [ "AF_UNIX" ];
+    };
+  };
+}

@@ -1,0 +1,82 @@
+# Options of one VM that say how the cluster treats its guest's interfaces, volumes and shares.
+{ config, lib, ... }:
+let
+  inherit (lib)
+    elem
+    literalMD
+    mkOption
+    types
+    ;
+  guest = config.evaluated.config;
+  fromGuest = config.config != null;
+
+  # The disks by which Blixard's guest modules exchange data with the host.
+  internalImages = [
+    ".saved-files"
+    "credentials.disk"
+    "login.pub"
+  ];
+  isPersistent =
+    volume:
+    !elem volume.image (internalImages ++ config.scratchVolumes)
+    && !(volume.readOnly && lib.hasPrefix "${builtins.storeDir}/" volume.image);
+in
+{
+  options = {
+    scratchVolumes = mkOption {
+      type = types.listOf types.str;
+      default = [ ];
+      example = [ "nix-store-overlay.img" ];
+      description = ''
+        Images in `config.microvm.volumes` that hold only disposable data, such as a writable store overlay or a cache. They are
+        empty at every start and are not backed up. They do not count towards {option}`diskMiB`, so they do not keep the VM on
+        its host.
+      '';
+    };
+    keepInterfaceNames = mkOption {
+      type = types.nullOr types.bool;
+      default = null;
+      example = true;
+      description = ''
+        Whether taps and macvtaps have exactly their declared `id` on the host, which requires a single replica. Otherwise the
+        replica's number is appended: `tap7` becomes `tap7-0`. With null they are renamed, and the build warns if the host's
+        network configuration refers to the declared name.
+      '';
+    };
+    unbridgedInterfaces = mkOption {
+      type = types.listOf types.str;
+      default = [ ];
+      example = [ "tap7" ];
+      description = ''
+        Taps, by their declared `id`, that are not attached to any bridge, so that the host can route to them or attach them
+        itself. Requires {option}`host`. These taps get no cluster address and no anti-spoofing rules.
+      '';
+    };
+    clusterAddresses = mkOption {
+      type = types.bool;
+      default = fromGuest && (import ./guest-networks.nix { inherit lib; }).takesClusterAddresses guest;
+      defaultText = literalMD "true, unless a network in the guest's `systemd.network.networks` can match an Ethernet interface";
+      description = ''
+        Whether the guest's interfaces get addresses from {option}`services.blixard.networks`. Such an address takes precedence
+        over the guest's own configuration of that interface.
+      '';
+    };
+
+    storeShare = mkOption {
+      type = types.nullOr types.raw;
+      internal = true;
+      readOnly = true;
+      default = lib.findFirst (
+        share: share.proto == "virtiofs" && share.source == builtins.storeDir
+      ) null (lib.optionals (fromGuest && config.host == null) guest.microvm.shares);
+      description = "The virtiofs share of the Nix store that any host serves to this VM, or null.";
+    };
+    persistentVolumes = mkOption {
+      type = types.listOf types.raw;
+      internal = true;
+      readOnly = true;
+      default = lib.optionals fromGuest (lib.filter isPersistent guest.microvm.volumes);
+      description = "The guest's volumes whose data exists on one host only.";
+    };
+  };
+}

@@ -1,0 +1,290 @@
+# Warnings about what a VM declares and the cluster cannot honour. Each names the fix. assertions.nix refuses only what cannot work
+# at all, or endangers data or the host.
+{ config, lib, ... }:
+let
+  inherit (lib)
+    any
+    elem
+    filter
+    hasInfix
+    hasPrefix
+    optional
+    ;
+  cfg = config.services.blixard;
+  isStated = import ./is-stated.nix { inherit lib; };
+  isInStore = path: hasPrefix "${builtins.storeDir}/" "${path}/";
+
+  ofIdentity =
+    name: vm:
+    let
+      guest = vm.evaluated.config;
+      declared = guest.networking.hostName;
+      actual = if vm.hostName == null then "${name}-0" else vm.hostName;
+      hasParameter = key: any (hasPrefix "systemd.${key}=") guest.microvm.kernelParams;
+      # guests.nix defines the VM's name as a default.
+      statesHostName =
+        vm.evaluated.options.networking.hostName.highestPrio < (lib.mkDefault null).priority
+        && !elem declared [
+          ""
+          actual
+        ];
+    in
+    optional statesHostName ''
+      its guest sets networking.hostName = "${declared}", but boots as "${actual}".
+      ${
+        if vm.replicas == 1 then
+          ''Set the VM's option hostName = "${declared}", or remove networking.hostName from its config.''
+        else
+          "Remove networking.hostName from its config: each replica has a host name of its own."
+      }
+    ''
+    ++ optional (hasParameter "hostname") ''
+      the kernel parameter systemd.hostname is overridden, and the guest boots as "${actual}".
+      Remove the parameter, and set the VM's option hostName.
+    ''
+    ++
+      optional
+        (
+          hasParameter "machine_id"
+          || guest.microvm.machineId == null && guest.environment.etc.machine-id.enable or false
+        )
+        ''
+          its guest sets a machine id in /etc/machine-id or on the kernel command line, which the cluster's machine id overrides.
+          Set microvm.machineId in its config instead, written as a UUID. That requires a single replica.
+        '';
+
+  ofNetwork =
+    vm:
+    let
+      guest = vm.evaluated.config;
+      networks = import ./guest-networks.nix { inherit lib; };
+      own = networks.own guest;
+      first = ''systemd.network.networks."${lib.head (lib.attrNames own)}"'';
+      isInferred = !vm.stated.clusterAddresses && own != { };
+      hasRange = any (
+        interface:
+        elem interface.type [
+          "bridge"
+          "tap"
+        ]
+        && cfg.networks ? ${if interface.bridge == null then "default" else interface.bridge}
+      ) guest.microvm.interfaces;
+    in
+    optional (vm.addresses != [ ] && !guest.systemd.network.enable) ''
+      it gets an address from the cluster, but its guest does not run systemd-networkd, so nothing configures that address.
+      Set networking.useNetworkd = true in its config, or the VM's option clusterAddresses = false.
+    ''
+    ++ optional (isInferred && vm.addresses != [ ]) ''
+      its address from the cluster takes precedence over ${first} in its guest.
+      Set the VM's option clusterAddresses to false to use that network, or to true to confirm the cluster's address.
+    ''
+    ++
+      optional
+        (
+          isInferred
+          && hasRange
+          && !vm.clusterAddresses
+          && lib.all (networks.isDoubtful guest) (lib.attrValues own)
+        )
+        ''
+          it gets no address from the cluster, because ${first} in its guest might apply to its network interface.
+          Set the VM's option clusterAddresses to true if that network is for another device, or to false to confirm.
+        ''
+    ++ optional (vm.replicas > 1 && any (port: port.from == "host") guest.microvm.forwardPorts) ''
+      all its replicas forward the same host ports, so a second replica on one host fails to start.
+      Use an interface of type "tap" instead of microvm.forwardPorts.
+    '';
+
+  # script → what replaces it
+  hostScripts =
+    let
+      taps = ''To attach a tap to another bridge, declare it with type = "bridge" and bridge = "NAME"; otherwise it joins the host's default bridge. To configure it on the host yourself, set the VM's options host, keepInterfaceNames and unbridgedInterfaces.'';
+      macvtaps = "Declare the link and mode in microvm.interfaces, and do anything else in the host's configuration.";
+    in
+    {
+      tap-up = taps;
+      tap-down = taps;
+      macvtap-up = macvtaps;
+      macvtap-down = macvtaps;
+      pci-setup = "Declare the device in microvm.devices, and do anything else in the host's configuration.";
+      virtiofsd-run = "Use microvm.virtiofsd.extraArgs, or extraArgs of the share.";
+    };
+
+  # microvm.nix's host module acts on these. Blixard does not use that module.
+  ofHostModule =
+    vm:
+    let
+      inherit (vm.evaluated.config) microvm;
+      options = vm.evaluated.options.microvm;
+      byUser =
+        option:
+        filter (
+          definition: !hasInfix "/nixos-modules/microvm" (toString definition.file)
+        ) option.definitionsWithLocations;
+      isCustom =
+        script: _:
+        microvm.binScripts ? ${script}
+        && any ({ value, ... }: value ? ${script}) (byUser options.binScripts);
+      ownSockets = filter (share: share.socket != null && hasPrefix "/" share.socket) microvm.shares;
+    in
+    lib.mapAttrsToList (script: fix: ''
+      its guest defines microvm.binScripts.${script}, which is never run: hosts do not run a runner's scripts as root.
+      ${fix}
+    '') (lib.filterAttrs isCustom hostScripts)
+    ++ optional (isStated options.declaredRunner || byUser options.runner != [ ]) ''
+      its guest overrides microvm.declaredRunner or microvm.runner, but each replica's runner is built from microvm.hypervisor.
+      Use microvm.hypervisor and microvm.preStart, or list finished runners in the VM's option runners.
+    ''
+    ++ optional (isStated options.socket && microvm.socket != null) ''
+      microvm.socket = "${microvm.socket}" is ignored: the control socket is INSTANCE.sock in the VM's working directory.
+      Remove microvm.socket from its config.
+    ''
+    ++ map (share: ''
+      the socket ${share.socket} of the share "${share.tag}" is ignored: the host starts virtiofsd on a socket of its own.
+      Remove the share's socket, and any daemon that you start for it.
+    '') ownSockets
+    ++ optional microvm.registerWithMachined ''
+      microvm.registerWithMachined has no effect: VMs are not registered with systemd-machined.
+      Remove it, and use `blixard status` and `blixard ssh` instead of machinectl.
+    ''
+    ++ optional microvm.graphics.enable ''
+      microvm.graphics.enable requires a display or a GPU, and the VM's unit has access to neither.
+      Remove it, or pass a GPU through with microvm.devices and the VM's option host.
+    '';
+
+  ofHostFiles =
+    vm:
+    let
+      inherit (vm.evaluated.config) microvm;
+      # Labels are how an operator says which hosts have something.
+      runsAnywhere = vm.host == null && vm.requires == { };
+      directories = filter (
+        share:
+        share.proto == "9p" && share.readOnly && hasPrefix "/" share.source && !isInStore share.source
+      ) microvm.shares;
+      isUnchecked = _: path: !lib.isPath path && !isInStore path && !elem "file:${path}" vm.needs;
+    in
+    lib.optionals runsAnywhere (
+      map (share: ''
+        it reads ${share.source} from whichever host it runs on, and nothing checks that a host has that directory.
+        Set the VM's option host, or its option requires to a label of the hosts that have the directory.
+      '') directories
+      ++ lib.mapAttrsToList (credential: path: ''
+        microvm.credentialFiles.${credential} is not considered in placement, so the VM may be placed on a host without ${path}, where it fails to start.
+        Use the VM's option credentials.${credential} = "${path}" instead, which places it only on hosts that have the file.
+      '') (lib.filterAttrs isUnchecked microvm.credentialFiles)
+    )
+    ++ optional (vm.storeShare != null && microvm.virtiofsd.inodeFileHandles == "mandatory") ''
+      microvm.virtiofsd.inodeFileHandles = "mandatory" is ignored: the store share's daemon runs without privileges.
+      Remove it, or set the VM's option host.
+    '';
+
+  ofVolumes =
+    vm:
+    let
+      inherit (vm.evaluated.config) microvm;
+      local = filter (volume: !hasPrefix "/" volume.image) vm.persistentVolumes;
+      isOverlay =
+        volume: microvm.writableStoreOverlay != null && volume.mountPoint == microvm.writableStoreOverlay;
+      isOverlooked = volume: builtins.match "([.]/)?[^./][^/]*" volume.image == null;
+      # preStart may recreate an image on any host.
+      withData = filter (volume: !volume.readOnly && !hasInfix volume.image microvm.preStart) local;
+      isPortable = vm.host == null && vm.failover == "automatic";
+    in
+    map (volume: ''
+      the volume "${volume.image}" is hidden or in a subdirectory, so it is not listed, backed up or checked before a start.
+      Use a plain file name such as "data.img", and move the existing image there while the VM is stopped.
+    '') (filter isOverlooked local)
+    ++ optional (vm.host == null && vm.diskMiB == 0 && withData != [ ]) ''
+      diskMiB is 0, so it may start on another host without its volume "${(lib.head withData).image}".
+      Remove diskMiB to keep the VM with its data, or list the image in the VM's option scratchVolumes.
+    ''
+    ++ optional (isPortable && vm.diskMiB > 0 && local != [ ] && lib.all isOverlay local) ''
+      only its writable store overlay keeps it from failing over.
+      Set the VM's option scratchVolumes = [ "${(lib.head local).image}" ], or failover = "manual" to keep the overlay's contents.
+    '';
+
+  # What the hypervisor lacks; docs/hypervisors.md has the table.
+  ofHypervisor =
+    vm:
+    let
+      inherit (vm.evaluated.config) microvm;
+      fromGuest = vm.config != null;
+      use = ''Use microvm.hypervisor = "qemu" or "cloud-hypervisor".'';
+      neverStops = elem vm.hypervisor [
+        "alioth"
+        "kvmtool"
+        "stratovirt"
+      ];
+      hasNoSocket =
+        if fromGuest then microvm.socket == null else !((lib.head vm.runners).canShutdown or true);
+      unflushed = filter (
+        drive: !(drive.is_read_only or false) && drive.cache_type or null != "Writeback"
+      ) (microvm.firecracker.extraConfig.drives or [ ]);
+      disks = lib.length microvm.volumes + lib.count lib.id [ microvm.storeOnDisk ];
+      cutOff = "so every stop, update and drain cuts its power, and unsynced writes and saved files are lost";
+    in
+    optional neverStops ''
+      ${vm.hypervisor} cannot ask a guest to shut down, ${cutOff}.
+      ${use}
+    ''
+    ++ optional (!neverStops && hasNoSocket) ''
+      its hypervisor has no control socket to ask the guest to shut down, ${cutOff}.
+      Remove microvm.socket = null from the guest.
+    ''
+    ++ optional (vm.hypervisor == "firecracker" && hasPrefix "aarch64" vm.system) ''
+      Firecracker cannot ask a guest to shut down on ${vm.system}, so every stop waits for the stop timeout and then kills the VM.
+      ${use}
+    ''
+    ++
+      optional
+        (vm.hypervisor == "firecracker" && (if fromGuest then unflushed != [ ] else vm.diskMiB > 0))
+        ''
+          Firecracker ignores the guest's flush requests unless a drive has cache_type = "Writeback", so a power cut can lose committed writes.
+          Set that for each writable drive in microvm.firecracker.extraConfig.drives, or declare the VM with config and without that list.
+        ''
+    ++ lib.optionals fromGuest (
+      optional
+        (
+          elem vm.hypervisor [
+            "alioth"
+            "stratovirt"
+          ]
+          && microvm.shares != [ ]
+        )
+        ''
+          microvm.nix does not support shares with ${vm.hypervisor}, so the guest may fail to boot.
+          Remove microvm.shares. ${use}
+        ''
+      ++ optional (vm.hypervisor == "stratovirt" && disks > 4) ''
+        it has ${toString disks} disks, including those for its store, login key, credentials and saved files, and some releases of stratovirt support only four.
+        ${use}
+      ''
+    );
+
+  ofUpdates =
+    vm:
+    let
+      guest = vm.evaluated.config;
+      canSwitch = vm.config == null || (!guest.microvm.storeOnDisk && guest.blixard ? ready);
+    in
+    optional (vm.updatePolicy == "live" && !canSwitch) ''
+      updatePolicy = "live" restarts it, as "rolling" does: its guest has its own store, or does not let its host log in.
+      Share the host's store, and import blixard.nixosModules.guest in its config.
+    '';
+
+  ofVm =
+    name: vm:
+    map (text: "services.blixard.vms.${name}: ${text}") (
+      lib.optionals (vm.config != null) (
+        ofIdentity name vm ++ ofNetwork vm ++ ofHostModule vm ++ ofHostFiles vm ++ ofVolumes vm
+      )
+      ++ lib.optionals (vm.config != null || vm.runners != [ ]) (ofHypervisor vm)
+      ++ ofUpdates vm
+    );
+in
+{
+  config.warnings = lib.mkIf (cfg.enable or true && cfg.vms != null) (
+    lib.concatLists (lib.mapAttrsToList ofVm cfg.vms)
+  );
+}

@@ -1,0 +1,103 @@
+# Guests as people write them: each is either honoured, or the build names the problem and its fix. Fails with the cases that differ.
+{
+  lib,
+  pkgs,
+  runCommand,
+  # microvm.nix's source
+  microvm,
+}:
+let
+  inherit (lib) hasInfix head;
+  inherit (import ./guests/parts.nix) routedTap tap;
+  cases = lib.mergeAttrsList (
+    map (file: import file { inherit lib pkgs; }) [
+      ./guests/machine.nix
+      ./guests/network.nix
+      ./guests/storage.nix
+    ]
+  );
+
+  declaration = vm: {
+    services.blixard = {
+      networks.default.addresses = [ "10.0.0.100-10.0.0.199/24" ];
+      vms.web = lib.mkMerge [
+        vm
+        { config.system.stateVersion = "26.05"; }
+      ];
+    };
+  };
+  onHost =
+    modules:
+    import ./alone.nix { inherit lib pkgs; } {
+      imports = modules;
+      networking.hostName = "alpha";
+      services.blixard = {
+        inherit microvm;
+        enable = true;
+        settings.cluster.servers = [ "alpha@10.0.0.1:7420" ];
+      };
+    };
+
+  # A case has `vm`, the VM's options, and may have `host`, a module of its host. `refused` and `warned` are words of the only
+  # message of that kind; without them there is none. `holds` is given the manifest's entry, the first replica and the host.
+  check =
+    name:
+    {
+      vm,
+      host ? { },
+      refused ? null,
+      warned ? null,
+      holds ? _: true,
+    }:
+    let
+      evaluated = onHost [
+        host
+        (declaration vm)
+      ];
+      inherit (evaluated.services) blixard;
+      refusals = map (each: each.message) (lib.filter (each: !each.assertion) evaluated.assertions);
+      says =
+        words: messages:
+        if words == null then
+          messages == [ ]
+        else
+          lib.length messages == 1 && hasInfix words (head messages);
+      facts = {
+        entry = blixard.rendered.manifest.vms.web;
+        replica = import ../../modules/replica.nix { inherit lib; } "web" blixard.vms.web 0;
+        units = evaluated.systemd.services;
+      };
+    in
+    if !says refused refusals then
+      [ "${name}: refused with ${builtins.toJSON refusals}" ]
+    else if refused != null then
+      [ ]
+    else if !says warned evaluated.warnings then
+      [ "${name}: warned with ${builtins.toJSON evaluated.warnings}" ]
+    else
+      # Evaluates the runners too.
+      lib.optional (!builtins.deepSeq facts.entry (holds facts)) "${name}: is not honoured";
+
+  manifestFile = import ../../modules/mk-manifest.nix { inherit lib microvm; } {
+    inherit pkgs;
+    package = pkgs.hello;
+    modules = [
+      (declaration {
+        config.networking.hostName = "mx1";
+        config.microvm.interfaces = [ (tap "tap7") ];
+      })
+    ];
+  };
+  carrier = onHost [
+    routedTap
+    { services.blixard = { inherit manifestFile; }; }
+  ];
+
+  failures =
+    lib.concatLists (lib.mapAttrsToList check cases)
+    ++ lib.optional (!lib.any (hasInfix "mx1") manifestFile.warnings) "lib.mkManifest drops warnings"
+    ++ lib.optional (
+      !lib.any (hasInfix "tap7-0") carrier.warnings
+    ) "a host that carries lib.mkManifest's result misses a renamed tap";
+in
+if failures == [ ] then runCommand "guests" { } "touch $out" else throw (lib.concatLines failures)

@@ -1,0 +1,180 @@
+# Cases for ../guests.nix: shares and volumes.
+{ lib, ... }:
+let
+  inherit (lib) hasInfix head;
+  inherit (import ./parts.nix)
+    isPortable
+    networked
+    overlay
+    share
+    store
+    volume
+    ;
+
+  shares =
+    lib.listToAttrs (
+      map
+        (
+          hypervisor:
+          lib.nameValuePair "the store by virtiofs under ${hypervisor}" {
+            vm = {
+              replicas = 2;
+              config.microvm = {
+                inherit hypervisor;
+                shares = [ (store // { cache = "always"; }) ];
+                vsock.cid = 10;
+              };
+            };
+            holds =
+              { entry, replica, ... }:
+              isPortable entry
+              && entry.sharesStore
+              && (head replica.shares).socket == "/run/blixard-shares/web-0.store"
+              && lib.all (flag: hasInfix flag replica.binScripts.blixard-store-share) [
+                "--readonly"
+                "--cache=always"
+              ]
+              && hasInfix "--tag=data" replica.binScripts.blixard-store-share == (hypervisor == "crosvm");
+          }
+        )
+        [
+          "qemu"
+          "cloud-hypervisor"
+          "crosvm"
+        ]
+    )
+    // {
+      "a pinned VM's store share is read-only, and requires no new feature level" = {
+        vm = {
+          host = "alpha";
+          config.microvm.shares = [ store ];
+        };
+        holds =
+          { entry, units, ... }:
+          !(entry ? sharesStore)
+          && hasInfix "--readonly" units.blixard-share-web-0-data.serviceConfig.ExecStart;
+      };
+      "another virtiofs share pins" = {
+        vm.config.microvm.shares = [
+          store
+          (
+            share "virtiofs" "/srv"
+            // {
+              tag = "srv";
+              mountPoint = "/srv";
+            }
+          )
+        ];
+        refused = "it uses /srv of its host";
+      };
+      "a relative virtiofs source" = {
+        vm = {
+          host = "alpha";
+          config.microvm.shares = [ (share "virtiofs" "var") ];
+        };
+        refused = ''relative source "var"'';
+      };
+      "a relative writable 9p source" = {
+        vm = {
+          host = "alpha";
+          config.microvm.shares = [ (share "9p" "var") ];
+        };
+        refused = ''relative source "var"'';
+      };
+      "a long tag gets a socket that fits" = {
+        vm = {
+          host = "alpha";
+          config.microvm.shares = [ (share "virtiofs" "/srv" // { tag = lib.strings.replicate 90 "a"; }) ];
+        };
+        holds = { replica, ... }: lib.stringLength (head replica.shares).socket <= 107;
+      };
+      "a read-only directory on any host" = {
+        vm.config.microvm.shares = [ (share "9p" "/srv/www" // { readOnly = true; }) ];
+        warned = "reads /srv/www from whichever host";
+      };
+      "a read-only directory below /home of one host" = {
+        vm = {
+          host = "alpha";
+          config.microvm.shares = [ (share "9p" "/home/www" // { readOnly = true; }) ];
+        };
+        holds = { units, ... }: units."blixard-vm@web-0".serviceConfig.ProtectHome == false;
+      };
+      "a socket of the user's own virtiofsd" = {
+        vm.config.microvm.shares = [ (store // { socket = "/run/my.sock"; }) ];
+        warned = "/run/my.sock";
+      };
+    };
+
+  volumes = {
+    "a scratch volume does not pin, and is emptied" = {
+      vm = {
+        scratchVolumes = [ "overlay.img" ];
+        config.microvm = overlay;
+      };
+      holds =
+        { entry, replica, ... }:
+        isPortable entry
+        && (head replica.volumes).image == ".scratch/0"
+        && hasInfix "rm -rf .scratch" replica.preStart;
+    };
+    "a store overlay that is not scratch" = {
+      vm.config.microvm = overlay;
+      warned = ''scratchVolumes = [ "overlay.img" ]'';
+    };
+    "a scratch volume that does not exist" = {
+      vm = {
+        scratchVolumes = [ "typo.img" ];
+        config.microvm = overlay;
+      };
+      refused = ''"typo.img" is not the image'';
+    };
+    "a scratch volume that nothing would create" = {
+      vm = {
+        scratchVolumes = [ "a.img" ];
+        config.microvm.volumes = [ (volume "a.img" // { autoCreate = false; }) ];
+      };
+      refused = ''"a.img" is not the image'';
+    };
+    "a volume that microvm.nix does not create" = {
+      vm.config.microvm.volumes = [ (volume "a.img" // { autoCreate = false; }) ];
+      holds = { entry, ... }: entry.diskMiB == 64;
+    };
+    "the same without a size" = {
+      vm.config.microvm.volumes = [
+        (removeAttrs (volume "a.img") [ "size" ] // { autoCreate = false; })
+      ];
+      holds = { entry, ... }: entry.diskMiB > 0;
+    };
+    "Blixard's own disks are not volumes" = {
+      vm = networked ../../../modules/guest.nix // {
+        savedFiles = [ "/etc/key" ];
+      };
+      holds = { entry, replica, ... }: isPortable entry && lib.length replica.volumes == 3;
+    };
+    "a read-only image in the store" = {
+      vm.config.microvm.volumes = [
+        (
+          volume "/nix/store/00000000000000000000000000000000-seed.img"
+          // {
+            autoCreate = false;
+            readOnly = true;
+          }
+        )
+      ];
+      holds = { entry, ... }: isPortable entry;
+    };
+    "a volume with diskMiB = 0" = {
+      vm = {
+        diskMiB = 0;
+        config.microvm.volumes = [ (volume "a.img") ];
+      };
+      warned = ''without its volume "a.img"'';
+    };
+    "a volume in a subdirectory" = {
+      vm.config.microvm.volumes = [ (volume "disks/a.img") ];
+      warned = "not listed, backed up";
+    };
+  };
+
+in
+shares // volumes
