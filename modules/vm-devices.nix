@@ -14,6 +14,7 @@ let
   internalImages = [
     ".saved-files"
     "credentials.disk"
+    "job-status.disk"
     "login.pub"
   ];
   isPersistent =
