@@ -53,7 +53,7 @@ pub fn too_long(sources: &[Source]) -> Vec<String> {
         if lines > MAX_FILE_LINES {
             found.push(source.at(1, format_args!("{lines} lines; past {MAX_FILE_LINES} it wants a reason")));
         }
-        for (line, name, length) in functions(source) {
+        for (line, name, length) in items(source, "fn") {
             if length > MAX_FUNCTION_LINES {
                 let what = format_args!("fn {name} has {length} lines; past {MAX_FUNCTION_LINES} it wants a reason");
                 found.push(source.at(line, what));
@@ -63,11 +63,11 @@ pub fn too_long(sources: &[Source]) -> Vec<String> {
     found
 }
 
-/// Each function of a Rust file: where it begins, its name, and how many lines it has.
-fn functions(source: &Source) -> Vec<(usize, &str, usize)> {
+/// Returns the first line, name and line count of each item with this keyword in a Rust file, such as each `fn`.
+pub fn items<'a>(source: &'a Source, keyword: &str) -> Vec<(usize, &'a str, usize)> {
     let tokens = if source.has_extension("rs") { source.tokens() } else { Vec::new() };
-    let mut functions = Vec::new();
-    for (at, (line, _)) in tokens.iter().enumerate().filter(|(_, (_, token))| *token == "fn") {
+    let mut items = Vec::new();
+    for (at, (line, _)) in tokens.iter().enumerate().filter(|(_, (_, token))| *token == keyword) {
         let (mut depth, mut aside) = (0_usize, 0_usize);
         for (last, token) in &tokens[at..] {
             match *token {
@@ -75,7 +75,7 @@ fn functions(source: &Source) -> Vec<(usize, &str, usize)> {
                 ")" | "]" => aside = aside.saturating_sub(1),
                 "{" => depth += 1,
                 "}" if depth == 1 => {
-                    functions.push((*line, tokens[at + 1].1, last - line + 1));
+                    items.push((*line, tokens[at + 1].1, last - line + 1));
                     break;
                 }
                 "}" => depth = depth.saturating_sub(1),
@@ -85,7 +85,7 @@ fn functions(source: &Source) -> Vec<(usize, &str, usize)> {
             }
         }
     }
-    functions
+    items
 }
 
 /// A `.rs` file that no `mod` reaches, so that nothing compiles it.

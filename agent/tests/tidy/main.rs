@@ -4,6 +4,7 @@ mod habits;
 mod pages;
 mod rooms;
 mod source;
+mod stored_text;
 mod words;
 
 use std::path::Path;
@@ -29,6 +30,7 @@ const RULES: &[Rule] = &[
     pages::unlisted_pages,
     pages::unexplained_fields,
     pages::unsaid_messages,
+    stored_text::without_golden_line,
 ];
 
 #[test]

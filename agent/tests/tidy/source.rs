@@ -70,6 +70,20 @@ impl Source {
         tokens
     }
 
+    /// Returns the plain string literals of a Rust file as written, each with its line and the text before it.
+    pub fn literals(&self) -> Vec<(usize, &str, &str)> {
+        let (mut literals, mut at, mut line) = (Vec::new(), 0, 1);
+        while at < self.text.len() {
+            let (before, rest) = self.text.split_at(at);
+            let piece = &rest[..lexeme(rest, before.chars().next_back().unwrap_or(' ')).0];
+            let literal = piece.strip_prefix('"').and_then(|piece| piece.strip_suffix('"'));
+            literals.extend(literal.map(|literal| (line, before, literal)));
+            at += piece.len();
+            line += piece.matches('\n').count();
+        }
+        literals
+    }
+
     fn find_paths(&self) -> Vec<(usize, Vec<String>)> {
         let tokens = self.tokens();
         let word = |at: usize| tokens.get(at).map_or("", |(_, token)| *token);

@@ -1,6 +1,6 @@
 //! Refusals about VMs and their instances, the reasons of rollouts, and values that rows store as text.
 
-use blixard_core::command::{Command, InstancePhase, Presence, RolloutStep, SavedFiles, VmReport};
+use blixard_core::command::{Command, InstancePhase, Presence, RolloutStep, SavedFiles};
 use blixard_core::state::Table;
 use blixard_core::types::{Availability, Exit, Generation, NodeEpoch, NodeId, Timestamp};
 use serde_json::json;
@@ -54,8 +54,8 @@ pub fn placement(cluster: &mut Cluster) {
 
 /// Reports the first generation of an instance on alpha.
 fn report(cluster: &mut Cluster, instance: &str, phase: InstancePhase) {
-    let (instance, generation) = (parse(instance), Generation(1));
-    let vms = vec![VmReport { instance, generation, phase, restarts: 0, message: String::new(), ends: 0 }];
+    let report = json!({ "instance": instance, "generation": 1, "phase": phase, "restarts": 0, "message": "" });
+    let vms = vec![serde_json::from_value(report).expect("fields of later levels have defaults")];
     cluster.apply(Command::Report { node: ALPHA, vms, tasks: Vec::new() });
 }
 
