@@ -12,6 +12,8 @@ mod files;
 mod module;
 mod printed;
 mod protocols;
+mod rendered;
+mod routes;
 
 /// Things by the names that a person uses, each with the facts that are true of it.
 type Offer = BTreeMap<String, Vec<String>>;

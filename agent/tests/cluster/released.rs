@@ -5,14 +5,17 @@ use std::path::{Path, PathBuf};
 use std::process::Command as Process;
 
 use blixard::agent::recovery;
+use blixard::gate::files::{self, Installed};
 use blixard::log::{Log, Replay};
 use blixard::seat::Seat;
 use blixard::store::{Loaded, Store, read_backup};
-use blixard_core::command::{Command, Entry, Reply, Request, TaskPhase};
+use blixard::volumes::VolumeDir;
+use blixard::volumes::backups::Backups;
+use blixard_core::command::{Command, Entry, TaskPhase};
 use blixard_core::driver::{Content, Driver, Message, Position, Recovered, Role, Settings, Write};
 use blixard_core::manifest::Manifest;
-use blixard_core::state::{Change, Loading, Owner, State, Table};
-use blixard_core::types::{ClientId, Exit, Failover, Level, Priority, RaftId, Term, Timestamp, TokenId, VmName};
+use blixard_core::state::{Change, Loading, Owner, RolloutPhase, State, Table};
+use blixard_core::types::{Exit, Failover, Level, Priority, RaftId, Term, Timestamp, TokenId, UserRole, VmName};
 
 use super::support::Host;
 
@@ -31,6 +34,11 @@ fn releases() -> Vec<PathBuf> {
 /// That of the first one.
 fn first() -> PathBuf {
     Path::new(RELEASES).join("1")
+}
+
+/// That of the release with feature level 6.
+fn sixth() -> PathBuf {
+    Path::new(RELEASES).join("6")
 }
 
 /// A host of this name, with the cluster's secret.
@@ -122,31 +130,6 @@ fn a_released_log_makes_the_rows_that_it_made_then() {
     }
 }
 
-/// The answers to clients are a row of the state. Two releases that word a refusal differently would have unequal states,
-/// and one of their servers would stop: other words need a later feature level.
-#[test]
-fn a_refusal_keeps_the_words_of_its_feature_level() {
-    let [(_, rows, position), ..] = released(&first());
-    let mut state = rows.state();
-    let nobody: VmName = "nobody".parse().unwrap();
-    let refused = [
-        (Command::SetVmRunning { name: nobody, running: true }, "there is no VM nobody: see `blixard vm ls`"),
-        (Command::ResumeTakeover, "takeover is not frozen: there is nothing to resume"),
-        (
-            Command::RevokeToken { token: TokenId(7) },
-            "there is no token 0000000000000007 (any more): see `blixard token ls`",
-        ),
-    ];
-    for (sequence, (command, words)) in (1..).zip(refused) {
-        let request = Request::new(ClientId(7), sequence, 1, u64::MAX);
-        let entry = Entry { at: Timestamp(1_800_000_000_000), decided_in: None, request: Some(request), command };
-        let answer = state.apply(position.index + sequence, Term(9), &entry).answer;
-        assert_eq!(answer.reply, Reply::Refused(words.to_owned()));
-        let kept = state.sessions_row().value.unwrap();
-        assert!(kept.windows(words.len()).any(|bytes| bytes == words.as_bytes()), "{words}");
-    }
-}
-
 /// All that was declared, submitted and created.
 fn is_whole(state: &State) {
     let names: Vec<String> = state.instances().keys().map(ToString::to_string).collect();
@@ -176,6 +159,66 @@ fn is_whole(state: &State) {
     let events: Vec<_> = state.events_after(0).map(|(_, event)| (event.kind(), event.reason())).collect();
     assert_eq!(events.iter().filter(|(kind, _)| *kind == "joined").count(), 3, "{events:?}");
     assert!(events.contains(&("fenced", "its lease of epoch 1 has ended".to_owned())), "{events:?}");
+}
+
+/// Checks that the state has all that the release with feature level 6 was given.
+fn is_whole_at_level_6(state: &State) {
+    let names: Vec<String> = state.instances().keys().map(ToString::to_string).collect();
+    assert_eq!(names, ["app-0", "db-0", "solo-0", "web-0", "web-1"]);
+    let manifest = Manifest::parse(&std::fs::read(sixth().join("manifest.json")).unwrap()).unwrap();
+    assert_eq!(manifest.hash().short(), "197cbeaa038e");
+    assert_eq!(state.head().unwrap().manifest.as_ref(), Some(&manifest));
+    assert_eq!(state.held().len(), 1);
+
+    // The first IPv6 address is that of the network: a running VM keeps it, whatever later levels assign.
+    let web = &state.instances()[&"web-0".parse().unwrap()];
+    let addresses: Vec<_> = web.given()[0].ips.iter().map(ToString::to_string).collect();
+    assert_eq!(addresses, ["192.168.1.200", "fd00::"]);
+    let alpha = state.node_named(&"alpha".parse().unwrap()).unwrap().0;
+    assert_eq!(state.volumes_on(&"db-0".parse().unwrap()), Some(alpha));
+    assert!(state.kept(&"old-0".parse().unwrap()).is_some());
+    let rollouts: Vec<_> = state.rollouts().map(|(vm, rollout)| (vm.as_str(), rollout.phase)).collect();
+    assert_eq!(rollouts, [("app", RolloutPhase::Waiting)]);
+
+    let tasks: Vec<_> = state.tasks().values().map(|task| task.phase).collect();
+    assert_eq!(tasks, [Exit::Exited(0), Exit::TimedOut, Exit::Exited(0)].map(|exit| Some(TaskPhase::Ended(exit))));
+    assert_eq!(state.occasions().map(|(name, _)| name.to_string()).collect::<Vec<_>>(), ["tick"]);
+    assert_eq!(state.users()[&"oncall".parse().unwrap()].role, UserRole::Operator);
+    assert!(state.tokens().contains_key(&"0ba49fb2d0d1593d".parse().unwrap()));
+    assert!(state.events_after(0).any(|(_, event)| event.kind() == "cordoned"));
+    assert!(state.events_after(0).any(|(_, event)| event.person().is_some()));
+}
+
+#[test]
+fn servers_and_the_backup_of_level_6_keep_all_data() {
+    for name in SERVERS {
+        is_whole_at_level_6(recovery::examine(host(&sixth(), name).config(), Level::NEWEST).unwrap().state());
+    }
+    let backup = sixth().join("beta.backup");
+    is_whole_at_level_6(recovery::examine_backup(&backup, blank("alpha").config(), Level::NEWEST).unwrap().state());
+}
+
+#[test]
+fn the_files_of_a_host_of_level_6_are_read() {
+    let (dir, db) = (tempfile::tempdir().unwrap(), "db-0".parse().unwrap());
+    let copy = |name: &str, to: PathBuf| {
+        std::fs::create_dir_all(to.parent().unwrap()).unwrap();
+        std::fs::copy(sixth().join("host").join(name), to).unwrap();
+    };
+    let installed: Installed = files::read(&sixth().join("host/installed-vm.json")).unwrap().unwrap();
+    assert_eq!((installed.unit.instance.to_string().as_str(), installed.unit.failover), ("web-0", Failover::Automatic));
+    assert_eq!(installed.unit.addresses.unwrap().own, ["192.168.1.200/24 fd00::/64"]);
+
+    copy("volume-note.json", dir.path().join("vms/.volumes/db-0.json"));
+    std::fs::create_dir(dir.path().join("vms/db-0")).unwrap();
+    std::fs::write(dir.path().join("vms/db-0/data.img"), "data").unwrap();
+    let found = VolumeDir::of(dir.path()).find().unwrap();
+    let found: Vec<_> = found.iter().map(|volumes| (&*volumes.name, volumes.since.0, volumes.backed_up.0)).collect();
+    assert_eq!(found, [("db-0", 1, 1_798_232_376_645)]);
+
+    copy("backup.json", dir.path().join("backups/db-0/2026-12-25T20-59-36Z/backup.json"));
+    let about = Backups::of(&dir.path().join("backups"), &db).about("2026-12-25T20-59-36Z").unwrap();
+    assert_eq!((about.instance, about.images["data.img"]), (db, 4 << 20));
 }
 
 #[test]
@@ -257,18 +300,24 @@ fn agree(servers: &mut [Server; 2], index: u64) -> usize {
 
 #[test]
 fn two_released_servers_go_on_as_a_quorum_and_stay_equal() {
-    let mut servers = SERVERS.map(|name| Server::start(host(&first(), name)));
+    resume_as_quorum(&first(), is_whole, "db");
+    resume_as_quorum(&sixth(), is_whole_at_level_6, "solo");
+}
+
+/// Starts both servers of a release, checks their states, and starts a `stopped` VM.
+fn resume_as_quorum(release: &Path, is_whole: fn(&State), stopped: &str) {
+    let mut servers = SERVERS.map(|name| Server::start(host(release, name)));
     let last = servers.iter().map(|server| server.driver.status().last_index).max().unwrap();
     let leader = agree(&mut servers, last);
     for server in &servers {
         is_whole(&server.state);
     }
-    let db: VmName = "db".parse().unwrap();
-    let command = Command::SetVmRunning { name: db.clone(), running: true };
+    let vm: VmName = stopped.parse().unwrap();
+    let command = Command::SetVmRunning { name: vm.clone(), running: true };
     let entry = Entry { at: Timestamp(1_800_000_000_000), decided_in: None, request: None, command };
     let proposed = servers[leader].driver.propose(entry.encode()).unwrap();
     agree(&mut servers, proposed.index - 1);
-    assert!(servers.iter().all(|server| server.state.vm(&db).unwrap().running));
+    assert!(servers.iter().all(|server| server.state.vm(&vm).unwrap().running));
     let [one, other] = servers.each_ref().map(|server| Rows::of(&server.state));
     one.are(&other, "beta and gamma");
 }

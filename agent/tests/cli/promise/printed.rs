@@ -14,30 +14,70 @@ use protox::prost_reflect::{DynamicMessage, Kind, MapKey, MessageDescriptor, Val
 use serde_json::Value;
 use tokio::net::UnixListener;
 
-use super::super::{run, write};
+use super::super::{blixard, run, told, write};
 use super::protocols::protocols;
-use super::{Offer, keep};
+use super::{Offer, fail, keep};
 
 /// The words for each kind of event are in here, and nowhere else.
 const HAPPENING: &str = include_str!("../../../core/src/state/events/happening.rs");
 
+/// Commands that print JSON, with their arguments. `vm stop` stands for all that print only a message.
+const JSON: &[(&str, &[&str])] = &[
+    ("apply", &["MANIFEST"]),
+    ("cluster transfer-leader", &[]),
+    ("doctor", &[]),
+    ("events", &[]),
+    ("explain", &["web"]),
+    ("manifest ls", &[]),
+    ("manifest rollback", &[]),
+    ("node ls", &[]),
+    ("node show", &["NAME"]),
+    ("plan", &["MANIFEST"]),
+    ("status", &[]),
+    ("task ls", &[]),
+    ("task run", &["--memory", "32M", "--", "true"]),
+    ("token create", &[]),
+    ("token ls", &[]),
+    ("user ls", &[]),
+    ("vm ls", &[]),
+    ("vm show", &["NAME"]),
+    ("vm stop", &["web"]),
+    ("vm volumes", &[]),
+];
+/// The commands in `json.txt`: the tidy test checks that docs/formats.md has a row for each of their fields.
+const BY_FIELD: [&str; 4] = ["events", "status", "task ls", "vm show"];
+/// Commands that print JSON only if the agent's reply has content.
+const JSON_OF_ONE: &[(&str, &[&str])] = &[("cluster authority", &[]), ("top", &[])];
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_program_that_reads_what_a_release_printed_still_can() {
     let dir = tempfile::tempdir().unwrap();
-    let mut fields = Offer::new();
-    for (socket, vm) in stand_ins(dir.path()).iter().zip(["<name>", ""]) {
-        for (verb, arguments) in
-            [("status", &["status"] as &[_]), ("events", &["events"]), ("vm show", &["vm", "show", vm])]
-        {
-            let (_, out, err) = run(&[arguments, &["--json", "--socket", socket]].concat());
-            assert_eq!(err, "");
-            add(verb, &serde_json::from_str(&out).unwrap(), &mut fields);
+    let (mut fields, mut failed) = (Offer::new(), Vec::new());
+    let manifest = write(dir.path(), "manifest.json", r#"{ "version": 1, "vms": {} }"#);
+    for (socket, name) in stand_ins(dir.path()).iter().zip(["<name>", ""]) {
+        for (verb, arguments) in JSON.iter().chain(JSON_OF_ONE.iter().filter(|_| !name.is_empty())) {
+            let filled = arguments.iter().map(|argument| match *argument {
+                "NAME" => name,
+                "MANIFEST" => &manifest,
+                argument => argument,
+            });
+            let mut command = blixard();
+            command.args(verb.split(' ')).args(["--json", "--socket", socket]).args(filled).current_dir(&dir);
+            let (_, out, err) = told(&command.output().unwrap());
+            match out.lines().next() {
+                Some(first) => add(verb, &serde_json::from_str(first).unwrap(), &mut fields),
+                None => failed.push(format!("`{verb}` prints nothing for {name:?}: {err}")),
+            }
         }
     }
+    fail("json.txt", &failed);
     let texts = HAPPENING.lines().filter_map(|line| line.split_once("=> \"")?.1.strip_suffix("\","));
     let kinds = texts.filter(|text| !text.contains(' ')).map(|kind| format!("events.kind.{kind}"));
     fields.extend(kinds.map(|kind| (kind, vec!["word".to_owned()])));
-    keep("json.txt", &fields);
+    let (by_field, others) =
+        fields.into_iter().partition(|(name, _)| BY_FIELD.contains(&name.split('.').next().unwrap()));
+    keep("json.txt", &by_field);
+    keep("json-others.txt", &others);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -49,6 +89,12 @@ async fn an_exit_status_of_a_release_still_means_the_same() {
     let ends = [
         ("blixard agent, its configuration is wrong", end(&["agent", "--config", &wrong])),
         ("blixard agent, its disk is full or broken", blixard::agent::EXIT_DISK.into()),
+        ("blixard check-manifest, the file is wrong", end(&["check-manifest", &wrong])),
+        ("blixard check-config, the file is wrong", end(&["check-config", &wrong])),
+        ("blixard doctor, no agent answers", end(&["doctor", "--socket", "/nowhere"])),
+        ("blixard vm show, the VM is unknown", end(&["vm", "show", "nobody", "--socket", &well])),
+        ("blixard vm stop, it is accepted", end(&["vm", "stop", "web", "--socket", &well])),
+        ("blixard vm stop, the command line is wrong", end(&["vm", "stop", "--wrong"])),
         ("blixard status, all is well", end(&["status", "--socket", &well])),
         ("blixard status, no agent answers", end(&["status", "--socket", "/nowhere"])),
         ("blixard status, something isn't well", end(&["status", "--socket", &troubled])),
@@ -119,21 +165,27 @@ async fn answer(listener: UnixListener, is_full: bool) {
 fn sample(of: &MessageDescriptor, is_full: bool) -> DynamicMessage {
     let mut message = DynamicMessage::new(of.clone());
     for field in of.fields() {
-        let text = || "<name>".to_owned();
         let value = match field.kind() {
-            Kind::Message(_) if field.is_map() => {
-                Field::Map(HashMap::from([(MapKey::String(text()), Field::String(text()))]))
+            Kind::Message(entry) if field.is_map() => {
+                let value = sample_of(entry.map_entry_value_field().kind(), is_full);
+                Field::Map(HashMap::from([(MapKey::String("<name>".to_owned()), value)]))
             }
-            Kind::Message(inner) => Field::Message(sample(&inner, is_full)),
-            Kind::String => Field::String(text()),
-            Kind::Bool => Field::Bool(true),
-            Kind::Uint32 => Field::U32(1),
-            Kind::Uint64 => Field::U64(1),
-            kind => kind.default_value(),
+            kind => sample_of(kind, is_full),
         };
         if is_full || matches!(value, Field::Message(_)) {
             message.set_field(&field, if field.is_list() { Field::List(vec![value]) } else { value });
         }
     }
     message
+}
+
+fn sample_of(kind: Kind, is_full: bool) -> Field {
+    match kind {
+        Kind::Message(inner) => Field::Message(sample(&inner, is_full)),
+        Kind::String => Field::String("<name>".to_owned()),
+        Kind::Bool => Field::Bool(true),
+        Kind::Uint32 => Field::U32(1),
+        Kind::Uint64 => Field::U64(1),
+        kind => kind.default_value(),
+    }
 }

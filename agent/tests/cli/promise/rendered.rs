@@ -1,0 +1,55 @@
+//! The output of a released NixOS module: later agents accept it, and the same declaration keeps its manifest.
+
+use std::path::{Path, PathBuf};
+
+use blixard::cli::Cli;
+use blixard::config::Config;
+use blixard_core::format;
+use blixard_core::manifest::Manifest;
+use blixard_core::types::Level;
+use clap::Parser as _;
+
+/// The hosts of `tests/released/nodes.nix`, with the hash and level that the released agent gave their manifests.
+const HOSTS: [(&str, &str, Level); 3] =
+    [("alpha", "dc2604978f00", Level(5)), ("beta", "d5754584b597", Level(1)), ("gamma", "9185aab9b281", Level(1))];
+
+fn released(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/6/module").join(path)
+}
+
+fn manifest(path: &Path) -> Manifest {
+    let json = std::fs::read(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    Manifest::parse(&json).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+#[test]
+fn the_files_of_a_released_module_are_accepted_and_keep_their_hash() {
+    for (host, hash, level) in HOSTS {
+        let config = Config::check(&released(&format!("{host}/config.toml"))).unwrap();
+        assert_eq!(config.name().as_str(), host);
+        let manifest = manifest(&released(&format!("{host}/manifest.json")));
+        assert_eq!((manifest.hash().short().as_str(), format::level_of(&manifest)), (hash, level), "{host}");
+    }
+}
+
+/// A manifest with another hash replaces the current one, and one of a later level waits until all hosts are upgraded.
+#[test]
+fn an_unchanged_declaration_keeps_its_manifest() {
+    let rendered = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/rendered/released");
+    for (host, ..) in HOSTS {
+        let file = format!("{host}/manifest.json");
+        let (today, then) = (manifest(&rendered.join(&file)), manifest(&released(&file)));
+        assert_eq!(today, then, "{host}: the module must leave a new option out of the manifest while it is unset");
+    }
+}
+
+/// These include hidden commands: a unit can be older than the agent that `services.blixard.package` names.
+#[test]
+fn the_command_lines_of_a_released_module_are_accepted() {
+    let lines = std::fs::read_to_string(released("commands.jsonl")).unwrap();
+    assert!(!lines.is_empty());
+    for line in lines.lines() {
+        let arguments: Vec<String> = serde_json::from_str(line).unwrap();
+        Cli::try_parse_from(arguments).unwrap_or_else(|error| panic!("{line}: {error}"));
+    }
+}
