@@ -1,13 +1,13 @@
 """A VM that microvm.nix' own host module runs is shown, then taken over with its volumes, and goes on from its data."""
 
 page = "http://192.168.1.140"
-before = "/var/lib/microvms/disks"
+before = "/var/lib/microvms/Old_disks"
 
 # As microvm.nix has them, in one unit instead of four.
 host_module = r"""[Service]
 WorkingDirectory=/var/lib/microvms/%i
 ExecStartPre=+/var/lib/microvms/%i/current/bin/tap-up
-ExecStartPre=+/bin/ip link set vm-%i-0 master br0
+ExecStartPre=+/bin/ip link set vm-disks-0 master br0
 ExecStart=/var/lib/microvms/%i/current/bin/microvm-run
 ExecStop=/var/lib/microvms/%i/current/bin/microvm-shutdown
 ExecStopPost=+/var/lib/microvms/%i/current/bin/tap-down
@@ -27,21 +27,24 @@ with subtest("a VM runs on a host, and the cluster doesn't know it"):
     beta.succeed(
         f"mkdir -p {before}/toplevel/etc && ln -s {runner} {before}/current && chown blixard-vm {before}",
         f"echo 0123456789abcdef0123456789abcdef > {before}/toplevel/etc/machine-id",
+        f"echo mx1 > {before}/toplevel/etc/hostname",
         f"cat > /run/systemd/system/microvm@.service <<'END'\n{host_module}END",
-        "systemctl daemon-reload && systemctl start microvm@disks",
+        "systemctl daemon-reload && systemctl start microvm@Old_disks",
     )
     wait_for("the guest to count", lambda: asked("number"), lambda number: number > 0)
 
 with subtest("it is shown what will be done, and nothing is done"):
     assert "has no VM of microvm.nix" in beta.execute("blixard vm adopt web 2>&1")[1]
-    said = beta.succeed("blixard vm adopt disks")
-    assert "stop microvm@disks.service" in said and "copy disk1.img, 8 MiB" in said, said
+    assert "--name old-disks" in beta.fail("blixard vm adopt Old_disks --yes 2>&1")
+    said = beta.succeed("blixard vm adopt Old_disks --name disks")
+    assert 'hostName = "mx1";' in said and "host =" not in said, said
+    assert "stop microvm@Old_disks.service" in said and "copy disk1.img, 8 MiB" in said, said
     assert 'microvm.machineId = "01234567-89ab-cdef-0123-456789abcdef";' in said, said
-    beta.succeed("systemctl is-active microvm@disks")
+    beta.succeed("systemctl is-active microvm@Old_disks")
 
 with subtest("the VM goes on in the cluster, and its directory stays as it was"):
-    beta.succeed("blixard vm adopt disks --yes", timeout=MAX_WAIT)
-    assert beta.execute("systemctl is-active microvm@disks")[0] != 0
+    beta.succeed("blixard vm adopt Old_disks --name disks --yes", timeout=MAX_WAIT)
+    assert beta.execute("systemctl is-active microvm@Old_disks")[0] != 0
     last = int(beta.succeed(f"head -n 1 {before}/disk0.img"))
     size = "--vcpus 1 --memory 96M --memory-overhead 256M --disk 16M --no-kvm"
     alpha.succeed(f"blixard vm create disks --runner {runner} {size}")

@@ -1,12 +1,11 @@
 //! A VM of microvm.nix' host module → one of this cluster, on the same host.
 
 use std::fmt::Write as _;
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use blixard_core::types::{InstanceId, VmName};
+use blixard_core::types::{InstanceId, MAX_VM_NAME, VmName};
 use clap::Args;
 
 use super::gather::{GatherError, gather};
@@ -16,11 +15,20 @@ use crate::cli::Changing;
 use crate::cli::ask::{AskError, Asked};
 use crate::config::Config;
 use crate::volumes::{VolumeDir, VolumesError};
+use declaration::declaration;
+use source::{Source, SourceName};
+
+mod declaration;
+mod runner;
+mod source;
 
 #[derive(Args, Debug)]
 pub struct AdoptArgs {
-    /// Name of the VM below `microvm.vms`
-    vm: VmName,
+    /// Name of the VM in `microvm.vms`, or as given to the `microvm` command
+    vm: SourceName,
+    /// Name of the VM in the cluster, if it differs
+    #[arg(long, value_name = "NAME")]
+    name: Option<VmName>,
     /// Do it. Without this it is only shown.
     #[arg(long)]
     yes: bool,
@@ -41,6 +49,18 @@ pub enum AdoptError {
     NoVm(PathBuf),
     #[error("cannot read {path}: is this root?")]
     Read { path: PathBuf, source: io::Error },
+    #[error(
+        "cannot adopt {name}: a VM name in the cluster has at most {MAX_VM_NAME} lowercase letters, digits and inner hyphens\n\
+         hint: rename it with `blixard vm adopt {name} --name {suggestion}`"
+    )]
+    Name { name: String, suggestion: String },
+    #[error("cannot open the image that {link:?} points to")]
+    MissingImage { link: PathBuf, source: io::Error },
+    #[error(
+        "cannot adopt the image {0:?}: the symbolic link and its target have different owners\n\
+         hint: if the target is the VM's image, give the link to root with `chown -h root`"
+    )]
+    ForeignLink(PathBuf),
     #[error("cannot run systemctl")]
     Systemctl(#[source] io::Error),
     #[error("{unit} doesn't {verb}: see `journalctl -u {unit}`")]
@@ -57,126 +77,74 @@ pub enum AdoptError {
 }
 
 pub async fn adopt(args: &AdoptArgs) -> Asked {
-    let AdoptArgs { vm, yes, from, config, changing } = args;
+    let AdoptArgs { vm: old, name, yes, from, config, changing } = args;
     let config = Config::load(config).map_err(AskError::Config)?;
+    let source = Source::read(from, old).map_err(AskError::Adopt)?;
+    let vm = name.clone().map_or_else(|| old.in_cluster(), Ok).map_err(AskError::Adopt)?;
     let instance = InstanceId { vm: vm.clone(), replica: 0 };
-    let own = config.name().to_string();
-    check(changing, &instance, &own).await?;
-    let known = Known::find(from.join(vm.as_str()), vm).map_err(AskError::Adopt)?;
-    let volumes = VolumeDir::of(&config.node.data_dir);
+    check(changing, &instance, config.name().as_str()).await?;
+    let declaration = declaration(&source, &vm, config.name());
     if !yes {
-        return changing.answer.say(&known.plan(&own, &volumes.path(&instance.to_string())));
+        let to = VolumeDir::of(&config.node.data_dir).path(&instance.to_string());
+        return changing.answer.say(&plan(&source, name.as_ref(), &to, &declaration));
     }
-    known.turn("stop").map_err(AskError::Adopt)?;
-    let adopted = known.hand_over(&volumes, &config, &instance, changing).await;
-    if adopted.is_err() && known.runs {
-        changing.answer.tell(&format!("{} is started again\n", known.unit))?;
-        known.turn("start").map_err(AskError::Adopt)?;
+    let unit = source.unit();
+    let was_active = systemctl("is-active", &unit).map_err(AskError::Adopt)?;
+    change_unit("stop", &unit).map_err(AskError::Adopt)?;
+    let adopted = copy_images(args, &config, &instance).await;
+    if adopted.is_err() && was_active {
+        changing.answer.tell(&format!("{unit} is started again\n"))?;
+        change_unit("start", &unit).map_err(AskError::Adopt)?;
     }
-    adopted?;
-    let declaration = known.declaration(&own);
-    changing.answer.say(&format!(
-        "{vm} has stopped, and its volumes are copied. Declare it now, and switch this host:\n\n{declaration}"
-    ))
+    let copied = match adopted?.as_slice() {
+        [] => "it has no images to copy".to_owned(),
+        images => format!("its volumes are copied ({})", images.join(", ").escape_debug()),
+    };
+    let (old, declaration) = (old.as_str(), declaration.trim_end());
+    changing
+        .answer
+        .say(&format!("{old} has stopped, and {copied}. Declare it now, and switch this host:\n\n{declaration}"))
 }
 
-/// A VM as microvm.nix has it on this host.
-struct Known {
-    vm: VmName,
-    directory: PathBuf,
-    unit: String,
-    runs: bool,
-    /// The images that it has there, with their sizes.
-    images: Vec<(String, u64)>,
-    /// The machine id that is in its system.
-    machine_id: Option<String>,
+/// Copies the images of the stopped VM, and waits until the cluster knows them. Returns their names.
+async fn copy_images(args: &AdoptArgs, config: &Config, instance: &InstanceId) -> Result<Vec<String>, AskError> {
+    // The directory could change for as long as the VM ran.
+    let source = Source::read(&args.from, &args.vm).map_err(AskError::Adopt)?;
+    if source.images.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (volumes, changing) = (VolumeDir::of(&config.node.data_dir), &args.changing);
+    let gathered = gather(&volumes, config, instance, &source.directory, source.images.keys());
+    let gathered = gathered.map_err(|error| AskError::Adopt(AdoptError::Gather(error)))?;
+    // It may have been declared meanwhile.
+    check(changing, instance, config.name().as_str()).await?;
+    let replaced = volumes.replace(&instance.to_string(), &gathered);
+    replaced.map_err(|error| AskError::Adopt(AdoptError::Volumes(error)))?;
+    let is_told = is_told(changing, instance, config.name()).await?;
+    is_told.then(|| source.images.into_keys().collect()).ok_or(AskError::Adopt(AdoptError::Untold))
 }
 
-impl Known {
-    fn find(directory: PathBuf, vm: &VmName) -> Result<Self, AdoptError> {
-        if !directory.join("current").exists() {
-            return Err(AdoptError::NoVm(directory));
-        }
-        let read = || -> io::Result<Vec<(String, u64)>> {
-            let mut images = Vec::new();
-            for entry in fs::read_dir(&directory)? {
-                let (entry, file) = {
-                    let entry = entry?;
-                    (entry.file_name(), entry.metadata()?)
-                };
-                if let Some(name) =
-                    entry.to_str().filter(|name| file.is_file() && VolumeDir::is_volume(name, file.len()))
-                {
-                    images.push((name.to_owned(), file.len()));
-                }
-            }
-            images.sort();
-            Ok(images)
-        };
-        let images = read().map_err(|source| AdoptError::Read { path: directory.clone(), source })?;
-        let machine_id = fs::read_to_string(directory.join("toplevel/etc/machine-id")).ok();
-        let unit = format!("microvm@{vm}.service");
-        let runs = systemctl("is-active", &unit)?;
-        Ok(Self { vm: vm.clone(), directory, unit, runs, images, machine_id })
+fn plan(source: &Source, name: Option<&VmName>, to: &Path, declaration: &str) -> String {
+    let (old, unit) = (source.name.as_str(), source.unit());
+    let renamed = name.map_or_else(String::new, |name| format!(" --name {name}"));
+    let mut text = format!("`blixard vm adopt {old}{renamed} --yes` does this:\n  stop {unit}\n");
+    for (name, image) in &source.images {
+        let (mib, from) = (image.bytes.div_ceil(1 << 20), image.path.to_string_lossy());
+        let _ = writeln!(
+            text,
+            "  copy {}, {mib} MiB, from {} to {}",
+            name.escape_debug(),
+            from.escape_debug(),
+            to.display()
+        );
     }
+    let _ = write!(text, "\nThen declare the VM, and switch this host:\n\n{declaration}");
+    let directory = source.directory.display();
+    text + &format!("\n{directory} stays as it is: `systemctl start {unit}` goes back, until the switch.")
+}
 
-    fn turn(&self, verb: &'static str) -> Result<(), AdoptError> {
-        let done = systemctl(verb, &self.unit)?;
-        done.then_some(()).ok_or_else(|| AdoptError::Unit { unit: self.unit.clone(), verb })
-    }
-
-    /// Copies the images, and waits until the cluster knows them. The VM doesn't run.
-    async fn hand_over(
-        &self,
-        volumes: &VolumeDir,
-        config: &Config,
-        instance: &InstanceId,
-        changing: &Changing,
-    ) -> Result<(), AskError> {
-        if self.images.is_empty() {
-            return Ok(());
-        }
-        let images = self.images.iter().map(|(name, _)| name);
-        let gathered = gather(volumes, config, instance, &self.directory, images);
-        let gathered = gathered.map_err(|error| AskError::Adopt(AdoptError::Gather(error)))?;
-        // It may have been declared meanwhile.
-        check(changing, instance, config.name().as_str()).await?;
-        let replaced = volumes.replace(&instance.to_string(), &gathered);
-        replaced.map_err(|error| AskError::Adopt(AdoptError::Volumes(error)))?;
-        let is_told = is_told(changing, instance, config.name()).await?;
-        is_told.then_some(()).ok_or(AskError::Adopt(AdoptError::Untold))
-    }
-
-    fn plan(&self, own: &str, to: &Path) -> String {
-        let Self { vm, directory, unit, images, .. } = self;
-        let mut text = format!("`blixard vm adopt {vm} --yes` does this:\n  stop {unit}\n");
-        for (name, bytes) in images {
-            let _ = writeln!(
-                text,
-                "  copy {name}, {} MiB, from {} to {}",
-                bytes.div_ceil(1 << 20),
-                directory.display(),
-                to.display()
-            );
-        }
-        let _ = write!(text, "\nThen declare the VM, and switch this host:\n\n{}", self.declaration(own));
-        text + &format!(
-            "\n{} stays as it is: `systemctl start {unit}` goes back, until the switch.",
-            directory.display()
-        )
-    }
-
-    /// The declaration with which the VM stays the machine that it is.
-    fn declaration(&self, own: &str) -> String {
-        let vm = &self.vm;
-        let machine_id = self.machine_id.as_deref().map(str::trim).filter(|id| id.len() == 32 && id.is_ascii());
-        let uuid = machine_id.map(|id| [&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]].join("-"));
-        let id = uuid.map_or(String::new(), |id| format!("      microvm.machineId = \"{id}\";\n"));
-        format!(
-            "  services.blixard.vms.{vm} = {{\n    host = \"{own}\"; # without this line it may run on any host\n    \
-             hostName = \"{vm}\";\n    config = {{\n{id}      # what microvm.vms.{vm}.config has now\n    }};\n  }};\n"
-        )
-    }
+fn change_unit(verb: &'static str, unit: &str) -> Result<(), AdoptError> {
+    systemctl(verb, unit)?.then_some(()).ok_or_else(|| AdoptError::Unit { unit: unit.to_owned(), verb })
 }
 
 /// Whether systemctl does this, or says yes.
@@ -187,3 +155,6 @@ fn systemctl(verb: &str, unit: &str) -> Result<bool, AdoptError> {
         .map(|done| done.success())
         .map_err(AdoptError::Systemctl)
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,157 @@
+//! A VM's directory under microvm.nix's host module: the images to copy, and the paths that stay on this host.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use blixard_core::types::{MAX_VM_NAME, VmName};
+
+use super::AdoptError;
+use super::runner::Runner;
+use crate::volumes::VolumeDir;
+
+/// A VM's name under microvm.nix, where it names a directory and the instance of a systemd unit.
+#[derive(Clone, Debug)]
+pub struct SourceName(String);
+
+impl FromStr for SourceName {
+    type Err = &'static str;
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte);
+        let is_valid = (1..=200).contains(&text.len()) && text.bytes().all(is_allowed) && !text.starts_with('.');
+        let rule = "expected 1 to 200 letters, digits, `-`, `_`, `.` or `:`, and no leading dot";
+        is_valid.then(|| Self(text.to_owned())).ok_or(rule)
+    }
+}
+
+impl SourceName {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns the same name for the cluster, or an error that suggests a valid one.
+    pub fn in_cluster(&self) -> Result<VmName, AdoptError> {
+        self.0.parse().map_err(|_| {
+            let label = self.0.to_ascii_lowercase().replace(['_', '.', ':'], "-");
+            let label = label.trim_start_matches('-');
+            let suggestion = label[..label.len().min(MAX_VM_NAME)].trim_end_matches('-');
+            let suggestion = if suggestion.is_empty() { "NAME" } else { suggestion };
+            AdoptError::Name { name: self.0.clone(), suggestion: suggestion.to_owned() }
+        })
+    }
+}
+
+/// A file that becomes a volume.
+#[derive(Debug)]
+pub struct Image {
+    /// The file itself, if its name in the VM's directory is a symbolic link.
+    pub path: PathBuf,
+    pub bytes: u64,
+}
+
+/// A path in the guest's configuration that must change, because the VM gets another working directory.
+#[derive(Debug)]
+pub struct PathChange {
+    pub option: &'static str,
+    pub from: String,
+    pub to: String,
+}
+
+#[derive(Debug)]
+pub struct Source {
+    pub name: SourceName,
+    pub directory: PathBuf,
+    /// Whether `microvm.vms.NAME.flake` or the `microvm` command installed the VM.
+    pub is_from_flake: bool,
+    pub runner: Runner,
+    /// By file name.
+    pub images: BTreeMap<String, Image>,
+    /// The paths and devices that pin the VM to this host.
+    pub pins: Vec<String>,
+    pub path_changes: Vec<PathChange>,
+}
+
+impl Source {
+    pub fn read(state_dir: &Path, name: &SourceName) -> Result<Self, AdoptError> {
+        let directory = state_dir.join(name.as_str());
+        let directory =
+            std::path::absolute(&directory).map_err(|source| AdoptError::Read { path: directory, source })?;
+        if !directory.join("current").exists() {
+            return Err(AdoptError::NoVm(directory));
+        }
+        let runner = Runner::read(&directory);
+        let (declared_images, shares) = (runner.images.clone(), runner.shares.clone());
+        let mut source = Self {
+            name: name.clone(),
+            is_from_flake: directory.join("flake").exists(),
+            images: images(&directory, &runner)?,
+            pins: runner.devices.clone(),
+            path_changes: Vec::new(),
+            directory,
+            runner,
+        };
+        for image in declared_images {
+            source.add_volume(image);
+        }
+        for share in shares {
+            source.pin("source", share);
+        }
+        Ok(source)
+    }
+
+    pub fn unit(&self) -> String {
+        format!("microvm@{}.service", self.name.as_str())
+    }
+
+    fn add_volume(&mut self, declared: String) {
+        let path = self.directory.join(&declared);
+        let name = path.file_name().and_then(|name| name.to_str()).filter(|_| path.parent() == Some(&self.directory));
+        // An image that does not exist yet is created at the first start, as before.
+        match name.filter(|name| self.images.contains_key(*name) || !path.exists()) {
+            Some(name) if name == declared => {}
+            Some(name) => self.path_changes.push(PathChange { option: "image", from: declared, to: name.to_owned() }),
+            None => self.pin("image", declared),
+        }
+    }
+
+    /// Notes that the VM keeps using a path of this host, which it must then name absolutely.
+    fn pin(&mut self, option: &'static str, declared: String) {
+        let path = self.directory.join(&declared);
+        // A link such as `data.img` to a block device is replaced by the device's own name.
+        let target = fs::read_link(&path).ok().filter(|_| Path::new(&declared).is_relative());
+        let path = target.map_or(path, |target| self.directory.join(target)).display().to_string();
+        if path != declared {
+            self.path_changes.push(PathChange { option, from: declared, to: path.clone() });
+        }
+        self.pins.push(path);
+    }
+}
+
+/// Returns the files in a VM's directory that are images, including those that symbolic links point to.
+fn images(directory: &Path, runner: &Runner) -> Result<BTreeMap<String, Image>, AdoptError> {
+    let unreadable = |path: &Path, source| AdoptError::Read { path: path.to_owned(), source };
+    let mut images = BTreeMap::new();
+    for entry in fs::read_dir(directory).map_err(|source| unreadable(directory, source))? {
+        let entry = entry.map_err(|source| unreadable(directory, source))?;
+        let (link, Ok(name)) = (entry.path(), entry.file_name().into_string()) else { continue };
+        let is_expected = runner.images.contains(&name) || VolumeDir::is_volume(&name, 1);
+        let file = match fs::metadata(&link) {
+            Ok(file) => file,
+            // The disk with the image may not be mounted. Without the image, the guest would start with an empty volume.
+            Err(source) if is_expected => return Err(AdoptError::MissingImage { link, source }),
+            Err(_) => continue,
+        };
+        if file.is_file() && VolumeDir::is_volume(&name, file.len()) {
+            // The hypervisor's user can write to this directory, and must not get another user's file as a volume.
+            let owner = entry.metadata().map_err(|source| unreadable(&link, source))?.uid();
+            if owner != 0 && owner != file.uid() {
+                return Err(AdoptError::ForeignLink(link));
+            }
+            let path = link.canonicalize().map_err(|source| unreadable(&link, source))?;
+            images.insert(name, Image { path, bytes: file.len() });
+        }
+    }
+    Ok(images)
+}

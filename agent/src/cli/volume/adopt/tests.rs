@@ -1,0 +1,191 @@
+use std::fs;
+use std::os::unix::fs::{lchown, symlink};
+use std::path::PathBuf;
+
+use super::AdoptError;
+use super::declaration::declaration;
+use super::runner::{MachineId, Runner};
+use super::source::{Source, SourceName};
+
+const ID: &str = "5e1f0c2ab7d94e6f8a3b1c0d9e8f7a6b";
+const ID_OPTION: &str = r#"microvm.machineId = "5e1f0c2a-b7d9-4e6f-8a3b-1c0d9e8f7a6b";"#;
+
+/// The directory of the VM `mail`, whose runner is that of the guest `mx1`.
+struct Installed(tempfile::TempDir);
+
+impl Installed {
+    fn with(arguments: &str) -> Self {
+        let vm = Self(tempfile::tempdir().unwrap());
+        let runner = vm.0.path().join("0000-microvm-cloud-hypervisor-mx1");
+        fs::create_dir(&runner).unwrap();
+        fs::create_dir(vm.path("")).unwrap();
+        symlink(runner, vm.path("current")).unwrap();
+        vm.write("current/share/microvm/hypervisor", "cloud-hypervisor\n");
+        vm.run(arguments);
+        vm
+    }
+
+    fn run(&self, arguments: &str) {
+        let script = format!("#!/bin/sh\n# the guest's\nexec -a \"microvm@mx1\" vmm {arguments} ${{runtime_args:-}}\n");
+        self.write("current/bin/microvm-run", &script);
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join("mail").join(name)
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
+        fs::write(self.path(name), text).unwrap();
+    }
+
+    fn read(&self) -> Result<Source, AdoptError> {
+        Source::read(self.0.path(), &"mail".parse().unwrap())
+    }
+
+    fn declaration(&self) -> String {
+        declaration(&self.read().unwrap(), &"mail".parse().unwrap(), &"alpha".parse().unwrap())
+    }
+}
+
+#[test]
+fn volumes_and_9p_shares_are_read_from_the_command_line_of_each_hypervisor() {
+    let vm = Installed::with("");
+    let drives = r#"{ "drives": [{ "path_on_host": "/nix/store/a" }, { "path_on_host": "a b.img" }, { "path_on_host": "/dev/a" }] }"#;
+    vm.write("firecracker.json", drives);
+    let firecracker = format!("--config-file {} --api-sock mx1.sock", vm.path("firecracker.json").display());
+    for (arguments, shares) in [
+        (
+            "-drive 'id=store,file=/nix/store/a,if=none' -drive 'id=vdb,file=a b.img,if=none' -drive 'file=/dev/a' \
+             -fsdev 'local,id=fs0,path=/nix/store,readonly=true' -fsdev 'local,id=fs1,path=/srv,readonly=false'",
+            &["/srv"] as &[_],
+        ),
+        (
+            "--disk 'path=/nix/store/a,readonly=on' 'direct=off,path=a b.img' 'direct=off,path=/dev/a' --net 'tap=a'",
+            &[],
+        ),
+        (
+            "-r /nix/store/a --block 'a b.img,ro=false' --block '/dev/a,ro=false' --shared-dir '/srv:m:type=p9'",
+            &["/srv"],
+        ),
+        ("-d /nix/store/a,ro -d 'a b.img' --9p /srv,m -d /dev/a", &["/srv"]),
+        ("--blk 'path=a b.img,readOnly=false' --blk 'path=/dev/a,readOnly=false'", &[]),
+        (&firecracker, &[]),
+    ] {
+        vm.run(arguments);
+        let runner = Runner::read(&vm.path(""));
+        assert_eq!(runner.images, ["a b.img", "/dev/a"], "{arguments}");
+        assert_eq!(runner.shares, shares, "{arguments}");
+    }
+}
+
+#[test]
+fn the_identity_is_read_from_the_guests_system_wherever_it_is() {
+    for system in ["toplevel", "current/share/microvm/system", "booted-system"] {
+        let vm = Installed::with("");
+        vm.run(&format!("--cmdline 'quiet init={}/init'", vm.path("booted-system").display()));
+        vm.write(&format!("{system}/etc/hostname"), "mx2\n");
+        let text = vm.declaration();
+        assert!(!text.contains("machineId =") && text.contains("Set microvm.machineId"), "{text}");
+        vm.write(&format!("{system}/etc/machine-id"), &format!("{ID}\n"));
+        let text = vm.declaration();
+        assert!(text.contains("    hostName = \"mx2\";") && text.contains(ID_OPTION), "{system}: {text}");
+    }
+}
+
+#[test]
+fn a_flake_vm_whose_system_is_not_on_the_host_keeps_its_identity() {
+    let vm = Installed::with("");
+    vm.write("flake", "git+file:///etc/nixos");
+    // As microvm.nix evaluates it for `mx1`.
+    let default = MachineId::Assumed("19d64c3b524a7a9d0d196ed5df17c60c".to_owned());
+    assert_eq!(vm.read().unwrap().runner.machine_id, Some(default));
+    assert!(vm.declaration().contains("Compare microvm.machineId"));
+
+    vm.run("-smbios 'type=1,uuid=5e1f0c2a-b7d9-4e6f-8a3b-1c0d9e8f7a6b'");
+    let text = vm.declaration();
+    for line in ["    hostName = \"mx1\";", ID_OPTION, "nixosConfigurations.mail", "microvm.autostart"] {
+        assert!(text.contains(line), "{line}: {text}");
+    }
+}
+
+#[test]
+fn an_invalid_identity_is_not_printed_as_nix() {
+    let vm = Installed::with("");
+    vm.write("toplevel/etc/hostname", "a\"; ${b}\x1b\n");
+    vm.write("toplevel/etc/machine-id", &"é".repeat(16));
+    let text = vm.declaration();
+    assert!(!text.contains("hostName =") && !text.contains("machineId =") && !text.contains('\x1b'), "{text}");
+    assert!(text.contains("Set hostName"), "{text}");
+}
+
+#[test]
+fn only_resources_of_the_host_pin_a_vm() {
+    let free = || {
+        let vm = Installed::with("-drive file=data.img -drive file=not-created.img -fsdev local,path=/nix/store");
+        vm.write("data.img", "data");
+        vm.write("current/share/microvm/virtiofs/store/source", "/nix/store\n");
+        vm.write("current/share/microvm/macvtap-interfaces", "vm-a 02:00:00:00:00:01 eno1 bridge\n");
+        vm.write("current/share/microvm/tap-interfaces", "vm-b\n");
+        vm
+    };
+    let text = free().declaration();
+    assert!(!text.contains("host =") && !text.contains("Change") && text.contains("keepInterfaceNames"), "{text}");
+    for (file, used) in
+        [("virtiofs/media/source", "/srv"), ("pci-devices", "0000:01:00.0"), ("usb-devices", "hostbus=1")]
+    {
+        let vm = free();
+        vm.write(&format!("current/share/microvm/{file}"), used);
+        assert!(vm.declaration().contains(&format!("host = \"alpha\"; # uses {used}\n")), "{}", vm.declaration());
+    }
+}
+
+#[test]
+fn paths_that_depend_on_the_old_directory_are_named() {
+    let vm = Installed::with("");
+    let [copied, nested, share] = ["own.img", "disks/a.img", "var"].map(|name| vm.path(name).display().to_string());
+    vm.run(&format!("-d {copied} -d disks/a.img -d device.img -d /dev/zero --9p var,var"));
+    vm.write("own.img", "data");
+    vm.write("disks/a.img", "data");
+    symlink("/dev/null", vm.path("device.img")).unwrap();
+    let source = vm.read().unwrap();
+    assert_eq!(source.images.keys().collect::<Vec<_>>(), ["own.img"]);
+    assert_eq!(source.pins, [&nested, "/dev/null", "/dev/zero", &share]);
+    let changes: Vec<_> = source.path_changes.iter().map(|change| (&*change.from, &*change.to)).collect();
+    assert_eq!(
+        changes,
+        [(&*copied, "own.img"), ("disks/a.img", &nested), ("device.img", "/dev/null"), ("var", &share)]
+    );
+}
+
+#[test]
+fn a_linked_image_is_copied_unless_it_is_missing_or_foreign() {
+    let vm = Installed::with("");
+    let target = vm.0.path().join("large.img");
+    symlink("/nowhere", vm.path("booted")).unwrap();
+    symlink(&target, vm.path("data.img")).unwrap();
+    assert!(matches!(vm.read(), Err(AdoptError::MissingImage { .. })));
+    fs::write(&target, "data").unwrap();
+    assert_eq!(vm.read().unwrap().images["data.img"].bytes, 4);
+
+    // The link belongs to this user, or to nobody if the test runs as root. Its target belongs to root.
+    symlink("/etc/passwd", vm.path("foreign.img")).unwrap();
+    if rustix::process::geteuid().is_root() {
+        lchown(vm.path("foreign.img"), Some(65_534), None).unwrap();
+    }
+    assert!(matches!(vm.read(), Err(AdoptError::ForeignLink(_))));
+}
+
+#[test]
+fn a_name_that_the_cluster_refuses_gets_a_suggestion() {
+    let long = format!("{}_b", "a".repeat(56));
+    for (name, expected) in [("Games_1", "games-1"), ("_my.vm_", "my-vm"), (&long, &long[..56]), ("_", "NAME")] {
+        let error = name.parse::<SourceName>().unwrap().in_cluster().unwrap_err().to_string();
+        assert!(error.contains(&format!("--name {expected}`")), "{error}");
+    }
+    for name in ["", "..", "../web", "web*", "a b"] {
+        assert!(name.parse::<SourceName>().is_err(), "{name}");
+    }
+    let text = declaration(&Installed::with("").read().unwrap(), &"1st".parse().unwrap(), &"alpha".parse().unwrap());
+    assert!(text.contains("services.blixard.vms.\"1st\" ="), "{text}");
+}
