@@ -37,6 +37,9 @@ const MAX_USES: usize = 64;
 
 /// The level from which a request has room for page tables, and for memory that is plugged in later.
 const PAGE_TABLES_SINCE: Level = Level(2);
+/// The level whose sizing rule validation and differences use. `apply` stores their results, so these must not depend on
+/// the newest level of the agent that computes them.
+const STORED_SIZING: Level = Level(6);
 /// How far a unit may exceed the memory that it was placed by. The overhead of a hypervisor is an estimate: the limit is
 /// there for one that leaks, and not for one that takes some MiB more.
 const MEMORY_SLACK_MIB: u64 = 64;
@@ -227,7 +230,7 @@ impl Manifest {
         for (vm, spec) in &self.vms {
             spec.validate(vm)?;
             for (replica, runner) in spec.runners.iter().enumerate() {
-                let sum = total.checked_add(spec.request(Level::NEWEST));
+                let sum = total.checked_add(spec.request(STORED_SIZING));
                 total = sum.ok_or_else(|| invalid(&path(vm, replica), "the resources of all VMs together overflow"))?;
                 if let Some((first, of)) = owners.insert(runner, (vm, replica)) {
                     let first = path(first, of);
@@ -366,7 +369,7 @@ impl VmSpec {
         if self.vcpus != after.vcpus {
             parts.push(format!("vCPUs {} → {}", self.vcpus, after.vcpus));
         }
-        let (memory, memory_after) = (self.request(Level::NEWEST).memory_mib, after.request(Level::NEWEST).memory_mib);
+        let (memory, memory_after) = (self.request(STORED_SIZING).memory_mib, after.request(STORED_SIZING).memory_mib);
         if memory != memory_after {
             parts.push(format!("memory {memory} → {memory_after} MiB"));
         }
