@@ -109,6 +109,7 @@
           inherit (self.packages.${pkgs.stdenv.hostPlatform.system}) docs;
           refusals = pkgs.callPackage ./tests/lib/refusals.nix { microvm = microvm.outPath; };
           examples = pkgs.callPackage ./tests/lib/examples.nix { microvm = microvm.outPath; };
+          released-guests = pkgs.callPackage ./tests/released/guests.nix { microvm = microvm.outPath; };
           format = pkgs.callPackage ./tests/lib/format.nix { };
           one-manifest = self.lib.oneManifest {
             inherit pkgs;
