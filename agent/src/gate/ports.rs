@@ -26,6 +26,10 @@ use super::guard::Guard;
 use super::names::Names;
 use super::tap::Taps;
 
+mod mtu;
+
+use mtu::{Attached, Mtus};
+
 /// `RTMGRP_LINK` of `linux/rtnetlink.h`.
 const LINKS: u32 = 1;
 
@@ -56,8 +60,12 @@ pub fn keep(run_dir: &RunDir, tells_names: bool) -> Result<(), PortsError> {
     let files = watch(run_dir).map_err(PortsError::Hear)?;
     let mut names = if tells_names { Some(Names::new().map_err(PortsError::Names)?) } else { None };
     let (mut known, mut guard, mut announced) = (None, Guard::default(), Announced::default());
+    let mut mtus = Mtus::default();
     loop {
-        let (faults, units) = attach_all(run_dir)?;
+        let (faults, units, attached) = attach_all(run_dir)?;
+        if let Err(error) = mtus.sync(&attached) {
+            eprintln!("blixard gate: large packets may be lost: {}", crate::error_chain(&error));
+        }
         if let Err(error) = guard.follow(&units) {
             eprintln!("blixard gate: VMs here can take each other's addresses: {error}");
         }
@@ -123,25 +131,31 @@ fn wait(links: &OwnedFd, files: &OwnedFd) -> io::Result<()> {
     }
 }
 
-/// Attaches the taps of all running VMs that are ports of nothing. Returns the units of all VMs, too.
-fn attach_all(run_dir: &RunDir) -> Result<(Faults, Vec<VmUnit>), PortsError> {
+/// Attaches the taps of all running VMs that are ports of nothing. Returns the units and attached taps of all VMs, too.
+fn attach_all(run_dir: &RunDir) -> Result<(Faults, Vec<VmUnit>, Attached), PortsError> {
     let path = run_dir.vms();
     let failed = |source| PortsError::List { path: path.display().to_string(), source };
     let entries = match fs::read_dir(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((Faults::new(), Vec::new())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Default::default()),
         entries => entries.map_err(failed)?,
     };
-    let (mut faults, mut units) = (Faults::new(), Vec::new());
+    let (mut faults, mut units, mut attached) = (Faults::new(), Vec::new(), Attached::new());
     for entry in entries {
         let name = entry.map_err(failed)?.file_name();
         let Some(id) = name.to_str().and_then(files::owner::<InstanceId>) else { continue };
         // An instance may have gone meanwhile; one whose file can't be read is the agent's to report.
         let Ok(Some(Installed { unit, bridge, .. })) = files::read(&run_dir.vm(&id)) else { continue };
-        let attached = Taps::of(Path::new(unit.runner.as_str())).and_then(|taps| taps.attach_idle(bridge.as_deref()));
-        if let Err(error) = attached {
+        let result = Taps::of(Path::new(unit.runner.as_str())).and_then(|taps| {
+            let result = taps.attach_idle(bridge.as_deref());
+            for (tap, bridge) in taps.attached(bridge.as_deref()) {
+                attached.entry(bridge.to_owned()).or_default().insert(tap.to_owned());
+            }
+            result
+        });
+        if let Err(error) = result {
             faults.insert(id, crate::error_chain(&error));
         }
         units.push(unit);
     }
-    Ok((faults, units))
+    Ok((faults, units, attached))
 }

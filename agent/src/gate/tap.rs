@@ -1,6 +1,7 @@
 //! The runner's tap interfaces: made and attached to their bridges before it starts, removed when it has ended.
 //!
-//! The runner names the bridges in a script of comments, `bin/blixard-bridges`; all other taps go to the host's own.
+//! The runner names the bridges in a script of comments, `bin/blixard-bridges`; all other taps go to the host's own. A tap
+//! listed with `/none`, which is not a valid link name, stays off every bridge.
 //!
 //! A link of that name that isn't a tap of the instances' user is never touched, nor one that something uses.
 //!
@@ -23,11 +24,17 @@ use super::runner;
 /// Longest name of an interface (`IFNAMSIZ` less its ending zero).
 const MAX_NAME: usize = 15;
 
+/// The largest MTU that the kernel accepts for a tap: 65,535 less the Ethernet header.
+pub const MAX_MTU: u32 = 65_521;
+/// The kernel's directory of links.
+pub const NET: &str = "/sys/class/net";
+
 const TUNSETIFF: Opcode = 0x4004_54ca;
 const TUNSETPERSIST: Opcode = 0x4004_54cb;
 const TUNSETOWNER: Opcode = 0x4004_54cc;
 const SIOCGIFFLAGS: Opcode = 0x8913;
 const SIOCSIFFLAGS: Opcode = 0x8914;
+const SIOCSIFMTU: Opcode = 0x8922;
 const SIOCSIFHWADDR: Opcode = 0x8924;
 const SIOCBRADDIF: Opcode = 0x89a2;
 
@@ -40,6 +47,8 @@ const ARPHRD_ETHER: u16 = 1;
 
 /// The list of bridges in a runner: a tap and its bridge each.
 const BRIDGES: &str = "bin/blixard-bridges";
+/// Stands for the bridge of a tap that the host routes to.
+const NO_BRIDGE: &str = "/none";
 
 /// A runner's taps, as its files in `share/microvm` name them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -106,7 +115,13 @@ impl Taps {
 
     /// The bridge of a tap, on a host where the others go to `own`.
     fn bridge<'a>(&'a self, tap: &str, own: Option<&'a str>) -> Option<&'a str> {
-        self.bridges.get(tap).map(String::as_str).or(own)
+        self.bridges.get(tap).map(String::as_str).or(own).filter(|bridge| *bridge != NO_BRIDGE)
+    }
+
+    /// Returns each tap that is a port of its configured bridge, with that bridge.
+    pub fn attached<'a>(&'a self, own: Option<&'a str>) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let configured = self.names.iter().filter_map(move |name| Some((name.as_str(), self.bridge(name, own)?)));
+        configured.filter(|(name, bridge)| is_port(name, bridge))
     }
 
     pub fn names(&self) -> &[String] {
@@ -136,7 +151,7 @@ impl Taps {
     /// The first that can't be made; what was made before it is left for [`Taps::remove`].
     pub fn make(&self, uid: u32, bridge: Option<&str>) -> Result<(), TapError> {
         self.names.iter().try_for_each(|name| {
-            match link(Path::new("/sys/class/net"), name, uid) {
+            match link(Path::new(NET), name, uid) {
                 Link::Foreign => return Err(TapError::Foreign { name: name.clone(), uid }),
                 Link::InUse => return Err(TapError::InUse { name: name.clone() }),
                 // The kernel lets nobody take it over with another number of queues.
@@ -163,7 +178,7 @@ impl Taps {
     pub fn attach_idle(&self, bridge: Option<&str>) -> Result<(), TapError> {
         // The gate attaches a tap before it brings it up, and a person may have made it the port of something else.
         let is_idle = |name: &&String| {
-            let dir = Path::new("/sys/class/net").join(name);
+            let dir = Path::new(NET).join(name);
             let flags = fs::read_to_string(dir.join("flags")).unwrap_or_default();
             hexadecimal(&flags) & IFF_UP != 0 && !dir.join("master").exists()
         };
@@ -181,14 +196,14 @@ impl Taps {
     /// # Errors
     /// The first that can't be removed.
     pub fn remove(&self, uid: u32) -> Result<(), TapError> {
-        let ours = self.names.iter().filter(|name| link(Path::new("/sys/class/net"), name, uid) == Link::Ours);
+        let ours = self.names.iter().filter(|name| link(Path::new(NET), name, uid) == Link::Ours);
         ours.map(|name| remove(name)).fold(Ok(()), Result::and)
     }
 }
 
 /// Removes a tap that nobody uses, whatever it was made with.
 fn remove(name: &str) -> Result<(), TapError> {
-    let tap = open(name, tun_flags(&Path::new("/sys/class/net").join(name)))?;
+    let tap = open(name, tun_flags(&Path::new(NET).join(name)))?;
     let failed = |source| TapError::Configure { attempt: "remove", name: name.to_owned(), source };
     ioctl_int(&tap, TUNSETPERSIST, 0).map_err(failed)
 }
@@ -246,9 +261,32 @@ fn set_address(socket: &OwnedFd, name: &str) -> io::Result<()> {
     ioctl_ifreq(socket, SIOCSIFHWADDR, &mut request)
 }
 
+/// Returns the MTU of a link, or `None` if the link does not exist.
+pub fn mtu(link: &str) -> Option<u32> {
+    fs::read_to_string(Path::new(NET).join(link).join("mtu")).ok()?.trim().parse().ok()
+}
+
+/// Sets the MTU of a tap, to at most [`MAX_MTU`].
+///
+/// # Errors
+/// [`TapError::Configure`].
+pub fn set_mtu(name: &str, mtu: u32) -> Result<(), TapError> {
+    let mut request = Ifreq::named(name);
+    request.value[..4].copy_from_slice(&mtu.min(MAX_MTU).to_ne_bytes());
+    socket().and_then(|socket| ioctl_ifreq(socket, SIOCSIFMTU, &mut request)).map_err(|source| TapError::Configure {
+        attempt: "set the MTU of",
+        name: name.to_owned(),
+        source,
+    })
+}
+
+fn is_port(name: &str, bridge: &str) -> bool {
+    let port_of = fs::read_link(Path::new(NET).join(name).join("brport/bridge"));
+    port_of.is_ok_and(|path| path.file_name().is_some_and(|current| current == bridge))
+}
+
 fn attach(socket: &OwnedFd, name: &str, bridge: &str) -> Result<(), TapError> {
-    let port_of = fs::read_link(format!("/sys/class/net/{name}/brport/bridge"));
-    if port_of.is_ok_and(|path| path.file_name().is_some_and(|current| current == bridge)) {
+    if is_port(name, bridge) {
         return Ok(());
     }
     let (tap, to) = (name.to_owned(), bridge.to_owned());
@@ -258,6 +296,10 @@ fn attach(socket: &OwnedFd, name: &str, bridge: &str) -> Result<(), TapError> {
         bridge: to,
         source: error.into(),
     })?;
+    // A bridge drops to the MTU of its smallest port, and a new tap has 1500.
+    if let Some(mtu) = mtu(bridge) {
+        set_mtu(name, mtu)?;
+    }
     let index = rustix::net::netdevice::name_to_index(socket, name).map_err(|error| failed(error.into()))?;
     let mut request = Ifreq::named(bridge);
     request.value[..4].copy_from_slice(&index.to_ne_bytes());
@@ -316,6 +358,7 @@ fn ioctl_ifreq(fd: impl AsFd, request: Opcode, argument: &mut Ifreq) -> io::Resu
             TUNSETIFF => ioctl(fd, Updater::<TUNSETIFF, _>::new(argument))?,
             SIOCGIFFLAGS => ioctl(fd, Updater::<SIOCGIFFLAGS, _>::new(argument))?,
             SIOCSIFFLAGS => ioctl(fd, Updater::<SIOCSIFFLAGS, _>::new(argument))?,
+            SIOCSIFMTU => ioctl(fd, Updater::<SIOCSIFMTU, _>::new(argument))?,
             SIOCSIFHWADDR => ioctl(fd, Updater::<SIOCSIFHWADDR, _>::new(argument))?,
             SIOCBRADDIF => ioctl(fd, Updater::<SIOCBRADDIF, _>::new(argument))?,
             _ => return Err(io::ErrorKind::Unsupported.into()),
@@ -364,6 +407,13 @@ mod tests {
         let of = |own| ["vm-web-0", "vm-web-1"].map(|tap| taps.bridge(tap, own));
         assert_eq!(of(Some("br0")), [Some("br0"), Some("br-dmz")]);
         assert_eq!(of(None), [None, Some("br-dmz")]);
+    }
+
+    #[test]
+    fn a_routed_tap_has_no_bridge_on_any_host() {
+        let bridges = [("vm-web".to_owned(), NO_BRIDGE.to_owned())].into();
+        let taps = Taps { bridges, ..Taps::parse("vm-web", "").unwrap() };
+        assert_eq!([Some("br0"), None].map(|own| taps.bridge("vm-web", own)), [None, None]);
     }
 
     #[test]
