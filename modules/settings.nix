@@ -208,7 +208,25 @@ in
             };
           };
           resources = {
-            cpus = amount "Processors" "the VMs share processors";
+            cpus = mkOption {
+              type = types.nullOr types.ints.positive;
+              default = null;
+              description = ''
+                CPUs of this host, before {option}`services.blixard.settings.resources.reserve` is subtracted. With null
+                the agent counts the machine's CPUs. An explicit number is the host's whole capacity in vCPUs, unless
+                {option}`services.blixard.settings.resources.cpu_overcommit` is set as well.
+              '';
+            };
+            cpu_overcommit = mkOption {
+              type = types.nullOr (types.numbers.between 1 100);
+              default = null;
+              example = 1.5;
+              description = ''
+                Number of vCPUs that this host offers for each CPU that is not reserved; 1 disables overcommit. With null
+                the ratio is 4, or 1 if {option}`services.blixard.settings.resources.cpus` is set. A single VM never gets
+                more vCPUs than the host has unreserved CPUs. Takes effect once the cluster is at feature level 7.
+              '';
+            };
             memory_mib = amount "Memory in MiB" "VMs end when the memory runs out";
             disk_mib = amount "Disk space in MiB" "VMs can't write when the disk is full";
             reserve = {

@@ -62,6 +62,11 @@ function loss(shown, { moved, stranded, waiting, ends_quorum }) {
   );
 }
 
+/** @param {NonNullable<Host["worker"]>} worker */
+function cpus({ cpus: { total }, max_vcpus }) {
+  return max_vcpus > 0 && max_vcpus < total ? `${max_vcpus}, overcommitted to ${total} vCPUs` : String(total);
+}
+
 /** @param {Host} shown */
 function aboutHost(shown) {
   const { worker } = shown;
@@ -74,6 +79,7 @@ function aboutHost(shown) {
       Address: shown.address,
       Lease: worker?.no_fence ? `none: ${worker.no_fence}` : shown.lease,
       System: worker && `${worker.system}, ${worker.kvm ? "with" : "without"} KVM`,
+      CPUs: worker && cpus(worker),
       Labels: labels(shown),
     }),
   );

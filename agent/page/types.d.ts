@@ -15,6 +15,7 @@ interface Host {
   lease: string;
   worker: {
     cpus: Amount;
+    max_vcpus: number;
     memory_mib: Amount;
     disk_mib: Amount;
     system: string;

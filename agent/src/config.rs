@@ -9,9 +9,11 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use toml::Spanned;
 
+mod overcommit;
 mod ports;
 mod rules;
 
+use overcommit::Overcommit;
 pub use ports::{Collector, Metrics, Traces, Web};
 use rules::Fault;
 
@@ -87,6 +89,7 @@ pub struct Cluster {
 #[serde(deny_unknown_fields)]
 pub struct ResourceOverrides {
     pub cpus: Option<u32>,
+    cpu_overcommit: Option<Overcommit>,
     pub memory_mib: Option<u64>,
     pub disk_mib: Option<u64>,
     pub hypervisors: Option<Vec<Hypervisor>>,
@@ -219,7 +222,7 @@ impl Config {
         self.servers().iter().find(|server| server.name == *self.name())
     }
 
-    /// The resources that instances may take: the machine's, as overridden, less the reserve.
+    /// The resources that instances may take: the machine's, as overridden, less the reserve; before CPU overcommit.
     pub fn offered(&self, machine: Resources) -> Resources {
         let own = &self.resources;
         let total = Resources {

@@ -262,4 +262,6 @@ fn next(generation: Generation) -> Generation {
 }
 
 #[cfg(test)]
+mod overcommit_tests;
+#[cfg(test)]
 mod tests;

@@ -41,6 +41,7 @@ pub fn start_worker<U: Units, F>(
     let mut ports = api.ports().subscribe();
     let (node, fences, served) = (handle.node(), held.clone(), ports.clone());
     let account = Account { user: config.vms.user.clone(), group: config.vms.group.clone() };
+    let overcommit = config.resources.overcommit();
     // Describes this host as it is when it is called.
     let registering = move || {
         let HeldLease { no_fence, fence, .. } = fences.borrow().clone();
@@ -48,7 +49,7 @@ pub fn start_worker<U: Units, F>(
         let has = needs::met(own.read(|state, _| state.needs().clone()).unwrap_or_default(), &account);
         let fence = Worker::fence_at(understands, fence);
         let port_faults = Worker::port_faults_at(understands, served.borrow().faults.values().cloned().collect());
-        let worker = Worker { no_fence, fence, has, port_faults, ..offered.clone() };
+        let worker = overcommit.apply(understands, Worker { no_fence, fence, has, port_faults, ..offered.clone() });
         Command::RegisterWorker { node, address: address.clone(), understands, role, worker, secrets, boot }
     };
     let (own, holds) = (handle.clone(), held.clone());

@@ -124,6 +124,8 @@ struct Node {
     /// Unix time in milliseconds.
     since: u64,
     cpus: Amount,
+    /// CPUs before overcommit.
+    max_vcpus: u64,
     #[serde(rename = "memoryMiB")]
     memory_mib: Amount,
     #[serde(rename = "diskMiB")]
@@ -310,6 +312,7 @@ impl From<proto::Node> for Node {
             alive: node.alive,
             since: node.since,
             cpus: amount(worker.cpus),
+            max_vcpus: worker.cpus_before_overcommit(),
             memory_mib: amount(worker.memory_mib),
             disk_mib: amount(worker.disk_mib),
             system: worker.system,

@@ -180,6 +180,9 @@ pub fn node(node: &proto::Node, instances: &[proto::Instance], look: Look) -> St
     labels.sort();
     let _ = writeln!(text, "\nid          {}", node.id);
     let _ = writeln!(text, "system      {}", worker.system);
+    let (cpus, vcpus) = (worker.cpus_before_overcommit(), worker.cpus.unwrap_or_default().total);
+    let overcommit = if vcpus > cpus { format!(", overcommitted to {vcpus} vCPUs") } else { String::new() };
+    let _ = writeln!(text, "cpus        {cpus}{overcommit}");
     let _ = writeln!(text, "kvm         {}", if worker.kvm { "yes" } else { "no" });
     let _ = writeln!(text, "hypervisors {}", worker.hypervisors.join(" "));
     let _ = writeln!(text, "labels      {}", if labels.is_empty() { "-".to_owned() } else { labels.join(" ") });

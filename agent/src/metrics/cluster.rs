@@ -41,8 +41,11 @@ impl Picture {
             .add("blixard_host_out_of_sync", "Whether its copy of the state is wrong or stuck.", |node| {
                 number(node.out_of_sync)
             })
-            .add("blixard_host_cpus", "CPUs that it offers.", |node| Some(number(cpus(node)?.total)))
-            .add("blixard_host_cpus_free", "CPUs that aren't promised.", |node| Some(number(cpus(node)?.free)))
+            .add("blixard_host_cpus", "vCPUs that it offers, after overcommit.", |node| Some(number(cpus(node)?.total)))
+            .add("blixard_host_max_vcpus", "CPUs before overcommit: the most vCPUs of one VM.", |node| {
+                Some(number(node.worker.as_ref()?.cpus_before_overcommit()))
+            })
+            .add("blixard_host_cpus_free", "vCPUs that are not allocated.", |node| Some(number(cpus(node)?.free)))
             .add("blixard_host_memory_bytes", "Memory that it offers.", |node| Some(number(memory(node)?.total) * MIB))
             .add("blixard_host_memory_free_bytes", "Memory that isn't promised.", |node| {
                 Some(number(memory(node)?.free) * MIB)

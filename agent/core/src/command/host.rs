@@ -40,6 +40,9 @@ pub struct Worker {
     /// The faults of its ports for users and for metrics, each a line for the status.
     #[serde(default, with = "format::since_6")]
     pub port_faults: Vec<String>,
+    /// Set if `resources.cpus` is overcommitted: the CPUs behind it, which are the most vCPUs of one instance or task.
+    #[serde(default, with = "format::since_7")]
+    pub max_vcpus: Option<u32>,
 }
 
 impl Worker {
@@ -55,7 +58,13 @@ impl Worker {
             fence: Level::default(),
             has: BTreeSet::new(),
             port_faults: Vec::new(),
+            max_vcpus: None,
         }
+    }
+
+    /// Returns the number of CPUs if one instance with `vcpus` would exceed it despite the overcommit.
+    pub fn exceeded_cpus(&self, vcpus: u32) -> Option<u32> {
+        self.max_vcpus.filter(|cpus| vcpus > *cpus)
     }
 
     /// The level of a running fence, as a cluster of this level can be told it.

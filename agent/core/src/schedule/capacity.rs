@@ -75,7 +75,7 @@ impl Capacity {
         }
         let suits = if constraints == placement.constraints { Ok(()) } else { suits(node, &constraints) };
         let free = self.free.get(&placement.node).copied().unwrap_or_default();
-        Some(match suits.and_then(|()| has_room(growth, free, worker.resources)) {
+        Some(match suits.and_then(|()| has_room(worker, request.cpus, growth, free)) {
             Err(obstacle) if placement.request.disk_mib > 0 => Change::Held(obstacle),
             Err(obstacle) => Change::Move(obstacle),
             Ok(()) if unit.runner != placement.unit.runner => Change::Restart,
@@ -178,6 +178,6 @@ impl Capacity {
                 }
             }
         }
-        has_room(request, self.free.get(&id).copied().unwrap_or_default(), worker.resources)
+        has_room(worker, request.cpus, request, self.free.get(&id).copied().unwrap_or_default())
     }
 }

@@ -50,6 +50,18 @@ pub enum Obstacle {
         free: u32,
         total: u32,
     },
+    /// As [`Self::Cpus`], on a node that offers `total` vCPUs on fewer `cpus`.
+    OvercommittedCpus {
+        needs: u32,
+        free: u32,
+        total: u32,
+        cpus: u32,
+    },
+    /// One instance needs more vCPUs than the node has CPUs.
+    TooManyVcpus {
+        needs: u32,
+        cpus: u32,
+    },
     Memory {
         needs: u64,
         free: u64,
@@ -99,6 +111,10 @@ impl fmt::Display for Obstacle {
             Self::Lacks(Need::Link(name)) => write!(f, "has no network interface {name}"),
             Self::Lacks(Need::File(path)) => write!(f, "has no file {path} that its VMs may read"),
             Self::Cpus { needs, free, total } => write!(f, "{free} of {total} CPUs free, needs {needs}"),
+            Self::OvercommittedCpus { needs, free, total, cpus } => {
+                write!(f, "{free} of {total} vCPUs free ({cpus} CPUs, overcommitted), needs {needs}")
+            }
+            Self::TooManyVcpus { needs, cpus } => write!(f, "has only {cpus} CPUs, needs {needs} for one instance"),
             Self::Memory { needs, free, total } => write!(f, "{free} of {total} MiB memory free, needs {needs} MiB"),
             Self::Disk { needs, free, total } => write!(f, "{free} of {total} MiB disk free, needs {needs} MiB"),
             Self::NoAddress { network } => write!(f, "the network {network} has no address left: widen its range"),
@@ -148,12 +164,21 @@ pub(super) fn has_labels(worker: &Worker, requires: &Labels) -> Result<(), Obsta
     Ok(())
 }
 
-pub(super) fn has_room(needs: Resources, free: Resources, total: Resources) -> Result<(), Obstacle> {
+/// Checks that an instance with `vcpus` in all can take `needs` more of what `worker` has `free`.
+pub(super) fn has_room(worker: &Worker, vcpus: u32, needs: Resources, free: Resources) -> Result<(), Obstacle> {
+    if let Some(cpus) = worker.exceeded_cpus(vcpus) {
+        return Err(Obstacle::TooManyVcpus { needs: vcpus, cpus });
+    }
+    let total = worker.resources;
     if needs.memory_mib > free.memory_mib {
         return Err(Obstacle::Memory { needs: needs.memory_mib, free: free.memory_mib, total: total.memory_mib });
     }
     if needs.cpus > free.cpus {
-        return Err(Obstacle::Cpus { needs: needs.cpus, free: free.cpus, total: total.cpus });
+        let (needs, free, total) = (needs.cpus, free.cpus, total.cpus);
+        return Err(match worker.max_vcpus {
+            Some(cpus) => Obstacle::OvercommittedCpus { needs, free, total, cpus },
+            None => Obstacle::Cpus { needs, free, total },
+        });
     }
     if needs.disk_mib > free.disk_mib {
         return Err(Obstacle::Disk { needs: needs.disk_mib, free: free.disk_mib, total: total.disk_mib });

@@ -45,6 +45,7 @@ impl State {
             self.check_open(node)?;
         }
         self.check_room(node, reserved.saturating_sub(held))?;
+        self.check_vcpus(node, request.cpus)?;
         let because = if before.is_some() { PlacedBecause::Changed } else { self.placed_because(id) };
         let unit = spec.unit(id, generation, failover, sized).expect("it is declared, so it has a runner");
         let (given, unit) = self.with_addresses(&spec, unit)?;
@@ -229,7 +230,18 @@ impl State {
         if !growth.fits_in(worker.resources.saturating_sub(self.used(node))) {
             return refuse(format!("node {} has no room for it", member.name));
         }
-        Ok(())
+        self.check_vcpus(node, growth.cpus)
+    }
+
+    /// Refuses more vCPUs for one instance or task than an overcommitted node has CPUs. No node is overcommitted before
+    /// level 7.
+    fn check_vcpus(&self, node: NodeId, vcpus: u32) -> Result<(), Refusal> {
+        match self.nodes.get(&node).and_then(|member| member.worker.as_ref()?.exceeded_cpus(vcpus)) {
+            Some(cpus) => {
+                refuse(format!("cannot run {vcpus} vCPUs on {}: it has only {cpus} CPUs", self.name_of(node)))
+            }
+            None => Ok(()),
+        }
     }
 }
 

@@ -52,7 +52,7 @@ impl Serialize for Labels {
 /// An amount of resources, of a node or an instance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Resources {
-    /// Virtual CPUs; one of an instance takes one of a node.
+    /// Virtual CPUs. A node with overcommit offers more of them than it has CPUs.
     pub cpus: u32,
     pub memory_mib: u64,
     pub disk_mib: u64,

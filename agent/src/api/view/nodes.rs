@@ -22,6 +22,7 @@ pub fn node(state: &State, standing: &Standing, id: NodeId, member: &Node) -> pr
         let total = worker.resources;
         proto::Worker {
             cpus: amount(free.cpus.into(), total.cpus.into()),
+            max_vcpus: worker.max_vcpus.unwrap_or(total.cpus),
             memory_mib: amount(free.memory_mib, total.memory_mib),
             disk_mib: amount(free.disk_mib, total.disk_mib),
             system: worker.system.clone(),
@@ -45,6 +46,13 @@ pub fn node(state: &State, standing: &Standing, id: NodeId, member: &Node) -> pr
         lease: failover::lease(member).to_owned(),
         epoch: member.lease.epoch.0,
         out_of_sync: state.check().is_some_and(|check| check.diverged.contains_key(&id)),
+    }
+}
+
+impl proto::Worker {
+    /// Returns the host's CPUs before overcommit. Agents without overcommit send no `max_vcpus`.
+    pub fn cpus_before_overcommit(&self) -> u64 {
+        if self.max_vcpus > 0 { self.max_vcpus.into() } else { self.cpus.map_or(0, |cpus| cpus.total) }
     }
 }
 
