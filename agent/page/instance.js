@@ -79,6 +79,7 @@ function about(shown, details) {
     facts({
       Health: hasCrashed(shown) ? "it has ended, and is started again" : HEALTH[shown.state],
       Restarts: shown.restarts,
+      Addresses: shown.addresses.length > 0 && shown.addresses.join(", "),
       Processor: count(shown.vcpus, "CPU") + (processor ? `, used for ${duration(processor / 1e6)}` : ""),
       Memory: (memory ? `${size(memory / 2 ** 20)} in use, of ` : "") + size(shown.memory_mib),
       Volumes: shown.disk_mib > 0 && size(shown.disk_mib),

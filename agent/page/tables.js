@@ -59,6 +59,9 @@ export function instanceTable(instances) {
     VM: (instance) => instanceLink(instance.name),
     State: (instance) => badge(instanceTone(instance), instance.state),
     Host: (instance) => hostLink(instance.node),
+    ...(instances.some(({ addresses }) => addresses.length > 0) && {
+      Addresses: (/** @type {Instance} */ instance) => instance.addresses.join(", "),
+    }),
     For: (instance) => since(instance.since),
     Restarts: (instance) => instance.restarts,
     CPUs: (instance) => instance.vcpus,
@@ -71,7 +74,9 @@ export function instanceTable(instances) {
 export const allInstances =
   ({ root }) =>
   (matches) => {
-    const shown = [...cluster.instances.values()].filter(({ name, state, node }) => matches(name, state, node));
+    const shown = [...cluster.instances.values()].filter(({ name, state, node, addresses }) =>
+      matches(name, state, node, ...addresses),
+    );
     update(root, h("h1", "", "VMs"), instanceTable(shown));
   };
 

@@ -34,6 +34,7 @@ interface Instance {
   restarts: number;
   reason: string;
   runner: string;
+  addresses: string[];
   vcpus: number;
   memory_mib: number;
   disk_mib: number;

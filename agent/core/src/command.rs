@@ -26,7 +26,7 @@ mod task;
 mod user;
 
 pub use files::{MAX_SAVED_BYTES, SavedFiles};
-pub use host::{NewNode, Worker};
+pub use host::{MAX_HOST_ADDRESSES, NewNode, Worker};
 pub use reply::{Answer, ManifestReply, Reply};
 pub use report::{Directory, InstancePhase, TaskPhase, TaskReport, VmReport};
 pub use request::{Deed, Request, TraceParent};

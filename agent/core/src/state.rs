@@ -54,6 +54,7 @@ mod users;
 mod vms;
 mod volumes;
 
+pub use addresses::{Reservation, ReservedAddresses};
 pub use assignment::{Assignment, AssignmentError};
 pub use authority::{Other, Rotation};
 pub use check::{Check, Diverged};

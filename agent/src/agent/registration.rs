@@ -11,8 +11,9 @@ use super::AgentError;
 use super::boot::boot;
 use super::role::Host;
 use crate::api::Ports;
-use crate::gate::files::Account;
+use crate::gate::files::{Account, RunDir};
 use crate::gate::needs;
+use crate::gate::ports::host_addresses;
 use crate::identity::Secrets;
 use crate::node::Handle;
 use crate::units::Units;
@@ -21,6 +22,8 @@ use crate::{probe, worker};
 
 /// How often a host looks whether it has what VMs need.
 const LOOK: Duration = Duration::from_secs(5);
+/// How often the agent checks whether the host's addresses have changed.
+const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub fn start_worker<U: Units, F>(
     Host { config, secrets, api, .. }: &Host<U, F>,
@@ -42,6 +45,7 @@ pub fn start_worker<U: Units, F>(
     let (node, fences, served) = (handle.node(), held.clone(), ports.clone());
     let account = Account { user: config.vms.user.clone(), group: config.vms.group.clone() };
     let overcommit = config.resources.overcommit();
+    let (run_dir, watched) = (RunDir::new(&config.node.run_dir), RunDir::new(&config.node.run_dir));
     // Describes this host as it is when it is called.
     let registering = move || {
         let HeldLease { no_fence, fence, .. } = fences.borrow().clone();
@@ -49,7 +53,9 @@ pub fn start_worker<U: Units, F>(
         let has = needs::met(own.read(|state, _| state.needs().clone()).unwrap_or_default(), &account);
         let fence = Worker::fence_at(understands, fence);
         let port_faults = Worker::port_faults_at(understands, served.borrow().faults.values().cloned().collect());
-        let worker = overcommit.apply(understands, Worker { no_fence, fence, has, port_faults, ..offered.clone() });
+        let addresses = Worker::addresses_at(understands, host_addresses::read(&run_dir));
+        let worker = Worker { no_fence, fence, has, port_faults, addresses, ..offered.clone() };
+        let worker = overcommit.apply(understands, worker);
         Command::RegisterWorker { node, address: address.clone(), understands, role, worker, secrets, boot }
     };
     let (own, holds) = (handle.clone(), held.clone());
@@ -59,7 +65,7 @@ pub fn start_worker<U: Units, F>(
         worker::register(&own, &registering).await;
         registered.send_replace(true);
         let again = async {
-            while next_registration(&own, &mut held, &mut ports, &registering, &said).await {
+            while next_registration(&own, &mut held, &mut ports, &watched, &registering, &said).await {
                 said = registering();
                 worker::register(&own, &registering).await;
             }
@@ -76,6 +82,7 @@ async fn next_registration(
     own: &Handle,
     held: &mut watch::Receiver<HeldLease>,
     ports: &mut watch::Receiver<Ports>,
+    run_dir: &RunDir,
     registering: impl Fn() -> Command,
     said: &Command,
 ) -> bool {
@@ -84,6 +91,12 @@ async fn next_registration(
         held.mark_unchanged();
         ports.mark_unchanged();
         revisions.mark_unchanged();
+        let addresses = host_addresses::read(run_dir);
+        let other_addresses = async {
+            while host_addresses::read(run_dir) == addresses {
+                tokio::time::sleep(ADDRESS_INTERVAL).await;
+            }
+        };
         if registering() != *said {
             return true;
         }
@@ -99,6 +112,7 @@ async fn next_registration(
             news = ports.changed() => news,
             news = revisions.changed(), if may_rise => news,
             () = other_needs => Ok(()),
+            () = other_addresses => Ok(()),
             () = tokio::time::sleep(LOOK), if !needs.is_empty() => Ok(()),
         };
         if news.is_err() {

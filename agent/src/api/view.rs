@@ -9,6 +9,7 @@ use super::proto;
 use crate::identity::anchor_of;
 use crate::node::Standing;
 
+mod addresses;
 mod failover;
 mod instances;
 mod nodes;

@@ -184,6 +184,8 @@ struct Vm {
     failover: Option<String>,
     /// Of the VM: those of the highest are placed first.
     priority: u32,
+    /// The IP addresses that the cluster has given to it.
+    addresses: Vec<String>,
 }
 
 /// A VM as in the status, and how much it uses.
@@ -348,6 +350,7 @@ impl From<proto::Instance> for Vm {
             owner: some(instance.owner),
             failover: some(instance.failover),
             priority: instance.priority,
+            addresses: instance.addresses,
         }
     }
 }

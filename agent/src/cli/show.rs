@@ -144,19 +144,25 @@ fn node_row(node: &proto::Node, look: Look) -> Vec<Cell> {
 }
 
 pub fn instances(instances: &[proto::Instance], look: Look) -> String {
+    let has_addresses = instances.iter().any(|instance| !instance.addresses.is_empty());
     let row = |instance: &proto::Instance| -> Vec<Cell> {
-        vec![
+        let mut row = vec![
             instance.name.as_str().into(),
             Cell::new(instance.state.as_str(), colour_of(&instance.state)),
             or_dash(&instance.node).into(),
             look.since(instance.since).into(),
             instance.restarts.to_string().into(),
             or_dash(&instance.owner).into(),
-            instance.reason.as_str().into(),
-        ]
+        ];
+        row.extend(has_addresses.then(|| or_dash(&instance.addresses.join(",")).into()));
+        row.push(instance.reason.as_str().into());
+        row
     };
     let rows: Vec<Vec<Cell>> = instances.iter().map(row).collect();
-    render(&["VM", "STATE", "NODE", "FOR", "RESTARTS", "OWNER", "REASON"], &rows, look.coloured)
+    let mut header = vec!["VM", "STATE", "NODE", "FOR", "RESTARTS", "OWNER"];
+    header.extend(has_addresses.then_some("ADDRESSES"));
+    header.push("REASON");
+    render(&header, &rows, look.coloured)
 }
 
 fn or_dash(text: &str) -> &str {
@@ -208,7 +214,7 @@ pub fn vm(named: &[proto::Instance], uses: &[Uses], look: Look) -> String {
         let _ = writeln!(
             text,
             "\n{}\n  runner      {}\n  takes       {}, {} MiB memory, {} MiB disk{uses}\n  generation  {}\n  owner       {}\n  \
-             failover    {}\n  priority    {}",
+             failover    {}\n  priority    {}\n  addresses   {}",
             instance.name,
             instance.runner,
             count(instance.vcpus as usize, "CPU"),
@@ -217,7 +223,8 @@ pub fn vm(named: &[proto::Instance], uses: &[Uses], look: Look) -> String {
             instance.generation,
             or_dash(&instance.owner),
             or_dash(&instance.failover),
-            instance.priority
+            instance.priority,
+            or_dash(&instance.addresses.join(" "))
         );
     }
     text

@@ -26,12 +26,13 @@ use super::guard::Guard;
 use super::names::Names;
 use super::tap::Taps;
 
+pub mod host_addresses;
 mod mtu;
 
 use mtu::{Attached, Mtus};
 
-/// `RTMGRP_LINK` of `linux/rtnetlink.h`.
-const LINKS: u32 = 1;
+/// `RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR` and `RTMGRP_IPV6_IFADDR` of `linux/rtnetlink.h`.
+const LINKS: u32 = 0x1 | 0x10 | 0x100;
 
 /// The faults of taps: a few words for each instance that is off the network.
 pub type Faults = BTreeMap<InstanceId, String>;
@@ -65,6 +66,9 @@ pub fn keep(run_dir: &RunDir, tells_names: bool) -> Result<(), PortsError> {
         let (faults, units, attached) = attach_all(run_dir)?;
         if let Err(error) = mtus.sync(&attached) {
             eprintln!("blixard gate: large packets may be lost: {}", crate::error_chain(&error));
+        }
+        if let Err(error) = host_addresses::publish(run_dir) {
+            eprintln!("blixard gate: cannot publish the host's addresses: {}", crate::error_chain(&error));
         }
         if let Err(error) = guard.follow(&units) {
             eprintln!("blixard gate: VMs here can take each other's addresses: {error}");

@@ -1,11 +1,15 @@
 //! A host as it describes itself: when it asks to become a member, and when it offers room.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
 use crate::format;
 use crate::types::{Address, Hash, Hypervisor, Labels, Level, Need, NodeName, NodeRole, Resources};
+
+/// The most addresses that a host registers.
+pub const MAX_HOST_ADDRESSES: usize = 64;
 
 /// A host that asks to become a member.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -43,6 +47,9 @@ pub struct Worker {
     /// Set if `resources.cpus` is overcommitted: the CPUs behind it, which are the most vCPUs of one instance or task.
     #[serde(default, with = "format::since_7")]
     pub max_vcpus: Option<u32>,
+    /// The IP addresses of the host's interfaces, which the cluster gives to no VM.
+    #[serde(default, with = "format::since_7")]
+    pub addresses: BTreeSet<IpAddr>,
 }
 
 impl Worker {
@@ -59,6 +66,7 @@ impl Worker {
             has: BTreeSet::new(),
             port_faults: Vec::new(),
             max_vcpus: None,
+            addresses: BTreeSet::new(),
         }
     }
 
@@ -70,6 +78,11 @@ impl Worker {
     /// The level of a running fence, as a cluster of this level can be told it.
     pub fn fence_at(cluster: Level, fence: Level) -> Level {
         if cluster > Level::OLDEST { fence } else { Level::default() }
+    }
+
+    /// Returns the host's addresses if a cluster of this level can store them.
+    pub fn addresses_at(cluster: Level, addresses: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
+        if cluster >= Level(7) { addresses } else { BTreeSet::new() }
     }
 
     /// The faults of ports, as a cluster of this level can be told them.

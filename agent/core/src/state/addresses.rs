@@ -1,13 +1,13 @@
 //! The addresses that the cluster gives to VMs. An instance keeps its own wherever it runs, until its VM is removed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
 use super::{Instance, Refusal, State};
 use crate::manifest::{Networks, VmSpec};
-use crate::types::InstanceId;
+use crate::types::{InstanceId, Level, NodeId};
 use crate::unit::{UnitAddresses, VmUnit};
 
 /// The addresses of an instance in a network: at most one for IPv4 and one for IPv6.
@@ -17,7 +17,50 @@ pub struct Given {
     pub ips: Vec<IpAddr>,
 }
 
+/// The reason why no VM may have an address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reservation {
+    /// The address of the network itself; in IPv6, the subnet-router anycast address.
+    Network,
+    Broadcast,
+    Host(NodeId),
+}
+
+/// The addresses that no VM may have, even if a range contains them.
+pub struct ReservedAddresses<'a> {
+    networks: &'a Networks,
+    hosts: BTreeMap<IpAddr, NodeId>,
+}
+
+impl ReservedAddresses<'_> {
+    /// Returns why `ip` is reserved in this network, if it is.
+    pub fn reason(&self, network: &str, ip: &IpAddr) -> Option<Reservation> {
+        let ranges = self.networks.get(network).map_or(&[][..], Vec::as_slice);
+        if ranges.iter().any(|range| range.is_network(ip)) {
+            Some(Reservation::Network)
+        } else if ranges.iter().any(|range| range.is_broadcast(ip)) {
+            Some(Reservation::Broadcast)
+        } else {
+            self.hosts.get(ip).copied().map(Reservation::Host)
+        }
+    }
+}
+
 impl State {
+    /// Returns the reserved addresses. Those of a host stay reserved while it is unreachable, until it is removed.
+    pub fn reserved_addresses(&self) -> ReservedAddresses<'_> {
+        let hosts = self.nodes.iter().flat_map(|(id, node)| {
+            let registered = node.worker.iter().flat_map(|worker| &worker.addresses).copied();
+            node.address.ip().into_iter().chain(registered).map(|ip| (ip, *id))
+        });
+        ReservedAddresses { networks: self.networks(), hosts: hosts.collect() }
+    }
+
+    /// Returns whether new placements skip reserved addresses. Earlier levels assign them, and `apply` must repeat that.
+    pub fn skips_reserved_addresses(&self) -> bool {
+        self.level() >= Some(Level(7))
+    }
+
     /// The networks in which the cluster gives addresses.
     pub fn networks(&self) -> &Networks {
         const NONE: &Networks = &Networks::new();
@@ -37,14 +80,19 @@ impl State {
         if stays && known.iter().map(|given| &given.network).eq(&spec.addresses) {
             return Ok(known.to_vec());
         }
-        let mut taken = if spec.addresses.is_empty() { BTreeSet::new() } else { self.ips_of_others(id) };
+        if spec.addresses.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut taken = self.ips_of_others(id);
+        let reserved = self.skips_reserved_addresses().then(|| self.reserved_addresses());
         let mut known = known.to_vec();
         let mut given = Vec::new();
         for network in &spec.addresses {
             let before = known.iter().position(|given| given.network == *network).map(|at| known.remove(at).ips);
             let mut ips = Vec::new();
             for range in self.networks().get(network).into_iter().flatten() {
-                let free = |ip: &IpAddr| range.contains(ip) && !taken.contains(ip);
+                let is_reserved = |ip: &IpAddr| reserved.as_ref().is_some_and(|all| all.reason(network, ip).is_some());
+                let free = |ip: &IpAddr| range.contains(ip) && !taken.contains(ip) && !is_reserved(ip);
                 let same = before.iter().flatten().copied().find(free);
                 let ip = same.or_else(|| range.addresses().find(free)).ok_or(network.as_str())?;
                 taken.insert(ip);
@@ -90,13 +138,11 @@ impl Instance {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use super::super::tests::{Fixture, vm};
+    use super::super::tests::{Fixture, joiner, register, vm, worker};
     use super::*;
-    use crate::command::{Command, InstancePhase, Origin};
+    use crate::command::{Command, InstancePhase, NewNode, Origin, Worker};
     use crate::manifest::Manifest;
-    use crate::types::{Availability, NodeId};
+    use crate::types::{Availability, ClusterId, NodeRole};
 
     const OWN: &str = crate::manifest::networks::OWN;
 
@@ -121,11 +167,11 @@ mod tests {
     #[test]
     fn an_instance_keeps_its_address_wherever_it_runs_and_no_other_gets_it() {
         let mut fixture = Fixture::of_nodes(3);
-        declare(&mut fixture, "10.0.0.1-10.0.0.3/24", &[("db", 1), ("web", 2)]);
+        declare(&mut fixture, "10.9.0.1-10.9.0.3/24", &[("db", 1), ("web", 2)]);
         let all = |fixture: &Fixture| ["db-0", "web-0", "web-1"].map(|id| addresses(fixture, id));
         let before = all(&fixture);
         assert_eq!(before.iter().collect::<BTreeSet<_>>().len(), 3);
-        assert!(before.contains(&"10.0.0.1 fd00::1".to_owned()), "{before:?}");
+        assert!(before.contains(&"10.9.0.1 fd00::1".to_owned()), "{before:?}");
         let node = fixture.node_of("db-0").unwrap();
         fixture.say(Command::SetAvailability {
             node: NodeId(node),
@@ -142,18 +188,71 @@ mod tests {
         assert_ne!(fixture.node_of("db-0"), Some(node));
         assert_eq!(all(&fixture), before);
         // A range that has moved gives nobody the address of one that still runs with it.
-        declare(&mut fixture, "10.0.0.3-10.0.0.5/24", &[("db", 1), ("new", 1), ("web", 2)]);
+        declare(&mut fixture, "10.9.0.3-10.9.0.5/24", &[("db", 1), ("new", 1), ("web", 2)]);
         assert_eq!(all(&fixture), before);
-        assert!(addresses(&fixture, "new-0").starts_with("10.0.0.4 "), "{}", addresses(&fixture, "new-0"));
-        declare(&mut fixture, "10.0.0.1-10.0.0.3/24", &[("db", 1), ("web", 2)]);
+        assert!(addresses(&fixture, "new-0").starts_with("10.9.0.4 "), "{}", addresses(&fixture, "new-0"));
+        declare(&mut fixture, "10.9.0.1-10.9.0.3/24", &[("db", 1), ("web", 2)]);
         fixture.report("new-0", InstancePhase::Stopped);
         // All are taken. The next VM waits until one is gone.
-        declare(&mut fixture, "10.0.0.1-10.0.0.3/24", &[("db", 1), ("mail", 1), ("web", 2)]);
+        declare(&mut fixture, "10.9.0.1-10.9.0.3/24", &[("db", 1), ("mail", 1), ("web", 2)]);
         assert_eq!(addresses(&fixture, "mail-0"), "");
-        declare(&mut fixture, "10.0.0.1-10.0.0.3/24", &[("mail", 1), ("web", 2)]);
+        declare(&mut fixture, "10.9.0.1-10.9.0.3/24", &[("mail", 1), ("web", 2)]);
         assert_eq!(addresses(&fixture, "mail-0"), "", "it may still run");
         fixture.report("db-0", InstancePhase::Stopped);
         fixture.settle();
         assert_eq!(addresses(&fixture, "mail-0"), before[0]);
+    }
+
+    fn restart(fixture: &mut Fixture, id: &str) {
+        fixture.report(id, InstancePhase::Running);
+        fixture.say(Command::Restart { instance: id.parse().unwrap() });
+        fixture.report(id, InstancePhase::Stopped);
+        fixture.settle();
+    }
+
+    #[test]
+    fn no_instance_gets_a_network_broadcast_or_host_address() {
+        let mut fixture = Fixture::of_nodes(2);
+        let of_host = ["10.0.0.4", "fd00::1"].map(|ip| ip.parse().unwrap()).into();
+        fixture.say(register(2, Worker { addresses: of_host, ..worker() }));
+        declare(&mut fixture, "10.0.0.0-10.0.0.7/29", &[("web", 4)]);
+        let given = ["web-0", "web-1", "web-2", "web-3"].map(|id| addresses(&fixture, id));
+        assert_eq!(given, ["10.0.0.3 fd00::2", "10.0.0.5 fd00::3", "10.0.0.6 fd00::4", ""]);
+    }
+
+    #[test]
+    fn an_instance_keeps_an_address_that_a_new_host_has_until_it_is_placed_again() {
+        let mut fixture = Fixture::of_nodes(1);
+        declare(&mut fixture, "10.0.0.2-10.0.0.9/24", &[("web", 1)]);
+        fixture.join(2, NodeRole::Server);
+        fixture.settle();
+        assert_eq!(addresses(&fixture, "web-0"), "10.0.0.2 fd00::1");
+        let reason = fixture.state.reserved_addresses().reason(OWN, &"10.0.0.2".parse().unwrap());
+        assert_eq!(reason, Some(Reservation::Host(NodeId(2))));
+        restart(&mut fixture, "web-0");
+        assert_eq!(addresses(&fixture, "web-0"), "10.0.0.3 fd00::1");
+    }
+
+    #[test]
+    fn level_6_assigns_reserved_addresses_and_raising_the_level_changes_no_placement() {
+        let mut fixture = Fixture::default();
+        let (cluster, first) = (ClusterId::from_bytes([7; 16]), NewNode { understands: Level(6), ..joiner(1) });
+        fixture.decide(Command::Found {
+            cluster,
+            ca_certificate: vec![1],
+            sealed_ca_key: vec![2],
+            first,
+            listed_servers: 1,
+        });
+        fixture.register(1, NodeRole::Server);
+        fixture.arm(1);
+        declare(&mut fixture, "10.0.0.0-10.0.0.9/24", &[("web", 2)]);
+        let before = fixture.state.instances().clone();
+        assert_eq!(["web-0", "web-1"].map(|id| addresses(&fixture, id)), ["10.0.0.0 fd00::1", "10.0.0.1 fd00::2"]);
+        fixture.decide(Command::RaiseLevel { level: Level(7) });
+        fixture.settle();
+        assert_eq!(fixture.state.instances(), &before);
+        restart(&mut fixture, "web-0");
+        assert_eq!(addresses(&fixture, "web-0"), "10.0.0.2 fd00::1");
     }
 }

@@ -1,7 +1,7 @@
 //! The address at which other hosts reach a node.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -40,6 +40,11 @@ impl fmt::Display for Address {
 impl Address {
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+
+    /// Returns the IP address, unless the host is given by name.
+    pub fn ip(&self) -> Option<IpAddr> {
+        self.0.parse::<SocketAddr>().ok().map(|address| address.ip().to_canonical())
     }
 
     /// The reason why no other host reaches this one there, whatever the network is like. Addresses that were accepted

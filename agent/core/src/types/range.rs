@@ -35,6 +35,23 @@ impl AddressRange {
     pub fn contains(&self, ip: &IpAddr) -> bool {
         self.first.is_ipv4() == ip.is_ipv4() && (self.first..=self.last).contains(ip)
     }
+
+    /// Returns whether `ip` is the network's own address, which in IPv6 is the subnet-router anycast address.
+    pub fn is_network(&self, ip: &IpAddr) -> bool {
+        self.host_mask(ip).is_some_and(|mask| number(*ip) == number(self.first) & !mask)
+    }
+
+    /// Returns whether `ip` is the network's IPv4 broadcast address.
+    pub fn is_broadcast(&self, ip: &IpAddr) -> bool {
+        ip.is_ipv4() && self.host_mask(ip).is_some_and(|mask| number(*ip) == number(self.first) | mask)
+    }
+
+    /// Returns the host bits if `ip` is of this range's family and the network has special addresses. Networks of one
+    /// or two addresses have none (RFC 3021, RFC 6164).
+    fn host_mask(&self, ip: &IpAddr) -> Option<u128> {
+        let bits = if ip.is_ipv4() { 32_u8 } else { 128 }.saturating_sub(self.prefix);
+        (self.first.is_ipv4() == ip.is_ipv4() && bits > 1).then(|| u128::MAX >> (128 - bits))
+    }
 }
 
 fn number(ip: IpAddr) -> u128 {
@@ -76,6 +93,22 @@ text_newtype!(AddressRange);
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn network_and_broadcast_addresses_follow_from_the_prefix() {
+        for (range, special) in [
+            ("10.0.0.0-10.0.0.3/30", &["10.0.0.0", "10.0.0.3"][..]),
+            ("10.0.0.254-10.0.1.255/23", &["10.0.1.255"]),
+            ("10.0.0.0-10.0.0.1/31", &[]),
+            ("10.0.0.0-10.0.0.0/32", &[]),
+            ("fd00::-fd00::ff/120", &["fd00::"]),
+            ("fd00::-fd00::1/127", &[]),
+        ] {
+            let range: AddressRange = range.parse().unwrap();
+            let found = range.addresses().filter(|ip| range.is_network(ip) || range.is_broadcast(ip));
+            assert_eq!(found.map(|ip| ip.to_string()).collect::<Vec<_>>(), special, "{range}");
+        }
+    }
 
     #[test]
     fn a_range_has_addresses_of_one_network() {

@@ -1,7 +1,7 @@
 //! The bytes of each level, which never change once an agent that understands it is released.
 //!
 //! `held/1.txt` was written by the first release: an entry of each kind, and all rows of the state that they make.
-//! `held/2.txt` to `held/6.txt` have the same for what came with the levels after it.
+//! `held/2.txt` to `held/7.txt` have the same for what came with the levels after it.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +16,7 @@ mod next;
 #[path = "../support/samples.rs"]
 mod samples;
 mod second;
+mod seventh;
 mod sixth;
 mod third;
 

@@ -9,7 +9,7 @@ use blixard_core::state::{Instance, Owner, Placement, State, Vm};
 use blixard_core::types::{Exit, InstanceId, NodeId, Timestamp, VmName};
 
 use super::super::proto;
-use super::{failover, nodes, pending_reason};
+use super::{addresses, failover, nodes, pending_reason};
 
 /// Some instances, in the order of their names.
 #[derive(Default)]
@@ -24,6 +24,7 @@ pub struct Page {
 /// The instances behind `after`, or from the first on. `may_go_on` says whether another one may follow so many.
 pub fn page(state: &State, after: Option<&InstanceId>, may_go_on: impl Fn(usize) -> bool) -> Page {
     let capacity = Capacity::new(state);
+    let reserved = state.reserved_addresses();
     let mut reasons = Reasons::default();
     let mut page = Page::default();
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
@@ -33,6 +34,7 @@ pub fn page(state: &State, after: Option<&InstanceId>, may_go_on: impl Fn(usize)
         page.problems.extend(problem_of(&shown));
         page.problems.extend(behind(state, &capacity, id, inner));
         page.problems.extend(off_network(state, id, inner));
+        page.problems.extend(addresses::conflicts(state, &reserved, id, inner));
         page.instances.push(shown);
         if !may_go_on(page.instances.len()) {
             page.last = Some(id.clone());
@@ -96,6 +98,7 @@ fn instance(state: &State, id: &InstanceId, inner: &Instance) -> proto::Instance
         reason,
         generation: inner.generation.0,
         runner: runner.or_else(declared).unwrap_or_default(),
+        addresses: addresses::of(inner).map(|ip| ip.to_string()).collect(),
         vcpus: request.cpus,
         memory_mib: request.memory_mib,
         disk_mib: request.disk_mib,
