@@ -51,7 +51,7 @@ with subtest("a browser that comes without TLS is told so"):
 
 with subtest("each check is made on each host"):
     seen = findings()
-    assert len({(found["host"], found["check"]) for found in seen}) == 3 * 12, seen
+    assert len({(found["host"], found["check"]) for found in seen}) == 3 * 15, seen
     assert "of the usual 8.0 s" in row(seen, "check", "lease")["found"], seen
     said = leader.execute("blixard doctor")[1]
     assert "alpha, beta, gamma: it has no watchdog" in said and "fix: set services.blixard.settings.fence" in said, said

@@ -8,6 +8,9 @@ use blixard_core::unit::{HostUsage, UnitPhase, Usage, VmUnit};
 
 use crate::api::{Instances, Soon, Way, proto};
 use crate::config::Config;
+use crate::gate::files::RunDir;
+use crate::gate::ports::inspect;
+use crate::gate::ports::ruleset::{Families, Ruleset};
 use crate::nix::Archives;
 use crate::probe::devices::{self, Bridge};
 use crate::units::Units;
@@ -83,10 +86,31 @@ impl<U: Units> Instances for Reached<U> {
 /// The facts about this machine; blocks while the disk is timed. A host needn't have all bridges that VMs need.
 fn examine(config: &Config, mut needed: Vec<String>) -> Result<proto::Examination, String> {
     let (classes, own) = (Path::new(devices::CLASSES), config.vms.bridge.clone());
+    let (sysctls, run_dir) = (Path::new(devices::SYSCTLS), RunDir::new(&config.node.run_dir));
+    let (mut taps, listing) = (inspect::taps_to_guard(&run_dir), inspect::ruleset(&run_dir));
+    let rules = Ruleset::parse(listing.as_deref().unwrap_or_default());
+    taps.retain(|tap| !rules.guards(tap));
+    let network = proto::HostNetwork {
+        ruleset_fault: listing.as_ref().err().map(|error| format!("blixard-taps.service: {error}")).unwrap_or_default(),
+        unguarded_taps: taps,
+        ipv6_macvtaps: devices::ipv6_macvtaps(classes, sysctls),
+    };
     let bridge = |name: String| {
         let found = devices::bridge(classes, &name);
-        let (exists, Bridge { up, mtu, uplinks }) = (found.is_some(), found.unwrap_or_default());
-        proto::Bridge { name, exists, up, mtu, uplinks: uplinks.into_iter().collect() }
+        let (exists, Bridge { up, mtu, uplinks, taps }) = (found.is_some(), found.unwrap_or_default());
+        let calls = |tables| exists && devices::calls_netfilter(classes, sysctls, &name, tables);
+        let families = Families { ipv4: calls("iptables"), ipv6: calls("ip6tables") };
+        proto::Bridge {
+            exists,
+            up,
+            mtu,
+            uplinks: uplinks.into_iter().collect(),
+            taps: taps.into_iter().collect(),
+            netfilter: families.ipv4 || families.ipv6,
+            forward_filters: rules.forward_filters(&name, families),
+            reverse_path_filters: rules.reverse_path_filters(&name, families),
+            name,
+        }
     };
     needed.retain(|name| Some(name) != own.as_ref());
     let others = needed.into_iter().map(bridge).filter(|bridge| bridge.exists);
@@ -99,6 +123,7 @@ fn examine(config: &Config, mut needed: Vec<String>) -> Result<proto::Examinatio
         bridges: own.map(bridge).into_iter().chain(others).collect(),
         fsync_us: writes.iter().flatten().map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)).collect(),
         fsync_fault: writes.err().map(|error| error.to_string()).unwrap_or_default(),
+        network: Some(network),
         disk_bytes: usage.disk_bytes,
         free_disk_bytes: usage.free_disk_bytes,
         ..proto::Examination::default()

@@ -8,12 +8,15 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use blixard_core::types::AddressRange;
 use blixard_core::unit::VmUnit;
 
 use super::{credentials, ports};
+
+/// The table's name, as arguments of `nft list`.
+const TABLE: [&str; 3] = ["table", "netdev", "blixard"];
 
 /// A tap, and the addresses that its VM may have.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -30,7 +33,11 @@ struct Guarded {
 
 /// The rules that hold on this host.
 #[derive(Default)]
-pub struct Guard(Vec<Guarded>);
+pub struct Guard {
+    taps: Vec<Guarded>,
+    /// The table as nftables listed it after the rules were written.
+    listing: String,
+}
 
 impl Guard {
     /// Guards the taps of these VMs, and no others any more.
@@ -39,14 +46,32 @@ impl Guard {
     /// nftables isn't there, or refuses the rules.
     pub fn follow(&mut self, vms: &[VmUnit]) -> io::Result<()> {
         let wanted: Vec<Guarded> = vms.iter().flat_map(taps).collect();
-        if wanted != self.0 {
+        if wanted != self.taps {
             // After a failure, the next change of a link is another try.
-            self.0.clear();
+            self.taps.clear();
             put(&rules(&wanted))?;
-            self.0 = wanted;
+            *self = Self { listing: list(&TABLE)?, taps: wanted };
         }
         Ok(())
     }
+
+    /// Returns whether another program has changed or removed the rules since they were written.
+    pub fn is_damaged(&self) -> bool {
+        !self.taps.is_empty() && !list(&TABLE).is_ok_and(|listing| listing == self.listing)
+    }
+}
+
+/// Returns the names of a VM's taps that need rules.
+pub fn tap_names(unit: &VmUnit) -> Vec<String> {
+    taps(unit).into_iter().map(|guarded| guarded.tap).collect()
+}
+
+/// Returns the output of `nft list`, without the elements of named sets.
+///
+/// # Errors
+/// nftables is missing, or the object does not exist.
+pub fn list(object: &[&str]) -> io::Result<String> {
+    stdout(&Command::new("nft").args(["--terse", "list"]).args(object).output()?)
 }
 
 /// The taps of a VM that are there, in a cluster that gives addresses.
@@ -64,9 +89,12 @@ fn taps(unit: &VmUnit) -> Vec<Guarded> {
 fn put(rules: &str) -> io::Result<()> {
     let mut nft = Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     nft.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?.write_all(rules.as_bytes())?;
-    let done = nft.wait_with_output()?;
+    stdout(&nft.wait_with_output()?).map(drop)
+}
+
+fn stdout(done: &Output) -> io::Result<String> {
     if done.status.success() {
-        Ok(())
+        Ok(String::from_utf8_lossy(&done.stdout).into_owned())
     } else {
         Err(io::Error::other(String::from_utf8_lossy(&done.stderr).into_owned()))
     }

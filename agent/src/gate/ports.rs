@@ -3,21 +3,16 @@
 //! A bridge is deleted and made anew when its unit restarts, as at an update of NixOS. The taps outlive that, and are
 //! ports of nothing then. This process hears of each change of the host's links from the kernel, and attaches them
 //! again. A unit of its own runs it, so it needs neither the agent nor whoever made the bridge. It also tells others the
-//! names of the VMs, announces their addresses, and guards them.
+//! names of the VMs, announces their addresses, and guards them. It keeps the taps' MTUs in step with their bridges, and
+//! restores the anti-spoofing rules after a firewall reload.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use blixard_core::types::InstanceId;
 use blixard_core::unit::VmUnit;
-use rustix::event::{PollFd, PollFlags, poll};
-use rustix::fs::inotify;
-use rustix::io::Errno;
-use rustix::net::netlink::SocketAddrNetlink;
-use rustix::net::{AddressFamily, RecvFlags, SocketType};
 use sd_notify::NotifyState;
 
 use super::announce::Announced;
@@ -26,13 +21,14 @@ use super::guard::Guard;
 use super::names::Names;
 use super::tap::Taps;
 
+mod events;
 pub mod host_addresses;
+pub mod inspect;
 mod mtu;
+pub mod ruleset;
 
+use events::Events;
 use mtu::{Attached, Mtus};
-
-/// `RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR` and `RTMGRP_IPV6_IFADDR` of `linux/rtnetlink.h`.
-const LINKS: u32 = 0x1 | 0x10 | 0x100;
 
 /// The faults of taps: a few words for each instance that is off the network.
 pub type Faults = BTreeMap<InstanceId, String>;
@@ -57,8 +53,10 @@ pub enum PortsError {
 /// # Errors
 /// Links, files or systemd are out of reach; the unit then starts again.
 pub fn keep(run_dir: &RunDir, tells_names: bool) -> Result<(), PortsError> {
-    let links = hear().map_err(PortsError::Hear)?;
-    let files = watch(run_dir).map_err(PortsError::Hear)?;
+    let events = Events::subscribe(run_dir).map_err(PortsError::Hear)?;
+    if let Err(error) = inspect::serve(run_dir) {
+        eprintln!("blixard gate: cannot serve the firewall rules for `blixard doctor`: {error}");
+    }
     let mut names = if tells_names { Some(Names::new().map_err(PortsError::Names)?) } else { None };
     let (mut known, mut guard, mut announced) = (None, Guard::default(), Announced::default());
     let mut mtus = Mtus::default();
@@ -91,7 +89,10 @@ pub fn keep(run_dir: &RunDir, tells_names: bool) -> Result<(), PortsError> {
             }
             known = Some(faults);
         }
-        wait(&links, &files).map_err(PortsError::Hear)?;
+        if events.wait().map_err(PortsError::Hear)? && guard.is_damaged() {
+            eprintln!("blixard gate: the anti-spoofing rules were changed or removed; restoring them");
+            guard = Guard::default();
+        }
     }
 }
 
@@ -100,55 +101,26 @@ pub fn taps(unit: &VmUnit) -> Vec<String> {
     Taps::of(Path::new(unit.runner.as_str())).map(|taps| taps.names().to_vec()).unwrap_or_default()
 }
 
-fn hear() -> io::Result<OwnedFd> {
-    let socket = rustix::net::socket(AddressFamily::NETLINK, SocketType::RAW, None)?;
-    rustix::net::bind(&socket, &SocketAddrNetlink::new(0, LINKS))?;
-    Ok(socket)
-}
-
-/// Hears of VMs whose files are removed: their taps were gone before.
-fn watch(run_dir: &RunDir) -> io::Result<OwnedFd> {
-    fs::create_dir_all(run_dir.vms())?;
-    let files = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
-    inotify::add_watch(&files, run_dir.vms(), inotify::WatchFlags::DELETE)?;
-    Ok(files)
-}
-
-/// Returns once a link has changed or a file was removed, and no other is at the moment.
-fn wait(links: &OwnedFd, files: &OwnedFd) -> io::Result<()> {
-    let mut both = [PollFd::new(links, PollFlags::IN), PollFd::new(files, PollFlags::IN)];
-    while let Err(error) = poll(&mut both, None) {
-        if error != Errno::INTR {
-            return Err(error.into());
-        }
+/// Returns the VMs that are installed on this host.
+fn installed(run_dir: &RunDir) -> Result<Vec<Installed>, PortsError> {
+    let path = run_dir.vms();
+    let failed = |source| PortsError::List { path: path.display().to_string(), source };
+    let entries = match fs::read_dir(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(failed)?,
+    };
+    let mut ids = BTreeSet::new();
+    for entry in entries {
+        ids.extend(entry.map_err(failed)?.file_name().to_str().and_then(files::owner::<InstanceId>));
     }
-    let mut removed = [0; 4096];
-    while rustix::io::read(files, &mut removed).is_ok_and(|bytes| bytes > 0) {}
-    let mut message = [0; 16];
-    loop {
-        match rustix::net::recv(links, &mut message, RecvFlags::TRUNC | RecvFlags::DONTWAIT) {
-            // So much has changed that the kernel has kept no account of it.
-            Ok(_) | Err(Errno::NOBUFS | Errno::INTR) => {}
-            Err(Errno::AGAIN) => return Ok(()),
-            Err(error) => return Err(error.into()),
-        }
-    }
+    // An instance may have gone meanwhile; one whose file can't be read is the agent's to report.
+    Ok(ids.iter().filter_map(|id| files::read(&run_dir.vm(id)).ok()?).collect())
 }
 
 /// Attaches the taps of all running VMs that are ports of nothing. Returns the units and attached taps of all VMs, too.
 fn attach_all(run_dir: &RunDir) -> Result<(Faults, Vec<VmUnit>, Attached), PortsError> {
-    let path = run_dir.vms();
-    let failed = |source| PortsError::List { path: path.display().to_string(), source };
-    let entries = match fs::read_dir(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Default::default()),
-        entries => entries.map_err(failed)?,
-    };
     let (mut faults, mut units, mut attached) = (Faults::new(), Vec::new(), Attached::new());
-    for entry in entries {
-        let name = entry.map_err(failed)?.file_name();
-        let Some(id) = name.to_str().and_then(files::owner::<InstanceId>) else { continue };
-        // An instance may have gone meanwhile; one whose file can't be read is the agent's to report.
-        let Ok(Some(Installed { unit, bridge, .. })) = files::read(&run_dir.vm(&id)) else { continue };
+    for Installed { unit, bridge, .. } in installed(run_dir)? {
         let result = Taps::of(Path::new(unit.runner.as_str())).and_then(|taps| {
             let result = taps.attach_idle(bridge.as_deref());
             for (tap, bridge) in taps.attached(bridge.as_deref()) {
@@ -157,7 +129,7 @@ fn attach_all(run_dir: &RunDir) -> Result<(Faults, Vec<VmUnit>, Attached), Ports
             result
         });
         if let Err(error) = result {
-            faults.insert(id, crate::error_chain(&error));
+            faults.insert(unit.instance.clone(), crate::error_chain(&error));
         }
         units.push(unit);
     }

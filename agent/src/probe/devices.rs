@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 /// The kernel's directory of devices by their kinds.
 pub const CLASSES: &str = "/sys/class";
+/// The kernel's network settings.
+pub const SYSCTLS: &str = "/proc/sys/net";
 /// Writes that are timed, unless they take longer than this together.
 const WRITES: usize = 15;
 const WRITE_FOR: Duration = Duration::from_secs(1);
@@ -20,6 +22,7 @@ pub struct Bridge {
     pub mtu: u32,
     /// Its ports that aren't taps, with their MTUs.
     pub uplinks: BTreeMap<String, u32>,
+    pub taps: BTreeMap<String, u32>,
 }
 
 /// Whether this process may use `/dev/kvm`.
@@ -38,13 +41,27 @@ pub fn bridge(classes: &Path, name: &str) -> Option<Bridge> {
     let link = |name: &str| classes.join("net").join(name);
     let mtu = |name: &str| value(&link(name), "mtu").parse().unwrap_or_default();
     let ports = entries(&link(name).join("brif")).filter_map(|port| Some(port.file_name()?.to_str()?.to_owned()));
-    let uplinks = ports.filter(|port| !link(port).join("tun_flags").exists()).map(|port| (port.clone(), mtu(&port)));
+    let ports = ports.map(|port| (port.clone(), mtu(&port)));
+    let (taps, uplinks) = ports.partition(|(port, _)| link(port).join("tun_flags").exists());
     let flags = u32::from_str_radix(value(&link(name), "flags").trim_start_matches("0x"), 16).unwrap_or_default();
-    link(name).join("bridge").exists().then(|| Bridge {
-        up: flags & IFF_UP != 0,
-        mtu: mtu(name),
-        uplinks: uplinks.collect(),
-    })
+    link(name).join("bridge").exists().then(|| Bridge { up: flags & IFF_UP != 0, mtu: mtu(name), uplinks, taps })
+}
+
+/// Returns whether `br_netfilter` passes a bridge's packets to `iptables` or `ip6tables`, and so to nftables as well.
+pub fn calls_netfilter(classes: &Path, sysctls: &Path, bridge: &str, tables: &str) -> bool {
+    // The sysctl exists only while the module is loaded. Either switch enables the calls.
+    match value(&sysctls.join("bridge"), &format!("bridge-nf-call-{tables}")).as_str() {
+        "" => false,
+        "0" => value(&classes.join("net").join(bridge).join("bridge"), &format!("nf_call_{tables}")) == "1",
+        _ => true,
+    }
+}
+
+/// Returns the macvtap links on which the host itself has IPv6 enabled.
+pub fn ipv6_macvtaps(classes: &Path, sysctls: &Path) -> Vec<String> {
+    let macvtaps = entries(&classes.join("net")).filter(|link| link.join("macvtap").exists());
+    let names = macvtaps.filter_map(|link| Some(link.file_name()?.to_str()?.to_owned()));
+    names.filter(|name| value(&sysctls.join("ipv6/conf").join(name), "disable_ipv6") == "0").collect()
 }
 
 /// The times of some small appends with `fdatasync` in a directory, as the log makes them. Blocks for as long.

@@ -8,13 +8,18 @@ use tonic::{Code, Status};
 use super::super::table::age;
 use crate::api::proto;
 
+mod network;
+
 /// The name of each check, the words for when all hosts pass it, and the check of one host.
-pub const CHECKS: [(&str, &str, Check); 12] = [
+pub const CHECKS: [(&str, &str, Check); 15] = [
     ("clock", "the clocks are within a second of each other", clock),
     ("watchdog", "each fence has a watchdog device", watchdog),
     ("kvm", "each host can use KVM", kvm),
     ("bridge", "the bridges are up, and lead to a network", bridge),
     ("mtu", "the MTUs of the bridges and their ports agree", mtu),
+    ("firewall", "no firewall rule was found that drops bridged traffic", network::firewall),
+    ("antispoofing", "no tap lacks its anti-spoofing rules", network::antispoofing),
+    ("macvtap", "no macvtap has IPv6 enabled on its host", network::macvtap),
     ("fsync", "the disks write fast enough", fsync),
     ("disk", "the disks have room", disk),
     ("ports", "each host reaches each server, and is reached", ports),
@@ -264,8 +269,12 @@ fn bridge(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
 }
 
 fn mtu(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
-    let judge = |proto::Bridge { name, mtu, uplinks, .. }: &proto::Bridge| {
+    let judge = |bridge: &proto::Bridge| {
+        let proto::Bridge { name, mtu, uplinks, .. } = bridge;
         let usual = cluster.mtus[name];
+        if let Some(verdict) = network::tap_mtu(bridge, usual) {
+            return verdict;
+        }
         match uplinks.iter().filter(|(_, own)| *own < mtu).min() {
             Some((port, own)) => fault(
                 format!("{name} has MTU {mtu} and its port {port} only {own}, so large packets are lost"),

@@ -15,7 +15,16 @@ fn well(name: &str) -> Host {
         wants_watchdog: true,
         watchdogs: vec!["iTCO_wdt".to_owned()],
         kvm: true,
-        bridges: vec![proto::Bridge { name: "br0".to_owned(), exists: true, up: true, mtu: 1500, uplinks }],
+        bridges: vec![proto::Bridge {
+            name: "br0".to_owned(),
+            exists: true,
+            up: true,
+            mtu: 1500,
+            uplinks,
+            netfilter: true,
+            ..proto::Bridge::default()
+        }],
+        network: Some(proto::HostNetwork::default()),
         fsync_us: vec![900, 500_000, 1000],
         disk_bytes: 1000,
         free_disk_bytes: 500,
@@ -39,7 +48,7 @@ fn wrong(gamma: Result<Host, (proto::Node, Status)>, volumes: Vec<proto::Volumes
 #[test]
 fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
     type Flaw = fn(&mut Host);
-    let flaws: [(&str, Severity, Flaw); 23] = [
+    let flaws: [(&str, Severity, Flaw); 29] = [
         ("clock", Warning, |host| host.ahead_ms = (2000, 2010)),
         ("clock", Fault, |host| host.ahead_ms = (-90_000, -89_990)),
         ("watchdog", Warning, |host| host.facts.wants_watchdog = false),
@@ -52,6 +61,12 @@ fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
         ("bridge", Warning, |host| host.facts.bridges[0].uplinks.clear()),
         ("mtu", Fault, |host| host.facts.bridges[0].mtu = 1400),
         ("mtu", Fault, |host| _ = host.facts.bridges[0].uplinks.insert("eth0".to_owned(), 1400)),
+        ("mtu", Fault, |host| _ = host.facts.bridges[0].taps.insert("vm-web-0".to_owned(), 1400)),
+        ("firewall", Fault, |host| host.facts.bridges[0].forward_filters.push("ip filter".to_owned())),
+        ("firewall", Warning, |host| host.facts.bridges[0].reverse_path_filters.push("ip mangle".to_owned())),
+        ("firewall", Warning, |host| host.facts.network.as_mut().unwrap().ruleset_fault.push('x')),
+        ("antispoofing", Fault, |host| host.facts.network.as_mut().unwrap().unguarded_taps.push("vm".to_owned())),
+        ("macvtap", Warning, |host| host.facts.network.as_mut().unwrap().ipv6_macvtaps.push("vm".to_owned())),
         ("fsync", Warning, |host| host.facts.fsync_us[0] = 30_000),
         ("fsync", Fault, |host| host.facts.fsync_fault.push('x')),
         ("disk", Warning, |host| host.facts.free_disk_bytes = 50),
