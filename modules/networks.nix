@@ -10,6 +10,45 @@ let
       inherit example;
       description = "${what}, for the VMs that get an address here.";
     };
+
+  cfg = config.services.blixard;
+  inherit (import ./ranges.nix { inherit lib; }) split;
+
+  # The manifest has one range for each IP version and knows no servers, so a range is narrowed to leave them out. The lowest part
+  # is kept, because the cluster assigns the lowest addresses first.
+  allServers = lib.unique (
+    lib.concatMap (network: network.gateway ++ network.dns) (lib.attrValues cfg.networks)
+  );
+  assignable =
+    range:
+    let
+      parts = (split allServers range).parts or [ ];
+    in
+    if parts == [ ] then range else (lib.head parts).text;
+
+  # The number of declared interfaces that get an address in a network.
+  demand =
+    name:
+    lib.foldl' (sum: vm: sum + lib.length vm.runners * lib.count (own: own == name) vm.addresses) 0 (
+      lib.attrValues (lib.defaultTo { } cfg.vms)
+    );
+  narrowed = lib.concatLists (
+    lib.mapAttrsToList (
+      name: network:
+      lib.concatMap (
+        range:
+        let
+          result = split allServers range;
+        in
+        lib.optional (result != null) {
+          inherit name;
+          inherit (result) parts;
+          problem = "services.blixard.networks.${name}.addresses: the range ${range} contains a gateway or DNS server (${toString result.servers})";
+        }
+      ) network.addresses
+    ) cfg.networks
+  );
+  choices = parts: lib.concatMapStringsSep " or " (part: part.text) parts;
 in
 {
   options.services.blixard.names = mkOption {
@@ -33,7 +72,8 @@ in
             ];
             description = ''
               Range of IPv4 addresses, of IPv6 addresses, or one of each, with the length of the network's prefix. No other
-              machine may have one of them, so take them out of your DHCP server's range.
+              machine may have one of them, so take them out of your DHCP server's range. VMs never get the network's own
+              address, its broadcast address, or the address of a host, a gateway or a DNS server.
             '';
           };
           gateway = servers "Gateways" [ "10.0.0.254" ];
@@ -56,4 +96,30 @@ in
       {option}`services.blixard.vms` is.
     '';
   };
+  options.services.blixard.rendered.networks = mkOption {
+    type = types.attrsOf (types.listOf types.str);
+    internal = true;
+    readOnly = true;
+    default = lib.mapAttrs (_: network: map assignable network.addresses) cfg.networks;
+    description = "The ranges of each network as the manifest has them, without gateways and DNS servers.";
+  };
+
+  config.assertions = map (
+    {
+      name,
+      parts,
+      problem,
+    }:
+    {
+      assertion = parts != [ ] && (lib.length parts == 1 || demand name <= (lib.head parts).size);
+      message = ''
+        ${problem}, and has too few addresses below it for the declared VMs.
+        Declare a range without it${lib.optionalString (parts != [ ]) ", such as ${(lib.last parts).text}"}.
+      '';
+    }
+  ) narrowed;
+  config.warnings = map (
+    { parts, problem, ... }:
+    "${problem}, so VMs get addresses only from ${(lib.head parts).text}. Declare ${choices parts} instead."
+  ) (lib.filter ({ parts, ... }: lib.length parts > 1) narrowed);
 }
