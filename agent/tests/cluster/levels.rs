@@ -162,3 +162,27 @@ async fn an_agent_stops_at_a_log_entry_of_a_newer_one_and_applies_nothing_behind
     commit(&alpha, last, [Vec::new(), readable]);
     sees_running(&alpha.start(), 1).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_and_workers_overcommit_once_the_level_rises_without_a_restart() {
+    let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
+    for host in &mut hosts {
+        // Continues the table `[resources]`.
+        (host.traits, host.tables) = (newer(), "cpu_overcommit = 4\n".to_owned());
+    }
+    hosts[0].traits.understands = Level(6);
+    hosts[2].role = "worker";
+    let all_offer = |vcpus: u64| {
+        move |status: &StatusReply| {
+            let workers = status.nodes.iter().filter_map(|node| node.worker.as_ref());
+            workers.map(|worker| (worker.cpus.map(|cpus| cpus.total), worker.max_vcpus)).eq([(Some(vcpus), 4); 3])
+        }
+    };
+    let [alpha, beta, _gamma] = start(&hosts).await;
+    beta.sees("the capacity of level 6", all_offer(4)).await;
+    sees_level(&beta, 6).await;
+    alpha.stop().await;
+    hosts[0].traits = newer();
+    let _alpha = hosts[0].start();
+    beta.sees("the overcommit", all_offer(16)).await;
+}
