@@ -259,7 +259,7 @@ in
             vms = mapAttrs (_: vm: entry vm // optional vm) cfg.vms;
           }
           // lib.optionalAttrs (cfg.networks != { }) {
-            networks = mapAttrs (_: network: network.addresses) cfg.networks;
+            inherit (cfg.rendered) networks;
           };
     };
   };
