@@ -110,6 +110,7 @@
           refusals = pkgs.callPackage ./tests/lib/refusals.nix { microvm = microvm.outPath; };
           examples = pkgs.callPackage ./tests/lib/examples.nix { microvm = microvm.outPath; };
           released-guests = pkgs.callPackage ./tests/released/guests.nix { microvm = microvm.outPath; };
+          networks = pkgs.callPackage ./tests/lib/networks.nix { };
           format = pkgs.callPackage ./tests/lib/format.nix { };
           one-manifest = self.lib.oneManifest {
             inherit pkgs;
