@@ -181,7 +181,7 @@ pub struct CreateArgs {
     /// Store path of a microvm.nix runner; one for each replica
     #[arg(long = "runner", value_name = "PATH", required = true, num_args = 1..)]
     runners: Vec<StorePath>,
-    /// Virtual CPUs; each takes one CPU of the host
+    /// Virtual CPUs; at most as many as the host has CPUs
     #[arg(long, value_name = "N")]
     vcpus: u32,
     /// Memory of the guest, such as 512M or 1.5G; a bare number is MiB, and 1G is 1024M
