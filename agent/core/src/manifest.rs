@@ -2,6 +2,7 @@
 //! path.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +11,7 @@ use crate::types::{
     Check, Failover, Generation, Hash, Hypervisor, InstanceId, Labels, Level, Need, NodeName, Priority, Resources,
     RestartPolicy, StorePath, VmName,
 };
-use crate::unit::VmUnit;
+use crate::unit::{MAX_STOP_TIMEOUT_SECONDS, VmUnit};
 
 mod cluster;
 mod json;
@@ -130,6 +131,12 @@ pub struct VmSpec {
     /// Whether any host must serve the Nix store to the VM by virtiofs. Hosts of earlier levels cannot.
     #[serde(default, with = "format::since_7")]
     pub shares_store: bool,
+    /// See [`VmUnit::start_timeout`].
+    #[serde(default, with = "format::since_7")]
+    pub start_timeout_seconds: Option<NonZeroU16>,
+    /// See [`VmUnit::stop_timeout`].
+    #[serde(default, with = "format::since_7")]
+    pub stop_timeout_seconds: Option<NonZeroU16>,
     /// A text without effect. A fence of the first level counts as one that doesn't understand it.
     #[cfg(feature = "next-level")]
     #[serde(default, with = "format::since_8")]
@@ -275,6 +282,8 @@ impl VmSpec {
             needs: Vec::new(),
             addresses: Vec::new(),
             shares_store: false,
+            start_timeout_seconds: None,
+            stop_timeout_seconds: None,
             #[cfg(feature = "next-level")]
             motto: None,
         }
@@ -349,6 +358,8 @@ impl VmSpec {
             ready: self.ready.as_ref().map(|check| check.of_replica(instance.replica)),
             live: self.live.as_ref().map(|check| check.of_replica(instance.replica)),
             addresses: None,
+            start_timeout_seconds: self.start_timeout_seconds,
+            stop_timeout_seconds: self.stop_timeout_seconds,
         })
     }
 
@@ -398,6 +409,10 @@ impl VmSpec {
             let least = |spec: &Self| spec.runners.len() - spec.may_be_away();
             parts.push(format!("minimum available {} → {}", least(self), least(after)));
         }
+        let timeouts = |spec: &Self| (spec.start_timeout_seconds, spec.stop_timeout_seconds);
+        if timeouts(self) != timeouts(after) {
+            parts.push("timeouts".to_owned());
+        }
         parts
     }
 
@@ -435,6 +450,9 @@ impl VmSpec {
         }
         if self.uses.len() > MAX_USES || self.uses.iter().any(|used| used.len() > 1024) {
             return wrong("uses", &format!("more than {MAX_USES} entries, or one of more than 1,024 bytes"));
+        }
+        if self.stop_timeout_seconds.is_some_and(|seconds| seconds.get() > MAX_STOP_TIMEOUT_SECONDS) {
+            return wrong("stopTimeoutSeconds", &format!("the maximum is {MAX_STOP_TIMEOUT_SECONDS}"));
         }
         if self.needs.len() > MAX_USES {
             return wrong("needs", &format!("more than {MAX_USES} entries"));

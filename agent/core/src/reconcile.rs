@@ -5,7 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::command::{Command, Directory, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport};
 use crate::state::{Absence, MAX_DIRECTORIES, Placement, State, Task, Volumes};
 use crate::types::{Check, Exit, Failover, Generation, InstanceId, Level, NodeEpoch, NodeId, TaskId, Timestamp};
-use crate::unit::{ExitRecord, Failing, Observed, ObservedTask, ObservedVm, TaskUnit, UnitPhase, Unready, VmUnit};
+use crate::unit::{Observed, ObservedTask, ObservedVm, TaskUnit, UnitPhase, Unready, VmUnit};
+
+mod exits;
+mod starts;
+
+pub use starts::starting;
 
 /// The changes after which this node's units match the placements. Stops come before starts.
 ///
@@ -199,28 +204,14 @@ pub fn report(
             },
             phase => phase,
         };
-        let unready = observed.unready.get(id).map(|unready| unready.why.clone());
         let message = match phase {
-            InstancePhase::Unready => unready.unwrap_or_default(),
+            InstancePhase::Unready => observed.unready.get(id).map(|unready| unready.why.clone()).unwrap_or_default(),
             // The last attempt to start it may have failed, and counts no more.
             InstancePhase::Running => {
                 observed.faults.get(id).map(|fault| fault.chars().take(MAX_MESSAGE_CHARS).collect()).unwrap_or_default()
             }
-            InstancePhase::Starting if message.is_empty() => {
-                let last_end = vm.and_then(|vm| last_end(id, placement, vm, observed.failing.get(id)));
-                let takes_over = vm.is_some_and(|vm| takes_over(id, placement, vm, observed, attempts));
-                let updated = if takes_over {
-                    Some("its guest takes the new system while it runs".to_owned())
-                } else if attempts.lacking.contains(&name) {
-                    Some("its runner is being brought to this host".to_owned())
-                } else {
-                    let why = attempts.restarts(id, placement.unit.generation);
-                    why.map(|why| {
-                        format!("it is restarted for its update: {why}").chars().take(MAX_MESSAGE_CHARS).collect()
-                    })
-                };
-                observed.killed.get(id).cloned().or(last_end).or(updated).or(unready).unwrap_or_default()
-            }
+            InstancePhase::Starting if message.is_empty() => starts::reason(id, placement, observed, attempts),
+            InstancePhase::Ended(exit) => exits::message(state, placement, exit).unwrap_or(message),
             _ => message,
         };
         // Until another runner takes its place, the old one's restarts say nothing of this placement.
@@ -228,14 +219,27 @@ pub fn report(
         let restarts = own.map_or(0, |vm| vm.restarts);
         let ends = observed.failing.get(id).filter(|_| knows_more).map_or(0, |failing| failing.ends);
         let generation = placement.unit.generation;
-        let now = VmReport { instance: id.clone(), generation, phase, restarts, message, ends };
+        let phase = if let InstancePhase::Ended(exit) = phase {
+            InstancePhase::Ended(exits::at_level(state, exit))
+        } else {
+            phase
+        };
+        let last_exit = exits::last(state, id, placement, observed, phase);
+        let is_new_exit = last_exit.is_some() && last_exit != state.instances().get(id)?.last_exit();
+        let now = VmReport { instance: id.clone(), generation, phase, restarts, message, ends, last_exit };
         let known = (placement.phase, placement.restarts, &placement.message, placement.ends);
-        (known != (now.phase, now.restarts, &now.message, now.ends)).then_some(now)
+        (is_new_exit || known != (now.phase, now.restarts, &now.message, now.ends)).then_some(now)
     });
     let tasks = tasks_here(node, state).filter_map(|(id, task)| {
         let message = attempts.failure(&id.to_string());
         let claimed = attempts.claimed.contains(id);
         let phase = task_phase(observed.tasks.get(id), task.phase.is_none() || claimed, !message.is_empty());
+        let (phase, message) = match phase {
+            TaskPhase::Ended(exit) => {
+                (TaskPhase::Ended(exits::at_level(state, exit)), exits::lost_cause(state, exit).unwrap_or(message))
+            }
+            TaskPhase::Running => (phase, message),
+        };
         (task.phase != Some(phase)).then_some(TaskReport { task: *id, phase, message })
     });
     (vms.collect(), tasks.collect())
@@ -257,22 +261,6 @@ fn phase_of(placement: &Placement, vm: Option<&ObservedVm>, failed: bool) -> Ins
             None => InstancePhase::Starting,
         },
     }
-}
-
-/// How an instance ended that starts again, and where a person finds out why.
-fn last_end(id: &InstanceId, placement: &Placement, vm: &ObservedVm, failing: Option<&Failing>) -> Option<String> {
-    let is_current = |last: &ExitRecord| last.generation == placement.unit.generation;
-    let waits = failing.filter(|failing| failing.waits_seconds > 0);
-    let last = vm.last_exit.filter(|last| (vm.phase == UnitPhase::Starting || waits.is_some()) && is_current(last))?;
-    let ended = match last.exit {
-        exit if waits.is_some() => {
-            let times = waits.map_or(0, |failing| failing.ends);
-            format!("it has ended {times} times in a row, at last with {exit}, and waits longer each time")
-        }
-        Exit::NotStarted => "its last start failed".to_owned(),
-        exit => format!("its last run ended with {exit}"),
-    };
-    Some(format!("{ended}: see `blixard logs {id}`"))
 }
 
 /// The exit of this generation, if its policy doesn't start it again.
@@ -328,7 +316,7 @@ pub fn checks(node: NodeId, state: &State, observed: &Observed) -> BTreeMap<Inst
     let check = |(id, placement): (&InstanceId, &Placement)| {
         Some((id.clone(), (placement.unit.ready.clone()?, placement.phase)))
     };
-    awake_here(node, state, observed).filter_map(check).collect()
+    awake_here(node, state, observed).filter_map(check).chain(starts::checks(node, state, observed)).collect()
 }
 
 /// The same for the question whether they live.

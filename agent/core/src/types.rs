@@ -30,7 +30,7 @@ pub use address::{Address, Server};
 pub use availability::Availability;
 pub use check::{Check, Question};
 pub use epoch::ClusterEpoch;
-pub use exit::{Exit, RestartPolicy};
+pub use exit::{Exit, ExitCause, RestartPolicy};
 pub use hash::Hash;
 pub use lease::{BootTime, Failover, InvalidLease, LeaseTerms, NodeEpoch, Nonce};
 pub use need::Need;

@@ -2,14 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU16;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::format;
 use crate::types::{
-    AddressRange, Check, Exit, Failover, Generation, InstanceId, NodeEpoch, RestartPolicy, StorePath, TaskId,
+    AddressRange, Check, Exit, ExitCause, Failover, Generation, InstanceId, NodeEpoch, RestartPolicy, StorePath, TaskId,
 };
+
+/// A start that takes longer is reported as slow.
+pub const SLOW_START: Duration = Duration::from_secs(5 * 60);
+const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(150);
+/// The longest stop timeout that a VM may declare: drains and host shutdowns wait for it.
+pub const MAX_STOP_TIMEOUT_SECONDS: u16 = 3600;
 
 /// The unit of a VM as it is to run: its file under the run directory, which the gate reads, and its limits.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -35,6 +44,12 @@ pub struct VmUnit {
     /// Nothing in a cluster that gives no addresses. Every server has all units in memory, so it is in a box.
     #[serde(default, with = "format::since_5")]
     pub addresses: Option<Box<UnitAddresses>>,
+    /// See [`Self::start_timeout`].
+    #[serde(default, with = "format::since_7")]
+    pub start_timeout_seconds: Option<NonZeroU16>,
+    /// See [`Self::stop_timeout`].
+    #[serde(default, with = "format::since_7")]
+    pub stop_timeout_seconds: Option<NonZeroU16>,
 }
 
 /// The addresses of a VM, where the cluster gives some.
@@ -61,13 +76,32 @@ impl VmUnit {
             ready: None,
             live: None,
             addresses: None,
+            start_timeout_seconds: None,
+            stop_timeout_seconds: None,
         }
+    }
+
+    /// Returns how long the guest may take to become ready before it is killed.
+    ///
+    /// The default applies only while a boot notification is awaited. A readiness check also fails for reasons outside
+    /// the guest, so a guest is killed for its check alone only if its VM declares a timeout.
+    pub fn start_timeout(&self, awaits_notification: bool) -> Option<Duration> {
+        self.start_timeout_seconds.map(seconds).or(awaits_notification.then_some(DEFAULT_START_TIMEOUT))
+    }
+
+    /// Returns how long the guest may take to shut down before it is killed.
+    pub fn stop_timeout(&self) -> Duration {
+        self.stop_timeout_seconds.map_or(DEFAULT_STOP_TIMEOUT, seconds)
     }
 
     /// The addresses that the cluster has given to it.
     pub fn ips(&self) -> Vec<IpAddr> {
         self.addresses.iter().flat_map(|addresses| &addresses.own).flat_map(|own| ips_in(own)).collect()
     }
+}
+
+fn seconds(seconds: NonZeroU16) -> Duration {
+    Duration::from_secs(seconds.get().into())
 }
 
 /// The addresses of one interface, of a text like `10.0.0.100/24 fd00::100/64`.
@@ -138,9 +172,31 @@ pub struct HostUsage {
 
 /// The end of a unit's last run, and the generation of that run (a task has only one: 0).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(from = "StoredExit", into = "StoredExit")]
 pub struct ExitRecord {
     pub generation: Generation,
     pub exit: Exit,
+}
+
+/// An [`ExitRecord`] in the run directory. The cause is a separate field, which the gate of an older release ignores.
+#[derive(Serialize, Deserialize)]
+struct StoredExit {
+    generation: Generation,
+    exit: Exit,
+    #[serde(default)]
+    cause: Option<ExitCause>,
+}
+
+impl From<ExitRecord> for StoredExit {
+    fn from(ExitRecord { generation, exit }: ExitRecord) -> Self {
+        Self { generation, exit: exit.without_cause(), cause: exit.cause() }
+    }
+}
+
+impl From<StoredExit> for ExitRecord {
+    fn from(StoredExit { generation, exit, cause }: StoredExit) -> Self {
+        Self { generation, exit: cause.map_or(exit, Exit::Cause) }
+    }
 }
 
 /// The unit of a VM on this node, as it was observed.
@@ -149,7 +205,7 @@ pub struct ObservedVm {
     pub phase: UnitPhase,
     /// The file that the gate reads, if there is one.
     pub installed: Option<VmUnit>,
-    /// How often systemd started it again since it was first started.
+    /// How often it was started again since it was first started. Starts that the gate refused do not count.
     pub restarts: u32,
     pub last_exit: Option<ExitRecord>,
 }
@@ -179,6 +235,14 @@ pub struct Observed {
     pub paused: BTreeSet<InstanceId>,
     /// The instances whose guests didn't live any more, each with how that showed, until they run again.
     pub killed: BTreeMap<InstanceId, String>,
+    /// The instances whose hypervisors run and have not sent their boot notification.
+    pub booting: BTreeSet<InstanceId>,
+    /// Those among the running ones that systemd counts as started only because the wait for the notification is over.
+    pub unnotified: BTreeSet<InstanceId>,
+    /// The instances that have been starting for [`SLOW_START`] or longer.
+    pub slow: BTreeSet<InstanceId>,
+    /// The last exits of the instances that the agent stopped recently. Their records are deleted with their units.
+    pub stopped: BTreeMap<InstanceId, ExitRecord>,
 }
 
 /// An instance whose runs end one after the other, each soon after its start.

@@ -36,6 +36,9 @@ pub struct VmReport {
     /// The runs that have ended one after the other, each soon after its start.
     #[serde(default, with = "format::since_4")]
     pub ends: u32,
+    /// How the last run ended, if one did.
+    #[serde(default, with = "format::since_7")]
+    pub last_exit: Option<Exit>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

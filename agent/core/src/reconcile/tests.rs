@@ -161,8 +161,8 @@ fn a_vm_that_ended_is_started_again_only_if_its_policy_says_so() {
         let generation = fixture.placement("web-0").unwrap().unit.generation;
         units.vms.get_mut(&id("web-0")).unwrap().last_exit = Some(ExitRecord { generation, exit });
         assert_eq!(!changes(&fixture, &units).is_empty(), restarts, "{restart:?} {exit:?}");
-        let ended = [InstancePhase::Ended(exit)];
-        assert_eq!(phases(&fixture, &units), if restarts { &[][..] } else { &ended }, "{restart:?} {exit:?}");
+        let phase = if restarts { InstancePhase::Starting } else { InstancePhase::Ended(exit) };
+        assert_eq!(phases(&fixture, &units), [phase], "{restart:?} {exit:?}");
         // The exit of an earlier generation says nothing about this one.
         units.vms.get_mut(&id("web-0")).unwrap().last_exit = Some(ExitRecord { generation: Generation(0), exit });
         assert!(!changes(&fixture, &units).is_empty(), "{restart:?} {exit:?}");

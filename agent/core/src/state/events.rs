@@ -75,7 +75,9 @@ impl Events {
 }
 
 fn follow(departures: &mut BTreeMap<InstanceId, u64>, number: u64, what: &Happening) {
-    if let Happening::Instance { instance, what: OfInstance::Stopped | OfInstance::Lost(_), .. } = what {
+    if let Happening::Instance { instance, what, .. } = what
+        && what.is_departure()
+    {
         departures.insert(instance.clone(), number);
     }
 }

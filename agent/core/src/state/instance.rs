@@ -33,6 +33,7 @@ pub(super) struct Rest {
     pub turn: Turn,
     pub failed: Option<Failed>,
     pub addresses: Vec<Given>,
+    pub last_exit: Option<Exit>,
 }
 
 /// The node that an instance has left because it ended there again and again. It leaves no other one for that.
@@ -84,6 +85,11 @@ impl Instance {
     /// Its part in the rollout of its VM.
     pub fn turn(&self) -> Turn {
         self.rest.as_ref().map(|rest| rest.turn).unwrap_or_default()
+    }
+
+    /// Returns how its last run ended, on whichever node. Known from feature level 7 on.
+    pub fn last_exit(&self) -> Option<Exit> {
+        self.rest.as_ref()?.last_exit
     }
 
     pub fn failed(&self) -> Option<&Failed> {
@@ -141,6 +147,8 @@ struct Written<'a> {
     failed: Option<Failed>,
     #[serde(with = "format::since_5")]
     addresses: Vec<Given>,
+    #[serde(with = "format::since_7")]
+    last_exit: Option<Exit>,
 }
 
 impl Serialize for Instance {
@@ -155,6 +163,7 @@ impl Serialize for Instance {
             turn: self.turn(),
             failed: self.failed().cloned(),
             addresses: self.given().to_vec(),
+            last_exit: self.last_exit(),
         };
         written.serialize(serializer)
     }
@@ -176,12 +185,14 @@ impl<'de> Deserialize<'de> for Instance {
             failed: Option<Failed>,
             #[serde(with = "format::since_5")]
             addresses: Vec<Given>,
+            #[serde(with = "format::since_7")]
+            last_exit: Option<Exit>,
         }
-        let Read { generation, placement, volumes_on, bound_for, past, turn, failed, addresses } =
+        let Read { generation, placement, volumes_on, bound_for, past, turn, failed, addresses, last_exit } =
             Read::deserialize(deserializer)?;
         let mut instance = Self { generation, placement, rest: None };
         let past = past.unwrap_or_default();
-        instance.change(|rest| *rest = Rest { volumes_on, bound_for, past, turn, failed, addresses });
+        instance.change(|rest| *rest = Rest { volumes_on, bound_for, past, turn, failed, addresses, last_exit });
         Ok(instance)
     }
 }

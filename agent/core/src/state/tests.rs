@@ -65,6 +65,7 @@ fn a_report_about_the_past_changes_nothing() {
             restarts: 3,
             message: String::new(),
             ends: 0,
+            last_exit: None,
         }],
         tasks: vec![],
     };
@@ -88,6 +89,7 @@ fn a_report_that_says_nothing_new_changes_no_row() {
         restarts: 0,
         message: "é".repeat(3 * MAX_MESSAGE_CHARS),
         ends: 0,
+        last_exit: None,
     };
     let command = Command::Report { node: NodeId(1), vms: vec![report], tasks: vec![] };
     fixture.say(command.clone());

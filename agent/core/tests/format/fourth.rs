@@ -21,7 +21,7 @@ fn log() -> Vec<Entry> {
     let web = || "web-0".parse().expect("an instance");
     let report = |phase, ends| {
         let (generation, message) = (Generation(1), String::new());
-        let report = VmReport { instance: web(), generation, phase, restarts: 0, message, ends };
+        let report = VmReport { instance: web(), generation, phase, restarts: 0, message, ends, last_exit: None };
         Command::Report { node, vms: vec![report], tasks: vec![] }
     };
     let run = |at, waits| {

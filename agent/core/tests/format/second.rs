@@ -19,8 +19,15 @@ fn log() -> Vec<Entry> {
     let manifest = Manifest::parse(changed.as_bytes()).expect("it is valid");
     let instance = |name: &str| name.parse().expect("an instance");
     let report = |phase| {
-        let report =
-            VmReport { instance: instance("web-0"), generation, phase, restarts: 0, message: String::new(), ends: 0 };
+        let report = VmReport {
+            instance: instance("web-0"),
+            generation,
+            phase,
+            restarts: 0,
+            message: String::new(),
+            ends: 0,
+            last_exit: None,
+        };
         Command::Report { node, vms: vec![report], tasks: vec![] }
     };
     let directory = |name: &str, since| Directory {

@@ -100,8 +100,15 @@ pub fn samples() -> Vec<Entry> {
     let (kvm, no_fence) = (true, Some("it has none".to_owned()));
     let worker =
         Worker { kvm, no_fence, hypervisors: Hypervisor::ALL.to_vec(), ..Worker::new(resources, "x86_64-linux") };
-    let report =
-        |phase| VmReport { instance: instance(), generation, phase, restarts: 1, message: "so".to_owned(), ends: 0 };
+    let report = |phase| VmReport {
+        instance: instance(),
+        generation,
+        phase,
+        restarts: 1,
+        message: "so".to_owned(),
+        ends: 0,
+        last_exit: None,
+    };
     let task = TaskId(1);
     let commands = [
         Command::Found {

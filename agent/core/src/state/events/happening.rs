@@ -8,7 +8,8 @@ use super::Event;
 use crate::command::Deed;
 use crate::state::Renewal;
 use crate::types::{
-    Availability, ClusterEpoch, Exit, Failover, Generation, Hash, InstanceId, Level, NodeEpoch, NodeName, VmName,
+    Availability, ClusterEpoch, Exit, ExitCause, Failover, Generation, Hash, InstanceId, Level, NodeEpoch, NodeName,
+    VmName,
 };
 
 /// An event. It has the names of nodes and not their ids, since it may outlive a node.
@@ -43,6 +44,12 @@ pub enum OfInstance {
     Unready,
     /// Its guest answers again.
     Ready,
+    /// [`Self::Restarted`], with the exit that led to it. From feature level 7 on, as are the following.
+    RestartedAfter { times: u32, exit: Exit },
+    /// [`Self::Stopped`], with the exit of its last run.
+    StoppedAfter(Exit),
+    /// It was killed while it was being restarted for an update.
+    Killed(ExitCause),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -165,10 +172,11 @@ impl Event {
             Happening::Instance { what, .. } => match what {
                 OfInstance::Placed { .. } => "placed",
                 OfInstance::Started => "started",
-                OfInstance::Restarted { .. } => "restarted",
+                OfInstance::Restarted { .. } | OfInstance::RestartedAfter { .. } => "restarted",
                 OfInstance::Ended(_) => "ended",
                 OfInstance::Stopping(_) => "stopping",
-                OfInstance::Stopped => "stopped",
+                OfInstance::Stopped | OfInstance::StoppedAfter(_) => "stopped",
+                OfInstance::Killed(_) => "killed",
                 OfInstance::Lost(_) => "lost",
                 OfInstance::Unready => "unready",
                 OfInstance::Ready => "ready",
@@ -258,6 +266,11 @@ impl Event {
 }
 
 impl OfInstance {
+    /// Returns whether the instance's placement ends with this event.
+    pub(super) const fn is_departure(&self) -> bool {
+        matches!(self, Self::Stopped | Self::StoppedAfter(_) | Self::Lost(_))
+    }
+
     fn reason(&self) -> String {
         match self {
             Self::Placed { generation, failover, because } => {
@@ -265,7 +278,9 @@ impl OfInstance {
             }
             Self::Restarted { times: 1 } => "it ended, and was started again".to_owned(),
             Self::Restarted { times } => format!("it ended, and was started again: {times} times by now"),
-            Self::Ended(exit) => exit.to_string(),
+            Self::RestartedAfter { times, exit } => format!("{exit} (restart {times})"),
+            Self::Ended(exit) | Self::StoppedAfter(exit) => exit.to_string(),
+            Self::Killed(cause) => cause.to_string(),
             Self::Stopping(because) => because.to_string(),
             Self::Lost(because) => because.to_string(),
             Self::Unready => "its guest doesn't answer any more".to_owned(),

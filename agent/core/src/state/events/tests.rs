@@ -25,9 +25,8 @@ pub fn what_an_entry_changes_is_told(state: &State, before: &State, index: u64) 
         let generation = |placement: &Option<Box<Placement>>| placement.as_ref().map(|at| at.unit.generation);
         let stops = |placement: &Option<Box<Placement>>| placement.as_ref().is_some_and(|at| at.stopping);
         let (begins, ends) = (is.is_some() && generation(&was) != generation(&is), was.is_some() && is.is_none());
-        let departs = |what: &OfInstance| matches!(what, OfInstance::Stopped | OfInstance::Lost(_));
         assert_eq!(is_told(id, |what| matches!(what, OfInstance::Placed { .. })), usize::from(begins), "{id}");
-        assert_eq!(is_told(id, departs), usize::from(ends), "{id}");
+        assert_eq!(is_told(id, OfInstance::is_departure), usize::from(ends), "{id}");
         let stopping = is_told(id, |what| matches!(what, OfInstance::Stopping(_)));
         assert_eq!(stopping, usize::from(!stops(&was) && stops(&is)), "{id}");
     }
@@ -78,7 +77,15 @@ fn restarted(fixture: &mut Fixture, restarts: u32) {
     let placement = fixture.placement("web-0").unwrap();
     let (node, generation) = (placement.node, placement.unit.generation);
     for phase in [InstancePhase::Starting, InstancePhase::Running] {
-        let report = VmReport { instance: id("web-0"), generation, phase, restarts, message: String::new(), ends: 0 };
+        let report = VmReport {
+            instance: id("web-0"),
+            generation,
+            phase,
+            restarts,
+            message: String::new(),
+            ends: 0,
+            last_exit: None,
+        };
         fixture.say(Command::Report { node, vms: vec![report], tasks: vec![] });
     }
 }

@@ -43,7 +43,7 @@ fn ends(fixture: &mut Fixture, instance: &str, restarts: u32) {
     let placement = fixture.placement(instance).unwrap();
     let (node, generation) = (placement.node, placement.unit.generation);
     let (instance, phase, message) = (id(instance), InstancePhase::Starting, String::new());
-    let report = VmReport { instance, generation, phase, restarts, message, ends: 0 };
+    let report = VmReport { instance, generation, phase, restarts, message, ends: 0, last_exit: None };
     fixture.say(Command::Report { node, vms: vec![report], tasks: vec![] });
 }
 

@@ -218,6 +218,7 @@ impl Fixture {
             restarts,
             message: String::new(),
             ends,
+            last_exit: None,
         };
         let node = placement.node;
         assert_eq!(self.say(Command::Report { node, vms: vec![report], tasks: vec![] }), Reply::Done);

@@ -68,6 +68,7 @@ fn an_entry_names_the_nodes_whose_placements_or_tasks_it_touches() {
         restarts: 0,
         message: String::new(),
         ends: 0,
+        last_exit: None,
     };
     let report = Command::Report { node: NodeId(2), vms: vec![gone], tasks: vec![] };
     assert_eq!(nodes(&mut fixture, None, report), [2], "also when it is there no more");

@@ -289,7 +289,15 @@ impl World {
         let Some(placement) = placement.filter(|placement| placement.node == node) else { return };
         let generation = placement.unit.generation;
         let (instance, message) = (instance.clone(), String::new());
-        let report = VmReport { instance, generation, phase: InstancePhase::Stopped, restarts: 0, message, ends: 0 };
+        let report = VmReport {
+            instance,
+            generation,
+            phase: InstancePhase::Stopped,
+            restarts: 0,
+            message,
+            ends: 0,
+            last_exit: None,
+        };
         self.propose(id, Command::Report { node, vms: vec![report], tasks: Vec::new() });
     }
 

@@ -1,0 +1,169 @@
+use std::num::NonZeroU16;
+use std::time::Duration;
+
+use super::super::{KnownAttempts, UnitChange, checks, reconcile, report, starting};
+use super::*;
+use crate::command::{Command, NewNode};
+use crate::manifest::VmSpec;
+use crate::state::tests::{Fixture, id, joiner, vm};
+use crate::types::{ClusterId, ExitCause, NodeId, RestartPolicy};
+use crate::unit::{ExitRecord, ObservedVm, UnitPhase, Unready};
+
+const HERE: NodeId = NodeId(1);
+const PANIC: Exit = Exit::Cause(ExitCause::KernelPanic);
+const STOP_TIMEOUT: Exit = Exit::Cause(ExitCause::StopTimeout);
+
+/// A cluster of one node at `level`, with `web-0` placed.
+fn cluster(level: u64, spec: VmSpec) -> Fixture {
+    let mut fixture = Fixture::default();
+    let first = NewNode { understands: Level(level), ..joiner(1) };
+    let (cluster, role) = (ClusterId::from_bytes([7; 16]), first.role);
+    fixture.decide(Command::Found {
+        cluster,
+        ca_certificate: vec![1],
+        sealed_ca_key: vec![2],
+        first,
+        listed_servers: 1,
+    });
+    fixture.register(1, role);
+    assert_eq!(fixture.state.level(), Some(Level(level)));
+    fixture.declare(&[("web", spec)]);
+    fixture.settle();
+    fixture
+}
+
+fn observed(fixture: &Fixture, phase: UnitPhase, restarts: u32, exit: Option<Exit>) -> Observed {
+    let unit = fixture.placement("web-0").unwrap().unit;
+    let last_exit = exit.map(|exit| ExitRecord { generation: unit.generation, exit });
+    let vm = ObservedVm { phase, installed: Some(unit), restarts, last_exit };
+    Observed { vms: [(id("web-0"), vm)].into(), ..Observed::default() }
+}
+
+/// Applies the node's report, checks that it leaves nothing to report, and returns the events that it causes.
+fn events(fixture: &mut Fixture, observed: &Observed) -> Vec<String> {
+    let before = fixture.state.newest_event();
+    let news = |fixture: &Fixture| report(HERE, &fixture.state, observed, &KnownAttempts::default());
+    let (vms, tasks) = news(fixture);
+    fixture.say(Command::Report { node: HERE, vms, tasks });
+    assert_eq!(news(fixture).0, []);
+    fixture.state.events_after(before).map(|(_, event)| format!("{}: {}", event.kind(), event.reason())).collect()
+}
+
+fn last_exit(fixture: &Fixture) -> Option<Exit> {
+    fixture.state.instances()[&id("web-0")].last_exit()
+}
+
+#[test]
+fn on_failure_restarts_after_every_cause_but_a_shutdown_and_a_reboot() {
+    use ExitCause::{KernelPanic, OutOfMemory, Reboot, Reset, Shutdown, StartTimeout};
+    let restarts = |cause| RestartPolicy::OnFailure.restarts_after(&Exit::Cause(cause));
+    assert_eq!([Shutdown, Reboot].map(restarts), [false; 2]);
+    assert_eq!([KernelPanic, Reset, OutOfMemory, StartTimeout].map(restarts), [true; 4]);
+}
+
+#[test]
+fn a_restart_names_its_cause() {
+    let mut fixture = cluster(7, vm("web", 1));
+    let units = observed(&fixture, UnitPhase::Starting, 1, Some(PANIC));
+    assert_eq!(events(&mut fixture, &units), ["restarted: kernel panic (restart 1)"]);
+    assert_eq!(last_exit(&fixture), Some(PANIC));
+}
+
+#[test]
+fn below_level_7_the_cause_is_a_message_that_survives_a_reboot_of_the_host() {
+    let mut fixture = cluster(6, VmSpec { restart: RestartPolicy::Never, ..vm("web", 1) });
+    let units = observed(&fixture, UnitPhase::Inactive, 0, Some(Exit::Cause(ExitCause::OutOfMemory)));
+    assert_eq!(events(&mut fixture, &units), ["ended: killed by signal 9"]);
+    assert_eq!(events(&mut fixture, &Observed::default()), [""; 0]);
+    assert_eq!((&*fixture.placement("web-0").unwrap().message, last_exit(&fixture)), ("out of memory", None));
+}
+
+#[test]
+fn a_forced_stop_is_one_event_at_level_7() {
+    for (level, expected) in [(6, "stopped: "), (7, "stopped: killed after the stop timeout")] {
+        let mut fixture = cluster(level, vm("web", 1));
+        let last = ExitRecord { generation: fixture.placement("web-0").unwrap().unit.generation, exit: STOP_TIMEOUT };
+        let gone = Observed { stopped: [(id("web-0"), last)].into(), ..Observed::default() };
+        fixture.decide(Command::Unplace { instance: id("web-0"), generation: last.generation });
+        assert_eq!(events(&mut fixture, &gone), [expected]);
+        fixture.settle();
+        assert_eq!(events(&mut fixture, &gone), [""; 0], "the next placement does not report it again");
+    }
+}
+
+#[test]
+fn a_forced_stop_for_an_update_is_an_event() {
+    let mut fixture = cluster(7, vm("web", 1));
+    let last = ExitRecord { generation: fixture.placement("web-0").unwrap().unit.generation, exit: STOP_TIMEOUT };
+    fixture.run();
+    fixture.declare(&[("web", vm("newer", 1))]);
+    fixture.settle();
+    let units = Observed { stopped: [(id("web-0"), last)].into(), ..observed(&fixture, UnitPhase::Starting, 0, None) };
+    assert_eq!(events(&mut fixture, &units), ["killed: killed after the stop timeout"]);
+}
+
+#[test]
+fn changing_a_timeout_does_not_restart_the_vm() {
+    let mut fixture = cluster(7, vm("web", 1));
+    fixture.run();
+    let units = observed(&fixture, UnitPhase::Running, 0, None);
+    fixture.declare(&[("web", VmSpec { stop_timeout_seconds: NonZeroU16::new(600), ..vm("web", 1) })]);
+    fixture.settle();
+    let actions = reconcile(HERE, &fixture.state, &units, &KnownAttempts::default());
+    let [UnitChange::UpdateVm(unit, _)] = &actions.into_iter().map(|action| action.change).collect::<Vec<_>>()[..]
+    else {
+        panic!("it is not updated in place");
+    };
+    assert_eq!(unit.stop_timeout(), Duration::from_secs(600));
+}
+
+#[test]
+fn the_start_timeout_spares_a_guest_that_passes_its_check_or_is_paused() {
+    let check = || "tcp://10.0.0.9:22".parse().ok();
+    let notifies = || VmSpec { notifies: true, ..vm("web", 1) };
+    let checked = || VmSpec { ready: check(), ..vm("web", 1) };
+    // The timeout in seconds, if it counts as starting. `fails` is whether its check has never passed.
+    let timeout = |spec: VmSpec, fails: bool, paused: bool| {
+        let (booting, is_checked) = (spec.notifies, spec.ready.is_some() || spec.live.is_some());
+        let fixture = cluster(7, spec);
+        let mut units = observed(&fixture, if booting { UnitPhase::Starting } else { UnitPhase::Running }, 0, None);
+        units.booting.extend(booting.then(|| id("web-0")));
+        units.paused.extend(paused.then(|| id("web-0")));
+        units.unready.extend(fails.then(|| (id("web-0"), Unready { why: String::new(), was_ready: false })));
+        assert_eq!(checks(HERE, &fixture.state, &units).len(), usize::from(is_checked));
+        starting(HERE, &fixture.state, &units).remove(&id("web-0")).map(|timeout| timeout.map(|time| time.as_secs()))
+    };
+    assert_eq!(timeout(notifies(), false, false), Some(Some(900)));
+    assert_eq!(timeout(notifies(), false, true), None);
+    assert_eq!(timeout(VmSpec { ready: check(), ..notifies() }, true, false), Some(Some(900)));
+    assert_eq!(timeout(VmSpec { ready: check(), ..notifies() }, false, false), Some(None));
+    assert_eq!(timeout(VmSpec { live: check(), ..notifies() }, false, false), Some(None));
+    assert_eq!(timeout(checked(), true, false), Some(None));
+    assert_eq!(
+        timeout(VmSpec { start_timeout_seconds: NonZeroU16::new(60), ..checked() }, true, false),
+        Some(Some(60))
+    );
+    assert_eq!(timeout(checked(), false, false), None);
+}
+
+#[test]
+fn the_default_start_timeout_ends_with_the_boot_notification() {
+    let fixture = cluster(7, VmSpec { notifies: true, ready: "tcp://10.0.0.9:22".parse().ok(), ..vm("web", 1) });
+    let mut units = observed(&fixture, UnitPhase::Running, 0, None);
+    units.unready.insert(id("web-0"), Unready { why: String::new(), was_ready: false });
+    assert_eq!(starting(HERE, &fixture.state, &units)[&id("web-0")], None);
+    units.unnotified.insert(id("web-0"));
+    assert_eq!(starting(HERE, &fixture.state, &units)[&id("web-0")], Some(Duration::from_secs(900)));
+}
+
+#[test]
+fn a_slow_start_is_reported_at_any_level() {
+    let mut fixture = cluster(6, VmSpec { notifies: true, ..vm("web", 1) });
+    let web = || [id("web-0")].into();
+    let units = Observed { slow: web(), booting: web(), ..observed(&fixture, UnitPhase::Starting, 0, None) };
+    events(&mut fixture, &units);
+    assert_eq!(
+        fixture.placement("web-0").unwrap().message,
+        "slow start: not ready after 5 minutes (start timeout: 900 s): the guest has not sent its boot notification"
+    );
+}

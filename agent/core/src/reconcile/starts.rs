@@ -1,0 +1,102 @@
+//! Instances that are starting: which of them the start timeout applies to, and the reason that `status` shows.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{KnownAttempts, placements_here, takes_over};
+use crate::command::{InstancePhase, MAX_MESSAGE_CHARS};
+use crate::state::{Placement, State};
+use crate::types::{Check, Exit, InstanceId, NodeId};
+use crate::unit::{ExitRecord, Failing, Observed, ObservedVm, SLOW_START, UnitPhase, VmUnit};
+
+/// Returns the instances whose guests run as placed and are not ready yet, each with the time after which it is killed.
+/// A guest that has passed its check has none, and paused guests are left out.
+#[must_use]
+pub fn starting(node: NodeId, state: &State, observed: &Observed) -> BTreeMap<InstanceId, Option<Duration>> {
+    let starting = |(id, placement): (&InstanceId, &Placement)| {
+        let is_starting = has_never_passed(id, observed) || is_booting(id, placement, observed);
+        is_starting.then(|| (id.clone(), timeout(id, &placement.unit, observed)))
+    };
+    placements_here(node, state).filter_map(starting).collect()
+}
+
+/// Returns the checks of guests that have not sent their boot notification. Passing one lifts the start timeout.
+pub(super) fn checks<'a>(
+    node: NodeId,
+    state: &'a State,
+    observed: &'a Observed,
+) -> impl Iterator<Item = (InstanceId, (Check, InstancePhase))> {
+    let booting = placements_here(node, state).filter(|(id, placement)| is_booting(id, placement, observed));
+    booting.filter_map(|(id, placement)| {
+        Some((id.clone(), (boot_check(&placement.unit)?.clone(), InstancePhase::Starting)))
+    })
+}
+
+fn timeout(id: &InstanceId, unit: &VmUnit, observed: &Observed) -> Option<Duration> {
+    let awaits_notification = unit.notifies && (observed.booting.contains(id) || observed.unnotified.contains(id));
+    unit.start_timeout(awaits_notification).filter(|_| has_never_passed(id, observed) || boot_check(unit).is_none())
+}
+
+fn has_never_passed(id: &InstanceId, observed: &Observed) -> bool {
+    observed.unready.get(id).is_some_and(|unready| !unready.was_ready)
+}
+
+fn boot_check(unit: &VmUnit) -> Option<&Check> {
+    unit.ready.as_ref().or(unit.live.as_ref())
+}
+
+fn is_booting(id: &InstanceId, placement: &Placement, observed: &Observed) -> bool {
+    let is_as_placed = observed.vms.get(id).is_some_and(|vm| vm.installed.as_ref() == Some(&placement.unit));
+    is_as_placed && observed.booting.contains(id) && !observed.paused.contains(id)
+}
+
+/// Returns why an instance is still starting; empty if there is nothing to report.
+pub(super) fn reason(id: &InstanceId, placement: &Placement, observed: &Observed, attempts: &KnownAttempts) -> String {
+    let vm = observed.vms.get(id);
+    let unready = observed.unready.get(id).map(|unready| unready.why.clone());
+    let updated = || {
+        if vm.is_some_and(|vm| takes_over(id, placement, vm, observed, attempts)) {
+            Some("its guest takes the new system while it runs".to_owned())
+        } else if attempts.lacking.contains(&id.to_string()) {
+            Some("its runner is being brought to this host".to_owned())
+        } else {
+            let why = attempts.restarts(id, placement.unit.generation);
+            why.map(|why| format!("it is restarted for its update: {why}"))
+        }
+    };
+    let reason = if observed.slow.contains(id) {
+        slow_start(timeout(id, &placement.unit, observed), unready.as_deref())
+    } else {
+        let last_end = vm.and_then(|vm| last_end(id, placement, vm, observed.failing.get(id)));
+        observed.killed.get(id).cloned().or(last_end).or_else(updated).or(unready).unwrap_or_default()
+    };
+    reason.chars().take(MAX_MESSAGE_CHARS).collect()
+}
+
+/// The text does not name the elapsed time, because each change of it would be a log entry.
+fn slow_start(timeout: Option<Duration>, unready: Option<&str>) -> String {
+    let timeout = timeout.map(|timeout| format!(" (start timeout: {} s)", timeout.as_secs()));
+    format!(
+        "slow start: not ready after {} minutes{}: {}",
+        SLOW_START.as_secs() / 60,
+        timeout.unwrap_or_default(),
+        unready.unwrap_or("the guest has not sent its boot notification")
+    )
+}
+
+/// Returns how the last run of a restarting instance ended, and where to find out why.
+fn last_end(id: &InstanceId, placement: &Placement, vm: &ObservedVm, failing: Option<&Failing>) -> Option<String> {
+    let is_current = |last: &ExitRecord| last.generation == placement.unit.generation;
+    let waits = failing.filter(|failing| failing.waits_seconds > 0);
+    let last = vm.last_exit.filter(|last| (vm.phase == UnitPhase::Starting || waits.is_some()) && is_current(last))?;
+    let ended = match last.exit {
+        exit if waits.is_some() => {
+            let times = waits.map_or(0, |failing| failing.ends);
+            format!("it has ended {times} times in a row, at last with {exit}, and waits longer each time")
+        }
+        Exit::NotStarted => "its last start failed".to_owned(),
+        Exit::Cause(cause) => format!("last exit: {cause}"),
+        exit => format!("its last run ended with {exit}"),
+    };
+    Some(format!("{ended}: see `blixard logs {id}`"))
+}
