@@ -146,10 +146,13 @@ impl<'a> Rollouts<'a> {
         {
             return Some(NO_HOST.to_owned());
         }
+        // A VM that declares a long start or stop is not rolled back for using that time.
+        let declared = [target.start_timeout_seconds, target.stop_timeout_seconds].into_iter().flatten();
+        let timeout_ms = PATIENCE_MS + declared.map(|seconds| u64::from(seconds.get()) * 1000).sum::<u64>();
         let is_late =
-            take.is_some_and(|take| self.is_late(take, PATIENCE_MS)) && !self.is_ready(capacity, id, instance, target);
+            take.is_some_and(|take| self.is_late(take, timeout_ms)) && !self.is_ready(capacity, id, instance, target);
         let message = &placement.message;
         let colon = if message.is_empty() { "" } else { ": " };
-        is_late.then(|| format!("wasn't ready after {} minutes{colon}{message}", PATIENCE_MS / 60_000))
+        is_late.then(|| format!("wasn't ready after {} minutes{colon}{message}", timeout_ms / 60_000))
     }
 }

@@ -8,7 +8,7 @@ use super::nodes::not_a_member;
 use super::{Failed, Instance, OfInstance, PlacedBecause, Placement, Refusal, State, StopBecause, refuse};
 use crate::command::{InstancePhase, MAX_MESSAGE_CHARS, Reply, TaskReport, VmReport};
 use crate::manifest::UpdatePolicy;
-use crate::types::{Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
+use crate::types::{Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
 
 impl State {
     pub(super) fn place(
@@ -25,6 +25,8 @@ impl State {
             return refuse(format!("{id} is at generation {}, so {generation} is stale", instance.generation));
         }
         let (turn, failed) = (instance.turn(), instance.failed().cloned());
+        // A changed declaration clears the last exit, so that a forced stop for this change is a new event.
+        let last_exit = instance.last_exit().filter(|_| instance.placement.is_none());
         let before = instance.placement;
         if let Some(before) = before.as_ref().filter(|before| before.stopping || before.node != node) {
             return refuse(format!("{id} may still run on node {}: it has to stop there first", before.node));
@@ -70,6 +72,7 @@ impl State {
         let mut instance = Instance::new(generation, Some(placement));
         instance.change(|rest| {
             (rest.turn, rest.failed, rest.addresses) = (turn, failed, given);
+            rest.last_exit = last_exit;
             rest.volumes_on = home.map(|home| home.node);
             rest.past.volumes = home.map(|home| home.volumes).unwrap_or_default();
         });
@@ -131,13 +134,15 @@ impl State {
     fn report_vm(&mut self, node: NodeId, report: &VmReport, at: Timestamp) {
         let notes_restarts = self.level() >= Some(super::rollouts::SINCE);
         let Some(instance) = self.instances.get_mut(&report.instance) else { return };
+        let is_new_exit = report.last_exit.is_some() && report.last_exit != instance.last_exit();
         let Some(placement) = instance.placement.as_mut() else { return };
         if placement.node != node || placement.unit.generation != report.generation {
             return;
         }
         if report.phase == InstancePhase::Stopped {
             if placement.stopping {
-                self.free(&report.instance, OfInstance::Stopped);
+                instance.change(|rest| rest.last_exit = report.last_exit);
+                self.free(&report.instance, report.last_exit.map_or(OfInstance::Stopped, OfInstance::StoppedAfter));
             }
             return;
         }
@@ -161,7 +166,18 @@ impl State {
             placement.message = message;
             self.dirty.instances.insert(report.instance.clone());
         }
-        told.into_iter().flatten().for_each(|what| self.happened_to(&report.instance, node, what));
+        if is_new_exit {
+            instance.change(|rest| rest.last_exit = report.last_exit);
+            self.dirty.instances.insert(report.instance.clone());
+        }
+        // Any other forced stop is part of the event that ends the run.
+        let is_replaced = is_new_exit && report.restarts == 0 && !matches!(report.phase, InstancePhase::Ended(_));
+        let killed = report.last_exit.and_then(Exit::cause).filter(|cause| is_replaced && cause.is_forced_stop());
+        killed
+            .map(OfInstance::Killed)
+            .into_iter()
+            .chain(told.into_iter().flatten())
+            .for_each(|what| self.happened_to(&report.instance, node, what));
     }
 
     /// Stops an instance, and forgets it afterwards, unless its VM is only to be stopped.
@@ -259,5 +275,7 @@ fn told(before: &Placement, report: &VmReport) -> [Option<OfInstance>; 2] {
         InstancePhase::Ended(exit) => Some(OfInstance::Ended(exit)),
         InstancePhase::Starting | InstancePhase::Stopped | InstancePhase::Paused => None,
     };
-    [restarted.then_some(OfInstance::Restarted { times }), turned]
+    let restart =
+        report.last_exit.map_or(OfInstance::Restarted { times }, |exit| OfInstance::RestartedAfter { times, exit });
+    [restarted.then_some(restart), turned]
 }

@@ -17,6 +17,7 @@ mod next;
 mod samples;
 mod second;
 mod seventh;
+mod seventh_exits;
 mod sixth;
 mod third;
 
