@@ -6,9 +6,9 @@
 //!                                 │ no
 //!                                 ▼ exit 79, which the unit never restarts after
 //!                                                    ╰ gate relay: hears READY=1 from a runner that says it itself
-//!   ExecStop=   gate stop NAME   microvm-shutdown, then until the main process is gone
+//!   ExecStop=   gate stop NAME   requests a shutdown, waits, and kills after the stop timeout
 //!               gate ask NAME    … of a unit for which systemd doesn't, before it is stopped
-//!   ExecStopPost= gate clean NAME  taps away, exit recorded
+//!   ExecStopPost= gate clean NAME  taps away, exit and its cause recorded
 //! ```
 //!
 //! `gate taps` and `gate consoles` run all the time, for all VMs: see [`ports`] and [`consoles`].
@@ -19,8 +19,10 @@
 pub mod account;
 mod announce;
 mod command;
+mod cause;
 mod console;
 pub mod consoles;
+mod control;
 mod credentials;
 mod devices;
 pub mod ends;
@@ -28,26 +30,31 @@ mod error;
 mod exit;
 pub mod files;
 mod guard;
+mod last_words;
 mod login;
 pub mod macvtap;
 mod names;
 pub mod needs;
+mod pause;
 pub mod ports;
-mod ready;
+pub mod ready;
+mod run;
 pub mod runner;
 pub mod saved;
 mod shares;
 mod stop;
 mod store_share;
 mod tap;
+mod task;
 pub mod vsock;
+mod watch;
 
 use std::fs;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
+use std::time::Duration;
 
 use blixard_core::fence::{self, Reply, Request};
 use blixard_core::types::{Exit, Failover, Generation, InstanceId, InvalidValue, RestartPolicy, TaskId};
@@ -58,7 +65,8 @@ use crate::volumes::VolumeDir;
 use account::Ids;
 use ends::Ends;
 use error::{GateError, RefusedStart};
-use files::{FileError, Installed, InstalledTask, RunDir};
+use files::{FileError, Installed, RunDir};
+use run::Terminal;
 use tap::Taps;
 
 /// `blixard gate`: for units only.
@@ -85,7 +93,17 @@ pub enum GateCommand {
     /// Tidy up after a VM, and record how it ended (`ExecStopPost=`)
     Clean { name: String },
     /// Tell systemd when a VM has booted, for its runner; beside it in its unit
-    Relay,
+    Relay {
+        /// Report the VM as started after this time at the latest
+        #[arg(long, value_name = "N")]
+        wait_seconds: Option<u64>,
+    },
+    /// Keep the vsock socket of cloud-hypervisor accessible to the agent; beside it in its unit
+    Vsock { work_dir: PathBuf },
+    /// Pause a VM's guest
+    Pause { name: String },
+    /// Resume a VM's guest
+    Resume { name: String },
     /// Keep the taps of all running VMs on their bridges, for as long as this runs
     Taps {
         /// Tell the machines in the networks of this host's bridges the names of VMs
@@ -108,6 +126,10 @@ const fn template(failover: Failover) -> &'static str {
     }
 }
 
+fn unit_name(id: &InstanceId, failover: Failover) -> String {
+    format!("{}@{id}.service", template(failover))
+}
+
 /// Carries out a unit's order.
 ///
 /// Returns from a start only when it is refused (79: the unit is not to be restarted) or has failed (78, or a shell's 126
@@ -122,11 +144,16 @@ pub fn run(args: &GateArgs) -> ExitCode {
             instance(name).and_then(|id| stop::stop_vm(&run_dir, &id, stop::oldest(&processes_of(&id))))
         }
         GateCommand::Clean { name } => instance(name).and_then(|id| clean_vm(&run_dir, &id)),
-        GateCommand::Relay => ready::relay().map_err(GateError::Relay),
+        GateCommand::Relay { wait_seconds } => {
+            ready::relay(wait_seconds.map(Duration::from_secs)).map_err(GateError::Relay)
+        }
+        GateCommand::Vsock { work_dir } => vsock::keep_open(work_dir).map_err(GateError::Vsock),
+        GateCommand::Pause { name } => instance(name).and_then(|id| pause::set_paused(&run_dir, &id, true)),
+        GateCommand::Resume { name } => instance(name).and_then(|id| pause::set_paused(&run_dir, &id, false)),
         GateCommand::Taps { names } => ports::keep(&run_dir, *names).map_err(GateError::Ports),
         GateCommand::Consoles => consoles::run(&run_dir).map_err(GateError::Consoles),
-        GateCommand::Task { name } => task(name).and_then(|id| start_task(&run_dir, id)),
-        GateCommand::CleanTask { name } => task(name).and_then(|id| clean_task(&run_dir, id)),
+        GateCommand::Task { name } => task(name).and_then(|id| task::start(&run_dir, id)),
+        GateCommand::CleanTask { name } => task(name).and_then(|id| task::clean(&run_dir, id)),
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
     eprintln!("blixard gate: {}", crate::error_chain(&error));
@@ -190,15 +217,14 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
         Failover::Automatic => ask_fence(run_dir, id, unit.generation).map_err(GateError::from),
         Failover::Manual => Ok(()),
     };
-    // Only root may hand it over. A runner that names no hypervisor is a script, which might ask whoever has a terminal.
-    let has_console = Path::new(unit.runner.as_str()).join("share/microvm/hypervisor").exists();
-    let console = has_console.then(console::terminal).map(|terminal| {
-        let (served, runners) = terminal?;
-        consoles::hand_over(run_dir, &format!("{}@{id}.service", template(failover)), &served).map(|()| runners)
-    });
-    let prepared = prepared.and_then(|()| prepare_vm(run_dir, &installed));
-    prepared.inspect_err(|_| record_not_started(&run_dir.vm_exit(id), unit.generation))?;
-    Err(execute_vm(&installed, console))
+    let runner = Path::new(unit.runner.as_str());
+    let has_run = last.is_some_and(|last| last.exit != Exit::NotStarted);
+    let prepared = prepared
+        .and_then(|()| run::begin(&run_dir.vm_run(id), unit.generation, runner, has_run).map_err(files_of(&id)))
+        .map(|()| Terminal::open(run_dir, &unit_name(id, failover), runner))
+        .and_then(|terminal| prepare_vm(run_dir, &installed).map(|()| terminal));
+    let terminal = prepared.inspect_err(|_| record_not_started(&run_dir.vm_exit(id), unit.generation))?;
+    Err(execute_vm(&installed, terminal))
 }
 
 /// The fence decides on each start, since it stops the VM when the node's lease is over.
@@ -256,17 +282,12 @@ fn prepare_vm(run_dir: &RunDir, installed: &Installed) -> Result<(), GateError> 
 }
 
 /// Becomes the runner; returns only if that fails.
-fn execute_vm(installed: &Installed, console: Option<io::Result<OwnedFd>>) -> GateError {
+fn execute_vm(installed: &Installed, terminal: Terminal) -> GateError {
     let mut command = Command::new(runner_file(installed, "microvm-run"));
     command.current_dir(&installed.work_dir);
-    // Complaints of the hypervisor itself stay in the journal alone.
-    match console.map(|terminal| terminal.and_then(|terminal| Ok((terminal.try_clone()?, terminal)))) {
-        None => {}
-        Some(Ok((input, output))) => drop(command.stdin(input).stdout(output)),
-        Some(Err(error)) => eprintln!("blixard gate: starts {} without a console: {error}", installed.unit.instance),
-    }
+    terminal.attach(&mut command, &installed.unit.instance);
     let notified = if installed.unit.notifies {
-        ready::relay_for(&mut command)
+        ready::relay_for(&mut command, &installed.unit)
     } else {
         command.env_remove("NOTIFY_SOCKET");
         sd_notify::notify(&[sd_notify::NotifyState::Ready])
@@ -287,8 +308,9 @@ fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), GateError> {
         });
     let devices = devices::tear_down(run_dir, &installed);
     let taps = taps.and(devices.map_err(|source| GateError::Devices { name: id.to_string(), source }));
-    let (unit, exit) = (&installed.unit, exit());
-    if unit.failover == Failover::Automatic && exit::is_from_outside(exit, var("SERVICE_RESULT").as_deref()) {
+    let unit = &installed.unit;
+    let exit = cause::take(run_dir, &unit_name(id, unit.failover), &run_dir.vm_run(id));
+    if unit.failover == Failover::Automatic && exit::is_from_outside(exit) {
         return taps;
     }
     let ends = files::read::<Ends>(&run_dir.vm_ends(id)).map_err(files_of(&id))?;
@@ -304,62 +326,8 @@ fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), GateError> {
     noted.and(recorded).map_err(files_of(&id)).and(taps)
 }
 
-fn start_task(run_dir: &RunDir, id: TaskId) -> Result<(), GateError> {
-    let path = run_dir.task(id);
-    let installed = files::read::<InstalledTask>(&path).map_err(files_of(&id))?;
-    let Some(installed) = installed else { return Err(RefusedStart::NotPlaced { name: id.to_string(), path }.into()) };
-    if let Some(last) = files::read::<ExitRecord>(&run_dir.task_exit(id)).map_err(files_of(&id))? {
-        return Err(RefusedStart::HasRun { task: id, last }.into());
-    }
-    prepare_task(&installed).inspect_err(|_| record_not_started(&run_dir.task_exit(id), Generation(0)))?;
-    Err(execute_task(&installed))
-}
-
-/// All that needs root, and root's last act.
-fn prepare_task(installed: &InstalledTask) -> Result<(), GateError> {
-    let name = || installed.unit.task.to_string();
-    let also = runner_of(installed).map(|_| account::KVM);
-    let ids = Ids::of(&installed.account, also).map_err(|source| GateError::Account { name: name(), source })?;
-    make_work_dir(&installed.work_dir, &ids)?;
-    ids.assume().map_err(|source| GateError::Account { name: name(), source })
-}
-
-/// The program of a microVM's runner, if the task's command is one.
-fn runner_of(installed: &InstalledTask) -> Option<PathBuf> {
-    let program = Path::new(installed.unit.command.first()?).join("bin/microvm-run");
-    program.exists().then_some(program)
-}
-
-/// Becomes the command; returns only if that fails.
-fn execute_task(installed: &InstalledTask) -> GateError {
-    let program = installed.unit.command.first().map_or("", String::as_str);
-    let program = runner_of(installed).unwrap_or_else(|| PathBuf::from(program));
-    let mut command = Command::new(&program);
-    command.args(installed.unit.command.iter().skip(1)).current_dir(&installed.work_dir);
-    command.env("HOME", &installed.work_dir).env_remove("NOTIFY_SOCKET");
-    GateError::Execute { program, source: command.exec() }
-}
-
-fn clean_task(run_dir: &RunDir, id: TaskId) -> Result<(), GateError> {
-    let Some(installed) = files::read::<InstalledTask>(&run_dir.task(id)).map_err(files_of(&id))? else {
-        return Ok(());
-    };
-    record_exit(&run_dir.task_exit(id), Generation(0), RestartPolicy::Never, exit()).map_err(files_of(&id))?;
-    match fs::remove_dir_all(&installed.work_dir) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(GateError::WorkDir { path: installed.work_dir, source })
-        }
-        _ => Ok(()),
-    }
-}
-
 fn var(name: &str) -> Option<String> {
     std::env::var(name).ok()
-}
-
-/// The end of the unit that this process tidies up after.
-fn exit() -> Exit {
-    exit::exit_of(var("EXIT_CODE").as_deref(), var("EXIT_STATUS").as_deref())
 }
 
 fn record_exit(path: &Path, generation: Generation, restart: RestartPolicy, exit: Exit) -> Result<(), FileError> {
@@ -376,6 +344,11 @@ fn make_work_dir(path: &Path, ids: &Ids) -> Result<(), GateError> {
 
 fn runner_file(installed: &Installed, name: &str) -> PathBuf {
     Path::new(installed.unit.runner.as_str()).join("bin").join(name)
+}
+
+/// Returns the name of the hypervisor that a runner of microvm.nix starts.
+fn hypervisor_of(runner: &Path) -> Option<String> {
+    fs::read_to_string(runner.join("share/microvm/hypervisor")).ok().map(|name| name.trim().to_owned())
 }
 
 #[cfg(test)]

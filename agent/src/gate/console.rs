@@ -15,6 +15,8 @@ use rustix::termios::{OptionalActions, OutputModes, tcgetattr, tcsetattr};
 const RECENT: usize = 16 << 10;
 /// Most output that waits for one who reads it slowly.
 const UNREAD: usize = 256 << 10;
+/// More than the kernel buffers for a terminal. It bounds a drain while something still writes.
+const MAX_BUFFERED: usize = 256 << 10;
 /// Most connections at once.
 const VIEWERS: usize = 16;
 const LEFT_OUT: &[u8] = b"\r\n[output was left out: it came faster than it was read]\r\n";
@@ -87,10 +89,11 @@ impl Console {
         std::iter::once(terminal).chain(viewers)
     }
 
-    /// Passes on what there is, and each whole line to `log`. Returns whether the hypervisor still has the terminal.
-    pub fn attend(&mut self, news: &[PollFlags], log: &mut impl FnMut(&[u8])) -> bool {
+    /// Passes on what there is: all output to `scan`, and each whole line to `log` while the journal has room. Returns
+    /// whether the hypervisor still has the terminal.
+    pub fn attend(&mut self, news: &[PollFlags], scan: &mut impl FnMut(&[u8]), log: &mut impl FnMut(&[u8])) -> bool {
         let (terminal, viewers) = news.split_first().expect("the terminal is always waited for");
-        let goes_on = terminal.difference(PollFlags::OUT).is_empty() || self.read(log);
+        let goes_on = terminal.difference(PollFlags::OUT).is_empty() || self.read(scan, log).is_some();
         let (mut viewers, typed) = (viewers.iter(), &mut self.typed);
         self.viewers.retain_mut(|viewer| {
             // One that has come since has no news yet.
@@ -103,20 +106,30 @@ impl Console {
         goes_on
     }
 
-    /// Reads once, so that no console holds up the others.
-    fn read(&mut self, log: &mut impl FnMut(&[u8])) -> bool {
+    /// Reads all that the terminal has buffered.
+    pub fn drain(&mut self, scan: &mut impl FnMut(&[u8]), log: &mut impl FnMut(&[u8])) {
+        let mut left = MAX_BUFFERED;
+        while let Some(length @ 1..) = self.read(scan, log).filter(|_| left > 0) {
+            left = left.saturating_sub(length);
+        }
+    }
+
+    /// Reads once, so that no console holds up the others. Returns the number of bytes, or nothing at the end.
+    fn read(&mut self, scan: &mut impl FnMut(&[u8]), log: &mut impl FnMut(&[u8])) -> Option<usize> {
         let mut buffer = [0; 4096];
         match rustix::io::read(&self.terminal, &mut buffer) {
             Ok(length @ 1..) => {
                 self.show(&buffer[..length]);
+                scan(&buffer[..length]);
                 self.log(&buffer[..length], log);
-                true
+                Some(length)
             }
-            Err(Errno::AGAIN | Errno::INTR) => true,
+            Err(Errno::AGAIN | Errno::INTR) => Some(0),
             Ok(0) | Err(_) => {
                 let rest = std::mem::take(&mut self.line);
                 self.budget.log(&rest, log);
-                false
+                self.budget.renew(log);
+                None
             }
         }
     }
@@ -200,16 +213,21 @@ impl Budget {
             return;
         }
         if self.since.elapsed() >= INTERVAL {
-            let left_out = self.lines.saturating_sub(LINES);
-            if left_out > 0 {
-                log(format!("[{left_out} lines of this console were left out: there were too many]").as_bytes());
-            }
-            *self = Self::new(Instant::now());
+            self.renew(log);
         }
         self.lines = self.lines.saturating_add(1);
         if self.lines <= LINES {
             log(line);
         }
+    }
+
+    /// Logs how many lines were dropped, and begins a new interval.
+    fn renew(&mut self, log: &mut impl FnMut(&[u8])) {
+        let left_out = self.lines.saturating_sub(LINES);
+        if left_out > 0 {
+            log(format!("[{left_out} lines of this console were left out: there were too many]").as_bytes());
+        }
+        *self = Self::new(Instant::now());
     }
 }
 

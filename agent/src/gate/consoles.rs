@@ -8,14 +8,16 @@
 //!
 //! It isn't a process of each VM's unit: systemd would kill that with the hypervisor, and the guest's last words would be
 //! lost. systemd keeps the terminals while this service starts anew (`FileDescriptorStoreMax=`), so no VM notices.
+//!
+//! It also [watches](super::watch) each guest, to record why it stopped.
 
-use std::io::{self, IoSlice, IoSliceMut, Write as _};
+use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
@@ -25,10 +27,15 @@ use sd_notify::NotifyState;
 
 use super::console::Console;
 use super::files::{self, RunDir};
+use super::watch::Watch;
 
-/// The first word of a request: to serve the terminal that comes with it, or to be connected with one.
+/// The first word of a request: to serve the terminal that comes with it, to be connected with one, or to read the rest of one.
 const SERVE: &str = "serve";
 const SHOW: &str = "show";
+const DRAIN: &str = "drain";
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The beginning of the names of tasks' units. A task has no interactive console.
+const TASK_UNITS: &str = "blixard-task@";
 /// The answer to who wants to look: the console follows.
 pub const SHOWN: u8 = b'+';
 /// Longest request, with the keys that may follow it.
@@ -53,6 +60,17 @@ pub(super) fn hand_over(run_dir: &RunDir, unit: &str, terminal: &OwnedFd) -> io:
     Ok(())
 }
 
+/// Waits until the service has read the console of a hypervisor that has exited, and has recorded what it saw.
+///
+/// A service that is down or of an older release records nothing, which is no error.
+pub(super) fn drain(run_dir: &RunDir, unit: &str) {
+    let _ = UnixStream::connect(run_dir.consoles()).and_then(|mut service| {
+        service.set_read_timeout(Some(DRAIN_TIMEOUT))?;
+        service.write_all(format!("{DRAIN} {unit}\n").as_bytes())?;
+        service.read(&mut [0])
+    });
+}
+
 /// Serves all consoles, for as long as this runs.
 pub(super) fn run(run_dir: &RunDir) -> io::Result<()> {
     let mut consoles = Consoles::listen(run_dir, kept()?)?;
@@ -73,9 +91,57 @@ fn kept() -> io::Result<Vec<(String, OwnedFd)>> {
 struct Served {
     unit: String,
     console: Console,
+    /// Gone once the guest has stopped.
+    watch: Option<Watch>,
+}
+
+impl Served {
+    fn new(run_dir: &RunDir, unit: String, terminal: OwnedFd) -> io::Result<Self> {
+        let name = instance_of(&unit);
+        let files = if unit.starts_with(TASK_UNITS) {
+            name.parse().ok().map(|task| run_dir.task_run(task))
+        } else {
+            name.parse().ok().map(|instance| run_dir.vm_run(&instance))
+        };
+        let watch = files.and_then(|files| Watch::open(&unit, files, Instant::now()));
+        Ok(Self { unit, console: Console::new(terminal)?, watch })
+    }
+
+    /// Returns whether the hypervisor still has the terminal.
+    fn attend(&mut self, news: &[PollFlags], log: &mut impl FnMut(&str, &[u8])) -> bool {
+        let Self { unit, console, watch } = self;
+        let now = Instant::now();
+        let is_open = console.attend(news, &mut |output| scan(watch, output), &mut |line| log(unit, line));
+        if !is_open {
+            self.finish();
+        } else if let Some(cause) = watch.as_mut().and_then(|watch| watch.outlived(now)) {
+            log(unit, format!("[the guest has stopped ({cause}), so its hypervisor is killed]").as_bytes());
+            watch.take().expect("it has just been used").kill(cause);
+        }
+        is_open
+    }
+
+    fn drain(&mut self, log: &mut impl FnMut(&str, &[u8])) {
+        let Self { unit, console, watch } = self;
+        console.drain(&mut |output| scan(watch, output), &mut |line| log(unit, line));
+        self.finish();
+    }
+
+    fn finish(&mut self) {
+        if let Some(watch) = self.watch.take() {
+            watch.finish(Instant::now());
+        }
+    }
+}
+
+fn scan(watch: &mut Option<Watch>, output: &[u8]) {
+    if let Some(watch) = watch {
+        watch.scan(output, Instant::now());
+    }
 }
 
 struct Consoles {
+    run_dir: RunDir,
     listener: UnixListener,
     /// Connections that haven't said yet what they want.
     newcomers: Vec<UnixStream>,
@@ -89,25 +155,25 @@ impl Consoles {
         files::remove(&path).map_err(io::Error::other)?;
         let listener = UnixListener::bind(&path)?;
         listener.set_nonblocking(true)?;
-        let serve = |(unit, terminal)| Ok(Served { unit, console: Console::new(terminal)? });
+        let serve = |(unit, terminal)| Served::new(run_dir, unit, terminal);
         let open = terminals.into_iter().map(serve).collect::<io::Result<_>>()?;
-        Ok(Self { listener, newcomers: Vec::new(), open })
+        Ok(Self { run_dir: run_dir.clone(), listener, newcomers: Vec::new(), open })
     }
 
     /// Waits for news, and does all that can be done without waiting. Each line goes to `log`, with the unit of its VM.
     fn step(&mut self, log: &mut impl FnMut(&str, &[u8])) -> io::Result<()> {
         let news = self.wait()?;
         let (own, mut news) = news.split_at(1 + self.newcomers.len());
-        self.open.retain_mut(|Served { unit, console }| {
-            let (of_this, others) = news.split_at(console.waits_for().count());
+        self.open.retain_mut(|served| {
+            let (of_this, others) = news.split_at(served.console.waits_for().count());
             news = others;
-            console.attend(of_this, &mut |line| log(unit, line))
+            served.attend(of_this, log)
         });
         let newcomers = std::mem::take(&mut self.newcomers);
         for (newcomer, news) in newcomers.into_iter().zip(&own[1..]) {
             if news.is_empty() {
                 self.newcomers.push(newcomer);
-            } else if let Err(error) = self.admit(newcomer) {
+            } else if let Err(error) = self.admit(newcomer, log) {
                 eprintln!("blixard gate: a request for a console has failed: {error}");
             }
         }
@@ -123,13 +189,15 @@ impl Consoles {
         let mut files = vec![PollFd::new(&self.listener, PollFlags::IN)];
         files.extend(self.newcomers.iter().map(|newcomer| PollFd::new(newcomer, PollFlags::IN)));
         files.extend(self.open.iter().flat_map(|served| served.console.waits_for()));
-        match poll(&mut files, None) {
+        let deadline = self.open.iter().filter_map(|served| served.watch.as_ref()?.deadline()).min();
+        let left = deadline.and_then(|at| Timespec::try_from(at.saturating_duration_since(Instant::now())).ok());
+        match poll(&mut files, left.as_ref()) {
             Ok(_) | Err(Errno::INTR) => Ok(files.iter().map(PollFd::revents).collect()),
             Err(error) => Err(error.into()),
         }
     }
 
-    fn admit(&mut self, newcomer: UnixStream) -> io::Result<()> {
+    fn admit(&mut self, newcomer: UnixStream, log: &mut impl FnMut(&str, &[u8])) -> io::Result<()> {
         let (request, terminal) = receive(&newcomer)?;
         let end = request.iter().position(|byte| *byte == b'\n').unwrap_or(request.len());
         let (line, typed) = (String::from_utf8_lossy(&request[..end]), request.get(end + 1..).unwrap_or_default());
@@ -138,10 +206,18 @@ impl Consoles {
                 // Without it, only a restart of this service would end the console.
                 let _ =
                     sd_notify::notify_with_fds(&[NotifyState::FdStore, NotifyState::FdName(unit)], &[terminal.as_fd()]);
-                self.open.push(Served { unit: unit.to_owned(), console: Console::new(terminal)? });
+                self.open.push(Served::new(&self.run_dir, unit.to_owned(), terminal)?);
+            }
+            // Closing the connection is the response.
+            (Some((DRAIN, unit)), None) => {
+                self.open.iter_mut().filter(|served| served.unit == unit).for_each(|served| served.drain(log));
             }
             (Some((SHOW, instance)), None) => {
-                let served = self.open.iter_mut().rfind(|served| instance_of(&served.unit) == instance);
+                let served = self
+                    .open
+                    .iter_mut()
+                    .filter(|served| !served.unit.starts_with(TASK_UNITS))
+                    .rfind(|served| instance_of(&served.unit) == instance);
                 if let Some(served) = served {
                     newcomer.set_nonblocking(true)?;
                     (&newcomer).write_all(&[SHOWN])?;
@@ -197,11 +273,13 @@ impl Journal {
 #[cfg(test)]
 mod tests {
     use std::fs::File;
-    use std::io::Read as _;
     use std::sync::mpsc::{self, Receiver};
     use std::thread;
 
+    use blixard_core::types::{ExitCause, Generation};
+
     use super::super::console::terminal;
+    use super::super::watch::Verdict;
     use super::*;
 
     struct Rig {
@@ -279,6 +357,22 @@ mod tests {
         drop(guest);
         assert_eq!(rig.logged(), "blixard-vm@web-0.service: login: # bye", "its last words, too");
         assert_eq!(first.read(&mut [0]).unwrap(), 0, "the console has ended");
+    }
+
+    #[test]
+    fn a_panic_after_a_flood_is_recorded_when_the_drain_returns() {
+        let rig = Rig::new();
+        let files = rig.run_dir.vm_run(&"web-0".parse().unwrap());
+        super::super::run::begin(&files, Generation(1), "/nowhere".as_ref(), false).unwrap();
+        // It stays open, as when a child of the hypervisor has inherited it.
+        let mut guest = rig.start("web-0");
+        guest.write_all(&b"noise\n".repeat(12_000)).unwrap();
+        guest.write_all(b"[    9.100000] Kernel panic - not syncing: test\r\n").unwrap();
+        drain(&rig.run_dir, "blixard-vm@web-0.service");
+        let verdict = Verdict { cause: ExitCause::KernelPanic, killed: false };
+        assert_eq!(files::read(&files.console()).unwrap(), Some(verdict));
+        drop(guest);
+        assert!(std::iter::repeat_with(|| rig.logged()).any(|line| line.contains("2001 lines of this console")));
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub struct Ends {
 
 impl Ends {
     /// The ends, with one more now. One without a failure follows soon only after a minute: some guests do their work and
-    /// end. It counts all the same, since a guest that panics ends so, too.
+    /// end. It counts all the same, since a panic on a silent console ends so, too.
     pub fn and_now(before: Option<Self>, now: u64, has_succeeded: bool) -> Self {
         let has_recovered = |before: &Self| {
             before.are_over(now) || (has_succeeded && now.saturating_sub(before.last) > SHORT_RUN + before.wait())

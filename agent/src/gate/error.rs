@@ -73,6 +73,10 @@ pub enum GateError {
     Ports(ports::PortsError),
     #[error("cannot execute {:?}", program.display())]
     Execute { program: PathBuf, source: io::Error },
+    #[error("cannot {} {name}", if *.paused { "pause" } else { "resume" })]
+    Pause { name: String, paused: bool, source: io::Error },
+    #[error("cannot give the agent access to the vsock socket")]
+    Vsock(#[source] io::Error),
     #[error("cannot wait for process {pid}")]
     Wait { pid: i32, source: io::Error },
 }

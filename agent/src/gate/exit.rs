@@ -28,9 +28,9 @@ pub fn exit_of(code: Option<&str>, status: Option<&str>) -> Exit {
 }
 
 /// Whether a VM that a fence may stop was ended from outside: by the fence, or by systemd for want of a fence. Its own
-/// policy then says nothing. Both send SIGKILL, as the kernel does where memory lacks, which `$SERVICE_RESULT` tells.
-pub fn is_from_outside(exit: Exit, result: Option<&str>) -> bool {
-    exit == Exit::Killed(9) && result != Some("oom-kill")
+/// policy then says nothing. Both send SIGKILL; every kill for a reason of the VM's own has a cause.
+pub fn is_from_outside(exit: Exit) -> bool {
+    exit == Exit::Killed(9)
 }
 
 /// Numbers as on x86-64 and arm64; 0 for a name that systemd has invented since.
@@ -67,6 +67,8 @@ pub fn record(
 
 #[cfg(test)]
 mod tests {
+    use blixard_core::types::ExitCause;
+
     use super::*;
 
     const NOW: Generation = Generation(2);
@@ -89,8 +91,8 @@ mod tests {
     #[test]
     fn only_a_kill_that_is_not_for_memory_comes_from_outside() {
         let ends = [Exit::Killed(9), Exit::Killed(11), Exit::Exited(0)];
-        assert_eq!(ends.map(|exit| is_from_outside(exit, Some("signal"))), [true, false, false]);
-        assert!(!is_from_outside(Exit::Killed(9), Some("oom-kill")));
+        assert_eq!(ends.map(is_from_outside), [true, false, false]);
+        assert!(!is_from_outside(Exit::Cause(ExitCause::OutOfMemory)));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use blixard_core::types::{InstanceId, TaskId};
+use blixard_core::types::{Generation, InstanceId, TaskId};
 use blixard_core::unit::{TaskUnit, VmUnit};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -112,6 +112,12 @@ impl RunDir {
     pub fn vm_paused(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.paused"))
     }
+    pub fn vm_run(&self, instance: &InstanceId) -> RunFiles {
+        RunFiles(self.vms().join(instance.to_string()))
+    }
+    pub fn task_run(&self, task: TaskId) -> RunFiles {
+        RunFiles(self.tasks().join(task.to_string()))
+    }
     /// Holds an [`InstalledTask`].
     pub fn task(&self, task: TaskId) -> PathBuf {
         self.tasks().join(format!("{task}.json"))
@@ -120,6 +126,44 @@ impl RunDir {
     pub fn task_exit(&self, task: TaskId) -> PathBuf {
         self.tasks().join(format!("{task}{EXIT_SUFFIX}.json"))
     }
+}
+
+/// The files that describe the latest run of an instance or task. Each has one writer at a time.
+#[derive(Clone, Debug)]
+pub struct RunFiles(PathBuf);
+
+impl RunFiles {
+    /// Holds a [`Run`].
+    pub fn run(&self) -> PathBuf {
+        self.0.with_extension("run")
+    }
+    /// Holds what the console service saw of the guest's end.
+    pub fn console(&self) -> PathBuf {
+        self.0.with_extension("console")
+    }
+    /// Holds the [`ExitCause`](blixard_core::types::ExitCause) that the host gives for stopping the guest.
+    pub fn stop(&self) -> PathBuf {
+        self.0.with_extension("stop")
+    }
+
+    /// Removes all of them.
+    ///
+    /// # Errors
+    /// [`FileError::Remove`].
+    pub fn remove(&self) -> Result<(), FileError> {
+        [self.run(), self.console(), self.stop()].iter().try_for_each(|path| remove(path))
+    }
+}
+
+/// A start that the gate did not refuse.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Run {
+    pub generation: Generation,
+    pub runner: PathBuf,
+    /// The gate's process, which becomes the hypervisor.
+    pub pid: u32,
+    /// The earlier runs of this runner. systemd's `NRestarts` also counts starts that the gate refused.
+    pub restarts: u32,
 }
 
 /// The instance or task that a file is about, by the file's name. The file is its unit or its exit record.
@@ -185,7 +229,7 @@ pub fn remove(path: &Path) -> Result<(), FileError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use blixard_core::types::{Exit, Generation};
+    use blixard_core::types::{Exit, ExitCause};
     use blixard_core::unit::ExitRecord;
     use std::os::unix::fs::PermissionsExt;
 
@@ -213,6 +257,14 @@ mod tests {
         assert_eq!(installed.unit.generation, Generation(3));
         let exit: ExitRecord = serde_json::from_str(r#"{"generation":3,"exit":{"exited":1}}"#).unwrap();
         assert_eq!(exit.exit, Exit::Exited(1));
+    }
+
+    #[test]
+    fn an_exit_with_a_cause_is_readable_by_an_older_gate() {
+        let record = ExitRecord { generation: Generation(3), exit: Exit::Cause(ExitCause::KernelPanic) };
+        let json = serde_json::to_string(&record).unwrap();
+        assert_eq!(json, r#"{"generation":3,"exit":{"exited":1},"cause":"kernel-panic"}"#);
+        assert_eq!(serde_json::from_str::<ExitRecord>(&json).unwrap(), record);
     }
 
     #[test]

@@ -2,13 +2,17 @@
 //!
 //! Most hypervisors leave them to the host's kernel, which knows each guest by a number. Cloud Hypervisor and Firecracker have a
 //! Unix socket for all ports of a guest. They alone may use what they make, and root without capabilities is nobody special: an
-//! access control list lets the agent in.
+//! access control list lets the agent in. Cloud Hypervisor sets a umask that empties the mask of that list, so a process beside it
+//! restores the mask whenever the socket is created.
 
 use std::fs;
 use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use rustix::fs::{Mode, XattrFlags, setxattr};
+use rustix::fs::{Mode, XattrFlags, inotify, setxattr};
 use rustix::process::umask;
 
 /// The numbers below it aren't guests'.
@@ -41,11 +45,41 @@ pub fn let_root_in(runner: &Path, work_dir: &Path) {
     if !matches!(of(runner, work_dir), Some(Vsock::Socket(_))) {
         return;
     }
-    match setxattr(work_dir, DEFAULT_LIST, &for_root(), XattrFlags::empty()) {
+    let attempt = || -> io::Result<()> {
+        setxattr(work_dir, DEFAULT_LIST, &for_root(), XattrFlags::empty())?;
         // A file's rights follow from the list alone. For a socket the kernel takes those from it that this takes from a group.
-        Ok(()) => drop(umask(Mode::RWXO)),
-        Err(error) => eprintln!("blixard gate: the guest isn't reached over vsock: {}", io::Error::from(error)),
+        let _ = umask(Mode::RWXO);
+        if super::hypervisor_of(runner).is_some_and(|name| name == "cloud-hypervisor") {
+            Command::new(std::env::current_exe()?).args(["gate", "vsock"]).arg(work_dir).spawn()?;
+        }
+        Ok(())
+    };
+    if let Err(error) = attempt() {
+        eprintln!("blixard gate: the guest isn't reached over vsock: {error}");
     }
+}
+
+/// Keeps the socket in `work_dir` open to the agent until the unit stops; as the VM's user.
+pub fn keep_open(work_dir: &Path) -> io::Result<()> {
+    let created = inotify::init(inotify::CreateFlags::CLOEXEC)?;
+    inotify::add_watch(&created, work_dir, inotify::WatchFlags::CREATE | inotify::WatchFlags::MOVED_TO)?;
+    loop {
+        restore_mask(work_dir)?;
+        wait_for_event(&created)?;
+    }
+}
+
+/// On a file with an access control list, the group bits of the mode are the list's mask: the group itself gains nothing.
+fn restore_mask(work_dir: &Path) -> io::Result<()> {
+    match fs::set_permissions(work_dir.join(SOCKET), fs::Permissions::from_mode(0o770)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+fn wait_for_event(inotify: &OwnedFd) -> io::Result<()> {
+    rustix::io::retry_on_intr(|| rustix::io::read(inotify, &mut [0; 4096]))?;
+    Ok(())
 }
 
 /// All rights for the owner and for root, none for others; as in `linux/posix_acl_xattr.h`.
