@@ -21,6 +21,13 @@ let
     "landlock_restrict_self"
   ];
 
+  # Calls by which a hypervisor pins itself to CPUs and NUMA nodes.
+  pinning = [
+    "mbind"
+    "sched_setaffinity"
+    "set_mempolicy"
+  ];
+
   # Settings that the agent and the fence share: each is root without capabilities, and makes their directory if it
   # starts first.
   inRunDirectory = {
@@ -70,7 +77,8 @@ let
         # 79: the gate says that this instance isn't to be started here, or not again.
         RestartPreventExitStatus = 79;
         SuccessExitStatus = 79;
-        TimeoutStartSec = "300s";
+        # The agent enforces the start timeout, because it knows whether the guest passes its check.
+        TimeoutStartSec = "infinity";
         # For the metrics of its disks.
         IOAccounting = true;
         LimitNOFILE = 1048576;
@@ -102,11 +110,14 @@ let
           "@system-service"
           "~@resources"
         ]
+        ++ pinning
         ++ sandboxing;
       };
     };
 in
 {
+  imports = [ ./control-units.nix ];
+
   config = mkIf cfg.enable {
     systemd.services.blixard = {
       description = "Blixard agent";
@@ -338,63 +349,36 @@ in
         };
     };
 
-    # Has the serial consoles of all VMs. systemd keeps them while it starts anew.
-    systemd.services.blixard-consoles =
-      template
-      // drained
-      // {
-        description = "Serial consoles of Blixard VMs";
-        wantedBy = [ "multi-user.target" ];
-        startLimitIntervalSec = 0;
-        serviceConfig =
-          confined
-          // inRunDirectory
-          // {
-            Type = "notify";
-            ExecStart = "${blixard} gate consoles";
-            Restart = "always";
-            RestartSec = "100ms";
-            FileDescriptorStoreMax = 4096;
-            LimitNOFILE = 65536;
-            # Each guest has its own limit.
-            LogRateLimitIntervalSec = 0;
-            OOMScoreAdjust = -900;
-            RestrictAddressFamilies = [ "AF_UNIX" ];
-            PrivateDevices = true;
-            PrivateNetwork = true;
-            SystemCallFilter = [
-              "@system-service"
-              "~@privileged @resources"
-            ];
-          };
-      };
-
-    # Asks the guest of blixard-auto@ to stop, or of a blixard-vm@ that still starts, and ends when it has; the agent then stops
-    # that unit. It can be started while the host goes down, too: it needs nothing that is on its way out by then.
-    systemd.services."blixard-stop@" = template // {
-      description = "Stop of Blixard VM %i";
+    # Has the serial consoles of all VMs. systemd keeps them while it restarts, but not while it is stopped.
+    systemd.services.blixard-consoles = drained // {
+      stopIfChanged = false;
+      description = "Serial consoles of Blixard VMs";
+      wantedBy = [ "multi-user.target" ];
       startLimitIntervalSec = 0;
-      unitConfig.DefaultDependencies = false;
-      serviceConfig = confined // {
-        Type = "oneshot";
-        Slice = "system.slice";
-        PrivateTmp = false;
-        ExecStart = "${blixard} gate ask %i";
-        TimeoutStartSec = "150s";
-        # It looks which process is the VM's, and becomes the user who may talk to it.
-        ProtectProc = "default";
-        UMask = "0077";
-        CapabilityBoundingSet = [
-          "CAP_SETGID"
-          "CAP_SETUID"
-        ];
-        PrivateDevices = true;
-        ReadWritePaths = [ "-${cfg.settings.node.data_dir}/vms" ];
-        SystemCallFilter = [
-          "@system-service"
-          "~@resources"
-        ];
-      };
+      serviceConfig =
+        confined
+        // inRunDirectory
+        // {
+          Type = "notify";
+          ExecStart = "${blixard} gate consoles";
+          Restart = "always";
+          RestartSec = "100ms";
+          FileDescriptorStoreMax = 4096;
+          # It kills a hypervisor that outlives its guest, and reads its threads to detect a reset.
+          CapabilityBoundingSet = [ "CAP_KILL" ];
+          ProtectProc = "default";
+          LimitNOFILE = 65536;
+          # Each guest has its own limit.
+          LogRateLimitIntervalSec = 0;
+          OOMScoreAdjust = -900;
+          RestrictAddressFamilies = [ "AF_UNIX" ];
+          PrivateDevices = true;
+          PrivateNetwork = true;
+          SystemCallFilter = [
+            "@system-service"
+            "~@privileged @resources"
+          ];
+        };
     };
 
     # Manual VMs, which no fence stops.
@@ -405,6 +389,7 @@ in
         ExecStart = "${blixard} gate vm %i";
         ExecStop = "${blixard} gate stop %i";
         KillMode = "mixed";
+        # The gate extends this by the VM's stop timeout, which it enforces itself.
         TimeoutStopSec = "150s";
       };
     };
@@ -414,7 +399,10 @@ in
       // drained
       // {
         description = "Blixard task %i";
-        after = [ "network.target" ];
+        after = [
+          "blixard-consoles.service"
+          "network.target"
+        ];
         # A task finds the same programs as a person who logs in.
         path = [ "/run/current-system/sw" ];
         serviceConfig = confined // {

@@ -9,28 +9,30 @@ mod error;
 mod guest;
 mod interface;
 mod observe;
+mod pause;
 mod runners;
 mod services;
+mod stopped;
 mod system;
 mod vsock;
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use blixard_core::command::{Directory, SavedFiles};
 use blixard_core::fence::{FenceRefusal, Reply, Request};
 use blixard_core::reconcile::UnitChange;
 use blixard_core::state::Volumes;
-use blixard_core::types::{Failover, InstanceId, NodeEpoch, StorePath, TaskId};
+use blixard_core::types::{ExitCause, Failover, InstanceId, NodeEpoch, StorePath, TaskId};
 use blixard_core::unit::{ExitRecord, GuestWays, Observed, TaskUnit, UnitPhase, Usage, VmUnit};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 
 use crate::fence;
-use crate::gate::files::{self, Account, FileError, Installed, InstalledTask, RunDir};
+use crate::gate::files::{self, Account, FileError, Installed, InstalledTask, Run, RunDir};
 use crate::gate::{consoles, saved};
 use crate::inside::Way;
 use crate::nix::{Archives, NixError, NixStore, Others};
@@ -41,6 +43,7 @@ pub use error::UnitsError;
 pub use interface::Units;
 use runners::Runners;
 use services::{Services, started};
+use stopped::Stopped;
 
 const UNIT_INTERFACE: &str = "org.freedesktop.systemd1.Unit";
 /// Units of manual VMs, and of automatic ones.
@@ -49,10 +52,11 @@ const AUTO_PREFIX: &str = "blixard-auto@";
 /// Asks the guest of one VM to stop, and waits for that.
 const STOP_PREFIX: &str = "blixard-stop@";
 const TASK_PREFIX: &str = "blixard-task@";
-/// Signals by their numbers, as on x86-64 and arm64.
+/// Its number on x86-64 and arm64.
 const SIGKILL: i32 = 9;
-const SIGCONT: i32 = 18;
-const SIGSTOP: i32 = 19;
+/// How long a start waits for a guest's boot notification. After that the unit is observed like any other, so that it
+/// can be updated while it boots.
+const START_JOB_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keeps the VMs' taps on the bridge. Its state changes when it has something to say.
 const TAPS_UNIT: &str = "blixard-taps.service";
 
@@ -82,6 +86,7 @@ pub struct Systemd<N> {
     runners: Runners<N>,
     services: Services,
     volumes: VolumeDir,
+    stopped: Stopped,
 }
 
 impl<N: NixStore> Systemd<N> {
@@ -95,7 +100,8 @@ impl<N: NixStore> Systemd<N> {
             .map_err(|source| UnitsError::Connect { source })?;
         let services = Services { bus, control_dir: settings.control_dir.clone() };
         let volumes = VolumeDir::of(&settings.data_dir);
-        Ok(Self { run_dir: RunDir::new(&settings.run_dir), settings, runners: Runners::new(nix), services, volumes })
+        let (run_dir, stopped) = (RunDir::new(&settings.run_dir), Stopped::default());
+        Ok(Self { run_dir, settings, runners: Runners::new(nix), services, volumes, stopped })
     }
 
     async fn start_vm(&self, vm: &VmUnit, epoch: NodeEpoch, volumes: Option<Volumes>) -> Result<(), UnitsError> {
@@ -115,10 +121,15 @@ impl<N: NixStore> Systemd<N> {
             {
                 files::remove(&exit).map_err(files_of(&unit))?;
             }
+            // Restarts are counted for each placement.
+            let run = self.run_dir.vm_run(&vm.instance);
+            if !matches!(files::read::<Run>(&run.run()), Ok(Some(run)) if run.generation == vm.generation) {
+                run.remove().map_err(files_of(&unit))?;
+            }
             self.install_vm(vm, epoch).await
         };
         let (job, limited) = self.services.begin_start(&unit, vm.cpus, vm.memory_max_mib, installed).await?;
-        let started = started(unit, job).await;
+        let started = tokio::time::timeout(START_JOB_TIMEOUT, started(unit, job)).await.unwrap_or(Ok(()));
         let kept = match limited {
             Ok(()) => self.runners.confirm_kept(vm).await,
             Err(error) => Err(error),
@@ -168,6 +179,7 @@ impl<N: NixStore> Systemd<N> {
         for of in [RunDir::vm_ends, RunDir::vm_paused, RunDir::vm_login, RunDir::vm_booted] {
             files::remove(&of(run_dir, instance)).map_err(files_of(&instance.to_string()))?;
         }
+        run_dir.vm_run(instance).remove().map_err(files_of(&instance.to_string()))?;
         // The root goes last, so that the instance is still seen if this agent ends before.
         self.runners.release(instance).await
     }
@@ -176,7 +188,7 @@ impl<N: NixStore> Systemd<N> {
         let unit = vm_unit(instance, Failover::Manual);
         // Systemd lets a unit ask its guest only once the unit has said that it has started.
         self.services.ask_to_stop(&unit, instance, |phase| phase == UnitPhase::Starting).await?;
-        self.stop(&unit, &self.run_dir.vm(instance), &self.run_dir.vm_exit(instance), None).await
+        self.stop_unit_of(instance, &unit, None).await
     }
 
     async fn stop_automatic(&self, instance: &InstanceId, stop: Option<Request>) -> Result<(), UnitsError> {
@@ -190,7 +202,14 @@ impl<N: NixStore> Systemd<N> {
             }
         }
         self.services.ask_to_stop(&unit, instance, |phase| phase != UnitPhase::Inactive).await?;
-        self.stop(&unit, &self.run_dir.vm(instance), &self.run_dir.vm_exit(instance), stop).await
+        self.stop_unit_of(instance, &unit, stop).await
+    }
+
+    async fn stop_unit_of(&self, instance: &InstanceId, unit: &str, stop: Option<Request>) -> Result<(), UnitsError> {
+        if let Some(last) = self.stop(unit, &self.run_dir.vm(instance), &self.run_dir.vm_exit(instance), stop).await? {
+            self.stopped.note(instance, last);
+        }
+        Ok(())
     }
 
     async fn ask_fence(&self, unit: &str, request: Request) -> Result<(), UnitsError> {
@@ -227,8 +246,14 @@ impl<N: NixStore> Systemd<N> {
     }
 
     /// Stops a unit, and removes the file without which it can't start again. Where `stop` is for the fence, the fence
-    /// first checks that no process of it runs.
-    async fn stop(&self, unit: &str, file: &Path, exit: &Path, stop: Option<Request>) -> Result<(), UnitsError> {
+    /// first checks that no process of it runs. Returns the record of its last exit, which is removed too.
+    async fn stop(
+        &self,
+        unit: &str,
+        file: &Path,
+        exit: &Path,
+        stop: Option<Request>,
+    ) -> Result<Option<ExitRecord>, UnitsError> {
         let barred = async {
             if let Some(stop) = stop {
                 self.ask_fence(unit, stop).await?;
@@ -237,13 +262,16 @@ impl<N: NixStore> Systemd<N> {
             files::remove(file).map_err(files_of(unit))
         };
         self.services.stop(unit, barred).await?;
-        files::remove(exit).map_err(files_of(unit))
+        let last = files::read(exit).unwrap_or_default();
+        files::remove(exit).map_err(files_of(unit))?;
+        Ok(last)
     }
 }
 
 impl<N: NixStore> Units for Systemd<N> {
     async fn observe(&self) -> Result<Observed, UnitsError> {
-        observe::observe(&self.services.bus, &self.run_dir, &self.runners.nix).await
+        let observed = observe::observe(&self.services.bus, &self.run_dir, &self.runners.nix).await?;
+        Ok(Observed { stopped: self.stopped.recent(), ..observed })
     }
 
     fn is_prepared(&self, vm: &VmUnit) -> bool {
@@ -292,11 +320,7 @@ impl<N: NixStore> Units for Systemd<N> {
     }
 
     async fn pause(&self, vm: &VmUnit, paused: bool) -> Result<(), UnitsError> {
-        let (unit, marker) = (vm_unit(&vm.instance, vm.failover), self.run_dir.vm_paused(&vm.instance));
-        self.services.signal(&unit, "all", if paused { SIGSTOP } else { SIGCONT }).await?;
-        let noted = if paused { files::write(&marker, &()) } else { files::remove(&marker) };
-        self.services.bus.touch();
-        noted.map_err(files_of(&unit))
+        self.set_paused(&vm.instance, paused).await
     }
 
     async fn port(&self, vm: &VmUnit, port: u16) -> Result<Way, UnitsError> {
@@ -330,6 +354,13 @@ impl<N: NixStore> Units for Systemd<N> {
 
     async fn kill(&self, vm: &VmUnit) -> Result<(), UnitsError> {
         self.services.signal(&vm_unit(&vm.instance, vm.failover), "main", SIGKILL).await
+    }
+
+    async fn kill_for(&self, vm: &VmUnit, cause: ExitCause) -> Result<(), UnitsError> {
+        let path = self.run_dir.vm_run(&vm.instance).stop();
+        files::write(&path, &cause).map_err(files_of(&vm.instance.to_string()))?;
+        // If the kill fails, a later exit must not get this cause.
+        self.kill(vm).await.inspect_err(|_| drop(files::remove(&path)))
     }
 
     async fn directories(&self) -> Result<Vec<Directory>, UnitsError> {

@@ -6,6 +6,7 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
+use blixard_core::unit::MAX_STOP_TIMEOUT_SECONDS;
 use futures_util::StreamExt;
 use futures_util::stream::{Select, select};
 use serde::{Serialize, de::DeserializeOwned};
@@ -33,8 +34,8 @@ const MAX_SIGNALS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 const MAX_ENDS: usize = 4096;
 /// How long systemd may take to answer a call; one that reloads 2,000 units takes a second.
 const MAX_ANSWER: Duration = Duration::from_secs(30);
-/// How long a job may take: more than a unit's start timeout, and more than twice its stop timeout (asking, SIGTERM).
-const MAX_JOB: Duration = Duration::from_secs(600);
+/// How long a job may take: more than the longest stop timeout and the kill after it.
+const MAX_JOB: Duration = Duration::from_secs(MAX_STOP_TIMEOUT_SECONDS as u64 + 600);
 /// The pause between two attempts to reach a bus that has gone away.
 const RETRY: Duration = Duration::from_secs(1);
 

@@ -71,6 +71,8 @@ pub enum UnitsError {
     System { instance: InstanceId, source: SystemError },
     #[error("cannot send a signal to {unit}")]
     Signal { unit: String, source: BusError },
+    #[error("cannot {action} {instance}: see `journalctl -u {unit}` on its host")]
+    Pause { action: &'static str, instance: InstanceId, unit: String },
     #[error("cannot stop {unit}")]
     Stop { unit: String, source: BusError },
     #[error("cannot stop {unit}: after its job ended as {result:?} it is {phase:?}; see: journalctl -u {unit}")]

@@ -17,8 +17,9 @@ use super::bus::{Bus, BusError};
 use super::{AUTO_PREFIX, TASK_PREFIX, UnitsError, VM_PREFIX, runners};
 use crate::fence::{self, control_groups};
 use crate::gate::ends::{self, Ends};
-use crate::gate::files::{self, Installed, InstalledTask, RunDir};
+use crate::gate::files::{self, Installed, InstalledTask, Run, RunDir};
 use crate::gate::ports::Faults;
+use crate::gate::ready::UNNOTIFIED;
 use crate::nix::NixStore;
 
 /// The time after its last end from which a unit that runs is known to run.
@@ -43,9 +44,12 @@ pub async fn observe(bus: &Bus, run_dir: &RunDir, nix: &impl NixStore) -> Result
     // Asked all at once: one after another, the hundreds of units of a large host would take long.
     let phases = rows.iter().map(|(_, _, _, active, _, _, object, _, job, _)| phase_of(bus, object, active, job));
     let phases = try_join_all(phases).await.map_err(|source| UnitsError::List { source })?;
-    for ((name, _, _, _, _, _, object, ..), phase) in rows.into_iter().zip(phases) {
+    for ((name, _, _, _, sub_state, _, object, ..), phase) in rows.into_iter().zip(phases) {
         let of_vm = [VM_PREFIX, AUTO_PREFIX].into_iter().find_map(|prefix| instance_of::<InstanceId>(&name, prefix));
         if let Some(instance) = of_vm {
+            if sub_state == "start" {
+                observed.booting.insert(instance.clone());
+            }
             vms.push((instance, phase, object));
         } else if let Some(task) = instance_of::<TaskId>(&name, TASK_PREFIX) {
             observed.tasks.insert(task, ObservedTask { phase, ..unloaded_task() });
@@ -54,7 +58,7 @@ pub async fn observe(bus: &Bus, run_dir: &RunDir, nix: &impl NixStore) -> Result
         }
     }
     let restarts = try_join_all(vms.iter().map(|(_, _, object)| restarts(bus, object))).await?;
-    for ((instance, phase, _), restarts) in vms.into_iter().zip(restarts) {
+    for ((instance, phase, _), restarts) in vms.iter().cloned().zip(restarts) {
         // An instance that has two units has one left from before.
         let known = observed.vms.entry(instance).or_insert_with(unloaded_vm);
         if known.phase == UnitPhase::Inactive {
@@ -74,15 +78,32 @@ pub async fn observe(bus: &Bus, run_dir: &RunDir, nix: &impl NixStore) -> Result
     for task in owners(&run_dir.tasks())? {
         observed.tasks.entry(task).or_insert_with(unloaded_task);
     }
+    read_vm_files(run_dir, &mut observed);
+    observed.unnotified = unnotified(bus, &vms, &observed).await?;
+    observed.faults = read::<Faults>(&run_dir.taps()).unwrap_or_default();
+    for (id, task) in &mut observed.tasks {
+        task.installed = read::<InstalledTask>(&run_dir.task(*id)).map(|installed| installed.unit);
+        task.last_exit = read::<ExitRecord>(&run_dir.task_exit(*id));
+    }
+    Ok(observed)
+}
+
+/// Adds what the run directory says of each instance.
+fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
     for (instance, vm) in &mut observed.vms {
         vm.installed = read::<Installed>(&run_dir.vm(instance)).map(|installed| installed.unit);
+        // Without this file the gate of an older release has started the VM, or none has.
+        if let Some(run) = read::<Run>(&run_dir.vm_run(instance).run()) {
+            let is_current = vm.installed.as_ref().is_some_and(|unit| run.runner == Path::new(unit.runner.as_str()));
+            vm.restarts = if is_current { run.restarts } else { 0 };
+        }
         let exit = run_dir.vm_exit(instance);
         vm.last_exit = read::<ExitRecord>(&exit);
         let is_own = |last: ExitRecord| vm.installed.as_ref().is_some_and(|unit| unit.generation == last.generation);
         if vm.phase == UnitPhase::Running && vm.last_exit.is_some_and(is_own) && is_fresh(&exit) {
             vm.phase = UnitPhase::Starting;
         }
-        if vm.phase == UnitPhase::Running && run_dir.vm_paused(instance).exists() {
+        if matches!(vm.phase, UnitPhase::Running | UnitPhase::Starting) && run_dir.vm_paused(instance).exists() {
             observed.paused.insert(instance.clone());
         }
         let now = ends::now();
@@ -91,12 +112,6 @@ pub async fn observe(bus: &Bus, run_dir: &RunDir, nix: &impl NixStore) -> Result
             observed.failing.insert(instance.clone(), Failing { ends: ends.in_a_row, waits_seconds });
         }
     }
-    observed.faults = read::<Faults>(&run_dir.taps()).unwrap_or_default();
-    for (id, task) in &mut observed.tasks {
-        task.installed = read::<InstalledTask>(&run_dir.task(*id)).map(|installed| installed.unit);
-        task.last_exit = read::<ExitRecord>(&run_dir.task_exit(*id));
-    }
-    Ok(observed)
 }
 
 /// A unit's phase. It is inactive once systemd says so and its control group is empty. A process that SIGKILL doesn't
@@ -132,6 +147,28 @@ fn phase(active: &str, job: &str) -> UnitPhase {
         "inactive" | "failed" => UnitPhase::Inactive,
         _ => UnitPhase::Stopping,
     }
+}
+
+/// Returns the instances whose relays have stopped waiting for the boot notification.
+async fn unnotified(
+    bus: &Bus,
+    units: &[(InstanceId, UnitPhase, OwnedObjectPath)],
+    observed: &Observed,
+) -> Result<BTreeSet<InstanceId>, UnitsError> {
+    let mut requests = Vec::new();
+    for (instance, phase, object) in units {
+        let installed = observed.vms.get(instance).and_then(|vm| vm.installed.as_ref());
+        if *phase == UnitPhase::Running && installed.is_some_and(|unit| unit.notifies && unit.ready.is_some()) {
+            requests.push(async move {
+                match bus.property(object, SERVICE_INTERFACE, "StatusText").await {
+                    Ok(text) => Ok(matches!(<&str>::try_from(&*text), Ok(UNNOTIFIED)).then(|| instance.clone())),
+                    Err(error) if error.is_no_such_unit() => Ok(None),
+                    Err(source) => Err(UnitsError::List { source }),
+                }
+            });
+        }
+    }
+    Ok(try_join_all(requests).await?.into_iter().flatten().collect())
 }
 
 async fn restarts(bus: &Bus, unit: &OwnedObjectPath) -> Result<u32, UnitsError> {

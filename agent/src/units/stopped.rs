@@ -1,0 +1,34 @@
+//! The last exits of instances that the agent has stopped, kept until they have been reported.
+//!
+//! They are in memory, because a stop is reported only when all files of the instance are gone. If the agent restarts in
+//! between, the stop is reported without a cause.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use blixard_core::types::InstanceId;
+use blixard_core::unit::ExitRecord;
+
+/// How long an exit is kept for a cluster that is unreachable.
+const RETENTION: Duration = Duration::from_secs(3600);
+
+#[derive(Default, Debug)]
+pub struct Stopped(Mutex<BTreeMap<InstanceId, (Instant, ExitRecord)>>);
+
+impl Stopped {
+    /// Keeps an exit that has a cause. Any other may be that of a refused restart.
+    pub fn note(&self, instance: &InstanceId, last: ExitRecord) {
+        let Some(cause) = last.exit.cause() else { return };
+        if cause.is_forced_stop() {
+            tracing::warn!(%instance, %cause, "a VM did not shut down cleanly");
+        }
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(instance.clone(), (Instant::now(), last));
+    }
+
+    pub fn recent(&self) -> BTreeMap<InstanceId, ExitRecord> {
+        let mut exits = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        exits.retain(|_, (at, _)| at.elapsed() < RETENTION);
+        exits.iter().map(|(instance, (_, last))| (instance.clone(), *last)).collect()
+    }
+}

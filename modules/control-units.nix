@@ -1,0 +1,51 @@
+# The units that act on a running VM from outside its own unit. The agent starts them, because only the VM's user may use the
+# hypervisor's control socket.
+{ config, lib, ... }:
+let
+  cfg = config.services.blixard;
+
+  # They can be started while the host shuts down, because they depend on nothing that is stopping by then.
+  control = command: description: {
+    inherit description;
+    restartIfChanged = false;
+    stopIfChanged = false;
+    startLimitIntervalSec = 0;
+    unitConfig = {
+      DefaultDependencies = false;
+      CollectMode = "inactive-or-failed";
+    };
+    serviceConfig = import ./confined.nix // {
+      Type = "oneshot";
+      Slice = "system.slice";
+      PrivateTmp = false;
+      ExecStart = "${lib.getExe cfg.package} gate ${command} %i";
+      # A stop extends this by the VM's stop timeout.
+      TimeoutStartSec = "60s";
+      NotifyAccess = "main";
+      # The gate finds the VM's processes, and becomes their user.
+      ProtectProc = "default";
+      UMask = "0077";
+      CapabilityBoundingSet = [
+        "CAP_SETGID"
+        "CAP_SETUID"
+      ];
+      PrivateDevices = true;
+      ReadWritePaths = [
+        "-/run/blixard/vms"
+        "-${cfg.settings.node.data_dir}/vms"
+      ];
+      SystemCallFilter = [
+        "@system-service"
+        "~@resources"
+      ];
+    };
+  };
+in
+{
+  config.systemd.services = lib.mkIf cfg.enable {
+    # Shuts down the guest of a blixard-auto@, or of a blixard-vm@ that is still starting. The agent then stops that unit.
+    "blixard-stop@" = control "ask" "Stop of Blixard VM %i";
+    "blixard-pause@" = control "pause" "Pause of Blixard VM %i";
+    "blixard-resume@" = control "resume" "Resume of Blixard VM %i";
+  };
+}
