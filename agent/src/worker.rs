@@ -26,9 +26,11 @@ pub mod files;
 pub mod greet;
 pub mod lease;
 pub mod offer;
+mod starts;
 
 use attempts::{Attempt, Attempts, Outcome};
 use lease::HeldLease;
+use starts::Starts;
 
 /// How often everything is checked without any news. News are reliable, and a look at hundreds of VMs takes a while.
 const RESYNC: Duration = Duration::from_secs(300);
@@ -88,6 +90,7 @@ pub async fn work<U: Units>(handle: Handle, units: Arc<U>, held: watch::Receiver
         checks,
         reboots_at: None,
         killed: BTreeMap::new(),
+        starts: Starts::default(),
     };
     worker.run().await;
 }
@@ -166,6 +169,7 @@ struct Worker<U> {
     reboots_at: Option<Instant>,
     /// The VMs that were killed since their guests didn't live any more, until they run again.
     killed: BTreeMap<InstanceId, String>,
+    starts: Starts,
 }
 
 impl<U: Units> Worker<U> {
@@ -193,6 +197,8 @@ impl<U: Units> Worker<U> {
                     self.checks.lives.follow(lives);
                     observed.unready = self.checks.unready();
                     self.kill_dead(&mut observed);
+                    let starting = self.handle.read(|state, _| reconcile::starting(node, state, &observed));
+                    self.starts.enforce(starting.unwrap_or_default(), &mut observed, &self.units);
                     self.step(&observed, &mut changing, &mut reporting);
                     if std::mem::take(&mut is_first) {
                         let running = observed.vms.values().filter(|vm| vm.phase == UnitPhase::Running).count();
@@ -202,6 +208,7 @@ impl<U: Units> Worker<U> {
                     let mut phases = observed.vms.values().map(|vm| vm.phase).chain(tasks);
                     let is_changing = |phase| matches!(phase, UnitPhase::Stopping | UnitPhase::Starting);
                     let again = if phases.any(is_changing) { RESYNC_CHANGING } else { RESYNC };
+                    let again = self.starts.next_deadline(Instant::now()).map_or(again, |left| again.min(left));
                     let waits = observed.failing.values().map(|failing| failing.waits_seconds).filter(|left| *left > 0);
                     waits.min().map_or(again, |left| again.min(Duration::from_secs(left)))
                 }

@@ -56,7 +56,7 @@ def switch(host, old, new):
     """What was left alone."""
     stop, restart, skip = decide(host, old, new)
     assert not stop, stop
-    assert restart == ["blixard-taps.service", "blixard.service"], restart
+    assert restart == ["blixard-consoles.service", "blixard-taps.service", "blixard.service"], restart
     for file, text in new.items():
         host.succeed(f"cat > {UNITS}/{file} <<'END'\n{text}\nEND")
     # The first is for a systemd that is new, too.

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use blixard_core::command::{Directory, SavedFiles};
 use blixard_core::reconcile::UnitChange;
-use blixard_core::types::{InstanceId, StorePath};
+use blixard_core::types::{ExitCause, InstanceId, StorePath};
 use blixard_core::unit::{GuestWays, Observed, Usage, VmUnit};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
@@ -68,7 +68,7 @@ pub trait Units: Send + Sync + 'static {
         GuestWays::default()
     }
 
-    /// Halts all processes of a VM, or has them go on.
+    /// Pauses or resumes a VM.
     ///
     /// # Errors
     /// Systemd can't be asked, or the VM doesn't run.
@@ -84,6 +84,14 @@ pub trait Units: Send + Sync + 'static {
     fn kill(&self, vm: &VmUnit) -> impl Future<Output = Result<(), UnitsError>> + Send {
         let _ = vm;
         async { Ok(()) }
+    }
+
+    /// Kills a VM and records why. Its restart policy then applies.
+    ///
+    /// # Errors
+    /// The cause cannot be recorded, or systemd cannot be reached.
+    fn kill_for(&self, vm: &VmUnit, _: ExitCause) -> impl Future<Output = Result<(), UnitsError>> + Send {
+        self.kill(vm)
     }
 
     /// Whether the saved files with this number are here for the next start of a guest, or none are.

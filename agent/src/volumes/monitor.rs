@@ -44,7 +44,11 @@ impl Monitor {
         }
     }
 
-    fn greet(stream: UnixStream, path: PathBuf) -> Result<Self, MonitorError> {
+    /// Negotiates QMP on a connection to the socket at `path`.
+    ///
+    /// # Errors
+    /// `Silent`, `Refused`.
+    pub fn greet(stream: UnixStream, path: PathBuf) -> Result<Self, MonitorError> {
         let mut monitor = Self { lines: BufReader::new(stream), path };
         monitor.read()?;
         monitor.ask("qmp_capabilities", &json!({}))?;

@@ -77,6 +77,7 @@ const SHELL_EDGES: Table = &[
             "gate::ends",
             "gate::files",
             "gate::ports",
+            "gate::ready",
             "gate::saved",
             "gate::vsock",
             "inside",
