@@ -73,6 +73,8 @@ let
         hotplugMiB
         updatePolicy
         minHealthySeconds
+        startTimeoutSeconds
+        stopTimeoutSeconds
         ready
         live
         host

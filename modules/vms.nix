@@ -264,8 +264,9 @@ let
           ];
           default = "always";
           description = ''
-            Rule for a VM that has ended by itself: "always" starts it again, "on-failure" only after a failure,
-            "never" leaves it stopped. A guest that reboots ends its VM, so with "never" it doesn't come back.
+            Rule for a VM that has ended by itself: "always" starts it again, "on-failure" only after a failure
+            such as a kernel panic, "never" leaves it stopped. A guest that reboots ends its VM without a failure, so it comes
+            back only with "always".
           '';
         };
         notifies = mkOption {
@@ -275,7 +276,7 @@ let
           defaultText = literalMD "as the runner says on x86_64, otherwise false";
           description = ''
             Whether the runner itself tells systemd that the guest has booted. With true for a runner that doesn't,
-            each start fails after five minutes.
+            the VM is killed after {option}`startTimeoutSeconds`, unless it passes its check.
           '';
         };
         failover = mkOption {
@@ -352,6 +353,25 @@ let
           description = ''
             Time in seconds for which an updated replica has to run until the next one is replaced. With null it is 30, and 0
             if {option}`ready` or {option}`notifies` is set. With less than the guest takes to boot, an update can interrupt the service.
+          '';
+        };
+        startTimeoutSeconds = mkOption {
+          type = types.nullOr (types.ints.between 1 65535);
+          default = null;
+          example = 3600;
+          description = ''
+            Time in seconds that the guest may take to become ready before it is killed. A guest that passes its check is
+            never killed for it. With null, a guest that {option}`notifies` has 900 seconds for that, and none is killed for
+            failing its check. Changing it does not restart the VM. Requires feature level 7.
+          '';
+        };
+        stopTimeoutSeconds = mkOption {
+          type = types.nullOr (types.ints.between 1 3600);
+          default = null;
+          example = 600;
+          description = ''
+            Time in seconds that the guest may take to shut down before it is killed. With null it is 150. Changing it does
+            not restart the VM. Requires feature level 7.
           '';
         };
         stated = mkOption {

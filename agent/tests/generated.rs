@@ -23,9 +23,10 @@ const SHOWN: [&str; 14] = [
 ];
 
 /// Their fields that the page doesn't show, and that would be a quarter of its first status.
-const UNSHOWN: [&str; 6] = [
+const UNSHOWN: [&str; 7] = [
     "Instance.failover",
     "Instance.generation",
+    "Instance.last_exit",
     "Instance.owner",
     "Instance.priority",
     "Instance.replica",

@@ -186,6 +186,8 @@ struct Vm {
     priority: u32,
     /// The IP addresses that the cluster has given to it.
     addresses: Vec<String>,
+    /// How its last run ended, such as shutdown or kernel-panic; null if that is not known.
+    last_exit: Option<String>,
 }
 
 /// A VM as in the status, and how much it uses.
@@ -351,6 +353,7 @@ impl From<proto::Instance> for Vm {
             failover: some(instance.failover),
             priority: instance.priority,
             addresses: instance.addresses,
+            last_exit: some(instance.last_exit),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The verbs about VMs, including those that the command line makes itself.
 
+use std::num::NonZeroU16;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use clap::{Args, Subcommand};
 use super::ask::{AskError, Asked, get_status, look, print};
 use super::client::{Client, connect};
 use super::moving::{MoveArgs, move_one};
-use super::value::{one_of, size_mib};
+use super::value::{duration, one_of, size_mib};
 use super::volume::adopt::{AdoptArgs, adopt};
 use super::{Changing, Reading, json, restart, show};
 use crate::api::proto;
@@ -225,6 +226,12 @@ pub struct CreateArgs {
     /// Address at which it answers for as long as it lives, such as `tcp://192.168.1.21:22`: else it is restarted
     #[arg(long, value_name = "CHECK")]
     live: Option<Check>,
+    /// Kill a guest that is not ready after this time [default: 15m for --notifies, unlimited for --ready]
+    #[arg(long, value_name = "TIME", value_parser = timeout_seconds)]
+    start_timeout: Option<NonZeroU16>,
+    /// Kill a guest that has not shut down after this time [default: 150s]
+    #[arg(long, value_name = "TIME", value_parser = timeout_seconds)]
+    stop_timeout: Option<NonZeroU16>,
     /// Start it elsewhere when its host is lost, or wait until a person confirms that the host is dead
     #[arg(long, value_name = "POLICY", default_value = "automatic")]
     #[arg(value_parser = one_of::<Failover>(["automatic", "manual"]))]
@@ -240,6 +247,11 @@ pub struct CreateArgs {
     stopped: bool,
     #[command(flatten)]
     changing: Changing,
+}
+
+fn timeout_seconds(text: &str) -> Result<NonZeroU16, String> {
+    let seconds = u16::try_from(duration(text)?.as_secs()).ok().and_then(NonZeroU16::new);
+    seconds.ok_or_else(|| format!("the timeout must be between 1 and {} seconds", u16::MAX))
 }
 
 impl CreateArgs {
@@ -264,6 +276,8 @@ impl CreateArgs {
             ready: self.ready.clone(),
             live: self.live.clone(),
             host: self.host.clone(),
+            start_timeout_seconds: self.start_timeout,
+            stop_timeout_seconds: self.stop_timeout,
             ..VmSpec::new(self.runners.clone(), &self.system, self.hypervisor, self.vcpus, self.memory)
         })
     }

@@ -213,7 +213,8 @@ mod tests {
 
         fn report(&mut self, phase: InstancePhase) {
             let (instance, generation) = ("web-0".parse().unwrap(), Generation(1));
-            let report = VmReport { instance, generation, phase, restarts: 0, message: String::new(), ends: 0 };
+            let report =
+                VmReport { instance, generation, phase, restarts: 0, message: String::new(), ends: 0, last_exit: None };
             let node = self.placement().unwrap().node;
             self.say(Command::Report { node, vms: vec![report], tasks: vec![] });
         }

@@ -105,6 +105,7 @@ fn instance(state: &State, id: &InstanceId, inner: &Instance) -> proto::Instance
         owner: owner.to_owned(),
         failover: failover.map(|failover| failover.to_string()).unwrap_or_default(),
         priority: vm.map_or(0, |vm| vm.spec.priority.get().into()),
+        last_exit: inner.last_exit().map(Exit::code).unwrap_or_default().to_owned(),
     }
 }
 
@@ -117,6 +118,7 @@ fn shown_state(state: &State, id: &InstanceId, inner: &Instance, vm: Option<&Vm>
         }
         let stopped = vm.is_some_and(|vm| !vm.running);
         let how = if stopped { format!("`blixard vm start {}` starts it", id.vm) } else { String::new() };
+        let how = inner.last_exit().filter(|_| stopped).map(|exit| format!("{exit}; {how}")).unwrap_or(how);
         return (if stopped { "stopped" } else { "pending" }, Timestamp(0), how);
     };
     let silent = state.worker_status(placement.node).filter(|status| !status.alive);
@@ -153,7 +155,10 @@ fn shown_phase(placement: &Placement, vm: Option<&Vm>) -> (&'static str, String)
 
 fn shown_end(exit: Exit, message: String) -> (&'static str, String) {
     match exit {
-        exit if exit.is_success() => ("stopped", "it ended by itself".to_owned()),
+        Exit::Exited(0) if message.is_empty() => ("stopped", "it ended by itself".to_owned()),
+        // Below feature level 7, the message has the cause.
+        Exit::Exited(0) => ("stopped", message),
+        exit if exit.is_success() => ("stopped", exit.to_string()),
         exit if message.is_empty() => ("failed", exit.to_string()),
         _ => ("failed", message),
     }
