@@ -56,6 +56,8 @@
         };
         # For the config of a VM.
         guest = ./modules/guest.nix;
+        # For a microVM that runs as a task.
+        job = ./modules/job.nix;
       };
 
       # { pkgs, modules } → the manifest of the VMs that the modules declare, evaluated once for all hosts.
