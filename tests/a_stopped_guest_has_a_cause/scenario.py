@@ -1,0 +1,118 @@
+"""Status and events say why a guest stopped, restart policies and timeouts apply, and a pause leaves the clock right.
+
+`web` is a real guest under QEMU. The other runners are scripts that behave as their hypervisors are documented to.
+"""
+
+import shlex
+
+IDLE = "exec tail -f /dev/null"
+# As QEMU, which exits with 0 on SIGTERM.
+IDLE_QEMU = "trap 'exit 0' TERM; tail -f /dev/null & wait"
+PANIC = "echo '[    1.500000] Kernel panic - not syncing: test'"
+PERL = "perl -MIO::Socket::UNIX -e"
+LISTEN = f"umask 077; exec {PERL} '$socket = IO::Socket::UNIX->new(Local => q(notify.vsock), Listen => 1); <STDIN>'"
+# Name: hypervisor, microvm-run, microvm-shutdown, and the VM's options.
+STAND_INS = {
+    "halts": ("firecracker", f"echo '[    1.500000] reboot: System halted'; {IDLE}", None, {"restart": "on-failure"}),
+    "quotes": ("firecracker", f"echo 'old-log[7]: [    1.500000] reboot: System halted'; {IDLE}", None, {}),
+    "resets": ("cloud-hypervisor", f"{PANIC}; echo '[    0.000000] Linux version 6'; {IDLE}", None, {"restart": "never"}),
+    "vsock": ("cloud-hypervisor", LISTEN, None, {}),
+    "hog": ("qemu", "exec awk 'BEGIN { text = \"x\"; while (1) text = text text }'", None, {"restart": "never"}),
+    "deaf": ("qemu", IDLE_QEMU, "true", {}),
+    "mute": ("kvmtool", IDLE_QEMU, None, {}),
+    "late": ("qemu", IDLE, None, {"notifies": True, "startTimeoutSeconds": 1, "restart": "never"}),
+    "checked": ("qemu", IDLE, None, {"notifies": True, "startTimeoutSeconds": 10, "ready": "tcp://127.0.0.1:7420"}),
+    "pinned": ("qemu", f"taskset -p $(taskset -p $$ | cut -d: -f2) $$ && {IDLE}", None, {"restart": "never"}),
+}
+
+
+def stand_in(name: str, hypervisor: str, run: str, shutdown: str | None = None) -> str:
+    files = {"share/microvm/hypervisor": hypervisor, "share/microvm/vsock-cid": "3", "bin/microvm-run": f"#!/bin/sh\n{run}"}
+    if shutdown:
+        files["bin/microvm-shutdown"] = f"#!/bin/sh\n{shutdown}"
+    writes = [f"printf '%s\\n' {shlex.quote(text)} > {path}" for path, text in files.items()]
+    steps = [f"mkdir -p /run/{name}/bin /run/{name}/share/microvm", f"cd /run/{name}", *writes, "chmod 755 bin/*"]
+    return str(alpha.succeed(" && ".join([*steps, f"nix-store --add /run/{name}"])).strip())
+
+
+def events(vm: str) -> list[tuple[str, str]]:
+    found = map(json.loads, alpha.succeed(f"blixard events --vm {vm} --json").splitlines())
+    return [(event["kind"], event["reason"]) for event in found]
+
+
+def expect(vm: str, state: str, code: str, reason: str, kind: str) -> None:
+    """The VM comes to rest for this cause, without a restart."""
+    seen = wait_for_state(alpha, f"{vm}-0", state)
+    assert (seen["lastExit"], seen["restarts"]) == (code, 0) and reason in seen["reason"], seen
+    assert events(vm)[-1] == (kind, reason) and "restarted" not in dict(events(vm)), events(vm)
+
+
+with subtest("the VMs are declared"):
+    start_all()
+    wait_for_cluster([alpha])
+    wait_for_vm([alpha], "web-0")
+    wanted = manifest(alpha)
+    small = {"system": "x86_64-linux", "hypervisor": "qemu", "vcpus": 1, "memoryMiB": 32, "memoryOverheadMiB": 32}
+    for name, (hypervisor, run, shutdown, options) in STAND_INS.items():
+        wanted["vms"][name] = small | {"kvm": False} | options | {"runners": [stand_in(name, hypervisor, run, shutdown)]}
+    apply(alpha, wanted)
+
+with subtest("a pause uses QEMU's monitor, and the guest's clock is set after it"):
+    pid = alpha.get_unit_property(unit(alpha, "web-0"), "MainPID")
+    alpha.wait_until_succeeds("blixard ssh web -- date -u -s @1000000000", timeout=MAX_WAIT)
+    alpha.succeed("blixard vm pause web-0", f"! grep 'State:.T' /proc/{pid}/status")
+    assert not answer(alpha, "web-0")
+    paused_at = int(alpha.succeed("date +%s"))
+    alpha.succeed("blixard vm resume web-0")
+    guest_clock = "blixard ssh web date +%s"
+    wait_for("the clock", lambda: alpha.succeed(guest_clock, timeout=MAX_WAIT), lambda now: int(now) >= paused_at)
+
+with subtest("on-failure restarts after a kernel panic, also once the console service has been restarted"):
+    before = wait_for_answer(alpha, "web-0")
+    alpha.succeed("systemctl restart blixard-consoles")
+    alpha.succeed("echo 'echo c > /proc/sysrq-trigger' | blixard console web-0 > /dev/null")
+    wait_for("a new boot", lambda: answer(alpha, "web-0"), lambda text: "web-0" in text and text != before)
+    wait_for("the event", lambda: events("web"), lambda seen: ("restarted", "kernel panic (restart 1)") in seen)
+
+with subtest("each VM that stops by itself has its cause"):
+    expect("halts", "stopped", "shutdown", "clean shutdown", "ended")
+    expect("resets", "failed", "kernel-panic", "kernel panic", "ended")
+    expect("hog", "failed", "out-of-memory", "out of memory", "ended")
+    expect("late", "failed", "start-timeout", "killed after the start timeout", "ended")
+
+with subtest("guests that pass their check, quote a halt message or pin their CPUs keep running"):
+    for name in ["checked", "quotes", "pinned"]:
+        assert wait_for_state(alpha, f"{name}-0", "running")["restarts"] == 0, events(name)
+    assert "no boot notification" in alpha.get_unit_property(unit(alpha, "checked-0"), "StatusText")
+
+with subtest("root without capabilities, as the agent is, can connect to cloud-hypervisor's vsock"):
+    work_dir = "/var/lib/blixard/vms/vsock-0"
+    connect = f"{PERL} 'IO::Socket::UNIX->new(Peer => q({work_dir}/notify.vsock)) or die $!'"
+    alpha.wait_until_succeeds(f"setpriv --bounding-set=-all --groups=$(stat -c %g {work_dir}) {connect}", timeout=MAX_WAIT)
+
+with subtest("a new stop timeout applies without a restart, and a forced stop does not read as a clean one"):
+    run = process(alpha, "deaf-0")
+    wanted["vms"]["deaf"]["stopTimeoutSeconds"] = 1
+    apply(alpha, wanted)
+    alpha.wait_until_succeeds("grep '\"stop_timeout_seconds\":1' /run/blixard/vms/deaf-0.json", timeout=MAX_WAIT)
+    assert process(alpha, "deaf-0") == run
+    alpha.succeed("blixard vm stop deaf", "blixard vm stop mute")
+    expect("deaf", "stopped", "stop-timeout", "killed after the stop timeout", "stopped")
+    expect("mute", "stopped", "no-shutdown-request", "killed because no shutdown request could be sent", "stopped")
+
+with subtest("a paused guest that misses Ctrl-Alt-Del, as on q35, is shut down by the power button"):
+    before = wait_for_answer(alpha, "web-0")
+    no_keys = "printf '#!/bin/sh\\n' > bin/microvm-shutdown"
+    wanted["vms"]["web"]["runners"] = [add_changed_runner(alpha, wanted["vms"]["web"]["runners"][0], no_keys)]
+    apply(alpha, wanted)
+    wait_for("a new boot", lambda: answer(alpha, "web-0"), lambda text: "web-0" in text and text != before)
+    wait_for_state(alpha, "web-0", "running")
+    alpha.succeed("blixard vm pause web-0", "blixard vm stop web")
+    assert wait_for_state(alpha, "web-0", "stopped")["lastExit"] == "shutdown"
+
+with subtest("a microVM task has its job's exit status, and fails if its kernel panics"):
+    job = stand_in("job", "qemu", "echo working; echo blixard-job exited 3 > job-status.disk")
+    code, output = alpha.execute(f"blixard task run --memory 64M --wait -- {job}", timeout=MAX_WAIT)
+    assert code == 3 and "working" in output, (code, output)
+    panics = run_task(alpha, stand_in("panics", "qemu", PANIC))
+    assert wait_for_state_of_task(alpha, panics, "failed")["exit"] == "kernel panic"
