@@ -257,6 +257,9 @@ fn prepare_vm(run_dir: &RunDir, installed: &Installed) -> Result<(), GateError> 
     }
     make_work_dir(&installed.work_dir, &ids)?;
     files::write(&run_dir.vm_booted(&installed.unit.instance), &installed.unit.runner).map_err(files_of(&name()))?;
+    for of_last_run in [RunDir::vm_switch, RunDir::vm_alive] {
+        files::remove(&of_last_run(run_dir, &installed.unit.instance)).map_err(files_of(&name()))?;
+    }
     let program = runner_file(installed, "microvm-run");
     // Checked before anything is made, and while a failure can still be recorded.
     let login = login::make(run_dir, &installed.unit.instance, &program);

@@ -176,7 +176,14 @@ impl<N: NixStore> Systemd<N> {
             }
         }
         let run_dir = &self.run_dir;
-        for of in [RunDir::vm_ends, RunDir::vm_paused, RunDir::vm_login, RunDir::vm_booted] {
+        for of in [
+            RunDir::vm_ends,
+            RunDir::vm_paused,
+            RunDir::vm_login,
+            RunDir::vm_booted,
+            RunDir::vm_switch,
+            RunDir::vm_alive,
+        ] {
             files::remove(&of(run_dir, instance)).map_err(files_of(&instance.to_string()))?;
         }
         run_dir.vm_run(instance).remove().map_err(files_of(&instance.to_string()))?;

@@ -195,7 +195,8 @@ impl<U: Units> Worker<U> {
                     };
                     self.checks.follow(checks);
                     self.checks.lives.follow(lives);
-                    observed.unready = self.checks.unready();
+                    // A failed live switch takes precedence over the check.
+                    observed.unready = self.checks.unready().into_iter().chain(observed.unready).collect();
                     self.kill_dead(&mut observed);
                     let starting = self.handle.read(|state, _| reconcile::starting(node, state, &observed));
                     self.starts.enforce(starting.unwrap_or_default(), &mut observed, &self.units);

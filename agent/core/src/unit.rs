@@ -125,6 +125,8 @@ pub struct GuestWays {
     pub addresses: Vec<SocketAddr>,
     /// The file with the private key that its SSH server takes, if it has one for that.
     pub login: PathBuf,
+    /// The file that records the liveness check which it has passed since it was started.
+    pub alive: PathBuf,
 }
 
 /// The phase of a unit, as systemd reports it.
@@ -257,6 +259,6 @@ pub struct Failing {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Unready {
     pub why: String,
-    /// It has answered since it was started.
+    /// It has finished starting: it has been ready, or has turned out to be broken.
     pub was_ready: bool,
 }

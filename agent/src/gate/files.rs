@@ -104,6 +104,14 @@ impl RunDir {
     pub fn vm_booted(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.booted"))
     }
+    /// Holds the result of the last live switch since the VM was started.
+    pub fn vm_switch(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}.switch"))
+    }
+    /// Holds the liveness check that the guest has passed since the VM was started.
+    pub fn vm_alive(&self, instance: &InstanceId) -> PathBuf {
+        self.vms().join(format!("{instance}.alive"))
+    }
     /// Holds the files that its guest has saved, as a disk.
     pub fn vm_files(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.files"))

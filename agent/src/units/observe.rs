@@ -8,13 +8,13 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use blixard_core::types::{InstanceId, TaskId};
-use blixard_core::unit::{ExitRecord, Failing, Observed, ObservedTask, ObservedVm, UnitPhase};
+use blixard_core::unit::{ExitRecord, Failing, Observed, ObservedTask, ObservedVm, UnitPhase, Unready};
 use futures_util::future::try_join_all;
 use serde::de::DeserializeOwned;
 use zbus::OwnedObjectPath;
 
 use super::bus::{Bus, BusError};
-use super::{AUTO_PREFIX, TASK_PREFIX, UnitsError, VM_PREFIX, runners};
+use super::{AUTO_PREFIX, TASK_PREFIX, UnitsError, VM_PREFIX, runners, system};
 use crate::fence::{self, control_groups};
 use crate::gate::ends::{self, Ends};
 use crate::gate::files::{self, Installed, InstalledTask, Run, RunDir};
@@ -105,6 +105,9 @@ fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
         }
         if matches!(vm.phase, UnitPhase::Running | UnitPhase::Starting) && run_dir.vm_paused(instance).exists() {
             observed.paused.insert(instance.clone());
+        }
+        if let Some(why) = vm.installed.as_ref().and_then(|unit| system::failed_switch(run_dir, unit)) {
+            observed.unready.insert(instance.clone(), Unready { why, was_ready: true });
         }
         let now = ends::now();
         if let Some(ends) = read::<Ends>(&run_dir.vm_ends(instance)).filter(|ends| !ends.are_over(now)) {
