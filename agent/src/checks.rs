@@ -18,21 +18,20 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
 mod live;
+mod ready;
 
-use crate::inside::{self, InsideError, UNKNOWN};
+use crate::inside::{self, CONNECT_TIMEOUT, Connection, InsideError};
 use live::Lives;
+use ready::Readiness;
 
-/// The time between two questions to a guest that answers, and to one that doesn't.
-const EVERY: Duration = Duration::from_secs(5);
-const AGAIN: Duration = Duration::from_millis(500);
-/// The longest time that an answer may take.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// The same for a command, whose connection is made anew each time.
-const COMMAND_PATIENCE: Duration = Duration::from_secs(10);
-/// A guest that was ready isn't so any more after so many questions without an answer.
-const MAX_MISSED: u32 = 3;
-/// The shortest time between two reasons why the same guest doesn't answer: each is told to the cluster.
-const SAY_AGAIN: Duration = Duration::from_secs(10);
+/// The time limit for an HTTP response, and for the command of a liveness check.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit for the command of a readiness check, which also runs while the guest is busy booting.
+const READY_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// The exit statuses by which a command reports that the guest is still starting (`EX_TEMPFAIL`), or has started and is broken
+/// (`EX_CONFIG`). Its last line on standard error is then the whole reason. See `modules/ready.sh`.
+const STARTING: i32 = 75;
+const BROKEN: i32 = 78;
 
 /// The reason why a guest isn't ready.
 #[derive(Debug, thiserror::Error)]
@@ -43,10 +42,36 @@ enum CheckError {
     NotHttp(Check, #[source] hyper::Error),
     #[error("{0} answers with {1}")]
     Refused(Check, hyper::StatusCode),
-    #[error("{0} ends with exit status {1}")]
-    Failed(Check, i32),
-    #[error("{0} can't be run in the guest: {1}")]
+    #[error("{0} did not respond within {seconds} s", seconds = RESPONSE_TIMEOUT.as_secs())]
+    Slow(Check),
+    #[error("{0} ends with {1}")]
+    Failed(Check, #[source] InsideError),
+    #[error("{0} failed: {1}")]
     NotRun(Check, #[source] InsideError),
+    #[error("{0}")]
+    Starting(String),
+    #[error("{0}")]
+    Broken(String),
+}
+
+impl CheckError {
+    fn of_command(check: &Check, error: InsideError) -> Self {
+        match error {
+            InsideError::Failed { status: STARTING, line } if !line.is_empty() => Self::Starting(line),
+            InsideError::Failed { status: BROKEN, line } if !line.is_empty() => Self::Broken(line),
+            InsideError::Failed { .. } => Self::Failed(check.clone(), error),
+            _ => Self::NotRun(check.clone(), error),
+        }
+    }
+
+    const fn is_broken(&self) -> bool {
+        matches!(self, Self::Broken(_))
+    }
+
+    /// Whether the guest accepted no connection, as during every boot.
+    const fn is_unreachable(&self) -> bool {
+        matches!(self, Self::Silent(..) | Self::NotRun(_, InsideError::NoAddress | InsideError::Unreachable(_)))
+    }
 }
 
 /// The ways to a guest of this host, as they are now.
@@ -87,11 +112,10 @@ impl Checks {
         for (id, (check, phase)) in wanted {
             self.guests.entry(id).or_insert_with_key(|id| {
                 let find = one(&self.find, id);
-                let was_ready = phase == InstancePhase::Unready;
-                let first = Unready { why: format!("{check} hasn't answered yet"), was_ready };
-                let (say, seen) =
-                    watch::channel((!matches!(phase, InstancePhase::Running | InstancePhase::Paused)).then_some(first));
-                let asking = tokio::spawn(ask_again_and_again(check.clone(), find, say, self.news.clone()));
+                let is_ready = matches!(phase, InstancePhase::Running | InstancePhase::Paused);
+                let readiness = Readiness::new(&check, is_ready, phase == InstancePhase::Unready);
+                let (say, seen) = watch::channel(readiness.unready.clone());
+                let asking = tokio::spawn(watch_readiness(check.clone(), find, readiness, say, self.news.clone()));
                 Guest { check, seen, asking: asking.abort_handle() }
             });
         }
@@ -125,61 +149,47 @@ fn one(find: &FindGuest, id: &InstanceId) -> impl Fn() -> GuestWays + Send + 'st
     }
 }
 
-async fn ask_again_and_again(
+/// Checks a guest until the task is aborted, never twice at a time.
+async fn watch_readiness(
     check: Check,
     find: impl Fn() -> GuestWays,
+    mut readiness: Readiness,
     say: watch::Sender<Option<Unready>>,
     news: watch::Sender<u64>,
 ) {
-    let (mut was_ready, mut missed) = (say.borrow().as_ref().is_none_or(|unready| unready.was_ready), 0);
-    let mut said_at = Instant::now();
     loop {
-        let now = match ask(&check, &find).await {
-            Ok(()) => {
-                (was_ready, missed) = (true, 0);
-                None
-            }
-            Err(error) => {
-                missed += 1;
-                Some(Unready { why: error.to_string(), was_ready })
-            }
-        };
-        let before = say.borrow().clone();
-        let is_certain = !was_ready || missed == 0 || missed >= MAX_MISSED || before.is_some();
-        let is_news = now.is_some() != before.is_some() || (now != before && said_at.elapsed() >= SAY_AGAIN);
-        if is_certain && is_news {
-            said_at = Instant::now();
-            say.send_replace(now);
+        let began = Instant::now();
+        let result = ask(&check, &find, READY_COMMAND_TIMEOUT).await;
+        let pause = readiness.record(result, began, Instant::now());
+        if *say.borrow() != readiness.unready {
+            say.send_replace(readiness.unready.clone());
             news.send_modify(|count| *count += 1);
         }
-        tokio::time::sleep(if missed == 0 { EVERY } else { AGAIN }).await;
+        tokio::time::sleep(pause).await;
     }
 }
 
-async fn ask(check: &Check, find: &impl Fn() -> GuestWays) -> Result<(), CheckError> {
-    let patience = if matches!(check.question, Question::Run(_)) { COMMAND_PATIENCE } else { PATIENCE };
-    let late = |_| CheckError::Silent(check.clone(), io::ErrorKind::TimedOut.into());
-    tokio::time::timeout(patience, ask_once(check, find)).await.map_err(late)?
-}
-
-async fn ask_once(check: &Check, find: &impl Fn() -> GuestWays) -> Result<(), CheckError> {
+async fn ask(check: &Check, find: &impl Fn() -> GuestWays, command_timeout: Duration) -> Result<(), CheckError> {
     let port = match &check.question {
         Question::Connect(port) | Question::Get(port, _) => *port,
         Question::Run(command) => {
-            let ran = inside::run(&find(), command, COMMAND_PATIENCE).await;
-            return ran.map_err(|error| match error {
-                InsideError::Failed { status, .. } => CheckError::Failed(check.clone(), status),
-                error => CheckError::NotRun(check.clone(), error),
-            });
+            let ran = inside::run(&find(), command, command_timeout, Connection::Shared).await;
+            return ran.map_err(|error| CheckError::of_command(check, error));
         }
     };
     let addresses = check.ip.map_or_else(|| find().addresses, |ip| vec![SocketAddr::new(ip, port)]);
-    let (stream, at) = connect(&addresses, port).await.map_err(|source| CheckError::Silent(check.clone(), source))?;
+    let connected = inside::connect(&addresses, port, CONNECT_TIMEOUT).await;
+    let (stream, at) = connected.map_err(|source| CheckError::Silent(check.clone(), source))?;
     let Question::Get(_, path) = &check.question else { return Ok(()) };
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, get(check, stream, at, path)).await;
+    response.map_err(|_| CheckError::Slow(check.clone()))?
+}
+
+async fn get(check: &Check, stream: TcpStream, at: SocketAddr, path: &str) -> Result<(), CheckError> {
     let not_http = |source| CheckError::NotHttp(check.clone(), source);
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(not_http)?;
-    let request = hyper::Request::get(path.as_str())
-        .header(hyper::header::HOST, SocketAddr::new(at.ip(), port).to_string())
+    let request = hyper::Request::get(path)
+        .header(hyper::header::HOST, SocketAddr::new(at.ip(), at.port()).to_string())
         .header(hyper::header::USER_AGENT, "blixard")
         .body(Empty::<Bytes>::new())
         .expect("a check has a path that can be asked for");
@@ -197,21 +207,6 @@ async fn ask_once(check: &Check, find: &impl Fn() -> GuestWays) -> Result<(), Ch
     let status = answer.map_err(not_http)?.status();
     let is_ready = status.is_success() || status.is_redirection();
     if is_ready { Ok(()) } else { Err(CheckError::Refused(check.clone(), status)) }
-}
-
-/// A connection to the first of these addresses that takes one. Each has its share of the time: the first may be outdated.
-async fn connect(addresses: &[SocketAddr], port: u16) -> io::Result<(TcpStream, SocketAddr)> {
-    let mut last = io::Error::other(UNKNOWN);
-    let share = PATIENCE / u32::try_from(addresses.len()).unwrap_or(u32::MAX).max(1);
-    for mut at in addresses.iter().copied() {
-        at.set_port(port);
-        let late = |_| Err(io::ErrorKind::TimedOut.into());
-        match tokio::time::timeout(share, TcpStream::connect(at)).await.unwrap_or_else(late) {
-            Ok(stream) => return Ok((stream, at)),
-            Err(error) => last = error,
-        }
-    }
-    Err(last)
 }
 
 #[cfg(test)]
@@ -239,7 +234,7 @@ mod tests {
     }
 
     async fn outcome(check: &str) -> String {
-        match ask(&check.parse().unwrap(), &GuestWays::default).await {
+        match ask(&check.parse().unwrap(), &GuestWays::default, RESPONSE_TIMEOUT).await {
             Ok(()) => "ready".to_owned(),
             Err(error) => error.to_string(),
         }
@@ -267,7 +262,7 @@ mod tests {
             addresses: vec!["127.0.0.9:0".parse().unwrap(), OWN_ADDRESS.parse().unwrap()],
             ..GuestWays::default()
         };
-        ask(&format!("tcp://:{}", at.port()).parse().unwrap(), &found).await.unwrap();
+        ask(&format!("tcp://:{}", at.port()).parse().unwrap(), &found, RESPONSE_TIMEOUT).await.unwrap();
         // Nobody listens there, and nobody else can.
         let silent = tokio::net::TcpSocket::new_v4().unwrap();
         silent.bind(OWN_ADDRESS.parse().unwrap()).unwrap();
@@ -282,6 +277,19 @@ mod tests {
             let said = outcome(check).await;
             assert!(said.contains("its address isn't known on its host"), "{said}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_response_may_take_longer_than_a_connection() {
+        let listener = TcpListener::bind(OWN_ADDRESS).await.unwrap();
+        let check = format!("http://{}/", listener.local_addr().unwrap());
+        let slow_guest = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let hung_up = tokio::time::timeout(CONNECT_TIMEOUT * 3 / 2, stream.read_to_end(&mut Vec::new())).await;
+            assert!(hung_up.is_err(), "the host gave up");
+            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+        };
+        assert_eq!(tokio::join!(outcome(&check), slow_guest).0, "ready");
     }
 
     #[tokio::test]

@@ -17,6 +17,13 @@ with subtest("it runs once its command succeeds"):
     wait_for_state(alpha, "web-0", "running")
     wait_for_health(alpha)
 
+with subtest("all checks share one connection"):
+    alpha.succeed("blixard ssh web 'rm /run-here'", timeout=MAX_WAIT)
+    connections = "ss --no-header --tcp --numeric state established dport = :22 | awk '{print $3}'"
+    [shared] = wait_for("one connection", lambda: alpha.succeed(connections).split(), lambda seen: len(seen) == 1)
+    wait_for_state(alpha, "web-0", "unready")
+    assert alpha.succeed(connections).split() == [shared]
+
 with subtest("the key is another one after each start"):
     key = "cat /run/blixard/vms/web-0.login"
     before = alpha.succeed(key)

@@ -1,13 +1,14 @@
 //! The question to a guest whether it still lives. One that has answered, and then is silent for long, is to be restarted.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::time::{Duration, Instant};
 
 use blixard_core::types::{Check, InstanceId};
 use blixard_core::unit::GuestWays;
 use tokio::sync::watch;
 
-use super::{FindGuest, Guest, ask, one};
+use super::{FindGuest, Guest, RESPONSE_TIMEOUT, ask, one};
 
 /// The time between two questions, and between the first ones, to a guest that may still boot.
 const EVERY: Duration = Duration::from_secs(5);
@@ -64,7 +65,11 @@ impl Lives {
             _ => None,
         };
         let dead: BTreeMap<_, _> = self.guests.iter().filter_map(dead).collect();
-        self.guests.retain(|id, _| !dead.contains_key(id));
+        for id in dead.keys() {
+            self.guests.remove(id);
+            // The next start removes it as well, but the guest may be followed again before that.
+            let _ = fs::remove_file((self.find)(id).alive);
+        }
         dead
     }
 }
@@ -75,10 +80,17 @@ async fn ask_while_it_lives(
     say: watch::Sender<Option<Silence>>,
     news: watch::Sender<u64>,
 ) {
-    let mut has_lived = false;
+    // The marker outlives the agent, so a guest that hangs while the agent restarts is not taken for one that boots.
+    let (marker, text) = (find().alive, check.to_string());
+    let mut has_lived = fs::read_to_string(&marker).is_ok_and(|passed| passed == text);
     loop {
-        match ask(&check, &find).await {
+        let began = Instant::now();
+        match ask(&check, &find, RESPONSE_TIMEOUT).await {
             Ok(()) => {
+                if !has_lived {
+                    // Without the marker, only the next agent waits for a first answer again.
+                    let _ = fs::write(&marker, &text);
+                }
                 has_lived = true;
                 say.send_replace(None);
             }
@@ -91,7 +103,8 @@ async fn ask_while_it_lives(
             }
             Err(_) => {}
         }
-        tokio::time::sleep(if has_lived { EVERY } else { FIRST }).await;
+        // A slow guest gets a longer pause.
+        tokio::time::sleep(if has_lived { EVERY } else { began.elapsed().clamp(FIRST, EVERY) }).await;
     }
 }
 
@@ -135,6 +148,25 @@ mod tests {
         assert!(lives.take_dead().is_empty());
         lives.guests.insert(web, guest(None));
         assert!(lives.take_dead().is_empty(), "the other one has yet to be asked");
+    }
+
+    #[tokio::test]
+    async fn a_new_agent_knows_that_a_guest_has_answered() {
+        let dir = tempfile::tempdir().unwrap();
+        let alive = dir.path().join("web-0.alive");
+        let listener = tokio::net::TcpListener::bind("127.0.0.78:0").await.unwrap();
+        let check: Check = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let find: FindGuest = Arc::new(move |_| GuestWays { alive: alive.clone(), ..GuestWays::default() });
+        let first_result = async || {
+            let mut lives = Lives::new(Arc::clone(&find), watch::Sender::new(0));
+            lives.follow([("web-0".parse().unwrap(), check.clone())].into());
+            let mut seen = lives.guests.values().next().unwrap().seen.clone();
+            tokio::time::timeout(Duration::from_secs(60), seen.changed()).await.unwrap().unwrap();
+            seen.borrow().clone()
+        };
+        assert_eq!(first_result().await, None);
+        drop(listener);
+        assert!(first_result().await.is_some());
     }
 
     #[tokio::test]

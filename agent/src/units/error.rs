@@ -64,6 +64,11 @@ pub enum UnitsError {
          guest something from there first"
     )]
     NoAddress { instance: InstanceId },
+    #[error(
+        "cannot reach {instance} from its host: it has no interface of type \"tap\" or \"bridge\". Add one, set \
+         `microvm.vsock.cid`, or use `blixard console {instance}`"
+    )]
+    NoTap { instance: InstanceId },
     #[error("{instance} doesn't answer at {at}")]
     NoPort { instance: InstanceId, at: SocketAddr, source: io::Error },
     /// The VM runs on as it did, and has to restart.

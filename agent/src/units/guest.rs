@@ -27,7 +27,7 @@ type Mac = [u8; 6];
 pub fn ways(run_dir: &RunDir, instance: &InstanceId) -> GuestWays {
     let installed = files::read::<Installed>(&run_dir.vm(instance)).ok().flatten();
     let addresses = installed.map_or_else(Vec::new, |installed| addresses(&installed.unit));
-    GuestWays { addresses, login: run_dir.vm_login(instance) }
+    GuestWays { addresses, login: run_dir.vm_login(instance), alive: run_dir.vm_alive(instance) }
 }
 
 /// The addresses of a guest, each with port 0: the declared one alone, or those that the cluster gave to it and those that its
@@ -43,16 +43,19 @@ pub fn addresses(vm: &VmUnit) -> Vec<SocketAddr> {
 
 pub async fn connect(vm: &VmUnit, port: u16) -> Result<Way, UnitsError> {
     let instance = || vm.instance.clone();
-    let mut last = UnitsError::NoAddress { instance: instance() };
+    let mut first = None;
     for mut at in addresses(vm) {
         at.set_port(port);
         let late = |_| Err(io::ErrorKind::TimedOut.into());
         match tokio::time::timeout(PATIENCE, TcpStream::connect(at)).await.unwrap_or_else(late) {
             Ok(connected) => return Ok(Box::new(connected)),
-            Err(source) => last = UnitsError::NoPort { instance: instance(), at, source },
+            Err(source) => first = first.or(Some(UnitsError::NoPort { instance: instance(), at, source })),
         }
     }
-    Err(last)
+    Err(first.unwrap_or_else(|| {
+        let instance = instance();
+        if ports::taps(vm).is_empty() { UnitsError::NoTap { instance } } else { UnitsError::NoAddress { instance } }
+    }))
 }
 
 /// The bytes that a guest has received and sent; nothing for one without a tap.
@@ -116,6 +119,13 @@ fn addresses_of(mac: &str, known: &str) -> Vec<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_vm_without_a_tap_is_reported_as_such() {
+        let runner = format!("/nix/store/{}-web", "a".repeat(32)).parse().unwrap();
+        let error = connect(&VmUnit::new("web-0".parse().unwrap(), runner), 22).await.err().unwrap();
+        assert!(matches!(error, UnitsError::NoTap { .. }), "{error}");
+    }
 
     #[test]
     fn a_guest_is_found_by_what_its_bridge_and_the_kernel_know() {
