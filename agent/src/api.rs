@@ -33,6 +33,7 @@ mod logs;
 mod losses;
 mod manifests;
 mod own;
+mod plan;
 pub mod rights;
 mod status;
 mod tasks;

@@ -15,6 +15,7 @@ pub mod gate;
 pub mod identity;
 mod inside;
 pub mod journal;
+mod live_update;
 pub mod log;
 pub mod memory;
 mod metrics;

@@ -3,12 +3,13 @@
 PROGRAM = "bin/switch-to-configuration"
 
 
-def change_system(wanted, script, also="true"):
+def change_system(wanted, script, also="true", dns=None):
     """The manifest with a runner whose guest has another system, which is switched to by this script."""
     [runner] = wanted["vms"]["web"]["runners"]
     system = alpha.succeed(
         "rm -rf /run/system && mkdir -p /run/system/bin",
         f"printf '#!/bin/sh\\n%s\\n' '{script}' > /run/system/{PROGRAM} && chmod +x /run/system/{PROGRAM}",
+        f"mkdir -p /run/system/etc/blixard && echo DNS={dns} > /run/system/etc/blixard/network-0" if dns else "true",
         "nix-store --add /run/system",
     ).strip()
     is_there = f"sed -i 's|init=[^ \"]*|init={system}/init|' bin/microvm-run && grep -q {system} bin/microvm-run"
@@ -24,8 +25,11 @@ def page():
     return alpha.execute(f"curl --fail --silent --max-time 2 http://{address('web-0')}/system", timeout=20)[1].strip()
 
 
-def update(wanted):
-    """Until the update is over, and the guest answers."""
+def update(wanted, action, why):
+    """Checks the plan, and applies it: until the update is over, and the guest answers."""
+    alpha.succeed(f"echo '{json.dumps(wanted)}' > /run/planned.json")
+    planned = alpha.succeed("blixard plan /run/planned.json").splitlines()[1]
+    assert planned.split()[0] == action and why in planned, planned
     apply(alpha, wanted)
     runner = wanted["vms"]["web"]["runners"][0]
     wait_for("the new runner", web, lambda vm: vm["runner"] == runner)
@@ -42,22 +46,40 @@ with subtest("a VM whose guest has another system runs on"):
     wait_for_vm([alpha], "web-0")
     before, first = process(alpha, "web-0"), manifest(alpha)
     second = change_system(first, "echo second > /www/system")
-    update(second)
+    update(second, "update", "live update")
     assert page() == "second"
     assert process(alpha, "web-0") == before
     assert web()["restarts"] == 0, "earlier ends don't count against the new system"
     roots = alpha.succeed("cd /nix/var/nix/gcroots/blixard && readlink booted_web-0 web-0").split()
     assert roots == first["vms"]["web"]["runners"] + second["vms"]["web"]["runners"], "its kernel's modules are in the first"
 
+with subtest("a failed switch fails the update, also across a restart of the agent, and is rolled back"):
+    noise = 'echo "warning: the following units failed: app.service" >&2; seq 20 >&2'
+    apply(alpha, change_system(first, f"echo broken > /www/system; {noise}; exit 4"))
+    reason = "the live switch failed: exit status 4: the following units failed: app.service"
+    assert wait_for_state(alpha, "web-0", "unready")["reason"] == reason, web()
+    alpha.succeed("systemctl restart blixard.service")
+    wait_for("the rollback", lambda: status(alpha).get("updates"), lambda seen: seen and seen[0]["state"] == "returned")
+    assert any(reason in problem for problem in status(alpha)["problems"]), status(alpha)
+    assert reason in alpha.succeed("blixard events --vm web")
+    assert (page(), process(alpha, "web-0")) == ("second", before)
+
 with subtest("it restarts if its kernel has other parameters, too"):
     third = change_system(first, "echo third > /www/system", also="sed -i 's/panic=-1/panic=-1 debug/' bin/microvm-run")
-    update(third)
+    update(third, "restart", "its kernel or their settings have changed")
     assert process(alpha, "web-0") != before
     assert page() == "", "it has booted"
     alpha.succeed("journalctl --unit blixard | grep 'its kernel or their settings have changed'")
 
-with subtest("it restarts if its guest fails to switch"):
+with subtest("it restarts for another DNS server, which a switch would not apply"):
     before = process(alpha, "web-0")
-    update(change_system(third, "echo fourth > /www/system; exit 4"))
+    fourth = change_system(third, "echo fourth > /www/system", dns="10.0.0.53")
+    update(fourth, "restart", "DNS")
     assert process(alpha, "web-0") != before
-    alpha.succeed("journalctl --unit blixard | grep 'failed to switch to its new system: it ends with exit status 4'")
+
+with subtest("it restarts if its host cannot log in: that says nothing about the new system"):
+    before = process(alpha, "web-0")
+    alpha.succeed("blixard ssh web rm /root/.ssh/authorized_keys", timeout=MAX_WAIT)
+    update(change_system(fourth, "echo fifth > /www/system", dns="10.0.0.53"), "update", "live update")
+    assert process(alpha, "web-0") != before
+    alpha.succeed("journalctl --unit blixard | grep 'the live switch did not complete: SSH login failed'")

@@ -2,10 +2,11 @@
 
 use std::fmt;
 
-use crate::manifest::Manifest;
+use crate::command::InstancePhase;
+use crate::manifest::{Manifest, Networks, UpdatePolicy, VmSpec};
 use crate::schedule::{Capacity, Change};
-use crate::state::{Conflict, Owner, State};
-use crate::types::{InstanceId, NodeId};
+use crate::state::{Conflict, Owner, Placement, State};
+use crate::types::{InstanceId, NodeId, StorePath};
 
 /// The change of one instance.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -13,13 +14,15 @@ pub struct Planned {
     pub instance: InstanceId,
     pub action: PlannedAction,
     pub why: String,
+    /// The current and the next runner, if the restart is replaced by a live update where their contents allow it.
+    pub live: Option<(StorePath, StorePath)>,
 }
 
 /// The kind of a change; always the smallest that is enough.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PlannedAction {
     Start,
-    /// Limits or policy change while it runs.
+    /// Limits, policy or the guest's system change while it runs.
     Update,
     Restart,
     /// Stopped where it is, then started on another node.
@@ -44,7 +47,8 @@ impl PlannedAction {
 
 impl fmt::Display for Planned {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}: {}", self.action.as_str(), self.instance, self.why)
+        let live = if self.live.is_some() { "; live update if only the guest's system has changed" } else { "" };
+        write!(f, "{} {}: {}{live}", self.action.as_str(), self.instance, self.why)
     }
 }
 
@@ -58,7 +62,8 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<Planned>, Conflict
     let capacity = Capacity::new(state);
     let mut planned = Vec::new();
     let mut add = |instance: &InstanceId, action, why: String| {
-        planned.push(Planned { instance: instance.clone(), action, why });
+        let live = if action == PlannedAction::Restart { live_runners(state, manifest, instance) } else { None };
+        planned.push(Planned { instance: instance.clone(), action, why, live });
     };
     for id in manifest.instances() {
         let spec = &manifest.vms[&id.vm];
@@ -117,6 +122,28 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<Planned>, Conflict
     }
     planned.sort_by(|a, b| a.instance.cmp(&b.instance));
     Ok(planned)
+}
+
+/// Returns the current and the next runner of an instance whose host will attempt a live update.
+fn live_runners(state: &State, manifest: &Manifest, id: &InstanceId) -> Option<(StorePath, StorePath)> {
+    let (spec, placement) = (manifest.vms.get(&id.vm)?, state.instances().get(id)?.placement.as_ref()?);
+    let is_live = spec.update_policy.unwrap_or(manifest.cluster.update_policy) == UpdatePolicy::Live;
+    let next = spec.runners.get(usize::from(id.replica))?;
+    (is_live && is_awake(placement) && keeps_addresses(state, manifest, id, spec))
+        .then(|| (placement.unit.runner.clone(), next.clone()))
+}
+
+fn is_awake(placement: &Placement) -> bool {
+    matches!(placement.phase, InstancePhase::Starting | InstancePhase::Running | InstancePhase::Unready)
+}
+
+/// Whether an instance stays in its networks, and these keep their prefix lengths. A guest reads both only at boot.
+fn keeps_addresses(state: &State, manifest: &Manifest, id: &InstanceId, spec: &VmSpec) -> bool {
+    let prefixes = |networks: &Networks, name: &String| -> Vec<_> {
+        networks.get(name).into_iter().flatten().map(|range| range.prefix).collect()
+    };
+    state.desired(id).is_none_or(|before| before.addresses == spec.addresses)
+        && spec.addresses.iter().all(|name| prefixes(state.networks(), name) == prefixes(&manifest.networks, name))
 }
 
 /// All changes, a line each, those of the cluster and its hosts first; or the reason why the manifest would be refused.

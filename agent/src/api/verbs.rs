@@ -5,8 +5,6 @@ use std::pin::Pin;
 
 use blixard_core::command::{Answer, Command, Origin, Presence, Reply};
 use blixard_core::manifest::{Manifest, VmSpec};
-use blixard_core::plan;
-use blixard_core::state::Conflict;
 use blixard_core::types::{InstanceId, VmName};
 use blixard_core::unit::Usage;
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
@@ -42,21 +40,7 @@ impl proto::api_server::Api for Api {
 
     async fn plan(&self, request: Request<proto::ManifestRequest>) -> Result<Response<proto::PlanReply>, Status> {
         let manifest = parse_manifest(&request.into_inner().json)?;
-        self.await_fresh(proto::Freshness::Linearizable).await?;
-        let reply = self.read(|state, _| {
-            let planned = plan::plan(state, &manifest)?;
-            let stopped = planned.iter().filter(|planned| planned.action == plan::PlannedAction::Stop).count();
-            let unchanged = manifest.instances().count() + stopped - planned.len();
-            let planned = planned.into_iter().map(|planned| proto::Planned {
-                instance: planned.instance.to_string(),
-                action: planned.action.as_str().to_owned(),
-                why: planned.why,
-            });
-            let unchanged = u32::try_from(unchanged).unwrap_or(u32::MAX);
-            Ok(proto::PlanReply { planned: planned.collect(), unchanged, settings: state.other_settings(&manifest) })
-        });
-        let refused = |conflict: Conflict| Status::failed_precondition(conflict.to_string());
-        Ok(Response::new(reply?.map_err(refused)?))
+        Ok(Response::new(self.plan_manifest(&manifest).await?))
     }
 
     async fn apply(&self, request: Request<proto::ManifestRequest>) -> Result<Response<proto::ApplyReply>, Status> {

@@ -38,7 +38,10 @@ const SHELL_EDGES: Table = &[
             "worker",
         ],
     ),
-    ("api", &["boot_time", "identity", "inside::Way", "journal", "node", "telemetry::traces", "transport"]),
+    (
+        "api",
+        &["boot_time", "identity", "inside::Way", "journal", "live_update", "node", "telemetry::traces", "transport"],
+    ),
     (
         "cli",
         &[
@@ -81,6 +84,7 @@ const SHELL_EDGES: Table = &[
             "gate::saved",
             "gate::vsock",
             "inside",
+            "live_update",
             "nix",
             "volumes",
         ],
@@ -96,7 +100,7 @@ const CORE_EDGES: Table = &[
     ("lease", &["command", "fence", "state", "types"]),
     ("manifest", &["format", "types", "unit"]),
     ("membership", &["driver", "manifest::MAX_SERVERS", "state", "types"]),
-    ("plan", &["manifest", "schedule", "state", "types"]),
+    ("plan", &["command::InstancePhase", "manifest", "schedule", "state", "types"]),
     ("reconcile", &["command", "state", "types", "unit"]),
     ("schedule", &["command", "manifest", "state", "types"]),
     ("state", &["command", "format", "manifest", "types", "unit"]),

@@ -52,3 +52,16 @@ fn a_change_that_no_node_has_room_for_leaves_the_instance_alone() {
     let [Planned { action: PlannedAction::Hold, why, .. }] = &planned[..] else { panic!("{planned:?}") };
     assert!(why.contains("no node will do for that, so it runs on as it is"), "{why}");
 }
+
+#[test]
+fn a_live_update_is_planned_only_for_a_guest_that_runs() {
+    let live = |runner| VmSpec { update_policy: Some(UpdatePolicy::Live), ..vm(runner, 1) };
+    let mut fixture = Fixture::of_nodes(1);
+    fixture.declare(&[("web", live("a"))]);
+    fixture.run();
+    let planned = |fixture: &Fixture, spec| plan(&fixture.state, &manifest(&[("web", spec)])).unwrap().remove(0).live;
+    assert_eq!(planned(&fixture, live("b")), Some((live("a").runners.remove(0), live("b").runners.remove(0))));
+    assert_eq!(planned(&fixture, vm("b", 1)), None);
+    fixture.report("web-0", InstancePhase::Paused);
+    assert_eq!(planned(&fixture, live("b")), None);
+}
