@@ -17,6 +17,9 @@ const PATIENCE_MS: u64 = 30 * 60 * 1000;
 /// The longest time until an updated instance has a host.
 const MAX_SEARCH_MS: u64 = 5 * 60 * 1000;
 
+/// An updated instance that is unready for this long fails the update.
+const MAX_UNREADY_MS: u64 = 30 * 1000;
+
 const NO_HOST: &str = "finds no host with room for it";
 
 /// The steps that are decided at one time.
@@ -85,6 +88,12 @@ impl<'a> Rollouts<'a> {
         self.now.0.saturating_sub(take.at.0) >= after_ms
     }
 
+    /// The time before an instance's turn does not count.
+    fn is_unready_for_long(&self, placement: &Placement, take: Option<Take>) -> bool {
+        self.now.0.saturating_sub(placement.phase_since.0) >= MAX_UNREADY_MS
+            && take.is_none_or(|take| self.is_late(take, MAX_UNREADY_MS))
+    }
+
     /// Takes one of the turns that a node has at a time.
     fn has_turn(&mut self, placement: Option<&Placement>) -> bool {
         let Some(node) = placement.map(|placement| placement.node) else { return true };
@@ -135,6 +144,9 @@ impl<'a> Rollouts<'a> {
                     return Some(format!("has ended with {exit}"));
                 }
                 _ if ended >= MAX_ENDS => return Some(format!("has ended {ended} times")),
+                InstancePhase::Unready if self.is_unready_for_long(placement, take) => {
+                    return Some(format!("is unready: {}", placement.message));
+                }
                 _ => {}
             }
         }

@@ -99,6 +99,28 @@ fn one_that_ends_again_and_again_goes_back_and_is_not_tried_until_it_changes() {
 }
 
 #[test]
+fn an_updated_replica_that_stays_unready_fails_the_update() {
+    let mut fixture = running(&version("a", 3));
+    fixture.declare(&[("web", version("b", 3))]);
+    fixture.settle();
+    let placement = fixture.placement("web-0").unwrap();
+    let (generation, phase) = (placement.unit.generation, InstancePhase::Unready);
+    let message = "caddy.service failed".to_owned();
+    let report = VmReport { instance: id("web-0"), generation, phase, restarts: 0, message, ends: 0 };
+    fixture.say(Command::Report { node: placement.node, vms: vec![report], tasks: vec![] });
+    fixture.run_after(10);
+    assert_eq!(phase_and_reason(&fixture), (RolloutPhase::Going, ""), "it may still recover");
+    fixture.run_after(30);
+    assert_eq!(phase_and_reason(&fixture), (RolloutPhase::Returning, "web-0 is unready: caddy.service failed"));
+    assert_eq!(versions(&fixture), ["a", "a", "a"]);
+}
+
+fn phase_and_reason(fixture: &Fixture) -> (RolloutPhase, &str) {
+    let rollout = fixture.state.rollouts.get(&name()).unwrap();
+    (rollout.phase, &rollout.why)
+}
+
+#[test]
 fn replicas_that_run_well_go_back_one_after_the_other() {
     let mut fixture = running(&version("a", 3));
     fixture.declare(&[("web", version("b", 3))]);
