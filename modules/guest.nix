@@ -2,31 +2,63 @@
 #
 # Each start of a VM has a key of its own. The gate writes the public half to login.pub in the working directory, which the guest
 # sees as a small disk: every hypervisor has those.
-{ config, lib, ... }:
+{
+  config,
+  lib,
+  pkgs,
+  ...
+}:
 let
   file = "/run/blixard-login/key";
   inherit (config.services) openssh;
+  # The host cannot reach a guest through user networking or a macvtap.
+  isOnBridge =
+    interface:
+    lib.elem interface.type [
+      "bridge"
+      "tap"
+    ];
   # Whether the VM's host gets in, as a check by a command needs it.
   letsIn =
     openssh.enable
     && lib.elem 22 openssh.ports
-    && (openssh.openFirewall || !config.networking.firewall.enable)
-    && lib.elem openssh.settings.PermitRootLogin [
-      "yes"
-      "prohibit-password"
-      "without-password"
-    ]
-    && lib.any (interface: interface.type == "tap") config.microvm.interfaces;
+    && (
+      openssh.openFirewall
+      || !config.networking.firewall.enable
+      || lib.elem 22 config.networking.firewall.allowedTCPPorts
+    )
+    && import ./admits-root.nix { inherit lib; } openssh
+    && lib.any isOnBridge config.microvm.interfaces;
+  check = pkgs.writeShellScriptBin "blixard-ready" ''
+    exec ${pkgs.runtimeShell} ${./ready.sh} ${lib.escapeShellArgs config.blixard.ignoredUnits}
+  '';
 in
 {
-  options.blixard.ready = lib.mkOption {
-    type = lib.types.nullOr lib.types.str;
-    default = if letsIn then "exec:systemctl is-active default.target" else null;
-    defaultText = lib.literalMD "once `default.target` is reached, if the VM's host can log in as root at port 22";
-    description = "Default of the VM's `ready`.";
+  options.blixard = {
+    ready = lib.mkOption {
+      type = lib.types.nullOr lib.types.str;
+      default = if letsIn then "exec:blixard-ready" else null;
+      defaultText = lib.literalMD "`\"exec:blixard-ready\"`, if the VM's host can log in as root at port 22";
+      description = ''
+        Default of the VM's `ready`. {command}`blixard-ready` passes once `default.target` is reached, unless a unit that the
+        target depends on has failed or is in a crash loop.
+      '';
+    };
+    ignoredUnits = lib.mkOption {
+      type = lib.types.listOf lib.types.str;
+      default = [ ];
+      example = [
+        "smartd.service"
+        "acme-*.service"
+      ];
+      description = "Units whose failure affects neither readiness nor updates: full names, or shell patterns.";
+    };
   };
 
   config = {
+    # These restart at every logout.
+    blixard.ignoredUnits = [ "*getty@*.service" ];
+    environment.systemPackages = [ check ];
     services.openssh = {
       enable = lib.mkDefault true;
       settings.PermitRootLogin = lib.mkDefault "prohibit-password";
