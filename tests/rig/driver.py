@@ -119,6 +119,7 @@ def _run(title: str, rig: Rig, scripts: list[Path], names: dict[str, Any]) -> bo
     signal.alarm(SCENARIO_TIMEOUT)
     try:
         for script in (PRELUDE, *scripts):
+            names["__file__"] = str(script)
             exec(compile(script.read_text(), script, "exec"), names)  # as one script, which is what NixOS makes of it
         rig.observer.check()
     except BaseException as error:  # a failed `assert` of the scenario, Ctrl-C, and a bug of its own alike

@@ -1,0 +1,115 @@
+"""The scripts that run in NixOS guests, against a real systemd: the host stands in for a guest."""
+
+import pathlib
+
+ROOT = pathlib.Path(__file__).parents[2]
+READY = (0, "")
+BOOTING, BROKEN = 75, 78
+
+
+def install(name, service, wanted_by="multi-user.target"):
+    text = f"[Unit]\nStartLimitIntervalSec=0\n[Service]\n{service}\n"
+    alpha.succeed(f"printf %s '{text}' > /run/systemd/system/{name}.service")
+    if wanted_by:
+        alpha.succeed(f"systemctl add-wants --runtime {wanted_by} {name}.service")
+    alpha.succeed("systemctl daemon-reload")
+
+
+def start(name, state):
+    alpha.execute(f"systemctl start {name}.service")
+    wait_for(f"{name} in the state {state}", lambda: alpha.get_unit_property(f"{name}.service", "SubState"), state.__eq__)
+
+
+def run(command):
+    code, output = alpha.execute(f"{command} 2>&1")
+    return code, output.strip()
+
+
+def check(*ignored):
+    return run(" ".join(["bash /run/ready.sh", *(f"'{pattern}'" for pattern in ignored)]))
+
+
+def assert_broken(fault):
+    code, reason = check()
+    assert code == BROKEN and reason.startswith(f"{fault} ("), (code, reason)
+
+
+with subtest("a guest is ready once default.target is reached"):
+    start_all()
+    wait_for_cluster([alpha])
+    alpha.wait_for_unit("default.target")
+    for script in ["modules/ready.sh", "modules/saved-files.sh", "agent/src/units/switch.sh"]:
+        alpha.copy_from_host(str(ROOT / script), f"/root/{pathlib.Path(script).name}")
+    alpha.succeed("cp /root/*.sh /run", "ln -s / /run/current-system")
+    assert check() == READY, check()
+    install("slow", "Type=oneshot\nExecStart=sleep infinity")
+    alpha.succeed("systemctl stop default.target multi-user.target", "systemctl start --no-block default.target")
+    wait_for("the boot", check, (BOOTING, "the guest is booting, waiting for slow.service").__eq__)
+    alpha.succeed("rm /run/systemd/system/slow.service", "systemctl kill slow.service")
+    alpha.wait_for_unit("default.target")
+    alpha.succeed("systemctl daemon-reload", "systemctl reset-failed")
+
+with subtest("a failed timer job or one-off command does not affect readiness"):
+    install("job", "Type=oneshot\nExecStart=false")
+    alpha.succeed("printf '[Timer]\\nOnActiveSec=1d\\n' > /run/systemd/system/job.timer", "systemctl start job.timer")
+    start("job", "failed")
+    install("by-hand", "ExecStart=false", wanted_by=None)
+    start("by-hand", "failed")
+    assert check() == READY, check()
+
+with subtest("a failed service is named, unless it is ignored"):
+    install("app", "ExecStart=sleep infinity")
+    install("database", "ExecStart=false", wanted_by="app.service")
+    start("database", "failed")
+    assert_broken("database.service failed")
+    assert check("other.service", "data*.service") == READY
+
+with subtest("a live switch fails for the same units"):
+    stand_ins = {
+        "bin/switch-to-configuration": 'echo "warning: the following units failed: database.service"; echo status; exit 4',
+        "sw/bin/blixard-ready": "exec bash /run/ready.sh $IGNORED",
+    }
+    for path, script in stand_ins.items():
+        alpha.succeed(f"printf '#!/bin/sh\\n%s\\n' '{script}' > /run/file && install -D /run/file /root/system/{path}")
+    switch = "system=/root/system registration= sh /run/switch.sh"
+    code, output = run(switch)
+    assert (code, output.splitlines()[-1]) == (4, "the following units failed: database.service"), output
+    assert run(f"IGNORED=database.service {switch}")[0] == 0
+    alpha.succeed("systemctl reset-failed database.service")
+
+with subtest("a service that waits for its restart is in a crash loop"):
+    install("app", "ExecStart=false\nRestart=always\nRestartSec=1d", wanted_by=None)
+    alpha.succeed("systemctl start --job-mode ignore-dependencies app.service")
+    wait_for("the crash", check, lambda result: result != READY)
+    assert_broken("app.service is in a crash loop")
+    alpha.succeed("systemctl stop app.service", "rm -r /run/systemd/system/app.service.wants")
+
+with subtest("so is one that has just restarted, while the system is new"):
+    install("app", "ExecStart=sleep infinity\nRestart=always\nRestartSec=0", wanted_by=None)
+    start("app", "running")
+    assert check() == READY, check()
+
+    def check_after_a_crash():
+        before = alpha.get_unit_property("app.service", "MainPID")
+        alpha.succeed(f"kill -KILL {before}")
+        wait_for("the restart", lambda: alpha.get_unit_property("app.service", "MainPID"), lambda pid: pid not in (before, "0"))
+        return check()
+
+    assert check_after_a_crash()[0] == BROKEN
+    alpha.succeed("touch --no-dereference --date '1 hour ago' /run/current-system")
+    assert check_after_a_crash() == READY
+
+with subtest("the state of a service with DynamicUser is saved, though its directory is a link"):
+    service = "systemd-run --quiet --wait --pipe --property DynamicUser=yes --property StateDirectory=app"
+
+    def saved_files(arguments):
+        with_disk = "mount -t tmpfs none /sys/block && mkdir /sys/block/vdz"
+        alpha.succeed(f"unshare --mount sh -c '{with_disk} && sh /run/saved-files.sh {arguments}'")
+
+    alpha.succeed(f"{service} sh -c 'echo hunter2 > /var/lib/app/key'")
+    for paths in ["/var/lib/app", "/var/lib/app/", "/var/lib/app/key", "/var/lib/app /var/lib/private/app"]:
+        alpha.succeed("printf '%-32767s\\n' 'blixard-files 0 0 -' > /dev/vdz")
+        saved_files(f"save {paths}")
+        alpha.succeed("rm -r /var/lib/app /var/lib/private /run/blixard-files")
+        saved_files("restore")
+        assert alpha.succeed(f"{service} cat /var/lib/app/key") == "hunter2\n", paths
