@@ -348,7 +348,9 @@ let
         };
         minHealthySeconds = mkOption {
           type = types.nullOr (types.ints.between 0 65535);
-          default = null;
+          # The default check passes before a service that crashes soon after its start has done so.
+          default = if config.ready == "exec:blixard-ready" then 30 else null;
+          defaultText = literalMD "30 with the guest module's default check, otherwise null";
           example = 120;
           description = ''
             Time in seconds for which an updated replica has to run until the next one is replaced. With null it is 30, and 0
