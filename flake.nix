@@ -109,6 +109,7 @@
         // {
           package = self.packages.${pkgs.stdenv.hostPlatform.system}.blixard;
           inherit (self.packages.${pkgs.stdenv.hostPlatform.system}) docs;
+          guest-module = pkgs.callPackage ./tests/lib/guest-module.nix { microvm = microvm.outPath; };
           refusals = pkgs.callPackage ./tests/lib/refusals.nix { microvm = microvm.outPath; };
           examples = pkgs.callPackage ./tests/lib/examples.nix { microvm = microvm.outPath; };
           released-guests = pkgs.callPackage ./tests/released/guests.nix { microvm = microvm.outPath; };
