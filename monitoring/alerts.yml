@@ -1,10 +1,13 @@
 # Alert rules for Prometheus. One job scrapes all hosts of one cluster.
-# The rules drop the label `instance` and look back a minute, so that an alert goes on under a new leader.
+# Rules on the leader's metrics drop the label `instance` and look back 150 s, so that an alert survives a change of leader and one
+# missed scrape at Prometheus's default interval of a minute.
 groups:
   - name: blixard
     rules:
       - alert: BlixardVmDown
-        expr: max by (job, vm, replica) (max_over_time(blixard_vm_down[1m])) == 1
+        expr: >-
+          (max by (job, vm, replica) (max_over_time(blixard_vm_down[1m]))
+          or max by (job, vm, replica) (last_over_time(blixard_vm_down[150s]))) == 1
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -12,7 +15,7 @@ groups:
           description: "See: blixard explain {{ $labels.vm }}"
 
       - alert: BlixardHostDown
-        expr: min by (job, host) (last_over_time(blixard_host_up[1m])) == 0
+        expr: min by (job, host) (last_over_time(blixard_host_up[150s])) == 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -31,7 +34,7 @@ groups:
 
       - alert: BlixardCopyOutOfSync
         expr: >-
-          max by (job, host) (blixard_host_out_of_sync == 1
+          max by (job, host) (last_over_time(blixard_host_out_of_sync[150s]) == 1
           or blixard_agent_applied_index < on (job) group_left () max by (job) (blixard_agent_applied_index offset 2m))
         for: 3m
         labels: { severity: warning }
@@ -40,7 +43,7 @@ groups:
           description: "See: blixard status"
 
       - alert: BlixardBackupTooOld
-        expr: max by (job, vm, replica, host) (last_over_time(blixard_vm_backup_due_timestamp_seconds[1m])) < time()
+        expr: max by (job, vm, replica, host) (last_over_time(blixard_vm_backup_due_timestamp_seconds[150s])) < time()
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -57,8 +60,8 @@ groups:
 
       - alert: BlixardOneLossFromNoQuorum
         expr: >-
-          max by (job) (last_over_time(blixard_cluster_spare_servers[1m]) == 0
-          and last_over_time(blixard_cluster_servers[1m]) > 1)
+          max by (job) (last_over_time(blixard_cluster_spare_servers[150s]) == 0
+          and last_over_time(blixard_cluster_servers[150s]) > 1)
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -66,7 +69,7 @@ groups:
           description: "See: blixard node ls"
 
       - alert: BlixardOneLossFromNoRoom
-        expr: count by (job) (last_over_time(blixard_host_loss_stranded_vms[1m]) > 0)
+        expr: count by (job) (last_over_time(blixard_host_loss_stranded_vms[150s]) > 0)
         for: 10m
         labels: { severity: warning }
         annotations:

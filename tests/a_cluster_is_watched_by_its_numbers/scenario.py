@@ -70,6 +70,8 @@ with subtest("each panel of the dashboard has data"):
     without = ["VMs: age of the last backup", "VMs: disk traffic"]
     for panel in json.loads((MONITORING / "dashboard.json").read_text())["panels"]:
         for target in panel["targets"]:
+            # Grafana's rate window is four times this, or one minute without it: too short for the default scrape interval.
+            assert "$__rate_interval" not in target["expr"] or target.get("interval") == "1m", panel["title"]
             asked = target["expr"].replace("$job", "blixard").replace("$vm", ".*").replace("$__rate_interval", "1m")
             wait_for(panel["title"], lambda: query(asked), lambda seen: seen or panel["title"] in without)
 

@@ -38,6 +38,23 @@ tests:
           - { labels: '{alertname="BlixardOneLossFromNoQuorum"}', value: 1 }
           - { labels: '{alertname="BlixardOneLossFromNoRoom"}', value: 1 }
 
+  - name: a missed scrape at the default interval restarts no alert
+    interval: 1m
+    input_series:
+      - { series: 'blixard_agent_is_leader{host="a"}', values: 1x30 }
+      - { series: 'blixard_vm_down{vm="db"}', values: &gaps 1 1 stale _ 1 1 stale 1 1 1 stale 1 }
+      - { series: 'blixard_host_up{host="c"}', values: 0 0 stale 0 0 0 stale 0 0 0 stale 0 }
+      - { series: 'blixard_host_out_of_sync{host="d"}', values: *gaps }
+      - { series: 'blixard_host_loss_stranded_vms{host="a"}', values: *gaps }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="BlixardCopyOutOfSync", host="d"}', value: 1 }
+          - { labels: '{alertname="BlixardHostDown", host="c"}', value: 1 }
+          - { labels: '{alertname="BlixardOneLossFromNoRoom"}', value: 1 }
+          - { labels: '{alertname="BlixardVmDown", vm="db"}', value: 1 }
+
   - name: a cluster of one host is as it is meant
     interval: 1m
     input_series:

@@ -11,11 +11,19 @@ pub fn of(group: &str) -> Usage {
         return Usage::default();
     };
     let [cpu, io] = ["cpu.stat", "io.stat"].map(|file| std::fs::read_to_string(group.join(file)).ok());
-    read(cpu.as_deref().unwrap_or_default(), io.as_deref())
+    read(cpu.as_deref().unwrap_or_default(), io.as_deref(), is_stacked)
 }
 
-/// `io` has a line for each device, and is missing where its controller is off.
-fn read(cpu: &str, io: Option<&str>) -> Usage {
+/// Returns whether the block device `MAJOR:MINOR` is built on others, as with LVM, LUKS and md.
+fn is_stacked(device: &str) -> bool {
+    std::fs::read_dir(format!("/sys/dev/block/{device}/slaves")).is_ok_and(|mut below| below.next().is_some())
+}
+
+/// `io` has a line for each layer of devices, and is missing where its controller is off. Only the lowest layer is counted.
+fn read(cpu: &str, io: Option<&str>, is_stacked: impl Fn(&str) -> bool) -> Usage {
+    let physical = |line: &&str| !line.split(' ').next().is_some_and(&is_stacked);
+    let io = io.map(|io| io.lines().filter(physical).collect::<Vec<_>>().join("\n"));
+    let io = io.as_deref();
     let micros = cpu.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse::<u64>().ok());
     let sum = |key: &str| {
         Some(
@@ -35,10 +43,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_traffic_of_all_devices_is_added_up() {
-        let io = "8:16 rbytes=100 wbytes=7 rios=1 wios=2 dbytes=9 dios=1\n7:0 \n8:0 rbytes=20 wbytes=0 rios=3 wios=0\n";
-        let Usage { processor_ns, read_bytes, written_bytes, .. } = read("usage_usec 5\nuser_usec 3\n", Some(io));
+    fn the_traffic_of_all_physical_devices_is_added_up() {
+        let io =
+            "8:16 rbytes=100 wbytes=7 rios=1 wios=2 dbytes=9 dios=1\n7:0 \n8:0 rbytes=20 wbytes=0\n254:0 rbytes=20\n";
+        let Usage { processor_ns, read_bytes, written_bytes, .. } =
+            read("usage_usec 5\nuser_usec 3\n", Some(io), |device| device == "254:0");
         assert_eq!([processor_ns, read_bytes, written_bytes], [5000, 120, 7].map(Some));
-        assert_eq!([read("", None), of("")], [Usage::default(); 2]);
+        assert_eq!([read("", None, is_stacked), of("")], [Usage::default(); 2]);
     }
 }
