@@ -20,6 +20,7 @@ mod doctor;
 mod due;
 mod events;
 mod fence;
+mod follow;
 mod going_down;
 mod json;
 mod logs;
@@ -355,12 +356,12 @@ async fn ask(verb: Verb) -> Result<ExitCode, ask::AskError> {
         Verb::Apply { file, changing } => manifest::apply(&changing, &file).await,
         Verb::Plan { file, changing } => manifest::plan(&changing, &file).await,
         Verb::Explain { vm, reading } => ask::explain(&reading, &vm).await,
-        Verb::Events(args) => events::events(&args).await,
-        Verb::Logs(args) => logs::logs(&args).await,
-        Verb::Console(args) => console::console(&args).await,
+        Verb::Events(args) => follow::for_reader(events::events(&args)).await,
+        Verb::Logs(args) => follow::for_reader(logs::logs(&args)).await,
+        Verb::Console(args) => follow::for_reader(console::console(&args)).await,
         Verb::Ssh(args) => ssh::ssh(&args).await,
-        Verb::Way(args) => ssh::way(&args).await,
-        Verb::Top(args) => top::top(&args).await,
+        Verb::Way(args) => follow::for_reader(ssh::way(&args)).await,
+        Verb::Top(args) => follow::for_reader(top::top(&args)).await,
         Verb::Web(args) => web::web(&args).await,
         Verb::Doctor(args) => doctor::doctor(&args).await,
         Verb::User(verb) => user::ask(verb).await,

@@ -48,7 +48,8 @@ impl Api {
                      `blixard user add {name} --role {role}`"
             ))),
             None => Err(Status::unauthenticated(format!(
-                "no user of this cluster has this {secret}: an admin adds one by `blixard user add`"
+                "no user of this cluster has this {secret}: the user was removed or never existed; an admin can add one with \
+                 `blixard user add`"
             ))),
         }
     }

@@ -11,6 +11,7 @@ use tokio_stream::StreamExt as _;
 
 use super::backup::BackupError;
 use super::client::{ConnectError, Route, connect};
+use super::follow::reader_gone;
 use super::show::{self, Look};
 use super::volume::{AdoptError, ImportError, NotHere, RestoreError};
 use super::{Reading, json, table};
@@ -42,6 +43,8 @@ pub enum AskError {
     Ended { path: PathBuf },
     #[error("there is no {kind} {name:?}: see `blixard {kind} ls`")]
     Unknown { kind: &'static str, name: String },
+    #[error("{name} was removed")]
+    Removed { name: String },
     #[error("cannot start ssh: is it in the PATH?")]
     Ssh(#[source] std::io::Error),
     #[error("cannot find out when the task is due next: is systemd-analyze in the PATH?")]
@@ -157,9 +160,10 @@ pub async fn status(reading: &Reading, watch: bool) -> Asked {
         return Ok(code);
     }
     let mut replies = client.watch_status(request).await.map_err(AskError::Refused)?.into_inner();
-    while let Some(reply) = replies.next().await {
+    let (mut gone, mut code) = (std::pin::pin!(reader_gone()), ExitCode::SUCCESS);
+    while let Some(reply) = tokio::select! { reply = replies.next() => reply, () = &mut gone => return Ok(code) } {
         let reply = reply.map_err(AskError::Refused)?;
-        let code = exit_code(&reply);
+        code = exit_code(&reply);
         let clear = if !as_json && table::wants_colour() { "\u{1b}[2J\u{1b}[H" } else { "" };
         if write_out(&format!("{clear}{}", status_text(reply, as_json)))?.is_break() {
             return Ok(code);

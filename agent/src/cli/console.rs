@@ -15,6 +15,7 @@ use tonic::{Status, Streaming};
 use super::Socket;
 use super::ask::{AskError, Asked};
 use super::client::{Client, connect};
+use super::follow::{is_revoked, removal};
 use super::vm::only_instance;
 use crate::api::proto;
 
@@ -47,15 +48,30 @@ enum End {
 pub async fn console(args: &ConsoleArgs) -> Asked {
     let mut client = connect(&args.socket.socket).await.map_err(AskError::Connect)?;
     let instance = only_instance(&mut client, &args.name).await?.name;
-    let mut keys = read_keys();
     let mut terminal = Terminal::default();
+    tokio::select! {
+        removed = removal(client.clone(), &instance, true) => removed?,
+        left = stay_attached(&mut client, &instance, &mut terminal) => return left,
+    }
+    terminal.say(&format!("{instance} was removed"));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Attaches to the instance, and on a terminal again after each restart.
+async fn stay_attached(client: &mut Client, instance: &str, terminal: &mut Terminal) -> Asked {
+    let mut keys = read_keys();
     let mut said = String::new();
     loop {
-        let news = match attach(&mut client, &instance, &mut keys, &mut terminal).await? {
+        let news = match attach(client, instance, &mut keys, terminal).await? {
             End::Left => return Ok(ExitCode::SUCCESS),
-            End::Ended if terminal.before.is_none() => return Ok(ExitCode::SUCCESS),
+            End::Ended if terminal.before.is_none() => {
+                terminal.say(&format!("the console of {instance} was closed"));
+                return Ok(ExitCode::SUCCESS);
+            }
             End::Ended => format!("{instance} has ended; its console goes on when it starts again"),
-            End::Refused(status) if terminal.before.is_none() => return Err(AskError::Refused(status)),
+            End::Refused(status) if terminal.before.is_none() || is_revoked(&status) => {
+                return Err(AskError::Refused(status));
+            }
             // It may be on its way to another host.
             End::Refused(status) => status.message().to_owned(),
         };
@@ -92,6 +108,7 @@ async fn attach(
                         written => written.map_err(AskError::Print)?,
                     }
                 }
+                Err(status) if is_revoked(&status) => return Ok(End::Refused(status)),
                 Ok(None) | Err(_) => return Ok(End::Ended),
             },
             data = keys.recv(), if typed.is_some() => match data {

@@ -11,6 +11,7 @@ use time::OffsetDateTime;
 use super::Reading;
 use super::ask::{AskError, Asked, write_out};
 use super::client::connect;
+use super::follow::{LAST_OUTPUT_DELAY, exists, removal};
 use super::table::{Colour, paint, wants_colour};
 use crate::api::proto;
 
@@ -50,8 +51,25 @@ struct Event<'a> {
     person: Option<&'a str>,
 }
 
-/// Prints events. With `--follow` it reads on from the last one, whichever agent answers next.
+/// Prints events. Following those of one VM ends with its removal.
 pub async fn events(args: &EventsArgs) -> Asked {
+    let Some(vm) = args.vm.as_ref().filter(|_| args.follow) else { return print(args).await };
+    let mut client = connect(args.reading.path()).await.map_err(AskError::Connect)?;
+    let has_existed = exists(&mut client, vm).await;
+    let removed = async {
+        removal(client, vm, has_existed).await?;
+        tokio::time::sleep(LAST_OUTPUT_DELAY).await;
+        eprintln!("{vm} was removed");
+        Ok(ExitCode::SUCCESS)
+    };
+    tokio::select! {
+        ended = removed => ended,
+        ended = print(args) => ended,
+    }
+}
+
+/// With `--follow`, this reconnects and continues after the last event.
+async fn print(args: &EventsArgs) -> Asked {
     let mut after = args.after;
     let mut heard: Option<Instant> = None;
     loop {
@@ -81,8 +99,11 @@ async fn read(args: &EventsArgs, after: &mut u64, heard: &mut Option<Instant>) -
     let mut replies = client.events(request).await.map_err(AskError::Refused)?.into_inner();
     *heard = Some(Instant::now());
     let mut is_any = false;
-    while let Some(reply) = replies.message().await.map_err(AskError::Refused)? {
+    loop {
+        let reply = replies.message().await;
+        // Also if the stream breaks: the wait for the agent starts now, however long ago the last event was.
         *heard = Some(Instant::now());
+        let Some(reply) = reply.map_err(AskError::Refused)? else { break };
         let lines: String =
             reply.events.iter().map(|event| line(event, args.reading.answer.json, wants_colour())).collect();
         (*after, is_any) = (reply.until, is_any || !lines.is_empty());

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use anstream::adapter::strip_str;
 use clap::Args;
@@ -15,6 +15,7 @@ use super::Socket;
 use super::ask::{AskError, Asked, write_out};
 use super::client::{Client, connect};
 use super::events::moment;
+use super::follow::{LAST_OUTPUT_DELAY, is_revoked, removal};
 use super::value::duration;
 use crate::api::proto;
 
@@ -73,12 +74,22 @@ enum News {
         host: String,
         why: String,
     },
+    /// The user has expired or was removed.
+    Revoked(tonic::Status),
     /// An instance is on a host from this time on.
     Placed {
         host: String,
         instance: String,
         at: u64,
     },
+}
+
+/// The hosts that may have lines of a VM.
+struct Places {
+    /// The instances that are or were on each host, as far as the cluster remembers.
+    hosts: BTreeMap<String, BTreeSet<String>>,
+    last_event: u64,
+    is_removed: bool,
 }
 
 /// The journals that are read, each by a task of its own.
@@ -95,26 +106,35 @@ struct Reading {
 /// Prints the lines of a VM, and with `--follow` those that come.
 pub async fn logs(args: &LogsArgs) -> Asked {
     let mut client = connect(&args.socket.socket).await.map_err(AskError::Connect)?;
-    let (places, last) = places(&mut client, &args.vm).await?;
+    let Places { hosts, last_event, is_removed } = places(&mut client, &args.vm).await?;
+    let is_followed = args.follow && !is_removed;
     let (news, heard) = mpsc::channel(64);
     let newest = args.lines.or_else(|| args.since.is_none().then_some(NEWEST));
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let since = args.since.map_or(0, |time| micros(now.saturating_sub(time)));
     let mut reading =
-        Reading { client, follow: args.follow, newest, places: BTreeMap::new(), news, tasks: JoinSet::new() };
-    for (host, instances) in places {
+        Reading { client, follow: is_followed, newest, places: BTreeMap::new(), news, tasks: JoinSet::new() };
+    for (host, instances) in hosts {
         reading.begin(host, &instances, since, newest);
     }
-    if args.follow { follow(reading, heard, args, last).await } else { print_all(reading, heard, args).await }
+    let code = if is_followed {
+        follow(reading, heard, args, last_event).await
+    } else {
+        print_all(reading, heard, args).await
+    }?;
+    if args.follow && is_removed {
+        eprintln!("{} was removed", args.vm);
+    }
+    Ok(code)
 }
 
 fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The hosts on which each instance of a VM is or was, as far as the cluster remembers, and the number of the last event.
+/// Finds the hosts that may have lines of a VM.
 /// This host's agent says what it knows: lines are wanted most of all while there is no quorum.
-async fn places(client: &mut Client, vm: &str) -> Result<(BTreeMap<String, BTreeSet<String>>, u64), AskError> {
+async fn places(client: &mut Client, vm: &str) -> Result<Places, AskError> {
     let mut places: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let mut note = |host: String, instance: String| {
         if !host.is_empty() && !instance.is_empty() {
@@ -132,6 +152,7 @@ async fn places(client: &mut Client, vm: &str) -> Result<(BTreeMap<String, BTree
     // An instance that has been in its place for long is in no event any more.
     let request = proto::ExplainRequest { vm: vm.to_owned(), freshness };
     let explained = client.explain(request).await.map(|reply| reply.into_inner().instances);
+    let is_removed = explained.as_ref().is_err_and(|status| status.code() == tonic::Code::NotFound);
     match explained {
         Ok(instances) => {
             instances.into_iter().filter_map(|explained| explained.instance).for_each(|it| note(it.node, it.name));
@@ -140,7 +161,7 @@ async fn places(client: &mut Client, vm: &str) -> Result<(BTreeMap<String, BTree
         Err(_) if !places.is_empty() => {}
         Err(status) => return Err(AskError::Refused(status)),
     }
-    Ok((places, last))
+    Ok(Places { hosts: places, last_event: last, is_removed })
 }
 
 impl Reading {
@@ -163,6 +184,7 @@ async fn read_host(mut client: Client, mut request: proto::LogsRequest, news: mp
     loop {
         let why = match read_once(&mut client, &mut request, &news).await {
             Ok(()) => "its answer has ended".to_owned(),
+            Err(status) if is_revoked(&status) => return drop(news.send(News::Revoked(status)).await),
             Err(status) => status.message().to_owned(),
         };
         let ended = !request.follow && why == "its answer has ended";
@@ -210,6 +232,7 @@ async fn print_all(reading: Reading, mut heard: mpsc::Receiver<News>, args: &Log
         match news {
             News::Lines(more) => lines.extend(more),
             News::Missing { host, why } => missing.push((host, why)),
+            News::Revoked(status) => return Err(AskError::Refused(status)),
             News::Placed { .. } => {}
         }
     }
@@ -224,15 +247,23 @@ async fn print_all(reading: Reading, mut heard: mpsc::Receiver<News>, args: &Log
     Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Prints lines as they come, those of a moment in order.
+/// Prints lines as they arrive, sorted within a short window, until the VM is removed and its last lines are printed.
 async fn follow(mut reading: Reading, mut heard: mpsc::Receiver<News>, args: &LogsArgs, last: u64) -> Asked {
     reading.tasks.spawn(watch_places(reading.client.clone(), args.vm.clone(), last, reading.news.clone()));
     let (mut waiting, mut due) = (Vec::new(), tokio::time::interval(SORT_FOR));
     let mut surplus = reading.newest;
+    let mut removed = std::pin::pin!(removal(reading.client.clone(), &args.vm, true));
+    // Set once the VM is removed: the time at which the last lines arrived.
+    let mut quiet_since = None;
     loop {
         tokio::select! {
+            removed = &mut removed, if quiet_since.is_none() => quiet_since = Some(removed.map(|()| Instant::now())?),
             news = heard.recv() => match news.expect("this has a sender, too") {
-                News::Lines(lines) => waiting.extend(lines),
+                News::Lines(lines) => {
+                    waiting.extend(lines);
+                    quiet_since = quiet_since.map(|_| Instant::now());
+                }
+                News::Revoked(status) => return Err(AskError::Refused(status)),
                 News::Missing { host, why } => warn(&host, &why),
                 News::Placed { host, instance, at } => reading.begin(host, &BTreeSet::from([instance]), at, None),
             },
@@ -244,6 +275,10 @@ async fn follow(mut reading: Reading, mut heard: mpsc::Receiver<News>, args: &Lo
                     waiting[waiting.len().saturating_sub(newest)..].iter().map(|line: &Written| line.show(args.json)).collect();
                 waiting.clear();
                 if write_out(&text)? == ControlFlow::Break(()) {
+                    return Ok(ExitCode::SUCCESS);
+                }
+                if text.is_empty() && quiet_since.is_some_and(|since| since.elapsed() >= LAST_OUTPUT_DELAY) {
+                    eprintln!("{} was removed", args.vm);
                     return Ok(ExitCode::SUCCESS);
                 }
             }

@@ -6,6 +6,7 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
 use rustix::fs::{MemfdFlags, Mode, fchmod, memfd_create};
@@ -16,8 +17,12 @@ use super::Socket;
 use super::ask::{AskError, Asked};
 use super::client::{Route, connect};
 use super::console::{open, read_keys};
+use super::follow::{BROKEN_PIPE, reader_gone, removal};
 use super::vm::only_instance;
 use crate::api::proto;
+
+/// The time that ssh gets to report the command's own exit status after its output is no longer read.
+const EXIT_GRACE: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
 pub struct SshArgs {
@@ -72,9 +77,15 @@ pub async fn ssh(args: &SshArgs) -> Asked {
     let mut running = ssh.args(["--", &instance]).args(command).kill_on_drop(true).spawn().map_err(AskError::Ssh)?;
     let [mut terminated, mut hung_up] =
         [signal(SignalKind::terminate()).map_err(AskError::Ssh)?, signal(SignalKind::hangup()).map_err(AskError::Ssh)?];
+    let unread = async {
+        reader_gone().await;
+        tokio::time::sleep(EXIT_GRACE).await;
+    };
     let ended = tokio::select! {
         ended = running.wait() => ended.map_err(AskError::Ssh)?,
         // ssh ends with this process.
+        () = unread => return Ok(ExitCode::from(BROKEN_PIPE)),
+        removed = removal(client, &instance, true) => return removed.and(Err(AskError::Removed { name: instance.clone() })),
         _ = terminated.recv() => return Ok(ExitCode::from(128 + 15)),
         _ = hung_up.recv() => return Ok(ExitCode::from(128 + 1)),
     };

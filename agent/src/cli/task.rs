@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 
 use super::ask::{AskError, Asked, look, print, write_out};
 use super::client::{Client, connect};
+use super::follow::{BROKEN_PIPE, for_reader, while_read};
 use super::logs::plain;
 use super::value::{duration, size_mib};
 use super::vm::label;
@@ -148,7 +149,9 @@ pub async fn ask(verb: TaskVerb) -> Asked {
             if !wait {
                 return answer.give(&name, || serde_json::json!({ "task": name }));
             }
-            let ended = await_end(&mut client, &name).await?;
+            let Some(ended) = while_read(await_end(&mut client, &name)).await.transpose()? else {
+                return Ok(ExitCode::from(BROKEN_PIPE));
+            };
             if answer.json {
                 return over(ended, answer);
             }
@@ -165,9 +168,12 @@ pub async fn ask(verb: TaskVerb) -> Asked {
         }
         TaskVerb::Logs(OneTask { task, changing }) => {
             let known = find(&mut client, &task).await?;
-            print_output(&mut client, &known, changing.answer).await
+            for_reader(print_output(&mut client, &known, changing.answer)).await
         }
-        TaskVerb::Wait(OneTask { task, changing }) => over(await_end(&mut client, &task).await?, changing.answer),
+        TaskVerb::Wait(OneTask { task, changing }) => match while_read(await_end(&mut client, &task)).await {
+            Some(ended) => over(ended?, changing.answer),
+            None => Ok(ExitCode::from(BROKEN_PIPE)),
+        },
         TaskVerb::Cancel(OneTask { task, changing }) => {
             let task = find(&mut client, &task).await?.name;
             client.cancel_task(proto::CancelTaskRequest { task: task.clone() }).await.map_err(AskError::Refused)?;

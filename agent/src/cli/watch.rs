@@ -8,6 +8,7 @@ use tokio_stream::StreamExt as _;
 use super::answer::Answer;
 use super::ask::{AskError, Asked};
 use super::client::Client;
+use super::follow::reader_gone;
 use crate::api::proto;
 
 /// How far it has come.
@@ -30,7 +31,10 @@ pub async fn watch(
     let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
     let mut replies = client.watch_status(request).await.map_err(AskError::Refused)?.into_inner();
     let mut said = String::new();
-    while let Some(reply) = replies.next().await {
+    let mut gone = std::pin::pin!(reader_gone());
+    while let Some(reply) =
+        tokio::select! { biased; reply = replies.next() => reply, () = &mut gone => return Ok(ExitCode::SUCCESS) }
+    {
         let status = reply.map_err(AskError::Refused)?;
         let now = match left(&status) {
             Left::Nothing => return answer.say(&done(&status)),

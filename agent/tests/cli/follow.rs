@@ -1,0 +1,59 @@
+//! Commands that follow output end when their reader or their VM is gone.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::{Child, Command, Stdio};
+
+use super::ask::Asked;
+use super::support::{runner, wait_for};
+use super::told;
+
+pub fn spawn(mut command: Command) -> Child {
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+}
+
+/// Returns the exit status and standard error.
+pub async fn exit_of(mut child: Child) -> (i32, String) {
+    wait_for("the command to exit", async || child.try_wait().unwrap().ok_or("it is running".to_owned())).await;
+    let (code, _, err) = told(&child.wait_with_output().unwrap());
+    (code, err)
+}
+
+async fn with_vm() -> Asked {
+    let asked = Asked::start().await;
+    asked.ok(&["vm", "create", "web", "--runner", &runner("web-0"), "--vcpus", "1", "--memory", "100", "--no-kvm"]);
+    asked.agent.sees("a running VM", |status| status.instances.iter().any(|vm| vm.state == "running")).await;
+    asked
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_ends_with_its_reader_although_it_writes_nothing_more() {
+    let asked = with_vm().await;
+    let task = asked.ok(&["task", "run", "--memory", "16", "--", "true"]);
+    for (arguments, has_output, expected) in [
+        (&["events", "--follow"][..], true, 0),
+        (&["status", "--watch", "--json"], true, 0),
+        (&["logs", "web", "--follow"], false, 0),
+        (&["task", "wait", task.trim()], false, 141),
+    ] {
+        let mut child = spawn(asked.command(arguments));
+        let mut reader = BufReader::new(child.stdout.take().unwrap()).lines();
+        assert!(!has_output || reader.next().is_some(), "{arguments:?}");
+        drop(reader);
+        assert_eq!(exit_of(child).await.0, expected, "{arguments:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn logs_and_events_of_a_vm_end_with_its_removal() {
+    let asked = with_vm().await;
+    let logs = spawn(asked.command(&["logs", "web", "--follow"]));
+    let mut events = spawn(asked.command(&["events", "--vm", "web-0", "--follow"]));
+    assert!(BufReader::new(events.stdout.as_mut().unwrap()).lines().next().is_some());
+    asked.ok(&["vm", "rm", "web"]);
+    assert_eq!(exit_of(events).await, (0, "web-0 was removed\n".to_owned()));
+    let late = spawn(asked.command(&["logs", "web", "--follow"]));
+    for logs in [logs, late] {
+        let (_, err) = exit_of(logs).await;
+        assert!(err.ends_with("web was removed\n"), "{err}");
+    }
+}
