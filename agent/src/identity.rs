@@ -10,6 +10,7 @@
 //! token is one node that can do harm until it is removed. A stolen cluster secret is as many nodes as its thief wants,
 //! and the authority.
 
+mod api_certificate;
 mod authority;
 mod clock;
 mod host_key;
@@ -51,6 +52,8 @@ pub enum IdentityError {
     Issued(#[source] PeerError),
     #[error("the cluster issued a certificate for another key than this node's: join again")]
     ForeignKey,
+    #[error("the certificate lacks the API's DNS name: upgrade a host that has the cluster secret")]
+    NoApiName,
 }
 
 /// A fresh id for a cluster that is about to be founded.

@@ -409,6 +409,7 @@ impl Transport {
     pub async fn renew<T>(
         &self,
         identity: &NodeIdentity,
+        request: &[u8],
         issuer: Hash,
         accept: impl Fn(Vec<u8>) -> Result<T, IdentityError>,
     ) -> Result<T, String> {
@@ -418,7 +419,8 @@ impl Transport {
         let others = members.chain(listed).filter(|(name, _)| **name != self.shared.own.name);
         let mut failures = Vec::new();
         for address in others.map(|(_, address)| address.clone()).collect::<BTreeSet<_>>() {
-            let renewed = renew::renew(&address, identity, issuer, self.shared.clock).await.and_then(|certificate| {
+            let issued = renew::renew(&address, identity, request, issuer, self.shared.clock).await;
+            let renewed = issued.and_then(|certificate| {
                 accept(certificate).map_err(|source| RenewError::Issued { address: address.clone(), source })
             });
             match renewed {

@@ -30,8 +30,16 @@ mod live;
 /// Largest request of the page: text that is pasted into a console.
 const MAX_REQUEST_BYTES: usize = 64 << 10;
 
+/// The path of the cluster's CA certificates, which every TLS handshake shows anyway.
+pub const CA_PATH: &str = "/ca.pem";
+
 /// The same routes serve the local socket and the port for users.
 pub fn routes(api: Service, host: NodeName) -> Router {
+    let own = api.clone();
+    let authorities = async move || match own.identity() {
+        Some(identity) => Ok(identity.authorities_pem()),
+        None => Err(Refusal(Status::unavailable("this host is not a member of a cluster yet"))),
+    };
     let admit = middleware::from_fn_with_state((api, host), admit);
     let page = Router::new()
         .route("/page/live", get(live::follow))
@@ -44,6 +52,7 @@ pub fn routes(api: Service, host: NodeName) -> Router {
         .with_state(console::Consoles::default())
         .route_layer(admit.clone())
         .route("/", get(document::page))
+        .route(CA_PATH, get(authorities))
         .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
         .layer(middleware::map_response(confine));
     let call =

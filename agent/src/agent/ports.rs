@@ -110,7 +110,9 @@ impl Ports {
         let handshake = async {
             let begun = LazyConfigAcceptor::new(Acceptor::default(), tcp).await.ok()?;
             let tls = if begun.client_hello().server_name() == Some(API_NAME) {
-                user_port::for_command_lines(&*self.api.identity()?)
+                let for_api = self.api.ports().borrow().api_identity.clone();
+                let for_api = for_api.filter(|_| !user_port::needs_node_certificate(&begun.client_hello()));
+                user_port::for_command_lines(&*for_api.or_else(|| self.api.identity())?)
             } else {
                 self.given.borrow().clone().or_else(|| user_port::for_browsers(&*self.api.identity()?))
             };

@@ -166,7 +166,7 @@ impl Renewer {
         match own.and_then(|certificate| accept(certificate).map_err(|error| crate::error_chain(&error))) {
             Ok(next) => Ok(next),
             Err(own) => {
-                let asked = self.transport.renew(identity, issuer, accept).await;
+                let asked = self.transport.renew(identity, &request, issuer, accept).await;
                 asked.map_err(|others| format!("this host can't issue it: {own}; other hosts can't: {others}"))
             }
         }

@@ -17,6 +17,7 @@ use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
+use super::api_certificate::ApiCertificate;
 use super::data::{Data, Replica};
 use super::inbound::Inward;
 use super::others::Others;
@@ -141,14 +142,18 @@ where
         self.watchdog.send_replace(Some(handle.clone()));
         tracing::info!(node = %seat.identity.node, cluster = %seat.identity.cluster, raft = ?seat.raft, "this host is a member");
 
+        let mut renewing = JoinSet::new();
+        if self.config.web.is_some() {
+            let (dir, api, inward, transport) = (dir.clone(), self.api.clone(), inward.clone(), transport.clone());
+            renewing.spawn(ApiCertificate { dir, clock, api, inward, transport }.run());
+        }
         let renewer = Renewer { dir, clock, handle: handle.clone(), inward, transport: transport.clone() };
-        let renewing = tokio::spawn(renewer.run(identity));
+        renewing.spawn(renewer.run(identity));
         let life = Life { handle, ended, seat, store, directories };
         let result = self.attend(life, told).await;
         self.watchdog.send_replace(None);
-        renewing.abort();
         // The next renewal writes the same file.
-        let _ = renewing.await;
+        renewing.shutdown().await;
         transport.shutdown().await;
         result
     }

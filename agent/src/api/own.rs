@@ -32,6 +32,8 @@ pub struct Ports {
     pub faults: BTreeMap<&'static str, String>,
     /// The expiry of the certificate that was configured for browsers.
     pub certificate_expires: Option<Timestamp>,
+    /// This host's identity with the certificate for stock gRPC clients, once it has one.
+    pub api_identity: Option<Arc<NodeIdentity>>,
 }
 
 /// This host as a member.

@@ -8,13 +8,15 @@ use blixard_core::state::{Node, State};
 use blixard_core::types::{ClusterId, Level, NodeId, NodeName};
 use clap::{Args, Subcommand};
 use tonic::Status;
+use tower::ServiceExt as _;
 
 use super::ask::{AskError, Asked, get_status};
-use super::client::connect;
+use super::client::{connect, connection};
 use super::{Answer, Changing, Reading};
 use crate::agent::recovery::{self, Survivor};
 use crate::api::proto;
 use crate::config::Config;
+use crate::web::CA_PATH;
 
 /// By so many characters of its id a cluster is named, as status shows it.
 const SHORT: usize = 8;
@@ -45,8 +47,12 @@ Examples:
     /// It is the value of `services.blixard.settings.cluster.authority` on that host.
     #[command(after_long_help = "\
 Examples:
-  blixard cluster authority")]
+  blixard cluster authority
+  blixard cluster authority --pem > ca.pem")]
     Authority {
+        /// Print the CA certificate instead, with which gRPC clients verify the API
+        #[arg(long)]
+        pem: bool,
         #[command(flatten)]
         reading: Reading,
     },
@@ -133,7 +139,8 @@ impl Offline {
 
 pub async fn ask(verb: &ClusterVerb) -> Asked {
     match verb {
-        ClusterVerb::Authority { reading } => {
+        ClusterVerb::Authority { pem: true, reading } => print_certificates(reading).await,
+        ClusterVerb::Authority { pem: false, reading } => {
             let authority = get_status(reading).await?.cluster.unwrap_or_default().authority;
             if authority.is_empty() {
                 return Err(AskError::Refused(Status::unavailable("the cluster is being founded: try again")));
@@ -178,6 +185,26 @@ pub async fn ask(verb: &ClusterVerb) -> Asked {
 
 fn read(path: &Path) -> Result<String, AskError> {
     std::fs::read_to_string(path).map_err(|source| AskError::ReadAuthority { path: path.to_owned(), source })
+}
+
+async fn print_certificates(reading: &Reading) -> Asked {
+    const MAX_BYTES: usize = 1 << 20;
+    let failed =
+        |reason: &str| AskError::Refused(Status::unavailable(format!("cannot get the CA certificate: {reason}")));
+    let agent = connection(reading.path()).await.map_err(AskError::Connect)?;
+    let request = http::Request::get(CA_PATH).body(tonic::body::Body::empty()).expect("the path is valid");
+    let response = agent.oneshot(request).await.map_err(|error| failed(&error.to_string()))?;
+    let status = response.status();
+    let body = axum::body::to_bytes(axum::body::Body::new(response.into_body()), MAX_BYTES).await;
+    let body = body.map_err(|error| failed(&error.to_string()))?;
+    let text = String::from_utf8_lossy(&body);
+    if text.is_empty() {
+        return Err(AskError::Refused(Status::unimplemented("")));
+    }
+    if !status.is_success() {
+        return Err(failed(&text));
+    }
+    reading.answer.give(text.trim_end(), || serde_json::json!({ "pem": text }))
 }
 
 fn recover(args: &RecoverArgs) -> Asked {

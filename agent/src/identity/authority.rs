@@ -7,13 +7,15 @@ use blixard_core::state::Cluster;
 use blixard_core::types::{ClusterEpoch, ClusterId, Hash, NodeId, TrustAnchor};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType, date_time_ymd,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,
+    date_time_ymd,
 };
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer, PrivateKeyDer};
 use serde::{Deserialize, Serialize};
 
-use super::{Clock, ClusterSecret, IdentityError, Issued, NodeIdentity, NodeKey, SecretError, Secrets, tls};
+use super::api_certificate::is_api_name;
+use super::{Clock, ClusterSecret, IdentityError, Issued, NodeIdentity, NodeKey, SecretError, Secrets, random, tls};
 
 /// How long a node's certificate holds; it is renewed when two thirds of that are over.
 pub(super) const VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
@@ -149,7 +151,8 @@ impl Authority {
 
     /// A certificate (DER) that names the holder of the key in `request` as `node` of this epoch of the cluster.
     ///
-    /// Of the request (PKCS#10, DER, at most a few hundred bytes) only the public key is used.
+    /// Of the request (PKCS#10, DER, at most a few hundred bytes) only the public key is used. A request that names
+    /// the API gets an [API certificate](super::api_certificate).
     ///
     /// # Errors
     /// `ReadRequest` if the request isn't one or its signature is wrong; `Issue`.
@@ -161,7 +164,11 @@ impl Authority {
         let name = tls::node_uri(self.cluster, epoch, node).try_into().map_err(failed)?;
         params.subject_alt_names = vec![SanType::URI(name)];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        match request.params.subject_alt_names.into_iter().find(is_api_name) {
+            Some(name) => params.subject_alt_names.push(name),
+            None => params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth),
+        }
         params.use_authority_key_identifier_extension = true;
         let certificate = params.signed_by(&request.public_key, &self.issuer).map_err(failed)?;
         Ok(certificate.der().to_vec())
@@ -232,11 +239,21 @@ pub(super) fn params(name: &str, clock: Clock, validity: Duration) -> Certificat
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
+    params.serial_number = Some(serial_number());
     let now = clock.unix();
     let epoch = date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(BACKDATED);
     params.not_after = epoch + now + validity;
     params
+}
+
+/// Returns 126 random bits as a positive number of 16 bytes.
+///
+/// By default rcgen derives the number from the key, which a renewal keeps. RFC 5280 requires a unique one, and Firefox enforces it.
+fn serial_number() -> SerialNumber {
+    let mut bytes = random::<16>();
+    bytes[0] = bytes[0] & 0x3f | 0x40;
+    SerialNumber::from_slice(&bytes)
 }
 
 #[cfg(test)]
@@ -259,6 +276,18 @@ mod tests {
         let mut issued = read.issue_alone(&key.request().unwrap(), ClusterEpoch::FIRST, NodeId(9)).unwrap();
         issued.authorities = vec![made.certificate().to_vec()];
         key.identify(made.cluster(), ClusterEpoch::FIRST, NodeId(9), issued).unwrap();
+    }
+
+    #[test]
+    fn certificates_for_the_same_key_have_different_serial_numbers() {
+        let authority = Authority::create(draw_cluster_id()).unwrap();
+        let request = NodeKey::generate().unwrap().request().unwrap();
+        let [first, renewed] = [(); 2].map(|()| {
+            let certificate = authority.issue(&request, ClusterEpoch::FIRST, NodeId(1)).unwrap();
+            x509_parser::parse_x509_certificate(&certificate).unwrap().1.raw_serial().to_vec()
+        });
+        assert_ne!(first, renewed);
+        assert!(first.len() <= 20 && first[0] < 0x80, "RFC 5280 allows positive numbers of up to 20 bytes");
     }
 
     #[test]

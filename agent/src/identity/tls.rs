@@ -13,6 +13,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use x509_parser::certificate::BasicExtension;
 use x509_parser::extensions::{GeneralName, KeyUsage};
 
+use super::user_port::API_NAME;
 use super::verify::{ClientVerifier, ServerVerifier, check_chain};
 use super::{Clock, NodeIdentity, authority};
 
@@ -190,7 +191,11 @@ pub fn peer_of(certificate: &[u8], cluster: ClusterId, epoch: ClusterEpoch) -> R
 pub(super) fn name_in(certificate: &[u8]) -> Result<(ClusterId, ClusterEpoch, NodeId), PeerError> {
     let (rest, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|_| PeerError::Read)?;
     let names = parsed.subject_alternative_name().map_err(|_| PeerError::Read)?.ok_or(PeerError::NoNode)?;
-    let [GeneralName::URI(uri)] = names.value.general_names.as_slice() else { return Err(PeerError::NoNode) };
+    let ([GeneralName::URI(uri)] | [GeneralName::URI(uri), GeneralName::DNSName(API_NAME)]) =
+        names.value.general_names.as_slice()
+    else {
+        return Err(PeerError::NoNode);
+    };
     if !rest.is_empty() {
         return Err(PeerError::Read);
     }

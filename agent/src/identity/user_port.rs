@@ -8,8 +8,9 @@ use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::verify_tls13_signature;
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::ClientHello;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{DigitallySignedStruct, DistinguishedName, PeerIncompatible, ServerConfig, SignatureScheme};
+use rustls::{CipherSuite, DigitallySignedStruct, DistinguishedName, PeerIncompatible, ServerConfig, SignatureScheme};
 
 use super::NodeIdentity;
 use super::tls::{finish_server, provider, server_builder, validity};
@@ -26,7 +27,22 @@ pub enum GivenError {
     Unfit { certificate: PathBuf, key: PathBuf, source: rustls::Error },
 }
 
-/// The side for a command line: this host's own certificate, for any certificate of the client.
+/// Returns whether a client is the `blixard` command, whose released versions reject an API certificate.
+///
+/// They send the same server name as stock clients, and differ from them only in their cipher suites: those of rustls, in its
+/// order, without any for TLS 1.2.
+pub fn needs_node_certificate(hello: &ClientHello<'_>) -> bool {
+    const RELEASED: [CipherSuite; 3] = [
+        CipherSuite::TLS13_AES_256_GCM_SHA384,
+        CipherSuite::TLS13_AES_128_GCM_SHA256,
+        CipherSuite::TLS13_CHACHA20_POLY1305_SHA256,
+    ];
+    let offered =
+        hello.cipher_suites().iter().filter(|suite| **suite != CipherSuite::TLS_EMPTY_RENEGOTIATION_INFO_SCSV);
+    offered.eq(&RELEASED)
+}
+
+/// The server configuration for API clients, which authenticate with a certificate or with a password.
 pub fn for_command_lines(identity: &NodeIdentity) -> Option<Arc<ServerConfig>> {
     let config = server_builder().with_client_cert_verifier(Arc::new(AnyHolder));
     let config = config.with_single_cert(identity.chain(), identity.private_key()).ok()?;
@@ -69,6 +85,9 @@ fn without_clients(
 struct AnyHolder;
 
 impl ClientCertVerifier for AnyHolder {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

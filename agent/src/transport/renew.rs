@@ -26,8 +26,6 @@ const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum RenewError {
     #[error("cannot ask for it")]
     Own(#[source] TlsError),
-    #[error("cannot ask for it")]
-    Request(#[source] IdentityError),
     #[error(transparent)]
     Connect(ConnectError),
     #[error("{address} does not answer within {} s", RENEW_TIMEOUT.as_secs())]
@@ -77,14 +75,14 @@ impl Transport {
 pub async fn renew(
     address: &Address,
     identity: &NodeIdentity,
+    request: &[u8],
     issuer: Hash,
     clock: Clock,
 ) -> Result<Vec<u8>, RenewError> {
     let mut config = renewing_client(identity).map_err(RenewError::Own)?;
     config.time_provider = Arc::new(clock);
     let refused = |reason| RenewError::Refused { address: address.clone(), reason };
-    let request = identity.request().map_err(RenewError::Request)?;
-    let request = RenewRequest { request, issuer: issuer.to_bytes().to_vec(), node: identity.node.0 };
+    let request = RenewRequest { request: request.to_vec(), issuer: issuer.to_bytes().to_vec(), node: identity.node.0 };
     let stream = connect::connect(address, Arc::new(config)).await.map_err(RenewError::Connect)?;
     let tasks = Connection(Tasks::default());
     let call = async {

@@ -14,13 +14,16 @@ use blixard_core::types::{Level, UserRole};
 use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use rustls::ClientConfig;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use serde_json::Value;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
-use super::support::{Agent, Host, free_address, wait_for};
+use super::follow::{exit_of, spawn};
+use super::support::{Agent, Host, free_address, runner, wait_for};
 use super::{blixard, refusal, run, told};
 
 /// A host with a port for users.
@@ -178,6 +181,55 @@ async fn a_stream_ends_with_its_user_and_a_user_expires() {
     })
     .await;
     alpha.refuses(&viewer.replace("viewer", "brief"), "status", "the user brief has expired");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_followed_log_ends_with_an_error_when_its_user_is_removed() {
+    let [alpha] = start(Host::blank(["alpha"])).await;
+    alpha.here(&format!("vm create web --runner {} --vcpus 1 --memory 100 --no-kvm", runner("web-0")));
+    let mut command = blixard();
+    command.env("BLIXARD_HOST", alpha.port.to_string()).env("BLIXARD_IDENTITY", alpha.add("viewer"));
+    command.args(["logs", "web", "--follow"]);
+    let following = spawn(command);
+    // Gives the command the time of another whole one to begin following.
+    assert_eq!(alpha.ask(&alpha.add("admin"), "explain web").0, 0);
+    alpha.here("user rm viewer");
+    let (code, err) = exit_of(following).await;
+    assert!(code == 1 && err.contains("error: no user of this cluster has this certificate"), "{code}: {err}");
+}
+
+/// Returns the number of subject alternative names in the certificate that a client gets.
+async fn names_shown(port: SocketAddr, tls: ClientConfig) -> Result<usize, String> {
+    let tcp = tokio::net::TcpStream::connect(port).await.unwrap();
+    let tls = tokio_rustls::TlsConnector::from(Arc::new(tls)).connect(API_NAME.try_into().unwrap(), tcp).await;
+    let tls = tls.map_err(|error| error.to_string())?;
+    let (_, certificate) =
+        x509_parser::parse_x509_certificate(&tls.get_ref().1.peer_certificates().unwrap()[0]).unwrap();
+    Ok(certificate.subject_alternative_name().unwrap().unwrap().value.general_names.len())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_without_the_secret_serves_stock_clients_and_released_command_lines() {
+    let [alpha] = start(Host::blank(["alpha"])).await;
+    let request = proto::CreateTokenRequest { ttl_ms: 3_600_000, role: String::new() };
+    let token = alpha.agent.client().await.create_token(request).await.unwrap().into_inner().token;
+    let ([mut beta], port) = (Host::blank(["beta"]), free_address());
+    beta.servers.insert(0, alpha.host.servers[0].clone());
+    (beta.token, beta.tables) = (Some(token), format!("[web]\nlisten = \"{port}\"\n"));
+    let agent = beta.start();
+    agent.sees("both hosts", |status| status.nodes.len() == 2).await;
+
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(alpha.here("cluster authority --pem").as_bytes()).unwrap()).unwrap();
+    let mut provider = rustls::crypto::ring::default_provider();
+    provider.cipher_suites.reverse();
+    let stock = ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions().unwrap();
+    let stock = stock.with_root_certificates(roots).with_no_client_auth();
+    assert_eq!(wait_for("a certificate that verifies", async || names_shown(port, stock.clone()).await).await, 2);
+    let own = user::client(Path::new(&alpha.add("viewer"))).unwrap();
+    assert_eq!(names_shown(port, own).await, Ok(1), "released versions accept only the node's URI");
+    let refused = knock(&channel(port, stock), "Status").await;
+    assert_eq!(refused, Code::Unauthenticated, "a client without a certificate needs a password");
 }
 
 #[tokio::test(flavor = "multi_thread")]
