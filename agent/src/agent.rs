@@ -38,6 +38,7 @@ use crate::units::{self, Systemd, Units, UnitsError};
 use crate::worker::offer::Occasion;
 use crate::{probe, telemetry, web, worker};
 
+mod api_certificate;
 pub mod boot;
 mod data;
 mod inbound;
@@ -46,6 +47,7 @@ mod others;
 mod pause;
 mod ports;
 mod reached;
+mod readable;
 pub mod recovery;
 mod registration;
 mod renewal;

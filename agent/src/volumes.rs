@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 pub mod backups;
 pub mod copy;
 pub mod export;
+pub mod leftovers;
 pub mod monitor;
 pub mod snapshot;
 
@@ -186,11 +187,12 @@ impl VolumeDir {
             if !is_known(&name) || !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 continue;
             }
-            let images = self.images(&name)?.unwrap_or_default();
+            let before = self.read_note(&name);
+            // After a change of the VM group's gid, the directory is unreadable until the VM's next start.
+            let images = self.images(&name)?.or_else(|| Some(before.as_ref()?.images.clone())).unwrap_or_default();
             if images.is_empty() {
                 continue;
             }
-            let before = self.read_note(&name);
             let mut note = before.clone().unwrap_or_else(|| Note { written: changed_at(&entry), ..Note::default() });
             note.images.extend(images);
             if before.as_ref() != Some(&note) {

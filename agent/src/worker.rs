@@ -4,11 +4,11 @@
 //! It changes nothing before this node has applied a read index that was taken after the agent started. Each instance
 //! has one attempt at a time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{Command, Directory, InstancePhase, Reply, TraceParent};
+use blixard_core::command::{Command, Directory, InstancePhase, Reply, TraceParent, VmReport};
 use blixard_core::reconcile::{self, UnitChange};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
@@ -21,16 +21,20 @@ use crate::node::{Handle, ProposeError, now};
 use crate::units::Units;
 
 mod attempts;
+pub mod cleanup;
 pub mod files;
 #[cfg(feature = "next-level")]
 pub mod greet;
 pub mod lease;
 pub mod offer;
 mod starts;
+pub mod order;
 
 use attempts::{Attempt, Attempts, Outcome};
+use cleanup::{Cleanup, HasDeparted};
 use lease::HeldLease;
 use starts::Starts;
+use order::StartOrder;
 
 /// How often everything is checked without any news. News are reliable, and a look at hundreds of VMs takes a while.
 const RESYNC: Duration = Duration::from_secs(300);
@@ -62,7 +66,13 @@ pub async fn register(handle: &Handle, command: impl Fn() -> Command) {
 ///
 /// It changes nothing before this node has applied all that was acknowledged before the agent started: an older state
 /// doesn't know every VM that rightly runs here.
-pub async fn work<U: Units>(handle: Handle, units: Arc<U>, held: watch::Receiver<HeldLease>) {
+pub async fn work<U: Units>(
+    handle: Handle,
+    units: Arc<U>,
+    held: watch::Receiver<HeldLease>,
+    order: StartOrder,
+    has_departed: HasDeparted,
+) {
     loop {
         match handle.barrier().await {
             Ok(()) => break,
@@ -80,6 +90,8 @@ pub async fn work<U: Units>(handle: Handle, units: Arc<U>, held: watch::Receiver
     let mut worker = Worker {
         changes: handle.assignments(),
         news: units.changes(),
+        cleanup: Cleanup::new(Arc::clone(&units), has_departed),
+        order,
         held,
         handle,
         units,
@@ -105,7 +117,7 @@ pub async fn clear<U: Units>(own: NodeId, units: &Arc<U>) {
             Ok(observed) => {
                 let stops = reconcile::reconcile(own, &State::default(), &observed, &attempts.known());
                 if stops.is_empty() {
-                    return;
+                    return cleanup::purge_all(units.as_ref()).await;
                 }
                 let mut changing = JoinSet::new();
                 begin(attempts.choose(stops, &observed, |_| true), |_| None, units, &mut changing);
@@ -157,6 +169,8 @@ struct Worker<U> {
     /// This node's lease.
     held: watch::Receiver<HeldLease>,
     attempts: Attempts,
+    order: StartOrder,
+    cleanup: Cleanup<U>,
     /// The directories that had volumes at the last look; nothing if there was none yet, or it failed.
     volumes: Option<Vec<Directory>>,
     /// The time of the next look.
@@ -181,6 +195,7 @@ impl<U: Units> Worker<U> {
             self.changes.mark_unchanged();
             self.news.mark_unchanged();
             let armed = self.held.borrow_and_update().epoch;
+            let began = Instant::now();
             self.look_for_volumes().await;
             let again = match self.units.observe().await.map(|observed| Observed { armed, ..observed }) {
                 Ok(mut observed) => {
@@ -219,12 +234,14 @@ impl<U: Units> Worker<U> {
                 }
             };
             let resync = Instant::now() + again;
-            let wake = self.attempts.next_retry().map_or(resync, |retry| retry.min(resync));
+            let wake =
+                self.attempts.next_retry().into_iter().chain(self.order.next_deadline(began)).fold(resync, Ord::min);
             // A VM that has just started makes its volumes.
             let wake = if is_news { wake.min(self.look_at) } else { wake };
             is_news = true;
             tokio::select! {
                 Some(tried) = changing.join_next() => self.attempts.note(tried.expect("a change doesn't panic")),
+                () = self.cleanup.drive() => {}
                 Some(_) = reporting.join_next() => {}
                 changed = self.changes.changed() => if changed.is_err() { return },
                 changed = self.news.changed() => if changed.is_err() { return },
@@ -281,6 +298,17 @@ impl<U: Units> Worker<U> {
         }
     }
 
+    fn clean_up(&mut self, observed: &Observed) {
+        let node = self.handle.node();
+        let Ok(mut present) = self.handle.read(|state, _| state.placed_on(node).cloned().collect::<BTreeSet<_>>())
+        else {
+            return;
+        };
+        present.extend(observed.vms.keys().cloned());
+        present.extend(self.attempts.known().under_way.iter().filter_map(|name| name.parse().ok()));
+        self.cleanup.update(&present);
+    }
+
     fn step(&mut self, observed: &Observed, changing: &mut JoinSet<(String, Outcome)>, reporting: &mut JoinSet<()>) {
         let node = self.handle.node();
         let known = self.attempts.known();
@@ -294,40 +322,52 @@ impl<U: Units> Worker<U> {
             (actions, reconcile::report(node, state, observed, &known), returns, volumes, reboots)
         });
         // The agent is about to end.
-        let Ok((actions, (vms, tasks), returns, volumes, reboots)) = read else { return };
+        let Ok((mut actions, (mut vms, tasks), returns, volumes, reboots)) = read else { return };
         if reboots {
             self.reboot();
         }
         if actions.iter().any(|action| matches!(action.change, UnitChange::SetAside(..))) {
             self.look_at = Instant::now();
         }
+        let priority_of = |id: &InstanceId| self.handle.read(|state, _| state.priority_of(&id.vm)).unwrap_or_default();
+        self.order.hold_back(&mut actions, (observed, &known), priority_of, Instant::now());
         let chosen = self.attempts.choose(actions, observed, |unit| self.units.is_prepared(unit));
+        self.clean_up(observed);
+        // Before `give`, which records the confirmed saves for the cleanup.
+        let is_unsaved = |report: &mut VmReport| {
+            report.phase == InstancePhase::Stopped && files::is_pending(&self.handle, &*self.units, &report.instance)
+        };
+        let unsaved: Vec<_> = vms.extract_if(.., is_unsaved).map(|report| report.instance).collect();
         files::give(&self.handle, self.units.as_ref());
         let trace_of = |id: &InstanceId| self.handle.read(|state, _| state.trace_of(id, now())).ok().flatten();
         begin(chosen, trace_of, &self.units, changing);
         if !reporting.is_empty() {
             return;
         }
-        // Another host may start these as soon as it is said that they have stopped.
-        let stopped = vms.iter().filter(|report| report.phase == InstancePhase::Stopped);
-        let stopped: Vec<_> = stopped.map(|report| report.instance.clone()).collect();
         let news = if returns {
-            Command::ReturnNode { node }
+            Some(Command::ReturnNode { node })
         } else if !(vms.is_empty() && tasks.is_empty()) {
             self.attempts.report(&tasks);
-            Command::Report { node, vms, tasks }
-        } else if let Some(volumes) = volumes {
-            volumes
+            Some(Command::Report { node, vms, tasks })
         } else {
-            return;
+            volumes
         };
-        let (handle, units) = (self.handle.clone(), Arc::clone(&self.units));
-        reporting.spawn(async move {
-            files::take(&handle, units.as_ref(), &stopped).await;
-            if let Err(error) = handle.propose(news).await {
-                tracing::warn!(error = crate::error_chain(&error), "the cluster has not heard this host's report");
-                tokio::time::sleep(PAUSE).await;
-            }
-        });
+        if news.is_some() || !unsaved.is_empty() {
+            reporting.spawn(report(self.handle.clone(), Arc::clone(&self.units), news, unsaved));
+        }
+    }
+}
+
+/// Proposes `news`, and the last saves of the `unsaved` instances, whose stops a later step reports.
+async fn report<U: Units>(handle: Handle, units: Arc<U>, news: Option<Command>, unsaved: Vec<InstanceId>) {
+    if let Some(news) = news
+        && let Err(error) = handle.propose(news).await
+    {
+        tracing::warn!(error = crate::error_chain(&error), "the cluster has not heard this host's report");
+        tokio::time::sleep(PAUSE).await;
+    }
+    files::take(&handle, units.as_ref(), &unsaved).await;
+    if unsaved.iter().any(|id| files::is_pending(&handle, units.as_ref(), id)) {
+        tokio::time::sleep(PAUSE).await;
     }
 }

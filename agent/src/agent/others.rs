@@ -1,15 +1,20 @@
 //! The other hosts of the cluster, from which runners can be copied. They are asked as the command line asks them.
 
-use blixard_core::types::{NodeName, StorePath};
+use std::sync::Arc;
+
+use blixard_core::types::{InstanceId, NodeName, StorePath};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::api::proto::api_client::ApiClient;
-use crate::api::proto::{BringRunnerRequest, Freshness, MAX_REPLY_BYTES, ReadStoreRequest, StatusRequest};
+use crate::api::proto::{
+    BringRunnerRequest, ExplainRequest, Freshness, MAX_REPLY_BYTES, ReadStoreRequest, StatusRequest,
+};
 use crate::api::{Front, Service};
 use crate::nix::{self, Archives, Soon};
 use crate::node::Bring;
+use crate::worker::cleanup::HasDeparted;
 
 pub struct Others {
     own: String,
@@ -59,6 +64,25 @@ impl nix::Others for Others {
         }
         .boxed()
     }
+}
+
+/// Looks instances up through the API, because a worker's state has only the instances that are placed on it.
+pub fn has_departed(own: &NodeName, api: &Service) -> HasDeparted {
+    let Others { own, api } = Others::of(own, api);
+    Arc::new(move |id: &InstanceId| {
+        let (own, mut api, name) = (own.clone(), api.clone(), id.to_string());
+        async move {
+            match api.explain(ExplainRequest { vm: name.clone(), freshness: Freshness::Linearizable.into() }).await {
+                Ok(reply) => {
+                    let mut found = reply.into_inner().instances.into_iter().filter_map(|explained| explained.instance);
+                    // A VM may have the same name as the instance.
+                    found.all(|shown| shown.name != name || !(shown.node.is_empty() || shown.node == own))
+                }
+                Err(status) => status.code() == Code::NotFound,
+            }
+        }
+        .boxed()
+    })
 }
 
 fn say(status: &Status) -> String {

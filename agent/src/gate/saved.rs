@@ -2,13 +2,13 @@
 //! takes them to the cluster. `modules/saved-files.sh` says how the disk looks.
 
 use std::fs::{self, File, Permissions};
-use std::io::Read as _;
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::io::{self, Read as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use blixard_core::command::{MAX_SAVED_BYTES, SavedFiles};
 use blixard_core::types::{Generation, Hash};
-use rustix::fs::OFlags;
+use rustix::fs::{Mode, OFlags};
 
 use super::files::{self, FileError};
 
@@ -22,10 +22,13 @@ const KIND: &str = "blixard-files";
 const HEAD: usize = 4096;
 
 /// Opens a file that belongs to a VM's user, who may have put something else there.
-fn open(disk: &Path) -> Option<File> {
-    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK;
-    let file = File::options().read(true).custom_flags(i32::try_from(flags.bits()).ok()?).open(disk).ok()?;
-    file.metadata().is_ok_and(|metadata| metadata.is_file()).then_some(file)
+///
+/// # Errors
+/// Those of the file system, or `InvalidData` for anything but a regular file.
+pub fn open(disk: &Path) -> io::Result<File> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(disk, flags, Mode::empty())?);
+    if file.metadata()?.is_file() { Ok(file) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 
 /// The first line of a disk: the number of its files, the length of their archive, and its hash.
@@ -38,12 +41,12 @@ fn head(disk: &mut File) -> Option<(u64, u64, String)> {
 
 /// The number of the files on a disk.
 pub fn number(disk: &Path) -> Option<u64> {
-    head(&mut open(disk)?).map(|(number, ..)| number)
+    head(&mut open(disk).ok()?).map(|(number, ..)| number)
 }
 
 /// The files on a disk, if they are newer than this number. An archive that is damaged, or half written, is none.
 pub fn read(disk: &Path, after: u64) -> Option<SavedFiles> {
-    let mut disk = open(disk)?;
+    let mut disk = open(disk).ok()?;
     let (number, bytes, hash) = head(&mut disk).filter(|(number, ..)| *number > after)?;
     let Some(bytes) = usize::try_from(bytes).ok().filter(|bytes| *bytes <= MAX_SAVED_BYTES) else {
         return Some(SavedFiles { number, archive: Vec::new(), refused_bytes: bytes });

@@ -1,5 +1,6 @@
 //! The interface of reconcile to a host: see its units, change one, hear that one has changed.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
@@ -110,6 +111,32 @@ pub trait Units: Send + Sync + 'static {
     /// The files that a guest has saved here, if they are newer than this number.
     fn saved_files(&self, _: &InstanceId, _after: u64) -> Option<SavedFiles> {
         None
+    }
+
+    /// Returns the instances that have a working directory or runtime files on this host.
+    fn instances_with_files(&self) -> BTreeSet<InstanceId> {
+        BTreeSet::new()
+    }
+
+    /// Returns whether this host may hold saved files of a guest that are newer than the last ones given to [`Self::give_files`].
+    fn has_unconfirmed_save(&self, _: &InstanceId) -> bool {
+        false
+    }
+
+    /// Deletes everything except volumes from the working directory of an instance that has left this host.
+    ///
+    /// # Errors
+    /// The cleanup unit cannot be started, or fails.
+    fn purge(&self, _: &InstanceId) -> impl Future<Output = Result<(), UnitsError>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Deletes the runtime files of an instance that has left this host.
+    ///
+    /// # Errors
+    /// A file cannot be deleted.
+    fn forget(&self, _: &InstanceId) -> Result<(), UnitsError> {
+        Ok(())
     }
 
     /// The directories of this host that have volumes.

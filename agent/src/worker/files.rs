@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::command::Command;
+use blixard_core::command::{Command, SavedFiles};
 use blixard_core::types::{InstanceId, Level};
 
 use crate::node::Handle;
@@ -39,14 +39,10 @@ pub async fn follow<U: Units>(handle: Handle, units: Arc<U>) {
     }
 }
 
-/// Takes to the cluster what these guests have saved since.
+/// Sends the new saves of these guests to the cluster.
 pub async fn take<U: Units>(handle: &Handle, units: &U, guests: &[InstanceId]) {
     for id in guests {
-        let known = handle.read(|state, _| {
-            let number = state.saved_files().get(id).map_or(0, |saved| saved.number);
-            (state.level() >= Some(SINCE)).then_some(number)
-        });
-        let Some(saved) = known.ok().flatten().and_then(|known| units.saved_files(id, known)) else { continue };
+        let Some(saved) = newer_save(handle, units, id) else { continue };
         let bytes = saved.archive.len();
         match handle.propose(Command::SaveFiles { node: handle.node(), instance: id.clone(), saved }).await {
             Ok(answer) => tracing::info!(instance = %id, bytes, reply = ?answer.reply, "a guest has saved files"),
@@ -55,4 +51,19 @@ pub async fn take<U: Units>(handle: &Handle, units: &U, guests: &[InstanceId]) {
             }
         }
     }
+}
+
+/// Returns whether a stopped guest has a save that is not in this node's state yet.
+///
+/// Its stop must not be reported before: the cluster accepts saves only while the instance is placed here.
+pub fn is_pending<U: Units>(handle: &Handle, units: &U, id: &InstanceId) -> bool {
+    newer_save(handle, units, id).is_some()
+}
+
+fn newer_save<U: Units>(handle: &Handle, units: &U, id: &InstanceId) -> Option<SavedFiles> {
+    let known = handle.read(|state, _| {
+        let number = state.saved_files().get(id).map_or(0, |saved| saved.number);
+        (state.level() >= Some(SINCE)).then_some(number)
+    });
+    units.saved_files(id, known.ok()??)
 }

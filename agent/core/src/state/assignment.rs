@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::rows::{Dirty, RowError};
 use super::{Change, Counters, State, Table};
 use crate::format::{self, Unreadable};
-use crate::types::{Need, NodeId, RaftId};
+use crate::types::{Need, NodeId, Priority, RaftId, VmName};
 
 /// The rows of a state that one node needs, as of one log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -38,9 +38,18 @@ pub enum AssignmentError {
 }
 
 impl State {
+    /// Returns the priority of a VM. An assignment has it for the VMs that are placed on its node.
+    pub fn priority_of(&self, name: &VmName) -> Priority {
+        self.vm(name).map(|vm| vm.spec.priority).unwrap_or_default()
+    }
+
     /// The assignment of `node`. This state holds the entries up to `applied`.
     pub fn assignment(&self, node: NodeId, applied: u64) -> Assignment {
+        // A node starts its VMs by priority. Agents of every release can read the rows of VMs, so this needs no feature level.
+        let placed: BTreeSet<&VmName> = self.placed_on(node).map(|id| &id.vm).collect();
+        let prioritised = placed.into_iter().filter(|name| self.priority_of(name) != Priority::default());
         let rows = self.rows(Dirty {
+            vms: prioritised.cloned().collect(),
             cluster: true,
             nodes: self.servers().map(|(id, _)| *id).chain([node]).collect(),
             instances: self.placed_on(node).cloned().collect(),
@@ -142,6 +151,19 @@ mod tests {
             assert_eq!(servers(&own), servers(whole));
             assert_eq!((own.newest_node(), own.newest_raft()), (whole.newest_node(), whole.newest_raft()));
         }
+    }
+
+    #[test]
+    fn a_worker_knows_the_priorities_of_its_vms() {
+        let mut fixture = Fixture::of_nodes(2);
+        let router = crate::manifest::VmSpec { priority: Priority::MAX, ..vm("router", 2) };
+        fixture.declare(&[("router", router), ("web", vm("web", 2))]);
+        fixture.settle();
+        let node = NodeId(fixture.node_of("router-1").unwrap());
+        let own = fixture.state.assignment(node, 9).state().unwrap();
+        let priorities = ["router", "web"].map(|name| own.priority_of(&name.parse().unwrap()));
+        assert_eq!(priorities, [Priority::MAX, Priority::default()]);
+        assert!(own.placed_on(node).eq(fixture.state.placed_on(node)));
     }
 
     #[test]

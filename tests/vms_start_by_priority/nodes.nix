@@ -1,0 +1,8 @@
+{ cluster }:
+cluster {
+  hosts = {
+    alpha = { };
+    beta.services.blixard.settings.resources.cpus = 4;
+  };
+  servers = [ "alpha" ];
+}
