@@ -46,7 +46,7 @@
             '';
       });
 
-      overlays.default = final: _: { blixard = final.callPackage ./package.nix { }; };
+      overlays.default = final: _prev: { blixard = final.callPackage ./package.nix { }; };
 
       nixosModules = {
         default = self.nixosModules.blixard;
@@ -105,15 +105,18 @@
 
       checks = eachSystem (
         pkgs:
+        let
+          inherit (self.packages.${pkgs.stdenv.hostPlatform.system}) blixard docs;
+        in
         (tests pkgs).checks
+        // import ./tests/lib/evaluation.nix {
+          inherit pkgs;
+          microvm = microvm.outPath;
+        }
         // {
-          package = self.packages.${pkgs.stdenv.hostPlatform.system}.blixard;
-          inherit (self.packages.${pkgs.stdenv.hostPlatform.system}) docs;
-          guest-module = pkgs.callPackage ./tests/lib/guest-module.nix { microvm = microvm.outPath; };
-          refusals = pkgs.callPackage ./tests/lib/refusals.nix { microvm = microvm.outPath; };
-          examples = pkgs.callPackage ./tests/lib/examples.nix { microvm = microvm.outPath; };
-          released-guests = pkgs.callPackage ./tests/released/guests.nix { microvm = microvm.outPath; };
-          networks = pkgs.callPackage ./tests/lib/networks.nix { };
+          package = blixard;
+          inherit docs;
+          inherit (pkgs.callPackages ./tests/lib/rust.nix { inherit blixard; }) clippy rust-tests;
           format = pkgs.callPackage ./tests/lib/format.nix { };
           one-manifest = self.lib.oneManifest {
             inherit pkgs;
@@ -128,12 +131,14 @@
           name = "format";
           runtimeInputs = [
             pkgs.cargo
+            pkgs.findutils
+            pkgs.git
             pkgs.nixfmt
             pkgs.rustfmt
           ];
           text = ''
             git ls-files -z '*.nix' | xargs -0 nixfmt
-            cargo fmt
+            cargo fmt --all
           '';
         }
       );

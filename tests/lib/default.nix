@@ -68,12 +68,11 @@ let
           "kvm"
           "nixos-test"
         ];
-        script = readFile ../prelude.py + readFile ../${claim}/scenario.py;
-        passAsFile = [ "script" ];
+        script = pkgs.writeText "${claim}.py" (readFile ../prelude.py + readFile ../${claim}/scenario.py);
       }
       ''
         mkdir $out
-        LOGFILE=/dev/null ${drivers.${hostsOf claim}}/bin/nixos-test-driver -o $out "$scriptPath"
+        LOGFILE=/dev/null ${drivers.${hostsOf claim}}/bin/nixos-test-driver -o $out --test-script $script
       '';
 in
 {

@@ -24,6 +24,8 @@ let
   # One that begins with an option is the inside of a module.
   whole = text: if lib.hasPrefix "{" text then text else "{\n${text}\n}";
   module = text: import (builtins.toFile "example.nix" (whole text));
+  # An example of one option of the VM `web`, or of an option of a host that has VMs.
+  assumesVm = text: lib.hasPrefix "services.blixard.vms.web." text || !lib.hasInfix "vms" text;
   evaluated =
     text:
     import ./alone.nix { inherit lib pkgs; } {
@@ -32,9 +34,9 @@ let
       services.blixard = {
         inherit microvm;
         enable = true;
+        package = pkgs.callPackage ../../package.nix { };
         settings.cluster.servers = lib.mkDefault [ "alpha@10.0.0.1:7420" ];
-        # An example of one option of a VM.
-        vms = lib.mkIf (lib.hasPrefix "services.blixard.vms.web." text) { web.config = { }; };
+        vms = lib.mkIf (assumesVm text) { web.config = { }; };
       };
     };
   refused =
@@ -44,7 +46,8 @@ let
       failed = lib.filter (assertion: !assertion.assertion) host.assertions;
     in
     if failed == [ ] then
-      builtins.deepSeq host.services.blixard.rendered ""
+      # Not deepSeq: it follows a derivation's attributes into all of nixpkgs, while toJSON stops at its path.
+      builtins.seq (builtins.toJSON { inherit (host.services.blixard.rendered) config manifest uses; }) ""
     else
       lib.concatMapStrings (assertion: "${baseNameOf page}: ${assertion.message}") failed;
   found = lib.concatMapStrings (page: lib.concatMapStrings (refused page) (blocks page)) pages;

@@ -1,6 +1,7 @@
-# Fails if a Nix or Rust file isn't formatted.
+# Fails if a Nix or Rust file is not formatted. tests/all runs the same two commands.
 {
   lib,
+  cargo,
   nixfmt,
   runCommand,
   rustfmt,
@@ -8,22 +9,24 @@
 let
   source = lib.fileset.toSource {
     root = ../..;
-    fileset = lib.fileset.unions [
-      (lib.fileset.fileFilter (file: file.hasExt "nix" || file.hasExt "rs") ../..)
-      (lib.fileset.maybeMissing ../../rustfmt.toml)
-    ];
+    fileset = lib.fileset.fileFilter (
+      file: file.hasExt "nix" || file.hasExt "rs" || file.hasExt "toml"
+    ) ../..;
   };
 in
 runCommand "format"
   {
     nativeBuildInputs = [
+      cargo
       nixfmt
       rustfmt
     ];
   }
   ''
+    export HOME=$TMPDIR
     cd ${source}
     find . -name '*.nix' -exec nixfmt --check {} +
-    find . -name '*.rs' -exec rustfmt --check --edition 2024 {} +
+    # Unlike rustfmt on every file, this leaves out generated code.
+    cargo fmt --all --check
     touch $out
   ''

@@ -11,6 +11,8 @@ in
     # A scenario adds a path to it.
     writableStore = true;
   };
+  # Scenarios run nix-store.
+  nix.enable = true;
   networking = {
     useDHCP = false;
     bridges.br0.interfaces = [ "eth1" ];

@@ -36,7 +36,7 @@ with subtest("while the bridge is away, status says that nobody reaches the VM")
 
 with subtest("the VM is on the bridge again once that was made anew, whether or not the agent runs"):
     alpha.succeed("systemctl stop blixard.service")
-    alpha.succeed("ip link add br0 type bridge", f"ip addr add {own} dev br0", "ip link set eth1 master br0", "ip link set br0 up")
+    alpha.succeed("ip link add br0 type bridge", f"ip addr replace {own} dev br0", "ip link set eth1 master br0", "ip link set br0 up")
     wait_for_answer(alpha, "web-0")
     alpha.succeed("systemctl start blixard.service")
     wait_for_health(alpha)

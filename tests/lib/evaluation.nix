@@ -1,0 +1,17 @@
+# The checks that pass or fail during evaluation, so that they need no build. `nix flake check` has them, and tests/all
+# evaluates them if NIX_PATH has nixpkgs and microvm.nix.
+{
+  pkgs,
+  # microvm.nix's source
+  microvm,
+}:
+builtins.mapAttrs (_: check: pkgs.callPackage check { inherit microvm; }) {
+  examples = ./examples.nix;
+  guest-module = ./guest-module.nix;
+  guests = ./guests.nix;
+  refusals = ./refusals.nix;
+  released-guests = ../released/guests.nix;
+}
+// {
+  networks = pkgs.callPackage ./networks.nix { };
+}
