@@ -80,6 +80,12 @@ install_page_tools() {
     npm install --silent --no-audit --no-fund --prefix "${page_tools%/node_modules/.bin}" typescript@7.1.2 prettier@3.10.3
 } >&2
 
+# A port of nixfmt to Rust, likewise; `nix_tools` says where.
+install_nixfmt() {
+  nix_tools=${CARGO_TARGET_DIR:-target}/nixfmt/bin
+  [ -x "$nix_tools/nixfmt" ] || run_cargo install --quiet --locked --root "${nix_tools%/bin}" nixfmt_rs@0.5.3
+} >&2
+
 # Prometheus and promtool, in `prometheus_tools` or the PATH. They are only unpacked: the package would start a service.
 install_prometheus() {
   prometheus_tools=${CARGO_TARGET_DIR:-target}/prometheus/usr/bin
