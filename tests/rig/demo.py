@@ -61,11 +61,15 @@ def show(rig: Rig) -> None:
     where = {}
     for instance in REPLICAS:
         where[instance] = prelude.wait_for_vm(rig.machines, instance)
-        text = prelude.answer(where[instance], instance).strip()
+        text = prelude.wait_for_answer(where[instance], instance).strip()
         say(f"{instance} runs on {where[instance].name}; http://{prelude.address(instance)} says: {text}")
     prelude.wait_for_health(rig.machines[0])
     lost, kept = where["web-0"], where["web-1"]
-    assert lost is not kept, f"both replicas run on {lost.name}"
+    if lost is kept:  # a new cluster waits only ten seconds for its other hosts before it places VMs
+        kept = next(machine for machine in rig.machines if machine is not lost)
+        say(f"the other hosts joined after both replicas were placed: moving web-1 to {kept.name}")
+        lost.succeed(f"blixard vm move web-1 --to {kept.name}", timeout=prelude.MAX_WAIT)
+        prelude.wait_for_vm([kept], "web-1")
     show_status(kept)
     say(f"pulling the plug of {lost.name}")
     lost.crash()
@@ -79,7 +83,7 @@ def show(rig: Rig) -> None:
     show_status(kept)
     say(f"once the lease of {lost.name} is over for sure, another host may run what it ran")
     there = prelude.wait_for_vm([machine for machine in rig.machines if machine is not lost], "web-0")
-    text = prelude.answer(there, "web-0").strip()
+    text = prelude.wait_for_answer(there, "web-0").strip()
     say(f"web-0 runs on {there.name}; http://{prelude.address('web-0')} says: {text}")
     update(rig, [machine for machine in rig.machines if machine is not lost])
 
@@ -104,7 +108,7 @@ def update(rig: Rig, hosts: list[Machine]) -> None:
     client.end()
     show_status(hosts[0])
     say(f"both replicas are updated, one after the other: {client.answered} requests were answered "
-        f"({client.second_try} of them by the second replica that was asked), {client.lost} were lost")
+        f"({client.failed_over.total()} of them after a failover to the other replica), {len(client.lost)} were lost")
     assert client.answered and not client.lost, "an update must lose no request"
 
 

@@ -19,6 +19,8 @@ sys.path.append(str(HERE.parent))
 
 from prelude import ADDRESSES, address  # noqa: E402 (scenarios know the guests' addresses, and can't import)
 
+__all__ = ["address", "mac", "store"]
+
 GUEST_MEMORY_MIB = 96  # with 64 the kernel image no longer fits
 SHARES = {"files": "/srv/files"}  # VM → directory of its host that its guest has at /www/data
 DISKS = {"disks": 2}  # VM → number of volumes, to which its guest writes all the time
@@ -42,12 +44,16 @@ def store(instances: set[str]) -> tuple[Path, dict[str, str]]:
     return entry / "nix", json.loads((entry / "runners.json").read_text())
 
 
+def mac(instance: str) -> str:
+    """Returns the MAC address of an instance's guest."""
+    return f"02:00:00:00:01:{int(address(instance).rpartition('.')[2]):02x}"
+
+
 def _guest(instance: str) -> dict[str, object]:
     vm = instance.rpartition("-")[0]
     if vm not in ADDRESSES:
         raise SystemExit(f"rig: no address for the guest {instance}: add VM {vm!r} to ADDRESSES in tests/prelude.py")
-    last = int(address(instance).rpartition(".")[2])
-    return {"address": address(instance), "mac": f"02:00:00:00:01:{last:02x}", "tap": f"vm-{instance}",
+    return {"address": address(instance), "mac": mac(instance), "tap": f"vm-{instance}",
             "memoryMiB": GUEST_MEMORY_MIB, "observer": f"{LIVES}/{instance}",
             "share": SHARES.get(vm, ""), "disks": DISKS.get(vm, 0)}
 
