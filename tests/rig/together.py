@@ -13,17 +13,15 @@ from install import instances, script
 # Scenario → why nothing may run beside it.
 ALONE = {
     "a_host_that_is_cut_off_stops_in_time": "it measures how soon a fence stops VMs",
-    "a_lost_hosts_vms_run_elsewhere": "it measures takeovers",
-    "a_rolling_reboot_keeps_replicas_up": "its client counts each request that takes longer than a second",
     "an_agent_that_does_nothing_loses_its_vms": "it measures leases",
     "no_instance_lives_twice": "it measures takeovers",
     "the_fence_needs_nobody": "it measures how soon a fence stops VMs",
-    "the_page_shows_300_hosts": "its 300 agents take the processors",
     "what_was_answered_is_linearizable": "its clients ask as often as the processors allow",
 }
 # Scenario → the number of usual guests that take as much of the processors. Its own boot; others go on from a saved one.
 BOOTING = {"a_guest_keeps_its_small_files": 3, "a_running_vms_volumes_are_backed_up_and_restored": 3,
-           "a_vm_of_microvm_nix_moves_in": 3, "a_vm_uses_a_directory_of_its_host": 3}
+           "a_vm_of_microvm_nix_moves_in": 3, "a_vm_uses_a_directory_of_its_host": 3,
+           "the_docs_examples_run": 2, "the_page_shows_300_hosts": 4}
 # Guests, and the hosts that they are on, share the processors: 2 on each leave a third of the time idle, 3.5 a tenth.
 GUESTS_AT_ONCE = int(os.environ.get("BLIXARD_GUESTS", 3 * (os.cpu_count() or 1)))
 LAST_RUN = CACHE / "last-run.json"  # scenario → whether it passed, and the seconds that it took

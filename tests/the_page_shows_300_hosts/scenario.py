@@ -1,4 +1,7 @@
-"""The page of `blixard web` with 300 hosts and 1,000 VMs: its link, its weight, and what stands out among so many."""
+"""The page of `blixard web` with 300 hosts and 1,000 VMs: its link, its weight, and what stands out among so many.
+
+Six hosts are whole agents, and the others are simulated. tests/measure/page.py measures the same page with 300 whole agents.
+"""
 
 import re
 
@@ -8,11 +11,12 @@ from crowd import Crowd
 time_limit(400)
 
 with subtest("300 hosts run 1,000 VMs"):
-    crowd = Crowd(300)
+    crowd = Crowd(6)
+    crowd.simulate(300)
     crowd.declare(1000)
 
 with subtest("the first view has them all in 100 kB, also on a host that is no server"):
-    browser, link = Browser(), crowd.link(host=7)
+    browser, link = Browser(), crowd.link(host=3)
     page = browser.page()
     weight = weigh(page)
     page.goto(link)
@@ -32,10 +36,10 @@ with subtest("the link works once, and the port leads nowhere without it"):
     expect(page.locator("#verdict")).to_have_text("All is well")
 
 with subtest("a silent host, and the drain and the update that wait for it, stand out"):
-    [stuck, *_] = [vm for vm in crowd.status()["vms"] if vm["node"] == "host-300"]
+    [stuck, *_] = [vm for vm in crowd.status()["vms"] if vm["node"] == "host-006"]
     [sibling, *_] = [vm for vm in crowd.status()["vms"] if vm["name"] == stuck["name"] and vm != stuck]
     crowd.processes[-1].kill()
-    expect(page.get_by_role("article", name="host-300")).to_contain_text("silent")
+    expect(page.get_by_role("article", name="host-006")).to_contain_text("silent")
     crowd.run("node", "drain", sibling["node"], "--no-wait")
     declared = json.loads((crowd.folder / "manifest.json").read_text())
     changed = declared["vms"][stuck["name"]]
@@ -49,7 +53,7 @@ with subtest("a silent host, and the drain and the update that wait for it, stan
 
 with subtest("a VM that fits nowhere has a short reason, and the filter finds it"):
     crowd.run("vm", "create", "huge", "--runner", f"{stuck['runner']}-huge", "--vcpus", "1", "--memory", "1G",
-              "--label", "gpu=any")
+              "--no-kvm", "--label", "gpu=any")
     assert row(crowd.status()["vms"], "name", "huge")["reason"].endswith(" · and 290 more")
     page.keyboard.press("v")
     expect(page.get_by_role("main")).to_contain_text("These are 500 of 1001")
