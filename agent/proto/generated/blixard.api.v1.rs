@@ -178,6 +178,7 @@ pub struct Node {
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Worker {
+    /// vCPUs, after overcommit.
     #[prost(message, optional, tag = "1")]
     pub cpus: ::core::option::Option<Amount>,
     #[prost(message, optional, tag = "2")]
@@ -199,6 +200,9 @@ pub struct Worker {
     /// Why its fence can't be armed; empty where it can.
     #[prost(string, tag = "8")]
     pub no_fence: ::prost::alloc::string::String,
+    /// CPUs before overcommit, which are the most vCPUs of one instance or task.
+    #[prost(uint32, tag = "9")]
+    pub max_vcpus: u32,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -248,6 +252,13 @@ pub struct Instance {
     #[prost(uint32, tag = "16")]
     #[serde(skip)]
     pub priority: u32,
+    /// The IP addresses that the cluster has given to it, in the order of its interfaces.
+    #[prost(string, repeated, tag = "17")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How its last run ended, such as shutdown or kernel-panic; empty if that is not known.
+    #[prost(string, tag = "18")]
+    #[serde(skip)]
+    pub last_exit: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Held {
@@ -1172,6 +1183,21 @@ pub struct Examination {
     /// The instances that have a live unit there, and aren't placed there.
     #[prost(string, repeated, tag = "20")]
     pub orphans: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Absent if the agent is too old to report it.
+    #[prost(message, optional, tag = "21")]
+    pub network: ::core::option::Option<HostNetwork>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HostNetwork {
+    /// Why the host's nftables rules cannot be read; empty if they can.
+    #[prost(string, tag = "1")]
+    pub ruleset_fault: ::prost::alloc::string::String,
+    /// The taps that need anti-spoofing rules and for which none were found.
+    #[prost(string, repeated, tag = "2")]
+    pub unguarded_taps: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The macvtap links on which the host has IPv6 enabled.
+    #[prost(string, repeated, tag = "3")]
+    pub ipv6_macvtaps: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Bridge {
@@ -1186,6 +1212,17 @@ pub struct Bridge {
     /// Its ports that aren't taps, with their MTUs.
     #[prost(map = "string, uint32", tag = "5")]
     pub uplinks: ::std::collections::HashMap<::prost::alloc::string::String, u32>,
+    /// Its taps, with their MTUs.
+    #[prost(map = "string, uint32", tag = "6")]
+    pub taps: ::std::collections::HashMap<::prost::alloc::string::String, u32>,
+    /// Whether br_netfilter passes its traffic through the host's firewall.
+    #[prost(bool, tag = "7")]
+    pub netfilter: bool,
+    /// The nftables tables that then drop its traffic by a forward policy, or by a reverse-path filter.
+    #[prost(string, repeated, tag = "8")]
+    pub forward_filters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "9")]
+    pub reverse_path_filters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseMargin {
