@@ -18,6 +18,7 @@
     ./store-share.nix
     ./tasks.nix
     ./units.nix
+    ./vm-files.nix
     ./vms.nix
     ./warnings.nix
     ./watching.nix

@@ -18,8 +18,8 @@
 
 pub mod account;
 mod announce;
-mod command;
 mod cause;
+mod command;
 mod console;
 pub mod consoles;
 mod control;
@@ -48,6 +48,7 @@ mod tap;
 mod task;
 pub mod vsock;
 mod watch;
+mod workdir;
 
 use std::fs;
 use std::io;
@@ -112,6 +113,14 @@ pub enum GateCommand {
     },
     /// Serve the serial consoles of all VMs, for as long as this runs
     Consoles,
+    /// Check which secrets the VM user can read, for the agent
+    Access,
+    /// Delete everything except the volumes of a VM that has left this host
+    Purge {
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+        name: String,
+    },
     /// Start a task (`ExecStart=`)
     Task { name: String },
     /// Record how a task ended (`ExecStopPost=`)
@@ -154,6 +163,10 @@ pub fn run(args: &GateArgs) -> ExitCode {
         GateCommand::Consoles => consoles::run(&run_dir).map_err(GateError::Consoles),
         GateCommand::Task { name } => task(name).and_then(|id| task::start(&run_dir, id)),
         GateCommand::CleanTask { name } => task(name).and_then(|id| task::clean(&run_dir, id)),
+        GateCommand::Access => needs::access::serve().map_err(GateError::Access),
+        GateCommand::Purge { data_dir, name } => {
+            instance(name).and_then(|id| workdir::purge(&run_dir, data_dir, &id).map_err(GateError::Purge))
+        }
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
     eprintln!("blixard gate: {}", crate::error_chain(&error));
@@ -252,6 +265,8 @@ fn prepare_vm(run_dir: &RunDir, installed: &Installed) -> Result<(), GateError> 
         .map_err(|source| GateError::Account { name: name(), source })?;
     // The directory is open to its group, and root has no more rights there.
     ids.join().map_err(|source| GateError::Account { name: name(), source })?;
+    workdir::reclaim(&installed.work_dir, &ids)
+        .map_err(|source| GateError::WorkDir { path: installed.work_dir.clone(), source })?;
     if let Some(volumes) = installed.work_dir.ancestors().nth(2).map(VolumeDir::of) {
         volumes.look(&installed.unit.instance, &installed.unit.runner).map_err(GateError::Volumes)?;
     }

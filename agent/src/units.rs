@@ -8,6 +8,7 @@ mod counters;
 mod error;
 mod guest;
 mod interface;
+mod leftovers;
 mod observe;
 mod pause;
 mod runners;
@@ -16,6 +17,7 @@ mod stopped;
 mod system;
 mod vsock;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -357,6 +359,22 @@ impl<N: NixStore> Units for Systemd<N> {
 
     fn saved_files(&self, instance: &InstanceId, after: u64) -> Option<SavedFiles> {
         saved::read(&self.volumes.path(&instance.to_string()).join(saved::DISK), after)
+    }
+
+    fn instances_with_files(&self) -> BTreeSet<InstanceId> {
+        self.find_instances_with_files()
+    }
+
+    fn has_unconfirmed_save(&self, instance: &InstanceId) -> bool {
+        self.is_save_unconfirmed(instance)
+    }
+
+    async fn purge(&self, instance: &InstanceId) -> Result<(), UnitsError> {
+        self.purge_work_dir(instance).await
+    }
+
+    fn forget(&self, instance: &InstanceId) -> Result<(), UnitsError> {
+        self.remove_run_files(instance)
     }
 
     async fn kill(&self, vm: &VmUnit) -> Result<(), UnitsError> {

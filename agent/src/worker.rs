@@ -27,14 +27,14 @@ pub mod files;
 pub mod greet;
 pub mod lease;
 pub mod offer;
-mod starts;
 pub mod order;
+mod starts;
 
 use attempts::{Attempt, Attempts, Outcome};
 use cleanup::{Cleanup, HasDeparted};
 use lease::HeldLease;
-use starts::Starts;
 use order::StartOrder;
+use starts::Starts;
 
 /// How often everything is checked without any news. News are reliable, and a look at hundreds of VMs takes a while.
 const RESYNC: Duration = Duration::from_secs(300);

@@ -9,15 +9,17 @@ use tokio::task::JoinSet;
 
 use super::AgentError;
 use super::boot::boot;
+use super::others::has_departed;
+use super::readable::{self, Readable};
 use super::role::Host;
 use crate::api::Ports;
 use crate::gate::files::{Account, RunDir};
-use crate::gate::needs;
 use crate::gate::ports::host_addresses;
 use crate::identity::Secrets;
 use crate::node::Handle;
 use crate::units::Units;
 use crate::worker::lease::HeldLease;
+use crate::worker::order::StartOrder;
 use crate::{probe, worker};
 
 /// How often a host looks whether it has what VMs need.
@@ -46,11 +48,14 @@ pub fn start_worker<U: Units, F>(
     let account = Account { user: config.vms.user.clone(), group: config.vms.group.clone() };
     let overcommit = config.resources.overcommit();
     let (run_dir, watched) = (RunDir::new(&config.node.run_dir), RunDir::new(&config.node.run_dir));
+    let (results, mut readable) = watch::channel(Readable::new());
+    tasks.spawn(readable::monitor(handle.clone(), config.node.run_dir.clone(), account, results));
+    let (checked, has_departed) = (readable.clone(), has_departed(config.name(), api));
     // Describes this host as it is when it is called.
     let registering = move || {
         let HeldLease { no_fence, fence, .. } = fences.borrow().clone();
         let understands = own.registered_level();
-        let has = needs::met(own.read(|state, _| state.needs().clone()).unwrap_or_default(), &account);
+        let has = readable::met(&own, &checked.borrow());
         let fence = Worker::fence_at(understands, fence);
         let port_faults = Worker::port_faults_at(understands, served.borrow().faults.values().cloned().collect());
         let addresses = Worker::addresses_at(understands, host_addresses::read(&run_dir));
@@ -63,16 +68,21 @@ pub fn start_worker<U: Units, F>(
         // Before the lease is kept: an order about this host's last boot is carried out by then, or refused.
         let mut said = registering();
         worker::register(&own, &registering).await;
+        let order = own.read(|state, _| StartOrder::new(state, node)).unwrap_or_default();
         registered.send_replace(true);
         let again = async {
-            while next_registration(&own, &mut held, &mut ports, &watched, &registering, &said).await {
+            while next_registration(&own, &mut held, &mut ports, &mut readable, &watched, &registering, &said).await {
                 said = registering();
                 worker::register(&own, &registering).await;
             }
         };
         #[cfg(feature = "next-level")]
         let again = async { tokio::join!(again, worker::greet::greet(&own)) };
-        tokio::join!(worker::files::follow(own.clone(), units.clone()), worker::work(own.clone(), units, holds), again);
+        tokio::join!(
+            worker::files::follow(own.clone(), units.clone()),
+            worker::work(own.clone(), units, holds, order, has_departed),
+            again
+        );
     });
     Ok(())
 }
@@ -82,6 +92,7 @@ async fn next_registration(
     own: &Handle,
     held: &mut watch::Receiver<HeldLease>,
     ports: &mut watch::Receiver<Ports>,
+    readable: &mut watch::Receiver<Readable>,
     run_dir: &RunDir,
     registering: impl Fn() -> Command,
     said: &Command,
@@ -90,6 +101,7 @@ async fn next_registration(
     loop {
         held.mark_unchanged();
         ports.mark_unchanged();
+        readable.mark_unchanged();
         revisions.mark_unchanged();
         let addresses = host_addresses::read(run_dir);
         let other_addresses = async {
@@ -110,6 +122,7 @@ async fn next_registration(
         let news = tokio::select! {
             news = held.changed() => news,
             news = ports.changed() => news,
+            news = readable.changed() => news,
             news = revisions.changed(), if may_rise => news,
             () = other_needs => Ok(()),
             () = other_addresses => Ok(()),

@@ -65,6 +65,10 @@ pub enum GateError {
     Notify { name: String, source: io::Error },
     #[error("cannot hear when the VM has booted")]
     Relay(#[source] io::Error),
+    #[error("cannot serve access checks")]
+    Access(#[source] io::Error),
+    #[error("cannot clean up the VM's working directory")]
+    Purge(#[source] io::Error),
     #[error("cannot serve the consoles of VMs")]
     Consoles(#[source] io::Error),
     #[error("cannot start the runner: {} isn't there; is the store path a microVM's runner?", program.display())]

@@ -25,7 +25,7 @@ pub struct Installed {
     pub account: Account,
     /// The bridge that the runner's taps are attached to.
     pub bridge: Option<String>,
-    /// The directory for the runner's volumes and sockets; made by the gate, never removed.
+    /// The directory for the runner's volumes and sockets; made by the gate. Only volumes outlive the placement.
     pub work_dir: PathBuf,
 }
 

@@ -9,7 +9,7 @@ use blixard_core::unit::GuestWays;
 
 use super::{Systemd, UnitsError, files_of, guest};
 use crate::gate::files;
-use crate::inside::{self, InsideError};
+use crate::inside::{self, Connection, InsideError};
 use crate::nix::NixStore;
 
 /// How long a command that sets the clock may run in the guest.
@@ -48,9 +48,10 @@ impl<N: NixStore> Systemd<N> {
 async fn set_clock(ways: &GuestWays) -> Result<(), InsideError> {
     // The first login measures how late the second one's command will run.
     let began = Instant::now();
-    inside::run(ways, "true", CLOCK_COMMAND_TIMEOUT).await?;
+    inside::run(ways, "true", CLOCK_COMMAND_TIMEOUT, Connection::Dedicated).await?;
     let then = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + began.elapsed();
-    inside::run(ways, &step_command((then + Duration::from_millis(500)).as_secs()), CLOCK_COMMAND_TIMEOUT).await
+    let step = step_command((then + Duration::from_millis(500)).as_secs());
+    inside::run(ways, &step, CLOCK_COMMAND_TIMEOUT, Connection::Dedicated).await
 }
 
 /// Returns a command that steps the clock to `seconds`, unless it is as close as this method can get.

@@ -55,6 +55,7 @@ const SHELL_EDGES: Table = &[
             "probe",
             "telemetry::traces",
             "volumes",
+            "web::CA_PATH",
             "web::bearer",
         ],
     ),

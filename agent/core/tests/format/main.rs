@@ -18,6 +18,7 @@ mod samples;
 mod second;
 mod seventh;
 mod seventh_exits;
+mod seventh_needs;
 mod sixth;
 mod third;
 
@@ -52,8 +53,14 @@ fn keeps_its_bytes(file: &str, level: Level, tables: usize, entries: &[Entry]) {
     }
     let now: Vec<_> = entries.iter().map(|entry| vec![hex(&entry.encode()), name(&entry.command)]).collect();
     let rows = rows_of(&state);
-    assert_eq!(now, held(file, "entry"));
-    assert_eq!(rows, held(file, "row"));
+    let lines = |word: &str, all: &[Vec<String>]| -> Vec<String> {
+        all.iter().map(|fields| format!("{word} {}", fields.join(" "))).collect()
+    };
+    let actual = [lines("entry", &now), lines("row", &rows)].concat().join("\n");
+    assert!(
+        now == held(file, "entry") && rows == held(file, "row"),
+        "the bytes of level {level} have changed, which is allowed only until it is released. They are now:\n{actual}\n"
+    );
     for fields in held(file, "entry") {
         assert_eq!(hex(&Entry::decode(&bytes(fields[0])).expect(fields[1]).encode()), fields[0], "{}", fields[1]);
     }

@@ -106,7 +106,7 @@ fn an_updated_replica_that_stays_unready_fails_the_update() {
     let placement = fixture.placement("web-0").unwrap();
     let (generation, phase) = (placement.unit.generation, InstancePhase::Unready);
     let message = "caddy.service failed".to_owned();
-    let report = VmReport { instance: id("web-0"), generation, phase, restarts: 0, message, ends: 0 };
+    let report = VmReport { instance: id("web-0"), generation, phase, restarts: 0, message, ends: 0, last_exit: None };
     fixture.say(Command::Report { node: placement.node, vms: vec![report], tasks: vec![] });
     fixture.run_after(10);
     assert_eq!(phase_and_reason(&fixture), (RolloutPhase::Going, ""), "it may still recover");
