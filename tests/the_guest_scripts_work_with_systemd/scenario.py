@@ -17,7 +17,7 @@ def install(name, service, wanted_by="multi-user.target"):
 
 def start(name, state):
     alpha.execute(f"systemctl start {name}.service")
-    wait_for(f"{name} in the state {state}", lambda: alpha.get_unit_property(f"{name}.service", "SubState"), state.__eq__)
+    wait_for(f"{name}: {state}", lambda: alpha.get_unit_property(f"{name}.service", "SubState"), lambda seen: seen == state)
 
 
 def run(command):
@@ -26,7 +26,7 @@ def run(command):
 
 
 def check(*ignored):
-    return run(" ".join(["bash /run/ready.sh", *(f"'{pattern}'" for pattern in ignored)]))
+    return run(" ".join(["bash /root/ready.sh", *(f"'{pattern}'" for pattern in ignored)]))
 
 
 def assert_broken(fault):
@@ -40,11 +40,11 @@ with subtest("a guest is ready once default.target is reached"):
     alpha.wait_for_unit("default.target")
     for script in ["modules/ready.sh", "modules/saved-files.sh", "agent/src/units/switch.sh"]:
         alpha.copy_from_host(str(ROOT / script), f"/root/{pathlib.Path(script).name}")
-    alpha.succeed("cp /root/*.sh /run", "ln -s / /run/current-system")
+    alpha.succeed("ln -s / /run/current-system")
     assert check() == READY, check()
     install("slow", "Type=oneshot\nExecStart=sleep infinity")
     alpha.succeed("systemctl stop default.target multi-user.target", "systemctl start --no-block default.target")
-    wait_for("the boot", check, (BOOTING, "the guest is booting, waiting for slow.service").__eq__)
+    wait_for("the boot", check, lambda seen: seen == (BOOTING, "the guest is booting, waiting for slow.service"))
     alpha.succeed("rm /run/systemd/system/slow.service", "systemctl kill slow.service")
     alpha.wait_for_unit("default.target")
     alpha.succeed("systemctl daemon-reload", "systemctl reset-failed")
@@ -67,11 +67,11 @@ with subtest("a failed service is named, unless it is ignored"):
 with subtest("a live switch fails for the same units"):
     stand_ins = {
         "bin/switch-to-configuration": 'echo "warning: the following units failed: database.service"; echo status; exit 4',
-        "sw/bin/blixard-ready": "exec bash /run/ready.sh $IGNORED",
+        "sw/bin/blixard-ready": "exec bash /root/ready.sh $IGNORED",
     }
     for path, script in stand_ins.items():
         alpha.succeed(f"printf '#!/bin/sh\\n%s\\n' '{script}' > /run/file && install -D /run/file /root/system/{path}")
-    switch = "system=/root/system registration= sh /run/switch.sh"
+    switch = "system=/root/system registration= sh /root/switch.sh"
     code, output = run(switch)
     assert (code, output.splitlines()[-1]) == (4, "the following units failed: database.service"), output
     assert run(f"IGNORED=database.service {switch}")[0] == 0
@@ -89,10 +89,13 @@ with subtest("so is one that has just restarted, while the system is new"):
     start("app", "running")
     assert check() == READY, check()
 
+    def main_pid():
+        return alpha.get_unit_property("app.service", "MainPID")
+
     def check_after_a_crash():
-        before = alpha.get_unit_property("app.service", "MainPID")
+        before = main_pid()
         alpha.succeed(f"kill -KILL {before}")
-        wait_for("the restart", lambda: alpha.get_unit_property("app.service", "MainPID"), lambda pid: pid not in (before, "0"))
+        wait_for("the restart", main_pid, lambda pid: pid not in (before, "0"))
         return check()
 
     assert check_after_a_crash()[0] == BROKEN
@@ -104,7 +107,7 @@ with subtest("the state of a service with DynamicUser is saved, though its direc
 
     def saved_files(arguments):
         with_disk = "mount -t tmpfs none /sys/block && mkdir /sys/block/vdz"
-        alpha.succeed(f"unshare --mount sh -c '{with_disk} && sh /run/saved-files.sh {arguments}'")
+        alpha.succeed(f"unshare --mount sh -c '{with_disk} && sh /root/saved-files.sh {arguments}'")
 
     alpha.succeed(f"{service} sh -c 'echo hunter2 > /var/lib/app/key'")
     for paths in ["/var/lib/app", "/var/lib/app/", "/var/lib/app/key", "/var/lib/app /var/lib/private/app"]:

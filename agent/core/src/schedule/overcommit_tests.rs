@@ -63,7 +63,8 @@ fn a_vm_neither_grows_nor_moves_beyond_the_cpus_of_a_host() {
     fixture.settle();
     fixture.report("web-0", InstancePhase::Running);
     let (id, (_, grown)) = ("web-0".parse().unwrap(), sized("web", 1, 3));
-    let change = Capacity::new(&fixture.state).change(&fixture.state, &id, fixture.placement("web-0").unwrap(), &grown);
+    let change =
+        Capacity::new(&fixture.state).change(&fixture.state, &id, &fixture.placement("web-0").unwrap(), &grown);
     assert_eq!(change, Some(Change::Move(Obstacle::TooManyVcpus { needs: 3, cpus: 2 })));
     fixture.declare(&[("web", grown)]);
     fixture.settle();
