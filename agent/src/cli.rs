@@ -248,7 +248,7 @@ Examples:
     #[command(after_long_help = "\
 Examples:
   systemctl stop blixard
-  blixard restore /var/backup/blixard-2026-12-01")]
+  blixard restore /var/backup/blixard-2026-12-01 --secret-file /var/lib/secrets/blixard")]
     Restore(backup::RestoreArgs),
     /// Check a configuration file, and say where it is wrong
     #[command(after_long_help = "\

@@ -91,7 +91,8 @@ Examples:
     #[command(after_long_help = "\
 Examples:
   systemctl stop blixard
-  blixard cluster recover")]
+  blixard cluster recover --secret-file /var/lib/secrets/blixard
+  systemctl start blixard")]
     Recover(RecoverArgs),
     /// Bring this host back into a cluster that was recovered or restored
     ///

@@ -43,7 +43,7 @@ Examples:
     #[command(after_long_help = "\
 Examples:
   blixard token ls            # shows the IDs
-  blixard token revoke 3f9a1c2e")]
+  blixard token revoke 3f9a1c2e7b40d865")]
     Revoke {
         /// ID of the token, as `blixard token ls` shows it
         id: TokenId,

@@ -7,6 +7,7 @@ mod ask;
 mod check;
 mod cluster;
 mod events;
+mod examples;
 mod follow;
 mod going_down;
 mod json;

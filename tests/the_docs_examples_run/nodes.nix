@@ -1,0 +1,16 @@
+# delta stays out of the cluster: backups are restored on it.
+{ cluster }:
+cluster {
+  hosts = {
+    alpha.services.blixard.web.enable = true;
+    beta = { };
+    gamma = { };
+    delta = { };
+  };
+  servers = [
+    "alpha"
+    "beta"
+    "gamma"
+  ];
+  settings.lease = "fast";
+}
