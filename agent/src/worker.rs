@@ -48,14 +48,20 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// Registers this host with the cluster, by the [`Command::RegisterWorker`] that is right at the time, until that has
 /// succeeded.
-pub async fn register(handle: &Handle, command: impl Fn() -> Command) {
+///
+/// Returns the command that was accepted, which later changes of the host are compared with.
+pub async fn register(handle: &Handle, command: impl Fn() -> Command) -> Command {
     loop {
         // The host registers with the cluster's present level, and an older one is refused. Without a barrier there is
         // no quorum for the registration either.
         let _ = handle.barrier().await;
-        match handle.propose(command()).await.map(|answer| answer.reply) {
+        let sent = command();
+        match handle.propose(sent.clone()).await.map(|answer| answer.reply) {
             Ok(Reply::Refused(why)) => tracing::warn!(error = why, "this host could not register as a worker"),
-            Ok(_) => return tracing::info!(node = %handle.node(), "registered as a worker"),
+            Ok(_) => {
+                tracing::info!(node = %handle.node(), "registered as a worker");
+                return sent;
+            }
             Err(error) => tracing::warn!(error = crate::error_chain(&error), "this host has not registered yet"),
         }
         tokio::time::sleep(PAUSE).await;

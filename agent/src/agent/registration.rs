@@ -66,14 +66,12 @@ pub fn start_worker<U: Units, F>(
     let (own, holds) = (handle.clone(), held.clone());
     tasks.spawn(async move {
         // Before the lease is kept: an order about this host's last boot is carried out by then, or refused.
-        let mut said = registering();
-        worker::register(&own, &registering).await;
+        let mut said = worker::register(&own, &registering).await;
         let order = own.read(|state, _| StartOrder::new(state, node)).unwrap_or_default();
         registered.send_replace(true);
         let again = async {
             while next_registration(&own, &mut held, &mut ports, &mut readable, &watched, &registering, &said).await {
-                said = registering();
-                worker::register(&own, &registering).await;
+                said = worker::register(&own, &registering).await;
             }
         };
         #[cfg(feature = "next-level")]

@@ -1,7 +1,7 @@
 //! The macvtap interfaces of a runner: created before the VM starts, and deleted after it exits.
 //!
 //! Invariants:
-//! * A macvtap exists only while its VM's unit is active, so a MAC address stays on one host after a failover.
+//! * A macvtap is deleted when its VM exits. One that a killed cleanup has left behind is replaced at the next start.
 //! * The host has no IPv6 on a macvtap. It would otherwise derive the guest's addresses from the shared MAC address.
 //! * `passthru` mode takes the link away from the host, so only the host's own configuration can allow it.
 //! * A link that is not the VM's macvtap is never deleted.
