@@ -25,13 +25,22 @@ restore)
     echo "the saved files are damaged, and aren't put back" >&2
     exit 1
   fi
+  # tar would create these readable for all, and systemd then refuses to start services with DynamicUser.
+  mkdir -p -m 700 /var/lib/private /var/cache/private /var/log/private
   tar -x -z -p -f "$work/archive" -C /
   ;;
 save)
   shift
   for path; do
     shift
-    [ ! -e "$path" ] || set -- "$@" "${path#/}"
+    [ -e "$path" ] || continue
+    path=${path%/}
+    parent=$(realpath "$(dirname "$path")") target=$(realpath "$path")
+    link=${parent%/}/${path##*/}
+    # The directory of a service with DynamicUser is a link into private/: save the link and its target. A path through a
+    # link is saved under its real name. The store belongs to the system, and is not saved.
+    [ ! -L "$path" ] || set -- "$@" "${link#/}"
+    case $target in /nix/store/*) ;; *) set -- "$@" "${target#/}" ;; esac
   done
   [ $# -gt 0 ] || exit 0
   tar -c -f "$work/files" -C / "$@"
