@@ -91,7 +91,7 @@ in
     };
     description = ''
       Networks in which the cluster gives addresses to VMs, by the names of their bridges; `default` is that of
-      {option}`services.blixard.settings.vms.bridge`. A VM that declares no network in `systemd.network.networks` gets an address for
+      {option}`services.blixard.settings.vms.bridge`. A VM with {option}`services.blixard.vms.<name>.clusterAddresses` gets an address for
       each of its interfaces there, and keeps it on every host until it is removed. The option is a part of the manifest, as
       {option}`services.blixard.vms` is.
     '';

@@ -20,7 +20,8 @@ ALONE = {
 }
 # Scenario → the number of usual guests that take as much of the processors. Its own boot; others go on from a saved one.
 BOOTING = {"a_guest_keeps_its_small_files": 3, "a_running_vms_volumes_are_backed_up_and_restored": 3,
-           "a_vm_of_microvm_nix_moves_in": 3, "a_vm_uses_a_directory_of_its_host": 3,
+           "a_vm_of_microvm_nix_moves_in": 3, "a_vm_that_shares_the_store_fails_over": 3,
+           "a_vm_uses_a_directory_of_its_host": 3,
            "the_docs_examples_run": 2, "the_page_shows_300_hosts": 4}
 # Guests, and the hosts that they are on, share the processors: 2 on each leave a third of the time idle, 3.5 a tenth.
 GUESTS_AT_ONCE = int(os.environ.get("BLIXARD_GUESTS", 3 * (os.cpu_count() or 1)))
