@@ -59,13 +59,16 @@ let
     name: vm:
     let
       guest = evaluated name vm;
+      declaresOptions = guest: (builtins.tryEval (guest.options.microvm.mem ? type)).success;
+      # A mistyped option fails that test too, and must get the module system's own message.
+      unchecked = guest.extendModules { modules = [ { _module.check = false; } ]; };
     in
     if cfg.microvm == null then
       throw ''
         services.blixard.vms.${name}.config is a microvm.nix guest, but services.blixard.microvm isn't set.
         Import the flake's nixosModules.default, or set services.blixard.microvm to microvm.nix's source.
       ''
-    else if !(builtins.tryEval (guest.options.microvm.mem ? type)).success then
+    else if !declaresOptions guest && !declaresOptions unchecked then
       throw ''
         services.blixard.vms.${name}.config imports another version of microvm.nix than the one that Blixard adds to every VM.
         Leave that import out, or set services.blixard.microvm to the source that it is from.

@@ -36,7 +36,7 @@ let
         enable = true;
         package = pkgs.callPackage ../../package.nix { };
         settings.cluster.servers = lib.mkDefault [ "alpha@10.0.0.1:7420" ];
-        vms = lib.mkIf (assumesVm text) { web.config = { }; };
+        vms = lib.mkIf (assumesVm text) { web.config = ../../modules/guest.nix; };
       };
     };
   refused =

@@ -422,7 +422,14 @@ let
     name = "another-version";
   };
   isMixed = fits (withModule (otherMicrovm + "/nixos-modules/microvm"));
+  # This is evaluated, and fails only once its configuration is used.
+  withTypo =
+    (evaluated (withModule {
+      services.ngnix.enable = true;
+    })).services.blixard.vms.web.evaluated;
 in
+assert lib.assertMsg (builtins.tryEval withTypo).success
+  "A mistyped option is blamed on microvm.nix's version";
 assert lib.assertMsg isNamed "A guest's warnings and assertions don't name its VM";
 assert lib.assertMsg (
   isWarnedOfZfs zfs && !isWarnedOfZfs (zfs // { kernelParams = [ "zfs.zfs_arc_max=1" ]; })
