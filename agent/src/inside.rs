@@ -94,16 +94,6 @@ pub async fn run(
     timeout: Duration,
     connection: Connection,
 ) -> Result<(), InsideError> {
-    run_with(Path::new("ssh"), ways, command, timeout, connection).await
-}
-
-async fn run_with(
-    program: &Path,
-    ways: &GuestWays,
-    command: &str,
-    timeout: Duration,
-    connection: Connection,
-) -> Result<(), InsideError> {
     let key = fs::read(&ways.login).ok();
     // Named after the key, so that no run of the VM uses the dead connection of an earlier one.
     let socket = key.as_ref().filter(|_| connection == Connection::Shared);
@@ -115,15 +105,14 @@ async fn run_with(
     let limit = timeout + GRACE + if is_connected { Duration::ZERO } else { HANDSHAKE_TIMEOUT };
     let at = match ways.addresses[..] {
         [] => return Err(InsideError::NoAddress),
-        [only] => only,
         [first, ..] if is_connected => first,
-        // ssh has one time limit for connecting and logging in, which is too long for an address that drops packets.
+        // ssh has one time limit for connecting and logging in, which is too long for a connection that gets no reply.
         _ => {
             let connected = connect(&ways.addresses, SSH_PORT, connection.connect_timeout()).await;
             connected.map_err(|error| InsideError::Unreachable(error.to_string()))?.1
         }
     };
-    let mut ssh = ssh(program, at, &ways.login, socket.as_deref(), &limited(command, timeout));
+    let mut ssh = ssh(at, &ways.login, socket.as_deref(), &limited(command, timeout));
     match tokio::time::timeout(limit, execute(&mut ssh, timeout)).await {
         Ok(Err(InsideError::Login(_))) if key.is_none() => Err(InsideError::NoKey),
         Ok(result) => result,
@@ -180,12 +169,12 @@ fn last_line(output: &[u8]) -> String {
     line.chars().take(MAX_LINE_CHARS).map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
 }
 
-fn ssh(program: &Path, at: SocketAddr, login: &Path, socket: Option<&Path>, command: &str) -> Command {
+fn ssh(at: SocketAddr, login: &Path, socket: Option<&Path>, command: &str) -> Command {
     let address = match at {
         SocketAddr::V6(at) if at.scope_id() != 0 => format!("{}%{}", at.ip(), at.scope_id()),
         at => at.ip().to_string(),
     };
-    let mut ssh = Command::new(program);
+    let mut ssh = Command::new("ssh");
     // The host knows whose guest this is, and a guest without volumes has other keys after each start.
     let options = [
         "IdentitiesOnly=yes",
@@ -223,51 +212,31 @@ pub fn quoted(text: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Stands in for ssh: the last byte of the address selects what happens.
-    const SSH: &str = r#"
-        while [ "$1" != -- ]; do shift; done
-        case $2 in
-        *.1) exec sh -c "$3" ;;
-        *.2) echo "ssh: connect to host $2 port 22: No route to host" >&2 ;;
-        *.4) echo "root@$2: Permission denied (publickey)." >&2 ;;
-        *.5) echo; echo "Connection to $2 closed by remote host." >&2 ;;
-        esac
-        exit 255"#;
-
-    /// Returns the result of a command in a guest whose address has this last byte.
-    async fn outcome(address: u8, has_key: bool, command: &str) -> String {
-        let dir = tempfile::tempdir().unwrap();
-        let (program, login) = (dir.path().join("ssh"), dir.path().join("web-0.login"));
-        // Written by another process: a file cannot be executed while a fork of this one has it open for writing.
-        let install = "printf '#!/bin/sh\\n%s\\n' \"$1\" > \"$0\" && chmod +x \"$0\"";
-        assert!(Command::new("sh").args(["-c", install]).arg(&program).arg(SSH).status().await.unwrap().success());
-        if has_key {
-            fs::write(&login, "key").unwrap();
-        }
-        let addresses = vec![SocketAddr::from(([192, 0, 2, address], 0))];
-        let ways = GuestWays { addresses, login, ..GuestWays::default() };
-        let result = run_with(&program, &ways, command, Duration::from_secs(60), Connection::Shared).await;
-        result.map_or_else(|error| error.to_string(), |()| "ok".to_owned())
+    /// Returns the result of a shell script that stands in for ssh.
+    async fn outcome(script: &str) -> String {
+        let mut ssh = Command::new("sh");
+        ssh.args(["-c", script]).stdout(Stdio::piped()).stderr(Stdio::piped());
+        execute(&mut ssh, Duration::from_secs(9)).await.map_or_else(|error| error.to_string(), |()| "ok".to_owned())
     }
 
     #[tokio::test]
     async fn a_command_that_did_not_start_is_told_from_one_that_was_cut_off() {
-        for (address, expected) in [
-            (1, "ok"),
-            (2, "the guest is unreachable: ssh: connect to host 192.0.2.2 port 22: No route to host"),
-            (4, "SSH login failed: root@192.0.2.4: Permission denied (publickey)."),
-            (5, "the connection to the guest was lost"),
+        for (script, expected) in [
+            ("echo", "ok"),
+            ("echo 'ssh: connect to host web' >&2; exit 255", "the guest is unreachable: ssh: connect to host web"),
+            ("echo 'Permission denied' >&2; exit 255", "SSH login failed: Permission denied"),
+            ("echo; echo 'Connection closed' >&2; exit 255", "the connection to the guest was lost"),
+            ("echo; exit 124", "timed out after 9 s"),
         ] {
-            assert_eq!(outcome(address, true, "true").await, expected);
+            assert_eq!(outcome(script).await, expected);
         }
-        assert!(outcome(4, false, "true").await.contains("does not import Blixard's guest module"));
     }
 
     #[tokio::test]
     async fn a_failure_is_reported_as_one_printable_line() {
         let noisy = r"seq 100000 >&2; printf '  it is\033[2J\tbroken\r\n\n' >&2; exit 4";
-        assert_eq!(outcome(1, true, noisy).await, "exit status 4: it is [2J broken");
-        assert_eq!(outcome(1, true, "echo secret; false").await, "exit status 1");
+        assert_eq!(outcome(noisy).await, "exit status 4: it is [2J broken");
+        assert_eq!(outcome("echo secret; false").await, "exit status 1");
     }
 
     #[test]

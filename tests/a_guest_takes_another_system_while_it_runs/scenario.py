@@ -33,6 +33,7 @@ def update(wanted, action, why):
     apply(alpha, wanted)
     runner = wanted["vms"]["web"]["runners"][0]
     wait_for("the new runner", web, lambda vm: vm["runner"] == runner)
+    wait_for("the end of the update", lambda: status(alpha).get("updates"), lambda seen: seen == [])
     wait_for_health(alpha)
     wait_for_vm([alpha], "web-0")
 
@@ -45,6 +46,7 @@ with subtest("a VM whose guest has another system runs on"):
     wait_for("its restart", web, lambda vm: (vm["state"], vm["restarts"]) == ("running", 1))
     wait_for_vm([alpha], "web-0")
     before, first = process(alpha, "web-0"), manifest(alpha)
+    first["vms"]["web"]["minHealthySeconds"] = 0
     second = change_system(first, "echo second > /www/system")
     update(second, "update", "live update")
     assert page() == "second"
@@ -52,17 +54,6 @@ with subtest("a VM whose guest has another system runs on"):
     assert web()["restarts"] == 0, "earlier ends don't count against the new system"
     roots = alpha.succeed("cd /nix/var/nix/gcroots/blixard && readlink booted_web-0 web-0").split()
     assert roots == first["vms"]["web"]["runners"] + second["vms"]["web"]["runners"], "its kernel's modules are in the first"
-
-with subtest("a failed switch fails the update, also across a restart of the agent, and is rolled back"):
-    noise = 'echo "warning: the following units failed: app.service" >&2; seq 20 >&2'
-    apply(alpha, change_system(first, f"echo broken > /www/system; {noise}; exit 4"))
-    reason = "the live switch failed: exit status 4: the following units failed: app.service"
-    assert wait_for_state(alpha, "web-0", "unready")["reason"] == reason, web()
-    alpha.succeed("systemctl restart blixard.service")
-    wait_for("the rollback", lambda: status(alpha).get("updates"), lambda seen: seen and seen[0]["state"] == "returned")
-    assert any(reason in problem for problem in status(alpha)["problems"]), status(alpha)
-    assert reason in alpha.succeed("blixard events --vm web")
-    assert (page(), process(alpha, "web-0")) == ("second", before)
 
 with subtest("it restarts if its kernel has other parameters, too"):
     third = change_system(first, "echo third > /www/system", also="sed -i 's/panic=-1/panic=-1 debug/' bin/microvm-run")
@@ -80,6 +71,19 @@ with subtest("it restarts for another DNS server, which a switch would not apply
 with subtest("it restarts if its host cannot log in: that says nothing about the new system"):
     before = process(alpha, "web-0")
     alpha.succeed("blixard ssh web rm /root/.ssh/authorized_keys", timeout=MAX_WAIT)
-    update(change_system(fourth, "echo fifth > /www/system", dns="10.0.0.53"), "update", "live update")
+    fifth = change_system(fourth, "echo fifth > /www/system", dns="10.0.0.53")
+    update(fifth, "update", "live update")
     assert process(alpha, "web-0") != before
     alpha.succeed("journalctl --unit blixard | grep 'the live switch did not complete: SSH login failed'")
+
+with subtest("a failed switch fails the update, also across a restart of the agent, and is rolled back"):
+    before = process(alpha, "web-0")
+    noise = 'echo "warning: the following units failed: app.service" >&2; seq 20 >&2'
+    apply(alpha, change_system(fifth, f"echo broken > /www/system; {noise}; exit 4", dns="10.0.0.53"))
+    reason = "the live switch failed: exit status 4: the following units failed: app.service"
+    assert wait_for_state(alpha, "web-0", "unready")["reason"] == reason, web()
+    alpha.succeed("systemctl restart blixard.service")
+    wait_for("the rollback", lambda: status(alpha).get("updates"), lambda seen: seen and seen[0]["state"] == "returned")
+    assert any(reason in problem for problem in status(alpha)["problems"]), status(alpha)
+    assert reason in alpha.succeed("blixard events --vm web")
+    assert (page(), process(alpha, "web-0")) == ("fifth", before)

@@ -37,7 +37,7 @@ def assert_broken(fault):
 with subtest("a guest is ready once default.target is reached"):
     start_all()
     wait_for_cluster([alpha])
-    alpha.wait_for_unit("default.target")
+    alpha.succeed("systemctl start default.target")
     for script in ["modules/ready.sh", "modules/saved-files.sh", "agent/src/units/switch.sh"]:
         alpha.copy_from_host(str(ROOT / script), f"/root/{pathlib.Path(script).name}")
     alpha.succeed("ln -s / /run/current-system")
@@ -75,14 +75,14 @@ with subtest("a live switch fails for the same units"):
     code, output = run(switch)
     assert (code, output.splitlines()[-1]) == (4, "the following units failed: database.service"), output
     assert run(f"IGNORED=database.service {switch}")[0] == 0
-    alpha.succeed("systemctl reset-failed database.service")
+    alpha.succeed("systemctl reset-failed database.service", "rm -r /run/systemd/system/app.service.wants")
 
 with subtest("a service that waits for its restart is in a crash loop"):
     install("app", "ExecStart=false\nRestart=always\nRestartSec=1d", wanted_by=None)
-    alpha.succeed("systemctl start --job-mode ignore-dependencies app.service")
+    alpha.succeed("systemctl start app.service")
     wait_for("the crash", check, lambda result: result != READY)
     assert_broken("app.service is in a crash loop")
-    alpha.succeed("systemctl stop app.service", "rm -r /run/systemd/system/app.service.wants")
+    alpha.succeed("systemctl stop app.service")
 
 with subtest("so is one that has just restarted, while the system is new"):
     install("app", "ExecStart=sleep infinity\nRestart=always\nRestartSec=0", wanted_by=None)

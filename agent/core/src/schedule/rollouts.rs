@@ -17,7 +17,7 @@ const PATIENCE_MS: u64 = 30 * 60 * 1000;
 /// The longest time until an updated instance has a host.
 const MAX_SEARCH_MS: u64 = 5 * 60 * 1000;
 
-/// An updated instance that is unready for this long fails the update.
+/// An instance that is unready for this long during its turn fails the update.
 const MAX_UNREADY_MS: u64 = 30 * 1000;
 
 const NO_HOST: &str = "finds no host with room for it";
@@ -88,10 +88,10 @@ impl<'a> Rollouts<'a> {
         self.now.0.saturating_sub(take.at.0) >= after_ms
     }
 
-    /// The time before an instance's turn does not count.
+    /// Only the time during an instance's turn counts.
     fn is_unready_for_long(&self, placement: &Placement, take: Option<Take>) -> bool {
         self.now.0.saturating_sub(placement.phase_since.0) >= MAX_UNREADY_MS
-            && take.is_none_or(|take| self.is_late(take, MAX_UNREADY_MS))
+            && take.is_some_and(|take| self.is_late(take, MAX_UNREADY_MS))
     }
 
     /// Takes one of the turns that a node has at a time.

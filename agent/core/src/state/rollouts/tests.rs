@@ -112,6 +112,7 @@ fn an_updated_replica_that_stays_unready_fails_the_update() {
     assert_eq!(phase_and_reason(&fixture), (RolloutPhase::Going, ""), "it may still recover");
     fixture.run_after(30);
     assert_eq!(phase_and_reason(&fixture), (RolloutPhase::Returning, "web-0 is unready: caddy.service failed"));
+    fixture.settle();
     assert_eq!(versions(&fixture), ["a", "a", "a"]);
 }
 
