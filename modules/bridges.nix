@@ -19,8 +19,6 @@ let
       "vlan${toString vlan}";
 in
 {
-  imports = [ ./firewall.nix ];
-
   options.services.blixard.bridges = mkOption {
     type = types.attrsOf (
       types.submodule {

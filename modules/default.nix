@@ -6,6 +6,7 @@
     ./backups.nix
     ./bridges.nix
     ./disabled.nix
+    ./firewall.nix
     ./interface-names.nix
     ./macvtap.nix
     ./manifest.nix

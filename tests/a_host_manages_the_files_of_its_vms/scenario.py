@@ -18,7 +18,8 @@ trap save USR1
 case $PWD in */db-0) echo started >> data.img ;; esac
 rm -rf .scratch && mkdir .scratch && echo cached > .scratch/cache.img && echo $$ > vm.pid
 echo the guest is up
-while :; do sleep 0.1 || :; done
+tail -f /dev/null &
+while :; do wait || :; done
 """
 
 
@@ -62,12 +63,12 @@ with subtest("a secret counts only if the VM user can read it from the VM's unit
     entries = [(1, 6, -1), (2, 4, uid), (4, 0, -1), (16, 4, -1), (32, 0, -1)]
     acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
     alpha.succeed(
-        "install -d -m 700 /srv/closed && install -d -m 700 -o blixard-vm /srv/own && install -d -m 755 /home/open",
-        "for dir in /srv/closed /srv/own /home/open /tmp; do install -m 400 -o blixard-vm /etc/hostname $dir/secret; done",
+        "install -d -m 700 /srv/closed && install -d -m 700 -o blixard-vm /srv/own && mkdir -p /run/user/open",
+        "for d in /srv/closed /srv/own /run/user/open /tmp; do install -m 400 -o blixard-vm /etc/hostname $d/secret; done",
         "ln -s closed/secret /srv/link && install -m 600 /etc/hostname /srv/acl",
     )
     os.setxattr(alpha.root / "srv/acl", "system.posix_acl_access", acl)
-    for path in ["/srv/closed/secret", "/srv/link", "/home/open/secret", "/tmp/secret"]:
+    for path in ["/srv/closed/secret", "/srv/link", "/run/user/open/secret", "/tmp/secret"]:
         # The host reports the first need that it lacks, in alphabetical order: /etc/hostname shows that the check has run.
         declare(web={"needs": ["file:/etc/hostname", f"file:{path}"]})
         wait_for(path, lambda: alpha.succeed("blixard explain web"), lambda said: "hostname" not in said and path in said)
@@ -116,8 +117,9 @@ with subtest("the volume survives a new uid and gid, and links beside it are not
         "systemctl stop blixard && install -m 600 -o blixard-task /etc/hostname /var/lib/foreign",
         f"ln -s /var/lib/foreign {VMS}/db-0/symlink && ln /var/lib/foreign {VMS}/db-0/hardlink.img",
         f"chown 4242:4242 {VMS}/db-0 {VMS}/db-0/data.img && systemctl start blixard",
-        "until journalctl --unit blixard-purge@db-0 | grep -c Finished | grep -qvx '[01]'; do sleep 0.1; done",
     )
+    # The restarted agent cannot read the directory, so it runs a second cleanup.
+    alpha.wait_until_succeeds("test $(journalctl --unit blixard-purge@db-0 | grep -c Finished) -ge 2")
     assert "db-0" in alpha.succeed("blixard vm volumes")
     declare(db={"diskMiB": 1})
     assert running("db-0") is alpha

@@ -84,14 +84,14 @@ with subtest("a routed tap is up and on no bridge"):
 
 with subtest("doctor finds a firewall that drops bridged traffic, and a macvtap with IPv6"):
     alpha.succeed("nft 'add table ip filter; add chain ip filter FORWARD { type filter hook forward priority 0; policy drop; }'")
-    # The sysctl exists only where the kernel has br_netfilter loaded.
-    if alpha.execute("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables")[0] == 0:
-        assert "table ip filter drops forwarded packets" in findings("firewall")
+    alpha.succeed("ip link set br0 type bridge nf_call_iptables 1")
+    has_br_netfilter = alpha.execute("test -e /proc/sys/net/bridge")[0] == 0
+    assert ("table ip filter drops forwarded packets" in findings("firewall")) is has_br_netfilter
     alpha.succeed("nft add rule ip filter FORWARD iifname br0 oifname br0 accept")
     assert findings("firewall") == ""
     alpha.succeed("ip link add lower type veth peer name peer", "ip link add link lower name vm-direct type macvtap")
     assert "vm-direct" in findings("macvtap")
-    alpha.succeed("echo 1 > /proc/sys/net/ipv6/conf/vm-direct/disable_ipv6")
+    alpha.succeed("ip link del vm-direct")
     assert findings("macvtap") == ""
 
 with subtest("a host that takes a VM's address is reported, and a restart gives the VM another"):

@@ -63,7 +63,6 @@ def find_blocks():
 def record(block, result):
     code, output = result
     if code != 0:
-        print("FAIL", block, code, output[-700:], flush=True)  #TMP
         failures.append(f"{block.place}: exit status {code}\n{textwrap.indent(block.text.strip(), '  $ ')}\n{output}")
 
 
@@ -310,8 +309,7 @@ try:
             reset()
     for block, function in prepared:
         with subtest(block.place):
-            try: function(block)  #TMP
-            except Exception as e: print("PREP", block, str(e)[:600], flush=True)  #TMP
+            function(block)
 finally:
     # An example that fails may be the reason why a later preparation does.
     assert not failures, "\n".join([f"{len(failures)} examples fail:\n", *failures, HINT])

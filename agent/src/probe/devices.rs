@@ -109,6 +109,29 @@ mod tests {
     }
 
     #[test]
+    fn netfilter_calls_and_macvtaps_with_ipv6_are_found() {
+        let root = tempfile::tempdir().unwrap();
+        let (classes, sysctls) = (root.path().join("class"), root.path().join("sys"));
+        let write = |file: &str, text: &str| {
+            let path = root.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        };
+        let calls = || ["br0", "br1"].map(|bridge| calls_netfilter(&classes, &sysctls, bridge, "iptables"));
+        write("class/net/br0/bridge/nf_call_iptables", "1\n");
+        assert_eq!(calls(), [false, false], "the module is not loaded");
+        for (sysctl, expected) in [("0\n", [true, false]), ("1\n", [true, true])] {
+            write("sys/bridge/bridge-nf-call-iptables", sysctl);
+            assert_eq!(calls(), expected);
+        }
+        for (link, kind, disabled) in [("on", "macvtap", "0\n"), ("off", "macvtap", "1\n"), ("eth0", "device", "0\n")] {
+            write(&format!("class/net/{link}/{kind}"), "");
+            write(&format!("sys/ipv6/conf/{link}/disable_ipv6"), disabled);
+        }
+        assert_eq!(ipv6_macvtaps(&classes, &sysctls), ["on"]);
+    }
+
+    #[test]
     fn timed_writes_leave_nothing_behind() {
         let dir = tempfile::tempdir().unwrap();
         assert!(!time_writes(dir.path()).unwrap().is_empty());

@@ -178,7 +178,7 @@ async fn servers_and_workers_overcommit_once_the_level_rises_without_a_restart()
             workers.map(|worker| (worker.cpus.map(|cpus| cpus.total), worker.max_vcpus)).eq([(Some(vcpus), 4); 3])
         }
     };
-    let [alpha, beta, _gamma] = start(&hosts).await;
+    let [alpha, beta, _gamma] = hosts.each_ref().map(Host::start);
     beta.sees("the capacity of level 6", all_offer(4)).await;
     sees_level(&beta, 6).await;
     alpha.stop().await;

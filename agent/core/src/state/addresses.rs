@@ -215,7 +215,9 @@ mod tests {
         let mut fixture = Fixture::of_nodes(2);
         let of_host = ["10.0.0.4", "fd00::1"].map(|ip| ip.parse().unwrap()).into();
         fixture.say(register(2, Worker { addresses: of_host, ..worker() }));
-        declare(&mut fixture, "10.0.0.0-10.0.0.7/29", &[("web", 4)]);
+        for replicas in [3, 4] {
+            declare(&mut fixture, "10.0.0.0-10.0.0.7/29", &[("web", replicas)]);
+        }
         let given = ["web-0", "web-1", "web-2", "web-3"].map(|id| addresses(&fixture, id));
         assert_eq!(given, ["10.0.0.3 fd00::2", "10.0.0.5 fd00::3", "10.0.0.6 fd00::4", ""]);
     }

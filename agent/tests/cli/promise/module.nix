@@ -67,6 +67,7 @@ let
     listOf = within "listOf" ".*";
     nonEmptyListOf = within "nonEmptyListOf" ".*";
     nullOr = either (type [ "null" ]);
+    numbers.between = least: most: type [ "number from ${toJSON least} to ${toJSON most}" ];
     strMatching = pattern: type [ "str like ${pattern}" ];
     submodule =
       module:
