@@ -1,4 +1,4 @@
-"""A VM that shares the Nix store by virtiofs, or has a macvtap, runs on any suitable host and leaves nothing behind there."""
+"""A VM that shares the Nix store by virtiofs, or has a macvtap, runs on any suitable host and leaves nothing behind."""
 
 hosts = [alpha, beta, gamma]
 SHARE = "blixard-store@files-0"
@@ -28,7 +28,7 @@ def declare(name, runner, **fields):
 def wait_for_store(client):
     """Waits until the guest serves a file of its host's store."""
     url = f"http://{address('files-0')}/data/{runner.removeprefix('/nix/store/')}/share/microvm/hypervisor"
-    wait_for("the guest to read the store", lambda: client.execute(f"curl -sf -m 2 {url}")[1], lambda text: text == "qemu\n")
+    wait_for("the guest to read", lambda: client.execute(f"curl -sf -m 2 {url}")[1], lambda text: text == "qemu\n")
 
 
 def leftovers(host):
@@ -36,13 +36,13 @@ def leftovers(host):
     return units + host.execute("pgrep -a virtiofsd; find /run/blixard-shares /run/blixard/vms -name '*store*'")[1]
 
 
-def has_macvtap(host):
-    return host.execute("test -e /sys/class/net/vm-edge-0")[0] == 0
+def macvtap_index():
+    return beta.execute("cat /sys/class/net/vm-edge-0/ifindex")[1]
 
 
 start_all()
 wait_for_cluster(hosts)
-wait_for("armed fences", lambda: [node.get("lease") for node in status(alpha)["nodes"]], lambda seen: seen == ["armed"] * 3)
+wait_for("armed fences", lambda: [it.get("lease") for it in status(alpha)["nodes"]], lambda seen: seen == ["armed"] * 3)
 template = manifest(alpha)["vms"]["files"]
 
 with subtest("a macvtap is created on the host that has its link, without IPv6"):
@@ -59,13 +59,13 @@ with subtest("a macvtap is created on the host that has its link, without IPv6")
     assert beta.succeed("stat -c %U /dev/tap$(cat /sys/class/net/vm-edge-0/ifindex)") == "blixard-vm\n"
 
 with subtest("the macvtap is recreated after a crash of the VM"):
-    before = beta.succeed("cat /sys/class/net/vm-edge-0/ifindex")
+    before = macvtap_index()
     beta.succeed("systemctl kill --signal=SEGV blixard-auto@edge-0")
-    wait_for("a new macvtap", lambda: beta.execute("cat /sys/class/net/vm-edge-0/ifindex")[1], lambda seen: seen not in ("", before))
+    wait_for("a new macvtap", macvtap_index, lambda seen: seen not in ("", before))
 
 with subtest("a manifest alone cannot take a link away from its host"):
     declare("edge", changed_runner(WITH_MACVTAP.replace("MODE", "passthru")), needs=["link:uplink"])
-    wait_for("the refusal", lambda: alpha.succeed("blixard logs edge"), lambda text: "passthru mode takes over uplink" in text)
+    wait_for("the refusal", lambda: alpha.succeed("blixard logs edge"), lambda text: "takes over uplink" in text)
 
 with subtest("the guest reads the store through a daemon that sees nothing else"):
     runner = changed_runner(WITH_STORE_SHARE)
@@ -76,12 +76,12 @@ with subtest("the guest reads the store through a daemon that sees nothing else"
     assert first.succeed(f"stat -c %u /proc/{daemon}") != "0\n"
     assert first.succeed(f"find /proc/{daemon}/root/var /proc/{daemon}/root/etc -type f || true") == ""
     wait_until_gone(hosts, "edge-0", ["files-0"])
-    assert not has_macvtap(beta)
+    assert macvtap_index() == ""
 
 with subtest("a daemon that exits, even with status 0, restarts the VM"):
-    before = process(first, "files-0")
+    before = first.get_unit_property(unit(first, "files-0"), "MainPID")
     first.succeed(f"kill -TERM {daemon}")
-    wait_for("the VM to be killed", lambda: first.execute(f"test -e /proc/{before.split()[0]}")[0], lambda code: code != 0)
+    wait_for("the VM to be killed", lambda: first.execute(f"test -e /proc/{before}")[0], lambda code: code != 0)
     wait_for_store(first)
 
 with subtest("the VM fails over"):

@@ -1,4 +1,4 @@
-"""Taps follow their bridge's MTU, anti-spoofing rules return, hosts' addresses are reserved, and `doctor` checks the host."""
+"""Taps follow the MTU, anti-spoofing rules return, host addresses are reserved, and `doctor` checks the network."""
 
 
 def vm(name, bridge=None, **fields):
@@ -83,7 +83,8 @@ with subtest("a routed tap is up and on no bridge"):
     wait_for_health(alpha)
 
 with subtest("doctor finds a firewall that drops bridged traffic, and a macvtap with IPv6"):
-    alpha.succeed("nft 'add table ip filter; add chain ip filter FORWARD { type filter hook forward priority 0; policy drop; }'")
+    alpha.succeed("nft add table ip filter")
+    alpha.succeed("nft 'add chain ip filter FORWARD { type filter hook forward priority 0; policy drop; }'")
     alpha.succeed("ip link set br0 type bridge nf_call_iptables 1")
     has_br_netfilter = alpha.execute("test -e /proc/sys/net/bridge")[0] == 0
     assert ("table ip filter drops forwarded packets" in findings("firewall")) is has_br_netfilter
