@@ -92,13 +92,9 @@ pub async fn observe(bus: &Bus, run_dir: &RunDir, nix: &impl NixStore) -> Result
 fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
     for (instance, vm) in &mut observed.vms {
         vm.installed = read::<Installed>(&run_dir.vm(instance)).map(|installed| installed.unit);
-        // Without this file the gate of an older release has started the VM, or none has.
-        if let Some(run) = read::<Run>(&run_dir.vm_run(instance).run()) {
-            let is_current = vm.installed.as_ref().is_some_and(|unit| run.runner == Path::new(unit.runner.as_str()));
-            vm.restarts = if is_current { run.restarts } else { 0 };
-        }
         let exit = run_dir.vm_exit(instance);
         vm.last_exit = read::<ExitRecord>(&exit);
+        vm.restarts = real_restarts(vm, read::<Run>(&run_dir.vm_run(instance).run()));
         let is_own = |last: ExitRecord| vm.installed.as_ref().is_some_and(|unit| unit.generation == last.generation);
         if vm.phase == UnitPhase::Running && vm.last_exit.is_some_and(is_own) && is_fresh(&exit) {
             vm.phase = UnitPhase::Starting;
@@ -114,6 +110,18 @@ fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
             let waits_seconds = if vm.phase == UnitPhase::Inactive { ends.left(now).as_secs() } else { 0 };
             observed.failing.insert(instance.clone(), Failing { ends: ends.in_a_row, waits_seconds });
         }
+    }
+}
+
+/// Returns the restarts that the gate has counted. There is no `run` if the gate of an older release started the VM, or
+/// if the gate was killed at once. systemd's count is used then, unless it may include a refused start.
+fn real_restarts(vm: &ObservedVm, run: Option<Run>) -> u32 {
+    let Some(unit) = &vm.installed else { return vm.restarts };
+    let is_final = |last: ExitRecord| last.generation == unit.generation && !unit.restart.restarts_after(&last.exit);
+    match run {
+        Some(run) if run.runner == Path::new(unit.runner.as_str()) => run.restarts,
+        None if !vm.last_exit.is_some_and(is_final) => vm.restarts,
+        _ => 0,
     }
 }
 
@@ -264,6 +272,21 @@ mod tests {
         file.as_file().set_modified(std::time::SystemTime::now() - SETTLES_AFTER).unwrap();
         assert!(!is_fresh(file.path()));
         assert!(!is_fresh(Path::new("/nowhere")), "it never ended");
+    }
+
+    #[test]
+    fn a_start_that_the_restart_policy_refuses_is_not_a_restart() {
+        use blixard_core::types::{Exit, RestartPolicy};
+        let mut unit = crate::gate::tests::unit("web-0");
+        unit.restart = RestartPolicy::OnFailure;
+        let (generation, runner) = (unit.generation, unit.runner.as_str().into());
+        let vm = |exit| {
+            let last_exit = Some(ExitRecord { generation, exit });
+            ObservedVm { installed: Some(unit.clone()), restarts: 3, last_exit, ..unloaded_vm() }
+        };
+        assert_eq!(real_restarts(&vm(Exit::Exited(0)), Some(Run { generation, runner, pid: 1, restarts: 2 })), 2);
+        assert_eq!(real_restarts(&vm(Exit::Exited(0)), None), 0);
+        assert_eq!(real_restarts(&vm(Exit::Exited(1)), None), 3);
     }
 
     #[test]

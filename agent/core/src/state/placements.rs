@@ -24,9 +24,7 @@ impl State {
         if generation.0 != instance.generation.0 + 1 {
             return refuse(format!("{id} is at generation {}, so {generation} is stale", instance.generation));
         }
-        let (turn, failed) = (instance.turn(), instance.failed().cloned());
-        // A changed declaration clears the last exit, so that a forced stop for this change is a new event.
-        let last_exit = instance.last_exit().filter(|_| instance.placement.is_none());
+        let (turn, failed, last_exit) = (instance.turn(), instance.failed().cloned(), kept_exit(&instance));
         let before = instance.placement;
         if let Some(before) = before.as_ref().filter(|before| before.stopping || before.node != node) {
             return refuse(format!("{id} may still run on node {}: it has to stop there first", before.node));
@@ -71,8 +69,7 @@ impl State {
         let home = self.settle_volumes(id, &placement, before.as_deref());
         let mut instance = Instance::new(generation, Some(placement));
         instance.change(|rest| {
-            (rest.turn, rest.failed, rest.addresses) = (turn, failed, given);
-            rest.last_exit = last_exit;
+            (rest.turn, rest.failed, rest.addresses, rest.last_exit) = (turn, failed, given, last_exit);
             rest.volumes_on = home.map(|home| home.node);
             rest.past.volumes = home.map(|home| home.volumes).unwrap_or_default();
         });
@@ -259,6 +256,12 @@ impl State {
             None => Ok(()),
         }
     }
+}
+
+/// Returns the last exit that the next placement keeps. A changed declaration clears it, so that a forced stop for that
+/// change is a new event.
+fn kept_exit(instance: &Instance) -> Option<Exit> {
+    instance.last_exit().filter(|_| instance.placement.is_none())
 }
 
 /// The events in a report. Restarts are noted each time that their number has doubled, so an instance that ends again

@@ -100,14 +100,9 @@ pub fn samples() -> Vec<Entry> {
     let (kvm, no_fence) = (true, Some("it has none".to_owned()));
     let worker =
         Worker { kvm, no_fence, hypervisors: Hypervisor::ALL.to_vec(), ..Worker::new(resources, "x86_64-linux") };
-    let report = |phase| VmReport {
-        instance: instance(),
-        generation,
-        phase,
-        restarts: 1,
-        message: "so".to_owned(),
-        ends: 0,
-        last_exit: None,
+    let report = |phase| {
+        let (instance, message) = (instance(), "so".to_owned());
+        VmReport { instance, generation, phase, restarts: 1, message, ends: 0, last_exit: None }
     };
     let task = TaskId(1);
     let commands = [
