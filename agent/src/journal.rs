@@ -85,11 +85,12 @@ pub struct Line {
 #[derive(Clone, Debug)]
 pub struct Journal {
     program: PathBuf,
+    machine_id_file: PathBuf,
 }
 
 impl Default for Journal {
     fn default() -> Self {
-        Self { program: PathBuf::from("journalctl") }
+        Self { program: PathBuf::from("journalctl"), machine_id_file: PathBuf::from(MACHINE_ID) }
     }
 }
 
@@ -100,7 +101,7 @@ impl Journal {
     /// `Machine` and `Start`; the others come behind the lines that were read.
     pub fn read(&self, wanted: Wanted) -> Result<mpsc::Receiver<Result<Line, JournalError>>, JournalError> {
         let mut command = Command::new(&self.program);
-        let machine = fs::read_to_string(MACHINE_ID).map_err(JournalError::Machine)?;
+        let machine = fs::read_to_string(&self.machine_id_file).map_err(JournalError::Machine)?;
         command
             .args(wanted.arguments(machine.trim()))
             .stdin(Stdio::null())
@@ -236,10 +237,12 @@ mod tests {
         // A shell writes it: a file that this process has open for writing can't be started by another thread.
         let written = std::process::Command::new("sh").args(["-c", write]).arg(&program).arg(script).status();
         assert!(written.unwrap().success());
-        let mut lines = Journal { program }.read(wanted()).unwrap();
+        let machine_id_file = dir.path().join("machine-id");
+        fs::write(&machine_id_file, "0123abcd\n").unwrap();
+        let mut lines = Journal { program, machine_id_file }.read(wanted()).unwrap();
         assert_eq!(lines.recv().await.unwrap().unwrap().text, "one");
         let failed = lines.recv().await.unwrap().unwrap_err().to_string();
-        for word in ["--since=@1700000000", "--unit=blixard-auto@web-1.service"] {
+        for word in ["_MACHINE_ID=0123abcd ", "--since=@1700000000", "--unit=blixard-auto@web-1.service"] {
             assert!(failed.contains(word), "{failed}");
         }
         assert!(lines.recv().await.is_none());

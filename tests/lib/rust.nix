@@ -5,6 +5,7 @@
   clippy,
   nix,
   openssh,
+  systemd,
   # The package, for its toolchain and its vendored dependencies.
   blixard,
 }:
@@ -34,6 +35,7 @@ in
     nativeBuildInputs = [
       nix # evaluates the module's options
       openssh # ssh-keygen reads the keys that the agent writes
+      systemd # systemd-analyze parses the schedules of tasks
     ];
     # Not cargoCheckHook: it uses the release profile, whose link-time optimisation takes minutes for each test program.
     buildPhase = ''

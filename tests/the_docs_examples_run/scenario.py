@@ -214,6 +214,7 @@ def _(block):
     if not row(status(alpha)["vms"], "instance", "db-0"):
         create_vm("db")
     alpha.succeed("mkdir -p /mnt/backup", "blixard vm stop db")
+    wait_for_state(alpha, "db-0", "stopped")
     run(block)
 
 

@@ -183,7 +183,7 @@ async fn fifty_megabytes_are_refused_everywhere_with_a_clear_error() {
     sender.send(vec![largest.clone(); 5]);
     for _ in 0..5 {
         let got = next("append", &mut cluster.nodes[1].steps, |m| !m.entries.is_empty()).await;
-        assert!(got == largest);
+        assert_eq!(got, largest);
     }
 }
 

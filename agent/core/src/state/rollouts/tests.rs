@@ -244,7 +244,7 @@ fn of_many_vms_on_a_node_only_a_few_are_restarted_at_a_time() {
             |name: &&&str| fixture.placement(&format!("{name}-0")).unwrap().unit.runner.to_string().contains("old");
         assert_eq!(names.iter().filter(is_old).count(), left);
         fixture.run();
-        fixture.state.nodes().keys().for_each(|node| assert!(fixture.state.held_by(NodeId(node.0)) == 3));
+        fixture.state.nodes().keys().for_each(|node| assert_eq!(fixture.state.held_by(NodeId(node.0)), 3));
     }
 }
 
