@@ -14,15 +14,28 @@ let
   cfg = config.services.blixard;
   inherit (import ./ranges.nix { inherit lib; }) split;
 
-  # The manifest has one range for each IP version and knows no servers, so a range is narrowed to leave them out. The lowest part
+  # The manifest has one range for each IP version and knows no gateways, so a range is narrowed to leave them out. The lowest part
   # is kept, because the cluster assigns the lowest addresses first.
-  allServers = lib.unique (
-    lib.concatMap (network: network.gateway ++ network.dns) (lib.attrValues cfg.networks)
+  gateways = lib.unique (lib.concatMap (network: network.gateway) (lib.attrValues cfg.networks));
+  # A DNS server may be one of the VMs, which must keep its address. So it is only warned about.
+  dnsServers = lib.unique (lib.concatMap (network: network.dns) (lib.attrValues cfg.networks));
+  dnsWarnings = lib.concatLists (
+    lib.mapAttrsToList (
+      name:
+      lib.concatMap (
+        range:
+        let
+          result = split dnsServers range;
+        in
+        lib.optional (result != null)
+          "services.blixard.networks.${name}.addresses: the range ${range} contains a DNS server (${toString result.servers}), whose address a VM may get. Unless that server is one of the VMs, declare a range without it."
+      )
+    ) cfg.rendered.networks
   );
   assignable =
     range:
     let
-      parts = (split allServers range).parts or [ ];
+      parts = (split gateways range).parts or [ ];
     in
     if parts == [ ] then range else (lib.head parts).text;
 
@@ -38,12 +51,12 @@ let
       lib.concatMap (
         range:
         let
-          result = split allServers range;
+          result = split gateways range;
         in
         lib.optional (result != null) {
           inherit name;
           inherit (result) parts;
-          problem = "services.blixard.networks.${name}.addresses: the range ${range} contains a gateway or DNS server (${toString result.servers})";
+          problem = "services.blixard.networks.${name}.addresses: the range ${range} contains a gateway (${toString result.servers})";
         }
       ) network.addresses
     ) cfg.networks
@@ -73,7 +86,7 @@ in
             description = ''
               Range of IPv4 addresses, of IPv6 addresses, or one of each, with the length of the network's prefix. No other
               machine may have one of them, so take them out of your DHCP server's range. VMs never get the network's own
-              address, its broadcast address, or the address of a host, a gateway or a DNS server.
+              address, its broadcast address, or the address of a host or a gateway.
             '';
           };
           gateway = servers "Gateways" [ "10.0.0.254" ];
@@ -101,7 +114,7 @@ in
     internal = true;
     readOnly = true;
     default = lib.mapAttrs (_: network: map assignable network.addresses) cfg.networks;
-    description = "The ranges of each network as the manifest has them, without gateways and DNS servers.";
+    description = "The ranges of each network as the manifest has them, without gateways.";
   };
 
   config.assertions = map (
@@ -118,8 +131,10 @@ in
       '';
     }
   ) narrowed;
-  config.warnings = map (
-    { parts, problem, ... }:
-    "${problem}, so VMs get addresses only from ${(lib.head parts).text}. Declare ${choices parts} instead."
-  ) (lib.filter ({ parts, ... }: lib.length parts > 1) narrowed);
+  config.warnings =
+    dnsWarnings
+    ++ map (
+      { parts, problem, ... }:
+      "${problem}, so VMs get addresses only from ${(lib.head parts).text}. Declare ${choices parts} instead."
+    ) (lib.filter ({ parts, ... }: lib.length parts > 1) narrowed);
 }

@@ -13,8 +13,8 @@
 //!
 //! `gate taps` and `gate consoles` run all the time, for all VMs: see [`ports`] and [`consoles`].
 //!
-//! It runs as root and without the agent, so it uses only files, system calls and standard programs: no threads, no bus,
-//! no async.
+//! It runs as root and without the agent, so it uses only files, system calls and standard programs: no bus and no async.
+//! The start of a VM has no threads either, because it changes its user.
 
 pub mod account;
 mod announce;

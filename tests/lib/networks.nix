@@ -80,18 +80,21 @@ let
     testRangeWithoutServersIsUnchanged = case "10.0.0.0-10.0.0.255/24" (
       assigned 2 "10.0.0.0-10.0.0.255/24" [ "10.0.1.1" "_dhcp4" ] [ "fd00::1" ]
     );
-    testServersAtTheEdgesAreLeftOut = case "10.0.0.2-10.0.0.253/24" (
-      assigned 2 "10.0.0.0-10.0.0.255/24" [ "10.0.0.1" ] [ "10.0.0.254:5353#dns" ]
+    testGatewaysAtTheEdgesAreLeftOut = case "10.0.0.2-10.0.0.253/24" (
+      assigned 2 "10.0.0.0-10.0.0.255/24" [ "10.0.0.1" "10.0.0.254" ] [ "10.0.0.1" ]
     );
-    testServerInTheMiddleEndsTheRange = case "10.0.0.250-10.0.0.255/23 warned" (
-      assigned 6 "10.0.0.250-10.0.1.99/23" [ ] [ "10.0.1.0" ]
+    testDnsServerMayBeAVm = case "10.0.0.100-10.0.0.199/24 warned" (
+      assigned 2 "10.0.0.100-10.0.0.199/24" [ ] [ "10.0.0.100:5353#dns" ]
     );
-    testTooFewAddressesBelowTheServer = case "refused" (
-      assigned 7 "10.0.0.250-10.0.1.99/23" [ ] [ "10.0.1.0" ]
+    testGatewayInTheMiddleEndsTheRange = case "10.0.0.250-10.0.0.255/23 warned" (
+      assigned 6 "10.0.0.250-10.0.1.99/23" [ "10.0.1.0" ] [ ]
+    );
+    testTooFewAddressesBelowTheGateway = case "refused" (
+      assigned 7 "10.0.0.250-10.0.1.99/23" [ "10.0.1.0" ] [ ]
     );
     testOnlyTheGateway = case "refused" (assigned 1 "10.0.0.1-10.0.0.1/24" [ "10.0.0.1" ] [ ]);
-    testIpv6 = case "fd00:0:0:0:0:0:0:2-fd00:0:0:0:0:0:0:ffff/64" (
-      assigned 2 "fd00::-fd00::1:0/64" [ "FD00:0::01" ] [ "[fd00::1:0]:53%eth0" ]
+    testIpv6 = case "fd00:0:0:0:0:0:0:2-fd00:0:0:0:0:0:0:ffff/64 warned" (
+      assigned 2 "fd00::-fd00::1:0/64" [ "FD00:0::01" "fd00::1:0" ] [ "[fd00::53]:53%eth0" ]
     );
     testFirewallIsUntouchedWithoutBrNetfilter = case { } (exempt { });
     testIptablesWithDocker = case {
