@@ -66,13 +66,16 @@ let
       uses = if vm.uses.words or [ ] == [ ] then null else vm.uses.words;
       needs = if vm.needs == [ ] then null else vm.needs;
       addresses = if vm.addresses == [ ] then null else vm.addresses;
+      # The default check passes before a service that crashes soon after its start has done so.
+      minHealthySeconds = lib.defaultTo (
+        if vm.ready == "exec:blixard-ready" then 30 else null
+      ) vm.minHealthySeconds;
       sharesStore = if vm.storeShare == null then null else true;
       inherit (vm)
         memoryOverheadMiB
         minAvailable
         hotplugMiB
         updatePolicy
-        minHealthySeconds
         startTimeoutSeconds
         stopTimeoutSeconds
         ready

@@ -49,7 +49,7 @@ let
       imports = [
         ./vm-devices.nix
         {
-          # assertions.nix refuses them, and names what to use instead.
+          # These exist only so that the build can name what to use instead.
           options = lib.mapAttrs (
             _: _:
             mkOption {
@@ -348,13 +348,11 @@ let
         };
         minHealthySeconds = mkOption {
           type = types.nullOr (types.ints.between 0 65535);
-          # The default check passes before a service that crashes soon after its start has done so.
-          default = if config.ready == "exec:blixard-ready" then 30 else null;
-          defaultText = literalMD "30 with the guest module's default check, otherwise null";
+          default = null;
           example = 120;
           description = ''
-            Time in seconds for which an updated replica has to run until the next one is replaced. With null it is 30, and 0
-            if {option}`ready` or {option}`notifies` is set. With less than the guest takes to boot, an update can interrupt the service.
+            Time in seconds for which an updated replica has to run until the next one is replaced. With null it is 30, or 0
+            if the VM {option}`notifies` or has a {option}`ready` check other than the guest module's default. With less than the guest takes to boot, an update can interrupt the service.
           '';
         };
         startTimeoutSeconds = mkOption {

@@ -419,8 +419,8 @@ impl Transport {
         let others = members.chain(listed).filter(|(name, _)| **name != self.shared.own.name);
         let mut failures = Vec::new();
         for address in others.map(|(_, address)| address.clone()).collect::<BTreeSet<_>>() {
-            let issued = renew::renew(&address, identity, request, issuer, self.shared.clock).await;
-            let renewed = issued.and_then(|certificate| {
+            let response = renew::renew(&address, identity, request, issuer, self.shared.clock).await;
+            let renewed = response.and_then(|certificate| {
                 accept(certificate).map_err(|source| RenewError::Issued { address: address.clone(), source })
             });
             match renewed {

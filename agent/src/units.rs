@@ -56,6 +56,7 @@ const STOP_PREFIX: &str = "blixard-stop@";
 const TASK_PREFIX: &str = "blixard-task@";
 /// Its number on x86-64 and arm64.
 const SIGKILL: i32 = 9;
+const SIGSTOP: i32 = 19;
 /// How long a start waits for a guest's boot notification. After that the unit is observed like any other, so that it
 /// can be updated while it boots.
 const START_JOB_TIMEOUT: Duration = Duration::from_secs(10);
@@ -383,9 +384,11 @@ impl<N: NixStore> Units for Systemd<N> {
 
     async fn kill_for(&self, vm: &VmUnit, cause: ExitCause) -> Result<(), UnitsError> {
         let path = self.run_dir.vm_run(&vm.instance).stop();
-        files::write(&path, &cause).map_err(files_of(&vm.instance.to_string()))?;
+        // A gate that is still preparing the start would delete the file.
+        self.services.signal(&vm_unit(&vm.instance, vm.failover), "main", SIGSTOP).await?;
+        let written = files::write(&path, &cause).map_err(files_of(&vm.instance.to_string()));
         // If the kill fails, a later exit must not get this cause.
-        self.kill(vm).await.inspect_err(|_| drop(files::remove(&path)))
+        self.kill(vm).await.inspect_err(|_| drop(files::remove(&path))).and(written)
     }
 
     async fn directories(&self) -> Result<Vec<Directory>, UnitsError> {

@@ -31,12 +31,13 @@
 //! Scenarios upgrade to it, and its `cfg`s mark each place that has to know of an addition.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::NEWER;
-use crate::types::{Check, Level};
+use crate::types::{Check, Level, Need};
 
 /// Set in the first byte of a row of a later level than the first.
 const LATER: u8 = 0x80;
@@ -231,6 +232,23 @@ impl Grown for Option<Check> {
     /// Level 3 knows only checks that name the guest's address.
     fn since(&self) -> Level {
         Level(if self.as_ref().is_none_or(|check| check.ip.is_some()) { 3 } else { 4 })
+    }
+}
+
+/// Returns the oldest level that can parse all of these needs.
+fn level_of_needs<'a>(needs: impl IntoIterator<Item = &'a Need>) -> Level {
+    Level(if needs.into_iter().any(|need| matches!(need, Need::Link(_))) { 7 } else { 5 })
+}
+
+impl Grown for Vec<Need> {
+    fn since(&self) -> Level {
+        level_of_needs(self)
+    }
+}
+
+impl Grown for BTreeSet<Need> {
+    fn since(&self) -> Level {
+        level_of_needs(self)
     }
 }
 

@@ -74,7 +74,7 @@ impl ApiCertificate {
         let issuer = Hash::of(&node.issued.authorities[0]);
         let accept = |certificate| node.for_api(certificate, self.clock);
         match self.inward.reissue(&request, issuer).ok().and_then(|certificate| accept(certificate).ok()) {
-            Some(issued) => Ok(issued),
+            Some(identity) => Ok(identity),
             None => self.transport.renew(node, &request, issuer, accept).await,
         }
     }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_core::types::Check;
-use blixard_core::unit::Unready;
+use blixard_core::unit::{SLOW_START, Unready};
 
 use super::CheckError;
 
@@ -15,8 +15,6 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// A ready guest becomes unready after this many failures in a row, or after failing for this long.
 const MAX_FAILURES: u32 = 3;
 const MAX_FAILING: Duration = Duration::from_secs(30);
-/// For this long it is normal that a starting guest is unreachable, and the error is not shown.
-const BOOT_TIME: Duration = Duration::from_secs(120);
 /// The shortest time between two reasons for the same guest: each is a log entry of the cluster.
 const REASON_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -50,7 +48,8 @@ impl Readiness {
         self.failing = Some((since, failures));
         let failing_for = now - since;
         let was_ready = error.is_broken() || self.unready.as_ref().is_none_or(|unready| unready.was_ready);
-        let is_booting = !was_ready && error.is_unreachable() && failing_for < BOOT_TIME;
+        // Until its start counts as slow, it is normal that a guest is unreachable.
+        let is_booting = !was_ready && error.is_unreachable() && failing_for < SLOW_START;
         let next = Unready { why: if is_booting { self.waiting.clone() } else { error.to_string() }, was_ready };
         let is_due = match &self.unready {
             None => failures >= MAX_FAILURES || failing_for >= MAX_FAILING,
@@ -103,7 +102,7 @@ mod tests {
     fn a_booting_guest_shows_no_error_until_it_is_overdue() {
         let mut guest = Checked::new(false);
         let (began, unreachable) = (guest.now, || InsideError::Unreachable("no route".to_owned()));
-        while guest.now - began < BOOT_TIME {
+        while guest.now - began < SLOW_START {
             guest.fail(unreachable(), 0);
             assert_eq!(guest.shown(), Some(("waiting for the readiness check exec:check", false)));
         }

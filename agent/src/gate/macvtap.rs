@@ -89,13 +89,13 @@ pub(super) fn delete(runner: &Path) -> Result<(), MacvtapError> {
 
 impl Macvtap {
     /// Parses a line of the list. Its fields become arguments of a command that runs as root.
-    fn parse(line: &str) -> Option<Self> {
+    fn parse(text: &str) -> Option<Self> {
         let is_name = |name: &str| {
             let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
             name.len() <= 15 && name.bytes().all(is_allowed) && !name.starts_with(['-', '.'])
         };
         let is_octet = |octet: &str| octet.len() == 2 && octet.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let [name, mac, link, mode] = line.split_whitespace().collect::<Vec<_>>()[..] else { return None };
+        let [name, mac, link, mode] = text.split_whitespace().collect::<Vec<_>>()[..] else { return None };
         let mode = MODES.into_iter().find(|known| *known == mode)?;
         let is_valid = is_name(name) && is_name(link) && mac.len() == 17 && mac.split(':').all(is_octet);
         is_valid.then(|| Self { name: name.to_owned(), mac: mac.to_ascii_lowercase(), link: link.to_owned(), mode })
@@ -140,8 +140,8 @@ impl Macvtap {
         }
         command::run("ip", &["link", "set", "dev", name, "allmulticast", "on", "up"])?;
         let index = fs::read_to_string(format!("{SYS_CLASS_NET}/{name}/ifindex"));
-        let owned = index.and_then(|index| owner.own(Path::new(&format!("/dev/tap{}", index.trim()))));
-        owned.map_err(failed("set the owner of the device of"))
+        let given = index.and_then(|index| owner.own(Path::new(&format!("/dev/tap{}", index.trim()))));
+        given.map_err(failed("set the owner of the device of"))
     }
 
     fn delete(&self) -> Result<(), MacvtapError> {

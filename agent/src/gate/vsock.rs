@@ -60,6 +60,9 @@ pub fn let_root_in(runner: &Path, work_dir: &Path) {
 }
 
 /// Keeps the socket in `work_dir` open to the agent until the unit stops; as the VM's user.
+///
+/// # Errors
+/// The directory cannot be watched.
 pub fn keep_open(work_dir: &Path) -> io::Result<()> {
     let created = inotify::init(inotify::CreateFlags::CLOEXEC)?;
     inotify::add_watch(&created, work_dir, inotify::WatchFlags::CREATE | inotify::WatchFlags::MOVED_TO)?;

@@ -61,7 +61,7 @@ impl<U: Units> Cleanup<U> {
                 self.units.forget(&id).unwrap_or_else(|error| warn(&id, &error));
             }
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 }
 

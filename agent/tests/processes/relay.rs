@@ -21,7 +21,9 @@ fn a_runner_that_says_that_it_is_ready_is_heard_from_a_process_that_lives_on() {
     runner.send(b"STATUS=up\nREADY=1\nSTOPPING=1").unwrap();
     let mut told = [0; 100];
     let length = systemd.recv(&mut told).unwrap();
-    assert_eq!(String::from_utf8_lossy(&told[..length]).trim_end(), "READY=1", "and nothing else that a guest says");
+    // The relay clears its own status text.
+    let told = String::from_utf8_lossy(&told[..length]);
+    assert_eq!(told.trim_end(), "STATUS=\nREADY=1", "and nothing else that a guest says");
     assert!(relay.try_wait().unwrap().is_none(), "systemd looks up who has sent it once it has read it");
     relay.kill().unwrap();
     relay.wait().unwrap();

@@ -92,10 +92,10 @@ let
         vm.config.microvm.shares = [ (share "9p" "/srv/www" // { readOnly = true; }) ];
         warned = "reads /srv/www from whichever host";
       };
-      "a read-only directory below /home of one host" = {
+      "a read-only directory that ProtectHome hides" = {
         vm = {
           host = "alpha";
-          config.microvm.shares = [ (share "9p" "/home/www" // { readOnly = true; }) ];
+          config.microvm.shares = [ (share "9p" "/run/user/1000" // { readOnly = true; }) ];
         };
         holds = { units, ... }: units."blixard-vm@web-0".serviceConfig.ProtectHome == false;
       };

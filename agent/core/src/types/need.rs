@@ -1,13 +1,11 @@
 //! Things that a VM needs of its host, and that one host has and another lacks.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{InvalidValue, Level, excerpt, text_newtype};
-use crate::format::Grown;
+use super::{InvalidValue, excerpt, text_newtype};
 
 /// The most bytes of a link's name, and of a path.
 const MAX_LINK: usize = 15;
@@ -23,23 +21,6 @@ pub enum Need {
     File(String),
     /// A network interface of this name, for a macvtap.
     Link(String),
-}
-
-/// Returns the oldest feature level that can parse all of these needs.
-fn level_of<'a>(needs: impl IntoIterator<Item = &'a Need>) -> Level {
-    Level(if needs.into_iter().any(|need| matches!(need, Need::Link(_))) { 7 } else { 5 })
-}
-
-impl Grown for Vec<Need> {
-    fn since(&self) -> Level {
-        level_of(self)
-    }
-}
-
-impl Grown for BTreeSet<Need> {
-    fn since(&self) -> Level {
-        level_of(self)
-    }
 }
 
 impl FromStr for Need {

@@ -119,12 +119,18 @@ impl Cluster {
     }
 
     pub fn register(&mut self, node: NodeId) {
+        self.register_with(node, None);
+    }
+
+    /// Registers a host that allows one instance at most `max_vcpus` of its 16 vCPUs.
+    pub fn register_with(&mut self, node: NodeId, max_vcpus: Option<u32>) {
+        let worker = Worker::new(Resources { cpus: 16, memory_mib: 16_384, disk_mib: 16_384 }, "x86_64-linux");
         self.apply(Command::RegisterWorker {
             node,
             address: self.state.nodes()[&node].address.clone(),
             understands: self.level,
             role: NodeRole::Server,
-            worker: Worker::new(Resources { cpus: 16, memory_mib: 16_384, disk_mib: 16_384 }, "x86_64-linux"),
+            worker: Worker { max_vcpus, ..worker },
             secrets: Some(SecretIds { current: SecretId([2; 8]), next: None }),
             boot: Hash::of(b"boot"),
         });

@@ -1,7 +1,7 @@
 //! Refusals of manifests, and the differences that the history of manifests stores.
 
 use blixard_core::command::{Command, Origin};
-use blixard_core::types::PublicKey;
+use blixard_core::types::{Level, PublicKey};
 use serde_json::{Value, json};
 
 use super::cluster::{BETA, Cluster, offer, put, runner, vm};
@@ -47,6 +47,9 @@ pub fn invalid_vms(cluster: &mut Cluster) {
     ];
     for (case, fields) in cases {
         cluster.refusal(&format!("invalid VM, {case}"), put("web", fields));
+    }
+    if cluster.level() >= Level(7) {
+        cluster.refusal("invalid VM, stop timeout", put("web", json!({ "stopTimeoutSeconds": 3601 })));
     }
 }
 
@@ -108,5 +111,9 @@ pub fn changed_vms(cluster: &mut Cluster) {
     ];
     for (case, fields) in cases {
         difference(cluster, case, declare("web", json!({})), declare("web", fields));
+    }
+    if cluster.level() >= Level(7) {
+        let changed = declare("web", json!({ "startTimeoutSeconds": 60 }));
+        difference(cluster, "timeouts", declare("web", json!({})), changed);
     }
 }

@@ -85,6 +85,12 @@ pub fn ends(cluster: &mut Cluster) {
         report(cluster, task, TaskPhase::Ended(exit));
         cluster.refusal(&format!("task cancelled after exit {variant}"), Command::CancelTask { task });
     }
+    for variant in 0..if cluster.level() == Level(6) { 0 } else { u8::MAX } {
+        let Ok(cause) = format::read_row(&[variant]) else { break };
+        let task = run_on(cluster, ALPHA);
+        report(cluster, task, TaskPhase::Ended(Exit::Cause(cause)));
+        cluster.refusal(&format!("task cancelled after cause {variant}"), Command::CancelTask { task });
+    }
 }
 
 pub fn limits(cluster: &mut Cluster) {

@@ -2,7 +2,7 @@
 
 use blixard_core::command::{Command, InstancePhase, Presence, RolloutStep, SavedFiles};
 use blixard_core::state::Table;
-use blixard_core::types::{Availability, Exit, Generation, NodeEpoch, NodeId, Timestamp};
+use blixard_core::types::{Availability, Exit, Generation, Level, NodeEpoch, NodeId, Timestamp};
 use serde_json::json;
 
 use super::cluster::{ALPHA, BETA, Cluster, GAMMA, offer, parse, put, runner, spec, vm};
@@ -50,6 +50,12 @@ pub fn placement(cluster: &mut Cluster) {
     cluster.apply(offer(json!({ "networks": { "default": ["10.0.0.2-10.0.0.2/24"] }, "vms": { "mail": mail } })));
     cluster.place("mail-0", ALPHA);
     cluster.refusal("place without a free address", cluster.placing("mail-1", BETA));
+
+    if cluster.level() >= Level(7) {
+        cluster.register_with(BETA, Some(4));
+        cluster.apply(put("wide", json!({ "vcpus": 5 })));
+        cluster.refusal("place more vCPUs than CPUs", cluster.placing("wide-0", BETA));
+    }
 }
 
 /// Reports the first generation of an instance on alpha.

@@ -72,7 +72,9 @@ fn paths() -> BTreeSet<String> {
 
 fn add_routes_below(path: &Path, paths: &mut BTreeSet<String>) {
     if path.is_dir() {
-        std::fs::read_dir(path).unwrap().for_each(|entry| add_routes_below(&entry.unwrap().path(), paths));
+        for entry in std::fs::read_dir(path).unwrap() {
+            add_routes_below(&entry.unwrap().path(), paths);
+        }
     } else {
         let source = std::fs::read_to_string(path).unwrap_or_default();
         paths.extend(source.split(".route(\"").skip(1).filter_map(|rest| Some(rest.split_once('"')?.0.to_owned())));

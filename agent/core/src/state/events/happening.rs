@@ -283,7 +283,7 @@ impl OfInstance {
             Self::Killed(cause) => cause.to_string(),
             Self::Stopping(because) => because.to_string(),
             Self::Lost(because) => because.to_string(),
-            Self::Unready => "its guest doesn't answer any more".to_owned(),
+            Self::Unready => "its readiness check or its live update failed".to_owned(),
             Self::Ready => "its guest answers again".to_owned(),
             Self::Started | Self::Stopped => String::new(),
         }

@@ -38,7 +38,7 @@ pub fn declaration(source: &Source, vm: &VmName, host: &NodeName) -> String {
             steps.push("Compare microvm.machineId with the guest's /etc/machine-id: it is an assumed default.".into());
         }
         None => {
-            steps.push("Set microvm.machineId if the guest must keep its /etc/machine-id: its system has none.".into())
+            steps.push("Set microvm.machineId if the guest must keep its /etc/machine-id: its system has none.".into());
         }
     }
 
