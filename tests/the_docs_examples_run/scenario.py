@@ -18,6 +18,7 @@ SECRET = "/var/lib/secrets/blixard"  # as in the template
 OWN_SCENARIO = "docs/getting-started.md"  # getting_started_works_as_written
 # A command → what this cluster lacks for it, and the test that runs the command instead.
 COVERED_ELSEWHERE = {
+    "api.blixard.invalid": ("a gRPC client", "tests/a_stock_grpc_client_calls_the_api/scenario.py"),
     "blixard agent": ("systemd starts the agents", "tests/rendered/units/blixard.service"),
     "blixard console": ("a guest with a shell", "tests/a_vm_is_reached_from_any_host/scenario.py"),
     "blixard ssh": ("a guest with an SSH server", "tests/a_vm_is_reached_from_any_host/scenario.py"),
