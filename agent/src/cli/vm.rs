@@ -104,8 +104,8 @@ Examples:
     Restart(restart::RestartArgs),
     /// Halt a VM where it runs
     ///
-    /// It keeps its memory, and takes no processor time. It goes on by `blixard vm resume`, and also if it is started anew, as on
-    /// another host. The clock of its guest stands still meanwhile.
+    /// It keeps its memory and uses no CPU time. It runs again after `blixard vm resume`, or when it is restarted, for example on
+    /// another host. On resume, the host sets the guest's wall clock if the guest has the login module.
     #[command(after_long_help = "\
 Examples:
   blixard vm pause web-0
