@@ -306,10 +306,12 @@ impl<U: Units> Worker<U> {
 
     fn clean_up(&mut self, observed: &Observed) {
         let node = self.handle.node();
-        let Ok(mut present) = self.handle.read(|state, _| state.placed_on(node).cloned().collect::<BTreeSet<_>>())
-        else {
-            return;
-        };
+        let present = self.handle.read(|state, _| {
+            // A stopped instance has not left the host that holds its volumes.
+            let stays = self.cleanup.tracked().filter(|id| state.volumes_on(id) == Some(node));
+            state.placed_on(node).chain(stays).cloned().collect::<BTreeSet<_>>()
+        });
+        let Ok(mut present) = present else { return };
         present.extend(observed.vms.keys().cloned());
         present.extend(self.attempts.known().under_way.iter().filter_map(|name| name.parse().ok()));
         self.cleanup.update(&present);

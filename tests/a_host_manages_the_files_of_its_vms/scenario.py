@@ -107,8 +107,18 @@ with subtest("a host that was down deletes the files of a VM that was removed me
     wait_for_cluster(hosts, servers=1)
     wait_for_files(beta, "web-0", [])
 
-with subtest("a removed VM leaves only its volume"):
+with subtest("a stopped VM keeps the files beside its volume"):
     alpha.wait_until_succeeds("blixard vm volumes | grep -q db-0")
+    alpha.succeed("blixard vm stop db", timeout=MAX_WAIT)
+    wait_for_state(alpha, "db-0", "stopped")
+    # Cleanups run in order, so one of db-0 would have finished before that of web-0.
+    declare(db={"diskMiB": 1}, web={"host": "alpha"})
+    assert running("web-0") is alpha
+    declare(db={"diskMiB": 1})
+    wait_for_files(alpha, "web-0", [])
+    alpha.succeed(f"test -s {VMS}/db-0/vm.pid")
+
+with subtest("a removed VM leaves only its volume"):
     declare()
     wait_for_files(alpha, "db-0", ["data.img", "db-0"])
 

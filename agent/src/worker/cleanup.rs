@@ -36,6 +36,11 @@ impl<U: Units> Cleanup<U> {
         Self { units, has_departed, tracked, tasks: JoinSet::new(), permit: Arc::new(Semaphore::new(1)) }
     }
 
+    /// Returns the instances that may have files here.
+    pub fn tracked(&self) -> impl Iterator<Item = &InstanceId> {
+        self.tracked.keys()
+    }
+
     /// Starts the cleanup of instances that are no longer `present`, and cancels that of instances that are back.
     pub fn update(&mut self, present: &BTreeSet<InstanceId>) {
         for id in present {
