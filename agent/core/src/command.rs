@@ -16,7 +16,7 @@ use crate::types::{
     Nonce, PublicKey, RotationStep, SecretIds, TaskId, Term, Timestamp, TokenId, UserName, VmName,
 };
 
-mod files;
+mod saved_files;
 mod host;
 mod reply;
 mod report;
@@ -25,7 +25,7 @@ mod rollout;
 mod task;
 mod user;
 
-pub use files::{MAX_SAVED_BYTES, SavedFiles};
+pub use saved_files::{MAX_SAVED_BYTES, SavedFiles};
 pub use host::{MAX_HOST_ADDRESSES, NewNode, Worker};
 pub use reply::{Answer, ManifestReply, Reply};
 pub use report::{Directory, InstancePhase, TaskPhase, TaskReport, VmReport};

@@ -19,17 +19,17 @@
 //! }
 //! ```
 
-mod heard;
-mod loss;
+mod peer_activity;
+mod lost_log;
 mod membership;
 mod message;
-mod mirror;
+mod entry_cache;
 mod proposals;
 mod recovered;
 mod settings;
 mod snapshot;
 mod status;
-mod turn;
+mod ready_batch;
 pub mod wire;
 
 use std::collections::VecDeque;
@@ -37,7 +37,7 @@ use std::collections::VecDeque;
 use raft::RawNode;
 use raft::eraftpb::HardState;
 
-pub use loss::LostLog;
+pub use lost_log::LostLog;
 pub use membership::{Membership, MembershipChange, RefusedChange};
 pub use message::RefusedMessage;
 pub use proposals::{Fate, Proposals, ProposeError};
@@ -46,12 +46,12 @@ pub use recovered::{Position, Recovered, StartError, behind_snapshot};
 pub use settings::{ELECTION_TICKS, HEARTBEAT_TICKS, Settings};
 pub use snapshot::Checkpoint;
 pub use status::{CAUGHT_UP_ENTRIES, Peer, Role, Soft, Status};
-pub use turn::{
+pub use ready_batch::{
     CommitOnDisk, Committed, Content, Durable, Install, LogStore, Turn, Write, announced, is_answer_to_leader,
 };
 
 use crate::types::RaftId;
-use mirror::Mirror;
+use entry_cache::Mirror;
 
 /// One server's part in the cluster's Raft group: calls in, a [`Turn`] out.
 pub struct Driver {
@@ -69,12 +69,12 @@ pub struct Driver {
     written_up_to: u64,
     /// The commit index that the log holds on disk.
     commit_on_disk: CommitOnDisk,
-    acknowledged: loss::Acknowledged,
+    acknowledged: lost_log::Acknowledged,
     /// The last index of the newest snapshot that was handed out, until raft takes it for applied. An election before
     /// that would have raft look for entries that the snapshot replaces.
     installing: Option<u64>,
     last_read: u64,
-    heard: heard::Heard,
+    heard: peer_activity::Heard,
     /// Indexes of membership changes that were handed out and not applied yet.
     unapplied_changes: VecDeque<u64>,
 }
@@ -100,7 +100,7 @@ impl Driver {
     pub fn new(settings: Settings, recovered: Recovered) -> Result<Self, StartError> {
         recovered.validate(&settings)?;
         let (written, commit_on_disk) = (recovered.hard_state.clone(), recovered.commit());
-        let acknowledged = loss::Acknowledged::recovered(&written);
+        let acknowledged = lost_log::Acknowledged::recovered(&written);
         let config = settings.raft_config(recovered.applied);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw = RawNode::new(&config, Mirror::new(recovered), &logger)
@@ -118,7 +118,7 @@ impl Driver {
             acknowledged,
             installing: None,
             last_read: 0,
-            heard: heard::Heard::default(),
+            heard: peer_activity::Heard::default(),
             unapplied_changes: VecDeque::new(),
         };
         driver.raw.raft.election_elapsed = driver.settings.head_start();

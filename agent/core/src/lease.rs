@@ -37,7 +37,7 @@
 //! and a mutation that breaks it.
 
 mod grants;
-pub mod keep;
+pub mod renewal;
 mod liveness;
 pub mod margin;
 

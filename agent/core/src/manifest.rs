@@ -17,13 +17,13 @@ mod cluster;
 mod json;
 pub mod networks;
 pub mod nodes;
-mod saved;
+mod encoding;
 
 pub use cluster::{Adopt, ClusterSettings, MAX_SERVERS, UpdatePolicy, UpdatesPerHost};
 pub use json::of_later_release;
 pub use networks::Networks;
 pub use nodes::DeclaredNode;
-pub use saved::unmarked;
+pub use encoding::unmarked;
 
 use json::{TOP, from_json, unique_keys};
 

@@ -23,15 +23,15 @@ use crate::types::{Failover, Generation, InstanceId, NodeId, Priority, StorePath
 
 mod capacity;
 mod loss;
-mod obstacle;
+mod unfit;
 pub mod reboots;
 mod rollouts;
 mod search;
 
 pub use capacity::{Capacity, Change};
 pub use loss::{Loss, Losses};
-pub use obstacle::Obstacle;
-use obstacle::closed;
+pub use unfit::Obstacle;
+use unfit::closed;
 use rollouts::Rollouts;
 use search::{Hopeless, Search};
 

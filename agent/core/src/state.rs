@@ -1,7 +1,7 @@
 //! The state that all servers replicate. A committed log entry changes it through one door, [`State::apply`].
 //!
 //! `apply` is deterministic: no clock, no randomness, no IO, ordered maps. Its time is what the leader stamped into the
-//! entry. So equal entries make equal states on every server, which `check` makes sure of. A command that `apply`
+//! entry. So equal entries make equal states on every server, which `consistency` makes sure of. A command that `apply`
 //! refuses leaves the state as it was.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,64 +18,40 @@ use crate::types::{
 use packed::Packed;
 use sessions::Known;
 
-mod addresses;
 mod assignment;
-mod authority;
-mod check;
-mod declared;
-mod drain;
-mod epoch;
+mod cluster;
+mod storage;
+mod workload;
 mod events;
-mod files;
-#[cfg(feature = "next-level")]
-mod greetings;
 mod index;
-mod instance;
-mod lease;
-mod level;
-mod manifests;
-mod needs;
-mod nodes;
 mod packed;
-mod placement;
-mod placements;
-mod reboots;
-mod removal;
-mod roles;
-mod rollouts;
 mod rows;
-mod secret;
 mod sessions;
 mod table;
-mod tasks;
-mod tokens;
 mod traces;
-mod users;
-mod vms;
-mod volumes;
 
-pub use addresses::{Reservation, ReservedAddresses};
+pub use workload::addresses::{Reservation, ReservedAddresses};
 pub use assignment::{Assignment, AssignmentError};
-pub use authority::{Other, Rotation};
-pub use check::{Check, Diverged};
-pub use epoch::{Absence, BeginError, Beginner, Renewal};
+pub use cluster::authority::{Other, Rotation};
+pub use cluster::consistency::{Check, Diverged};
+pub use cluster::epoch::{Absence, BeginError, Beginner, Renewal};
 pub use events::{
     Event, Happening, LostBecause, MAX_EVENTS, OfCluster, OfInstance, OfNode, OfRollout, PlacedBecause, StopBecause,
 };
-pub use instance::{End, Failed, Instance, Past};
-pub use lease::{Arming, EpochPhase, Lease, ManualBecause, Takeover};
-pub use manifests::{HeadRecord, HeldManifest};
-pub use placement::Placement;
-pub use reboots::Reboots;
-pub use rollouts::{Rollout, RolloutPhase, Take, Turn};
+pub use workload::instance::{End, Failed, Instance, Past};
+pub use cluster::lease::{Arming, EpochPhase, Lease, ManualBecause, Takeover};
+pub use workload::manifests::{HeadRecord, HeldManifest};
+pub use workload::placement::Placement;
+pub use cluster::reboots::Reboots;
+pub use workload::rollouts::{Rollout, RolloutPhase, Take, Turn};
 pub use rows::{Change, Loading, RowError};
 pub use sessions::WINDOW;
 pub use table::Table;
-pub use tasks::{MAX_TASKS, Task, TaskTurn};
-pub use tokens::{MAX_TOKENS, MAX_TTL_MS, MIN_TTL_MS, Token, TokenUse};
-pub use users::{MAX_USERS, Proof};
-pub use vms::{Conflict, MAX_VMS};
-pub use volumes::{Home, MAX_DIRECTORIES, Volumes};
+pub use workload::tasks::{MAX_TASKS, Task, TaskTurn};
+pub use cluster::tokens::{MAX_TOKENS, MAX_TTL_MS, MIN_TTL_MS, Token, TokenUse};
+pub use cluster::users::{MAX_USERS, Proof};
+pub use workload::vms::{Conflict, MAX_VMS};
+pub use storage::volumes::{Home, MAX_DIRECTORIES, Volumes};
 
 /// The state on which all servers agree.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -86,7 +62,7 @@ pub struct State {
     worker_status: BTreeMap<NodeId, WorkerStatus>,
     vms: BTreeMap<VmName, Packed<Vm>>,
     /// The VM of each runner; follows from `vms`.
-    runners: BTreeMap<vms::RunnerKey, VmName>,
+    runners: BTreeMap<workload::vms::RunnerKey, VmName>,
     instances: BTreeMap<InstanceId, Instance>,
     tasks: BTreeMap<TaskId, Task>,
     /// The last occasion on which each scheduled task was submitted.
@@ -108,7 +84,7 @@ pub struct State {
     /// The last comparison of the servers' states.
     check: Option<Check>,
     #[cfg(feature = "next-level")]
-    greetings: greetings::Greetings,
+    greetings: cluster::upgrade_probe::Greetings,
     /// The files that guests have saved.
     files: BTreeMap<InstanceId, SavedFiles>,
     users: BTreeMap<UserName, User>,
@@ -117,7 +93,7 @@ pub struct State {
     events: events::Events,
     sessions: sessions::Sessions,
     index: index::Index,
-    needs: needs::Needs,
+    needs: workload::needs::Needs,
     /// The rows that the current entry has written or removed.
     dirty: rows::Dirty,
 }

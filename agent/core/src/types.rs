@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 mod address;
 mod availability;
-mod check;
+mod health_check;
 mod epoch;
 mod exit;
 mod hash;
@@ -28,7 +28,7 @@ mod user;
 
 pub use address::{Address, Server};
 pub use availability::Availability;
-pub use check::{Check, Question};
+pub use health_check::{Check, Question};
 pub use epoch::ClusterEpoch;
 pub use exit::{Exit, ExitCause, RestartPolicy};
 pub use hash::Hash;

@@ -8,7 +8,7 @@
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, INVALID_INDEX, Raft, StateRole, Storage};
 
-use super::loss::LostLog;
+use super::lost_log::LostLog;
 use super::membership::{self, UnreadableEntry};
 
 /// Highest term and index that is believed; a higher one can only be an attempt to make a sum overflow.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::obstacle::{Obstacle, closed, has_labels, has_room, suits};
+use super::unfit::{Obstacle, closed, has_labels, has_room, suits};
 use crate::command::TaskSpec;
 use crate::manifest::{Constraints, VmSpec};
 use crate::state::{Node, Placement, State};

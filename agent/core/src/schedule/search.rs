@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::capacity::{Capacity, Needs};
-use super::obstacle::closed;
+use super::unfit::closed;
 use crate::command::TaskSpec;
 use crate::manifest::{Constraints, VmSpec};
 use crate::state::{Instance, State};

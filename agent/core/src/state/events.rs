@@ -13,9 +13,9 @@ use super::packed::Packed;
 use crate::command::Entry;
 use crate::types::{InstanceId, NodeId, Timestamp};
 
-mod happening;
+mod kind;
 
-pub use happening::{Happening, LostBecause, OfCluster, OfInstance, OfNode, OfRollout, PlacedBecause, StopBecause};
+pub use kind::{Happening, LostBecause, OfCluster, OfInstance, OfNode, OfRollout, PlacedBecause, StopBecause};
 
 /// Most events that are kept; the oldest makes room.
 pub const MAX_EVENTS: usize = 10_000;

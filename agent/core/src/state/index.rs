@@ -228,7 +228,7 @@ impl State {
     /// The tasks that have been over for so long that they are to be forgotten.
     pub fn outdated_tasks(&self, now: Timestamp) -> impl Iterator<Item = TaskId> {
         let keep = u64::from(self.settings().keep_tasks_seconds.0) * 1000;
-        let from = if self.level() >= Some(super::tasks::SINCE) { now.0.checked_sub(keep) } else { None };
+        let from = if self.level() >= Some(super::workload::tasks::SINCE) { now.0.checked_sub(keep) } else { None };
         from.into_iter().flat_map(|from| self.index.over.until(Timestamp(from)))
     }
 

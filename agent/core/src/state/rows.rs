@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use super::events::{Event, Events, Happening};
 use super::packed::Packed;
-use super::vms::{Head, RunnerKey};
+use super::workload::vms::{Head, RunnerKey};
 use super::{HeadRecord, HeldManifest, Instance, Lease, Node, Rollout, State, Table, Task, Token, Vm, WorkerStatus};
 use crate::command::Worker;
 use crate::format::{self, Unreadable};

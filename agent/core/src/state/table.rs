@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{rollouts, volumes};
+use super::storage::volumes;
+use super::workload::rollouts;
 use crate::types::Level;
 
 /// A kind of row. The names are those of the store's tables.

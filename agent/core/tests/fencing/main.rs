@@ -6,11 +6,11 @@
 //! again.
 
 mod cluster;
-mod facts;
+mod invariants;
 #[path = "../support/histories.rs"]
 mod histories;
 mod host;
-mod misfortune;
+mod faults;
 mod mutations;
 #[path = "../support/random.rs"]
 mod random;

@@ -3,7 +3,7 @@
 use blixard_core::command::{Command, Entry, Reply};
 use blixard_core::driver::Position;
 use blixard_core::format;
-use blixard_core::lease::keep::Step;
+use blixard_core::lease::renewal::Step;
 use blixard_core::reconcile::{UnitAction, UnitChange};
 use blixard_core::state::{Cluster, Instance, Lease, State, Table};
 use blixard_core::types::{Availability, Failover, InstanceId, NodeId, Term};

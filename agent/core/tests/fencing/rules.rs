@@ -11,8 +11,8 @@ use super::host::UnitName;
 use super::mutations::Mutation;
 use super::world::{HostId, MILLISECOND, SECOND, Time, World};
 
-mod anew;
-mod back;
+mod recovery;
+mod restart;
 mod stale;
 
 /// The worker on which the instance is at first, and another one, to which it goes.

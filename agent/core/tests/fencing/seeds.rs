@@ -1,8 +1,8 @@
 //! Many histories, on all cores.
 
-use super::facts::Facts;
+use super::invariants::Facts;
 use super::histories::live_through;
-use super::misfortune::live;
+use super::faults::live;
 use super::mutations::Mutation;
 
 /// Histories lived through by default, all parts together.

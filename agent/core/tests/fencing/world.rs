@@ -9,19 +9,19 @@ use blixard_core::state::State;
 use blixard_core::types::{ClusterEpoch, Failover, Hash, InstanceId, NodeId, RaftId};
 
 use super::cluster::{self, Declared};
-use super::facts::Facts;
+use super::invariants::Facts;
 use super::host::{Agent, Disk, Host, UnitName};
 use super::mutations::Mutation;
 use super::random::Random;
 use super::server::{Beginning, Log, Server};
 
 mod agent;
-mod anew;
+mod recovery;
 mod network;
 mod power;
 mod units;
 
-pub use anew::Backup;
+pub use recovery::Backup;
 pub use network::Network;
 use network::Sent;
 

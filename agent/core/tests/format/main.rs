@@ -1,7 +1,7 @@
 //! The bytes of each level, which never change once an agent that understands it is released.
 //!
-//! `held/1.txt` was written by the first release: an entry of each kind, and all rows of the state that they make.
-//! `held/2.txt` to `held/7.txt` have the same for what came with the levels after it.
+//! `golden/1.txt` was written by the first release: an entry of each kind, and all rows of the state that they make.
+//! `golden/2.txt` to `golden/7.txt` have the same for what came with the levels after it.
 
 use std::collections::BTreeSet;
 
@@ -9,22 +9,22 @@ use blixard_core::command::{Command, Entry};
 use blixard_core::state::{Change, State, Table};
 use blixard_core::types::Level;
 
-mod fifth;
-mod fourth;
+mod level5;
+mod level4;
 #[cfg(feature = "next-level")]
-mod next;
+mod next_level;
 #[path = "../support/samples.rs"]
 mod samples;
-mod second;
-mod seventh;
-mod seventh_exits;
-mod seventh_needs;
-mod sixth;
-mod third;
+mod level2;
+mod level7;
+mod level7_exits;
+mod level7_needs;
+mod level6;
+mod level3;
 
 use samples::{TERM, samples};
 
-const FIRST: &str = include_str!("held/1.txt");
+const FIRST: &str = include_str!("golden/1.txt");
 
 /// The fields behind this word in the lines that begin with it. The last field is a name.
 fn held<'a>(file: &'a str, word: &str) -> Vec<Vec<&'a str>> {

@@ -5,19 +5,19 @@
 mod changes;
 mod cluster;
 mod disk;
-mod facts;
+mod invariants;
 #[path = "../support/histories.rs"]
 mod histories;
 #[path = "../support/image.rs"]
 mod image;
 mod members;
-mod misfortune;
+mod faults;
 mod mutations;
 #[path = "../support/random.rs"]
 mod random;
 mod scripts;
 mod seeds;
 mod server;
-mod speakers;
-mod told;
+mod incarnations;
+mod output;
 mod world;

@@ -2,7 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::misfortune::live;
+use super::faults::live;
 
 /// A mistake that the world makes on purpose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::disk::Failed;
-use super::facts::Overtaken;
+use super::invariants::Overtaken;
 use super::histories::live_through;
 use super::members::Deed;
-use super::misfortune::live;
+use super::faults::live;
 use super::mutations::Mutation;
 use super::world::World;
 

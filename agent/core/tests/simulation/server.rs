@@ -13,8 +13,8 @@ use super::cluster::{self, Watch};
 use super::disk::{Failed, Flaw, Late, LogDisk, Promise, State, StoreDisk};
 use super::image::Image;
 use super::mutations::Mutation;
-use super::speakers::{Speakers, Verdict};
-use super::told::Told;
+use super::incarnations::{Speakers, Verdict};
+use super::output::Told;
 use super::world::{MILLISECOND, TICK, Time};
 
 /// Entries between two checkpoints.

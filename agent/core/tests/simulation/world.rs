@@ -9,12 +9,12 @@ use blixard_core::types::{NodeId, RaftId};
 
 use super::cluster;
 use super::disk::{Failed, State, StoreDisk};
-use super::facts::Facts;
+use super::invariants::Facts;
 use super::image::Image;
 use super::mutations::Mutation;
 use super::random::Random;
 use super::server::Server;
-use super::told::Told;
+use super::output::Told;
 
 mod network;
 

@@ -3,7 +3,7 @@
 //! This text is in rows that servers hash and compare. If two releases word it differently, a server diverges and stops
 //! during a rolling upgrade. The text of a released feature level is therefore frozen.
 //!
-//! Every case runs at each level from [`FIRST`] to the newest. `held/6.txt` has all text of level 6; the file of a later
+//! Every case runs at each level from [`FIRST`] to the newest. `golden/6.txt` has all text of level 6; the file of a later
 //! level has only the lines that are new or different from that level on.
 //!
 //! To add a text, gate it on the unreleased level in `apply`, add a case, and copy the line that the failing test prints
@@ -24,7 +24,7 @@ use cluster::Cluster;
 /// The first level with a golden file. Cases for text that only older levels store set their own level.
 const FIRST: Level = Level(6);
 /// The golden file of each level.
-const HELD: &[(Level, &str)] = &[(Level(6), include_str!("held/6.txt")), (Level(7), include_str!("held/7.txt"))];
+const HELD: &[(Level, &str)] = &[(Level(6), include_str!("golden/6.txt")), (Level(7), include_str!("golden/7.txt"))];
 
 /// Each function gets a new cluster, and records the text of its cases there.
 const CASES: &[fn(&mut Cluster)] = &[
@@ -92,6 +92,6 @@ fn apply_stores_the_golden_text_of_each_feature_level() {
     for level in (FIRST.0..=Level::NEWEST.0).map(Level) {
         let (held, stored) = (held(level), stored(level));
         let lines = [missing_from(&stored, &held, "was"), missing_from(&held, &stored, "now")].concat();
-        assert!(lines.is_empty(), "stored text differs from held/{level}.txt:\n\n{}\n\n{FROZEN}\n", lines.join("\n"));
+        assert!(lines.is_empty(), "stored text differs from golden/{level}.txt:\n\n{}\n\n{FROZEN}\n", lines.join("\n"));
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use blixard_core::command::Command;
 use blixard_core::fence::{Reply, Request};
-use blixard_core::lease::keep::{self, Step};
+use blixard_core::lease::renewal::{self, Step};
 use blixard_core::reconcile::{self, KnownAttempts, UnitChange};
 use blixard_core::types::{BootTime, Failover, InstanceId};
 use blixard_core::unit::VmUnit;
@@ -126,7 +126,7 @@ impl World {
                 let host = &self.hosts[&id];
                 let Some(agent) = host.agent.as_ref().filter(|agent| agent.boot == *boot) else { return };
                 let lease = agent.known().1.nodes().get(&host.node).map(|member| member.lease);
-                let step = lease.map_or(Step::Wait, |lease| keep::next_step(&lease, status));
+                let step = lease.map_or(Step::Wait, |lease| renewal::next_step(&lease, status));
                 let step = self.mutation.step(step, lease.as_ref());
                 self.keep_lease(id, *boot, step);
             }

@@ -12,8 +12,8 @@ use raft::eraftpb::MessageType;
 
 use super::bytes::Bytes;
 use super::disk::Disk;
-use super::facts::Facts;
-use super::lies::{self, OWN, View};
+use super::invariants::Facts;
+use super::malformed::{self, OWN, View};
 
 /// Most steps of one case: longer ones find no more, and take longer.
 const MOST_STEPS: usize = 300;
@@ -177,7 +177,7 @@ impl Server {
             0..=15 => {
                 let status = self.driver.status();
                 let view = View { status: &status, disk: &self.disk, contexts: &self.contexts };
-                if let Some(message) = lies::message(bytes, &view) {
+                if let Some(message) = malformed::message(bytes, &view) {
                     self.step(message);
                 }
             }

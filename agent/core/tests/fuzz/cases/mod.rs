@@ -4,5 +4,5 @@ mod bytes;
 pub mod decode;
 mod disk;
 pub mod driver;
-mod facts;
-mod lies;
+mod invariants;
+mod malformed;

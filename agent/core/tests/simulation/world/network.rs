@@ -7,7 +7,7 @@ use blixard_core::types::RaftId;
 use raft::eraftpb::MessageType;
 
 use super::super::disk::State;
-use super::super::speakers::Verdict;
+use super::super::incarnations::Verdict;
 use super::{Event, MILLISECOND, Time, World};
 
 /// How long a leader waits for a follower to fetch its snapshot.

@@ -1,0 +1,18 @@
+//! Cluster state: membership, leases, maintenance, credentials and the feature level.
+
+pub(super) mod authority;
+pub(super) mod consistency;
+mod declared_hosts;
+mod drain;
+pub(super) mod epoch;
+pub(super) mod lease;
+mod level;
+pub(super) mod nodes;
+pub(super) mod reboots;
+mod removal;
+mod roles;
+mod secret;
+pub(super) mod tokens;
+#[cfg(feature = "next-level")]
+pub(super) mod upgrade_probe;
+pub(super) mod users;

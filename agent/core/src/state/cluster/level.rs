@@ -1,0 +1,84 @@
+//! The cluster's level, by which `apply` goes. The leader raises it: see [`upgrade`](crate::upgrade).
+
+use crate::state::{OfCluster, Refusal, State, refuse};
+use crate::command::Reply;
+use crate::types::{Level, NodeName};
+
+impl State {
+    /// The level at which `apply` works; nothing before there is a cluster.
+    pub fn level(&self) -> Option<Level> {
+        self.cluster.as_ref().map(|cluster| cluster.level)
+    }
+
+    pub(in crate::state) fn raise_level(&mut self, level: Level) -> Result<Reply, Refusal> {
+        let Some(cluster) = self.cluster.as_mut().filter(|cluster| cluster.level < level) else {
+            return refuse(format!("the cluster is at level {level} or a newer one already"));
+        };
+        cluster.level = level;
+        self.dirty.cluster = true;
+        self.happened(OfCluster::Level(level));
+        Ok(Reply::Done)
+    }
+
+    /// Refuses a node that can't carry out the log from now on.
+    pub(in crate::state) fn check_level(&self, name: &NodeName, understands: Level) -> Result<(), Refusal> {
+        match self.level() {
+            Some(level) if understands < level => refuse(format!(
+                "the agent of {name} is too old: the cluster is at feature level {level}, and it understands \
+                 {understands} at most: upgrade it"
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::state::Table;
+    use crate::state::tests::{BOOT, Fixture, address, joiner, vm, worker};
+    use crate::command::{Command, NewNode, Reply};
+    use crate::types::{Level, NodeId, NodeRole};
+
+    const NEXT: Level = Level(Level::NEWEST.0 + 1);
+
+    fn upgrade(fixture: &mut Fixture, node: u64, understands: Level) -> Reply {
+        fixture.say(Command::RegisterWorker {
+            node: NodeId(node),
+            address: address(node),
+            understands,
+            role: NodeRole::Auto,
+            worker: worker(),
+            secrets: None,
+            boot: BOOT,
+        })
+    }
+
+    fn is_refused(reply: &Reply, about: &str) -> bool {
+        matches!(reply, Reply::Refused(why) if why.contains(about))
+    }
+
+    #[test]
+    fn a_level_is_raised_once_and_no_other_row_with_it() {
+        let mut fixture = Fixture::of_nodes(3);
+        fixture.declare(&[("web", vm("web", 2))]);
+        assert_eq!(fixture.state.level(), Some(Level::NEWEST));
+        let before = fixture.rows.clone();
+        assert_eq!(fixture.decide(Command::RaiseLevel { level: NEXT }), Reply::Done);
+        assert_eq!(fixture.state.level(), Some(NEXT));
+        let touched = fixture.rows.iter().filter(|(key, row)| before.get(*key) != Some(*row));
+        let tables: Vec<_> = touched.map(|((table, _), _)| *table).collect();
+        assert_eq!(tables, [Table::Cluster, Table::Events]);
+        assert!(is_refused(&fixture.decide(Command::RaiseLevel { level: NEXT }), "already"));
+    }
+
+    #[test]
+    fn an_agent_that_is_older_than_the_clusters_level_is_no_member_of_it() {
+        let mut fixture = Fixture::of_nodes(1);
+        fixture.decide(Command::RaiseLevel { level: NEXT });
+        assert!(is_refused(&fixture.say(Command::Admit(joiner(2))), "the agent of node2 is too old"));
+        assert!(is_refused(&upgrade(&mut fixture, 1, Level::NEWEST), "the agent of node1 is too old"));
+        assert_eq!(upgrade(&mut fixture, 1, NEXT), Reply::Done);
+        let newer = NewNode { understands: NEXT, ..joiner(2) };
+        assert!(matches!(fixture.say(Command::Admit(newer)), Reply::Admitted { .. }));
+    }
+}

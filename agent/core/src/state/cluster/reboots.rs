@@ -1,0 +1,207 @@
+//! Reboots of many hosts, one after the other.
+//!
+//! ```text
+//!   a person ──▶ left: alpha, beta, gamma ── the others are well ──▶ beta is emptied, and reboots itself ── booted ──┐
+//!                     ▲                                                                                             │
+//!                     └──────────────────────── next, until none is left ───────────────────────────────────────────┘
+//! ```
+//!
+//! The leader takes the steps: see `schedule::reboots`. Since the state knows how far they are, another leader goes on when
+//! the first one's host reboots. They come with level 3.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use crate::state::cluster::nodes::not_a_member;
+use crate::state::{Refusal, State, refuse};
+use crate::command::Reply;
+use crate::types::{Availability, NodeId, Timestamp};
+
+/// Most characters of the reason why reboots have halted.
+const MAX_WHY_CHARS: usize = 500;
+
+/// The hosts that are to reboot.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Reboots {
+    /// The nodes whose turn is yet to come.
+    pub left: BTreeSet<NodeId>,
+    /// The node that is on its way, from its turn until its host has booted.
+    pub now: Option<NodeId>,
+    /// The time of the last turn, or of the last boot after one.
+    pub since: Timestamp,
+    /// The reason why no other host has its turn, if they have halted.
+    pub halted: Option<String>,
+}
+
+impl State {
+    /// The hosts that are to reboot, if there are any.
+    pub fn reboots(&self) -> Option<&Reboots> {
+        self.reboots.as_ref()
+    }
+
+    /// Whether this node is to be emptied and to reboot its host.
+    pub fn reboots_itself(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.reboots)
+    }
+
+    /// Has these nodes reboot, or all if none is named. Those that are left from before go on, too.
+    pub(in crate::state) fn begin_reboots(&mut self, nodes: &BTreeSet<NodeId>, at: Timestamp) -> Result<Reply, Refusal> {
+        if let Some(stranger) = nodes.iter().find(|node| !self.nodes.contains_key(node)) {
+            return Err(not_a_member(*stranger));
+        }
+        let mut reboots = self.reboots.take().unwrap_or(Reboots { since: at, ..Reboots::default() });
+        let all = self.nodes.iter().filter(|(_, node)| !node.leaving).map(|(id, _)| *id);
+        let wanted: Vec<_> = if nodes.is_empty() { all.collect() } else { nodes.iter().copied().collect() };
+        reboots.left.extend(wanted.into_iter().filter(|node| reboots.now != Some(*node)));
+        reboots.halted = None;
+        self.set_reboots(Some(reboots));
+        Ok(Reply::Done)
+    }
+
+    /// Lets no other host reboot. With a reason the leader has halted them, and a person can go on; otherwise they are
+    /// forgotten.
+    pub(in crate::state) fn halt_reboots(&mut self, why: Option<&str>) -> Result<Reply, Refusal> {
+        let Some(reboots) = self.reboots.clone() else { return refuse("no host is to reboot") };
+        if let Some(why) = why {
+            let halted = Some(why.chars().take(MAX_WHY_CHARS).collect());
+            self.set_reboots(Some(Reboots { halted, ..reboots }));
+            return Ok(Reply::Done);
+        }
+        if let Some((now, member)) = reboots.now.and_then(|now| Some((now, self.nodes.get_mut(&now)?))) {
+            member.reboots = false;
+            let is_only_for_that = member.availability == Availability::Rebooting;
+            self.dirty.nodes.insert(now);
+            if is_only_for_that {
+                self.set_availability(now, Availability::Active, false)?;
+            }
+        }
+        self.set_reboots(None);
+        Ok(Reply::Done)
+    }
+
+    /// Gives a node its turn.
+    pub(in crate::state) fn reboot_node(&mut self, node: NodeId, at: Timestamp) -> Result<Reply, Refusal> {
+        let is_next = |reboots: &Reboots| reboots.now.is_none() && reboots.left.contains(&node);
+        if !self.reboots.as_ref().is_some_and(is_next) {
+            return refuse(format!("node {node} isn't the next to reboot"));
+        }
+        self.set_availability(node, Availability::Rebooting, false)?;
+        let mut reboots = self.reboots.take().expect("it was there just now");
+        reboots.left.remove(&node);
+        (reboots.now, reboots.since) = (Some(node), at);
+        self.set_reboots(Some(reboots));
+        if let Some(member) = self.nodes.get_mut(&node) {
+            member.reboots = true;
+        }
+        self.dirty.nodes.insert(node);
+        Ok(Reply::Done)
+    }
+
+    /// Notes that the host of a node has booted, whoever had it do so, or that the node is gone.
+    pub(in crate::state) fn end_reboot(&mut self, node: NodeId, at: Timestamp) {
+        if let Some(member) = self.nodes.get_mut(&node).filter(|member| member.reboots) {
+            member.reboots = false;
+            self.dirty.nodes.insert(node);
+        }
+        let Some(mut reboots) = self.reboots.clone() else { return };
+        let was_left = reboots.left.remove(&node);
+        if reboots.now == Some(node) {
+            (reboots.now, reboots.since) = (None, at);
+        } else if !was_left {
+            return;
+        }
+        let is_over = reboots.left.is_empty() && reboots.now.is_none();
+        self.set_reboots((!is_over).then_some(reboots));
+    }
+
+    fn set_reboots(&mut self, reboots: Option<Reboots>) {
+        self.reboots = reboots;
+        self.dirty.reboots = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::state::tests::{Fixture, NEXT_BOOT, id, is_refused, vm};
+    use super::*;
+    use crate::command::{Command, InstancePhase};
+    use crate::schedule::reboots::next;
+
+    const LEADER: NodeId = NodeId(1);
+
+    /// The node that has its turn next, if it is time.
+    fn turn(fixture: &mut Fixture) -> Option<u64> {
+        let decision = next(&fixture.state, LEADER, |_| true, fixture.later())?;
+        assert_eq!(fixture.decide(decision.clone()), Reply::Done);
+        let Command::RebootNode { node } = decision else { panic!("{decision:?}") };
+        Some(node.0)
+    }
+
+    fn boots(fixture: &mut Fixture, node: u64, boot: u8) {
+        fixture.start_agent(node, crate::types::Hash::from_bytes([boot; 32]));
+        fixture.arm(node);
+    }
+
+    #[test]
+    fn each_host_is_emptied_and_boots_before_the_next_and_the_leaders_comes_last() {
+        let mut fixture = Fixture::of_nodes(3);
+        fixture.declare(&[("web", vm("web", 2))]);
+        fixture.run();
+        assert_eq!(fixture.say(Command::BeginReboots { nodes: BTreeSet::new() }), Reply::Done);
+        for node in [2, 3, 1] {
+            assert_eq!(turn(&mut fixture), Some(node));
+            assert!(fixture.state.is_emptied(NodeId(node)) && fixture.state.reboots_itself(NodeId(node)));
+            assert_eq!(turn(&mut fixture), None, "one is on its way");
+            fixture.run();
+            for gone in fixture.state.placed_on(NodeId(node)).map(ToString::to_string).collect::<Vec<_>>() {
+                fixture.report(&gone, InstancePhase::Stopped);
+            }
+            fixture.settle();
+            boots(&mut fixture, node, 9);
+            assert!(!fixture.state.is_emptied(NodeId(node)) && !fixture.state.reboots_itself(NodeId(node)));
+            let starts = fixture.state.instances().values().filter_map(|instance| instance.placement.as_ref());
+            if starts.clone().any(|placement| placement.phase == InstancePhase::Starting) {
+                assert_eq!(turn(&mut fixture), None, "a VM doesn't run yet");
+            }
+            fixture.run();
+        }
+        assert_eq!(fixture.state.reboots(), None);
+    }
+
+    #[test]
+    fn no_host_reboots_while_a_server_is_away_and_one_that_does_not_return_halts_the_others() {
+        let mut fixture = Fixture::of_nodes(3);
+        fixture.say(Command::BeginReboots { nodes: BTreeSet::from([NodeId(2), NodeId(3)]) });
+        fixture.decide(Command::SetWorkerAlive { node: NodeId(1), alive: false });
+        assert_eq!(turn(&mut fixture), None);
+        fixture.decide(Command::SetWorkerAlive { node: NodeId(1), alive: true });
+        assert_eq!(next(&fixture.state, LEADER, |node| node != NodeId(3), fixture.later()), None, "it lags");
+        assert_eq!(turn(&mut fixture), Some(2));
+        let later = Timestamp(fixture.later().0 + 3_600_000);
+        let halt = next(&fixture.state, LEADER, |_| true, later).unwrap();
+        assert_eq!(fixture.say(halt), Reply::Done);
+        fixture.start_agent(2, NEXT_BOOT);
+        fixture.arm(2);
+        assert_eq!(turn(&mut fixture), None);
+        assert!(fixture.state.reboots().unwrap().halted.as_ref().unwrap().contains("node2 hasn't booted"));
+        fixture.say(Command::BeginReboots { nodes: BTreeSet::from([NodeId(3)]) });
+        assert_eq!(turn(&mut fixture), Some(3));
+    }
+
+    #[test]
+    fn a_person_who_halts_them_opens_the_host_that_has_not_gone_down() {
+        let mut fixture = Fixture::of_nodes(2);
+        fixture.declare(&[("web", vm("web", 2))]);
+        fixture.run();
+        let halt = Command::HaltReboots { why: None };
+        is_refused(&fixture.say(halt.clone()), &["no host is to reboot"]);
+        fixture.say(Command::BeginReboots { nodes: BTreeSet::new() });
+        assert_eq!(turn(&mut fixture), Some(2));
+        assert_eq!(fixture.say(halt), Reply::Done);
+        fixture.run();
+        assert_eq!((fixture.state.reboots(), fixture.node_of("web-1")), (None, Some(2)), "{}", id("web-1"));
+        is_refused(&fixture.decide(Command::RebootNode { node: NodeId(2) }), &["isn't the next to reboot"]);
+        is_refused(&fixture.say(Command::BeginReboots { nodes: BTreeSet::from([NodeId(9)]) }), &["not a member"]);
+    }
+}

@@ -1,0 +1,25 @@
+//! The agents that have said that they understand the level behind the newest, in a table that comes with it.
+
+use std::collections::BTreeMap;
+
+use crate::state::cluster::nodes::not_a_member;
+use crate::state::{Refusal, State};
+use crate::command::Reply;
+use crate::types::NodeId;
+
+pub(in crate::state) type Greetings = BTreeMap<NodeId, String>;
+
+impl State {
+    pub(in crate::state) fn greet(&mut self, node: NodeId, words: &str) -> Result<Reply, Refusal> {
+        if !self.nodes.contains_key(&node) {
+            return Err(not_a_member(node));
+        }
+        self.greetings.insert(node, words.to_owned());
+        self.dirty.greetings.insert(node);
+        Ok(Reply::Done)
+    }
+
+    pub fn greetings(&self) -> &BTreeMap<NodeId, String> {
+        &self.greetings
+    }
+}

@@ -1,0 +1,101 @@
+//! The users of the cluster. A user never changes: another role takes a removal, and new secrets.
+
+use std::collections::BTreeMap;
+
+use crate::state::{Refusal, State, refuse};
+use crate::command::{Reply, User};
+use crate::types::{Hash, UserName};
+
+/// Most users; each call over the network looks through them.
+pub const MAX_USERS: usize = 1000;
+
+/// The SHA-256 of the secret that somebody has shown.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Proof {
+    /// A certificate, with its key.
+    Certificate(Hash),
+    Password(Hash),
+}
+
+impl State {
+    pub fn users(&self) -> &BTreeMap<UserName, User> {
+        &self.users
+    }
+
+    /// The user with this proof, expired or not.
+    pub fn user_with(&self, proof: Proof) -> Option<(&UserName, &User)> {
+        self.users.iter().find(|(_, user)| match proof {
+            Proof::Certificate(hash) => user.certificate.equals_secretly(&hash),
+            Proof::Password(hash) => user.password.equals_secretly(&hash),
+        })
+    }
+
+    pub(in crate::state) fn add_user(&mut self, name: &UserName, user: &User) -> Result<Reply, Refusal> {
+        if self.users.contains_key(name) {
+            return refuse(format!(
+                "there is a user {name} already: for another role or new secrets, run `blixard user rm {name}` first"
+            ));
+        }
+        if self.users.len() >= MAX_USERS {
+            return refuse(format!("a cluster has {MAX_USERS} users at most: remove one by `blixard user rm`"));
+        }
+        let proofs = [Proof::Certificate(user.certificate), Proof::Password(user.password)];
+        if let Some((other, _)) = proofs.into_iter().find_map(|proof| self.user_with(proof)) {
+            return refuse(format!("{other} has the same certificate or password"));
+        }
+        self.users.insert(name.clone(), user.clone());
+        self.dirty.users.insert(name.clone());
+        Ok(Reply::Done)
+    }
+
+    pub(in crate::state) fn remove_user(&mut self, name: &UserName) -> Result<Reply, Refusal> {
+        if self.users.remove(name).is_none() {
+            return refuse(format!("there is no user {name}: see `blixard user ls`"));
+        }
+        self.dirty.users.insert(name.clone());
+        Ok(Reply::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::state::tests::{Fixture, is_refused};
+    use super::*;
+    use crate::command::Command;
+    use crate::types::{Timestamp, UserRole};
+
+    fn user(secret: &str) -> User {
+        let (certificate, password) = (Hash::of(secret.as_bytes()), Hash::of(format!("{secret}!").as_bytes()));
+        User { role: UserRole::Viewer, certificate, password, expires: Timestamp(9) }
+    }
+
+    fn add(fixture: &mut Fixture, name: &str, secret: &str) -> Reply {
+        fixture.say(Command::AddUser { name: name.parse().unwrap(), user: user(secret) })
+    }
+
+    #[test]
+    fn a_user_is_known_by_each_secret_until_the_removal() {
+        let mut fixture = Fixture::of_nodes(1);
+        assert_eq!(add(&mut fixture, "oncall", "one"), Reply::Done);
+        is_refused(&add(&mut fixture, "oncall", "two"), &["blixard user rm oncall"]);
+        is_refused(&add(&mut fixture, "wall", "one"), &["oncall has the same"]);
+        let User { certificate, password, .. } = user("one");
+        // A certificate is public, so it must not do as a password.
+        let proofs = [Proof::Certificate(certificate), Proof::Password(password), Proof::Password(certificate)];
+        let known = |fixture: &Fixture| proofs.map(|proof| fixture.state.user_with(proof).is_some());
+        assert_eq!(known(&fixture), [true, true, false]);
+        let remove = Command::RemoveUser { name: "oncall".parse().unwrap() };
+        assert_eq!(fixture.say(remove.clone()), Reply::Done);
+        is_refused(&fixture.say(remove), &["there is no user oncall"]);
+        assert_eq!(add(&mut fixture, "oncall", "two"), Reply::Done);
+        assert_eq!(known(&fixture), [false; 3], "the name has come back, and its old secrets haven't");
+    }
+
+    #[test]
+    fn users_have_a_limit() {
+        let mut state = State::default();
+        let mut add = |name: String| state.add_user(&name.parse().unwrap(), &user(&name)).is_ok();
+        assert!((0..MAX_USERS).all(|number| add(format!("u{number}"))));
+        assert!(!add("more".to_owned()));
+    }
+}

@@ -1,0 +1,70 @@
+//! The small files that guests save, such as certificates and host keys: a VM has them wherever it starts next.
+
+use std::collections::BTreeMap;
+
+use crate::state::{Refusal, State, refuse};
+use crate::command::{MAX_SAVED_BYTES, Reply, SavedFiles};
+use crate::types::{InstanceId, NodeId};
+
+impl State {
+    pub fn saved_files(&self) -> &BTreeMap<InstanceId, SavedFiles> {
+        &self.files
+    }
+
+    pub(in crate::state) fn save_files(&mut self, node: NodeId, id: &InstanceId, new: &SavedFiles) -> Result<Reply, Refusal> {
+        let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
+        if placement.is_none_or(|placement| placement.node != node) {
+            return refuse(format!("{id} is on another node, whose files count"));
+        }
+        if new.archive.len() > MAX_SAVED_BYTES {
+            return refuse(format!("{id} saves {} bytes, and may save {MAX_SAVED_BYTES}", new.archive.len()));
+        }
+        let known = self.files.entry(id.clone()).or_default();
+        if new.number <= known.number {
+            return refuse(format!("{id} has saved newer files"));
+        }
+        let archive = if new.refused_bytes > 0 { std::mem::take(&mut known.archive) } else { new.archive.clone() };
+        *known = SavedFiles { archive, ..*new };
+        self.dirty.files.insert(id.clone());
+        Ok(Reply::Done)
+    }
+
+    pub(in crate::state) fn forget_files(&mut self, id: &InstanceId) {
+        if self.files.remove(id).is_some() {
+            self.dirty.files.insert(id.clone());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::state::tests::{Fixture, vm};
+    use super::*;
+    use crate::command::{Command, InstancePhase};
+
+    #[test]
+    fn a_guests_files_are_kept_until_its_vm_is_removed() {
+        let mut fixture = Fixture::of_nodes(2);
+        fixture.declare(&[("web", vm("web", 1))]);
+        fixture.settle();
+        let (id, node) = ("web-0".parse::<InstanceId>().unwrap(), fixture.node_of("web-0").unwrap());
+        let save = |fixture: &mut Fixture, node, number, bytes: usize, refused_bytes| {
+            let saved = SavedFiles { number, archive: vec![7; bytes], refused_bytes };
+            fixture.say(Command::SaveFiles { node: NodeId(node), instance: "web-0".parse().unwrap(), saved })
+                == Reply::Done
+        };
+        assert!(!save(&mut fixture, 3 - node, 1, 9, 0), "it isn't there");
+        assert!(save(&mut fixture, node, 2, 9, 0));
+        assert!(!save(&mut fixture, node, 2, 8, 0) && !save(&mut fixture, node, 3, MAX_SAVED_BYTES + 1, 0));
+        assert!(save(&mut fixture, node, 3, 0, 200_000));
+        let kept = SavedFiles { number: 3, archive: vec![7; 9], refused_bytes: 200_000 };
+        assert_eq!(fixture.state.saved_files().get(&id), Some(&kept));
+        // Only the host of the VM is told of them.
+        let told = |node| fixture.state.assignment(NodeId(node), fixture.index).state().unwrap();
+        assert_eq!([told(node), told(3 - node)].map(|state| state.saved_files().len()), [1, 0]);
+        fixture.declare(&[]);
+        assert_eq!(fixture.state.saved_files().len(), 1, "it may still run");
+        fixture.report("web-0", InstancePhase::Stopped);
+        assert_eq!(fixture.state.saved_files().len(), 0);
+    }
+}

@@ -1,0 +1,178 @@
+use crate::state::tests::{Fixture, id, is_refused, vm};
+use super::*;
+use crate::command::{Command, InstancePhase};
+use crate::manifest::VmSpec;
+use crate::reconcile::report_volumes;
+use crate::types::{Exit, Timestamp};
+
+fn with_volume() -> VmSpec {
+    VmSpec { disk_mib: 10, ..vm("db", 1) }
+}
+
+/// A cluster of three nodes, where `db-0` runs with volumes that its node has reported.
+fn running() -> (Fixture, u64) {
+    let mut fixture = Fixture::of_nodes(3);
+    fixture.declare(&[("db", with_volume())]);
+    fixture.run();
+    let home = fixture.node_of("db-0").unwrap();
+    let began = since(&fixture);
+    report(&mut fixture, home, &[("db-0", began)]);
+    (fixture, home)
+}
+
+fn since(fixture: &Fixture) -> u64 {
+    fixture.state.volumes_of(&id("db-0")).unwrap().since.0
+}
+
+fn report(fixture: &mut Fixture, node: u64, found: &[(&str, u64)]) {
+    let directory = |(name, since): &(&str, u64)| Directory {
+        name: (*name).to_owned(),
+        since: Generation(*since),
+        written: Timestamp(node),
+        ..Directory::default()
+    };
+    let directories = found.iter().map(directory).collect();
+    assert_eq!(fixture.say(Command::ReportVolumes { node: NodeId(node), directories }), Reply::Done);
+}
+
+fn undeclare(fixture: &mut Fixture) {
+    fixture.declare(&[]);
+    fixture.report("db-0", InstancePhase::Stopped);
+    assert!(fixture.state.instances().is_empty());
+}
+
+/// Takes a node out of the choice for new instances.
+fn fill(fixture: &mut Fixture, node: u64) {
+    let (node, abandon_volumes) = (NodeId(node), false);
+    fixture.say(Command::SetAvailability { node, availability: crate::types::Availability::Cordoned, abandon_volumes });
+}
+
+#[test]
+fn a_vm_that_is_declared_again_goes_where_its_volumes_are_or_waits() {
+    let (mut fixture, home) = running();
+    let before = fixture.state.volumes_of(&id("db-0"));
+    assert_eq!(before.map(|volumes| volumes.exist), Some(true));
+    undeclare(&mut fixture);
+    fill(&mut fixture, home);
+    fixture.declare(&[("db", with_volume())]);
+    fixture.run();
+    assert_eq!((fixture.node_of("db-0"), fixture.state.volumes_on(&id("db-0"))), (None, Some(NodeId(home))));
+    fixture.say(Command::SetAvailability {
+        node: NodeId(home),
+        availability: crate::types::Availability::Active,
+        abandon_volumes: false,
+    });
+    fixture.run();
+    assert_eq!((fixture.node_of("db-0"), fixture.state.volumes_of(&id("db-0"))), (Some(home), before));
+}
+
+#[test]
+fn volumes_outlive_a_declaration_without_them() {
+    let (mut fixture, home) = running();
+    fixture.declare(&[("db", vm("db", 1))]);
+    fixture.run();
+    let kept = fixture.state.kept(&id("db-0")).map(|home| home.node);
+    assert_eq!((fixture.state.volumes_on(&id("db-0")), kept), (None, Some(NodeId(home))));
+    fixture.say(Command::Move { instance: id("db-0"), to: NodeId(home % 3 + 1), abandon_volumes: false });
+    fixture.report("db-0", InstancePhase::Stopped);
+    fixture.declare(&[("db", with_volume())]);
+    fixture.run();
+    assert_eq!(fixture.node_of("db-0"), Some(home));
+}
+
+#[test]
+fn what_is_given_up_is_set_aside_and_never_found_again() {
+    let (mut fixture, home) = running();
+    let (other, first) = (home % 3 + 1, since(&fixture));
+    let go = |to| Command::Move { instance: id("db-0"), to: NodeId(to), abandon_volumes: true };
+    assert_eq!(fixture.say(go(other)), Reply::Done);
+    assert!(fixture.state.directories_on(NodeId(home))[0].given_up);
+    report(&mut fixture, home, &[("db-0", first)]);
+    assert!(fixture.state.directories_on(NodeId(home))[0].given_up, "the node doesn't know it");
+    fixture.report("db-0", InstancePhase::Stopped);
+    fixture.run();
+    assert_eq!(fixture.node_of("db-0"), Some(other));
+    assert!(since(&fixture) > first);
+    assert_eq!(fixture.say(go(home)), Reply::Done);
+    fixture.report("db-0", InstancePhase::Stopped);
+    fixture.run();
+    assert_eq!(fixture.node_of("db-0"), Some(home));
+    assert!(since(&fixture) > first, "its node can tell the two apart");
+}
+
+#[test]
+fn an_instance_begins_anew_on_its_own_node_where_its_volumes_are_given_up() {
+    let (mut fixture, home) = running();
+    let first = since(&fixture);
+    let go = |abandon_volumes| Command::Move { instance: id("db-0"), to: NodeId(home), abandon_volumes };
+    is_refused(&fixture.say(go(false)), &["is on"]);
+    assert_eq!(fixture.say(go(true)), Reply::Done);
+    fixture.report("db-0", InstancePhase::Stopped);
+    fixture.run();
+    assert_eq!(fixture.node_of("db-0"), Some(home));
+    assert!(since(&fixture) > first);
+}
+
+#[test]
+fn volumes_from_before_the_records_are_found_and_the_later_ones_win() {
+    let mut fixture = Fixture::of_nodes(3);
+    for node in [2, 3, 1] {
+        report(&mut fixture, node, &[("db-0", 0)]);
+    }
+    fixture.declare(&[("db", with_volume())]);
+    fixture.run();
+    assert_eq!(fixture.node_of("db-0"), Some(3), "they were written last");
+    let found = Volumes { since: Generation(0), exist: true };
+    assert_eq!(fixture.state.volumes_of(&id("db-0")), Some(found));
+}
+
+#[test]
+fn what_a_person_has_removed_is_forgotten_and_what_a_node_has_keeps_it_a_member() {
+    let (mut fixture, home) = running();
+    undeclare(&mut fixture);
+    let remove = |abandon_volumes| Command::RemoveNode { node: NodeId(home), dead: false, abandon_volumes };
+    is_refused(&fixture.say(remove(false)), &["the volumes of db-0", "--abandon-volumes"]);
+    let mut removed = fixture.clone();
+    assert_eq!(removed.say(remove(true)), Reply::Done);
+    assert_eq!(removed.state.kept(&id("db-0")), None);
+    report(&mut fixture, home, &[]);
+    assert_eq!(fixture.state.kept(&id("db-0")), None);
+    assert_eq!(fixture.say(remove(false)), Reply::Done);
+}
+
+#[test]
+fn what_has_ended_for_good_stays_so_when_its_node_is_emptied() {
+    let spec = |name: &str| VmSpec { restart: crate::types::RestartPolicy::OnFailure, ..vm(name, 1) };
+    let mut fixture = Fixture::of_nodes(3);
+    fixture.declare(&[("web", spec("web"))]);
+    fixture.run();
+    fixture.report("web-0", InstancePhase::Ended(Exit::Exited(0)));
+    let node = fixture.node_of("web-0").unwrap();
+    let availability = crate::types::Availability::Draining;
+    fixture.say(Command::SetAvailability { node: NodeId(node), availability, abandon_volumes: false });
+    fixture.settle();
+    fixture.report("web-0", InstancePhase::Stopped);
+    fixture.settle();
+    assert_eq!(fixture.node_of("web-0"), None);
+    assert!(fixture.state.instances()[&id("web-0")].ended(&id("web-0"), &spec("web")).is_some());
+    fixture.declare(&[("web", spec("other"))]);
+    fixture.settle();
+    assert!(fixture.node_of("web-0").is_some(), "another runner is another VM");
+}
+
+#[test]
+fn backups_are_reported_to_a_cluster_that_knows_them() {
+    let (mut fixture, home) = running();
+    let home = NodeId(home);
+    let mut found = fixture.state.directories_on(home).to_vec();
+    found[0].backed_up = Timestamp(5);
+    let told = |state: &State, found: &[Directory]| match report_volumes(home, state, found) {
+        Some(Command::ReportVolumes { directories, .. }) => Some(directories[0].backed_up),
+        _ => None,
+    };
+    assert_eq!(told(&fixture.state, &found), Some(Timestamp(5)));
+    fixture.state.cluster.as_mut().unwrap().level = Level(4);
+    assert_eq!(told(&fixture.state, &found), None, "it would raise the level by itself");
+    found[0].written = Timestamp(77);
+    assert_eq!(told(&fixture.state, &found), Some(Timestamp(0)));
+}

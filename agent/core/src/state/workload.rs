@@ -1,0 +1,11 @@
+//! Workload state: manifests, VMs, instances, placements, rollouts and tasks.
+
+pub(super) mod addresses;
+pub(super) mod instance;
+pub(super) mod manifests;
+pub(super) mod needs;
+pub(super) mod placement;
+mod placements;
+pub(super) mod rollouts;
+pub(super) mod tasks;
+pub(super) mod vms;

@@ -1,0 +1,260 @@
+//! The addresses that the cluster gives to VMs. An instance keeps its own wherever it runs, until its VM is removed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::state::{Instance, Refusal, State};
+use crate::manifest::{Networks, VmSpec};
+use crate::types::{InstanceId, Level, NodeId};
+use crate::unit::{UnitAddresses, VmUnit};
+
+/// The addresses of an instance in a network: at most one for IPv4 and one for IPv6.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Given {
+    pub network: String,
+    pub ips: Vec<IpAddr>,
+}
+
+/// The reason why no VM may have an address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reservation {
+    /// The address of the network itself; in IPv6, the subnet-router anycast address.
+    Network,
+    Broadcast,
+    Host(NodeId),
+}
+
+/// The addresses that no VM may have, even if a range contains them.
+pub struct ReservedAddresses<'a> {
+    networks: &'a Networks,
+    hosts: BTreeMap<IpAddr, NodeId>,
+}
+
+impl ReservedAddresses<'_> {
+    /// Returns why `ip` is reserved in this network, if it is.
+    pub fn reason(&self, network: &str, ip: &IpAddr) -> Option<Reservation> {
+        let ranges = self.networks.get(network).map_or(&[][..], Vec::as_slice);
+        if ranges.iter().any(|range| range.is_network(ip)) {
+            Some(Reservation::Network)
+        } else if ranges.iter().any(|range| range.is_broadcast(ip)) {
+            Some(Reservation::Broadcast)
+        } else {
+            self.hosts.get(ip).copied().map(Reservation::Host)
+        }
+    }
+}
+
+impl State {
+    /// Returns the reserved addresses. Those of a host stay reserved while it is unreachable, until it is removed.
+    pub fn reserved_addresses(&self) -> ReservedAddresses<'_> {
+        let hosts = self.nodes.iter().flat_map(|(id, node)| {
+            let registered = node.worker.iter().flat_map(|worker| &worker.addresses).copied();
+            node.address.ip().into_iter().chain(registered).map(|ip| (ip, *id))
+        });
+        ReservedAddresses { networks: self.networks(), hosts: hosts.collect() }
+    }
+
+    /// Returns whether new placements skip reserved addresses. Earlier levels assign them, and `apply` must repeat that.
+    pub fn skips_reserved_addresses(&self) -> bool {
+        self.level() >= Some(Level(7))
+    }
+
+    /// The networks in which the cluster gives addresses.
+    pub fn networks(&self) -> &Networks {
+        const NONE: &Networks = &Networks::new();
+        let manifest = self.head().and_then(|head| head.manifest.as_ref());
+        manifest.map_or(NONE, |manifest| &manifest.networks)
+    }
+
+    /// The addresses of an instance if it is placed by this declaration: those that it had, or the first that nobody has. One
+    /// that stays where it is keeps them, also where a range has changed: its guest doesn't hear of that before it starts anew.
+    ///
+    /// # Errors
+    /// The network that has none left.
+    pub fn addresses_for<'a>(&self, id: &InstanceId, spec: &'a VmSpec) -> Result<Vec<Given>, &'a str> {
+        let instance = self.instances.get(id);
+        let known = instance.map_or(&[][..], Instance::given);
+        let stays = instance.is_some_and(|instance| instance.placement.is_some());
+        if stays && known.iter().map(|given| &given.network).eq(&spec.addresses) {
+            return Ok(known.to_vec());
+        }
+        if spec.addresses.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut taken = self.ips_of_others(id);
+        let reserved = self.skips_reserved_addresses().then(|| self.reserved_addresses());
+        let mut known = known.to_vec();
+        let mut given = Vec::new();
+        for network in &spec.addresses {
+            let before = known.iter().position(|given| given.network == *network).map(|at| known.remove(at).ips);
+            let mut ips = Vec::new();
+            for range in self.networks().get(network).into_iter().flatten() {
+                let is_reserved = |ip: &IpAddr| reserved.as_ref().is_some_and(|all| all.reason(network, ip).is_some());
+                let free = |ip: &IpAddr| range.contains(ip) && !taken.contains(ip) && !is_reserved(ip);
+                let same = before.iter().flatten().copied().find(free);
+                let ip = same.or_else(|| range.addresses().find(free)).ok_or(network.as_str())?;
+                taken.insert(ip);
+                ips.push(ip);
+            }
+            given.push(Given { network: network.clone(), ips });
+        }
+        Ok(given)
+    }
+
+    fn ips_of_others(&self, id: &InstanceId) -> BTreeSet<IpAddr> {
+        let others = self.instances.iter().filter(|(other, _)| *other != id);
+        others.flat_map(|(_, instance)| instance.given()).flat_map(|given| &given.ips).copied().collect()
+    }
+
+    /// The unit of an instance that is placed now, with its addresses.
+    pub(in crate::state) fn with_addresses(&self, spec: &VmSpec, unit: VmUnit) -> Result<(Vec<Given>, VmUnit), Refusal> {
+        let id = &unit.instance;
+        let none = |network| Refusal(format!("the network {network} has no address left for {id}"));
+        let given = self.addresses_for(id, spec).map_err(none)?;
+        let addresses = self.unit_addresses(&given);
+        Ok((given, VmUnit { addresses, ..unit }))
+    }
+
+    fn unit_addresses(&self, given: &[Given]) -> Option<Box<UnitAddresses>> {
+        let guarded: Vec<_> = self.networks().values().flatten().copied().collect();
+        let text = |given: &Given| {
+            let ranges = self.networks().get(&given.network).into_iter().flatten();
+            let of_family = |ip: &IpAddr| ranges.clone().find(|range| range.first.is_ipv4() == ip.is_ipv4());
+            let with_prefix = |ip: &IpAddr| Some(format!("{ip}/{}", of_family(ip)?.prefix));
+            given.ips.iter().filter_map(with_prefix).collect::<Vec<_>>().join(" ")
+        };
+        (!guarded.is_empty()).then(|| Box::new(UnitAddresses { own: given.iter().map(text).collect(), guarded }))
+    }
+}
+
+impl Instance {
+    /// The addresses that the cluster has given to it.
+    pub fn given(&self) -> &[Given] {
+        self.rest.as_ref().map_or(&[], |rest| &rest.addresses)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::state::tests::{Fixture, joiner, register, vm, worker};
+    use super::*;
+    use crate::command::{Command, InstancePhase, NewNode, Origin, Worker};
+    use crate::manifest::Manifest;
+    use crate::types::{Availability, ClusterId, NodeRole};
+
+    const OWN: &str = crate::manifest::networks::OWN;
+
+    fn declare(fixture: &mut Fixture, range: &str, vms: &[(&str, usize)]) {
+        let with_addresses = |(name, replicas): &(&str, usize)| {
+            let spec = VmSpec { addresses: vec![OWN.to_owned()], ..vm(name, *replicas) };
+            (name.parse().unwrap(), spec)
+        };
+        let mut manifest = Manifest::new(BTreeMap::default()).unwrap();
+        manifest.networks =
+            [(OWN.to_owned(), vec![range.parse().unwrap(), "fd00::1-fd00::ff/64".parse().unwrap()])].into();
+        manifest.vms = vms.iter().map(with_addresses).collect();
+        fixture.say(Command::OfferManifest { manifest, from: Origin::Person("a person".to_owned()) });
+        fixture.settle();
+    }
+
+    fn addresses(fixture: &Fixture, id: &str) -> String {
+        let ips = fixture.placement(id).map(|placement| placement.unit.ips()).unwrap_or_default();
+        ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn an_instance_keeps_its_address_wherever_it_runs_and_no_other_gets_it() {
+        let mut fixture = Fixture::of_nodes(3);
+        declare(&mut fixture, "10.9.0.1-10.9.0.3/24", &[("db", 1), ("web", 2)]);
+        let all = |fixture: &Fixture| ["db-0", "web-0", "web-1"].map(|id| addresses(fixture, id));
+        let before = all(&fixture);
+        assert_eq!(before.iter().collect::<BTreeSet<_>>().len(), 3);
+        assert!(before.contains(&"10.9.0.1 fd00::1".to_owned()), "{before:?}");
+        let node = fixture.node_of("db-0").unwrap();
+        fixture.say(Command::SetAvailability {
+            node: NodeId(node),
+            availability: Availability::Draining,
+            abandon_volumes: false,
+        });
+        fixture.settle();
+        for id in ["db-0", "web-0", "web-1"] {
+            if fixture.placement(id).unwrap().stopping {
+                fixture.report(id, InstancePhase::Stopped);
+            }
+        }
+        fixture.settle();
+        assert_ne!(fixture.node_of("db-0"), Some(node));
+        assert_eq!(all(&fixture), before);
+        // A range that has moved gives nobody the address of one that still runs with it.
+        declare(&mut fixture, "10.9.0.3-10.9.0.5/24", &[("db", 1), ("new", 1), ("web", 2)]);
+        assert_eq!(all(&fixture), before);
+        assert!(addresses(&fixture, "new-0").starts_with("10.9.0.4 "), "{}", addresses(&fixture, "new-0"));
+        declare(&mut fixture, "10.9.0.1-10.9.0.3/24", &[("db", 1), ("web", 2)]);
+        fixture.report("new-0", InstancePhase::Stopped);
+        // All are taken. The next VM waits until one is gone.
+        declare(&mut fixture, "10.9.0.1-10.9.0.3/24", &[("db", 1), ("mail", 1), ("web", 2)]);
+        assert_eq!(addresses(&fixture, "mail-0"), "");
+        declare(&mut fixture, "10.9.0.1-10.9.0.3/24", &[("mail", 1), ("web", 2)]);
+        assert_eq!(addresses(&fixture, "mail-0"), "", "it may still run");
+        fixture.report("db-0", InstancePhase::Stopped);
+        fixture.settle();
+        assert_eq!(addresses(&fixture, "mail-0"), before[0]);
+    }
+
+    fn restart(fixture: &mut Fixture, id: &str) {
+        fixture.report(id, InstancePhase::Running);
+        fixture.say(Command::Restart { instance: id.parse().unwrap() });
+        fixture.report(id, InstancePhase::Stopped);
+        fixture.settle();
+    }
+
+    #[test]
+    fn no_instance_gets_a_network_broadcast_or_host_address() {
+        let mut fixture = Fixture::of_nodes(2);
+        let of_host = ["10.0.0.4", "fd00::1"].map(|ip| ip.parse().unwrap()).into();
+        fixture.say(register(2, Worker { addresses: of_host, ..worker() }));
+        for replicas in [3, 4] {
+            declare(&mut fixture, "10.0.0.0-10.0.0.7/29", &[("web", replicas)]);
+        }
+        let given = ["web-0", "web-1", "web-2", "web-3"].map(|id| addresses(&fixture, id));
+        assert_eq!(given, ["10.0.0.3 fd00::2", "10.0.0.5 fd00::3", "10.0.0.6 fd00::4", ""]);
+    }
+
+    #[test]
+    fn an_instance_keeps_an_address_that_a_new_host_has_until_it_is_placed_again() {
+        let mut fixture = Fixture::of_nodes(1);
+        declare(&mut fixture, "10.0.0.2-10.0.0.9/24", &[("web", 1)]);
+        fixture.join(2, NodeRole::Server);
+        fixture.settle();
+        assert_eq!(addresses(&fixture, "web-0"), "10.0.0.2 fd00::1");
+        let reason = fixture.state.reserved_addresses().reason(OWN, &"10.0.0.2".parse().unwrap());
+        assert_eq!(reason, Some(Reservation::Host(NodeId(2))));
+        restart(&mut fixture, "web-0");
+        assert_eq!(addresses(&fixture, "web-0"), "10.0.0.3 fd00::1");
+    }
+
+    #[test]
+    fn level_6_assigns_reserved_addresses_and_raising_the_level_changes_no_placement() {
+        let mut fixture = Fixture::default();
+        let (cluster, first) = (ClusterId::from_bytes([7; 16]), NewNode { understands: Level(6), ..joiner(1) });
+        fixture.decide(Command::Found {
+            cluster,
+            ca_certificate: vec![1],
+            sealed_ca_key: vec![2],
+            first,
+            listed_servers: 1,
+        });
+        fixture.register(1, NodeRole::Server);
+        fixture.arm(1);
+        declare(&mut fixture, "10.0.0.0-10.0.0.9/24", &[("web", 2)]);
+        let before = fixture.state.instances().clone();
+        assert_eq!(["web-0", "web-1"].map(|id| addresses(&fixture, id)), ["10.0.0.0 fd00::1", "10.0.0.1 fd00::2"]);
+        fixture.decide(Command::RaiseLevel { level: Level(7) });
+        fixture.settle();
+        assert_eq!(fixture.state.instances(), &before);
+        restart(&mut fixture, "web-0");
+        assert_eq!(addresses(&fixture, "web-0"), "10.0.0.2 fd00::1");
+    }
+}

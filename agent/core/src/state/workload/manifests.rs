@@ -1,0 +1,199 @@
+//! The history of manifests: the head, the changes that it makes, and the manifests that are held for a person to
+//! decide.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::state::cluster::nodes::not_a_member;
+use crate::state::{OfCluster, OfNode, Owner, Refusal, State, Vm, refuse};
+use crate::command::{ManifestReply, Origin, Reply};
+use crate::manifest::{Adopt, Manifest, differences, nodes};
+use crate::types::{Hash, NodeId, Timestamp};
+
+/// Heads that are remembered, and so known when a host offers one again.
+const MAX_HISTORY: usize = 256;
+/// Heads that are kept whole, so that one can be made head again.
+const MAX_WHOLE: usize = 8;
+/// Lines of a head's diff that are kept.
+const MAX_DIFF_LINES: usize = 100;
+/// Longest text in an event about who made a manifest the head, in characters; the rest is cut off.
+const MAX_WHO_CHARS: usize = 100;
+
+/// A manifest that was head, or is.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HeadRecord {
+    pub hash: Hash,
+    pub at: Timestamp,
+    pub from: Origin,
+    /// The changes that it made, a line each.
+    pub diff: Vec<String>,
+    /// The whole manifest, kept for the newest few, so that a person can go back to one.
+    pub manifest: Option<Manifest>,
+}
+
+/// A manifest that a host carries and that was head before and isn't any more: it waits for a person.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HeldManifest {
+    pub manifest: Manifest,
+    pub since: Timestamp,
+}
+
+impl State {
+    pub(in crate::state) fn offer_manifest(
+        &mut self,
+        index: u64,
+        manifest: &Manifest,
+        from: &Origin,
+        at: Timestamp,
+    ) -> Result<Reply, Refusal> {
+        manifest.validate().map_err(|error| Refusal(error.to_string()))?;
+        let hash = manifest.hash();
+        let carrier = match from {
+            Origin::Host { node, .. } if !self.nodes.contains_key(node) => return Err(not_a_member(*node)),
+            Origin::Host { node, .. } => Some(*node),
+            Origin::Person(_) => None,
+        };
+        if self.head().is_some_and(|head| head.hash == hash) {
+            if let Some(node) = carrier {
+                self.unhold(node);
+            }
+            return Ok(Reply::Manifest { result: ManifestReply::Equal, hash });
+        }
+        let seen = self.was_head(hash);
+        let explicit = match from {
+            Origin::Host { activated, authority, carried, .. } => {
+                *activated && (*authority || self.is_head_of(*carried))
+            }
+            Origin::Person(_) => true,
+        };
+        let waits = |node| if seen { !explicit } else { self.awaits_hosts(hash, node) };
+        if let Some(node) = carrier.filter(|node| waits(*node)) {
+            self.held.insert(node, HeldManifest { manifest: manifest.clone(), since: at });
+            self.dirty.held.insert(node);
+            self.happened_on(node, OfNode::Held { manifest: hash });
+            return Ok(Reply::Manifest { result: ManifestReply::Held, hash });
+        }
+        let reply = self.set_head(index, (manifest, hash), from.clone(), at)?;
+        if let Some(node) = carrier {
+            self.unhold(node);
+        }
+        Ok(reply)
+    }
+
+    /// Whether more hosts than `node`, and those that offer it already, have to carry a manifest that was never the head.
+    fn awaits_hosts(&self, hash: Hash, node: NodeId) -> bool {
+        let others = self.carriers(hash).filter(|carrier| *carrier != node).count();
+        self.head().is_some() && self.settings().adopt == Adopt::MostHosts && 2 * (others + 1) <= self.nodes.len()
+    }
+
+    /// The hosts whose manifests are held and have this hash.
+    pub fn carriers(&self, hash: Hash) -> impl Iterator<Item = NodeId> {
+        let same = self.held.iter().filter(move |(_, held)| held.manifest.hash() == hash);
+        same.map(|(node, _)| *node)
+    }
+
+    /// Whether a manifest was the head before.
+    pub fn was_head(&self, hash: Hash) -> bool {
+        self.manifests.values().any(|record| record.hash == hash)
+    }
+
+    /// Whether the head of this log entry is the head still.
+    fn is_head_of(&self, entry: u64) -> bool {
+        self.manifests.keys().next_back().is_some_and(|head| *head <= entry)
+    }
+
+    pub(in crate::state) fn accept_manifest(&mut self, index: u64, node: NodeId, at: Timestamp) -> Result<Reply, Refusal> {
+        let Some(held) = self.held.get(&node).cloned() else {
+            return refuse(format!("nothing is held for node {node}"));
+        };
+        let from = Origin::Host { node, activated: true, authority: false, carried: 0 };
+        self.set_head(index, (&held.manifest, held.manifest.hash()), from, at)
+    }
+
+    pub(in crate::state) fn roll_back_manifest(&mut self, index: u64, from: &str, at: Timestamp) -> Result<Reply, Refusal> {
+        let head = self.head().map(|head| head.hash);
+        let earlier = self.manifests.values().rev().find(|record| Some(record.hash) != head);
+        let Some((manifest, hash)) = earlier.and_then(|record| Some((record.manifest.clone()?, record.hash))) else {
+            return refuse("there is no earlier manifest to go back to");
+        };
+        self.set_head(index, (&manifest, hash), Origin::Person(from.to_owned()), at)
+    }
+
+    /// The settings of the cluster and of hosts in which the manifest differs from the head, a line each.
+    pub fn other_settings(&self, manifest: &Manifest) -> Vec<String> {
+        let mut lines = self.settings().differences(&manifest.cluster);
+        lines.extend(nodes::differences(self.declared_nodes(), &manifest.nodes));
+        lines
+    }
+
+    /// The name of the person or host that offered a manifest, and whether the offer came by itself at a boot.
+    pub fn who_offered(&self, from: &Origin) -> String {
+        match from {
+            Origin::Host { node, activated: false, .. } => format!("{}, at boot", self.name_of(*node)),
+            Origin::Host { node, .. } => self.name_of(*node),
+            Origin::Person(who) => who.clone(),
+        }
+    }
+
+    /// Makes a manifest with this hash the head. No host holds it back any more.
+    fn set_head(
+        &mut self,
+        index: u64,
+        (manifest, hash): (&Manifest, Hash),
+        from: Origin,
+        at: Timestamp,
+    ) -> Result<Reply, Refusal> {
+        self.check_owners(manifest).map_err(|conflict| Refusal(conflict.to_string()))?;
+        let before = self.of_manifest().map(|(name, vm)| (name.clone(), vm.value().spec)).collect();
+        let settings = self.other_settings(manifest).into_iter();
+        let diff = settings.chain(differences(&before, &manifest.vms)).take(MAX_DIFF_LINES).collect();
+        let who = self.who_offered(&from).chars().take(MAX_WHO_CHARS).collect();
+        let record = HeadRecord { hash, at, from, diff, manifest: Some(manifest.clone()) };
+        // Its settings say how the VMs take their changes.
+        self.manifests.insert(index, record);
+        self.dirty.manifests.insert(index);
+        self.replace_vms(manifest, at);
+        self.happened(OfCluster::Head { manifest: hash, from: who });
+        self.trim_history();
+        for node in self.carriers(hash).collect::<Vec<_>>() {
+            self.unhold(node);
+        }
+        Ok(Reply::Manifest { result: ManifestReply::Applied, hash })
+    }
+
+    /// Replaces the VMs that manifests own. The caller has checked that this manifest names no others.
+    fn replace_vms(&mut self, manifest: &Manifest, at: Timestamp) {
+        let gone = self.of_manifest().map(|(name, _)| name).filter(|name| !manifest.vms.contains_key(name));
+        let mut changes: BTreeMap<_, _> = gone.map(|name| (name.clone(), None)).collect();
+        for (name, spec) in &manifest.vms {
+            let before = self.vm(name);
+            if before.as_ref().is_none_or(|vm| vm.spec != *spec) {
+                // One that a person has stopped stays so.
+                let running = before.is_none_or(|vm| vm.running);
+                changes.insert(name.clone(), Some(Vm { owner: Owner::Manifest, running, spec: spec.clone() }));
+            }
+        }
+        for (name, vm) in changes {
+            self.set_vm(&name, vm.as_ref(), at);
+        }
+    }
+
+    fn trim_history(&mut self) {
+        while self.manifests.len() > MAX_HISTORY {
+            let (oldest, _) = self.manifests.pop_first().expect("it is longer than that");
+            self.dirty.manifests.insert(oldest);
+        }
+        let whole = self.manifests.iter().rev().filter(|(_, record)| record.manifest.is_some());
+        for index in whole.skip(MAX_WHOLE).map(|(index, _)| *index).collect::<Vec<_>>() {
+            self.manifests.get_mut(&index).expect("it was found there").manifest = None;
+            self.dirty.manifests.insert(index);
+        }
+    }
+
+    fn unhold(&mut self, node: NodeId) {
+        if self.held.remove(&node).is_some() {
+            self.dirty.held.insert(node);
+        }
+    }
+}

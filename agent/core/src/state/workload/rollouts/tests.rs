@@ -1,0 +1,421 @@
+use crate::state::tests::{Fixture, id, is_refused, vm};
+use super::*;
+use crate::command::{Command, InstancePhase, Origin, VmReport};
+use crate::manifest::Manifest;
+use crate::types::{Exit, NodeId, Resources};
+
+/// The same VM with other runners, as after an update of nixpkgs.
+fn version(version: &str, replicas: usize) -> VmSpec {
+    vm(&format!("web-{version}"), replicas)
+}
+
+/// Two nodes that run three replicas by the first declaration.
+fn running(spec: &VmSpec) -> Fixture {
+    let mut fixture = Fixture::of_nodes(2);
+    fixture.declare(&[("web", spec.clone())]);
+    fixture.run();
+    fixture
+}
+
+/// The versions by which the replicas are placed.
+fn versions(fixture: &Fixture) -> Vec<String> {
+    let own = fixture.state.instances().iter().filter(|(id, _)| id.vm == name());
+    let placed = own.filter_map(|(_, instance)| instance.placement.as_ref());
+    let runner =
+        |runner: String| runner.rsplit("web-").next().and_then(|rest| rest.split('-').next()).map(str::to_owned);
+    placed.filter_map(|placement| runner(placement.unit.runner.to_string())).collect()
+}
+
+fn phase(fixture: &Fixture) -> Option<RolloutPhase> {
+    fixture.state.rollouts.get(&name()).map(|rollout| rollout.phase)
+}
+
+fn name() -> VmName {
+    "web".parse().unwrap()
+}
+
+fn steer(fixture: &mut Fixture, back: bool) -> Reply {
+    fixture.say(Command::SteerRollout { vm: name(), back })
+}
+
+/// Has an instance report so many restarts.
+fn ends(fixture: &mut Fixture, instance: &str, restarts: u32) {
+    let placement = fixture.placement(instance).unwrap();
+    let (node, generation) = (placement.node, placement.unit.generation);
+    let (instance, phase, message) = (id(instance), InstancePhase::Starting, String::new());
+    let report = VmReport { instance, generation, phase, restarts, message, ends: 0, last_exit: None };
+    fixture.say(Command::Report { node, vms: vec![report], tasks: vec![] });
+}
+
+#[test]
+fn replicas_are_replaced_one_after_the_other_each_ready_before_the_next() {
+    let mut fixture = running(&version("a", 3));
+    fixture.declare(&[("web", version("b", 3))]);
+    for expected in [["b", "a", "a"], ["b", "b", "a"], ["b", "b", "b"]] {
+        fixture.settle();
+        assert_eq!(versions(&fixture), expected);
+        let next = expected.iter().rposition(|version| *version == "b").unwrap();
+        fixture.report(&format!("web-{next}"), InstancePhase::Running);
+        let early = crate::schedule::schedule(&fixture.state, Timestamp(fixture.index * 1000 + 29_000));
+        assert_eq!(early, [], "it has run for 29 s");
+    }
+    fixture.settle();
+    assert_eq!(phase(&fixture), None);
+    assert!(fixture.state.instances().values().all(|instance| instance.turn() == Turn::Awaited));
+}
+
+#[test]
+fn as_many_are_away_as_may_be_once_one_has_shown_that_it_works() {
+    let of = |version: &str| VmSpec { min_available: Some(1), notifies: true, ..self::version(version, 4) };
+    let mut fixture = running(&of("a"));
+    fixture.declare(&[("web", of("b"))]);
+    fixture.settle();
+    assert_eq!(versions(&fixture), ["b", "a", "a", "a"]);
+    fixture.report("web-0", InstancePhase::Running);
+    fixture.settle();
+    assert_eq!(versions(&fixture), ["b", "b", "b", "b"]);
+}
+
+#[test]
+fn one_that_ends_again_and_again_goes_back_and_is_not_tried_until_it_changes() {
+    let mut fixture = running(&version("a", 3));
+    fixture.declare(&[("web", version("b", 3))]);
+    fixture.settle();
+    ends(&mut fixture, "web-0", 2);
+    fixture.settle();
+    assert_eq!(versions(&fixture), ["b", "a", "a"]);
+    ends(&mut fixture, "web-0", 3);
+    fixture.run();
+    assert_eq!(versions(&fixture), ["a", "a", "a"]);
+    fixture.run();
+    assert_eq!(phase(&fixture), Some(RolloutPhase::Returned));
+    assert_eq!(fixture.state.rollouts.get(&name()).unwrap().why, "web-0 has ended 3 times");
+    fixture.declare(&[("web", version("b", 3)), ("db", vm("db", 1))]);
+    fixture.run();
+    assert_eq!(versions(&fixture), ["a", "a", "a"], "another manifest with the same declaration");
+    fixture.declare(&[("web", version("c", 3))]);
+    (0..4).for_each(|_| fixture.run());
+    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["c".to_owned(); 3], None));
+}
+
+#[test]
+fn an_updated_replica_that_stays_unready_fails_the_update() {
+    let mut fixture = running(&version("a", 3));
+    fixture.declare(&[("web", version("b", 3))]);
+    fixture.settle();
+    let placement = fixture.placement("web-0").unwrap();
+    let (generation, phase) = (placement.unit.generation, InstancePhase::Unready);
+    let message = "caddy.service failed".to_owned();
+    let report = VmReport { instance: id("web-0"), generation, phase, restarts: 0, message, ends: 0, last_exit: None };
+    fixture.say(Command::Report { node: placement.node, vms: vec![report], tasks: vec![] });
+    fixture.run_after(10);
+    assert_eq!(phase_and_reason(&fixture), (RolloutPhase::Going, ""), "it may still recover");
+    fixture.run_after(30);
+    assert_eq!(phase_and_reason(&fixture), (RolloutPhase::Returning, "web-0 is unready: caddy.service failed"));
+    fixture.settle();
+    assert_eq!(versions(&fixture), ["a", "a", "a"]);
+}
+
+fn phase_and_reason(fixture: &Fixture) -> (RolloutPhase, &str) {
+    let rollout = fixture.state.rollouts.get(&name()).unwrap();
+    (rollout.phase, &rollout.why)
+}
+
+#[test]
+fn replicas_that_run_well_go_back_one_after_the_other() {
+    let mut fixture = running(&version("a", 3));
+    fixture.declare(&[("web", version("b", 3))]);
+    fixture.run();
+    fixture.run();
+    fixture.settle();
+    assert_eq!(versions(&fixture), ["b", "b", "b"]);
+    fixture.report("web-2", InstancePhase::Ended(Exit::NotStarted));
+    ends(&mut fixture, "web-2", 3);
+    fixture.settle();
+    assert_eq!(versions(&fixture), ["b", "b", "a"]);
+    fixture.run();
+    fixture.settle();
+    assert_eq!(versions(&fixture).iter().filter(|version| *version == "a").count(), 2);
+}
+
+#[test]
+fn one_with_volumes_halts_and_goes_back_only_for_a_person() {
+    let of = |version: &str| VmSpec { disk_mib: 10, ..self::version(version, 2) };
+    let mut fixture = running(&of("a"));
+    fixture.declare(&[("web", of("b"))]);
+    fixture.settle();
+    ends(&mut fixture, "web-0", 3);
+    fixture.settle();
+    assert_eq!(
+        (versions(&fixture), phase(&fixture)),
+        (vec!["b".to_owned(), "a".to_owned()], Some(RolloutPhase::Halted))
+    );
+    fixture.declare(&[("web", of("c"))]);
+    let generation = fixture.placement("web-0").unwrap().unit.generation;
+    fixture.decide(Command::Unplace { instance: id("web-0"), generation });
+    fixture.report("web-0", InstancePhase::Stopped);
+    fixture.settle();
+    assert_eq!(versions(&fixture), ["c", "a"], "its data has seen b, so it is never started by a");
+    assert_eq!(steer(&mut fixture, true), Reply::Done);
+    (0..3).for_each(|_| fixture.run());
+    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["a".to_owned(); 2], Some(RolloutPhase::Returned)));
+}
+
+#[test]
+fn an_instance_that_is_placed_anew_meanwhile_goes_by_the_declaration_that_works() {
+    let mut fixture = running(&version("a", 3));
+    fixture.declare(&[("web", version("b", 3))]);
+    fixture.settle();
+    let generation = fixture.placement("web-2").unwrap().unit.generation;
+    fixture.decide(Command::Unplace { instance: id("web-2"), generation });
+    fixture.report("web-2", InstancePhase::Stopped);
+    fixture.settle();
+    assert_eq!(versions(&fixture), ["b", "a", "a"]);
+}
+
+#[test]
+fn a_change_that_is_taken_back_meanwhile_restarts_only_what_had_taken_it() {
+    let mut fixture = running(&version("a", 3));
+    fixture.declare(&[("web", version("b", 3))]);
+    fixture.settle();
+    fixture.declare(&[("web", version("a", 3))]);
+    let generation = |fixture: &Fixture, of: &str| fixture.placement(of).unwrap().unit.generation;
+    let before = ["web-1", "web-2"].map(|instance| generation(&fixture, instance));
+    (0..4).for_each(|_| fixture.run());
+    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["a".to_owned(); 3], None));
+    assert_eq!(["web-1", "web-2"].map(|instance| generation(&fixture, instance)), before);
+}
+
+#[test]
+fn a_person_has_the_say_where_the_policy_is_manual_or_on_restart() {
+    let of = |version: &str, policy| VmSpec { update_policy: Some(policy), ..self::version(version, 2) };
+    let mut fixture = running(&of("a", UpdatePolicy::Manual));
+    fixture.declare(&[("web", of("b", UpdatePolicy::Manual))]);
+    fixture.run();
+    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["a".to_owned(); 2], Some(RolloutPhase::Waiting)));
+    assert_eq!(steer(&mut fixture, false), Reply::Done);
+    (0..3).for_each(|_| fixture.run());
+    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["b".to_owned(); 2], None));
+    is_refused(&steer(&mut fixture, false), &["no update that waits"]);
+    fixture.declare(&[("web", of("c", UpdatePolicy::OnRestart))]);
+    for expected in [["c", "b"], ["c", "c"]] {
+        let next = format!("web-{}", expected.iter().rposition(|version| *version == "c").unwrap());
+        fixture.run();
+        assert_eq!(fixture.say(Command::Restart { instance: id(&next) }), Reply::Done);
+        fixture.report(&next, InstancePhase::Stopped);
+        fixture.run();
+        assert_eq!(versions(&fixture), expected);
+    }
+    assert_eq!(phase(&fixture), None);
+}
+
+#[test]
+fn a_person_can_go_back_after_a_rollout_too() {
+    let mut fixture = running(&version("a", 2));
+    is_refused(&steer(&mut fixture, true), &["no earlier declaration of web"]);
+    fixture.declare(&[("web", version("b", 2))]);
+    (0..3).for_each(|_| fixture.run());
+    fixture.declare(&[("web", version("broken", 2))]);
+    fixture.declare(&[("web", version("b", 2))]);
+    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["b".to_owned(); 2], None));
+    assert_eq!(steer(&mut fixture, true), Reply::Done);
+    is_refused(&steer(&mut fixture, true), &["goes back already"]);
+    (0..3).for_each(|_| fixture.run());
+    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["a".to_owned(); 2], Some(RolloutPhase::Returned)));
+}
+
+#[test]
+fn of_many_vms_on_a_node_only_a_few_are_restarted_at_a_time() {
+    let mut fixture = Fixture::of_nodes(2);
+    let names = ["a", "b", "c", "d", "e", "f"];
+    let declare = |fixture: &mut Fixture, version: &str| {
+        let vms = names.map(|name| (name, vm(&format!("{name}-{version}"), 1)));
+        let json = serde_json::to_string(&crate::state::tests::manifest(&vms)).unwrap();
+        let json = json.replace(r#""updatesPerHost":4"#, r#""updatesPerHost":1"#);
+        let (manifest, from) = (Manifest::parse(json.as_bytes()).unwrap(), Origin::Person("test".to_owned()));
+        fixture.say(Command::OfferManifest { manifest, from });
+    };
+    declare(&mut fixture, "old");
+    fixture.run();
+    declare(&mut fixture, "new");
+    for left in [4, 2, 0] {
+        fixture.settle();
+        let is_old =
+            |name: &&&str| fixture.placement(&format!("{name}-0")).unwrap().unit.runner.to_string().contains("old");
+        assert_eq!(names.iter().filter(is_old).count(), left);
+        fixture.run();
+        fixture.state.nodes().keys().for_each(|node| assert_eq!(fixture.state.held_by(NodeId(node.0)), 3));
+    }
+}
+
+#[test]
+fn a_vm_with_volumes_that_went_back_is_updated_again_one_replica_after_the_other() {
+    let of = |version: &str| VmSpec { disk_mib: 10, ..self::version(version, 3) };
+    let mut fixture = running(&of("a"));
+    fixture.declare(&[("web", of("b"))]);
+    (0..4).for_each(|_| fixture.run());
+    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["b".to_owned(); 3], None));
+    steer(&mut fixture, true);
+    (0..4).for_each(|_| fixture.run());
+    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["a".to_owned(); 3], Some(RolloutPhase::Returned)));
+    steer(&mut fixture, false);
+    fixture.settle();
+    assert_eq!(versions(&fixture), ["b", "a", "a"]);
+}
+
+#[test]
+fn what_an_instance_did_before_its_turn_is_not_held_against_the_new_declaration() {
+    let mut fixture = running(&version("a", 2));
+    ends(&mut fixture, "web-0", 7);
+    fixture.report_restarts("web-0", 7);
+    fixture.declare(&[("web", VmSpec { vcpus: 2, ..version("a", 2) })]);
+    fixture.settle();
+    fixture.report_restarts("web-0", 7);
+    fixture.settle();
+    assert_ne!(phase(&fixture), Some(RolloutPhase::Returning), "it runs on, and has ended 7 times before");
+    let of = |version: &str| VmSpec { disk_mib: 10, ..self::version(version, 1) };
+    let mut fixture = running(&of("a"));
+    fixture.declare(&[("web", of("b"))]);
+    fixture.settle();
+    ends(&mut fixture, "web-0", 3);
+    fixture.settle();
+    assert_eq!(phase(&fixture), Some(RolloutPhase::Halted));
+    fixture.report_restarts("web-0", 3);
+    steer(&mut fixture, false);
+    fixture.settle();
+    assert_eq!(phase(&fixture), None, "it has recovered");
+}
+
+#[test]
+fn one_that_finds_no_room_for_the_new_declaration_goes_back() {
+    let mut fixture = running(&version("a", 2));
+    let large = VmSpec { memory_mib: 5000, ..version("b", 2) };
+    fixture.declare(&[("web", large)]);
+    fixture.settle();
+    assert_eq!(versions(&fixture), ["a", "a"], "both run on");
+    assert!(!fixture.placement("web-0").unwrap().stopping);
+    assert_eq!(phase(&fixture), Some(RolloutPhase::Going));
+    let later = Timestamp(fixture.later().0 + 300_000);
+    for decision in crate::schedule::schedule(&fixture.state, later) {
+        assert_eq!(fixture.decide(decision), Reply::Done);
+    }
+    fixture.run();
+    assert_eq!(versions(&fixture), ["a", "a"]);
+    assert!(fixture.state.rollouts.get(&name()).unwrap().why.contains("no host with room"));
+}
+
+#[test]
+fn a_replica_that_had_no_room_before_does_not_keep_the_others_from_the_update() {
+    let mut fixture = Fixture::of_nodes(1);
+    let of = |version: &str| VmSpec { vcpus: 2, ..self::version(version, 3) };
+    fixture.declare(&[("web", of("a"))]);
+    fixture.run();
+    fixture.declare(&[("web", of("b"))]);
+    for _ in 0..9 {
+        let later = Timestamp(fixture.later().0 + 300_000);
+        for decision in crate::schedule::schedule(&fixture.state, later) {
+            fixture.decide(decision);
+        }
+        let placed: Vec<_> = fixture.state.placed_on(NodeId(1)).map(ToString::to_string).collect();
+        for id in &placed {
+            fixture.report(id, InstancePhase::Running);
+        }
+    }
+    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["b".to_owned(); 2], None));
+    assert_eq!(fixture.state.used(NodeId(1)), Resources { cpus: 4, memory_mib: 2048, disk_mib: 0 });
+}
+
+#[test]
+fn the_way_back_leads_to_what_ran_last_though_that_was_declared_while_it_was_stopped() {
+    let mut fixture = running(&version("a", 1));
+    fixture.declare(&[("web", version("b", 1))]);
+    (0..2).for_each(|_| fixture.run());
+    fixture.say(Command::SetVmRunning { name: name(), running: false });
+    fixture.report("web-0", InstancePhase::Stopped);
+    fixture.declare(&[("web", version("c", 1))]);
+    fixture.say(Command::SetVmRunning { name: name(), running: true });
+    fixture.run();
+    steer(&mut fixture, true);
+    fixture.run();
+    assert_eq!(versions(&fixture), ["b"]);
+}
+
+#[test]
+fn one_that_its_node_holds_as_it_is_ends_no_rollout_and_holds_up_no_other_replica() {
+    let of = |version: &str, vcpus| VmSpec { disk_mib: 10, vcpus, ..self::version(version, 2) };
+    let mut fixture = running(&of("a", 1));
+    fixture.declare(&[("web", of("b", 9))]);
+    (0..3).for_each(|_| fixture.run());
+    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["a".to_owned(); 2], None), "no node has 9 CPUs");
+    assert!(["web-0", "web-1"].iter().all(|instance| fixture.state.is_changed(&id(instance))));
+}
+
+#[test]
+fn a_replica_that_got_ready_long_ago_and_starts_again_takes_no_update_back() {
+    let mut fixture = running(&version("a", 3));
+    fixture.declare(&[("web", version("b", 3))]);
+    fixture.run();
+    fixture.settle();
+    fixture.report("web-0", InstancePhase::Unready);
+    let later = Timestamp(fixture.later().0 + 20 * 60 * 1000);
+    let decisions = crate::schedule::schedule(&fixture.state, later);
+    assert!(decisions.iter().all(|decision| !format!("{decision:?}").contains("Fail")), "{decisions:?}");
+}
+
+#[test]
+fn a_halted_vm_keeps_no_other_one_on_its_host_from_an_update() {
+    let mut fixture = Fixture::of_nodes(1);
+    let with_volume = |version: &str| VmSpec { disk_mib: 10, ..self::version(version, 1) };
+    let declare = |fixture: &mut Fixture, web: &str, db: &str| {
+        let vms = [("web", with_volume(web)), ("db", vm(db, 1))];
+        let json = serde_json::to_string(&crate::state::tests::manifest(&vms)).unwrap();
+        let json = json.replace(r#""updatesPerHost":4"#, r#""updatesPerHost":1"#);
+        let (manifest, from) = (Manifest::parse(json.as_bytes()).unwrap(), Origin::Person("test".to_owned()));
+        fixture.say(Command::OfferManifest { manifest, from });
+    };
+    declare(&mut fixture, "a", "db-a");
+    fixture.run();
+    declare(&mut fixture, "b", "db-a");
+    fixture.settle();
+    ends(&mut fixture, "web-0", 3);
+    fixture.settle();
+    assert_eq!(phase(&fixture), Some(RolloutPhase::Halted));
+    declare(&mut fixture, "b", "db-b");
+    fixture.settle();
+    assert_eq!(fixture.placement("db-0").unwrap().unit.runner, vm("db-b", 1).runners[0]);
+}
+
+#[test]
+fn a_restarted_instance_keeps_its_room_though_others_wait_for_it() {
+    let mut fixture = Fixture::of_nodes(1);
+    fixture.declare(&[("web", VmSpec { vcpus: 4, ..version("a", 1) })]);
+    fixture.run();
+    fixture.declare(&[("web", VmSpec { vcpus: 4, ..version("a", 1) }), ("aaa", VmSpec { vcpus: 4, ..vm("aaa", 1) })]);
+    fixture.say(Command::Restart { instance: id("web-0") });
+    fixture.report("web-0", InstancePhase::Stopped);
+    fixture.run();
+    assert_eq!((fixture.node_of("web-0"), fixture.node_of("aaa-0")), (Some(1), None));
+}
+
+#[test]
+fn replicas_that_only_the_newest_declaration_has_are_placed_by_that() {
+    let mut fixture = Fixture::of_nodes(1);
+    fixture.declare(&[("web", vm("web", 1))]);
+    fixture.settle();
+    fixture.declare(&[("web", vm("web", 2))]);
+    fixture.declare(&[("web", VmSpec { vcpus: 3, ..vm("newer", 3) })]);
+    fixture.settle();
+    let placed = ["web-0", "web-1", "web-2"].map(|id| fixture.node_of(id).is_some());
+    assert_eq!(placed, [true, true, false], "3 processors are asked for, and 2 free");
+}
+
+#[test]
+fn a_replica_that_takes_its_turn_is_placed_by_the_newest_declaration() {
+    let mut fixture = Fixture::of_nodes(2);
+    fixture.declare(&[("web", vm("web", 1))]);
+    fixture.run();
+    fixture.declare(&[("web", vm("web", 2))]);
+    fixture.declare(&[("web", VmSpec { vcpus: 5, ..vm("newer", 2) })]);
+    fixture.settle();
+    assert_eq!(fixture.node_of("web-1"), None, "no node has 5 processors");
+}

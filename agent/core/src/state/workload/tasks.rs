@@ -1,0 +1,424 @@
+//! Tasks, each of which runs once: submitted, placed, over.
+//!
+//! ```text
+//!   submitted ──▶ pending ──▶ placed ──▶ running ──▶ over ── some days later ──▶ forgotten
+//!                    ▲                                │
+//!                    ╰──── the next attempt, a task of its own, if it has failed and may be tried again
+//! ```
+//!
+//! A schedule is a systemd timer on every host. Each of them submits the task that is due, for the same occasion, and the
+//! first one wins.
+
+use serde::{Deserialize, Serialize};
+
+use crate::state::{Refusal, State, refuse};
+use crate::command::{Due, MAX_MESSAGE_CHARS, Reply, TaskPhase, TaskReport, TaskSpec};
+use crate::format;
+use crate::types::{Exit, Level, NodeId, TaskId, TaskName, Timestamp};
+
+/// Most tasks that are kept, those that are over included; the oldest that is over makes room.
+pub const MAX_TASKS: usize = 100_000;
+/// The same before level 4.
+const MAX_TASKS_BEFORE: usize = 1_000;
+/// The level from which tasks have terms.
+pub const SINCE: Level = Level(4);
+/// Most bytes of a task's command line.
+const MAX_COMMAND_BYTES: usize = 64 << 10;
+/// Most bytes of the command lines of all tasks, from level 4 on.
+const MAX_ALL_BYTES: usize = 64 << 20;
+const MAX_RETRIES: u32 = 100;
+/// By how much the clock of a host may be ahead that submits a scheduled task.
+const MAX_AHEAD_MS: u64 = 60_000;
+/// The time that a host has to stop a task that was ended, before another run of it begins: that of its unit, and some more.
+const STOPS_WITHIN_MS: u64 = 40_000;
+/// The wait before the second attempt. It doubles from one to the next, up to the longest one.
+const RETRY_MS: u64 = 10_000;
+const MAX_RETRY_MS: u64 = 600_000;
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Task {
+    pub spec: TaskSpec,
+    pub submitted_at: Timestamp,
+    pub node: Option<NodeId>,
+    /// Nothing until the node has reported that the task runs.
+    pub phase: Option<TaskPhase>,
+    pub phase_since: Timestamp,
+    pub message: String,
+    #[serde(default, with = "format::since_4")]
+    pub turn: TaskTurn,
+}
+
+/// The place of a task among others.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct TaskTurn {
+    /// It isn't placed before this time.
+    pub not_before: Timestamp,
+    /// It isn't placed before this one is over. If that is tried again, it is the next attempt.
+    pub after: Option<TaskId>,
+    /// The next attempt, if it has failed and is tried again.
+    pub again: Option<TaskId>,
+}
+
+impl Task {
+    pub fn is_over(&self) -> bool {
+        matches!(self.phase, Some(TaskPhase::Ended(_)))
+    }
+
+    /// Whether nothing of the task runs any more, as far as that is known.
+    fn has_stopped(&self, now: Timestamp) -> bool {
+        match self.phase {
+            Some(TaskPhase::Ended(Exit::TimedOut | Exit::Cancelled)) if self.node.is_some() => {
+                now.0 >= self.phase_since.0.saturating_add(STOPS_WITHIN_MS)
+            }
+            _ => self.is_over(),
+        }
+    }
+
+    /// The bytes of what a person has written.
+    pub(in crate::state) fn bytes(&self) -> usize {
+        bytes(&self.spec)
+    }
+
+    /// The time at which something is due for a task that isn't over: its next attempt, or its end.
+    pub(in crate::state) fn due_at(&self) -> Option<Timestamp> {
+        let timeout = u64::from(self.spec.terms.timeout_seconds) * 1000;
+        match self.phase {
+            Some(TaskPhase::Running) if timeout > 0 => Some(Timestamp(self.phase_since.0.saturating_add(timeout))),
+            None if self.node.is_none() && self.turn.not_before > Timestamp(0) => Some(self.turn.not_before),
+            _ => None,
+        }
+    }
+}
+
+impl State {
+    /// The last occasion on which each scheduled task was submitted.
+    pub fn occasions(&self) -> impl Iterator<Item = (&TaskName, Timestamp)> {
+        self.occasions.iter().map(|(name, at)| (name, *at))
+    }
+
+    /// Whether a task may be placed at this time, as far as others are concerned.
+    pub fn has_turn(&self, task: &Task, now: Timestamp) -> bool {
+        let before = task.turn.after.and_then(|before| self.tasks.get(&before));
+        task.turn.not_before <= now && before.is_none_or(|before| before.has_stopped(now))
+    }
+
+    pub(in crate::state) fn run_task(&mut self, spec: &TaskSpec, at: Timestamp) -> Result<Reply, Refusal> {
+        check(spec)?;
+        let terms = &spec.terms;
+        let occasion = terms.name.as_ref().zip(terms.due);
+        if let Some((name, due)) = occasion {
+            let last = self.occasions.get(name).copied().unwrap_or_default();
+            if due.last != last || due.at <= last {
+                return refuse(format!("{name} was submitted already for this occasion"));
+            }
+            if due.at.0 > at.0.saturating_add(MAX_AHEAD_MS) {
+                return refuse(format!("{name} isn't due yet: the clock of the host that submits it is ahead"));
+            }
+        }
+        self.make_room(bytes(spec))?;
+        let mut turn = TaskTurn::default();
+        let mut skips = false;
+        if let Some((name, Due { at: due, waits, .. })) = occasion {
+            self.occasions.insert(name.clone(), due);
+            self.dirty.occasions.insert(name.clone());
+            let goes_on = |task: &&Task| !task.is_over() && task.spec.terms.name.as_ref() == Some(name);
+            let before = self.tasks.iter().rfind(|(_, task)| goes_on(task)).map(|(id, task)| (*id, task.turn.after));
+            // One run waits at most.
+            skips = before.is_some_and(|(_, after)| !waits || after.is_some());
+            turn.after = before.map(|(id, _)| id).filter(|_| !skips);
+        }
+        let id = self.add_task(spec.clone(), turn, at);
+        if skips {
+            self.end_task(id, Exit::Skipped, "", at);
+        }
+        Ok(Reply::Task(id))
+    }
+
+    /// Forgets the oldest task that is over, if there are too many, or several if they are too long.
+    fn make_room(&mut self, more: usize) -> Result<(), Refusal> {
+        if self.level() < Some(SINCE) {
+            return self.make_room_before();
+        }
+        let (mut count, mut bytes) = (self.tasks.len() + 1, self.task_bytes() + more);
+        let is_too_much = |count, bytes| count > MAX_TASKS || bytes > MAX_ALL_BYTES;
+        let (mut over, mut forgotten) = (self.tasks.iter().filter(|(_, task)| task.is_over()), Vec::new());
+        while is_too_much(count, bytes)
+            && let Some((id, task)) = over.next()
+        {
+            (count, bytes) = (count - 1, bytes - task.bytes());
+            forgotten.push(*id);
+        }
+        if is_too_much(count, bytes) {
+            return refuse(
+                "too many tasks wait or run, or their command lines are too long: try again when one has ended",
+            );
+        }
+        for id in forgotten {
+            self.tasks.remove(&id);
+            self.dirty.tasks.insert(id);
+        }
+        Ok(())
+    }
+
+    fn make_room_before(&mut self) -> Result<(), Refusal> {
+        if self.tasks.len() < MAX_TASKS_BEFORE {
+            return Ok(());
+        }
+        let over = self.tasks.iter().find(|(_, task)| task.is_over()).map(|(id, _)| *id);
+        let Some(over) = over else {
+            return refuse(format!(
+                "{MAX_TASKS_BEFORE} tasks wait or run, which is the most: try again when one has ended"
+            ));
+        };
+        self.tasks.remove(&over);
+        self.dirty.tasks.insert(over);
+        Ok(())
+    }
+
+    fn add_task(&mut self, spec: TaskSpec, turn: TaskTurn, at: Timestamp) -> TaskId {
+        self.counters.task += 1;
+        self.dirty.counters = true;
+        let id = TaskId(self.counters.task);
+        let message = String::new();
+        let task = Task { spec, submitted_at: at, node: None, phase: None, phase_since: at, message, turn };
+        self.tasks.insert(id, task);
+        self.dirty.tasks.insert(id);
+        id
+    }
+
+    /// Notes the end of a task, and has it tried again if it has failed and may be.
+    pub(in crate::state) fn end_task(&mut self, id: TaskId, exit: Exit, why: &str, at: Timestamp) {
+        let task = self.tasks.get_mut(&id).expect("whoever ends a task knows it");
+        (task.phase, task.phase_since) = (Some(TaskPhase::Ended(exit)), at);
+        task.message = why.chars().take(MAX_MESSAGE_CHARS).collect();
+        self.dirty.tasks.insert(id);
+        let mut spec = task.spec.clone();
+        let has_failed = !exit.is_success() && !matches!(exit, Exit::Cancelled | Exit::Skipped);
+        if !has_failed || spec.terms.retries == 0 {
+            return;
+        }
+        // The one that has failed is over, and may go for its own next attempt.
+        if self.make_room(bytes(&spec)).is_err() {
+            return;
+        }
+        let least = if exit == Exit::TimedOut { STOPS_WITHIN_MS } else { 0 };
+        let wait = RETRY_MS.saturating_mul(1 << spec.terms.failed.min(10)).clamp(least, MAX_RETRY_MS);
+        spec.terms.retries -= 1;
+        spec.terms.failed += 1;
+        let turn = TaskTurn { not_before: Timestamp(at.0.saturating_add(wait)), ..TaskTurn::default() };
+        let again = self.add_task(spec, turn, at);
+        if let Some(task) = self.tasks.get_mut(&id) {
+            task.turn.again = Some(again);
+        }
+        if self.tasks[&again].spec.terms.due.is_some() {
+            let waiting = self.tasks.iter().filter(|(_, task)| task.turn.after == Some(id)).map(|(id, _)| *id);
+            for waiting in waiting.collect::<Vec<_>>() {
+                self.tasks.get_mut(&waiting).expect("it was there just now").turn.after = Some(again);
+                self.dirty.tasks.insert(waiting);
+            }
+        }
+    }
+
+    pub(in crate::state) fn place_task(&mut self, id: TaskId, node: NodeId, at: Timestamp) -> Result<Reply, Refusal> {
+        let Some(task) = self.tasks.get(&id) else { return refuse(format!("there is no {id}")) };
+        if task.node.is_some() || (task.is_over() && self.level() >= Some(SINCE)) {
+            return refuse(format!("{id} is placed already"));
+        }
+        self.check_absent()?;
+        self.check_open(node)?;
+        self.check_room(node, task.spec.request)?;
+        let task = self.tasks.get_mut(&id).expect("it was there just now");
+        task.node = Some(node);
+        task.phase_since = at;
+        self.dirty.tasks.insert(id);
+        Ok(Reply::Done)
+    }
+
+    /// Ends a task. Its node stops what runs of it.
+    pub(in crate::state) fn cancel_task(&mut self, id: TaskId, at: Timestamp) -> Result<Reply, Refusal> {
+        let task = self.tasks.get(&id).ok_or_else(|| unknown(id))?;
+        if let Some(TaskPhase::Ended(exit)) = task.phase {
+            return refuse(format!("{id} is over already: {exit}"));
+        }
+        let message = task.message.clone();
+        self.end_task(id, Exit::Cancelled, &message, at);
+        Ok(Reply::Done)
+    }
+
+    /// Ends a task that has run for longer than it may.
+    pub(in crate::state) fn expire_task(&mut self, id: TaskId, at: Timestamp) -> Result<Reply, Refusal> {
+        let task = self.tasks.get(&id).ok_or_else(|| unknown(id))?;
+        if task.phase != Some(TaskPhase::Running) || task.due_at().is_none_or(|due| due > at) {
+            return refuse(format!("{id} may still go on"));
+        }
+        let why = format!("it ran for more than {} s", task.spec.terms.timeout_seconds);
+        self.end_task(id, Exit::TimedOut, &why, at);
+        Ok(Reply::Done)
+    }
+
+    pub(in crate::state) fn remove_task(&mut self, id: TaskId) -> Result<Reply, Refusal> {
+        if !self.tasks.get(&id).ok_or_else(|| unknown(id))?.is_over() {
+            return refuse(format!("{id} isn't over: end it first with `blixard task cancel {id}`"));
+        }
+        self.tasks.remove(&id);
+        self.dirty.tasks.insert(id);
+        Ok(Reply::Done)
+    }
+
+    /// A report of an unknown task, or of another node's, changes nothing: it is about the past.
+    pub(in crate::state) fn report_task(&mut self, node: NodeId, report: &TaskReport, at: Timestamp) {
+        let Some(task) = self.tasks.get_mut(&report.task) else { return };
+        if task.node != Some(node) || task.is_over() || task.phase == Some(report.phase) {
+            return;
+        }
+        if let TaskPhase::Ended(exit) = report.phase {
+            return self.end_task(report.task, exit, &report.message, at);
+        }
+        task.phase = Some(report.phase);
+        task.phase_since = at;
+        task.message = report.message.chars().take(MAX_MESSAGE_CHARS).collect();
+        self.dirty.tasks.insert(report.task);
+    }
+}
+
+fn check(spec: &TaskSpec) -> Result<(), Refusal> {
+    if spec.command.first().is_none_or(String::is_empty) {
+        return refuse("the task has no command");
+    }
+    if spec.command.iter().map(String::len).sum::<usize>() > MAX_COMMAND_BYTES {
+        return refuse(format!("the task's command line has more than {MAX_COMMAND_BYTES} bytes"));
+    }
+    if spec.command.iter().any(|argument| argument.contains('\0')) {
+        return refuse("the task's command line has a zero byte in it");
+    }
+    if spec.request.cpus == 0 || spec.request.memory_mib == 0 {
+        return refuse("the task asks for no CPU or no memory: it needs at least 1 CPU and 1 MiB");
+    }
+    if spec.terms.retries > MAX_RETRIES {
+        return refuse(format!("a task is tried again {MAX_RETRIES} times at most"));
+    }
+    if bytes(spec) > 2 * MAX_COMMAND_BYTES {
+        return refuse(format!("the task's labels have more than {MAX_COMMAND_BYTES} bytes"));
+    }
+    Ok(())
+}
+
+fn bytes(spec: &TaskSpec) -> usize {
+    let labels = spec.terms.requires.iter().map(|(key, value)| key.len() + value.len());
+    spec.command.iter().map(String::len).chain(labels).sum()
+}
+
+fn unknown(id: TaskId) -> Refusal {
+    Refusal(format!("there is no {id}: see `blixard task ls`"))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::state::tests::{Fixture, is_refused};
+    use super::*;
+    use crate::command::{Command, TaskTerms};
+    use crate::types::Resources;
+
+    #[test]
+    fn a_task_is_cancelled_while_it_waits_or_runs_and_forgotten_once_it_is_over() {
+        let mut fixture = Fixture::of_nodes(1);
+        let request = Resources { cpus: 3, memory_mib: 1, disk_mib: 0 };
+        for _ in 0..2 {
+            fixture.say(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
+        }
+        fixture.settle();
+        let [runs, waits] = [1, 2].map(TaskId);
+        let cancel = |fixture: &mut Fixture, task| fixture.say(Command::CancelTask { task });
+        is_refused(
+            &fixture.say(Command::RemoveTask { task: runs }),
+            &["task-1 isn't over", "blixard task cancel task-1"],
+        );
+        assert_eq!(cancel(&mut fixture, waits), Reply::Done);
+        assert_eq!(cancel(&mut fixture, runs), Reply::Done);
+        is_refused(&cancel(&mut fixture, runs), &["task-1 is over already: a person has cancelled it"]);
+        fixture.settle();
+        assert_eq!((fixture.state.held_by(NodeId(1)), fixture.state.tasks()[&waits].node), (0, None));
+        assert_eq!(fixture.say(Command::RemoveTask { task: runs }), Reply::Done);
+        is_refused(&fixture.say(Command::RemoveTask { task: runs }), &["there is no task-1"]);
+    }
+
+    /// A cluster of one node that knows terms, and tasks of one CPU.
+    fn fixture() -> Fixture {
+        let mut fixture = Fixture::of_nodes(1);
+        fixture.settle();
+        fixture
+    }
+
+    fn run(fixture: &mut Fixture, terms: TaskTerms) -> Reply {
+        let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
+        fixture.say(Command::RunTask(TaskSpec { terms, ..TaskSpec::new(vec!["true".to_owned()], request) }))
+    }
+
+    fn end(fixture: &mut Fixture, task: u64, exit: Exit) {
+        for phase in [TaskPhase::Running, TaskPhase::Ended(exit)] {
+            let report = TaskReport { task: TaskId(task), phase, message: String::new() };
+            fixture.say(Command::Report { node: NodeId(1), vms: vec![], tasks: vec![report] });
+        }
+    }
+
+    #[test]
+    fn one_that_fails_is_tried_again_by_another_task_after_a_while() {
+        let mut fixture = fixture();
+        run(&mut fixture, TaskTerms { retries: 1, ..TaskTerms::default() });
+        fixture.settle();
+        end(&mut fixture, 1, Exit::Exited(3));
+        assert_eq!(fixture.state.tasks()[&TaskId(1)].turn.again, Some(TaskId(2)));
+        fixture.run_after(1);
+        assert_eq!(fixture.state.tasks()[&TaskId(2)].node, None, "not at once");
+        fixture.run_after(60);
+        assert_eq!(fixture.state.tasks()[&TaskId(2)].node, Some(NodeId(1)));
+        end(&mut fixture, 2, Exit::Exited(3));
+        assert_eq!(fixture.state.tasks().len(), 2, "that was the last attempt");
+        run(&mut fixture, TaskTerms { retries: 1, ..TaskTerms::default() });
+        fixture.settle();
+        fixture.say(Command::CancelTask { task: TaskId(3) });
+        assert_eq!(fixture.state.tasks().len(), 3, "nobody tries again what a person has cancelled");
+    }
+
+    #[test]
+    fn one_that_takes_too_long_is_ended_and_one_that_is_over_is_forgotten_in_the_end() {
+        let mut fixture = fixture();
+        run(&mut fixture, TaskTerms { timeout_seconds: 60, ..TaskTerms::default() });
+        fixture.settle();
+        let report = TaskReport { task: TaskId(1), phase: TaskPhase::Running, message: String::new() };
+        fixture.say(Command::Report { node: NodeId(1), vms: vec![], tasks: vec![report] });
+        fixture.run_after(30);
+        is_refused(&fixture.decide(Command::ExpireTask { task: TaskId(1) }), &["may still go on"]);
+        fixture.run_after(90);
+        assert_eq!(fixture.state.tasks()[&TaskId(1)].phase, Some(TaskPhase::Ended(Exit::TimedOut)));
+        fixture.run_after(6 * 24 * 3600);
+        assert_eq!(fixture.state.tasks().len(), 1);
+        fixture.run_after(8 * 24 * 3600);
+        assert_eq!(fixture.state.tasks().len(), 0);
+    }
+
+    #[test]
+    fn a_scheduled_task_runs_once_for_each_occasion_and_waits_or_is_left_out_while_the_last_one_goes_on() {
+        let mut fixture = fixture();
+        let due = |last, at, waits| TaskTerms {
+            name: Some("backup".parse().unwrap()),
+            due: Some(Due { at: Timestamp(at), last: Timestamp(last), waits }),
+            ..TaskTerms::default()
+        };
+        assert_eq!(run(&mut fixture, due(0, 10, false)), Reply::Task(TaskId(1)));
+        is_refused(&run(&mut fixture, due(0, 10, false)), &["backup was submitted already for this occasion"]);
+        fixture.settle();
+        assert_eq!(run(&mut fixture, due(10, 20, false)), Reply::Task(TaskId(2)));
+        assert_eq!(fixture.state.tasks()[&TaskId(2)].phase, Some(TaskPhase::Ended(Exit::Skipped)));
+        assert_eq!(run(&mut fixture, due(20, 30, true)), Reply::Task(TaskId(3)));
+        assert_eq!(run(&mut fixture, due(30, 40, true)), Reply::Task(TaskId(4)));
+        assert_eq!(fixture.state.tasks()[&TaskId(4)].phase, Some(TaskPhase::Ended(Exit::Skipped)), "one waits already");
+        is_refused(&run(&mut fixture, due(40, 9_000_000_000, true)), &["the clock of the host", "is ahead"]);
+        fixture.settle();
+        assert_eq!(fixture.state.tasks()[&TaskId(3)].node, None);
+        end(&mut fixture, 1, Exit::Exited(0));
+        fixture.settle();
+        assert_eq!(fixture.state.tasks()[&TaskId(3)].node, Some(NodeId(1)));
+        assert_eq!(fixture.state.occasions().map(|(_, at)| at).collect::<Vec<_>>(), [Timestamp(40)]);
+    }
+}

@@ -1,0 +1,221 @@
+//! VMs and their owners: the manifest or the command line. A change of a VM reaches its instances here.
+
+use serde::Deserialize;
+
+use crate::state::packed::Packed;
+use crate::state::{Instance, Owner, Refusal, State, Vm, refuse};
+use crate::command::{Presence, Reply};
+use crate::manifest::{Manifest, VmSpec};
+use crate::types::{Generation, Hash, InstanceId, Level, StorePath, Timestamp, VmName};
+
+/// Most VMs, so that nobody can fill the memory by making one after the other.
+pub const MAX_VMS: usize = 200_000;
+
+/// The level from which a person can stop a VM that a manifest declares.
+const STOPS_DECLARED_SINCE: Level = Level(3);
+
+/// The reason why a manifest can't be the head: it names something that belongs to the command line.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Conflict {
+    #[error(
+        "the manifest declares {name}, which was made with the command line and is left alone: \
+         remove it with `blixard vm rm {name}`, or declare the VM under another name"
+    )]
+    Name { name: VmName },
+    #[error(
+        "the manifest declares {name} with {runner}, which {owner} has, made with the command line: a runner has one \
+         name, tap and socket; remove {owner} with `blixard vm rm {owner}`, or give {name} a runner of its own"
+    )]
+    Runner { name: VmName, runner: StorePath, owner: VmName },
+}
+
+/// Half of the SHA-256 of a runner's path.
+pub(in crate::state) type RunnerKey = u128;
+
+/// The first fields of a [`Vm`] and of its spec.
+#[derive(Deserialize)]
+pub(in crate::state) struct Head<'a> {
+    pub owner: Owner,
+    pub running: bool,
+    #[serde(borrow)]
+    pub runners: Vec<&'a str>,
+}
+
+impl State {
+    /// The first fields of a VM, which most questions are about.
+    pub(in crate::state) fn vm_head(&self, name: &VmName) -> Option<Head<'_>> {
+        self.vms.get(name).map(Packed::head)
+    }
+
+    /// How many instances of a VM are declared.
+    pub fn replicas(&self, name: &VmName) -> usize {
+        self.vm_head(name).map_or(0, |vm| vm.runners.len())
+    }
+
+    /// Whether there is, or will be, such an instance.
+    pub(in crate::state) fn is_declared(&self, id: &InstanceId) -> bool {
+        self.vm_head(&id.vm).is_some_and(|vm| vm.has(id.replica))
+    }
+
+    /// Whether this instance is to run.
+    pub fn is_desired(&self, id: &InstanceId) -> bool {
+        self.vm_head(&id.vm).is_some_and(|vm| vm.runs(id.replica))
+    }
+
+    /// The VMs that a manifest has declared.
+    pub(in crate::state) fn of_manifest(&self) -> impl Iterator<Item = (&VmName, &Packed<Vm>)> {
+        self.vms.iter().filter(|(_, vm)| vm.head::<Head>().owner == Owner::Manifest)
+    }
+
+    /// Checks that a manifest names nothing that belongs to the command line.
+    ///
+    /// # Errors
+    /// The first VM that does.
+    pub fn check_owners(&self, manifest: &Manifest) -> Result<(), Conflict> {
+        let of_cli = |name: &VmName| self.vm_head(name).is_some_and(|vm| vm.owner == Owner::Cli);
+        for (name, spec) in &manifest.vms {
+            if of_cli(name) {
+                return Err(Conflict::Name { name: name.clone() });
+            }
+            for runner in &spec.runners {
+                if let Some(owner) = self.runners.get(&key_of(runner.as_str())).filter(|owner| of_cli(owner)) {
+                    return Err(Conflict::Runner { name: name.clone(), runner: runner.clone(), owner: owner.clone() });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(in crate::state) fn put_vm(
+        &mut self,
+        name: &VmName,
+        spec: &VmSpec,
+        running: bool,
+        must: Option<Presence>,
+        at: Timestamp,
+    ) -> Result<Reply, Refusal> {
+        Manifest::new([(name.clone(), spec.clone())].into()).map_err(|error| Refusal(error.of_one_vm()))?;
+        match (self.vm_head(name), must) {
+            (Some(vm), _) if vm.owner == Owner::Manifest => return Err(not_of_cli(name)),
+            (Some(_), Some(Presence::Absent)) => {
+                return refuse(format!(
+                    "there is a VM {name} already: see `blixard vm show {name}`, and take another name, \
+                     or remove that one first with `blixard vm rm {name}`"
+                ));
+            }
+            (None, Some(Presence::Present)) => return Err(unknown(name)),
+            (None, _) if self.vms.len() >= MAX_VMS => {
+                return refuse(format!("there are {MAX_VMS} VMs, which is the most: remove one first"));
+            }
+            _ => {}
+        }
+        let taken = spec.runners.iter().find_map(|runner| {
+            let owner = self.runners.get(&key_of(runner.as_str())).filter(|owner| *owner != name)?;
+            Some((runner, owner))
+        });
+        if let Some((runner, owner)) = taken {
+            return refuse(format!(
+                "{runner} is the runner of {owner}: a runner has one name, tap and socket, so {name} needs its own"
+            ));
+        }
+        self.set_vm(name, Some(&Vm { owner: Owner::Cli, running, spec: spec.clone() }), at);
+        Ok(Reply::Done)
+    }
+
+    pub(in crate::state) fn set_vm_running(&mut self, name: &VmName, running: bool, at: Timestamp) -> Result<Reply, Refusal> {
+        let vm = self.vm_head(name).ok_or_else(|| unknown(name))?;
+        if vm.owner == Owner::Manifest && self.level() < Some(STOPS_DECLARED_SINCE) {
+            return Err(not_of_cli(name));
+        }
+        if vm.running != running {
+            let vm = self.vm(name).map(|vm| Vm { running, ..vm });
+            self.set_vm(name, vm.as_ref(), at);
+        }
+        Ok(Reply::Done)
+    }
+
+    pub(in crate::state) fn remove_vm(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
+        self.check_of_cli(name)?;
+        self.set_vm(name, None, at);
+        Ok(Reply::Done)
+    }
+
+    fn check_of_cli(&self, name: &VmName) -> Result<Head<'_>, Refusal> {
+        match self.vm_head(name) {
+            None => Err(unknown(name)),
+            Some(vm) if vm.owner == Owner::Manifest => Err(not_of_cli(name)),
+            Some(vm) => Ok(vm),
+        }
+    }
+
+    /// Changes, makes or removes a VM; no other function does. It looks at this VM's instances only, however many
+    /// others there are.
+    pub(in crate::state) fn set_vm(&mut self, name: &VmName, vm: Option<&Vm>, at: Timestamp) {
+        let before = match vm {
+            Some(vm) => self.vms.insert(name.clone(), Packed::of(vm)),
+            None => self.vms.remove(name),
+        };
+        self.dirty.vms.insert(name.clone());
+        let declared_before = before.as_ref().map(Packed::value);
+        let before = before.as_ref().map(Packed::head::<Head>);
+        for runner in before.iter().flat_map(|vm| &vm.runners) {
+            let key = key_of(runner);
+            // A manifest may have passed the runner on to another VM by now.
+            if self.runners.get(&key) == Some(name) {
+                self.runners.remove(&key);
+            }
+        }
+        for runner in vm.iter().flat_map(|vm| &vm.spec.runners) {
+            self.runners.insert(key_of(runner.as_str()), name.clone());
+        }
+        for id in vm.iter().flat_map(|vm| vm.spec.instances(name)) {
+            if !self.instances.contains_key(&id) {
+                let generation = self.counters.generation_floor;
+                self.instances.insert(id.clone(), Instance::new(generation, None));
+                if generation > Generation(0) {
+                    self.dirty.instances.insert(id);
+                }
+            }
+        }
+        self.roll_out(name, declared_before.as_ref(), vm, at);
+        let own = self.instances_of(name).map(|(id, _)| id);
+        for id in own.filter(|id| !self.is_desired(id)).cloned().collect::<Vec<_>>() {
+            self.stop_instance(&id, at);
+        }
+    }
+}
+
+impl Head<'_> {
+    fn has(&self, replica: u16) -> bool {
+        usize::from(replica) < self.runners.len()
+    }
+
+    /// Whether this replica is to run.
+    pub(in crate::state) fn runs(&self, replica: u16) -> bool {
+        self.running && self.has(replica)
+    }
+
+    /// The runners of this VM, each with the VM's name.
+    pub(in crate::state) fn owned_by(&self, name: &VmName) -> impl Iterator<Item = (RunnerKey, VmName)> {
+        self.runners.iter().map(|runner| (key_of(runner), name.clone()))
+    }
+
+    pub(in crate::state) fn replicas(&self) -> impl Iterator<Item = u16> {
+        0..u16::try_from(self.runners.len()).unwrap_or(u16::MAX)
+    }
+}
+
+fn key_of(runner: &str) -> RunnerKey {
+    Hash::of(runner.as_bytes()).half()
+}
+
+pub(in crate::state) fn unknown(name: &VmName) -> Refusal {
+    Refusal(format!("there is no VM {name}: see `blixard vm ls`"))
+}
+
+fn not_of_cli(name: &VmName) -> Refusal {
+    Refusal(format!(
+        "the manifest declares {name}, so the manifest alone decides about it: change it there and apply that, \
+         or take another name"
+    ))
+}

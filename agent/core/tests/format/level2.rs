@@ -1,0 +1,57 @@
+//! The bytes of the second level: entries with what came with it, and the rows that they make.
+
+use blixard_core::command::{Command, Directory, Entry, InstancePhase, Origin, VmReport};
+use blixard_core::manifest::Manifest;
+use blixard_core::types::{Exit, Generation, Level, NodeId, Timestamp};
+
+use super::keeps_its_bytes;
+use super::samples::{MANIFEST, entry, samples};
+
+const SECOND: &str = include_str!("golden/2.txt");
+
+/// A VM has volumes, which its host reports; another one has ended for good on a host that is emptied.
+fn log() -> Vec<Entry> {
+    let (node, generation) = (NodeId(1), Generation(1));
+    let changed = MANIFEST
+        .replace(r#""version": 1,"#, r#""version": 1, "cluster": { "adopt": "most-hosts" },"#)
+        .replace(r#""restart": "always""#, r#""restart": "never", "kvm": false"#)
+        .replace(r#""diskMiB": 100"#, r#""diskMiB": 100, "hotplugMiB": 64"#);
+    let manifest = Manifest::parse(changed.as_bytes()).expect("it is valid");
+    let instance = |name: &str| name.parse().expect("an instance");
+    let report = |phase| {
+        let report = VmReport {
+            instance: instance("web-0"),
+            generation,
+            phase,
+            restarts: 0,
+            message: String::new(),
+            ends: 0,
+            last_exit: None,
+        };
+        Command::Report { node, vms: vec![report], tasks: vec![] }
+    };
+    let directory = |name: &str, since| Directory {
+        name: name.to_owned(),
+        since: Generation(since),
+        written: Timestamp(7),
+        given_up: false,
+        ..Directory::default()
+    };
+    let directories = vec![directory("db-0", 1), directory("old-0", 0)];
+    let new = [
+        Command::RaiseLevel { level: Level(2) },
+        Command::OfferManifest { manifest, from: Origin::Host { node, activated: true, authority: false, carried: 3 } },
+        Command::Place { instance: instance("db-0"), node, generation },
+        Command::Place { instance: instance("web-0"), node, generation },
+        Command::ReportVolumes { node, directories },
+        report(InstancePhase::Ended(Exit::Exited(0))),
+        Command::Unplace { instance: instance("web-0"), generation },
+        report(InstancePhase::Stopped),
+    ];
+    samples().into_iter().take(2).chain(new.map(entry)).collect()
+}
+
+#[test]
+fn what_came_with_the_second_level_keeps_its_bytes() {
+    keeps_its_bytes(SECOND, Level(2), 2, &log());
+}

@@ -1,0 +1,75 @@
+//! The bytes of the third level: a VM that is updated, goes back and is restarted, tasks that are cancelled, and the rows
+//! that they make.
+
+use std::collections::BTreeSet;
+
+use blixard_core::command::{Command, Entry, InstancePhase, RolloutStep, TaskSpec, VmReport};
+use blixard_core::manifest::Manifest;
+use blixard_core::types::{Generation, Level, NodeId, Resources, TaskId, Timestamp};
+
+use super::keeps_its_bytes;
+use super::samples::{MANIFEST, entry, offer, samples};
+
+const THIRD: &str = include_str!("golden/3.txt");
+
+/// A VM whose first update is over, whose second one has failed, and whose third one is under way.
+fn log() -> Vec<Entry> {
+    let node = NodeId(1);
+    let settings = r#""version": 1, "cluster": { "updatePolicy": "onRestart", "updatesPerHost": 2 },"#;
+    let manifest = |version: &str| {
+        let json = MANIFEST
+            .replace(r#""version": 1,"#, settings)
+            .replace(r#""restart": "always""#, r#""kvm": false, "updatePolicy": "rolling", "minHealthySeconds": 5, "ready": "http://192.168.1.21/health""#)
+            .replace("-web-", &format!("-web{version}-"));
+        offer(Manifest::parse(json.as_bytes()).expect("it is valid"))
+    };
+    let web = |replica| format!("web-{replica}").parse().expect("an instance");
+    let place =
+        |replica, generation| Command::Place { instance: web(replica), node, generation: Generation(generation) };
+    let report = |generation, phase| {
+        let (generation, message) = (Generation(generation), String::new());
+        let report = VmReport { instance: web(0), generation, phase, restarts: 0, message, ends: 0, last_exit: None };
+        Command::Report { node, vms: vec![report], tasks: vec![] }
+    };
+    let step =
+        |step| Command::StepRollout { vm: "web".parse().expect("a name"), began: Timestamp(1_700_000_000_000), step };
+    let steer = |back| Command::SteerRollout { vm: "web".parse().expect("a name"), back };
+    let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
+    let run = Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request));
+    let new = [
+        Command::RaiseLevel { level: Level(3) },
+        manifest("a"),
+        place(0, 1),
+        report(1, InstancePhase::Running),
+        report(1, InstancePhase::Unready),
+        report(1, InstancePhase::Running),
+        manifest("b"),
+        step(RolloutStep::Turn(0)),
+        place(0, 2),
+        report(2, InstancePhase::Running),
+        step(RolloutStep::Ready(0)),
+        step(RolloutStep::End),
+        steer(true),
+        step(RolloutStep::End),
+        steer(false),
+        step(RolloutStep::Turn(0)),
+        step(RolloutStep::Fail { replica: 0, why: "has ended 3 times".to_owned() }),
+        manifest("c"),
+        step(RolloutStep::Turn(0)),
+        Command::Restart { instance: web(0) },
+        run.clone(),
+        run,
+        Command::CancelTask { task: TaskId(1) },
+        Command::CancelTask { task: TaskId(2) },
+        Command::RemoveTask { task: TaskId(1) },
+        Command::BeginReboots { nodes: BTreeSet::from([node]) },
+        Command::RebootNode { node },
+        Command::HaltReboots { why: Some("it hasn't booted".to_owned()) },
+    ];
+    samples().into_iter().take(2).chain(new.map(entry)).collect()
+}
+
+#[test]
+fn what_came_with_the_third_level_keeps_its_bytes() {
+    keeps_its_bytes(THIRD, Level(3), 3, &log());
+}

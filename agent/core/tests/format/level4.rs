@@ -1,0 +1,77 @@
+//! The bytes of the fourth level: tasks with terms, on the occasions of a schedule, and an instance that is paused, and
+//! then leaves a node where it ends again and again.
+
+use blixard_core::command::{Command, Due, Entry, InstancePhase, TaskPhase, TaskReport, TaskSpec, TaskTerms, VmReport};
+use blixard_core::format::level_of;
+use blixard_core::manifest::Manifest;
+use blixard_core::types::{Exit, Generation, Level, NodeId, Resources, TaskId, Timestamp};
+
+use super::keeps_its_bytes;
+use super::samples::{MANIFEST, entry, offer, samples};
+
+const FOURTH: &str = include_str!("golden/4.txt");
+
+fn log() -> Vec<Entry> {
+    let node = NodeId(1);
+    let settings = r#""version": 1, "cluster": { "keepTasksSeconds": 60 },"#;
+    let json = MANIFEST
+        .replace(r#""version": 1,"#, settings)
+        .replace(r#""restart": "always""#, r#""kvm": false, "live": "tcp://192.168.1.21:22""#);
+    let manifest = offer(Manifest::parse(json.as_bytes()).expect("it is valid"));
+    let web = || "web-0".parse().expect("an instance");
+    let report = |phase, ends| {
+        let (generation, message) = (Generation(1), String::new());
+        let report = VmReport { instance: web(), generation, phase, restarts: 0, message, ends, last_exit: None };
+        Command::Report { node, vms: vec![report], tasks: vec![] }
+    };
+    let run = |at, waits| {
+        let terms = TaskTerms {
+            name: Some("backup".parse().expect("a name")),
+            requires: [("zone".to_owned(), "a".to_owned())].into_iter().collect(),
+            timeout_seconds: 1,
+            retries: 2,
+            failed: 0,
+            due: Some(Due { at: Timestamp(at), last: Timestamp(at - 1), waits }),
+        };
+        let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
+        Command::RunTask(TaskSpec { terms, ..TaskSpec::new(vec!["true".to_owned()], request) })
+    };
+    let ended = |phase| {
+        let tasks = vec![TaskReport { task: TaskId(1), phase, message: String::new() }];
+        Command::Report { node, vms: vec![], tasks }
+    };
+    let new = [
+        Command::RaiseLevel { level: Level(4) },
+        manifest,
+        Command::Place { instance: web(), node, generation: Generation(1) },
+        report(InstancePhase::Running, 0),
+        report(InstancePhase::Paused, 0),
+        report(InstancePhase::Starting, 8),
+        Command::Unplace { instance: web(), generation: Generation(1) },
+        report(InstancePhase::Stopped, 0),
+        run(1, false),
+        run(2, false),
+        run(3, true),
+        Command::PlaceTask { task: TaskId(1), node },
+        ended(TaskPhase::Running),
+        ended(TaskPhase::Ended(Exit::Exited(3))),
+    ];
+    let mut log: Vec<_> = samples().into_iter().take(2).chain(new.map(entry)).collect();
+    log.push(Entry { at: Timestamp(1_800_000_000_000), ..entry(Command::PlaceTask { task: TaskId(4), node }) });
+    log
+}
+
+#[test]
+fn what_came_with_the_fourth_level_keeps_its_bytes() {
+    keeps_its_bytes(FOURTH, Level(4), 1, &log());
+}
+
+#[test]
+fn a_check_that_names_no_address_came_with_the_fourth_level() {
+    let level = |ready: &str| {
+        let json = MANIFEST.replace(r#""restart": "always""#, &format!(r#""kvm": false, "ready": "{ready}""#));
+        level_of(&Manifest::parse(json.as_bytes()).expect("it is valid"))
+    };
+    assert_eq!(level("tcp://192.168.1.21:22"), Level(3));
+    assert_eq!([level("tcp://:22"), level("exec:true")], [Level(4); 2]);
+}

@@ -1,0 +1,54 @@
+//! The bytes of the fifth level: VMs that are updated while they run, one by its own wish and one by the cluster's; a VM
+//! that stays on its host, needs things of it and gets an address; the time of a backup; and the files of a guest.
+
+use blixard_core::command::{Command, Directory, Entry, SavedFiles};
+use blixard_core::manifest::Manifest;
+use blixard_core::types::{Generation, Level, NodeId, Timestamp};
+
+use super::keeps_its_bytes;
+use super::samples::{MANIFEST, entry, offer, samples};
+
+const NETWORKS: &str = r#"{ "default": ["10.0.0.1-10.0.0.9/24"] }"#;
+const FIFTH: &str = include_str!("golden/5.txt");
+
+fn log() -> Vec<Entry> {
+    let manifest = |cluster: &str, vm: &str| {
+        let json = MANIFEST
+            .replace(
+                r#""version": 1,"#,
+                &format!(r#""version": 1, "cluster": {{ {cluster} }}, "networks": {NETWORKS},"#),
+            )
+            .replace(r#""restart": "always""#, &format!(r#""kvm": false{vm}"#));
+        offer(Manifest::parse(json.as_bytes()).expect("it is valid"))
+    };
+    let directory = Directory {
+        name: "db-0".to_owned(),
+        backed_up: Timestamp(5),
+        backup_due: Timestamp(9),
+        ..Directory::default()
+    };
+    let saved = SavedFiles { number: 2, archive: vec![1, 2, 3], refused_bytes: 0 };
+    let mut registering = samples().remove(1).command;
+    if let Command::RegisterWorker { worker, understands, .. } = &mut registering {
+        *understands = Level(5);
+        worker.has = ["bridge:br0".parse().expect("a need")].into();
+    }
+    let new = [
+        Command::RaiseLevel { level: Level(5) },
+        registering,
+        manifest(
+            "",
+            r#", "updatePolicy": "live", "host": "node1", "uses": ["/persist"], "needs": ["bridge:br0"], "addresses": ["default"]"#,
+        ),
+        Command::Place { instance: "web-0".parse().expect("an instance"), node: NodeId(1), generation: Generation(1) },
+        Command::SaveFiles { node: NodeId(1), instance: "web-0".parse().expect("an instance"), saved },
+        manifest(r#""updatePolicy": "live""#, ""),
+        Command::ReportVolumes { node: NodeId(1), directories: vec![directory] },
+    ];
+    samples().into_iter().take(2).chain(new.map(entry)).collect()
+}
+
+#[test]
+fn what_came_with_the_fifth_level_keeps_its_bytes() {
+    keeps_its_bytes(FIFTH, Level(5), 1, &log());
+}

@@ -1,0 +1,45 @@
+//! The bytes of the sixth level: users, the person behind a request, its trace, and the faults of ports.
+
+use blixard_core::command::{Command, Deed, Entry, Request, TraceParent, User};
+use blixard_core::manifest::Manifest;
+use blixard_core::types::{ClientId, Hash, Level, Timestamp, UserRole};
+
+use super::keeps_its_bytes;
+use super::samples::{MANIFEST, entry, offer, samples};
+
+const SIXTH: &str = include_str!("golden/6.txt");
+
+fn log() -> Vec<Entry> {
+    let add = |role: UserRole| {
+        let (certificate, password) = (Hash::of(role.as_str().as_bytes()), Hash::of(&[role as u8]));
+        let user = User { role, certificate, password, expires: Timestamp(9) };
+        Command::AddUser { name: role.as_str().parse().expect("a name"), user }
+    };
+    let deed = Deed {
+        person: "root@node1".to_owned(),
+        words: "do it".to_owned(),
+        instance: "web-0".parse().ok(),
+        vm: "web".parse().ok(),
+        node: "node1".parse().ok(),
+    };
+    let trace = Some(TraceParent { trace: [1; 16], span: [2; 8] });
+    let request = Some(Request { deed: Some(Box::new(deed)), trace, ..Request::new(ClientId(3), 1, 1, 40) });
+    let ordered = Entry { request, ..entry(offer(Manifest::parse(MANIFEST.as_bytes()).expect("it is valid"))) };
+    let mut faulty = samples().swap_remove(1);
+    let Command::RegisterWorker { understands, worker, .. } = &mut faulty.command else { panic!("{faulty:?}") };
+    (*understands, worker.port_faults) = (Level(6), vec!["it is taken".to_owned()]);
+    let new = [
+        Command::RaiseLevel { level: Level(6) },
+        add(UserRole::Viewer),
+        add(UserRole::Operator),
+        add(UserRole::Admin),
+        Command::RemoveUser { name: "viewer".parse().expect("a name") },
+        Command::Note,
+    ];
+    samples().into_iter().take(2).chain(new.map(entry)).chain([ordered, faulty]).collect()
+}
+
+#[test]
+fn what_came_with_the_sixth_level_keeps_its_bytes() {
+    keeps_its_bytes(SIXTH, Level(6), 2, &log());
+}

@@ -1,0 +1,36 @@
+//! The bytes of the seventh level: CPU overcommit, the addresses of hosts, and a placement that skips reserved addresses.
+
+use blixard_core::command::{Command, Entry};
+use blixard_core::manifest::Manifest;
+use blixard_core::types::{Generation, Level, NodeId};
+
+use super::keeps_its_bytes;
+use super::samples::{TERM, entry, offer, samples};
+
+const SEVENTH: &str = include_str!("golden/7.txt");
+
+/// The ranges start with the network's address, followed by addresses of the host.
+const MANIFEST: &str = r#"{ "version": 1, "networks": { "default": ["10.0.0.0-10.0.0.7/29", "fd00::-fd00::7/64"] },
+    "vms": { "web": { "runners": ["/nix/store/00000000000000000000000000000000-web"], "system": "x86_64-linux",
+    "hypervisor": "qemu", "vcpus": 1, "memoryMiB": 64, "failover": "manual", "addresses": ["default"] } } }"#;
+
+fn log() -> Vec<Entry> {
+    let mut registration = samples().swap_remove(1);
+    let Command::RegisterWorker { understands, worker, .. } = &mut registration.command else { unreachable!() };
+    (*understands, worker.resources.cpus, worker.max_vcpus) = (Level(7), 16, Some(4));
+    worker.addresses = ["10.0.0.2", "fd00::1"].map(|ip| ip.parse().expect("an address")).into();
+    let place =
+        Command::Place { instance: "web-0".parse().expect("a name"), node: NodeId(1), generation: Generation(1) };
+    let new = [
+        entry(Command::RaiseLevel { level: Level(7) }),
+        registration,
+        entry(offer(Manifest::parse(MANIFEST.as_bytes()).expect("it is valid"))),
+        Entry { decided_in: Some(TERM), ..entry(place) },
+    ];
+    samples().into_iter().take(2).chain(new).collect()
+}
+
+#[test]
+fn what_came_with_the_seventh_level_keeps_its_bytes() {
+    keeps_its_bytes(SEVENTH, Level(7), 0, &log());
+}

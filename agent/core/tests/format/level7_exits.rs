@@ -1,0 +1,53 @@
+//! The bytes of level 7 for the causes of exits, and for start and stop timeouts.
+
+use blixard_core::command::{Command, Entry, InstancePhase, VmReport};
+use blixard_core::manifest::Manifest;
+use blixard_core::types::{Exit, ExitCause, Generation, Level, NodeId};
+
+use super::keeps_its_bytes;
+use super::samples::{MANIFEST, entry, offer, samples};
+
+const HELD: &str = include_str!("golden/7-exits.txt");
+
+fn log() -> Vec<Entry> {
+    use ExitCause as Cause;
+    let (node, generation) = (NodeId(1), Generation(1));
+    let web = || "web-0".parse().expect("an instance");
+    let manifest = |more: &str| {
+        let json = MANIFEST.replace(r#""restart": "always""#, &format!(r#""kvm": false{more}"#));
+        offer(Manifest::parse(json.as_bytes()).expect("it is valid"))
+    };
+    let report = |phase, restarts, cause| {
+        let (message, last_exit) = (String::new(), Some(Exit::Cause(cause)));
+        let report = VmReport { instance: web(), generation, phase, restarts, message, ends: 0, last_exit };
+        Command::Report { node, vms: vec![report], tasks: vec![] }
+    };
+    let start = [
+        Command::RaiseLevel { level: Level(7) },
+        manifest(""),
+        manifest(r#", "startTimeoutSeconds": 1800, "stopTimeoutSeconds": 600"#),
+        Command::Place { instance: web(), node, generation },
+        report(InstancePhase::Starting, 0, Cause::NoShutdownRequest),
+    ];
+    let causes = [
+        Cause::Shutdown,
+        Cause::Reboot,
+        Cause::KernelPanic,
+        Cause::Reset,
+        Cause::OutOfMemory,
+        Cause::StartTimeout,
+        Cause::JobIncomplete,
+    ];
+    let restarts = (1..).zip(causes).map(|(times, cause)| report(InstancePhase::Starting, times, cause));
+    let end = [
+        report(InstancePhase::Ended(Exit::Cause(Cause::KernelPanic)), 7, Cause::KernelPanic),
+        Command::Unplace { instance: web(), generation },
+        report(InstancePhase::Stopped, 0, Cause::StopTimeout),
+    ];
+    samples().into_iter().take(2).chain(start.into_iter().chain(restarts).chain(end).map(entry)).collect()
+}
+
+#[test]
+fn causes_and_timeouts_keep_their_bytes() {
+    keeps_its_bytes(HELD, Level(7), 0, &log());
+}

@@ -1,0 +1,39 @@
+//! The bytes of level 7 for the store share and for links that macvtaps require.
+
+use blixard_core::command::{Command, Entry};
+use blixard_core::format::{level_of, level_of_entry};
+use blixard_core::manifest::Manifest;
+use blixard_core::types::Level;
+
+use super::keeps_its_bytes;
+use super::samples::{MANIFEST, entry, offer, samples};
+
+const HELD: &str = include_str!("golden/7-needs.txt");
+
+fn manifest(field: &str) -> Manifest {
+    Manifest::parse(MANIFEST.replace(r#""restart": "always""#, field).as_bytes()).expect("it is valid")
+}
+
+fn registration(need: &str) -> Entry {
+    let mut registration = samples().swap_remove(1);
+    let Command::RegisterWorker { understands, worker, .. } = &mut registration.command else { unreachable!() };
+    (*understands, worker.has) = (Level(7), [need.parse().expect("a need")].into());
+    registration
+}
+
+#[test]
+fn links_and_the_store_share_keep_their_bytes() {
+    let new = [
+        entry(Command::RaiseLevel { level: Level(7) }),
+        registration("link:eno1"),
+        entry(offer(manifest(r#""sharesStore": true, "needs": ["link:eno1"]"#))),
+    ];
+    keeps_its_bytes(HELD, Level(7), 0, &samples().into_iter().take(2).chain(new).collect::<Vec<_>>());
+}
+
+#[test]
+fn only_links_and_the_store_share_require_the_level() {
+    let fields = [r#""needs": ["bridge:br1"]"#, r#""needs": ["bridge:br1", "link:eno1"]"#, r#""sharesStore": true"#];
+    assert_eq!(fields.map(|field| level_of(&manifest(field))), [5, 7, 7].map(Level));
+    assert_eq!(["bridge:br1", "link:eno1"].map(|need| level_of_entry(&registration(need).encode())), [5, 7].map(Level));
+}
