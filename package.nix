@@ -13,7 +13,8 @@ rustPlatform.buildRustPackage {
     fileset = lib.fileset.unions [
       ./Cargo.toml
       ./Cargo.lock
-      ./agent
+      # The fuzz targets are a separate workspace.
+      (lib.fileset.difference ./agent ./agent/fuzz)
     ];
   };
   cargoLock.lockFile = ./Cargo.lock;

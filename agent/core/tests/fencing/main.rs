@@ -7,13 +7,9 @@
 
 mod cluster;
 mod invariants;
-#[path = "../support/histories.rs"]
-mod histories;
 mod host;
 mod faults;
 mod mutations;
-#[path = "../support/random.rs"]
-mod random;
 mod rules;
 mod seeds;
 mod server;

@@ -1,7 +1,8 @@
 //! Many histories, on all cores.
 
+use blixard_testkit::seeds::live_through;
+
 use super::invariants::Facts;
-use super::histories::live_through;
 use super::faults::live;
 use super::mutations::Mutation;
 

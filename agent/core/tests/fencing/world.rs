@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use blixard_testkit::random::Random;
 use blixard_core::driver::{Membership, Recovered};
 use blixard_core::fence::{Reply, Request, Stage};
 use blixard_core::state::State;
@@ -12,7 +13,6 @@ use super::cluster::{self, Declared};
 use super::invariants::Facts;
 use super::host::{Agent, Disk, Host, UnitName};
 use super::mutations::Mutation;
-use super::random::Random;
 use super::server::{Beginning, Log, Server};
 
 mod agent;

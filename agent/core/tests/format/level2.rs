@@ -1,11 +1,11 @@
 //! The bytes of the second level: entries with what came with it, and the rows that they make.
 
+use blixard_testkit::samples::{MANIFEST, entry, samples};
 use blixard_core::command::{Command, Directory, Entry, InstancePhase, Origin, VmReport};
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{Exit, Generation, Level, NodeId, Timestamp};
 
 use super::keeps_its_bytes;
-use super::samples::{MANIFEST, entry, samples};
 
 const SECOND: &str = include_str!("golden/2.txt");
 

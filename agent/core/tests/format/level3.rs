@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 use blixard_core::command::{Command, Entry, InstancePhase, RolloutStep, TaskSpec, VmReport};
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{Generation, Level, NodeId, Resources, TaskId, Timestamp};
 
 use super::keeps_its_bytes;
-use super::samples::{MANIFEST, entry, offer, samples};
 
 const THIRD: &str = include_str!("golden/3.txt");
 

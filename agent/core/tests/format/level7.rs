@@ -1,11 +1,11 @@
 //! The bytes of the seventh level: CPU overcommit, the addresses of hosts, and a placement that skips reserved addresses.
 
+use blixard_testkit::samples::{TERM, entry, offer, samples};
 use blixard_core::command::{Command, Entry};
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{Generation, Level, NodeId};
 
 use super::keeps_its_bytes;
-use super::samples::{TERM, entry, offer, samples};
 
 const SEVENTH: &str = include_str!("golden/7.txt");
 

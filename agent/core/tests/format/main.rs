@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use blixard_testkit::samples::{TERM, samples};
 use blixard_core::command::{Command, Entry};
 use blixard_core::state::{Change, State, Table};
 use blixard_core::types::Level;
@@ -13,8 +14,6 @@ mod level5;
 mod level4;
 #[cfg(feature = "next-level")]
 mod next_level;
-#[path = "../support/samples.rs"]
-mod samples;
 mod level2;
 mod level7;
 mod level7_exits;
@@ -22,7 +21,6 @@ mod level7_needs;
 mod level6;
 mod level3;
 
-use samples::{TERM, samples};
 
 const FIRST: &str = include_str!("golden/1.txt");
 

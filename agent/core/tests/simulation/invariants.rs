@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_testkit::log_image::Image;
 use blixard_core::driver::{Committed, Content, Membership, Message, Position, Role};
 use blixard_core::types::RaftId;
 use raft::eraftpb::{Entry, MessageType};
 
 use super::cluster::Removal;
 use super::disk::Failed;
-use super::image::Image;
 use super::members::Deed;
 use super::server::Server;
 use super::output::Told;

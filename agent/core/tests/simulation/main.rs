@@ -6,15 +6,9 @@ mod changes;
 mod cluster;
 mod disk;
 mod invariants;
-#[path = "../support/histories.rs"]
-mod histories;
-#[path = "../support/image.rs"]
-mod image;
 mod members;
 mod faults;
 mod mutations;
-#[path = "../support/random.rs"]
-mod random;
 mod scripts;
 mod seeds;
 mod server;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use blixard_testkit::log_image::Image;
 use blixard_core::command::Command;
 use blixard_core::driver::Status;
 use blixard_core::membership;
@@ -10,7 +11,6 @@ use blixard_core::types::{NodeId, NodeRole, RaftId};
 use raft::eraftpb::{Entry, EntryType};
 
 use super::cluster;
-use super::image::Image;
 use super::server::Server;
 use super::world::{MILLISECOND, World};
 

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use blixard_testkit::seeds::live_through;
+
 use super::disk::Failed;
 use super::invariants::Overtaken;
-use super::histories::live_through;
 use super::members::Deed;
 use super::faults::live;
 use super::mutations::Mutation;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use blixard_testkit::log_image::Image;
 use blixard_core::driver::{
     Checkpoint, Committed, Content, Driver, Fate, Install, LogStore, Membership, MembershipChange, Message, Position,
     Proposals, ReadId, Recovered, RefusedMessage, Role, Settings, Status, Write, behind_snapshot,
@@ -11,7 +12,6 @@ use blixard_core::types::{NodeId, RaftId};
 
 use super::cluster::{self, Watch};
 use super::disk::{Failed, Flaw, Late, LogDisk, Promise, State, StoreDisk};
-use super::image::Image;
 use super::mutations::Mutation;
 use super::incarnations::{Speakers, Verdict};
 use super::output::Told;

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use blixard_testkit::log_image::Image;
+use blixard_testkit::random::Random;
 use blixard_core::command::Command;
 use blixard_core::driver::{Checkpoint, Content, Membership, MembershipChange, Role, Status};
 use blixard_core::state;
@@ -10,9 +12,7 @@ use blixard_core::types::{NodeId, RaftId};
 use super::cluster;
 use super::disk::{Failed, State, StoreDisk};
 use super::invariants::Facts;
-use super::image::Image;
 use super::mutations::Mutation;
-use super::random::Random;
 use super::server::Server;
 use super::output::Told;
 

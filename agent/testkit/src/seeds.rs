@@ -5,14 +5,12 @@ use std::panic::AssertUnwindSafe;
 /// The number of tests that share the seeds.
 const PARTS: u64 = 4;
 
-#[expect(clippy::disallowed_methods, reason = "how long a test takes is for whoever runs it to say")]
 fn number_in(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().map(|text| text.parse().expect("it is a number"))
 }
 
 /// Runs one part of the histories, and counts each. `default` is the number of histories in all parts together. Returns
 /// the number of this part; nothing if only one seed was asked for, which then proves nothing about how much happens.
-#[expect(clippy::disallowed_macros, reason = "a seed that failed is of no use where nobody sees it")]
 pub fn live_through<W>(part: u64, default: u64, live: impl Fn(u64) -> W, mut count: impl FnMut(W)) -> Option<u64> {
     if let Some(seed) = number_in("BLIXARD_SEED") {
         if part == 0 {

@@ -5,10 +5,8 @@ use std::convert::Infallible;
 use blixard_core::driver::{Checkpoint, LogStore, Membership, Position, Recovered, behind_snapshot};
 use raft::eraftpb::{Entry, HardState};
 
-#[path = "../../support/image.rs"]
-mod image;
 
-use image::Image;
+use crate::log_image::Image;
 
 #[derive(Clone, Default)]
 pub struct Disk {

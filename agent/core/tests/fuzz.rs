@@ -1,13 +1,12 @@
 //! Bytes from another machine or from a disk neither stop a server nor mislead it.
 //!
-//! `BLIXARD_CASES` is the number of cases of each kind; `BLIXARD_CASE` is one to look at again. `fuzz/` gives the same
-//! code cases that a fuzzer finds.
-
-mod cases;
+//! `BLIXARD_CASES` is the number of cases of each kind; `BLIXARD_CASE` is one to look at again. `agent/fuzz` gives the
+//! same code cases that a fuzzer finds.
 
 use std::panic::AssertUnwindSafe;
 
-use cases::driver::Counts;
+use blixard_testkit::fuzz::decode;
+use blixard_testkit::fuzz::driver::{self, Counts};
 
 /// Cases of each kind by default.
 const CASES: u64 = 3_000;
@@ -49,7 +48,7 @@ fn no_message_stops_or_misleads_a_server() {
     let mut all = Counts::default();
     let mut tried = 0;
     try_all(|bytes| {
-        let Counts { taken, refused, terms_led, committed, installed, lost } = cases::driver::run(bytes);
+        let Counts { taken, refused, terms_led, committed, installed, lost } = driver::run(bytes);
         all.taken += taken;
         all.refused += refused;
         all.terms_led += terms_led;
@@ -66,10 +65,10 @@ fn no_message_stops_or_misleads_a_server() {
 
 #[test]
 fn no_entry_harms_the_state() {
-    try_all(cases::decode::entries);
+    try_all(decode::entries);
 }
 
 #[test]
 fn no_manifest_stops_its_reader() {
-    try_all(cases::decode::manifest);
+    try_all(decode::manifest);
 }

@@ -9,11 +9,7 @@ use blixard_core::state::{Change, State, Table};
 use blixard_core::types::{Failover, Generation, Level, NodeId};
 
 use super::bytes::Bytes;
-
-#[path = "../../support/samples.rs"]
-mod samples;
-
-use samples::{MANIFEST, TERM, entry, offer, samples};
+use crate::samples::{MANIFEST, TERM, entry, offer, samples};
 
 const MOST_ENTRIES: u64 = 100;
 
