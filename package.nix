@@ -13,8 +13,8 @@ rustPlatform.buildRustPackage {
     fileset = lib.fileset.unions [
       ./Cargo.toml
       ./Cargo.lock
-      # The fuzz targets are a separate workspace.
-      (lib.fileset.difference ./agent ./agent/fuzz)
+      # Without the two separate workspaces, which only tests use.
+      (lib.fileset.difference ./agent (lib.fileset.union ./agent/fuzz ./agent/history/checker))
     ];
   };
   cargoLock.lockFile = ./Cargo.lock;

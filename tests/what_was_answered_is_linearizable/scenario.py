@@ -12,6 +12,8 @@ import re
 import shutil
 import subprocess
 
+from install import TARGET
+
 AGENT = "blixard.service"
 SOCKET = "run/blixard/api.sock"
 STORE = "var/lib/blixard/raft/state.redb"
@@ -24,6 +26,8 @@ rounds = int(os.environ.get("BLIXARD_ROUNDS", "3"))
 seed = int(os.environ.get("BLIXARD_SEED") or random.randrange(2**32))
 sockets = [f"--agent={host.files / SOCKET}" for host in hosts]
 history_program = str(example("history"))
+checker = TARGET / "debug/history-checker"
+assert checker.exists(), f"{checker} is missing: run tests/build"
 
 
 def others(host):
@@ -176,9 +180,9 @@ def kept_if_it_fails(history):
         raise
 
 
-def ask(verb, *arguments):
-    done = subprocess.run([history_program, verb, *arguments], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    assert done.returncode == 0, f"history {verb}: {done.stdout}"
+def ask(*command):
+    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    assert done.returncode == 0, f"{command[0]} {command[1]}: {done.stdout}"
     return done.stdout
 
 
@@ -209,8 +213,8 @@ for number in range(1, rounds + 1):
         happened = be_unlucky(load, choices)
         assert load.returncode == 0, "the clients ended"
         settle()
-        ask("close", *sockets, f"--history={history}")
-        said = ask("check", f"--least={LEAST_ANSWERED}", str(history))
+        ask(history_program, "close", *sockets, f"--history={history}")
+        said = ask(checker, f"--least={LEAST_ANSWERED}", str(history))
         assert happened, "nothing went wrong"
         print(f"    {', '.join(happened)}\n    " + said.strip().replace("\n", "\n    "), flush=True)
         for count, what in re.findall(r"(\d+) ([a-z ]+)", said):

@@ -4,10 +4,9 @@ use std::path::{Path, PathBuf};
 
 use blixard::api::proto;
 use blixard::cli;
-use blixard_core::command::Presence;
+use blixard_history::{Answer, Ask, Cell, Change, Presence, Value};
 use tonic::{Code, Status};
 
-use crate::record::{Answer, Ask, Cell, Change, Value};
 use crate::vm;
 
 /// A connection, made anew after each failure.

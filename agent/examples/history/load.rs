@@ -6,12 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::command::Presence;
+use blixard_history::{Answer, Ask, Change, Presence, Recorder, Value, read};
 use fastrand::Rng;
 use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
-use crate::record::{Answer, Ask, Change, Recorder, Value, read};
 use crate::{api, member, vm};
 
 /// Registers that are in use at a time.

@@ -13,6 +13,7 @@ use blixard::store::Store;
 use blixard_core::command::{self, Command, Entry, Reply, Request};
 use blixard_core::state::WINDOW;
 use blixard_core::types::{ClientId, Timestamp};
+use blixard_history::{Answer, Change, Presence};
 use fastrand::Rng;
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
@@ -23,7 +24,6 @@ use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::record::{Answer, Change};
 use crate::vm;
 
 mod proto {
@@ -163,6 +163,10 @@ fn command_of(register: &str, change: Change) -> Command {
     let name = register.parse().expect("registers have names of VMs");
     match change {
         Change::Put { value, must } => {
+            let must = must.map(|must| match must {
+                Presence::Absent => command::Presence::Absent,
+                Presence::Present => command::Presence::Present,
+            });
             Command::PutVm { name, spec: vm::spec(register, value.content), running: value.running, must }
         }
         Change::SetRunning { running } => Command::SetVmRunning { name, running },

@@ -1,10 +1,8 @@
 //! A register, which is a VM.
 
-use blixard_core::command::Presence;
 use blixard_core::manifest::VmSpec;
 use blixard_core::types::Hypervisor;
-
-use crate::record::Change;
+use blixard_history::{Change, Presence};
 
 /// A VM that says by the size of its volumes what was written, and that no host has room for, whether it is to run or not.
 pub fn spec(register: &str, content: u64) -> VmSpec {

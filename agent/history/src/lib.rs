@@ -8,7 +8,6 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use blixard_core::command::Presence;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +22,13 @@ pub struct Value {
 
 /// The value of a register; nothing where there is no VM of its name.
 pub type Cell = Option<Value>;
+
+/// The precondition of a put: whether the register must already exist.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Presence {
+    Absent,
+    Present,
+}
 
 /// A change of a register.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -113,6 +119,7 @@ impl Operation {
     }
 
     /// The same, but of a read only what is about this register.
+    #[must_use]
     pub fn narrowed(&self, register: &str) -> Self {
         let mut narrow = self.clone();
         let at = self.registers().iter().position(|own| own == register);
@@ -211,6 +218,9 @@ pub struct Recorder {
 
 impl Recorder {
     /// Goes on with the file, whose operations have ids below `next`.
+    ///
+    /// # Errors
+    /// The file cannot be opened.
     pub fn append(path: &Path, next: u64) -> std::io::Result<Self> {
         let file = File::options().create(true).append(true).open(path)?;
         Ok(Self { file: Mutex::new(file), next: AtomicU64::new(next) })

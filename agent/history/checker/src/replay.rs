@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::record::{Answer, Ask, Cell, Change, Operation, Seen, Shown};
+use blixard_history::{Answer, Ask, Cell, Change, Operation, Seen, Shown};
 
 /// Most ways that are followed for one register.
 const MAX_WAYS: usize = 2000;

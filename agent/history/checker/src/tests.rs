@@ -1,8 +1,7 @@
 //! Tests of both checkers, with histories that are linearizable and histories that aren't.
 
-use blixard_core::command::Presence;
+use blixard_history::{Answer, Ask, Cell, Change, Operation, Presence, Value};
 
-use super::record::{Answer, Ask, Cell, Change, Operation, Value};
 use super::{replay, search};
 
 /// A history, written by hand: `(called, returned)` and what was asked and answered.

@@ -3,7 +3,8 @@
 use std::fmt;
 use std::path::Path;
 
-use crate::record::{Answer, Ask, Operation};
+use blixard_history::{Answer, Ask, Operation};
+
 use crate::replay::{self, Violation};
 use crate::search;
 

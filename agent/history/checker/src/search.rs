@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use blixard_history::{Ask, Cell, Operation, Seen};
 use porcupine_rs::{CheckResult, Model, Operation as Event, check_operations_timeout};
 
-use crate::record::{Ask, Cell, Operation, Seen};
 use crate::replay::Violation;
 
 /// How long a register is searched before it is given up.
