@@ -16,21 +16,21 @@ use crate::types::{
     Nonce, PublicKey, RotationStep, SecretIds, TaskId, Term, Timestamp, TokenId, UserName, VmName,
 };
 
-mod saved_files;
 mod host;
 mod reply;
 mod report;
 mod request;
 mod rollout;
+mod saved_files;
 mod task;
 mod user;
 
-pub use saved_files::{MAX_SAVED_BYTES, SavedFiles};
 pub use host::{MAX_HOST_ADDRESSES, NewNode, Worker};
 pub use reply::{Answer, ManifestReply, Reply};
 pub use report::{Directory, InstancePhase, TaskPhase, TaskReport, VmReport};
 pub use request::{Deed, Request, TraceParent};
 pub use rollout::RolloutStep;
+pub use saved_files::{MAX_SAVED_BYTES, SavedFiles};
 pub use task::{Due, TaskSpec, TaskTerms};
 pub use user::User;
 

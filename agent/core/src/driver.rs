@@ -19,17 +19,17 @@
 //! }
 //! ```
 
-mod peer_activity;
+mod entry_cache;
 mod lost_log;
 mod membership;
 mod message;
-mod entry_cache;
+mod peer_activity;
 mod proposals;
+mod ready_batch;
 mod recovered;
 mod settings;
 mod snapshot;
 mod status;
-mod ready_batch;
 pub mod wire;
 
 use std::collections::VecDeque;
@@ -42,13 +42,13 @@ pub use membership::{Membership, MembershipChange, RefusedChange};
 pub use message::RefusedMessage;
 pub use proposals::{Fate, Proposals, ProposeError};
 pub use raft::eraftpb::Message;
+pub use ready_batch::{
+    CommitOnDisk, Committed, Content, Durable, Install, LogStore, Turn, Write, announced, is_answer_to_leader,
+};
 pub use recovered::{Position, Recovered, StartError, behind_snapshot};
 pub use settings::{ELECTION_TICKS, HEARTBEAT_TICKS, Settings};
 pub use snapshot::Checkpoint;
 pub use status::{CAUGHT_UP_ENTRIES, Peer, Role, Soft, Status};
-pub use ready_batch::{
-    CommitOnDisk, Committed, Content, Durable, Install, LogStore, Turn, Write, announced, is_answer_to_leader,
-};
 
 use crate::types::RaftId;
 use entry_cache::Mirror;

@@ -37,9 +37,9 @@
 //! and a mutation that breaks it.
 
 mod grants;
-pub mod renewal;
 mod liveness;
 pub mod margin;
+pub mod renewal;
 
 pub use grants::{Denial, Grants};
 pub use liveness::Liveness;

@@ -14,16 +14,16 @@ use crate::types::{
 use crate::unit::{MAX_STOP_TIMEOUT_SECONDS, VmUnit};
 
 mod cluster;
+mod encoding;
 mod json;
 pub mod networks;
 pub mod nodes;
-mod encoding;
 
 pub use cluster::{Adopt, ClusterSettings, MAX_SERVERS, UpdatePolicy, UpdatesPerHost};
+pub use encoding::unmarked;
 pub use json::of_later_release;
 pub use networks::Networks;
 pub use nodes::DeclaredNode;
-pub use encoding::unmarked;
 
 use json::{TOP, from_json, unique_keys};
 

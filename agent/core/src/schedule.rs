@@ -23,17 +23,17 @@ use crate::types::{Failover, Generation, InstanceId, NodeId, Priority, StorePath
 
 mod capacity;
 mod loss;
-mod unfit;
 pub mod reboots;
 mod rollouts;
 mod search;
+mod unfit;
 
 pub use capacity::{Capacity, Change};
 pub use loss::{Loss, Losses};
-pub use unfit::Obstacle;
-use unfit::closed;
 use rollouts::Rollouts;
 use search::{Hopeless, Search};
+pub use unfit::Obstacle;
+use unfit::closed;
 
 /// The looks of a leader's slice: a few milliseconds.
 pub const SLICE: usize = 500;

@@ -20,38 +20,38 @@ use sessions::Known;
 
 mod assignment;
 mod cluster;
-mod storage;
-mod workload;
 mod events;
 mod index;
 mod packed;
 mod rows;
 mod sessions;
+mod storage;
 mod table;
 mod traces;
+mod workload;
 
-pub use workload::addresses::{Reservation, ReservedAddresses};
 pub use assignment::{Assignment, AssignmentError};
 pub use cluster::authority::{Other, Rotation};
 pub use cluster::consistency::{Check, Diverged};
 pub use cluster::epoch::{Absence, BeginError, Beginner, Renewal};
+pub use cluster::lease::{Arming, EpochPhase, Lease, ManualBecause, Takeover};
+pub use cluster::reboots::Reboots;
+pub use cluster::tokens::{MAX_TOKENS, MAX_TTL_MS, MIN_TTL_MS, Token, TokenUse};
+pub use cluster::users::{MAX_USERS, Proof};
 pub use events::{
     Event, Happening, LostBecause, MAX_EVENTS, OfCluster, OfInstance, OfNode, OfRollout, PlacedBecause, StopBecause,
 };
-pub use workload::instance::{End, Failed, Instance, Past};
-pub use cluster::lease::{Arming, EpochPhase, Lease, ManualBecause, Takeover};
-pub use workload::manifests::{HeadRecord, HeldManifest};
-pub use workload::placement::Placement;
-pub use cluster::reboots::Reboots;
-pub use workload::rollouts::{Rollout, RolloutPhase, Take, Turn};
 pub use rows::{Change, Loading, RowError};
 pub use sessions::WINDOW;
-pub use table::Table;
-pub use workload::tasks::{MAX_TASKS, Task, TaskTurn};
-pub use cluster::tokens::{MAX_TOKENS, MAX_TTL_MS, MIN_TTL_MS, Token, TokenUse};
-pub use cluster::users::{MAX_USERS, Proof};
-pub use workload::vms::{Conflict, MAX_VMS};
 pub use storage::volumes::{Home, MAX_DIRECTORIES, Volumes};
+pub use table::Table;
+pub use workload::addresses::{Reservation, ReservedAddresses};
+pub use workload::instance::{End, Failed, Instance, Past};
+pub use workload::manifests::{HeadRecord, HeldManifest};
+pub use workload::placement::Placement;
+pub use workload::rollouts::{Rollout, RolloutPhase, Take, Turn};
+pub use workload::tasks::{MAX_TASKS, Task, TaskTurn};
+pub use workload::vms::{Conflict, MAX_VMS};
 
 /// The state on which all servers agree.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 mod address;
 mod availability;
-mod health_check;
 mod epoch;
 mod exit;
 mod hash;
+mod health_check;
 mod lease;
 mod need;
 mod priority;
@@ -28,10 +28,10 @@ mod user;
 
 pub use address::{Address, Server};
 pub use availability::Availability;
-pub use health_check::{Check, Question};
 pub use epoch::ClusterEpoch;
 pub use exit::{Exit, ExitCause, RestartPolicy};
 pub use hash::Hash;
+pub use health_check::{Check, Question};
 pub use lease::{BootTime, Failover, InvalidLease, LeaseTerms, NodeEpoch, Nonce};
 pub use need::Need;
 pub use priority::{InvalidPriority, Priority};

@@ -6,9 +6,9 @@
 //! again.
 
 mod cluster;
-mod invariants;
-mod host;
 mod faults;
+mod host;
+mod invariants;
 mod mutations;
 mod rules;
 mod seeds;

@@ -2,8 +2,8 @@
 
 use blixard_testkit::seeds::live_through;
 
-use super::invariants::Facts;
 use super::faults::live;
+use super::invariants::Facts;
 use super::mutations::Mutation;
 
 /// Histories lived through by default, all parts together.

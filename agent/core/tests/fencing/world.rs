@@ -3,27 +3,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use blixard_testkit::random::Random;
 use blixard_core::driver::{Membership, Recovered};
 use blixard_core::fence::{Reply, Request, Stage};
 use blixard_core::state::State;
 use blixard_core::types::{ClusterEpoch, Failover, Hash, InstanceId, NodeId, RaftId};
+use blixard_testkit::random::Random;
 
 use super::cluster::{self, Declared};
-use super::invariants::Facts;
 use super::host::{Agent, Disk, Host, UnitName};
+use super::invariants::Facts;
 use super::mutations::Mutation;
 use super::server::{Beginning, Log, Server};
 
 mod agent;
-mod recovery;
 mod network;
 mod power;
+mod recovery;
 mod units;
 
-pub use recovery::Backup;
 pub use network::Network;
 use network::Sent;
+pub use recovery::Backup;
 
 /// Microseconds of virtual time, which no host's clock shows.
 pub type Time = u64;

@@ -1,9 +1,9 @@
 //! The bytes of the second level: entries with what came with it, and the rows that they make.
 
-use blixard_testkit::samples::{MANIFEST, entry, samples};
 use blixard_core::command::{Command, Directory, Entry, InstancePhase, Origin, VmReport};
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{Exit, Generation, Level, NodeId, Timestamp};
+use blixard_testkit::samples::{MANIFEST, entry, samples};
 
 use super::keeps_its_bytes;
 

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 use blixard_core::command::{Command, Entry, InstancePhase, RolloutStep, TaskSpec, VmReport};
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{Generation, Level, NodeId, Resources, TaskId, Timestamp};
+use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
 use super::keeps_its_bytes;
 

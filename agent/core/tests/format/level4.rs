@@ -1,11 +1,11 @@
 //! The bytes of the fourth level: tasks with terms, on the occasions of a schedule, and an instance that is paused, and
 //! then leaves a node where it ends again and again.
 
-use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 use blixard_core::command::{Command, Due, Entry, InstancePhase, TaskPhase, TaskReport, TaskSpec, TaskTerms, VmReport};
 use blixard_core::format::level_of;
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{Exit, Generation, Level, NodeId, Resources, TaskId, Timestamp};
+use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
 use super::keeps_its_bytes;
 

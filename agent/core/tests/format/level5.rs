@@ -1,10 +1,10 @@
 //! The bytes of the fifth level: VMs that are updated while they run, one by its own wish and one by the cluster's; a VM
 //! that stays on its host, needs things of it and gets an address; the time of a backup; and the files of a guest.
 
-use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 use blixard_core::command::{Command, Directory, Entry, SavedFiles};
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{Generation, Level, NodeId, Timestamp};
+use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
 use super::keeps_its_bytes;
 

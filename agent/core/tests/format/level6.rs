@@ -1,9 +1,9 @@
 //! The bytes of the sixth level: users, the person behind a request, its trace, and the faults of ports.
 
-use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 use blixard_core::command::{Command, Deed, Entry, Request, TraceParent, User};
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{ClientId, Hash, Level, Timestamp, UserRole};
+use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
 use super::keeps_its_bytes;
 

@@ -1,9 +1,9 @@
 //! The bytes of the seventh level: CPU overcommit, the addresses of hosts, and a placement that skips reserved addresses.
 
-use blixard_testkit::samples::{TERM, entry, offer, samples};
 use blixard_core::command::{Command, Entry};
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{Generation, Level, NodeId};
+use blixard_testkit::samples::{TERM, entry, offer, samples};
 
 use super::keeps_its_bytes;
 

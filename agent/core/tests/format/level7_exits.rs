@@ -1,9 +1,9 @@
 //! The bytes of level 7 for the causes of exits, and for start and stop timeouts.
 
-use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 use blixard_core::command::{Command, Entry, InstancePhase, VmReport};
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{Exit, ExitCause, Generation, Level, NodeId};
+use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
 use super::keeps_its_bytes;
 

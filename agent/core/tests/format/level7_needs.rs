@@ -1,10 +1,10 @@
 //! The bytes of level 7 for the store share and for links that macvtaps require.
 
-use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 use blixard_core::command::{Command, Entry};
 use blixard_core::format::{level_of, level_of_entry};
 use blixard_core::manifest::Manifest;
 use blixard_core::types::Level;
+use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
 use super::keeps_its_bytes;
 

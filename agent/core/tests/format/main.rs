@@ -5,22 +5,21 @@
 
 use std::collections::BTreeSet;
 
-use blixard_testkit::samples::{TERM, samples};
 use blixard_core::command::{Command, Entry};
 use blixard_core::state::{Change, State, Table};
 use blixard_core::types::Level;
+use blixard_testkit::samples::{TERM, samples};
 
-mod level5;
-mod level4;
-#[cfg(feature = "next-level")]
-mod next_level;
 mod level2;
+mod level3;
+mod level4;
+mod level5;
+mod level6;
 mod level7;
 mod level7_exits;
 mod level7_needs;
-mod level6;
-mod level3;
-
+#[cfg(feature = "next-level")]
+mod next_level;
 
 const FIRST: &str = include_str!("golden/1.txt");
 

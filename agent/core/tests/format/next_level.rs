@@ -1,11 +1,10 @@
 //! The level behind the newest, which is tested before there is one.
 
-use blixard_testkit::samples::{TERM, entry, samples};
 use blixard_core::command::{Command, Entry};
 use blixard_core::format::level_of_entry;
 use blixard_core::state::{State, Table};
 use blixard_core::types::{Level, NodeId};
-
+use blixard_testkit::samples::{TERM, entry, samples};
 
 #[test]
 fn only_what_came_with_a_level_has_its_mark() {

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use blixard_testkit::log_image::Image;
 use blixard_core::driver::{Checkpoint, LogStore, Position};
 use blixard_core::state;
+use blixard_testkit::log_image::Image;
 use raft::eraftpb::{Entry, HardState};
-
 
 /// A write that didn't succeed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_testkit::log_image::Image;
 use blixard_core::driver::{Committed, Content, Membership, Message, Position, Role};
 use blixard_core::types::RaftId;
+use blixard_testkit::log_image::Image;
 use raft::eraftpb::{Entry, MessageType};
 
 use super::cluster::Removal;
 use super::disk::Failed;
 use super::members::Deed;
-use super::server::Server;
 use super::output::Told;
+use super::server::Server;
 
 /// The observations so far, and counts of events that histories have to contain.
 pub struct Facts {

@@ -5,13 +5,13 @@
 mod changes;
 mod cluster;
 mod disk;
+mod faults;
+mod incarnations;
 mod invariants;
 mod members;
-mod faults;
 mod mutations;
+mod output;
 mod scripts;
 mod seeds;
 mod server;
-mod incarnations;
-mod output;
 mod world;

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use blixard_testkit::log_image::Image;
 use blixard_core::command::Command;
 use blixard_core::driver::Status;
 use blixard_core::membership;
 use blixard_core::state::Node;
 use blixard_core::types::{NodeId, NodeRole, RaftId};
+use blixard_testkit::log_image::Image;
 use raft::eraftpb::{Entry, EntryType};
 
 use super::cluster;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use blixard_testkit::seeds::live_through;
 
 use super::disk::Failed;
+use super::faults::live;
 use super::invariants::Overtaken;
 use super::members::Deed;
-use super::faults::live;
 use super::mutations::Mutation;
 use super::world::World;
 

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use blixard_testkit::log_image::Image;
 use blixard_core::driver::{
     Checkpoint, Committed, Content, Driver, Fate, Install, LogStore, Membership, MembershipChange, Message, Position,
     Proposals, ReadId, Recovered, RefusedMessage, Role, Settings, Status, Write, behind_snapshot,
 };
 use blixard_core::state;
 use blixard_core::types::{NodeId, RaftId};
+use blixard_testkit::log_image::Image;
 
 use super::cluster::{self, Watch};
 use super::disk::{Failed, Flaw, Late, LogDisk, Promise, State, StoreDisk};
-use super::mutations::Mutation;
 use super::incarnations::{Speakers, Verdict};
+use super::mutations::Mutation;
 use super::output::Told;
 use super::world::{MILLISECOND, TICK, Time};
 

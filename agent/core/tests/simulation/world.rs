@@ -2,19 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_testkit::log_image::Image;
-use blixard_testkit::random::Random;
 use blixard_core::command::Command;
 use blixard_core::driver::{Checkpoint, Content, Membership, MembershipChange, Role, Status};
 use blixard_core::state;
 use blixard_core::types::{NodeId, RaftId};
+use blixard_testkit::log_image::Image;
+use blixard_testkit::random::Random;
 
 use super::cluster;
 use super::disk::{Failed, State, StoreDisk};
 use super::invariants::Facts;
 use super::mutations::Mutation;
-use super::server::Server;
 use super::output::Told;
+use super::server::Server;
 
 mod network;
 

@@ -5,7 +5,6 @@ use std::convert::Infallible;
 use blixard_core::driver::{Checkpoint, LogStore, Membership, Position, Recovered, behind_snapshot};
 use raft::eraftpb::{Entry, HardState};
 
-
 use crate::log_image::Image;
 
 #[derive(Clone, Default)]

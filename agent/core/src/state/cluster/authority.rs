@@ -20,9 +20,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::command::Reply;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::{Cluster, Refusal, State, refuse};
-use crate::command::Reply;
 use crate::types::{Hash, NodeId, RotationStep, SecretId};
 
 /// A rotation of the authority, under way.
@@ -128,10 +128,10 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::tests::{Fixture, joiner};
-    use crate::state::{Beginner, Renewal};
     use super::*;
     use crate::command::Command;
+    use crate::state::tests::{Fixture, joiner};
+    use crate::state::{Beginner, Renewal};
     use crate::types::{NodeRole, Timestamp};
 
     const OLD: &[u8] = &[1];

@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::cluster::nodes::not_a_member;
-use crate::state::{Refusal, State, refuse};
 use crate::ANEW;
 use crate::command::Reply;
+use crate::state::cluster::nodes::not_a_member;
+use crate::state::{Refusal, State, refuse};
 use crate::types::{Hash, NodeId};
 
 /// One comparison.
@@ -112,9 +112,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::tests::Fixture;
     use super::*;
     use crate::command::Command;
+    use crate::state::tests::Fixture;
 
     const NOBODY: [u64; 0] = [];
 

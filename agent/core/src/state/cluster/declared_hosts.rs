@@ -5,8 +5,8 @@
 //! that it was before, which may have voted. So it gets new ids. `apply` refuses the name to every other credential
 //! before it looks who is a member.
 
-use crate::state::{Refusal, State, refuse};
 use crate::command::{NewNode, Reply};
+use crate::state::{Refusal, State, refuse};
 use crate::types::{ClusterEpoch, NodeName, PublicKey, Timestamp};
 
 impl State {
@@ -55,11 +55,11 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::Beginner;
-    use crate::state::tests::{Fixture, joiner, manifest};
     use super::*;
     use crate::command::{Command, Origin};
     use crate::manifest::DeclaredNode;
+    use crate::state::Beginner;
+    use crate::state::tests::{Fixture, joiner, manifest};
     use crate::types::{Hash, NodeId, RaftId, TokenId};
 
     const KEY: PublicKey = PublicKey::from_bytes([1; 32]);

@@ -1,8 +1,8 @@
 //! Nodes that are cordoned, drained or rebooting, and instances that a person moves.
 
+use crate::command::Reply;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::{EpochPhase, OfNode, Refusal, State, StopBecause, refuse};
-use crate::command::Reply;
 use crate::types::{Availability, Failover, Hash, InstanceId, NodeId, Timestamp};
 
 impl State {
@@ -146,12 +146,12 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::Beginner;
-    use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, id, is_refused, vm};
     use super::*;
     use crate::command::{Command, InstancePhase, TaskSpec};
     use crate::manifest::VmSpec;
     use crate::schedule::keeps;
+    use crate::state::Beginner;
+    use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, id, is_refused, vm};
     use crate::types::{Resources, TaskId};
 
     fn set(fixture: &mut Fixture, node: u64, availability: Availability) -> Reply {

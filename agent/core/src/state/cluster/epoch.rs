@@ -20,11 +20,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ANEW;
+use crate::command::{NewNode, Reply};
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::rows::Dirty;
 use crate::state::{EpochPhase, OfCluster, OfNode, Refusal, State, Takeover, WorkerStatus, refuse};
-use crate::ANEW;
-use crate::command::{NewNode, Reply};
 use crate::types::{Address, ClusterEpoch, Generation, NodeId, NodeName, NodeRole, RaftId, Timestamp};
 
 /// The source of an epoch that isn't the cluster's first.
@@ -146,7 +146,11 @@ impl State {
     }
 
     /// Lets a member of an earlier epoch in again that has the cluster secret, unless it has to join by a key of its own.
-    pub(in crate::state) fn rejoin_by_secret(&mut self, host: &NewNode, was_in: ClusterEpoch) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn rejoin_by_secret(
+        &mut self,
+        host: &NewNode,
+        was_in: ClusterEpoch,
+    ) -> Result<Reply, Refusal> {
         self.check_undeclared(&host.name)?;
         self.rejoin(host, was_in, |bound| bound)
     }
@@ -235,12 +239,12 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::tests::{Fixture, TAG, id, is_refused, joiner, vm};
     use super::*;
     use crate::command::{Command, InstancePhase, TaskSpec};
     use crate::manifest::VmSpec;
     use crate::reconcile::{KnownAttempts, reconcile};
     use crate::schedule::schedule;
+    use crate::state::tests::{Fixture, TAG, id, is_refused, joiner, vm};
     use crate::types::{Hash, Resources, TaskId, TokenId};
     use crate::unit::Observed;
 

@@ -27,10 +27,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::cluster::nodes::not_a_member;
-use crate::state::{End, LostBecause, OfCluster, OfInstance, OfNode, Placement, Refusal, State, refuse};
 use crate::command::{InstancePhase, Reply};
 use crate::manifest::VmSpec;
+use crate::state::cluster::nodes::not_a_member;
+use crate::state::{End, LostBecause, OfCluster, OfInstance, OfNode, Placement, Refusal, State, refuse};
 use crate::types::{Failover, Hash, InstanceId, LeaseTerms, NodeEpoch, NodeId, Nonce, Timestamp};
 
 #[cfg(test)]

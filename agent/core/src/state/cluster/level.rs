@@ -1,7 +1,7 @@
 //! The cluster's level, by which `apply` goes. The leader raises it: see [`upgrade`](crate::upgrade).
 
-use crate::state::{OfCluster, Refusal, State, refuse};
 use crate::command::Reply;
+use crate::state::{OfCluster, Refusal, State, refuse};
 use crate::types::{Level, NodeName};
 
 impl State {
@@ -34,9 +34,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use crate::command::{Command, NewNode, Reply};
     use crate::state::Table;
     use crate::state::tests::{BOOT, Fixture, address, joiner, vm, worker};
-    use crate::command::{Command, NewNode, Reply};
     use crate::types::{Level, NodeId, NodeRole};
 
     const NEXT: Level = Level(Level::NEWEST.0 + 1);

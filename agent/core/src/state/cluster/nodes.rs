@@ -1,7 +1,7 @@
 //! The members of the cluster: their addresses and resources, and whether they answer.
 
-use crate::state::{Lease, Node, OfNode, Refusal, State, WorkerStatus, refuse};
 use crate::command::{NewNode, Reply, Worker};
+use crate::state::{Lease, Node, OfNode, Refusal, State, WorkerStatus, refuse};
 use crate::types::{Address, Availability, Level, NodeId, NodeRole, Timestamp};
 
 /// Most members, so that no joiner can fill the memory.
@@ -84,7 +84,12 @@ impl State {
         self.set_worker_alive(node, true, at)
     }
 
-    pub(in crate::state) fn set_worker_alive(&mut self, node: NodeId, alive: bool, at: Timestamp) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn set_worker_alive(
+        &mut self,
+        node: NodeId,
+        alive: bool,
+        at: Timestamp,
+    ) -> Result<Reply, Refusal> {
         let status = self.worker_status.get_mut(&node).ok_or_else(|| not_a_member(node))?;
         if status.alive != alive {
             *status = WorkerStatus { alive, since: at };
@@ -121,9 +126,9 @@ pub(in crate::state) fn not_a_member(node: NodeId) -> Refusal {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::tests::{BOOT, Fixture, address, joiner, register, worker};
     use super::*;
     use crate::command::Command;
+    use crate::state::tests::{BOOT, Fixture, address, joiner, register, worker};
     use crate::types::{Hash, RaftId, Resources};
 
     #[test]

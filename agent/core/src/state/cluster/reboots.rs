@@ -13,9 +13,9 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::command::Reply;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::{Refusal, State, refuse};
-use crate::command::Reply;
 use crate::types::{Availability, NodeId, Timestamp};
 
 /// Most characters of the reason why reboots have halted.
@@ -46,7 +46,11 @@ impl State {
     }
 
     /// Has these nodes reboot, or all if none is named. Those that are left from before go on, too.
-    pub(in crate::state) fn begin_reboots(&mut self, nodes: &BTreeSet<NodeId>, at: Timestamp) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn begin_reboots(
+        &mut self,
+        nodes: &BTreeSet<NodeId>,
+        at: Timestamp,
+    ) -> Result<Reply, Refusal> {
         if let Some(stranger) = nodes.iter().find(|node| !self.nodes.contains_key(node)) {
             return Err(not_a_member(*stranger));
         }
@@ -123,10 +127,10 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::tests::{Fixture, NEXT_BOOT, id, is_refused, vm};
     use super::*;
     use crate::command::{Command, InstancePhase};
     use crate::schedule::reboots::next;
+    use crate::state::tests::{Fixture, NEXT_BOOT, id, is_refused, vm};
 
     const LEADER: NodeId = NodeId(1);
 

@@ -8,9 +8,9 @@
 
 use std::collections::BTreeSet;
 
+use crate::command::Reply;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::{LostBecause, OfInstance, OfNode, Refusal, State, refuse};
-use crate::command::Reply;
 use crate::types::{Exit, InstanceId, NodeId, Timestamp};
 
 /// Most names of instances in a refusal.
@@ -172,10 +172,10 @@ fn listed(mut names: impl Iterator<Item = String>, nothing: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::tests::{Fixture, id, is_refused, joiner, vm};
     use super::*;
     use crate::command::{Command, InstancePhase, TaskSpec};
     use crate::manifest::VmSpec;
+    use crate::state::tests::{Fixture, id, is_refused, joiner, vm};
     use crate::types::{RaftId, Resources, TaskId};
 
     fn remove(node: u64) -> Command {

@@ -1,9 +1,9 @@
 //! The servers among the nodes. Each has a raft id of its own, which is counted and never given out again.
 
-use crate::state::cluster::nodes::not_a_member;
-use crate::state::{Node, OfNode, Refusal, State, refuse};
 use crate::command::Reply;
 use crate::manifest::MAX_SERVERS;
+use crate::state::cluster::nodes::not_a_member;
+use crate::state::{Node, OfNode, Refusal, State, refuse};
 use crate::types::{NodeId, NodeRole, RaftId};
 
 impl State {
@@ -81,9 +81,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::tests::{Fixture, manifest, vm};
     use super::*;
     use crate::command::{Command, Origin};
+    use crate::state::tests::{Fixture, manifest, vm};
     use crate::types::Failover;
 
     #[test]

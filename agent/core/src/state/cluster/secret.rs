@@ -7,8 +7,8 @@
 //! bytes begin with the id of their secret, and nodes report by these ids which secrets they have. `Reseal` is one
 //! entry: it replaces all that the current secret opens, if every server that signs has the next one.
 
-use crate::state::{Cluster, Node, Other, Refusal, State, refuse};
 use crate::command::{Reply, Resealed};
+use crate::state::{Cluster, Node, Other, Refusal, State, refuse};
 use crate::types::{Hash, NodeId, SecretId, SecretIds};
 
 impl Cluster {
@@ -82,9 +82,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::tests::{BOOT, Fixture, address, joiner, worker};
     use super::*;
     use crate::command::Command;
+    use crate::state::tests::{BOOT, Fixture, address, joiner, worker};
     use crate::types::{Level, NodeRole, RaftId};
 
     const OLD: SecretId = SecretId([2; 8]);

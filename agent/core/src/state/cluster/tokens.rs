@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::{Refusal, State, refuse};
 use crate::command::{NewNode, Reply};
+use crate::state::{Refusal, State, refuse};
 use crate::types::{ClusterEpoch, Hash, NodeId, NodeRole, Timestamp, TokenId};
 
 /// Most tokens that are remembered.
@@ -162,10 +162,10 @@ fn is_same(member: &crate::state::Node, host: &NewNode) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::Beginner;
-    use crate::state::tests::{Fixture, TAG, joiner};
     use super::*;
     use crate::command::Command;
+    use crate::state::Beginner;
+    use crate::state::tests::{Fixture, TAG, joiner};
     use crate::types::RaftId;
 
     const ID: TokenId = TokenId(7);

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use crate::command::Reply;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::{Refusal, State};
-use crate::command::Reply;
 use crate::types::NodeId;
 
 pub(in crate::state) type Greetings = BTreeMap<NodeId, String>;

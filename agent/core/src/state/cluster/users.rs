@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::state::{Refusal, State, refuse};
 use crate::command::{Reply, User};
+use crate::state::{Refusal, State, refuse};
 use crate::types::{Hash, UserName};
 
 /// Most users; each call over the network looks through them.
@@ -59,9 +59,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::tests::{Fixture, is_refused};
     use super::*;
     use crate::command::Command;
+    use crate::state::tests::{Fixture, is_refused};
     use crate::types::{Timestamp, UserRole};
 
     fn user(secret: &str) -> User {

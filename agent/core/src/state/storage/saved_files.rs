@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::state::{Refusal, State, refuse};
 use crate::command::{MAX_SAVED_BYTES, Reply, SavedFiles};
+use crate::state::{Refusal, State, refuse};
 use crate::types::{InstanceId, NodeId};
 
 impl State {
@@ -11,7 +11,12 @@ impl State {
         &self.files
     }
 
-    pub(in crate::state) fn save_files(&mut self, node: NodeId, id: &InstanceId, new: &SavedFiles) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn save_files(
+        &mut self,
+        node: NodeId,
+        id: &InstanceId,
+        new: &SavedFiles,
+    ) -> Result<Reply, Refusal> {
         let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
         if placement.is_none_or(|placement| placement.node != node) {
             return refuse(format!("{id} is on another node, whose files count"));
@@ -38,9 +43,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::tests::{Fixture, vm};
     use super::*;
     use crate::command::{Command, InstancePhase};
+    use crate::state::tests::{Fixture, vm};
 
     #[test]
     fn a_guests_files_are_kept_until_its_vm_is_removed() {

@@ -19,10 +19,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::cluster::nodes::not_a_member;
-use crate::state::{Instance, Placement, Refusal, State, refuse};
 use crate::command::{Directory, Reply};
 use crate::manifest::VmSpec;
+use crate::state::cluster::nodes::not_a_member;
+use crate::state::{Instance, Placement, Refusal, State, refuse};
 use crate::types::{Generation, InstanceId, Level, NodeId};
 
 /// The level from which volumes are recorded.

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::{Instance, Refusal, State};
 use crate::manifest::{Networks, VmSpec};
+use crate::state::{Instance, Refusal, State};
 use crate::types::{InstanceId, Level, NodeId};
 use crate::unit::{UnitAddresses, VmUnit};
 
@@ -109,7 +109,11 @@ impl State {
     }
 
     /// The unit of an instance that is placed now, with its addresses.
-    pub(in crate::state) fn with_addresses(&self, spec: &VmSpec, unit: VmUnit) -> Result<(Vec<Given>, VmUnit), Refusal> {
+    pub(in crate::state) fn with_addresses(
+        &self,
+        spec: &VmSpec,
+        unit: VmUnit,
+    ) -> Result<(Vec<Given>, VmUnit), Refusal> {
         let id = &unit.instance;
         let none = |network| Refusal(format!("the network {network} has no address left for {id}"));
         let given = self.addresses_for(id, spec).map_err(none)?;
@@ -138,10 +142,10 @@ impl Instance {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::tests::{Fixture, joiner, register, vm, worker};
     use super::*;
     use crate::command::{Command, InstancePhase, NewNode, Origin, Worker};
     use crate::manifest::Manifest;
+    use crate::state::tests::{Fixture, joiner, register, vm, worker};
     use crate::types::{Availability, ClusterId, NodeRole};
 
     const OWN: &str = crate::manifest::networks::OWN;

@@ -5,11 +5,11 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::state::workload::addresses::Given;
-use crate::state::{Placement, Turn, Volumes};
 use crate::command::InstancePhase;
 use crate::format;
 use crate::manifest::VmSpec;
+use crate::state::workload::addresses::Given;
+use crate::state::{Placement, Turn, Volumes};
 use crate::types::{Exit, Generation, InstanceId, NodeId, StorePath, Timestamp};
 
 /// One replica of a VM, perhaps of one that is being removed.

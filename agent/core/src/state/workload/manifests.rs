@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::cluster::nodes::not_a_member;
-use crate::state::{OfCluster, OfNode, Owner, Refusal, State, Vm, refuse};
 use crate::command::{ManifestReply, Origin, Reply};
 use crate::manifest::{Adopt, Manifest, differences, nodes};
+use crate::state::cluster::nodes::not_a_member;
+use crate::state::{OfCluster, OfNode, Owner, Refusal, State, Vm, refuse};
 use crate::types::{Hash, NodeId, Timestamp};
 
 /// Heads that are remembered, and so known when a host offers one again.
@@ -103,7 +103,12 @@ impl State {
         self.manifests.keys().next_back().is_some_and(|head| *head <= entry)
     }
 
-    pub(in crate::state) fn accept_manifest(&mut self, index: u64, node: NodeId, at: Timestamp) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn accept_manifest(
+        &mut self,
+        index: u64,
+        node: NodeId,
+        at: Timestamp,
+    ) -> Result<Reply, Refusal> {
         let Some(held) = self.held.get(&node).cloned() else {
             return refuse(format!("nothing is held for node {node}"));
         };
@@ -111,7 +116,12 @@ impl State {
         self.set_head(index, (&held.manifest, held.manifest.hash()), from, at)
     }
 
-    pub(in crate::state) fn roll_back_manifest(&mut self, index: u64, from: &str, at: Timestamp) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn roll_back_manifest(
+        &mut self,
+        index: u64,
+        from: &str,
+        at: Timestamp,
+    ) -> Result<Reply, Refusal> {
         let head = self.head().map(|head| head.hash);
         let earlier = self.manifests.values().rev().find(|record| Some(record.hash) != head);
         let Some((manifest, hash)) = earlier.and_then(|record| Some((record.manifest.clone()?, record.hash))) else {

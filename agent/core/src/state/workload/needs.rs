@@ -4,9 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::manifest::VmSpec;
 use crate::state::packed::Packed;
 use crate::state::{State, Vm};
-use crate::manifest::VmSpec;
 use crate::types::{Level, Need, VmName};
 
 /// The level from which a VM has needs.
@@ -48,9 +48,9 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::tests::{Fixture, register, vm, worker};
     use super::*;
     use crate::command::Worker;
+    use crate::state::tests::{Fixture, register, vm, worker};
 
     #[test]
     fn a_vm_is_placed_where_its_needs_are() {

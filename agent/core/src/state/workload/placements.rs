@@ -4,10 +4,10 @@
 //! instance moves in three steps: stop, confirmed stop, next placement. If its node doesn't answer, it is placed
 //! elsewhere only once it surely doesn't run any more: the node's lease is over, or a person says so.
 
-use crate::state::cluster::nodes::not_a_member;
-use crate::state::{Failed, Instance, OfInstance, PlacedBecause, Placement, Refusal, State, StopBecause, refuse};
 use crate::command::{InstancePhase, MAX_MESSAGE_CHARS, Reply, TaskReport, VmReport};
 use crate::manifest::UpdatePolicy;
+use crate::state::cluster::nodes::not_a_member;
+use crate::state::{Failed, Instance, OfInstance, PlacedBecause, Placement, Refusal, State, StopBecause, refuse};
 use crate::types::{Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
 
 impl State {
@@ -82,7 +82,12 @@ impl State {
         Ok(Reply::Done)
     }
 
-    pub(in crate::state) fn unplace(&mut self, id: &InstanceId, generation: Generation, at: Timestamp) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn unplace(
+        &mut self,
+        id: &InstanceId,
+        generation: Generation,
+        at: Timestamp,
+    ) -> Result<Reply, Refusal> {
         let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
         match placement {
             Some(placement) if placement.unit.generation == generation => {

@@ -17,11 +17,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::command::{Reply, RolloutStep};
+use crate::manifest::{UpdatePolicy, VmSpec};
 use crate::state::packed::Packed;
 use crate::state::workload::vms::unknown;
 use crate::state::{Happening, Instance, OfRollout, Placement, Refusal, State, Vm, refuse};
-use crate::command::{Reply, RolloutStep};
-use crate::manifest::{UpdatePolicy, VmSpec};
 use crate::types::{InstanceId, Level, Timestamp, VmName};
 
 /// The level from which changes are rolled out, and restarts are noted.
@@ -244,7 +244,12 @@ impl State {
         Ok(Reply::Done)
     }
 
-    pub(in crate::state) fn steer_rollout(&mut self, name: &VmName, back: bool, at: Timestamp) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn steer_rollout(
+        &mut self,
+        name: &VmName,
+        back: bool,
+        at: Timestamp,
+    ) -> Result<Reply, Refusal> {
         if back { self.roll_back(name, at) } else { self.resume_rollout(name, at) }
     }
 

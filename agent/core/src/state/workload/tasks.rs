@@ -11,9 +11,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::{Refusal, State, refuse};
 use crate::command::{Due, MAX_MESSAGE_CHARS, Reply, TaskPhase, TaskReport, TaskSpec};
 use crate::format;
+use crate::state::{Refusal, State, refuse};
 use crate::types::{Exit, Level, NodeId, TaskId, TaskName, Timestamp};
 
 /// Most tasks that are kept, those that are over included; the oldest that is over makes room.
@@ -314,9 +314,9 @@ fn unknown(id: TaskId) -> Refusal {
 
 #[cfg(test)]
 mod tests {
-    use crate::state::tests::{Fixture, is_refused};
     use super::*;
     use crate::command::{Command, TaskTerms};
+    use crate::state::tests::{Fixture, is_refused};
     use crate::types::Resources;
 
     #[test]

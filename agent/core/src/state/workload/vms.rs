@@ -2,10 +2,10 @@
 
 use serde::Deserialize;
 
-use crate::state::packed::Packed;
-use crate::state::{Instance, Owner, Refusal, State, Vm, refuse};
 use crate::command::{Presence, Reply};
 use crate::manifest::{Manifest, VmSpec};
+use crate::state::packed::Packed;
+use crate::state::{Instance, Owner, Refusal, State, Vm, refuse};
 use crate::types::{Generation, Hash, InstanceId, Level, StorePath, Timestamp, VmName};
 
 /// Most VMs, so that nobody can fill the memory by making one after the other.
@@ -122,7 +122,12 @@ impl State {
         Ok(Reply::Done)
     }
 
-    pub(in crate::state) fn set_vm_running(&mut self, name: &VmName, running: bool, at: Timestamp) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn set_vm_running(
+        &mut self,
+        name: &VmName,
+        running: bool,
+        at: Timestamp,
+    ) -> Result<Reply, Refusal> {
         let vm = self.vm_head(name).ok_or_else(|| unknown(name))?;
         if vm.owner == Owner::Manifest && self.level() < Some(STOPS_DECLARED_SINCE) {
             return Err(not_of_cli(name));

@@ -1,7 +1,7 @@
-use crate::state::Beginner;
-use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, id, is_refused, register, vm, worker};
 use super::*;
 use crate::command::{Command, InstancePhase, TaskSpec, Worker};
+use crate::state::Beginner;
+use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, id, is_refused, register, vm, worker};
 use crate::types::{Availability, Exit, NodeRole, Priority, RaftId, Resources, RestartPolicy, TaskId};
 
 fn manual(name: &str) -> VmSpec {

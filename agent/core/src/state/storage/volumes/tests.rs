@@ -1,8 +1,8 @@
-use crate::state::tests::{Fixture, id, is_refused, vm};
 use super::*;
 use crate::command::{Command, InstancePhase};
 use crate::manifest::VmSpec;
 use crate::reconcile::report_volumes;
+use crate::state::tests::{Fixture, id, is_refused, vm};
 use crate::types::{Exit, Timestamp};
 
 fn with_volume() -> VmSpec {

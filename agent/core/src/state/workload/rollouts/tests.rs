@@ -1,7 +1,7 @@
-use crate::state::tests::{Fixture, id, is_refused, vm};
 use super::*;
 use crate::command::{Command, InstancePhase, Origin, VmReport};
 use crate::manifest::Manifest;
+use crate::state::tests::{Fixture, id, is_refused, vm};
 use crate::types::{Exit, NodeId, Resources};
 
 /// The same VM with other runners, as after an update of nixpkgs.
