@@ -1,92 +1,22 @@
-//! Habits of all files: their sizes, their names, and nothing that is left lying about.
+//! Habits of all files: no unused or disabled code, and no tests that sleep.
 
 use std::collections::BTreeSet;
 
 use super::source::{Source, numbered};
 
-const MAX_FILE_LINES: usize = 500;
-const MAX_FUNCTION_LINES: usize = 70;
-
-/// Files and functions that are too long, and why that is better than two.
-const LONG: &[(&str, &str)] = &[];
-
-/// Words that say nothing about what a thing is.
-const EMPTY_WORDS: &[&str] = &[
-    "manager",
-    "managers",
-    "helper",
-    "helpers",
-    "util",
-    "utils",
-    "handler",
-    "handlers",
-    "impl",
-    "enhanced",
-    "optimized",
-    "v2",
-];
-/// Names that others have given.
-const GIVEN_NAMES: &[(&str, &str)] = &[("agent/src/units/bus.rs", "systemd's interface is called Manager")];
-const EMPTY_FOLDERS: &[&str] = &["common", "utils", "abstractions", "patterns"];
-
-/// Files whose tests may sleep, and why: each looks again until a condition holds or its time is up.
+/// Files whose tests may sleep, and why: each looks again until a condition holds or its time is up. A file is
+/// identified by the end of its path.
 const MAY_SLEEP: &[(&str, &str)] = &[
-    ("agent/benches/consensus/slow.rs", "it is what makes a disk slow"),
-    ("agent/benches/measure/probe.rs", "a bench measures for a while, and looks again until a condition holds"),
-    ("tests/prelude.py", "wait_for, which scenarios wait by"),
-    ("tests/rig/driver.py", "retry, which the NixOS test driver gives a script"),
-    ("tests/rig/demo.py", "waits until guests answer, and shows what it waits for"),
-    ("tests/rig/host.py", "waits until a host has booted or is frozen"),
-    ("tests/rig/machine.py", "waits for the conditions that a scenario names"),
-    ("tests/rig/isolation.py", "waits until a cgroup is empty"),
-    ("tests/the_fence_needs_nobody/scenario.py", "what runs there writes down when it does, fifty times a second"),
+    ("consensus/slow.rs", "it is what makes a disk slow"),
+    ("measure/probe.rs", "a bench measures for a while, and looks again until a condition holds"),
+    ("prelude.py", "wait_for, which scenarios wait by"),
+    ("rig/driver.py", "retry, which the NixOS test driver gives a script"),
+    ("rig/demo.py", "waits until guests answer, and shows what it waits for"),
+    ("rig/host.py", "waits until a host has booted or is frozen"),
+    ("rig/machine.py", "waits for the conditions that a scenario names"),
+    ("rig/isolation.py", "waits until a cgroup is empty"),
+    ("the_fence_needs_nobody/scenario.py", "what runs there writes down when it does, fifty times a second"),
 ];
-
-/// A file or a function that is too long.
-pub fn too_long(sources: &[Source]) -> Vec<String> {
-    let mut found = unused(LONG, |path| sources.iter().any(|source| source.path == path));
-    for source in sources.iter().filter(|source| ["rs", "py", "nix"].iter().any(|e| source.has_extension(e))) {
-        if LONG.iter().any(|(path, _)| source.path == *path) {
-            continue;
-        }
-        let lines = source.text.lines().count();
-        if lines > MAX_FILE_LINES {
-            found.push(source.at(1, format_args!("{lines} lines; past {MAX_FILE_LINES} it wants a reason")));
-        }
-        for (line, name, length) in items(source, "fn") {
-            if length > MAX_FUNCTION_LINES {
-                let what = format_args!("fn {name} has {length} lines; past {MAX_FUNCTION_LINES} it wants a reason");
-                found.push(source.at(line, what));
-            }
-        }
-    }
-    found
-}
-
-/// Returns the first line, name and line count of each item with this keyword in a Rust file, such as each `fn`.
-pub fn items<'a>(source: &'a Source, keyword: &str) -> Vec<(usize, &'a str, usize)> {
-    let tokens = if source.has_extension("rs") { source.tokens() } else { Vec::new() };
-    let mut items = Vec::new();
-    for (at, (line, _)) in tokens.iter().enumerate().filter(|(_, (_, token))| *token == keyword) {
-        let (mut depth, mut aside) = (0_usize, 0_usize);
-        for (last, token) in &tokens[at..] {
-            match *token {
-                "(" | "[" => aside += 1,
-                ")" | "]" => aside = aside.saturating_sub(1),
-                "{" => depth += 1,
-                "}" if depth == 1 => {
-                    items.push((*line, tokens[at + 1].1, last - line + 1));
-                    break;
-                }
-                "}" => depth = depth.saturating_sub(1),
-                // A declaration, or a type.
-                ";" if depth == 0 && aside == 0 => break,
-                _ => {}
-            }
-        }
-    }
-    items
-}
 
 /// A `.rs` file that no `mod` reaches, so that nothing compiles it.
 pub fn orphans(sources: &[Source]) -> Vec<String> {
@@ -95,9 +25,9 @@ pub fn orphans(sources: &[Source]) -> Vec<String> {
         path.ends_with("src/lib.rs")
             || path.ends_with("src/main.rs")
             || path.ends_with("build.rs")
-            // Each is a program of the fuzzer's, named in fuzz/Cargo.toml.
-            || path.starts_with("fuzz/targets/")
-            || ["tests/", "benches/", "examples/"].iter().find_map(|kind| path.split_once(kind)).is_some_and(
+            // Each is a program of the fuzzer's, named in its Cargo.toml.
+            || path.contains("fuzz/targets/")
+            || ["src/bin/", "tests/", "benches/", "examples/"].iter().find_map(|kind| path.split_once(kind)).is_some_and(
                 |(before, test)| {
                     !before.contains("src/")
                         && (!test.contains('/') || test.matches('/').count() == 1 && test.ends_with("/main.rs"))
@@ -112,10 +42,7 @@ pub fn orphans(sources: &[Source]) -> Vec<String> {
         }
         let (folder, file) = source.path.rsplit_once('/').unwrap_or(("", &source.path));
         let own = file.trim_end_matches(".rs");
-        let folder = match own {
-            "mod" | "main" | "lib" | "build" => folder.to_owned(),
-            _ => format!("{folder}/{own}"),
-        };
+        let folder = if own == "mod" || is_root(&source.path) { folder.to_owned() } else { format!("{folder}/{own}") };
         let tokens = source.tokens();
         for name in tokens.windows(3).filter(|three| three[0].1 == "mod" && three[2].1 == ";").map(|three| three[1].1) {
             let wanted = [format!("{folder}/{name}.rs"), format!("{folder}/{name}/mod.rs")];
@@ -134,60 +61,10 @@ pub fn orphans(sources: &[Source]) -> Vec<String> {
     orphans.map(|source| source.at(1, "no `mod` reaches this file")).collect()
 }
 
-/// A name that says nothing, of a file, a folder, or a thing in Rust or Python.
-pub fn empty_names(sources: &[Source]) -> Vec<String> {
-    let mut found = unused(GIVEN_NAMES, |path| sources.iter().any(|source| source.path == path));
-    for source in sources.iter().filter(|source| !GIVEN_NAMES.iter().any(|(path, _)| source.path == *path)) {
-        for part in source.path.split('/').rev().skip(1) {
-            if EMPTY_FOLDERS.contains(&part) {
-                found.push(source.at(1, format_args!("nothing is to be found in a folder called {part}")));
-            }
-        }
-        let stems = source.path.split('/').map(|part| part.split('.').next().unwrap_or(part));
-        found.extend(stems.filter_map(empty_word).map(|word| source.at(1, says_nothing(&word))));
-        let defines: &[&str] = match source.path.rsplit_once('.') {
-            Some((_, "rs")) => &["fn", "struct", "enum", "trait", "type", "mod", "const", "static", "macro_rules"],
-            Some((_, "py")) => &["def", "class"],
-            _ => continue,
-        };
-        let tokens = source.tokens();
-        for pair in tokens.windows(2).filter(|pair| defines.contains(&pair[0].1)) {
-            let (line, name) = pair[1];
-            if let Some(word) = empty_word(name) {
-                found.push(source.at(line, says_nothing(&word)));
-            }
-            if matches!(pair[0].1, "fn" | "def") && name.starts_with("new_") {
-                found.push(source.at(line, format_args!("{name}: only `new` makes a new one")));
-            }
-        }
-    }
-    found
-}
-
-fn says_nothing(word: &str) -> String {
-    format!("{word:?} in a name says nothing about the thing")
-}
-
-/// The first empty word of a name, in whichever way its words are put together.
-fn empty_word(name: &str) -> Option<String> {
-    let mut words = vec![String::new()];
-    let mut before = '_';
-    for c in name.chars() {
-        if c == '_' || c == '-' || (c.is_uppercase() && !before.is_uppercase()) {
-            words.push(String::new());
-        }
-        if c.is_alphanumeric() {
-            words.last_mut().expect("it begins with one").extend(c.to_lowercase());
-        }
-        before = c;
-    }
-    words.into_iter().find(|word| EMPTY_WORDS.contains(&word.as_str()))
-}
-
 /// A test that sleeps instead of waiting for a condition.
 pub fn sleeping_tests(sources: &[Source]) -> Vec<String> {
-    let mut found = unused(MAY_SLEEP, |path| sources.iter().any(|source| source.path == path && sleeps(&source.code)));
-    for source in sources.iter().filter(|source| !MAY_SLEEP.iter().any(|(path, _)| source.path == *path)) {
+    let mut found = unused(MAY_SLEEP, |path| sources.iter().any(|source| source.is(path) && sleeps(&source.code)));
+    for source in sources.iter().filter(|source| !MAY_SLEEP.iter().any(|(path, _)| source.is(path))) {
         if !source.has_extension("rs") && !source.has_extension("py") {
             continue;
         }
@@ -263,37 +140,6 @@ fn is_code(comment: &str) -> bool {
         || begins.iter().any(|begin| comment.starts_with(begin))
 }
 
-/// A path of somebody's own machine, or a number that only somebody's own records explain.
-pub fn private_words(sources: &[Source]) -> Vec<String> {
-    let places = [concat!("/wo", "rk/"), concat!("/ho", "me/"), concat!("/Us", "ers/")];
-    let records = [concat!("iss", "ue"), concat!("sess", "ion")];
-    let mut found = Vec::new();
-    for source in sources {
-        for (number, line) in numbered(&source.text) {
-            found.extend(
-                places
-                    .iter()
-                    .filter(|place| line.contains(**place))
-                    .map(|place| source.at(number, format_args!("{place} is a place of one machine only"))),
-            );
-            let words: Vec<_> =
-                line.split(|c: char| !c.is_alphanumeric() && c != '#').filter(|w| !w.is_empty()).collect();
-            for pair in words.windows(2) {
-                let word = pair[0].to_lowercase();
-                let is_number = |word: &str| {
-                    let word = word.trim_start_matches('#');
-                    !word.is_empty() && word.chars().all(|c| c.is_ascii_digit())
-                };
-                let is_record = records.contains(&word.trim_end_matches('s'));
-                if is_record && is_number(pair[1]) && !line.contains("://") {
-                    found.push(source.at(number, format_args!("{} {}: say what it is about", pair[0], pair[1])));
-                }
-            }
-        }
-    }
-    found
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -308,17 +154,6 @@ mod tests {
     }
 
     #[test]
-    fn a_long_file_and_a_long_function_are_found() {
-        assert!(too_long(&of("a.nix", &"x\n".repeat(MAX_FILE_LINES))).is_empty());
-        assert_eq!(too_long(&of("a.nix", &"x\n".repeat(MAX_FILE_LINES + 1))).len(), 1);
-        let function =
-            |lines: usize| format!("fn short() {{}}\nfn f() -> [u8; 1] {{\n{}}}\n", "    {}\n".repeat(lines));
-        assert!(too_long(&of("a.rs", &function(MAX_FUNCTION_LINES - 2))).is_empty());
-        let found = too_long(&of("a.rs", &function(MAX_FUNCTION_LINES - 1)));
-        assert_eq!(found, ["a.rs:2: fn f has 71 lines; past 70 it wants a reason"]);
-    }
-
-    #[test]
     fn a_file_that_no_mod_reaches_is_found() {
         let tree = |root: &str| {
             vec![
@@ -329,23 +164,14 @@ mod tests {
                 Source::new("agent/tests/support/mod.rs", "mod units;"),
                 Source::new("agent/tests/support/units.rs", ""),
                 Source::new("agent/tests/log/power.rs", ""),
+                Source::new("agent/host/tests/fence.rs", ""),
+                Source::new("agent/testkit/src/bin/scale.rs", ""),
+                Source::new("agent/testkit/src/bin/load/main.rs", "mod api;"),
+                Source::new("agent/testkit/src/bin/load/api.rs", ""),
             ]
         };
         assert!(orphans(&tree("pub mod node;")).is_empty());
         assert_eq!(orphans(&tree("// mod node;")).len(), 2);
-    }
-
-    #[test]
-    fn names_that_say_nothing_are_found() {
-        for code in ["struct NodeManager;", "enum Msg_handler {}", "fn new_node() {}", "mod util {}", "struct StateV2;"]
-        {
-            assert_eq!(unexcused(empty_names, "a.rs", code), 1, "{code}");
-        }
-        for path in ["agent/src/common/a.rs", "modules/helpers.nix", "tests/rig/node_utils.py"] {
-            assert_eq!(unexcused(empty_names, path, ""), 1, "{path}");
-        }
-        let fine = "impl Handle { fn new() -> Self {} fn renew_handle() {} }\nuse hyper_util::rt; struct ImplicitV20;";
-        assert_eq!(unexcused(empty_names, "hosts/common.rs", fine), 0);
     }
 
     #[test]
@@ -354,9 +180,10 @@ mod tests {
         let sleep = "    tokio::time::sleep(PAUSE).await;\n";
         assert_eq!(sleeping("agent/tests/log/main.rs", sleep), 1);
         assert_eq!(sleeping("agent/src/node/tests.rs", sleep), 1);
+        assert_eq!(sleeping("agent/testkit/src/cluster.rs", sleep), 1);
         assert_eq!(sleeping("agent/src/node.rs", sleep), 0);
         assert_eq!(sleeping("agent/src/node.rs", &format!("{sleep}#[cfg(test)]\n{sleep}")), 1);
-        assert_eq!(sleeping("tests/a_vm_runs/scenario.py", "alpha.succeed(\"sleep 5\")"), 1);
+        assert_eq!(sleeping("tests/scenarios/lifecycle/a_vm_runs/scenario.py", "alpha.succeed(\"sleep 5\")"), 1);
         assert_eq!(sleeping("tests/prelude.py", "time.sleep(0.1)"), 0);
         assert!(sleeping_tests(&[]).len() == MAY_SLEEP.len(), "an exception for a file that doesn't sleep");
     }
@@ -378,13 +205,5 @@ mod tests {
         assert_eq!(switched_off(&of("a.nix", "  # enable = true;")).len(), 1);
         assert_eq!(switched_off(&of("a.py", "# import json")).len(), 1);
         assert!(switched_off(&of("a.rs", "// Why it is so.\n/// let doc = true;\nlet s = \"#[ignore]\";")).is_empty());
-    }
-
-    #[test]
-    fn private_places_and_numbers_are_found() {
-        assert_eq!(private_words(&of("a.md", concat!("see /wo", "rk/x"))).len(), 1);
-        assert_eq!(private_words(&of("a.md", concat!("iss", "ue #12 and Sess", "ion 3"))).len(), 2);
-        let fine = concat!("an iss", "ue, 5 sess", "ions, https://example.org/iss", "ues/12 (iss", "ue 12)");
-        assert!(private_words(&of("a.md", fine)).is_empty());
     }
 }

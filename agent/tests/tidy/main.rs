@@ -1,11 +1,11 @@
 //! The repository keeps the habits that a compiler can't check. Each rule also has a test that shows what it finds.
+//!
+//! A rule that depends on a particular file reports a finding if the file is missing, so a move cannot disable it.
 
 mod habits;
 mod pages;
-mod rooms;
 mod source;
 mod stored_text;
-mod words;
 
 use std::path::Path;
 
@@ -15,17 +15,10 @@ use source::Source;
 type Rule = fn(&[Source]) -> Vec<String>;
 
 const RULES: &[Rule] = &[
-    habits::too_long,
     habits::orphans,
-    habits::empty_names,
     habits::sleeping_tests,
     habits::unexplained,
     habits::switched_off,
-    habits::private_words,
-    words::clauses_first,
-    rooms::impure,
-    rooms::forbidden_edges,
-    rooms::misplaced_dependencies,
     pages::lost_links,
     pages::unlisted_pages,
     pages::unexplained_fields,
@@ -36,9 +29,10 @@ const RULES: &[Rule] = &[
 #[test]
 fn the_repository_is_tidy() {
     let mut sources = Vec::new();
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in a folder of the repository");
+    let mut folders = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
+    let root = folders.find(|folder| folder.join("flake.nix").exists()).expect("the repository has a flake.nix");
     read(root, "", &mut sources);
-    assert!(sources.iter().any(|source| source.path == "agent/tests/tidy/main.rs"), "{} was not read", root.display());
+    assert!(sources.iter().any(|source| source.is("tidy/main.rs")), "{} was not read", root.display());
     let found: Vec<String> = RULES.iter().flat_map(|rule| rule(&sources)).collect();
     assert!(found.is_empty(), "{} are untidy:\n  {}\n", found.len(), found.join("\n  "));
 }

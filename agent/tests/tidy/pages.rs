@@ -9,15 +9,17 @@ const FORMATS: &str = "docs/formats.md";
 const FAILURES: &str = "docs/failures.md";
 
 /// Lists of the fields that a format has, and the section of `docs/formats.md` about it; in the first, each line begins with the
-/// command that prints the field.
-const FIELDS: &[(&str, &str)] = &[
-    ("agent/tests/cli/released/json.txt", ""),
-    ("agent/tests/cli/released/config.txt", "config.toml"),
-    ("agent/tests/cli/released/manifest.txt", "manifest.json"),
-];
-const STATUS: (&str, &str) = ("agent/tests/cli/status.json", "blixard status --json");
+/// command that prints the field. A file is identified by the end of its path.
+const FIELDS: &[(&str, &str)] =
+    &[("released/json.txt", ""), ("released/config.txt", "config.toml"), ("released/manifest.txt", "manifest.json")];
+const STATUS: (&str, &str) = ("cli/status.json", "blixard status --json");
 /// The section of an output whose elements have the fields of `blixard status --json`, too.
 const WITH_STATUS: &str = "blixard vm show --json";
+
+/// The finding for a file that a rule requires and the repository does not have.
+fn missing(path: &str) -> Vec<String> {
+    vec![format!("{}: {path} is missing or has nothing to check: update this rule", file!())]
+}
 
 /// A relative link to a file, a folder or a heading that isn't there.
 pub fn lost_links(sources: &[Source]) -> Vec<String> {
@@ -42,6 +44,9 @@ pub fn lost_links(sources: &[Source]) -> Vec<String> {
 /// A page of `docs/` that the book leaves out.
 pub fn unlisted_pages(sources: &[Source]) -> Vec<String> {
     let listed: Vec<_> = sources.iter().filter(|source| source.path == SUMMARY).flat_map(links).collect();
+    if listed.is_empty() {
+        return missing(SUMMARY);
+    }
     let pages = sources.iter().filter(|source| source.has_extension("md") && source.path != SUMMARY);
     let unlisted = pages.filter(|page| {
         page.below("docs/").is_some_and(|name| listed.iter().all(|(_, link)| link.trim_start_matches("./") != name))
@@ -51,14 +56,18 @@ pub fn unlisted_pages(sources: &[Source]) -> Vec<String> {
 
 /// A field of a format that no table in its section of `docs/formats.md` explains.
 pub fn unexplained_fields(sources: &[Source]) -> Vec<String> {
-    let Some(page) = sources.iter().find(|source| source.path == FORMATS) else { return Vec::new() };
+    let Some(page) = sources.iter().find(|source| source.path == FORMATS) else { return missing(FORMATS) };
+    let mut lists = FIELDS.iter().chain([&STATUS]);
+    if let Some((path, _)) = lists.find(|(path, _)| !sources.iter().any(|source| source.is(path))) {
+        return missing(path);
+    }
     let mut fields = examples(page);
     for source in sources {
-        if source.path == STATUS.0 {
+        if source.is(STATUS.0) {
             let example = serde_json::from_str(&source.text).expect("another test compares it with what is printed");
             fields.extend(leaves(&example).into_iter().map(|field| (STATUS.1.to_owned(), field)));
         }
-        for (_, section) in FIELDS.iter().filter(|(path, _)| source.path == *path) {
+        for (_, section) in FIELDS.iter().filter(|(path, _)| source.is(path)) {
             fields.extend(source.text.lines().map(|line| listed_field(line, section)));
         }
     }
@@ -76,8 +85,12 @@ pub fn unexplained_fields(sources: &[Source]) -> Vec<String> {
 
 /// A message in the tables of `docs/failures.md` that no program says any more.
 pub fn unsaid_messages(sources: &[Source]) -> Vec<String> {
-    let Some(page) = sources.iter().find(|source| source.path == FAILURES) else { return Vec::new() };
+    let has_messages = |page: &&Source| page.text.lines().flat_map(first_cell).next().is_some();
+    let Some(page) = sources.iter().find(|source| source.path == FAILURES).filter(has_messages) else {
+        return missing(FAILURES);
+    };
     let programs = sources.iter().filter(|source| source.has_extension("rs") && source.path.contains("/src/"));
+    let programs = programs.filter(|source| !source.path.contains("/testkit/"));
     let said: Vec<_> = programs.map(|source| unfolded(&source.text)).collect();
     let is_said = |part: &str| said.iter().any(|text| text.contains(part.trim()));
     let quoted = numbered(&page.text).flat_map(|(line, text)| first_cell(text).map(move |quoted| (line, quoted)));
@@ -227,6 +240,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_rule_fails_if_its_files_are_missing() {
+        for rule in [unlisted_pages, unexplained_fields, unsaid_messages] {
+            assert_eq!(rule(&[]).len(), 1);
+        }
+        assert_eq!(unexplained_fields(&[Source::new(FORMATS, "")]), missing(FIELDS[0].0));
+        assert_eq!(unsaid_messages(&[Source::new(FAILURES, "no table")]), missing(FAILURES));
+    }
+
+    #[test]
     fn a_link_that_leads_nowhere_is_found() {
         let lost = |link: &str| {
             let page = format!("# A page\n\n## `Two` words\n`[no](link)`\n[text]({link})\n");
@@ -256,7 +278,10 @@ mod tests {
                 "## manifest.json\n```json\n{{ \"vms\": {{ \"web\": {{ \"runners\": [1] }} }} }}\n```\n{rows}\n"
             );
             let listed = Source::new("agent/tests/cli/released/manifest.txt", "vms.web.requires.zone = \"a\"");
-            unexplained_fields(&[Source::new(FORMATS, text), listed])
+            let [json, config] = [FIELDS[0].0, FIELDS[1].0].map(|path| Source::new(path, ""));
+            let status = Source::new(STATUS.0, "{ \"leader\": 1 }");
+            let text = format!("{text}## {}\n| `leader` | the leader |\n", STATUS.1);
+            unexplained_fields(&[Source::new(FORMATS, text), listed, json, config, status])
         };
         assert!(page("| `vms.NAME.runners[]` | its runners |\n| `vms.NAME.requires.KEY` | a label |").is_empty());
         assert_eq!(page("| `vms.NAME.runners[]` | its runners |").len(), 1);

@@ -1,5 +1,8 @@
 //! One file of the repository, with the views of its text that rules need.
 
+/// Folders that contain only test code.
+const TEST_FOLDERS: &[&str] = &["tests", "benches", "examples", "testkit", "fuzz", "history"];
+
 /// A text file, with its path from the root of the repository.
 pub struct Source {
     pub path: String,
@@ -8,9 +11,6 @@ pub struct Source {
     pub code: String,
     /// The text with blanks for all but plain comments, those that aren't documentation.
     pub comments: String,
-    /// The paths of two or more segments that a Rust file names, with their lines; imports are unfolded, and what is this
-    /// crate's begins at its root. `use super::{a, b::c}` in `src/room/part.rs`: `crate::room::a`, `crate::room::b::c`.
-    pub paths: Vec<(usize, Vec<String>)>,
     /// From which line on the code is compiled for tests only; a file's own tests come last in it.
     tests_from: Option<usize>,
 }
@@ -23,14 +23,18 @@ impl Source {
             Some((_, "py" | "nix")) => (text.clone(), text.lines().map(hash_comment).collect::<Vec<_>>().join("\n")),
             _ => (text.clone(), String::new()),
         };
-        let of_tests = path.split('/').any(|part| ["tests", "tests.rs", "benches", "examples"].contains(&part));
-        let mut source = Self { path, text, code, comments, paths: Vec::new(), tests_from: of_tests.then_some(0) };
+        let of_tests = path.ends_with("tests.rs") || path.split('/').any(|part| TEST_FOLDERS.contains(&part));
+        let mut source = Self { path, text, code, comments, tests_from: of_tests.then_some(0) };
         if source.has_extension("rs") {
-            source.paths = source.find_paths();
             let begin = numbered(&source.code).find(|(_, line)| line.trim() == "#[cfg(test)]");
             source.tests_from = source.tests_from.or(begin.map(|(line, _)| line));
         }
         source
+    }
+
+    /// Returns whether the path ends with these components.
+    pub fn is(&self, suffix: &str) -> bool {
+        std::path::Path::new(&self.path).ends_with(suffix)
     }
 
     pub fn has_extension(&self, wanted: &str) -> bool {
@@ -83,96 +87,11 @@ impl Source {
         }
         literals
     }
-
-    fn find_paths(&self) -> Vec<(usize, Vec<String>)> {
-        let tokens = self.tokens();
-        let word = |at: usize| tokens.get(at).map_or("", |(_, token)| *token);
-        let mut module = self.module();
-        // How deep in braces each inline module begins.
-        let (mut depth, mut inline) = (0_usize, Vec::new());
-        let mut paths = Vec::new();
-        let mut at = 0;
-        while let Some((line, token)) = tokens.get(at).copied() {
-            let mut found = Vec::new();
-            match token {
-                "mod" if word(at + 2) == "{" => {
-                    module.push(word(at + 1).to_owned());
-                    inline.push(depth);
-                    at += 1;
-                }
-                "{" => depth += 1,
-                "}" => {
-                    depth = depth.saturating_sub(1);
-                    if inline.pop_if(|began| *began == depth).is_some() {
-                        module.pop();
-                    }
-                }
-                "use" => {
-                    at += 1;
-                    unfold(&tokens, &mut at, Vec::new(), &mut found);
-                }
-                _ if word(at + 1) == "::" => {
-                    let mut path = vec![token.to_owned()];
-                    while word(at + 1) == "::" && word(at + 2).starts_with(|c: char| c.is_alphabetic() || c == '_') {
-                        path.push(word(at + 2).to_owned());
-                        at += 2;
-                    }
-                    found.push(path);
-                }
-                _ => {}
-            }
-            at += 1;
-            let found = found.into_iter().map(|path| resolve(&module, path)).filter(|path| path.len() > 1);
-            paths.extend(found.map(|path| (line, path)));
-        }
-        paths
-    }
-
-    /// Where in its crate's tree this file's module is, the crate's name left out.
-    fn module(&self) -> Vec<String> {
-        let path = self.path.rsplit_once("src/").map_or("", |(_, path)| path).trim_end_matches(".rs");
-        let path = path.strip_suffix("/mod").unwrap_or(path);
-        if path == "lib" || path == "main" { Vec::new() } else { path.split('/').map(str::to_owned).collect() }
-    }
 }
 
 /// Lines, counted from 1.
 pub fn numbered(text: &str) -> impl Iterator<Item = (usize, &str)> {
     text.lines().enumerate().map(|(index, line)| (index + 1, line))
-}
-
-fn resolve(module: &[String], path: Vec<String>) -> Vec<String> {
-    let ups = path.iter().take_while(|segment| *segment == "super").count();
-    let relative = if path.first().is_some_and(|first| first == "self") { 1 } else { ups };
-    if relative == 0 {
-        return path;
-    }
-    let parents = &module[..module.len().saturating_sub(ups)];
-    ["crate".to_owned()].into_iter().chain(parents.iter().cloned()).chain(path.into_iter().skip(relative)).collect()
-}
-
-/// The paths of an import, from behind `use` or within braces; ends at what closes it.
-fn unfold(tokens: &[(usize, &str)], at: &mut usize, mut prefix: Vec<String>, paths: &mut Vec<Vec<String>>) {
-    while let Some((_, token)) = tokens.get(*at).copied() {
-        match token {
-            "{" => {
-                *at += 1;
-                while !matches!(tokens.get(*at), None | Some((_, "}" | ";"))) {
-                    unfold(tokens, at, prefix.clone(), paths);
-                    *at += usize::from(matches!(tokens.get(*at), Some((_, ","))));
-                }
-                *at += 1;
-                return;
-            }
-            "," | "}" | ";" => break,
-            "as" => *at += 1,
-            "::" | "*" => {}
-            "self" if !prefix.is_empty() => {}
-            segment => prefix.push(segment.to_owned()),
-        }
-        *at += 1;
-    }
-    paths.push(prefix);
 }
 
 /// Code with blanks for comments and what is in quotes; plain comments with blanks for all else.
@@ -246,31 +165,4 @@ fn what_is_in_quotes_or_comments_is_not_code() {
     let words: Vec<_> = source.tokens().into_iter().map(|(_, token)| token).filter(|token| token.len() > 2).collect();
     assert_eq!(words, ["let", "let", "let", "static", "str"]);
     assert_eq!(source.comments.split_whitespace().collect::<Vec<_>>(), ["//", "why:", "b", "/*", "c", "*/"]);
-}
-
-#[test]
-fn what_no_compiler_would_take_has_an_end() {
-    let source = Source::new("a.rs", "use b::{c; }\nuse d::{e");
-    let paths: Vec<_> = source.paths.iter().map(|(_, path)| path.join("::")).collect();
-    assert!(paths.contains(&"b::c".to_owned()) && paths.contains(&"d::e".to_owned()), "{paths:?}");
-}
-
-#[test]
-fn imports_are_unfolded_and_relative_paths_resolved() {
-    let source = Source::new(
-        "agent/src/room/part.rs",
-        "use std::{fs, io::{self, Read as _}};\nuse super::super::other::*;\nmod tests { use super::Inner; }\n\
-         fn f() { self::here::g(); crate::far::h::<u8>() }",
-    );
-    let paths: Vec<_> = source.paths.iter().map(|(line, path)| format!("{line} {}", path.join("::"))).collect();
-    let expected = [
-        "1 std::fs",
-        "1 std::io",
-        "1 std::io::Read",
-        "2 crate::other",
-        "3 crate::room::part::Inner",
-        "4 crate::room::part::here::g",
-        "4 crate::far::h",
-    ];
-    assert_eq!(paths, expected);
 }

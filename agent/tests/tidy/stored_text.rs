@@ -4,11 +4,10 @@
 
 use std::ops::Range;
 
-use super::habits::items;
 use super::source::Source;
 
-const CORE: &str = "agent/core/";
-const GOLDEN: &str = "/texts/held/";
+const CORE: &str = "agent/core/src/";
+const GOLDEN: &str = "/texts/golden/";
 /// The type of a refusal, and the start of a block with the methods of the state.
 const REFUSAL: &str = "Refusal";
 const STATE: &str = "impl State {";
@@ -101,6 +100,31 @@ fn items_of_apply(sources: &[Source]) -> Vec<Item<'_>> {
     found
 }
 
+/// Returns the first line, name and line count of each item with this keyword in a Rust file, such as each `fn`.
+fn items<'a>(source: &'a Source, keyword: &str) -> Vec<(usize, &'a str, usize)> {
+    let tokens = if source.has_extension("rs") { source.tokens() } else { Vec::new() };
+    let mut items = Vec::new();
+    for (at, (line, _)) in tokens.iter().enumerate().filter(|(_, (_, token))| *token == keyword) {
+        let (mut depth, mut aside) = (0_usize, 0_usize);
+        for (last, token) in &tokens[at..] {
+            match *token {
+                "(" | "[" => aside += 1,
+                ")" | "]" => aside = aside.saturating_sub(1),
+                "{" => depth += 1,
+                "}" if depth == 1 => {
+                    items.push((*line, tokens[at + 1].1, last - line + 1));
+                    break;
+                }
+                "}" => depth = depth.saturating_sub(1),
+                // A declaration, or a type.
+                ";" if depth == 0 && aside == 0 => break,
+                _ => {}
+            }
+        }
+    }
+    items
+}
+
 /// Returns whether `text` contains the format string `literal`, with anything in place of its arguments.
 fn fills(text: &str, literal: &str) -> bool {
     let joined: String = literal.split("\\\n").map(str::trim_start).collect();
@@ -114,7 +138,7 @@ fn a_stored_sentence_without_a_golden_line_is_found() {
     let known = "fn validate() {}\nfn differences() {}\nenum Conflict {}\nimpl State {\n\
                  fn stop(&self) -> Result<(), Refusal> { refuse(format!(\"{id} is \\\n   not running\")) }\n";
     let found = |code: &str| {
-        let golden = Source::new("agent/core/tests/texts/held/6.txt", "stop: web-0 is not running");
+        let golden = Source::new("agent/core/tests/texts/golden/6.txt", "stop: web-0 is not running");
         without_golden_line(&[golden, Source::new("agent/core/src/a.rs", format!("{known}{code}}}"))]).len()
     };
     assert_eq!(found("fn show(&self) -> String { \"not stored\".into() }"), 0);
