@@ -1,55 +1,20 @@
 //! The command line: the arguments of each verb, and its output.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use blixard_core::manifest::ManifestError;
-use clap::{FromArgMatches as _, Parser, Subcommand};
+use blixard_daemon::agent::{self, Traits};
+use blixard_host::launcher::GateArgs;
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-use crate::agent::{self, Traits};
-use crate::config::Config;
-use crate::gate::{self, GateArgs};
-
-mod answer;
-mod ask;
-mod backup;
-mod client;
-mod cluster;
-mod console;
-mod doctor;
-mod due;
-mod events;
-mod fence;
-mod follow;
-mod going_down;
-mod json;
-mod logs;
-mod manifest;
-mod manual;
-mod moving;
-mod node;
-mod overview;
-mod remote;
-mod restart;
-mod rollout;
-mod show;
-mod ssh;
-mod switching;
-mod table;
-mod task;
-mod token;
-mod top;
-mod traced;
-mod user;
-mod value;
-mod vm;
-mod volume;
-mod watch;
-mod web;
-
-use answer::{Answer, Changing, Reading, Socket};
-pub use client::{Client, ConnectError, connect};
-pub use overview::command;
+use crate::client::{follow, remote};
+use crate::commands::{
+    backup, check, cluster, console, doctor, events, logs, manifest, manual, node, rollout, ssh, status, task, token,
+    top, user, vm, volume, web,
+};
+use crate::hooks::{activation, fence, scheduled_task, shutdown_drain};
+use crate::options::{Answer, Changing, Reading};
+use crate::{client, error, help, trace};
 
 /// Run the microVMs that a Nix flake declares on a cluster of NixOS hosts, each exactly once
 ///
@@ -70,18 +35,23 @@ pub struct Cli {
     name: String,
 }
 
+/// Returns the whole command line, with the commands grouped in its help.
+pub fn command() -> clap::Command {
+    help::with_overview(Cli::command())
+}
+
 impl Cli {
     /// The command line of this process. Ends the process where that is wrong, or asks for help.
     pub fn read() -> Self {
-        let matches = overview::command().try_get_matches().unwrap_or_else(|error| {
-            if let Some(verb) = overview::meant(&error) {
+        let matches = command().try_get_matches().unwrap_or_else(|error| {
+            if let Some(verb) = help::meant(&Cli::command(), &error) {
                 eprintln!(
                     "error: there is no command `{verb}`: did you mean {}?",
-                    overview::longer(&verb).join(" or ")
+                    help::longer(&Cli::command(), &verb).join(" or ")
                 );
                 std::process::exit(2);
             }
-            if let Some(option) = overview::misplaced(&error) {
+            if let Some(option) = help::misplaced(&error) {
                 eprintln!("error: {option} stands before the command: blixard {option} … COMMAND");
                 std::process::exit(2);
             }
@@ -93,7 +63,7 @@ impl Cli {
     }
 }
 
-/// In the order of `overview::GROUPS`.
+/// In the order of `help::GROUPS`.
 #[derive(Subcommand, Debug)]
 enum Verb {
     /// Show the cluster, its hosts and VMs, and what is wrong
@@ -292,13 +262,13 @@ Examples:
     Way(ssh::WayArgs),
     /// Submit a scheduled task if it is due: for its timer only
     #[command(hide = true)]
-    Due(due::DueArgs),
+    Due(scheduled_task::DueArgs),
     /// Empty this host if its system is going down: for blixard-drain.service only
     #[command(hide = true)]
-    GoingDown(going_down::GoingDownArgs),
+    GoingDown(shutdown_drain::GoingDownArgs),
     /// Say whether a switch changes the cluster's VMs: for the activation of a NixOS system only
     #[command(hide = true)]
-    Switching(switching::SwitchingArgs),
+    Switching(activation::SwitchingArgs),
     /// Write the man pages and shell completions: for the Nix package only
     #[command(hide = true)]
     Manual {
@@ -310,7 +280,7 @@ Examples:
 impl Verb {
     /// Whether it changes files or units of the host that it runs on, so that the agent of another one is of no use to it.
     fn works_here(&self) -> bool {
-        use cluster::ClusterVerb::{Recover, Rejoin};
+        use crate::commands::cluster::ClusterVerb::{Recover, Rejoin};
         matches!(
             self,
             Self::Restore(_) | Self::Volume(_) | Self::Vm(vm::VmVerb::Adopt(_)) | Self::Cluster(Recover(_) | Rejoin(_))
@@ -323,18 +293,18 @@ pub fn run(cli: Cli) -> ExitCode {
     // A switch may have inherited a person's BLIXARD_HOST.
     let remote = cli.remote.remote().filter(|_| !matches!(cli.command, Verb::Switching(_)));
     match cli.command {
-        verb if remote.is_some() && verb.works_here() => finish(Err(ask::AskError::OnlyHere)),
+        verb if remote.is_some() && verb.works_here() => finish(Err(error::AskError::OnlyHere)),
         Verb::Agent { config } => agent::run(&config, Traits::of_this_machine(), agent::systemd),
-        Verb::Gate(args) => crate::gate::run(&args),
+        Verb::Gate(args) => blixard_host::launcher::run(&args),
         Verb::Fence(verb) => finish(fence::run(&verb)),
         Verb::Restore(args) => finish(backup::restore(&args)),
-        Verb::CheckConfig { file, answer } => finish(check_config(&file, answer)),
-        Verb::CheckManifest { file, answer } => finish(check_manifest(&file, answer)),
-        Verb::Manual { directory } => finish(manual::write(&directory)),
+        Verb::CheckConfig { file, answer } => finish(check::check_config(&file, answer)),
+        Verb::CheckManifest { file, answer } => finish(check::check_manifest(&file, answer)),
+        Verb::Manual { directory } => finish(manual::write(&directory, &command())),
         verb => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.expect("a runtime of one thread needs nothing that could be missing");
-            finish(runtime.block_on(traced::run(&cli.name, async |trace| {
+            finish(runtime.block_on(trace::run(&cli.name, async |trace| {
                 client::Route { remote, trace }.take();
                 ask(verb).await
             })))
@@ -342,20 +312,20 @@ pub fn run(cli: Cli) -> ExitCode {
     }
 }
 
-async fn ask(verb: Verb) -> Result<ExitCode, ask::AskError> {
+async fn ask(verb: Verb) -> Result<ExitCode, error::AskError> {
     match verb {
-        Verb::Status { watch, reading } => ask::status(&reading, watch).await,
+        Verb::Status { watch, reading } => status::status(&reading, watch).await,
         Verb::Backup(args) => backup::backup(&args).await,
         Verb::Node(verb) => node::ask(verb).await,
-        Verb::GoingDown(args) => going_down::ask(&args).await,
-        Verb::Switching(args) => switching::ask(&args).await,
+        Verb::GoingDown(args) => shutdown_drain::ask(&args).await,
+        Verb::Switching(args) => activation::ask(&args).await,
         Verb::Token(verb) => token::ask(verb).await,
         Verb::Cluster(verb) => cluster::ask(&verb).await,
         Verb::Vm(verb) => vm::ask(verb).await,
         Verb::Volume(verb) => volume::ask(verb).await,
         Verb::Apply { file, changing } => manifest::apply(&changing, &file).await,
         Verb::Plan { file, changing } => manifest::plan(&changing, &file).await,
-        Verb::Explain { vm, reading } => ask::explain(&reading, &vm).await,
+        Verb::Explain { vm, reading } => status::explain(&reading, &vm).await,
         Verb::Events(args) => follow::for_reader(events::events(&args)).await,
         Verb::Logs(args) => follow::for_reader(logs::logs(&args)).await,
         Verb::Console(args) => follow::for_reader(console::console(&args)).await,
@@ -367,7 +337,7 @@ async fn ask(verb: Verb) -> Result<ExitCode, ask::AskError> {
         Verb::User(verb) => user::ask(verb).await,
         Verb::Manifest(verb) => manifest::ask(verb).await,
         Verb::Task(verb) => task::ask(verb).await,
-        Verb::Due(args) => due::submit(&args).await,
+        Verb::Due(args) => scheduled_task::submit(&args).await,
         Verb::Rollout(verb) => rollout::ask(verb).await,
         Verb::Agent { .. }
         | Verb::Gate(_)
@@ -379,36 +349,10 @@ async fn ask(verb: Verb) -> Result<ExitCode, ask::AskError> {
     }
 }
 
-fn check_config(file: &Path, answer: Answer) -> Result<ExitCode, ask::AskError> {
-    let config = Config::check(file).map_err(ask::AskError::Config)?;
-    let servers = show::count(config.servers().len(), "server");
-    answer.say(&format!("{}: configures {}, one of {servers}", file.display(), config.name()))
-}
-
-fn check_manifest(file: &Path, answer: Answer) -> Result<ExitCode, ask::AskError> {
-    let (_, manifest) = ask::read_manifest(file)?;
-    for (vm, spec) in &manifest.vms {
-        for (replica, runner) in spec.runners.iter().enumerate() {
-            // The runners are there when the manifest is built, and perhaps not elsewhere.
-            if let Some(reason) = gate::runner::unfit(Path::new(runner.as_str()), spec) {
-                let source = ManifestError::Invalid { path: format!("vms.{vm}.runners[{replica}]"), reason };
-                return Err(ask::AskError::Manifest { path: file.to_owned(), source });
-            }
-        }
-    }
-    answer.say(&format!(
-        "{}: {}, {}, {}",
-        file.display(),
-        show::count(manifest.vms.len(), "VM"),
-        show::count(manifest.instances().count(), "instance"),
-        manifest.hash().short()
-    ))
-}
-
 /// Prints an error once, with its causes.
-fn finish(result: Result<ExitCode, ask::AskError>) -> ExitCode {
+fn finish(result: Result<ExitCode, error::AskError>) -> ExitCode {
     result.unwrap_or_else(|error| {
-        eprintln!("error: {}", crate::error_chain(&error));
+        eprintln!("error: {}", blixard_sys::error_chain(&error));
         error.exit_code()
     })
 }

@@ -1,7 +1,7 @@
 //! The results of both systems, side by side.
 
-use crate::probe::Conditions;
-use crate::report::{Samples, Target, bounds, median, print_conditions, print_numbers, show};
+use blixard_testkit::bench_report::{Samples, Target, bounds, median, print_conditions, print_numbers, show};
+use blixard_testkit::machine_load::Conditions;
 
 /// Both systems in the same round.
 pub struct Round {

@@ -4,26 +4,26 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use blixard::agent::Traits;
-use blixard::api::proto::api_client::ApiClient;
-use blixard::api::proto::{ExplainRequest, Freshness, ManifestRequest, StatusReply};
-use blixard::identity::NodeIdentity;
-use blixard::node::TICK;
+use blixard_cluster::pki::NodeIdentity;
+use blixard_cluster::server::TICK;
 use blixard_core::command::{Reply, Request};
 use blixard_core::manifest::Manifest;
 use blixard_core::state::WINDOW;
 use blixard_core::types::{ClientId, VmName};
+use blixard_daemon::agent::Traits;
+use blixard_proto::api::api_client::ApiClient;
+use blixard_proto::api::{ExplainRequest, Freshness, ManifestRequest, StatusReply};
+use blixard_testkit::channel::connect;
+use blixard_testkit::member::{MAX_WAIT, Member, POLL, credentials, encode, forward};
+use blixard_testkit::process::Process;
+use blixard_testkit::vm::{put, spec};
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::channel::connect;
 use crate::cluster::{self, Client as _, Cluster, NAMES, Setup, Timers};
 use crate::load::BYTES;
-use crate::member::{MAX_WAIT, Member, POLL, credentials, encode, forward};
-use crate::process::Process;
 use crate::slow;
-use crate::vm::{put, spec};
 
 pub struct Blixard {
     dir: PathBuf,
@@ -78,7 +78,7 @@ impl Cluster for Blixard {
         let client = |number: usize| Client {
             channel: channels[number % connections].clone(),
             local: to_socket(member.dir.join("run/api.sock")),
-            request: Request::new(ClientId(u128::from_be_bytes(blixard::identity::random())), 0, 0, WINDOW),
+            request: Request::new(ClientId(u128::from_be_bytes(blixard_cluster::pki::random())), 0, 0, WINDOW),
         };
         (0..clients).map(client).collect()
     }

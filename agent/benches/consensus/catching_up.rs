@@ -2,14 +2,15 @@
 
 use std::time::{Duration, Instant};
 
+use blixard_testkit::bench_report::{Samples, micros, millis};
+use blixard_testkit::machine_load::pause;
+
 use crate::Part;
 use crate::beside::{Row, System};
 use crate::cluster::Cluster;
 use crate::failover::MARKS;
 use crate::load::{Load, Sample, WARM_UP};
 use crate::memory::{forget_peak_of, memory_of};
-use crate::probe::pause;
-use crate::report::{Samples, micros, millis};
 
 pub struct Joins {
     pub vms: u32,

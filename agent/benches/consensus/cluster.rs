@@ -4,12 +4,12 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use blixard_testkit::machine_load::pause;
+use blixard_testkit::member::MAX_WAIT;
+use blixard_testkit::process::Process;
 use rustix::process::Pid;
 
 use crate::load::{PATIENCE, RETRY, fill};
-use crate::member::MAX_WAIT;
-use crate::probe::pause;
-use crate::process::Process;
 
 /// The members' names, those that join included.
 pub const NAMES: [&str; 5] = ["alpha", "beta", "gamma", "delta", "epsilon"];

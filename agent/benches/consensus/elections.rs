@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use blixard_testkit::bench_report::Samples;
+use blixard_testkit::machine_load::pause;
+
 use crate::Part;
 use crate::beside::Row;
 use crate::cluster::{Cluster, Setup};
 use crate::load::Persistent;
-use crate::probe::pause;
-use crate::report::Samples;
 
 /// Threads that do nothing but use a processor, each processor.
 const HOGS: usize = 4;

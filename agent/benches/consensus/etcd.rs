@@ -6,17 +6,17 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use blixard_testkit::address::free_address;
+use blixard_testkit::channel::{call, connect};
+use blixard_testkit::member::{MAX_WAIT, POLL};
+use blixard_testkit::process::Process;
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::{ClientConfig, RootCertStore};
 use tonic::transport::Channel;
 
-use crate::address::free_address;
-use crate::channel::{call, connect};
 use crate::cluster::{self, Cluster, NAMES, Setup, Timers};
 use crate::load::{BYTES, fill};
-use crate::member::{MAX_WAIT, POLL};
-use crate::process::Process;
 use crate::slow;
 
 /// Members that a cluster begins with.

@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use blixard_testkit::bench_report::{Samples, millis};
+use blixard_testkit::machine_load::pause;
+
 use crate::Part;
 use crate::beside::Row;
 use crate::cluster::{Cluster, Setup, Timers};
 use crate::load::{PATIENCE, Persistent};
-use crate::probe::pause;
-use crate::report::{Samples, millis};
 
 /// How long members are left alone after one has come back.
 const SETTLE: Duration = Duration::from_secs(1);

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use blixard_testkit::machine_load::{pause, percentile};
+use blixard_testkit::member::MAX_WAIT;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::cluster::{Client, Cluster};
-use crate::member::MAX_WAIT;
-use crate::probe::{pause, percentile};
 
 /// Keys that are written, over and over.
 pub const KEYS: u32 = 10_000;

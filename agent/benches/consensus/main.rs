@@ -16,44 +16,25 @@ use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
 
-#[path = "../../tests/support/address.rs"]
-mod address;
 mod beside;
 mod blixard_cluster;
 mod catching_up;
-#[path = "../../tests/processes/channel.rs"]
-mod channel;
 mod cluster;
 mod elections;
 mod etcd;
 mod failover;
 mod load;
-#[path = "../../tests/processes/member.rs"]
-mod member;
 mod memory;
-#[path = "../measure/probe.rs"]
-mod probe;
-#[path = "../../tests/processes/process.rs"]
-mod process;
-#[path = "../measure/report.rs"]
-mod report;
 mod requests;
 mod slow;
-#[path = "../../tests/processes/vm.rs"]
-mod vm;
-#[path = "../../tests/processes/wrapper.rs"]
-mod wrapper;
 mod writes;
 
 use beside::{Round, Row};
 use blixard_cluster::Blixard;
+use blixard_testkit::bench_report::Samples;
+use blixard_testkit::machine_load::{Conditions, Watch};
 use cluster::{Cluster, Setup};
 use etcd::Etcd;
-use probe::{Conditions, Watch};
-use report::Samples;
-
-/// The arguments with which the bench starts itself to be a member: none, as the environment says it all.
-const MEMBER_ARGUMENTS: [&str; 0] = [];
 
 #[derive(Parser)]
 struct Options {
@@ -139,7 +120,7 @@ fn main() -> ExitCode {
     {
         slow::become_slow(program, arguments);
     }
-    if let Some(ended) = member::be_member() {
+    if let Some(ended) = blixard_testkit::member::be_member() {
         return ended;
     }
     let options = Options::parse();

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use blixard_testkit::bench_report::Samples;
+use blixard_testkit::machine_load::{pause, read};
 use rustix::process::Pid;
 
 use crate::Part;
 use crate::beside::{Row, System};
 use crate::cluster::Cluster;
 use crate::load::BYTES;
-use crate::probe::{pause, read};
-use crate::report::Samples;
 
 /// How long members have nothing to do before they are looked at: what they do every few seconds has been done.
 const SETTLE: Duration = Duration::from_secs(10);

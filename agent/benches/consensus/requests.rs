@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::Part;
+use blixard_testkit::bench_report::{Samples, micros, millis};
+
 use crate::beside::Row;
 use crate::cluster::{Client as _, Cluster};
-use crate::load;
-use crate::report::{Samples, micros, millis};
+use crate::{Part, load};
 
 const DECLARED: u32 = 1000;
 

@@ -14,13 +14,12 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use blixard_testkit::process::Process;
+use blixard_testkit::wrapper::wrap;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
     recvmsg, sendmsg,
 };
-
-use crate::process::Process;
-use crate::wrapper::wrap;
 
 /// The verb under which the bench starts itself to become the slowed program.
 pub const VERB: &str = "with-slow-sync";

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::Part;
+use blixard_testkit::bench_report::{Samples, micros};
+use blixard_testkit::machine_load::cpu_of;
+
 use crate::beside::Row;
 use crate::cluster::{Cluster, Setup};
-use crate::load;
-use crate::probe::cpu_of;
-use crate::report::{Samples, micros};
+use crate::{Part, load};
 
 /// Clients, and the connections that they share.
 pub const LOADS: [(usize, usize); 4] = [(1, 1), (16, 4), (64, 8), (256, 16)];

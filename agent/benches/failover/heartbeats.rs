@@ -4,13 +4,13 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use blixard::api::proto::StatusReply;
 use blixard_core::types::LeaseTerms;
+use blixard_proto::api::StatusReply;
+use blixard_testkit::bench_report::{Samples, micros};
+use blixard_testkit::machine_load::{cpu_of, pause};
+use blixard_testkit::member::Member;
 
 use crate::Part;
-use crate::member::Member;
-use crate::probe::{cpu_of, pause};
-use crate::report::{Samples, micros};
 use crate::row::Row;
 use crate::servers::{Servers, pid};
 use crate::workers::{Calls, Workers};

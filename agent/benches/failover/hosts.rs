@@ -8,20 +8,20 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use blixard::agent::Traits;
-use blixard::boot_time;
-use blixard::fence::{self, Settings};
-use blixard::units::{Units, UnitsError, ask_fence};
 use blixard_core::fence::{Reply, Request, Stage};
 use blixard_core::reconcile::UnitChange;
 use blixard_core::types::{BootTime, LeaseTerms, NodeEpoch};
 use blixard_core::unit::{Observed, ObservedVm, UnitPhase, Usage, VmUnit};
+use blixard_daemon::agent::Traits;
+use blixard_host::fence::{self, Settings};
+use blixard_host::systemd::{Units, UnitsError, ask_fence};
+use blixard_sys::boot_time;
+use blixard_testkit::address::free_address;
+use blixard_testkit::machine_load::pause;
+use blixard_testkit::member::MAX_WAIT;
+use blixard_testkit::process::Process;
 use tokio::sync::watch;
 
-use crate::address::free_address;
-use crate::member::MAX_WAIT;
-use crate::probe::pause;
-use crate::process::Process;
 use crate::servers::Servers;
 
 /// Names the folder in a process that is to be a host's agent, or its fence.
@@ -50,7 +50,7 @@ pub fn be_host() -> Option<ExitCode> {
     let dir = PathBuf::from(std::env::var_os(AGENT)?);
     let units = || NotedUnits { dir: dir.clone(), observed: Mutex::default(), changes: watch::Sender::new(0) };
     let connect = |_| std::future::ready(Ok(units()));
-    Some(blixard::agent::run(&dir.join("config.toml"), Traits::default(), connect))
+    Some(blixard_daemon::agent::run(&dir.join("config.toml"), Traits::default(), connect))
 }
 
 impl Host {

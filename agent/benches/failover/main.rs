@@ -13,32 +13,17 @@ use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
 
-#[path = "../../tests/support/address.rs"]
-mod address;
-#[path = "../../tests/processes/channel.rs"]
-mod channel;
 mod heartbeats;
 mod hosts;
 mod manifest;
-#[path = "../../tests/processes/member.rs"]
-mod member;
-#[path = "../measure/probe.rs"]
-mod probe;
-#[path = "../../tests/processes/process.rs"]
-mod process;
-#[path = "../measure/report.rs"]
-mod report;
 mod row;
 mod servers;
 mod takeover;
 mod workers;
 
-use probe::Watch;
-use report::Samples;
+use blixard_testkit::bench_report::Samples;
+use blixard_testkit::machine_load::Watch;
 use row::{Round, Row};
-
-/// The arguments with which the bench starts itself to be a member: none, as the environment says it all.
-const MEMBER_ARGUMENTS: [&str; 0] = [];
 
 #[derive(Parser)]
 struct Options {
@@ -86,7 +71,7 @@ trait Part {
 }
 
 fn main() -> ExitCode {
-    if let Some(ended) = member::be_member().or_else(hosts::be_host) {
+    if let Some(ended) = blixard_testkit::member::be_member().or_else(hosts::be_host) {
         return ended;
     }
     let options = Options::parse();

@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use blixard::api::proto::StatusReply;
 use blixard_core::types::LeaseTerms;
+use blixard_proto::api::StatusReply;
+use blixard_testkit::bench_report::Samples;
+use blixard_testkit::machine_load::pause;
+use blixard_testkit::member::{MAX_WAIT, Member};
 
 use crate::Part;
-use crate::member::{MAX_WAIT, Member};
-use crate::probe::pause;
-use crate::report::Samples;
 use crate::row::Row;
 use crate::servers::Servers;
 use crate::workers::Workers;

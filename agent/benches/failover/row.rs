@@ -1,7 +1,7 @@
 //! The printed row of each kind of number, with absolute targets.
 
-use crate::probe::Conditions;
-use crate::report::{Samples, Target, bounds, median, print_conditions, print_numbers, show};
+use blixard_testkit::bench_report::{Samples, Target, bounds, median, print_conditions, print_numbers, show};
+use blixard_testkit::machine_load::Conditions;
 
 /// The measurements of one cluster.
 pub struct Round {

@@ -2,13 +2,12 @@
 
 use std::path::Path;
 
-use blixard::api::proto::{ManifestRequest, StatusReply};
-use blixard::cli;
-use blixard::identity::NodeIdentity;
+use blixard_cluster::pki::NodeIdentity;
+use blixard_proto::api::{ManifestRequest, StatusReply};
+use blixard_testkit::client;
+use blixard_testkit::member::Member;
+use blixard_testkit::process::Process;
 use rustix::process::Pid;
-
-use crate::member::Member;
-use crate::process::Process;
 
 const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 
@@ -24,7 +23,7 @@ impl Servers {
         let mut members = Member::write(dir, NAMES);
         let start = |member: &mut Member| {
             let mut command = member.command();
-            command.env("BLIXARD_LOG", "info,blixard::node::pulse=debug");
+            command.env("BLIXARD_LOG", "info,blixard_cluster::server::ticker=debug");
             member.process = Some(Process::start(command, &member.log()));
         };
         let identity = Member::found(&mut members, start).await;
@@ -35,7 +34,7 @@ impl Servers {
 
     /// Has the cluster take this manifest.
     pub async fn declare(&self, manifest: &str) {
-        let client = cli::connect(&self.members[0].dir.join("run/api.sock")).await;
+        let client = client::connect(&self.members[0].dir.join("run/api.sock")).await;
         let request = ManifestRequest { json: manifest.into(), from: "the bench".to_owned() };
         let applied = client.expect("a server listens").apply(request).await.expect("a manifest can be applied");
         assert_eq!(applied.into_inner().result, "applied", "it is another one each time");

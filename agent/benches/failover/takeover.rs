@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use blixard_core::types::{BootTime, LeaseTerms};
+use blixard_testkit::bench_report::{Samples, millis};
 
 use crate::Part;
 use crate::hosts::{Host, until};
-use crate::report::{Samples, millis};
 use crate::row::Row;
 use crate::servers::Servers;
 
@@ -96,7 +96,7 @@ fn last_start(hosts: &[Host]) -> Option<(usize, BootTime)> {
 fn manifest(profile: &str, vms: &[String]) -> String {
     let vm = |name: &String| {
         let runner = format!("/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-microvm-qemu-{name}-0");
-        let system = blixard::probe::system();
+        let system = blixard_host::inventory::system();
         format!(
             r#""{name}": {{ "runners": ["{runner}"], "system": "{system}", "hypervisor": "qemu", "vcpus": 1,
                "memoryMiB": 64, "kvm": false }}"#

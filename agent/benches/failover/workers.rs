@@ -6,10 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use blixard::identity::{Authority, NodeIdentity, NodeKey, random};
+use blixard_cluster::pki::{Authority, NodeIdentity, NodeKey, random};
 use blixard_core::command::{Answer, Command, NewNode, Reply, Request, Worker as Offered};
 use blixard_core::state::WINDOW;
 use blixard_core::types::{Address, ClientId, Hash, Hypervisor, Level, NodeEpoch, NodeId, NodeRole, Nonce, Resources};
+use blixard_proto::peer::{
+    FollowReply, FollowRequest, LeaseReply, LeaseRequest, RenewReply, RenewRequest, lease_reply, renew_reply,
+};
+use blixard_testkit::channel::{call, connect, connect_from, ready};
+use blixard_testkit::machine_load::pause;
+use blixard_testkit::member::{MAX_WAIT, Member, POLL, credentials, encode, forward};
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -19,12 +25,6 @@ use tonic::Streaming;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 
-use crate::channel::{call, connect, connect_from, ready};
-use crate::member::proto::{
-    FollowReply, FollowRequest, LeaseReply, LeaseRequest, RenewReply, RenewRequest, lease_reply, renew_reply,
-};
-use crate::member::{MAX_WAIT, Member, POLL, credentials, encode, forward};
-use crate::probe::pause;
 use crate::servers::Servers;
 
 /// So many join at a time.
@@ -247,7 +247,7 @@ async fn identity(member: &NodeIdentity, by: &Channel, key: &NodeKey, node: Node
     let Some(renew_reply::Result::Certificate(certificate)) = reply.expect("a server answers").result else {
         panic!("node {node} gets no certificate");
     };
-    let issued = blixard::identity::Issued { certificate, ..member.issued.clone() };
+    let issued = blixard_cluster::pki::Issued { certificate, ..member.issued.clone() };
     key.identify(member.cluster, member.epoch, node, issued).expect("it was issued for this node")
 }
 

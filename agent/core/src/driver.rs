@@ -34,13 +34,13 @@ pub mod wire;
 
 use std::collections::VecDeque;
 
-use raft::RawNode;
-use raft::eraftpb::HardState;
-
+use entry_cache::Mirror;
 pub use lost_log::LostLog;
 pub use membership::{Membership, MembershipChange, RefusedChange};
 pub use message::RefusedMessage;
 pub use proposals::{Fate, Proposals, ProposeError};
+use raft::RawNode;
+use raft::eraftpb::HardState;
 pub use raft::eraftpb::Message;
 pub use ready_batch::{
     CommitOnDisk, Committed, Content, Durable, Install, LogStore, Turn, Write, announced, is_answer_to_leader,
@@ -51,7 +51,6 @@ pub use snapshot::Checkpoint;
 pub use status::{CAUGHT_UP_ENTRIES, Peer, Role, Soft, Status};
 
 use crate::types::RaftId;
-use entry_cache::Mirror;
 
 /// One server's part in the cluster's Raft group: calls in, a [`Turn`] out.
 pub struct Driver {

@@ -256,9 +256,8 @@ impl Grown for BTreeSet<Need> {
 macro_rules! grown_since {
     ($name:ident, $since:ident) => {
         pub mod $name {
-            use super::{Grown, Serialize, Serializer};
-
             pub use super::$since::deserialize;
+            use super::{Grown, Serialize, Serializer};
 
             /// # Errors
             /// The serializer's.

@@ -22,10 +22,9 @@ pub mod nodes;
 pub use cluster::{Adopt, ClusterSettings, MAX_SERVERS, UpdatePolicy, UpdatesPerHost};
 pub use encoding::unmarked;
 pub use json::of_later_release;
+use json::{TOP, from_json, unique_keys};
 pub use networks::Networks;
 pub use nodes::DeclaredNode;
-
-use json::{TOP, from_json, unique_keys};
 
 /// The one version of the format that this agent reads.
 pub const VERSION: u32 = 1;

@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use packed::Packed;
 use serde::{Deserialize, Serialize};
+use sessions::Known;
 
 use crate::command::{Answer, Command, Directory, Entry, NewNode, Reply, SavedFiles, User, Worker};
 use crate::format;
@@ -15,8 +17,6 @@ use crate::types::{
     Address, Availability, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeId, NodeName, NodeRole,
     RaftId, Resources, RotationStep, SecretIds, TaskId, TaskName, Term, Timestamp, TokenId, UserName, VmName,
 };
-use packed::Packed;
-use sessions::Known;
 
 mod assignment;
 mod cluster;

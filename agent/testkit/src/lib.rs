@@ -1,7 +1,35 @@
 //! Support code that several test programs and the fuzz targets share.
 
+#![allow(clippy::missing_errors_doc, reason = "errors here only fail a test")]
+
 pub mod fuzz;
 pub mod log_image;
 pub mod random;
 pub mod samples;
 pub mod seeds;
+
+#[cfg(feature = "cluster")]
+pub mod faulty_disk;
+
+#[cfg(feature = "agents")]
+pub mod address;
+#[cfg(feature = "agents")]
+pub mod agents;
+#[cfg(feature = "agents")]
+pub mod bench_report;
+#[cfg(feature = "agents")]
+pub mod channel;
+#[cfg(feature = "agents")]
+pub mod client;
+#[cfg(feature = "agents")]
+pub mod fake_units;
+#[cfg(feature = "agents")]
+pub mod machine_load;
+#[cfg(feature = "agents")]
+pub mod member;
+#[cfg(feature = "agents")]
+pub mod process;
+#[cfg(feature = "agents")]
+pub mod vm;
+#[cfg(feature = "agents")]
+pub mod wrapper;

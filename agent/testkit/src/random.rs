@@ -15,6 +15,11 @@ impl Random {
         (self.0 >> 33) % bound
     }
 
+    /// Returns an index into a slice of length `len`.
+    pub fn index(&mut self, len: usize) -> usize {
+        usize::try_from(self.below(u64::try_from(len).unwrap())).unwrap()
+    }
+
     pub fn percent(&mut self, chance: u64) -> bool {
         self.below(100) < chance
     }

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::Stdio;
 
 use blixard_core::types::Exit;
+use blixard_testkit::agents::{Agent, Host, manifest, runner, wait_for};
 
-use super::support::{Agent, Host, manifest, runner, wait_for};
 use super::{blixard, refusal, run, told, write};
 
 /// A cluster of one, in this process; the program is another.

@@ -2,7 +2,8 @@
 
 use std::fs::File;
 
-use super::support::{Host, manifest, runner};
+use blixard_testkit::agents::{Host, manifest, runner};
+
 use super::{refusal, run, write};
 
 #[tokio::test]

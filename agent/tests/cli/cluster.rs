@@ -4,9 +4,9 @@ use std::io::Write as _;
 use std::process::Stdio;
 
 use blixard_core::types::TrustAnchor;
+use blixard_testkit::agents::Host;
 
 use super::ask::Asked;
-use super::support::Host;
 use super::{blixard, refusal, run, told};
 
 #[tokio::test(flavor = "multi_thread")]

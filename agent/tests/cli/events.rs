@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
-use blixard::api::proto::StatusReply;
+use blixard_proto::api::StatusReply;
 use serde_json::Value;
 
 use super::ask::Asked;

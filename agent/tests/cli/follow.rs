@@ -3,8 +3,9 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
 
+use blixard_testkit::agents::{runner, wait_for};
+
 use super::ask::Asked;
-use super::support::{runner, wait_for};
 use super::told;
 
 pub fn spawn(mut command: Command) -> Child {

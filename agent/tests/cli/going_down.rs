@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use blixard::api::proto::StatusReply;
+use blixard_proto::api::StatusReply;
 
 use super::ask::{Asked, row};
 use super::{blixard, told, write};

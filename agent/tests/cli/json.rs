@@ -1,8 +1,8 @@
 //! The shape of `status --json`: a committed example and the program's output have the same.
 
+use blixard_testkit::agents::{Host, manifest, runner};
 use serde_json::Value;
 
-use super::support::{Host, manifest, runner};
 use super::{run, write};
 
 const EXAMPLE: &str = include_str!("status.json");
@@ -34,7 +34,7 @@ async fn status_as_json_has_the_shape_of_the_committed_example() {
     assert_eq!(run(&["apply", &next, "--socket", &socket]).0, 0);
     let idle = ["vm", "create", "idle", "--runner", &runner("idle-0"), "--vcpus", "1", "--memory", "100", "--stopped"];
     assert_eq!(run(&[&idle as &[_], &["--socket", &socket]].concat()).0, 0);
-    agent.tell(blixard::agent::Told::Reload).await;
+    agent.tell(blixard_daemon::agent::Told::Reload).await;
     agent.sees("a held manifest", |status| !status.held.is_empty()).await;
 
     let (code, out, err) = run(&["status", "--json", "--socket", &socket]);

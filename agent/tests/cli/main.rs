@@ -1,8 +1,5 @@
 //! The program as a person meets it: its output, the stream of that, and its exit status.
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod ask;
 mod check;
 mod cluster;

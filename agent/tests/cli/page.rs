@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use blixard::probe::system;
+use blixard_host::inventory::system;
 use clap::{Arg, ArgAction, Command};
 
 const MARK: &str =

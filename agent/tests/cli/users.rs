@@ -6,11 +6,13 @@ use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 
-use blixard::api::proto::api_client::ApiClient;
-use blixard::api::{proto, rights};
-use blixard::identity::user;
-use blixard::identity::user_port::API_NAME;
+use blixard_cluster::pki::user;
+use blixard_cluster::pki::user_port::API_NAME;
 use blixard_core::types::{Level, UserRole};
+use blixard_daemon::api::permissions;
+use blixard_proto::api as proto;
+use blixard_proto::api::api_client::ApiClient;
+use blixard_testkit::agents::{Agent, Host, free_address, runner, wait_for};
 use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use rustls::ClientConfig;
@@ -23,7 +25,6 @@ use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
 use super::follow::{exit_of, spawn};
-use super::support::{Agent, Host, free_address, runner, wait_for};
 use super::{blixard, refusal, run, told};
 
 /// A host with a port for users.
@@ -114,14 +115,14 @@ async fn each_call_is_refused_to_each_role_below_that_of_the_table_and_to_strang
         let channel = channel(alpha.port, user::client(Path::new(&alpha.add(role.as_str()))).unwrap());
         for call in &calls {
             let is_refused = knock(&channel, call).await == Code::PermissionDenied;
-            assert_eq!(is_refused, !rights::calls_of(role).contains(call), "{role}: {call}");
+            assert_eq!(is_refused, !permissions::calls_of(role).contains(call), "{role}: {call}");
         }
         alpha.here(&format!("user rm {role}"));
         for call in &calls {
             assert_eq!(knock(&channel, call).await, Code::Unauthenticated, "the connection was open before: {call}");
         }
     }
-    let anonymous = channel(alpha.port, blixard::identity::stranger_client());
+    let anonymous = channel(alpha.port, blixard_cluster::pki::stranger_client());
     assert_eq!(knock(&anonymous, "Status").await, Code::Unauthenticated);
 }
 

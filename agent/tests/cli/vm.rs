@@ -1,13 +1,13 @@
 //! VMs that are made, stopped, started and removed by hand.
 
-use blixard::api::proto::StatusReply;
 use blixard_core::types::RestartPolicy;
 use blixard_core::unit::Usage;
+use blixard_proto::api::StatusReply;
+use blixard_testkit::agents::{Host, runner};
 use serde_json::{Value, json};
 
 use super::ask::{Asked, row};
 use super::run;
-use super::support::{Host, runner};
 
 /// A command line that makes this VM, and more of it.
 fn create<'a>(name: &'a str, runner: &'a str, more: &[&'a str]) -> Vec<&'a str> {

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use blixard::api::proto::StatusReply;
+use blixard_proto::api::StatusReply;
+use blixard_testkit::member::{MAX_WAIT, Member, POLL};
 
-use crate::member::{MAX_WAIT, Member, POLL};
 use crate::writer::names;
 
 /// The status that all servers show, once they show the same, at the same entry; it must have these VMs.

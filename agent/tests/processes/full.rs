@@ -7,15 +7,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use blixard::api::proto::{ListTasksRequest, RunTaskRequest, StatusReply};
-use blixard::cli;
+use blixard_proto::api::{ListTasksRequest, RunTaskRequest, StatusReply};
+use blixard_testkit::client;
+use blixard_testkit::member::{MAX_WAIT, Member, POLL};
+use blixard_testkit::process::Process;
+use blixard_testkit::wrapper::wrap;
 use rustix::process::{Resource, Rlimit, WaitId, WaitIdOptions, geteuid, prlimit, waitid};
 
 use crate::agreement::agree;
-use crate::member::{MAX_WAIT, Member, POLL};
-use crate::process::Process;
 use crate::start;
-use crate::wrapper::wrap;
 use crate::writer::Writers;
 
 /// The exit status of an agent that can't go on from its disk.
@@ -247,7 +247,7 @@ async fn a_host_without_room_for_a_snapshot_says_so_and_stops_and_gets_it_once_t
     Member::found(&mut members, start_limitable).await;
     members[2].process = None;
     let first = |member: &Member| member.dir.join("data/raft/log/0000000000000001.log");
-    let mut client = cli::connect(&members[0].dir.join("run/api.sock")).await.unwrap();
+    let mut client = client::connect(&members[0].dir.join("run/api.sock")).await.unwrap();
     // Tasks that no host has room for, each almost as large as one may be.
     let mut tasks = 0;
     while first(&members[0]).exists() || first(&members[1]).exists() {
@@ -281,7 +281,7 @@ async fn a_host_without_room_for_a_snapshot_says_so_and_stops_and_gets_it_once_t
     start(&mut members[2]);
     let opened = members[2].sees("a healthy node", |status| status.cluster.as_ref().is_some_and(|all| all.confirmed));
     opened.await;
-    let mut client = cli::connect(&members[2].dir.join("run/api.sock")).await.unwrap();
+    let mut client = client::connect(&members[2].dir.join("run/api.sock")).await.unwrap();
     let found = client.list_tasks(ListTasksRequest::default()).await.unwrap().into_inner().tasks.len();
     assert_eq!((found, incoming.exists()), (tasks, false));
     members[2].process.take().expect("it runs").stop();

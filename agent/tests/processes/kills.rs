@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Instant;
 
-use blixard::api::proto::StatusReply;
-use blixard::cli;
+use blixard_proto::api::StatusReply;
+use blixard_testkit::client;
+use blixard_testkit::member::{MAX_WAIT, Member, POLL};
+use blixard_testkit::random::Random;
 
 use crate::agreement::agree;
-use crate::member::{MAX_WAIT, Member, POLL};
-use crate::random::Random;
 use crate::start;
 use crate::writer::Writers;
 
@@ -41,11 +41,11 @@ struct Cluster {
 impl Cluster {
     /// Which servers are next.
     async fn victims(&mut self) -> Vec<usize> {
-        match self.random.below(10) {
+        match self.random.index(10) {
             0 => vec![0, 1, 2],
             1 | 2 => vec![self.latest],
             3..=5 => self.leader().await.into_iter().collect(),
-            _ => vec![self.random.below(3)],
+            _ => vec![self.random.index(3)],
         }
     }
 
@@ -61,11 +61,11 @@ impl Cluster {
     }
 
     fn moment(&mut self) -> Moment {
-        match self.random.below(8) {
+        match self.random.index(8) {
             0 => Moment::AtOnce,
             1 => Moment::Opened,
-            2 | 3 => Moment::After(self.random.below(10) as u64),
-            _ => Moment::After(self.random.below(WRITES) as u64),
+            2 | 3 => Moment::After(self.random.index(10) as u64),
+            _ => Moment::After(self.random.index(WRITES) as u64),
         }
     }
 
@@ -86,7 +86,7 @@ impl Cluster {
 /// Returns once this server has opened its log and its store: then there is its socket.
 async fn opened(member: &Member) {
     let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
-    while let Err(seen) = cli::connect(&member.dir.join("run/api.sock")).await {
+    while let Err(seen) = client::connect(&member.dir.join("run/api.sock")).await {
         assert!(begun.elapsed() < MAX_WAIT, "{} doesn't open its data; last seen: {seen}", member.name);
         polls.tick().await;
     }
@@ -108,7 +108,7 @@ fn from_environment(variable: &str, otherwise: impl FnOnce() -> u64) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn servers_that_are_killed_again_and_again_lose_nothing_and_do_nothing_twice() {
     let kills = from_environment("BLIXARD_KILLS", || KILLS);
-    let seed = from_environment("BLIXARD_SEED", || u64::from_be_bytes(blixard::identity::random()));
+    let seed = from_environment("BLIXARD_SEED", || u64::from_be_bytes(blixard_cluster::pki::random()));
     println!("{kills} kills, seed {seed}");
     let place = tempfile::tempdir().unwrap();
     kill(place.path(), kills, seed).await;
@@ -121,7 +121,7 @@ async fn kill(place: &Path, kills: u64, seed: u64) {
     let before = agree(&members, &BTreeSet::new()).await;
     let mut writers = Writers::start(CLIENTS, &members, &identity);
     writers.acknowledge(1).await;
-    let mut cluster = Cluster { members, random: Random(seed), latest: 2 };
+    let mut cluster = Cluster { members, random: Random::new(seed), latest: 2 };
     let mut killed = 0;
     while killed < kills {
         let moment = cluster.moment();
@@ -134,13 +134,13 @@ async fn kill(place: &Path, kills: u64, seed: u64) {
                 println!("{killed} kills, {} writes acknowledged, {:?}", writers.acknowledged(), begun.elapsed());
             }
         }
-        if victims.len() == 1 && cluster.random.below(2) == 0 {
+        if victims.len() == 1 && cluster.random.index(2) == 0 {
             // The others go on without it.
-            let more = cluster.random.below(WRITES) as u64;
+            let more = cluster.random.index(WRITES) as u64;
             writers.acknowledge(more).await;
         }
         while !victims.is_empty() {
-            let next = cluster.random.below(victims.len());
+            let next = cluster.random.index(victims.len());
             cluster.start(victims.swap_remove(next));
         }
     }

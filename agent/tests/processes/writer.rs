@@ -5,19 +5,18 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use blixard::api::proto::{Freshness, StatusReply, StatusRequest};
-use blixard::cli;
-use blixard::identity::NodeIdentity;
+use blixard_cluster::pki::NodeIdentity;
 use blixard_core::command::{Answer, Command, Presence, Reply, Request};
 use blixard_core::state::WINDOW;
 use blixard_core::types::ClientId;
+use blixard_proto::api::{Freshness, StatusReply, StatusRequest};
+use blixard_testkit::channel::connect;
+use blixard_testkit::client;
+use blixard_testkit::member::{MAX_WAIT, Member, POLL, credentials, encode, forward};
+use blixard_testkit::vm::{put, runner};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
-
-use crate::channel::connect;
-use crate::member::{MAX_WAIT, Member, POLL, credentials, encode, forward};
-use crate::vm::{put, runner};
 
 /// VMs that a client keeps: beyond that it removes its oldest, and each removal is a write like any other.
 const KEPT: usize = 24;
@@ -72,7 +71,7 @@ impl Writers {
         let tls = credentials(identity);
         let mut tasks = JoinSet::new();
         for number in 0..clients {
-            let client = ClientId(u128::from_be_bytes(blixard::identity::random()));
+            let client = ClientId(u128::from_be_bytes(blixard_cluster::pki::random()));
             let writer = Writer {
                 number,
                 channels: members.iter().map(|member| connect(member.address, tls.clone())).collect(),
@@ -201,7 +200,7 @@ impl Writer {
 
 /// The status as of all that was acknowledged before, or why there is none.
 async fn confirmed(socket: &Path) -> Result<StatusReply, String> {
-    let mut client = cli::connect(socket).await.map_err(|error| blixard::error_chain(&error))?;
+    let mut client = client::connect(socket).await.map_err(|error| blixard_sys::error_chain(&error))?;
     let request = StatusRequest { freshness: Freshness::Linearizable.into() };
     let status = client.status(request).await.map_err(|status| status.message().to_owned())?.into_inner();
     let is_confirmed = status.cluster.as_ref().is_some_and(|cluster| cluster.confirmed);

@@ -174,9 +174,10 @@ impl Storage for Mirror {
 
 #[cfg(test)]
 mod tests {
+    use raft::eraftpb::HardState;
+
     use super::*;
     use crate::driver::Membership;
-    use raft::eraftpb::HardState;
 
     fn entry(index: u64, term: u64) -> Entry {
         Entry { index, term, data: vec![0; 100], ..Entry::default() }

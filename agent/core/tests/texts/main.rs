@@ -18,7 +18,6 @@ mod vms;
 use std::collections::BTreeMap;
 
 use blixard_core::types::Level;
-
 use cluster::Cluster;
 
 /// The first level with a golden file. Cases for text that only older levels store set their own level.

@@ -2,7 +2,7 @@
 //! the program.
 
 use blixard::cli::Cli;
-use blixard::probe::system;
+use blixard_host::inventory::system;
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
 
 use super::{GIVEN, Offer, is_demand, keep};

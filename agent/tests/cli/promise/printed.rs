@@ -19,7 +19,7 @@ use super::protocols::protocols;
 use super::{Offer, fail, keep};
 
 /// The words for each kind of event are in here, and nowhere else.
-const HAPPENING: &str = include_str!("../../../core/src/state/events/happening.rs");
+const HAPPENING: &str = include_str!("../../../core/src/state/events/kind.rs");
 
 /// Commands that print JSON, with their arguments. `vm stop` stands for all that print only a message.
 const JSON: &[(&str, &[&str])] = &[
@@ -88,7 +88,7 @@ async fn an_exit_status_of_a_release_still_means_the_same() {
     let end = |arguments: &[&str]| run(arguments).0;
     let ends = [
         ("blixard agent, its configuration is wrong", end(&["agent", "--config", &wrong])),
-        ("blixard agent, its disk is full or broken", blixard::agent::EXIT_DISK.into()),
+        ("blixard agent, its disk is full or broken", blixard_daemon::agent::EXIT_DISK.into()),
         ("blixard check-manifest, the file is wrong", end(&["check-manifest", &wrong])),
         ("blixard check-config, the file is wrong", end(&["check-config", &wrong])),
         ("blixard doctor, no agent answers", end(&["doctor", "--socket", "/nowhere"])),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
+use blixard_testkit::agents::{Host, free_address, wait_for};
 use http::{Method, Request, StatusCode, header};
 use http_body_util::Empty;
 use hyper::body::Bytes;
@@ -12,7 +13,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
-use super::super::support::{Host, free_address, wait_for};
 use super::super::{blixard, told};
 use super::{Offer, keep, released};
 
@@ -32,8 +32,9 @@ async fn a_route_of_a_release_is_still_served() {
     add_user.args(["user", "add", "ada", "--role", "admin", "--socket"]).arg(&socket).current_dir(&host.dir);
     let (status, _, error) = told(&add_user.output().unwrap());
     assert_eq!(status, 0, "{error}");
-    let tls = TlsConnector::from(Arc::new(blixard::identity::user::client(&host.dir.path().join("ada.pem")).unwrap()));
-    let name = blixard::identity::user_port::API_NAME.try_into().unwrap();
+    let tls =
+        TlsConnector::from(Arc::new(blixard_cluster::pki::user::client(&host.dir.path().join("ada.pem")).unwrap()));
+    let name = blixard_cluster::pki::user_port::API_NAME.try_into().unwrap();
     let connect =
         async |port| wait_for("the port", async || TcpStream::connect(port).await.map_err(|e| e.to_string())).await;
 
@@ -66,7 +67,7 @@ fn paths() -> BTreeSet<String> {
     let mut paths = BTreeSet::from([CALL.to_owned()]);
     paths
         .extend(released(FILE).lines().filter_map(|line| Some(line.split_once(": ")?.0.split_once(' ')?.1.to_owned())));
-    add_routes_below(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut paths);
+    add_routes_below(&Path::new(env!("CARGO_MANIFEST_DIR")).join("daemon/src"), &mut paths);
     paths
 }
 

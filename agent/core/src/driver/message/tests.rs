@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot, SnapshotMetadata};
 
-use super::super::announced as announced_checkpoint;
-use super::super::{Driver, ELECTION_TICKS, LogStore, Membership, Position, Recovered, Role, Settings, Write};
+use super::super::{
+    Driver, ELECTION_TICKS, LogStore, Membership, Position, Recovered, Role, Settings, Write,
+    announced as announced_checkpoint,
+};
 use super::*;
 use crate::types::RaftId;
 

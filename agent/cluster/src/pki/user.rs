@@ -1,0 +1,140 @@
+//! The secrets of a user, and the file that holds them.
+//!
+//! A user's certificate signs itself: it is its own authority, which the cluster trusts by its hash, on the port for users
+//! alone. So no host has a key that makes users, and no connection between hosts accepts a user.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_core::manifest::unmarked;
+use blixard_core::types::{Hash, TrustAnchor, UserName};
+use data_encoding::BASE32_NOPAD;
+use rcgen::{ExtendedKeyUsagePurpose, KeyPair};
+use rustls::ClientConfig;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use super::verify::ServerVerifier;
+use super::{Clock, authority, random, tls};
+
+/// The line of the file that names the cluster and its authority.
+const CLUSTER: &str = "Cluster:";
+/// Longest file that is read, in bytes; one has about a thousand.
+const MAX_FILE: u64 = 64 << 10;
+
+#[derive(Debug, thiserror::Error)]
+pub enum UserError {
+    #[error("cannot make a certificate for the user")]
+    Make(#[source] rcgen::Error),
+    #[error(
+        "cannot read your identity {path}: `blixard user add` makes one on a host, and --identity names another file"
+    )]
+    Read { path: PathBuf, source: std::io::Error },
+    #[error("{path} is no identity, since {reason}: copy the whole file that `blixard user add` has written")]
+    Garbled { path: PathBuf, reason: &'static str },
+}
+
+/// The secrets of a new user, drawn where `blixard user add` runs.
+pub struct UserSecrets {
+    /// The text of the user's file.
+    pub file: String,
+    pub password: String,
+    pub certificate: Hash,
+}
+
+impl UserSecrets {
+    /// # Errors
+    /// `Make`.
+    pub fn draw(name: &UserName, cluster: TrustAnchor, validity: Duration) -> Result<Self, UserError> {
+        let key = KeyPair::generate().map_err(UserError::Make)?;
+        let mut params = authority::params(&format!("Blixard user {name}"), Clock::default(), validity);
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        let certificate = params.self_signed(&key).map_err(UserError::Make)?;
+        let password = draw_password();
+        let file = format!(
+            "User: {name}\nPassword: {password}\n{CLUSTER} {cluster}\n{}{}",
+            certificate.pem(),
+            key.serialize_pem()
+        );
+        Ok(Self { file, password, certificate: Hash::of(certificate.der()) })
+    }
+}
+
+/// 120 random bits, in groups that can be typed on a phone.
+pub fn draw_password() -> String {
+    let letters = BASE32_NOPAD.encode(&random::<15>()).to_lowercase();
+    [&letters[..6], &letters[6..12], &letters[12..18], &letters[18..]].join("-")
+}
+
+/// The hash by which a password is known, however its letters are cased and grouped.
+pub fn password_hash(typed: &str) -> Hash {
+    let letters = typed.bytes().filter(u8::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase());
+    Hash::of(&letters.collect::<Vec<_>>())
+}
+
+/// The side of TLS of the user with this file. It accepts any host of the user's cluster.
+///
+/// # Errors
+/// `Read`, `Garbled`.
+pub fn client(path: &Path) -> Result<ClientConfig, UserError> {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(MAX_FILE).read_to_end(&mut bytes));
+    read.map_err(|source| UserError::Read { path: path.to_owned(), source })?;
+    client_of(&bytes).map_err(|reason| UserError::Garbled { path: path.to_owned(), reason })
+}
+
+fn client_of(bytes: &[u8]) -> Result<ClientConfig, &'static str> {
+    let text = String::from_utf8_lossy(unmarked(bytes).map_err(|_| "it is saved as UTF-16, and not as UTF-8")?);
+    // Mail and password managers indent lines, and change their ends.
+    let lines: Vec<_> = text.split(['\r', '\n']).map(str::trim).collect();
+    let cluster = lines.iter().find_map(|line| line.strip_prefix(CLUSTER)?.trim().parse().ok());
+    let cluster = cluster.ok_or("it has no valid line `Cluster:`")?;
+    let pem = lines.join("\n");
+    let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| "it has no whole certificate")?;
+    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| "it has no whole private key")?;
+    let mut config = tls::client_builder()
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(ServerVerifier::ByAuthority(cluster)))
+        .with_client_auth_cert(vec![certificate], key)
+        .map_err(|_| "its key doesn't belong to its certificate")?;
+    tls::finish_client(&mut config);
+    // The port tells a command line from a browser by the name that it asks for.
+    config.enable_sni = true;
+    Ok(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pki::draw_cluster_id;
+
+    fn secrets() -> UserSecrets {
+        let cluster = TrustAnchor { cluster: draw_cluster_id(), authority: Hash::of(b"key") };
+        UserSecrets::draw(&"oncall".parse().unwrap(), cluster, Duration::from_secs(60)).unwrap()
+    }
+
+    #[test]
+    fn secrets_work_as_people_pass_them_on() {
+        let UserSecrets { file, password, .. } = secrets();
+        for text in [file.replace('\n', "\r\n"), file.replace('\n', " \n\t"), format!("\u{feff}{}", file.trim_end())] {
+            assert_eq!(client_of(text.as_bytes()).err(), None, "{text}");
+        }
+        assert_eq!(password_hash(&password.to_uppercase().replace('-', " ")), password_hash(&password));
+        assert_ne!(password_hash(&password[1..]), password_hash(&password));
+    }
+
+    #[test]
+    fn a_file_that_is_cut_short_is_refused_and_no_damage_makes_a_panic() {
+        let file = secrets().file.into_bytes();
+        let mut random = fastrand::Rng::with_seed(7);
+        for end in 0..file.len() - 1 {
+            assert!(client_of(&file[..end]).is_err(), "{end}");
+            let mut damaged = file.clone();
+            damaged[end] = random.u8(..);
+            drop(client_of(&damaged));
+        }
+    }
+}

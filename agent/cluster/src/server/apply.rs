@@ -1,0 +1,393 @@
+//! Raft's turns: write, send, apply, answer.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, RwLockWriteGuard};
+
+use blixard_core::NEWER;
+use blixard_core::command::{Answer, Reply};
+use blixard_core::driver::{
+    Checkpoint, Committed, Content, Durable, Fate, LostLog, Membership, MembershipChange, Message, Position,
+    ProposeError,
+};
+use blixard_core::format::Unreadable;
+use blixard_core::state::{Change, Diverged, Outcome, RowError, State, Table};
+use blixard_core::types::{Level, NodeId, Term};
+use blixard_sys::memory;
+
+use super::local_view::Known;
+use super::reads::Read;
+use super::{Attempt, Node, Waiting, background_apply};
+use crate::store::StoreError;
+use crate::wal::LogError;
+
+/// A checkpoint of the store at least this often, in time and in bytes of entries, so that a crash replays little.
+const CHECKPOINT_TICKS: u64 = 500;
+const CHECKPOINT_BYTES: usize = 12 << 20;
+
+/// The errors that stop a node; it acknowledges nothing any more.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeError {
+    #[error(transparent)]
+    WriteLog(LogError),
+    #[error(transparent)]
+    WriteStore(StoreError),
+    #[error("cannot keep the leader's snapshot beside the store, and this node can't go on without it")]
+    KeepSnapshot(#[source] StoreError),
+    #[error("cannot go on at log entry {index}: it can't be read")]
+    Decode { index: u64, source: Unreadable },
+    #[error("cannot go on from the leader's snapshot")]
+    Rows(#[source] RowError),
+    #[error(
+        "cannot go on: the cluster is at feature level {level}, and this agent understands {understands} at most: its \
+         data was {NEWER}"
+    )]
+    TooOld { level: Level, understands: Level },
+    #[error("cannot go on")]
+    Diverged(#[source] Diverged),
+    #[error("cannot go on")]
+    LostLog(#[source] LostLog),
+    #[error(
+        "this host, node {own}, was removed from the cluster, as node {by} says; to let it join again, as a new node, \
+         move raft/ in its data directory away"
+    )]
+    Removed { own: NodeId, by: NodeId },
+    #[error(
+        "another agent runs from a copy of the data of this host, node {own}, as node {by} says: move raft/ in \
+         one of the two data directories away, and that host joins as a new node; in the other one remove raft/machine, and it goes \
+         on as before"
+    )]
+    Superseded { own: NodeId, by: NodeId },
+}
+
+/// The changes that a batch of entries has made.
+#[derive(Default)]
+pub(super) struct Changed {
+    /// The rows that the keeper hasn't got yet.
+    pub rows: Vec<Change>,
+    anything: bool,
+    /// Whether a member or its address has changed.
+    members: bool,
+    /// The last entry that has changed the raft group.
+    servers: Option<u64>,
+    /// Whether something placed here has changed.
+    assignment: bool,
+    /// The nodes whose placements have changed.
+    nodes: BTreeSet<NodeId>,
+    /// The position of the last entry.
+    last: Option<Position>,
+    decided: Vec<Decided>,
+}
+
+impl Changed {
+    fn take(&mut self, rows: Vec<Change>) {
+        self.members |= rows.iter().any(|change| change.table == Table::Nodes);
+        self.anything |= !rows.is_empty();
+        self.rows.extend(rows);
+    }
+
+    /// Takes the changes of a command, as the node `own` sees them. Returns its answer.
+    pub(super) fn take_outcome(&mut self, outcome: Outcome, own: NodeId) -> Answer {
+        self.take(outcome.changes);
+        self.assignment |= outcome.nodes.contains(&own);
+        self.nodes.extend(outcome.nodes);
+        outcome.answer
+    }
+}
+
+/// A proposal whose fate is known, and its answer.
+type Decided = (Waiting<Answer>, Fate, Answer);
+
+impl Node {
+    /// Does all that raft wants, in raft's order: an entry is written before it is acknowledged, and acknowledged
+    /// before it is applied.
+    pub(super) async fn turns(&mut self) -> Result<(), NodeError> {
+        self.ask_for_reads();
+        self.apply(Vec::new())?;
+        self.serve_reads();
+        loop {
+            if let Some(install) = self.installing.take() {
+                if !self.behind.is_over() || !self.writer.is_idle() || !self.keeper.is_idle() {
+                    self.begin_checkpoint();
+                    self.installing = Some(install);
+                    return self.write().await.map(|_| ());
+                }
+                self.install(install)?;
+            }
+            while let Some(turn) = self.driver.turn() {
+                self.send(turn.send);
+                self.note_leader();
+                if let Some(soft) = turn.soft {
+                    self.note_soft(soft);
+                }
+                turn.write.into_iter().for_each(|write| self.writer.add(write));
+                self.apply(turn.committed)?;
+                for (read, index) in turn.reads {
+                    self.reads.confirmed(read, index);
+                }
+                self.serve_reads();
+                self.ask_for_reads();
+                if turn.install.is_some() {
+                    self.installing = turn.install;
+                    // The snapshot has what they would change.
+                    self.behind.entries.clear();
+                    break;
+                }
+            }
+            if !self.write().await? && self.installing.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Writes the waiting entries; whether they are on disk already.
+    async fn write(&mut self) -> Result<bool, NodeError> {
+        // Further proposals can go to the followers while the first is written here.
+        let is_busy = self.proposals.len() > 1;
+        if self.writer.will_block(is_busy) && std::mem::take(&mut self.has_sent) {
+            // The messages leave before this write begins, so that the followers write at the same time.
+            tokio::task::yield_now().await;
+        }
+        let durable = self.writer.write(is_busy)?;
+        let is_done = durable.is_some();
+        self.written(durable);
+        Ok(is_done)
+    }
+
+    /// Sends the messages that had to wait until this was on disk.
+    pub(super) fn written(&mut self, durable: Option<Durable>) {
+        let Some(durable) = durable else { return };
+        self.keeper.recorded(durable.commit());
+        let messages = self.driver.persisted(durable);
+        self.send(messages);
+        let on_disk = self.driver.commit_on_disk().index();
+        if self.unpublished.take_if(|index| *index <= on_disk).is_some() {
+            let known = self.known.clone();
+            self.publish_directory(&known.look().state);
+        }
+    }
+
+    fn send(&mut self, messages: Vec<Message>) {
+        self.offer_snapshots(&messages);
+        self.has_sent |= !messages.is_empty();
+        self.transport.send(messages);
+    }
+
+    /// Applies what is committed, in order and for a few milliseconds. What comes after an entry that is applied aside
+    /// waits for it.
+    fn apply(&mut self, committed: Vec<Committed>) -> Result<(), NodeError> {
+        self.behind.entries.extend(committed);
+        if !self.behind.goes_on() {
+            return Ok(());
+        }
+        let known = self.known.clone();
+        let mut known = known.change();
+        let (mut changed, mut long) = (Changed::default(), None);
+        let servers = self.driver.membership();
+        while long.is_none()
+            && let Some(entry) = self.behind.next()
+        {
+            long = self.apply_one(&mut known, entry, &mut changed).inspect_err(|_| known.has_ended = true)?;
+        }
+        self.applied(known, changed, &servers);
+        if let Some(entry) = long {
+            self.apply_aside(entry);
+        }
+        Ok(())
+    }
+
+    /// Takes in what these entries have changed. Nobody could look at the state meanwhile.
+    pub(super) fn applied(&mut self, mut known: RwLockWriteGuard<'_, Known>, changed: Changed, servers: &Membership) {
+        let Some(last) = changed.last else { return };
+        self.set_applied(last);
+        known.standing.applied = last.index;
+        let servers = Some(self.driver.membership()).filter(|now| now != servers);
+        let is_changed = servers.is_some() || changed.anything;
+        if let Some(servers) = servers {
+            known.standing.set_servers(servers);
+        }
+        drop(known);
+        self.driver.applied(self.applied);
+        if changed.members || changed.servers.is_some() {
+            // A start that doesn't know of the change would count on the old voters.
+            let record = self.driver.record_commit();
+            self.writer.add(record);
+        }
+        if changed.members {
+            self.lead.look_at = self.ticks;
+            self.unpublished = Some(self.applied);
+            self.workers.tell_all();
+        } else {
+            self.workers.tell(&changed.nodes);
+        }
+        if changed.assignment {
+            self.news.assignment.send_modify(|revision| *revision += 1);
+        }
+        if is_changed {
+            self.lead.dirty = true;
+            self.changed();
+        }
+        self.keeper.add(changed.rows);
+        for (waiting, fate, answer) in changed.decided {
+            match fate {
+                Fate::Applied => waiting.answer(answer),
+                Fate::Superseded | Fate::Emptied => waiting.fail(Attempt::Lost),
+            }
+        }
+    }
+
+    /// Applies an entry, or gives it back if that would take long.
+    fn apply_one(
+        &mut self,
+        known: &mut Known,
+        entry: Committed,
+        changed: &mut Changed,
+    ) -> Result<Option<Committed>, NodeError> {
+        let index = entry.position.index;
+        let done = Answer { index, reply: Reply::Done };
+        let answer = match &entry.content {
+            Content::Nothing => done,
+            Content::Command(bytes) => {
+                let Some(command) = background_apply::short(&known.state, entry.position, bytes)? else {
+                    return Ok(Some(entry));
+                };
+                let outcome = background_apply::carry_out(&mut known.state, entry.position, &command);
+                let touches = |table| outcome.changes.iter().any(|change| change.table == table);
+                let is_checked = touches(Table::Check);
+                let is_judged = is_checked || touches(Table::Cluster) || touches(Table::WorkerStatus);
+                let answer = changed.take_outcome(outcome, self.own);
+                if is_judged {
+                    self.judge(&known.state)?;
+                }
+                if is_checked && known.state.check().is_some_and(|check| check.at == index) {
+                    self.keeper.add(std::mem::take(&mut changed.rows));
+                    self.mark(&known.state, entry.position);
+                }
+                answer
+            }
+            Content::Membership { change, .. } => match self.driver.apply_membership(index, *change) {
+                Ok(_) => {
+                    tracing::info!(index, change = %change, "the servers have changed");
+                    changed.servers = Some(index);
+                    if let MembershipChange::Remove(raft) = *change {
+                        changed.take(known.state.apply_removal(index, raft).changes);
+                    }
+                    done
+                }
+                Err(error) => Answer { index, reply: Reply::Refused(blixard_sys::error_chain(&error)) },
+            },
+        };
+        self.settle(&entry, &answer, changed);
+        Ok(None)
+    }
+
+    pub(super) fn settle(&mut self, entry: &Committed, answer: &Answer, changed: &mut Changed) {
+        self.applied_bytes += entry.bytes();
+        changed.last = Some(entry.position);
+        let settled = self.proposals.settle(entry).into_iter();
+        changed.decided.extend(settled.map(|(waiting, fate)| (waiting, fate, answer.clone())));
+    }
+
+    pub(super) fn checkpoint_if_due(&mut self) {
+        // The first checkpoint after a start is due at once, so that the next start needn't replay the same entries.
+        let due = self.checkpointed_at.is_none_or(|at| self.ticks.saturating_sub(at) >= CHECKPOINT_TICKS)
+            || self.applied_bytes >= CHECKPOINT_BYTES
+            || self.driver.wants_checkpoint()
+            || self.keeper.has_cut()
+            || !self.awaited.is_empty()
+            || self.closing;
+        if self.held() < self.applied && due {
+            if self.keeper.is_idle() {
+                let known = self.known.clone();
+                self.cut_checkpoint(&known.look().state);
+            }
+            self.begin_checkpoint();
+        }
+    }
+
+    /// Begins with the store's content from before this start.
+    pub(super) fn begin(&mut self) -> Result<(), NodeError> {
+        let store = self.keeper.store().expect("nothing is under way yet");
+        let reader = store.reader().map_err(NodeError::WriteStore)?;
+        if let Some(reader) = reader.filter(|reader| reader.checkpoint().position.index > 0) {
+            self.driver.checkpointed(reader.checkpoint().clone());
+            self.snapshots.latest = Some(Arc::new(reader));
+        }
+        // The buffers in which the log and the rows were read are free now.
+        memory::trim();
+        self.judge(&self.known.look().state)
+    }
+
+    /// Makes a checkpoint of everything applied so far.
+    pub(super) fn cut_checkpoint(&mut self, state: &State) {
+        (self.checkpointed_at, self.applied_bytes) = (Some(self.ticks), 0);
+        self.keeper.add(vec![state.sessions_row()]);
+        self.keeper.cut(Checkpoint { position: self.position(), membership: self.driver.membership() });
+    }
+
+    /// Begins to write the checkpoint that was made, unless one is under way.
+    fn begin_checkpoint(&mut self) {
+        if self.keeper.begin() {
+            let record = self.driver.record_commit();
+            self.writer.add(record);
+        }
+    }
+
+    /// The store holds a checkpoint: the log may forget what is before it.
+    pub(super) fn kept(&mut self, kept: super::disk::Kept) -> Result<(), NodeError> {
+        let reader = self.keeper.back(kept)?;
+        let is_awaited = self.driver.wants_checkpoint();
+        let needed = self.driver.checkpointed(reader.checkpoint().clone());
+        if is_awaited {
+            // Raft tries again when the follower answers.
+            self.driver.call();
+        }
+        self.writer.release_before(needed);
+        let reader = Arc::new(reader);
+        self.hash_if_marked(&reader);
+        self.snapshots.latest = Some(reader);
+        self.serve_checkpoints();
+        Ok(())
+    }
+
+    /// Index of the last entry whose rows are in the store's tables.
+    fn held(&self) -> u64 {
+        self.snapshots.latest.as_ref().map_or(0, |reader| reader.checkpoint().position.index)
+    }
+
+    /// Whether everything applied is in the store, and nothing is under way.
+    pub(super) fn is_checkpointed(&self) -> bool {
+        self.held() == self.applied && self.behind.is_over() && self.keeper.is_idle() && self.writer.is_idle()
+    }
+
+    pub(super) fn set_applied(&mut self, position: Position) {
+        (self.applied, self.applied_term) = (position.index, Term(position.term));
+        self.published.store(position.index, Ordering::Relaxed);
+    }
+
+    fn position(&self) -> Position {
+        Position { index: self.applied, term: self.applied_term.0 }
+    }
+
+    fn serve_reads(&mut self) {
+        for read in self.reads.served(self.applied).collect::<Vec<_>>() {
+            match read {
+                Read::Barrier(waiting) => waiting.answer(()),
+                Read::Heartbeats(heartbeats) => self.grant(heartbeats),
+            }
+        }
+    }
+
+    fn ask_for_reads(&mut self) {
+        self.reads.ask(self.ticks, || self.driver.read_index());
+    }
+}
+
+impl Attempt {
+    pub(super) fn of(error: &ProposeError) -> Self {
+        match error {
+            ProposeError::NotLeader { leader } => Self::NotLeader(*leader),
+            _ => Self::Lost,
+        }
+    }
+}

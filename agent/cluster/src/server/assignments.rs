@@ -1,0 +1,155 @@
+//! The workers that follow this server: each gets its assignment, and again whenever that changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use blixard_core::state::Assignment;
+use blixard_core::types::{NodeId, RaftId};
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, Stream};
+use tokio::sync::{mpsc, watch};
+
+use super::{Handle, ProposeError};
+use crate::transport::Told;
+
+/// After this long without a leader, a server ends the streams of its workers: it may be cut off from the other
+/// servers. No successful election takes as long.
+const LEADERLESS: Duration = Duration::from_secs(3);
+
+/// A number for each node that grows with every change for it; all clones are the same.
+#[derive(Clone, Default)]
+pub(crate) struct Workers(Arc<Mutex<BTreeMap<NodeId, watch::Sender<u64>>>>);
+
+impl Workers {
+    /// A number that changes whenever `node` is to look again.
+    pub fn watch(&self, node: NodeId) -> watch::Receiver<u64> {
+        let mut workers = self.lock();
+        workers.retain(|_, worker| !worker.is_closed());
+        workers.entry(node).or_default().subscribe()
+    }
+
+    pub fn tell(&self, nodes: &BTreeSet<NodeId>) {
+        if !nodes.is_empty() {
+            let workers = self.lock();
+            nodes.iter().filter_map(|node| workers.get(node)).for_each(tell);
+        }
+    }
+
+    /// Tells all workers that the members, or the servers among them, have changed.
+    pub fn tell_all(&self) {
+        self.lock().values().for_each(tell);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, watch::Sender<u64>>> {
+        self.0.lock().expect("nothing panics while it holds this lock")
+    }
+}
+
+impl Handle {
+    /// The assignment of `node`, a worker: as of no earlier than this call, and again whenever it changes.
+    ///
+    /// They are made on `runtime`: a change for many workers makes many assignments, and the thread of the servers'
+    /// connections has to hear the other servers.
+    ///
+    /// # Errors
+    /// `NotConfirmed`, `NoServer`.
+    pub async fn assignments_of(&self, node: NodeId, runtime: &tokio::runtime::Handle) -> Result<Told, ProposeError> {
+        let serving = self.serving.as_ref().ok_or(ProposeError::NoServer)?;
+        // Begun before the state is read, so that no change is missed.
+        let changes = serving.workers.watch(node);
+        self.barrier().await?;
+        let (handle, last) = (self.clone(), None);
+        let assignments = stream::unfold((handle, changes, last), move |(handle, mut changes, last)| async move {
+            loop {
+                changes.mark_unchanged();
+                let now = handle.read(|state, standing| state.assignment(node, standing.applied)).ok()?;
+                if last.as_ref().is_none_or(|last: &Assignment| !last.is_same(&now)) {
+                    return Some((now.encode(), (handle, changes, Some(now))));
+                }
+                tokio::select! {
+                    news = changes.changed() => news.ok()?,
+                    // The worker hears of nothing new here, and another server may know more.
+                    () = is_leaderless(handle.leaders.clone(), LEADERLESS) => return None,
+                }
+            }
+        });
+        let (told, mut to_send) = mpsc::channel(1);
+        runtime.spawn(pass_on(assignments, told));
+        Ok(stream::poll_fn(move |context| to_send.poll_recv(context)).boxed())
+    }
+}
+
+/// Passes assignments on until there are no more, or nobody wants them.
+async fn pass_on(assignments: impl Stream<Item = Vec<u8>>, to: mpsc::Sender<Vec<u8>>) {
+    let mut assignments = pin!(assignments);
+    loop {
+        let next = tokio::select! {
+            next = assignments.next() => next,
+            () = to.closed() => None,
+        };
+        let Some(next) = next else { return };
+        if to.send(next).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Returns once no leader has been known for so long.
+pub(super) async fn is_leaderless(mut leaders: watch::Receiver<Option<RaftId>>, time: Duration) {
+    loop {
+        // The sender of the leaders is gone once the loop has ended.
+        let is_gone = leaders.wait_for(Option::is_none).await.is_err();
+        let is_back = tokio::time::timeout(time, leaders.wait_for(Option::is_some)).await;
+        if is_gone || !matches!(is_back, Ok(Ok(_))) {
+            return;
+        }
+    }
+}
+
+fn tell(worker: &watch::Sender<u64>) {
+    worker.send_modify(|changes| *changes += 1);
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn who_is_not_concerned_is_not_woken_and_who_has_gone_is_forgotten() {
+        let workers = Workers::default();
+        let [mut one, mut other] = [1, 2].map(|node| workers.watch(NodeId(node)));
+        workers.tell(&BTreeSet::from([NodeId(1), NodeId(3)]));
+        assert!(one.has_changed().unwrap() && !other.has_changed().unwrap());
+        workers.tell_all();
+        assert!(other.has_changed().unwrap());
+        let again = workers.watch(NodeId(1));
+        one.mark_unchanged();
+        other.mark_unchanged();
+        workers.tell(&BTreeSet::from([NodeId(1)]));
+        assert!(one.has_changed().unwrap() && again.has_changed().unwrap(), "both streams of one node");
+        drop((one, again));
+        let _ = workers.watch(NodeId(4));
+        assert_eq!(workers.lock().keys().copied().collect::<Vec<_>>(), [NodeId(2), NodeId(4)]);
+    }
+
+    #[tokio::test]
+    async fn a_server_is_leaderless_only_where_none_is_known_for_long() {
+        let leaders = watch::Sender::new(Some(RaftId(1)));
+        let (short, long) = (Duration::from_millis(1), Duration::from_secs(3600));
+        let mut patient = Box::pin(is_leaderless(leaders.subscribe(), long));
+        let mut impatient = Box::pin(is_leaderless(leaders.subscribe(), short));
+        let mut is_patient = || (&mut patient).now_or_never().is_none();
+        assert!(is_patient() && (&mut impatient).now_or_never().is_none(), "there is one");
+        leaders.send_replace(None);
+        assert!(is_patient());
+        impatient.await;
+        leaders.send_replace(Some(RaftId(2)));
+        assert!(is_patient(), "an election is no loss");
+        drop(leaders);
+        assert!(!is_patient(), "who told of them is gone");
+    }
+}

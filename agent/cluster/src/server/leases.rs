@@ -1,0 +1,197 @@
+//! Leases: a node has the leader renew its own, and the leader ends those that are over.
+
+use std::time::Duration;
+
+use blixard_core::types::{NodeEpoch, NodeId};
+use blixard_sys::boot_time;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::reads::Heartbeats;
+use super::{Attempt, Handle, Input, Node, SILENT_TICKS, Waiting};
+use crate::transport::{Denials, Heartbeat, LeaseError};
+
+/// How long heartbeats wait for a quorum.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// How often a server that can be reached may know no leader, as during an election, before another one is asked.
+const MAX_MISSES: usize = 4;
+/// After so many renewals by the same leader, and up to twice as many, hosts turn from it to other servers. They don't
+/// do so all at once, since each may have to connect for that.
+const TURNING: usize = 120;
+
+/// The outcomes of the renewals of this node's lease.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Renewed {
+    /// The node that leads, if it has renewed it just now.
+    pub leader: Option<NodeId>,
+    /// The server by way of which it was renewed last.
+    pub helped: Option<NodeId>,
+    /// The weight of the failures since the last renewal; with enough of it, another server is asked.
+    pub misses: usize,
+    /// The node that led at the last renewals, and at how many in a row.
+    pub led: Option<(NodeId, usize)>,
+}
+
+/// The server to ask next.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Choice {
+    server: NodeId,
+    /// Whether it is asked to relieve the leader, which also has to answer the renewals that other servers pass on.
+    relieves: bool,
+}
+
+impl Renewed {
+    /// The server that `own` asks next. First comes the one that it follows, then the one that helped last, then the
+    /// others: the followed one may be cut off from the leader, or from this node.
+    fn whom(self, own: NodeId, followed: Option<NodeId>, servers: &[NodeId]) -> Option<Choice> {
+        let preferred = [followed, self.helped].into_iter().flatten().filter(|server| servers.contains(server));
+        let mut order: Vec<NodeId> = Vec::new();
+        for server in preferred.chain(servers.iter().copied()) {
+            if !order.contains(&server) {
+                order.push(server);
+            }
+        }
+        let usual = *order.get((self.misses / MAX_MISSES).checked_rem(order.len())?)?;
+        let own = usize::try_from(own.0).unwrap_or_default();
+        let has_led = self.led.is_some_and(|(leader, times)| leader == usual && times >= TURNING + own % TURNING);
+        // Nodes that follow the leader spread over all other servers.
+        let mut others: Vec<NodeId> = servers.iter().copied().filter(|server| has_led && *server != usual).collect();
+        others.sort_unstable();
+        let other = (own / servers.len()).checked_rem(others.len()).map(|at| others[at]);
+        Some(Choice { server: other.unwrap_or(usual), relieves: other.is_some() })
+    }
+
+    fn after(self, Choice { server, relieves }: Choice, renewed: &Result<NodeId, LeaseError>) -> Self {
+        let misses = match renewed {
+            Ok(leader) => {
+                let times = self.led.filter(|(led, _)| led == leader).map_or(0, |(_, times)| times);
+                let led = Some((*leader, times.saturating_add(1)));
+                return Self { leader: Some(*leader), helped: Some(server), misses: 0, led };
+            }
+            // After a failed try to relieve it, the leader is asked again at once.
+            Err(_) if relieves => 0,
+            Err(LeaseError::Denied(_)) => 0,
+            Err(LeaseError::NoLeader) => self.misses + 1,
+            Err(LeaseError::Unreachable { .. }) => self.misses + MAX_MISSES,
+        };
+        Self { leader: None, misses, led: None, ..self }
+    }
+}
+
+impl Handle {
+    /// Has the leader renew this node's lease, which counts from before this call.
+    ///
+    /// # Errors
+    /// Within a few seconds.
+    pub async fn renew_lease(&self, epoch: NodeEpoch) -> Result<(), LeaseError> {
+        if self.serving.is_some() {
+            return self
+                .relay(Heartbeat { node: self.node(), epoch: Some(epoch), agent: self.agent() })
+                .await
+                .map(drop);
+        }
+        let (last, followed, mut servers) = (*self.renewed.borrow(), *self.followed.borrow(), self.servers());
+        // The nodes begin with different servers.
+        let own = usize::try_from(self.node().0).unwrap_or_default();
+        let first = own.checked_rem(servers.len()).unwrap_or_default();
+        servers.rotate_left(first);
+        let by = last.whom(self.node(), followed, &servers).ok_or(LeaseError::NoLeader)?;
+        let renewed = self.transport.renew_lease(by.server, epoch, self.agent()).await;
+        self.renewed.send_replace(last.after(by, &renewed));
+        renewed.map(drop)
+    }
+
+    /// Takes the heartbeats that other nodes have sent to this one or to another server, if this node leads.
+    ///
+    /// # Errors
+    /// `NoLeader`: it doesn't, or no quorum confirms it within a second.
+    pub async fn take_heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError> {
+        let (answer, answered) = oneshot::channel();
+        let waiting = Waiting { deadline: (Instant::now() + PATIENCE).into_std(), answer };
+        let heartbeats = Heartbeats { heartbeats, waiting };
+        self.send(Input::Heartbeats(heartbeats)).map_err(|_| LeaseError::NoLeader)?;
+        match answered.await {
+            Ok(Ok(denials)) => Ok(denials),
+            _ => Err(LeaseError::NoLeader),
+        }
+    }
+}
+
+impl Node {
+    /// Has the automatic instances of a node whose lease is over start elsewhere. Where many nodes are silent at once,
+    /// the network is more likely lost than the nodes, and takeover waits.
+    pub(super) fn end_leases(&mut self) {
+        let is_silent = |node| node != self.own && self.liveness.is_silent_for(node, self.ticks, SILENT_TICKS);
+        let decisions = self.grants.decide(&self.known.look().state, is_silent, boot_time::now());
+        for decision in decisions {
+            tracing::warn!(?decision, "the leader decides on a takeover");
+            self.decide(decision);
+        }
+    }
+
+    /// Answers heartbeats, once a quorum has confirmed that this node still led after they had come.
+    pub(super) fn grant(&mut self, Heartbeats { heartbeats, waiting }: Heartbeats) {
+        if !self.may_decide() {
+            return waiting.fail(Attempt::NotLeader(self.driver.soft().leader));
+        }
+        let (known, now) = (self.known.look(), boot_time::now());
+        let denial = |Heartbeat { node, epoch, agent }| {
+            self.liveness.heard(node, self.ticks);
+            self.levels.heard(node, agent);
+            let denial = self.grants.grant(&known.state, node, epoch?, now).err()?;
+            Some(denial.to_string())
+        };
+        waiting.answer(heartbeats.into_iter().map(denial).collect());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_server_is_asked_once_one_cannot_be_reached_or_has_known_of_no_leader_for_long() {
+        let answer = |word| match word {
+            'g' => Ok(NodeId(9)),
+            'd' => Err(LeaseError::Denied(String::new())),
+            'n' => Err(LeaseError::NoLeader),
+            _ => Err(LeaseError::Unreachable { to: NodeId(1), reason: String::new() }),
+        };
+        let after = |by, words: &str| {
+            let by = Choice { server: NodeId(by), relieves: false };
+            words.chars().map(answer).fold(Renewed::default(), |last, of| last.after(by, &of))
+        };
+        let servers = [3, 1, 2, 4].map(NodeId);
+        let next = |renewed: Renewed| renewed.whom(NodeId(7), Some(NodeId(1)), &servers).map(|by| by.server.0);
+        let asked = [("", 1), ("u", 3), ("uu", 2), ("uuuu", 1), ("nnn", 1), ("nnnn", 3), ("nnnng", 1), ("ud", 1)];
+        for (words, server) in asked {
+            assert_eq!(next(after(1, words)), Some(server), "after {words:?}");
+        }
+        assert_eq!(next(after(4, "gu")), Some(4), "who helped last is second");
+        assert_eq!(next(after(9, "gu")), Some(3), "and is no server any more");
+        assert_eq!((after(1, "ug").leader, after(1, "gn").leader), (Some(NodeId(9)), None));
+        assert_eq!(after(1, "").whom(NodeId(7), None, &[]), None);
+    }
+
+    #[test]
+    fn who_has_led_for_long_is_relieved_by_other_servers_as_long_as_they_help() {
+        let (leads, servers) = (NodeId(1), [1, 2, 3].map(NodeId));
+        for (own, turns_at, to) in [(240, 120, 2), (241, 121, 2), (359, 239, 3)] {
+            let next = |last: Renewed| last.whom(NodeId(own), Some(leads), &servers).unwrap();
+            let renew = |last: Renewed, by| last.after(next(last), &Ok(by));
+            let mut last = (0..turns_at).fold(Renewed::default(), |last, _| {
+                assert_eq!(next(last), Choice { server: leads, relieves: false });
+                renew(last, leads)
+            });
+            for _ in 0..3 {
+                assert_eq!(next(last), Choice { server: NodeId(to), relieves: true });
+                last = renew(last, leads);
+            }
+            assert_eq!(next(renew(last, NodeId(3))).server, leads, "which doesn't lead any more");
+            let failed =
+                last.after(next(last), &Err(LeaseError::Unreachable { to: NodeId(to), reason: String::new() }));
+            assert_eq!(next(failed), Choice { server: leads, relieves: false });
+            assert_eq!(next(renew(failed, leads)).server, leads, "for as long as at first");
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! Proposals on their way to the leader, wherever that is. Each has one outcome: a handle tries until there is one, or
+//! time is up.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use blixard_core::command::{self, Answer, Command, Deed, Entry, Reply, Request, TraceParent};
+use blixard_core::format;
+use blixard_core::state::WINDOW;
+use blixard_core::types::{ClientId, RaftId, Timestamp};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
+
+use super::{Attempt, BY_NO_ENTRY, Handle, Input, Proposal, Waiting, now};
+use crate::transport::ForwardError;
+
+/// How long a proposal or a read waits before it ends in an error.
+pub const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Why a proposal or a read has no answer.
+#[derive(Debug, thiserror::Error)]
+pub enum ProposeError {
+    #[error(
+        "no leader took it within {seconds} s, so nothing was changed: a majority of the servers has to be up and reach \
+         each other{}",
+        behind(way_out.as_deref())
+    )]
+    NoLeader { seconds: u64, way_out: Option<String> },
+    #[error(
+        "no answer came within {seconds} s, or before this agent stopped: the outcome is unknown, so check it before \
+         you try again"
+    )]
+    OutcomeUnknown { seconds: u64 },
+    #[error(
+        "no quorum confirmed the read within {seconds} s: a majority of the servers has to be up and reach each other{}",
+        behind(way_out.as_deref())
+    )]
+    NotConfirmed { seconds: u64, way_out: Option<String> },
+    #[error("the command has {bytes} bytes; at most {max} fit in one log entry", max = command::MAX_BYTES)]
+    TooLarge { bytes: usize },
+    #[error("this agent has too much to do: try again")]
+    Busy,
+    #[error("this agent is stopping: try again on another host")]
+    Stopped,
+    #[error("this host is no server, so it knows only its own VMs and tasks: ask a server")]
+    NoServer,
+}
+
+fn behind(way_out: Option<&str>) -> String {
+    way_out.map_or_else(String::new, |way_out| format!("; {way_out}"))
+}
+
+impl Handle {
+    /// Proposes on whichever node leads, and answers with what `apply` answered there.
+    ///
+    /// It is carried out once at most, however often it is sent on the way.
+    ///
+    /// # Errors
+    /// Within [`PATIENCE`], always. Only `OutcomeUnknown` leaves open whether the command took effect.
+    pub async fn propose(&self, command: Command) -> Result<Answer, ProposeError> {
+        self.propose_for(command, None, None).await
+    }
+
+    /// The same for a person, whose deed is in the events if the command is carried out.
+    ///
+    /// # Errors
+    /// As [`Self::propose`].
+    pub async fn propose_for(
+        &self,
+        command: Command,
+        deed: Option<Deed>,
+        trace: Option<TraceParent>,
+    ) -> Result<Answer, ProposeError> {
+        let deadline = Instant::now() + PATIENCE;
+        let mut asked = self.client.ask(self.applied.load(Ordering::Relaxed));
+        (asked.request.deed, asked.request.trace) = (deed.map(Box::new), trace);
+        let encoded = encode(&command, asked.request.clone());
+        if encoded.len() > command::MAX_BYTES {
+            return Err(ProposeError::TooLarge { bytes: encoded.len() });
+        }
+        let seconds = PATIENCE.as_secs();
+        let mut leaders = self.leaders.clone();
+        let mut may_be_done = false;
+        loop {
+            let leader = *leaders.borrow_and_update();
+            let attempt = match self.propose_here(command.clone(), Some(asked.request.clone()), deadline).await {
+                Ok(Err(Attempt::NotLeader(Some(leader)))) => self.forward(leader, &encoded, deadline).await,
+                Ok(attempt) => attempt,
+                // That nothing comes of this attempt says nothing of those before it.
+                Err(_) if may_be_done => return Err(ProposeError::OutcomeUnknown { seconds }),
+                Err(error) => return Err(error),
+            };
+            match attempt {
+                Ok(Answer { index: BY_NO_ENTRY, .. }) if may_be_done => {
+                    return Err(ProposeError::OutcomeUnknown { seconds });
+                }
+                Ok(Answer { reply: Reply::Expired, .. }) => return Err(ProposeError::OutcomeUnknown { seconds }),
+                Ok(answer) => return Ok(answer),
+                Err(Attempt::Unknown) => may_be_done = true,
+                Err(Attempt::NotLeader(_) | Attempt::Lost) => {}
+            }
+            if Instant::now() >= deadline {
+                let unknown = ProposeError::OutcomeUnknown { seconds };
+                return Err(if may_be_done {
+                    unknown
+                } else {
+                    ProposeError::NoLeader { seconds, way_out: self.way_out() }
+                });
+            }
+            // Until another leader is known, or the same one has had time to find out that it leads.
+            let pause = deadline.min(Instant::now() + Duration::from_millis(50));
+            let news = leaders.wait_for(|known| known.is_some() && *known != leader);
+            let _ = tokio::time::timeout_at(pause, news).await;
+        }
+    }
+
+    /// One attempt on this node; only a leader makes it.
+    pub async fn propose_on_leader(
+        &self,
+        command: Command,
+        request: Option<Request>,
+        deadline: Instant,
+    ) -> Result<Answer, ForwardError> {
+        match self.propose_here(command, request, deadline).await {
+            Ok(Ok(answer)) => Ok(answer),
+            Ok(Err(Attempt::Unknown)) => Err(ForwardError::OutcomeUnknown { to: self.node() }),
+            Ok(Err(Attempt::NotLeader(_) | Attempt::Lost)) => {
+                Err(ForwardError::NotLeader { to: self.node(), leader: None })
+            }
+            // Another will lead.
+            Err(ProposeError::Stopped) => Err(ForwardError::NotLeader { to: self.node(), leader: None }),
+            Err(error) => Err(ForwardError::Refused { to: self.node(), reason: error.to_string() }),
+        }
+    }
+
+    async fn propose_here(
+        &self,
+        command: Command,
+        request: Option<Request>,
+        deadline: Instant,
+    ) -> Result<Result<Answer, Attempt>, ProposeError> {
+        let (answer, answered) = oneshot::channel();
+        let waiting = Waiting { deadline: deadline.into_std(), answer };
+        // Decisions are the leader's own: without a term, `apply` refuses one that comes from anywhere else.
+        let entry = Entry { at: now(), decided_in: None, request, command };
+        let (encoded, command) = (entry.encode(), Arc::new(entry.command));
+        self.send(Input::Propose(Box::new(Proposal { command: command.clone(), entry: encoded, waiting })))?;
+        // The loop answers at the deadline at the latest; if it is gone, nobody knows how far it got.
+        let answer = answered.await.unwrap_or(Err(Attempt::Unknown));
+        drop(command);
+        Ok(answer)
+    }
+
+    async fn forward(&self, leader: RaftId, encoded: &[u8], deadline: Instant) -> Result<Answer, Attempt> {
+        let directory = self.directory.borrow().clone();
+        let to = directory.node_of(leader);
+        let Some(to) = to else { return Err(Attempt::NotLeader(None)) };
+        match self.transport.forward(to, encoded.to_vec(), deadline).await {
+            Ok(answer) => format::read_row(&answer).map_err(|_| Attempt::Unknown),
+            Err(ForwardError::OutcomeUnknown { .. }) => Err(Attempt::Unknown),
+            Err(ForwardError::NotLeader { .. } | ForwardError::Unreachable { .. }) => Err(Attempt::NotLeader(None)),
+            Err(ForwardError::Refused { reason, .. }) => {
+                let reason = self.too_new(encoded, to).unwrap_or(reason);
+                Ok(Answer { index: BY_NO_ENTRY, reply: Reply::Refused(reason) })
+            }
+        }
+    }
+
+    /// Returns once nobody waits for the answer to a proposal any more, or for as long as one waits.
+    pub async fn settled(&self) {
+        let settled = async {
+            loop {
+                let answered = self.client.answered.notified();
+                if self.client.open.lock().expect("nothing panics while it holds this lock").waiting.is_empty() {
+                    return;
+                }
+                answered.await;
+            }
+        };
+        // Each has its own deadline.
+        let _ = tokio::time::timeout(PATIENCE, settled).await;
+    }
+}
+
+/// A command on its way to the leader, who stamps it.
+fn encode(command: &Command, request: Request) -> Vec<u8> {
+    Entry { at: Timestamp(0), decided_in: None, request: Some(request), command: command.clone() }.encode()
+}
+
+/// The numbers of this agent's requests.
+pub(super) struct Client {
+    id: ClientId,
+    open: Mutex<Open>,
+    /// Somebody has an answer.
+    answered: Notify,
+}
+
+#[derive(Default)]
+struct Open {
+    last: u64,
+    /// Requests whose answers are waited for.
+    waiting: BTreeSet<u64>,
+}
+
+/// A request whose answer is waited for, until this is dropped.
+struct Asked<'a> {
+    client: &'a Client,
+    request: Request,
+}
+
+impl Client {
+    pub fn new(id: ClientId) -> Self {
+        Self { id, open: Mutex::default(), answered: Notify::new() }
+    }
+
+    fn ask(&self, applied: u64) -> Asked<'_> {
+        let mut open = self.open.lock().expect("nothing panics while it holds this lock");
+        open.last += 1;
+        let sequence = open.last;
+        open.waiting.insert(sequence);
+        let answered = *open.waiting.first().expect("it was put there just now");
+        Asked { client: self, request: Request::new(self.id, sequence, answered, applied.saturating_add(WINDOW)) }
+    }
+}
+
+impl Drop for Asked<'_> {
+    fn drop(&mut self) {
+        let mut open = self.client.open.lock().expect("nothing panics while it holds this lock");
+        open.waiting.remove(&self.request.sequence);
+        self.client.answered.notify_waiters();
+    }
+}

@@ -1,0 +1,38 @@
+//! The description of an agent for the leader, and the cluster's next level, as they travel between nodes.
+
+use blixard_core::types::{Level, NodeId};
+use blixard_core::upgrade::{Agent, Outlook};
+use blixard_proto::peer as proto;
+
+/// Most nodes that are named: more than a person reads, and few enough to be sent again and again.
+const MOST_NAMED: usize = 100;
+
+/// Describes an agent. Agents of the first level send no description, and neither does one that has nothing to add.
+pub fn encode(agent: Agent) -> Option<proto::Agent> {
+    let Agent { understands, awaits } = agent;
+    let said = proto::Agent { understands: understands.0, awaits: awaits.unwrap_or_default().0 };
+    (agent != Agent::default()).then_some(said)
+}
+
+pub fn decode(agent: Option<proto::Agent>) -> Agent {
+    let decode = |proto::Agent { understands, awaits }| Agent {
+        understands: Level(understands),
+        awaits: (awaits > 0).then_some(Level(awaits)),
+    };
+    agent.map(decode).unwrap_or_default()
+}
+
+pub fn encode_outlook(Outlook { level, lacking, awaited_by, rises_in }: Outlook) -> proto::Outlook {
+    let numbers = |nodes: Vec<NodeId>| nodes.into_iter().take(MOST_NAMED).map(|node| node.0).collect();
+    proto::Outlook {
+        level: level.0,
+        lacking: numbers(lacking),
+        awaited_by: numbers(awaited_by),
+        rises_in_ticks: rises_in,
+    }
+}
+
+pub fn decode_outlook(proto::Outlook { level, lacking, awaited_by, rises_in_ticks }: proto::Outlook) -> Outlook {
+    let nodes = |numbers: Vec<u64>| numbers.into_iter().map(NodeId).collect();
+    Outlook { level: Level(level), lacking: nodes(lacking), awaited_by: nodes(awaited_by), rises_in: rises_in_ticks }
+}

@@ -1,0 +1,205 @@
+//! Heartbeats: a node says that it is there, and has its lease renewed. A server passes on to the leader what many
+//! nodes say.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use blixard_core::types::{NodeEpoch, NodeId};
+use blixard_core::upgrade::{Agent, Outlook};
+use blixard_proto::peer::peer_client::PeerClient;
+use blixard_proto::peer::{
+    self as proto, Granted, HeartbeatsReply, HeartbeatsRequest, LeaseReply, LeaseRequest, NotLeader, lease_reply,
+};
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, BoxStream};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::link::describe;
+use super::peer::{PeerService, status_of};
+use super::{Refused, Shared, Transport, agent_info};
+
+/// How long an answer may take. After four servers that don't answer, a fifth is still asked within the shortest lease.
+const RENEWAL_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the leader may take to answer many heartbeats at once, while no other leader is known.
+const PASSING_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The sign of life of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Heartbeat {
+    pub node: NodeId,
+    /// The epoch for which the node's lease is to be renewed, if it is.
+    pub epoch: Option<NodeEpoch>,
+    pub agent: Agent,
+}
+
+/// The reason why a lease isn't renewed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum LeaseError {
+    #[error("no leader is known")]
+    NoLeader,
+    #[error("cannot reach node {to}: {reason}")]
+    Unreachable { to: NodeId, reason: String },
+    #[error("the leader doesn't renew it: {0}")]
+    Denied(String),
+}
+
+/// The leader's answer to the heartbeats that another server passes on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Passed {
+    pub denials: Denials,
+    pub outlook: Option<Outlook>,
+    /// The servers that don't follow the leader.
+    pub straying: Vec<NodeId>,
+}
+
+/// For each of several heartbeats, in order, the reason why its lease isn't renewed; nothing where it is, or needn't
+/// be.
+pub type Denials = Vec<Option<String>>;
+
+/// The stream on which this node's lease was last renewed, unless it has failed.
+#[derive(Default)]
+pub(super) struct Renewals(Mutex<Option<Renewing>>);
+
+impl Renewals {
+    fn last(&self) -> MutexGuard<'_, Option<Renewing>> {
+        self.0.lock().expect("nothing panics while it holds this lock")
+    }
+}
+
+/// A stream of renewals. Each request has its answer before the next one is made.
+struct Renewing {
+    by: NodeId,
+    requests: mpsc::Sender<LeaseRequest>,
+    replies: Streaming<LeaseReply>,
+}
+
+impl Renewing {
+    async fn begin(client: &mut PeerClient<Channel>, by: NodeId) -> Result<Self, Status> {
+        let (requests, to_send) = mpsc::channel(1);
+        let replies = client.lease(ReceiverStream::new(to_send)).await?.into_inner();
+        Ok(Self { by, requests, replies })
+    }
+
+    async fn ask(mut self, request: LeaseRequest) -> Result<(Self, LeaseReply), Status> {
+        let ended = || Status::unavailable("it has ended the stream");
+        self.requests.send(request).await.map_err(|_| ended())?;
+        let reply = self.replies.message().await?.ok_or_else(ended)?;
+        Ok((self, reply))
+    }
+}
+
+impl Transport {
+    /// Has this node's lease renewed by way of server `by`. Returns the node that leads.
+    ///
+    /// # Errors
+    /// Within half a second.
+    pub async fn renew_lease(&self, by: NodeId, epoch: NodeEpoch, agent: Agent) -> Result<NodeId, LeaseError> {
+        let request = LeaseRequest { epoch: epoch.0, agent: agent_info::encode(agent) };
+        // The stream is put back only once its answer is here, so that a late answer is never taken for that to another
+        // request.
+        let last = self.renewals.last().take().filter(|renewing| renewing.by == by);
+        let asked = self.say(by, RENEWAL_TIMEOUT, async |mut client| {
+            if let Some(renewing) = last
+                && let Ok(asked) = renewing.ask(request).await
+            {
+                return Ok(asked);
+            }
+            Renewing::begin(&mut client, by).await?.ask(request).await
+        });
+        let (renewing, reply) = asked.await?;
+        *self.renewals.last() = Some(renewing);
+        match reply.result {
+            Some(lease_reply::Result::Granted(Granted { leader })) => Ok(NodeId(leader)),
+            Some(lease_reply::Result::Denied(why)) => Err(LeaseError::Denied(why)),
+            Some(lease_reply::Result::NotLeader(_)) | None => Err(LeaseError::NoLeader),
+        }
+    }
+
+    /// Passes heartbeats of other nodes on to server `to`.
+    ///
+    /// # Errors
+    /// Within a second; `NoLeader` if it doesn't lead.
+    pub async fn pass_heartbeats(&self, to: NodeId, heartbeats: &[Heartbeat]) -> Result<Passed, LeaseError> {
+        let encode = |beat: &Heartbeat| proto::Heartbeat {
+            node: beat.node.0,
+            epoch: beat.epoch.map(|epoch| epoch.0),
+            agent: agent_info::encode(beat.agent),
+        };
+        let request = HeartbeatsRequest { heartbeats: heartbeats.iter().map(encode).collect() };
+        let reply =
+            self.say(to, PASSING_TIMEOUT, async |mut client| client.heartbeats(request).await).await?.into_inner();
+        if reply.not_leader.is_some() || reply.denials.len() != heartbeats.len() {
+            return Err(LeaseError::NoLeader);
+        }
+        let denials = reply.denials.into_iter().map(|why| (!why.is_empty()).then_some(why)).collect();
+        let straying = reply.straying.into_iter().map(NodeId).collect();
+        Ok(Passed { denials, outlook: reply.outlook.map(agent_info::decode_outlook), straying })
+    }
+
+    async fn say<T>(
+        &self,
+        to: NodeId,
+        max_wait: Duration,
+        call: impl AsyncFnOnce(PeerClient<Channel>) -> Result<T, Status>,
+    ) -> Result<T, LeaseError> {
+        let unreachable = |reason: String| LeaseError::Unreachable { to, reason };
+        let channel = self.shared.links.channel(to);
+        let channel = channel.ok_or_else(|| unreachable("it is not in the directory of servers".to_owned()))?;
+        let reply = tokio::time::timeout(max_wait, call(PeerClient::new(channel))).await;
+        let reply = reply.map_err(|_| unreachable("no answer in time".to_owned()))?;
+        reply.map_err(|status| unreachable(describe(&status)))
+    }
+}
+
+/// The replies to a node that has its lease renewed.
+pub(super) type LeaseReplies = BoxStream<'static, Result<LeaseReply, Status>>;
+
+pub(super) fn renew_leases(shared: Arc<Shared>, of: NodeId, requests: Streaming<LeaseRequest>) -> LeaseReplies {
+    stream::try_unfold((shared, requests), move |(shared, mut requests)| async move {
+        let Some(LeaseRequest { epoch, agent }) = requests.message().await? else { return Ok(None) };
+        if shared.directory.borrow().is_removed(of) {
+            return Err(status_of(&Refused::Removed { peer: of }));
+        }
+        let heartbeat = Heartbeat { node: of, epoch: Some(NodeEpoch(epoch)), agent: agent_info::decode(agent) };
+        let result = match shared.inbound.heartbeat(heartbeat).await {
+            Ok(leader) => lease_reply::Result::Granted(Granted { leader: leader.0 }),
+            Err(LeaseError::Denied(why)) => lease_reply::Result::Denied(why),
+            Err(LeaseError::NoLeader | LeaseError::Unreachable { .. }) => {
+                lease_reply::Result::NotLeader(NotLeader::default())
+            }
+        };
+        Ok(Some((LeaseReply { result: Some(result) }, (shared, requests))))
+    })
+    .boxed()
+}
+
+impl PeerService {
+    pub(super) async fn take_heartbeats(
+        &self,
+        request: Request<HeartbeatsRequest>,
+    ) -> Result<Response<HeartbeatsReply>, Status> {
+        let (peer, ..) = self.authenticate(&request)?;
+        if self.shared.directory.borrow().get(peer).is_none_or(|member| member.raft.is_none()) {
+            return Err(Status::permission_denied(format!("node {peer} is no server")));
+        }
+        let decode = |proto::Heartbeat { node, epoch, agent }: proto::Heartbeat| Heartbeat {
+            node: NodeId(node),
+            epoch: epoch.map(NodeEpoch),
+            agent: agent_info::decode(agent),
+        };
+        let heartbeats = request.into_inner().heartbeats.into_iter().map(decode).collect();
+        let reply = match self.shared.inbound.heartbeats(heartbeats).await {
+            Ok(denials) => HeartbeatsReply {
+                not_leader: None,
+                denials: denials.into_iter().map(Option::unwrap_or_default).collect(),
+                outlook: self.shared.inbound.outlook().map(agent_info::encode_outlook),
+                straying: self.shared.inbound.straying().into_iter().map(|node| node.0).collect(),
+            },
+            Err(_) => HeartbeatsReply { not_leader: Some(NotLeader::default()), ..HeartbeatsReply::default() },
+        };
+        Ok(Response::new(reply))
+    }
+}

@@ -1,0 +1,242 @@
+//! The port for members and for hosts that join: TLS 1.3 and HTTP/2, with a limit on everything.
+
+use std::convert::Infallible;
+use std::io::{self, ErrorKind};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use blixard_core::types::{Hash, NodeId};
+use blixard_proto::peer::join_server::JoinServer;
+use blixard_proto::peer::peer_server::PeerServer;
+use futures_util::future::BoxFuture;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::Instant;
+use tokio_rustls::TlsAcceptor;
+use tonic::body::Body;
+use tracing::{debug, warn};
+
+use super::admission::{Challenge, Door};
+use super::peer::{PeerService, no_certificate};
+use super::proxy::{API_PATHS, ApiResponse};
+use super::rate_limit::Place;
+use super::{IDLE_KEEPALIVE, KEEPALIVE_TIMEOUT, MAX_FRAME, Shared, Side};
+use crate::pki::peer_of;
+
+/// How long a TLS handshake may take.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Most connections of members. Each worker has one to the server that it follows, one to the server that helps to
+/// renew its lease, and for a minute one to the leader when it has proposed something.
+const MAX_PEERS: usize = 20_000;
+/// How long a connection without a member's certificate may last; a join takes far less.
+const STRANGER_LIFETIME: Duration = Duration::from_secs(60);
+/// Most calls on such a connection; a join takes two.
+const MAX_STRANGER_CALLS: u32 = 16;
+/// How long a removed node has to hear that it was removed.
+const LAST_WORDS: Duration = Duration::from_secs(1);
+/// Largest message of the join protocol.
+const MAX_JOIN: usize = 64 * 1024;
+/// Most calls at a time on one connection: of a member, and of anybody else.
+const MAX_STREAMS: u32 = 64;
+const MAX_STRANGER_STREAMS: u32 = 4;
+const MAX_HEADERS: u32 = 16 * 1024;
+/// Bytes that a peer may send ahead of this node's reading, for each stream and each connection.
+const WINDOW: u32 = 8 << 20;
+const STRANGER_WINDOW: u32 = 64 * 1024;
+/// Most streams that a client may open and reset before they are looked at.
+const MAX_PENDING_RESETS: usize = 20;
+/// The beginning of the paths of all calls between members.
+const PEER_PATH: &str = "/blixard.peer.v1.Peer/";
+/// Least time between two warnings about what came from the network.
+const WARN_EVERY: Duration = Duration::from_secs(10);
+
+/// An answer on its way.
+type Answering = BoxFuture<'static, Result<ApiResponse, Infallible>>;
+
+/// The other side of a connection, as far as it is known; each request carries it.
+#[derive(Clone)]
+pub struct Caller {
+    pub remote: SocketAddr,
+    /// The member in its certificate, if it has shown one.
+    pub peer: Option<NodeId>,
+    /// SHA-256 of the certificate that this node has shown it.
+    pub leaf: Hash,
+    /// The nonce that its next Admit must answer.
+    pub challenge: Arc<Mutex<Option<Challenge>>>,
+}
+
+/// Opens the port. `[::]` is every address of the host, so those of IPv4 where its kernel has no IPv6.
+///
+/// # Errors
+/// The operating system's.
+pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let bound = TcpListener::bind(address).await;
+    match &bound {
+        Err(error) if address.ip() == Ipv6Addr::UNSPECIFIED && error.kind() != ErrorKind::AddrInUse => {
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port())).await.or(bound)
+        }
+        _ => bound,
+    }
+}
+
+/// Accepts connections until it is dropped.
+pub async fn run(listener: TcpListener, shared: Arc<Shared>) {
+    let peer = PeerServer::new(PeerService::new(shared.clone()));
+    let join = JoinServer::new(Door::new(shared.clone()));
+    let port = Arc::new(Port {
+        peer: peer.max_decoding_message_size(MAX_FRAME).max_encoding_message_size(MAX_FRAME),
+        join: join.max_decoding_message_size(MAX_JOIN),
+        shared,
+        peers: Arc::new(Semaphore::new(MAX_PEERS)),
+    });
+    loop {
+        match listener.accept().await {
+            Ok((tcp, remote)) => match port.shared.strangers.connect(remote.ip(), Instant::now()) {
+                Ok(place) => port.shared.tasks.spawn(port.clone().serve(tcp, remote, place)),
+                Err(error) => port.note(remote, &error.to_string()),
+            },
+            Err(error) => {
+                warn!(%error, "cannot accept a connection");
+                // Most likely there are no file descriptors left: one must be closed first.
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+}
+
+struct Port {
+    peer: PeerServer<PeerService>,
+    join: JoinServer<Door>,
+    shared: Arc<Shared>,
+    peers: Arc<Semaphore>,
+}
+
+impl Port {
+    async fn serve(self: Arc<Self>, tcp: TcpStream, remote: SocketAddr, place: Place) {
+        let Side { tls, cluster } = self.shared.side.borrow().clone();
+        let _ = tcp.set_nodelay(true);
+        let handshake = TlsAcceptor::from(tls.config).accept(tcp);
+        let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
+            Ok(Ok(stream)) => stream,
+            Ok(Err(error)) => {
+                let reason = crate::pki::refusal(&error).map_or_else(|| error.to_string(), |e| e.to_string());
+                return self.note(remote, &reason);
+            }
+            Err(_) => return self.note(remote, "the TLS handshake took too long"),
+        };
+        let session = stream.get_ref().1;
+        if session.alpn_protocol() != Some(b"h2") {
+            return self.note(remote, "the client speaks TLS, but not this protocol");
+        }
+        let certificate = session.peer_certificates().and_then(|chain| chain.first());
+        let peer = match (certificate, cluster) {
+            (Some(certificate), Some((cluster, epoch))) => match peer_of(certificate, cluster, epoch) {
+                Ok(peer) => Some(peer),
+                Err(error) => return self.note(remote, &error.to_string()),
+            },
+            _ => None,
+        };
+        let (_member, _stranger) = if peer.is_some() {
+            drop(place);
+            let Ok(permit) = self.peers.clone().try_acquire_owned() else {
+                return self.note(remote, "too many connections of members");
+            };
+            (Some(permit), None)
+        } else {
+            match place.stay_stranger() {
+                Ok(place) => (None, Some(place)),
+                Err(error) => return self.note(remote, &error.to_string()),
+            }
+        };
+        let caller = Caller { remote, peer, leaf: tls.leaf, challenge: Arc::default() };
+        let certificate = certificate.cloned();
+        let asked_enough = Arc::new(Notify::new());
+        let connection = self.connection(TokioIo::new(stream), caller, asked_enough.clone());
+        let over = async {
+            if let Some((peer, certificate)) = peer.zip(certificate) {
+                tokio::select! {
+                    () = self.shared.distrust(&certificate) => {}
+                    () = async {
+                        self.shared.removal(peer).await;
+                        tokio::time::sleep(LAST_WORDS).await;
+                    } => {}
+                }
+            } else if tokio::time::timeout(STRANGER_LIFETIME, asked_enough.notified()).await.is_ok() {
+                self.note(remote, "too many calls without a member's certificate");
+            }
+        };
+        tokio::select! {
+            ended = connection => if let Err(error) = ended {
+                debug!(%remote, %error, "a connection ended");
+            },
+            () = over => {}
+        }
+    }
+
+    async fn connection(
+        &self,
+        stream: TokioIo<tokio_rustls::server::TlsStream<TcpStream>>,
+        caller: Caller,
+        asked_enough: Arc<Notify>,
+    ) -> hyper::Result<()> {
+        let is_member = caller.peer.is_some();
+        let (window, streams) = if is_member { (WINDOW, MAX_STREAMS) } else { (STRANGER_WINDOW, MAX_STRANGER_STREAMS) };
+        let (peer, join, shared) = (self.peer.clone(), self.join.clone(), self.shared.clone());
+        let calls = AtomicU32::new(0);
+        let service = service_fn(move |mut request: http::Request<hyper::body::Incoming>| -> Answering {
+            if !is_member && calls.fetch_add(1, Ordering::Relaxed) >= MAX_STRANGER_CALLS {
+                asked_enough.notify_one();
+                return Box::pin(std::future::pending());
+            }
+            request.extensions_mut().insert(caller.clone());
+            // Each service answers "unimplemented" to a call that it doesn't know.
+            let is_of = |path| request.uri().path().starts_with(path);
+            match caller.peer {
+                Some(_) if is_of(PEER_PATH) => tower::Service::call(&mut peer.clone(), request),
+                Some(peer) if is_of(API_PATHS) => {
+                    let shared = shared.clone();
+                    Box::pin(async move { Ok(shared.api(peer, request.map(Body::new)).await) })
+                }
+                // Refused before its frame is read, which may be large.
+                None if is_of(PEER_PATH) => Box::pin(std::future::ready(Ok(no_certificate().into_http()))),
+                _ => tower::Service::call(&mut join.clone(), request),
+            }
+        });
+        hyper::server::conn::http2::Builder::new(self.shared.tasks.clone())
+            .timer(TokioTimer::new())
+            .max_concurrent_streams(streams)
+            .max_header_list_size(MAX_HEADERS)
+            .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
+            .max_local_error_reset_streams(MAX_PENDING_RESETS)
+            .initial_stream_window_size(window)
+            .initial_connection_window_size(window)
+            .keep_alive_interval(IDLE_KEEPALIVE)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .serve_connection(stream, service)
+            .await
+    }
+
+    fn note(&self, remote: SocketAddr, reason: &str) {
+        self.shared.noise.warn(format_args!("a connection of {remote}: {reason}"));
+    }
+}
+
+/// Faults of others: a warning once in a while, otherwise logged for debugging, so that nobody can fill the journal.
+#[derive(Default)]
+pub struct Noise(Mutex<Option<Instant>>);
+
+impl Noise {
+    pub fn warn(&self, reason: std::fmt::Arguments<'_>) {
+        let mut warned = self.0.lock().expect("nothing panics while it holds this lock");
+        if warned.is_none_or(|at| at.elapsed() > WARN_EVERY) {
+            *warned = Some(Instant::now());
+            warn!(%reason, "refused what came from the network");
+        } else {
+            debug!(%reason, "refused what came from the network");
+        }
+    }
+}

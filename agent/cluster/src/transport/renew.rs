@@ -1,0 +1,121 @@
+//! The next certificate of a member, from a server that can sign. It is issued for the key with which the member has
+//! joined, so only that member can use it, whoever asks. So an expired certificate is no obstacle.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use blixard_core::types::{Address, Hash, NodeId, Timestamp};
+use blixard_proto::peer::join_client::JoinClient;
+use blixard_proto::peer::renew_reply::Result as Reply;
+use blixard_proto::peer::{RenewReply, RenewRequest};
+use blixard_sys::error_chain;
+use tonic::{Request, Response, Status};
+
+use super::admission::{Door, caller};
+use super::connect::{self, ConnectError};
+use super::join::Connection;
+use super::link::describe;
+use super::{Tasks, Transport};
+use crate::pki::{Clock, IdentityError, NodeIdentity, TlsError, renewing_client};
+
+/// How long one server may take to answer, beyond the connection.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The reason why a member has renewed no certificate.
+#[derive(Debug, thiserror::Error)]
+pub enum RenewError {
+    #[error("cannot ask for it")]
+    Own(#[source] TlsError),
+    #[error(transparent)]
+    Connect(ConnectError),
+    #[error("{address} does not answer within {} s", RENEW_TIMEOUT.as_secs())]
+    TimedOut { address: Address },
+    #[error("{address} refused it: {reason}")]
+    Refused { address: Address, reason: String },
+    #[error("node {by} says that this node was removed from the cluster")]
+    Removed { by: NodeId },
+    #[error("cannot use the certificate that {address} has issued")]
+    Issued { address: Address, source: IdentityError },
+}
+
+/// The certificate that a member shows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Certificate {
+    pub expires: Timestamp,
+    /// The time until it expires.
+    pub left: Duration,
+    /// The reason why it can't be renewed, if there is one.
+    pub fault: Option<String>,
+}
+
+impl Transport {
+    /// The certificate that this node shows; nothing where it is no member.
+    pub fn certificate(&self) -> Option<Certificate> {
+        let expires = self.shared.identity.borrow().as_ref()?.expires()?;
+        let until = UNIX_EPOCH + Duration::from_millis(expires.0);
+        let left = until.duration_since(self.shared.clock.now()).unwrap_or_default();
+        Some(Certificate { expires, left, fault: self.shared.certificate_fault.borrow().clone() })
+    }
+
+    /// The identity that this node shows; nothing before it is a member.
+    pub fn identity(&self) -> Option<std::sync::Arc<NodeIdentity>> {
+        self.shared.identity.borrow().clone()
+    }
+
+    /// Notes why this node's certificate can't be renewed, or that nothing is wrong with it.
+    pub fn set_certificate_fault(&self, fault: Option<String>) {
+        self.shared.certificate_fault.send_replace(fault);
+    }
+}
+
+/// The certificate (DER) that the member at `address` has issued for `identity`.
+///
+/// # Errors
+/// Nothing is left half-done after any of them.
+pub async fn renew(
+    address: &Address,
+    identity: &NodeIdentity,
+    request: &[u8],
+    issuer: Hash,
+    clock: Clock,
+) -> Result<Vec<u8>, RenewError> {
+    let mut config = renewing_client(identity).map_err(RenewError::Own)?;
+    config.time_provider = Arc::new(clock);
+    let refused = |reason| RenewError::Refused { address: address.clone(), reason };
+    let request = RenewRequest { request: request.to_vec(), issuer: issuer.to_bytes().to_vec(), node: identity.node.0 };
+    let stream = connect::connect(address, Arc::new(config)).await.map_err(RenewError::Connect)?;
+    let tasks = Connection(Tasks::default());
+    let call = async {
+        let channel = connect::over(stream, &tasks.0).await.map_err(|error| error_chain(&error))?;
+        JoinClient::new(channel).renew(request).await.map_err(|status| describe(&status))
+    };
+    let timed_out = |_| RenewError::TimedOut { address: address.clone() };
+    let reply = tokio::time::timeout(RENEW_TIMEOUT, call).await.map_err(timed_out)?.map_err(refused)?;
+    match reply.into_inner() {
+        RenewReply { result: Some(Reply::Certificate(certificate)), .. } => Ok(certificate),
+        RenewReply { removed_by: by, .. } if by != 0 => Err(RenewError::Removed { by: NodeId(by) }),
+        RenewReply { result: Some(Reply::Refused(reason)), .. } => Err(refused(reason)),
+        RenewReply { result: None, .. } => Err(refused("it gave no reason".to_owned())),
+    }
+}
+
+impl Door {
+    pub(super) fn renew_certificate(&self, request: &Request<RenewRequest>) -> Result<Response<RenewReply>, Status> {
+        let caller = caller(request);
+        self.try_join(&caller)?;
+        let RenewRequest { request, issuer, node } = request.get_ref();
+        let issuer = issuer.as_slice().try_into().map(Hash::from_bytes);
+        let issuer = issuer.map_err(|_| Status::invalid_argument("the issuer is no SHA-256"))?;
+        let result = match self.shared.inbound.renew(request, issuer) {
+            Ok(certificate) => {
+                self.forgive(&caller);
+                Reply::Certificate(certificate)
+            }
+            Err(refusal) => Reply::Refused(refusal.0),
+        };
+        // An agent of the first release does not say its node.
+        let is_removed = *node != 0 && self.shared.directory.borrow().is_removed(NodeId(*node));
+        let own = self.shared.identity.borrow().as_ref().map_or(0, |identity| identity.node.0);
+        Ok(Response::new(RenewReply { result: Some(result), removed_by: if is_removed { own } else { 0 } }))
+    }
+}

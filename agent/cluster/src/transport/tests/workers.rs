@@ -1,0 +1,121 @@
+//! Workers, and the servers that they follow.
+
+use std::sync::Arc;
+
+use blixard_core::types::{NodeEpoch, NodeId};
+use blixard_proto::peer::FollowRequest;
+use blixard_proto::peer::peer_client::PeerClient;
+use futures_util::FutureExt as _;
+
+use super::rig::*;
+use crate::transport::*;
+
+#[tokio::test]
+async fn a_worker_closes_a_connection_that_it_does_not_use_once_nothing_is_said_on_it() {
+    let cluster = Cluster::with_worker().await;
+    let [server, worker] = [0, 1].map(|at| &cluster.nodes[at].transport);
+    let tasks = || server.shared.tasks.0.receiver_count();
+    // The first call closes connections that were unused before, the second those that were used until then.
+    let close_unused = || (0..2).for_each(|_| worker.shared.links.close_unused());
+    let idle = tasks();
+    *cluster.nodes[0].recorder.assignments.lock().unwrap() = Some(vec![vec![1]]);
+    let mut client = PeerClient::new(worker.shared.links.channel(node(0)).unwrap());
+    let mut told = client.follow(FollowRequest {}).await.unwrap().into_inner();
+    drop(client);
+    assert!(told.message().await.unwrap().is_some());
+    close_unused();
+    assert_eq!(worker.beat(node(0), Agent::default()).await.unwrap().applied, 7, "there is another when it is needed");
+    assert!(told.message().now_or_never().is_none(), "a stream goes on");
+    drop(told);
+    close_unused();
+    wait_for("the connections to end", || (), || tasks() == idle).await;
+
+    // To the server that it follows it keeps one.
+    let assignments = worker.follow(node(0)).await.unwrap();
+    let following = tasks();
+    close_unused();
+    assert_eq!(worker.beat(node(0), Agent::default()).await.unwrap().applied, 7);
+    wait_for("no connection but that one", || (), || tasks() <= following).await;
+    drop(assignments);
+    close_unused();
+    wait_for("the connection to end", || (), || tasks() == idle).await;
+}
+
+#[tokio::test]
+async fn a_server_asks_a_worker_over_a_connection_that_is_closed_when_it_is_not_used() {
+    let cluster = Cluster::with_worker().await;
+    let [server, worker] = [0, 1].map(|at| &cluster.nodes[at]);
+    let question = |path: &str| http::Request::post(path).body(Held::whole(b"what"[..].into())).unwrap();
+    let unknown = server.transport.pass_on(node(1), question("/blixard.api.v1.Api/Echo")).await.unwrap_err();
+    assert!(matches!(unknown, PassError::NotAsked { .. }), "{unknown}");
+    let mut directory = cluster.directory();
+    directory.enter(node(1), Member { raft: None, ..directory.get(node(1)).unwrap().clone() });
+    server.directory.send_replace(Arc::new(directory));
+
+    let tasks = || worker.transport.shared.tasks.0.receiver_count();
+    let idle = tasks();
+    let mut addressed = question("/blixard.api.v1.Api/Echo");
+    mark_for_host(&mut addressed);
+    for question in [question("/blixard.api.v1.Api/Echo"), addressed] {
+        let answer = server.transport.pass_on(node(1), question).await.unwrap();
+        let body = http_body_util::BodyExt::collect(answer.into_body()).await.unwrap().to_bytes();
+        assert_eq!(&*body, b"what");
+    }
+    let older = server.transport.pass_on(node(1), question("/blixard.api.v2.Api/Echo")).await.unwrap_err();
+    assert_eq!(older, PassError::Older { to: node(1) });
+    assert!(tasks() > idle);
+    (0..2).for_each(|_| server.transport.shared.side_channels.close_unused());
+    wait_for("the connection to end", || (), || tasks() == idle).await;
+}
+
+#[tokio::test]
+async fn a_lease_is_renewed_for_who_asks_or_it_hears_why_not() {
+    let cluster = Cluster::pair().await;
+    let asking = &cluster.nodes[1].transport;
+    let renew = async |to, epoch| asking.renew_lease(node(to), NodeEpoch(epoch), Agent::default()).await;
+    assert_eq!(renew(0, 2).await, Ok(NodeId(9)));
+    assert_eq!(renew(0, 1).await, Err(LeaseError::NoLeader));
+    assert_eq!(renew(0, 0).await, Err(LeaseError::Denied("node 2 has no lease".to_owned())));
+    assert!(matches!(renew(5, 2).await, Err(LeaseError::Unreachable { .. })));
+    let unanswered = renew(0, UNANSWERED.0).await.unwrap_err().to_string();
+    assert!(unanswered.contains("no answer in time"), "{unanswered}");
+    assert_eq!(renew(0, 2).await, Ok(NodeId(9)), "it waits for no answer but its own");
+}
+
+#[tokio::test]
+async fn what_many_say_to_one_server_is_passed_on_to_another_and_by_nobody_else() {
+    let cluster = Cluster::pair().await;
+    let passing = &cluster.nodes[1].transport;
+    let heartbeats =
+        [None, Some(NodeEpoch(3))].map(|epoch| Heartbeat { node: node(7), epoch, agent: Agent::default() });
+    let denials = passing.pass_heartbeats(node(0), &heartbeats).await.unwrap().denials;
+    assert_eq!(denials, [None, Some("8 at 3".to_owned())]);
+    assert_eq!(passing.pass_heartbeats(node(0), &[]).await, Err(LeaseError::NoLeader));
+    let mut directory = cluster.directory();
+    let worker = Member { raft: None, ..directory.get(node(1)).unwrap().clone() };
+    directory = Directory::of([(node(0), directory.get(node(0)).unwrap().clone()), (node(1), worker)]);
+    cluster.nodes[0].directory.send_replace(Arc::new(directory));
+    let refused = passing.pass_heartbeats(node(0), &heartbeats).await.unwrap_err();
+    assert!(refused.to_string().contains("node 2 is no server"), "{refused}");
+}
+
+#[tokio::test]
+async fn who_follows_is_told_what_it_has_to_do_and_where_the_servers_are() {
+    let cluster = Cluster::pair().await;
+    let (server, worker) = (&cluster.nodes[0].recorder, &cluster.nodes[1].transport);
+    let refused = worker.follow(node(0)).await.err().unwrap();
+    assert!(refused.to_string().contains("nothing for node 2"), "{refused}");
+    *server.assignments.lock().unwrap() = Some(vec![vec![1], vec![2; 1000]]);
+    let mut assignments = worker.follow(node(0)).await.unwrap();
+    assert_eq!(assignments.next().await.unwrap(), [1]);
+    assert_eq!(assignments.next().await.unwrap().len(), 1000);
+    *server.servers.lock().unwrap() = cluster.directory();
+    let beat = worker.beat(node(0), Agent::default()).await.unwrap();
+    assert_eq!((beat.leader, beat.applied), (Some(node(1)), 7));
+    assert_eq!(beat.servers, cluster.directory().only_servers());
+    let unknown = worker.beat(node(5), Agent::default()).await.unwrap_err();
+    assert!(unknown.to_string().contains("not in the directory"), "{unknown}");
+    cluster.nodes[0].transport.shutdown().await;
+    assert!(matches!(assignments.next().await, Err(FollowError::Unreachable { .. })));
+    assert!(matches!(worker.beat(node(0), Agent::default()).await, Err(FollowError::Unreachable { .. })));
+}

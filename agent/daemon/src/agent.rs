@@ -1,0 +1,370 @@
+//! One host's agent: it puts the rooms together, starts them, and ends them in order. Its threads:
+//!
+//! | thread | work |
+//! | --- | --- |
+//! | `servers` | the connections to the other servers, and the node's event loop |
+//! | `log`, `store` | writes that take longer than handing them over: see `node/disk` |
+//! | `snapshot`, `backup` | the rows for one follower, or one person, that fetches them |
+//! | two of tokio | everything else: API, page, metrics, units, worker, manifest |
+//!
+//! The threads `store`, `snapshot` and `backup` get the processor when the others leave it.
+
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use blixard_cluster::pki::{Clock, SecretError, Secrets};
+use blixard_cluster::server::{self, End, Handle, NodeError};
+use blixard_cluster::store::StoreError;
+use blixard_cluster::transport::TransportError;
+use blixard_cluster::wal::LogError;
+use blixard_core::ANEW;
+use blixard_core::driver::{ELECTION_TICKS, HEARTBEAT_TICKS, StartError};
+use blixard_core::state::RowError;
+use blixard_core::types::Level;
+use blixard_host::inventory;
+use blixard_host::inventory::{MachineId, ProbeError};
+use blixard_host::nix::{self, Copies, NixCommand};
+use blixard_host::run_dir::{Account, FileError};
+use blixard_host::systemd::{self, Systemd, Units, UnitsError};
+use sd_notify::NotifyState;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, watch};
+
+use crate::api::{self, ApiError, Stage};
+use crate::config::{Config, ConfigError};
+use crate::enrollment::SeatError;
+use crate::reconciler::manifest_offer::Occasion;
+use crate::telemetry::traces;
+use crate::{reconciler, telemetry, web};
+
+mod api_certificate;
+pub mod boot;
+mod certificate_renewal;
+mod consensus_thread;
+mod data;
+mod degraded;
+mod file_access;
+mod inbound;
+mod local_instances;
+mod machine;
+mod peer_store;
+mod ports;
+pub mod recovery;
+mod registration;
+mod role;
+mod watchdog;
+
+use data::Data;
+use machine::{Forbidden, MachineError};
+use role::Host;
+
+/// The exit status of an agent that can't go on from its disk: `EX_IOERR` of `sysexits.h`.
+pub const EXIT_DISK: u8 = 74;
+/// Longest that a runner's download may take.
+const REALISE: Duration = Duration::from_secs(1800);
+
+/// The errors that keep an agent from running.
+#[derive(Debug, thiserror::Error)]
+pub enum AgentError {
+    #[error("cannot start")]
+    Config(#[source] ConfigError),
+    #[error("cannot start")]
+    Secret(#[source] SecretError),
+    #[error(
+        "cannot use the directory {path}: let root write to it, see that its disk works and has room, or set another in the configuration"
+    )]
+    MakeDir { path: PathBuf, source: std::io::Error },
+    #[error("cannot open the log")]
+    OpenLog(#[source] LogError),
+    #[error("cannot open the store")]
+    OpenStore(#[source] StoreError),
+    #[error("cannot use this host's data")]
+    Machine(#[source] MachineError),
+    #[error(
+        "the store {path} is missing, though the raft log beside it is there: put the store back if it was moved, or \
+         {anew}", anew = ANEW
+    )]
+    StoreMissing { path: PathBuf },
+    #[error("cannot load the state from {path}")]
+    Load { path: PathBuf, source: RowError },
+    #[error("cannot go on from the data in {path}")]
+    Resume { path: PathBuf, source: StartError },
+    #[error("cannot become a member of the cluster")]
+    Seat(#[source] SeatError),
+    #[error("cannot find out this machine's CPUs, memory and disk")]
+    Probe(#[source] ProbeError),
+    #[error("cannot read or write the id of this boot")]
+    Boot(#[source] FileError),
+    #[error("cannot use this host's systemd")]
+    Units(#[source] UnitsError),
+    #[error("cannot serve the other nodes")]
+    Transport(#[source] TransportError),
+    #[error("cannot serve the command line")]
+    Api(#[source] ApiError),
+    #[error(transparent)]
+    Node(NodeError),
+    #[error("cannot listen for signals")]
+    Signals(#[source] std::io::Error),
+}
+
+impl AgentError {
+    /// Whether starting again makes no difference before a person has seen to the disk, or to the data on it.
+    fn is_of_disk(&self) -> bool {
+        match self {
+            // The process that holds the lock is a whole agent, and has the socket.
+            Self::OpenLog(LogError::Locked { .. }) | Self::OpenStore(StoreError::Locked { .. }) => false,
+            Self::MakeDir { .. }
+            | Self::OpenLog(_)
+            | Self::OpenStore(_)
+            | Self::Machine(_)
+            | Self::StoreMissing { .. }
+            | Self::Load { .. }
+            | Self::Resume { .. }
+            | Self::Seat(SeatError::Keep(_) | SeatError::Decode { .. })
+            | Self::Node(_) => true,
+            _ => false,
+        }
+    }
+}
+
+/// Runs until a signal or an error ends the agent; its last log line says which. `connect` is called once this host is
+/// a member.
+pub fn run<U: Units, C>(config: &Path, traits: Traits, connect: impl Fn(Config) -> C) -> ExitCode
+where
+    C: Future<Output = Result<U, UnitsError>>,
+{
+    telemetry::start();
+    // A node with a broken invariant must not go on with half of its threads.
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        tracing::error!(error = %panic, "a broken invariant stops this agent");
+        print(panic);
+        std::process::abort();
+    }));
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = runtime.expect("the system has threads to spare at start");
+    runtime.block_on(as_service(config, traits, connect))
+}
+
+/// Settings of an agent that no person configures; tests run others.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Traits {
+    /// The newest level of `apply` that it understands.
+    pub understands: Level,
+    /// How often the servers compare their states, in ticks of [`server::TICK`], if anything has changed.
+    pub check_ticks: u64,
+    /// As [`Settings::election_ticks`].
+    pub election_ticks: u16,
+    pub heartbeat_ticks: u16,
+    /// The clock by which certificates are issued, judged and renewed.
+    pub clock: Clock,
+    /// The machine that the agent runs on, if the machine has an id.
+    pub machine: Option<MachineId>,
+}
+
+impl Traits {
+    /// The settings of this build on this machine.
+    pub fn of_this_machine() -> Self {
+        Self { machine: inventory::machine_id(), ..Self::default() }
+    }
+}
+
+impl Default for Traits {
+    /// The settings of this build, on a machine without an id.
+    fn default() -> Self {
+        Self {
+            understands: Level::NEWEST,
+            check_ticks: 60_000,
+            election_ticks: ELECTION_TICKS,
+            heartbeat_ticks: HEARTBEAT_TICKS,
+            clock: Clock::default(),
+            machine: None,
+        }
+    }
+}
+
+/// The orders that an agent gets while it runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Told {
+    /// Hand leadership over and end; units run on.
+    Stop,
+    /// Offer the manifest again.
+    Reload,
+}
+
+async fn as_service<U: Units, C>(path: &Path, traits: Traits, connect: impl Fn(Config) -> C) -> ExitCode
+where
+    C: Future<Output = Result<U, UnitsError>>,
+{
+    let config = match Config::load(path) {
+        Ok(config) => config,
+        Err(error) => return failed(&AgentError::Config(error)),
+    };
+    let mut told = match signals() {
+        Ok(told) => told,
+        Err(error) => return failed(&AgentError::Signals(error)),
+    };
+    let (run_dir, raft_dir) = (config.node.run_dir.clone(), config.raft_dir());
+    let traced = config
+        .traces
+        .as_ref()
+        .map_or(Ok(()), |to| traces::start(to.endpoint.as_str(), "blixard-agent", config.name().as_str()));
+    let warn = |error| tracing::warn!(error = blixard_sys::error_chain(&error), "traces are lost");
+    traced.unwrap_or_else(warn);
+    let served = serve(config, traits, connect, &mut told).await;
+    traces::flush().await.unwrap_or_else(warn);
+    let Err(error) = served else { return ExitCode::SUCCESS };
+    let status = failed(&error);
+    if error.is_of_disk() {
+        degraded::pause(&run_dir, &raft_dir, blixard_sys::error_chain(&error), &mut told).await;
+    }
+    status
+}
+
+/// Logs what ends the agent, and returns the exit status for it.
+fn failed(error: &AgentError) -> ExitCode {
+    // In the message itself: `journalctl` shows a person no fields, and this line is the one that they look for.
+    tracing::error!("the agent ends: {}", blixard_sys::error_chain(error));
+    if error.is_of_disk() { ExitCode::from(EXIT_DISK) } else { ExitCode::FAILURE }
+}
+
+/// The cluster secrets of this host; none where it joins by a token.
+fn secrets(config: &Config) -> Result<Option<Secrets>, SecretError> {
+    let next = config.cluster.next_secret_file.as_deref();
+    config.cluster.secret_file.as_deref().map(|current| Secrets::read(current, next)).transpose()
+}
+
+/// Signals, turned into orders to the agent; none follows [`Told::Stop`].
+fn signals() -> Result<mpsc::Receiver<Told>, std::io::Error> {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut hang_up = signal(SignalKind::hangup())?;
+    let (tell, told) = mpsc::channel(8);
+    tokio::spawn(async move {
+        loop {
+            let news = tokio::select! {
+                _ = terminate.recv() => Told::Stop,
+                _ = interrupt.recv() => Told::Stop,
+                _ = hang_up.recv() => Told::Reload,
+            };
+            if tell.send(news).await.is_err() || news == Told::Stop {
+                return;
+            }
+        }
+    });
+    Ok(told)
+}
+
+/// This host's units, as `config` wants them run.
+///
+/// # Errors
+/// When its systemd can't be reached, or lets nobody subscribe.
+pub async fn systemd(config: Config) -> Result<Systemd<NixCommand>, UnitsError> {
+    let account = |user: &str, group: &str| Account { user: user.to_owned(), group: group.to_owned() };
+    let settings = systemd::Settings {
+        run_dir: config.node.run_dir.clone(),
+        data_dir: config.node.data_dir.clone(),
+        vms: account(&config.vms.user, &config.vms.group),
+        tasks: account(config.tasks.user(), &config.tasks.group),
+        bridge: config.vms.bridge.clone(),
+        control_dir: PathBuf::from(systemd::CONTROL_DIR),
+    };
+    let list = config.manifest.as_ref().and_then(|manifest| manifest.store_paths.clone());
+    let incoming = config.node.data_dir.join("incoming");
+    if let Err(error) = nix::forget_copies(&incoming) {
+        tracing::warn!(%error, "cannot remove the rest of a copy, in {}", incoming.display());
+    }
+    let copies = list.map(|list| Copies::new(list, incoming));
+    Systemd::connect(settings, NixCommand::new(nix::ROOTS, REALISE, copies)).await
+}
+
+/// One agent, until it is told to stop or can't go on. `connect` is called once this host is a member.
+///
+/// # Errors
+/// The error that keeps the agent from running, or has stopped it.
+pub async fn serve<U, C>(
+    config: Config,
+    traits: Traits,
+    connect: impl Fn(Config) -> C,
+    told: &mut mpsc::Receiver<Told>,
+) -> Result<(), AgentError>
+where
+    U: Units,
+    C: Future<Output = Result<U, UnitsError>>,
+{
+    let secrets = secrets(&config).map_err(AgentError::Secret)?;
+    let raft_dir = config.raft_dir();
+    make_dir(&config.node.data_dir, 0o755)?;
+    make_dir(&config.node.run_dir, 0o755)?;
+    make_dir(&raft_dir, 0o700)?;
+    // The directory's name, too, has to be there after a power cut.
+    let synced = std::fs::File::open(&config.node.data_dir).and_then(|dir| dir.sync_all());
+    synced.map_err(|source| AgentError::MakeDir { path: config.node.data_dir.clone(), source })?;
+
+    let data = Data::open(raft_dir.clone())?;
+    machine::check(&data.dir, traits.machine.as_ref()).map_err(AgentError::Machine)?;
+    let (stage, stages) = watch::channel(Stage::Starting);
+    let socket = api::listen(&config.node.run_dir.join("api.sock")).map_err(AgentError::Api)?;
+    let (stop_api, api_stopped) = tokio::sync::oneshot::channel::<()>();
+    let service = api::Service::new(stages, secrets.clone());
+    let routes = web::routes(service.clone(), config.name().clone());
+    let mut ports = ports::open(&config, &service, &routes);
+    let api = tokio::spawn(api::serve(socket, routes.into(), async {
+        let _ = api_stopped.await;
+    }));
+    let watchdog = watchdog::start();
+    let mut host = Host { config, traits, secrets, stage, api: service, connect, units: None, watchdog };
+    let mut result = host.run(data, told).await;
+    if let Err(AgentError::Node(NodeError::Removed { own, .. })) = &result {
+        host.clear(*own, told).await;
+    }
+    let forbidden = match &result {
+        // A new start would supersede the other agent in turn.
+        Err(AgentError::Node(NodeError::Superseded { .. })) => Some(Forbidden::Copied),
+        // A new start would vote before a leader has told it again that its log is too old.
+        Err(AgentError::Node(NodeError::LostLog(_))) => Some(Forbidden::Outdated),
+        _ => None,
+    };
+    if let Some(why) = forbidden {
+        result = machine::forbid(&raft_dir, why).map_err(AgentError::Machine).and(result);
+    }
+    let _ = stop_api.send(());
+    drop(host);
+    // Streams that people watch end with the agent.
+    api.abort();
+    ports.shutdown().await;
+    result
+}
+
+/// Offers the manifest; one offer at a time, so that an old file is never heard after a new one.
+fn offer(config: &Config, handle: &Handle, occasion: Occasion, offering: &mut tokio::task::JoinSet<()>) {
+    let Some(file) = config.manifest.clone() else { return };
+    let (handle, marker) = (handle.clone(), config.last_offer());
+    offering.abort_all();
+    offering.spawn(async move { reconciler::manifest_offer::offer(&handle, &file, &marker, occasion).await });
+}
+
+async fn stop(handle: &Handle, ended: &mut server::Ended) -> Result<End, AgentError> {
+    notify(&[NotifyState::Stopping]);
+    tracing::info!("the agent stops; VMs run on");
+    handle.stop().await;
+    ended.await.expect("the loop says how it ended").map_err(AgentError::Node)
+}
+
+fn make_dir(path: &Path, mode: u32) -> Result<(), AgentError> {
+    let result = std::fs::DirBuilder::new().recursive(true).mode(mode).create(path);
+    result.map_err(|source| AgentError::MakeDir { path: path.to_owned(), source })
+}
+
+/// Tells systemd, if it is there.
+fn notify(news: &[NotifyState<'_>]) {
+    if let Err(error) = sd_notify::notify(news) {
+        tracing::warn!(%error, "cannot tell systemd the agent's state");
+    }
+}
+
+/// A reload that comes before the agent runs is ignored: the files are read later anyway.
+async fn stopped(told: &mut mpsc::Receiver<Told>) {
+    while told.recv().await == Some(Told::Reload) {}
+}

@@ -1,0 +1,187 @@
+//! The renewal of this node's certificate. A certificate holds for 90 days. When two thirds of that are over, or when
+//! another authority issues, the node gets the next one for the same key: from itself if it has the cluster secret,
+//! otherwise from any member that has. New connections show it; open ones go on. It is kept in a file of its own, with
+//! the trusted authorities, since the store belongs to the event loop.
+//!
+//! To issue one takes only the state that a server has, and no quorum. The key is the only proof, since nobody else can
+//! use the certificate. So a node that was off for too long comes back by itself, and so does a cluster of such nodes.
+//! The authorities to trust come from a state that a quorum has confirmed since: after a restart the node's own state
+//! may be older than its certificate.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_cluster::pki::{Clock, IdentityError, Issued, NodeIdentity};
+use blixard_cluster::server::{Handle, ProposeError};
+use blixard_cluster::transport::Transport;
+use blixard_core::command::{Command, Reply};
+use blixard_core::types::{Hash, RotationStep};
+
+use super::data;
+use super::inbound::Inward;
+
+/// In the data's directory; the seat in the store has the certificate that this node has joined with.
+const FILE: &str = "certificate";
+/// How often the certificate's age is checked, where nothing else happens; and the pause after a failure. A clock that was
+/// set right makes a certificate useless at once.
+const LOOK: Duration = Duration::from_secs(10);
+const ASK_AGAIN: Duration = Duration::from_secs(30);
+
+/// The newest certificate that this node was given.
+pub fn newest(dir: &Path, joined: &NodeIdentity) -> NodeIdentity {
+    let path = dir.join(FILE);
+    let kept = match std::fs::read(&path) {
+        Ok(bytes) => postcard::from_bytes::<NodeIdentity>(&bytes).ok(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return joined.clone(),
+        Err(_) => None,
+    };
+    kept.filter(|kept| kept.is_same_node(joined)).unwrap_or_else(|| {
+        tracing::warn!(path = %path.display(), "the renewed certificate can't be used: this node asks for another");
+        joined.clone()
+    })
+}
+
+/// Renews a node's certificate.
+pub struct Renewer {
+    pub dir: PathBuf,
+    pub clock: Clock,
+    pub handle: Handle,
+    pub inward: Arc<Inward>,
+    pub transport: Arc<Transport>,
+}
+
+/// The certificates that the cluster wants a node to show and to trust.
+struct Wanted {
+    /// The first one is the authority that has to have issued the node's certificate.
+    authorities: Vec<Vec<u8>>,
+    /// The step that the node reports once it does so, if the cluster waits for that.
+    step: Option<RotationStep>,
+}
+
+impl Renewer {
+    /// Renews until it is dropped, or the node ends.
+    pub async fn run(self, mut identity: NodeIdentity) {
+        let (mut news, mut said) = (self.handle.assignments(), String::new());
+        // The identity on disk. After a failed write it isn't the one that this node shows.
+        let mut kept = identity.clone();
+        loop {
+            news.mark_unchanged();
+            let pause = match self.go_on(&mut identity, &mut kept).await {
+                Ok(()) => {
+                    self.transport.set_certificate_fault(None);
+                    LOOK
+                }
+                Err(reason) => {
+                    if reason != said {
+                        tracing::error!(reason, "cannot renew this node's certificate, which may expire");
+                        said.clone_from(&reason);
+                    }
+                    self.transport.set_certificate_fault(Some(reason));
+                    ASK_AGAIN
+                }
+            };
+            tokio::select! {
+                () = tokio::time::sleep(pause) => {}
+                changed = news.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    /// Takes the next step that the certificate needs.
+    async fn go_on(&self, identity: &mut NodeIdentity, kept: &mut NodeIdentity) -> Result<(), String> {
+        let text = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
+        let mut wanted = self.wanted().map_err(|error| text(&error))?;
+        let mut unheard = None;
+        if wanted.as_ref().is_some_and(|wanted| wanted.authorities != identity.issued.authorities) {
+            // After a restart the state may be behind the certificate.
+            match self.handle.barrier().await {
+                Ok(()) => wanted = self.wanted().map_err(|error| text(&error))?,
+                // A node whose certificate has expired reaches no quorum before the certificate is renewed.
+                Err(error) => (wanted, unheard) = (None, Some(text(&error))),
+            }
+        }
+        let next = match &wanted {
+            Some(wanted) if wanted.authorities != identity.issued.authorities => {
+                Some(self.rotated(identity, wanted.authorities.clone()).await?)
+            }
+            _ if identity.is_due(self.clock) => {
+                let issuer = Hash::of(&identity.issued.authorities[0]);
+                Some(self.certified(identity, issuer, |certificate| identity.renewed(certificate, self.clock)).await?)
+            }
+            _ => None,
+        };
+        if let Some(next) = next {
+            self.transport.present(&next).map_err(|error| text(&error))?;
+            tracing::info!(node = %next.node, "this node shows another certificate, or trusts another authority");
+            *identity = next;
+        }
+        if *kept != *identity {
+            self.keep(identity).map_err(|error| format!("it can't be written to {}: {error}", self.dir.display()))?;
+            kept.clone_from(identity);
+        }
+        match (unheard, wanted.and_then(|wanted| wanted.step)) {
+            (Some(reason), _) => Err(reason),
+            (None, Some(step)) => self.say(step).await,
+            (None, None) => Ok(()),
+        }
+    }
+
+    /// The wanted certificates; nothing where this node knows nothing of the cluster yet.
+    fn wanted(&self) -> Result<Option<Wanted>, ProposeError> {
+        let node = self.handle.node();
+        self.handle.read(|state, _| {
+            let cluster = state.cluster()?;
+            let said = state.nodes().get(&node)?.rotated;
+            Some(Wanted {
+                authorities: cluster.authorities().into_iter().map(<[u8]>::to_vec).collect(),
+                step: cluster.rotation_step().filter(|step| said < Some(*step)),
+            })
+        })
+    }
+
+    /// The identity with these authorities, and with a new certificate where its own isn't of the first of them.
+    async fn rotated(&self, identity: &NodeIdentity, authorities: Vec<Vec<u8>>) -> Result<NodeIdentity, String> {
+        let with = |certificate| {
+            let issued = Issued { authorities: authorities.clone(), certificate };
+            identity.reissued(issued, self.clock)
+        };
+        if let Ok(same) = with(identity.issued.certificate.clone()) {
+            return Ok(same);
+        }
+        self.certified(identity, Hash::of(&authorities[0]), with).await
+    }
+
+    /// The identity with its next certificate, issued by this node itself where it can sign, else by any member that
+    /// can.
+    async fn certified(
+        &self,
+        identity: &NodeIdentity,
+        issuer: Hash,
+        accept: impl Fn(Vec<u8>) -> Result<NodeIdentity, IdentityError>,
+    ) -> Result<NodeIdentity, String> {
+        let request = identity.request().map_err(|error| blixard_sys::error_chain(&error))?;
+        let own = self.inward.reissue(&request, issuer);
+        match own.and_then(|certificate| accept(certificate).map_err(|error| blixard_sys::error_chain(&error))) {
+            Ok(next) => Ok(next),
+            Err(own) => {
+                let asked = self.transport.renew(identity, &request, issuer, accept).await;
+                asked.map_err(|others| format!("this host can't issue it: {own}; other hosts can't: {others}"))
+            }
+        }
+    }
+
+    async fn say(&self, step: RotationStep) -> Result<(), String> {
+        let answer = self.handle.propose(Command::Rotated { node: self.handle.node(), step }).await;
+        match answer.map_err(|error| blixard_sys::error_chain(&error))?.reply {
+            Reply::Refused(reason) => Err(reason),
+            _ => Ok(()),
+        }
+    }
+
+    fn keep(&self, identity: &NodeIdentity) -> io::Result<()> {
+        let bytes = postcard::to_stdvec(identity).expect("it is plain data");
+        data::write_whole(&self.dir, FILE, &bytes)
+    }
+}

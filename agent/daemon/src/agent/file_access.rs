@@ -1,0 +1,76 @@
+//! Tracks which of the files that VMs need are readable on this host.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use blixard_cluster::server::Handle;
+use blixard_core::state::State;
+use blixard_core::types::{Need, NodeId};
+use blixard_host::launcher::requirements::{self, access};
+use blixard_host::run_dir::Account;
+use tokio::sync::watch;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The result of the last successful access check, by path.
+pub type Readable = BTreeMap<String, bool>;
+
+/// Returns the needs that this host meets.
+///
+/// A file that has not been checked yet keeps the value that the host last registered. Otherwise an agent restart would evict
+/// every VM that has a secret.
+pub fn met(handle: &Handle, readable: &Readable) -> BTreeSet<Need> {
+    let read = handle.read(|state, _| (state.needs().clone(), registered(state, handle.node())));
+    let (all, registered) = read.unwrap_or_default();
+    let was_readable = |path: &str| registered.contains(&Need::File(path.to_owned()));
+    requirements::met(all, |path| readable.get(path).copied().unwrap_or_else(|| was_readable(path)))
+}
+
+fn registered(state: &State, node: NodeId) -> BTreeSet<Need> {
+    let worker = state.nodes().get(&node).and_then(|node| node.worker.as_ref());
+    worker.map(|worker| worker.has.clone()).unwrap_or_default()
+}
+
+/// Checks the files periodically, and whenever VMs need other ones. Returns when the node stops.
+pub async fn monitor(handle: Handle, run_dir: PathBuf, account: Account, results: watch::Sender<Readable>) {
+    let (mut changes, mut is_failing) = (handle.changes(), false);
+    while let Ok(paths) = handle.read(|state, _| needed_files(state)) {
+        if !paths.is_empty() {
+            let (run_dir, account, requested) = (run_dir.clone(), account.clone(), paths.clone());
+            let checked = tokio::task::spawn_blocking(move || access::readable(&run_dir, account, requested)).await;
+            let Ok(checked) = checked else { return };
+            match &checked {
+                Ok(readable) => {
+                    let latest: Readable = paths.iter().map(|path| (path.clone(), readable.contains(path))).collect();
+                    results.send_if_modified(|known| std::mem::replace(known, latest) != *known);
+                }
+                Err(error) if !is_failing => {
+                    tracing::warn!(%error, "cannot check access to secrets; see blixard-access.service");
+                }
+                Err(_) => {}
+            }
+            is_failing = checked.is_err();
+        }
+        let other_files = async {
+            while changes.changed().await.is_ok()
+                && handle.read(|state, _| needed_files(state) == paths).unwrap_or(false)
+            {}
+        };
+        tokio::select! {
+            () = other_files => {}
+            () = tokio::time::sleep(CHECK_INTERVAL), if !paths.is_empty() => {}
+        }
+        if changes.has_changed().is_err() {
+            return;
+        }
+    }
+}
+
+fn needed_files(state: &State) -> BTreeSet<String> {
+    state
+        .needs()
+        .iter()
+        .filter_map(|need| if let Need::File(path) = need { Some(path.clone()) } else { None })
+        .collect()
+}

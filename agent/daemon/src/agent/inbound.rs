@@ -1,0 +1,264 @@
+//! The node's answers to other nodes.
+
+use std::sync::{Arc, OnceLock};
+
+use blixard_cluster::pki::{Authority, Clock, ClusterSecret, Issued, Secrets};
+use blixard_cluster::server::{Handle, LONG_BYTES, directory_of, now};
+use blixard_cluster::transport::{
+    Admission, ApiRequest, ApiResponse, Beat, Candidate, Credential, Denials, Directory, ForwardError, Heartbeat,
+    Inbound, LeaseError, Member, RefusedPeer, SnapshotRows, Told,
+};
+use blixard_core::command::{Command, Entry, NewNode, Reply};
+use blixard_core::driver::{Message, Position};
+use blixard_core::format;
+use blixard_core::state::Cluster;
+use blixard_core::types::{ClusterId, Hash, NodeId, RaftId, SecretId};
+use blixard_core::upgrade::{Agent, Outlook};
+use tokio::time::Instant;
+
+use crate::api;
+
+/// The node behind the transport, once there is one.
+pub struct Inward {
+    secrets: Option<Secrets>,
+    clock: Clock,
+    /// The cluster of a host that was a member before: nobody may take it for blank while it starts.
+    kept: Option<ClusterId>,
+    node: OnceLock<(Handle, ClusterId)>,
+    /// This host's API, and the runtime on which it answers: not the thread of the servers' connections.
+    api: api::Service,
+    runtime: tokio::runtime::Handle,
+}
+
+impl Inward {
+    /// Needs a tokio runtime.
+    pub fn new(secrets: Option<Secrets>, clock: Clock, kept: Option<ClusterId>, api: api::Service) -> Self {
+        Self { secrets, clock, kept, node: OnceLock::new(), api, runtime: tokio::runtime::Handle::current() }
+    }
+
+    /// The authority whose sealed key this is.
+    fn unseal(&self, sealed_key: &[u8]) -> Result<Authority, String> {
+        let secrets = self
+            .secrets
+            .as_ref()
+            .ok_or("this host has no cluster secret, so it can't sign certificates: ask a host that has it")?;
+        let authority = Authority::unseal(sealed_key, secrets);
+        Ok(authority.map_err(|error| blixard_sys::error_chain(&error))?.at(self.clock))
+    }
+
+    /// Refuses a host that has proved a secret which another one has replaced.
+    fn check_secret(&self, cluster: &Cluster, proved: SecretId) -> Result<(), String> {
+        let next = self.secrets.as_ref().and_then(Secrets::next).map(ClusterSecret::id);
+        if next.is_some() && cluster.secret() == next && next != Some(proved) {
+            return Err(
+                "the cluster secret was rotated, and this host still has the old one: put the current secret into its \
+                 cluster.secret_file"
+                    .to_owned(),
+            );
+        }
+        Ok(())
+    }
+
+    /// A certificate for the member that has this key; see [`Inbound::renew`].
+    pub fn reissue(&self, request: &[u8], issuer: Hash) -> Result<Vec<u8>, String> {
+        let text = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
+        let (handle, _) = self.node.get().ok_or("this host is starting: try again")?;
+        let key = Authority::key_of(request).map_err(|error| text(&error))?;
+        let read = handle.read(|state, _| {
+            let member = state.nodes().iter().find(|(_, node)| node.key == key).map(|(node, _)| *node);
+            (state.cluster().cloned(), member)
+        });
+        let (cluster, member) = read.map_err(|error| text(&error))?;
+        let cluster = cluster.ok_or("the cluster is being founded: try again")?;
+        let member =
+            member.ok_or("this key belongs to no member of the cluster: its host was removed, or has not joined")?;
+        let authority = self.unseal(cluster.sealed_key_of(issuer).unwrap_or(&cluster.sealed_ca_key))?;
+        authority.issue(request, cluster.epoch, member).map_err(|error| text(&error))
+    }
+
+    /// Opens this node to the others.
+    pub fn open(&self, handle: Handle, cluster: ClusterId) {
+        assert!(self.node.set((handle, cluster)).is_ok(), "an agent becomes a member once");
+    }
+
+    async fn issue(&self, candidate: Candidate) -> Result<Admission, String> {
+        let text = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
+        let (handle, _) = self.node.get().ok_or("this host is starting: try again")?;
+        // Checked before anything is proposed: a host that can't be given a certificate must not use up a token.
+        let cluster = handle.read(|state, _| state.cluster().cloned()).map_err(|error| text(&error))?;
+        let cluster = cluster.ok_or("the cluster is being founded: try again")?;
+        self.unseal(&cluster.sealed_ca_key)?;
+        if let Credential::Secret(proved) = candidate.credential {
+            self.check_secret(&cluster, proved)?;
+        }
+        let key = Authority::key_of(&candidate.request).map_err(|error| text(&error))?;
+        let Candidate { name, address, request, understands, role, was_in, credential } = candidate;
+        // An agent that is as new as the cluster, or newer: see `registered_level`.
+        let understands = understands.min(cluster.level);
+        let new = NewNode { name: name.clone(), address: address.clone(), key, understands, role };
+        if !matches!(credential, Credential::Secret(_)) {
+            handle.barrier().await.map_err(|error| text(&error))?;
+            // A guessed token or key makes no work for the cluster: a server checks it before it proposes anything. A
+            // worker can't, since it knows no tokens and no manifest.
+            let known = handle.read(|state, standing| match (standing.raft, &credential) {
+                (Some(_), Credential::Token { id, secret, expires }) => {
+                    state.find_token(*id, secret, *expires, now()).map(|_| ())
+                }
+                (Some(_), Credential::Key(key)) => state.check_key(&name, key),
+                _ => Ok(()),
+            });
+            known.map_err(|error| text(&error))??;
+        }
+        let command = match (credential, was_in) {
+            (Credential::Secret(_), None) => Command::Admit(new),
+            (Credential::Secret(_), Some(was_in)) => Command::Rejoin { host: new, was_in },
+            (Credential::Key(key), was_in) => Command::AdmitDeclared { key, host: new, was_in },
+            (Credential::Token { id, secret, expires }, was_in) => {
+                Command::Redeem { token: id, secret, expires, host: new, was_in }
+            }
+        };
+        let answer = handle.propose(command).await.map_err(|error| text(&error))?;
+        let (node, raft) = match answer.reply {
+            Reply::Admitted { node, raft } => (node, raft),
+            Reply::Refused(why) => return Err(why),
+            reply => return Err(format!("unexpected answer: {reply:?}")),
+        };
+        // Read only now: a rotation of the authority waits for each node that was admitted before its last step.
+        let read = handle.read(|state, _| (state.cluster().cloned(), directory_of(state)));
+        let (cluster, members) = read.map_err(|error| text(&error))?;
+        let cluster = cluster.expect("a cluster never ceases to be one");
+        let issued = self.unseal(&cluster.sealed_ca_key)?.issue(&request, cluster.epoch, node);
+        let certificate = issued.map_err(|error| text(&error))?;
+        let issued =
+            Issued { authorities: cluster.authorities().into_iter().map(<[u8]>::to_vec).collect(), certificate };
+        let mut members = members.servers_and(node);
+        members.enter(node, Member { name, address, raft });
+        Ok(Admission { cluster: cluster.id, epoch: cluster.epoch, issued, node, raft, members })
+    }
+}
+
+#[tonic::async_trait]
+impl Inbound for Inward {
+    fn step(&self, messages: Vec<Message>) {
+        if let Some((handle, _)) = self.node.get() {
+            handle.step(messages);
+        }
+    }
+
+    fn unreachable(&self, peer: RaftId) {
+        if let Some((handle, _)) = self.node.get() {
+            handle.unreachable(peer);
+        }
+    }
+
+    fn called(&self) {
+        if let Some((handle, _)) = self.node.get() {
+            handle.called();
+        }
+    }
+
+    async fn introduce(&self, node: NodeId, member: Member) {
+        if let Some((handle, _)) = self.node.get() {
+            handle.introduce(node, member).await;
+        }
+    }
+
+    fn removed(&self, by: NodeId) {
+        if let Some((handle, _)) = self.node.get() {
+            handle.removed(by);
+        }
+    }
+
+    fn dismissed(&self, by: NodeId) {
+        if let Some((handle, _)) = self.node.get() {
+            handle.dismissed(by);
+        }
+    }
+
+    fn superseded(&self, by: NodeId) {
+        if let Some((handle, _)) = self.node.get() {
+            handle.superseded(by);
+        }
+    }
+
+    async fn follow(&self, from: NodeId) -> Result<Told, RefusedPeer> {
+        let (handle, _) = self.node.get().ok_or_else(|| RefusedPeer("this host is starting: try again".to_owned()))?;
+        let told = handle.assignments_of(from, &self.runtime).await;
+        told.map_err(|error| RefusedPeer(blixard_sys::error_chain(&error)))
+    }
+
+    fn beat(&self, from: NodeId, agent: Agent) -> Beat {
+        match self.node.get() {
+            Some((handle, _)) => handle.heard(from, agent),
+            None => Beat { leader: None, servers: Directory::default(), applied: 0 },
+        }
+    }
+
+    async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<NodeId, LeaseError> {
+        let (handle, _) = self.node.get().ok_or(LeaseError::NoLeader)?;
+        handle.relay(heartbeat).await
+    }
+
+    async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError> {
+        let (handle, _) = self.node.get().ok_or(LeaseError::NoLeader)?;
+        handle.take_heartbeats(heartbeats).await
+    }
+
+    fn outlook(&self) -> Option<Outlook> {
+        self.node.get()?.0.outlook()
+    }
+
+    fn straying(&self) -> Vec<NodeId> {
+        self.node.get().map(|(node, ..)| node.straying()).unwrap_or_default()
+    }
+
+    async fn api(&self, question: ApiRequest) -> ApiResponse {
+        let api = self.api.clone();
+        let answered = self.runtime.spawn(async move { api.answer_member(question).await });
+        // A runtime that ends gives no answer.
+        answered.await.unwrap_or_else(|_| api::silence())
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        self.node.get().map(|(_, cluster)| *cluster).or(self.kept)
+    }
+
+    async fn forward(&self, from: NodeId, command: Vec<u8>, deadline: Instant) -> Result<Vec<u8>, ForwardError> {
+        let Some((handle, _)) = self.node.get() else {
+            return Err(ForwardError::NotLeader { to: NodeId(0), leader: None });
+        };
+        if command.len() <= LONG_BYTES {
+            return propose(handle, from, &command, deadline).await;
+        }
+        let (to, handle) = (handle.node(), handle.clone());
+        let proposed = self.runtime.spawn(async move { propose(&handle, from, &command, deadline).await });
+        // A runtime that ends gives no answer.
+        proposed.await.unwrap_or(Err(ForwardError::OutcomeUnknown { to }))
+    }
+
+    async fn snapshot(&self, from: NodeId, at: Position) -> Option<Arc<dyn SnapshotRows>> {
+        self.node.get()?.0.snapshot(from, at).await
+    }
+
+    async fn admit(&self, candidate: Candidate) -> Result<Admission, RefusedPeer> {
+        self.issue(candidate).await.map_err(RefusedPeer)
+    }
+
+    fn renew(&self, request: &[u8], issuer: Hash) -> Result<Vec<u8>, RefusedPeer> {
+        self.reissue(request, issuer).map_err(RefusedPeer)
+    }
+}
+
+/// Proposes the command of another node's entry on this one.
+async fn propose(handle: &Handle, from: NodeId, entry: &[u8], deadline: Instant) -> Result<Vec<u8>, ForwardError> {
+    let refused = |reason: String| ForwardError::Refused { to: handle.node(), reason };
+    let entry = Entry::decode(entry).map_err(|error| refused(error.to_string()))?;
+    if entry.command.is_decision() {
+        return Err(refused("a leader's decision is never forwarded".to_owned()));
+    }
+    if entry.command.speaker().is_some_and(|speaker| speaker != from) {
+        return Err(refused(format!("node {from} speaks for another node")));
+    }
+    let answer = handle.propose_on_leader(entry.command, entry.request, deadline).await?;
+    Ok(format::row(&answer))
+}

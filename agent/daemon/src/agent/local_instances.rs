@@ -1,0 +1,133 @@
+//! This host's instances, for the API.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use blixard_core::types::{InstanceId, StorePath};
+use blixard_core::unit::{HostUsage, UnitPhase, Usage, VmUnit};
+use blixard_host::inventory;
+use blixard_host::inventory::devices::{self, Bridge};
+use blixard_host::net::firewall;
+use blixard_host::net::ruleset::{Families, Ruleset};
+use blixard_host::nix::Archives;
+use blixard_host::run_dir::RunDir;
+use blixard_host::systemd::Units;
+use blixard_proto::api as proto;
+use blixard_sys::error_chain;
+
+use crate::api::{Instances, Soon, Way};
+use crate::config::Config;
+use crate::reconciler::lease;
+
+pub struct Reached<U> {
+    pub units: Arc<U>,
+    pub config: Config,
+}
+
+impl<U: Units> Instances for Reached<U> {
+    fn measure(&self, vm: VmUnit) -> Soon<Usage> {
+        let units = self.units.clone();
+        Box::pin(async move { units.usage(&vm).await.map_err(|error| error_chain(&error)) })
+    }
+
+    fn pause(&self, vm: VmUnit, paused: bool) -> Soon<()> {
+        let units = self.units.clone();
+        Box::pin(async move { units.pause(&vm, paused).await.map_err(|error| error_chain(&error)) })
+    }
+
+    fn console(&self, instance: InstanceId) -> Soon<Way> {
+        let units = self.units.clone();
+        Box::pin(async move {
+            let console = units.console(&instance).await.map_err(|error| error_chain(&error))?;
+            Ok(Box::new(console) as Way)
+        })
+    }
+
+    fn port(&self, vm: VmUnit, port: u16) -> Soon<Way> {
+        let units = self.units.clone();
+        Box::pin(async move { units.port(&vm, port).await.map_err(|error| error_chain(&error)) })
+    }
+
+    fn login(&self, instance: &InstanceId) -> Result<String, String> {
+        let path = self.units.ways(instance).login;
+        std::fs::read_to_string(&path).map_err(|error| format!("{instance} has no key to log in with: {error}"))
+    }
+
+    fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<Archives, String> {
+        self.units.archives(runner, paths).map_err(|error| error_chain(&error))
+    }
+
+    fn bring(&self, runner: StorePath) -> Soon<()> {
+        let units = self.units.clone();
+        Box::pin(async move { units.bring(&runner).await.map_err(|error| error_chain(&error)) })
+    }
+
+    fn live(&self) -> Soon<Vec<InstanceId>> {
+        let units = self.units.clone();
+        Box::pin(async move {
+            let observed = units.observe().await.map_err(|error| error_chain(&error))?;
+            Ok(observed.vms.into_iter().filter(|(_, vm)| vm.phase != UnitPhase::Inactive).map(|(id, _)| id).collect())
+        })
+    }
+
+    fn examine(&self, bridges: Vec<String>) -> Soon<proto::Examination> {
+        let config = self.config.clone();
+        Box::pin(async move {
+            let fence_level = lease::level(&config.node.run_dir).await.map_or(0, |level| level.0);
+            let machine = tokio::task::spawn_blocking(move || examine(&config, bridges)).await;
+            Ok(proto::Examination { fence_level, ..machine.map_err(|_| "the agent stops")?? })
+        })
+    }
+
+    fn host(&self) -> Soon<HostUsage> {
+        let data_dir = self.config.node.data_dir.clone();
+        Box::pin(async move { inventory::usage(&data_dir).map_err(|error| error_chain(&error)) })
+    }
+}
+
+/// The facts about this machine; blocks while the disk is timed. A host needn't have all bridges that VMs need.
+fn examine(config: &Config, mut needed: Vec<String>) -> Result<proto::Examination, String> {
+    let (classes, own) = (Path::new(devices::CLASSES), config.vms.bridge.clone());
+    let (sysctls, run_dir) = (Path::new(devices::SYSCTLS), RunDir::new(&config.node.run_dir));
+    let (mut taps, listing) = (firewall::taps_to_guard(&run_dir), firewall::ruleset(&run_dir));
+    let rules = Ruleset::parse(listing.as_deref().unwrap_or_default());
+    taps.retain(|tap| !rules.guards(tap));
+    let network = proto::HostNetwork {
+        ruleset_fault: listing.as_ref().err().map(|error| format!("blixard-taps.service: {error}")).unwrap_or_default(),
+        unguarded_taps: taps,
+        ipv6_macvtaps: devices::ipv6_macvtaps(classes, sysctls),
+    };
+    let bridge = |name: String| {
+        let found = devices::bridge(classes, &name);
+        let (exists, Bridge { up, mtu, uplinks, taps }) = (found.is_some(), found.unwrap_or_default());
+        let calls = |tables| exists && devices::calls_netfilter(classes, sysctls, &name, tables);
+        let families = Families { ipv4: calls("iptables"), ipv6: calls("ip6tables") };
+        proto::Bridge {
+            exists,
+            up,
+            mtu,
+            uplinks: uplinks.into_iter().collect(),
+            taps: taps.into_iter().collect(),
+            netfilter: families.ipv4 || families.ipv6,
+            forward_filters: rules.forward_filters(&name, families),
+            reverse_path_filters: rules.reverse_path_filters(&name, families),
+            name,
+        }
+    };
+    needed.retain(|name| Some(name) != own.as_ref());
+    let others = needed.into_iter().map(bridge).filter(|bridge| bridge.exists);
+    let usage = inventory::usage(&config.node.data_dir).map_err(|error| error_chain(&error))?;
+    let writes = devices::time_writes(&config.raft_dir());
+    Ok(proto::Examination {
+        wants_watchdog: config.fence.watchdog.is_some(),
+        watchdogs: devices::watchdogs(classes),
+        kvm: devices::has_kvm(),
+        bridges: own.map(bridge).into_iter().chain(others).collect(),
+        fsync_us: writes.iter().flatten().map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)).collect(),
+        fsync_fault: writes.err().map(|error| error.to_string()).unwrap_or_default(),
+        network: Some(network),
+        disk_bytes: usage.disk_bytes,
+        free_disk_bytes: usage.free_disk_bytes,
+        ..proto::Examination::default()
+    })
+}

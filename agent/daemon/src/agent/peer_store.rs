@@ -1,0 +1,90 @@
+//! The other hosts of the cluster, from which runners can be copied. They are asked as the command line asks them.
+
+use std::sync::Arc;
+
+use blixard_cluster::server::Bring;
+use blixard_core::types::{InstanceId, NodeName, StorePath};
+use blixard_host::nix::{self, Archives, Soon};
+use blixard_proto::api::api_client::ApiClient;
+use blixard_proto::api::{
+    BringRunnerRequest, ExplainRequest, Freshness, MAX_REPLY_BYTES, ReadStoreRequest, StatusRequest,
+};
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, StreamExt as _};
+use tonic::{Code, Status};
+
+use crate::api::{Front, Service};
+use crate::reconciler::cleanup::HasDeparted;
+
+pub struct Others {
+    own: String,
+    api: ApiClient<Front>,
+}
+
+impl Others {
+    /// All hosts but this one.
+    pub fn of(own: &NodeName, api: &Service) -> Self {
+        let api = ApiClient::new(Front::new(api.clone())).max_decoding_message_size(MAX_REPLY_BYTES);
+        Self { own: own.to_string(), api }
+    }
+}
+
+impl Bring for Others {
+    fn bring(&self, host: &NodeName, runner: &StorePath) -> BoxFuture<'static, ()> {
+        let request = BringRunnerRequest { host: host.to_string(), runner: runner.to_string() };
+        let (host, mut api) = (host.clone(), self.api.clone());
+        async move {
+            let brought = async { api.bring_runner(request).await?.into_inner().message().await };
+            if let Err(error) = brought.await {
+                tracing::warn!(%host, error = say(&error), "a runner isn't brought ahead of its instance");
+            }
+        }
+        .boxed()
+    }
+}
+
+impl nix::Others for Others {
+    fn names(&self) -> Soon<Vec<String>> {
+        let (own, mut api) = (self.own.clone(), self.api.clone());
+        async move {
+            let status =
+                api.status(StatusRequest { freshness: Freshness::Stale.into() }).await.map_err(|error| say(&error))?;
+            let nodes = status.into_inner().nodes.into_iter();
+            Ok(nodes.filter(|node| node.alive && node.name != own).map(|node| node.name).collect())
+        }
+        .boxed()
+    }
+
+    fn read(&self, host: &str, runner: &StorePath, paths: &[String]) -> Soon<Archives> {
+        let request = ReadStoreRequest { host: host.to_owned(), runner: runner.to_string(), paths: paths.to_vec() };
+        let mut api = self.api.clone();
+        async move {
+            let parts = api.read_store(request).await.map_err(|error| say(&error))?.into_inner();
+            Ok(parts.map(|part| part.map(|part| part.data).map_err(|error| say(&error))).boxed())
+        }
+        .boxed()
+    }
+}
+
+/// Looks instances up through the API, because a worker's state has only the instances that are placed on it.
+pub fn has_departed(own: &NodeName, api: &Service) -> HasDeparted {
+    let Others { own, api } = Others::of(own, api);
+    Arc::new(move |id: &InstanceId| {
+        let (own, mut api, name) = (own.clone(), api.clone(), id.to_string());
+        async move {
+            match api.explain(ExplainRequest { vm: name.clone(), freshness: Freshness::Linearizable.into() }).await {
+                Ok(reply) => {
+                    let mut found = reply.into_inner().instances.into_iter().filter_map(|explained| explained.instance);
+                    // A VM may have the same name as the instance.
+                    found.all(|shown| shown.name != name || !(shown.node.is_empty() || shown.node == own))
+                }
+                Err(status) => status.code() == Code::NotFound,
+            }
+        }
+        .boxed()
+    })
+}
+
+fn say(status: &Status) -> String {
+    status.message().to_owned()
+}

@@ -1,0 +1,131 @@
+//! The ports for users and for metrics, where they are configured. A fault of theirs is told, and tried again.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use blixard_cluster::pki::user_port::{self, API_NAME};
+use blixard_cluster::transport;
+use blixard_core::state::Proof;
+use blixard_core::types::{Hash, NodeName};
+use http::StatusCode;
+use rustls::ServerConfig;
+use rustls::server::Acceptor;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+use tokio_rustls::LazyConfigAcceptor;
+
+use crate::api::Service;
+use crate::config::Config;
+use crate::{http_listener, metrics};
+
+/// How often a port that is taken is tried, and the certificate for browsers is read.
+const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone)]
+struct Ports {
+    api: Service,
+    host: NodeName,
+    /// The side of TLS with the configured certificate, as it was last read without a fault.
+    given: watch::Sender<Option<Arc<ServerConfig>>>,
+}
+
+/// Serves the ports until the tasks end.
+pub fn open(config: &Config, api: &Service, for_users: &Router) -> JoinSet<()> {
+    let ports = Ports { api: api.clone(), host: config.name().clone(), given: watch::Sender::default() };
+    let mut tasks = JoinSet::new();
+    if let Some(web) = config.web.clone() {
+        if let Some(files) = web.certificate_file.zip(web.key_file) {
+            tasks.spawn(ports.clone().follow_certificate(files));
+        }
+        let (ports, routes) = (ports.clone(), for_users.clone().merge(metrics::health(api.clone())));
+        tasks.spawn(async move {
+            let listener = ports.listen("web.listen", web.listen.into_inner()).await;
+            http_listener::accept(listener, |tcp| ports.clone().serve_user(tcp, routes.clone())).await;
+        });
+    }
+    if let Some(metrics) = config.metrics.clone() {
+        let routes = metrics::routes(api.clone(), config.name().clone());
+        tasks.spawn(async move {
+            let listener = ports.listen("metrics.listen", metrics.listen.into_inner()).await;
+            http_listener::accept(listener, |tcp| http_listener::answer(tcp, routes.clone(), http::Extensions::new()))
+                .await;
+        });
+    }
+    tasks
+}
+
+impl Ports {
+    async fn listen(&self, key: &'static str, address: SocketAddr) -> TcpListener {
+        loop {
+            let bound = transport::bind(address).await;
+            let fault =
+                |error| format!("{} can't listen on {address}: {error}; free the port, or change {key}", self.host);
+            self.tell(key, bound.as_ref().err().map(fault));
+            if let Ok(listener) = bound {
+                return listener;
+            }
+            tokio::time::sleep(LOOK_AGAIN).await;
+        }
+    }
+
+    /// Reads the files again and again, so that a renewed certificate takes no restart.
+    async fn follow_certificate(self, (certificate, key): (PathBuf, PathBuf)) {
+        loop {
+            let read = user_port::given(&certificate, &key);
+            let fault = |error| {
+                format!("{} can't use its certificate for browsers: {}", self.host, blixard_sys::error_chain(error))
+            };
+            self.tell("web.certificate_file", read.as_ref().err().map(|error| fault(error)));
+            if let Ok((tls, expires)) = read {
+                self.given.send_replace(Some(tls));
+                self.api.ports().send_modify(|ports| ports.certificate_expires = expires);
+            }
+            tokio::time::sleep(LOOK_AGAIN).await;
+        }
+    }
+
+    /// Notes the fault of a setting, or that it has none; a new one is logged.
+    fn tell(&self, key: &'static str, fault: Option<String>) {
+        self.api.ports().send_modify(|ports| match fault {
+            Some(error) if ports.faults.get(key) != Some(&error) => {
+                tracing::error!(error, "a port isn't served as it is configured");
+                ports.faults.insert(key, error);
+            }
+            Some(_) => {}
+            None => _ = ports.faults.remove(key),
+        });
+    }
+
+    async fn serve_user(self, tcp: TcpStream, routes: Router) {
+        let (deadline, mut first) = (Instant::now() + HANDSHAKE_TIMEOUT, [0]);
+        let Ok(Ok(1)) = timeout_at(deadline, tcp.peek(&mut first)).await else { return };
+        // A request begins with its method, and TLS with the byte 22. Browsers try plain HTTP when `HOST:PORT` is typed.
+        if first[0].is_ascii_uppercase() {
+            let refusal = (StatusCode::BAD_REQUEST, "This port speaks only TLS: begin the address with https://\n");
+            return http_listener::answer(tcp, Router::new().fallback(refusal), http::Extensions::new()).await;
+        }
+        let handshake = async {
+            let begun = LazyConfigAcceptor::new(Acceptor::default(), tcp).await.ok()?;
+            let tls = if begun.client_hello().server_name() == Some(API_NAME) {
+                let for_api = self.api.ports().borrow().api_identity.clone();
+                let for_api = for_api.filter(|_| !user_port::needs_node_certificate(&begun.client_hello()));
+                user_port::for_command_lines(&*for_api.or_else(|| self.api.identity())?)
+            } else {
+                self.given.borrow().clone().or_else(|| user_port::for_browsers(&*self.api.identity()?))
+            };
+            begun.into_stream(tls?).await.ok()
+        };
+        let Ok(Some(stream)) = timeout_at(deadline, handshake).await else { return };
+        let mut facts = http::Extensions::new();
+        if let Some([certificate, ..]) = stream.get_ref().1.peer_certificates() {
+            facts.insert(Proof::Certificate(Hash::of(certificate)));
+        }
+        http_listener::answer(stream, routes, facts).await;
+    }
+}

@@ -1,0 +1,134 @@
+//! This host's registration with its cluster: before its worker starts, and again whenever the host has changed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_cluster::pki::Secrets;
+use blixard_cluster::server::Handle;
+use blixard_core::command::{Command, Worker};
+use blixard_host::inventory;
+use blixard_host::net::host_addresses;
+use blixard_host::run_dir::RunDir;
+use blixard_host::systemd::Units;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::AgentError;
+use super::boot::boot;
+use super::file_access::{self, Readable};
+use super::peer_store::has_departed;
+use super::role::Host;
+use crate::api::Ports;
+use crate::reconciler;
+use crate::reconciler::lease::HeldLease;
+use crate::reconciler::start_order::StartOrder;
+
+/// How often a host looks whether it has what VMs need.
+const LOOK: Duration = Duration::from_secs(5);
+/// How often the agent checks whether the host's addresses have changed.
+const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+pub fn start_worker<U: Units, F>(
+    Host { config, secrets, api, .. }: &Host<U, F>,
+    handle: &Handle,
+    (units, (mut held, registered)): (Arc<U>, (watch::Receiver<HeldLease>, watch::Sender<bool>)),
+    tasks: &mut JoinSet<()>,
+) -> Result<(), AgentError> {
+    let machine = inventory::machine(&config.node.data_dir).map_err(AgentError::Probe)?;
+    let offered = Worker {
+        kvm: machine.kvm,
+        hypervisors: config.resources.hypervisors.clone().unwrap_or_else(|| machine.hypervisors.into_iter().collect()),
+        labels: config.node.labels.clone(),
+        ..Worker::new(config.offered(machine.resources), &machine.system)
+    };
+    let (own, address, role, secrets) =
+        (handle.clone(), config.own().address, config.role(), secrets.as_ref().map(Secrets::ids));
+    let boot = boot(&config.node.run_dir).map_err(AgentError::Boot)?;
+    let mut ports = api.ports().subscribe();
+    let (node, fences, served) = (handle.node(), held.clone(), ports.clone());
+    let account = config.vm_account();
+    let overcommit = config.resources.overcommit();
+    let (run_dir, watched) = (RunDir::new(&config.node.run_dir), RunDir::new(&config.node.run_dir));
+    let (results, mut readable) = watch::channel(Readable::new());
+    tasks.spawn(file_access::monitor(handle.clone(), config.node.run_dir.clone(), account, results));
+    let (checked, has_departed) = (readable.clone(), has_departed(config.name(), api));
+    // Describes this host as it is when it is called.
+    let registering = move || {
+        let HeldLease { no_fence, fence, .. } = fences.borrow().clone();
+        let understands = own.registered_level();
+        let has = file_access::met(&own, &checked.borrow());
+        let fence = Worker::fence_at(understands, fence);
+        let port_faults = Worker::port_faults_at(understands, served.borrow().faults.values().cloned().collect());
+        let addresses = Worker::addresses_at(understands, host_addresses::read(&run_dir));
+        let worker = Worker { no_fence, fence, has, port_faults, addresses, ..offered.clone() };
+        let worker = overcommit.apply(understands, worker);
+        Command::RegisterWorker { node, address: address.clone(), understands, role, worker, secrets, boot }
+    };
+    let (own, holds) = (handle.clone(), held.clone());
+    tasks.spawn(async move {
+        // Before the lease is kept: an order about this host's last boot is carried out by then, or refused.
+        let mut said = reconciler::register(&own, &registering).await;
+        let order = own.read(|state, _| StartOrder::new(state, node)).unwrap_or_default();
+        registered.send_replace(true);
+        let again = async {
+            while next_registration(&own, &mut held, &mut ports, &mut readable, &watched, &registering, &said).await {
+                said = reconciler::register(&own, &registering).await;
+            }
+        };
+        #[cfg(feature = "next-level")]
+        let again = async { tokio::join!(again, reconciler::greet::greet(&own)) };
+        tokio::join!(
+            reconciler::saved_files::follow(own.clone(), units.clone()),
+            reconciler::work(own.clone(), units, holds, order, has_departed),
+            again
+        );
+    });
+    Ok(())
+}
+
+/// Returns once this host has to register again because something about it has changed; or returns that it never will.
+async fn next_registration(
+    own: &Handle,
+    held: &mut watch::Receiver<HeldLease>,
+    ports: &mut watch::Receiver<Ports>,
+    readable: &mut watch::Receiver<Readable>,
+    run_dir: &RunDir,
+    registering: impl Fn() -> Command,
+    said: &Command,
+) -> bool {
+    let mut revisions = own.changes();
+    loop {
+        held.mark_unchanged();
+        ports.mark_unchanged();
+        readable.mark_unchanged();
+        revisions.mark_unchanged();
+        let addresses = host_addresses::read(run_dir);
+        let other_addresses = async {
+            while host_addresses::read(run_dir) == addresses {
+                tokio::time::sleep(ADDRESS_INTERVAL).await;
+            }
+        };
+        if registering() != *said {
+            return true;
+        }
+        // An agent that has registered with its newest level needs no news of the cluster's level.
+        let may_rise = own.registered_level() < own.understands();
+        let Ok(needs) = own.read(|state, _| state.needs().clone()) else { return false };
+        let other_needs = async {
+            let mut revisions = own.changes();
+            while own.read(|state, _| state.needs() == &needs).unwrap_or(false) && revisions.changed().await.is_ok() {}
+        };
+        let news = tokio::select! {
+            news = held.changed() => news,
+            news = ports.changed() => news,
+            news = readable.changed() => news,
+            news = revisions.changed(), if may_rise => news,
+            () = other_needs => Ok(()),
+            () = other_addresses => Ok(()),
+            () = tokio::time::sleep(LOOK), if !needs.is_empty() => Ok(()),
+        };
+        if news.is_err() {
+            return false;
+        }
+    }
+}

@@ -1,0 +1,294 @@
+//! One host in one role after the other: a server with log and state, or a worker, which a server tells what to do.
+//!
+//! ```text
+//!             the cluster enlists it: the seat says so, then it begins with a blank log
+//!   worker ──────────────────────────────────────────────────────────────────────────▶ server
+//!            ◀────────────────────────────────────────────────────────────────────────
+//!             the cluster dismisses it: the seat says so, then log and state are removed
+//! ```
+//! The seat on disk changes first, then the files follow; a start finds the one or the other. Questions to the API wait
+//! meanwhile. The units don't notice: they are observed anew, as after a restart of the agent.
+
+use std::sync::Arc;
+
+use blixard_cluster::pki::{self, Secrets};
+use blixard_cluster::server::{self, Ahead, Common, End, Ended, Handle, Parts};
+use blixard_cluster::store::Store;
+use blixard_cluster::transport::{self, Directory, Transport};
+use blixard_core::driver::{Driver, Settings};
+use blixard_core::types::{ClientId, Hash, NodeId, RaftId};
+use blixard_host::systemd::{Units, UnitsError};
+use sd_notify::NotifyState;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+
+use super::api_certificate::ApiCertificate;
+use super::certificate_renewal::{self, Renewer};
+use super::consensus_thread::ServerThread;
+use super::data::{Data, Replica};
+use super::inbound::Inward;
+use super::local_instances::Reached;
+use super::peer_store::Others;
+use super::registration::start_worker;
+use super::{AgentError, Told, Traits, notify, offer, stop, stopped};
+use crate::api::{self, Stage};
+use crate::config::Config;
+use crate::enrollment::Seat;
+use crate::reconciler;
+use crate::reconciler::lease::{self, HeldLease};
+use crate::reconciler::manifest_offer::Occasion;
+
+/// The parts of an agent that stay the same in each of its host's roles.
+pub struct Host<U, F> {
+    pub config: Config,
+    pub traits: Traits,
+    /// Nothing on a host that joins by a token.
+    pub secrets: Option<Secrets>,
+    pub stage: watch::Sender<Stage>,
+    /// This host's API, as the other hosts ask it.
+    pub api: api::Service,
+    pub connect: F,
+    /// Nothing until they were first reached.
+    pub units: Option<Arc<U>>,
+    /// The node that systemd's watchdog asks.
+    pub watchdog: watch::Sender<Option<Handle>>,
+}
+
+impl<U, F, C> Host<U, F>
+where
+    U: Units,
+    F: Fn(Config) -> C,
+    C: Future<Output = Result<U, UnitsError>>,
+{
+    /// Runs this host in one role after the other, until the agent is told to stop or can't go on.
+    pub async fn run(&mut self, mut data: Data, told: &mut mpsc::Receiver<Told>) -> Result<(), AgentError> {
+        let dir = data.dir.clone();
+        loop {
+            let Some(seat) = Box::pin(self.live(data, told)).await? else { return Ok(()) };
+            self.stage.send_replace(Stage::Changing);
+            tracing::info!(node = %seat.identity.node, raft = ?seat.raft, "this host's role has changed");
+            data = Data::begin_anew(dir.clone(), &seat.encode(&self.config)).await?;
+        }
+    }
+
+    /// Stops all VMs and tasks of this host, which was removed from the cluster: they may run elsewhere by now. Returns
+    /// once that is done, or the agent is told to stop.
+    pub async fn clear(&mut self, own: NodeId, told: &mut mpsc::Receiver<Told>) {
+        let reason = "this host was removed from the cluster, and its VMs and tasks are being stopped".to_owned();
+        self.stage.send_replace(Stage::Broken(reason));
+        let cleared = async {
+            match reached(self.units.clone(), &self.connect, &self.config, &self.api).await {
+                Ok(units) => reconciler::clear(own, &units).await,
+                Err(error) => {
+                    tracing::error!(error = blixard_sys::error_chain(&error), "cannot stop this host's VMs and tasks");
+                }
+            }
+        };
+        tokio::select! {
+            () = cleared => {}
+            () = stopped(told) => {}
+        }
+    }
+
+    /// Runs this host in its present role until that ends. Returns the seat for its next role, if there is one.
+    async fn live(&mut self, mut data: Data, told: &mut mpsc::Receiver<Told>) -> Result<Option<Seat>, AgentError> {
+        let Self { config, traits, secrets, .. } = &*self;
+        let (directory, directories) = watch::channel(Arc::default());
+        let kept = data.kept.as_deref().and_then(Seat::cluster_of);
+        let inward = Arc::new(Inward::new(secrets.clone(), traits.clock, kept, self.api.clone()));
+        let settings = transport::Settings {
+            listen: config.node.listen,
+            own: config.own(),
+            servers: config.servers().to_vec(),
+            secrets: secrets.clone(),
+            clock: traits.clock,
+        };
+        let servers = ServerThread::start();
+        let transport = servers.run(Transport::start(settings, inward.clone(), directories.clone())).await;
+        let transport = Arc::new(transport.map_err(AgentError::Transport)?);
+        // Units that wait for this one must not wait for the other hosts.
+        notify(&[NotifyState::Ready]);
+
+        let tell = |reason| _ = self.stage.send_replace(Stage::Waiting(reason));
+        let kept = data.kept.take();
+        let seat = tokio::select! {
+            seat = Seat::take(config, secrets.as_ref(), &mut data.store, kept, traits.understands, tell) => {
+                seat.map_err(AgentError::Seat)?
+            }
+            () = stopped(told) => return Ok(None),
+        };
+        let identity = certificate_renewal::newest(&data.dir, &seat.identity);
+        transport.become_member(&identity, seat.raft).map_err(AgentError::Transport)?;
+        let (dir, clock) = (data.dir.clone(), traits.clock);
+        directory.send_replace(Arc::new(seat.members.clone()));
+        let common = Common {
+            node: seat.identity.node,
+            client: ClientId(u128::from_be_bytes(pki::random())),
+            understands: traits.understands,
+            transport: transport.clone(),
+            directory,
+        };
+        if seat.raft.is_none() {
+            data.give_up_replica()?;
+        }
+        let (store, (handle, ended)) = if let Some(raft) = seat.raft {
+            let parts = self.parts(&seat, raft, data, common)?;
+            (None, servers.run(async { server::start(parts) }).await)
+        } else {
+            let spent = seat.spent;
+            (Some(data.store), servers.run(async move { blixard_cluster::worker::follow(common, spent) }).await)
+        };
+        inward.open(handle.clone(), seat.identity.cluster);
+        self.watchdog.send_replace(Some(handle.clone()));
+        tracing::info!(node = %seat.identity.node, cluster = %seat.identity.cluster, raft = ?seat.raft, "this host is a member");
+
+        let mut renewing = JoinSet::new();
+        if self.config.web.is_some() {
+            let (dir, api, inward, transport) = (dir.clone(), self.api.clone(), inward.clone(), transport.clone());
+            renewing.spawn(ApiCertificate { dir, clock, api, inward, transport }.run());
+        }
+        let renewer = Renewer { dir, clock, handle: handle.clone(), inward, transport: transport.clone() };
+        renewing.spawn(renewer.run(identity));
+        let life = Life { handle, ended, seat, store, directories };
+        let result = self.attend(life, told).await;
+        self.watchdog.send_replace(None);
+        // The next renewal writes the same file.
+        renewing.shutdown().await;
+        transport.shutdown().await;
+        result
+    }
+
+    /// The parts of a server's event loop, with the data from the disk.
+    fn parts(&self, seat: &Seat, raft: RaftId, data: Data, common: Common) -> Result<Parts, AgentError> {
+        let Data { dir, store, replica, .. } = data;
+        let Replica { log, recovered, state } = replica.expect("a server's data has one");
+        if state.cluster().is_some() {
+            common.directory.send_replace(Arc::new(server::directory_of(&state)));
+        }
+        let seed = u64::from_be_bytes(pki::random());
+        let Traits { election_ticks, heartbeat_ticks, check_ticks, .. } = self.traits;
+        let level_ticks = server::ticks_of(self.config.cluster.raise_level_after_seconds);
+        let settings = Settings { election_ticks, heartbeat_ticks, ..Settings::new(raft, seed) };
+        let driver = Driver::new(settings, recovered).map_err(|source| AgentError::Resume { path: dir, source })?;
+        let founding = seat.founding.clone().filter(|_| state.cluster().is_none());
+        let ahead = Ahead::by(Arc::new(Others::of(self.config.name(), &self.api)));
+        Ok(Parts { common, raft, driver, log, store, state, founding, check_ticks, level_ticks, ahead })
+    }
+
+    /// Follows the agent's orders, from when this host is a member until it is told to stop, has another role or can't
+    /// go on.
+    async fn attend(&mut self, life: Life, told: &mut mpsc::Receiver<Told>) -> Result<Option<Seat>, AgentError> {
+        let Life { handle, mut ended, mut seat, mut store, mut directories } = life;
+        if store.is_some() {
+            self.stage.send_replace(Stage::Worker(handle.clone()));
+        }
+        let (mut tasks, mut offering) = (JoinSet::new(), JoinSet::new());
+        let (config, connect) = (self.config.clone(), &self.connect);
+        let lease = self.keep_lease(&handle, &mut tasks).await;
+        let (founded, connected) = (handle.founded(), reached(self.units.clone(), connect, &config, &self.api));
+        let of_now = seat.clone();
+        let same_cluster = of_now.check_cluster(&config, self.secrets.as_ref());
+        tokio::pin!(same_cluster, founded, connected);
+        let (mut checked, mut is_member, mut works) = (false, false, false);
+        let result = loop {
+            tokio::select! {
+                result = &mut ended => break result.expect("the loop says how it ended").map_err(AgentError::Node),
+                same = &mut same_cluster, if !checked => match same {
+                    Ok(()) => checked = true,
+                    Err(error) => break stop(&handle, &mut ended).await.and(Err(AgentError::Seat(error))),
+                },
+                known = &mut founded, if !is_member => {
+                    is_member = true;
+                    // If the loop has ended instead, `ended` says why.
+                    if known.is_ok() {
+                        if store.is_none() {
+                            self.stage.send_replace(Stage::Member(handle.clone()));
+                        }
+                        offer(&config, &handle, Occasion::Start, &mut offering);
+                    }
+                }
+                units = &mut connected, if is_member && !works => {
+                    works = true;
+                    let started = match units {
+                        Ok(units) => {
+                            self.units = Some(units.clone());
+                            start_worker(self, &handle, (units, lease.clone()), &mut tasks)
+                        }
+                        Err(error) => Err(AgentError::Units(error)),
+                    };
+                    if let Err(error) = started {
+                        break stop(&handle, &mut ended).await.and(Err(error));
+                    }
+                }
+                changed = directories.changed(), if store.is_some() => if changed.is_ok() {
+                    seat.members = directories.borrow_and_update().as_ref().clone();
+                    let store = store.as_mut().expect("it is there, or this isn't waited for");
+                    if let Err(error) = seat.keep(&config, store) {
+                        break stop(&handle, &mut ended).await.and(Err(AgentError::Seat(error)));
+                    }
+                },
+                news = told.recv() => match news {
+                    Some(Told::Stop) | None => break stop(&handle, &mut ended).await,
+                    Some(Told::Reload) => offer(&config, &handle, Occasion::Reload, &mut offering),
+                },
+            }
+        };
+        tasks.shutdown().await;
+        offering.shutdown().await;
+        let servers = directories.borrow().servers_and(seat.identity.node);
+        let end = result?;
+        if end != End::Stopped {
+            // Their answers come over the connections that end next.
+            handle.settled().await;
+        }
+        Ok(match end {
+            End::Stopped => None,
+            End::Enlisted(raft) => Some(seat.enlisted(raft)),
+            End::Dismissed => Some(seat.dismissed(servers)),
+        })
+    }
+
+    /// Begins to keep this node's lease. Returns its state, and the sender that says that the cluster knows of this
+    /// boot.
+    async fn keep_lease(
+        &self,
+        handle: &Handle,
+        tasks: &mut JoinSet<()>,
+    ) -> (watch::Receiver<HeldLease>, watch::Sender<bool>) {
+        let (registered, is_registered) = watch::channel(false);
+        let machine = self.traits.machine.as_ref().map(|machine| Hash::of(machine.as_str().as_bytes()));
+        let held = lease::keep(handle.clone(), &self.config.node.run_dir, machine, is_registered, tasks).await;
+        (held, registered)
+    }
+}
+
+/// The host's units, which are connected to once. From then on the API can measure them.
+async fn reached<U, F, C>(
+    known: Option<Arc<U>>,
+    connect: &F,
+    config: &Config,
+    api: &api::Service,
+) -> Result<Arc<U>, UnitsError>
+where
+    U: Units,
+    F: Fn(Config) -> C,
+    C: Future<Output = Result<U, UnitsError>>,
+{
+    if let Some(units) = known {
+        return Ok(units);
+    }
+    let units = Arc::new(connect(config.clone()).await?);
+    api.reach(Box::new(Reached { units: units.clone(), config: config.clone() }));
+    units.meet(Arc::new(Others::of(config.name(), api)));
+    Ok(units)
+}
+
+/// A member in one role.
+struct Life {
+    handle: Handle,
+    ended: Ended,
+    seat: Seat,
+    /// The store of a worker, for its seat; a server's loop has its own.
+    store: Option<Store>,
+    directories: watch::Receiver<Arc<Directory>>,
+}

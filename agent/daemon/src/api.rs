@@ -1,0 +1,294 @@
+//! The API, for the command line and the page. Its Unix socket is open to root and the group `blixard`; users come over the
+//! network. All people pass the `door`.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::sync::{Arc, OnceLock};
+
+use blixard_cluster::pki::Secrets;
+use blixard_cluster::server::{Handle, ProposeError, Standing};
+use blixard_cluster::transport::{ApiRequest, ApiResponse, HeldRequest, NOT_HERE, unmark_for_host};
+use blixard_core::command::{Answer, Command, Reply};
+use blixard_core::manifest;
+use blixard_core::state::State;
+use blixard_core::types::{InvalidValue, NodeId, NodeName};
+use tokio::net::UnixListener;
+use tokio::sync::{Semaphore, watch};
+use tokio_stream::wrappers::UnixListenerStream;
+use tonic::Status;
+use tonic::service::Routes;
+
+mod attach;
+mod audit;
+mod auth;
+mod caller;
+mod concurrency;
+mod credentials;
+mod drain;
+mod events;
+mod host_loss;
+mod instance;
+mod local_facts;
+mod logs;
+mod manifests;
+pub mod permissions;
+mod plan;
+mod routing;
+mod service;
+mod status;
+mod tasks;
+mod users;
+pub mod view;
+
+pub use auth::{Credential, Door};
+use blixard_proto::api as proto;
+pub use caller::Caller;
+use instance::OF_ONE_HOST;
+pub use instance::{Instances, Soon, Way};
+pub use local_facts::{Own, Ports};
+pub use routing::Front;
+use routing::is_one;
+use status::status;
+
+/// Largest request, in bytes: a manifest file of the largest size and its frame.
+const MAX_REQUEST_BYTES: usize = manifest::MAX_BYTES + (64 << 10);
+
+/// Why the API can't be served.
+#[derive(Debug, thiserror::Error)]
+pub enum ApiError {
+    #[error("cannot take over the API socket {path}: is another agent running?")]
+    Remove { path: PathBuf, source: std::io::Error },
+    #[error("cannot listen on the API socket {path}: its directory has to exist and be writable")]
+    Listen { path: PathBuf, source: std::io::Error },
+    #[error("cannot give the API socket {path} to root and its group")]
+    Permit { path: PathBuf, source: std::io::Error },
+    #[error("the API stopped")]
+    Serve(#[source] tonic::transport::Error),
+}
+
+/// Opens the socket; a stale one of an agent that was killed is replaced.
+///
+/// # Errors
+/// The path, and what to do.
+pub fn listen(path: &Path) -> Result<UnixListener, ApiError> {
+    let own = || path.to_owned();
+    match std::fs::remove_file(path) {
+        Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
+            return Err(ApiError::Remove { path: own(), source });
+        }
+        _ => {}
+    }
+    let listener = UnixListener::bind(path).map_err(|source| ApiError::Listen { path: own(), source })?;
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))
+        .map_err(|source| ApiError::Permit { path: own(), source })?;
+    Ok(listener)
+}
+
+/// Answers until `stop` is ready.
+///
+/// # Errors
+/// Only when the listener itself fails.
+pub async fn serve(
+    listener: UnixListener,
+    routes: Routes,
+    stop: impl Future<Output = ()> + Send,
+) -> Result<(), ApiError> {
+    tonic::transport::Server::builder()
+        .max_concurrent_streams(Some(128))
+        .add_routes(routes)
+        .serve_with_incoming_shutdown(UnixListenerStream::new(listener), stop)
+        .await
+        .map_err(ApiError::Serve)
+}
+
+/// The API of this host alone.
+#[derive(Clone)]
+pub struct Service {
+    stage: watch::Receiver<Stage>,
+    instances: Arc<OnceLock<Box<dyn Instances>>>,
+    ports: watch::Sender<Ports>,
+    turns: concurrency::Turns,
+    inner: proto::api_server::ApiServer<Api>,
+}
+
+impl Service {
+    /// Needs a tokio runtime, on which slow work is done.
+    pub fn new(stage: watch::Receiver<Stage>, secrets: Option<Secrets>) -> Self {
+        let (instances, runtime) = (Arc::<OnceLock<_>>::default(), tokio::runtime::Handle::current());
+        let examining = Arc::new(Semaphore::new(local_facts::MAX_EXAMINATIONS));
+        let ports = watch::Sender::default();
+        let api = Api {
+            stage: stage.clone(),
+            secrets,
+            instances: instances.clone(),
+            ports: ports.subscribe(),
+            examining,
+            runtime,
+        };
+        let inner = proto::api_server::ApiServer::new(api).max_decoding_message_size(MAX_REQUEST_BYTES);
+        Self { stage, instances, ports, turns: concurrency::Turns::default(), inner }
+    }
+
+    /// Lets this host answer questions about its instances from now on.
+    pub fn reach(&self, instances: Box<dyn Instances>) {
+        // Another one would reach the same units.
+        let _ = self.instances.set(instances);
+    }
+
+    /// This host's answer to a question of another host. It refuses where this host is no server, and would have to ask
+    /// a server itself.
+    pub async fn answer_member(&self, mut question: ApiRequest) -> ApiResponse {
+        let is_of_one_host = is_one(OF_ONE_HOST, &question);
+        if is_of_one_host && unmark_for_host(&mut question) {
+            return self.answer_here(question).await;
+        }
+        let stage = self.stage.borrow().clone();
+        match stage {
+            Stage::Worker(_) => routing::not_here("this host is no server".to_owned()).into_http(),
+            Stage::Member(handle) if is_of_one_host => match routing::read(question).await {
+                Ok(question) => self.answer_of_one_host(&handle, question).await,
+                Err(status) => status.into_http(),
+            },
+            Stage::Starting | Stage::Waiting(_) | Stage::Member(_) | Stage::Changing | Stage::Broken(_) => {
+                self.answer_here(question).await
+            }
+        }
+    }
+
+    async fn answer(&self, question: HeldRequest) -> ApiResponse {
+        let (head, body) = question.into_parts();
+        let (body, answered) = body.ask();
+        let answer = self.answer_here(http::Request::from_parts(head, body)).await;
+        if !answer.headers().contains_key(NOT_HERE) {
+            answered.yes();
+        }
+        answer
+    }
+
+    async fn answer_here(&self, question: ApiRequest) -> ApiResponse {
+        let caller = Caller::read(question.headers());
+        match Caller::serve(caller, tower::Service::call(&mut self.inner.clone(), question)).await {
+            Ok(answer) => answer,
+        }
+    }
+}
+
+/// The answer of an agent that ends before it has one.
+pub fn silence() -> ApiResponse {
+    Status::cancelled("the agent stops").into_http()
+}
+
+/// The stage of this host's agent, with the node that the API asks.
+#[derive(Clone)]
+pub enum Stage {
+    /// The agent has not read yet whether this host is a member.
+    Starting,
+    /// This host is no member yet; the text says what it waits for.
+    Waiting(String),
+    Member(Handle),
+    /// This host is no server: its questions are passed on.
+    Worker(Handle),
+    /// This host is about to become a server, or no server any more.
+    Changing,
+    /// The agent can't go on; the text says why.
+    Broken(String),
+}
+
+impl Stage {
+    fn handle(&self) -> Result<Handle, Status> {
+        let reason = match self {
+            // A worker is asked only questions that it can answer: see `elsewhere`.
+            Self::Member(handle) | Self::Worker(handle) => return Ok(handle.clone()),
+            Self::Starting => "this host is not a member yet: the agent is starting".to_owned(),
+            Self::Waiting(reason) => format!("this host is not a member yet: {reason}"),
+            Self::Changing => "this host is becoming a server, or ceases to be one".to_owned(),
+            Self::Broken(reason) => format!("this host's agent has stopped: {reason}"),
+        };
+        Err(routing::not_here(reason))
+    }
+}
+
+pub struct Api {
+    stage: watch::Receiver<Stage>,
+    secrets: Option<Secrets>,
+    /// Nothing until this host's units are reached.
+    instances: Arc<OnceLock<Box<dyn Instances>>>,
+    ports: watch::Receiver<Ports>,
+    examining: Arc<Semaphore>,
+    runtime: tokio::runtime::Handle,
+}
+
+impl Api {
+    fn handle(&self) -> Result<Handle, Status> {
+        self.stage.borrow().handle()
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&State, &Standing) -> T) -> Result<T, Status> {
+        self.handle()?.read(read).map_err(|error| to_status(&error))
+    }
+
+    /// Waits until what this node reads is as fresh as it is asked to be.
+    async fn await_fresh(&self, freshness: proto::Freshness) -> Result<(), Status> {
+        match freshness {
+            proto::Freshness::Linearizable => self.handle()?.barrier().await.map_err(|error| to_status(&error)),
+            proto::Freshness::Stale => Ok(()),
+        }
+    }
+
+    async fn read_status(&self, freshness: proto::Freshness) -> Result<proto::StatusReply, Status> {
+        // People want to see the status most of all when the cluster has no quorum.
+        let confirmed = match self.await_fresh(freshness).await {
+            Ok(()) => freshness == proto::Freshness::Linearizable,
+            Err(error) => {
+                tracing::debug!(error = error.message(), "status is of this node alone");
+                false
+            }
+        };
+        let expected = confirmed || freshness == proto::Freshness::Stale;
+        let mut reply = status(&self.handle()?, &self.ports).await?;
+        let mut has_quorum = false;
+        if let Some(cluster) = &mut reply.cluster {
+            cluster.confirmed = confirmed;
+            has_quorum = cluster.quorum;
+        }
+        if !expected && has_quorum {
+            reply
+                .problems
+                .push("no quorum has confirmed this status in time: it is only what this node knows".to_owned());
+        }
+        Ok(reply)
+    }
+
+    async fn find_node(&self, name: &str) -> Result<NodeId, Status> {
+        let name: NodeName = name.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?;
+        self.await_fresh(proto::Freshness::Linearizable).await?;
+        let node = self.read(|state, _| state.node_named(&name).map(|(node, _)| node))?;
+        node.ok_or_else(|| Status::not_found(format!("there is no node {name}: see `blixard node ls`")))
+    }
+
+    async fn change(&self, command: Command) -> Result<u64, Status> {
+        let Answer { index, reply } = self.propose(command).await?;
+        match reply {
+            Reply::Done => Ok(index),
+            reply => Err(Status::internal(format!("unexpected answer: {reply:?}"))),
+        }
+    }
+}
+
+/// A name or id in a request.
+fn parse<T: FromStr<Err = InvalidValue>>(text: &str) -> Result<T, Status> {
+    text.parse().map_err(|error: InvalidValue| Status::invalid_argument(error.to_string()))
+}
+
+/// The code of an error; no other place gives it one.
+fn to_status(error: &ProposeError) -> Status {
+    let text = blixard_sys::error_chain(error);
+    match error {
+        ProposeError::NoLeader { .. } => Status::unavailable(text),
+        ProposeError::Stopped | ProposeError::NoServer => routing::not_here(text),
+        ProposeError::OutcomeUnknown { .. } | ProposeError::NotConfirmed { .. } => Status::deadline_exceeded(text),
+        ProposeError::TooLarge { .. } => Status::invalid_argument(text),
+        ProposeError::Busy => Status::resource_exhausted(text),
+    }
+}

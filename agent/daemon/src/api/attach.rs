@@ -1,0 +1,59 @@
+//! The way into an instance of this host: its console, or a port of its guest.
+
+use blixard_proto::api as proto;
+use futures_util::stream::{self, Stream, StreamExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, WriteHalf};
+use tokio::task::JoinSet;
+use tonic::{Status, Streaming};
+
+use super::instance::Way;
+use super::{Api, audit};
+
+/// Largest piece of output in one message.
+const PIECE: usize = 16 << 10;
+
+impl Api {
+    /// Ends with the instance, or once nobody reads any more.
+    pub(super) async fn way_into(
+        &self,
+        mut request: Streaming<proto::AttachRequest>,
+    ) -> Result<impl Stream<Item = Result<proto::AttachReply, Status>> + use<>, Status> {
+        let none = || Status::invalid_argument("the first message has to name an instance");
+        let proto::AttachRequest { instance, data, port } = request.message().await?.ok_or_else(none)?;
+        let unit = self.unit_here(&instance)?;
+        let port = u16::try_from(port).map_err(|_| Status::invalid_argument(format!("there is no port {port}")))?;
+        let verb = if port == 0 { "open the console of".to_owned() } else { format!("connect to port {port} of") };
+        let deed = audit::of_instance(&verb, &unit.instance);
+        let way = match port {
+            0 => self.instances()?.console(unit.instance).await,
+            port => self.instances()?.port(unit, port).await,
+        };
+        let (output, keys) = tokio::io::split(way.map_err(Status::failed_precondition)?);
+        self.note(deed);
+        let mut typing = JoinSet::new();
+        typing.spawn_on(pass_keys(data, request, keys), &self.runtime);
+        // Dropped with the stream, which ends the typing.
+        let pieces = stream::unfold((output, typing), async |(mut output, typing)| {
+            let mut data = Vec::with_capacity(PIECE);
+            match output.read_buf(&mut data).await {
+                Ok(0) | Err(_) => None,
+                Ok(_) => Some((Ok(proto::AttachReply { data }), (output, typing))),
+            }
+        });
+        // The answer begins at once, also where the instance is silent.
+        Ok(stream::iter([Ok(proto::AttachReply::default())]).chain(pieces))
+    }
+}
+
+/// Types what comes, until nothing more does or the instance has ended.
+async fn pass_keys(first: Vec<u8>, mut request: Streaming<proto::AttachRequest>, mut keys: WriteHalf<Way>) {
+    let mut data = first;
+    while keys.write_all(&data).await.is_ok() {
+        match request.message().await {
+            Ok(Some(next)) => data = next.data,
+            Ok(None) | Err(_) => break,
+        }
+    }
+    // The other direction may go on. Where this fails, the instance has ended.
+    let _ = keys.shutdown().await;
+}

@@ -1,0 +1,119 @@
+//! The orders of people, as the events tell them.
+
+use blixard_core::command::{Answer, Command, Deed, Reply};
+use blixard_core::state::State;
+use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
+use tonic::Status;
+
+use super::caller::Caller;
+use super::{Api, permissions, to_status};
+use crate::telemetry::traces::Span;
+
+impl Api {
+    /// Has the cluster carry out a command, in the name of the person who calls.
+    pub(super) async fn propose(&self, command: Command) -> Result<Answer, Status> {
+        let (handle, caller) = (self.handle()?, Caller::current());
+        let (mut deed, mut trace) = (None, None);
+        if let Some(caller) = caller {
+            if abandons_volumes(&command) {
+                caller.needs(Some(permissions::ABANDON_VOLUMES), "giving up volumes")?;
+            }
+            // A deed alone must not raise the level: hosts could no longer go back to their earlier release.
+            let may_record = |state: &State| state.level().max(Some(command.since())) >= Some(Deed::SINCE);
+            let told = self.read(|state, _| deed_of(state, &command).filter(|_| may_record(state)))?;
+            deed = told.map(|deed| Deed { person: caller.person, ..deed });
+            trace = caller.trace.filter(|_| deed.is_some());
+        }
+        let _span = trace.and_then(|_| Span::begin("commit", trace));
+        match handle.propose_for(command, deed, trace).await {
+            Ok(Answer { reply: Reply::Refused(why), .. }) => Err(Status::failed_precondition(why)),
+            Ok(answer) => Ok(answer),
+            Err(error) => Err(to_status(&error)),
+        }
+    }
+
+    /// Records something that the caller has done without a command. Nobody waits for that, since a console has to open
+    /// without a quorum, too; then only this host's journal has it.
+    pub(super) fn note(&self, deed: Deed) {
+        let (Some(Caller { person, .. }), Ok(handle)) = (Caller::current(), self.handle()) else { return };
+        self.runtime.spawn(async move {
+            let deed = Deed { person, ..deed };
+            let may_record = handle.read(|state, _| state.level() >= Some(Deed::SINCE)).unwrap_or(false);
+            if !may_record || handle.propose_for(Command::Note, Some(deed.clone()), None).await.is_err() {
+                tracing::info!(person = deed.person, order = deed.words, "the events may lack a person's order");
+            }
+        });
+    }
+}
+
+/// An order about the cluster as a whole.
+pub fn of_cluster(words: impl Into<String>) -> Deed {
+    Deed { words: words.into(), ..Deed::default() }
+}
+
+/// An order whose words end with the name of this instance.
+pub fn of_instance(verb: &str, instance: &InstanceId) -> Deed {
+    Deed { instance: Some(instance.clone()), ..of_cluster(format!("{verb} {instance}")) }
+}
+
+fn abandons_volumes(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::SetAvailability { abandon_volumes: true, .. }
+            | Command::Move { abandon_volumes: true, .. }
+            | Command::ConfirmDead { abandon_volumes: true, .. }
+            | Command::RemoveNode { abandon_volumes: true, .. }
+    )
+}
+
+/// The deed of a command, without its person; nothing for one that no person gives.
+fn deed_of(state: &State, command: &Command) -> Option<Deed> {
+    let of_vm = |verb: &str, vm: &VmName| Deed { vm: Some(vm.clone()), ..of_cluster(format!("{verb} {vm}")) };
+    let of_node = |verb: &str, node: &NodeId| Deed {
+        node: state.nodes().get(node).map(|member| member.name.clone()),
+        ..of_cluster(format!("{verb} {}", state.name_of(*node)))
+    };
+    let mut deed = match command {
+        Command::OfferManifest { .. } => of_cluster("apply a manifest"),
+        Command::AcceptManifest { node } => of_node("accept the manifest of", node),
+        Command::RollBackManifest { .. } => of_cluster("roll the manifest back"),
+        Command::PutVm { name, .. } => of_vm("declare", name),
+        Command::SetVmRunning { name, running } => of_vm(if *running { "start" } else { "stop" }, name),
+        Command::RemoveVm { name } => of_vm("remove", name),
+        Command::SteerRollout { vm, back } => of_vm(if *back { "roll back" } else { "update" }, vm),
+        Command::Restart { instance } => of_instance("restart", instance),
+        Command::Move { instance, to, .. } => Deed {
+            instance: Some(instance.clone()),
+            ..of_cluster(format!("move {instance} to {}", state.name_of(*to)))
+        },
+        Command::SetAvailability { node, availability: Availability::Active, .. } => of_node("uncordon", node),
+        Command::SetAvailability { node, availability: Availability::Cordoned, .. } => of_node("cordon", node),
+        Command::SetAvailability { node, .. } => of_node("drain", node),
+        Command::RemoveNode { node, dead, .. } => of_node(if *dead { "remove the dead host" } else { "remove" }, node),
+        Command::ConfirmDead { node, .. } => of_node("confirm the death of", node),
+        Command::ResumeTakeover => of_cluster("resume failover"),
+        Command::BeginReboots { nodes } if nodes.is_empty() => of_cluster("reboot all hosts"),
+        Command::BeginReboots { nodes } => {
+            of_cluster(format!("reboot {}", state.names_of(&Vec::from_iter(nodes.clone()))))
+        }
+        Command::HaltReboots { .. } => of_cluster("end the reboots"),
+        Command::CreateToken { token, .. } => of_cluster(format!("create the token {token}")),
+        Command::RevokeToken { token } => of_cluster(format!("revoke the token {token}")),
+        Command::RotateAuthority { .. } => of_cluster("replace the certificate authority"),
+        Command::Reseal { .. } => of_cluster("rotate the cluster secret"),
+        // A timer submits the others. The arguments may be long, and `blixard task ls` has them.
+        Command::RunTask(task) if task.terms.due.is_none() => {
+            let program: String = task.command.first()?.rsplit('/').next()?.chars().take(64).collect();
+            of_cluster(format!("run {program:?} as a task"))
+        }
+        Command::CancelTask { task } => of_cluster(format!("cancel {task}")),
+        Command::RemoveTask { task } => of_cluster(format!("remove {task}")),
+        Command::AddUser { name, user } => of_cluster(format!("add the user {name} as {}", user.role)),
+        Command::RemoveUser { name } => of_cluster(format!("remove the user {name}")),
+        _ => return None,
+    };
+    if abandons_volumes(command) {
+        deed.words.push_str(", and give up its volumes");
+    }
+    Some(deed)
+}

@@ -1,0 +1,190 @@
+//! The door through which people's calls come: it finds out who calls, and whether they may.
+//!
+//! A user is looked up for each call, and again while a stream is open. For a viewer's call the state of one server is
+//! enough, since the page is needed most without a quorum. For any other call a quorum confirms that the user exists.
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use blixard_cluster::transport::{API, ApiRequest, ApiResponse};
+use blixard_core::state::Proof;
+use blixard_core::types::{NodeName, UserRole};
+use blixard_proto::api::api_client::ApiClient;
+use blixard_proto::api::{Freshness, IdentifyRequest, MAX_REPLY_BYTES};
+use futures_util::future::{BoxFuture, FutureExt as _};
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::{Bytes, Frame};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use super::caller::Caller;
+use super::concurrency::Turns;
+use super::routing::read;
+use super::{Front, Service, parse, permissions};
+use crate::telemetry::traces::{self, Span};
+
+/// How long a stream outlives its user at most.
+const LOOK_AGAIN: Duration = Duration::from_secs(2);
+/// The longest time for which no server may be able to say whether a user exists.
+const UNSURE: Duration = Duration::from_secs(15);
+/// The time in which a user's call has to arrive whole.
+const SEND_WITHIN: Duration = Duration::from_secs(60);
+
+/// The thing by which a caller is known.
+#[derive(Clone, Debug)]
+pub enum Credential {
+    /// An account that may open the socket of this host, and so may do anything.
+    Local {
+        uid: u32,
+        host: NodeName,
+        sudo_user: Option<String>,
+    },
+    User(Proof),
+}
+
+/// The API, for one caller.
+#[derive(Clone)]
+pub struct Door {
+    front: Front,
+    turns: Turns,
+    credential: Credential,
+}
+
+impl Door {
+    pub fn new(api: Service, credential: Credential) -> Self {
+        Self { turns: api.turns.clone(), front: Front::new(api), credential }
+    }
+
+    pub fn client(&self) -> ApiClient<Self> {
+        ApiClient::new(self.clone()).max_decoding_message_size(MAX_REPLY_BYTES)
+    }
+
+    /// The person with the credential.
+    ///
+    /// # Errors
+    /// `Unauthenticated` where there is none; other codes where no server can tell.
+    pub async fn caller(&self, freshness: Freshness) -> Result<Caller, Status> {
+        let (hash, is_password) = match &self.credential {
+            Credential::Local { uid, host, sudo_user } => {
+                return Ok(Caller::of_account(*uid, host, sudo_user.as_deref()));
+            }
+            Credential::User(Proof::Certificate(hash)) => (hash, false),
+            Credential::User(Proof::Password(hash)) => (hash, true),
+        };
+        let request = IdentifyRequest { freshness: freshness.into(), hash: hash.to_string(), is_password };
+        let user = timeout(UNSURE, ApiClient::new(self.front.clone()).identify(request)).await;
+        let user = user
+            .map_err(|_| Status::unavailable("no server has said in time who you are: try another host"))??
+            .into_inner();
+        Ok(Caller { role: parse(&user.role)?, person: user.name, trace: None })
+    }
+
+    /// The answer to a call, or its refusal.
+    pub async fn answer(self, question: ApiRequest) -> ApiResponse {
+        self.admit(question).await.unwrap_or_else(Status::into_http)
+    }
+
+    async fn admit(self, question: ApiRequest) -> Result<ApiResponse, Status> {
+        let mut caller = self.caller(Freshness::Stale).await?;
+        let least = permissions::least_role(call_of(&question));
+        let only_looks = least == Some(UserRole::Viewer);
+        let (mut question, turn) = if let Credential::User(_) = self.credential {
+            caller.needs(least, format_args!("the call {}", call_of(&question)))?;
+            let turn = self.turns.take(&caller.person).await?;
+            let whole = timeout(SEND_WITHIN, read(question.map(|body| self.while_known(body, Err)))).await;
+            let whole = whole
+                .map_err(|_| Status::deadline_exceeded("the call wasn't sent in time, so nothing was changed"))??;
+            // Only now: a call could be begun, and be finished after its user's removal.
+            if !only_looks {
+                self.caller(Freshness::Linearizable).await?;
+            }
+            (whole, Some(turn))
+        } else {
+            (read(question).await?, None)
+        };
+        let parent = question.headers().get(traces::HEADER).and_then(|value| traces::read_header(value.to_str().ok()?));
+        // An open page looks all the time, and would begin a trace each time.
+        let span = (parent.is_some() || !only_looks).then(|| Span::begin(call_of(&question), parent)).flatten();
+        let span = span.map(|span| span.with("user.name", &caller.person));
+        caller.trace = span.as_ref().map_or(parent, Span::as_parent);
+        caller.write(question.headers_mut());
+
+        let answer = self.front.clone().answer(question).await.unwrap_or_else(Status::into_http);
+        match (Status::from_header_map(answer.headers()), span, turn) {
+            (Some(refusal), Some(span), _) => span.fail(refusal.message()),
+            (None, _, Some(turn)) => {
+                return Ok(answer.map(|body| self.while_known(turn.keep_for(body), |refusal| trailers(&refusal))));
+            }
+            _ => {}
+        }
+        Ok(answer)
+    }
+
+    /// The same body, which comes to this `end` once its user is removed or has expired.
+    ///
+    /// A task of its own reads the body and drops it, so that a client which has ceased to read keeps nothing open.
+    fn while_known(&self, mut body: Body, end: fn(Status) -> Piece) -> Body {
+        let (door, (pieces, read)) = (self.clone(), mpsc::channel(1));
+        tokio::spawn(async move {
+            let to = pieces.clone();
+            let passing = async move {
+                while let Some(piece) = body.frame().await
+                    && to.send(piece).await.is_ok()
+                {}
+            };
+            let refusal = tokio::select! {
+                () = passing => return,
+                () = pieces.closed() => return,
+                refusal = door.removal() => refusal,
+            };
+            // The reader may be gone by now.
+            let _ = pieces.send(end(refusal)).await;
+        });
+        Body::new(StreamBody::new(ReceiverStream::new(read)))
+    }
+
+    /// Returns once the user is gone, or no server has vouched for the user for a while.
+    async fn removal(self) -> Status {
+        let mut known_at = Instant::now();
+        loop {
+            tokio::time::sleep(LOOK_AGAIN).await;
+            match self.caller(Freshness::Stale).await {
+                Ok(_) => known_at = Instant::now(),
+                Err(refusal) if refusal.code() == Code::Unauthenticated || known_at.elapsed() > UNSURE => {
+                    return refusal;
+                }
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+type Piece = Result<Frame<Bytes>, Status>;
+
+fn call_of<B>(question: &http::Request<B>) -> &str {
+    question.uri().path().strip_prefix(API).unwrap_or_default()
+}
+
+/// The end of an answer that has begun.
+fn trailers(refusal: &Status) -> Piece {
+    let mut trailers = http::HeaderMap::new();
+    refusal.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
+}
+
+impl tower::Service<ApiRequest> for Door {
+    type Response = ApiResponse;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, question: ApiRequest) -> Self::Future {
+        self.clone().answer(question).map(Ok).boxed()
+    }
+}

@@ -1,0 +1,62 @@
+//! Nodes that are opened or closed to instances, and instances that are moved or restarted.
+
+use blixard_core::command::Command;
+use blixard_core::schedule::{Capacity, Obstacle};
+use blixard_core::types::{Availability, InstanceId};
+use blixard_proto::api as proto;
+use tonic::Status;
+
+use super::{Api, parse};
+
+impl Api {
+    pub(super) async fn open_or_close(
+        &self,
+        request: proto::SetAvailabilityRequest,
+    ) -> Result<proto::SetAvailabilityReply, Status> {
+        let availability = match request.availability() {
+            proto::Availability::Active => Availability::Active,
+            proto::Availability::Cordoned => Availability::Cordoned,
+            proto::Availability::Draining => Availability::Draining,
+            proto::Availability::Rebooting => Availability::Rebooting,
+        };
+        let node = self.find_node(&request.name).await?;
+        let abandon_volumes = request.abandon_volumes;
+        let index = self.change(Command::SetAvailability { node, availability, abandon_volumes }).await?;
+        Ok(proto::SetAvailabilityReply { index })
+    }
+
+    pub(super) async fn restart(&self, instance: &str) -> Result<proto::RestartInstanceReply, Status> {
+        let instance: InstanceId = parse(instance)?;
+        let generation = self.read(|state, _| state.instances().get(&instance).map(|known| known.generation))?;
+        let generation = generation.ok_or_else(|| unknown(&instance))?;
+        let index = self.change(Command::Restart { instance }).await?;
+        Ok(proto::RestartInstanceReply { index, generation: generation.0 })
+    }
+
+    pub(super) async fn move_instance(&self, request: proto::MoveRequest) -> Result<proto::MoveReply, Status> {
+        let instance: InstanceId = parse(&request.instance)?;
+        let to = self.find_node(&request.to).await?;
+        let (generation, obstacle) = self.read(|state, _| {
+            let known = state.instances().get(&instance);
+            // The instance takes room on its own node, so the question makes no sense for that one.
+            let is_there = known.and_then(|known| known.placement.as_ref()).is_some_and(|placed| placed.node == to);
+            let spec = state.desired(&instance).filter(|_| !is_there);
+            let obstacle = spec.and_then(|spec| Capacity::new(state).obstacle(state, to, &spec));
+            (known.map(|known| known.generation), obstacle)
+        })?;
+        let generation = generation.ok_or_else(|| unknown(&instance))?;
+        // The command itself checks whether the node is open, when it is carried out.
+        let suits =
+            |obstacle: &Obstacle| matches!(obstacle, Obstacle::Cordoned | Obstacle::Draining | Obstacle::Rebooting);
+        if let Some(obstacle) = obstacle.filter(|obstacle| !suits(obstacle)) {
+            return Err(Status::failed_precondition(format!("{} can't run {instance}: {obstacle}", request.to)));
+        }
+        let abandon_volumes = request.abandon_volumes;
+        let index = self.change(Command::Move { instance, to, abandon_volumes }).await?;
+        Ok(proto::MoveReply { index, generation: generation.0 })
+    }
+}
+
+fn unknown(instance: &InstanceId) -> Status {
+    Status::not_found(format!("there is no instance {instance}: see `blixard vm ls`"))
+}

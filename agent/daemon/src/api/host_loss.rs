@@ -1,0 +1,43 @@
+//! The losses of nodes, foreseen.
+
+use blixard_cluster::server::Standing;
+use blixard_core::schedule::{Loss, Losses};
+use blixard_core::state::State;
+use blixard_core::types::{InstanceId, NodeId};
+use blixard_proto::api as proto;
+use tonic::Status;
+
+use super::Api;
+
+impl Api {
+    /// The loss of the node with this name, or without a name that of each. Entries are applied between two nodes.
+    pub(super) async fn losses(&self, name: &str) -> Result<proto::ForeseeLossReply, Status> {
+        let (mut foresight, nodes) = self.read(|state, _| {
+            let named = state.nodes().iter().filter(|(_, node)| name.is_empty() || node.name.as_str() == name);
+            (Losses::new(state), named.map(|(id, node)| (*id, node.name.to_string())).collect::<Vec<_>>())
+        })?;
+        let names = |instances: Vec<InstanceId>| instances.iter().map(ToString::to_string).collect();
+        let mut losses = Vec::new();
+        for (id, node) in nodes {
+            let Loss { moved, stranded, waiting } = self.read(|state, _| foresight.of(state, id))?;
+            let ends_quorum = self.read(|state, standing| ends_quorum(state, standing, id))?;
+            losses.push(proto::Loss {
+                node,
+                moved: names(moved),
+                stranded: names(stranded),
+                waiting: names(waiting),
+                ends_quorum,
+            });
+            tokio::task::yield_now().await;
+        }
+        Ok(proto::ForeseeLossReply { losses })
+    }
+}
+
+fn ends_quorum(state: &State, standing: &Standing, gone: NodeId) -> bool {
+    let is_voter =
+        state.nodes().get(&gone).and_then(|node| node.raft).is_some_and(|raft| standing.voters.contains(&raft));
+    let voters = standing.voters.iter().filter_map(|raft| Some(state.node_of_raft(*raft)?.0));
+    let left = voters.filter(|node| *node != gone && state.is_alive(*node));
+    is_voter && left.count() <= standing.voters.len() / 2
+}

@@ -1,0 +1,139 @@
+//! The things that an agent knows of itself alone, for metrics and for `blixard doctor`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_cluster::pki::NodeIdentity;
+use blixard_cluster::server::{Handle, Standing, now};
+use blixard_cluster::transport::{API, Held, PassError};
+use blixard_core::lease::margin::Margin;
+use blixard_core::state::State;
+use blixard_core::types::{InstanceId, Need, NodeId, Timestamp};
+use blixard_proto::api as proto;
+use blixard_sys::boot_time;
+use futures_util::future::join_all;
+use futures_util::{FutureExt as _, Stream};
+use tokio::sync::watch;
+use tonic::Status;
+
+use super::instance::ask;
+use super::{Api, Service, to_status};
+
+/// The longest wait for a server that is only asked whether it can be reached.
+const REACH: Duration = Duration::from_secs(2);
+
+/// Most examinations at once. Each writes to the disk of Raft's log, and goes on when its caller has left.
+pub(super) const MAX_EXAMINATIONS: usize = 4;
+
+/// The state of the ports for the page and for metrics. Their faults never stop an agent: its lease would end.
+#[derive(Clone, Debug, Default)]
+pub struct Ports {
+    /// The fault of each setting, with what to do.
+    pub faults: BTreeMap<&'static str, String>,
+    /// The expiry of the certificate that was configured for browsers.
+    pub certificate_expires: Option<Timestamp>,
+    /// This host's identity with the certificate for stock gRPC clients, once it has one.
+    pub api_identity: Option<Arc<NodeIdentity>>,
+}
+
+/// This host as a member.
+pub struct Own {
+    pub standing: Standing,
+    pub leads: bool,
+    pub certificate_expires: Option<Timestamp>,
+    pub lease: Option<Margin>,
+}
+
+impl Service {
+    /// # Errors
+    /// The reason why this host is no member now.
+    pub fn own(&self) -> Result<Own, Status> {
+        let handle = self.stage.borrow().handle()?;
+        Ok(Own {
+            standing: handle.read(|_, standing| standing.clone()).map_err(|error| to_status(&error))?,
+            leads: handle.leads(),
+            certificate_expires: handle.certificate().map(|certificate| certificate.expires),
+            lease: margin(&handle),
+        })
+    }
+
+    /// The identity that this host shows; nothing while it is no member.
+    pub fn identity(&self) -> Option<Arc<NodeIdentity>> {
+        self.stage.borrow().handle().ok()?.transport().identity()
+    }
+
+    pub fn ports(&self) -> &watch::Sender<Ports> {
+        &self.ports
+    }
+}
+
+impl Api {
+    /// The facts about this host. They come as a stream, since they may take longer than an answer may take to begin.
+    pub(super) fn examination(&self) -> Result<impl Stream<Item = Result<proto::Examination, Status>> + use<>, Status> {
+        let (asked_at, handle, ports) = (now().0, self.handle()?, self.ports.borrow().clone());
+        let (bridges, placed) = self.read(|state, standing| (bridges(state), placed_here(state, standing)))?;
+        let (machine, live) = (self.instances()?.examine(bridges), self.instances()?.live());
+        let turn = self.examining.clone().try_acquire_owned();
+        let turn = turn.map_err(|_| {
+            Status::resource_exhausted("earlier examinations of this host still go on: its disk may hang")
+        })?;
+        let examined = async move {
+            let _turn = turn;
+            let (machine, live, unreached) = tokio::join!(machine, live, unreached(&handle));
+            // An instance that has come or gone meanwhile is no orphan.
+            let placed_now = handle.read(placed_here).map_err(|error| to_status(&error))?;
+            let live = live.map_err(Status::unavailable)?;
+            let orphans = live.iter().filter(|id| !placed.contains(id) && !placed_now.contains(id));
+            let certificate = handle.certificate();
+            let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+            Ok(proto::Examination {
+                asked_at,
+                answered_at: now().0,
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+                agent_level: handle.understands().0,
+                unreached,
+                port_faults: ports.faults.into_values().collect(),
+                certificate_expires: certificate.as_ref().map_or(0, |certificate| certificate.expires.0),
+                web_certificate_expires: ports.certificate_expires.map_or(0, |expires| expires.0),
+                certificate_fault: certificate.and_then(|certificate| certificate.fault).unwrap_or_default(),
+                lease: margin(&handle)
+                    .map(|least| proto::LeaseMargin { least_ms: millis(least.left), usual_ms: millis(least.usual) }),
+                orphans: orphans.map(ToString::to_string).collect(),
+                ..machine.map_err(Status::unavailable)?
+            })
+        };
+        // A question of another host is otherwise answered on the thread of Raft's connections.
+        let examined = self.runtime.spawn(examined);
+        Ok(examined.map(|ended| ended.unwrap_or_else(|_| Err(Status::cancelled("the agent stops")))).into_stream())
+    }
+}
+
+fn margin(handle: &Handle) -> Option<Margin> {
+    handle.margins().borrow().least(boot_time::now())
+}
+
+fn placed_here(state: &State, standing: &Standing) -> Vec<InstanceId> {
+    state.placed_on(standing.node).cloned().collect()
+}
+
+/// The bridges that any VM needs.
+fn bridges(state: &State) -> Vec<String> {
+    let name = |need: &Need| if let Need::Bridge(name) = need { Some(name.clone()) } else { None };
+    state.needs().iter().filter_map(name).collect()
+}
+
+/// The servers that don't answer this host. Two followers have no other reason to talk before their leader is lost.
+async fn unreached(handle: &Handle) -> Vec<proto::Verdict> {
+    let fault = async |server: NodeId| {
+        // No agent knows this call, and one that says so was reached.
+        let question = http::Request::post(format!("{API}Nothing")).body(Held::whole(hyper::body::Bytes::new()));
+        match ask(handle, server, question.expect("the path is one"), REACH).await {
+            Ok(_) | Err(PassError::Older { .. }) => None,
+            Err(PassError::NotAsked { reason, .. } | PassError::NoAnswer { reason, .. }) => {
+                Some(proto::Verdict { node: handle.read(|state, _| state.name_of(server)).ok()?, obstacle: reason })
+            }
+        }
+    };
+    join_all(handle.servers().into_iter().map(fault)).await.into_iter().flatten().collect()
+}

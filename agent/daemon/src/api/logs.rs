@@ -1,0 +1,57 @@
+//! The lines that instances and tasks have written to this host's journal.
+
+use blixard_host::systemd::journal::{Journal, JournalError, Line, Source, Wanted};
+use blixard_proto::api as proto;
+use futures_util::StreamExt as _;
+use tokio_stream::Stream;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::{Api, Caller, parse, permissions};
+
+/// Most lines in one message.
+const AT_ONCE: usize = 500;
+/// Most instances and tasks whose lines are asked for at once: each adds arguments to a command line.
+const MAX_SOURCES: usize = 1000;
+
+impl Api {
+    pub(super) fn lines(
+        &self,
+        request: proto::LogsRequest,
+    ) -> Result<impl Stream<Item = Result<proto::LogsReply, Status>> + use<>, Status> {
+        let proto::LogsRequest { instances, tasks, since, newest, follow, .. } = request;
+        // Without a unit journalctl would read everything.
+        if !(1..=MAX_SOURCES).contains(&(instances.len() + tasks.len())) {
+            return Err(Status::invalid_argument(format!("name 1 to {MAX_SOURCES} instances or tasks")));
+        }
+        let (role, many) = permissions::MANY_LINES;
+        if let Some(caller) = Caller::current().filter(|_| newest > Some(many)) {
+            caller.needs(Some(role), format_args!("--lines above {many}"))?;
+        }
+        let instances = instances.iter().map(|instance| parse(instance).map(Source::Instance));
+        let sources = instances.chain(tasks.iter().map(|task| parse(task).map(Source::Task)));
+        let sources = sources.collect::<Result<_, _>>()?;
+        let _running = self.runtime.enter();
+        let lines = Journal::default().read(Wanted { sources, since, newest, follow });
+        let lines = ReceiverStream::new(lines.map_err(|error| failed(&error))?);
+        Ok(lines.ready_chunks(AT_ONCE).flat_map(|lines| tokio_stream::iter(replies(lines))))
+    }
+}
+
+/// The lines in one message, and behind it the reason why there are no more.
+fn replies(lines: Vec<Result<Line, JournalError>>) -> Vec<Result<proto::LogsReply, Status>> {
+    let (mut read, mut error) = (Vec::new(), None);
+    for line in lines {
+        match line {
+            Ok(Line { at, source, text, by_systemd }) => {
+                read.push(proto::LogLine { at, instance: source.to_string(), text, by_systemd });
+            }
+            Err(reason) => error = Some(Err(failed(&reason))),
+        }
+    }
+    std::iter::once(Ok(proto::LogsReply { lines: read })).chain(error).collect()
+}
+
+fn failed(error: &JournalError) -> Status {
+    Status::internal(blixard_sys::error_chain(error))
+}

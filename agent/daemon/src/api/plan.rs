@@ -1,0 +1,45 @@
+//! The plan of a manifest. The state decides what changes; the runners decide whether an update is live.
+
+use std::path::Path;
+
+use blixard_core::manifest::Manifest;
+use blixard_core::plan::{self, Planned, PlannedAction};
+use blixard_host::guest::live_update;
+use blixard_proto::api as proto;
+use tonic::Status;
+
+use super::Api;
+
+impl Api {
+    pub(super) async fn plan_manifest(&self, manifest: &Manifest) -> Result<proto::PlanReply, Status> {
+        self.await_fresh(proto::Freshness::Linearizable).await?;
+        let (planned, settings) =
+            self.read(|state, _| (plan::plan(state, manifest), state.other_settings(manifest)))?;
+        let planned = planned.map_err(|conflict| Status::failed_precondition(conflict.to_string()))?;
+        let stopped = planned.iter().filter(|planned| planned.action == PlannedAction::Stop).count();
+        let unchanged = u32::try_from(manifest.instances().count() + stopped - planned.len()).unwrap_or(u32::MAX);
+        let planned = tokio::task::spawn_blocking(move || planned.into_iter().map(resolve).collect()).await;
+        Ok(proto::PlanReply { planned: planned.expect("comparing runners does not panic"), unchanged, settings })
+    }
+}
+
+fn resolve(Planned { instance, action, why, live }: Planned) -> proto::Planned {
+    let verdict = live.map(|(current, next)| verdict(Path::new(current.as_str()), Path::new(next.as_str())));
+    let (action, why) = match verdict {
+        Some((action, reason)) => (action, format!("{why}; {reason}")),
+        None => (action, why),
+    };
+    proto::Planned { instance: instance.to_string(), action: action.as_str().to_owned(), why }
+}
+
+fn verdict(current: &Path, next: &Path) -> (PlannedAction, String) {
+    if let Some(missing) = [current, next].into_iter().find(|runner| !runner.exists()) {
+        let reason = format!("may be a live update: copy {} to this host to find out", missing.display());
+        return (PlannedAction::Restart, reason);
+    }
+    match live_update::compare(current, next) {
+        Ok(_) if live_update::admits_host(current) => (PlannedAction::Update, "live update".to_owned()),
+        Ok(_) => (PlannedAction::Restart, "its host cannot log in to the guest".to_owned()),
+        Err(why) => (PlannedAction::Restart, why.to_string()),
+    }
+}

@@ -1,0 +1,206 @@
+//! The way of a question. A server answers questions itself. Another host passes them on to a server, the leader
+//! first, over a connection of its own, since streams of people who watch may fill one. Questions that only one host
+//! can answer go there: see `instance`.
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+
+use blixard_cluster::server::{Handle, PATIENCE};
+use blixard_cluster::transport::{ApiRequest, ApiResponse, Held, HeldRequest, NOT_HERE, PassError};
+use blixard_proto::api::api_server::ApiServer;
+use futures_util::future::{BoxFuture, FutureExt as _};
+use http_body_util::{BodyExt as _, Limited};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::server::NamedService;
+
+use super::instance::{OF_ONE_HOST, SERVER_PATIENCE, ask};
+use super::{Api, MAX_REQUEST_BYTES, Service, Stage};
+
+/// Verbs that only propose a command. The node's handle does that from any host, and exactly once even if a connection
+/// breaks on the way.
+const PROPOSALS: &[&str] = &[
+    "AddUser",
+    "Apply",
+    "CreateToken",
+    "PutVm",
+    "RemoveVm",
+    "ResumeTakeover",
+    "RevokeToken",
+    "RollBackManifest",
+    "RotateAuthority",
+    "RunTask",
+    "SetVmRunning",
+    "CancelTask",
+    "EndReboots",
+    "RemoveTask",
+    "SteerRollout",
+];
+/// Verbs that change nothing, or nothing more when they are asked again.
+const READS: &[&str] = &[
+    "Backup",
+    "BringRunner",
+    "Events",
+    "Examine",
+    "Explain",
+    "ForeseeLoss",
+    "Identify",
+    "ListManifests",
+    "ListTasks",
+    "ListTokens",
+    "ListUsers",
+    "ListVolumes",
+    "LoginKey",
+    "Logs",
+    "Measure",
+    "MeasureHost",
+    "Plan",
+    "ReadStore",
+    "SetInstancePaused",
+    "Status",
+    "WatchStatus",
+];
+
+/// Verbs whose questions go on while they are answered.
+const TWO_WAY: &[&str] = &["Attach"];
+/// Verbs that only the leader carries out.
+const OF_LEADERS: &[&str] = &["TransferLeader"];
+
+pub fn is_one<B>(verbs: &[&str], question: &http::Request<B>) -> bool {
+    question.uri().path().rsplit('/').next().is_some_and(|verb| verbs.contains(&verb))
+}
+
+/// The service that the door leads to, and that is asked by this agent itself.
+#[derive(Clone)]
+pub struct Front {
+    stage: watch::Receiver<Stage>,
+    here: Service,
+}
+
+impl Front {
+    pub fn new(here: Service) -> Self {
+        Self { stage: here.stage.clone(), here }
+    }
+}
+
+impl NamedService for Front {
+    const NAME: &'static str = ApiServer::<Api>::NAME;
+}
+
+impl tower::Service<ApiRequest> for Front {
+    type Response = ApiResponse;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, question: ApiRequest) -> Self::Future {
+        let front = self.clone();
+        async move { Ok(async { front.answer(read(question).await?).await }.await.unwrap_or_else(Status::into_http)) }
+            .boxed()
+    }
+}
+
+impl Front {
+    /// While the agent starts, and while this host becomes a server or ceases to be one, the question waits.
+    pub(super) async fn answer(mut self, asked: HeldRequest) -> Result<ApiResponse, Status> {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let stage = self.stage.borrow_and_update().clone();
+            let question = asked.clone();
+            let answered = match &stage {
+                Stage::Member(handle) | Stage::Worker(handle) if is_one(OF_ONE_HOST, &question) => {
+                    self.here.answer_of_one_host(handle, question).await
+                }
+                Stage::Worker(handle) if !is_one(PROPOSALS, &question) => pass_on(handle, question).await?,
+                Stage::Member(handle) if is_one(OF_LEADERS, &question) && !handle.leads() => {
+                    pass_on(handle, question).await?
+                }
+                _ => self.here.answer(question).await,
+            };
+            let may_change = !matches!(stage, Stage::Waiting(_) | Stage::Broken(_));
+            if !may_change || !answered.headers().contains_key(NOT_HERE) {
+                return Ok(answered);
+            }
+            match tokio::time::timeout_at(deadline, self.stage.changed()).await {
+                Ok(Ok(())) => {}
+                // The agent ends, or that takes too long.
+                Ok(Err(_)) | Err(_) => return Ok(answered),
+            }
+        }
+    }
+}
+
+/// A question that can be asked again: all of it, or the beginning of one that goes on while it is answered.
+pub async fn read(question: ApiRequest) -> Result<HeldRequest, Status> {
+    let goes_on = is_one(TWO_WAY, &question);
+    let (head, body) = question.into_parts();
+    let question = if goes_on {
+        Held::begin(body, MAX_REQUEST_BYTES).await?
+    } else {
+        let body = Limited::new(body, MAX_REQUEST_BYTES).collect().await;
+        Held::whole(body.map_err(|error| Status::out_of_range(error.to_string()))?.to_bytes())
+    };
+    Ok(http::Request::from_parts(head, question))
+}
+
+/// The answer of the first server that has one.
+pub async fn pass_on(handle: &Handle, question: HeldRequest) -> Result<ApiResponse, Status> {
+    let mut reasons = Vec::new();
+    for server in handle.servers() {
+        let answer = if is_one(OF_ONE_HOST, &question) {
+            ask(handle, server, question.clone(), SERVER_PATIENCE).await
+        } else {
+            handle.pass_on(server, question.clone()).await
+        };
+        match answer {
+            Ok(answer) => return Ok(answer),
+            Err(error @ (PassError::NotAsked { .. } | PassError::Older { .. })) => reasons.push(error.to_string()),
+            // To ask again changes nothing.
+            Err(error @ PassError::NoAnswer { .. }) if is_one(READS, &question) => reasons.push(error.to_string()),
+            Err(error @ PassError::NoAnswer { .. }) => {
+                let unknown = "the outcome is unknown, so check it before you try again";
+                return Err(Status::deadline_exceeded(format!("{error}: {unknown}")));
+            }
+        }
+    }
+    let reasons = if reasons.is_empty() { "it knows no server".to_owned() } else { reasons.join("; ") };
+    Err(Status::unavailable(format!("this host can't answer that itself, and no server has answered: {reasons}")))
+}
+
+/// The refusal of a host that can't answer, where another host may.
+pub fn not_here(reason: String) -> Status {
+    let mut status = Status::unavailable(reason);
+    status.metadata_mut().insert(NOT_HERE, tonic::metadata::MetadataValue::from_static("1"));
+    status
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_each_verb_it_is_known_whether_it_may_be_asked_twice() {
+        let verbs = crate::api::permissions::tests::calls();
+        // These look something up first, and propose it then.
+        let known = [PROPOSALS, READS, TWO_WAY, OF_LEADERS].concat();
+        let others: Vec<_> = verbs.filter(|verb| !known.contains(verb)).collect();
+        assert_eq!(
+            others,
+            [
+                "AcceptManifest",
+                "RestartInstance",
+                "BeginReboots",
+                "RemoveNode",
+                "SetAvailability",
+                "Move",
+                "ConfirmDead",
+                "RotateSecret",
+                "RemoveUser"
+            ]
+        );
+    }
+}

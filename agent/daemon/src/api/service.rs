@@ -1,0 +1,451 @@
+//! The verbs of the API, as `proto/api.proto` lists them: each reads its request, and asks the node or proposes a command.
+
+use std::collections::BTreeSet;
+use std::pin::Pin;
+
+use blixard_core::command::{Answer, Command, Origin, Presence, Reply};
+use blixard_core::manifest::{Manifest, VmSpec};
+use blixard_core::types::{InstanceId, VmName};
+use blixard_core::unit::Usage;
+use blixard_proto::api as proto;
+use tokio_stream::wrappers::{ReceiverStream, WatchStream};
+use tokio_stream::{Stream, StreamExt as _};
+use tonic::{Code, Request, Response, Status, Streaming};
+
+use super::status::status;
+use super::{Api, audit, parse, routing, tasks, to_status, view};
+
+#[tonic::async_trait]
+impl proto::api_server::Api for Api {
+    async fn status(&self, request: Request<proto::StatusRequest>) -> Result<Response<proto::StatusReply>, Status> {
+        Ok(Response::new(self.read_status(request.into_inner().freshness()).await?))
+    }
+
+    type WatchStatusStream = Pin<Box<dyn Stream<Item = Result<proto::StatusReply, Status>> + Send>>;
+
+    async fn watch_status(
+        &self,
+        request: Request<proto::StatusRequest>,
+    ) -> Result<Response<Self::WatchStatusStream>, Status> {
+        let handle = self.handle()?;
+        let changes = WatchStream::from_changes(handle.changes());
+        let first = self.read_status(request.into_inner().freshness()).await?;
+        let (runtime, ports) = (self.runtime.clone(), self.ports.clone());
+        let replies = changes.then(move |_| {
+            let (handle, ports) = (handle.clone(), ports.clone());
+            let replied = runtime.spawn(async move { status(&handle, &ports).await });
+            async { replied.await.unwrap_or_else(|_| Err(Status::cancelled("the agent stops"))) }
+        });
+        Ok(Response::new(Box::pin(tokio_stream::once(Ok(first)).chain(replies))))
+    }
+
+    async fn plan(&self, request: Request<proto::ManifestRequest>) -> Result<Response<proto::PlanReply>, Status> {
+        let manifest = parse_manifest(&request.into_inner().json)?;
+        Ok(Response::new(self.plan_manifest(&manifest).await?))
+    }
+
+    async fn apply(&self, request: Request<proto::ManifestRequest>) -> Result<Response<proto::ApplyReply>, Status> {
+        let request = request.into_inner();
+        let manifest = parse_manifest(&request.json)?;
+        self.change_manifest(Command::OfferManifest { manifest, from: Origin::Person(request.from) }).await
+    }
+
+    async fn list_manifests(
+        &self,
+        request: Request<proto::ListManifestsRequest>,
+    ) -> Result<Response<proto::ListManifestsReply>, Status> {
+        self.await_fresh(request.into_inner().freshness()).await?;
+        let reply =
+            self.read(|state, _| proto::ListManifestsReply { heads: view::heads(state), held: view::held(state) });
+        Ok(Response::new(reply?))
+    }
+
+    async fn accept_manifest(
+        &self,
+        request: Request<proto::AcceptManifestRequest>,
+    ) -> Result<Response<proto::ApplyReply>, Status> {
+        let node = self.find_held(&request.into_inner().node).await?;
+        self.change_manifest(Command::AcceptManifest { node }).await
+    }
+
+    async fn roll_back_manifest(
+        &self,
+        request: Request<proto::RollBackManifestRequest>,
+    ) -> Result<Response<proto::ApplyReply>, Status> {
+        self.change_manifest(Command::RollBackManifest { from: request.into_inner().from }).await
+    }
+
+    async fn explain(&self, request: Request<proto::ExplainRequest>) -> Result<Response<proto::ExplainReply>, Status> {
+        let request = request.into_inner();
+        self.await_fresh(request.freshness()).await?;
+        let name = request.vm;
+        let mut instances = Vec::new();
+        // Each instance takes a look at every node, so entries are applied in between.
+        while self.read(|state, _| view::explain(state, &name, &mut instances))? {
+            tokio::task::yield_now().await;
+        }
+        if instances.is_empty() {
+            return Err(Status::not_found(format!("there is no VM {name:?}: see `blixard vm ls`")));
+        }
+        Ok(Response::new(proto::ExplainReply { instances }))
+    }
+
+    async fn put_vm(&self, request: Request<proto::PutVmRequest>) -> Result<Response<proto::PutVmReply>, Status> {
+        let request = request.into_inner();
+        let must = match request.must() {
+            proto::Presence::Any => None,
+            proto::Presence::Absent => Some(Presence::Absent),
+            proto::Presence::Present => Some(Presence::Present),
+        };
+        let name = parse(&request.name)?;
+        let spec = VmSpec::parse(&request.json).map_err(|error| Status::invalid_argument(error.of_one_vm()))?;
+        let index = self.change(Command::PutVm { name, spec, running: request.running, must }).await?;
+        Ok(Response::new(proto::PutVmReply { index }))
+    }
+
+    async fn set_vm_running(
+        &self,
+        request: Request<proto::SetVmRunningRequest>,
+    ) -> Result<Response<proto::SetVmRunningReply>, Status> {
+        let proto::SetVmRunningRequest { name, running } = request.into_inner();
+        let name = parse(&name)?;
+        let index = self.change_vm(&name, Command::SetVmRunning { name: name.clone(), running }).await?;
+        Ok(Response::new(proto::SetVmRunningReply { index }))
+    }
+
+    async fn restart_instance(
+        &self,
+        request: Request<proto::RestartInstanceRequest>,
+    ) -> Result<Response<proto::RestartInstanceReply>, Status> {
+        self.restart(&request.into_inner().instance).await.map(Response::new)
+    }
+
+    async fn begin_reboots(
+        &self,
+        request: Request<proto::BeginRebootsRequest>,
+    ) -> Result<Response<proto::BeginRebootsReply>, Status> {
+        let mut nodes = BTreeSet::new();
+        for name in request.into_inner().nodes {
+            nodes.insert(self.find_node(&name).await?);
+        }
+        let index = self.change(Command::BeginReboots { nodes }).await?;
+        Ok(Response::new(proto::BeginRebootsReply { index }))
+    }
+
+    async fn end_reboots(
+        &self,
+        _request: Request<proto::EndRebootsRequest>,
+    ) -> Result<Response<proto::EndRebootsReply>, Status> {
+        let index = self.change(Command::HaltReboots { why: None }).await?;
+        Ok(Response::new(proto::EndRebootsReply { index }))
+    }
+
+    async fn steer_rollout(
+        &self,
+        request: Request<proto::SteerRolloutRequest>,
+    ) -> Result<Response<proto::SteerRolloutReply>, Status> {
+        let proto::SteerRolloutRequest { vm, back } = request.into_inner();
+        let vm = parse(&vm)?;
+        let index = self.change_vm(&vm, Command::SteerRollout { vm: vm.clone(), back }).await?;
+        Ok(Response::new(proto::SteerRolloutReply { index }))
+    }
+
+    async fn remove_vm(
+        &self,
+        request: Request<proto::RemoveVmRequest>,
+    ) -> Result<Response<proto::RemoveVmReply>, Status> {
+        let name = parse(&request.into_inner().name)?;
+        let index = self.change_vm(&name, Command::RemoveVm { name: name.clone() }).await?;
+        Ok(Response::new(proto::RemoveVmReply { index }))
+    }
+
+    async fn remove_node(
+        &self,
+        request: Request<proto::RemoveNodeRequest>,
+    ) -> Result<Response<proto::RemoveNodeReply>, Status> {
+        let proto::RemoveNodeRequest { name, dead, abandon_volumes } = request.into_inner();
+        let node = self.find_node(&name).await?;
+        let index = self.change(Command::RemoveNode { node, dead, abandon_volumes }).await?;
+        Ok(Response::new(proto::RemoveNodeReply { index, node: node.0 }))
+    }
+
+    async fn set_availability(
+        &self,
+        request: Request<proto::SetAvailabilityRequest>,
+    ) -> Result<Response<proto::SetAvailabilityReply>, Status> {
+        self.open_or_close(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn r#move(&self, request: Request<proto::MoveRequest>) -> Result<Response<proto::MoveReply>, Status> {
+        self.move_instance(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn create_token(
+        &self,
+        request: Request<proto::CreateTokenRequest>,
+    ) -> Result<Response<proto::CreateTokenReply>, Status> {
+        self.draw_token(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_tokens(
+        &self,
+        request: Request<proto::ListTokensRequest>,
+    ) -> Result<Response<proto::ListTokensReply>, Status> {
+        self.await_fresh(request.into_inner().freshness()).await?;
+        let reply = self.read(|state, _| proto::ListTokensReply { tokens: view::tokens(state) });
+        Ok(Response::new(reply?))
+    }
+
+    async fn revoke_token(
+        &self,
+        request: Request<proto::RevokeTokenRequest>,
+    ) -> Result<Response<proto::RevokeTokenReply>, Status> {
+        let id = request.into_inner().id;
+        let token = parse(&id)?;
+        let index = self.change(Command::RevokeToken { token }).await?;
+        Ok(Response::new(proto::RevokeTokenReply { index }))
+    }
+
+    async fn rotate_secret(
+        &self,
+        _request: Request<proto::RotateSecretRequest>,
+    ) -> Result<Response<proto::RotateSecretReply>, Status> {
+        self.await_fresh(proto::Freshness::Linearizable).await?;
+        let index = self.change(self.reseal()?).await?;
+        Ok(Response::new(proto::RotateSecretReply { index }))
+    }
+
+    type EventsStream = Pin<Box<dyn Stream<Item = Result<proto::EventsReply, Status>> + Send>>;
+
+    async fn events(&self, request: Request<proto::EventsRequest>) -> Result<Response<Self::EventsStream>, Status> {
+        let events = self.events_after(request.into_inner()).await?;
+        Ok(Response::new(Box::pin(events)))
+    }
+
+    async fn confirm_dead(
+        &self,
+        request: Request<proto::ConfirmDeadRequest>,
+    ) -> Result<Response<proto::ConfirmDeadReply>, Status> {
+        let proto::ConfirmDeadRequest { name, abandon_volumes } = request.into_inner();
+        let node = self.find_node(&name).await?;
+        let index = self.change(Command::ConfirmDead { node, abandon_volumes }).await?;
+        Ok(Response::new(proto::ConfirmDeadReply { index }))
+    }
+
+    async fn resume_takeover(
+        &self,
+        _request: Request<proto::ResumeTakeoverRequest>,
+    ) -> Result<Response<proto::ResumeTakeoverReply>, Status> {
+        let index = self.change(Command::ResumeTakeover).await?;
+        Ok(Response::new(proto::ResumeTakeoverReply { index }))
+    }
+
+    type BackupStream = Pin<Box<dyn Stream<Item = Result<proto::BackupPiece, Status>> + Send>>;
+
+    async fn backup(&self, request: Request<proto::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+        self.await_fresh(request.into_inner().freshness()).await?;
+        let pieces = self.handle()?.backup().await.map_err(|error| to_status(&error))?;
+        self.note(audit::of_cluster("back up the cluster"));
+        let pieces = ReceiverStream::new(pieces)
+            .map(|piece| piece.map(|bytes| proto::BackupPiece { bytes }).map_err(Status::internal));
+        Ok(Response::new(Box::pin(pieces)))
+    }
+
+    async fn list_volumes(
+        &self,
+        request: Request<proto::ListVolumesRequest>,
+    ) -> Result<Response<proto::ListVolumesReply>, Status> {
+        self.await_fresh(request.into_inner().freshness()).await?;
+        let reply = self.read(|state, _| proto::ListVolumesReply { volumes: view::volumes(state) });
+        Ok(Response::new(reply?))
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<proto::TransferLeaderRequest>,
+    ) -> Result<Response<proto::TransferLeaderReply>, Status> {
+        let name = request.into_inner().name;
+        let handle = self.handle()?;
+        let to = if name.is_empty() { None } else { Some(self.find_node(&name).await?) };
+        if !handle.leads() {
+            return Err(routing::not_here("this host does not lead".to_owned()));
+        }
+        let node = handle.transfer(to).await.map_err(Status::failed_precondition)?;
+        let leader = self.read(|state, _| state.nodes().get(&node).map(|member| member.name.to_string()))?;
+        self.note(audit::of_cluster("change the leader"));
+        Ok(Response::new(proto::TransferLeaderReply { leader: leader.unwrap_or_default() }))
+    }
+
+    async fn rotate_authority(
+        &self,
+        request: Request<proto::RotateAuthorityRequest>,
+    ) -> Result<Response<proto::RotateAuthorityReply>, Status> {
+        self.begin_rotation(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn run_task(&self, request: Request<proto::RunTaskRequest>) -> Result<Response<proto::RunTaskReply>, Status> {
+        let spec = tasks::spec(request.into_inner())?;
+        let Answer { index, reply } = self.propose(Command::RunTask(spec)).await?;
+        match reply {
+            Reply::Task(id) => Ok(Response::new(proto::RunTaskReply { task: id.to_string(), index })),
+            reply => Err(Status::internal(format!("unexpected answer: {reply:?}"))),
+        }
+    }
+
+    async fn cancel_task(
+        &self,
+        request: Request<proto::CancelTaskRequest>,
+    ) -> Result<Response<proto::CancelTaskReply>, Status> {
+        let task = parse(&request.into_inner().task)?;
+        let index = self.change(Command::CancelTask { task }).await?;
+        Ok(Response::new(proto::CancelTaskReply { index }))
+    }
+
+    async fn remove_task(
+        &self,
+        request: Request<proto::RemoveTaskRequest>,
+    ) -> Result<Response<proto::RemoveTaskReply>, Status> {
+        let task = parse(&request.into_inner().task)?;
+        let index = self.change(Command::RemoveTask { task }).await?;
+        Ok(Response::new(proto::RemoveTaskReply { index }))
+    }
+
+    async fn list_tasks(
+        &self,
+        request: Request<proto::ListTasksRequest>,
+    ) -> Result<Response<proto::ListTasksReply>, Status> {
+        let request = request.into_inner();
+        self.await_fresh(request.freshness()).await?;
+        Ok(Response::new(self.read(|state, _| view::tasks(state, &request))?))
+    }
+
+    type LogsStream = Pin<Box<dyn Stream<Item = Result<proto::LogsReply, Status>> + Send>>;
+
+    async fn logs(&self, request: Request<proto::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
+        Ok(Response::new(Box::pin(self.lines(request.into_inner())?)))
+    }
+
+    type BringRunnerStream = Pin<Box<dyn Stream<Item = Result<proto::BringRunnerReply, Status>> + Send>>;
+
+    async fn bring_runner(
+        &self,
+        request: Request<proto::BringRunnerRequest>,
+    ) -> Result<Response<Self::BringRunnerStream>, Status> {
+        Ok(Response::new(Box::pin(self.bring(request.get_ref())?)))
+    }
+
+    type ReadStoreStream = Pin<Box<dyn Stream<Item = Result<proto::ReadStoreReply, Status>> + Send>>;
+
+    async fn read_store(
+        &self,
+        request: Request<proto::ReadStoreRequest>,
+    ) -> Result<Response<Self::ReadStoreStream>, Status> {
+        Ok(Response::new(Box::pin(self.archives(request.into_inner())?)))
+    }
+
+    type AttachStream = Pin<Box<dyn Stream<Item = Result<proto::AttachReply, Status>> + Send>>;
+
+    async fn attach(
+        &self,
+        request: Request<Streaming<proto::AttachRequest>>,
+    ) -> Result<Response<Self::AttachStream>, Status> {
+        Ok(Response::new(Box::pin(self.way_into(request.into_inner()).await?)))
+    }
+
+    async fn login_key(
+        &self,
+        request: Request<proto::LoginKeyRequest>,
+    ) -> Result<Response<proto::LoginKeyReply>, Status> {
+        let unit = self.unit_here(&request.into_inner().instance)?;
+        let private_key = self.instances()?.login(&unit.instance).map_err(Status::failed_precondition)?;
+        self.note(audit::of_instance("take the key to log in to", &unit.instance));
+        Ok(Response::new(proto::LoginKeyReply { private_key }))
+    }
+
+    async fn set_instance_paused(
+        &self,
+        request: Request<proto::SetInstancePausedRequest>,
+    ) -> Result<Response<proto::SetInstancePausedReply>, Status> {
+        let proto::SetInstancePausedRequest { instance, paused } = request.into_inner();
+        let unit = self.unit_here(&instance)?;
+        let stops = self.read(|state, _| {
+            let placement = state.instances().get(&unit.instance).and_then(|known| known.placement.as_ref());
+            placement.is_none_or(|placement| placement.stopping)
+        })?;
+        if paused && stops {
+            return Err(Status::failed_precondition(format!("{instance} is being stopped")));
+        }
+        let deed = audit::of_instance(if paused { "pause" } else { "resume" }, &unit.instance);
+        self.instances()?.pause(unit, paused).await.map_err(Status::failed_precondition)?;
+        self.note(deed);
+        Ok(Response::new(proto::SetInstancePausedReply {}))
+    }
+
+    async fn measure_host(
+        &self,
+        _: Request<proto::MeasureHostRequest>,
+    ) -> Result<Response<proto::MeasureHostReply>, Status> {
+        Ok(Response::new(self.uses().await?))
+    }
+
+    async fn measure(&self, request: Request<proto::MeasureRequest>) -> Result<Response<proto::MeasureReply>, Status> {
+        let Usage { memory_bytes, processor_ns, .. } = self.usage(&request.into_inner().instance).await?;
+        Ok(Response::new(proto::MeasureReply { memory_bytes, processor_ns }))
+    }
+
+    async fn add_user(&self, request: Request<proto::AddUserRequest>) -> Result<Response<proto::AddUserReply>, Status> {
+        self.enter_user(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_users(
+        &self,
+        request: Request<proto::ListUsersRequest>,
+    ) -> Result<Response<proto::ListUsersReply>, Status> {
+        self.users(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn remove_user(
+        &self,
+        request: Request<proto::RemoveUserRequest>,
+    ) -> Result<Response<proto::RemoveUserReply>, Status> {
+        self.forget_user(&request.into_inner().name).await.map(Response::new)
+    }
+
+    async fn identify(&self, request: Request<proto::IdentifyRequest>) -> Result<Response<proto::User>, Status> {
+        self.find_user(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn foresee_loss(
+        &self,
+        request: Request<proto::ForeseeLossRequest>,
+    ) -> Result<Response<proto::ForeseeLossReply>, Status> {
+        self.losses(&request.into_inner().node).await.map(Response::new)
+    }
+
+    type ExamineStream = Pin<Box<dyn Stream<Item = Result<proto::Examination, Status>> + Send>>;
+
+    async fn examine(&self, _: Request<proto::ExamineRequest>) -> Result<Response<Self::ExamineStream>, Status> {
+        Ok(Response::new(Box::pin(self.examination()?)))
+    }
+}
+
+impl Api {
+    /// Changes a VM that there is. Whoever has named an instance, as tables show it, is told the VM's name.
+    async fn change_vm(&self, name: &VmName, command: Command) -> Result<u64, Status> {
+        let changed = self.change(command).await;
+        // Any other error may stand for a change that was carried out, and says how to go on.
+        let is_refused = changed.as_ref().is_err_and(|error| error.code() == Code::FailedPrecondition);
+        let Some(instance) = name.as_str().parse::<InstanceId>().ok().filter(|_| is_refused) else { return changed };
+        match self.read(|state, _| state.vm(name).is_none() && state.vm(&instance.vm).is_some()) {
+            Ok(true) => Err(Status::failed_precondition(format!(
+                "{name} is an instance of the VM {}: name the VM",
+                instance.vm
+            ))),
+            _ => changed,
+        }
+    }
+}
+
+fn parse_manifest(json: &[u8]) -> Result<Manifest, Status> {
+    Manifest::parse(json).map_err(|error| Status::invalid_argument(error.to_string()))
+}

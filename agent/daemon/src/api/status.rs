@@ -1,0 +1,59 @@
+//! The whole status, as this node knows it.
+
+use std::time::{Duration, Instant};
+
+use blixard_cluster::server::{Handle, now};
+use blixard_core::state::State;
+use blixard_core::types::{InstanceId, NodeId};
+use blixard_proto::api as proto;
+use tokio::sync::watch;
+use tonic::Status;
+
+use super::{Ports, credentials, to_status, view};
+
+/// How long a look at the state may keep it from being changed, unless it is a look at no more instances than this.
+const LOOK: Duration = Duration::from_millis(2);
+const AT_ONCE: usize = 200;
+
+/// The whole picture. Nothing is applied during a look at the state, so a look at many instances lets the loop have its
+/// turn in between: the later ones are then newer than the index in the reply says.
+pub(super) async fn status(handle: &Handle, ports: &watch::Receiver<Ports>) -> Result<proto::StatusReply, Status> {
+    let page_after = |state: &State, after: Option<&InstanceId>| {
+        let until = Instant::now() + LOOK;
+        view::page(state, after, |count| count < AT_ONCE || Instant::now() < until)
+    };
+    let first = handle.read(|state, standing| (view::overview(state, standing), page_after(state, None)));
+    let (mut reply, mut page) = first.map_err(|error| to_status(&error))?;
+    if reply.cluster.as_ref().is_some_and(|cluster| !cluster.quorum) {
+        reply.problems.extend(handle.way_out());
+    }
+    if let Some(outlook) = handle.outlook() {
+        let shown = handle
+            .read(|state, _| (view::upgrade::upgrade(state, &outlook, now()), view::upgrade::problem(state, &outlook)));
+        let (upgrade, problem) = shown.map_err(|error| to_status(&error))?;
+        if let Some(cluster) = &mut reply.cluster {
+            cluster.upgrade = Some(upgrade);
+        }
+        reply.problems.extend(problem);
+    }
+    let straying = handle.straying();
+    if !straying.is_empty() {
+        for node in reply.nodes.iter_mut().filter(|node| node.alive) {
+            node.out_of_sync |= straying.contains(&NodeId(node.id));
+        }
+        let problems = handle.read(|state, _| view::straying(state, &straying));
+        reply.problems.extend(problems.map_err(|error| to_status(&error))?);
+    }
+    if let Some(certificate) = handle.certificate() {
+        credentials::show_certificate(&mut reply, certificate);
+    }
+    reply.problems.extend(ports.borrow().faults.values().cloned());
+    loop {
+        reply.instances.extend(page.instances);
+        reply.problems.extend(page.problems);
+        let Some(last) = page.last else { return Ok(reply) };
+        tokio::task::yield_now().await;
+        let next = handle.read(|state, _| page_after(state, Some(&last)));
+        page = next.map_err(|error| to_status(&error))?;
+    }
+}

@@ -1,0 +1,61 @@
+//! The users of the cluster.
+
+use blixard_cluster::server::now;
+use blixard_core::command::{Command, User};
+use blixard_core::state::Proof;
+use blixard_core::types::{Timestamp, UserName};
+use blixard_proto::api as proto;
+use tonic::Status;
+
+use super::{Api, parse};
+
+impl Api {
+    pub(super) async fn enter_user(&self, request: proto::AddUserRequest) -> Result<proto::AddUserReply, Status> {
+        let proto::User { name, role, expires } = request.user.unwrap_or_default();
+        let (certificate, password) = (parse(&request.certificate)?, parse(&request.password)?);
+        let user = User { role: parse(&role)?, certificate, password, expires: Timestamp(expires) };
+        self.change(Command::AddUser { name: parse(&name)?, user }).await?;
+        Ok(proto::AddUserReply {})
+    }
+
+    pub(super) async fn forget_user(&self, name: &str) -> Result<proto::RemoveUserReply, Status> {
+        let name = parse(name)?;
+        // The leader would raise the level for the command, and only then refuse it.
+        self.await_fresh(proto::Freshness::Linearizable).await?;
+        if self.read(|state, _| state.users().is_empty())? {
+            return Err(Status::failed_precondition("the cluster has no users"));
+        }
+        self.change(Command::RemoveUser { name }).await?;
+        Ok(proto::RemoveUserReply {})
+    }
+
+    pub(super) async fn users(&self, request: proto::ListUsersRequest) -> Result<proto::ListUsersReply, Status> {
+        self.await_fresh(request.freshness()).await?;
+        self.read(|state, _| proto::ListUsersReply { users: state.users().iter().map(shown).collect() })
+    }
+
+    pub(super) async fn find_user(&self, request: proto::IdentifyRequest) -> Result<proto::User, Status> {
+        let hash = parse(&request.hash)?;
+        let (proof, secret) = if request.is_password {
+            (Proof::Password(hash), "password")
+        } else {
+            (Proof::Certificate(hash), "certificate")
+        };
+        self.await_fresh(request.freshness()).await?;
+        match self.read(|state, _| state.user_with(proof).map(shown))? {
+            Some(user) if user.expires > now().0 => Ok(user),
+            Some(proto::User { name, role, .. }) => Err(Status::unauthenticated(format!(
+                "the user {name} has expired: an admin runs `blixard user rm {name}`, and \
+                     `blixard user add {name} --role {role}`"
+            ))),
+            None => Err(Status::unauthenticated(format!(
+                "no user of this cluster has this {secret}: the user was removed or never existed; an admin can add one with \
+                 `blixard user add`"
+            ))),
+        }
+    }
+}
+
+fn shown((name, user): (&UserName, &User)) -> proto::User {
+    proto::User { name: name.to_string(), role: user.role.to_string(), expires: user.expires.0 }
+}

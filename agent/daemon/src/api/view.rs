@@ -1,0 +1,149 @@
+//! (state, standing) → the messages of status and its relatives; pure.
+
+use blixard_cluster::pki::anchor_of;
+use blixard_cluster::server::Standing;
+use blixard_core::plan;
+use blixard_core::schedule::Obstacle;
+use blixard_core::state::{Renewal, State, Token, TokenUse};
+use blixard_core::types::{NodeId, TokenId};
+use blixard_proto::api as proto;
+
+mod addresses;
+mod failover;
+mod instances;
+mod nodes;
+mod problems;
+mod rollouts;
+mod secret;
+mod tasks;
+pub mod upgrade;
+mod volumes;
+
+pub use instances::{Page, explain, page};
+use nodes::node;
+use problems::problems;
+pub use problems::straying;
+pub use tasks::tasks;
+pub use volumes::volumes;
+
+/// Most nodes in the reason of one instance: a status would otherwise grow with nodes times instances. `explain` has all.
+const MAX_NAMED: usize = 10;
+
+/// The status without the instances, of which there may be many.
+pub fn overview(state: &State, standing: &Standing) -> proto::StatusReply {
+    let nodes: Vec<_> = state.nodes().iter().map(|(id, member)| node(state, standing, *id, member)).collect();
+    proto::StatusReply {
+        problems: problems(state, standing, &nodes),
+        cluster: Some(cluster(state, standing)),
+        nodes,
+        instances: Vec::new(),
+        held: held(state),
+        rollouts: rollouts::rollouts(state),
+        reboots: rollouts::reboots(state),
+    }
+}
+
+fn cluster(state: &State, standing: &Standing) -> proto::Cluster {
+    let leader = standing.leader.and_then(|raft| state.node_of_raft(raft));
+    let renewal = state.cluster().and_then(|cluster| cluster.renewal);
+    proto::Cluster {
+        id: state.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
+        leader: leader.map(|(_, node)| node.name.to_string()).unwrap_or_default(),
+        term: standing.term.0,
+        quorum: standing.has_quorum(),
+        servers: count(standing.voters.len()),
+        applied: standing.applied,
+        answered_by: state.name_of(standing.node),
+        confirmed: false,
+        feature_level: state.level().unwrap_or_default().0,
+        checked_at: state.check().map_or(0, |check| check.at),
+        checked_equal: state.check().map_or(0, |check| count(check.equal())),
+        epoch: state.cluster().map_or(0, |cluster| cluster.epoch.number),
+        renewal: renewal.map_or("", |(how, _)| renewal_word(how)).to_owned(),
+        renewed_at: renewal.map_or(0, |(_, at)| at.0),
+        certificate_expires: 0,
+        takeover: failover::takeover(state).to_owned(),
+        upgrade: None,
+        authority: state.cluster().and_then(anchor_of).map_or_else(String::new, |anchor| anchor.to_string()),
+    }
+}
+
+fn count(count: usize) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+#[allow(clippy::unnecessary_wraps, reason = "a message's field is an Option")]
+fn amount(free: u64, total: u64) -> Option<proto::Amount> {
+    Some(proto::Amount { free, total })
+}
+
+fn renewal_word(how: Renewal) -> &'static str {
+    match how {
+        Renewal::Recovered => "recovered",
+        Renewal::Restored => "restored",
+    }
+}
+
+fn absent_names(state: &State) -> Option<String> {
+    let names: Vec<_> = state.absent().keys().map(|node| state.name_of(*node)).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+/// The reason why no node was chosen, a few words a node.
+fn pending_reason(state: &State, verdicts: &[(NodeId, Option<Obstacle>)]) -> String {
+    if let Some(names) = absent_names(state) {
+        return format!("it may still run on {names}: `blixard status` says what to do about that");
+    }
+    if verdicts.iter().any(|(_, obstacle)| obstacle.is_none()) {
+        return proto::ABOUT_TO_BE_PLACED.to_owned();
+    }
+    if verdicts.is_empty() {
+        return "the cluster has no node".to_owned();
+    }
+    let each = verdicts
+        .iter()
+        .filter_map(|(node, obstacle)| Some(format!("{}: {}", state.name_of(*node), obstacle.as_ref()?)));
+    let more = (verdicts.len() > MAX_NAMED).then(|| format!("and {} more", verdicts.len() - MAX_NAMED));
+    format!("no node will do: {}", each.take(MAX_NAMED).chain(more).collect::<Vec<_>>().join(" · "))
+}
+
+pub fn held(state: &State) -> Vec<proto::Held> {
+    let held = state.held().iter().map(|(node, held)| proto::Held {
+        node: state.name_of(*node),
+        hash: held.manifest.hash().to_string(),
+        since: held.since.0,
+        diff: plan::lines(state, &held.manifest),
+    });
+    held.collect()
+}
+
+pub fn heads(state: &State) -> Vec<proto::Head> {
+    let heads = state.manifests().values().map(|record| proto::Head {
+        hash: record.hash.to_string(),
+        at: record.at.0,
+        from: state.who_offered(&record.from),
+        diff: record.diff.clone(),
+    });
+    heads.collect()
+}
+
+pub fn tokens(state: &State) -> Vec<proto::Token> {
+    let shown = |(id, token): (&TokenId, &Token)| {
+        let (shown, node) = match token.used {
+            TokenUse::Unused => ("unused", None),
+            TokenUse::By(node) => ("used", Some(node)),
+            TokenUse::Revoked => ("revoked", None),
+        };
+        proto::Token {
+            id: id.to_string(),
+            state: shown.to_owned(),
+            node: node.map(|node| state.name_of(node)).unwrap_or_default(),
+            created: token.created_at.0,
+            expires: token.expires.0,
+            role: token.role.map_or_else(String::new, |role| role.to_string()),
+        }
+    };
+    let mut tokens: Vec<_> = state.tokens().iter().map(shown).collect();
+    tokens.sort_by_key(|token| token.created);
+    tokens
+}

@@ -1,0 +1,284 @@
+//! Instances as status shows them, a page at a time, and as `explain` does, with what each node has against them.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use blixard_core::command::InstancePhase;
+use blixard_core::schedule::{Capacity, Change};
+use blixard_core::state::{Instance, Owner, Placement, State, Vm};
+use blixard_core::types::{Exit, InstanceId, NodeId, Timestamp, VmName};
+use blixard_proto::api as proto;
+
+use super::{addresses, failover, nodes, pending_reason};
+
+/// Some instances, in the order of their names.
+#[derive(Default)]
+pub struct Page {
+    pub instances: Vec<proto::Instance>,
+    /// Problems that a person should look at, a line each.
+    pub problems: Vec<String>,
+    /// The last instance of this page, where there may be more.
+    pub last: Option<InstanceId>,
+}
+
+/// The instances behind `after`, or from the first on. `may_go_on` says whether another one may follow so many.
+pub fn page(state: &State, after: Option<&InstanceId>, may_go_on: impl Fn(usize) -> bool) -> Page {
+    let capacity = Capacity::new(state);
+    let reserved = state.reserved_addresses();
+    let mut reasons = Reasons::default();
+    let mut page = Page::default();
+    let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+    for (id, inner) in state.instances().range::<InstanceId, _>((from, Bound::Unbounded)) {
+        let mut shown = instance(state, id, inner);
+        explain_pending(state, &capacity, id, &mut shown, &mut reasons);
+        page.problems.extend(problem_of(&shown));
+        page.problems.extend(behind(state, &capacity, id, inner));
+        page.problems.extend(off_network(state, id, inner));
+        page.problems.extend(addresses::conflicts(state, &reserved, id, inner));
+        page.instances.push(shown);
+        if !may_go_on(page.instances.len()) {
+            page.last = Some(id.clone());
+            break;
+        }
+    }
+    page
+}
+
+/// Adds the next few instances of the VM, or the one instance, of that name. Returns whether there may be more.
+pub fn explain(state: &State, name: &str, known: &mut Vec<proto::Explained>) -> bool {
+    const AT_ONCE: usize = 16;
+    let before = known.len();
+    let capacity = Capacity::new(state);
+    // One name can be both: `web-0` is the first instance of `web`, and may be a VM.
+    let (vm, one) = (name.parse::<VmName>().ok(), name.parse::<InstanceId>().ok());
+    let one = one.iter().filter_map(|id| state.instances().get_key_value(id));
+    let named = one.chain(vm.iter().flat_map(|vm| state.instances_of(vm)));
+    let explained = named.skip(before).take(AT_ONCE).map(|(id, inner)| {
+        let own = inner.placement.as_ref().map(|placement| placement.node);
+        let verdicts = state.desired(id).map(|spec| capacity.explain(state, id, &spec)).unwrap_or_default();
+        // The instance takes room on its own node, so the question makes no sense for that one.
+        let others = verdicts.into_iter().filter(|(node, _)| Some(*node) != own);
+        let verdicts = others.map(|(node, obstacle)| proto::Verdict {
+            node: state.name_of(node),
+            obstacle: obstacle.map(|obstacle| obstacle.to_string()).unwrap_or_default(),
+        });
+        let verdicts = verdicts.collect();
+        let mut instance = instance(state, id, inner);
+        explain_pending(state, &capacity, id, &mut instance, &mut Reasons::default());
+        let placement = inner.placement.as_deref();
+        let failover = failover::explained(state, placement, state.declared(id).map(|vm| vm.spec).as_ref());
+        proto::Explained { instance: Some(instance), verdicts, failover }
+    });
+    known.extend(explained);
+    known.len() == before + AT_ONCE
+}
+
+fn instance(state: &State, id: &InstanceId, inner: &Instance) -> proto::Instance {
+    let declared = state.declared(id);
+    let vm = declared.as_ref();
+    let (shown, since, reason) = shown_state(state, id, inner, vm);
+    let placement = inner.placement.as_ref();
+    let declared = || vm.map(|vm| state.request(&vm.spec));
+    let request = placement.map(|placement| placement.request).or_else(declared).unwrap_or_default();
+    let runner = placement.map(|placement| placement.unit.runner.to_string());
+    let declared = || vm.and_then(|vm| vm.spec.runners.get(usize::from(id.replica))).map(ToString::to_string);
+    let failover = failover::failover(state, placement.map(|placement| &**placement), vm.map(|vm| &vm.spec));
+    let owner = vm.map_or("", |vm| match vm.owner {
+        Owner::Manifest => "manifest",
+        Owner::Cli => "cli",
+    });
+    proto::Instance {
+        name: id.to_string(),
+        vm: id.vm.to_string(),
+        replica: id.replica.into(),
+        state: shown.to_owned(),
+        node: placement.map(|placement| state.name_of(placement.node)).unwrap_or_default(),
+        since: since.0,
+        restarts: placement.map_or(0, |placement| placement.restarts),
+        reason,
+        generation: inner.generation.0,
+        runner: runner.or_else(declared).unwrap_or_default(),
+        addresses: addresses::of(inner).map(|ip| ip.to_string()).collect(),
+        vcpus: request.cpus,
+        memory_mib: request.memory_mib,
+        disk_mib: request.disk_mib,
+        owner: owner.to_owned(),
+        failover: failover.map(|failover| failover.to_string()).unwrap_or_default(),
+        priority: vm.map_or(0, |vm| vm.spec.priority.get().into()),
+        last_exit: inner.last_exit().map(Exit::code).unwrap_or_default().to_owned(),
+    }
+}
+
+/// The word for an instance's state, since when, and why it isn't running, or still runs where it is.
+fn shown_state(state: &State, id: &InstanceId, inner: &Instance, vm: Option<&Vm>) -> (&'static str, Timestamp, String) {
+    let Some(placement) = &inner.placement else {
+        if let Some(end) = vm.and_then(|vm| inner.ended(id, &vm.spec)) {
+            let (shown, reason) = shown_end(end.exit, String::new());
+            return (shown, end.at, reason);
+        }
+        let stopped = vm.is_some_and(|vm| !vm.running);
+        let how = if stopped { format!("`blixard vm start {}` starts it", id.vm) } else { String::new() };
+        let how = inner.last_exit().filter(|_| stopped).map(|exit| format!("{exit}; {how}")).unwrap_or(how);
+        return (if stopped { "stopped" } else { "pending" }, Timestamp(0), how);
+    };
+    let silent = state.worker_status(placement.node).filter(|status| !status.alive);
+    if let Some(status) = silent.filter(|_| !failover::is_over(state, placement)) {
+        return ("unknown", status.since, failover::unknown(state, placement));
+    }
+    let (shown, reason) = shown_phase(placement, vm);
+    if placement.stopping && inner.bound_for() == Some(placement.node) {
+        return (shown, placement.phase_since, "it starts again there".to_owned());
+    }
+    let reason = if reason.is_empty() { nodes::kept(state, id, placement).unwrap_or_default() } else { reason };
+    (shown, placement.phase_since, reason)
+}
+
+fn shown_phase(placement: &Placement, vm: Option<&Vm>) -> (&'static str, String) {
+    if placement.stopping {
+        let why = match vm {
+            None => "it is no longer declared",
+            Some(vm) if !vm.running => "it is to be stopped",
+            Some(_) => "it leaves this node",
+        };
+        return ("stopping", why.to_owned());
+    }
+    let message = placement.message.clone();
+    match placement.phase {
+        InstancePhase::Running => ("running", String::new()),
+        InstancePhase::Starting => ("starting", message),
+        InstancePhase::Unready => ("unready", message),
+        InstancePhase::Paused => ("paused", "a person has paused it".to_owned()),
+        InstancePhase::Stopped => ("stopped", message),
+        InstancePhase::Ended(exit) => shown_end(exit, message),
+    }
+}
+
+fn shown_end(exit: Exit, message: String) -> (&'static str, String) {
+    match exit {
+        Exit::Exited(0) if message.is_empty() => ("stopped", "it ended by itself".to_owned()),
+        // Below feature level 7, the message has the cause.
+        Exit::Exited(0) => ("stopped", message),
+        exit if exit.is_success() => ("stopped", exit.to_string()),
+        exit if message.is_empty() => ("failed", exit.to_string()),
+        _ => ("failed", message),
+    }
+}
+
+/// Why instances wait: all replicas of a VM wait for the same, unless volumes hold them to different nodes.
+type Reasons = BTreeMap<(VmName, Option<NodeId>), String>;
+
+/// Says why an instance waits, if it does.
+fn explain_pending(
+    state: &State,
+    capacity: &Capacity,
+    id: &InstanceId,
+    instance: &mut proto::Instance,
+    reasons: &mut Reasons,
+) {
+    if instance.state != "pending" {
+        return;
+    }
+    let Some(spec) = state.desired(id) else { return };
+    let reason = reasons
+        .entry((id.vm.clone(), state.volumes_on(id)))
+        .or_insert_with(|| pending_reason(state, &capacity.explain(state, id, &spec)));
+    instance.reason.clone_from(reason);
+}
+
+fn problem_of(instance: &proto::Instance) -> Option<String> {
+    let proto::Instance { name, state, reason, .. } = instance;
+    match state.as_str() {
+        _ if !instance.is_down() => None,
+        state if reason.is_empty() => Some(format!("{name} is {state}")),
+        state => Some(format!("{name} is {state}: {reason}")),
+    }
+}
+
+/// The problem of an instance that still runs as it was declared before, since its node has no room for the new
+/// declaration.
+fn behind(state: &State, capacity: &Capacity, id: &InstanceId, inner: &Instance) -> Option<String> {
+    let placement = inner.placement.as_ref().filter(|_| state.is_changed(id))?;
+    let spec = state.desired(id)?;
+    let obstacle = match capacity.change(state, id, placement, &spec)? {
+        Change::Held(obstacle) => obstacle,
+        Change::Move(obstacle) if !obstacle.empties() => {
+            let why = pending_reason(state, &capacity.kept_by_all(state, id, &spec)?);
+            return Some(format!("{id} still runs as it was declared before: {why}"));
+        }
+        _ => return None,
+    };
+    let node = state.name_of(placement.node);
+    let volumes = if placement.request.disk_mib > 0 { ", where its volumes are" } else { "" };
+    Some(format!("{id} still runs as it was declared before: {node}{volumes}: {obstacle}"))
+}
+
+/// The problem of an instance that runs, and that nobody reaches.
+fn off_network(state: &State, id: &InstanceId, inner: &Instance) -> Option<String> {
+    let placement = inner.placement.as_ref()?;
+    let is_off = placement.phase == InstancePhase::Running && !placement.message.is_empty();
+    is_off.then(|| format!("{id} is off the network of {}: {}", state.name_of(placement.node), placement.message))
+}
+
+#[cfg(test)]
+pub mod tests {
+    use blixard_core::command::{Command, Entry, NewNode};
+    use blixard_core::manifest::VmSpec;
+    use blixard_core::types::{ClusterId, Hash, Hypervisor, Level, Term};
+
+    use super::*;
+
+    const TERM: Term = Term(1);
+
+    fn apply(state: &mut State, index: u64, decided_in: Option<Term>, command: Command) {
+        let entry = Entry { at: Timestamp(index), decided_in, request: None, command };
+        state.apply(index, TERM, &entry);
+    }
+
+    /// A VM of so many replicas, which no node has room for.
+    pub fn spec(name: &str, replicas: usize) -> VmSpec {
+        let runner = |replica| format!("/nix/store/{}-{name}-{replica}", "a".repeat(32)).parse().unwrap();
+        VmSpec {
+            kvm: false,
+            ..VmSpec::new((0..replicas).map(runner).collect(), "x86_64-linux", Hypervisor::Qemu, 1, 128)
+        }
+    }
+
+    #[test]
+    fn pages_together_are_what_one_look_at_all_instances_sees() {
+        let mut state = State::default();
+        let first = NewNode {
+            name: "alpha".parse().unwrap(),
+            address: "127.0.0.1:1".parse().unwrap(),
+            key: Hash::of(b"key"),
+            understands: Level(1),
+            role: blixard_core::types::NodeRole::Auto,
+        };
+        let cluster = ClusterId::from_bytes([7; 16]);
+        let found =
+            Command::Found { cluster, ca_certificate: vec![1], sealed_ca_key: vec![2], first, listed_servers: 1 };
+        apply(&mut state, 1, Some(TERM), found);
+        for (index, (name, replicas)) in (2..).zip([("db", 1), ("web", 3), ("web-0", 2)]) {
+            let vm =
+                Command::PutVm { name: name.parse().unwrap(), spec: spec(name, replicas), running: true, must: None };
+            apply(&mut state, index, None, vm);
+        }
+        let whole = page(&state, None, |_| true);
+        assert_eq!((whole.instances.len(), whole.problems.len(), whole.last), (6, 6, None));
+        let (mut paged, mut after) = (Page::default(), None);
+        loop {
+            let one = page(&state, after.as_ref(), |count| count < 2);
+            assert!(one.instances.len() <= 2, "it was told to stop");
+            paged.instances.extend(one.instances);
+            paged.problems.extend(one.problems);
+            let Some(last) = one.last else { break };
+            after = Some(last);
+        }
+        assert_eq!((paged.instances, paged.problems), (whole.instances, whole.problems));
+
+        let many = Command::PutVm { name: "many".parse().unwrap(), spec: spec("many", 40), running: true, must: None };
+        apply(&mut state, 9, None, many);
+        let mut explained = Vec::new();
+        while explain(&state, "many", &mut explained) {}
+        assert!(explained.iter().map(|one| one.instance.as_ref().unwrap().replica).eq(0..40));
+    }
+}

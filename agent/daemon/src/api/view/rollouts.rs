@@ -1,0 +1,74 @@
+//! Rollouts and reboots as status shows them, and the problems of those that need a person.
+
+use blixard_core::schedule::reboots::{missing_server, missing_vm};
+use blixard_core::state::{Instance, Rollout, RolloutPhase, State, Turn};
+use blixard_core::types::{InstanceId, VmName};
+use blixard_proto::api as proto;
+
+use super::count;
+
+pub fn rollouts(state: &State) -> Vec<proto::Rollout> {
+    let shown = |(vm, rollout): (&VmName, &Rollout)| {
+        let replicas = state.replicas(vm);
+        let ready = |(id, instance): &(&InstanceId, &Instance)| {
+            usize::from(id.replica) < replicas && matches!(instance.turn(), Turn::Ready { .. })
+        };
+        proto::Rollout {
+            vm: vm.to_string(),
+            state: word(rollout.phase).to_owned(),
+            replicas: count(replicas),
+            ready: count(state.instances_of(vm).filter(ready).count()),
+            since: rollout.began.0,
+            reason: rollout.why.clone(),
+        }
+    };
+    state.rollouts().map(shown).collect()
+}
+
+/// The hosts that are to reboot. Whether a server lags is known to the leader alone.
+pub fn reboots(state: &State) -> Option<proto::Reboots> {
+    let reboots = state.reboots()?;
+    let awaits = || missing_server(state, |_| true).or_else(|| missing_vm(state)).filter(|_| reboots.now.is_none());
+    Some(proto::Reboots {
+        now: reboots.now.map(|node| state.name_of(node)).unwrap_or_default(),
+        left: reboots.left.iter().map(|node| state.name_of(*node)).collect(),
+        reason: reboots.halted.clone().or_else(awaits).unwrap_or_default(),
+        halted: reboots.halted.is_some(),
+    })
+}
+
+fn word(phase: RolloutPhase) -> &'static str {
+    match phase {
+        RolloutPhase::Waiting => "waiting",
+        RolloutPhase::OnRestart => "on-restart",
+        RolloutPhase::Going => "going",
+        RolloutPhase::Halted => "halted",
+        RolloutPhase::Returning => "returning",
+        RolloutPhase::Returned => "returned",
+    }
+}
+
+/// The problem of reboots that don't go on.
+pub fn halted_reboots(state: &State) -> Option<String> {
+    let why = state.reboots()?.halted.as_ref()?;
+    Some(format!(
+        "no other host reboots, since {why}: `blixard rollout reboot` goes on with those that are left, and \
+         `blixard rollout end` forgets them"
+    ))
+}
+
+/// The problem of each VM whose newest declaration doesn't work.
+pub fn problems(state: &State) -> impl Iterator<Item = String> {
+    state.rollouts().filter(|(_, rollout)| !rollout.why.is_empty()).map(
+        |(vm, Rollout { phase, why, .. })| match phase {
+            RolloutPhase::Halted => format!(
+                "the update of {vm} has halted, since {why}: mend its declaration, or take it back with \
+             `blixard vm rollback {vm}`, which starts the earlier one on the same volumes"
+            ),
+            _ => format!(
+                "{vm} runs by its earlier declaration, since {why}: mend the new one, or try it again with \
+             `blixard vm update {vm}`"
+            ),
+        },
+    )
+}

@@ -1,0 +1,30 @@
+//! The next feature level of the cluster, and the hosts that it waits for.
+
+use blixard_cluster::server::TICK;
+use blixard_core::state::State;
+use blixard_core::types::Timestamp;
+use blixard_core::upgrade::Outlook;
+use blixard_proto::api as proto;
+
+/// The progress of the next feature level, as of `now`.
+pub fn upgrade(state: &State, outlook: &Outlook, now: Timestamp) -> proto::Upgrade {
+    let tick_ms = u64::try_from(TICK.as_millis()).expect("a tick is short");
+    proto::Upgrade {
+        level: outlook.level.0,
+        waits_for: outlook.lacking.iter().map(|node| state.name_of(*node)).collect(),
+        rises_at: outlook.rises_in.map_or(0, |ticks| now.0.saturating_add(ticks.saturating_mul(tick_ms))),
+    }
+}
+
+/// The problem of manifests that wait for newer agents.
+pub fn problem(state: &State, outlook: &Outlook) -> Option<String> {
+    let Outlook { level, lacking, awaited_by, .. } = outlook;
+    if awaited_by.is_empty() || lacking.is_empty() {
+        return None;
+    }
+    let (waiting, lacking) = (state.names_of(awaited_by), state.names_of(lacking));
+    Some(format!(
+        "the manifest of {waiting} waits for feature level {level}: upgrade Blixard on {lacking} (a host that is off has to \
+         start, or to be removed from the cluster)"
+    ))
+}

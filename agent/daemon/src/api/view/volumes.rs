@@ -1,0 +1,61 @@
+//! Volumes as `blixard vm volumes` shows them.
+
+use blixard_core::command::{Directory, MAX_SAVED_BYTES};
+use blixard_core::state::State;
+use blixard_core::types::{InstanceId, NodeId, Timestamp};
+use blixard_proto::api as proto;
+
+pub fn volumes(state: &State) -> Vec<proto::Volumes> {
+    let shown = state.directories().map(|(node, directory)| proto::Volumes {
+        node: state.name_of(node),
+        directory: directory.name.clone(),
+        instance: instance(&directory.name).to_owned(),
+        state: word(state, node, directory).to_owned(),
+        backed_up: directory.backed_up.0,
+        backup_due: directory.backup_due.0,
+    });
+    let mut shown: Vec<_> = shown.collect();
+    shown.sort_by(|one, other| (&one.directory, &one.node).cmp(&(&other.directory, &other.node)));
+    shown
+}
+
+/// The problem of each VM whose next backup isn't there in time.
+pub fn late_backups(state: &State, now: Timestamp) -> impl Iterator<Item = String> {
+    let is_late = move |(node, directory): &(NodeId, &Directory)| {
+        directory.backup_due > Timestamp(0) && directory.backup_due < now && word(state, *node, directory) == "used"
+    };
+    state.directories().filter(is_late).map(|(node, Directory { name, backed_up, .. })| {
+        let last = if *backed_up == Timestamp(0) { "has no backup" } else { "has no new backup" };
+        format!(
+            "{name} {last}: see `journalctl -u blixard-backup` on {node}, or make one there by `blixard volume backup {name} --to DIR`",
+            node = state.name_of(node)
+        )
+    })
+}
+
+/// The problem of each guest that wants to save more than it may.
+pub fn unsaved_files(state: &State) -> impl Iterator<Item = String> {
+    state.saved_files().iter().filter(|(_, saved)| saved.refused_bytes > 0).map(|(id, saved)| {
+        format!(
+            "{id} saves no files any more: they have {} KiB when packed, and may have {}; list fewer in savedFiles, or use a volume",
+            saved.refused_bytes.div_ceil(1024),
+            MAX_SAVED_BYTES / 1024
+        )
+    })
+}
+
+/// The instance in the name of a directory, which has more behind it once its volumes are set aside.
+fn instance(directory: &str) -> &str {
+    directory.split('.').next().unwrap_or_default()
+}
+
+fn word(state: &State, node: NodeId, directory: &Directory) -> &'static str {
+    let Ok(id) = directory.name.parse::<InstanceId>() else { return "given-up" };
+    let is_own = state.instances().get(&id).is_some_and(|instance| instance.volumes_on() == Some(node));
+    match state.kept(&id) {
+        _ if directory.given_up => "given-up",
+        _ if is_own => "used",
+        Some(home) if home.node == node => "kept",
+        _ => "unused",
+    }
+}

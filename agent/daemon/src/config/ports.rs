@@ -1,0 +1,115 @@
+//! The settings by which people and their programs watch a host: the page, metrics and traces.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use blixard_core::types::Address;
+use serde::Deserialize;
+use toml::Spanned;
+
+use super::validation::Fault;
+use super::{Config, absolute_if_any};
+
+/// The port for users: the page, and the API.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Web {
+    pub listen: Spanned<SocketAddr>,
+    /// The certificates that browsers are shown, and their key, PEM. Without them it is this host's own certificate.
+    #[serde(default, deserialize_with = "absolute_if_any")]
+    pub certificate_file: Option<PathBuf>,
+    #[serde(default, deserialize_with = "absolute_if_any")]
+    pub key_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Metrics {
+    pub listen: Spanned<SocketAddr>,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Traces {
+    pub endpoint: Collector,
+}
+
+/// The URL of a collector of traces: `http://HOST:PORT`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Collector(String);
+
+impl Collector {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl TryFrom<String> for Collector {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        match text.strip_prefix("http://").map(|rest| Address::from_str(rest.trim_end_matches('/'))) {
+            Some(Ok(_)) => Ok(Self(text)),
+            _ => Err(format!(
+                "{text:?} is not a collector's port for OTLP over gRPC, without TLS: write \
+                     it like \"http://127.0.0.1:4317\""
+            )),
+        }
+    }
+}
+
+impl Config {
+    pub(super) fn validate_ports(&self) -> Result<(), Fault> {
+        if let Some(web) = self.web.as_ref().filter(|web| web.certificate_file.is_some() != web.key_file.is_some()) {
+            return Err((
+                web.listen.span().start,
+                "web",
+                "set both of certificate_file and key_file, or neither".to_owned(),
+            ));
+        }
+        let web = self.web.as_ref().map(|web| ("web.listen", &web.listen));
+        let metrics = self.metrics.as_ref().map(|metrics| ("metrics.listen", &metrics.listen));
+        let mut taken = vec![("node.listen", self.node.listen.port())];
+        for (key, listen) in web.into_iter().chain(metrics) {
+            let port = listen.get_ref().port();
+            if let Some((other, _)) = taken.iter().find(|(_, other)| *other == port) {
+                return Err((
+                    listen.span().start,
+                    key,
+                    format!("{other} has the port {port}, too: choose another one"),
+                ));
+            }
+            taken.push((key, port));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn settings_that_would_not_work_are_refused_with_their_key() {
+        let parse = |more: &str| {
+            let text =
+                format!("[node]\nname = 'a'\n[cluster]\nservers = ['a@10.0.0.1:7420']\nsecret_file = '/s'\n{more}");
+            Config::parse(Path::new("c"), &text).map_err(|error| error.to_string())
+        };
+        parse("[web]\nlisten = '[::]:7421'\n[metrics]\nlisten = '[::]:7422'\n[traces]\nendpoint = 'http://otel:4317/'")
+            .unwrap();
+        for (more, said) in [
+            ("[web]\nlisten = '0.0.0.0:7420'", "line 7, web.listen: node.listen has the port 7420"),
+            ("[web]\nlisten = '[::]:1'\n[metrics]\nlisten = '[::]:1'", "metrics.listen: web.listen has"),
+            ("[web]\nlisten = '[::]:1'\nkey_file = '/k'", "set both"),
+            ("[traces]\nendpoint = 'https://otel:4317'", "without TLS"),
+            ("[traces]\nendpoint = 'http://otel:4318/v1/traces'", "OTLP over gRPC"),
+        ] {
+            assert!(parse(more).is_err_and(|error| error.contains(said)), "{more}: {:?}", parse(more).err());
+        }
+    }
+}

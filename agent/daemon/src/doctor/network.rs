@@ -1,0 +1,73 @@
+//! The checks of what can silently break VMs' networking on a host: the firewall, anti-spoofing rules and macvtaps.
+//!
+//! Older agents do not report these facts, and get no findings.
+
+use blixard_proto::api as proto;
+
+use super::{Cluster, Host, Verdict, fault, or_ok, warning};
+
+const START_TAPS: &str = "run `systemctl restart blixard-taps` there, and see `journalctl -u blixard-taps`";
+const ALLOW_BRIDGED: &str = "set services.blixard.firewall.allowBridged = true, and list the bridge in \
+                             services.blixard.firewall.bridges";
+
+pub fn firewall(host: &Host, _: &Cluster) -> Vec<Verdict> {
+    let Some(network) = &host.facts.network else { return Vec::new() };
+    let bridges = host.facts.bridges.iter().filter(|bridge| bridge.netfilter);
+    let findings = bridges.flat_map(|proto::Bridge { name, forward_filters, reverse_path_filters, .. }| {
+        let cause = format!("br_netfilter passes the traffic of {name} through the firewall");
+        let unknown = (!network.ruleset_fault.is_empty())
+            .then(|| warning(format!("{cause}, whose rules cannot be read: {}", network.ruleset_fault), START_TAPS));
+        let forward = forward_filters
+            .iter()
+            .map(|table| fault(format!("{cause}, and table {table} drops forwarded packets"), ALLOW_BRIDGED));
+        // A reverse-path filter passes the sources that the host itself routes through this bridge.
+        let reverse = reverse_path_filters.iter().map(|table| {
+            let effect = format!("drops packets whose source the host does not route through {name}");
+            warning(format!("{cause}, and the reverse-path filter in table {table} {effect}"), ALLOW_BRIDGED)
+        });
+        unknown.into_iter().chain(forward).chain(reverse).collect::<Vec<_>>()
+    });
+    or_ok(findings, "no firewall rule was found that drops bridged traffic")
+}
+
+pub fn antispoofing(host: &Host, _: &Cluster) -> Vec<Verdict> {
+    let Some(proto::HostNetwork { ruleset_fault, unguarded_taps, .. }) = &host.facts.network else { return Vec::new() };
+    let finding = (!unguarded_taps.is_empty()).then(|| {
+        let taps = unguarded_taps.join(", ");
+        let found = match ruleset_fault.as_str() {
+            "" => format!("no anti-spoofing rules for {taps}: VMs can use each other's addresses"),
+            why => format!("cannot verify or restore the anti-spoofing rules for {taps}: {why}"),
+        };
+        fault(found, START_TAPS)
+    });
+    or_ok(finding.into_iter(), "no tap lacks its anti-spoofing rules")
+}
+
+pub fn macvtap(host: &Host, _: &Cluster) -> Vec<Verdict> {
+    let Some(network) = &host.facts.network else { return Vec::new() };
+    let findings = network.ipv6_macvtaps.iter().map(|name| {
+        warning(
+            format!("macvtap {name} has IPv6 enabled on the host, so the host takes its guest's IPv6 addresses"),
+            format!("run `sysctl net/ipv6/conf/{name}/disable_ipv6=1` there, or restart its VM"),
+        )
+    });
+    or_ok(findings, "no macvtap has IPv6 enabled on the host")
+}
+
+/// Returns the fault of a bridge whose taps lose large packets or hold its MTU down. `usual` is the MTU on most hosts.
+pub fn tap_mtu(bridge: &proto::Bridge, usual: u32) -> Option<Verdict> {
+    /// The largest MTU of a tap.
+    const MAX_TAP_MTU: u32 = 65_521;
+    let proto::Bridge { name, mtu, uplinks, taps, .. } = bridge;
+    let (tap, own) = taps.iter().min_by_key(|(tap, own)| (**own, *tap))?;
+    let uplink = uplinks.values().copied().min().unwrap_or(*mtu);
+    let (found, wanted) = if *own < MAX_TAP_MTU.min(*mtu) {
+        (format!("{name} has MTU {mtu} and its tap {tap} only {own}, so large packets are lost"), *mtu)
+    } else if own == mtu && *mtu < uplink.min(usual) {
+        let cause = format!("tap {tap} holds it down, unless that MTU is configured for {name}");
+        (format!("{name} has MTU {mtu}, and {usual} on other hosts: {cause}"), uplink)
+    } else {
+        return None;
+    };
+    Some(fault(found, format!("{START_TAPS}; for another program's tap, run `ip link set {tap} mtu {wanted}`")))
+}

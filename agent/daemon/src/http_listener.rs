@@ -1,0 +1,127 @@
+//! A TCP port that speaks HTTP to anybody, with a limit on everything.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use axum::Router;
+use blixard_cluster::transport::origin_of;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tower::ServiceExt as _;
+
+/// Most connections: of all addresses, and of one.
+const MAX_CONNECTIONS: (usize, usize) = (512, 64);
+const MAX_STREAMS: u32 = 128;
+const MAX_HEAD_BYTES: u16 = 32 << 10;
+/// Bytes that a client may send ahead.
+const WINDOW: u32 = 256 << 10;
+/// How long a connection takes requests if nobody has shown a credential on it, and how long it may answer them then.
+const STRANGER_LIFETIME: Duration = Duration::from_secs(40);
+const LAST_ANSWER: Duration = Duration::from_secs(10);
+/// How long any other connection takes requests. Its streams go on after that.
+const KNOWN_LIFETIME: Duration = Duration::from_secs(3600);
+const PING_EVERY: Duration = Duration::from_secs(20);
+
+/// Marks the answer to somebody who is known: their connection stays longer.
+#[derive(Clone, Copy)]
+pub struct Known;
+
+/// Has each connection served that is within the limits. All end when this is dropped.
+pub async fn accept<F>(listener: TcpListener, serve: impl Fn(TcpStream) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let (mut connections, mut origins) = (JoinSet::new(), HashMap::<_, IpAddr>::new());
+    loop {
+        let accepted = listener.accept().await;
+        while let Some(ended) = connections.try_join_next_with_id() {
+            origins.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));
+        }
+        let Ok((tcp, remote)) = accepted else {
+            // Most likely there are no file descriptors left.
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            continue;
+        };
+        let origin = origin_of(remote.ip());
+        let of_origin = origins.values().filter(|other| **other == origin).count();
+        if origins.len() < MAX_CONNECTIONS.0 && of_origin < MAX_CONNECTIONS.1 && tcp.set_nodelay(true).is_ok() {
+            origins.insert(connections.spawn(serve(tcp)).id(), origin);
+        }
+    }
+}
+
+/// Answers HTTP/1.1 or HTTP/2 on one connection. Each request has `facts` among its extensions.
+pub async fn answer(
+    connection: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    routes: Router,
+    facts: http::Extensions,
+) {
+    let is_known = Arc::new(AtomicBool::new(false));
+    let service = service_fn(|mut request: http::Request<Incoming>| {
+        request.extensions_mut().extend(facts.clone());
+        let (answer, is_known) = (routes.clone().oneshot(request), is_known.clone());
+        async move {
+            answer.await.inspect(|answer| {
+                is_known.fetch_or(answer.extensions().get::<Known>().is_some(), Ordering::Relaxed);
+            })
+        }
+    });
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder.http1().timer(TokioTimer::new()).max_buf_size(MAX_HEAD_BYTES.into());
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(MAX_STREAMS)
+        .max_header_list_size(MAX_HEAD_BYTES.into())
+        .initial_connection_window_size(WINDOW)
+        .keep_alive_interval(PING_EVERY);
+    let mut served = std::pin::pin!(builder.serve_connection(TokioIo::new(connection), service));
+    // An error ends the connection, and is its client's matter.
+    if timeout(STRANGER_LIFETIME, &mut served).await.is_ok() {
+        return;
+    }
+    if is_known.load(Ordering::Relaxed) && timeout(KNOWN_LIFETIME, &mut served).await.is_ok() {
+        return;
+    }
+    served.as_mut().graceful_shutdown();
+    if timeout(LAST_ANSWER, &mut served).await.is_err() && is_known.load(Ordering::Relaxed) {
+        drop(served.await);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpSocket;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn one_address_that_takes_all_its_connections_keeps_no_other_out() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tokio::spawn(accept(listener, |tcp| answer(tcp, Router::new(), http::Extensions::new())));
+        let ask = async |from: &str| {
+            let socket = TcpSocket::new_v4()?;
+            socket.bind(from.parse().unwrap())?;
+            let mut tcp = socket.connect(address).await?;
+            tcp.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await?;
+            tcp.read_u8().await.map(|_| tcp)
+        };
+        let mut open = Vec::new();
+        for _ in 0..MAX_CONNECTIONS.1 {
+            open.push(ask("127.0.0.2:0").await.unwrap());
+        }
+        assert!(ask("127.0.0.2:0").await.is_err());
+        assert!(ask("127.0.0.3:0").await.is_ok());
+    }
+}

@@ -1,0 +1,12 @@
+//! The agent, which connects the cluster to this host and serves the API, the web UI and metrics.
+
+pub mod agent;
+pub mod api;
+pub mod config;
+pub mod doctor;
+pub mod enrollment;
+pub mod http_listener;
+mod metrics;
+pub mod reconciler;
+pub mod telemetry;
+pub mod web;

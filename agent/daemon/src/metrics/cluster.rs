@@ -1,0 +1,130 @@
+//! The metrics that only the leader has: the cluster as `blixard status` shows it.
+
+use blixard_proto::api::{self as proto, Amount, Worker};
+
+use super::scrape::{Sheet, number, of_host, of_instance};
+
+const MIB: f64 = 1_048_576.0;
+
+#[derive(Default)]
+pub struct Picture {
+    pub status: proto::StatusReply,
+    pub volumes: Vec<proto::Volumes>,
+    pub losses: Vec<proto::Loss>,
+}
+
+impl Picture {
+    pub fn enter(&self, sheet: &mut Sheet) {
+        let status = &self.status;
+        sheet
+            .about(&status.cluster, |_| Vec::new())
+            .add("blixard_cluster_problems", "Problems in the status.", |_| number(status.problems.len()))
+            .add("blixard_cluster_servers", "Servers that vote.", |cluster| number(cluster.servers))
+            .add("blixard_cluster_spare_servers", "Servers that may still be lost.", |cluster| {
+                number(spare_servers(cluster.servers, &status.nodes))
+            })
+            .add("blixard_cluster_term", "Grows with each election.", |cluster| number(cluster.term))
+            .add("blixard_cluster_feature_level", "Feature level.", |cluster| number(cluster.feature_level));
+        self.enter_hosts(sheet);
+        self.enter_vms(sheet);
+    }
+
+    fn enter_hosts(&self, sheet: &mut Sheet) {
+        let amount = |node: &proto::Node, of: fn(&Worker) -> Option<Amount>| node.worker.as_ref().and_then(of);
+        let (cpus, memory) =
+            (|node| amount(node, |worker| worker.cpus), |node| amount(node, |worker| worker.memory_mib));
+        sheet
+            .about(&self.status.nodes, |node| of_host(&node.name))
+            .add("blixard_host_up", "Whether it answers.", |node| number(node.alive))
+            .add("blixard_host_open", "Whether VMs may be placed on it.", |node| {
+                number(node.availability == "active" && !node.leaving)
+            })
+            .add("blixard_host_out_of_sync", "Whether its copy of the state is wrong or stuck.", |node| {
+                number(node.out_of_sync)
+            })
+            .add("blixard_host_cpus", "vCPUs that it offers, after overcommit.", |node| Some(number(cpus(node)?.total)))
+            .add("blixard_host_max_vcpus", "CPUs before overcommit: the most vCPUs of one VM.", |node| {
+                Some(number(node.worker.as_ref()?.cpus_before_overcommit()))
+            })
+            .add("blixard_host_cpus_free", "vCPUs that are not allocated.", |node| Some(number(cpus(node)?.free)))
+            .add("blixard_host_memory_bytes", "Memory that it offers.", |node| Some(number(memory(node)?.total) * MIB))
+            .add("blixard_host_memory_free_bytes", "Memory that isn't promised.", |node| {
+                Some(number(memory(node)?.free) * MIB)
+            });
+        sheet
+            .about(&self.losses, |loss| of_host(&loss.node))
+            .add("blixard_host_loss_stranded_vms", "VMs that would find no other host.", |loss| {
+                number(loss.stranded.len())
+            })
+            .add("blixard_host_loss_waiting_vms", "VMs that would wait for it, or for a person.", |loss| {
+                number(loss.waiting.len())
+            });
+    }
+
+    fn enter_vms(&self, sheet: &mut Sheet) {
+        let instances = &self.status.instances;
+        sheet
+            .about(instances, |vm| {
+                [of_instance(&vm.name), of_host(&vm.node), vec![("state", vm.state.clone())]].concat()
+            })
+            .add("blixard_vm_state", "Always 1.", |_| 1.0);
+        sheet
+            .about(instances, |vm| of_instance(&vm.name))
+            .add("blixard_vm_down", "Whether it is to run, and doesn't.", |vm| number(vm.is_down()))
+            .add("blixard_vm_restarts_total", "Restarts by systemd.", |vm| number(vm.restarts))
+            .add("blixard_vm_cpus", "CPUs that it is promised.", |vm| number(vm.vcpus))
+            .add("blixard_vm_memory_promised_bytes", "Memory that it is promised.", |vm| number(vm.memory_mib) * MIB);
+        let seconds = |at: u64| (at > 0).then(|| number(at) / 1e3);
+        sheet
+            .about(self.volumes.iter().filter(|volumes| volumes.state == "used"), |volumes| {
+                [of_instance(&volumes.instance), of_host(&volumes.node)].concat()
+            })
+            .add("blixard_vm_backup_timestamp_seconds", "Its last backup.", |volumes| seconds(volumes.backed_up))
+            .add("blixard_vm_backup_due_timestamp_seconds", "Its next backup is late from then on.", |volumes| {
+                seconds(volumes.backup_due)
+            });
+    }
+}
+
+/// The servers that work, beyond a majority of those that vote.
+fn spare_servers(voters: u32, nodes: &[proto::Node]) -> usize {
+    let working =
+        nodes.iter().filter(|node| node.alive && !node.out_of_sync && matches!(&*node.role, "leader" | "follower"));
+    working.count().saturating_sub(voters as usize / 2 + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_that_is_out_of_sync_is_no_spare_and_only_used_volumes_have_backups() {
+        let node = |(name, role): (&str, &str)| proto::Node {
+            name: name.to_owned(),
+            role: role.to_owned(),
+            alive: true,
+            out_of_sync: name == "c",
+            ..proto::Node::default()
+        };
+        let nodes = [("a", "leader"), ("b", "follower"), ("c", "follower"), ("d", "worker")].map(node).to_vec();
+        let cluster = Some(proto::Cluster { servers: 3, ..proto::Cluster::default() });
+        let volumes = ["used", "given-up"].map(|state| proto::Volumes {
+            node: "a".to_owned(),
+            instance: "my-db-0".to_owned(),
+            state: state.to_owned(),
+            backup_due: 9000,
+            ..proto::Volumes::default()
+        });
+        let status = proto::StatusReply { cluster, nodes, ..proto::StatusReply::default() };
+        let mut sheet = Sheet::default();
+        Picture { status, volumes: volumes.to_vec(), losses: Vec::new() }.enter(&mut sheet);
+        let text = sheet.encode();
+        let lines = |name| text.lines().filter(|line| line.starts_with(name)).collect::<Vec<_>>();
+        assert_eq!(lines("blixard_cluster_spare"), ["blixard_cluster_spare_servers 0.0"]);
+        assert_eq!(lines("blixard_host_out")[2], r#"blixard_host_out_of_sync{host="c"} 1.0"#);
+        assert_eq!(
+            lines("blixard_vm_backup"),
+            [r#"blixard_vm_backup_due_timestamp_seconds{vm="my-db",replica="0",host="a"} 9.0"#]
+        );
+    }
+}

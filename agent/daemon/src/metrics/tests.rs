@@ -1,0 +1,23 @@
+use std::collections::BTreeSet;
+
+use super::*;
+
+mod released;
+
+#[test]
+fn the_docs_list_every_metric_and_rules_and_dashboard_use_no_other() {
+    let mut sheet = Sheet::default();
+    host::agent(&mut sheet, "alpha", None, true);
+    host::uses(&mut sheet, "alpha", &proto::MeasureHostReply::default());
+    cluster::Picture::default().enter(&mut sheet);
+    let names: BTreeSet<_> = sheet.names().collect();
+    let named_in = |path: &str| -> BTreeSet<String> {
+        let text = std::fs::read_to_string(format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+        let words = text.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
+        words.filter(|word| word.starts_with("blixard_")).map(str::to_owned).collect()
+    };
+    assert_eq!(named_in("docs/monitoring.md"), names);
+    for path in ["monitoring/alerts.yml", "monitoring/dashboard.json"] {
+        assert_eq!(named_in(path).difference(&names).next(), None, "{path}");
+    }
+}

@@ -1,0 +1,381 @@
+//! The worker in every node: it registers the host's resources, makes the units match the placements, and reports on
+//! them.
+//!
+//! It changes nothing before this node has applied a read index that was taken after the agent started. Each instance
+//! has one attempt at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use blixard_cluster::server::{Handle, ProposeError, now};
+use blixard_core::command::{Command, Directory, InstancePhase, Reply, TraceParent, VmReport};
+use blixard_core::reconcile::{self, UnitChange};
+use blixard_core::state::State;
+use blixard_core::types::{InstanceId, NodeId};
+use blixard_core::unit::{Observed, UnitPhase};
+use blixard_host::health::Checks;
+use blixard_host::systemd::Units;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+mod attempts;
+pub mod cleanup;
+pub mod lease;
+pub mod manifest_offer;
+pub mod saved_files;
+pub mod start_order;
+mod start_timeout;
+#[cfg(feature = "next-level")]
+pub mod upgrade_probe;
+
+use attempts::{Attempt, Attempts, Outcome};
+use cleanup::{Cleanup, HasDeparted};
+use lease::HeldLease;
+use start_order::StartOrder;
+use start_timeout::Starts;
+
+/// How often everything is checked without any news. News are reliable, and a look at hundreds of VMs takes a while.
+const RESYNC: Duration = Duration::from_secs(300);
+/// How often it is checked while something stops or starts. systemd doesn't report the end of a process that outlives its
+/// unit, nor that a unit which had ended has run for a while.
+const RESYNC_CHANGING: Duration = Duration::from_secs(10);
+/// How soon after a change the volumes are looked for again.
+const LOOK_FOR_VOLUMES: Duration = Duration::from_secs(5);
+/// How long a proposal that failed waits before the next.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Registers this host with the cluster, by the [`Command::RegisterWorker`] that is right at the time, until that has
+/// succeeded.
+///
+/// Returns the command that was accepted, which later changes of the host are compared with.
+pub async fn register(handle: &Handle, command: impl Fn() -> Command) -> Command {
+    loop {
+        // The host registers with the cluster's present level, and an older one is refused. Without a barrier there is
+        // no quorum for the registration either.
+        let _ = handle.barrier().await;
+        let sent = command();
+        match handle.propose(sent.clone()).await.map(|answer| answer.reply) {
+            Ok(Reply::Refused(why)) => tracing::warn!(error = why, "this host could not register as a worker"),
+            Ok(_) => {
+                tracing::info!(node = %handle.node(), "registered as a worker");
+                return sent;
+            }
+            Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "this host has not registered yet"),
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Keeps this host's units as its placements say, for as long as the agent runs.
+///
+/// It changes nothing before this node has applied all that was acknowledged before the agent started: an older state
+/// doesn't know every VM that rightly runs here.
+pub async fn work<U: Units>(
+    handle: Handle,
+    units: Arc<U>,
+    held: watch::Receiver<HeldLease>,
+    order: StartOrder,
+    has_departed: HasDeparted,
+) {
+    loop {
+        match handle.barrier().await {
+            Ok(()) => break,
+            Err(ProposeError::Stopped) => return,
+            Err(error) => {
+                let error = blixard_sys::error_chain(&error);
+                tracing::warn!(error, "units are left as they are until the cluster answers");
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+    }
+    tracing::info!("this node is up to date: its units follow its placements from now on");
+    let guests = Arc::clone(&units);
+    let checks = Checks::new(Arc::new(move |instance| guests.ways(instance)));
+    let mut worker = Worker {
+        changes: handle.assignments(),
+        news: units.changes(),
+        cleanup: Cleanup::new(Arc::clone(&units), has_departed),
+        order,
+        held,
+        handle,
+        units,
+        attempts: Attempts::default(),
+        volumes: None,
+        look_at: Instant::now(),
+        answers: checks.changes(),
+        checks,
+        reboots_at: None,
+        killed: BTreeMap::new(),
+        starts: Starts::default(),
+    };
+    worker.run().await;
+}
+
+/// Stops everything on this host, which is no member any more: nothing is placed on it.
+pub async fn clear<U: Units>(own: NodeId, units: &Arc<U>) {
+    let (mut attempts, mut news) = (Attempts::default(), units.changes());
+    loop {
+        news.mark_unchanged();
+        let mut wait = PAUSE;
+        match units.observe().await {
+            Ok(observed) => {
+                let stops = reconcile::reconcile(own, &State::default(), &observed, &attempts.known());
+                if stops.is_empty() {
+                    return cleanup::purge_all(units.as_ref()).await;
+                }
+                let mut changing = JoinSet::new();
+                begin(attempts.choose(stops, &observed, |_| true), |_| None, units, &mut changing);
+                changing.join_all().await.into_iter().for_each(|tried| attempts.note(tried));
+                wait = attempts
+                    .next_retry()
+                    .map_or(Duration::ZERO, |retry| retry.saturating_duration_since(Instant::now()));
+            }
+            Err(error) => {
+                tracing::warn!(
+                    error = blixard_sys::error_chain(&error),
+                    "cannot list this host's VMs and tasks, so they aren't stopped yet"
+                );
+            }
+        }
+        // A unit may also end by itself.
+        let _ = tokio::time::timeout(wait, news.changed()).await;
+    }
+}
+
+/// Begins all attempts side by side: a guest may take minutes to start or to stop, and none waits for another.
+fn begin<U: Units>(
+    chosen: Vec<Attempt>,
+    trace_of: impl Fn(&InstanceId) -> Option<TraceParent>,
+    units: &Arc<U>,
+    changing: &mut JoinSet<(String, Outcome)>,
+) {
+    for attempt in chosen {
+        let (units, trace) = (Arc::clone(units), attempt.instance().and_then(|id| trace_of(&id)));
+        changing.spawn(async move { attempt.make(units.as_ref(), trace).await });
+    }
+}
+
+/// Returns once a person has brought volumes here, or taken some away.
+async fn another_directory<U: Units>(units: &U) {
+    let before = units.directories_changed_at();
+    while units.directories_changed_at() == before {
+        tokio::time::sleep(LOOK_FOR_VOLUMES).await;
+    }
+}
+
+struct Worker<U> {
+    handle: Handle,
+    units: Arc<U>,
+    /// Changes of the placements on this node.
+    changes: watch::Receiver<u64>,
+    /// Changes of the units.
+    news: watch::Receiver<u64>,
+    /// This node's lease.
+    held: watch::Receiver<HeldLease>,
+    attempts: Attempts,
+    order: StartOrder,
+    cleanup: Cleanup<U>,
+    /// The directories that had volumes at the last look; nothing if there was none yet, or it failed.
+    volumes: Option<Vec<Directory>>,
+    /// The time of the next look.
+    look_at: Instant,
+    /// Whether the guests answer that say where they do.
+    checks: Checks,
+    /// Changes of that.
+    answers: watch::Receiver<u64>,
+    /// The time at which systemd was asked last to reboot this host.
+    reboots_at: Option<Instant>,
+    /// The VMs that were killed since their guests didn't live any more, until they run again.
+    killed: BTreeMap<InstanceId, String>,
+    starts: Starts,
+}
+
+impl<U: Units> Worker<U> {
+    async fn run(&mut self) {
+        let mut changing = JoinSet::new();
+        let mut reporting: JoinSet<()> = JoinSet::new();
+        let (mut is_first, mut is_news) = (true, true);
+        loop {
+            self.changes.mark_unchanged();
+            self.news.mark_unchanged();
+            let armed = self.held.borrow_and_update().epoch;
+            let began = Instant::now();
+            self.look_for_volumes().await;
+            let again = match self.units.observe().await.map(|observed| Observed { armed, ..observed }) {
+                Ok(mut observed) => {
+                    self.answers.mark_unchanged();
+                    let node = self.handle.node();
+                    let checks = |state: &State| {
+                        (reconcile::checks(node, state, &observed), reconcile::lives(node, state, &observed))
+                    };
+                    let Ok((checks, lives)) = self.handle.read(|state, _| checks(state)) else {
+                        // The agent is about to end.
+                        return;
+                    };
+                    self.checks.follow(checks);
+                    self.checks.lives.follow(lives);
+                    // A failed live switch takes precedence over the check.
+                    observed.unready = self.checks.unready().into_iter().chain(observed.unready).collect();
+                    self.kill_dead(&mut observed);
+                    let starting = self.handle.read(|state, _| reconcile::starting(node, state, &observed));
+                    self.starts.enforce(starting.unwrap_or_default(), &mut observed, &self.units);
+                    self.step(&observed, &mut changing, &mut reporting);
+                    if std::mem::take(&mut is_first) {
+                        let running = observed.vms.values().filter(|vm| vm.phase == UnitPhase::Running).count();
+                        tracing::info!(running, "the units of this host are known");
+                    }
+                    let tasks = observed.tasks.values().map(|task| task.phase);
+                    let mut phases = observed.vms.values().map(|vm| vm.phase).chain(tasks);
+                    let is_changing = |phase| matches!(phase, UnitPhase::Stopping | UnitPhase::Starting);
+                    let again = if phases.any(is_changing) { RESYNC_CHANGING } else { RESYNC };
+                    let again = self.starts.next_deadline(Instant::now()).map_or(again, |left| again.min(left));
+                    let waits = observed.failing.values().map(|failing| failing.waits_seconds).filter(|left| *left > 0);
+                    waits.min().map_or(again, |left| again.min(Duration::from_secs(left)))
+                }
+                Err(error) => {
+                    tracing::warn!(error = blixard_sys::error_chain(&error), "units are left as they are for now");
+                    PAUSE
+                }
+            };
+            let resync = Instant::now() + again;
+            let wake =
+                self.attempts.next_retry().into_iter().chain(self.order.next_deadline(began)).fold(resync, Ord::min);
+            // A VM that has just started makes its volumes.
+            let wake = if is_news { wake.min(self.look_at) } else { wake };
+            is_news = true;
+            tokio::select! {
+                Some(tried) = changing.join_next() => self.attempts.note(tried.expect("a change doesn't panic")),
+                () = self.cleanup.drive() => {}
+                Some(_) = reporting.join_next() => {}
+                changed = self.changes.changed() => if changed.is_err() { return },
+                changed = self.news.changed() => if changed.is_err() { return },
+                changed = self.held.changed() => if changed.is_err() { return },
+                Ok(()) = self.answers.changed() => {}
+                () = another_directory(self.units.as_ref()) => self.look_at = Instant::now(),
+                () = tokio::time::sleep_until(wake.into()) => is_news = false,
+            }
+        }
+    }
+
+    /// Kills the VMs whose guests don't live any more. Their units start them again.
+    fn kill_dead(&mut self, observed: &mut Observed) {
+        let runs = |id: &InstanceId| observed.vms.get(id).is_some_and(|vm| vm.phase == UnitPhase::Running);
+        self.killed.retain(|id, _| !runs(id) || observed.unready.contains_key(id));
+        for (id, why) in self.checks.lives.take_dead() {
+            let Some(unit) = observed.vms.get(&id).and_then(|vm| vm.installed.clone()) else { continue };
+            tracing::warn!(instance = %id, why, "a VM is started anew, since its guest doesn't live any more");
+            self.killed.insert(id, format!("it was restarted, since its guest was silent: {why}"));
+            let units = Arc::clone(&self.units);
+            tokio::spawn(async move {
+                if let Err(error) = units.kill(&unit).await {
+                    tracing::error!(error = blixard_sys::error_chain(&error), "a VM isn't started anew");
+                }
+            });
+        }
+        observed.killed.clone_from(&self.killed);
+    }
+
+    /// Reboots this host, as the cluster wants it. If systemd refuses, it is asked again at the next look.
+    fn reboot(&mut self) {
+        if self.reboots_at.is_some_and(|asked| asked.elapsed() < RESYNC_CHANGING) {
+            return;
+        }
+        self.reboots_at = Some(Instant::now());
+        tracing::warn!("this host reboots now: it is its turn, and nothing runs on it any more");
+        let units = Arc::clone(&self.units);
+        tokio::spawn(async move {
+            if let Err(error) = units.reboot().await {
+                tracing::error!(error = blixard_sys::error_chain(&error), "this host doesn't reboot");
+            }
+        });
+    }
+
+    async fn look_for_volumes(&mut self) {
+        let now = Instant::now();
+        if now < self.look_at {
+            return;
+        }
+        self.look_at = now + LOOK_FOR_VOLUMES;
+        match self.units.directories().await {
+            Ok(found) => self.volumes = Some(found),
+            Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "this host's volumes are not known"),
+        }
+    }
+
+    fn clean_up(&mut self, observed: &Observed) {
+        let node = self.handle.node();
+        let present = self.handle.read(|state, _| {
+            // A stopped instance has not left the host that holds its volumes.
+            let stays = self.cleanup.tracked().filter(|id| state.volumes_on(id) == Some(node));
+            state.placed_on(node).chain(stays).cloned().collect::<BTreeSet<_>>()
+        });
+        let Ok(mut present) = present else { return };
+        present.extend(observed.vms.keys().cloned());
+        present.extend(self.attempts.known().under_way.iter().filter_map(|name| name.parse().ok()));
+        self.cleanup.update(&present);
+    }
+
+    fn step(&mut self, observed: &Observed, changing: &mut JoinSet<(String, Outcome)>, reporting: &mut JoinSet<()>) {
+        let node = self.handle.node();
+        let known = self.attempts.known();
+        let volumes = self.volumes.as_deref();
+        let read = self.handle.read(|state, _| {
+            let mut actions = volumes.map_or_else(Vec::new, |found| reconcile::set_aside(node, state, observed, found));
+            actions.append(&mut reconcile::reconcile(node, state, observed, &known));
+            let returns = reconcile::returns(node, state, &actions);
+            let volumes = volumes.and_then(|found| reconcile::report_volumes(node, state, found));
+            let reboots = reconcile::reboots(node, state, observed);
+            (actions, reconcile::report(node, state, observed, &known), returns, volumes, reboots)
+        });
+        // The agent is about to end.
+        let Ok((mut actions, (mut vms, tasks), returns, volumes, reboots)) = read else { return };
+        if reboots {
+            self.reboot();
+        }
+        if actions.iter().any(|action| matches!(action.change, UnitChange::SetAside(..))) {
+            self.look_at = Instant::now();
+        }
+        let priority_of = |id: &InstanceId| self.handle.read(|state, _| state.priority_of(&id.vm)).unwrap_or_default();
+        self.order.hold_back(&mut actions, (observed, &known), priority_of, Instant::now());
+        let chosen = self.attempts.choose(actions, observed, |unit| self.units.is_prepared(unit));
+        self.clean_up(observed);
+        // Before `give`, which records the confirmed saves for the cleanup.
+        let is_unsaved = |report: &mut VmReport| {
+            report.phase == InstancePhase::Stopped
+                && saved_files::is_pending(&self.handle, &*self.units, &report.instance)
+        };
+        let unsaved: Vec<_> = vms.extract_if(.., is_unsaved).map(|report| report.instance).collect();
+        saved_files::give(&self.handle, self.units.as_ref());
+        let trace_of = |id: &InstanceId| self.handle.read(|state, _| state.trace_of(id, now())).ok().flatten();
+        begin(chosen, trace_of, &self.units, changing);
+        if !reporting.is_empty() {
+            return;
+        }
+        let news = if returns {
+            Some(Command::ReturnNode { node })
+        } else if !(vms.is_empty() && tasks.is_empty()) {
+            self.attempts.report(&tasks);
+            Some(Command::Report { node, vms, tasks })
+        } else {
+            volumes
+        };
+        if news.is_some() || !unsaved.is_empty() {
+            reporting.spawn(report(self.handle.clone(), Arc::clone(&self.units), news, unsaved));
+        }
+    }
+}
+
+/// Proposes `news`, and the last saves of the `unsaved` instances, whose stops a later step reports.
+async fn report<U: Units>(handle: Handle, units: Arc<U>, news: Option<Command>, unsaved: Vec<InstanceId>) {
+    if let Some(news) = news
+        && let Err(error) = handle.propose(news).await
+    {
+        tracing::warn!(error = blixard_sys::error_chain(&error), "the cluster has not heard this host's report");
+        tokio::time::sleep(PAUSE).await;
+    }
+    saved_files::take(&handle, units.as_ref(), &unsaved).await;
+    if unsaved.iter().any(|id| saved_files::is_pending(&handle, units.as_ref(), id)) {
+        tokio::time::sleep(PAUSE).await;
+    }
+}

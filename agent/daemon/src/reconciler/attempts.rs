@@ -1,0 +1,447 @@
+//! The changes that are under way for each instance and task, those that failed, and the time of their next try.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use blixard_core::command::{TaskPhase, TaskReport, TraceParent};
+use blixard_core::reconcile::{self, Reason, UnitAction, UnitChange};
+use blixard_core::types::{Generation, InstanceId, StorePath, TaskId};
+use blixard_core::unit::{Observed, UnitPhase, VmUnit};
+use blixard_host::systemd::{Units, UnitsError};
+use tokio::sync::oneshot;
+
+use crate::telemetry::traces::Span;
+
+/// A change that failed is tried again after this long.
+const RETRY: Duration = Duration::from_secs(10);
+
+/// The attempts of this host, at most one for each instance or task.
+#[derive(Default)]
+pub struct Attempts {
+    under_way: BTreeMap<String, UnderWay>,
+    /// Runners that were brought into the store, by the names of their instances.
+    prepared: BTreeMap<String, StorePath>,
+    failed: BTreeMap<String, Failure>,
+    /// Tasks that were reported as running, and so may be started.
+    claimed: BTreeSet<TaskId>,
+    /// See [`reconcile::KnownAttempts`].
+    restarts: BTreeMap<InstanceId, (Generation, String)>,
+}
+
+enum UnderWay {
+    /// Units are being changed. For a VM that is started last, or whose guest takes another system, dropping the sender gives
+    /// up the wait, which may take as long as the guest does; a stop then ends that.
+    Change { started: Option<(VmUnit, oneshot::Sender<()>)> },
+    /// A runner is being brought into the store. Dropping the sender gives that up, and leaves nothing half-done.
+    Preparation { runner: StorePath, _wanted: oneshot::Sender<()> },
+}
+
+struct Failure {
+    /// The change that failed: another one needn't wait.
+    change: UnitChange,
+    message: String,
+    at: Instant,
+}
+
+/// Changes to be made to one instance or task.
+pub struct Attempt {
+    name: String,
+    work: Work,
+}
+
+enum Work {
+    /// Changes in order, a stop before a start. The last one isn't waited for any more once the other end is dropped.
+    Change(Vec<UnitAction>, oneshot::Receiver<()>),
+    /// Brings the runner of this VM, for this change. Ends early when the other end is dropped.
+    Prepare(VmUnit, Box<UnitChange>, oneshot::Receiver<()>),
+}
+
+/// The outcome of an attempt.
+pub enum Outcome {
+    Changed,
+    Prepared(StorePath),
+    GivenUp,
+    Failed(Box<UnitChange>, String),
+    /// This VM has to restart for its new runner.
+    Restarts(InstanceId, Generation, String),
+}
+
+impl Attempts {
+    /// The facts that decisions and reports depend on.
+    pub fn known(&self) -> reconcile::KnownAttempts {
+        let message = |(name, failure): (&String, &Failure)| (name.clone(), failure.message.clone());
+        let lacks = |(_, under_way): &(&String, &UnderWay)| matches!(under_way, UnderWay::Preparation { .. });
+        reconcile::KnownAttempts {
+            lacking: self.under_way.iter().filter(lacks).map(|(name, _)| name.clone()).collect(),
+            under_way: self.under_way.keys().cloned().collect(),
+            failures: self.failed.iter().map(message).collect(),
+            claimed: self.claimed.clone(),
+            restarts: self.restarts.clone(),
+        }
+    }
+
+    /// Notes the reports on tasks that the cluster gets.
+    pub fn report(&mut self, reports: &[TaskReport]) {
+        for report in reports {
+            match report.phase {
+                TaskPhase::Running => self.claimed.insert(report.task),
+                TaskPhase::Ended(_) => self.claimed.remove(&report.task),
+            };
+        }
+    }
+
+    /// The attempts to begin now, those that begin with a stop first. A change that is under way or failed just now
+    /// isn't among them.
+    ///
+    /// A start waits until its runner is in the store, and nothing is stopped for it before.
+    pub fn choose(
+        &mut self,
+        actions: Vec<UnitAction>,
+        observed: &Observed,
+        is_prepared: impl Fn(&VmUnit) -> bool,
+    ) -> Vec<Attempt> {
+        let mut grouped: BTreeMap<String, Vec<UnitAction>> = BTreeMap::new();
+        for action in actions {
+            grouped.entry(name_of(&action.change)).or_default().push(action);
+        }
+        let wanted: BTreeSet<&String> = grouped.keys().collect();
+        self.failed.retain(|name, _| wanted.contains(name));
+        self.prepared.retain(|name, _| wanted.contains(name));
+        self.restarts.retain(|instance, (generation, _)| {
+            let vm = observed.vms.get(instance).filter(|vm| vm.phase != UnitPhase::Running);
+            let starts = vm.and_then(|vm| vm.installed.as_ref()).is_some_and(|unit| unit.generation == *generation);
+            starts || wanted.contains(&instance.to_string())
+        });
+        self.under_way.retain(|name, under_way| {
+            let actions = grouped.get(name).map(Vec::as_slice).unwrap_or_default();
+            let wanted = started(actions).map(|(unit, _)| unit);
+            match under_way {
+                UnderWay::Change { started } => {
+                    // An instance without actions is as it should be: its start goes on.
+                    let is_stopped = actions.iter().any(|action| action.change.is_stop());
+                    // A start that still waits for its stop isn't given up for one whose runner has yet to be brought.
+                    let gives_way =
+                        |unit: &VmUnit, next| unit != next && (is_prepared(next) || has_begun(unit, observed));
+                    started.take_if(|(unit, _)| is_stopped && wanted.is_none_or(|next| gives_way(unit, next)));
+                    true
+                }
+                UnderWay::Preparation { runner, .. } => wanted.is_some_and(|unit| unit.runner == *runner),
+            }
+        });
+        let now = Instant::now();
+        let begun = grouped.into_iter().filter_map(|(name, actions)| self.begin(name, actions, &is_prepared, now));
+        let (mut chosen, others): (Vec<Attempt>, Vec<Attempt>) = begun.partition(Attempt::begins_with_a_stop);
+        chosen.extend(others);
+        chosen
+    }
+
+    fn begin(
+        &mut self,
+        name: String,
+        actions: Vec<UnitAction>,
+        is_prepared: impl Fn(&VmUnit) -> bool,
+        now: Instant,
+    ) -> Option<Attempt> {
+        let too_soon = self.failed.get(&name).is_some_and(|failure| {
+            now < failure.at + RETRY && actions.iter().any(|action| action.change == failure.change)
+        });
+        if too_soon || self.under_way.contains_key(&name) {
+            return None;
+        }
+        let unprepared =
+            started(&actions).filter(|(unit, _)| self.prepared.get(&name) != Some(&unit.runner) && !is_prepared(unit));
+        let (under_way, work) = if let Some((unit, change)) = unprepared {
+            let (wanted, dropped) = oneshot::channel();
+            let runner = unit.runner.clone();
+            (
+                UnderWay::Preparation { runner, _wanted: wanted },
+                Work::Prepare(unit.clone(), Box::new(change.clone()), dropped),
+            )
+        } else {
+            let (wanted, dropped) = oneshot::channel();
+            let started = started(&actions).map(|(unit, _)| (unit.clone(), wanted));
+            (UnderWay::Change { started }, Work::Change(actions, dropped))
+        };
+        self.under_way.insert(name.clone(), under_way);
+        Some(Attempt { name, work })
+    }
+
+    /// Notes the outcome of an attempt.
+    pub fn note(&mut self, (name, outcome): (String, Outcome)) {
+        match outcome {
+            // The attempt that is under way under that name is another one.
+            Outcome::GivenUp => return,
+            Outcome::Changed => {
+                self.failed.remove(&name);
+                self.prepared.remove(&name);
+            }
+            Outcome::Prepared(runner) => {
+                self.prepared.insert(name.clone(), runner);
+            }
+            Outcome::Failed(change, message) => {
+                self.prepared.remove(&name);
+                self.failed.insert(name.clone(), Failure { change: *change, message, at: Instant::now() });
+            }
+            Outcome::Restarts(instance, generation, why) => {
+                self.restarts.insert(instance, (generation, why));
+            }
+        }
+        self.under_way.remove(&name);
+    }
+
+    /// The time at which the next failed change is due again.
+    pub fn next_retry(&self) -> Option<Instant> {
+        let idle = self.failed.iter().filter(|(name, _)| !self.under_way.contains_key(*name));
+        idle.map(|(_, failure)| failure.at + RETRY).min()
+    }
+}
+
+impl Attempt {
+    fn begins_with_a_stop(&self) -> bool {
+        matches!(&self.work, Work::Change(actions, _) if actions.first().is_some_and(|action| action.change.is_stop()))
+    }
+
+    /// The instance that it is about, unless that is a task.
+    pub fn instance(&self) -> Option<InstanceId> {
+        self.name.parse().ok()
+    }
+
+    /// Makes the attempt, as a part of this trace.
+    pub async fn make<U: Units>(self, units: &U, trace: Option<TraceParent>) -> (String, Outcome) {
+        let Self { name, work } = self;
+        let outcome = match work {
+            Work::Prepare(unit, change, dropped) => tokio::select! {
+                prepared = traced(trace, "prepare", &name, units.prepare(&unit)) => match prepared {
+                    Ok(()) => Outcome::Prepared(unit.runner),
+                    Err(error) => failed(&name, *change, &error),
+                },
+                _ = dropped => Outcome::GivenUp,
+            },
+            Work::Change(actions, dropped) => perform(&name, actions, dropped, units, trace).await,
+        };
+        (name, outcome)
+    }
+}
+
+async fn perform<U: Units>(
+    name: &str,
+    actions: Vec<UnitAction>,
+    mut dropped: oneshot::Receiver<()>,
+    units: &U,
+    trace: Option<TraceParent>,
+) -> Outcome {
+    for action in actions {
+        let is_last = started(std::slice::from_ref(&action)).is_some();
+        let UnitAction { change, reason } = action;
+        tracing::info!(unit = name, change = change.verb(), ?reason, "a unit is changed");
+        let performed = tokio::select! {
+            biased;
+            _ = &mut dropped, if is_last => return Outcome::Changed,
+            performed = traced(trace, change.verb(), name, units.perform(&change)) => performed,
+        };
+        match (performed, change) {
+            (Ok(()), _) => {}
+            (Err(UnitsError::System { instance, source }), UnitChange::UpdateVm(unit, _)) => {
+                let why = source.to_string();
+                tracing::info!(
+                    unit = name,
+                    why,
+                    "a VM restarts, since its guest can't take its new system while it runs"
+                );
+                return Outcome::Restarts(instance, unit.generation, why);
+            }
+            (Err(error), change) => return failed(name, change, &error),
+        }
+    }
+    Outcome::Changed
+}
+
+/// Does some work on a unit, in a span of its own where there is a trace.
+async fn traced(
+    trace: Option<TraceParent>,
+    verb: &str,
+    name: &str,
+    work: impl Future<Output = Result<(), UnitsError>>,
+) -> Result<(), UnitsError> {
+    let span =
+        trace.and_then(|_| Some(Span::begin(format_args!("{verb} unit"), trace)?.with("blixard.instance", name)));
+    let done = work.await;
+    if let (Some(span), Err(error)) = (span, &done) {
+        span.fail(&blixard_sys::error_chain(error));
+    }
+    done
+}
+
+fn failed(name: &str, change: UnitChange, error: &UnitsError) -> Outcome {
+    let message = blixard_sys::error_chain(error);
+    tracing::error!(unit = name, change = change.verb(), error = message, "a unit could not be changed");
+    Outcome::Failed(Box::new(change), message)
+}
+
+/// Whether this very unit starts or runs.
+fn has_begun(unit: &VmUnit, observed: &Observed) -> bool {
+    let seen = observed.vms.get(&unit.instance);
+    seen.is_some_and(|seen| seen.phase != UnitPhase::Inactive && seen.installed.as_ref() == Some(unit))
+}
+
+/// The VM that these actions start, or whose guest takes another system; and the change that does so.
+fn started(actions: &[UnitAction]) -> Option<(&VmUnit, &UnitChange)> {
+    actions.iter().find_map(|action| match &action.change {
+        change @ UnitChange::StartVm(unit, ..) => Some((unit, change)),
+        change @ UnitChange::UpdateVm(unit, _) if action.reason == Reason::RunnerChanged => Some((unit, change)),
+        _ => None,
+    })
+}
+
+fn name_of(change: &UnitChange) -> String {
+    match change {
+        UnitChange::StopVm(instance) | UnitChange::SetAside(instance, _) => instance.to_string(),
+        UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) => unit.instance.to_string(),
+        UnitChange::StopTask(task) => task.to_string(),
+        UnitChange::StartTask(unit) => unit.task.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_core::types::NodeEpoch;
+    use blixard_core::unit::ObservedVm;
+
+    use super::*;
+
+    fn stop(instance: &str) -> UnitAction {
+        UnitAction { change: UnitChange::StopVm(instance.parse().unwrap()), reason: Reason::NotPlacedHere }
+    }
+
+    /// The attempts, while no runner is in the store.
+    fn choose(attempts: &mut Attempts, actions: Vec<UnitAction>) -> Vec<Attempt> {
+        attempts.choose(actions, &Observed::default(), |_| false)
+    }
+
+    #[test]
+    fn one_instance_is_changed_by_one_attempt_at_a_time() {
+        let mut attempts = Attempts::default();
+        assert_eq!(choose(&mut attempts, vec![stop("web-0"), stop("db-0"), stop("web-0")]).len(), 2);
+        assert_eq!(choose(&mut attempts, vec![stop("web-0"), stop("mail-0")]).len(), 1);
+    }
+
+    #[test]
+    fn what_is_to_stop_is_told_so_before_anything_starts() {
+        let (mut there, mut attempts) = (start("there"), Attempts::default());
+        if let UnitChange::StartVm(unit, ..) = &mut there.change {
+            unit.instance = "a-0".parse().unwrap();
+        }
+        let chosen = attempts.choose(vec![there, stop("web-0")], &Observed::default(), |_| true);
+        let names: Vec<&str> = chosen.iter().map(|attempt| &*attempt.name).collect();
+        assert_eq!(names, ["web-0", "a-0"]);
+    }
+
+    #[test]
+    fn what_failed_just_now_is_not_tried_again_at_once_but_another_change_is() {
+        let mut attempts = Attempts::default();
+        let failure = Failure { change: stop("web-0").change, message: "no".to_owned(), at: Instant::now() };
+        attempts.failed.insert("web-0".to_owned(), failure);
+        assert_eq!(choose(&mut attempts, vec![stop("web-0")]).len(), 0);
+        assert_eq!(attempts.known().failures.len(), 1);
+        attempts.failed.get_mut("web-0").unwrap().change = stop("db-0").change;
+        assert_eq!(choose(&mut attempts, vec![stop("web-0")]).len(), 1);
+    }
+
+    #[test]
+    fn a_failure_is_forgotten_once_nothing_is_wanted_any_more() {
+        let mut attempts = Attempts::default();
+        let failure = Failure { change: stop("web-0").change, message: "no".to_owned(), at: Instant::now() };
+        attempts.failed.insert("web-0".to_owned(), failure);
+        choose(&mut attempts, vec![]);
+        assert!(attempts.known().failures.is_empty());
+    }
+
+    fn start(runner: &str) -> UnitAction {
+        let unit =
+            VmUnit::new("web-0".parse().unwrap(), format!("/nix/store/{}-{runner}", "a".repeat(32)).parse().unwrap());
+        UnitAction { change: UnitChange::StartVm(unit, NodeEpoch(1), None), reason: Reason::PlacedHere }
+    }
+
+    #[test]
+    fn nothing_is_stopped_for_a_runner_that_is_not_in_the_store() {
+        let mut attempts = Attempts::default();
+        let chosen = choose(&mut attempts, vec![stop("web-0"), start("new")]);
+        let [Attempt { work: Work::Prepare(unit, ..), .. }] = &chosen[..] else { panic!("it is to be prepared first") };
+        assert_eq!(attempts.known().lacking, attempts.known().under_way);
+        attempts.note(("web-0".to_owned(), Outcome::Prepared(unit.runner.clone())));
+        let chosen = choose(&mut attempts, vec![stop("web-0"), start("new")]);
+        assert!(matches!(&chosen[..], [Attempt { work: Work::Change(actions, _), .. }] if actions.len() == 2));
+    }
+
+    #[test]
+    fn what_is_in_the_store_is_started_at_once() {
+        let is_there = |unit: &VmUnit| unit.runner.as_str().ends_with("there");
+        for (runner, at_once) in [("there", true), ("away", false)] {
+            let chosen = Attempts::default().choose(vec![stop("web-0"), start(runner)], &Observed::default(), is_there);
+            let [Attempt { work, .. }] = &chosen[..] else { panic!("one attempt is to be made") };
+            assert_eq!(matches!(work, Work::Change(actions, _) if actions.len() == 2), at_once, "{runner}");
+        }
+    }
+
+    #[test]
+    fn a_download_that_is_not_wanted_any_more_is_dropped() {
+        let mut attempts = Attempts::default();
+        let mut chosen = choose(&mut attempts, vec![start("old")]);
+        let Work::Prepare(.., mut dropped) = chosen.remove(0).work else { panic!("it is to be prepared first") };
+        assert!(dropped.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Empty));
+        assert_eq!(choose(&mut attempts, vec![start("new")]).len(), 1);
+        assert!(dropped.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Closed));
+        attempts.note(("web-0".to_owned(), Outcome::GivenUp));
+        assert!(attempts.known().under_way.contains("web-0"), "the other one goes on");
+    }
+
+    #[test]
+    fn a_start_is_waited_for_until_it_is_to_be_stopped() {
+        let UnitChange::StartVm(old, ..) = start("old").change else { unreachable!() };
+        let begun = ObservedVm { phase: UnitPhase::Starting, installed: Some(old), restarts: 0, last_exit: None };
+        let begun = Observed { vms: [("web-0".parse().unwrap(), begun)].into(), ..Observed::default() };
+        let is_waited_for = |wanted: Vec<UnitAction>, observed: &Observed, is_there: bool| {
+            let mut attempts = Attempts::default();
+            let mut chosen = attempts.choose(vec![stop("web-0"), start("old")], observed, |_| true);
+            let Work::Change(_, mut dropped) = chosen.remove(0).work else { panic!("its runner is there") };
+            assert!(attempts.choose(wanted, observed, |_| is_there).is_empty(), "that hasn't ended");
+            dropped.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Empty)
+        };
+        let replaced = || vec![stop("web-0"), start("new")];
+        for wanted in [vec![stop("web-0"), start("old")], vec![start("old")], vec![]] {
+            assert!(is_waited_for(wanted, &begun, true));
+        }
+        assert!(is_waited_for(replaced(), &Observed::default(), false), "nothing is stopped for what isn't there");
+        assert!(!is_waited_for(replaced(), &begun, false), "that is brought meanwhile");
+        for wanted in [replaced(), vec![stop("web-0")]] {
+            assert!(!is_waited_for(wanted, &Observed::default(), true));
+        }
+    }
+
+    #[test]
+    fn what_is_being_tried_is_not_due() {
+        let mut attempts = Attempts::default();
+        let failure = Failure { change: stop("web-0").change, message: "no".to_owned(), at: Instant::now() };
+        attempts.failed.insert("web-0".to_owned(), failure);
+        assert!(attempts.next_retry().is_some());
+        attempts.under_way.insert("web-0".to_owned(), UnderWay::Change { started: None });
+        assert_eq!(attempts.next_retry(), None);
+    }
+
+    #[test]
+    fn a_vm_that_has_to_restart_is_known_until_it_has_done_so() {
+        let mut attempts = Attempts::default();
+        let (id, why) = ("web-0".parse::<InstanceId>().unwrap(), "another kernel".to_owned());
+        attempts.note(("web-0".to_owned(), Outcome::Restarts(id.clone(), Generation(1), why)));
+        let UnitChange::StartVm(unit, ..) = start("new").change else { unreachable!() };
+        let mut seen = |phase, actions| {
+            let vm = ObservedVm { phase, installed: Some(unit.clone()), restarts: 0, last_exit: None };
+            let observed = Observed { vms: [(id.clone(), vm)].into(), ..Observed::default() };
+            attempts.choose(actions, &observed, |_| true);
+            attempts.known().restarts.len()
+        };
+        assert_eq!(seen(UnitPhase::Running, vec![stop("web-0"), start("new")]), 1);
+        assert_eq!(seen(UnitPhase::Starting, vec![]), 1);
+        assert_eq!(seen(UnitPhase::Running, vec![]), 0);
+    }
+}

@@ -1,0 +1,270 @@
+//! The lease of this node: the cluster raises its epoch for the fence, and the leader renews the lease by which the
+//! fence goes.
+//!
+//! A loop looks at both, takes the step that the core names, and looks again. It keeps nothing in between, so an agent
+//! that starts goes on where another one has ended.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use blixard_cluster::server::Handle;
+use blixard_core::command::{Command, Reply};
+use blixard_core::fence::{self, Request, Stage, Status};
+use blixard_core::lease::renewal::{Step, next_step};
+use blixard_core::types::{BootTime, Hash, LeaseTerms, Level, NodeEpoch};
+use blixard_host::fence::AskError;
+use blixard_host::systemd::ask_fence;
+use blixard_sys::boot_time;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// The pause after a step that had no effect.
+const PAUSE: Duration = Duration::from_millis(250);
+/// How often a fence is asked that can't be armed, or isn't there.
+const LOOK: Duration = Duration::from_secs(2);
+
+/// The lease that this host's fence holds, or why it has none.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct HeldLease {
+    /// The reason why the fence can't be armed, or isn't there; nothing where it can.
+    pub no_fence: Option<String>,
+    /// The epoch that the fence is armed with, if this node has a lease.
+    pub epoch: Option<NodeEpoch>,
+    /// The newest level that the running fence understands. No switch restarts the fence.
+    pub fence: Level,
+}
+
+/// Begins to keep a node's lease, in one of `tasks`. Returns the lease. `machine` is a hash of this machine's id, if it
+/// has one. The fence is armed only once the cluster knows of this boot of the host, since that news would end an
+/// earlier epoch.
+pub async fn keep(
+    handle: Handle,
+    run_dir: &Path,
+    machine: Option<Hash>,
+    is_registered: watch::Receiver<bool>,
+    tasks: &mut JoinSet<()>,
+) -> watch::Receiver<HeldLease> {
+    let run_dir = run_dir.to_owned();
+    let fence = level(&run_dir).await.unwrap_or(Level::OLDEST);
+    let known = status(&run_dir).await;
+    let known = known.map_or_else(|error| none(&error, fence), |status| held(&status, fence, boot_time::now()));
+    let (held, holds) = watch::channel(known);
+    tasks.spawn(Keeper { handle, run_dir, machine, is_registered, held }.run());
+    holds
+}
+
+struct Keeper {
+    handle: Handle,
+    run_dir: PathBuf,
+    machine: Option<Hash>,
+    is_registered: watch::Receiver<bool>,
+    /// This node's lease, for the parts that start instances.
+    held: watch::Sender<HeldLease>,
+}
+
+impl Keeper {
+    async fn run(self) {
+        let mut complaints = Complaints::default();
+        loop {
+            let pause = match self.step().await {
+                Ok(pause) => {
+                    complaints.end();
+                    pause
+                }
+                Err(error) => {
+                    let reason = blixard_sys::error_chain(&error);
+                    // While the node has a lease, the next try is soon enough.
+                    if self.held.borrow().epoch.is_none() {
+                        complaints.about(&reason);
+                    } else {
+                        tracing::debug!(error = reason, "this node's lease is not looked after for now");
+                    }
+                    if matches!(error, StepError::Ask(_) | StepError::Unable(_)) { LOOK } else { PAUSE }
+                }
+            };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Takes one step. Returns the time until the next.
+    async fn step(&self) -> Result<Duration, StepError> {
+        let mut fence = self.held.borrow().fence;
+        let status = match status(&self.run_dir).await {
+            Ok(status) => status,
+            Err(error) => {
+                self.hold(none(&error, fence));
+                return Err(error);
+            }
+        };
+        if !matches!(status.stage, Stage::Armed { .. }) {
+            // The fence may have begun just now, and in another release.
+            fence = level(&self.run_dir).await?;
+        }
+        self.hold(held(&status, fence, boot_time::now()));
+        if let Stage::Unable(unable) = status.stage {
+            return Err(StepError::Unable(unable));
+        }
+        let own = self.handle.node();
+        let lease = self.handle.read(|state, _| state.nodes().get(&own).map(|node| node.lease));
+        let lease = lease.map_err(|_| StepError::Stopped)?;
+        // Before this node has its own record, its epoch is unknown, and a fence that is armed stays so.
+        if lease.is_none() && !matches!(status.stage, Stage::Armed { .. }) {
+            return Ok(PAUSE);
+        }
+        match next_step(&lease.unwrap_or_default(), &status) {
+            Step::Wait => Ok(PAUSE),
+            Step::Arm { .. } if !*self.is_registered.borrow() => Ok(PAUSE),
+            Step::Arm { expected, nonce } => {
+                let mut changes = self.handle.changes();
+                changes.mark_unchanged();
+                let arm = Command::Arm { node: own, expected, nonce, machine: self.machine };
+                let answer = self.handle.propose(arm).await;
+                let reply = answer.map_err(|error| StepError::Arm(blixard_sys::error_chain(&error)))?.reply;
+                if let Reply::Refused(why) = reply {
+                    return Err(StepError::Arm(why));
+                }
+                // The answer may come before this node is told of its epoch.
+                let _ = tokio::time::timeout(PAUSE, changes.changed()).await;
+                Ok(Duration::ZERO)
+            }
+            Step::TellFence { nonce, epoch, terms } => {
+                self.tell(Request::Arm { nonce, epoch, terms }).await?;
+                tracing::info!(%epoch, "this node's fence is armed");
+                Ok(Duration::ZERO)
+            }
+            Step::Renew { epoch, terms } => {
+                let renewed = self.renew(epoch, terms).await;
+                if let Stage::Armed { deadline: Some(deadline), .. } = status.stage {
+                    self.handle.margins().send_modify(|margins| margins.note(boot_time::now(), deadline, terms));
+                }
+                renewed
+            }
+        }
+    }
+
+    async fn renew(&self, epoch: NodeEpoch, terms: LeaseTerms) -> Result<Duration, StepError> {
+        // The lease counts from here: the leader may have confirmed it at any time after.
+        let sent = boot_time::now();
+        self.handle.renew_lease(epoch).await.map_err(|error| StepError::Renew(error.to_string()))?;
+        self.tell(Request::Renewed { epoch, sent }).await?;
+        let fence = self.held.borrow().fence;
+        self.hold(HeldLease { no_fence: None, epoch: Some(epoch), fence });
+        Ok(terms.renew().saturating_sub(sent.until(boot_time::now())))
+    }
+
+    async fn tell(&self, request: Request) -> Result<(), StepError> {
+        match ask_fence(&self.run_dir, request).await.map_err(StepError::Ask)? {
+            fence::Reply::Refused(refusal) => Err(StepError::Refused(refusal)),
+            _ => Ok(()),
+        }
+    }
+
+    fn hold(&self, held: HeldLease) {
+        self.held.send_if_modified(|before| {
+            *before != held && {
+                *before = held;
+                true
+            }
+        });
+    }
+}
+
+/// The reason why a step failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StepError {
+    #[error("cannot keep this node's lease")]
+    Ask(#[source] AskError),
+    #[error("this host's fence can't be armed")]
+    Unable(#[source] fence::Unable),
+    #[error("this host's fence refuses the lease that the cluster has granted")]
+    Refused(#[source] fence::FenceRefusal),
+    #[error("the cluster does not let this node arm its fence: {0}")]
+    Arm(String),
+    #[error("this node's lease isn't renewed: {0}")]
+    Renew(String),
+    #[error("this agent is about to end")]
+    Stopped,
+}
+
+/// The fault that keeps the lease from being kept, logged once.
+#[derive(Default)]
+struct Complaints(Option<String>);
+
+impl Complaints {
+    fn about(&mut self, error: &str) {
+        if self.0.as_deref() != Some(error) {
+            tracing::warn!(error, "no automatic VM can start on this node for now");
+            self.0 = Some(error.to_owned());
+        }
+    }
+
+    fn end(&mut self) {
+        self.0 = None;
+    }
+}
+
+async fn status(run_dir: &Path) -> Result<Status, StepError> {
+    match ask_fence(run_dir, Request::Status).await.map_err(StepError::Ask)? {
+        fence::Reply::Status(status) => Ok(status),
+        fence::Reply::Refused(refusal) => Err(StepError::Refused(refusal)),
+        fence::Reply::Done | fence::Reply::Level(_) => {
+            unreachable!("a fence that is asked for its status says it, or refuses")
+        }
+    }
+}
+
+/// The newest level that this host's fence understands.
+pub(crate) async fn level(run_dir: &Path) -> Result<Level, StepError> {
+    match ask_fence(run_dir, Request::Level).await.map_err(StepError::Ask)? {
+        fence::Reply::Level(level) => Ok(level),
+        _ => Ok(Level::OLDEST),
+    }
+}
+
+/// The lease as others see it. It counts as held while it lasts for at least one more renewal period; the next renewal
+/// is due well before its end.
+fn held(status: &Status, fence: Level, now: BootTime) -> HeldLease {
+    let epoch = match &status.stage {
+        Stage::Armed { epoch, terms, deadline: Some(deadline) } if now.after(terms.renew()) < *deadline => Some(*epoch),
+        _ => None,
+    };
+    let no_fence = if let Stage::Unable(unable) = &status.stage { Some(unable.to_string()) } else { None };
+    HeldLease { no_fence, epoch, fence }
+}
+
+/// The lease of a host whose fence doesn't answer.
+fn none(error: &StepError, fence: Level) -> HeldLease {
+    let why = match error {
+        StepError::Ask(source) => blixard_sys::error_chain(source),
+        error => blixard_sys::error_chain(error),
+    };
+    HeldLease { no_fence: Some(why), epoch: None, fence }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[test]
+    fn a_lease_that_is_renewed_in_time_is_held_however_short_it_is() {
+        let shortest = LeaseTerms::new(1003, 1, 2000, 3024).expect("they fit");
+        let longest_renewal = LeaseTerms::new(4000, 1000, 2000, 7000).expect("they fit");
+        for terms in [shortest, longest_renewal, LeaseTerms::FAST, LeaseTerms::DEFAULT, LeaseTerms::RELAXED] {
+            let sent = BootTime(9_000_000_000);
+            let armed = |deadline| Stage::Armed { epoch: NodeEpoch(3), terms, deadline };
+            let epoch = |deadline, now| {
+                held(&Status { stage: armed(deadline), allowed: BTreeMap::new() }, Level::OLDEST, now).epoch
+            };
+            let (deadline, late) = (sent.after(terms.lease()), terms.lease().saturating_sub(terms.renew()));
+            assert_eq!(
+                epoch(Some(deadline), sent.after(terms.renew() * 2)),
+                Some(NodeEpoch(3)),
+                "{terms}: one was late"
+            );
+            assert_eq!(epoch(Some(deadline), sent.after(late)), None, "{terms}: it is about to end");
+            assert_eq!(epoch(None, sent), None, "{terms}: it was never renewed");
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! The small files that guests save, on their way between the VMs of this host and the cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_cluster::server::Handle;
+use blixard_core::command::{Command, SavedFiles};
+use blixard_core::types::{InstanceId, Level};
+use blixard_host::systemd::Units;
+
+/// How often this host looks whether a guest has saved any.
+const LOOK: Duration = Duration::from_secs(10);
+/// The level from which the cluster takes them.
+const SINCE: Level = Level(5);
+
+/// Has the files that the cluster knows ready for VMs that start here, and no others.
+pub fn give<U: Units>(handle: &Handle, units: &U) {
+    let given = handle.read(|state, _| {
+        let placed = state.placed_on(handle.node()).map(|id| (id, state.saved_files().get(id)));
+        let others = placed.filter(|(id, saved)| !units.has_files(id, saved.map(|saved| saved.number)));
+        others.map(|(id, saved)| (id.clone(), saved.cloned())).collect::<Vec<_>>()
+    });
+    for (id, saved) in given.unwrap_or_default() {
+        if let Err(error) = units.give_files(&id, saved.as_ref()) {
+            tracing::warn!(error = blixard_sys::error_chain(&error), instance = %id, "a VM may start without its saved files");
+        }
+    }
+}
+
+/// Takes to the cluster what guests here save, for as long as the agent runs.
+pub async fn follow<U: Units>(handle: Handle, units: Arc<U>) {
+    loop {
+        tokio::time::sleep(LOOK).await;
+        let Ok(placed) = handle.read(|state, _| state.placed_on(handle.node()).cloned().collect::<Vec<_>>()) else {
+            return;
+        };
+        take(&handle, units.as_ref(), &placed).await;
+    }
+}
+
+/// Sends the new saves of these guests to the cluster.
+pub async fn take<U: Units>(handle: &Handle, units: &U, guests: &[InstanceId]) {
+    for id in guests {
+        let Some(saved) = newer_save(handle, units, id) else { continue };
+        let bytes = saved.archive.len();
+        match handle.propose(Command::SaveFiles { node: handle.node(), instance: id.clone(), saved }).await {
+            Ok(answer) => tracing::info!(instance = %id, bytes, reply = ?answer.reply, "a guest has saved files"),
+            Err(error) => {
+                tracing::warn!(error = blixard_sys::error_chain(&error), instance = %id, "the files of a guest aren't saved yet");
+            }
+        }
+    }
+}
+
+/// Returns whether a stopped guest has a save that is not in this node's state yet.
+///
+/// Its stop must not be reported before: the cluster accepts saves only while the instance is placed here.
+pub fn is_pending<U: Units>(handle: &Handle, units: &U, id: &InstanceId) -> bool {
+    newer_save(handle, units, id).is_some()
+}
+
+fn newer_save<U: Units>(handle: &Handle, units: &U, id: &InstanceId) -> Option<SavedFiles> {
+    let known = handle.read(|state, _| {
+        let number = state.saved_files().get(id).map_or(0, |saved| saved.number);
+        (state.level() >= Some(SINCE)).then_some(number)
+    });
+    units.saved_files(id, known.ok()??)
+}

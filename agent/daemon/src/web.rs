@@ -1,0 +1,123 @@
+//! The routes on which people reach an agent: the page, the requests of its scripts, and the API beside them.
+//!
+//! The page is one more client of the API. Each of its requests becomes calls in the visitor's name, so it has no view
+//! and no rights of its own. A password comes in a header and never in a cookie, so no other site can make a request with it.
+
+use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Extension, Router};
+use blixard_cluster::pki::user::password_hash;
+use blixard_cluster::transport::API;
+use blixard_core::state::Proof;
+use blixard_core::types::NodeName;
+use blixard_proto::api::{Freshness, SUDO_USER};
+use http::{HeaderMap, HeaderValue, StatusCode, header};
+use tonic::transport::server::UdsConnectInfo;
+use tonic::{Code, Status};
+
+use crate::api::{Credential, Door, Service};
+use crate::http_listener::Known;
+
+mod actions;
+mod console;
+mod details;
+mod document;
+mod json_lines;
+mod live;
+
+/// Largest request of the page: text that is pasted into a console.
+const MAX_REQUEST_BYTES: usize = 64 << 10;
+
+/// The path of the cluster's CA certificates, which every TLS handshake shows anyway.
+pub const CA_PATH: &str = "/ca.pem";
+
+/// The same routes serve the local socket and the port for users.
+pub fn routes(api: Service, host: NodeName) -> Router {
+    let own = api.clone();
+    let authorities = async move || match own.identity() {
+        Some(identity) => Ok(identity.authorities_pem()),
+        None => Err(Refusal(Status::unavailable("this host is not a member of a cluster yet"))),
+    };
+    let admit = middleware::from_fn_with_state((api, host), admit);
+    let page = Router::new()
+        .route("/page/live", get(live::follow))
+        .route("/page/hosts/{name}", get(details::host))
+        .route("/page/instances/{name}", get(details::instance))
+        .route("/page/instances/{name}/log", get(details::log))
+        .route("/page/instances/{name}/console", get(console::open))
+        .route("/page/consoles/{id}", post(console::type_keys))
+        .route("/page/actions", post(actions::act))
+        .with_state(console::Consoles::default())
+        .route_layer(admit.clone())
+        .route("/", get(document::page))
+        .route(CA_PATH, get(authorities))
+        .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
+        .layer(middleware::map_response(confine));
+    let call =
+        async |Extension(door): Extension<Door>, call: Request| door.answer(call.map(tonic::body::Body::new)).await;
+    page.route(&format!("{API}{{call}}"), post(call).route_layer(admit)).with_state(())
+}
+
+/// The password or key in a request's headers.
+pub fn bearer(headers: &HeaderMap) -> Option<&str> {
+    headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
+}
+
+/// Gives a request the door of its visitor. A stranger is turned away before the request is read.
+async fn admit(State((api, host)): State<(Service, NodeName)>, mut request: Request, next: Next) -> Response {
+    let facts = request.extensions();
+    let account = facts.get::<UdsConnectInfo>().and_then(|socket| socket.peer_cred);
+    let password = || Proof::Password(password_hash(bearer(request.headers()).unwrap_or_default()));
+    let sudo_user = request.headers().get(SUDO_USER).and_then(|name| name.to_str().ok()).map(str::to_owned);
+    let credential = match account {
+        Some(account) => Credential::Local { uid: account.uid(), host, sudo_user },
+        None => Credential::User(facts.get().copied().unwrap_or_else(password)),
+    };
+    let door = Door::new(api, credential);
+    if account.is_none()
+        && let Err(refusal) = door.caller(Freshness::Stale).await
+    {
+        return if request.uri().path().starts_with(API) {
+            refusal.into_http()
+        } else {
+            Refusal(refusal).into_response()
+        };
+    }
+    request.extensions_mut().insert(door);
+    (Extension(Known), next.run(request).await).into_response()
+}
+
+async fn confine(mut response: Response) -> Response {
+    let headers = [
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+        (header::CACHE_CONTROL, "no-store"),
+    ];
+    response.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
+    response
+}
+
+/// An error of the API, as the page gets it: a status of HTTP, and the message as plain text.
+struct Refusal(Status);
+
+impl From<Status> for Refusal {
+    fn from(status: Status) -> Self {
+        Self(status)
+    }
+}
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        let status = match self.0.code() {
+            Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+            Code::PermissionDenied => StatusCode::FORBIDDEN,
+            Code::NotFound => StatusCode::NOT_FOUND,
+            Code::InvalidArgument => StatusCode::BAD_REQUEST,
+            Code::FailedPrecondition => StatusCode::CONFLICT,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        (status, self.0.message().to_owned()).into_response()
+    }
+}

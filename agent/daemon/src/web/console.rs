@@ -1,0 +1,63 @@
+//! The consoles that pages have open. A browser can't go on sending in a request whose answer it reads, so the output is
+//! one long answer, and keys come in requests of their own.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use axum::Extension;
+use axum::body::{Body, Bytes};
+use axum::extract::{Path, State};
+use axum::response::{IntoResponse as _, Response};
+use blixard_cluster::pki::random;
+use blixard_core::types::Hash;
+use blixard_proto::api::AttachRequest;
+use tokio::sync::mpsc;
+use tokio_stream::StreamExt as _;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::Refusal;
+use super::json_lines::UNBUFFERED;
+use crate::api::Door;
+
+/// The way for the keys of each console, by an id that only the page knows which has opened it.
+#[derive(Clone, Default)]
+pub(super) struct Consoles(Arc<Mutex<HashMap<Hash, mpsc::WeakSender<AttachRequest>>>>);
+
+impl Consoles {
+    fn open(&self) -> MutexGuard<'_, HashMap<Hash, mpsc::WeakSender<AttachRequest>>> {
+        let mut all = self.0.lock().expect("nothing panics while it holds this lock");
+        all.retain(|_, keys| keys.strong_count() > 0);
+        all
+    }
+}
+
+pub(super) async fn open(
+    State(consoles): State<Consoles>,
+    Extension(door): Extension<Door>,
+    Path(instance): Path<String>,
+) -> Result<Response, Refusal> {
+    let (keys, typed) = mpsc::channel(4);
+    let request =
+        tokio_stream::once(AttachRequest { instance, ..AttachRequest::default() }).chain(ReceiverStream::new(typed));
+    let output = door.client().attach(request).await?.into_inner();
+    let id = Hash::from_bytes(random());
+    consoles.open().insert(id, keys.downgrade());
+    let output = output.map(move |reply| {
+        // The way for keys ends with the output.
+        let _ = &keys;
+        reply.map(|reply| reply.data)
+    });
+    let headers = [("content-type", "application/octet-stream"), ("blixard-console", &id.to_string()), UNBUFFERED];
+    Ok((headers, Body::from_stream(output)).into_response())
+}
+
+pub(super) async fn type_keys(
+    State(consoles): State<Consoles>,
+    Path(id): Path<Hash>,
+    data: Bytes,
+) -> Result<(), Refusal> {
+    let closed = || Refusal(Status::not_found("the console is closed"));
+    let keys = consoles.open().get(&id).and_then(mpsc::WeakSender::upgrade).ok_or_else(closed)?;
+    keys.send(AttachRequest { data: data.into(), ..AttachRequest::default() }).await.map_err(|_| closed())
+}

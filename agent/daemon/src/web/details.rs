@@ -1,0 +1,94 @@
+//! The things that a page asks for once somebody looks at one host or instance.
+
+use anstream::adapter::strip_str;
+use axum::extract::{Path, Query};
+use axum::response::Response;
+use axum::{Extension, Json};
+use blixard_core::types::{InstanceId, NodeName};
+use blixard_proto::api::{self as proto, EventsRequest, Freshness};
+use futures_util::StreamExt as _;
+use http::HeaderMap;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tonic::Status;
+
+use super::Refusal;
+use super::json_lines::{self, line};
+use crate::api::Door;
+
+/// Most events of a history, and the lines that a log begins with.
+const HISTORY: usize = 100;
+const LOG_LINES: u32 = 300;
+
+pub(super) async fn host(Extension(door): Extension<Door>, Path(name): Path<NodeName>) -> Result<Json<Value>, Refusal> {
+    let history =
+        history(&door, EventsRequest { node: name.to_string(), ..EventsRequest::default() }, |_| true).await?;
+    let foreseen = door.client().foresee_loss(proto::ForeseeLossRequest { node: name.to_string() }).await?;
+    Ok(Json(json!({ "history": history, "loss": foreseen.into_inner().losses.pop() })))
+}
+
+pub(super) async fn instance(
+    Extension(door): Extension<Door>,
+    Path(id): Path<InstanceId>,
+) -> Result<Json<Value>, Refusal> {
+    let name = id.to_string();
+    // The events of its VM as a whole, such as an update, are part of its history.
+    let is_own = |event: &proto::Event| event.instance == name || !event.vm.is_empty();
+    let history = history(&door, EventsRequest { vm: id.vm.to_string(), ..EventsRequest::default() }, is_own).await?;
+    // An instance that was removed still has a history, and one on a silent host has no use.
+    let explained = explain(&door, &name).await.ok();
+    let uses = door.client().measure(proto::MeasureRequest { instance: name }).await.ok();
+    Ok(Json(json!({ "history": history, "explained": explained, "uses": uses.map(tonic::Response::into_inner) })))
+}
+
+pub(super) async fn explain(door: &Door, instance: &str) -> Result<proto::Explained, Status> {
+    let request = proto::ExplainRequest { vm: instance.to_owned(), freshness: Freshness::Stale.into() };
+    let mut all = door.client().explain(request).await?.into_inner().instances.into_iter();
+    let own = all.find(|explained| explained.instance.as_ref().is_some_and(|shown| shown.name == instance));
+    own.ok_or_else(|| Status::not_found(format!("there is no instance {instance}")))
+}
+
+async fn history(
+    door: &Door,
+    about: EventsRequest,
+    is_wanted: impl Fn(&proto::Event) -> bool,
+) -> Result<Vec<proto::Event>, Status> {
+    let mut replies =
+        door.client().events(EventsRequest { freshness: Freshness::Stale.into(), ..about }).await?.into_inner();
+    let mut events = Vec::new();
+    while let Some(reply) = replies.message().await? {
+        events.extend(reply.events.into_iter().filter(&is_wanted));
+        events.drain(..events.len().saturating_sub(HISTORY));
+    }
+    Ok(events)
+}
+
+#[derive(Deserialize)]
+pub(super) struct Journal {
+    host: String,
+    follow: bool,
+}
+
+/// The lines of an instance in the journal of one host, without the sequences that steer a terminal.
+pub(super) async fn log(
+    Extension(door): Extension<Door>,
+    Path(name): Path<String>,
+    Query(Journal { host, follow }): Query<Journal>,
+    headers: HeaderMap,
+) -> Result<Response, Refusal> {
+    let request = proto::LogsRequest {
+        host,
+        instances: vec![name],
+        newest: Some(LOG_LINES),
+        follow,
+        ..proto::LogsRequest::default()
+    };
+    let replies = door.client().logs(request).await?.into_inner().map(|reply| {
+        let mut lines = reply?.lines;
+        for line in &mut lines {
+            line.text = strip_str(&line.text).to_string();
+        }
+        Ok(line(&json!({ "lines": lines })))
+    });
+    Ok(json_lines::answer(&headers, replies.boxed()))
+}

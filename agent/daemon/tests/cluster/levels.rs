@@ -1,0 +1,188 @@
+//! Agents of different builds in one cluster.
+
+use blixard_cluster::server::now;
+use blixard_cluster::wal::{Log, Replay};
+use blixard_core::command::{Command, Entry, Origin};
+use blixard_core::driver::LogStore as _;
+use blixard_core::manifest::Manifest;
+use blixard_core::types::{Level, Timestamp};
+use blixard_daemon::agent::Traits;
+use blixard_proto::api::{Node, StatusReply, StatusRequest, Upgrade};
+use blixard_testkit::agents::{Agent, Host, manifest, wait_for};
+use raft::eraftpb::{self, HardState};
+
+use super::{apply, cluster, sees_running, sees_whole, start};
+
+const NEWEST: Level = Level::NEWEST;
+
+/// An agent from before the first level.
+fn older() -> Traits {
+    Traits { understands: Level(0), check_ticks: 1000, ..Traits::default() }
+}
+
+fn newer() -> Traits {
+    Traits { check_ticks: 1000, ..Traits::default() }
+}
+
+fn of_older_agents() -> [Host; 3] {
+    let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
+    for host in &mut hosts {
+        host.traits = older();
+    }
+    hosts
+}
+
+async fn sees_level(agent: &Agent, level: u64) {
+    agent.sees("the level", |status| cluster(status).feature_level == level).await;
+}
+
+async fn is_told_to_upgrade(host: &Host) {
+    let refused = host.start().ended().await.unwrap_err();
+    let why = format!("the cluster is at feature level {NEWEST}, and this agent understands 0 at most");
+    assert!(refused.contains(&why), "{refused}");
+    assert!(refused.contains("upgrade this one"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_level_rises_with_the_last_agent_that_is_upgraded_and_older_ones_stop() {
+    let mut hosts = of_older_agents();
+    let [alpha, beta, gamma] = start(&hosts).await;
+    sees_level(&alpha, 0).await;
+
+    beta.stop().await;
+    hosts[1].traits = newer();
+    let beta = hosts[1].start();
+    gamma.stop().await;
+    (hosts[2].traits, hosts[2].zone) = (newer(), "b");
+    let gamma = hosts[2].start();
+    // It says both at once.
+    let is_registered = |node: &Node| node.worker.as_ref().is_some_and(|worker| worker.labels["zone"] == "b");
+    gamma.sees("the newer gamma", |status| status.nodes.iter().any(is_registered)).await;
+    for agent in [&beta, &gamma] {
+        let waits = |upgrade: &Upgrade| (upgrade.level, &*upgrade.waits_for) == (NEWEST.0, &["alpha".to_owned()]);
+        agent.sees("for whom it waits", |status| cluster(status).upgrade.as_ref().is_some_and(waits)).await;
+        assert_eq!(cluster(&sees_whole(agent, 3).await).feature_level, 0, "alpha would not understand the next one");
+    }
+    alpha.stop().await;
+    hosts[0].traits = newer();
+    let alpha = hosts[0].start();
+    for agent in [&alpha, &beta, &gamma] {
+        sees_level(agent, NEWEST.0).await;
+    }
+
+    gamma.stop().await;
+    hosts[2].traits = older();
+    is_told_to_upgrade(&hosts[2]).await;
+
+    apply(&alpha, manifest(&[("web", "")])).await.unwrap();
+    sees_running(&beta, 1).await;
+    hosts[2].traits = newer();
+    sees_whole(&hosts[2].start(), 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn until_the_level_rises_all_hosts_can_go_back_and_status_says_how_long() {
+    let mut hosts = of_older_agents();
+    for host in &mut hosts {
+        host.level_after = 3600;
+    }
+    for traits in [older(), newer(), older(), newer()] {
+        for host in &mut hosts {
+            host.traits = traits.clone();
+        }
+        let agents = start(&hosts).await;
+        for agent in &agents {
+            let rises = traits.understands == NEWEST;
+            let in_an_hour = |upgrade: &Upgrade| {
+                let left = upgrade.rises_at.saturating_sub(now().0);
+                upgrade.waits_for.is_empty() && (3_500_000..=3_600_000).contains(&left)
+            };
+            let is_said =
+                |status: &StatusReply| cluster(status).upgrade.as_ref().map(in_an_hour) == rises.then_some(true);
+            let status = agent.sees("until when there is a way back", is_said).await;
+            assert_eq!(cluster(&status).feature_level, 0);
+        }
+        for agent in agents {
+            agent.stop().await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_blank_host_with_an_older_agent_is_told_to_upgrade() {
+    let [mut alpha, mut beta] = Host::blank(["alpha", "beta"]);
+    alpha.servers.pop();
+    beta.traits = older();
+    let running = alpha.start();
+    sees_level(&running, NEWEST.0).await;
+    let waiting = beta.start();
+    let mut client = waiting.client().await;
+    wait_for("the reason", async || {
+        let told = client.status(StatusRequest::default()).await.unwrap_err();
+        let why = format!("the agent of beta is too old: the cluster is at feature level {NEWEST}");
+        let is_told = told.message().contains(&why);
+        if is_told { Ok(()) } else { Err(told.message().to_owned()) }
+    })
+    .await;
+}
+
+fn open_log(host: &Host) -> (Log, Replay) {
+    Log::open(&host.dir.path().join("data/raft/log")).unwrap()
+}
+
+/// Writes two entries into a host's log, behind this index, as if a quorum had committed them.
+fn commit(host: &Host, behind: u64, commands: [Vec<u8>; 2]) {
+    let (mut log, replay) = open_log(host);
+    let HardState { term, vote, .. } = replay.hard_state;
+    let entry = |(index, data)| eraftpb::Entry { index, term, data, ..eraftpb::Entry::default() };
+    let entries: Vec<_> = (behind + 1..).zip(commands).map(entry).collect();
+    log.write(&entries, Some(&HardState { term, vote, commit: behind + 2 })).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_stops_at_a_log_entry_of_a_newer_one_and_applies_nothing_behind_it() {
+    let [alpha] = Host::blank(["alpha"]);
+    let agent = alpha.start();
+    agent.is_healthy().await;
+    agent.stop().await;
+    let manifest = Manifest::parse(&manifest(&[("web", "")])).unwrap();
+    let command = Command::OfferManifest { manifest, from: Origin::Person("a test".to_owned()) };
+    let readable = Entry { at: Timestamp(0), decided_in: None, request: None, command }.encode();
+    let mut newer = readable.clone();
+    newer[0] = u8::try_from(NEWEST.0 + 1).unwrap();
+    let last = open_log(&alpha).1.entries.last().expect("it is not cut yet").index;
+    commit(&alpha, last, [newer, readable.clone()]);
+    for _ in 0..2 {
+        let stopped = alpha.start().ended().await.unwrap_err();
+        assert!(stopped.contains(&format!("cannot go on at log entry {}", last + 1)), "{stopped}");
+        assert!(stopped.contains(blixard_core::NEWER), "{stopped}");
+    }
+    assert_eq!(alpha.units.held().asked, Vec::<String>::new());
+    // An empty one in its place, and what is behind it takes effect.
+    commit(&alpha, last, [Vec::new(), readable]);
+    sees_running(&alpha.start(), 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_and_workers_overcommit_once_the_level_rises_without_a_restart() {
+    let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
+    for host in &mut hosts {
+        // Continues the table `[resources]`.
+        (host.traits, host.tables) = (newer(), "cpu_overcommit = 4\n".to_owned());
+    }
+    hosts[0].traits.understands = Level(6);
+    hosts[2].role = "worker";
+    let all_offer = |vcpus: u64| {
+        move |status: &StatusReply| {
+            let workers = status.nodes.iter().filter_map(|node| node.worker.as_ref());
+            workers.map(|worker| (worker.cpus.map(|cpus| cpus.total), worker.max_vcpus)).eq([(Some(vcpus), 4); 3])
+        }
+    };
+    let [alpha, beta, _gamma] = hosts.each_ref().map(Host::start);
+    beta.sees("the capacity of level 6", all_offer(4)).await;
+    sees_level(&beta, 6).await;
+    alpha.stop().await;
+    hosts[0].traits = newer();
+    let _alpha = hosts[0].start();
+    beta.sees("the overcommit", all_offer(16)).await;
+}

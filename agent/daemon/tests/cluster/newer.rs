@@ -1,0 +1,82 @@
+//! Data that a newer agent has written and this one can't read: the agent says so, and advises nobody to give the data
+//! up.
+
+use std::path::{Path, PathBuf};
+
+use blixard_testkit::agents::Host;
+use redb::{Database, TableDefinition};
+
+use super::copies::copy_of;
+
+/// Has the data in this directory be what a newer agent might leave.
+type Change = fn(&Path);
+
+/// Has these bytes stand in a file from `at` on.
+fn overwrite(file: &Path, at: usize, with: &[u8]) {
+    let mut bytes = std::fs::read(file).unwrap();
+    bytes[at..at + with.len()].copy_from_slice(with);
+    std::fs::write(file, bytes).unwrap();
+}
+
+/// A row of the store that is about the store itself.
+fn put(dir: &Path, row: &str, value: &[u8]) {
+    let database = Database::open(dir.join("state.redb")).unwrap();
+    let transaction = database.begin_write().unwrap();
+    transaction.open_table(TableDefinition::<&str, &[u8]>::new("meta")).unwrap().insert(row, value).unwrap();
+    transaction.commit().unwrap();
+}
+
+fn segment(dir: &Path) -> PathBuf {
+    dir.join("log/0000000000000001.log")
+}
+
+/// A record of a kind that this agent doesn't know, behind the others, with the checksums that belong to it.
+fn append_unknown_record(dir: &Path) {
+    let mut bytes = std::fs::read(segment(dir)).unwrap();
+    let place = [&bytes[20..28], &(bytes.len() as u64).to_le_bytes()].concat();
+    let checksum = |covered: &[u8]| crc32c::crc32c(&[&place, covered].concat()).to_le_bytes();
+    let record = [9, 0, 0, 0, 0];
+    let head = [[5, 0, 0, 0], checksum(&record)].concat();
+    bytes.extend([&head[..], &checksum(&head), &record].concat());
+    std::fs::write(segment(dir), bytes).unwrap();
+}
+
+const CHANGES: [(&str, Change); 9] = [
+    ("another format of the log", |dir| overwrite(&segment(dir), 8, &[2])),
+    ("another kind of record in the log", append_unknown_record),
+    ("another format of the store", |dir| put(dir, "format", &2_u32.to_le_bytes())),
+    ("another layout of the store's file", |dir| {
+        for version_at in [64, 192] {
+            overwrite(&dir.join("state.redb"), version_at, &[4]);
+        }
+    }),
+    ("another checkpoint", |dir| put(dir, "checkpoint", &[0xff])),
+    ("another seat", |dir| put(dir, "identity", &[9])),
+    ("another format of a snapshot", |dir| {
+        std::fs::write(dir.join("state.redb.snapshot"), b"blixard snapshot\n\x02\0\0\0").unwrap();
+    }),
+    ("another first record of a snapshot", |dir| {
+        let record = [0xff];
+        let head = [&1_u32.to_le_bytes()[..], &crc32c::crc32c(&record).to_le_bytes()].concat();
+        let file = [&b"blixard snapshot\n\x01\0\0\0"[..], &head, &record].concat();
+        std::fs::write(dir.join("state.redb.snapshot"), file).unwrap();
+    }),
+    ("another reason to use the data nowhere", |dir| {
+        std::fs::write(dir.join("machine"), "none, as it is the moon's\n").unwrap();
+    }),
+];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_of_a_newer_agent_is_named_as_such_and_nobody_is_told_to_give_it_up() {
+    let [alpha] = Host::blank(["alpha"]);
+    let agent = alpha.start();
+    agent.is_healthy().await;
+    agent.stop().await;
+    for (newer, change) in CHANGES {
+        let copied = copy_of(&alpha);
+        change(&copied.dir.path().join("data/raft"));
+        let refused = copied.start().ended().await.expect_err(newer);
+        assert!(refused.contains("written by a newer agent; upgrade this one"), "{newer}: {refused}");
+        assert!(!refused.contains("away") && !refused.contains("damaged"), "{newer}: {refused}");
+    }
+}

@@ -1,0 +1,49 @@
+//! A host whose port for metrics is taken.
+
+use std::net::TcpListener;
+
+use blixard_core::types::Level;
+use blixard_proto::api::StatusReply;
+use blixard_testkit::agents::{Host, free_address};
+
+use super::{cluster, sees_whole};
+
+fn take_port(host: &mut Host) -> TcpListener {
+    let address = free_address();
+    host.tables = format!("[metrics]\nlisten = \"{address}\"\n");
+    TcpListener::bind(address).unwrap()
+}
+
+fn names_beta(status: &StatusReply) -> bool {
+    matches!(&status.problems[..], [problem] if problem.starts_with("beta can't listen on"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_status_on_each_host_names_a_worker_until_its_port_is_free() {
+    let [mut alpha, mut beta] = Host::blank(["alpha", "beta"]);
+    alpha.servers.pop();
+    beta.servers.pop();
+    beta.role = "worker";
+    let taken = take_port(&mut beta);
+    let agents = [alpha.start(), beta.start()];
+    for agent in &agents {
+        agent.sees("the fault", names_beta).await;
+    }
+    drop(taken);
+    for agent in &agents {
+        agent.sees("no fault", |status| status.problems.is_empty()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn beside_an_older_agent_it_registers_and_tells_the_fault_once_the_level_rises() {
+    let [mut alpha, mut beta, gamma] = Host::blank(["alpha", "beta", "gamma"]);
+    alpha.traits.understands = Level(5);
+    let _taken = take_port(&mut beta);
+    let (older, newer, _third) = (alpha.start(), beta.start(), gamma.start());
+    assert_eq!(cluster(&sees_whole(&older, 3).await).feature_level, 5);
+    newer.sees("its own fault", names_beta).await;
+    older.stop().await;
+    alpha.traits.understands = Level::NEWEST;
+    alpha.start().sees("the fault", names_beta).await;
+}

@@ -1,0 +1,61 @@
+//! Questions about an instance, which its host answers, whichever host is asked.
+
+use std::time::{Duration, Instant};
+
+use blixard_core::unit::Usage;
+use blixard_proto::api::{MeasureReply, MeasureRequest};
+use blixard_testkit::agents::{Api, Host, manifest};
+use tonic::{Code, Status};
+
+use super::{apply, sees_running, sees_servers};
+
+async fn measure(api: &Api, instance: &str) -> Result<Option<u64>, Status> {
+    let reply = api.client().await.measure(MeasureRequest { instance: instance.to_owned() }).await?;
+    let MeasureReply { memory_bytes, processor_ns } = reply.into_inner();
+    assert_eq!(processor_ns, memory_bytes.map(|bytes| bytes * 10));
+    Ok(memory_bytes)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_host_of_an_instance_answers_whichever_is_asked_or_it_is_said_why_it_does_not() {
+    let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
+    for (host, memory) in hosts.iter_mut().zip(1..) {
+        host.servers.truncate(1);
+        host.zone = host.name;
+        host.role = if host.name == "alpha" { "auto" } else { "worker" };
+        host.units.held().usage =
+            Usage { memory_bytes: Some(memory), processor_ns: Some(memory * 10), ..Usage::default() };
+    }
+    let [alpha, beta, gamma] = hosts.each_ref().map(Host::start);
+    sees_servers(&alpha, 1, 3).await;
+    let zones = ["alpha", "beta", "gamma"].map(|zone| format!(r#", "requires": {{ "zone": "{zone}" }}"#));
+    apply(&beta, manifest(&[("a", &zones[0]), ("b", &zones[1]), ("c", &zones[2])])).await.unwrap();
+    sees_running(&alpha, 3).await;
+    for asked in [&alpha, &beta, &gamma] {
+        for (instance, memory) in [("a-0", 1), ("b-0", 2), ("c-0", 3)] {
+            assert_eq!(measure(asked, instance).await.unwrap(), Some(memory), "{instance}");
+        }
+        let nowhere = measure(asked, "d-0").await.unwrap_err();
+        let told = "d-0 is on no host: see why with `blixard explain d-0`";
+        assert_eq!((nowhere.code(), nowhere.message()), (Code::FailedPrecondition, told));
+        assert_eq!(measure(asked, "../d").await.unwrap_err().code(), Code::InvalidArgument);
+    }
+
+    let is_refused = async |why: &str| {
+        for asked in [&alpha, &beta] {
+            let begun = Instant::now();
+            let refused = measure(asked, "c-0").await.unwrap_err();
+            assert!(refused.message().starts_with("c-0 is on gamma, which can't be asked: "), "{refused}");
+            assert!(
+                refused.message().ends_with(&format!("{why}; see `systemctl status blixard` on gamma")),
+                "{refused}"
+            );
+            assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
+        }
+    };
+    hosts[2].units.held().is_silent = true;
+    is_refused("nothing came within 1 s").await;
+    gamma.stop().await;
+    is_refused("").await;
+    assert_eq!(measure(&beta, "a-0").await.unwrap(), Some(1));
+}

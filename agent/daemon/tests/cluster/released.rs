@@ -1,0 +1,322 @@
+//! Data that released agents have left: this one opens all of it, and makes the same bytes of the same log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::Command as Process;
+
+use blixard_cluster::store::{Loaded, Store, read_backup};
+use blixard_cluster::wal::{Log, Replay};
+use blixard_core::command::{Command, Entry, TaskPhase};
+use blixard_core::driver::{Content, Driver, Message, Position, Recovered, Role, Settings, Write};
+use blixard_core::manifest::Manifest;
+use blixard_core::state::{Change, Loading, Owner, RolloutPhase, State, Table};
+use blixard_core::types::{Exit, Failover, Level, Priority, RaftId, Term, Timestamp, TokenId, UserRole, VmName};
+use blixard_daemon::agent::recovery;
+use blixard_daemon::enrollment::Seat;
+use blixard_host::run_dir::{self, Installed};
+use blixard_host::volumes::VolumeDir;
+use blixard_host::volumes::backup_store::Backups;
+use blixard_testkit::agents::Host;
+
+const SERVERS: [&str; 2] = ["beta", "gamma"];
+/// Ticks within which two servers elect one of them, and agree.
+const MAX_TICKS: u32 = 1_000;
+
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
+
+/// The folder of each release.
+fn releases() -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path());
+    entries.filter(|path| path.is_dir()).collect()
+}
+
+/// That of the first one.
+fn first() -> PathBuf {
+    Path::new(RELEASES).join("1")
+}
+
+/// That of the release with feature level 6.
+fn sixth() -> PathBuf {
+    Path::new(RELEASES).join("6")
+}
+
+/// A host of this name, with the cluster's secret.
+fn blank(name: &'static str) -> Host {
+    let [host] = Host::blank([name]);
+    Host { secret: "only-for-tests-0123456789abcdef0123456789abcdef", ..host }
+}
+
+/// A host with a copy of what the server of this name has left.
+fn host(release: &Path, name: &'static str) -> Host {
+    let host = blank(name);
+    let data = host.dir.path().join("data");
+    std::fs::create_dir(&data).unwrap();
+    let copied = Process::new("cp").arg("-r").args([release.join(name), data.join("raft")]).status().unwrap();
+    assert!(copied.success());
+    host
+}
+
+fn open_log(host: &Host) -> (Log, Replay) {
+    Log::open(&host.dir.path().join("data/raft/log")).unwrap()
+}
+
+fn open_store(host: &Host) -> Store {
+    Store::open(&host.dir.path().join("data/raft/state.redb")).unwrap().expect("it is there")
+}
+
+/// Rows as they were written.
+#[derive(Default, PartialEq)]
+struct Rows(BTreeMap<(Table, Vec<u8>), Vec<u8>>);
+
+impl<'a> Extend<(Table, &'a [u8], &'a [u8])> for Rows {
+    fn extend<T: IntoIterator<Item = (Table, &'a [u8], &'a [u8])>>(&mut self, rows: T) {
+        self.0.extend(rows.into_iter().map(|(table, key, value)| ((table, key.to_vec()), value.to_vec())));
+    }
+}
+
+impl Rows {
+    fn of(state: &State) -> Self {
+        let row = |Change { table, key, value }| ((table, key), value.expect("it is a row that there is").to_vec());
+        Self(state.all_rows().into_iter().map(row).collect())
+    }
+
+    fn state(&self) -> State {
+        State::from_rows(self.0.iter().map(|((table, key), value)| (*table, key, value))).unwrap()
+    }
+
+    /// Names the rows that are others, since all of them are too many to read.
+    fn are(&self, expected: &Self, whose: &str) {
+        let keys = self.0.keys().chain(expected.0.keys());
+        let others: BTreeSet<_> = keys.filter(|key| self.0.get(key) != expected.0.get(key)).collect();
+        assert!(others.is_empty(), "{whose}: {others:02x?}");
+    }
+}
+
+/// The rows of both stores and of the backup, and the last log entry that is in each.
+fn released(release: &Path) -> [(&'static str, Rows, Position); 3] {
+    let [beta, gamma] = SERVERS.map(|name| {
+        let Loaded { rows, checkpoint, .. } = open_store(&host(release, name)).load().unwrap();
+        (name, rows, checkpoint.position)
+    });
+    let (file, mut rows) = (std::fs::File::open(release.join("beta.backup")).unwrap(), Rows::default());
+    let head = read_backup(file, |_| (), |row| rows.extend([row])).unwrap();
+    [beta, gamma, ("the backup", rows, head.position)]
+}
+
+/// Old and new servers of one cluster compare their states, byte by byte.
+#[test]
+fn a_state_of_released_rows_gives_back_every_byte_of_them() {
+    for (whose, rows, _) in releases().iter().flat_map(|release| released(release)) {
+        assert!(rows.0.len() > 30, "{whose} has {} rows", rows.0.len());
+        Rows::of(&rows.state()).are(&rows, whose);
+    }
+}
+
+#[test]
+fn a_released_log_makes_the_rows_that_it_made_then() {
+    for release in releases() {
+        // It begins with the cluster's first entry, and has all that the others had.
+        let (_, Replay { base, entries, .. }) = open_log(&host(&release, "beta"));
+        assert_eq!(base, Position::default());
+        let log = Recovered { base, entries, ..Recovered::default() };
+        for (whose, rows, position) in released(&release) {
+            let mut state = State::default();
+            for (Position { index, term }, command) in log.unapplied().filter(|(at, _)| *at <= position) {
+                state.apply(index, Term(term), &Entry::decode(command).unwrap());
+            }
+            Rows::of(&state).are(&rows, whose);
+        }
+    }
+}
+
+/// All that was declared, submitted and created.
+fn is_whole(state: &State) {
+    let names: Vec<String> = state.instances().keys().map(ToString::to_string).collect();
+    assert_eq!(names, ["db-0", "db-1", "solo-0", "web-0", "web-1"]);
+    let vm = |name: &str| {
+        let vm = state.vm(&name.parse().unwrap()).unwrap();
+        (vm.owner, vm.running, vm.spec.priority, vm.spec.disk_mib, vm.spec.failover)
+    };
+    let priority = |priority| Priority::try_from(priority).unwrap();
+    assert_eq!(vm("db"), (Owner::Cli, false, priority(700), 100, Failover::Automatic));
+    assert_eq!(vm("solo"), (Owner::Cli, true, priority(500), 0, Failover::Manual));
+    assert_eq!(vm("web"), (Owner::Manifest, true, priority(500), 0, Failover::Automatic));
+
+    let tasks: Vec<_> = state.tasks().values().map(|task| (task.spec.command.join(" "), task.phase)).collect();
+    let ended = |status| Some(TaskPhase::Ended(Exit::Exited(status)));
+    assert_eq!(tasks, [("/bin/echo hello".to_owned(), ended(0)), ("/bin/false".to_owned(), ended(1))]);
+    let token: TokenId = "854d3b66ab099126".parse().unwrap();
+    assert!(state.tokens().contains_key(&token), "{:?}", state.tokens());
+
+    // As the released agent computed it.
+    let head = state.head().unwrap().hash;
+    assert_eq!(head.to_string(), "580d64ced0e311b8987ae39f2ef77a379c53bd5a2f08e31657ae699449e25ceb");
+    let manifest = Manifest::parse(&std::fs::read(first().join("manifest.json")).unwrap()).unwrap();
+    assert_eq!(manifest.hash(), head);
+    assert_eq!(state.head().unwrap().manifest.as_ref(), Some(&manifest));
+
+    let events: Vec<_> = state.events_after(0).map(|(_, event)| (event.kind(), event.reason())).collect();
+    assert_eq!(events.iter().filter(|(kind, _)| *kind == "joined").count(), 3, "{events:?}");
+    assert!(events.contains(&("fenced", "its lease of epoch 1 has ended".to_owned())), "{events:?}");
+}
+
+/// Checks that the state has all that the release with feature level 6 was given.
+fn is_whole_at_level_6(state: &State) {
+    let names: Vec<String> = state.instances().keys().map(ToString::to_string).collect();
+    assert_eq!(names, ["app-0", "db-0", "solo-0", "web-0", "web-1"]);
+    let manifest = Manifest::parse(&std::fs::read(sixth().join("manifest.json")).unwrap()).unwrap();
+    assert_eq!(manifest.hash().short(), "197cbeaa038e");
+    assert_eq!(state.head().unwrap().manifest.as_ref(), Some(&manifest));
+    assert_eq!(state.held().len(), 1);
+
+    // The first IPv6 address is that of the network: a running VM keeps it, whatever later levels assign.
+    let web = &state.instances()[&"web-0".parse().unwrap()];
+    let addresses: Vec<_> = web.given()[0].ips.iter().map(ToString::to_string).collect();
+    assert_eq!(addresses, ["192.168.1.200", "fd00::"]);
+    let alpha = state.node_named(&"alpha".parse().unwrap()).unwrap().0;
+    assert_eq!(state.volumes_on(&"db-0".parse().unwrap()), Some(alpha));
+    assert!(state.kept(&"old-0".parse().unwrap()).is_some());
+    let rollouts: Vec<_> = state.rollouts().map(|(vm, rollout)| (vm.as_str(), rollout.phase)).collect();
+    assert_eq!(rollouts, [("app", RolloutPhase::Waiting)]);
+
+    let tasks: Vec<_> = state.tasks().values().map(|task| task.phase).collect();
+    assert_eq!(tasks, [Exit::Exited(0), Exit::TimedOut, Exit::Exited(0)].map(|exit| Some(TaskPhase::Ended(exit))));
+    assert_eq!(state.occasions().map(|(name, _)| name.to_string()).collect::<Vec<_>>(), ["tick"]);
+    assert_eq!(state.users()[&"oncall".parse().unwrap()].role, UserRole::Operator);
+    assert!(state.tokens().contains_key(&"0ba49fb2d0d1593d".parse().unwrap()));
+    assert!(state.events_after(0).any(|(_, event)| event.kind() == "cordoned"));
+    assert!(state.events_after(0).any(|(_, event)| event.person().is_some()));
+}
+
+#[test]
+fn servers_and_the_backup_of_level_6_keep_all_data() {
+    for name in SERVERS {
+        is_whole_at_level_6(recovery::examine(host(&sixth(), name).config(), Level::NEWEST).unwrap().state());
+    }
+    let backup = sixth().join("beta.backup");
+    is_whole_at_level_6(recovery::examine_backup(&backup, blank("alpha").config(), Level::NEWEST).unwrap().state());
+}
+
+#[test]
+fn the_files_of_a_host_of_level_6_are_read() {
+    let (dir, db) = (tempfile::tempdir().unwrap(), "db-0".parse().unwrap());
+    let copy = |name: &str, to: PathBuf| {
+        std::fs::create_dir_all(to.parent().unwrap()).unwrap();
+        std::fs::copy(sixth().join("host").join(name), to).unwrap();
+    };
+    let installed: Installed = run_dir::read(&sixth().join("host/installed-vm.json")).unwrap().unwrap();
+    assert_eq!((installed.unit.instance.to_string().as_str(), installed.unit.failover), ("web-0", Failover::Automatic));
+    assert_eq!(installed.unit.addresses.unwrap().own, ["192.168.1.200/24 fd00::/64"]);
+
+    copy("volume-note.json", dir.path().join("vms/.volumes/db-0.json"));
+    std::fs::create_dir(dir.path().join("vms/db-0")).unwrap();
+    std::fs::write(dir.path().join("vms/db-0/data.img"), "data").unwrap();
+    let found = VolumeDir::of(dir.path()).find().unwrap();
+    let found: Vec<_> = found.iter().map(|volumes| (&*volumes.name, volumes.since.0, volumes.backed_up.0)).collect();
+    assert_eq!(found, [("db-0", 1, 1_798_232_376_645)]);
+
+    copy("backup.json", dir.path().join("backups/db-0/2026-12-25T20-59-36Z/backup.json"));
+    let about = Backups::of(&dir.path().join("backups"), &db).about("2026-12-25T20-59-36Z").unwrap();
+    assert_eq!((about.instance, about.images["data.img"]), (db, 4 << 20));
+}
+
+#[test]
+fn all_that_released_servers_knew_is_in_their_data_and_in_the_backup() {
+    for name in SERVERS {
+        let survivor = recovery::examine(host(&first(), name).config(), Level::NEWEST).unwrap();
+        assert!(survivor.cluster().to_string().starts_with("9461f712"));
+        is_whole(survivor.state());
+    }
+    let backup = first().join("beta.backup");
+    is_whole(recovery::examine_backup(&backup, blank("alpha").config(), Level::NEWEST).unwrap().state());
+}
+
+/// A server without its connections: the addresses in the data are those of hosts that are gone.
+struct Server {
+    /// Its disk.
+    _host: Host,
+    id: RaftId,
+    driver: Driver,
+    log: Log,
+    state: State,
+}
+
+impl Server {
+    fn start(host: Host) -> Self {
+        let (log, Replay { base, entries, hard_state }) = open_log(&host);
+        let Loaded { rows, checkpoint, identity, .. } = open_store(&host).load::<Loading>().unwrap();
+        let id = Seat::of(&identity.unwrap()).and_then(|seat| seat.raft).expect("it was a server");
+        let (membership, applied) = (checkpoint.membership, checkpoint.position.index);
+        let recovered = Recovered { base, entries, hard_state, membership, applied };
+        let driver = Driver::new(Settings::new(id, 7), recovered).unwrap();
+        Self { _host: host, id, driver, log, state: rows.finish().unwrap() }
+    }
+
+    /// Does all that raft wants done; the messages that it has for others.
+    fn turns(&mut self) -> Vec<Message> {
+        let mut messages = Vec::new();
+        while let Some(turn) = self.driver.turn() {
+            messages.extend(turn.send);
+            for entry in turn.committed {
+                let Position { index, term } = entry.position;
+                match entry.content {
+                    Content::Nothing => {}
+                    Content::Command(command) => {
+                        self.state.apply(index, Term(term), &Entry::decode(&command).unwrap());
+                    }
+                    Content::Membership { change, .. } => _ = self.driver.apply_membership(index, change).unwrap(),
+                }
+                self.driver.applied(index);
+            }
+            let durable = Write::write_all(turn.write.into_iter().collect(), &mut self.log).unwrap();
+            messages.extend(durable.into_iter().flat_map(|durable| self.driver.persisted(durable)));
+        }
+        messages
+    }
+}
+
+/// Lets time pass until both have applied the same entries, behind `index`, and one of them leads: which one.
+fn agree(servers: &mut [Server; 2], index: u64) -> usize {
+    for _ in 0..MAX_TICKS {
+        for at in 0..2 {
+            servers[at].driver.tick();
+            for message in servers[at].turns() {
+                // The third one is lost.
+                if let Some(to) = servers.iter_mut().find(|server| server.id.0 == message.to) {
+                    to.driver.step(message).unwrap();
+                }
+            }
+        }
+        let status = servers.each_ref().map(|server| server.driver.status());
+        let leader = status.iter().position(|status| status.soft.role == Role::Leader);
+        let are_equal = status.iter().all(|one| one.applied > index && one.applied == status[0].last_index);
+        if let Some(leader) = leader.filter(|_| are_equal) {
+            return leader;
+        }
+    }
+    panic!("last seen: {:?}", servers.each_ref().map(|server| server.driver.status()));
+}
+
+#[test]
+fn two_released_servers_go_on_as_a_quorum_and_stay_equal() {
+    resume_as_quorum(&first(), is_whole, "db");
+    resume_as_quorum(&sixth(), is_whole_at_level_6, "solo");
+}
+
+/// Starts both servers of a release, checks their states, and starts a `stopped` VM.
+fn resume_as_quorum(release: &Path, is_whole: fn(&State), stopped: &str) {
+    let mut servers = SERVERS.map(|name| Server::start(host(release, name)));
+    let last = servers.iter().map(|server| server.driver.status().last_index).max().unwrap();
+    let leader = agree(&mut servers, last);
+    for server in &servers {
+        is_whole(&server.state);
+    }
+    let vm: VmName = stopped.parse().unwrap();
+    let command = Command::SetVmRunning { name: vm.clone(), running: true };
+    let entry = Entry { at: Timestamp(1_800_000_000_000), decided_in: None, request: None, command };
+    let proposed = servers[leader].driver.propose(entry.encode()).unwrap();
+    agree(&mut servers, proposed.index - 1);
+    assert!(servers.iter().all(|server| server.state.vm(&vm).unwrap().running));
+    let [one, other] = servers.each_ref().map(|server| Rows::of(&server.state));
+    one.are(&other, "beta and gamma");
+}

@@ -1,0 +1,6 @@
+//! The serial consoles of VMs.
+
+pub mod kernel_messages;
+pub mod monitor;
+pub mod serial;
+pub mod service;

@@ -1,0 +1,183 @@
+//! The console service's watch over one guest. It records why the guest stopped, and kills a hypervisor that outlives it.
+//!
+//! Two hypervisors do that. Firecracker on x86 cannot power off, so its guest only halts. cloud-hypervisor boots a guest
+//! again in the same process after a reboot or panic, where restart policies and back-off would not apply.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use blixard_core::types::ExitCause;
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use serde::{Deserialize, Serialize};
+
+use super::kernel_messages::LastWords;
+use crate::run_dir::{self, Run, RunFiles};
+
+/// How often cloud-hypervisor is checked for a reset; and how often once the guest has announced one, so that the next
+/// boot is stopped before it mounts a volume.
+const RESET_INTERVAL: Duration = Duration::from_secs(1);
+const ANNOUNCED_RESET_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The end of a guest, as the console service saw it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Verdict {
+    pub cause: ExitCause,
+    /// The service killed the hypervisor for it.
+    pub killed: bool,
+}
+
+pub struct Watch {
+    unit: String,
+    files: RunFiles,
+    pid: u32,
+    words: LastWords,
+    /// Set for a hypervisor that survives a reset of its guest.
+    resets: Option<Resets>,
+}
+
+struct Resets {
+    /// The thread of the first vCPU. A reset replaces it, which no guest can fake or hide.
+    vcpu: Option<PathBuf>,
+    next_check: Instant,
+}
+
+impl Watch {
+    /// Returns nothing for a run that the gate of an older release started.
+    pub fn open(unit: &str, files: RunFiles, now: Instant) -> Option<Self> {
+        let run = run_dir::read::<Run>(&files.run()).ok()??;
+        let resets = crate::launcher::hypervisor_of(&run.runner).is_some_and(|name| name == "cloud-hypervisor");
+        let resets = resets.then_some(Resets { vcpu: None, next_check: now });
+        Some(Self { unit: unit.to_owned(), files, pid: run.pid, words: LastWords::default(), resets })
+    }
+
+    pub fn scan(&mut self, output: &[u8], now: Instant) {
+        self.words.scan(output, now);
+        let is_announced = self.words.at_exit(now).is_some();
+        if let Some(resets) = self.resets.as_mut().filter(|resets| is_announced || resets.vcpu.is_none()) {
+            resets.next_check = now;
+        }
+    }
+
+    /// Returns when [`Self::outlived`] may change its result without new output.
+    pub fn deadline(&self) -> Option<Instant> {
+        let halt = self.words.halt().map(|(at, _)| at);
+        halt.into_iter().chain(self.resets.as_ref().map(|resets| resets.next_check)).min()
+    }
+
+    /// Returns why the guest stopped, if its hypervisor has outlived it.
+    pub fn outlived(&mut self, now: Instant) -> Option<ExitCause> {
+        if let Some((_, cause)) = self.words.halt().filter(|(at, _)| *at <= now) {
+            return Some(cause);
+        }
+        let resets = self.resets.as_mut().filter(|resets| resets.next_check <= now)?;
+        let is_announced = self.words.at_exit(now).is_some();
+        resets.next_check = now + if is_announced { ANNOUNCED_RESET_INTERVAL } else { RESET_INTERVAL };
+        if resets.vcpu.as_ref().is_some_and(|thread| thread.exists()) {
+            return None;
+        }
+        let is_reset = match first_vcpu(self.pid) {
+            Some(thread) => resets.vcpu.replace(thread).is_some(),
+            // The thread is not visible if the runner starts the hypervisor as a child process.
+            None => resets.vcpu.is_none() && self.words.has_booted_again(),
+        };
+        is_reset.then(|| self.words.at_reset())
+    }
+
+    /// Kills the hypervisor. The verdict is written first, for the unit's `ExecStopPost=`.
+    pub fn kill(self, cause: ExitCause) {
+        let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
+        let Some(process) = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) else {
+            return self.record(Verdict { cause, killed: false });
+        };
+        // The number may belong to another process by now.
+        let groups = fs::read_to_string(format!("/proc/{}/cgroup", self.pid)).unwrap_or_default();
+        let killed = groups.lines().any(|group| Path::new(group).ends_with(&self.unit));
+        self.record(Verdict { cause, killed });
+        if killed && let Err(error) = pidfd_send_signal(&process, Signal::KILL) {
+            eprintln!("blixard gate: cannot kill {} after its guest stopped ({cause}): {error}", self.unit);
+        }
+    }
+
+    /// Records why the guest stopped, now that its hypervisor has exited.
+    pub fn finish(self, now: Instant) {
+        if let Some(cause) = self.words.at_exit(now) {
+            self.record(Verdict { cause, killed: false });
+        }
+    }
+
+    fn record(&self, verdict: Verdict) {
+        // A console can close late, when its run has been cleaned up or replaced.
+        let is_current = matches!(run_dir::read::<Run>(&self.files.run()), Ok(Some(run)) if run.pid == self.pid);
+        if is_current && let Err(error) = run_dir::write(&self.files.console(), &verdict) {
+            eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
+        }
+    }
+}
+
+/// Returns the directory in `/proc` of the thread that cloud-hypervisor names `vcpu0`.
+fn first_vcpu(pid: u32) -> Option<PathBuf> {
+    let mut threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten().map(|entry| entry.path());
+    threads.find(|thread| fs::read(thread.join("comm")).is_ok_and(|name| name == b"vcpu0\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::thread;
+
+    use blixard_core::types::Generation;
+
+    use super::*;
+    use crate::run_dir::RunDir;
+
+    /// Watches this process as if it were the hypervisor.
+    fn watch(dir: &Path, hypervisor: &str, now: Instant) -> Watch {
+        let files = RunDir::new(dir).vm_run(&"web-0".parse().unwrap());
+        run_dir::write_bytes(&dir.join("share/microvm/hypervisor"), hypervisor.as_bytes()).unwrap();
+        let run = Run { generation: Generation(1), runner: dir.into(), pid: std::process::id(), restarts: 0 };
+        run_dir::write(&files.run(), &run).unwrap();
+        Watch::open("blixard-vm@web-0.service", files, now).unwrap()
+    }
+
+    /// Runs `during` while this process has a thread `vcpu0`.
+    fn with_vcpu<T>(during: impl FnOnce() -> T) -> T {
+        let (sender, receiver) = mpsc::sync_channel(0);
+        let vcpu = thread::Builder::new().name("vcpu0".into()).spawn(move || receiver.iter().count()).unwrap();
+        sender.send(()).unwrap();
+        let thread = first_vcpu(std::process::id()).unwrap();
+        let result = during();
+        drop(sender);
+        vcpu.join().unwrap();
+        // The kernel wakes a joiner before it removes the thread from /proc.
+        while thread.exists() {
+            thread::yield_now();
+        }
+        result
+    }
+
+    #[test]
+    fn a_new_vcpu_thread_is_a_reset_and_console_text_alone_is_not() {
+        let (dir, start) = (tempfile::tempdir().unwrap(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let [mut panicked, mut silent, mut qemu] =
+            ["cloud-hypervisor", "cloud-hypervisor", "qemu"].map(|name| watch(dir.path(), name, start));
+        with_vcpu(|| {
+            panicked.scan(b"[ 9.1] Kernel panic - not syncing: x\n[ 0.0] Linux version 6\n", at(0));
+            assert_eq!([panicked.outlived(at(0)), panicked.outlived(at(2)), silent.outlived(at(2))], [None; 3]);
+        });
+        assert_eq!(silent.outlived(at(4)), None, "the hypervisor may be exiting");
+        let causes = with_vcpu(|| [panicked.outlived(at(6)), silent.outlived(at(6)), qemu.outlived(at(6))]);
+        assert_eq!(causes, [Some(ExitCause::KernelPanic), Some(ExitCause::Reset), None]);
+        assert_eq!(qemu.deadline(), None, "an idle console needs no timer");
+    }
+
+    #[test]
+    fn a_process_outside_the_unit_is_not_killed() {
+        let dir = tempfile::tempdir().unwrap();
+        let watch = watch(dir.path(), "firecracker", Instant::now());
+        let path = watch.files.console();
+        watch.kill(ExitCause::Shutdown);
+        assert_eq!(run_dir::read(&path).unwrap(), Some(Verdict { cause: ExitCause::Shutdown, killed: false }));
+    }
+}

@@ -1,0 +1,138 @@
+//! The credentials of a guest: files of its host, which it gets as a small disk.
+//!
+//! The runner names them in a script of comments, `bin/blixard-credentials`, and in another one the interfaces to which the
+//! cluster gives addresses: these come in the same way. Credentials are read as the VM's user, since whoever may
+//! create VMs chooses the runner, and must not get at files of root's by it. The disk is a file in memory that is gone with the
+//! hypervisor, and the working directory has a link to it, so nothing of it is ever written to a disk of the host.
+
+use std::fmt::Write as _;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::fd::IntoRawFd as _;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use blixard_core::unit::VmUnit;
+use data_encoding::BASE64;
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
+
+use crate::launcher::runner;
+
+/// The list of credentials in a runner: the name and the path of each.
+const LIST: &str = "bin/blixard-credentials";
+/// The list of the interfaces that get addresses: the MAC address and the tap of each.
+const INTERFACES: &str = "bin/blixard-addresses";
+/// The link in the working directory, and the first line of the disk: see `modules/credentials.nix`.
+const LINK: &str = "credentials.disk";
+const FIRST: &str = "blixard-credentials";
+/// A disk is made of whole pages, and this one is never as small as that of the login key.
+const PAGE: usize = 4096;
+/// The lowest number under which the runner has the disk open.
+const FIRST_NUMBER: i32 = 100;
+/// The most for one guest: systemd takes 1 MiB for one service.
+const MAX_BYTES: usize = 700 << 10;
+
+/// The reason why a VM doesn't get its credentials, and doesn't start.
+#[derive(Debug, thiserror::Error)]
+pub enum CredentialsError {
+    #[error("cannot read the credential {name}: does this host have {path}, and may the user of its VMs read it?", path = path.display())]
+    Read { name: String, path: PathBuf, source: io::Error },
+    #[error("the credentials are larger than 700 KiB together")]
+    Large,
+    #[error("cannot give the credentials to the guest")]
+    Give(#[source] io::Error),
+}
+
+/// Reads the credentials of a VM, as its user. Returns its disk, if it wants one, with its addresses.
+pub fn read(runner: &Path, unit: &VmUnit) -> Result<Option<Vec<u8>>, CredentialsError> {
+    let (list, interfaces) = (fs::read_to_string(runner.join(LIST)).ok(), interfaces(runner));
+    if list.is_none() && interfaces.is_empty() {
+        return Ok(None);
+    }
+    let addresses = unit.addresses.iter().flat_map(|addresses| &addresses.own);
+    let (mut disk, mut bytes) = (format!("{FIRST}\n"), 0);
+    for (k, ((mac, _), addresses)) in interfaces.iter().zip(addresses).enumerate() {
+        let _ = writeln!(disk, "network-{k} {}", BASE64.encode(format!("{mac} {addresses}\n").as_bytes()));
+    }
+    for (name, path) in list.iter().flat_map(|list| runner::entries(list)) {
+        let failed = |source| CredentialsError::Read { name: name.to_owned(), path: path.into(), source };
+        let secret = fs::read(path).map_err(failed)?;
+        let _ = writeln!(disk, "{name} {}", BASE64.encode(&secret));
+        bytes += secret.len();
+        if bytes > MAX_BYTES {
+            return Err(CredentialsError::Large);
+        }
+    }
+    let size = disk.len().next_multiple_of(PAGE).max(2 * PAGE);
+    let mut disk = disk.into_bytes();
+    disk.resize(size, b'\n');
+    Ok(Some(disk))
+}
+
+/// The MAC addresses and taps of a runner's interfaces that get addresses.
+pub fn interfaces(runner: &Path) -> Vec<(String, String)> {
+    let list = fs::read_to_string(runner.join(INTERFACES)).unwrap_or_default();
+    // They get into rules and files.
+    let is_mac = |text: &str| text.len() == 17 && text.bytes().all(|byte| byte == b':' || byte.is_ascii_hexdigit());
+    runner::entries(&list).filter(|(mac, _)| is_mac(mac)).map(|(mac, tap)| (mac.to_owned(), tap.to_owned())).collect()
+}
+
+/// Puts the disk where the runner finds it, which this process becomes.
+pub fn hand_over(work_dir: &Path, disk: Option<Vec<u8>>) -> Result<(), CredentialsError> {
+    let Some(disk) = disk else { return Ok(()) };
+    let give = || -> io::Result<()> {
+        let file = memfd_create(LINK, MemfdFlags::empty())?;
+        File::from(file.try_clone()?).write_all(&disk)?;
+        // Runners open files of their own under low numbers.
+        let file = fcntl_dupfd_cloexec(&file, FIRST_NUMBER)?;
+        fcntl_setfd(&file, FdFlags::empty())?;
+        let link = work_dir.join(LINK);
+        match fs::remove_file(&link) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        // The runner has it open from the beginning, under this number.
+        symlink(format!("/proc/self/fd/{}", file.into_raw_fd()), link)
+    };
+    give().map_err(CredentialsError::Give)
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_core::unit::UnitAddresses;
+
+    use super::*;
+    use crate::launcher::tests::unit;
+
+    #[test]
+    fn a_runner_gets_the_files_that_it_names_as_a_disk_in_memory() {
+        let own = vec!["10.0.0.100/24 fd00::100/64".to_owned()];
+        let addresses = Some(Box::new(UnitAddresses { own, guarded: Vec::new() }));
+        let web = VmUnit { addresses, ..unit("web-0") };
+        let dir = tempfile::tempdir().unwrap();
+        let runner = dir.path().join("runner");
+        fs::create_dir_all(runner.join("bin")).unwrap();
+        assert_eq!(read(&runner, &web).unwrap(), None);
+        let secret = dir.path().join("a secret");
+        fs::write(&secret, b"\0hunter2\n").unwrap();
+        let list = format!("#!/bin/sh\n#: db-password {}\n", secret.display());
+        fs::write(runner.join(LIST), list).unwrap();
+        let disk = read(&runner, &web).unwrap().unwrap();
+        assert!(disk.len() == 2 * PAGE && disk.starts_with(b"blixard-credentials\ndb-password AGh1bnRlcjIK\n\n"));
+        for _ in 0..2 {
+            hand_over(dir.path(), Some(disk.clone())).unwrap();
+            assert_eq!(fs::read(dir.path().join(LINK)).unwrap(), disk);
+        }
+        let link = fs::read_link(dir.path().join(LINK)).unwrap();
+        assert!(link.starts_with("/proc/self/fd"), "{link:?}");
+        fs::remove_file(&secret).unwrap();
+        let error = read(&runner, &web).unwrap_err().to_string();
+        assert!(error.contains("db-password") && error.contains("a secret"), "{error}");
+        fs::remove_file(runner.join(LIST)).unwrap();
+        fs::write(runner.join(INTERFACES), "#!/bin/sh\n#: 02:00:00:00:00:10 vm-web-0\n").unwrap();
+        let disk = read(&runner, &web).unwrap().unwrap();
+        let network = format!("network-0 {}\n", BASE64.encode(b"02:00:00:00:00:10 10.0.0.100/24 fd00::100/64\n"));
+        assert!(String::from_utf8(disk).unwrap().contains(&network));
+    }
+}

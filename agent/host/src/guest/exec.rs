@@ -1,0 +1,247 @@
+//! A command that a host runs in one of its guests: by SSH, with the key of this run of the VM.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+use std::{fs, io};
+
+use blixard_core::types::Hash;
+use blixard_core::unit::GuestWays;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::process::Command;
+
+/// Bytes in both directions, between a host and something inside a VM.
+pub type Way = Box<dyn Stream>;
+
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+
+/// The time limit of a check for a TCP connection to one address.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const SSH_PORT: u16 = 22;
+/// The exit status of ssh after an error of its own, and that of `timeout` after it has stopped the command.
+const SSH_ERROR: i32 = 255;
+const TIMED_OUT: i32 = 124;
+/// The start of ssh's message when it gets no TCP connection. Its exit status is the same for all errors.
+const NO_CONNECTION: &str = "ssh: connect to host";
+/// The bytes that are kept of a command's output, from its end, and the characters that are reported of its last line.
+const MAX_OUTPUT_BYTES: usize = 4096;
+const MAX_LINE_CHARS: usize = 300;
+/// The reason where a host doesn't find its guest.
+const UNKNOWN: &str = "its address isn't known on its host";
+/// The time after which a host gives up, beyond that which the guest has: something may keep the connection open.
+const GRACE: Duration = Duration::from_secs(10);
+/// The limit for connecting and logging in. A guest keeps working on an abandoned handshake, so retrying early only makes a
+/// slow guest slower.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A shared connection is closed after this time without a command.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// The reason why a command hasn't succeeded in a guest.
+#[derive(Debug, thiserror::Error)]
+pub enum InsideError {
+    #[error("this host has no ssh: {0}")]
+    NoSsh(#[source] io::Error),
+    #[error("{UNKNOWN}")]
+    NoAddress,
+    /// No address accepted a connection.
+    #[error("the guest is unreachable: {0}")]
+    Unreachable(String),
+    #[error("the guest does not import Blixard's guest module, so its host cannot log in")]
+    NoKey,
+    #[error("SSH login failed: {0}")]
+    Login(String),
+    /// The command has started, and its result is unknown.
+    #[error("the connection to the guest was lost")]
+    Disconnected,
+    #[error("timed out after {} s", .0.as_secs())]
+    TimedOut(Duration),
+    /// `line` is the last line of the command's standard error.
+    #[error("exit status {status}{}{line}", if line.is_empty() { "" } else { ": " })]
+    Failed { status: i32, line: String },
+}
+
+/// The SSH connection that a command uses.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Connection {
+    /// One that stays open between commands, which spares the guest a handshake and a login record for each.
+    Shared,
+    /// One for a command that is not retried.
+    Dedicated,
+}
+
+impl Connection {
+    const fn connect_timeout(self) -> Duration {
+        match self {
+            Self::Shared => CONNECT_TIMEOUT,
+            Self::Dedicated => Duration::from_secs(15),
+        }
+    }
+}
+
+/// Runs a shell command in the guest, at the first of its addresses that accepts a connection. The guest itself stops the
+/// command after `timeout`.
+///
+/// # Errors
+/// All of [`InsideError`].
+pub async fn run(
+    ways: &GuestWays,
+    command: &str,
+    timeout: Duration,
+    connection: Connection,
+) -> Result<(), InsideError> {
+    let key = fs::read(&ways.login).ok();
+    // Named after the key, so that no run of the VM uses the dead connection of an earlier one.
+    let socket = key.as_ref().filter(|_| connection == Connection::Shared);
+    let socket = socket.map(|key| ways.login.with_file_name(format!("ssh-{:.16}", Hash::of(key).to_string())));
+    let is_connected = match &socket {
+        Some(socket) => UnixStream::connect(socket).await.is_ok(),
+        None => false,
+    };
+    let limit = timeout + GRACE + if is_connected { Duration::ZERO } else { HANDSHAKE_TIMEOUT };
+    let at = match ways.addresses[..] {
+        [] => return Err(InsideError::NoAddress),
+        [first, ..] if is_connected => first,
+        // ssh has one time limit for connecting and logging in, which is too long for a connection that gets no reply.
+        _ => {
+            let connected = connect(&ways.addresses, SSH_PORT, connection.connect_timeout()).await;
+            connected.map_err(|error| InsideError::Unreachable(error.to_string()))?.1
+        }
+    };
+    let mut ssh = ssh(at, &ways.login, socket.as_deref(), &limited(command, timeout));
+    match tokio::time::timeout(limit, execute(&mut ssh, timeout)).await {
+        Ok(Err(InsideError::Login(_))) if key.is_none() => Err(InsideError::NoKey),
+        Ok(result) => result,
+        Err(_) => Err(InsideError::TimedOut(limit)),
+    }
+}
+
+/// Connects to the first of these addresses that accepts within `timeout`.
+///
+/// # Errors
+/// That of the first address, which is the likeliest.
+pub async fn connect(addresses: &[SocketAddr], port: u16, timeout: Duration) -> io::Result<(TcpStream, SocketAddr)> {
+    let mut first = None;
+    for mut at in addresses.iter().copied() {
+        at.set_port(port);
+        let late = |_| Err(io::ErrorKind::TimedOut.into());
+        match tokio::time::timeout(timeout, TcpStream::connect(at)).await.unwrap_or_else(late) {
+            Ok(stream) => return Ok((stream, at)),
+            Err(error) => first = first.or_else(|| Some(io::Error::new(error.kind(), format!("{at}: {error}")))),
+        }
+    }
+    Err(first.unwrap_or_else(|| io::Error::other(UNKNOWN)))
+}
+
+async fn execute(ssh: &mut Command, timeout: Duration) -> Result<(), InsideError> {
+    let mut child = ssh.spawn().map_err(InsideError::NoSsh)?;
+    let (stdout, stderr) = (child.stdout.take().expect("it is piped"), child.stderr.take().expect("it is piped"));
+    let (status, stdout, stderr) =
+        tokio::try_join!(child.wait(), tail(stdout), tail(stderr)).map_err(InsideError::NoSsh)?;
+    let (has_started, line) = (!stdout.is_empty(), last_line(&stderr));
+    Err(match status.code() {
+        Some(0) => return Ok(()),
+        Some(SSH_ERROR) | None if has_started => InsideError::Disconnected,
+        Some(SSH_ERROR) | None if line.starts_with(NO_CONNECTION) => InsideError::Unreachable(line),
+        Some(SSH_ERROR) | None => InsideError::Login(line),
+        Some(TIMED_OUT) => InsideError::TimedOut(timeout),
+        Some(status) => InsideError::Failed { status, line },
+    })
+}
+
+/// Reads a stream to its end, and returns its last bytes.
+async fn tail(mut stream: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
+    let mut kept = Vec::with_capacity(2 * MAX_OUTPUT_BYTES);
+    while stream.read_buf(&mut kept).await? > 0 {
+        kept.drain(..kept.len().saturating_sub(MAX_OUTPUT_BYTES));
+    }
+    Ok(kept)
+}
+
+/// Returns the last line that is not blank, without control characters: it is shown in tables.
+fn last_line(output: &[u8]) -> String {
+    let output = String::from_utf8_lossy(output);
+    let line = output.trim_end().lines().next_back().unwrap_or_default().trim_start();
+    line.chars().take(MAX_LINE_CHARS).map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
+}
+
+fn ssh(at: SocketAddr, login: &Path, socket: Option<&Path>, command: &str) -> Command {
+    let address = match at {
+        SocketAddr::V6(at) if at.scope_id() != 0 => format!("{}%{}", at.ip(), at.scope_id()),
+        at => at.ip().to_string(),
+    };
+    let mut ssh = Command::new("ssh");
+    // The host knows whose guest this is, and a guest without volumes has other keys after each start.
+    let options = [
+        "IdentitiesOnly=yes",
+        "BatchMode=yes",
+        "StrictHostKeyChecking=no",
+        "UserKnownHostsFile=/dev/null",
+        "LogLevel=ERROR",
+        &format!("ConnectTimeout={}", HANDSHAKE_TIMEOUT.as_secs()),
+        // A guest that is cut off doesn't keep its host waiting.
+        "ServerAliveInterval=15",
+    ];
+    ssh.args(["-F", "none", "-l", "root", "-i"]).arg(login).args(options.iter().flat_map(|option| ["-o", option]));
+    if let Some((directory, name)) = socket.and_then(|socket| socket.parent().zip(socket.file_name())) {
+        // A relative path always fits into a socket address.
+        ssh.current_dir(directory).arg("-S").arg(name);
+        ssh.args(["-o", "ControlMaster=auto", "-o", &format!("ControlPersist={}", IDLE_TIMEOUT.as_secs())]);
+    }
+    ssh.args(["--", &address, command]);
+    ssh.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    ssh
+}
+
+/// The command with a limit of its own: the guest doesn't notice when its host gives up. A line on standard output shows that
+/// it has started.
+fn limited(command: &str, timeout: Duration) -> String {
+    format!("echo; timeout {} sh -c {}", timeout.as_secs(), quoted(command))
+}
+
+/// Quotes text as one word for a shell.
+pub fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "'\\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the result of a shell script that stands in for ssh.
+    async fn outcome(script: &str) -> String {
+        let mut ssh = Command::new("sh");
+        ssh.args(["-c", script]).stdout(Stdio::piped()).stderr(Stdio::piped());
+        execute(&mut ssh, Duration::from_secs(9)).await.map_or_else(|error| error.to_string(), |()| "ok".to_owned())
+    }
+
+    #[tokio::test]
+    async fn a_command_that_did_not_start_is_told_from_one_that_was_cut_off() {
+        for (script, expected) in [
+            ("echo", "ok"),
+            ("echo 'ssh: connect to host web' >&2; exit 255", "the guest is unreachable: ssh: connect to host web"),
+            ("echo 'Permission denied' >&2; exit 255", "SSH login failed: Permission denied"),
+            ("echo; echo 'Connection closed' >&2; exit 255", "the connection to the guest was lost"),
+            ("echo; exit 124", "timed out after 9 s"),
+        ] {
+            assert_eq!(outcome(script).await, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_failure_is_reported_as_one_printable_line() {
+        let noisy = r"seq 100000 >&2; printf '  it is\033[2J\tbroken\r\n\n' >&2; exit 4";
+        assert_eq!(outcome(noisy).await, "exit status 4: it is [2J broken");
+        assert_eq!(outcome("echo secret; false").await, "exit status 1");
+    }
+
+    #[test]
+    fn a_command_is_one_word_to_the_shell_of_the_guest() {
+        let command = limited(r#"printf %s "it's $((6 * 7))""#, Duration::from_secs(9));
+        let printed = std::process::Command::new("sh").args(["-c", &command]).output();
+        assert_eq!(String::from_utf8_lossy(&printed.unwrap().stdout), "\nit's 42");
+    }
+}

@@ -1,0 +1,189 @@
+//! Whether a guest can switch to the system of another runner without a restart. The update and `blixard plan` both decide here.
+//!
+//! It can if it uses the host's store, if the runners differ only in the paths of their systems, and if the systems agree in all
+//! that is applied only at boot.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+/// The directories of a runner, and its link to the system of the guest, which is there if the guest uses the host's store.
+const PARTS: [&str; 2] = ["bin", "share"];
+const SYSTEM: &str = "share/microvm/system";
+/// The kernel parameters that name paths of the system: that of its first process, and that of its list of store paths.
+const OF_SYSTEM: [&str; 2] = ["init=/nix/store/", "regInfo=/nix/store/"];
+/// The parts of a NixOS system that `switch-to-configuration` does not apply, and their names for users.
+const BOOT_ONLY: [(&str, &str); 7] = [
+    // See modules/addresses.nix.
+    ("etc/blixard", "the gateway or DNS servers"),
+    ("etc/machine-id", "the machine id"),
+    ("etc/modprobe.d", "the options of kernel modules"),
+    ("kernel-modules", "the kernel modules"),
+    ("kernel-params", "the kernel parameters"),
+    ("init-interface-version", "the interface of systemd"),
+    ("switch-inhibitors", "a component in `system.switch.inhibitors`"),
+];
+
+/// The reason why an update requires a restart.
+#[derive(Debug, thiserror::Error)]
+pub enum NeedsRestart {
+    #[error("its runner can't be read: {0}")]
+    Read(#[from] io::Error),
+    #[error("the guest doesn't share its host's store")]
+    OwnStore,
+    #[error("`system.switch.enable` is off in the guest")]
+    NoSwitch,
+    #[error("its hypervisor, its kernel or their settings have changed")]
+    OtherMachine,
+    #[error("a change of {0} takes effect only at boot")]
+    BootOnly(&'static str),
+}
+
+/// The system to which a guest can switch.
+#[derive(Debug)]
+pub struct Switch {
+    pub system: PathBuf,
+    /// The list of the system's store paths, for the guest's Nix database.
+    pub registration: Option<String>,
+}
+
+/// Compares the runner with which a guest has booted to the next one. Both must be in the store.
+///
+/// # Errors
+/// The first difference that a running guest cannot apply.
+pub fn compare(booted: &Path, next: &Path) -> Result<Switch, NeedsRestart> {
+    let system_of = |runner: &Path| fs::read_link(runner.join(SYSTEM)).map_err(|_| NeedsRestart::OwnStore);
+    let (before, system) = (system_of(booted)?, system_of(next)?);
+    if !system.join("bin/switch-to-configuration").exists() {
+        return Err(NeedsRestart::NoSwitch);
+    }
+    let ((machine_before, _), (machine_after, registration)) = (machine(booted)?, machine(next)?);
+    if machine_before != machine_after {
+        return Err(NeedsRestart::OtherMachine);
+    }
+    for (part, name) in BOOT_ONLY {
+        if contents(&before, &[part])? != contents(&system, &[part])? {
+            return Err(NeedsRestart::BootOnly(name));
+        }
+    }
+    Ok(Switch { system, registration })
+}
+
+/// Whether the host of this runner can log in to its guest, as far as the runner shows: see `modules/guest.nix`.
+pub fn admits_host(runner: &Path) -> bool {
+    let text = |file| fs::read_to_string(runner.join(file)).unwrap_or_default();
+    text("bin/microvm-run").contains("login.pub") && !text("share/microvm/tap-interfaces").is_empty()
+}
+
+type Contents = BTreeMap<PathBuf, String>;
+
+/// All that a runner says of its VM, without the system of the guest; and the list of that system's store paths.
+fn machine(runner: &Path) -> io::Result<(Contents, Option<String>)> {
+    let (mut files, mut paths) = (contents(runner, &PARTS)?, None);
+    files.remove(Path::new(SYSTEM));
+    for text in files.values_mut() {
+        let (stripped, found) = without_system(text);
+        *text = stripped;
+        paths = paths.or(found);
+    }
+    Ok((files, paths))
+}
+
+/// Returns the files at or below these paths of `root`. A link to a directory is represented by its target, and not followed.
+fn contents(root: &Path, parts: &[&str]) -> io::Result<Contents> {
+    let mut files = Contents::new();
+    let mut pending: Vec<PathBuf> = parts.iter().map(PathBuf::from).collect();
+    while let Some(name) = pending.pop() {
+        let path = root.join(&name);
+        if path.is_file() {
+            files.insert(name, String::from_utf8_lossy(&fs::read(&path)?).into_owned());
+        } else if path.is_symlink() {
+            files.insert(name, fs::read_link(&path)?.display().to_string());
+        } else if path.is_dir() {
+            for entry in fs::read_dir(&path)? {
+                pending.push(name.join(entry?.file_name()));
+            }
+        }
+    }
+    Ok(files)
+}
+
+/// A script without the values of the parameters that name the system, and the path of its list.
+fn without_system(script: &str) -> (String, Option<String>) {
+    let (mut text, mut paths) = (script.to_owned(), None);
+    for parameter in OF_SYSTEM {
+        let mut from = 0;
+        while let Some(found) = text[from..].find(parameter) {
+            let start = from + found + parameter.find('/').expect("it has one");
+            let is_end = |letter: char| letter.is_whitespace() || matches!(letter, '\'' | '"' | '\\');
+            let end = text[start..].find(is_end).map_or(text.len(), |length| start + length);
+            let value = text[start..end].to_owned();
+            text.replace_range(start..end, "");
+            from = start;
+            if parameter.starts_with("regInfo") {
+                paths = Some(value);
+            }
+        }
+    }
+    (text, paths)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    /// Compares a runner with one that has another system, and in which these files are written as well.
+    fn verdict(changes: &[(&str, &str)]) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        let [booted, next] = [("a", &[][..]), ("b", changes)].map(|(name, changes)| {
+            let (root, run) = (dir.path().join(name), format!("exec qemu init=/nix/store/{name}/init"));
+            let files = [
+                ("runner/bin/microvm-run", run.as_str()),
+                ("runner/bin/blixard-credentials", "#: token /run/token"),
+                ("runner/share/microvm/virtiofs/store/source", "/nix/store"),
+                ("system/bin/switch-to-configuration", name),
+                ("system/etc/blixard/network-0", "DNS=10.0.0.254"),
+                ("system/etc/caddy/config", name),
+            ];
+            for (file, text) in files.iter().chain(changes) {
+                fs::create_dir_all(root.join(file).parent().unwrap()).unwrap();
+                fs::write(root.join(file), text).unwrap();
+            }
+            symlink(root.join("system"), root.join("runner").join(SYSTEM)).unwrap();
+            root.join("runner")
+        });
+        compare(&booted, &next).map_or_else(|why| why.to_string(), |_| "live".to_owned())
+    }
+
+    #[test]
+    fn a_change_that_a_switch_would_not_apply_requires_a_restart() {
+        assert_eq!(verdict(&[]), "live");
+        for (file, expected) in [
+            ("system/etc/blixard/network-0", "the gateway or DNS servers"),
+            ("system/etc/modprobe.d/nixos.conf", "the options of kernel modules"),
+            ("system/kernel-modules/extra.ko", "the kernel modules"),
+            ("system/switch-inhibitors", "inhibitors"),
+            ("runner/bin/blixard-credentials", "their settings"),
+            ("runner/bin/blixard-saved-files", "their settings"),
+            ("runner/share/microvm/virtiofs/store/source", "their settings"),
+        ] {
+            let verdict = verdict(&[(file, "changed")]);
+            assert!(verdict.contains(expected), "{file}: {verdict}");
+        }
+    }
+
+    #[test]
+    fn a_runner_is_compared_without_the_system_of_its_guest() {
+        let script = |kernel: &str, system: &str| {
+            let of = format!("init=/nix/store/{system}/init regInfo=/nix/store/{system}-info/registration");
+            format!("exec qemu -kernel /nix/store/{kernel}/bzImage -append 'console=ttyS0 {of}' -nographic\n")
+        };
+        let (one, paths) = without_system(&script("linux", "a"));
+        assert_eq!(paths.as_deref(), Some("/nix/store/a-info/registration"));
+        assert_eq!(one, without_system(&script("linux", "b")).0);
+        assert_ne!(one, without_system(&script("other", "a")).0);
+        assert_eq!(without_system("init=/nix/store/a"), ("init=".to_owned(), None));
+    }
+}

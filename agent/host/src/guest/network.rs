@@ -1,0 +1,143 @@
+//! The guest of a VM as its host's network sees it: its address, a port of it, and its traffic.
+
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use blixard_core::types::InstanceId;
+use blixard_core::unit::{GuestWays, VmUnit};
+use tokio::net::TcpStream;
+
+use crate::guest::exec::Way;
+use crate::net::bridge;
+use crate::run_dir::{self, Installed, RunDir};
+use crate::systemd::UnitsError;
+
+/// How long a guest may take to answer.
+const PATIENCE: Duration = Duration::from_millis(800);
+const LINKS: &str = "/sys/class/net";
+/// The size of an entry in a bridge's table of addresses (`struct __fdb_entry` of `linux/if_bridge.h`).
+const ENTRY: usize = 16;
+
+type Mac = [u8; 6];
+
+/// The ways to the guest of a VM that runs here.
+pub fn ways(run_dir: &RunDir, instance: &InstanceId) -> GuestWays {
+    let installed = run_dir::read::<Installed>(&run_dir.vm(instance)).ok().flatten();
+    let addresses = installed.map_or_else(Vec::new, |installed| addresses(&installed.unit));
+    GuestWays { addresses, login: run_dir.vm_login(instance), alive: run_dir.vm_alive(instance) }
+}
+
+/// The addresses of a guest, each with port 0: the declared one alone, or those that the cluster gave to it and those that its
+/// host finds.
+pub fn addresses(vm: &VmUnit) -> Vec<SocketAddr> {
+    let declared = [&vm.ready, &vm.live].into_iter().flatten().find_map(|check| check.ip);
+    if let Some(ip) = declared {
+        return vec![SocketAddr::new(ip, 0)];
+    }
+    let given = vm.ips().into_iter().map(|ip| SocketAddr::new(ip, 0));
+    given.chain(found(&bridge::taps(vm), Path::new(LINKS))).collect()
+}
+
+pub async fn connect(vm: &VmUnit, port: u16) -> Result<Way, UnitsError> {
+    let instance = || vm.instance.clone();
+    let mut first = None;
+    for mut at in addresses(vm) {
+        at.set_port(port);
+        let late = |_| Err(io::ErrorKind::TimedOut.into());
+        match tokio::time::timeout(PATIENCE, TcpStream::connect(at)).await.unwrap_or_else(late) {
+            Ok(connected) => return Ok(Box::new(connected)),
+            Err(source) => first = first.or(Some(UnitsError::NoPort { instance: instance(), at, source })),
+        }
+    }
+    Err(first.unwrap_or_else(|| {
+        let instance = instance();
+        if bridge::taps(vm).is_empty() { UnitsError::NoTap { instance } } else { UnitsError::NoAddress { instance } }
+    }))
+}
+
+/// The bytes that a guest has received and sent; nothing for one without a tap.
+pub fn traffic(vm: &VmUnit) -> (Option<u64>, Option<u64>) {
+    let taps = bridge::taps(vm);
+    let sum = |counter: &str| -> Option<u64> {
+        let of = |tap: &String| {
+            fs::read_to_string(format!("{LINKS}/{tap}/statistics/{counter}")).ok()?.trim().parse::<u64>().ok()
+        };
+        taps.iter().map(of).sum::<Option<u64>>().filter(|_| !taps.is_empty())
+    };
+    // The host sends what the guest receives.
+    (sum("tx_bytes"), sum("rx_bytes"))
+}
+
+/// The addresses of the guest behind these taps: its IPv4 address if this host has talked with it lately, and the one that
+/// a guest with IPv6 gives itself on this link.
+fn found(taps: &[String], links: &Path) -> Vec<SocketAddr> {
+    let known = fs::read_to_string("/proc/net/arp").unwrap_or_default();
+    let number = |path: &Path, radix| {
+        let text = fs::read_to_string(path).ok()?;
+        u32::from_str_radix(text.trim().trim_start_matches("0x"), radix).ok()
+    };
+    let behind_tap = |tap: &String| {
+        let port = number(&links.join(tap).join("brport/port_no"), 16)?;
+        let bridge = links.join(tap).join("master");
+        let table = fs::read(bridge.join("brforward")).ok()?;
+        Some((behind(u16::try_from(port).ok()?, &table), number(&bridge.join("ifindex"), 10)?))
+    };
+    let guests: Vec<_> = taps.iter().filter_map(behind_tap).collect();
+    let macs = || guests.iter().flat_map(|(macs, bridge)| macs.iter().map(|mac| (*mac, *bridge)));
+    let neighbours = macs().flat_map(|(mac, _)| addresses_of(&text(mac), &known)).map(|ip| SocketAddr::new(ip, 0));
+    neighbours.chain(macs().map(|(mac, bridge)| SocketAddrV6::new(of_link(mac), 0, 0, bridge).into())).collect()
+}
+
+/// The address that a guest makes for a link from its MAC address (RFC 4291, appendix A).
+fn of_link(mac: Mac) -> Ipv6Addr {
+    let mut octets = [0xfe, 0x80, 0, 0, 0, 0, 0, 0, mac[0] ^ 2, mac[1], mac[2], 0xff, 0xfe, 0, 0, 0];
+    octets[13..].copy_from_slice(&mac[3..]);
+    octets.into()
+}
+
+fn text(mac: Mac) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
+/// The addresses that a bridge has seen behind a port.
+fn behind(port: u16, table: &[u8]) -> Vec<Mac> {
+    let (entries, _) = table.as_chunks::<ENTRY>();
+    let is_there = |entry: &&[u8; ENTRY]| u16::from_le_bytes([entry[6], entry[12]]) == port && entry[7] == 0;
+    entries.iter().filter(is_there).map(|entry| std::array::from_fn(|byte| entry[byte])).collect()
+}
+
+/// The IP addresses that belong to a MAC address in the kernel's table. One that has ceased to answer has no flags.
+fn addresses_of(mac: &str, known: &str) -> Vec<IpAddr> {
+    let rows = known.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let its = rows.filter(|row| row.get(3) == Some(&mac) && row[2] != "0x0");
+    its.filter_map(|row| row[0].parse().ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_vm_without_a_tap_is_reported_as_such() {
+        let runner = format!("/nix/store/{}-web", "a".repeat(32)).parse().unwrap();
+        let error = connect(&VmUnit::new("web-0".parse().unwrap(), runner), 22).await.err().unwrap();
+        assert!(matches!(error, UnitsError::NoTap { .. }), "{error}");
+    }
+
+    #[test]
+    fn a_guest_is_found_by_what_its_bridge_and_the_kernel_know() {
+        let entry = |mac: u8, port, is_local| [[2, 0, 0, 0, 1, mac, port, is_local], [0; 8]].concat();
+        let table = [entry(1, 1, 1), entry(0xab, 2, 0), entry(3, 3, 0)].concat();
+        assert_eq!(behind(2, &table), [[2, 0, 0, 0, 1, 0xab]]);
+        assert_eq!(text([2, 0, 0, 0, 1, 0xab]), "02:00:00:00:01:ab");
+        assert_eq!(behind(1, &table), [[0; 6]; 0], "that is the bridge's own");
+        let known = "IP address       HW type     Flags       HW address            Mask     Device\n\
+            192.168.1.99     0x1         0x0         02:00:00:00:01:ab     *        br0\n\
+            192.168.1.100    0x1         0x2         02:00:00:00:01:ab     *        br0\n";
+        assert_eq!(addresses_of("02:00:00:00:01:ab", known), ["192.168.1.100".parse::<IpAddr>().unwrap()]);
+        assert_eq!(addresses_of("02:00:00:00:01:03", known), [] as [IpAddr; 0]);
+        assert_eq!(of_link([2, 0, 0, 0, 1, 0xab]).to_string(), "fe80::ff:fe00:1ab");
+    }
+}

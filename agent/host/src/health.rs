@@ -1,0 +1,316 @@
+//! The question to a guest whether it is ready, asked again and again for as long as it runs here.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use blixard_core::command::InstancePhase;
+use blixard_core::types::{Check, InstanceId, Question};
+use blixard_core::unit::{GuestWays, Unready};
+use http_body_util::Empty;
+use hyper::body::Bytes;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+
+mod liveness;
+mod readiness;
+
+use liveness::Lives;
+use readiness::Readiness;
+
+use crate::guest::exec::{self, CONNECT_TIMEOUT, Connection, InsideError};
+
+/// The time limit for an HTTP response, and for the command of a liveness check.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit for the command of a readiness check, which also runs while the guest is busy booting.
+const READY_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// The exit statuses by which a command reports that the guest is still starting (`EX_TEMPFAIL`), or has started and is broken
+/// (`EX_CONFIG`). Its last line on standard error is then the whole reason. See `modules/ready.sh`.
+const STARTING: i32 = 75;
+const BROKEN: i32 = 78;
+
+/// The reason why a guest isn't ready.
+#[derive(Debug, thiserror::Error)]
+enum CheckError {
+    #[error("{0} doesn't answer: {1}")]
+    Silent(Check, #[source] io::Error),
+    #[error("{0} doesn't answer as HTTP does: {1}")]
+    NotHttp(Check, #[source] hyper::Error),
+    #[error("{0} answers with {1}")]
+    Refused(Check, hyper::StatusCode),
+    #[error("{0} did not respond within {seconds} s", seconds = RESPONSE_TIMEOUT.as_secs())]
+    Slow(Check),
+    #[error("{0} ends with {1}")]
+    Failed(Check, #[source] InsideError),
+    #[error("{0} failed: {1}")]
+    NotRun(Check, #[source] InsideError),
+    #[error("{0}")]
+    Starting(String),
+    #[error("{0}")]
+    Broken(String),
+}
+
+impl CheckError {
+    fn of_command(check: &Check, error: InsideError) -> Self {
+        match error {
+            InsideError::Failed { status: STARTING, line } if !line.is_empty() => Self::Starting(line),
+            InsideError::Failed { status: BROKEN, line } if !line.is_empty() => Self::Broken(line),
+            InsideError::Failed { .. } => Self::Failed(check.clone(), error),
+            _ => Self::NotRun(check.clone(), error),
+        }
+    }
+
+    const fn is_broken(&self) -> bool {
+        matches!(self, Self::Broken(_))
+    }
+
+    /// Whether the guest accepted no connection, as during every boot.
+    const fn is_unreachable(&self) -> bool {
+        matches!(self, Self::Silent(..) | Self::NotRun(_, InsideError::NoAddress | InsideError::Unreachable(_)))
+    }
+}
+
+/// The ways to a guest of this host, as they are now.
+pub type FindGuest = Arc<dyn Fn(&InstanceId) -> GuestWays + Send + Sync>;
+
+/// The guests that are asked.
+pub struct Checks {
+    find: FindGuest,
+    guests: BTreeMap<InstanceId, Guest<Unready>>,
+    pub lives: Lives,
+    news: watch::Sender<u64>,
+}
+
+/// A guest that is asked again and again.
+struct Guest<T> {
+    check: Check,
+    /// The fault that its last answers show; nothing while there is none.
+    seen: watch::Receiver<Option<T>>,
+    asking: AbortHandle,
+}
+
+impl<T> Drop for Guest<T> {
+    fn drop(&mut self) {
+        self.asking.abort();
+    }
+}
+
+impl Checks {
+    pub fn new(find: FindGuest) -> Self {
+        let news = watch::Sender::new(0);
+        Self { guests: BTreeMap::new(), lives: Lives::new(find.clone(), news.clone()), find, news }
+    }
+
+    /// Asks these guests from now on, and no others. One that the cluster knows as ready is so until it misses some
+    /// questions.
+    pub fn follow(&mut self, wanted: BTreeMap<InstanceId, (Check, InstancePhase)>) {
+        self.guests.retain(|id, guest| wanted.get(id).is_some_and(|(check, _)| *check == guest.check));
+        for (id, (check, phase)) in wanted {
+            self.guests.entry(id).or_insert_with_key(|id| {
+                let find = one(&self.find, id);
+                let is_ready = matches!(phase, InstancePhase::Running | InstancePhase::Paused);
+                let readiness = Readiness::new(&check, is_ready, phase == InstancePhase::Unready);
+                let (say, seen) = watch::channel(readiness.unready.clone());
+                let asking = tokio::spawn(watch_readiness(check.clone(), find, readiness, say, self.news.clone()));
+                Guest { check, seen, asking: asking.abort_handle() }
+            });
+        }
+    }
+
+    /// The guests that aren't ready.
+    pub fn unready(&self) -> BTreeMap<InstanceId, Unready> {
+        let unready = |(id, guest): (&InstanceId, &Guest<Unready>)| Some((id.clone(), guest.seen.borrow().clone()?));
+        self.guests.iter().filter_map(unready).collect()
+    }
+
+    /// Changes whenever a guest begins or ceases to be ready.
+    pub fn changes(&self) -> watch::Receiver<u64> {
+        self.news.subscribe()
+    }
+}
+
+/// The ways to this guest. A bridge forgets a guest that is silent, and one that was made anew knows none: then the addresses
+/// from before are tried, and the guest's answer brings it to mind.
+fn one(find: &FindGuest, id: &InstanceId) -> impl Fn() -> GuestWays + Send + 'static {
+    let (find, id, last) = (Arc::clone(find), id.clone(), Mutex::new(Vec::new()));
+    move || {
+        let mut ways = find(&id);
+        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+        if ways.addresses.is_empty() {
+            ways.addresses.clone_from(&last);
+        } else {
+            last.clone_from(&ways.addresses);
+        }
+        ways
+    }
+}
+
+/// Checks a guest until the task is aborted, never twice at a time.
+async fn watch_readiness(
+    check: Check,
+    find: impl Fn() -> GuestWays,
+    mut readiness: Readiness,
+    say: watch::Sender<Option<Unready>>,
+    news: watch::Sender<u64>,
+) {
+    loop {
+        let began = Instant::now();
+        let result = ask(&check, &find, READY_COMMAND_TIMEOUT).await;
+        let pause = readiness.record(result, began, Instant::now());
+        if *say.borrow() != readiness.unready {
+            say.send_replace(readiness.unready.clone());
+            news.send_modify(|count| *count += 1);
+        }
+        tokio::time::sleep(pause).await;
+    }
+}
+
+async fn ask(check: &Check, find: &impl Fn() -> GuestWays, command_timeout: Duration) -> Result<(), CheckError> {
+    let port = match &check.question {
+        Question::Connect(port) | Question::Get(port, _) => *port,
+        Question::Run(command) => {
+            let ran = exec::run(&find(), command, command_timeout, Connection::Shared).await;
+            return ran.map_err(|error| CheckError::of_command(check, error));
+        }
+    };
+    let addresses = check.ip.map_or_else(|| find().addresses, |ip| vec![SocketAddr::new(ip, port)]);
+    let connected = exec::connect(&addresses, port, CONNECT_TIMEOUT).await;
+    let (stream, at) = connected.map_err(|source| CheckError::Silent(check.clone(), source))?;
+    let Question::Get(_, path) = &check.question else { return Ok(()) };
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, get(check, stream, at, path)).await;
+    response.map_err(|_| CheckError::Slow(check.clone()))?
+}
+
+async fn get(check: &Check, stream: TcpStream, at: SocketAddr, path: &str) -> Result<(), CheckError> {
+    let not_http = |source| CheckError::NotHttp(check.clone(), source);
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(not_http)?;
+    let request = hyper::Request::get(path)
+        .header(hyper::header::HOST, SocketAddr::new(at.ip(), at.port()).to_string())
+        .header(hyper::header::USER_AGENT, "blixard")
+        .body(Empty::<Bytes>::new())
+        .expect("a check has a path that can be asked for");
+    // The connection does the work while the answer is awaited. It ends with this function.
+    let answer = sender.send_request(request);
+    tokio::pin!(answer, connection);
+    let answer = tokio::select! {
+        biased;
+        answer = &mut answer => answer,
+        ended = &mut connection => match ended {
+            Ok(()) => answer.await,
+            Err(error) => Err(error),
+        },
+    };
+    let status = answer.map_err(not_http)?.status();
+    let is_ready = status.is_success() || status.is_redirection();
+    if is_ready { Ok(()) } else { Err(CheckError::Refused(check.clone(), status)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// An address of these tests alone: on a shared one, the port of a listener that has gone may be another test's next.
+    const OWN_ADDRESS: &str = "127.0.0.77:0";
+
+    /// A guest that answers each connection with this text, and what it was asked.
+    async fn guest(answer: &'static str) -> (String, tokio::task::JoinHandle<String>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let at = listener.local_addr().unwrap().to_string();
+        let asked = tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut asked = [0; 500];
+            let length = stream.read(&mut asked).await.unwrap();
+            stream.write_all(answer.as_bytes()).await.unwrap();
+            String::from_utf8(asked[..length].to_vec()).unwrap()
+        });
+        (at, asked)
+    }
+
+    async fn outcome(check: &str) -> String {
+        match ask(&check.parse().unwrap(), &GuestWays::default, RESPONSE_TIMEOUT).await {
+            Ok(()) => "ready".to_owned(),
+            Err(error) => error.to_string(),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_guest_is_ready_if_it_answers_with_success() {
+        for (answer, told) in [
+            ("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok", "ready"),
+            ("HTTP/1.0 302 Found\r\nlocation: /login\r\n\r\n", "ready"),
+            ("HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n", "answers with 503 Service Unavailable"),
+            ("SSH-2.0-OpenSSH\r\n", "doesn't answer as HTTP does"),
+            ("", "doesn't answer as HTTP does"),
+        ] {
+            let (at, asked) = guest(answer).await;
+            let outcome = outcome(&format!("http://{at}/health?a=b")).await;
+            assert!(outcome.contains(told), "{answer:?}: {outcome}");
+            let asked = asked.await.unwrap();
+            assert!(asked.starts_with("GET /health?a=b HTTP/1.1\r\n") && asked.contains(&at), "{asked}");
+        }
+        let listener = TcpListener::bind(OWN_ADDRESS).await.unwrap();
+        let at = listener.local_addr().unwrap();
+        assert_eq!(outcome(&format!("tcp://{at}")).await, "ready", "a connection is enough");
+        let found = || GuestWays {
+            addresses: vec!["127.0.0.9:0".parse().unwrap(), OWN_ADDRESS.parse().unwrap()],
+            ..GuestWays::default()
+        };
+        ask(&format!("tcp://:{}", at.port()).parse().unwrap(), &found, RESPONSE_TIMEOUT).await.unwrap();
+        // Nobody listens there, and nobody else can.
+        let silent = tokio::net::TcpSocket::new_v4().unwrap();
+        silent.bind(OWN_ADDRESS.parse().unwrap()).unwrap();
+        let at = silent.local_addr().unwrap();
+        assert!(outcome(&format!("tcp://{at}")).await.contains("doesn't answer: "));
+        let known = Mutex::new(vec![vec!["10.0.0.9:0".parse().unwrap()], Vec::new()]);
+        let find: FindGuest =
+            Arc::new(move |_| GuestWays { addresses: known.lock().unwrap().remove(0), ..GuestWays::default() });
+        let find = one(&find, &"web-0".parse().unwrap());
+        assert_eq!(find(), find(), "the bridge has forgotten it");
+        for check in ["tcp://:80", "exec:true"] {
+            let said = outcome(check).await;
+            assert!(said.contains("its address isn't known on its host"), "{said}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_response_may_take_longer_than_a_connection() {
+        let listener = TcpListener::bind(OWN_ADDRESS).await.unwrap();
+        let check = format!("http://{}/", listener.local_addr().unwrap());
+        let slow_guest = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let hung_up = tokio::time::timeout(CONNECT_TIMEOUT * 3 / 2, stream.read_to_end(&mut Vec::new())).await;
+            assert!(hung_up.is_err(), "the host gave up");
+            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+        };
+        assert_eq!(tokio::join!(outcome(&check), slow_guest).0, "ready");
+    }
+
+    #[tokio::test]
+    async fn a_guest_that_starts_is_ready_once_it_answers_and_one_that_ran_before_is_so_at_once() {
+        let listener = TcpListener::bind(OWN_ADDRESS).await.unwrap();
+        let check: Check = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let id: InstanceId = "web-0".parse().unwrap();
+        let wanted = |phase| BTreeMap::from([(id.clone(), (check.clone(), phase))]);
+        let mut checks = Checks::new(Arc::new(|_| GuestWays::default()));
+        let mut changes = checks.changes();
+        checks.follow(wanted(InstancePhase::Starting));
+        assert!(!checks.unready()[&id].was_ready);
+        changes.changed().await.unwrap();
+        assert_eq!(checks.unready(), BTreeMap::new());
+        checks.follow(BTreeMap::new());
+        drop(listener);
+        checks.follow(wanted(InstancePhase::Running));
+        assert_eq!(checks.unready(), BTreeMap::new(), "the agent has only started again");
+        changes.changed().await.unwrap();
+        let unready = checks.unready();
+        assert!(unready[&id].was_ready && unready[&id].why.contains("doesn't answer"), "{unready:?}");
+    }
+}

@@ -1,0 +1,143 @@
+//! Readiness: what a series of check results says about a guest, and when to check next.
+
+use std::time::{Duration, Instant};
+
+use blixard_core::types::Check;
+use blixard_core::unit::{SLOW_START, Unready};
+
+use super::CheckError;
+
+/// The time between two checks of a guest that passes.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// The pause after a failure grows from this to [`INTERVAL`], as an eighth of the time for which the check has failed.
+const MIN_PAUSE: Duration = Duration::from_millis(500);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// A ready guest becomes unready after this many failures in a row, or after failing for this long.
+const MAX_FAILURES: u32 = 3;
+const MAX_FAILING: Duration = Duration::from_secs(30);
+/// The shortest time between two reasons for the same guest: each is a log entry of the cluster.
+const REASON_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The readiness of one guest.
+pub(super) struct Readiness {
+    /// The reported fault; none while the guest is ready.
+    pub unready: Option<Unready>,
+    reported_at: Option<Instant>,
+    /// The start of the first in a row of failed checks, and their number.
+    failing: Option<(Instant, u32)>,
+    waiting: String,
+}
+
+impl Readiness {
+    /// `has_started` is whether the guest has been ready, or broken, since it was started.
+    pub fn new(check: &Check, is_ready: bool, has_started: bool) -> Self {
+        let waiting = format!("waiting for the readiness check {check}");
+        let unready = (!is_ready).then(|| Unready { why: waiting.clone(), was_ready: has_started });
+        Self { unready, reported_at: None, failing: None, waiting }
+    }
+
+    /// Records the result of a check that ran from `began` to `now`. Returns the pause before the next one.
+    pub fn record(&mut self, result: Result<(), CheckError>, began: Instant, now: Instant) -> Duration {
+        // A slow guest gets as much time without a check as the last one took.
+        let took = (now - began).min(MAX_PAUSE);
+        let Err(error) = result else {
+            (self.unready, self.failing) = (None, None);
+            return INTERVAL.max(took);
+        };
+        let (since, failures) = self.failing.map_or((began, 1), |(since, failures)| (since, failures + 1));
+        self.failing = Some((since, failures));
+        let failing_for = now - since;
+        let was_ready = error.is_broken() || self.unready.as_ref().is_none_or(|unready| unready.was_ready);
+        // Until its start counts as slow, it is normal that a guest is unreachable.
+        let is_booting = !was_ready && error.is_unreachable() && failing_for < SLOW_START;
+        let next = Unready { why: if is_booting { self.waiting.clone() } else { error.to_string() }, was_ready };
+        let is_due = match &self.unready {
+            None => failures >= MAX_FAILURES || failing_for >= MAX_FAILING,
+            Some(reported) if reported.was_ready != was_ready => true,
+            Some(reported) => *reported != next && self.reported_at.is_none_or(|at| now - at >= REASON_INTERVAL),
+        };
+        if is_due {
+            (self.unready, self.reported_at) = (Some(next), Some(now));
+        }
+        let pause = (failing_for / 8).clamp(MIN_PAUSE, INTERVAL);
+        if error.is_unreachable() { pause } else { pause.max(took) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::guest::exec::InsideError;
+    use crate::health::{BROKEN, STARTING};
+
+    /// A guest, and a clock that advances by the duration of each check and by the pause after it.
+    struct Checked {
+        readiness: Readiness,
+        now: Instant,
+    }
+
+    impl Checked {
+        fn new(is_ready: bool) -> Self {
+            Self { readiness: Readiness::new(&"exec:check".parse().unwrap(), is_ready, is_ready), now: Instant::now() }
+        }
+
+        fn fail(&mut self, error: InsideError, seconds: u64) -> Duration {
+            let error = CheckError::of_command(&"exec:check".parse().unwrap(), error);
+            let ended = self.now + Duration::from_secs(seconds);
+            let pause = self.readiness.record(Err(error), self.now, ended);
+            self.now = ended + pause;
+            pause
+        }
+
+        fn shown(&self) -> Option<(&str, bool)> {
+            self.readiness.unready.as_ref().map(|unready| (unready.why.as_str(), unready.was_ready))
+        }
+    }
+
+    fn exit(status: i32, line: &str) -> InsideError {
+        InsideError::Failed { status, line: line.to_owned() }
+    }
+
+    #[test]
+    fn a_booting_guest_shows_no_error_until_it_is_overdue() {
+        let mut guest = Checked::new(false);
+        let (began, unreachable) = (guest.now, || InsideError::Unreachable("no route".to_owned()));
+        while guest.now - began < SLOW_START {
+            guest.fail(unreachable(), 0);
+            assert_eq!(guest.shown(), Some(("waiting for the readiness check exec:check", false)));
+        }
+        guest.fail(unreachable(), 0);
+        assert_eq!(guest.shown(), Some(("exec:check failed: the guest is unreachable: no route", false)));
+        guest.fail(exit(STARTING, "the guest is booting"), 10);
+        assert_eq!(guest.shown(), Some(("the guest is booting", false)));
+    }
+
+    #[test]
+    fn a_broken_guest_is_unready_although_it_never_was_ready() {
+        let mut guest = Checked::new(false);
+        guest.fail(exit(STARTING, "the guest is booting"), 0);
+        guest.fail(exit(BROKEN, "caddy.service failed"), 0);
+        assert_eq!(guest.shown(), Some(("caddy.service failed", true)));
+    }
+
+    #[test]
+    fn a_ready_guest_becomes_unready_after_three_failures_or_a_long_one() {
+        let mut guest = Checked::new(true);
+        for _ in 0..MAX_FAILURES {
+            assert_eq!(guest.shown(), None);
+            guest.fail(exit(1, ""), 0);
+        }
+        assert_eq!(guest.shown(), Some(("exec:check ends with exit status 1", true)));
+        let mut guest = Checked::new(true);
+        guest.fail(InsideError::TimedOut(MAX_FAILING), MAX_FAILING.as_secs());
+        assert_eq!(guest.shown(), Some(("exec:check failed: timed out after 30 s", true)));
+    }
+
+    #[test]
+    fn checks_back_off_from_a_failing_or_slow_guest() {
+        let mut guest = Checked::new(false);
+        let pauses: Vec<_> = (0..40).map(|_| guest.fail(exit(1, ""), 0)).collect();
+        assert!(pauses.is_sorted() && (pauses[0], pauses[39]) == (MIN_PAUSE, INTERVAL), "{pauses:?}");
+        assert_eq!(Checked::new(false).fail(exit(1, ""), 20), Duration::from_secs(20));
+    }
+}

@@ -1,0 +1,31 @@
+//! The host side of a VM's optional devices: macvtap interfaces and the store share.
+
+use std::path::Path;
+
+use super::account::Ids;
+use crate::guest::store_share::{self, StoreShareError};
+use crate::net::macvtap::{self, MacvtapError};
+use crate::run_dir::{Installed, RunDir};
+
+/// Why a device cannot be set up or removed.
+#[derive(Debug, thiserror::Error)]
+pub enum DeviceError {
+    #[error(transparent)]
+    Macvtap(#[from] MacvtapError),
+    #[error("cannot start or stop the virtiofs share of the Nix store")]
+    StoreShare(#[from] StoreShareError),
+}
+
+/// Sets up the devices that the runner declares. Requires root. After a failure, [`tear_down`] removes what was created.
+pub(super) fn set_up(run_dir: &RunDir, installed: &Installed, owner: &Ids) -> Result<(), DeviceError> {
+    let runner = Path::new(installed.unit.runner.as_str());
+    macvtap::create(runner, owner)?;
+    Ok(store_share::start(run_dir, &installed.unit.instance, runner)?)
+}
+
+/// Removes the devices of a VM that has exited. A failure does not keep the others from being removed.
+pub(super) fn tear_down(run_dir: &RunDir, installed: &Installed) -> Result<(), DeviceError> {
+    let macvtaps = macvtap::delete(Path::new(installed.unit.runner.as_str()));
+    store_share::stop(run_dir, &installed.unit.instance)?;
+    Ok(macvtaps?)
+}

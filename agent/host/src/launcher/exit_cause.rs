@@ -1,0 +1,127 @@
+//! Why a run ended, from all that the host knows: the exit status, the OOM killer, a stop request and the console.
+
+use std::fs;
+use std::path::Path;
+
+use blixard_core::types::{Exit, ExitCause};
+
+use super::{exit, var};
+use crate::console::monitor::Verdict;
+use crate::console::service;
+use crate::run_dir::{self, RunDir, RunFiles};
+
+/// The exit status of a shell whose child got SIGKILL.
+const CHILD_KILLED: i32 = 128 + 9;
+
+#[derive(Clone, Copy, Default)]
+struct Evidence {
+    /// systemd's result is `oom-kill`. It then stops the other processes too, so the exit status can be any.
+    oom_result: bool,
+    /// The OOM killer has killed a process of the unit.
+    oom_kill: bool,
+    stop: Option<ExitCause>,
+    console: Option<Verdict>,
+}
+
+/// Returns how the run of `unit` ended, and deletes the evidence. For `ExecStopPost=`.
+pub fn take(run_dir: &RunDir, unit: &str, files: &RunFiles) -> Exit {
+    let exit = exit::exit_of(var("EXIT_CODE").as_deref(), var("EXIT_STATUS").as_deref());
+    // After a kill, as by the fence, nothing may keep a process in the unit, and the console has nothing to add.
+    if matches!(exit, Exit::Exited(_)) {
+        service::drain(run_dir, unit);
+    }
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let evidence = Evidence {
+        oom_result: var("SERVICE_RESULT").is_some_and(|result| result == "oom-kill"),
+        oom_kill: has_oom_kill(Path::new("/sys/fs/cgroup"), &groups),
+        stop: run_dir::read(&files.stop()).unwrap_or_default(),
+        console: run_dir::read(&files.console()).unwrap_or_default(),
+    };
+    // The next start removes them too, and reports a failure.
+    let _ = run_dir::remove(&files.stop()).and(run_dir::remove(&files.console()));
+    cause(exit, evidence).map_or(exit, Exit::Cause)
+}
+
+fn cause(exit: Exit, evidence: Evidence) -> Option<ExitCause> {
+    let Evidence { oom_result, oom_kill, stop, console } = evidence;
+    if oom_result || (oom_kill && matches!(exit, Exit::Killed(9) | Exit::Exited(CHILD_KILLED))) {
+        return Some(ExitCause::OutOfMemory);
+    }
+    if stop.is_some_and(|stop| stop != ExitCause::Shutdown) {
+        return stop;
+    }
+    let explains_exit = |verdict: &Verdict| match exit {
+        Exit::Exited(status) => status == 0 || verdict.cause == ExitCause::KernelPanic,
+        _ => verdict.killed,
+    };
+    match console.filter(explains_exit).map(|verdict| verdict.cause) {
+        // Most runners request a shutdown with Ctrl-Alt-Del, which a guest handles as a reboot.
+        Some(ExitCause::Reboot) if stop.is_some() => stop,
+        None => stop.filter(|_| exit.is_success()),
+        seen => seen,
+    }
+}
+
+/// Returns whether the memory cgroup among `groups`, the lines of `/proc/PID/cgroup`, has seen an OOM kill.
+///
+/// systemd does not report one with cgroup v1, and with v2 it may handle the exit before the event.
+fn has_oom_kill(root: &Path, groups: &str) -> bool {
+    let counters = groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(":/")? {
+        ("", group) => Some(root.join(group).join("memory.events")),
+        ("memory", group) => Some(root.join("memory").join(group).join("memory.oom_control")),
+        _ => None,
+    });
+    let is_kill = |line: &str| line.strip_prefix("oom_kill ").is_some_and(|count| count != "0");
+    counters.filter_map(|path| fs::read_to_string(path).ok()).any(|text| text.lines().any(is_kill))
+}
+
+#[cfg(test)]
+mod tests {
+    use ExitCause::{KernelPanic, NoShutdownRequest, OutOfMemory, Reboot, Shutdown, StopTimeout};
+
+    use super::*;
+
+    #[test]
+    fn an_exit_gets_a_cause_only_from_evidence_that_explains_it() {
+        let none = Evidence::default();
+        let saw = |cause, killed| Evidence { console: Some(Verdict { cause, killed }), ..none };
+        let stopped = |stop, evidence| Evidence { stop: Some(stop), ..evidence };
+        let (zero, killed) = (Exit::Exited(0), Exit::Killed(9));
+        for (line, (exit, evidence, expected)) in [
+            (zero, none, None),
+            (killed, none, None),
+            (zero, saw(KernelPanic, false), Some(KernelPanic)),
+            (zero, saw(Reboot, false), Some(Reboot)),
+            (Exit::Exited(1), saw(Shutdown, false), None),
+            (killed, saw(KernelPanic, false), None),
+            (killed, saw(Shutdown, true), Some(Shutdown)),
+            (zero, stopped(Shutdown, none), Some(Shutdown)),
+            (zero, stopped(Shutdown, saw(Reboot, false)), Some(Shutdown)),
+            (zero, stopped(Shutdown, saw(KernelPanic, false)), Some(KernelPanic)),
+            (killed, stopped(Shutdown, none), None),
+            (zero, stopped(StopTimeout, none), Some(StopTimeout)),
+            (zero, stopped(NoShutdownRequest, none), Some(NoShutdownRequest)),
+            (zero, Evidence { oom_result: true, ..none }, Some(OutOfMemory)),
+            (killed, Evidence { oom_kill: true, ..none }, Some(OutOfMemory)),
+            (Exit::Exited(3), Evidence { oom_kill: true, ..none }, None),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            assert_eq!(cause(exit, evidence), expected, "row {line}");
+        }
+    }
+
+    #[test]
+    fn an_oom_kill_is_read_from_either_cgroup_version() {
+        let root = tempfile::tempdir().unwrap();
+        for (file, groups) in
+            [("memory/a/memory.oom_control", "5:pids:/b\n4:memory:/a\n"), ("a/memory.events", "0::/a\n")]
+        {
+            for (text, expected) in [("oom_kill_disable 1\noom_kill 0\n", false), ("oom 2\noom_kill 1\n", true)] {
+                run_dir::write_bytes(&root.path().join(file), text.as_bytes()).unwrap();
+                assert_eq!(has_oom_kill(root.path(), groups), expected, "{file}: {text}");
+            }
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! Pausing and resuming a guest.
+//!
+//! A hypervisor's own pause tells the guest kernel (`KVM_KVMCLOCK_CTRL`), which then reports no soft lockups. SIGSTOP
+//! does not, and is used only where there is no control socket.
+
+use std::io;
+use std::path::Path;
+
+use blixard_core::types::InstanceId;
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::account::{self, Ids};
+use super::{GateError, files_of, hypervisor_of};
+use crate::fence::processes_of;
+use crate::hypervisor::Control;
+use crate::run_dir::{self, Installed, RunDir};
+
+/// Pauses or resumes the guest of a running VM, as the VM's user.
+pub fn set_paused(run_dir: &RunDir, id: &InstanceId, paused: bool) -> Result<(), GateError> {
+    let failed = |source| GateError::Pause { name: id.to_string(), paused, source };
+    let installed = run_dir::read::<Installed>(&run_dir.vm(id)).map_err(files_of(&id))?;
+    let processes = processes_of(id);
+    let Some(installed) = installed.filter(|_| !processes.is_empty()) else {
+        return Err(failed(io::Error::other("the VM is not running")));
+    };
+    let ids = Ids::of(&installed.account, Some(account::KVM));
+    ids.and_then(|ids| ids.assume()).map_err(|source| GateError::Account { name: id.to_string(), source })?;
+    match control(&installed, &processes) {
+        // An older release has paused it with SIGSTOP, or it had no control socket yet.
+        Some(control) => signal(&processes, Signal::CONT).and_then(|()| control.set_paused(paused)),
+        None => signal(&processes, if paused { Signal::STOP } else { Signal::CONT }),
+    }
+    .map_err(failed)
+}
+
+/// Returns the control socket of the VM whose unit has these processes.
+pub fn control(installed: &Installed, processes: &[Pid]) -> Option<Control> {
+    Control::find(processes, &hypervisor_of(Path::new(installed.unit.runner.as_str()))?, &installed.work_dir)
+}
+
+/// Sends a signal to each process. One that has exited meanwhile is no error.
+pub fn signal(processes: &[Pid], signal: Signal) -> io::Result<()> {
+    let sent = processes.iter().map(|process| kill_process(*process, signal));
+    let errors: Vec<_> = sent.filter_map(Result::err).filter(|error| *error != Errno::SRCH).collect();
+    errors.first().map_or(Ok(()), |error| Err((*error).into()))
+}

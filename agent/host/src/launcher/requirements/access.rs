@@ -1,0 +1,106 @@
+//! The access check, which reports which files the VM user can read.
+//!
+//! The agent has no capabilities, so it can neither switch to that user nor enter the user's directories. The check runs in
+//! `blixard-access.service`, which has the same sandbox as a VM's unit, and opens each file as the VM user. The kernel therefore
+//! decides about directories, symlinks, ACLs and hidden paths exactly as it does when a VM starts. No file content is read.
+
+use std::collections::BTreeSet;
+use std::io::{self, Read as _, Write as _};
+use std::net::Shutdown;
+use std::os::fd::AsFd as _;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, thread};
+
+use rustix::fs::{Mode, OFlags};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::launcher::account::{Ids, KVM};
+use crate::run_dir::Account;
+
+/// The socket in the run directory. Only root can connect to it.
+const SOCKET: &str = "access.sock";
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_MESSAGE_BYTES: u64 = 64 << 20;
+
+#[derive(Serialize, Deserialize)]
+struct Request {
+    account: Account,
+    paths: BTreeSet<String>,
+}
+
+/// Returns the `paths` that are regular files and that `account` can read from a VM's unit. Blocks.
+///
+/// # Errors
+/// The service is missing, or does not respond in time.
+pub fn readable(run_dir: &Path, account: Account, paths: BTreeSet<String>) -> io::Result<BTreeSet<String>> {
+    // A blocking connect would wait forever on the full backlog of a service that hangs on a network file system.
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    rustix::net::connect(&socket, &SocketAddrUnix::new(run_dir.join(SOCKET))?)?;
+    let stream = UnixStream::from(socket);
+    stream.set_nonblocking(false)?;
+    send(&stream, &Request { account, paths })?;
+    receive(&stream)
+}
+
+/// Serves requests on the listening socket that systemd passes as standard input.
+///
+/// # Errors
+/// Standard input is not a listening socket.
+pub fn serve() -> io::Result<()> {
+    let listener = UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
+    loop {
+        let (stream, _) = listener.accept()?;
+        if let Err(error) = receive(&stream).and_then(|request| send(&stream, &check(&request)?)) {
+            eprintln!("blixard gate: cannot check access to secrets: {}", blixard_sys::error_chain(&error));
+        }
+    }
+}
+
+/// Runs in a thread of its own, because Linux keeps credentials per thread and the switch cannot be undone.
+fn check(request: &Request) -> io::Result<BTreeSet<String>> {
+    let as_user = || {
+        Ids::of(&request.account, Some(KVM)).and_then(|ids| ids.assume()).map_err(io::Error::other)?;
+        Ok(request.paths.iter().filter(|path| can_open(Path::new(path))).cloned().collect())
+    };
+    thread::scope(|scope| scope.spawn(as_user).join().expect("the check does not panic"))
+}
+
+fn can_open(path: &Path) -> bool {
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    fs::metadata(path).is_ok_and(|file| file.is_file()) && rustix::fs::open(path, flags, Mode::empty()).is_ok()
+}
+
+fn send(mut stream: &UnixStream, message: &impl Serialize) -> io::Result<()> {
+    stream.set_write_timeout(Some(IO_TIMEOUT))?;
+    stream.write_all(&serde_json::to_vec(message)?)?;
+    stream.shutdown(Shutdown::Write)
+}
+
+fn receive<T: DeserializeOwned>(stream: &UnixStream) -> io::Result<T> {
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    let mut bytes = Vec::new();
+    stream.take(MAX_MESSAGE_BYTES).read_to_end(&mut bytes)?;
+    Ok(serde_json::from_slice(&bytes)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_regular_files_count() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        fs::write(at("file"), "hunter2").unwrap();
+        std::os::unix::fs::symlink("file", at("link")).unwrap();
+        std::os::unix::fs::symlink("missing", at("dangling")).unwrap();
+        rustix::fs::mknodat(rustix::fs::CWD, at("fifo"), rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
+        let opened = ["file", "link", "dangling", "fifo", "."].map(|name| can_open(&at(name)));
+        assert_eq!(opened, [true, true, false, false, false]);
+    }
+}

@@ -1,0 +1,66 @@
+//! The beginning of a run: its record, and its console.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::process::Command;
+
+use blixard_core::types::Generation;
+
+use super::hypervisor_of;
+use crate::console::{serial, service};
+use crate::run_dir::{self, FileError, Run, RunDir, RunFiles};
+
+/// Records that this process starts `runner`. `has_run` says whether an earlier run has left an exit record.
+pub fn begin(files: &RunFiles, generation: Generation, runner: &Path, has_run: bool) -> Result<(), FileError> {
+    let restarts = match run_dir::read::<Run>(&files.run()).unwrap_or_default() {
+        Some(before) if before.runner == runner => before.restarts.saturating_add(1),
+        // A live update has replaced the runner, and restarts are counted from there.
+        Some(_) => 1,
+        None => has_run.into(),
+    };
+    run_dir::remove(&files.stop())?;
+    run_dir::remove(&files.console())?;
+    run_dir::write(&files.run(), &Run { generation, runner: runner.to_owned(), pid: std::process::id(), restarts })
+}
+
+/// The runner's end of its serial console, if it gets one.
+pub struct Terminal(Option<io::Result<OwnedFd>>);
+
+impl Terminal {
+    /// Hands a new terminal to the console service, which only root may do. A runner that names no hypervisor gets
+    /// none: it is a script, which might prompt on a terminal.
+    pub fn open(run_dir: &RunDir, unit: &str, runner: &Path) -> Self {
+        Self(hypervisor_of(runner).map(|_| {
+            let (served, runners) = serial::terminal()?;
+            service::hand_over(run_dir, unit, &served).map(|()| runners)
+        }))
+    }
+
+    /// Makes it the standard input and output of `command`. The hypervisor's own errors go to the journal only.
+    pub fn attach(self, command: &mut Command, name: &impl std::fmt::Display) {
+        match self.0.map(|terminal| terminal.and_then(|terminal| Ok((terminal.try_clone()?, terminal)))) {
+            None => {}
+            Some(Ok((input, output))) => drop(command.stdin(input).stdout(output)),
+            Some(Err(error)) => eprintln!("blixard gate: starts {name} without a console: {error}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restarts_are_counted_for_each_runner_and_old_evidence_is_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = RunDir::new(dir.path()).vm_run(&"web-0".parse().unwrap());
+        let start = |runner: &str| {
+            run_dir::write(&files.stop(), &()).unwrap();
+            begin(&files, Generation(1), Path::new(runner), false).unwrap();
+            assert!(!files.stop().exists());
+            run_dir::read::<Run>(&files.run()).unwrap().unwrap().restarts
+        };
+        assert_eq!(["/a", "/a", "/a", "/b", "/b"].map(start), [0, 1, 2, 1, 2]);
+    }
+}

@@ -1,0 +1,136 @@
+//! The files beside a runner: microvm.nix lists there what its host has to set up, which Blixard doesn't do in each case; and
+//! Blixard's own modules add lists for the gate, as scripts of comments.
+
+use std::fs;
+use std::path::Path;
+
+use blixard_core::manifest::VmSpec;
+use blixard_core::types::Need;
+
+use crate::guest::{shares, store_share};
+use crate::net::macvtap;
+
+/// The entries of a list for the gate, `#: KEY VALUE` each.
+pub(crate) fn entries(list: &str) -> impl Iterator<Item = (&str, &str)> {
+    list.lines().filter_map(|line| line.strip_prefix("#: ")?.split_once(' '))
+}
+
+/// Returns why a VM with this runner and declaration would not start, or would start without something that it needs.
+pub fn unfit(runner: &Path, spec: &VmSpec) -> Option<String> {
+    let about = runner.join("share/microvm");
+    let text = |path: &Path| fs::read(path).map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default();
+    let has = |file: &str| !text(&about.join(file)).trim().is_empty();
+    let is_pinned = spec.host.is_some();
+    // The module lists what a host must provide only for a VM that it has built from `config`.
+    if (has("pci-devices") || has("usb-devices")) && (!is_pinned || spec.uses.is_empty()) {
+        return Some("it passes through a host device: declare the VM with `config` and `host`".to_owned());
+    }
+    let is_served = |share: &shares::Share| {
+        let is_store_share = share.source == Path::new("/nix/store") && store_share::is_requested(runner);
+        share.socket.starts_with(shares::SOCKETS) && (is_pinned || (is_store_share && spec.shares_store))
+    };
+    if let Some(share) = shares::of(runner).into_iter().find(|share| !is_served(share)) {
+        return Some(format!(
+            "no host serves its virtiofs share of {}: declare the VM with `config`, and set `host` unless it shares only \
+             /nix/store",
+            share.source.display()
+        ));
+    }
+    if text(&about.join("hypervisor")).trim() == "crosvm"
+        && !text(&runner.join("bin/microvm-run")).contains("--disable-sandbox")
+    {
+        let fix = "set microvm.crosvm.extraArgs = [ \"--disable-sandbox\" ]";
+        return Some(format!("its unit lets crosvm make no namespaces: {fix}"));
+    }
+    let macvtaps = match macvtap::of(runner) {
+        Ok(macvtaps) => macvtaps,
+        Err(error) => return Some(error.to_string()),
+    };
+    let has_link = |macvtap: &macvtap::Macvtap| {
+        if macvtap.is_passthru() {
+            is_pinned && !spec.uses.is_empty()
+        } else {
+            is_pinned || spec.needs.contains(&Need::Link(macvtap.link.clone()))
+        }
+    };
+    macvtaps.iter().find(|macvtap| !has_link(macvtap)).map(|macvtap| {
+        format!(
+            "its macvtap {} requires the host interface {}: declare the VM with `config`, and set `host` for passthru mode",
+            macvtap.name, macvtap.link
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_core::types::Hypervisor;
+
+    use super::*;
+
+    struct Runner(tempfile::TempDir);
+
+    impl Runner {
+        fn with(files: &[(&str, &str)]) -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            for (file, text) in files {
+                let path = dir.path().join(file);
+                fs::create_dir_all(path.parent().unwrap()).unwrap();
+                fs::write(path, text).unwrap();
+            }
+            Self(dir)
+        }
+
+        fn unfit(&self, spec: &VmSpec) -> String {
+            unfit(self.0.path(), spec).unwrap_or_default()
+        }
+    }
+
+    fn portable() -> VmSpec {
+        VmSpec::new(Vec::new(), "x86_64-linux", Hypervisor::Qemu, 1, 64)
+    }
+
+    fn pinned() -> VmSpec {
+        VmSpec { host: Some("alpha".parse().unwrap()), uses: vec!["something".to_owned()], ..portable() }
+    }
+
+    fn sharing(source: &str, socket: &str, daemon: &str) -> Runner {
+        let about = [("share/microvm/virtiofs/a/source", source), ("share/microvm/virtiofs/a/socket", socket)];
+        Runner::with(&[about[0], about[1], (daemon, "")])
+    }
+
+    #[test]
+    fn a_virtiofs_share_is_accepted_where_a_host_serves_it() {
+        let with_store = VmSpec { shares_store: true, ..portable() };
+        let store = sharing("/nix/store\n", "/run/blixard-shares/web-0.store\n", "bin/blixard-store-share");
+        assert_eq!(store.unfit(&with_store), "");
+        assert!(store.unfit(&portable()).contains("virtiofs share of /nix/store"));
+        let data = sharing("/srv\n", "/run/blixard-shares/web-0-a.sock\n", "bin/blixard-store-share");
+        assert_eq!(data.unfit(&pinned()), "");
+        assert!(data.unfit(&with_store).contains("virtiofs share of /srv"));
+        let of_microvm_nix = sharing("/nix/store\n", "web-virtiofs-a.sock\n", "bin/virtiofsd-run");
+        assert!(of_microvm_nix.unfit(&pinned()).contains("declare the VM with `config`"));
+    }
+
+    #[test]
+    fn a_macvtap_requires_its_link_and_a_device_requires_a_host() {
+        let macvtap = |mode| {
+            Runner::with(&[("share/microvm/macvtap-interfaces", &format!("vm 02:00:00:00:00:01 eth0 {mode}\n"))])
+        };
+        let with_link = VmSpec { needs: vec!["link:eth0".parse().unwrap()], ..portable() };
+        assert!(macvtap("bridge").unfit(&portable()).contains("requires the host interface eth0"));
+        assert_eq!([with_link.clone(), pinned()].map(|spec| macvtap("bridge").unfit(&spec)), ["", ""]);
+        assert!(macvtap("passthru").unfit(&with_link).contains("passthru"));
+        assert_eq!(macvtap("passthru").unfit(&pinned()), "");
+        assert!(macvtap("other").unfit(&pinned()).contains("invalid line"));
+        let device = Runner::with(&[("share/microvm/pci-devices", "0000:01:00.0\n")]);
+        assert!(device.unfit(&portable()).contains("host device"));
+        assert_eq!(device.unfit(&pinned()), "");
+    }
+
+    #[test]
+    fn crosvm_must_run_without_its_sandbox() {
+        let crosvm = |run| Runner::with(&[("share/microvm/hypervisor", "crosvm\n"), ("bin/microvm-run", run)]);
+        assert!(crosvm("exec crosvm run -m 512").unfit(&portable()).contains("--disable-sandbox"));
+        assert_eq!(crosvm("exec crosvm run -m 512 --disable-sandbox").unfit(&portable()), "");
+    }
+}

@@ -1,0 +1,281 @@
+//! The stop of a guest: the gate requests a shutdown, waits for it, and kills the hypervisor after the stop timeout.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt as _;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use blixard_core::types::{ExitCause, InstanceId};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{
+    Pid, PidfdFlags, Signal, WaitOptions, kill_process_group, pidfd_open, pidfd_send_signal, set_child_subreaper,
+    waitpgid,
+};
+use sd_notify::NotifyState;
+
+use super::account::{self, Ids};
+use super::{GateError, files_of, hypervisor_of, pause, runner_file};
+use crate::fence::processes_of;
+use crate::run_dir::{self, FileError, Installed, RunDir};
+
+/// How often the shutdown request is repeated: a guest that is still booting misses it.
+const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a hypervisor has to close its disks between SIGTERM and SIGKILL.
+const TERM_TIMEOUT: Duration = Duration::from_secs(10);
+/// How much longer than the stop timeout systemd waits for the gate.
+const GATE_MARGIN: Duration = Duration::from_secs(90);
+
+/// The main process of the unit that this one is to stop, as systemd says (`systemd.exec(5)`).
+pub fn main_process() -> Option<Pid> {
+    std::env::var("MAINPID").ok().and_then(|pid| pid.parse().ok()).and_then(Pid::from_raw)
+}
+
+/// The first of these processes to have started. In a unit that begins with its gate, that is the main one.
+pub fn oldest(processes: &[Pid]) -> Option<Pid> {
+    let started = |pid: Pid| Some((started(pid)?, pid.as_raw_nonzero(), pid));
+    processes.iter().filter_map(|pid| started(*pid)).min_by_key(|(at, number, _)| (*at, *number)).map(|(.., pid)| pid)
+}
+
+/// The time at which a process has started, in ticks since the host has (`proc_pid_stat(5)`, field 22), if it still
+/// runs.
+fn started(pid: Pid) -> Option<u64> {
+    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
+    // Field 3 comes after the process's name, which may have anything in it.
+    stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
+}
+
+/// Shuts the guest down, and records for `ExecStopPost=` whether that was clean.
+///
+/// Returns at once if no shutdown request can be sent: systemd then kills the hypervisor.
+pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(), GateError> {
+    let installed = run_dir::read::<Installed>(&run_dir.vm(id)).map_err(files_of(&id))?;
+    let (Some(pid), Some(installed)) = (main, installed) else { return Ok(()) };
+    let main = match pidfd_open(pid, PidfdFlags::empty()) {
+        Ok(fd) => fd,
+        Err(rustix::io::Errno::SRCH) => return Ok(()),
+        Err(error) => return Err(wait_error(pid)(error.into())),
+    };
+    let timeout = installed.unit.stop_timeout();
+    let extension = format!("EXTEND_TIMEOUT_USEC={}", (timeout + GATE_MARGIN).as_micros());
+    // Without it, the unit's own timeout applies.
+    let _ = sd_notify::notify(&[NotifyState::Custom(&extension)]);
+    // A full run directory must not cost the guest its shutdown.
+    let record = StopRecord::create(&run_dir.vm_run(id).stop());
+    let record = record.inspect_err(|error| eprintln!("blixard gate: {}", blixard_sys::error_chain(error))).ok();
+    let outcome = shut_down(&installed, pid, &main, Instant::now() + timeout);
+    let cause = *outcome.as_ref().unwrap_or(&ExitCause::NoShutdownRequest);
+    if cause != ExitCause::Shutdown {
+        eprintln!("blixard gate: {id}: {cause}");
+        if let Some(Err(error)) = record.map(|record| record.set(cause)) {
+            eprintln!("blixard gate: cannot record why {id} stopped: {error}");
+        }
+    }
+    if cause == ExitCause::StopTimeout {
+        kill(&main).map_err(wait_error(pid))?;
+    }
+    outcome.map(drop)
+}
+
+/// The file that says why the host stopped the guest. It stays open, because the gate drops root before it knows.
+struct StopRecord(File);
+
+impl StopRecord {
+    /// Begins with a clean shutdown, because the guest may be gone before the gate runs again.
+    fn create(path: &Path) -> Result<Self, FileError> {
+        run_dir::write(path, &ExitCause::Shutdown)?;
+        let opened = File::options().write(true).open(path);
+        opened.map(Self).map_err(|source| FileError::Write { path: path.to_owned(), source })
+    }
+
+    /// Replaces the cause in one write; the padding covers the old text.
+    fn set(&self, cause: ExitCause) -> io::Result<()> {
+        self.0.write_all_at(format!("{:32}", serde_json::to_string(&cause)?).as_bytes(), 0)
+    }
+}
+
+fn wait_error(pid: Pid) -> impl Fn(io::Error) -> GateError {
+    move |source| GateError::Wait { pid: pid.as_raw_nonzero().get(), source }
+}
+
+/// Becomes the VM's user, and requests a shutdown in every way that the hypervisor has.
+fn shut_down(installed: &Installed, pid: Pid, main: &OwnedFd, deadline: Instant) -> Result<ExitCause, GateError> {
+    let id = &installed.unit.instance;
+    let ids = Ids::of(&installed.account, Some(account::KVM));
+    ids.and_then(|ids| ids.assume()).map_err(|source| GateError::Account { name: id.to_string(), source })?;
+    // A paused guest would not see the request.
+    let _ = pause::signal(&processes_of(id), Signal::CONT);
+    if let Some(Err(error)) = pause::control(installed, &processes_of(id)).map(|control| control.set_paused(false)) {
+        eprintln!("blixard gate: cannot make sure that {id} is not paused: {error}");
+    }
+    // Processes that microvm-shutdown leaves behind become children of this one, which then waits for them.
+    set_child_subreaper(Some(rustix::process::getpid())).map_err(|error| wait_error(pid)(error.into()))?;
+    let is_qemu = hypervisor_of(Path::new(installed.unit.runner.as_str())).is_some_and(|name| name == "qemu");
+    let program = runner_file(installed, "microvm-shutdown");
+    let mut command = Command::new(&program);
+    command.current_dir(&installed.work_dir).env("MAINPID", pid.as_raw_nonzero().to_string());
+    command.env_remove("NOTIFY_SOCKET").process_group(0);
+    let request = || {
+        // This comes first: QEMU serves one client at a time, and the script may stay connected.
+        let control = is_qemu.then(|| pause::control(installed, &processes_of(id))).flatten();
+        let is_delivered = control.is_some_and(|control| control.power_down().is_ok());
+        let script = program.exists().then(|| command.spawn()).transpose();
+        let script = script.map_err(|source| GateError::Execute { program: program.clone(), source })?;
+        Ok(Request { is_delivered, script })
+    };
+    wait_for_main(main, deadline, request, wait_error(pid))
+}
+
+/// One attempt to request a shutdown.
+struct Request {
+    /// The hypervisor has accepted a request from the gate itself.
+    is_delivered: bool,
+    /// The runner's `microvm-shutdown`, in a process group of its own.
+    script: Option<Child>,
+}
+
+/// Repeats the request until the main process is gone, the first attempt has failed, or the deadline has passed.
+///
+/// A runner's script may wait for the guest itself. One that takes too long is killed, with all its processes, before
+/// the next attempt.
+fn wait_for_main(
+    main: &OwnedFd,
+    deadline: Instant,
+    mut request: impl FnMut() -> Result<Request, GateError>,
+    failed: impl Fn(io::Error) -> GateError,
+) -> Result<ExitCause, GateError> {
+    let mut is_requested = false;
+    loop {
+        let Request { is_delivered, script } = request()?;
+        let until = deadline.min(Instant::now() + REQUEST_INTERVAL);
+        let has_script_worked = script.map(|script| run_script(script, main, until)).transpose().map_err(&failed)?;
+        is_requested |= is_delivered || has_script_worked == Some(true);
+        if wait(&[main], if is_requested { until } else { Instant::now() }).map_err(&failed)? == [true] {
+            return Ok(ExitCause::Shutdown);
+        }
+        if !is_requested {
+            return Ok(ExitCause::NoShutdownRequest);
+        }
+        if Instant::now() >= deadline {
+            return Ok(ExitCause::StopTimeout);
+        }
+    }
+}
+
+/// Waits for `microvm-shutdown`, at most until the main process is gone or `until`. Returns false if it has failed.
+fn run_script(mut script: Child, main: &OwnedFd, until: Instant) -> io::Result<bool> {
+    let pid = Pid::from_child(&script);
+    let [is_gone, has_exited] = wait(&[main, &pidfd_open(pid, PidfdFlags::empty())?], until)?;
+    if has_exited && !is_gone {
+        let status = script.wait()?;
+        if !status.success() {
+            eprintln!("blixard gate: microvm-shutdown failed: {status}");
+        }
+        return Ok(status.success());
+    }
+    // The group is gone when its last process is.
+    let _ = kill_process_group(pid, Signal::KILL);
+    script.wait()?;
+    // A process that dies after this one would keep the unit's control group alive, and systemd waiting.
+    while waitpgid(pid, WaitOptions::empty()).is_ok() {}
+    Ok(true)
+}
+
+/// Sends SIGTERM and then SIGKILL. A process that survives both is left to systemd.
+fn kill(main: &OwnedFd) -> io::Result<()> {
+    for signal in [Signal::TERM, Signal::KILL] {
+        match pidfd_send_signal(main, signal) {
+            Err(rustix::io::Errno::SRCH) => break,
+            sent => sent?,
+        }
+        if wait(&[main], Instant::now() + TERM_TIMEOUT)? == [true] {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Returns which processes have exited, as soon as one has, or at `until`.
+fn wait<const N: usize>(processes: &[&OwnedFd; N], until: Instant) -> io::Result<[bool; N]> {
+    let mut fds = processes.map(|fd| PollFd::new(fd, PollFlags::IN));
+    loop {
+        let left = Timespec::try_from(until.saturating_duration_since(Instant::now())).map_err(io::Error::other)?;
+        match poll(&mut fds, Some(&left)) {
+            Err(rustix::io::Errno::INTR) => {}
+            Err(error) => return Err(error.into()),
+            Ok(_) => return Ok(fds.map(|fd| fd.revents().contains(PollFlags::IN))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A process that only a signal ends.
+    fn endless() -> (Child, OwnedFd) {
+        let child = Command::new("tail").args(["-f", "/dev/null"]).spawn().unwrap();
+        let fd = pidfd_open(Pid::from_child(&child), PidfdFlags::empty()).unwrap();
+        (child, fd)
+    }
+
+    fn ask(program: &str, argument: &str) -> Result<Request, GateError> {
+        let child = Command::new(program).arg(argument).process_group(0).spawn();
+        let script = child.map_err(|source| GateError::Execute { program: program.into(), source })?;
+        Ok(Request { is_delivered: false, script: Some(script) })
+    }
+
+    fn far_away() -> Instant {
+        Instant::now() + Duration::from_secs(300)
+    }
+
+    fn failed(source: io::Error) -> GateError {
+        GateError::Wait { pid: 0, source }
+    }
+
+    #[test]
+    fn the_main_process_is_the_one_that_was_first() {
+        let own = rustix::process::getpid();
+        let (mut child, _) = endless();
+        let pid = Pid::from_child(&child);
+        assert_eq!(oldest(&[pid, own]), Some(own));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!(oldest(&[pid]), None, "it is gone");
+        assert_eq!(oldest(&[]), None);
+    }
+
+    #[test]
+    fn a_stop_returns_when_the_main_process_is_gone() {
+        let (mut child, main) = endless();
+        let pid = child.id().to_string();
+        assert_eq!(wait_for_main(&main, far_away(), || ask("kill", &pid), failed).unwrap(), ExitCause::Shutdown);
+        assert!(child.try_wait().unwrap().is_some());
+    }
+
+    #[test]
+    fn a_guest_that_ignores_the_request_is_killed_after_the_timeout() {
+        let (mut child, main) = endless();
+        let deadline = Instant::now() + Duration::from_millis(50);
+        let outcome = wait_for_main(&main, deadline, || Ok(Request { is_delivered: true, script: None }), failed);
+        assert_eq!(outcome.unwrap(), ExitCause::StopTimeout);
+        assert!(Instant::now() >= deadline && child.try_wait().unwrap().is_none());
+        kill(&main).unwrap();
+        assert!(child.try_wait().unwrap().is_some());
+    }
+
+    #[test]
+    fn a_stop_that_cannot_be_asked_for_leaves_the_rest_to_systemd() {
+        let (mut child, main) = endless();
+        let outcome = wait_for_main(&main, far_away(), || ask("false", ""), failed);
+        assert_eq!(outcome.unwrap(), ExitCause::NoShutdownRequest);
+        let outcome = wait_for_main(&main, far_away(), || Ok(Request { is_delivered: false, script: None }), failed);
+        assert_eq!(outcome.unwrap(), ExitCause::NoShutdownRequest);
+        assert!(child.try_wait().unwrap().is_none());
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+}

@@ -1,0 +1,149 @@
+//! The start of a task, and the clean-up after it.
+
+use std::fs;
+use std::io::{self, Read as _};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use blixard_core::types::{Exit, ExitCause, Generation, RestartPolicy, TaskId};
+use blixard_core::unit::ExitRecord;
+use rustix::fs::{Mode, OFlags};
+
+use super::account::{self, Ids};
+use super::error::{GateError, RefusedStart};
+use super::run::{self, Terminal};
+use super::{exit, exit_cause, files_of, make_work_dir, record_exit, record_not_started};
+use crate::run_dir::{self, InstalledTask, RunDir};
+
+/// The disk in the working directory on which `modules/job.nix` records the result of a guest's job, and its first word.
+const JOB_DISK: &str = "job-status.disk";
+const JOB_HEADER: &str = "blixard-job";
+const SECTOR: u64 = 512;
+
+pub fn start(run_dir: &RunDir, id: TaskId) -> Result<(), GateError> {
+    let path = run_dir.task(id);
+    let installed = run_dir::read::<InstalledTask>(&path).map_err(files_of(&id))?;
+    let Some(installed) = installed else { return Err(RefusedStart::NotPlaced { name: id.to_string(), path }.into()) };
+    if let Some(last) = run_dir::read::<ExitRecord>(&run_dir.task_exit(id)).map_err(files_of(&id))? {
+        return Err(RefusedStart::HasRun { task: id, last }.into());
+    }
+    let prepared = prepare(run_dir, &installed);
+    let terminal = prepared.inspect_err(|_| record_not_started(&run_dir.task_exit(id), Generation(0)))?;
+    Err(execute(&installed, terminal))
+}
+
+fn unit_name(id: TaskId) -> String {
+    format!("blixard-task@{id}.service")
+}
+
+/// All that needs root, and root's last act. Returns the console, if the task is a microVM.
+fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<Option<Terminal>, GateError> {
+    let (id, runner) = (installed.unit.task, runner_of(installed));
+    let account_error = |source| GateError::Account { name: id.to_string(), source };
+    let ids = Ids::of(&installed.account, runner.map(|_| account::KVM)).map_err(account_error)?;
+    make_work_dir(&installed.work_dir, &ids)?;
+    if let Some(runner) = runner {
+        run::begin(&run_dir.task_run(id), Generation(0), runner, false).map_err(files_of(&id))?;
+    }
+    let terminal = runner.map(|runner| Terminal::open(run_dir, &unit_name(id), runner));
+    ids.assume().map_err(account_error)?;
+    Ok(terminal)
+}
+
+/// Returns the task's command if it is the runner of a microVM.
+fn runner_of(installed: &InstalledTask) -> Option<&Path> {
+    installed.unit.command.first().map(Path::new).filter(|runner| runner.join("bin/microvm-run").exists())
+}
+
+/// Becomes the command; returns only if that fails.
+fn execute(installed: &InstalledTask, terminal: Option<Terminal>) -> GateError {
+    let program = installed.unit.command.first().map_or("", String::as_str);
+    let program = runner_of(installed).map_or_else(|| PathBuf::from(program), |runner| runner.join("bin/microvm-run"));
+    let mut command = Command::new(&program);
+    command.args(installed.unit.command.iter().skip(1)).current_dir(&installed.work_dir);
+    command.env("HOME", &installed.work_dir).env_remove("NOTIFY_SOCKET");
+    if let Some(terminal) = terminal {
+        terminal.attach(&mut command, &installed.unit.task);
+    }
+    GateError::Execute { program, source: command.exec() }
+}
+
+pub fn clean(run_dir: &RunDir, id: TaskId) -> Result<(), GateError> {
+    let Some(installed) = run_dir::read::<InstalledTask>(&run_dir.task(id)).map_err(files_of(&id))? else {
+        return Ok(());
+    };
+    let exit = exit_cause::take(run_dir, &unit_name(id), &run_dir.task_run(id));
+    let job = runner_of(&installed).and_then(|_| job_exit(&installed.work_dir));
+    record_exit(&run_dir.task_exit(id), Generation(0), RestartPolicy::Never, result(exit, job))
+        .and(run_dir.task_run(id).remove())
+        .map_err(files_of(&id))?;
+    match fs::remove_dir_all(&installed.work_dir) {
+        Err(source) if source.kind() != io::ErrorKind::NotFound => {
+            Err(GateError::WorkDir { path: installed.work_dir, source })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the result of a task whose process ended with `exit`, and whose guest recorded `job`.
+fn result(exit: Exit, job: Option<Exit>) -> Exit {
+    match job {
+        // A panic or a kill says why the job is incomplete.
+        Some(Exit::Cause(ExitCause::JobIncomplete)) | None if !exit.is_success() => exit,
+        Some(job) => job,
+        None => Exit::Exited(0),
+    }
+}
+
+/// Returns what a guest has recorded of its job; nothing if it has no job disk. The disk holds the header, then the
+/// job unit's `$EXIT_CODE` and `$EXIT_STATUS`.
+fn job_exit(work_dir: &Path) -> Option<Exit> {
+    // The directory belongs to the task's user, who could put a link or a pipe there.
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let disk = fs::File::from(rustix::fs::open(work_dir.join(JOB_DISK), flags, Mode::empty()).ok()?);
+    let mut sector = Vec::new();
+    disk.take(SECTOR).read_to_end(&mut sector).ok()?;
+    let text = String::from_utf8_lossy(&sector);
+    let mut words = text.strip_prefix(JOB_HEADER)?.split_whitespace();
+    Some(match exit::exit_of(words.next(), words.next()) {
+        Exit::NotStarted => Exit::Cause(ExitCause::JobIncomplete),
+        exit => exit,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_result_of_a_microvm_is_that_of_its_job() {
+        let [shutdown, panic, incomplete] =
+            [ExitCause::Shutdown, ExitCause::KernelPanic, ExitCause::JobIncomplete].map(Exit::Cause);
+        for (disk, exit, expected) in [
+            (None, shutdown, Exit::Exited(0)),
+            (None, panic, panic),
+            (Some("blixard-job exited 3   \n\0\0"), shutdown, Exit::Exited(3)),
+            (Some("blixard-job exited 0\n"), panic, Exit::Exited(0)),
+            (Some("blixard-job killed SEGV\n"), Exit::Exited(0), Exit::Killed(11)),
+            (Some("blixard-job started\n"), shutdown, incomplete),
+            (Some("blixard-job exited lots\n"), shutdown, incomplete),
+            (Some("blixard-job pending\n"), panic, panic),
+            (Some("another file"), Exit::Exited(2), Exit::Exited(2)),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            if let Some(disk) = disk {
+                fs::write(dir.path().join(JOB_DISK), disk).unwrap();
+            }
+            assert_eq!(result(exit, job_exit(dir.path())), expected, "{disk:?}");
+        }
+    }
+
+    #[test]
+    fn a_job_disk_that_is_a_link_is_not_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("other"), "blixard-job exited 3\n").unwrap();
+        std::os::unix::fs::symlink("other", dir.path().join(JOB_DISK)).unwrap();
+        assert_eq!(job_exit(dir.path()), None);
+    }
+}

@@ -1,0 +1,90 @@
+//! The privileged operations on a VM's working directory: ownership repair before a start, and cleanup after the VM has left.
+
+use std::os::unix::fs::{MetadataExt as _, chown};
+use std::path::Path;
+use std::{fs, io};
+
+use blixard_core::types::InstanceId;
+use rustix::fs::{AtFlags, FileType, FlockOperation, Gid, Mode, OFlags, Uid};
+
+use super::account::Ids;
+use crate::run_dir::RunDir;
+use crate::volumes::VolumeDir;
+use crate::volumes::cleanup::SCRATCH;
+
+/// Deletes everything of an instance except its volumes, unless the instance has been placed on this host again.
+///
+/// The agent writes an instance's file before it starts the unit, and [`reclaim`] waits for the lock. A start therefore either
+/// cancels the purge or runs after it.
+pub fn purge(run_dir: &RunDir, data_dir: &Path, instance: &InstanceId) -> io::Result<()> {
+    let volumes = VolumeDir::of(data_dir);
+    let _lock = volumes.lock(FlockOperation::LockExclusive)?;
+    if run_dir.vm(instance).try_exists()? { Ok(()) } else { volumes.purge(instance) }
+}
+
+/// Transfers an existing working directory and its files to the VM user, whose uid or gid may have changed.
+///
+/// Needs `CAP_CHOWN` and membership of the user's group.
+pub fn reclaim(work_dir: &Path, ids: &Ids) -> io::Result<()> {
+    if let Some(data_dir) = work_dir.ancestors().nth(2) {
+        VolumeDir::of(data_dir).lock(FlockOperation::LockShared)?;
+    }
+    let before = match fs::metadata(work_dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        found => found?,
+    };
+    let is_outdated = before.uid() != 0 && (before.uid(), before.gid()) != (ids.uid, ids.gid);
+    if is_outdated {
+        // Without CAP_DAC_OVERRIDE, root must own the directory to enter it.
+        chown(work_dir, Some(0), Some(ids.gid))?;
+    }
+    let transferred = match fs::read_dir(work_dir) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        entries => entries?.try_for_each(|entry| transfer(&entry?.path(), before.uid(), ids)),
+    };
+    if is_outdated {
+        chown(work_dir, Some(ids.uid), Some(ids.gid))?;
+    }
+    transferred
+}
+
+/// Transfers one entry of a directory that belonged to `previous_uid`.
+///
+/// A hypervisor can put anything there, so the entry is opened once, without following a symlink, and then only used by its
+/// descriptor. Subdirectories are not entered: in a shared one, the owners belong to the guest.
+fn transfer(path: &Path, previous_uid: u32, ids: &Ids) -> io::Result<()> {
+    let entry = rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+    let stat = rustix::fs::fstat(&entry)?;
+    let was_vm_users = stat.st_uid == previous_uid;
+    let is_transferred = match FileType::from_raw_mode(stat.st_mode) {
+        // A hard link may lead to a file of another user elsewhere.
+        FileType::RegularFile => was_vm_users || stat.st_nlink == 1,
+        FileType::Directory => stat.st_uid != ids.uid && (was_vm_users || path.ends_with(SCRATCH)),
+        _ => false,
+    };
+    if is_transferred && stat.st_uid != 0 && (stat.st_uid, stat.st_gid) != (ids.uid, ids.gid) {
+        let (uid, gid) = (Uid::from_raw(ids.uid), Gid::from_raw(ids.gid));
+        rustix::fs::chownat(&entry, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::run_dir;
+
+    #[test]
+    fn purge_leaves_an_instance_that_is_placed_here_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let (run_dir, web) = (RunDir::new(dir.path().join("run")), "web-0".parse().unwrap());
+        let disk = dir.path().join("vms/web-0/.saved-files");
+        run_dir::write_bytes(&disk, b"key").unwrap();
+        run_dir::write(&run_dir.vm(&web), &()).unwrap();
+        purge(&run_dir, dir.path(), &web).unwrap();
+        assert!(disk.exists());
+        run_dir::remove(&run_dir.vm(&web)).unwrap();
+        purge(&run_dir, dir.path(), &web).unwrap();
+        assert!(!dir.path().join("vms/web-0").exists());
+    }
+}

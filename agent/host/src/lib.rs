@@ -1,0 +1,15 @@
+//! Everything that Blixard does on one machine. This crate knows nothing about Raft or gRPC.
+
+mod command;
+pub mod console;
+pub mod fence;
+pub mod guest;
+pub mod health;
+mod hypervisor;
+pub mod inventory;
+pub mod launcher;
+pub mod net;
+pub mod nix;
+pub mod run_dir;
+pub mod systemd;
+pub mod volumes;

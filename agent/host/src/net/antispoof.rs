@@ -1,0 +1,176 @@
+//! The guard of addresses: no VM on this host can take one that the cluster gives to another.
+//!
+//! Each tap has a chain of nftables. It drops whatever claims an address of the cluster's ranges that isn't the VM's own. An
+//! interface whose address is from the cluster sends from its own MAC address alone.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::io::{self, Write as _};
+use std::net::{IpAddr, Ipv6Addr};
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+
+use blixard_core::types::AddressRange;
+use blixard_core::unit::VmUnit;
+
+use super::bridge;
+use crate::guest::credentials;
+
+/// The table's name, as arguments of `nft list`.
+const TABLE: [&str; 3] = ["table", "netdev", "blixard"];
+
+/// A tap, and the addresses that its VM may have.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Guarded {
+    tap: String,
+    /// The kernel's number of the tap: one that is made anew has another, and no rules.
+    number: String,
+    /// The MAC address that the VM alone may send from, if the cluster knows it.
+    mac: Option<String>,
+    own: Vec<IpAddr>,
+    /// All addresses that the cluster gives to VMs.
+    ranges: Vec<AddressRange>,
+}
+
+/// The rules that hold on this host.
+#[derive(Default)]
+pub struct Guard {
+    taps: Vec<Guarded>,
+    /// The table as nftables listed it after the rules were written.
+    listing: String,
+}
+
+impl Guard {
+    /// Guards the taps of these VMs, and no others any more.
+    ///
+    /// # Errors
+    /// nftables isn't there, or refuses the rules.
+    pub fn follow(&mut self, vms: &[VmUnit]) -> io::Result<()> {
+        let wanted: Vec<Guarded> = vms.iter().flat_map(taps).collect();
+        if wanted != self.taps {
+            // After a failure, the next change of a link is another try.
+            self.taps.clear();
+            put(&rules(&wanted))?;
+            *self = Self { listing: list(&TABLE)?, taps: wanted };
+        }
+        Ok(())
+    }
+
+    /// Returns whether another program has changed or removed the rules since they were written.
+    pub fn is_damaged(&self) -> bool {
+        !self.taps.is_empty() && !list(&TABLE).is_ok_and(|listing| listing == self.listing)
+    }
+}
+
+/// Returns the names of a VM's taps that need rules.
+pub fn tap_names(unit: &VmUnit) -> Vec<String> {
+    taps(unit).into_iter().map(|guarded| guarded.tap).collect()
+}
+
+/// Returns the output of `nft list`, without the elements of named sets.
+///
+/// # Errors
+/// nftables is missing, or the object does not exist.
+pub fn list(object: &[&str]) -> io::Result<String> {
+    stdout(&Command::new("nft").args(["--terse", "list"]).args(object).output()?)
+}
+
+/// The taps of a VM that are there, in a cluster that gives addresses.
+fn taps(unit: &VmUnit) -> Vec<Guarded> {
+    let Some(addresses) = &unit.addresses else { return Vec::new() };
+    let macs = credentials::interfaces(Path::new(unit.runner.as_str()));
+    let guarded = |tap: String| {
+        let number = fs::read_to_string(format!("/sys/class/net/{tap}/ifindex")).ok()?;
+        let mac = macs.iter().find(|(_, of)| *of == tap).map(|(mac, _)| mac.clone());
+        Some(Guarded { tap, number, mac, own: unit.ips(), ranges: addresses.guarded.clone() })
+    };
+    bridge::taps(unit).into_iter().filter_map(guarded).collect()
+}
+
+fn put(rules: &str) -> io::Result<()> {
+    let mut nft = Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    nft.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?.write_all(rules.as_bytes())?;
+    stdout(&nft.wait_with_output()?).map(drop)
+}
+
+fn stdout(done: &Output) -> io::Result<String> {
+    if done.status.success() {
+        Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+    } else {
+        Err(io::Error::other(String::from_utf8_lossy(&done.stderr).into_owned()))
+    }
+}
+
+fn rules(taps: &[Guarded]) -> String {
+    // In one step, so that no packet passes between the old rules and the new.
+    let mut text = "add table netdev blixard\ndelete table netdev blixard\ntable netdev blixard {\n".to_owned();
+    for (k, Guarded { tap, mac, own, ranges, .. }) in taps.iter().enumerate() {
+        let _ = writeln!(text, "chain tap{k} {{ type filter hook ingress device \"{tap}\" priority 0;");
+        if let Some(mac) = mac {
+            let _ = writeln!(text, "ether saddr != {mac} drop");
+        }
+        text.extend(ranges.iter().map(|range| claims(range, own)));
+        text.push_str("}\n");
+    }
+    text.push_str("}\n");
+    text
+}
+
+/// The rules against a claim of these addresses by anybody who doesn't have them for his `own`.
+fn claims(range: &AddressRange, own: &[IpAddr]) -> String {
+    match (range.first, range.last) {
+        (IpAddr::V4(first), IpAddr::V4(last)) => {
+            let own: Vec<_> = own.iter().filter(|ip| ip.is_ipv4()).map(ToString::to_string).collect();
+            format!("arp saddr ip {first}-{last} {}drop\n", unless("arp saddr ip", &own))
+        }
+        (IpAddr::V6(first), IpAddr::V6(last)) => {
+            let own = || own.iter().filter_map(|ip| if let IpAddr::V6(ip) = ip { Some(*ip) } else { None });
+            let is_source = unless("ip6 saddr", &own().map(|ip| ip.to_string()).collect::<Vec<_>>());
+            // nftables has no name for the address that an answer is about.
+            let is_target = unless("@th,64,128", &own().map(number).collect::<Vec<_>>());
+            format!(
+                "icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} ip6 saddr {first}-{last} {is_source}drop\n\
+                 icmpv6 type nd-neighbor-advert @th,64,128 {}-{} {is_target}drop\n",
+                number(first),
+                number(last)
+            )
+        }
+        _ => String::new(),
+    }
+}
+
+fn number(ip: Ipv6Addr) -> String {
+    format!("{:#034x}", u128::from(ip))
+}
+
+fn unless(field: &str, own: &[String]) -> String {
+    if own.is_empty() { String::new() } else { format!("{field} != {{ {} }} ", own.join(", ")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vm_may_claim_its_own_address_and_those_outside_of_the_ranges() {
+        let tap = Guarded {
+            tap: "vm-web-0".to_owned(),
+            number: "7".to_owned(),
+            mac: Some("02:00:00:00:00:10".to_owned()),
+            own: vec!["10.0.0.4".parse().unwrap(), "fd00::4".parse().unwrap()],
+            ranges: ["10.0.0.1-10.0.0.9/24", "fd00::1-fd00::ff/64"].map(|range| range.parse().unwrap()).into(),
+        };
+        let rules = rules(&[tap.clone(), Guarded { tap: "vm-web-0b".to_owned(), mac: None, ..tap }]);
+        for rule in [
+            "chain tap0 { type filter hook ingress device \"vm-web-0\" priority 0;\nether saddr != 02:00:00:00:00:10 drop\n",
+            "chain tap1 { type filter hook ingress device \"vm-web-0b\" priority 0;\narp saddr",
+            "arp saddr ip 10.0.0.1-10.0.0.9 arp saddr ip != { 10.0.0.4 } drop\n",
+            "ip6 saddr fd00::1-fd00::ff ip6 saddr != { fd00::4 } drop\n",
+            "@th,64,128 0xfd000000000000000000000000000001-0xfd0000000000000000000000000000ff \
+             @th,64,128 != { 0xfd000000000000000000000000000004 } drop\n",
+        ] {
+            assert!(rules.contains(rule), "{rule}\n is missing in\n{rules}");
+        }
+        assert_eq!(unless("arp saddr ip", &[]), "");
+    }
+}

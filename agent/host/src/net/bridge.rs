@@ -1,0 +1,134 @@
+//! The taps of running VMs, which are kept as ports of this host's bridges.
+//!
+//! A bridge is deleted and made anew when its unit restarts, as at an update of NixOS. The taps outlive that, and are
+//! ports of nothing then. This process hears of each change of the host's links from the kernel, and attaches them
+//! again. A unit of its own runs it, so it needs neither the agent nor whoever made the bridge. It also tells others the
+//! names of the VMs, announces their addresses, and guards them. It keeps the taps' MTUs in step with their bridges, and
+//! restores the anti-spoofing rules after a firewall reload.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::{fs, io};
+
+use blixard_core::types::InstanceId;
+use blixard_core::unit::VmUnit;
+use sd_notify::NotifyState;
+
+use super::antispoof::Guard;
+use super::garp::Announced;
+use super::mdns::Names;
+use super::tap::Taps;
+use crate::net::{firewall, host_addresses};
+use crate::run_dir::{self, FileError, Installed, RunDir};
+
+mod events;
+mod mtu;
+
+use events::Events;
+use mtu::{Attached, Mtus};
+
+/// The faults of taps: a few words for each instance that is off the network.
+pub type Faults = BTreeMap<InstanceId, String>;
+
+/// Why the taps can't be kept.
+#[derive(Debug, thiserror::Error)]
+pub enum PortsError {
+    #[error("cannot hear of changes of this host's links")]
+    Hear(#[source] io::Error),
+    #[error("cannot list the instances in {path}")]
+    List { path: String, source: io::Error },
+    #[error("cannot tell the agent which VMs are off the network")]
+    Tell(#[source] FileError),
+    #[error("cannot tell systemd that the taps are kept")]
+    Notify(#[source] io::Error),
+    #[error("cannot begin to tell others the names of VMs")]
+    Names(#[source] mdns_sd::Error),
+}
+
+/// Keeps the taps where they belong, for as long as it isn't ended.
+///
+/// # Errors
+/// Links, files or systemd are out of reach; the unit then starts again.
+pub fn keep(run_dir: &RunDir, tells_names: bool) -> Result<(), PortsError> {
+    let events = Events::subscribe(run_dir).map_err(PortsError::Hear)?;
+    if let Err(error) = firewall::serve(run_dir) {
+        eprintln!("blixard gate: cannot serve the firewall rules for `blixard doctor`: {error}");
+    }
+    let mut names = if tells_names { Some(Names::new().map_err(PortsError::Names)?) } else { None };
+    let (mut known, mut guard, mut announced) = (None, Guard::default(), Announced::default());
+    let mut mtus = Mtus::default();
+    loop {
+        let (faults, units, attached) = attach_all(run_dir)?;
+        if let Err(error) = mtus.sync(&attached) {
+            eprintln!("blixard gate: large packets may be lost: {}", blixard_sys::error_chain(&error));
+        }
+        if let Err(error) = host_addresses::publish(run_dir) {
+            eprintln!("blixard gate: cannot publish the host's addresses: {}", blixard_sys::error_chain(&error));
+        }
+        if let Err(error) = guard.follow(&units) {
+            eprintln!("blixard gate: VMs here can take each other's addresses: {error}");
+        }
+        if let Err(error) = announced.follow(&units) {
+            eprintln!("blixard gate: others may look for VMs where they were before, for some minutes: {error}");
+        }
+        if let Some(Err(error)) = names.as_mut().map(|names| names.follow(&units)) {
+            eprintln!("blixard gate: others may not find all VMs by their names: {error}");
+        }
+        if known.as_ref() != Some(&faults) {
+            run_dir::write(&run_dir.taps(), &faults).map_err(PortsError::Tell)?;
+            // The agent follows the states of units, and looks when this one's has changed.
+            let news = if known.is_some() { &[NotifyState::Reloading][..] } else { &[] };
+            sd_notify::notify(news)
+                .and_then(|()| sd_notify::notify(&[NotifyState::Ready]))
+                .map_err(PortsError::Notify)?;
+            for (instance, why) in &faults {
+                eprintln!("blixard gate: {instance} is off the network: {why}");
+            }
+            known = Some(faults);
+        }
+        if events.wait().map_err(PortsError::Hear)? && guard.is_damaged() {
+            eprintln!("blixard gate: the anti-spoofing rules were changed or removed; restoring them");
+            guard = Guard::default();
+        }
+    }
+}
+
+/// The names of a VM's taps.
+pub fn taps(unit: &VmUnit) -> Vec<String> {
+    Taps::of(Path::new(unit.runner.as_str())).map(|taps| taps.names().to_vec()).unwrap_or_default()
+}
+
+/// Returns the VMs that are installed on this host.
+pub(crate) fn installed(run_dir: &RunDir) -> Result<Vec<Installed>, PortsError> {
+    let path = run_dir.vms();
+    let failed = |source| PortsError::List { path: path.display().to_string(), source };
+    let entries = match fs::read_dir(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(failed)?,
+    };
+    let mut ids = BTreeSet::new();
+    for entry in entries {
+        ids.extend(entry.map_err(failed)?.file_name().to_str().and_then(run_dir::owner::<InstanceId>));
+    }
+    // An instance may have gone meanwhile; one whose file can't be read is the agent's to report.
+    Ok(ids.iter().filter_map(|id| run_dir::read(&run_dir.vm(id)).ok()?).collect())
+}
+
+/// Attaches the taps of all running VMs that are ports of nothing. Returns the units and attached taps of all VMs, too.
+fn attach_all(run_dir: &RunDir) -> Result<(Faults, Vec<VmUnit>, Attached), PortsError> {
+    let (mut faults, mut units, mut attached) = (Faults::new(), Vec::new(), Attached::new());
+    for Installed { unit, bridge, .. } in installed(run_dir)? {
+        let result = Taps::of(Path::new(unit.runner.as_str())).and_then(|taps| {
+            let result = taps.attach_idle(bridge.as_deref());
+            for (tap, bridge) in taps.attached(bridge.as_deref()) {
+                attached.entry(bridge.to_owned()).or_default().insert(tap.to_owned());
+            }
+            result
+        });
+        if let Err(error) = result {
+            faults.insert(unit.instance.clone(), blixard_sys::error_chain(&error));
+        }
+        units.push(unit);
+    }
+    Ok((faults, units, attached))
+}

@@ -1,0 +1,60 @@
+//! The host's nftables rules, for `blixard doctor`.
+//!
+//! Listing rules requires `CAP_NET_ADMIN`, which the agent lacks. The taps service therefore writes the current listing
+//! to every client of a socket that only root can open. It reads no input from clients.
+
+use std::fs::{self, Permissions};
+use std::io::{self, BufReader};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::antispoof;
+use super::bridge::installed;
+use crate::run_dir::RunDir;
+
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the host's ruleset as `nft list ruleset` prints it.
+///
+/// # Errors
+/// The taps service does not respond, or cannot run `nft`.
+pub fn ruleset(run_dir: &RunDir) -> io::Result<String> {
+    let stream = UnixStream::connect(socket(run_dir))?;
+    stream.set_read_timeout(Some(SOCKET_TIMEOUT))?;
+    let listing: Result<String, String> = serde_json::from_reader(BufReader::new(stream))?;
+    listing.map_err(io::Error::other)
+}
+
+/// Returns the taps on this host that need anti-spoofing rules.
+pub fn taps_to_guard(run_dir: &RunDir) -> Vec<String> {
+    installed(run_dir).unwrap_or_default().iter().flat_map(|vm| antispoof::tap_names(&vm.unit)).collect()
+}
+
+/// Serves the ruleset from a thread, so that a large listing does not delay the work on taps.
+pub(super) fn serve(run_dir: &RunDir) -> io::Result<()> {
+    let path = socket(run_dir);
+    fs::remove_file(&path)
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
+    let listener = UnixListener::bind(&path)?;
+    fs::set_permissions(&path, Permissions::from_mode(0o600))?;
+    let accept = move || {
+        for stream in listener.incoming().map_while(Result::ok) {
+            if let Err(error) = respond(&stream) {
+                eprintln!("blixard gate: cannot send the firewall rules to the agent: {error}");
+            }
+        }
+    };
+    std::thread::Builder::new().name("ruleset".to_owned()).spawn(accept).map(drop)
+}
+
+fn respond(stream: &UnixStream) -> io::Result<()> {
+    stream.set_write_timeout(Some(SOCKET_TIMEOUT))?;
+    let listing = antispoof::list(&["ruleset"]).map_err(|error| format!("nft failed: {error}"));
+    io::Write::write_all(&mut &*stream, &serde_json::to_vec(&listing)?)
+}
+
+fn socket(run_dir: &RunDir) -> PathBuf {
+    run_dir.taps().with_file_name("ruleset.sock")
+}

@@ -1,0 +1,216 @@
+//! The macvtap interfaces of a runner: created before the VM starts, and deleted after it exits.
+//!
+//! Invariants:
+//! * A macvtap is deleted when its VM exits. One that a killed cleanup has left behind is replaced at the next start.
+//! * The host has no IPv6 on a macvtap. It would otherwise derive the guest's addresses from the shared MAC address.
+//! * `passthru` mode takes the link away from the host, so only the host's own configuration can allow it.
+//! * A link that is not the VM's macvtap is never deleted.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use crate::command::{self, CommandError};
+use crate::launcher::account::Ids;
+
+/// microvm.nix lists one interface per line here: name, MAC address, link and mode.
+const LIST: &str = "share/microvm/macvtap-interfaces";
+const SYS_CLASS_NET: &str = "/sys/class/net";
+const MODES: [&str; 5] = ["private", "vepa", "bridge", PASSTHRU, "source"];
+const PASSTHRU: &str = "passthru";
+/// The links that this VM may take over, separated by spaces. `modules/pinned.nix` sets it on the VM's unit.
+const PASSTHRU_LINKS: &str = "BLIXARD_PASSTHRU_LINKS";
+
+/// One macvtap interface of a VM.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Macvtap {
+    pub name: String,
+    mac: String,
+    /// The host's interface that carries the traffic.
+    pub link: String,
+    mode: &'static str,
+}
+
+/// Why a macvtap cannot be created or deleted.
+#[derive(Debug, thiserror::Error)]
+pub enum MacvtapError {
+    #[error("cannot read {}", path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error("invalid line in the runner's {LIST}: {line:?}")]
+    Invalid { line: String },
+    #[error("cannot create macvtap {name}: this host has no interface {link}")]
+    NoLink { name: String, link: String },
+    #[error(
+        "cannot create macvtap {name}: passthru mode takes over {link}, and this host's configuration does not allow \
+         that; set the VM's `host`, and switch that host"
+    )]
+    Passthru { name: String, link: String },
+    #[error("cannot create macvtap {name}: another link has that name; change the id of the VM's interface")]
+    NameTaken { name: String },
+    #[error("cannot {action} macvtap {name}")]
+    Configure { action: &'static str, name: String, source: io::Error },
+    #[error(transparent)]
+    Ip(#[from] CommandError),
+}
+
+/// Returns the macvtaps that a runner declares.
+///
+/// # Errors
+/// The list is unreadable or malformed.
+pub fn of(runner: &Path) -> Result<Vec<Macvtap>, MacvtapError> {
+    let path = runner.join(LIST);
+    let list = match fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        list => list.map_err(|source| MacvtapError::Read { path, source })?,
+    };
+    let parse = |line| Macvtap::parse(line).ok_or_else(|| MacvtapError::Invalid { line: excerpt(line) });
+    list.lines().filter(|line| !line.trim().is_empty()).map(parse).collect()
+}
+
+fn excerpt(line: &str) -> String {
+    line.chars().take(100).collect()
+}
+
+/// Creates a runner's macvtaps, and gives their character devices to the VM's user.
+pub(crate) fn create(runner: &Path, owner: &Ids) -> Result<(), MacvtapError> {
+    let passthru_links = std::env::var(PASSTHRU_LINKS).unwrap_or_default();
+    of(runner)?.iter().try_for_each(|macvtap| {
+        macvtap.check(Path::new(SYS_CLASS_NET), &passthru_links)?;
+        // A crash of the previous cleanup may have left it behind.
+        macvtap.delete()?;
+        macvtap.create(owner)
+    })
+}
+
+/// Deletes a runner's macvtaps. A failure does not keep the others from being deleted.
+pub(crate) fn delete(runner: &Path) -> Result<(), MacvtapError> {
+    of(runner)?.iter().map(Macvtap::delete).fold(Ok(()), Result::and)
+}
+
+impl Macvtap {
+    /// Parses a line of the list. Its fields become arguments of a command that runs as root.
+    fn parse(text: &str) -> Option<Self> {
+        let is_name = |name: &str| {
+            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+            name.len() <= 15 && name.bytes().all(is_allowed) && !name.starts_with(['-', '.'])
+        };
+        let is_octet = |octet: &str| octet.len() == 2 && octet.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let [name, mac, link, mode] = text.split_whitespace().collect::<Vec<_>>()[..] else { return None };
+        let mode = MODES.into_iter().find(|known| *known == mode)?;
+        let is_valid = is_name(name) && is_name(link) && mac.len() == 17 && mac.split(':').all(is_octet);
+        is_valid.then(|| Self { name: name.to_owned(), mac: mac.to_ascii_lowercase(), link: link.to_owned(), mode })
+    }
+
+    /// Returns whether this interface takes its link away from the host.
+    pub fn is_passthru(&self) -> bool {
+        self.mode == PASSTHRU
+    }
+
+    fn check(&self, sys_class_net: &Path, passthru_links: &str) -> Result<(), MacvtapError> {
+        let (name, link) = (self.name.clone(), self.link.clone());
+        if !sys_class_net.join(&link).exists() {
+            Err(MacvtapError::NoLink { name, link })
+        } else if self.is_passthru() && !passthru_links.split(' ').any(|allowed| allowed == link) {
+            Err(MacvtapError::Passthru { name, link })
+        } else if sys_class_net.join(&name).exists() && !self.exists(sys_class_net) {
+            Err(MacvtapError::NameTaken { name })
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns whether the host's link of this name is this macvtap.
+    fn exists(&self, sys_class_net: &Path) -> bool {
+        let address = |link: &str| fs::read_to_string(sys_class_net.join(link).join("address")).unwrap_or_default();
+        let own = address(&self.name);
+        // In passthru mode the kernel gives the macvtap the address of its link.
+        let has_our_address = own.trim() == self.mac || (self.is_passthru() && own == address(&self.link));
+        sys_class_net.join(&self.name).join("macvtap").exists() && has_our_address
+    }
+
+    fn create(&self, owner: &Ids) -> Result<(), MacvtapError> {
+        let Self { name, mac, link, mode } = self;
+        let failed = |action| move |source| MacvtapError::Configure { action, name: name.clone(), source };
+        let add = ["link", "add", "link", link, "name", name, "address", mac, "type", "macvtap", "mode", mode];
+        command::run("ip", &add)?;
+        match fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1") {
+            // The kernel has no IPv6.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            written => written.map_err(failed("disable IPv6 on"))?,
+        }
+        command::run("ip", &["link", "set", "dev", name, "allmulticast", "on", "up"])?;
+        let index = fs::read_to_string(format!("{SYS_CLASS_NET}/{name}/ifindex"));
+        let given = index.and_then(|index| owner.own(Path::new(&format!("/dev/tap{}", index.trim()))));
+        given.map_err(failed("set the owner of the device of"))
+    }
+
+    fn delete(&self) -> Result<(), MacvtapError> {
+        if self.exists(Path::new(SYS_CLASS_NET)) {
+            command::run("ip", &["link", "delete", "dev", &self.name])?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAC: &str = "02:00:00:00:00:1a";
+
+    fn macvtap(mode: &str) -> Macvtap {
+        Macvtap::parse(&format!("vm-web-0 02:00:00:00:00:1A eth0 {mode}")).unwrap()
+    }
+
+    fn add_link(sys_class_net: &Path, name: &str, kind: &str, mac: &str) {
+        let _ = fs::remove_dir_all(sys_class_net.join(name));
+        fs::create_dir_all(sys_class_net.join(name).join(kind)).unwrap();
+        fs::write(sys_class_net.join(name).join("address"), format!("{mac}\n")).unwrap();
+    }
+
+    #[test]
+    fn malformed_lines_never_reach_the_command_line() {
+        for line in [
+            "vm eth0 bridge",
+            "-batch 02:00:00:00:00:10 eth0 bridge",
+            "vm 02:00:00:00:00:10 ../../x bridge",
+            "vm 02:00:00:00:00:10 .. bridge",
+            "vm 02:00:00:00:00:1g eth0 bridge",
+            "vm 02:00:00:00:00:10 eth0 nopromisc",
+            "vm 02:00:00:00:00:10 eth0 bridge netns 1",
+            "a-name-of-16-char 02:00:00:00:00:10 eth0 bridge",
+        ] {
+            assert_eq!(Macvtap::parse(line), None, "{line}");
+        }
+        assert_eq!(macvtap("vepa").mac, MAC);
+    }
+
+    #[test]
+    fn passthru_requires_permission_for_that_link() {
+        let net = tempfile::tempdir().unwrap();
+        assert!(matches!(macvtap("bridge").check(net.path(), ""), Err(MacvtapError::NoLink { .. })));
+        add_link(net.path(), "eth0", "device", "52:54:00:00:00:01");
+        macvtap("bridge").check(net.path(), "").unwrap();
+        for allowed in ["", "eth1", "eth00"] {
+            assert!(matches!(macvtap("passthru").check(net.path(), allowed), Err(MacvtapError::Passthru { .. })));
+        }
+        macvtap("passthru").check(net.path(), "eth1 eth0").unwrap();
+    }
+
+    #[test]
+    fn only_a_leftover_of_the_same_macvtap_may_be_replaced() {
+        let net = tempfile::tempdir().unwrap();
+        let of_link = "52:54:00:00:00:01";
+        add_link(net.path(), "eth0", "device", of_link);
+        for (kind, mac, mode, is_ours) in [
+            ("macvtap", MAC, "bridge", true),
+            ("macvtap", of_link, "passthru", true),
+            ("macvtap", of_link, "bridge", false),
+            ("macvtap", "02:00:00:00:00:99", "bridge", false),
+            ("bridge", MAC, "bridge", false),
+        ] {
+            add_link(net.path(), "vm-web-0", kind, mac);
+            assert_eq!(macvtap(mode).exists(net.path()), is_ours, "{kind} {mac} {mode}");
+            assert_eq!(macvtap(mode).check(net.path(), "eth0").is_ok(), is_ours, "{kind} {mac} {mode}");
+        }
+    }
+}

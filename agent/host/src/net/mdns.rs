@@ -1,0 +1,99 @@
+//! The names of this host's VMs: any machine in their networks finds them by multicast DNS, as `web-0.local`.
+//!
+//! Replica 0 has the name of its VM, too. A name that two hosts answer to for a moment, while a VM moves, has the same address
+//! at both.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use blixard_core::types::InstanceId;
+use blixard_core::unit::VmUnit;
+use mdns_sd::{Error, IfKind, IfPredicate, ServiceDaemon, ServiceInfo};
+
+use crate::launcher::requirements;
+
+/// Multicast DNS knows hosts by the services that they have.
+const SERVICE: &str = "_blixard._tcp.local.";
+
+/// The names that are told, and their addresses.
+pub struct Names {
+    daemon: ServiceDaemon,
+    known: BTreeMap<String, Vec<IpAddr>>,
+}
+
+impl Names {
+    /// Answers in the networks of this host's bridges.
+    ///
+    /// # Errors
+    /// Those of the sockets.
+    pub fn new() -> Result<Self, Error> {
+        let daemon = ServiceDaemon::new()?;
+        daemon.disable_interface(IfKind::All)?;
+        let is_bridge = IfPredicate::new(|link| requirements::is_bridge(&link.name));
+        daemon.enable_interface(IfKind::Predicate(is_bridge))?;
+        Ok(Self { daemon, known: BTreeMap::new() })
+    }
+
+    /// Tells the names of these VMs, and no others any more.
+    ///
+    /// # Errors
+    /// The first name that can't be told, or taken back.
+    pub fn follow(&mut self, vms: &[VmUnit]) -> Result<(), Error> {
+        let wanted = named(vms);
+        for name in self.known.keys().filter(|name| !wanted.contains_key(*name)) {
+            patiently(|| self.daemon.unregister(&format!("{name}.{SERVICE}")).map(drop))?;
+        }
+        for (name, addresses) in wanted.iter().filter(|(name, addresses)| self.known.get(*name) != Some(*addresses)) {
+            let host = format!("{name}.local.");
+            let mut service = ServiceInfo::new(SERVICE, name, &host, &addresses[..], 0, &[("", ""); 0][..])?;
+            // The cluster knows that nobody else has the name.
+            service.set_requires_probe(false);
+            patiently(|| self.daemon.register(service.clone()))?;
+        }
+        self.known = wanted;
+        Ok(())
+    }
+}
+
+/// Tries until there is room in the daemon's queue, which is shorter than the list of a large host's VMs.
+fn patiently(mut tell: impl FnMut() -> Result<(), Error>) -> Result<(), Error> {
+    loop {
+        match tell() {
+            Err(Error::Again) => std::thread::sleep(Duration::from_millis(10)),
+            told => return told,
+        }
+    }
+}
+
+fn named(vms: &[VmUnit]) -> BTreeMap<String, Vec<IpAddr>> {
+    let known = vms.iter().map(|unit| (&unit.instance, unit.ips())).filter(|(_, ips)| !ips.is_empty());
+    let names = known.flat_map(|(id, ips)| {
+        // A VM may be called like an instance of another.
+        let is_like_another = id.vm.to_string().parse::<InstanceId>().is_ok();
+        let own = (id.replica == 0 && !is_like_another).then(|| (id.vm.to_string(), ips.clone()));
+        own.into_iter().chain([(id.to_string(), ips)])
+    });
+    names.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_core::unit::UnitAddresses;
+
+    use super::*;
+    use crate::launcher::tests::unit;
+
+    #[test]
+    fn replica_0_has_its_vms_name_too() {
+        let ip = |last| IpAddr::from([10, 0, 0, last]);
+        let vms =
+            [("web-0", vec!["10.0.0.1/24".to_owned()]), ("web-1", vec!["10.0.0.2/24".to_owned()]), ("db-0", vec![])];
+        let named = named(&vms.map(|(id, own)| VmUnit {
+            addresses: Some(Box::new(UnitAddresses { own, ..UnitAddresses::default() })),
+            ..unit(id)
+        }));
+        let expected = [("web", vec![ip(1)]), ("web-0", vec![ip(1)]), ("web-1", vec![ip(2)])];
+        assert_eq!(named, expected.map(|(name, addresses)| (name.to_owned(), addresses)).into());
+    }
+}

@@ -1,0 +1,405 @@
+//! The Nix store of this host, by the commands that every host with Nix has.
+
+use std::fs::{self, File, TryLockError};
+use std::future::Future;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_core::types::StorePath;
+
+mod archives;
+mod cache;
+mod contents;
+mod copies;
+mod program;
+mod roots;
+
+pub use archives::{Archives, Soon};
+pub use copies::{Copies, Others};
+use program::Program;
+use roots::Meanwhile;
+
+/// The directory of the agent's GC roots.
+pub const ROOTS: &str = "/nix/var/nix/gcroots/blixard";
+
+/// The Nix store, as the cluster needs it: a path is there and stays.
+///
+/// A root has the name of an instance. It keeps one path, and all that the path refers to.
+pub trait NixStore: Send + Sync + 'static {
+    /// Has a path valid in the store, from another host or a substituter if need be. A path with a root stays, also if a
+    /// collector runs that had read the roots before.
+    ///
+    /// # Errors
+    /// [`NixError::Start`], [`NixError::Realise`], [`NixError::TimedOut`].
+    fn realise(&self, path: &StorePath) -> impl Future<Output = Result<(), NixError>> + Send;
+
+    /// Has a root keep this path from the next collection on. The one that it kept before stays for a day.
+    ///
+    /// # Errors
+    /// [`NixError::AddRoot`].
+    fn add_root(&self, root: &str, path: &StorePath) -> impl Future<Output = Result<(), NixError>> + Send;
+
+    /// Removes a root, if it is there. Its path stays for a day.
+    ///
+    /// # Errors
+    /// [`NixError::RemoveRoot`].
+    fn remove_root(&self, root: &str) -> impl Future<Output = Result<(), NixError>> + Send;
+
+    /// The names of all roots.
+    ///
+    /// # Errors
+    /// [`NixError::ListRoots`].
+    fn roots(&self) -> impl Future<Output = Result<Vec<String>, NixError>> + Send;
+
+    /// Whether a collector is at work, which may have read the roots before one was added.
+    fn is_collecting(&self) -> bool;
+
+    /// Lets paths come from other hosts from now on.
+    fn meet(&self, _: Arc<dyn Others>) {}
+
+    /// The archives of some paths that a runner needs, for another host.
+    ///
+    /// # Errors
+    /// [`NixError::Absent`].
+    fn archives(&self, _: &StorePath, _: Vec<String>) -> Result<Archives, NixError> {
+        Err(NixError::Absent)
+    }
+}
+
+/// The reason why the store could not do its work.
+#[derive(Debug, thiserror::Error)]
+pub enum NixError {
+    #[error("cannot run nix-store: is Nix in the agent's PATH?")]
+    Start { source: io::Error },
+    #[error(
+        "cannot realise {path}: {complaint}\n  \
+         try: nix copy --to ssh://THIS-HOST {path}, or add a substituter that has it to this host"
+    )]
+    Realise { path: StorePath, complaint: String },
+    #[error("cannot realise {path}: not done within {seconds} s; is its substituter reachable?")]
+    TimedOut { path: StorePath, seconds: u64 },
+    #[error("it has no such runner")]
+    Absent,
+    #[error("cannot add the GC root {}: may this process write there?", path.display())]
+    AddRoot { path: PathBuf, source: io::Error },
+    #[error("cannot remove the GC root {}", path.display())]
+    RemoveRoot { path: PathBuf, source: io::Error },
+    #[error("cannot list the GC roots in {}", path.display())]
+    ListRoots { path: PathBuf, source: io::Error },
+}
+
+/// The store behind `nix-store`.
+#[derive(Debug)]
+pub struct NixCommand {
+    program: Program,
+    roots: PathBuf,
+    max_wait: Duration,
+    /// Nothing on a host whose system has all runners.
+    copies: Option<Copies>,
+}
+
+/// Removes the parts of copies that an agent that was killed has left, in this directory and among its roots.
+///
+/// # Errors
+/// They can't be removed.
+pub fn forget_copies(incoming: &Path) -> io::Result<()> {
+    copies::remove(incoming)?;
+    roots::forget_incoming(Path::new(ROOTS))
+}
+
+impl NixCommand {
+    /// The store whose roots are in `roots`, a directory below `/nix/var/nix/gcroots`, made when it is needed.
+    /// `max_wait` bounds one download.
+    pub fn new(roots: impl Into<PathBuf>, max_wait: Duration, copies: Option<Copies>) -> Self {
+        Self { program: Program(PathBuf::from("nix-store")), roots: roots.into(), max_wait, copies }
+    }
+
+    /// Brings a path that isn't in the store from another host, if this one lacks runners.
+    async fn copy(&self, path: &StorePath) -> Option<Result<Meanwhile, String>> {
+        let copies = self.copies.as_ref().filter(|_| !is_complete(Path::new(path.as_str())))?;
+        let brought = copies.bring(&self.program, &self.roots, path, self.max_wait).await;
+        if let Err(reason) = &brought {
+            tracing::warn!(%path, reason, "no other host has sent a store path");
+        }
+        Some(brought)
+    }
+}
+
+impl NixStore for NixCommand {
+    async fn realise(&self, path: &StorePath) -> Result<(), NixError> {
+        let copied = self.copy(path).await;
+        let realised = tokio::time::timeout(self.max_wait, self.program.ask(&["--realise", path.as_str()])).await;
+        let late = |_| NixError::TimedOut { path: path.clone(), seconds: self.max_wait.as_secs() };
+        let Err(complaint) = realised.map_err(late)?? else { return Ok(()) };
+        let complaint = match copied {
+            Some(Err(reason)) => {
+                format!("no other host has sent it ({reason}), and no substituter has it: {complaint}")
+            }
+            _ => complaint,
+        };
+        Err(NixError::Realise { path: path.clone(), complaint })
+    }
+
+    fn meet(&self, others: Arc<dyn Others>) {
+        if let Some(copies) = &self.copies {
+            copies.meet(others);
+        }
+    }
+
+    fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<Archives, NixError> {
+        if Path::new(runner.as_str()).join("bin/microvm-run").exists() {
+            Ok(archives::read(self.program.clone(), runner.clone(), paths))
+        } else {
+            Err(NixError::Absent)
+        }
+    }
+
+    async fn add_root(&self, root: &str, path: &StorePath) -> Result<(), NixError> {
+        let (path, root) = (Path::new(path.as_str()), self.roots.join(root));
+        if fs::read_link(&root).is_ok_and(|before| before != path) {
+            roots::keep_for_now(&root);
+        }
+        roots::link(path, &root).map_err(|source| NixError::AddRoot { path: root, source })
+    }
+
+    async fn remove_root(&self, root: &str) -> Result<(), NixError> {
+        let path = self.roots.join(root);
+        roots::keep_for_now(&path);
+        match fs::remove_file(&path) {
+            Err(source) if source.kind() != io::ErrorKind::NotFound => Err(NixError::RemoveRoot { path, source }),
+            _ => Ok(()),
+        }
+    }
+
+    fn is_collecting(&self) -> bool {
+        // A collector holds this lock from before it reads the roots until it has ended.
+        let lock = self.roots.parent().and_then(Path::parent).map(|state| File::open(state.join("gc.lock")));
+        matches!(lock, Some(Ok(lock)) if matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+    }
+
+    async fn roots(&self) -> Result<Vec<String>, NixError> {
+        let listed = roots::forget_earlier(&self.roots).and_then(|()| roots::list(&self.roots));
+        listed.map_err(|source| NixError::ListRoots { path: self.roots.clone(), source })
+    }
+}
+
+/// Whether a path is complete, as far as a look at it shows. The store dates a path to the first second of 1970 once it
+/// is complete, and any change of the path would change that date.
+pub fn is_complete(path: &Path) -> bool {
+    const COMPLETE: i64 = 1;
+    fs::symlink_metadata(path).is_ok_and(|metadata| metadata.mtime() == COMPLETE)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{StreamExt as _, stream};
+
+    use super::program::MAX_COMPLAINT;
+    use super::*;
+
+    fn runner() -> StorePath {
+        "/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-runner".parse().unwrap()
+    }
+
+    /// A store whose `nix-store` is this script.
+    fn store(dir: &Path, script: &str) -> NixCommand {
+        let program = dir.join("nix-store");
+        // Written by a shell and not by this process. A test beside this one may start a program, which inherits the
+        // file open for writing until it runs, and a file that is open for writing can't be executed ("Text file
+        // busy").
+        let write = r#"printf '#!/bin/sh\n%s\n' "$1" > "$2" && chmod 755 "$2""#;
+        let written = std::process::Command::new("sh").args(["-c", write, "sh", script]).arg(&program).status();
+        assert!(written.unwrap().success());
+        NixCommand { program: Program(program), ..NixCommand::new(dir.join("roots"), Duration::from_secs(60), None) }
+    }
+
+    fn kept_by(store: &NixCommand, root: &str) -> PathBuf {
+        fs::read_link(store.roots.join(root)).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_path_has_a_root_until_it_is_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store(dir.path(), "exit 1");
+        assert_eq!(store.roots().await.unwrap(), [""; 0]);
+        store.add_root("web-0", &runner()).await.unwrap();
+        assert_eq!(store.roots().await.unwrap(), ["web-0"]);
+        assert_eq!(kept_by(&store, "web-0"), Path::new(runner().as_str()));
+        store.remove_root("web-0").await.unwrap();
+        store.remove_root("web-0").await.unwrap();
+        assert_eq!(store.roots().await.unwrap(), [""; 0]);
+    }
+
+    #[tokio::test]
+    async fn a_root_keeps_what_it_was_added_for_last() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store(dir.path(), "exit 1");
+        let before = format!("{}-before", runner()).parse().unwrap();
+        store.add_root("web-0", &before).await.unwrap();
+        store.add_root("db-0", &before).await.unwrap();
+        store.add_root("web-0", &runner()).await.unwrap();
+        assert_eq!(kept_by(&store, "web-0"), Path::new(runner().as_str()));
+        assert_eq!(kept_by(&store, "db-0"), Path::new(before.as_str()));
+        assert_eq!(store.roots().await.unwrap().len(), 2);
+    }
+
+    #[tokio::test]
+    async fn the_path_before_stays_for_a_while() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store(dir.path(), "");
+        let before: StorePath = runner().as_str().replace("-runner", "-earlier").parse().unwrap();
+        store.add_root("web-0", &before).await.unwrap();
+        store.add_root("web-0", &runner()).await.unwrap();
+        store.remove_root("web-0").await.unwrap();
+        assert_eq!(store.roots().await.unwrap(), [""; 0]);
+        let kept = roots::list(&store.roots.join(roots::EARLIER)).unwrap();
+        let mut kept: Vec<_> = kept.iter().map(|name| kept_by(&store, &format!("earlier/{name}"))).collect();
+        kept.sort();
+        assert_eq!(kept, [before, runner()].map(|path| PathBuf::from(path.as_str())));
+        roots::forget(&store.roots.join(roots::EARLIER), Duration::ZERO).unwrap();
+        assert_eq!(roots::list(&store.roots.join(roots::EARLIER)).unwrap(), [""; 0]);
+    }
+
+    #[tokio::test]
+    async fn a_root_that_is_as_wanted_is_never_away() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store(dir.path(), "exit 1");
+        store.add_root("web-0", &runner()).await.unwrap();
+        let number = |path: PathBuf| fs::symlink_metadata(path).unwrap().ino();
+        // The link keeps the file's number from being used again.
+        fs::hard_link(store.roots.join("web-0"), dir.path().join("first")).unwrap();
+        store.add_root("web-0", &runner()).await.unwrap();
+        assert_eq!(number(store.roots.join("web-0")), number(dir.path().join("first")));
+    }
+
+    #[tokio::test]
+    async fn a_root_that_cannot_be_added_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store(dir.path(), "exit 1");
+        fs::write(&store.roots, "").unwrap();
+        let error = store.add_root("web-0", &runner()).await.unwrap_err().to_string();
+        assert!(error.contains("roots/web-0"), "{error}");
+    }
+
+    #[test]
+    fn a_collector_is_known_by_its_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = NixCommand::new(dir.path().join("gcroots/blixard"), Duration::from_secs(60), None);
+        assert!(!store.is_collecting(), "there has never been one");
+        let lock = File::create(dir.path().join("gc.lock")).unwrap();
+        assert!(!store.is_collecting());
+        lock.lock().unwrap();
+        assert!(store.is_collecting());
+        lock.unlock().unwrap();
+        assert!(!store.is_collecting());
+    }
+
+    #[test]
+    fn what_is_being_written_or_removed_is_not_complete() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(!is_complete(&dir.path().join("nothing")));
+        let path = dir.path().join("runner");
+        fs::create_dir(&path).unwrap();
+        fs::write(path.join("file"), "").unwrap();
+        assert!(!is_complete(&path));
+        let completed = std::time::UNIX_EPOCH + Duration::from_secs(1);
+        fs::File::open(&path).unwrap().set_modified(completed).unwrap();
+        assert!(is_complete(&path));
+        fs::remove_file(path.join("file")).unwrap();
+        assert!(!is_complete(&path));
+    }
+
+    #[tokio::test]
+    async fn a_path_is_realised_and_no_root_is_made_of_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store(dir.path(), &format!(r#"[ "$*" = "--realise {}" ]"#, runner()));
+        store.realise(&runner()).await.unwrap();
+        assert_eq!(store.roots().await.unwrap(), [""; 0]);
+    }
+
+    #[tokio::test]
+    async fn a_path_that_cannot_be_had_is_named_with_the_end_of_the_complaint() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store(dir.path(), "seq 10000 >&2; echo the last word >&2; exit 1");
+        let error = store.realise(&runner()).await.unwrap_err().to_string();
+        assert!(error.contains(runner().as_str()) && error.contains("the last word"), "{error}");
+        assert!(error.len() < 2 * MAX_COMPLAINT, "{}", error.len());
+    }
+
+    /// Other hosts, each with what it sends of a path.
+    struct Sending(Vec<(&'static str, Vec<&'static str>)>);
+
+    impl Others for Sending {
+        fn names(&self) -> Soon<Vec<String>> {
+            let names = self.0.iter().map(|(host, _)| (*host).to_owned()).collect();
+            Box::pin(async { Ok(names) })
+        }
+
+        fn read(&self, host: &str, _: &StorePath, paths: &[String]) -> Soon<Archives> {
+            let sent = &self.0.iter().find(|(name, _)| *name == host).unwrap().1;
+            let sent = paths.iter().flat_map(|_| sent).map(|part| Ok(part.as_bytes().to_vec())).collect::<Vec<_>>();
+            Box::pin(async { Ok(stream::iter(sent).boxed()) })
+        }
+    }
+
+    /// Has the store take a runner, and what that needs, from these hosts. Returns the error, and the archives that the store
+    /// was given.
+    async fn copy_from(hosts: &[(&'static str, &[&'static str])]) -> (String, String) {
+        let dir = tempfile::tempdir().unwrap();
+        let at = dir.path().display();
+        let part = runner().as_str().replace("0c6kz", "1c6kz");
+        let list = format!("{part}\nabc\n8\n\n0\n{}\nabc\n8\n\n1\n{part}\n", runner());
+        fs::write(dir.path().join("list"), list).unwrap();
+        let mut store = store(
+            dir.path(),
+            &format!(
+                "case $* in --check*) shift 2; printf '%s\\n' \"$@\";;
+                 *incoming*) cat {at}/incoming/nix-cache-info {at}/incoming/*.nar >> {at}/taken;;
+                 *) [ -e {at}/taken ];; esac"
+            ),
+        );
+        let copies = Copies::new(dir.path().join("list"), dir.path().join("incoming"));
+        copies.meet(Arc::new(Sending(hosts.iter().map(|(host, sent)| (*host, sent.to_vec())).collect())));
+        store.copies = Some(copies);
+        let realised = store.realise(&runner()).await;
+        assert!(!dir.path().join("incoming").exists());
+        let taken = fs::read_to_string(dir.path().join("taken")).unwrap_or_default();
+        (realised.map_or_else(|error| error.to_string(), |()| String::new()), taken)
+    }
+
+    #[tokio::test]
+    async fn a_runner_comes_from_the_first_host_that_sends_all_of_it() {
+        let (short, long, whole) =
+            (("short", &["1234"][..]), ("long", &["123456789"][..]), ("whole", &["123", "45678"][..]));
+        let taken = "StoreDir: /nix/store\n1234567812345678";
+        for hosts in [[short, long, whole], [long, whole, short], [whole, short, long]] {
+            assert_eq!(copy_from(&hosts).await, (String::new(), taken.to_owned()));
+        }
+        let (error, taken) = copy_from(&[short, long]).await;
+        assert!(error.contains("short: its copy of "), "{error}");
+        assert!(error.contains("long: its copy is larger"), "{error}");
+        assert_eq!(taken, "");
+        assert!(copy_from(&[]).await.0.contains("there is no other host"));
+    }
+
+    #[tokio::test]
+    async fn a_download_that_never_ends_is_given_up() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = store(dir.path(), "exec tail -f /dev/null");
+        store.max_wait = Duration::from_millis(10);
+        let error = store.realise(&runner()).await.unwrap_err();
+        assert!(matches!(error, NixError::TimedOut { .. }), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_host_without_nix_says_so() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = NixCommand::new(dir.path().join("roots"), Duration::from_secs(60), None);
+        store.program = Program(dir.path().join("nowhere"));
+        let error = store.realise(&runner()).await.unwrap_err();
+        assert!(error.to_string().contains("PATH"), "{error}");
+    }
+}

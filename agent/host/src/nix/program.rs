@@ -1,0 +1,74 @@
+//! `nix-store`, as far as the agent asks it.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+
+use tokio::process::Command;
+
+use super::NixError;
+use super::contents::Listed;
+
+/// Most characters of a command's complaints that go into an error.
+pub const MAX_COMPLAINT: usize = 1000;
+
+#[derive(Debug, Clone)]
+pub struct Program(pub PathBuf);
+
+/// The output of a command that succeeded, or the complaint of one that failed.
+pub type Said = Result<String, String>;
+
+impl Program {
+    /// # Errors
+    /// [`NixError::Start`].
+    pub async fn ask(&self, arguments: &[&str]) -> Result<Said, NixError> {
+        let mut command = Command::new(&self.0);
+        command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
+        // Root's own profile doesn't matter here, and the complaints end up in a status line.
+        command.env("HOME", "/nonexistent").env("NO_COLOR", "1").env("TERM", "dumb");
+        let output = command.output().await.map_err(|source| NixError::Start { source })?;
+        let is_done = output.status.success();
+        Ok(if is_done { Ok(String::from_utf8_lossy(&output.stdout).into_owned()) } else { Err(complaint(&output)) })
+    }
+
+    /// The same, where a person is told of either error.
+    async fn say(&self, arguments: &[&str]) -> Said {
+        self.ask(arguments).await.unwrap_or_else(|error| Err(blixard_sys::error_chain(&error)))
+    }
+
+    /// A path and all that it refers to, a line each.
+    pub async fn requisites(&self, path: &str) -> Said {
+        self.say(&["--query", "--requisites", path]).await
+    }
+
+    /// Those of these paths that aren't in the store.
+    pub async fn missing<'a>(&self, paths: &[&'a Listed]) -> Result<Vec<&'a Listed>, String> {
+        let mut arguments = vec!["--check-validity", "--print-invalid"];
+        arguments.extend(paths.iter().map(|listed| listed.path.as_str()));
+        let printed = self.say(&arguments).await?;
+        let printed: BTreeSet<_> = printed.lines().collect();
+        Ok(paths.iter().copied().filter(|listed| printed.contains(listed.path.as_str())).collect())
+    }
+
+    /// Brings these paths into the store from the binary cache in this directory, and from nowhere else.
+    pub async fn substitute(&self, paths: &[String], cache: &Path) -> Result<(), String> {
+        let cache = format!("file://{}?trusted=true", cache.display());
+        // Quiet, so that a complaint begins with the error.
+        let mut arguments =
+            vec!["--realise", "--quiet", "--option", "substitute", "true", "--option", "substituters", &cache];
+        arguments.extend(paths.iter().map(String::as_str));
+        self.say(&arguments).await.map(drop)
+    }
+}
+
+/// The end of a command's complaints on stderr, or its exit status if it had none.
+fn complaint(output: &Output) -> String {
+    let text = String::from_utf8_lossy(&output.stderr);
+    let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+    let text = lines.join("; ").replace(":; ", ": ");
+    if text.is_empty() {
+        return output.status.to_string();
+    }
+    let start = text.char_indices().rev().nth(MAX_COMPLAINT - 1).map_or(0, |(at, _)| at);
+    text[start..].to_owned()
+}

@@ -1,0 +1,455 @@
+//! This node's units: their state in systemd and in the run directory, and the changes to them.
+//!
+//! They are instances of two templates that the host's configuration installs. An agent that ends in the middle of a
+//! change leaves something that [`Units::observe`] shows, so the next reconcile finishes it.
+
+mod bus;
+mod cleanup;
+mod counters;
+mod error;
+mod interface;
+pub mod journal;
+mod observe;
+mod pause;
+mod runners;
+mod services;
+mod stopped;
+mod switch;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use blixard_core::command::{Directory, SavedFiles};
+use blixard_core::fence::{FenceRefusal, Reply, Request};
+use blixard_core::reconcile::UnitChange;
+use blixard_core::state::Volumes;
+use blixard_core::types::{ExitCause, Failover, InstanceId, NodeEpoch, StorePath, TaskId};
+use blixard_core::unit::{ExitRecord, GuestWays, Observed, TaskUnit, UnitPhase, Usage, VmUnit};
+use bus::Bus;
+pub use bus::BusError;
+pub use error::UnitsError;
+pub use interface::Units;
+use runners::Runners;
+use services::{Services, started};
+use stopped::Stopped;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+use tokio::sync::watch;
+
+use crate::console::service;
+use crate::fence;
+use crate::guest::exec::Way;
+use crate::guest::{network, saved_files, vsock_client};
+use crate::nix::{Archives, NixError, NixStore, Others};
+use crate::run_dir::{self, Account, FileError, Installed, InstalledTask, Run, RunDir};
+use crate::volumes::VolumeDir;
+
+const UNIT_INTERFACE: &str = "org.freedesktop.systemd1.Unit";
+/// Units of manual VMs, and of automatic ones.
+const VM_PREFIX: &str = "blixard-vm@";
+const AUTO_PREFIX: &str = "blixard-auto@";
+/// Asks the guest of one VM to stop, and waits for that.
+const STOP_PREFIX: &str = "blixard-stop@";
+const TASK_PREFIX: &str = "blixard-task@";
+/// Its number on x86-64 and arm64.
+const SIGKILL: i32 = 9;
+const SIGSTOP: i32 = 19;
+/// How long a start waits for a guest's boot notification. After that the unit is observed like any other, so that it
+/// can be updated while it boots.
+const START_JOB_TIMEOUT: Duration = Duration::from_secs(10);
+/// Keeps the VMs' taps on the bridge. Its state changes when it has something to say.
+const TAPS_UNIT: &str = "blixard-taps.service";
+
+/// The parts of this host that every unit is made with.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub run_dir: PathBuf,
+    pub data_dir: PathBuf,
+    /// The account that VMs run as.
+    pub vms: Account,
+    /// The account that tasks run as; one that may signal a VM's processes could end the VM.
+    pub tasks: Account,
+    /// The bridge for taps.
+    pub bridge: Option<String>,
+    /// The directory of systemd's run-time settings; another one only in tests.
+    pub control_dir: PathBuf,
+}
+
+/// The directory in which systemd keeps properties that were set at run time.
+pub const CONTROL_DIR: &str = "/run/systemd/system.control";
+
+/// The units of the systemd that is PID 1 here, over the system bus.
+#[derive(Debug)]
+pub struct Systemd<N> {
+    settings: Settings,
+    run_dir: RunDir,
+    runners: Runners<N>,
+    services: Services,
+    volumes: VolumeDir,
+    stopped: Stopped,
+}
+
+impl<N: NixStore> Systemd<N> {
+    /// Connects to the system bus, and stays connected until this is dropped.
+    ///
+    /// # Errors
+    /// [`UnitsError::Connect`].
+    pub async fn connect(settings: Settings, nix: N) -> Result<Self, UnitsError> {
+        let bus = Bus::connect(&[VM_PREFIX, AUTO_PREFIX, TASK_PREFIX, TAPS_UNIT])
+            .await
+            .map_err(|source| UnitsError::Connect { source })?;
+        let services = Services { bus, control_dir: settings.control_dir.clone() };
+        let volumes = VolumeDir::of(&settings.data_dir);
+        let (run_dir, stopped) = (RunDir::new(&settings.run_dir), Stopped::default());
+        Ok(Self { run_dir, settings, runners: Runners::new(nix), services, volumes, stopped })
+    }
+
+    async fn start_vm(&self, vm: &VmUnit, epoch: NodeEpoch, volumes: Option<Volumes>) -> Result<(), UnitsError> {
+        if !runners::is_there(vm) {
+            self.runners.prepare(vm).await?;
+        }
+        if let Some(volumes) = volumes {
+            let begun = self.volumes.begin(&vm.instance, volumes.since, volumes.exist, &vm.runner);
+            begun.map_err(UnitsError::Volumes)?;
+        }
+        let unit = vm_unit(&vm.instance, vm.failover);
+        let installed = async {
+            // The root is made again, since the stop of an earlier run has removed it.
+            self.runners.keep(vm).await?;
+            let exit = self.run_dir.vm_exit(&vm.instance);
+            if run_dir::read::<ExitRecord>(&exit)
+                .map_or(true, |last| last.is_some_and(|l| l.generation != vm.generation))
+            {
+                run_dir::remove(&exit).map_err(files_of(&unit))?;
+            }
+            // Restarts are counted for each placement.
+            let run = self.run_dir.vm_run(&vm.instance);
+            if !matches!(run_dir::read::<Run>(&run.run()), Ok(Some(run)) if run.generation == vm.generation) {
+                run.remove().map_err(files_of(&unit))?;
+            }
+            self.install_vm(vm, epoch).await
+        };
+        let (job, limited) = self.services.begin_start(&unit, vm.cpus, vm.memory_max_mib, installed).await?;
+        let started = tokio::time::timeout(START_JOB_TIMEOUT, started(unit, job)).await.unwrap_or(Ok(()));
+        let kept = match limited {
+            Ok(()) => self.runners.confirm_kept(vm).await,
+            Err(error) => Err(error),
+        };
+        if kept.is_err() {
+            // This is no stop for good. The fence isn't told, or it would never let this generation start again.
+            match vm.failover {
+                Failover::Manual => self.stop_manual(&vm.instance).await?,
+                Failover::Automatic => self.stop_automatic(&vm.instance, None).await?,
+            }
+            self.runners.release(&vm.instance).await?;
+        }
+        kept.and(started)
+    }
+
+    pub(crate) async fn install_vm(&self, vm: &VmUnit, epoch: NodeEpoch) -> Result<(), UnitsError> {
+        let unit = vm_unit(&vm.instance, vm.failover);
+        if vm.failover == Failover::Automatic {
+            let (instance, generation) = (vm.instance.clone(), vm.generation);
+            // The fence is asked before the file is written: the gate may start all that it finds there.
+            self.ask_fence(&unit, Request::Allow { epoch, instance, generation }).await?;
+        }
+        let installed = Installed {
+            unit: vm.clone(),
+            account: self.settings.vms.clone(),
+            bridge: self.settings.bridge.clone(),
+            work_dir: self.volumes.path(&vm.instance.to_string()),
+        };
+        run_dir::write(&self.run_dir.vm(&vm.instance), &installed).map_err(files_of(&unit))
+    }
+
+    async fn stop_vm(&self, instance: &InstanceId) -> Result<(), UnitsError> {
+        let installed = run_dir::read::<Installed>(&self.run_dir.vm(instance)).ok().flatten().map(|file| file.unit);
+        match installed {
+            Some(VmUnit { failover: Failover::Manual, .. }) => self.stop_manual(instance).await?,
+            Some(VmUnit { generation, .. }) => {
+                let stop = Request::Stop { instance: instance.clone(), generation };
+                self.stop_automatic(instance, Some(stop)).await?;
+            }
+            // Without its file it may be either kind of VM.
+            None => {
+                self.stop_automatic(instance, None).await?;
+                self.stop_manual(instance).await?;
+            }
+        }
+        let run_dir = &self.run_dir;
+        for of in [
+            RunDir::vm_ends,
+            RunDir::vm_paused,
+            RunDir::vm_login,
+            RunDir::vm_booted,
+            RunDir::vm_switch,
+            RunDir::vm_alive,
+        ] {
+            run_dir::remove(&of(run_dir, instance)).map_err(files_of(&instance.to_string()))?;
+        }
+        run_dir.vm_run(instance).remove().map_err(files_of(&instance.to_string()))?;
+        // The root goes last, so that the instance is still seen if this agent ends before.
+        self.runners.release(instance).await
+    }
+
+    async fn stop_manual(&self, instance: &InstanceId) -> Result<(), UnitsError> {
+        let unit = vm_unit(instance, Failover::Manual);
+        // Systemd lets a unit ask its guest only once the unit has said that it has started.
+        self.services.ask_to_stop(&unit, instance, |phase| phase == UnitPhase::Starting).await?;
+        self.stop_unit_of(instance, &unit, None).await
+    }
+
+    async fn stop_automatic(&self, instance: &InstanceId, stop: Option<Request>) -> Result<(), UnitsError> {
+        let unit = vm_unit(instance, Failover::Automatic);
+        if let Some(stop) = stop.clone() {
+            // The fence is told before the guest is off. Otherwise the unit would start it again, even if it is stopped
+            // right after.
+            match self.ask_fence(&unit, stop).await {
+                Ok(()) | Err(UnitsError::Refused { refusal: FenceRefusal::Runs, .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.services.ask_to_stop(&unit, instance, |phase| phase != UnitPhase::Inactive).await?;
+        self.stop_unit_of(instance, &unit, stop).await
+    }
+
+    async fn stop_unit_of(&self, instance: &InstanceId, unit: &str, stop: Option<Request>) -> Result<(), UnitsError> {
+        if let Some(last) = self.stop(unit, &self.run_dir.vm(instance), &self.run_dir.vm_exit(instance), stop).await? {
+            self.stopped.note(instance, last);
+        }
+        Ok(())
+    }
+
+    async fn ask_fence(&self, unit: &str, request: Request) -> Result<(), UnitsError> {
+        match ask_fence(&self.settings.run_dir, request).await {
+            Ok(Reply::Refused(refusal)) => Err(UnitsError::Refused { unit: unit.to_owned(), refusal }),
+            Ok(_) => Ok(()),
+            Err(source) => Err(UnitsError::AskFence { unit: unit.to_owned(), source }),
+        }
+    }
+
+    async fn start_task(&self, task: &TaskUnit) -> Result<(), UnitsError> {
+        self.runners.prepare_task(task).await;
+        let unit = task_unit(task.task);
+        let installed = InstalledTask {
+            unit: task.clone(),
+            account: self.settings.tasks.clone(),
+            work_dir: self.settings.data_dir.join("tasks").join(task.task.to_string()),
+        };
+        let installed = async { run_dir::write(&self.run_dir.task(task.task), &installed).map_err(files_of(&unit)) };
+        let (job, limited) = self.services.begin_start(&unit, task.cpus, task.memory_max_mib, installed).await?;
+        let started = started(unit.clone(), job).await;
+        if limited.is_err() {
+            self.stop(&unit, &self.run_dir.task(task.task), &self.run_dir.task_exit(task.task), None).await?;
+            return limited;
+        }
+        if matches!(started, Err(UnitsError::Started { .. })) {
+            // A unit that ended before systemd called it started has run all the same, as its record then says.
+            self.services.settle(&unit).await.map_err(|source| UnitsError::Start { unit, source })?;
+            if self.run_dir.task_exit(task.task).exists() {
+                return Ok(());
+            }
+        }
+        started
+    }
+
+    /// Stops a unit, and removes the file without which it can't start again. Where `stop` is for the fence, the fence
+    /// first checks that no process of it runs. Returns the record of its last exit, which is removed too.
+    async fn stop(
+        &self,
+        unit: &str,
+        file: &Path,
+        exit: &Path,
+        stop: Option<Request>,
+    ) -> Result<Option<ExitRecord>, UnitsError> {
+        let barred = async {
+            if let Some(stop) = stop {
+                self.ask_fence(unit, stop).await?;
+            }
+            // No gate lets a unit without its file start, so an inactive one stays so.
+            run_dir::remove(file).map_err(files_of(unit))
+        };
+        self.services.stop(unit, barred).await?;
+        let last = run_dir::read(exit).unwrap_or_default();
+        run_dir::remove(exit).map_err(files_of(unit))?;
+        Ok(last)
+    }
+}
+
+impl<N: NixStore> Units for Systemd<N> {
+    async fn observe(&self) -> Result<Observed, UnitsError> {
+        let observed = observe::observe(&self.services.bus, &self.run_dir, &self.runners.nix).await?;
+        Ok(Observed { stopped: self.stopped.recent(), ..observed })
+    }
+
+    fn is_prepared(&self, vm: &VmUnit) -> bool {
+        runners::is_there(vm)
+    }
+
+    async fn prepare(&self, vm: &VmUnit) -> Result<(), UnitsError> {
+        self.runners.prepare(vm).await
+    }
+
+    async fn perform(&self, change: &UnitChange) -> Result<(), UnitsError> {
+        match change {
+            UnitChange::StopVm(instance) => self.stop_vm(instance).await,
+            UnitChange::StartVm(vm, epoch, volumes) => self.start_vm(vm, *epoch, *volumes).await,
+            UnitChange::SetAside(instance, since) => {
+                self.volumes.set_aside(instance, *since).map_err(UnitsError::Volumes)
+            }
+            UnitChange::UpdateVm(vm, epoch) => self.update_vm(vm, *epoch).await,
+            UnitChange::StartTask(task) => self.start_task(task).await,
+            UnitChange::StopTask(task) => {
+                self.stop(&task_unit(*task), &self.run_dir.task(*task), &self.run_dir.task_exit(*task), None).await?;
+                // The root goes last, as that of a VM.
+                self.runners.release_task(*task).await
+            }
+        }
+    }
+
+    async fn usage(&self, vm: &VmUnit) -> Result<Usage, UnitsError> {
+        let unit = vm_unit(&vm.instance, vm.failover);
+        let usage = self.services.usage(&unit).await.map_err(|source| UnitsError::Measure { unit, source })?;
+        let (received_bytes, sent_bytes) = network::traffic(vm);
+        let disk_bytes = self.volumes.taken(&vm.instance);
+        Ok(Usage { disk_bytes, received_bytes, sent_bytes, ..usage })
+    }
+
+    async fn console(&self, instance: &InstanceId) -> Result<UnixStream, UnitsError> {
+        let look = async || {
+            let mut console = UnixStream::connect(self.run_dir.consoles()).await?;
+            console.write_all(service::look(&instance.to_string()).as_bytes()).await?;
+            match console.read_u8().await? {
+                service::SHOWN => Ok(console),
+                _ => Err(io::ErrorKind::InvalidData.into()),
+            }
+        };
+        look().await.map_err(|cause| UnitsError::Console { instance: instance.clone(), cause })
+    }
+
+    async fn pause(&self, vm: &VmUnit, paused: bool) -> Result<(), UnitsError> {
+        self.set_paused(&vm.instance, paused).await
+    }
+
+    async fn port(&self, vm: &VmUnit, port: u16) -> Result<Way, UnitsError> {
+        // It runs as it did before until it has its turn in an update.
+        let installed = run_dir::read::<Installed>(&self.run_dir.vm(&vm.instance)).ok().flatten();
+        let vm = installed.map_or_else(|| vm.clone(), |installed| installed.unit);
+        let work_dir = self.volumes.path(&vm.instance.to_string());
+        match vsock_client::connect(Path::new(vm.runner.as_str()), &work_dir, port).await {
+            Some(connected) => Ok(connected),
+            None => network::connect(&vm, port).await,
+        }
+    }
+
+    fn ways(&self, instance: &InstanceId) -> GuestWays {
+        network::ways(&self.run_dir, instance)
+    }
+
+    fn has_files(&self, instance: &InstanceId, number: Option<u64>) -> bool {
+        saved_files::number(&self.run_dir.vm_files(instance)) == number
+    }
+
+    fn give_files(&self, instance: &InstanceId, saved: Option<&SavedFiles>) -> Result<(), UnitsError> {
+        let path = self.run_dir.vm_files(instance);
+        let given = saved
+            .map_or_else(|| run_dir::remove(&path), |saved| run_dir::write_bytes(&path, &saved_files::image(saved)));
+        given.map_err(files_of(&instance.to_string()))
+    }
+
+    fn saved_files(&self, instance: &InstanceId, after: u64) -> Option<SavedFiles> {
+        saved_files::read(&self.volumes.path(&instance.to_string()).join(saved_files::DISK), after)
+    }
+
+    fn instances_with_files(&self) -> BTreeSet<InstanceId> {
+        self.find_instances_with_files()
+    }
+
+    fn has_unconfirmed_save(&self, instance: &InstanceId) -> bool {
+        self.is_save_unconfirmed(instance)
+    }
+
+    async fn purge(&self, instance: &InstanceId) -> Result<(), UnitsError> {
+        self.purge_work_dir(instance).await
+    }
+
+    fn forget(&self, instance: &InstanceId) -> Result<(), UnitsError> {
+        self.remove_run_files(instance)
+    }
+
+    async fn kill(&self, vm: &VmUnit) -> Result<(), UnitsError> {
+        self.services.signal(&vm_unit(&vm.instance, vm.failover), "main", SIGKILL).await
+    }
+
+    async fn kill_for(&self, vm: &VmUnit, cause: ExitCause) -> Result<(), UnitsError> {
+        let path = self.run_dir.vm_run(&vm.instance).stop();
+        // A gate that is still preparing the start would delete the file.
+        self.services.signal(&vm_unit(&vm.instance, vm.failover), "main", SIGSTOP).await?;
+        let written = run_dir::write(&path, &cause).map_err(files_of(&vm.instance.to_string()));
+        // If the kill fails, a later exit must not get this cause.
+        self.kill(vm).await.inspect_err(|_| drop(run_dir::remove(&path))).and(written)
+    }
+
+    async fn directories(&self) -> Result<Vec<Directory>, UnitsError> {
+        let volumes = self.volumes.clone();
+        let found = tokio::task::spawn_blocking(move || volumes.find()).await;
+        found.expect("looking doesn't panic").map_err(UnitsError::Volumes)
+    }
+
+    fn directories_changed_at(&self) -> Option<SystemTime> {
+        self.volumes.changed_at()
+    }
+
+    fn meet(&self, others: Arc<dyn Others>) {
+        self.runners.nix.meet(others);
+    }
+
+    async fn bring(&self, runner: &StorePath) -> Result<(), NixError> {
+        self.runners.bring(runner).await
+    }
+
+    fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<Archives, NixError> {
+        self.runners.nix.archives(runner, paths)
+    }
+
+    async fn reboot(&self) -> Result<(), UnitsError> {
+        let asked = self.services.bus.begin_job("StartUnit", &("reboot.target", "replace-irreversibly")).await;
+        asked.map(drop).map_err(|source| UnitsError::Reboot { source })
+    }
+
+    fn changes(&self) -> watch::Receiver<u64> {
+        self.services.bus.changes()
+    }
+}
+
+/// Asks the fence of the host with this run directory, on a thread that may block: a fence that hangs takes two
+/// seconds.
+///
+/// # Errors
+/// As [`fence::ask`].
+pub async fn ask_fence(run_dir: &Path, request: Request) -> Result<Reply, fence::AskError> {
+    let socket = fence::socket_in(run_dir);
+    let asked = tokio::task::spawn_blocking(move || fence::ask(&socket, &request)).await;
+    asked.expect("asking doesn't panic")
+}
+
+/// The name of an instance's unit.
+pub fn vm_unit(instance: &InstanceId, failover: Failover) -> String {
+    let prefix = match failover {
+        Failover::Manual => VM_PREFIX,
+        Failover::Automatic => AUTO_PREFIX,
+    };
+    format!("{prefix}{instance}.service")
+}
+
+/// The name of a task's unit.
+pub fn task_unit(task: TaskId) -> String {
+    format!("{TASK_PREFIX}{task}.service")
+}
+
+pub(crate) fn files_of(unit: &str) -> impl Fn(FileError) -> UnitsError {
+    move |source| UnitsError::Files { unit: unit.to_owned(), source }
+}

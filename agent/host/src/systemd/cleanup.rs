@@ -1,0 +1,52 @@
+//! The files that an instance leaves on this host.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::{fs, io};
+
+use blixard_core::types::InstanceId;
+
+use super::{Systemd, UnitsError, files_of};
+use crate::guest::saved_files;
+use crate::run_dir;
+
+/// Deletes an instance's files, which belong to the VM user and are out of the agent's reach.
+const PURGE_PREFIX: &str = "blixard-purge@";
+
+impl<N> Systemd<N> {
+    pub(super) fn find_instances_with_files(&self) -> BTreeSet<InstanceId> {
+        self.run_files().map(|(owner, _)| owner).chain(self.volumes.instances()).collect()
+    }
+
+    /// The copy in the run directory is what the cluster last confirmed. A reboot removes it.
+    pub(super) fn is_save_unconfirmed(&self, instance: &InstanceId) -> bool {
+        let disk = self.volumes.path(&instance.to_string()).join(saved_files::DISK);
+        let confirmed = saved_files::number(&self.run_dir.vm_files(instance)).unwrap_or_default();
+        let is_unreadable =
+            || saved_files::open(&disk).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
+        saved_files::read(&disk, confirmed).is_some() || is_unreadable()
+    }
+
+    pub(super) async fn purge_work_dir(&self, instance: &InstanceId) -> Result<(), UnitsError> {
+        if !self.volumes.has_leftovers(instance) {
+            return Ok(());
+        }
+        let unit = format!("{PURGE_PREFIX}{instance}.service");
+        match self.services.bus.job("StartUnit", &(&*unit, "replace")).await {
+            Ok(result) if result == "done" => Ok(()),
+            Ok(result) => Err(UnitsError::Started { unit, result }),
+            Err(source) => Err(UnitsError::Start { unit, source }),
+        }
+    }
+
+    pub(super) fn remove_run_files(&self, instance: &InstanceId) -> Result<(), UnitsError> {
+        let mut own = self.run_files().filter(|(owner, _)| owner == instance);
+        own.try_for_each(|(_, path)| run_dir::remove(&path)).map_err(files_of(&instance.to_string()))
+    }
+
+    /// Returns the files named `INSTANCE.*` in the run directory.
+    fn run_files(&self) -> impl Iterator<Item = (InstanceId, PathBuf)> {
+        let entries = fs::read_dir(self.run_dir.vms()).into_iter().flatten().flatten();
+        entries.filter_map(|entry| Some((entry.file_name().to_str()?.split_once('.')?.0.parse().ok()?, entry.path())))
+    }
+}

@@ -1,0 +1,248 @@
+//! The lines that the VMs and tasks of this host have written to its journal, with systemd's words about their units. `journalctl` reads them, since the format of the files is systemd's own.
+
+use std::collections::VecDeque;
+use std::path::PathBuf;
+use std::process::{Output, Stdio};
+use std::{fmt, fs, io};
+
+use blixard_core::types::{Failover, InstanceId, TaskId};
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::process::{Child, Command};
+use tokio::sync::mpsc;
+
+use crate::systemd::{task_unit, vm_unit};
+
+/// Lines that are read ahead of whoever wants them.
+const AHEAD: usize = 512;
+
+const MACHINE_ID: &str = "/etc/machine-id";
+
+/// Why a journal can't be read.
+#[derive(Debug, thiserror::Error)]
+pub enum JournalError {
+    #[error("cannot start journalctl: is it in the PATH of blixard.service?")]
+    Start(#[source] io::Error),
+    #[error("cannot read {MACHINE_ID}, which tells this host's lines from others")]
+    Machine(#[source] io::Error),
+    #[error("cannot hear what journalctl says")]
+    Read(#[source] io::Error),
+    #[error("journalctl has failed: {complaint}")]
+    Failed { complaint: String },
+}
+
+/// The writer of lines.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Source {
+    Instance(InstanceId),
+    Task(TaskId),
+}
+
+impl Source {
+    /// The units that it may have. An instance has one of either kind, by its failover at the time.
+    fn units(&self) -> Vec<String> {
+        match self {
+            Self::Instance(id) => [Failover::Manual, Failover::Automatic].map(|kind| vm_unit(id, kind)).to_vec(),
+            Self::Task(id) => vec![task_unit(*id)],
+        }
+    }
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Instance(id) => id.fmt(f),
+            Self::Task(id) => id.fmt(f),
+        }
+    }
+}
+
+/// The lines that somebody wants to read.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Wanted {
+    pub sources: Vec<Source>,
+    /// Unix time in microseconds of the oldest.
+    pub since: u64,
+    /// At most so many, the newest.
+    pub newest: Option<u32>,
+    /// Also those that are written from now on.
+    pub follow: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Line {
+    /// Unix time in microseconds.
+    pub at: u64,
+    pub source: Source,
+    pub text: String,
+    /// systemd says it of the unit.
+    pub by_systemd: bool,
+}
+
+/// The journal of this host.
+#[derive(Clone, Debug)]
+pub struct Journal {
+    program: PathBuf,
+    machine_id_file: PathBuf,
+}
+
+impl Default for Journal {
+    fn default() -> Self {
+        Self { program: PathBuf::from("journalctl"), machine_id_file: PathBuf::from(MACHINE_ID) }
+    }
+}
+
+impl Journal {
+    /// The lines, oldest first. Reading ends when nobody wants them any more.
+    ///
+    /// # Errors
+    /// `Machine` and `Start`; the others come behind the lines that were read.
+    pub fn read(&self, wanted: Wanted) -> Result<mpsc::Receiver<Result<Line, JournalError>>, JournalError> {
+        let mut command = Command::new(&self.program);
+        let machine = fs::read_to_string(&self.machine_id_file).map_err(JournalError::Machine)?;
+        command
+            .args(wanted.arguments(machine.trim()))
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        let child = command.kill_on_drop(true).spawn().map_err(JournalError::Start)?;
+        let (lines, read) = mpsc::channel(AHEAD);
+        tokio::spawn(async move {
+            let all = tokio::select! {
+                all = pass_on(child, &wanted, &lines) => all,
+                () = lines.closed() => return,
+            };
+            if let Err(error) = all {
+                // The reader of the lines may have gone.
+                let _ = lines.send(Err(error)).await;
+            }
+        });
+        Ok(read)
+    }
+}
+
+/// Reads until journalctl ends.
+async fn pass_on(
+    mut child: Child,
+    wanted: &Wanted,
+    to: &mpsc::Sender<Result<Line, JournalError>>,
+) -> Result<(), JournalError> {
+    let mut entries = BufReader::new(child.stdout.take().expect("it is a pipe")).lines();
+    // The newest lines since a time are known once all have been read.
+    let most = wanted.newest.filter(|_| wanted.since > 0 && !wanted.follow).map(|lines| lines as usize);
+    let mut newest = VecDeque::new();
+    while let Some(entry) = entries.next_line().await.map_err(JournalError::Read)? {
+        let Some(line) = wanted.line(&entry) else { continue };
+        if let Some(most) = most {
+            newest.push_back(line);
+            newest.drain(..newest.len().saturating_sub(most));
+        } else if to.send(Ok(line)).await.is_err() {
+            return Ok(());
+        }
+    }
+    for line in newest {
+        if to.send(Ok(line)).await.is_err() {
+            return Ok(());
+        }
+    }
+    let Output { status, stderr, .. } = child.wait_with_output().await.map_err(JournalError::Read)?;
+    if status.success() {
+        return Ok(());
+    }
+    let complaint = String::from_utf8_lossy(&stderr).lines().next().unwrap_or("it says nothing").to_owned();
+    Err(JournalError::Failed { complaint })
+}
+
+impl Wanted {
+    fn arguments(&self, machine: &str) -> Vec<String> {
+        // Without `--all`, long lines come as null. Without `--merge`, `--follow` leaves out what was before this boot; with
+        // it, lines of other machines come, too, if this one collects them.
+        let mut arguments = ["--output=json", "--all", "--merge", "--quiet", "--no-pager"].map(str::to_owned).to_vec();
+        arguments.push(format!("_MACHINE_ID={machine}"));
+        arguments.push("--output-fields=MESSAGE,UNIT,OBJECT_SYSTEMD_UNIT,_SYSTEMD_UNIT".to_owned());
+        // With both, journalctl would print the oldest lines since then.
+        arguments.push(match self.newest.filter(|_| self.since == 0) {
+            Some(lines) => format!("--lines={lines}"),
+            None => format!("--since=@{}", self.since / 1_000_000),
+        });
+        arguments.extend(self.follow.then(|| "--follow".to_owned()));
+        arguments.extend(self.units().map(|(unit, _)| format!("--unit={unit}")));
+        arguments
+    }
+
+    fn units(&self) -> impl Iterator<Item = (String, &Source)> {
+        self.sources.iter().flat_map(|source| source.units().into_iter().map(move |unit| (unit, source)))
+    }
+
+    /// The line of a journal's entry; nothing if it isn't wanted. journalctl knows `since` to the second only.
+    fn line(&self, entry: &str) -> Option<Line> {
+        let entry: Value = serde_json::from_str(entry).ok()?;
+        let at = entry.get("__REALTIME_TIMESTAMP")?.as_str()?.parse().ok().filter(|at| *at >= self.since)?;
+        // systemd, and the service of the consoles, name the unit that they speak of; the last field is their own then.
+        let unit =
+            ["UNIT", "OBJECT_SYSTEMD_UNIT", "_SYSTEMD_UNIT"].iter().find_map(|field| entry.get(field))?.as_str()?;
+        let source = self.units().find_map(|(name, source)| (name == unit).then(|| source.clone()))?;
+        Some(Line { at, source, text: text(entry.get("MESSAGE")?), by_systemd: entry.get("UNIT").is_some() })
+    }
+}
+
+/// journalctl writes a message that is no UTF-8 as an array of its bytes.
+fn text(message: &Value) -> String {
+    match message {
+        Value::String(text) => text.clone(),
+        Value::Array(bytes) => {
+            let bytes: Vec<u8> = bytes.iter().filter_map(|byte| u8::try_from(byte.as_u64()?).ok()).collect();
+            String::from_utf8_lossy(&bytes).into_owned()
+        }
+        _ => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wanted() -> Wanted {
+        let sources = ["web-0", "web-1"].map(|id| Source::Instance(id.parse().unwrap())).to_vec();
+        Wanted { sources, since: 1_700_000_000_500_000, newest: Some(7), follow: false }
+    }
+
+    #[test]
+    fn an_entry_is_a_line_of_the_instance_that_it_is_about() {
+        let line = |entry: &str| wanted().line(entry).map(|line| (line.at, line.source.to_string(), line.text));
+        let console = r#"{"__REALTIME_TIMESTAMP":"1700000000500000","_SYSTEMD_UNIT":"blixard-auto@web-1.service","MESSAGE":"a [0m"}"#;
+        assert_eq!(line(console), Some((1_700_000_000_500_000, "web-1".to_owned(), "a [0m".to_owned())));
+        let last =
+            console.replace("_SYSTEMD_UNIT", "OBJECT_SYSTEMD_UNIT").replace('{', r#"{"_SYSTEMD_UNIT":"a.service","#);
+        assert_eq!(line(&last), line(console));
+        let systemd = r#"{"__REALTIME_TIMESTAMP":"1700000001000000","_SYSTEMD_UNIT":"init.scope","UNIT":"blixard-vm@web-0.service","MESSAGE":[195,164,255]}"#;
+        assert_eq!(line(systemd), Some((1_700_000_001_000_000, "web-0".to_owned(), "ä\u{fffd}".to_owned())));
+        let early = console.replace("500000\"", "499999\"");
+        let other = console.replace("web-1", "web-2");
+        for nothing in ["", "{}", "no JSON", &early, &other] {
+            assert_eq!(line(nothing), None, "{nothing}");
+        }
+    }
+
+    #[tokio::test]
+    async fn lines_come_before_the_reason_why_there_are_no_more() {
+        let dir = tempfile::tempdir().unwrap();
+        let program = dir.path().join("journalctl");
+        let script = "#!/bin/sh\n\
+            echo '{\"__REALTIME_TIMESTAMP\":\"1700000001000000\",\"UNIT\":\"blixard-vm@web-0.service\",\"MESSAGE\":\"one\"}'\n\
+            echo \"$@\" >&2\nexit 1\n";
+        let write = "printf %s \"$1\" > \"$0\" && chmod 755 \"$0\"";
+        // A shell writes it: a file that this process has open for writing can't be started by another thread.
+        let written = std::process::Command::new("sh").args(["-c", write]).arg(&program).arg(script).status();
+        assert!(written.unwrap().success());
+        let machine_id_file = dir.path().join("machine-id");
+        fs::write(&machine_id_file, "0123abcd\n").unwrap();
+        let mut lines = Journal { program, machine_id_file }.read(wanted()).unwrap();
+        assert_eq!(lines.recv().await.unwrap().unwrap().text, "one");
+        let failed = lines.recv().await.unwrap().unwrap_err().to_string();
+        for word in ["_MACHINE_ID=0123abcd ", "--since=@1700000000", "--unit=blixard-auto@web-1.service"] {
+            assert!(failed.contains(word), "{failed}");
+        }
+        assert!(lines.recv().await.is_none());
+    }
+}

@@ -1,0 +1,189 @@
+//! Single units of systemd: their limits, start, stop and state.
+
+use std::future::Future;
+use std::path::PathBuf;
+use std::time::Duration;
+use std::{fs, io};
+
+use blixard_core::types::InstanceId;
+use blixard_core::unit::{UnitPhase, Usage};
+use zbus::{OwnedObjectPath, Variant};
+
+use super::bus::{Bus, BusError, Job};
+use super::observe::{self, SERVICE_INTERFACE};
+use super::{STOP_PREFIX, UNIT_INTERFACE, UnitsError, counters};
+
+/// How long tidying up after a task may take before its record is read.
+const MAX_SETTLE: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub struct Services {
+    pub bus: Bus,
+    /// The directory of systemd's run-time settings.
+    pub control_dir: PathBuf,
+}
+
+impl Services {
+    /// Begins to start a unit, whose gate first needs what `installed` does. Returns the job, and whether the unit has
+    /// its limits, without which it must be stopped again.
+    ///
+    /// Systemd carries out requests in order, so there is no wait in between: it loads the unit and sets the limits
+    /// while this host's files are written. Without a user it would forget the unit and its control groups after each
+    /// call, and loading it again takes as long as the start itself.
+    pub async fn begin_start(
+        &self,
+        unit: &str,
+        cpus: u32,
+        memory_max_mib: u64,
+        installed: impl Future<Output = Result<(), UnitsError>>,
+    ) -> Result<(Job, Result<(), UnitsError>), UnitsError> {
+        let begun = async {
+            installed.await?;
+            // "fail": a stop that is under way isn't replaced by a start.
+            Ok(self.bus.begin_job("StartUnit", &(unit, "fail")).await)
+        };
+        let limited = self.set_limits(unit, cpus, memory_max_mib);
+        let (used, limited, begun) = tokio::join!(biased; self.bus.use_unit(unit), limited, begun);
+        let limited = used.map_err(|source| UnitsError::SetLimits { unit: unit.to_owned(), source }).and(limited);
+        match begun {
+            Ok(Ok(job)) => Ok((job, limited)),
+            // Where both fail, as without the template, the error of the limits says why.
+            Ok(Err(source)) => limited.and(Err(UnitsError::Start { unit: unit.to_owned(), source })),
+            Err(error) => limited.and(self.remove_limits(unit)).and(Err(error)),
+        }
+    }
+
+    /// Limits can be set before the unit is loaded: systemd keeps them in `/run`, and they hold from the first
+    /// instruction.
+    pub async fn set_limits(&self, unit: &str, cpus: u32, memory_max_mib: u64) -> Result<(), UnitsError> {
+        let properties = [
+            ("MemoryMax", Variant::from(memory_max_mib.saturating_mul(1 << 20))),
+            ("CPUQuotaPerSecUSec", Variant::from(u64::from(cpus) * 1_000_000)),
+        ];
+        let set = self.bus.manager("SetUnitProperties", &(unit, true, &properties[..])).await;
+        set.map_err(|source| UnitsError::SetLimits { unit: unit.to_owned(), source })
+    }
+
+    fn remove_limits(&self, unit: &str) -> Result<(), UnitsError> {
+        let path = self.control_dir.join(format!("{unit}.d"));
+        match fs::remove_dir_all(&path) {
+            Err(source) if source.kind() != io::ErrorKind::NotFound => {
+                Err(UnitsError::RemoveLimits { unit: unit.to_owned(), path, source })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Asks the guest of a unit in such a phase to stop, and waits for it. The stop of the unit itself shows the
+    /// outcome.
+    pub async fn ask_to_stop(
+        &self,
+        unit: &str,
+        instance: &InstanceId,
+        is_asked: impl FnOnce(UnitPhase) -> bool,
+    ) -> Result<(), UnitsError> {
+        let failed = |source| UnitsError::Stop { unit: unit.to_owned(), source };
+        if !is_asked(self.phase(unit).await.map_err(failed)?) {
+            return Ok(());
+        }
+        let asking = format!("{STOP_PREFIX}{instance}.service");
+        match self.bus.job("StartUnit", &(&*asking, "replace")).await {
+            Ok(result) if result == "done" => Ok(()),
+            Ok(result) => {
+                tracing::warn!(unit, result, "a guest was not asked to stop, so its unit ends it");
+                Ok(())
+            }
+            Err(source) => Err(failed(source)),
+        }
+    }
+
+    /// Stops a unit, and has `barred` keep it from starting again once it has no process. It is an error if it was
+    /// started in between.
+    pub async fn stop(
+        &self,
+        unit: &str,
+        barred: impl Future<Output = Result<(), UnitsError>>,
+    ) -> Result<(), UnitsError> {
+        let failed = |source| UnitsError::Stop { unit: unit.to_owned(), source };
+        // While the host goes down, the unit has a stop job already, which waits until the host is empty.
+        let result = match self.bus.job("StopUnit", &(unit, "ignore-dependencies")).await {
+            Err(error) if error.is_no_such_unit() => "not loaded".to_owned(),
+            result => result.map_err(failed)?,
+        };
+        let confirm = async || match self.phase(unit).await.map_err(failed)? {
+            UnitPhase::Inactive => Ok(()),
+            phase => Err(UnitsError::Stopped { unit: unit.to_owned(), result: result.clone(), phase }),
+        };
+        confirm().await?;
+        barred.await?;
+        confirm().await?;
+        self.forget_runs(unit).await.map_err(failed)?;
+        self.remove_limits(unit)
+    }
+
+    /// Has systemd count the restarts of a unit from now on, whether it runs or not.
+    pub async fn forget_runs(&self, unit: &str) -> Result<(), BusError> {
+        match self.bus.manager::<_, ()>("ResetFailedUnit", &(unit,)).await {
+            Err(error) if !error.is_no_such_unit() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits until a unit is neither starting nor stopping, or until the time is up.
+    pub async fn settle(&self, unit: &str) -> Result<(), BusError> {
+        let mut changes = self.bus.changes();
+        let settled = async {
+            while matches!(self.phase(unit).await?, UnitPhase::Starting | UnitPhase::Stopping) {
+                if changes.changed().await.is_err() {
+                    return Err(BusError::Gone);
+                }
+            }
+            Ok(())
+        };
+        tokio::time::timeout(MAX_SETTLE, settled).await.unwrap_or(Ok(()))
+    }
+
+    /// Sends a signal to `whom` in a unit: its main process, or all.
+    pub async fn signal(&self, unit: &str, whom: &str, signal: i32) -> Result<(), UnitsError> {
+        let sent = self.bus.manager("KillUnit", &(unit, whom, signal)).await;
+        sent.map_err(|source| UnitsError::Signal { unit: unit.to_owned(), source })
+    }
+
+    /// Memory that a unit has in use, and its processor time and traffic with disks since its last start.
+    pub async fn usage(&self, unit: &str) -> Result<Usage, BusError> {
+        let Some(path) = self.find(unit).await? else { return Ok(Usage::default()) };
+        let (memory, group) = tokio::try_join!(
+            self.bus.property(&path, SERVICE_INTERFACE, "MemoryCurrent"),
+            self.bus.property(&path, SERVICE_INTERFACE, "ControlGroup"),
+        )?;
+        Ok(Usage { memory_bytes: measured(&memory), ..counters::of(<&str>::try_from(&*group).unwrap_or_default()) })
+    }
+
+    async fn phase(&self, unit: &str) -> Result<UnitPhase, BusError> {
+        let Some(path) = self.find(unit).await? else { return Ok(UnitPhase::Inactive) };
+        let state = self.bus.property(&path, UNIT_INTERFACE, "ActiveState").await?;
+        observe::phase_of(&self.bus, &path, <&str>::try_from(&*state).unwrap_or_default(), "").await
+    }
+
+    /// The unit's object; nothing where the unit isn't loaded.
+    async fn find(&self, unit: &str) -> Result<Option<OwnedObjectPath>, BusError> {
+        match self.bus.manager("GetUnit", &(unit,)).await {
+            Err(error) if error.is_no_such_unit() => Ok(None),
+            path => path.map(Some),
+        }
+    }
+}
+
+/// A number that systemd has measured. Without accounting systemd reports the largest number instead.
+fn measured(value: &Variant<'_>) -> Option<u64> {
+    u64::try_from(value).ok().filter(|number| *number != u64::MAX)
+}
+
+/// Returns once the job that starts a unit is over.
+pub async fn started(unit: String, job: Job) -> Result<(), UnitsError> {
+    match job.end().await {
+        Ok(result) if result == "done" => Ok(()),
+        Ok(result) => Err(UnitsError::Started { unit, result }),
+        Err(source) => Err(UnitsError::Start { unit, source }),
+    }
+}

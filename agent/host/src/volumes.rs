@@ -1,0 +1,474 @@
+//! The volumes on this host: a directory for each instance, in which its runner makes them, and a note beside it.
+//!
+//! ```text
+//!   vms/db-0/data.img             the volumes that db-0 has now
+//!   vms/db-0.given-up-1/data.img  earlier ones, which only a person removes
+//!   vms/.volumes/db-0.json        the generation with which they began, and the names of their images
+//! ```
+//!
+//! A runner makes each image that isn't there. So whoever starts one looks first whether those of the last run are.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt as _, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+use std::{fs, io};
+
+use blixard_core::command::Directory;
+use blixard_core::types::{Generation, InstanceId, StorePath, Timestamp};
+use rustix::fs::{CWD, Mode, OFlags, RenameFlags, open, renameat_with};
+use serde::{Deserialize, Serialize};
+
+pub mod adopt;
+pub mod backup;
+pub mod backup_store;
+pub mod cleanup;
+pub mod copy;
+pub mod import;
+pub mod qemu;
+pub mod restore;
+mod source_disk;
+pub mod staging;
+
+const NOTES: &str = ".volumes";
+const GIVEN_UP: &str = ".given-up-";
+/// Endings of disk images. A file with another one is an image if it has room for a file system.
+const IMAGES: &[&str] = &["img", "raw", "qcow2", "qcow", "vhd", "vhdx", "vmdk", "vdi", "ext4", "btrfs", "xfs"];
+const MIN_IMAGE: u64 = 1 << 20;
+/// The unit of `st_blocks`, whatever the file system.
+const BLOCK: u64 = 512;
+
+/// The reason why an instance can't have its volumes.
+#[derive(Debug, thiserror::Error)]
+pub enum VolumesError {
+    #[error(
+        "{instance} waits for its volumes: {what} in {}; put them back, or give them up: \
+         `blixard vm move {instance} --to HOST --abandon-volumes`", path.display()
+    )]
+    Missing { instance: String, what: String, path: PathBuf },
+    #[error("cannot look for volumes in {}", path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error("cannot note the volumes of {instance} in {}", path.display())]
+    Note { instance: String, path: PathBuf, source: io::Error },
+    #[error("cannot set aside {}, whose volumes were given up", path.display())]
+    SetAside { path: PathBuf, source: io::Error },
+}
+
+/// The directory that has those of all instances.
+#[derive(Clone, Debug)]
+pub struct VolumeDir(PathBuf);
+
+/// The note beside the volumes of an instance.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+struct Note {
+    since: Generation,
+    /// The time at which they were found without a note.
+    written: Timestamp,
+    /// The images that were ever seen.
+    images: BTreeSet<String>,
+    #[serde(default)]
+    backed_up: Timestamp,
+    #[serde(default)]
+    backup_due: Timestamp,
+}
+
+impl VolumeDir {
+    /// The volumes below an agent's `node.data_dir`.
+    pub fn of(data_dir: &Path) -> Self {
+        Self(data_dir.join("vms"))
+    }
+
+    /// The directory that has the volumes of an instance.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+
+    /// Whether a file of this name and size is taken for a volume.
+    pub fn is_volume(name: &str, bytes: u64) -> bool {
+        !name.starts_with('.') && !name.contains('/') && is_image(name, bytes)
+    }
+
+    /// The time at which a directory was last added or removed.
+    pub fn changed_at(&self) -> Option<SystemTime> {
+        fs::metadata(&self.0).ok()?.modified().ok()
+    }
+
+    fn make_notes(&self) -> io::Result<()> {
+        if !self.0.exists() {
+            fs::create_dir_all(&self.0)?;
+            // Each instance's user passes through to its own directory.
+            fs::set_permissions(&self.0, fs::Permissions::from_mode(0o711))?;
+        }
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(self.0.join(NOTES))
+    }
+
+    fn note(&self, name: &str) -> PathBuf {
+        self.0.join(NOTES).join(format!("{name}.json"))
+    }
+
+    /// Makes sure that an instance starts with the volumes that began with this generation, and without any if they are
+    /// yet to be made. Others are set aside.
+    ///
+    /// # Errors
+    /// `Missing`, if they `exist` and aren't there.
+    pub fn begin(
+        &self,
+        instance: &InstanceId,
+        since: Generation,
+        exist: bool,
+        runner: &StorePath,
+    ) -> Result<(), VolumesError> {
+        let name = instance.to_string();
+        let mut note = self.read_note(&name);
+        // Volumes that nobody has noted were brought by a person, or are older than the notes. Later ones than the
+        // cluster knows were made before it was restored.
+        let is_earlier = |note: &Note| note.since > Generation(0) && note.since < since;
+        if let Some(earlier) = note.take_if(|note| is_earlier(note)) {
+            self.set_aside(instance, earlier.since)?;
+        }
+        let images = self.images(&name)?;
+        let is_empty = images.as_ref().is_some_and(BTreeSet::is_empty);
+        if exist && is_empty {
+            return Err(self.missing(&name, "there is no image".to_owned()));
+        }
+        let noted = note.unwrap_or_default();
+        self.check(&name, &noted, images.as_ref(), runner)?;
+        let images = noted.images.iter().cloned().chain(images.into_iter().flatten()).collect();
+        self.write_note(&name, &Note { since: since.max(noted.since), images, ..noted })
+    }
+
+    /// Checks that no image is gone that an instance had when it ran last, and that its runner would make anew. The
+    /// process has to be in the group of the instance's directory.
+    ///
+    /// # Errors
+    /// `Missing`.
+    pub fn look(&self, instance: &InstanceId, runner: &StorePath) -> Result<(), VolumesError> {
+        let name = instance.to_string();
+        let Some(note) = self.read_note(&name) else { return Ok(()) };
+        self.check(&name, &note, self.images(&name)?.as_ref(), runner)
+    }
+
+    fn check(
+        &self,
+        name: &str,
+        note: &Note,
+        images: Option<&BTreeSet<String>>,
+        runner: &StorePath,
+    ) -> Result<(), VolumesError> {
+        let gone: Vec<_> = note.images.iter().filter(|noted| images.is_some_and(|now| !now.contains(*noted))).collect();
+        if gone.is_empty() {
+            return Ok(());
+        }
+        // A declaration may have left an image behind, which a person has removed since.
+        let script = fs::read(Path::new(runner.as_str()).join("bin/microvm-run")).unwrap_or_default();
+        let script = String::from_utf8_lossy(&script);
+        let all_gone = gone.len() == note.images.len();
+        match gone.into_iter().find(|image| all_gone || script.contains(image.as_str())) {
+            Some(image) => Err(self.missing(name, format!("{image} isn't"))),
+            None => Ok(()),
+        }
+    }
+
+    fn missing(&self, name: &str, what: String) -> VolumesError {
+        VolumesError::Missing { instance: name.to_owned(), what, path: self.path(name) }
+    }
+
+    /// Every directory that has volumes, in the order of their names. Those without a note get one.
+    ///
+    /// # Errors
+    /// `Read`, `Note`.
+    pub fn find(&self) -> Result<Vec<Directory>, VolumesError> {
+        let read = |source| VolumesError::Read { path: self.0.clone(), source };
+        let entries = match fs::read_dir(&self.0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries.map_err(read)?,
+        };
+        let mut found = Vec::new();
+        for entry in entries {
+            let entry = entry.map_err(read)?;
+            let Ok(name) = entry.file_name().into_string() else { continue };
+            if !is_known(&name) || !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                continue;
+            }
+            let before = self.read_note(&name);
+            // After a change of the VM group's gid, the directory is unreadable until the VM's next start.
+            let images = self.images(&name)?.or_else(|| Some(before.as_ref()?.images.clone())).unwrap_or_default();
+            if images.is_empty() {
+                continue;
+            }
+            let mut note = before.clone().unwrap_or_else(|| Note { written: changed_at(&entry), ..Note::default() });
+            note.images.extend(images);
+            if before.as_ref() != Some(&note) {
+                self.write_note(&name, &note)?;
+            }
+            let Note { since, written, backed_up, backup_due, .. } = note;
+            found.push(Directory { name, since, written, given_up: false, backed_up, backup_due });
+        }
+        found.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(found)
+    }
+
+    /// Puts the volumes that began with this generation out of the way, if they are there.
+    ///
+    /// # Errors
+    /// `SetAside`.
+    pub fn set_aside(&self, instance: &InstanceId, since: Generation) -> Result<(), VolumesError> {
+        let name = instance.to_string();
+        let path = self.path(&name);
+        if self.read_note(&name).unwrap_or_default().since != since || !path.exists() {
+            return Ok(());
+        }
+        let aside = self.aside(&name);
+        let moved =
+            fs::rename(&path, self.path(&aside)).and_then(|()| match fs::rename(self.note(&name), self.note(&aside)) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+                _ => Ok(()),
+            });
+        moved.map_err(|source| VolumesError::SetAside { path, source })
+    }
+
+    /// Notes a backup, if there was one, and the time by which there has to be the next; 0 promises none. The agent tells the
+    /// cluster.
+    ///
+    /// # Errors
+    /// `Note`.
+    pub fn note_backup(&self, name: &str, at: Option<Timestamp>, due: Timestamp) -> Result<(), VolumesError> {
+        let note = self.read_note(name).unwrap_or_default();
+        if at.is_none() && note.backup_due > Timestamp(0) {
+            return Ok(());
+        }
+        self.write_note(name, &Note { backed_up: at.unwrap_or(note.backed_up), backup_due: due, ..note })?;
+        self.tell(name)
+    }
+
+    /// Has the agent look at the directories anew. It looks at nothing else.
+    fn tell(&self, name: &str) -> Result<(), VolumesError> {
+        let touched = fs::File::open(&self.0).and_then(|all| all.set_modified(SystemTime::now()));
+        touched.map_err(|source| VolumesError::Note { instance: name.to_owned(), path: self.note(name), source })
+    }
+
+    /// Makes this directory the one with the volumes of an instance, and sets the earlier one aside. Returns the name that that has
+    /// now.
+    ///
+    /// # Errors
+    /// `SetAside`, `Note`.
+    pub fn replace(&self, name: &str, by: &Path) -> Result<Option<String>, VolumesError> {
+        let path = self.path(name);
+        let aside = self.aside(name);
+        let swap = || -> io::Result<Option<String>> {
+            if !path.exists() {
+                fs::rename(by, &path)?;
+                return Ok(None);
+            }
+            // At no time the instance has no volumes, which would be reported.
+            renameat_with(CWD, by, CWD, &path, RenameFlags::EXCHANGE)?;
+            fs::rename(by, self.path(&aside))?;
+            Ok(Some(aside))
+        };
+        let aside = swap().map_err(|source| VolumesError::SetAside { path, source })?;
+        let (note, images) = (self.read_note(name).unwrap_or_default(), self.images(name)?.unwrap_or_default());
+        self.write_note(name, &Note { images, ..note })?;
+        self.tell(name)?;
+        Ok(aside)
+    }
+
+    /// The next name for volumes of an instance that are set aside.
+    fn aside(&self, name: &str) -> String {
+        let mut names = (1_u32..).map(|number| format!("{name}{GIVEN_UP}{number}"));
+        names.find(|aside| !self.path(aside).exists()).expect("a directory has an end")
+    }
+
+    /// The bytes that the files of an instance take on this disk; nothing where that can't be seen. An image has holes, which
+    /// take none.
+    pub fn taken(&self, instance: &InstanceId) -> Option<u64> {
+        let files = fs::read_dir(self.path(&instance.to_string())).ok()?;
+        files.map(|file| Some(file.ok()?.metadata().ok()?.blocks() * BLOCK)).sum()
+    }
+
+    /// The images in a directory; nothing where this process may not look into it.
+    ///
+    /// # Errors
+    /// `Read`.
+    pub fn images(&self, name: &str) -> Result<Option<BTreeSet<String>>, VolumesError> {
+        let path = self.path(name);
+        let look = || -> io::Result<BTreeSet<String>> {
+            let mut images = BTreeSet::new();
+            for entry in fs::read_dir(&path)? {
+                let entry = entry?;
+                let Ok(name) = entry.file_name().into_string() else { continue };
+                // A link may lead to another disk, and that of the credentials to any file of this process.
+                if fs::read_link(entry.path()).is_ok_and(|to| to.starts_with("/proc")) {
+                    continue;
+                }
+                if fs::metadata(entry.path()).is_ok_and(|file| file.is_file() && is_image(&name, file.len())) {
+                    images.insert(name);
+                }
+            }
+            Ok(images)
+        };
+        match look() {
+            Ok(images) => Ok(Some(images)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Some(BTreeSet::new())),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(None),
+            Err(source) => Err(VolumesError::Read { path, source }),
+        }
+    }
+
+    /// A note that can't be read counts as none.
+    fn read_note(&self, name: &str) -> Option<Note> {
+        serde_json::from_slice(&fs::read(self.note(name)).ok()?).ok()
+    }
+
+    fn write_note(&self, name: &str, note: &Note) -> Result<(), VolumesError> {
+        let path = self.note(name);
+        let attempt = || -> io::Result<()> {
+            self.make_notes()?;
+            let tmp = path.with_extension("tmp");
+            fs::write(&tmp, serde_json::to_vec(note)?)?;
+            fs::rename(&tmp, &path)
+        };
+        attempt().map_err(|source| VolumesError::Note { instance: name.to_owned(), path: path.clone(), source })
+    }
+}
+
+/// A file without a name on the disk of this directory, which is gone with the last process that has it.
+///
+/// # Errors
+/// Those of the file system.
+pub fn nameless(directory: &Path) -> io::Result<fs::File> {
+    Ok(open(directory, OFlags::TMPFILE | OFlags::RDWR, Mode::RUSR | Mode::WUSR)?.into())
+}
+
+/// Whether a directory is an instance's, or was set aside.
+fn is_known(name: &str) -> bool {
+    let of = name.split_once(GIVEN_UP).map_or(name, |(of, _)| of);
+    of.parse::<InstanceId>().is_ok_and(|id| id.to_string() == of)
+}
+
+fn is_image(name: &str, bytes: u64) -> bool {
+    let ending = name.rsplit_once('.').map_or("", |(_, ending)| ending);
+    IMAGES.contains(&ending) && bytes > 0 || bytes >= MIN_IMAGE && ending != "log"
+}
+
+fn changed_at(entry: &fs::DirEntry) -> Timestamp {
+    let changed = entry.metadata().and_then(|entry| entry.modified()).ok();
+    let since = changed.and_then(|changed| changed.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+    Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Host {
+        dir: tempfile::TempDir,
+        volumes: VolumeDir,
+        runner: StorePath,
+    }
+
+    const NOW: Generation = Generation(5);
+
+    impl Host {
+        fn new() -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            let runner = format!("/nix/store/{}-db-0", "a".repeat(32)).parse().unwrap();
+            Self { volumes: VolumeDir::of(dir.path()), dir, runner }
+        }
+
+        fn begin(&self, since: u64, exist: bool) -> Result<(), VolumesError> {
+            self.volumes.begin(&"db-0".parse().unwrap(), Generation(since), exist, &self.runner)
+        }
+
+        fn write(&self, directory: &str, image: &str) {
+            let path = self.dir.path().join("vms").join(directory);
+            fs::create_dir_all(&path).unwrap();
+            fs::write(path.join(image), "customers").unwrap();
+        }
+
+        fn found(&self) -> Vec<(String, u64)> {
+            self.volumes.find().unwrap().into_iter().map(|found| (found.name, found.since.0)).collect()
+        }
+
+        fn remove(&self, path: &str) {
+            let path = self.dir.path().join("vms").join(path);
+            if path.is_dir() { fs::remove_dir_all(path).unwrap() } else { fs::remove_file(path).unwrap() }
+        }
+    }
+
+    #[test]
+    fn holes_in_an_image_take_no_room() {
+        let dir = tempfile::tempdir().unwrap();
+        let (volumes, web) = (VolumeDir::of(dir.path()), "web-0".parse().unwrap());
+        assert_eq!(volumes.taken(&web), None);
+        fs::create_dir_all(volumes.path("web-0")).unwrap();
+        let image = fs::File::create(volumes.path("web-0").join("data.img")).unwrap();
+        image.set_len(1 << 30).unwrap();
+        std::io::Write::write_all(&mut &image, &vec![1; 1 << 16]).unwrap();
+        image.sync_all().unwrap();
+        let taken = volumes.taken(&web).unwrap();
+        assert!((1 << 16..1 << 20).contains(&taken), "{taken}");
+    }
+
+    #[test]
+    fn volumes_are_made_once_and_missing_ones_are_waited_for() {
+        let host = Host::new();
+        host.begin(NOW.0, false).unwrap();
+        assert_eq!(host.found(), [], "a runner has yet to make them");
+        host.write("db-0", "data.img");
+        host.write("db-0", "other.img");
+        assert_eq!(host.found(), [("db-0".to_owned(), NOW.0)]);
+        host.begin(NOW.0, true).unwrap();
+        host.remove("db-0/other.img");
+        host.begin(NOW.0, true).expect("the runner doesn't name it any more");
+        for missing in ["db-0/data.img", "db-0"] {
+            host.remove(missing);
+            for exist in [true, false] {
+                let error = host.begin(NOW.0, exist).unwrap_err().to_string();
+                assert!(error.contains("db-0 waits") && error.contains("--abandon-volumes"), "{error}");
+            }
+            host.volumes.look(&"db-0".parse().unwrap(), &host.runner).unwrap_err();
+        }
+        host.write("db-0", "data.img");
+        host.begin(NOW.0, true).unwrap();
+        host.remove(".volumes");
+        host.remove("db-0");
+        host.begin(NOW.0, true).expect_err("the whole disk isn't there");
+    }
+
+    #[test]
+    fn volumes_that_were_given_up_are_set_aside_and_listed() {
+        let host = Host::new();
+        host.write("db-0", "data.img");
+        assert_eq!(host.found(), [("db-0".to_owned(), 0)], "they are older than the notes");
+        host.volumes.set_aside(&"db-0".parse().unwrap(), NOW).unwrap();
+        assert_eq!(host.found().len(), 1, "those of another generation aren't meant");
+        host.volumes.set_aside(&"db-0".parse().unwrap(), Generation(0)).unwrap();
+        host.begin(NOW.0, false).unwrap();
+        host.write("db-0", "data.img");
+        host.found();
+        host.begin(NOW.0 + 4, false).unwrap();
+        let aside = [("db-0.given-up-1".to_owned(), 0), ("db-0.given-up-2".to_owned(), NOW.0)];
+        assert_eq!(host.found(), aside);
+    }
+
+    #[test]
+    fn what_a_person_has_put_there_is_taken() {
+        let host = Host::new();
+        host.write("db-0", "data.img");
+        host.found();
+        host.begin(NOW.0, false).unwrap();
+        assert_eq!(host.found(), [("db-0".to_owned(), NOW.0)]);
+    }
+
+    #[test]
+    fn only_images_count() {
+        let host = Host::new();
+        for (directory, file) in
+            [("db-0", "db.sock"), ("db-0", "db.pid"), ("lost+found", "data.img"), ("db", "data.img")]
+        {
+            host.write(directory, file);
+        }
+        assert_eq!(host.found(), []);
+        assert!(is_image("root", MIN_IMAGE) && !is_image("serial.log", MIN_IMAGE) && !is_image("data.img", 0));
+    }
+}

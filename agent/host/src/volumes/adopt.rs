@@ -1,0 +1,64 @@
+//! Takes over a VM from microvm.nix's host module on the same host.
+
+pub mod declaration;
+mod runner;
+pub mod source;
+
+use std::io;
+use std::path::PathBuf;
+use std::process::Command;
+
+use blixard_core::types::MAX_VM_NAME;
+
+use super::VolumesError;
+use super::staging::GatherError;
+
+/// Why a VM isn't taken over. It runs on as before, unless the error says so.
+#[derive(Debug, thiserror::Error)]
+pub enum AdoptError {
+    #[error("{0} has no VM of microvm.nix: is it on this host, and is its directory another one (--from)?")]
+    NoVm(PathBuf),
+    #[error("cannot read {path}: is this root?")]
+    Read { path: PathBuf, source: io::Error },
+    #[error(
+        "cannot adopt {name}: a VM name in the cluster has at most {MAX_VM_NAME} lowercase letters, digits and inner hyphens\n\
+         hint: rename it with `blixard vm adopt {name} --name {suggestion}`"
+    )]
+    Name { name: String, suggestion: String },
+    #[error("cannot open the image that {link:?} points to")]
+    MissingImage { link: PathBuf, source: io::Error },
+    #[error(
+        "cannot adopt the image {0:?}: the symbolic link and its target have different owners\n\
+         hint: if the target is the VM's image, give the link to root with `chown -h root`"
+    )]
+    ForeignLink(PathBuf),
+    #[error("cannot run systemctl")]
+    Systemctl(#[source] io::Error),
+    #[error("{unit} doesn't {verb}: see `journalctl -u {unit}`")]
+    Unit { unit: String, verb: &'static str },
+    #[error(transparent)]
+    Gather(GatherError),
+    #[error(transparent)]
+    Volumes(VolumesError),
+    #[error(
+        "this host's agent hasn't told the cluster of the volumes within a minute: see `journalctl -u blixard`, and switch only once \
+         `blixard vm volumes` lists them"
+    )]
+    Untold,
+}
+
+pub fn change_unit(verb: &'static str, unit: &str) -> Result<(), AdoptError> {
+    systemctl(verb, unit)?.then_some(()).ok_or_else(|| AdoptError::Unit { unit: unit.to_owned(), verb })
+}
+
+/// Whether systemctl does this, or says yes.
+pub fn systemctl(verb: &str, unit: &str) -> Result<bool, AdoptError> {
+    Command::new("systemctl")
+        .args(["--quiet", verb, unit])
+        .status()
+        .map(|done| done.success())
+        .map_err(AdoptError::Systemctl)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,220 @@
+//! Backs up the volumes on this host to a directory.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::num::NonZeroUsize;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, SystemTime};
+
+use blixard_core::types::{InstanceId, NodeName, Timestamp};
+use blixard_sys::wall_clock::now;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::{JoinError, JoinHandle};
+
+use super::backup_store::{Backups, Unfinished};
+use super::copy::{CopyError, Progress, copy_pieces};
+use super::qemu::snapshot::{Snapshot, SnapshotError};
+use super::{VolumeDir, VolumesError};
+use crate::fence::processes_of;
+use crate::run_dir::{self, Installed, RunDir};
+
+/// Why volumes aren't backed up; earlier backups are as they were.
+#[derive(Debug, thiserror::Error)]
+pub enum NoBackup {
+    #[error("there is no directory {0}: is its disk mounted?")]
+    NoDirectory(PathBuf),
+    #[error("its volumes take {needed} MiB, and {path} has {free} MiB free")]
+    Room { path: PathBuf, needed: u64, free: u64 },
+    #[error("another backup or restore of it is under way")]
+    Busy,
+    #[error(
+        "it runs under {hypervisor}, and only QEMU copies the disks of a running VM: pause it meanwhile, by `blixard vm pause {instance}` \
+         and `blixard vm resume {instance}`"
+    )]
+    Hypervisor { instance: InstanceId, hypervisor: String },
+    #[error("it was started or written to meanwhile: back it up again")]
+    Changed,
+    #[error("cannot read {path}")]
+    Read { path: PathBuf, source: io::Error },
+    #[error("cannot write to {path}")]
+    Write { path: PathBuf, source: io::Error },
+    #[error("it isn't begun")]
+    Ended(#[source] io::Error),
+    #[error(transparent)]
+    Snapshot(SnapshotError),
+    #[error(transparent)]
+    Volumes(VolumesError),
+}
+
+/// An instance while its volumes are copied.
+#[derive(PartialEq, Eq, Debug)]
+enum Doing {
+    Rests,
+    Paused,
+    Runs { runner: PathBuf, hypervisor: String },
+}
+
+/// One backup run on this host.
+pub struct Backup {
+    pub volumes: VolumeDir,
+    pub run_dir: RunDir,
+    pub node: NodeName,
+    /// The backup directory.
+    pub to: PathBuf,
+    pub keep: Option<NonZeroUsize>,
+    pub next_within: Option<Duration>,
+    pub progress: Progress,
+    /// A person or systemd has told this process to end. Before it does, QEMU has to forget the backup.
+    pub is_to_end: AtomicBool,
+}
+
+impl Backup {
+    pub async fn wait_for(self: &Arc<Self>, instance: &InstanceId) -> Result<PathBuf, NoBackup> {
+        let (host, of) = (Arc::clone(self), instance.clone());
+        let mut copying = tokio::task::spawn_blocking(move || host.back_up(&of));
+        let [mut interrupted, mut terminated] =
+            [SignalKind::interrupt(), SignalKind::terminate()].map(|kind| signal(kind).expect("it can be caught"));
+        let done = tokio::select! {
+            done = &mut copying => done,
+            _ = interrupted.recv() => self.end(copying).await,
+            _ = terminated.recv() => self.end(copying).await,
+        };
+        done.expect("copying doesn't panic")
+    }
+
+    async fn end<T>(&self, copying: JoinHandle<T>) -> Result<T, JoinError> {
+        self.is_to_end.store(true, Ordering::Relaxed);
+        copying.await
+    }
+
+    fn goes_on(&self) -> io::Result<()> {
+        if self.is_to_end.load(Ordering::Relaxed) { Err(io::Error::other("it was told to end")) } else { Ok(()) }
+    }
+
+    /// Returns the directory of the new backup.
+    fn back_up(&self, instance: &InstanceId) -> Result<PathBuf, NoBackup> {
+        let name = instance.to_string();
+        let at = Timestamp(now());
+        self.goes_on().map_err(NoBackup::Ended)?;
+        let due = self.next_within.map_or(Timestamp(0), |within| {
+            Timestamp(at.0.saturating_add(u64::try_from(within.as_millis()).unwrap_or(u64::MAX)))
+        });
+        // An instance whose first backup fails is reported, too.
+        if due > Timestamp(0) {
+            self.volumes.note_backup(&name, None, due).map_err(NoBackup::Volumes)?;
+        }
+        let directory = self.volumes.path(&name);
+        let _lock = lock(&directory)?;
+        let images = self.volumes.images(&name).map_err(NoBackup::Volumes)?.unwrap_or_default();
+        let to = &self.to;
+        self.check_room(instance)?;
+        let backups = Backups::of(to, instance);
+        let written = |source| NoBackup::Write { path: to.clone(), source };
+        let unfinished = backups.begin().map_err(written)?;
+        self.copy(instance, &images, &unfinished)?;
+        let made = unfinished.finish(at, instance, &self.node).map_err(written)?;
+        self.volumes.note_backup(&name, Some(at), due).map_err(NoBackup::Volumes)?;
+        if let Some(keep) = self.keep {
+            backups.prune(&self.node, keep.get()).map_err(written)?;
+        }
+        Ok(backups.path(&made))
+    }
+
+    fn check_room(&self, instance: &InstanceId) -> Result<(), NoBackup> {
+        let to = &self.to;
+        if !to.is_dir() {
+            return Err(NoBackup::NoDirectory(to.clone()));
+        }
+        let room =
+            rustix::fs::statvfs(to).map_err(|error| NoBackup::Read { path: to.clone(), source: error.into() })?;
+        let (needed, free) =
+            (self.volumes.taken(instance).unwrap_or_default(), room.f_bavail.saturating_mul(room.f_frsize));
+        if needed > free {
+            return Err(NoBackup::Room { path: to.clone(), needed: needed >> 20, free: free >> 20 });
+        }
+        Ok(())
+    }
+
+    fn copy(&self, instance: &InstanceId, images: &BTreeSet<String>, to: &Unfinished<'_>) -> Result<(), NoBackup> {
+        let directory = self.volumes.path(&instance.to_string());
+        let written = |source| NoBackup::Write { path: self.to.clone(), source };
+        let before = self.doing(instance);
+        let socket;
+        let snapshot = match &before {
+            Doing::Runs { runner, hypervisor } if hypervisor == "qemu" => {
+                socket = monitor_of(runner).unwrap_or_else(|| format!("{instance}.sock"));
+                Some(Snapshot::take(&directory, &socket).map_err(NoBackup::Snapshot)?)
+            }
+            Doing::Runs { hypervisor, .. } => {
+                return Err(NoBackup::Hypervisor { instance: instance.clone(), hypervisor: hypervisor.clone() });
+            }
+            Doing::Rests | Doing::Paused => None,
+        };
+        let mut unchanged = Vec::new();
+        for image in images {
+            let path = directory.join(image);
+            let read = |source| NoBackup::Read { path: path.clone(), source };
+            let copied = to.create(image).map_err(written)?;
+            let disk =
+                snapshot.as_ref().map(|snapshot| snapshot.open(image)).transpose().map_err(NoBackup::Snapshot)?;
+            let done = if let Some(mut disk) = disk.flatten() {
+                let bytes = disk.bytes;
+                let piece = |at, piece: &mut [u8]| self.goes_on().and_then(|()| disk.read(at, piece));
+                copy_pieces(bytes, piece, &copied, (self.progress)("copied", bytes))
+            } else {
+                // Nothing has it open.
+                let source = File::open(&path).map_err(read)?;
+                let about = source.metadata().map_err(read)?;
+                unchanged.push((path.clone(), about.modified().map_err(read)?));
+                let piece = |at, piece: &mut [u8]| self.goes_on().and_then(|()| source.read_exact_at(piece, at));
+                copy_pieces(about.len(), piece, &copied, (self.progress)("copied", about.len()))
+            };
+            done.map_err(|error| match error {
+                CopyError::Source(source) => read(source),
+                CopyError::Copy(source) => written(source),
+            })?;
+        }
+        let is_unchanged = |(path, at): &(PathBuf, SystemTime)| {
+            fs::metadata(path).and_then(|file| file.modified()).is_ok_and(|now| now == *at)
+        };
+        if self.doing(instance) == before && unchanged.iter().all(is_unchanged) {
+            Ok(())
+        } else {
+            Err(NoBackup::Changed)
+        }
+    }
+
+    fn doing(&self, instance: &InstanceId) -> Doing {
+        if processes_of(instance).is_empty() {
+            return Doing::Rests;
+        }
+        if self.run_dir.vm_paused(instance).exists() {
+            return Doing::Paused;
+        }
+        let installed = run_dir::read::<Installed>(&self.run_dir.vm(instance)).ok().flatten();
+        let runner = installed.map_or_else(PathBuf::new, |vm| PathBuf::from(vm.unit.runner.as_str()));
+        let hypervisor = fs::read_to_string(runner.join("share/microvm/hypervisor")).unwrap_or_default();
+        Doing::Runs { runner, hypervisor: hypervisor.trim().to_owned() }
+    }
+}
+
+/// The socket of QEMU's monitor, as a runner names it.
+fn monitor_of(runner: &Path) -> Option<String> {
+    let script = fs::read_to_string(runner.join("bin/microvm-run")).ok()?;
+    let (_, behind) = script.split_once("-qmp")?.1.split_once("unix:")?;
+    behind.split([',', '\'', '"', ' ', '\n']).next().filter(|socket| !socket.contains('/')).map(str::to_owned)
+}
+
+/// Keeps others from backing up or restoring an instance for as long as the file is open.
+pub(super) fn lock(directory: &Path) -> Result<File, NoBackup> {
+    let opened = File::open(directory).map_err(|source| NoBackup::Read { path: directory.to_owned(), source })?;
+    match opened.try_lock() {
+        Ok(()) => Ok(opened),
+        Err(TryLockError::WouldBlock) => Err(NoBackup::Busy),
+        Err(TryLockError::Error(source)) => Err(NoBackup::Read { path: directory.to_owned(), source }),
+    }
+}

@@ -1,0 +1,100 @@
+//! Copies a disk from another machine into a new volume.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use rustix::fs::{AtFlags, CWD, linkat};
+
+use super::copy::{CopyError, Progress, copy, is_equal};
+use super::source_disk::{Disk, DiskError};
+use super::{VolumeDir, nameless};
+use crate::launcher::account::{AccountError, Ids};
+
+/// Why a disk isn't brought in; nothing of it is left then, unless the error says so.
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    #[error("{0:?} is no name of an image: write it as the declaration does, with an ending such as .img")]
+    Image(String),
+    #[error(
+        "{instance} has run already, or has volumes on {node}: a disk is brought in before its VM is declared. To begin anew, remove \
+         the VM from the declaration, and on {node} its directory vms/{instance} below the agent's data directory"
+    )]
+    Taken { instance: String, node: String },
+    #[error(
+        "the cluster's feature level is 1, and it doesn't remember volumes yet: upgrade Blixard on all hosts first"
+    )]
+    Forgetful,
+    #[error("{0} is there already: name another image by --image")]
+    Exists(PathBuf),
+    #[error(transparent)]
+    Disk(DiskError),
+    #[error("cannot read {path}")]
+    Read { path: PathBuf, source: io::Error },
+    #[error("cannot write {path}: is there room, and is this root?")]
+    Write { path: PathBuf, source: io::Error },
+    #[error("the copy of {0} differs from it: does something still write to it?")]
+    Differs(PathBuf),
+    #[error(transparent)]
+    Account(AccountError),
+    #[error(
+        "{0} is there, and this host's agent hasn't told the cluster within a minute: see `journalctl -u blixard`, and declare the VM \
+         only once `blixard vm volumes` lists it"
+    )]
+    Untold(PathBuf),
+}
+
+/// Copies the disk into a file without a name, which is gone if this process ends. Returns its size, too.
+pub fn bring_in(
+    path: &Path,
+    partition: Option<usize>,
+    image: &str,
+    target: &Path,
+    ids: &Ids,
+    progress: Progress,
+) -> Result<(File, u64), ImportError> {
+    let directory = target.parent().expect("it is in a directory");
+    if target.exists() {
+        return Err(ImportError::Exists(target.to_owned()));
+    }
+    let failed = |source| ImportError::Write { path: target.to_owned(), source };
+    let nameless = || nameless(directory.parent().expect("it is below the data directory"));
+    // The directory of all volumes is there from now on; that of the instance isn't, as an empty one could be taken for it.
+    ids.make_dir(directory).and_then(|()| fs::remove_dir(directory)).or_else(is_filled).map_err(failed)?;
+    let Disk { file, from, bytes } = Disk::find(path, partition, &nameless).map_err(ImportError::Disk)?;
+    if !VolumeDir::is_volume(image, bytes) {
+        return Err(ImportError::Image(image.to_owned()));
+    }
+    let of = |error| match error {
+        CopyError::Source(source) => ImportError::Read { path: path.to_owned(), source },
+        CopyError::Copy(source) => failed(source),
+    };
+    let copied = nameless().map_err(failed)?;
+    copy(&file, from, bytes, &copied, progress("copied", bytes)).map_err(of)?;
+    if !is_equal(&file, from, bytes, &copied, progress("compared", bytes)).map_err(of)? {
+        return Err(ImportError::Differs(path.to_owned()));
+    }
+    Ok((copied, bytes))
+}
+
+/// An instance may have another disk already.
+fn is_filled(error: io::Error) -> io::Result<()> {
+    if error.kind() == io::ErrorKind::DirectoryNotEmpty { Ok(()) } else { Err(error) }
+}
+
+/// Gives the copy its name.
+pub fn keep(copied: &File, target: &Path, ids: &Ids) -> Result<(), ImportError> {
+    let directory = target.parent().expect("it is in a directory");
+    let own = PathBuf::from(format!("/proc/self/fd/{}", copied.as_raw_fd()));
+    let keep = || -> io::Result<()> {
+        ids.make_dir(directory)?;
+        linkat(CWD, &own, CWD, target, AtFlags::SYMLINK_FOLLOW)?;
+        ids.own(target)?;
+        File::open(directory)?.sync_all()?;
+        // The agent looks at nothing else, and the instance may have had a directory before.
+        File::open(directory.parent().expect("it is below that of all volumes"))?.set_modified(SystemTime::now())
+    };
+    keep().map_err(|source| ImportError::Write { path: target.to_owned(), source })
+}

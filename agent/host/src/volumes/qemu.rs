@@ -1,0 +1,5 @@
+//! QEMU's interfaces for reading the disks of a running VM.
+
+pub mod nbd;
+pub mod qmp;
+pub mod snapshot;

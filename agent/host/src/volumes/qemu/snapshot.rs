@@ -1,0 +1,218 @@
+//! A running VM's disks as they were at one moment.
+//!
+//! Before the guest changes a part of a disk, QEMU saves that part in a file beside the volumes. It exports the disk as it was, by
+//! NBD. So whoever reads it may be slow or fail, and the guest doesn't notice.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::nbd::Export;
+use super::qmp::{Monitor, MonitorError, connect};
+use crate::volumes::nameless;
+
+/// The beginning of the names that QEMU's jobs and nodes have for a backup.
+const OWN: &str = "blixard-backup-";
+/// The socket of the exports, in the VM's working directory, which is QEMU's.
+const EXPORTS: &str = "backup.sock";
+/// The number of the first file that QEMU is given.
+const FIRST_FILE: usize = 7420;
+const LOOK_AGAIN: Duration = Duration::from_millis(100);
+
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotError {
+    #[error(transparent)]
+    Monitor(#[from] MonitorError),
+    #[error("QEMU says what this release doesn't understand")]
+    Answer(#[from] serde_json::Error),
+    #[error("cannot make a file beside the volumes")]
+    Spare(#[source] io::Error),
+    #[error("QEMU can't save what the guest changes: {0}")]
+    Save(String),
+    #[error("cannot read the disk from QEMU: has the VM ended?")]
+    Read(#[source] io::Error),
+}
+
+#[derive(Deserialize)]
+struct Drive {
+    inserted: Option<Inserted>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Inserted {
+    file: PathBuf,
+    node_name: String,
+    image: Image,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Image {
+    virtual_size: u64,
+}
+
+#[derive(Deserialize)]
+struct Job {
+    id: String,
+    status: String,
+    error: Option<String>,
+}
+
+/// The disks of one VM at the moment when this was made. QEMU forgets them with it.
+#[derive(Debug)]
+pub struct Snapshot<'a> {
+    /// The VM's working directory, with its images.
+    directory: &'a Path,
+    /// The socket of its monitor, which is there, too.
+    socket: &'a str,
+    /// The disks that the guest has, by the names of their images, and the names of their exports.
+    exports: BTreeMap<String, String>,
+}
+
+impl<'a> Snapshot<'a> {
+    /// # Errors
+    /// The VM goes on as before.
+    pub fn take(directory: &'a Path, socket: &'a str) -> Result<Self, SnapshotError> {
+        let mut snapshot = Self { directory, socket, exports: BTreeMap::new() };
+        // An earlier backup may have been killed.
+        snapshot.clear()?;
+        snapshot.exports = snapshot.begin()?;
+        Ok(snapshot)
+    }
+
+    /// The disk with this image; nothing if the guest doesn't have it.
+    ///
+    /// # Errors
+    /// `Read`.
+    pub fn open(&self, image: &str) -> Result<Option<Export>, SnapshotError> {
+        let Some(name) = self.exports.get(image) else { return Ok(None) };
+        let opened = connect(self.directory, EXPORTS).and_then(|stream| Export::open(stream, name));
+        opened.map(Some).map_err(SnapshotError::Read)
+    }
+
+    fn monitor(&self) -> Result<Monitor, MonitorError> {
+        Monitor::connect(self.directory, self.socket)
+    }
+
+    fn begin(&self) -> Result<BTreeMap<String, String>, SnapshotError> {
+        let mut monitor = self.monitor()?;
+        let drives: Vec<Drive> = serde_json::from_value(monitor.ask("query-block", &json!({}))?)?;
+        let mut exports = BTreeMap::new();
+        let mut actions = Vec::new();
+        for (number, drive) in drives.into_iter().filter_map(|drive| drive.inserted).enumerate() {
+            // Other disks are the host's own.
+            let Some(image) = self.image(&drive.file) else { continue };
+            let own = format!("{OWN}{number}");
+            self.add_spare(&mut monitor, number, &own, &drive)?;
+            let save = json!({
+                "job-id": own, "device": drive.node_name, "target": own, "sync": "none", "auto-dismiss": false
+            });
+            actions.push(json!({ "type": "blockdev-backup", "data": save }));
+            exports.insert(image, own);
+        }
+        monitor.ask("transaction", &json!({ "actions": actions }))?;
+        // QEMU doesn't replace one that a killed VM has left behind.
+        _ = fs::remove_file(self.directory.join(EXPORTS));
+        monitor.ask("nbd-server-start", &json!({ "addr": { "type": "unix", "data": { "path": EXPORTS } } }))?;
+        for own in exports.values() {
+            monitor.ask("block-export-add", &json!({ "type": "nbd", "id": own, "node-name": own, "name": own }))?;
+        }
+        Ok(exports)
+    }
+
+    /// The name of an image in the working directory.
+    fn image(&self, file: &Path) -> Option<String> {
+        let file = self.directory.join(file);
+        (file.parent() == Some(self.directory)).then(|| file.file_name()?.to_str().map(str::to_owned)).flatten()
+    }
+
+    /// Adds the disk as it is now. The file takes the parts that the guest changes later, and has no name: it is gone with QEMU.
+    fn add_spare(
+        &self,
+        monitor: &mut Monitor,
+        number: usize,
+        own: &str,
+        drive: &Inserted,
+    ) -> Result<(), SnapshotError> {
+        let volumes = self.directory.parent().unwrap_or(self.directory);
+        let spare = nameless(volumes).map_err(SnapshotError::Spare)?;
+        let (set, file) = (FIRST_FILE + number, format!("{own}-file"));
+        monitor.lend(set, &spare)?;
+        let lent = format!("/dev/fdset/{set}");
+        monitor.ask("blockdev-add", &json!({ "driver": "file", "node-name": file, "filename": lent }))?;
+        let format = json!({ "driver": "qcow2", "file": file, "size": drive.image.virtual_size });
+        monitor.ask("blockdev-create", &json!({ "job-id": own, "options": format }))?;
+        loop {
+            let job = jobs(monitor)?.into_iter().find(|job| job.id == own);
+            match job {
+                Some(Job { error: Some(error), .. }) => return Err(SnapshotError::Save(error)),
+                Some(job) if job.status != "concluded" => thread::sleep(LOOK_AGAIN),
+                _ => break,
+            }
+        }
+        monitor.ask("job-dismiss", &json!({ "id": own }))?;
+        let spare = json!({ "driver": "qcow2", "node-name": own, "file": file, "backing": drive.node_name });
+        monitor.ask("blockdev-add", &spare)?;
+        Ok(())
+    }
+
+    /// Has QEMU forget all that a backup has asked of it.
+    fn clear(&self) -> Result<(), SnapshotError> {
+        let mut monitor = self.monitor()?;
+        // It fails where there is no server.
+        _ = monitor.ask("nbd-server-stop", &json!({}));
+        loop {
+            let jobs = jobs(&mut monitor)?;
+            for Job { id, status, .. } in &jobs {
+                match status.as_str() {
+                    "concluded" => monitor.ask("job-dismiss", &json!({ "id": id }))?,
+                    "aborting" | "null" => Value::Null,
+                    _ => monitor.ask("job-cancel", &json!({ "id": id }))?,
+                };
+            }
+            if jobs.iter().all(|job| job.status == "concluded") {
+                break;
+            }
+            thread::sleep(LOOK_AGAIN);
+        }
+        let nodes = monitor.ask("query-named-block-nodes", &json!({ "flat": true }))?;
+        let names = all(&nodes).iter().filter_map(|node| node["node-name"].as_str());
+        let mut names: Vec<_> = names.filter(|name| name.starts_with(OWN)).collect();
+        // A disk goes before its file.
+        names.sort_by_key(|name| name.len());
+        for name in names {
+            monitor.ask("blockdev-del", &json!({ "node-name": name }))?;
+        }
+        for set in all(&monitor.ask("query-fdsets", &json!({}))?) {
+            if set["fdset-id"].as_u64() >= Some(FIRST_FILE as u64) {
+                monitor.ask("remove-fd", &json!({ "fdset-id": set["fdset-id"] }))?;
+            }
+        }
+        // Where there was no room for a part that the guest was changing, QEMU has paused it.
+        if monitor.ask("query-status", &json!({}))?["status"] == "io-error" {
+            monitor.ask("cont", &json!({}))?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Snapshot<'_> {
+    fn drop(&mut self) {
+        // The VM may have ended. Otherwise the next backup tries it again.
+        _ = self.clear();
+    }
+}
+
+fn jobs(monitor: &mut Monitor) -> Result<Vec<Job>, SnapshotError> {
+    let jobs: Vec<Job> = serde_json::from_value(monitor.ask("query-jobs", &json!({}))?)?;
+    Ok(jobs.into_iter().filter(|job| job.id.starts_with(OWN)).collect())
+}
+
+fn all(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}

@@ -1,0 +1,96 @@
+//! Restores the volumes of a stopped instance from a backup.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use blixard_core::types::InstanceId;
+
+use super::backup::{NoBackup, lock};
+use super::backup_store::{About, Backups};
+use super::copy::Progress;
+use super::staging::{GatherError, gather};
+use super::{VolumeDir, VolumesError};
+use crate::run_dir::Account;
+
+/// Why volumes aren't restored; the present ones are as they were, unless the error says so.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    #[error("{from} has no backup of {name}{}", list(.known))]
+    NoBackup { from: PathBuf, name: String, known: Vec<String> },
+    #[error("several hosts have made backups of it: name one by --at. Their last ones are {last}")]
+    WhichBackup { last: String },
+    #[error("{instance} is {state}: stop it first, by `blixard vm stop {vm}`", vm = .instance.vm)]
+    Runs { instance: InstanceId, state: String },
+    #[error("cannot read the backup in {path}: is this root?")]
+    Read { path: PathBuf, source: io::Error },
+    #[error("the backup in {path} isn't whole: {image} has {bytes} bytes, and had {noted}")]
+    Size { path: PathBuf, image: String, bytes: u64, noted: u64 },
+    #[error("the backup in {path} names {image:?}, which is no volume")]
+    Image { path: PathBuf, image: String },
+    #[error(transparent)]
+    Busy(NoBackup),
+    #[error(transparent)]
+    Gather(GatherError),
+    #[error(transparent)]
+    Volumes(VolumesError),
+    #[error(
+        "{instance} has its volumes again, and this host's agent hasn't told the cluster within a minute: see `journalctl -u blixard`, \
+         and start the VM only once `blixard vm volumes` lists them"
+    )]
+    Untold { instance: InstanceId },
+}
+
+pub fn choose(
+    backups: &Backups,
+    from: &Path,
+    instance: &InstanceId,
+    at: Option<&String>,
+) -> Result<String, RestoreError> {
+    let by_node = backups.by_node().map_err(|source| RestoreError::Read { path: from.to_owned(), source })?;
+    // The newest one may be of the empty volumes with which it began on another host.
+    if at.is_none() && by_node.len() > 1 {
+        let last = by_node.iter().filter_map(|(node, names)| Some(format!("{} ({node})", names.last()?)));
+        return Err(RestoreError::WhichBackup { last: last.collect::<Vec<_>>().join(", ") });
+    }
+    let known: Vec<_> = by_node.into_values().flatten().collect();
+    let chosen = at.map_or(known.last(), |at| known.iter().find(|name| *name == at)).cloned();
+    chosen.ok_or_else(|| RestoreError::NoBackup {
+        from: from.to_owned(),
+        name: at.map_or(instance.to_string(), |at| format!("{instance} at {at}")),
+        known,
+    })
+}
+
+fn list(known: &[String]) -> String {
+    if known.is_empty() { String::new() } else { format!(", and these: {}", known.join(", ")) }
+}
+
+/// The restore of one instance's volumes.
+pub struct Restore<'a> {
+    pub volumes: VolumeDir,
+    pub owner: Account,
+    pub progress: Progress,
+    pub instance: &'a InstanceId,
+}
+
+impl Restore<'_> {
+    /// Copies a backup into a directory beside those with volumes.
+    pub fn bring_back(&self, backups: &Backups, backup: &str) -> Result<PathBuf, RestoreError> {
+        let from = backups.path(backup);
+        let unread = |source| RestoreError::Read { path: from.clone(), source };
+        let About { images, .. } = backups.about(backup).map_err(unread)?;
+        let present = self.volumes.path(&self.instance.to_string());
+        let _lock = present.exists().then(|| lock(&present)).transpose().map_err(RestoreError::Busy)?;
+        for (image, noted) in &images {
+            if !VolumeDir::is_volume(image, *noted) {
+                return Err(RestoreError::Image { path: from, image: image.clone() });
+            }
+            let bytes = fs::metadata(from.join(image)).map_err(unread)?.len();
+            if bytes != *noted {
+                return Err(RestoreError::Size { path: from, image: image.clone(), bytes, noted: *noted });
+            }
+        }
+        gather(&self.volumes, &self.owner, self.instance, &from, images.keys(), self.progress)
+            .map_err(RestoreError::Gather)
+    }
+}

@@ -1,0 +1,54 @@
+//! Images from elsewhere → a directory that can become the one with an instance's volumes.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use blixard_core::types::InstanceId;
+
+use super::copy::Progress;
+use crate::launcher::account::{AccountError, Ids};
+use crate::run_dir::Account;
+use crate::volumes::VolumeDir;
+use crate::volumes::copy::{CopyError, copy};
+
+#[derive(Debug, thiserror::Error)]
+pub enum GatherError {
+    #[error("cannot read {path}")]
+    Read { path: PathBuf, source: io::Error },
+    #[error("cannot write {path}: is there room, and is this root?")]
+    Write { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Account(AccountError),
+}
+
+/// Copies these images of a directory into one that is beside those with volumes, and that no agent looks at.
+pub fn gather<'a>(
+    volumes: &VolumeDir,
+    owner: &Account,
+    instance: &InstanceId,
+    from: &Path,
+    images: impl Iterator<Item = &'a String>,
+    progress: Progress,
+) -> Result<PathBuf, GatherError> {
+    let ids = Ids::of(owner, None).map_err(GatherError::Account)?;
+    let to = volumes.path(&format!(".gathered-{instance}"));
+    let unwritten = |source| GatherError::Write { path: to.clone(), source };
+    if to.exists() {
+        fs::remove_dir_all(&to).map_err(unwritten)?;
+    }
+    ids.make_dir(&to).map_err(unwritten)?;
+    for image in images {
+        let (from, path) = (from.join(image), to.join(image));
+        let unread = |source| GatherError::Read { path: from.clone(), source };
+        let source = File::open(&from).map_err(unread)?;
+        let bytes = source.metadata().map_err(unread)?.len();
+        let target = File::create_new(&path).map_err(unwritten)?;
+        copy(&source, 0, bytes, &target, progress("copied", bytes)).map_err(|error| match error {
+            CopyError::Source(source) => unread(source),
+            CopyError::Copy(source) => unwritten(source),
+        })?;
+        ids.own(&path).map_err(unwritten)?;
+    }
+    Ok(to)
+}

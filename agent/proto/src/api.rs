@@ -1,0 +1,29 @@
+//! The API for the CLI, the web UI and other gRPC clients, generated from `api.proto`.
+
+#[allow(clippy::pedantic, reason = "generated code")]
+mod generated {
+    include!("../generated/blixard.api.v1.rs");
+}
+
+pub use generated::*;
+
+/// The reason of an instance that waits only for the leader's next decision.
+pub const ABOUT_TO_BE_PLACED: &str = "about to be placed";
+/// The header in which the command line of root names the account that has called sudo.
+pub const SUDO_USER: &str = "blixard-sudo-user";
+/// Largest answer that clients take: the status of a large cluster is larger than tonic's default of 4 MiB.
+pub const MAX_REPLY_BYTES: usize = 64 << 20;
+
+impl Instance {
+    /// Whether it is to run, and doesn't.
+    pub fn is_down(&self) -> bool {
+        !matches!(self.state.as_str(), "running" | "stopped" | "paused")
+    }
+}
+
+impl Worker {
+    /// Returns the host's CPUs before overcommit. Agents without overcommit send no `max_vcpus`.
+    pub fn cpus_before_overcommit(&self) -> u64 {
+        if self.max_vcpus > 0 { self.max_vcpus.into() } else { self.cpus.map_or(0, |cpus| cpus.total) }
+    }
+}

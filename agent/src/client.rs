@@ -1,0 +1,106 @@
+//! A connection to an agent: that of this host, or the one that `--host` names.
+
+pub mod follow;
+pub mod lookup;
+pub mod remote;
+pub mod wait;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use blixard_core::command::TraceParent;
+use blixard_daemon::telemetry::traces;
+use blixard_proto::api::api_client::ApiClient;
+use blixard_proto::api::{MAX_REPLY_BYTES, SUDO_USER};
+use remote::{Remote, RemoteError};
+use tokio::net::UnixStream;
+use tonic::service::interceptor::InterceptedService;
+use tonic::transport::Channel;
+use tonic::{Request, Status};
+
+use crate::options::SOCKET;
+
+/// Why no agent answers.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    #[error(
+        "no agent answers at {path}: see why with `journalctl -u blixard`, start it with `systemctl start blixard`, or name its socket with --socket"
+    )]
+    Absent { path: PathBuf, source: std::io::Error },
+    #[error("the agent's socket {path} is not open to you: be root, or a member of the group blixard")]
+    Denied { path: PathBuf, source: std::io::Error },
+    #[error("cannot talk to the agent at {path}")]
+    Talk { path: PathBuf, source: tonic::transport::Error },
+    #[error("--socket names one agent, and --host or BLIXARD_HOST another: leave one of them out")]
+    TwoAgents,
+    #[error(transparent)]
+    Remote(RemoteError),
+}
+
+/// The options before the verb, which hold for all calls of this process.
+#[derive(Default)]
+pub struct Route {
+    pub remote: Option<Remote>,
+    pub trace: Option<TraceParent>,
+}
+
+static ROUTE: OnceLock<Route> = OnceLock::new();
+
+impl Route {
+    /// Has all calls take this route. Without effect after the first call.
+    pub fn take(self) {
+        ROUTE.get_or_init(|| self);
+    }
+
+    pub fn taken() -> &'static Self {
+        ROUTE.get_or_init(Self::default)
+    }
+
+    /// The place of the agent, for a message.
+    pub fn place(socket: &Path) -> String {
+        Self::taken().remote.as_ref().map_or_else(|| socket.display().to_string(), |remote| remote.address.to_string())
+    }
+}
+
+pub type Connection = InterceptedService<Channel, fn(Request<()>) -> Result<Request<()>, Status>>;
+pub type Client = ApiClient<Connection>;
+
+/// A client of the agent with this socket, unless the route leads to another host.
+///
+/// # Errors
+/// Each says what to do.
+pub async fn connect(socket: &Path) -> Result<Client, ConnectError> {
+    Ok(ApiClient::new(connection(socket).await?).max_decoding_message_size(MAX_REPLY_BYTES))
+}
+
+/// The same for any request of HTTP. It connects anew when the agent has restarted.
+pub async fn connection(socket: &Path) -> Result<Connection, ConnectError> {
+    let channel = match &Route::taken().remote {
+        Some(_) if socket != Path::new(SOCKET) => return Err(ConnectError::TwoAgents),
+        Some(remote) => remote.channel().await.map_err(ConnectError::Remote)?,
+        None => local(socket).await?,
+    };
+    Ok(InterceptedService::new(channel, |request| Ok(introduce(request))))
+}
+
+/// Adds the trace that a request is part of, and the account that has called sudo.
+fn introduce(mut request: Request<()>) -> Request<()> {
+    let headers =
+        [(traces::HEADER, Route::taken().trace.map(traces::header)), (SUDO_USER, std::env::var("SUDO_USER").ok())];
+    for (name, value) in headers {
+        if let Some(value) = value.and_then(|value| value.parse().ok()) {
+            request.metadata_mut().insert(name, value);
+        }
+    }
+    request
+}
+
+async fn local(path: &Path) -> Result<Channel, ConnectError> {
+    let own = || path.to_owned();
+    // Asked once beforehand: tonic hides the operating system's answer.
+    UnixStream::connect(path).await.map_err(|source| match source.kind() {
+        ErrorKind::PermissionDenied => ConnectError::Denied { path: own(), source },
+        _ => ConnectError::Absent { path: own(), source },
+    })?;
+    blixard_proto::unix::connect(path).await.map_err(|source| ConnectError::Talk { path: own(), source })
+}

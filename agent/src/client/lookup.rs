@@ -1,0 +1,41 @@
+//! Looks up the cluster status, and instances by name.
+
+use blixard_proto::api as proto;
+
+use crate::client::{Client, connect};
+use crate::error::AskError;
+use crate::options::Reading;
+
+pub async fn get_status(reading: &Reading) -> Result<proto::StatusReply, AskError> {
+    let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+    let request = proto::StatusRequest { freshness: reading.freshness().into() };
+    let reply = client.status(request).await.map_err(AskError::Refused)?;
+    Ok(reply.into_inner())
+}
+
+/// The instance of that name, or all of the VM.
+pub fn named(instances: Vec<proto::Instance>, name: &str) -> Result<Vec<proto::Instance>, AskError> {
+    let named: Vec<_> = instances.into_iter().filter(|vm| vm.vm == name || vm.name == name).collect();
+    if named.is_empty() { Err(AskError::Unknown { kind: "vm", name: name.to_owned() }) } else { Ok(named) }
+}
+
+/// The same, as the cluster knows them now.
+pub async fn find(
+    client: &mut Client,
+    name: &str,
+    freshness: proto::Freshness,
+) -> Result<Vec<proto::Instance>, AskError> {
+    let request = proto::StatusRequest { freshness: freshness.into() };
+    let status = client.status(request).await.map_err(AskError::Refused)?.into_inner();
+    named(status.instances, name)
+}
+
+/// The instance of that name, or the only one of the VM.
+pub async fn only_instance(client: &mut Client, name: &str) -> Result<proto::Instance, AskError> {
+    let mut found = find(client, name, proto::Freshness::Stale).await?;
+    if found.len() > 1 {
+        let names: Vec<_> = found.into_iter().map(|instance| instance.name).collect();
+        return Err(AskError::WhichInstance { vm: name.to_owned(), names: names.join(", ") });
+    }
+    Ok(found.remove(0))
+}

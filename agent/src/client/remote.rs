@@ -1,0 +1,154 @@
+//! The way to the agent of another machine, as a user of its cluster.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_cluster::pki::user::{self, UserError};
+use blixard_cluster::pki::user_port::API_NAME;
+use blixard_cluster::pki::{PeerError, refusal};
+use blixard_core::types::Address;
+use clap::Args;
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tonic::transport::{Channel, Endpoint};
+use tower::ServiceExt as _;
+
+/// The default of `services.blixard.web.port`.
+const PORT: u16 = 7421;
+const PATIENCE: Duration = Duration::from_secs(10);
+
+#[derive(Args, Debug)]
+pub struct RemoteArgs {
+    /// Ask this host over the network
+    ///
+    /// The port is 7421 by default. `BLIXARD_HOST` in the environment does the same.
+    #[arg(long, env = "BLIXARD_HOST", hide_env = true, value_name = "HOST[:PORT]", value_parser = address)]
+    host: Option<Address>,
+    /// Your file from `blixard user add`, for --host
+    ///
+    /// By default it is `BLIXARD_IDENTITY` of the environment, or else ~/.config/blixard/identity.pem.
+    #[arg(long, requires = "host", value_name = "FILE")]
+    identity: Option<PathBuf>,
+}
+
+#[derive(Clone)]
+pub struct Remote {
+    pub address: Address,
+    pub identity: PathBuf,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RemoteError {
+    #[error(transparent)]
+    Identity(UserError),
+    #[error("cannot reach {address}: the host has to be up, with services.blixard.web enabled and its port open")]
+    Reach { address: Address, source: io::Error },
+    #[error("{address} doesn't answer as the port for users of a member does: see `blixard status` there")]
+    Handshake { address: Address, source: io::Error },
+    #[error("{address} is a host of another cluster than {identity} is for: name the right file with --identity")]
+    OtherCluster { address: Address, identity: PathBuf },
+    #[error(
+        "{address} has no certificate of the authority in {identity}: if the cluster has replaced that, write what \
+         `blixard cluster authority` prints on a host behind `Cluster:` in the file"
+    )]
+    OtherAuthority { address: Address, identity: PathBuf },
+    #[error("cannot trust {address}")]
+    Untrusted { address: Address, source: PeerError },
+    #[error(
+        "{address} has ended the connection: the port for users is {PORT} by default, and not the one between hosts"
+    )]
+    Talk { address: Address, source: tonic::transport::Error },
+}
+
+impl RemoteArgs {
+    pub fn remote(self) -> Option<Remote> {
+        let usual = || {
+            let named = std::env::var_os("XDG_CONFIG_HOME").filter(|dir| !dir.is_empty()).map(PathBuf::from);
+            named
+                .unwrap_or_else(|| std::env::home_dir().unwrap_or_default().join(".config"))
+                .join("blixard/identity.pem")
+        };
+        let identity = self.identity.or_else(|| std::env::var_os("BLIXARD_IDENTITY").map(PathBuf::from));
+        Some(Remote { address: self.host?, identity: identity.unwrap_or_else(usual) })
+    }
+}
+
+impl Remote {
+    pub async fn channel(&self) -> Result<Channel, RemoteError> {
+        let tls = TlsConnector::from(Arc::new(user::client(&self.identity).map_err(RemoteError::Identity)?));
+        // The first connection is made here, since tonic hides the cause of a failure.
+        let (mut first, remote) = (Some(self.open(&tls).await?), self.clone());
+        let connector = tower::service_fn(move |_| {
+            let (first, remote, tls) = (first.take(), remote.clone(), tls.clone());
+            async move {
+                match first {
+                    Some(stream) => Ok(TokioIo::new(stream)),
+                    None => remote.open(&tls).await.map(TokioIo::new),
+                }
+            }
+        });
+        let endpoint =
+            Endpoint::from_static("http://agent").http2_keep_alive_interval(PATIENCE).keep_alive_timeout(PATIENCE);
+        let channel = endpoint.connect_with_connector(connector).await;
+        let refused = |source| RemoteError::Talk { address: self.address.clone(), source };
+        let channel = channel.map_err(refused)?;
+        // In TLS 1.3 a client learns only from the first answer whether its certificate was refused.
+        let question = http::Request::get("/health").body(tonic::body::Body::empty()).expect("the path is one");
+        channel.clone().oneshot(question).await.map_err(refused)?;
+        Ok(channel)
+    }
+
+    async fn open(&self, tls: &TlsConnector) -> Result<TlsStream<TcpStream>, RemoteError> {
+        let Self { address, identity } = self.clone();
+        let tcp =
+            in_time(TcpStream::connect(address.as_str())).await.and_then(|tcp| tcp.set_nodelay(true).map(|()| tcp));
+        let tcp = tcp.map_err(|source| RemoteError::Reach { address: address.clone(), source })?;
+        let name = ServerName::try_from(API_NAME).expect("it is a DNS name");
+        in_time(tls.connect(name, tcp)).await.map_err(|source| match refusal(&source) {
+            Some(PeerError::OtherCluster { .. }) => RemoteError::OtherCluster { address, identity },
+            Some(PeerError::OtherAuthority) => RemoteError::OtherAuthority { address, identity },
+            Some(source) => RemoteError::Untrusted { address, source },
+            None => RemoteError::Handshake { address, source },
+        })
+    }
+}
+
+async fn in_time<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::time::timeout(PATIENCE, step).await?
+}
+
+/// A host with or without its port, or the address of its page.
+fn address(text: &str) -> Result<Address, String> {
+    let host = text.trim().trim_start_matches("https://").split('/').next().unwrap_or_default();
+    let spellings = [host.to_owned(), format!("{host}:{PORT}"), format!("[{host}]:{PORT}")];
+    let address = spellings.iter().find_map(|spelling| spelling.parse().ok());
+    address.ok_or_else(|| {
+        format!("write a host's name or address, and its port unless that is {PORT}: alpha, or 10.0.0.1:8443")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_is_read_as_people_write_it() {
+        for (typed, meant) in [
+            ("alpha", "alpha:7421"),
+            ("10.0.0.1:8443", "10.0.0.1:8443"),
+            ("https://alpha.example.org:7421/#/vms", "alpha.example.org:7421"),
+            ("fd00::1", "[fd00::1]:7421"),
+            ("[fd00::1]", "[fd00::1]:7421"),
+        ] {
+            assert_eq!(address(typed).unwrap().as_str(), meant);
+        }
+        for wrong in ["", "alpha:99999", "http://alpha", "a b"] {
+            assert!(address(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! The verbs that write a backup, and begin a cluster with one.
+
+use std::fmt::Write as _;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use blixard_core::state::BeginError;
+use blixard_core::types::Level;
+use blixard_daemon::agent::recovery::{self, RecoveryError, Restorable};
+use blixard_proto::api as proto;
+use blixard_sys::duration::age;
+use clap::Args;
+use rustix::fs::{CWD, RenameFlags};
+
+use super::cluster::{Offline, absent, confirm, short};
+use crate::client::connect;
+use crate::error::{AskError, Asked, BackupError};
+use crate::options::Reading;
+use crate::output::text;
+use crate::output::text::look;
+
+#[derive(Args, Debug)]
+pub struct BackupArgs {
+    /// Name of the file; no file is overwritten
+    file: PathBuf,
+    #[command(flatten)]
+    reading: Reading,
+}
+
+#[derive(Args, Debug)]
+pub struct RestoreArgs {
+    /// File that `blixard backup` has written
+    file: PathBuf,
+    #[command(flatten)]
+    offline: Offline,
+    /// Take the place of the host of this name in the backup: it must be off, and its volumes are lost
+    #[arg(long)]
+    replace: bool,
+    /// ID of the cluster, as `blixard status` shows it; without it, the command asks for the ID
+    #[arg(long, value_name = "CLUSTER")]
+    confirm: Option<String>,
+}
+
+pub async fn backup(args: &BackupArgs) -> Asked {
+    let BackupArgs { file, reading } = args;
+    let failed = |source| AskError::Backup(BackupError::Write { path: file.clone(), source });
+    if file.exists() {
+        return Err(AskError::Backup(BackupError::Exists { path: file.clone() }));
+    }
+    let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+    let request = proto::BackupRequest { freshness: reading.freshness().into() };
+    let mut pieces = client.backup(request).await.map_err(AskError::Refused)?.into_inner();
+    let unfinished = Unfinished::beside(file).map_err(failed)?;
+    let mut out = &unfinished.file;
+    while let Some(piece) = pieces.message().await.map_err(AskError::Refused)? {
+        out.write_all(&piece.bytes).map_err(failed)?;
+    }
+    unfinished.file.sync_all().map_err(failed)?;
+    let head = recovery::verify(&unfinished.path).map_err(|error| AskError::Backup(BackupError::Verify(error)))?;
+    let bytes = unfinished.file.metadata().map_err(failed)?.len();
+    unfinished.take_name(file).map_err(failed)?;
+    reading.answer.say(&format!(
+        "{}: all up to log entry {}, {bytes} bytes, read back and whole",
+        file.display(),
+        head.position.index
+    ))
+}
+
+/// A file that isn't whole; it is gone with this.
+struct Unfinished {
+    path: PathBuf,
+    file: File,
+}
+
+impl Unfinished {
+    fn beside(file: &Path) -> io::Result<Self> {
+        let mut path = file.as_os_str().to_owned();
+        path.push(format!(".{}.unfinished", std::process::id()));
+        let path = PathBuf::from(path);
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+        Ok(Self { path, file })
+    }
+
+    /// The name is its own, on disk, unless something has it by now.
+    fn take_name(&self, name: &Path) -> io::Result<()> {
+        rustix::fs::renameat_with(CWD, &self.path, CWD, name, RenameFlags::NOREPLACE)?;
+        let directory = name.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        File::open(directory)?.sync_all()
+    }
+}
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        // Where it has got its name there is nothing any more.
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+pub fn restore(args: &RestoreArgs) -> Asked {
+    let config = args.offline.config()?;
+    let restorable = recovery::examine_backup(&args.file, config, Level::NEWEST).map_err(AskError::Recovery)?;
+    if let Some((_, member)) = restorable.state().node_named(restorable.name()).filter(|_| !args.replace) {
+        let (name, address) = (member.name.clone(), member.address.clone());
+        return Err(AskError::Recovery(RecoveryError::Begin(BeginError::NameTaken { name, address })));
+    }
+    let cluster = restorable.cluster();
+    let answer = args.offline.answer;
+    answer.tell(&warning(&restorable))?;
+    confirm(cluster, args.confirm.as_deref(), answer)?;
+    let epoch = restorable.restore(args.replace).map_err(AskError::Recovery)?;
+    let (cluster, epoch) = (short(cluster), epoch.number);
+    answer.say(&format!("cluster {cluster} is in epoch {epoch}: start the agent, with `systemctl start blixard`"))
+}
+
+fn warning(restorable: &Restorable) -> String {
+    let (state, head, name) = (restorable.state(), restorable.head(), restorable.name());
+    let mut text = format!(
+        "This makes {name} a cluster alone, with the backup of cluster {} that {} made {} ago: all up to log entry {}, {}.\n\
+         Do it only if that cluster is lost for good: what it acknowledged since is lost with it, and where it isn't, there \
+         are two.\n",
+        short(restorable.cluster()),
+        head.by,
+        age(look().now.saturating_sub(head.taken_at.0)),
+        head.position.index,
+        text::count(state.instances().len(), "instance"),
+    );
+    text += &absent(state, |_, member| member.name != *name);
+    if state.node_named(name).is_some() {
+        let _ = writeln!(
+            text,
+            "\nThe {name} in the backup is removed as dead: make sure that it is off. Its volumes are lost."
+        );
+    }
+    text
+}

@@ -1,0 +1,39 @@
+//! `blixard check-config` and `blixard check-manifest`.
+
+use std::path::Path;
+use std::process::ExitCode;
+
+use blixard_core::manifest::ManifestError;
+use blixard_daemon::config::Config;
+use blixard_host::launcher;
+
+use crate::error::AskError;
+use crate::manifest_file::read_manifest;
+use crate::options::Answer;
+use crate::output::text;
+
+pub fn check_config(file: &Path, answer: Answer) -> Result<ExitCode, AskError> {
+    let config = Config::check(file).map_err(AskError::Config)?;
+    let servers = text::count(config.servers().len(), "server");
+    answer.say(&format!("{}: configures {}, one of {servers}", file.display(), config.name()))
+}
+
+pub fn check_manifest(file: &Path, answer: Answer) -> Result<ExitCode, AskError> {
+    let (_, manifest) = read_manifest(file)?;
+    for (vm, spec) in &manifest.vms {
+        for (replica, runner) in spec.runners.iter().enumerate() {
+            // The runners are there when the manifest is built, and perhaps not elsewhere.
+            if let Some(reason) = launcher::runner::unfit(Path::new(runner.as_str()), spec) {
+                let source = ManifestError::Invalid { path: format!("vms.{vm}.runners[{replica}]"), reason };
+                return Err(AskError::Manifest { path: file.to_owned(), source });
+            }
+        }
+    }
+    answer.say(&format!(
+        "{}: {}, {}, {}",
+        file.display(),
+        text::count(manifest.vms.len(), "VM"),
+        text::count(manifest.instances().count(), "instance"),
+        manifest.hash().short()
+    ))
+}

@@ -1,0 +1,283 @@
+//! The verbs about the cluster as a whole.
+
+use std::fmt::Write as _;
+use std::io::BufRead as _;
+use std::path::{Path, PathBuf};
+
+use blixard_core::state::{Node, State};
+use blixard_core::types::{ClusterId, Level, NodeId, NodeName};
+use blixard_daemon::agent::recovery::{self, Survivor};
+use blixard_daemon::config::Config;
+use blixard_daemon::web::CA_PATH;
+use blixard_proto::api as proto;
+use clap::{Args, Subcommand};
+use tonic::Status;
+use tower::ServiceExt as _;
+
+use crate::client::lookup::get_status;
+use crate::client::{connect, connection};
+use crate::error::{AskError, Asked};
+use crate::options::{Answer, Changing, Reading};
+
+/// By so many characters of its id a cluster is named, as status shows it.
+const SHORT: usize = 8;
+
+#[derive(Subcommand, Debug)]
+pub enum ClusterVerb {
+    /// Make another server the leader, and wait until it leads
+    #[command(after_long_help = "\
+Examples:
+  blixard cluster transfer-leader
+  blixard cluster transfer-leader beta")]
+    TransferLeader {
+        /// Name of the server; without it, the most up-to-date one
+        name: Option<NodeName>,
+        #[command(flatten)]
+        changing: Changing,
+    },
+    /// Resume failover that is frozen because many hosts fell silent
+    ///
+    /// VMs of silent hosts start elsewhere again. No VM runs twice: a silent host stops its VMs when its lease ends.
+    /// The command holds until fewer hosts are silent.
+    #[command(after_long_help = "\
+Examples:
+  blixard cluster resume")]
+    Resume(Changing),
+    /// Print the fingerprint of the cluster for a host that joins by its own key
+    ///
+    /// It is the value of `services.blixard.settings.cluster.authority` on that host.
+    #[command(after_long_help = "\
+Examples:
+  blixard cluster authority
+  blixard cluster authority --pem > ca.pem")]
+    Authority {
+        /// Print the CA certificate instead, with which gRPC clients verify the API
+        #[arg(long)]
+        pem: bool,
+        #[command(flatten)]
+        reading: Reading,
+    },
+    /// Replace the cluster secret by the next one
+    ///
+    /// Put the next secret on every server first (`services.blixard.nextClusterSecretFile`). No host can join or sign
+    /// certificates by the old one afterwards.
+    #[command(after_long_help = "\
+Examples:
+  blixard cluster rotate-secret")]
+    RotateSecret(Changing),
+    /// Replace the certificate authority of the cluster
+    ///
+    /// Nothing is interrupted: all hosts trust both authorities until each has a certificate of the new one. The
+    /// rotation waits for silent hosts, and `blixard status` names them; remove those that never return. Afterwards
+    /// create join tokens anew, and set `cluster.authority` anew on hosts that are yet to join.
+    #[command(after_long_help = "\
+Examples:
+  blixard cluster rotate-ca
+  blixard cluster rotate-ca --certificate ca.pem --key ca.key")]
+    RotateCa {
+        /// Certificate of your own authority, in PEM; without it, the cluster makes one
+        #[arg(long, value_name = "FILE", requires = "key")]
+        certificate: Option<PathBuf>,
+        /// Private key of your own authority, in PEM; the cluster keeps it sealed with the cluster secret
+        #[arg(long, value_name = "FILE", requires = "certificate")]
+        key: Option<PathBuf>,
+        #[command(flatten)]
+        changing: Changing,
+    },
+    /// Start the cluster anew on this host, after most servers are lost for good
+    ///
+    /// Stop the agent first. This host becomes the only server, with the state that it has. Changes that only the lost
+    /// servers had are lost. VMs on this host run on. The command says what it is about to do, and asks.
+    /// docs/recovery.md has all steps.
+    #[command(after_long_help = "\
+Examples:
+  systemctl stop blixard
+  blixard cluster recover --secret-file /var/lib/secrets/blixard
+  systemctl start blixard")]
+    Recover(RecoverArgs),
+    /// Bring this host back into a cluster that was recovered or restored
+    ///
+    /// Stop the agent first. The host's old state is set aside, and it joins again when the agent starts. Its VMs run
+    /// on, except those that the cluster runs elsewhere.
+    #[command(after_long_help = "\
+Examples:
+  systemctl stop blixard
+  blixard cluster rejoin
+  systemctl start blixard")]
+    Rejoin(Offline),
+}
+
+#[derive(Args, Debug)]
+pub struct RecoverArgs {
+    #[command(flatten)]
+    offline: Offline,
+    /// ID of the cluster, as `blixard status` shows it; without it, the command asks for the ID
+    #[arg(long, value_name = "CLUSTER")]
+    confirm: Option<String>,
+}
+
+/// The arguments of verbs that run while no agent does.
+#[derive(Args, Debug)]
+pub struct Offline {
+    /// Configuration of this host
+    #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
+    config: PathBuf,
+    /// File with the cluster secret; needed where the configured one exists only while the agent runs
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub answer: Answer,
+}
+
+impl Offline {
+    pub fn config(&self) -> Result<Config, AskError> {
+        let mut config = Config::load(&self.config).map_err(AskError::Config)?;
+        if let Some(file) = &self.secret_file {
+            (config.cluster.secret_file, config.cluster.next_secret_file) = (Some(file.clone()), None);
+        }
+        Ok(config)
+    }
+}
+
+pub async fn ask(verb: &ClusterVerb) -> Asked {
+    match verb {
+        ClusterVerb::Authority { pem: true, reading } => print_certificates(reading).await,
+        ClusterVerb::Authority { pem: false, reading } => {
+            let authority = get_status(reading).await?.cluster.unwrap_or_default().authority;
+            if authority.is_empty() {
+                return Err(AskError::Refused(Status::unavailable("the cluster is being founded: try again")));
+            }
+            reading.answer.give(&authority, || serde_json::json!({ "authority": authority }))
+        }
+        ClusterVerb::Resume(changing) => {
+            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+            client.resume_takeover(proto::ResumeTakeoverRequest {}).await.map_err(AskError::Refused)?;
+            changing.answer.say("failover is resumed")
+        }
+        ClusterVerb::TransferLeader { name, changing } => {
+            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+            let name = name.as_ref().map(ToString::to_string).unwrap_or_default();
+            let request = proto::TransferLeaderRequest { name };
+            let leader = client.transfer_leader(request).await.map_err(AskError::Refused)?.into_inner().leader;
+            changing.answer.give(&format!("{leader} is the leader"), || serde_json::json!({ "leader": leader }))
+        }
+        ClusterVerb::RotateCa { certificate, key, changing } => {
+            let given = certificate.as_ref().zip(key.as_ref()).map(|(certificate, key)| {
+                Ok(proto::GivenAuthority { certificate: read(certificate)?, key: read(key)? })
+            });
+            let given = given.transpose()?;
+            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+            client.rotate_authority(proto::RotateAuthorityRequest { given }).await.map_err(AskError::Refused)?;
+            let message =
+                "the certificate authority is being rotated: `blixard status` names the hosts that it waits for";
+            changing.answer.say(message)
+        }
+        ClusterVerb::RotateSecret(changing) => {
+            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+            client.rotate_secret(proto::RotateSecretRequest {}).await.map_err(AskError::Refused)?;
+            changing.answer.say(
+                "the next secret is in force: name it in cluster.secret_file on every host, and leave cluster.next_secret_file \
+                 out; `blixard status` names the hosts that are left",
+            )
+        }
+        ClusterVerb::Recover(args) => recover(args),
+        ClusterVerb::Rejoin(offline) => rejoin(offline),
+    }
+}
+
+fn read(path: &Path) -> Result<String, AskError> {
+    std::fs::read_to_string(path).map_err(|source| AskError::ReadAuthority { path: path.to_owned(), source })
+}
+
+async fn print_certificates(reading: &Reading) -> Asked {
+    const MAX_BYTES: usize = 1 << 20;
+    let failed =
+        |reason: &str| AskError::Refused(Status::unavailable(format!("cannot get the CA certificate: {reason}")));
+    let agent = connection(reading.path()).await.map_err(AskError::Connect)?;
+    let request = http::Request::get(CA_PATH).body(tonic::body::Body::empty()).expect("the path is valid");
+    let response = agent.oneshot(request).await.map_err(|error| failed(&error.to_string()))?;
+    let status = response.status();
+    let body = axum::body::to_bytes(axum::body::Body::new(response.into_body()), MAX_BYTES).await;
+    let body = body.map_err(|error| failed(&error.to_string()))?;
+    let text = String::from_utf8_lossy(&body);
+    if text.is_empty() {
+        return Err(AskError::Refused(Status::unimplemented("")));
+    }
+    if !status.is_success() {
+        return Err(failed(&text));
+    }
+    reading.answer.give(text.trim_end(), || serde_json::json!({ "pem": text }))
+}
+
+fn recover(args: &RecoverArgs) -> Asked {
+    let survivor = recovery::examine(args.offline.config()?, Level::NEWEST).map_err(AskError::Recovery)?;
+    let cluster = survivor.cluster();
+    let answer = args.offline.answer;
+    answer.tell(&warning(&survivor))?;
+    confirm(cluster, args.confirm.as_deref(), answer)?;
+    let epoch = survivor.recover().map_err(AskError::Recovery)?;
+    answer.say(&format!(
+        "cluster {} is in epoch {}: start the agent, with `systemctl start blixard`",
+        short(cluster),
+        epoch.number
+    ))
+}
+
+fn rejoin(offline: &Offline) -> Asked {
+    let kept = recovery::rejoin(&offline.config()?).map_err(AskError::Recovery)?;
+    offline.answer.say(&format!(
+        "what this host had of the cluster is in {}: start the agent, with `systemctl start blixard`, and it rejoins",
+        kept.display()
+    ))
+}
+
+fn warning(survivor: &Survivor) -> String {
+    let (state, node) = (survivor.state(), survivor.node());
+    let name = state.nodes().get(&node).map_or_else(String::new, |member| member.name.to_string());
+    let (last, uncommitted) = survivor.entries();
+    let mut text = format!(
+        "This makes {name} a cluster alone, with what it has of cluster {}: all up to log entry {last}",
+        short(survivor.cluster()),
+    );
+    if uncommitted > 0 {
+        let _ = write!(text, ", of which a majority may never have had the last {uncommitted}");
+    }
+    text += ".\nDo it only if a majority of the servers is lost for good: what they acknowledged since is lost with them.\n";
+    text += &absent(state, |id, _| id != node);
+    let _ = writeln!(text, "\nWhat runs on {name} runs on. Its data as it is stays in {}.", survivor.kept().display());
+    text
+}
+
+/// The nodes that are absent then, and what that means; nothing if there are none.
+pub fn absent(state: &State, is_other: impl Fn(NodeId, &Node) -> bool) -> String {
+    let mut others = state.nodes().iter().filter(|(id, member)| is_other(**id, member)).peekable();
+    if others.peek().is_none() {
+        return String::new();
+    }
+    let mut text = "\nThese hosts are refused afterwards, as it is unknown what they run:\n".to_owned();
+    for (_, member) in others {
+        let _ = writeln!(text, "  {} at {}", member.name, member.address);
+    }
+    text += "Nothing is started anywhere, until each of them has rejoined, or is removed as dead:\n  \
+             blixard cluster rejoin            on it; what it runs, and is to run, runs on\n  \
+             blixard node remove NAME --dead   here, once nothing runs on it any more\n";
+    text
+}
+
+/// Returns only after the person has named the cluster.
+pub fn confirm(cluster: ClusterId, given: Option<&str>, answer: Answer) -> Result<(), AskError> {
+    let short = short(cluster);
+    let mut named = given.unwrap_or_default().to_owned();
+    if given.is_none() {
+        answer.tell(&format!("\nType {short}, the cluster's name, to go on: "))?;
+        std::io::stdin().lock().read_line(&mut named).map_err(AskError::Confirm)?;
+    }
+    if named.trim().len() >= SHORT && cluster.to_string().starts_with(named.trim()) {
+        return Ok(());
+    }
+    Err(AskError::NotConfirmed { cluster: short })
+}
+
+pub fn short(cluster: ClusterId) -> String {
+    cluster.to_string().chars().take(SHORT).collect()
+}

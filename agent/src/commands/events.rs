@@ -1,0 +1,199 @@
+//! The verb that prints events, a line each.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use blixard_core::types::NodeName;
+use blixard_proto::api as proto;
+use clap::Args;
+use serde::Serialize;
+use time::OffsetDateTime;
+
+use crate::client::connect;
+use crate::client::follow::{LAST_OUTPUT_DELAY, exists, removal};
+use crate::error::{AskError, Asked};
+use crate::options::Reading;
+use crate::output::stdout::write_out;
+use crate::output::table::{Colour, paint, wants_colour};
+
+/// How long whoever follows waits for an agent that has ended, as it does when it is upgraded, and how often it looks.
+const PATIENCE: Duration = Duration::from_secs(60);
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+#[derive(Args, Debug)]
+pub struct EventsArgs {
+    /// Go on with events as they happen; a restart of the agent loses none
+    #[arg(long, short)]
+    follow: bool,
+    /// Print only events of this VM, or of one instance, such as web-0
+    #[arg(long, value_name = "NAME")]
+    vm: Option<String>,
+    /// Print only events of this host
+    #[arg(long, value_name = "NAME")]
+    node: Option<NodeName>,
+    /// Print only events after the one with this number
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, hide_default_value = true)]
+    after: u64,
+    #[command(flatten)]
+    reading: Reading,
+}
+
+/// The shape of an event as JSON. It is stable: fields are added, never renamed or removed.
+#[derive(Serialize)]
+struct Event<'a> {
+    number: u64,
+    index: u64,
+    at: u64,
+    kind: &'a str,
+    instance: Option<&'a str>,
+    vm: Option<&'a str>,
+    node: Option<&'a str>,
+    reason: Option<&'a str>,
+    person: Option<&'a str>,
+}
+
+/// Prints events. Following those of one VM ends with its removal.
+pub async fn events(args: &EventsArgs) -> Asked {
+    let Some(vm) = args.vm.as_ref().filter(|_| args.follow) else { return print(args).await };
+    let mut client = connect(args.reading.path()).await.map_err(AskError::Connect)?;
+    let has_existed = exists(&mut client, vm).await;
+    let removed = async {
+        removal(client, vm, has_existed).await?;
+        tokio::time::sleep(LAST_OUTPUT_DELAY).await;
+        eprintln!("{vm} was removed");
+        Ok(ExitCode::SUCCESS)
+    };
+    tokio::select! {
+        ended = removed => ended,
+        ended = print(args) => ended,
+    }
+}
+
+/// With `--follow`, this reconnects and continues after the last event.
+async fn print(args: &EventsArgs) -> Asked {
+    let mut after = args.after;
+    let mut heard: Option<Instant> = None;
+    loop {
+        let error = match read(args, &mut after, &mut heard).await {
+            Err(error) if args.follow && error.is_unreachable() => error,
+            ended => return ended,
+        };
+        match heard {
+            Some(heard) if heard.elapsed() < PATIENCE => tokio::time::sleep(LOOK_EVERY).await,
+            _ => return Err(error),
+        }
+    }
+}
+
+/// Prints what is behind the event `after`, which becomes the last that was looked at, until that ends.
+async fn read(args: &EventsArgs, after: &mut u64, heard: &mut Option<Instant>) -> Asked {
+    let EventsArgs { follow, vm, node, reading, .. } = args;
+    let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+    let request = proto::EventsRequest {
+        after: *after,
+        follow: *follow,
+        newest: 0,
+        vm: vm.clone().unwrap_or_default(),
+        node: node.as_ref().map(ToString::to_string).unwrap_or_default(),
+        freshness: reading.freshness().into(),
+    };
+    let mut replies = client.events(request).await.map_err(AskError::Refused)?.into_inner();
+    *heard = Some(Instant::now());
+    let mut is_any = false;
+    loop {
+        let reply = replies.message().await;
+        // Also if the stream breaks: the wait for the agent starts now, however long ago the last event was.
+        *heard = Some(Instant::now());
+        let Some(reply) = reply.map_err(AskError::Refused)? else { break };
+        let lines: String =
+            reply.events.iter().map(|event| line(event, args.reading.answer.json, wants_colour())).collect();
+        (*after, is_any) = (reply.until, is_any || !lines.is_empty());
+        if write_out(&lines)?.is_break() {
+            return Ok(ExitCode::SUCCESS);
+        }
+    }
+    if !follow && !is_any && (vm.is_some() || node.is_some()) {
+        eprintln!("no event is kept of that name: `blixard vm ls` and `blixard node ls` list those that there are");
+    }
+    if *follow { Err(AskError::Ended { path: reading.path().to_owned() }) } else { Ok(ExitCode::SUCCESS) }
+}
+
+fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
+    let proto::Event { number, index, at, kind, instance, node, reason, vm, person } = event;
+    if as_json {
+        let some = |text| Some(text).filter(|text: &&str| !text.is_empty());
+        let (instance, vm, node, reason) = (some(instance), some(vm), some(node), some(reason));
+        let event =
+            Event { number: *number, index: *index, at: *at, kind, instance, vm, node, reason, person: some(person) };
+        return serde_json::to_string(&event).expect("an event has only text and numbers") + "\n";
+    }
+    let about = match (&**instance, &**node) {
+        ("", "") if vm.is_empty() => "the cluster".to_owned(),
+        ("", "") => vm.to_owned(),
+        ("", node) => node.to_owned(),
+        (instance, node) => format!("{instance} on {node}"),
+    };
+    let colour = match &**kind {
+        "started" | "back" | "armed" | "joined" | "rejoined" | "uncordoned" => Colour::Good,
+        "lost" | "ended" | "silent" | "fenced" | "dead" | "frozen" => Colour::Bad,
+        _ => Colour::Waiting,
+    };
+    let said = match (&**person, &**reason) {
+        (_, "") => about,
+        ("", reason) => format!("{about}: {reason}"),
+        // An order names what it is about.
+        (_, order) => format!("by {order}"),
+    };
+    format!("{}  {}  {said}\n", moment(*at), paint(&format!("{kind:<10}"), colour, coloured))
+}
+
+/// Of a Unix time in milliseconds, the second in UTC.
+pub fn moment(at: u64) -> String {
+    let time = i64::try_from(at / 1000).ok().and_then(|at| OffsetDateTime::from_unix_timestamp(at).ok());
+    let time = time.unwrap_or(OffsetDateTime::UNIX_EPOCH);
+    let ((year, month, day), (hour, minute, second)) = (time.to_calendar_date(), time.to_hms());
+    format!("{year}-{:02}-{day:02} {hour:02}:{minute:02}:{second:02}Z", u8::from(month))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_says_when_what_of_whom_and_why() {
+        let event = |instance: &str, vm: &str, node: &str, reason: &str| {
+            let [kind, instance, vm, node, reason] = ["placed", instance, vm, node, reason].map(str::to_owned);
+            proto::Event {
+                number: 7,
+                index: 9,
+                at: 1_700_000_000_999,
+                kind,
+                instance,
+                node,
+                reason,
+                vm,
+                person: String::new(),
+            }
+        };
+        let lines = [
+            event("web-0", "", "beta", "it was nowhere"),
+            event("", "", "beta", ""),
+            event("", "web", "", ""),
+            event("", "", "", ""),
+        ];
+        assert_eq!(
+            lines.each_ref().map(|event| line(event, false, false)),
+            [
+                "2023-11-14 22:13:20Z  placed      web-0 on beta: it was nowhere\n",
+                "2023-11-14 22:13:20Z  placed      beta\n",
+                "2023-11-14 22:13:20Z  placed      web\n",
+                "2023-11-14 22:13:20Z  placed      the cluster\n",
+            ]
+        );
+        assert_eq!(
+            line(&lines[1], true, true),
+            "{\"number\":7,\"index\":9,\"at\":1700000000999,\"kind\":\"placed\",\"instance\":null,\"vm\":null,\
+             \"node\":\"beta\",\"reason\":null,\"person\":null}\n"
+        );
+    }
+}

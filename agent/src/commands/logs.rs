@@ -1,0 +1,365 @@
+//! The verb that prints what VMs have written, from the journals of all hosts on which they are or were.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::process::ExitCode;
+use std::time::{Duration, Instant, SystemTime};
+
+use anstream::adapter::strip_str;
+use blixard_proto::api as proto;
+use clap::Args;
+use serde::Serialize;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use super::events::moment;
+use crate::client::follow::{LAST_OUTPUT_DELAY, is_revoked, removal};
+use crate::client::{Client, connect};
+use crate::error::{AskError, Asked};
+use crate::options::Socket;
+use crate::output::stdout::write_out;
+use crate::values::duration;
+
+/// The lines that are printed where nobody says how many, or since when.
+const NEWEST: u32 = 100;
+/// How long a line waits for an earlier one of another host, while new ones are followed.
+const SORT_FOR: Duration = Duration::from_millis(300);
+/// By how much the clocks of hosts may differ.
+const SKEW: Duration = Duration::from_secs(60);
+/// How long it takes until a host is asked again that didn't answer, or whose answer broke off.
+const ASK_AGAIN: Duration = Duration::from_secs(2);
+
+#[derive(Args, Debug)]
+pub struct LogsArgs {
+    /// Name of a VM, or of one instance of it, such as web-0
+    vm: String,
+    /// Go on with lines as they are written, also when the VM gets to another host
+    #[arg(long, short)]
+    follow: bool,
+    /// Print only lines that aren't older than this, such as 10m or 2h
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    since: Option<Duration>,
+    /// Print so many lines at most, the newest [default: 100, or all with --since]
+    #[arg(long, short = 'n', value_name = "NUMBER")]
+    lines: Option<u32>,
+    /// Print one JSON object a line, in the stable format that docs/formats.md describes
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    socket: Socket,
+}
+
+/// The shape of a line as JSON. It is stable: fields are added, never renamed or removed.
+#[derive(Serialize)]
+struct Line<'a> {
+    at: u64,
+    instance: &'a str,
+    node: &'a str,
+    text: &'a str,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Written {
+    /// Unix time in microseconds.
+    at: u64,
+    host: String,
+    instance: String,
+    text: String,
+}
+
+/// The news of one host's journal.
+enum News {
+    Lines(Vec<Written>),
+    /// Its lines are missing, at least for now.
+    Missing {
+        host: String,
+        why: String,
+    },
+    /// The user has expired or was removed.
+    Revoked(tonic::Status),
+    /// An instance is on a host from this time on.
+    Placed {
+        host: String,
+        instance: String,
+        at: u64,
+    },
+}
+
+/// The hosts that may have lines of a VM.
+struct Places {
+    /// The instances that are or were on each host, as far as the cluster remembers.
+    hosts: BTreeMap<String, BTreeSet<String>>,
+    last_event: u64,
+    is_removed: bool,
+}
+
+/// The journals that are read, each by a task of its own.
+struct Reading {
+    client: Client,
+    follow: bool,
+    newest: Option<u32>,
+    /// The instances whose lines are read, by host.
+    places: BTreeMap<String, BTreeSet<String>>,
+    news: mpsc::Sender<News>,
+    tasks: JoinSet<()>,
+}
+
+/// Prints the lines of a VM, and with `--follow` those that come.
+pub async fn logs(args: &LogsArgs) -> Asked {
+    let mut client = connect(&args.socket.socket).await.map_err(AskError::Connect)?;
+    let Places { hosts, last_event, is_removed } = places(&mut client, &args.vm).await?;
+    let is_followed = args.follow && !is_removed;
+    let (news, heard) = mpsc::channel(64);
+    let newest = args.lines.or_else(|| args.since.is_none().then_some(NEWEST));
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let since = args.since.map_or(0, |time| micros(now.saturating_sub(time)));
+    let mut reading =
+        Reading { client, follow: is_followed, newest, places: BTreeMap::new(), news, tasks: JoinSet::new() };
+    for (host, instances) in hosts {
+        reading.begin(host, &instances, since, newest);
+    }
+    let code = if is_followed {
+        follow(reading, heard, args, last_event).await
+    } else {
+        print_all(reading, heard, args).await
+    }?;
+    if args.follow && is_removed {
+        eprintln!("{} was removed", args.vm);
+    }
+    Ok(code)
+}
+
+fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Finds the hosts that may have lines of a VM.
+/// This host's agent says what it knows: lines are wanted most of all while there is no quorum.
+async fn places(client: &mut Client, vm: &str) -> Result<Places, AskError> {
+    let mut places: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    let mut note = |host: String, instance: String| {
+        if !host.is_empty() && !instance.is_empty() {
+            places.entry(host).or_default().insert(instance);
+        }
+    };
+    let freshness = proto::Freshness::Stale.into();
+    let request = proto::EventsRequest { vm: vm.to_owned(), freshness, ..proto::EventsRequest::default() };
+    let mut events = client.events(request).await.map_err(AskError::Refused)?.into_inner();
+    let mut last = 0;
+    while let Some(reply) = events.message().await.map_err(AskError::Refused)? {
+        last = reply.until;
+        reply.events.into_iter().for_each(|event| note(event.node, event.instance));
+    }
+    // An instance that has been in its place for long is in no event any more.
+    let request = proto::ExplainRequest { vm: vm.to_owned(), freshness };
+    let explained = client.explain(request).await.map(|reply| reply.into_inner().instances);
+    let is_removed = explained.as_ref().is_err_and(|status| status.code() == tonic::Code::NotFound);
+    match explained {
+        Ok(instances) => {
+            instances.into_iter().filter_map(|explained| explained.instance).for_each(|it| note(it.node, it.name));
+        }
+        // A VM that was removed may have left lines.
+        Err(_) if !places.is_empty() => {}
+        Err(status) => return Err(AskError::Refused(status)),
+    }
+    Ok(Places { hosts: places, last_event: last, is_removed })
+}
+
+impl Reading {
+    /// Begins to read lines of instances on a host that weren't read there yet.
+    fn begin(&mut self, host: String, instances: &BTreeSet<String>, since: u64, newest: Option<u32>) {
+        let read = self.places.entry(host.clone()).or_default();
+        let instances: Vec<_> = instances.difference(read).cloned().collect();
+        if instances.is_empty() {
+            return;
+        }
+        read.extend(instances.iter().cloned());
+        let request = proto::LogsRequest { host, instances, since, newest, follow: self.follow, tasks: Vec::new() };
+        self.tasks.spawn(read_host(self.client.clone(), request, self.news.clone()));
+    }
+}
+
+/// Reads one host's lines; while they are followed, again and again.
+async fn read_host(mut client: Client, mut request: proto::LogsRequest, news: mpsc::Sender<News>) {
+    let mut said = String::new();
+    loop {
+        let why = match read_once(&mut client, &mut request, &news).await {
+            Ok(()) => "its answer has ended".to_owned(),
+            Err(status) if is_revoked(&status) => return drop(news.send(News::Revoked(status)).await),
+            Err(status) => status.message().to_owned(),
+        };
+        let ended = !request.follow && why == "its answer has ended";
+        if !ended && why != said {
+            said.clone_from(&why);
+            if news.send(News::Missing { host: request.host.clone(), why }).await.is_err() {
+                return;
+            }
+        }
+        if !request.follow {
+            return;
+        }
+        tokio::time::sleep(ASK_AGAIN).await;
+    }
+}
+
+/// Reads until the answer ends. The next request then begins behind the last line.
+async fn read_once(
+    client: &mut Client,
+    request: &mut proto::LogsRequest,
+    news: &mpsc::Sender<News>,
+) -> Result<(), tonic::Status> {
+    let mut replies = client.logs(request.clone()).await?.into_inner();
+    while let Some(reply) = replies.message().await? {
+        let Some(last) = reply.lines.last() else { continue };
+        (request.since, request.newest) = (last.at + 1, None);
+        let host = &request.host;
+        let written = |line: proto::LogLine| {
+            let proto::LogLine { at, instance, text, .. } = line;
+            Written { at, host: host.clone(), instance, text }
+        };
+        if news.send(News::Lines(reply.lines.into_iter().map(written).collect())).await.is_err() {
+            return Ok(());
+        }
+    }
+    Ok(())
+}
+
+/// Prints all lines once every host has answered.
+async fn print_all(reading: Reading, mut heard: mpsc::Receiver<News>, args: &LogsArgs) -> Asked {
+    let Reading { newest, news, mut tasks, .. } = reading;
+    drop(news);
+    let (mut lines, mut missing) = (Vec::new(), Vec::new());
+    while let Some(news) = heard.recv().await {
+        match news {
+            News::Lines(more) => lines.extend(more),
+            News::Missing { host, why } => missing.push((host, why)),
+            News::Revoked(status) => return Err(AskError::Refused(status)),
+            News::Placed { .. } => {}
+        }
+    }
+    while tasks.join_next().await.is_some() {}
+    lines.sort_by_key(|line| line.at);
+    let surplus = newest.and_then(|newest| lines.len().checked_sub(newest as usize)).unwrap_or_default();
+    let printed = write_out(&lines[surplus..].iter().map(|line| line.show(args.json)).collect::<String>())?;
+    for (host, why) in &missing {
+        warn(host, why);
+    }
+    let is_whole = missing.is_empty() || printed.is_break();
+    Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Prints lines as they arrive, sorted within a short window, until the VM is removed and its last lines are printed.
+async fn follow(mut reading: Reading, mut heard: mpsc::Receiver<News>, args: &LogsArgs, last: u64) -> Asked {
+    reading.tasks.spawn(watch_places(reading.client.clone(), args.vm.clone(), last, reading.news.clone()));
+    let (mut waiting, mut due) = (Vec::new(), tokio::time::interval(SORT_FOR));
+    let mut surplus = reading.newest;
+    let mut removed = std::pin::pin!(removal(reading.client.clone(), &args.vm, true));
+    // Set once the VM is removed: the time at which the last lines arrived.
+    let mut quiet_since = None;
+    loop {
+        tokio::select! {
+            removed = &mut removed, if quiet_since.is_none() => quiet_since = Some(removed.map(|()| Instant::now())?),
+            news = heard.recv() => match news.expect("this has a sender, too") {
+                News::Lines(lines) => {
+                    waiting.extend(lines);
+                    quiet_since = quiet_since.map(|_| Instant::now());
+                }
+                News::Revoked(status) => return Err(AskError::Refused(status)),
+                News::Missing { host, why } => warn(&host, &why),
+                News::Placed { host, instance, at } => reading.begin(host, &BTreeSet::from([instance]), at, None),
+            },
+            _ = due.tick() => {
+                waiting.sort_by_key(|line: &Written| line.at);
+                // Each host has sent as many old lines as are wanted of all.
+                let newest = surplus.take_if(|_| !waiting.is_empty()).map_or(waiting.len(), |newest| newest as usize);
+                let text: String =
+                    waiting[waiting.len().saturating_sub(newest)..].iter().map(|line: &Written| line.show(args.json)).collect();
+                waiting.clear();
+                if write_out(&text)? == ControlFlow::Break(()) {
+                    return Ok(ExitCode::SUCCESS);
+                }
+                if text.is_empty() && quiet_since.is_some_and(|since| since.elapsed() >= LAST_OUTPUT_DELAY) {
+                    eprintln!("{} was removed", args.vm);
+                    return Ok(ExitCode::SUCCESS);
+                }
+            }
+        }
+    }
+}
+
+/// Says where instances of the VM are placed from now on.
+async fn watch_places(mut client: Client, vm: String, mut after: u64, news: mpsc::Sender<News>) {
+    let freshness = proto::Freshness::Stale.into();
+    loop {
+        let (vm, node) = (vm.clone(), String::new());
+        let request = proto::EventsRequest { after, follow: true, vm, node, freshness, newest: 0 };
+        if let Ok(replies) = client.events(request).await {
+            let mut replies = replies.into_inner();
+            while let Ok(Some(reply)) = replies.message().await {
+                after = reply.until;
+                for proto::Event { at, instance, node: host, .. } in reply.events {
+                    let at = (at * 1000).saturating_sub(micros(SKEW));
+                    if !host.is_empty() && news.send(News::Placed { host, instance, at }).await.is_err() {
+                        return;
+                    }
+                }
+            }
+        }
+        tokio::time::sleep(ASK_AGAIN).await;
+    }
+}
+
+fn warn(host: &str, why: &str) {
+    eprintln!("warning: lines of {host} are missing: {why}");
+}
+
+/// A line without escape sequences and control characters: on a terminal, the text of a guest must only be text.
+pub fn plain(line: &str) -> String {
+    let line = strip_str(line).to_string();
+    line.chars().filter(|character| *character == '\t' || !character.is_control()).collect()
+}
+
+impl Written {
+    /// On a terminal, a guest's text must not do what control characters do.
+    fn show(&self, as_json: bool) -> String {
+        let Self { at, host: node, instance, text } = self;
+        if as_json {
+            let line = Line { at: *at, instance, node, text };
+            return serde_json::to_string(&line).expect("a line has only text and a number") + "\n";
+        }
+        let millis = at / 1000;
+        let second = moment(millis);
+        let second = second.trim_end_matches('Z');
+        let lines = text.lines().chain(text.is_empty().then_some(""));
+        let head = format!("{second}.{:03}Z  {instance} on {node}  ", millis % 1000);
+        lines.flat_map(|line| [head.clone(), plain(line), "\n".to_owned()]).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_says_when_which_instance_and_where_and_is_only_text() {
+        let line = |text: &str| Written {
+            at: 1_700_000_000_123_456,
+            host: "beta".to_owned(),
+            instance: "web-0".to_owned(),
+            text: text.to_owned(),
+        };
+        let head = "2023-11-14 22:13:20.123Z  web-0 on beta  ";
+        for (text, shown) in [
+            ("[\u{1b}[0;32m  OK  \u{1b}[0m] Started", format!("{head}[  OK  ] Started\n")),
+            ("\u{1b}]0;title\u{7}a\tb\u{8}\u{9b}\r", format!("{head}a\tb\n")),
+            ("one\ntwo", format!("{head}one\n{head}two\n")),
+            ("", format!("{head}\n")),
+        ] {
+            assert_eq!(line(text).show(false), shown, "{text:?}");
+        }
+        assert_eq!(
+            line("a\u{1b}").show(true),
+            "{\"at\":1700000000123456,\"instance\":\"web-0\",\"node\":\"beta\",\"text\":\"a\\u001b\"}\n"
+        );
+    }
+}

@@ -1,0 +1,62 @@
+//! The man pages and shell completions, which the Nix package installs.
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::{fs, io};
+
+use clap::Command;
+use clap_complete::Shell;
+use clap_mangen::Man;
+use clap_mangen::roff::{Roff, roman};
+
+use crate::error::{AskError, Asked};
+
+const NAME: &str = "blixard";
+
+/// Writes a man page for each command, and a completion script for each shell.
+pub fn write(directory: &Path, all: &Command) -> Asked {
+    let failed = |source| AskError::Manual { path: directory.to_owned(), source };
+    fs::create_dir_all(directory).map_err(failed)?;
+    let mut command = for_people(all);
+    for shell in [Shell::Bash, Shell::Fish, Shell::Zsh] {
+        clap_complete::generate_to(shell, &mut command, NAME, directory).map_err(failed)?;
+    }
+    write_pages(&command, directory).map_err(failed)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The command line without the commands that only units run: completions would offer them.
+fn for_people(all: &Command) -> Command {
+    let shown = all.get_subcommands().filter(|verb| !verb.is_hide_set()).cloned();
+    let about = all.get_about().cloned().unwrap_or_default();
+    let long_about = all.get_long_about().cloned().unwrap_or_default();
+    let command = Command::new(NAME).version(env!("CARGO_PKG_VERSION")).about(about).long_about(long_about);
+    command.subcommands(shown).subcommand_required(true).disable_help_subcommand(true)
+}
+
+fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
+    for verb in command.get_subcommands() {
+        write_pages(verb, directory)?;
+    }
+    let examples = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
+    let command = command.clone().after_long_help(None::<&'static str>);
+    let page = Man::new(command.subcommand_help_heading("COMMANDS").subcommand_value_name("command"));
+    let page = page.source(format!("{NAME} {}", env!("CARGO_PKG_VERSION")));
+    let mut text = Vec::new();
+    page.render(&mut text)?;
+    if let Some((_, lines)) = examples.split_once('\n') {
+        example_section(lines).to_writer(&mut text)?;
+    }
+    fs::write(directory.join(page.get_filename()), text)
+}
+
+/// The lines as they are. `clap_mangen` would join them.
+fn example_section(lines: &str) -> Roff {
+    let mut section = Roff::new();
+    section.control("SH", ["EXAMPLES"]).control("nf", []);
+    for line in lines.lines() {
+        section.text([roman(line.trim_start())]);
+    }
+    section.control("fi", []);
+    section
+}

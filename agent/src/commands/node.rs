@@ -1,0 +1,352 @@
+//! The verbs about nodes.
+
+use std::fmt::Write as _;
+use std::path::Path;
+use std::time::Duration;
+
+use blixard_core::types::NodeName;
+use blixard_proto::api as proto;
+use clap::{Args, Subcommand};
+
+use crate::client::lookup::get_status;
+use crate::client::wait::{Left, watch};
+use crate::client::{Client, connect};
+use crate::error::{AskError, Asked};
+use crate::options::{Answer, Changing, Reading};
+use crate::output::stdout::print;
+use crate::output::text::look;
+use crate::output::{json, text};
+use crate::values::duration;
+
+/// A time in which a leader is elected, if one can be, with much to spare.
+const ELECTION: Duration = Duration::from_secs(1);
+
+const NO_QUORUM: &str = "there is no quorum to move anything";
+
+#[derive(Subcommand, Debug)]
+pub enum NodeVerb {
+    /// List hosts, with what is free on each
+    #[command(after_long_help = "\
+Examples:
+  blixard node ls
+  blixard node ls --json | jq -r '.nodes[].address'")]
+    Ls {
+        #[command(flatten)]
+        reading: Reading,
+    },
+    /// Show a host, its labels and its VMs
+    #[command(after_long_help = "\
+Examples:
+  blixard node show alpha")]
+    Show {
+        /// Name of the host
+        name: String,
+        #[command(flatten)]
+        reading: Reading,
+    },
+    /// Place nothing more on a host; its VMs run on
+    #[command(after_long_help = "\
+Examples:
+  blixard node cordon alpha
+  blixard node uncordon alpha")]
+    Cordon {
+        /// Name of the host
+        name: NodeName,
+        #[command(flatten)]
+        changing: Changing,
+    },
+    /// Use a host again that was cordoned or drained
+    ///
+    /// VMs with volumes on the host start there again. Others stay where they are.
+    #[command(after_long_help = "\
+Examples:
+  blixard node uncordon alpha")]
+    Uncordon {
+        /// Name of the host
+        name: NodeName,
+        #[command(flatten)]
+        changing: Changing,
+    },
+    /// Take the VMs off a host, and wait until it is empty
+    ///
+    /// The VMs are stopped one after the other. Each starts on another host once it has stopped, or waits for room. At
+    /// least `minAvailable` replicas of a VM go on running, by default all but one. VMs with volumes on the host stay
+    /// stopped. Tasks run to their end. The host stays drained until `blixard node uncordon`.
+    #[command(after_long_help = "\
+Examples:
+  blixard node drain alpha
+  blixard node drain alpha --until-boot --timeout 10m
+  blixard node uncordon alpha")]
+    Drain(DrainArgs),
+    /// Confirm that a silent host is down, so that its VMs start elsewhere
+    ///
+    /// VMs with automatic failover need no confirmation; those with manual failover do. Make sure that the host is off:
+    /// if it still runs them, they run twice. The command is refused while the host answers or may hold a lease. The
+    /// host stays in the cluster, and is used again once it is back.
+    #[command(after_long_help = "\
+Examples:
+  blixard node confirm-dead gamma")]
+    ConfirmDead(ConfirmDeadArgs),
+    /// Take a host out of the cluster, and wait until it is out
+    ///
+    /// Its VMs are moved to other hosts first, as by `blixard node drain`. Then it loses its vote, and its agent ends.
+    /// Another host may join under its name.
+    #[command(after_long_help = "\
+Examples:
+  blixard node remove delta
+  blixard node remove delta --dead    # delta is off, and never comes back")]
+    Remove(RemoveArgs),
+    /// Replace a lost host by a newly installed one of the same name
+    ///
+    /// The old host is removed as by `blixard node remove --dead`: make sure that it is off, or its VMs run twice. Then
+    /// the command waits until the new host has joined.
+    #[command(after_long_help = "\
+Examples:
+  blixard node replace gamma")]
+    Replace(ReplaceArgs),
+}
+
+#[derive(Args, Debug)]
+pub struct DrainArgs {
+    /// Name of the host
+    name: NodeName,
+    /// Start VMs with volumes elsewhere, too, without the data in them
+    #[arg(long)]
+    abandon_volumes: bool,
+    /// Use the host again once it has booted, unless it was cordoned or drained before
+    #[arg(long)]
+    until_boot: bool,
+    /// Wait this long at most, such as 90s or 10m; the drain goes on after that
+    #[arg(long, value_name = "TIME", value_parser = duration, allow_hyphen_values = true)]
+    timeout: Option<Duration>,
+    /// Return at once; the drain goes on
+    #[arg(long, conflicts_with = "timeout")]
+    no_wait: bool,
+    #[command(flatten)]
+    changing: Changing,
+}
+
+#[derive(Args, Debug)]
+pub struct ConfirmDeadArgs {
+    /// Name of the host
+    name: NodeName,
+    /// Start VMs with volumes elsewhere, too, without the data in them
+    #[arg(long)]
+    abandon_volumes: bool,
+    #[command(flatten)]
+    changing: Changing,
+}
+
+#[derive(Args, Debug)]
+pub struct RemoveArgs {
+    /// Name of the host
+    name: NodeName,
+    /// Remove a silent host that is off for good, and start its VMs elsewhere at once
+    ///
+    /// Make sure that the host is off: if it still runs them, they run twice.
+    #[arg(long)]
+    dead: bool,
+    /// Give up the volumes on the host: their VMs start elsewhere without the data in them
+    #[arg(long)]
+    abandon_volumes: bool,
+    /// Return at once; the removal goes on
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    changing: Changing,
+}
+
+#[derive(Args, Debug)]
+pub struct ReplaceArgs {
+    /// Name of the host, the old and the new one
+    name: NodeName,
+    /// Give up the volumes on the old host: their VMs start without the data in them
+    #[arg(long)]
+    abandon_volumes: bool,
+    #[command(flatten)]
+    changing: Changing,
+}
+
+pub async fn ask(verb: NodeVerb) -> Asked {
+    match verb {
+        NodeVerb::Ls { reading } => {
+            let nodes = get_status(&reading).await?.nodes;
+            print(&if reading.answer.json { json::nodes(nodes) } else { text::nodes(&nodes, look()) })
+        }
+        NodeVerb::Show { name, reading } => show_one(&reading, &name).await,
+        NodeVerb::Cordon { name, changing } => {
+            set_availability(&name, changing.path(), proto::Availability::Cordoned, false).await?;
+            changing.answer.say(&format!("{name} is cordoned: nothing more is placed there, and its VMs run on"))
+        }
+        NodeVerb::Uncordon { name, changing } => {
+            set_availability(&name, changing.path(), proto::Availability::Active, false).await?;
+            changing.answer.say(&format!("{name} is used again"))
+        }
+        NodeVerb::Drain(args) => drain(&args).await,
+        NodeVerb::ConfirmDead(args) => confirm_dead(&args).await,
+        NodeVerb::Remove(args) => remove(&args).await,
+        NodeVerb::Replace(args) => replace(&args).await,
+    }
+}
+
+async fn show_one(reading: &Reading, name: &str) -> Asked {
+    let reply = get_status(reading).await?;
+    let node = reply.nodes.iter().find(|node| node.name == name);
+    let node = node.ok_or_else(|| AskError::Unknown { kind: "node", name: name.to_owned() })?;
+    if reading.answer.json {
+        let here = reply.instances.iter().filter(|instance| instance.node == name).cloned().collect();
+        return print(&json::node(node.clone(), here));
+    }
+    print(&text::node(node, &reply.instances, look()))
+}
+
+async fn set_availability(
+    name: &NodeName,
+    socket: &Path,
+    availability: proto::Availability,
+    abandon_volumes: bool,
+) -> Result<Client, AskError> {
+    let mut client = connect(socket).await.map_err(AskError::Connect)?;
+    let (name, availability) = (name.to_string(), availability.into());
+    let request = proto::SetAvailabilityRequest { name, availability, abandon_volumes };
+    client.set_availability(request).await.map_err(AskError::Refused)?;
+    Ok(client)
+}
+
+async fn drain(args: &DrainArgs) -> Asked {
+    let DrainArgs { name, abandon_volumes, until_boot, timeout, no_wait, changing } = args;
+    let wanted = if *until_boot { proto::Availability::Rebooting } else { proto::Availability::Draining };
+    let client = set_availability(name, changing.path(), wanted, *abandon_volumes).await?;
+    if *no_wait {
+        return changing.answer.say(&format!("{name} is being drained"));
+    }
+    let watched =
+        watch(|status| left_on(name, status), client, changing.path(), changing.answer, |status| emptied(name, status));
+    let Some(limit) = timeout else { return watched.await };
+    let too_long = |_| AskError::NotDrained { name: name.to_string(), seconds: limit.as_secs() };
+    tokio::time::timeout(*limit, watched).await.map_err(too_long)?
+}
+
+/// Empties a node until its host has booted, while there is a quorum to do so. What ends the wait before it is empty is
+/// the inner error: it can be asked for again.
+pub async fn empty_until_boot(name: &NodeName, socket: &Path) -> Result<Asked, AskError> {
+    // A proposal would wait for longer, and the host with it.
+    let without_quorum = |_| Err(AskError::Overtaken(NO_QUORUM.to_owned()));
+    tokio::time::timeout(ELECTION, see_quorum(socket)).await.unwrap_or_else(without_quorum)?;
+    let client = set_availability(name, socket, proto::Availability::Rebooting, false).await?;
+    let left = |status: &proto::StatusReply| match &status.cluster {
+        Some(cluster) if cluster.quorum => left_on(name, status),
+        _ => Left::Never(NO_QUORUM.to_owned()),
+    };
+    Ok(watch(left, client, socket, Answer::TEXT, |status| emptied(name, status)).await)
+}
+
+/// Until this host's agent knows of a leader that a quorum has elected.
+async fn see_quorum(socket: &Path) -> Result<(), AskError> {
+    let request = proto::StatusRequest { freshness: proto::Freshness::Stale.into() };
+    let mut client = connect(socket).await.map_err(AskError::Connect)?;
+    let mut replies = client.watch_status(request).await.map_err(AskError::Refused)?.into_inner();
+    while let Some(reply) = replies.message().await.map_err(AskError::Refused)? {
+        if reply.cluster.is_some_and(|cluster| cluster.quorum) {
+            return Ok(());
+        }
+    }
+    Err(AskError::Ended { path: socket.to_owned() })
+}
+
+/// The end of a drain; before it, what runs nowhere now, on whichever host it was.
+fn emptied(name: &NodeName, status: &proto::StatusReply) -> String {
+    let waits =
+        |instance: &&proto::Instance| instance.state == "pending" && instance.reason != proto::ABOUT_TO_BE_PLACED;
+    let waiting = status.instances.iter().filter(waits);
+    let lines = waiting.map(|instance| format!("{} runs nowhere: {}\n", instance.name, instance.reason));
+    lines.chain([format!("{name} is empty")]).collect()
+}
+
+/// The instances and tasks that a drained node still has.
+fn left_on(name: &NodeName, status: &proto::StatusReply) -> Left {
+    let Some(member) = status.nodes.iter().find(|member| member.name == name.as_str()) else {
+        return Left::Never(format!("{name} is not in the cluster any more"));
+    };
+    if !matches!(&*member.availability, "draining" | "rebooting") {
+        return Left::Never(format!(
+            "{name} isn't being drained any more: a person has made it {}",
+            member.availability
+        ));
+    }
+    held_by(member, status).map_or(Left::Nothing, Left::Still)
+}
+
+/// The instances and tasks that an emptied node still has, and why; nothing if it has none.
+fn held_by(member: &proto::Node, status: &proto::StatusReply) -> Option<String> {
+    let there: Vec<_> = status.instances.iter().filter(|instance| instance.node == member.name).collect();
+    let tasks = (member.held as usize).saturating_sub(there.len());
+    let held = format!("{} and {}", text::count(there.len(), "instance"), text::count(tasks, "task"));
+    let mut text = format!("{} still has {held}", member.name);
+    for instance in there.iter().filter(|instance| !instance.reason.is_empty()) {
+        let _ = write!(text, "; {} is {}: {}", instance.name, instance.state, instance.reason);
+    }
+    (member.held > 0).then_some(text)
+}
+
+async fn confirm_dead(args: &ConfirmDeadArgs) -> Asked {
+    let ConfirmDeadArgs { name, abandon_volumes, changing } = args;
+    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    let request = proto::ConfirmDeadRequest { name: name.to_string(), abandon_volumes: *abandon_volumes };
+    client.confirm_dead(request).await.map_err(AskError::Refused)?;
+    let but =
+        if *abandon_volumes { "" } else { ", except those with volumes there and those that are to run there alone" };
+    changing.answer.say(&format!("{name} is confirmed dead: its VMs start elsewhere{but}"))
+}
+
+async fn remove(args: &RemoveArgs) -> Asked {
+    let RemoveArgs { name, dead, abandon_volumes, no_wait, changing } = args;
+    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    let request = proto::RemoveNodeRequest { name: name.to_string(), dead: *dead, abandon_volumes: *abandon_volumes };
+    let node = client.remove_node(request).await.map_err(AskError::Refused)?.into_inner().node;
+    if *no_wait {
+        return changing.answer.say(&format!("{name} is being removed"));
+    }
+    let left = |status: &proto::StatusReply| {
+        let Some(member) = status.nodes.iter().find(|member| member.id == node) else { return Left::Nothing };
+        Left::Still(held_by(member, status).unwrap_or_else(|| format!("{name} is empty, and is about to leave")))
+    };
+    watch(left, client, changing.path(), changing.answer, |_| format!("{name} is removed")).await
+}
+
+async fn replace(args: &ReplaceArgs) -> Asked {
+    let ReplaceArgs { name, abandon_volumes, changing } = args;
+    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    let request = proto::RemoveNodeRequest { name: name.to_string(), dead: true, abandon_volumes: *abandon_volumes };
+    let old = client.remove_node(request).await.map_err(AskError::Refused)?.into_inner().node;
+    let left = |status: &proto::StatusReply| {
+        let new = status.nodes.iter().find(|member| member.name == name.as_str() && member.id != old);
+        match new.map(|member| &member.worker) {
+            None => Left::Still(format!("the old {name} is removed; waiting until the new one joins")),
+            Some(None) => Left::Still(format!("the new {name} has joined; waiting until it says what it has")),
+            Some(Some(_)) => Left::Nothing,
+        }
+    };
+    watch(left, client, changing.path(), changing.answer, |_| format!("{name} is replaced")).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_a_node_that_is_emptied_it_is_said_what_it_has_still_and_why() {
+        let member = |held| proto::Node { name: "alpha".to_owned(), held, ..proto::Node::default() };
+        let instance = |name: &str, node: &str, reason: &str| {
+            let [name, node, reason] = [name, node, reason].map(str::to_owned);
+            proto::Instance { name, node, reason, state: "running".to_owned(), ..proto::Instance::default() }
+        };
+        let instances = vec![instance("web-0", "alpha", "it stays"), instance("web-1", "beta", "")];
+        let status = proto::StatusReply { instances, ..proto::StatusReply::default() };
+        let text = "alpha still has 1 instance and 1 task; web-0 is running: it stays";
+        assert_eq!(held_by(&member(2), &status).as_deref(), Some(text));
+        let nothing = proto::StatusReply::default();
+        assert_eq!(held_by(&member(1), &nothing).as_deref(), Some("alpha still has 0 instances and 1 task"));
+        assert_eq!(held_by(&member(0), &nothing), None);
+    }
+}

@@ -1,0 +1,140 @@
+//! The verb that logs in to a guest by SSH, and the connection that it takes: through the cluster, to the host of the VM.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use blixard_proto::api as proto;
+use clap::Args;
+use rustix::fs::{MemfdFlags, Mode, fchmod, memfd_create};
+use tokio::process::Command;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::console::{open, read_keys};
+use crate::client::follow::{BROKEN_PIPE, reader_gone, removal};
+use crate::client::lookup::only_instance;
+use crate::client::{Route, connect};
+use crate::error::{AskError, Asked};
+use crate::options::Socket;
+
+/// The time that ssh gets to report the command's own exit status after its output is no longer read.
+const EXIT_GRACE: Duration = Duration::from_secs(2);
+
+#[derive(Args, Debug)]
+pub struct SshArgs {
+    /// Name of an instance, such as web-0, or of a VM that has one instance; with another user than root: USER@web-0
+    name: String,
+    /// Port of the guest's SSH server
+    #[arg(long, short, default_value_t = 22)]
+    port: u16,
+    #[command(flatten)]
+    socket: Socket,
+    /// Command to run there, instead of a shell
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    command: Vec<String>,
+}
+
+#[derive(Args, Debug)]
+pub struct WayArgs {
+    instance: String,
+    port: u16,
+    #[command(flatten)]
+    socket: Socket,
+}
+
+/// Runs ssh, whose connection is [`way`].
+pub async fn ssh(args: &SshArgs) -> Asked {
+    let SshArgs { name, port, socket, command } = args;
+    let (user, name) = name.rsplit_once('@').unwrap_or(("root", name));
+    let mut client = connect(&socket.socket).await.map_err(AskError::Connect)?;
+    let instance = only_instance(&mut client, name).await?.name;
+    let own = std::env::current_exe().map_err(AskError::Ssh)?;
+    let way = format!("{} way --socket {} {instance} {port}", quoted(&own), quoted(&socket.socket));
+    // Another guest lets in the person, by keys that ssh finds.
+    let key = match client.login_key(proto::LoginKeyRequest { instance: instance.clone() }).await {
+        Ok(reply) if user == "root" => Some(hold(&reply.into_inner().private_key).map_err(AskError::Ssh)?),
+        _ => None,
+    };
+    let mut ssh = Command::new("ssh");
+    if let Some(remote) = &Route::taken().remote {
+        ssh.env("BLIXARD_HOST", remote.address.as_str()).env("BLIXARD_IDENTITY", &remote.identity);
+    }
+    // The hosts know each other, and whose guest this is. A guest without volumes has other keys after each start.
+    ssh.args(["-o", &format!("ProxyCommand={way}"), "-o", "StrictHostKeyChecking=no"])
+        .args(["-o", "UserKnownHostsFile=/dev/null", "-o", "LogLevel=ERROR"])
+        // A guest that is killed doesn't say so: the session ends after half a minute.
+        .args(["-o", "ServerAliveInterval=10"])
+        .args(["-l", user]);
+    if let Some(key) = &key {
+        ssh.args(["-i", &format!("/proc/{}/fd/{}", std::process::id(), key.as_raw_fd())]);
+        // A person's agent may hold more keys than the guest lets anybody try, and this one is of no use later.
+        ssh.args(["-o", "IdentitiesOnly=yes", "-o", "AddKeysToAgent=no"]);
+    }
+    let mut running = ssh.args(["--", &instance]).args(command).kill_on_drop(true).spawn().map_err(AskError::Ssh)?;
+    let [mut terminated, mut hung_up] =
+        [signal(SignalKind::terminate()).map_err(AskError::Ssh)?, signal(SignalKind::hangup()).map_err(AskError::Ssh)?];
+    let unread = async {
+        reader_gone().await;
+        tokio::time::sleep(EXIT_GRACE).await;
+    };
+    let ended = tokio::select! {
+        ended = running.wait() => ended.map_err(AskError::Ssh)?,
+        // ssh ends with this process.
+        () = unread => return Ok(ExitCode::from(BROKEN_PIPE)),
+        removed = removal(client, &instance, true) => return removed.and(Err(AskError::Removed { name: instance.clone() })),
+        _ = terminated.recv() => return Ok(ExitCode::from(128 + 15)),
+        _ = hung_up.recv() => return Ok(ExitCode::from(128 + 1)),
+    };
+    let status = ended.code().unwrap_or_else(|| 128 + ended.signal().unwrap_or_default());
+    Ok(ExitCode::from(u8::try_from(status).unwrap_or(u8::MAX)))
+}
+
+/// A file in memory that is gone with this process. ssh closes those that it inherits, and opens this one by its name.
+fn hold(key: &str) -> io::Result<OwnedFd> {
+    let file = memfd_create("login", MemfdFlags::CLOEXEC)?;
+    // ssh refuses a key that others may read.
+    fchmod(&file, Mode::RUSR | Mode::WUSR)?;
+    File::from(file.try_clone()?).write_all(key.as_bytes())?;
+    Ok(file)
+}
+
+/// A path as the shell that ssh starts reads it. ssh itself takes `%` for a sign of its own.
+fn quoted(path: &Path) -> String {
+    format!("'{}'", path.display().to_string().replace('%', "%%").replace('\'', "'\\''"))
+}
+
+/// Connects standard input and output with a TCP port of a guest.
+pub async fn way(args: &WayArgs) -> Asked {
+    let mut client = connect(&args.socket.socket).await.map_err(AskError::Connect)?;
+    let (typed, mut output) = open(&mut client, &args.instance, args.port).await.map_err(AskError::Refused)?;
+    let mut keys = read_keys();
+    tokio::spawn(async move {
+        while let Some(data) = keys.recv().await {
+            if typed.send(proto::AttachRequest { data, ..proto::AttachRequest::default() }).await.is_err() {
+                return;
+            }
+        }
+    });
+    while let Some(proto::AttachReply { data }) = output.message().await.map_err(AskError::Refused)? {
+        let mut out = io::stdout().lock();
+        out.write_all(&data).and_then(|()| out.flush()).map_err(AskError::Print)?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_with_anything_in_it_is_one_word_to_the_shell() {
+        let path = "/run/it's 100% $(mine)";
+        let said = quoted(Path::new(path)).replace("%%", "%");
+        let printed = std::process::Command::new("sh").args(["-c", &format!("printf %s {said}")]).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&printed.stdout), path);
+    }
+}

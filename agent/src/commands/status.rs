@@ -1,0 +1,57 @@
+//! `blixard status` and `blixard explain`.
+
+use std::process::ExitCode;
+
+use blixard_proto::api as proto;
+use tokio_stream::StreamExt as _;
+
+use crate::client::connect;
+use crate::client::follow::reader_gone;
+use crate::error::{AskError, Asked};
+use crate::options::Reading;
+use crate::output::stdout::{print, write_out};
+use crate::output::text::look;
+use crate::output::{json, table, text};
+
+pub async fn status(reading: &Reading, watch: bool) -> Asked {
+    let as_json = reading.answer.json;
+    let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+    let request = proto::StatusRequest { freshness: reading.freshness().into() };
+    if !watch {
+        let reply = client.status(request).await.map_err(AskError::Refused)?.into_inner();
+        let code = exit_code(&reply);
+        print(&status_text(reply, as_json))?;
+        return Ok(code);
+    }
+    let mut replies = client.watch_status(request).await.map_err(AskError::Refused)?.into_inner();
+    let (mut gone, mut code) = (std::pin::pin!(reader_gone()), ExitCode::SUCCESS);
+    while let Some(reply) = tokio::select! { reply = replies.next() => reply, () = &mut gone => return Ok(code) } {
+        let reply = reply.map_err(AskError::Refused)?;
+        code = exit_code(&reply);
+        let clear = if !as_json && table::wants_colour() { "\u{1b}[2J\u{1b}[H" } else { "" };
+        if write_out(&format!("{clear}{}", status_text(reply, as_json)))?.is_break() {
+            return Ok(code);
+        }
+    }
+    Err(AskError::Ended { path: reading.path().to_owned() })
+}
+
+fn status_text(reply: proto::StatusReply, as_json: bool) -> String {
+    if as_json {
+        let json = serde_json::to_string(&json::Status::from(reply)).expect("a status has only text and numbers");
+        json + "\n"
+    } else {
+        text::status(&reply, look())
+    }
+}
+
+fn exit_code(reply: &proto::StatusReply) -> ExitCode {
+    if reply.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) }
+}
+
+pub async fn explain(reading: &Reading, vm: &str) -> Asked {
+    let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+    let request = proto::ExplainRequest { vm: vm.to_owned(), freshness: reading.freshness().into() };
+    let reply = client.explain(request).await.map_err(AskError::Refused)?.into_inner();
+    print(&if reading.answer.json { json::explained(reply) } else { text::explained(&reply, look()) })
+}

@@ -1,0 +1,264 @@
+//! The verbs about tasks.
+
+use std::io::IsTerminal as _;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use blixard_core::types::{TaskId, TaskName};
+use blixard_proto::api as proto;
+use clap::{Args, Subcommand};
+
+use super::logs::plain;
+use crate::client::follow::{BROKEN_PIPE, for_reader, while_read};
+use crate::client::{Client, connect};
+use crate::error::{AskError, Asked};
+use crate::options::{Answer, Changing, Reading};
+use crate::output::stdout::{print, write_out};
+use crate::output::text::look;
+use crate::output::{json, text};
+use crate::values::{duration, label, size_mib};
+
+/// The exit status where the task has none.
+const NO_STATUS: u8 = 125;
+/// The time between two looks at a task that is waited for.
+const LOOK_AGAIN: Duration = Duration::from_millis(250);
+/// How long the output of a task may take to its host's journal after its end.
+const SETTLES: Duration = Duration::from_millis(500);
+
+/// Most tasks that are listed, unless all are asked for.
+const NEWEST: u32 = 1000;
+
+#[derive(Subcommand, Debug)]
+pub enum TaskVerb {
+    /// Run a command once, on one host with room for it
+    ///
+    /// The command prints the ID of the task. With --wait it prints the task's output instead, once that has ended, and
+    /// ends with the same status.
+    #[command(after_long_help = "\
+Examples:
+  blixard task run --memory 64M -- df --human-readable
+  blixard task run --memory 64M --wait -- df --human-readable
+  blixard task run --memory 1G --name report --timeout 1h --retries 2 -- make-report")]
+    Run {
+        /// Name by which the other commands find it, too
+        #[arg(long, value_name = "NAME")]
+        name: Option<TaskName>,
+        #[command(flatten)]
+        task: TaskArgs,
+        /// Wait until it has ended, print its output, and end with its status
+        #[arg(long)]
+        wait: bool,
+        #[command(flatten)]
+        changing: Changing,
+    },
+    /// List tasks, and how they ended
+    #[command(after_long_help = "\
+Examples:
+  blixard task ls
+  blixard task ls --json | jq '.tasks[] | select(.state == \"failed\")'")]
+    Ls {
+        /// List all, and not only the newest 1,000
+        #[arg(long)]
+        all: bool,
+        #[command(flatten)]
+        reading: Reading,
+    },
+    /// Print what a task has written, whichever host runs it
+    #[command(after_long_help = "\
+Examples:
+  blixard task logs task-7")]
+    Logs(OneTask),
+    /// Wait until a task has ended, and end with its status
+    ///
+    /// A task that has failed and is run again is waited for, too. The status is 125 if the task has none: it was cancelled,
+    /// was killed, took too long, or couldn't be started.
+    #[command(after_long_help = "\
+Examples:
+  blixard task wait task-7")]
+    Wait(OneTask),
+    /// End a task, or have one that waits never run
+    #[command(after_long_help = "\
+Examples:
+  blixard task cancel task-7")]
+    Cancel(OneTask),
+    /// Forget a task that is over
+    #[command(after_long_help = "\
+Examples:
+  blixard task rm task-7")]
+    Rm(OneTask),
+}
+
+#[derive(Args, Debug)]
+pub struct OneTask {
+    /// ID of the task, such as task-7, or its name, for the newest of that name
+    task: String,
+    #[command(flatten)]
+    changing: Changing,
+}
+
+/// A task, and its terms.
+#[derive(Args, Debug)]
+pub struct TaskArgs {
+    /// CPUs that the task takes
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    cpu: u32,
+    /// Memory that the task takes, such as 256M or 1G; a bare number is MiB
+    #[arg(long, value_name = "SIZE", value_parser = size_mib, allow_hyphen_values = true)]
+    memory: u64,
+    /// End it if it runs for longer than this, such as 10m or 2h
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    timeout: Option<Duration>,
+    /// Run it again if it fails, up to so many times
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    retries: u32,
+    /// Label that its host must have; may be repeated
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
+    labels: Vec<(String, String)>,
+    /// Program and its arguments; no shell reads them
+    #[arg(last = true, required = true)]
+    command: Vec<String>,
+}
+
+impl TaskArgs {
+    pub fn request(&self, title: String, due: Option<proto::Due>) -> proto::RunTaskRequest {
+        let Self { cpu, memory, timeout, retries, labels, command } = self;
+        proto::RunTaskRequest {
+            command: command.clone(),
+            cpus: *cpu,
+            memory_mib: *memory,
+            title,
+            requires: labels.iter().cloned().collect(),
+            timeout_seconds: timeout.map_or(0, |time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX)),
+            retries: *retries,
+            due,
+        }
+    }
+}
+
+pub async fn ask(verb: TaskVerb) -> Asked {
+    let socket = match &verb {
+        TaskVerb::Run { changing, .. } => changing.path().to_owned(),
+        TaskVerb::Ls { reading, .. } => reading.path().to_owned(),
+        TaskVerb::Logs(one) | TaskVerb::Wait(one) | TaskVerb::Cancel(one) | TaskVerb::Rm(one) => {
+            one.changing.path().to_owned()
+        }
+    };
+    let mut client = connect(&socket).await.map_err(AskError::Connect)?;
+    match verb {
+        TaskVerb::Run { name, task, wait, changing: Changing { answer, .. } } => {
+            let request = task.request(name.map(String::from).unwrap_or_default(), None);
+            let name = client.run_task(request).await.map_err(AskError::Refused)?.into_inner().task;
+            if !wait {
+                return answer.give(&name, || serde_json::json!({ "task": name }));
+            }
+            let Some(ended) = while_read(await_end(&mut client, &name)).await.transpose()? else {
+                return Ok(ExitCode::from(BROKEN_PIPE));
+            };
+            if answer.json {
+                return over(ended, answer);
+            }
+            tokio::time::sleep(SETTLES).await;
+            print_output(&mut client, &ended, answer).await?;
+            Ok(status_of(&ended))
+        }
+        TaskVerb::Ls { all, reading } => {
+            let newest = if all { 0 } else { NEWEST };
+            let request =
+                proto::ListTasksRequest { freshness: reading.freshness().into(), newest, ..Default::default() };
+            let reply = client.list_tasks(request).await.map_err(AskError::Refused)?.into_inner();
+            print(&if reading.answer.json { json::tasks(reply.tasks) } else { text::tasks(&reply, look()) })
+        }
+        TaskVerb::Logs(OneTask { task, changing }) => {
+            let known = find(&mut client, &task).await?;
+            for_reader(print_output(&mut client, &known, changing.answer)).await
+        }
+        TaskVerb::Wait(OneTask { task, changing }) => match while_read(await_end(&mut client, &task)).await {
+            Some(ended) => over(ended?, changing.answer),
+            None => Ok(ExitCode::from(BROKEN_PIPE)),
+        },
+        TaskVerb::Cancel(OneTask { task, changing }) => {
+            let task = find(&mut client, &task).await?.name;
+            client.cancel_task(proto::CancelTaskRequest { task: task.clone() }).await.map_err(AskError::Refused)?;
+            changing.answer.say(&format!("{task} is cancelled"))
+        }
+        TaskVerb::Rm(OneTask { task, changing }) => {
+            let task = find(&mut client, &task).await?.name;
+            client.remove_task(proto::RemoveTaskRequest { task: task.clone() }).await.map_err(AskError::Refused)?;
+            changing.answer.say(&format!("{task} is removed"))
+        }
+    }
+}
+
+/// The task with this ID, or the newest of this name.
+async fn find(client: &mut Client, wanted: &str) -> Result<proto::Task, AskError> {
+    let id = wanted.parse::<TaskId>().map_or_else(|_| wanted.to_owned(), |id| id.to_string());
+    let freshness = proto::Freshness::Linearizable.into();
+    let request = proto::ListTasksRequest { freshness, task: id.clone(), newest: 1 };
+    let tasks = client.list_tasks(request).await.map_err(AskError::Refused)?.into_inner().tasks;
+    // An older agent lists all.
+    let known = tasks.into_iter().rfind(|task| task.name == id || task.title == id);
+    known.ok_or_else(|| AskError::Unknown { kind: "task", name: wanted.to_owned() })
+}
+
+/// Waits until a task is over, and with it all further attempts. While it finds no host, the reason is said once.
+async fn await_end(client: &mut Client, wanted: &str) -> Result<proto::Task, AskError> {
+    let (mut name, mut said) = (find(client, wanted).await?.name, String::new());
+    loop {
+        let task = find(client, &name).await?;
+        if !task.again.is_empty() {
+            eprintln!("{name} has failed ({}), and is run again as {}", task.exit, task.again);
+            name = task.again;
+            continue;
+        }
+        if !task.exit.is_empty() {
+            return Ok(task);
+        }
+        let is_about_to_run = task.reason.is_empty() || task.reason == proto::ABOUT_TO_BE_PLACED;
+        if !is_about_to_run && task.reason != said {
+            eprintln!("{name} waits: {}", task.reason);
+            said = task.reason;
+        }
+        tokio::time::sleep(LOOK_AGAIN).await;
+    }
+}
+
+/// Ends as a task has; for programs with the task itself.
+fn over(task: proto::Task, answer: Answer) -> Asked {
+    let status = status_of(&task);
+    if answer.json {
+        print(&json::tasks(vec![task]))?;
+    }
+    Ok(status)
+}
+
+/// The exit status that stands for a task's.
+fn status_of(task: &proto::Task) -> ExitCode {
+    if let Some(Ok(status)) = task.status.map(u8::try_from) {
+        return ExitCode::from(status);
+    }
+    eprintln!("{}: {}", task.name, task.exit);
+    ExitCode::from(NO_STATUS)
+}
+
+async fn print_output(client: &mut Client, task: &proto::Task, answer: Answer) -> Asked {
+    if task.node.is_empty() {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let host = task.node.clone();
+    let request = proto::LogsRequest { host, tasks: vec![task.name.clone()], ..proto::LogsRequest::default() };
+    let mut replies = client.logs(request).await.map_err(AskError::Refused)?.into_inner();
+    let is_for_people = std::io::stdout().is_terminal();
+    let shown = |line: &proto::LogLine| match () {
+        () if answer.json => json::written(task, line),
+        () if is_for_people => plain(&line.text),
+        () => line.text.clone(),
+    };
+    while let Some(reply) = replies.message().await.map_err(AskError::Refused)? {
+        let own = reply.lines.iter().filter(|line| !line.by_systemd);
+        let text: String = own.flat_map(|line| [shown(line), "\n".to_owned()]).collect();
+        if write_out(&text)?.is_break() {
+            break;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,270 @@
+//! The verb that shows how much hosts and VMs use.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::io::IsTerminal as _;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use blixard_proto::api as proto;
+use clap::Args;
+use serde::Serialize;
+use tokio::task::JoinSet;
+
+use crate::client::{Client, connect};
+use crate::error::{AskError, Asked};
+use crate::options::Socket;
+use crate::output::stdout::{print, write_out};
+use crate::output::table::{Cell, Colour, render};
+
+/// The time between two looks: the use of processors and networks is what was used in between.
+const EVERY: Duration = Duration::from_secs(2);
+/// Clears a terminal, and goes to its first line.
+const CLEAR: &str = "\x1b[H\x1b[2J";
+
+#[derive(Args, Debug)]
+pub struct TopArgs {
+    /// Print it once, as where standard output is no terminal
+    #[arg(long)]
+    once: bool,
+    /// Print it once as JSON, in the stable format that docs/formats.md describes
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    socket: Socket,
+}
+
+/// The answers of all hosts, by their names.
+type Look = BTreeMap<String, Result<proto::MeasureHostReply, String>>;
+
+#[derive(Serialize, Default, Clone, PartialEq, Debug)]
+#[serde(rename_all = "camelCase")]
+struct Uses {
+    /// Of a host or an instance.
+    name: String,
+    /// The host of an instance.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node: Option<String>,
+    /// Processors in use: 1.5 is one and a half.
+    cpus: Option<f64>,
+    memory_bytes: Option<u64>,
+    disk_bytes: Option<u64>,
+    received_bytes_per_second: Option<u64>,
+    sent_bytes_per_second: Option<u64>,
+    /// Of a host alone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    total: Option<Total>,
+    /// Why nothing is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    why: Option<String>,
+}
+
+#[derive(Serialize, Default, Clone, PartialEq, Debug)]
+#[serde(rename_all = "camelCase")]
+struct Total {
+    cpus: u32,
+    memory_bytes: u64,
+    disk_bytes: u64,
+    free_disk_bytes: u64,
+}
+
+pub async fn top(args: &TopArgs) -> Asked {
+    let mut client = connect(&args.socket.socket).await.map_err(AskError::Connect)?;
+    let goes_on = !args.once && !args.json && std::io::stdout().is_terminal();
+    let mut before = look(&mut client).await?;
+    loop {
+        tokio::time::sleep(EVERY).await;
+        let now = look(&mut client).await?;
+        let (hosts, vms) = uses(&before, &now);
+        if args.json {
+            return print(&(serde_json::json!({ "hosts": hosts, "vms": vms }).to_string() + "\n"));
+        }
+        if !goes_on {
+            return print(&tables(&hosts, &vms, false));
+        }
+        if write_out(&format!("{CLEAR}{}", tables(&hosts, &vms, true)))?.is_break() {
+            return Ok(ExitCode::SUCCESS);
+        }
+        before = now;
+    }
+}
+
+async fn look(client: &mut Client) -> Result<Look, AskError> {
+    let request = proto::StatusRequest { freshness: proto::Freshness::Stale.into() };
+    let status = client.status(request).await.map_err(AskError::Refused)?.into_inner();
+    let mut asked = JoinSet::new();
+    for node in status.nodes {
+        let mut client = client.clone();
+        asked.spawn(async move {
+            let answer = client.measure_host(proto::MeasureHostRequest { host: node.name.clone() }).await;
+            (node.name, answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned()))
+        });
+    }
+    Ok(asked.join_all().await.into_iter().collect())
+}
+
+/// The use of hosts and of instances between two looks, the busiest first.
+fn uses(before: &Look, now: &Look) -> (Vec<Uses>, Vec<Uses>) {
+    let (mut hosts, mut vms) = (Vec::new(), Vec::new());
+    for (node, answer) in now {
+        let name = node.clone();
+        let answer = match answer {
+            Ok(answer) => answer,
+            Err(why) => {
+                hosts.push(Uses { name, why: Some(why.clone()), ..Uses::default() });
+                continue;
+            }
+        };
+        let earlier = before.get(node).and_then(|earlier| earlier.as_ref().ok());
+        // A host that has booted in between counts from the beginning.
+        let time = earlier.and_then(|earlier| answer.at_ns.checked_sub(earlier.at_ns)).filter(|time| *time > 0);
+        #[expect(clippy::cast_precision_loss, reason = "a share of a processor needs no ten digits")]
+        let cpus = |before: u64, now: u64| Some(now.checked_sub(before)? as f64 / time? as f64);
+        let rate = |before: u64, now: u64| {
+            u64::try_from(u128::from(now.checked_sub(before)?) * 1_000_000_000 / u128::from(time?)).ok()
+        };
+        hosts.push(Uses {
+            name,
+            node: None,
+            cpus: earlier.and_then(|earlier| cpus(earlier.busy_ns, answer.busy_ns)),
+            memory_bytes: Some(answer.memory_bytes.saturating_sub(answer.free_memory_bytes)),
+            disk_bytes: Some(answer.disk_bytes.saturating_sub(answer.free_disk_bytes)),
+            received_bytes_per_second: earlier.and_then(|earlier| rate(earlier.received_bytes, answer.received_bytes)),
+            sent_bytes_per_second: earlier.and_then(|earlier| rate(earlier.sent_bytes, answer.sent_bytes)),
+            total: Some(Total {
+                cpus: answer.cpus,
+                memory_bytes: answer.memory_bytes,
+                disk_bytes: answer.disk_bytes,
+                free_disk_bytes: answer.free_disk_bytes,
+            }),
+            why: None,
+        });
+        for vm in &answer.instances {
+            let earlier =
+                earlier.and_then(|earlier| earlier.instances.iter().find(|earlier| earlier.instance == vm.instance));
+            vms.push(Uses {
+                name: vm.instance.clone(),
+                node: Some(node.clone()),
+                cpus: earlier.and_then(|earlier| cpus(earlier.processor_ns?, vm.processor_ns?)),
+                memory_bytes: vm.memory_bytes,
+                disk_bytes: vm.disk_bytes,
+                received_bytes_per_second: earlier
+                    .and_then(|earlier| rate(earlier.received_bytes?, vm.received_bytes?)),
+                sent_bytes_per_second: earlier.and_then(|earlier| rate(earlier.sent_bytes?, vm.sent_bytes?)),
+                ..Uses::default()
+            });
+        }
+    }
+    let busiest = |a: &Uses, b: &Uses| {
+        let of = |uses: &Uses| uses.cpus.unwrap_or(-1.0);
+        of(b).total_cmp(&of(a)).then(b.memory_bytes.cmp(&a.memory_bytes)).then_with(|| a.name.cmp(&b.name))
+    };
+    hosts.sort_by(busiest);
+    vms.sort_by(busiest);
+    (hosts, vms)
+}
+
+fn tables(hosts: &[Uses], vms: &[Uses], coloured: bool) -> String {
+    let host = |uses: &Uses| -> Vec<Cell> {
+        let Some(total) = &uses.total else {
+            let why = uses.why.clone().unwrap_or_default();
+            return vec![
+                uses.name.as_str().into(),
+                Cell::new("-", Colour::Bad),
+                "".into(),
+                "".into(),
+                "".into(),
+                why.into(),
+            ];
+        };
+        vec![
+            uses.name.as_str().into(),
+            format!("{} of {}", decimal(uses.cpus), total.cpus).into(),
+            format!("{} of {}", size(uses.memory_bytes), size(Some(total.memory_bytes))).into(),
+            format!("{} of {}", size(uses.disk_bytes), size(Some(total.disk_bytes))).into(),
+            rate(uses.received_bytes_per_second).into(),
+            rate(uses.sent_bytes_per_second).into(),
+        ]
+    };
+    let vm = |uses: &Uses| -> Vec<Cell> {
+        vec![
+            uses.name.as_str().into(),
+            uses.node.as_deref().unwrap_or_default().into(),
+            decimal(uses.cpus).into(),
+            size(uses.memory_bytes).into(),
+            size(uses.disk_bytes).into(),
+            rate(uses.received_bytes_per_second).into(),
+            rate(uses.sent_bytes_per_second).into(),
+        ]
+    };
+    let mut text = render(
+        &["NODE", "CPUS", "MEMORY", "DISK", "RECEIVED", "SENT"],
+        &hosts.iter().map(host).collect::<Vec<_>>(),
+        coloured,
+    );
+    let vms: Vec<_> = vms.iter().map(vm).collect();
+    let _ = write!(text, "\n{}", render(&["VM", "NODE", "CPUS", "MEMORY", "DISK", "RECEIVED", "SENT"], &vms, coloured));
+    text
+}
+
+fn decimal(number: Option<f64>) -> String {
+    number.map_or_else(|| "-".to_owned(), |number| format!("{number:.1}"))
+}
+
+fn size(bytes: Option<u64>) -> String {
+    match bytes {
+        None => "-".to_owned(),
+        Some(bytes) if bytes < 10 << 30 => format!("{} MiB", bytes >> 20),
+        Some(bytes) => format!("{} GiB", bytes >> 30),
+    }
+}
+
+fn rate(bytes: Option<u64>) -> String {
+    match bytes {
+        None => "-".to_owned(),
+        Some(bytes) if bytes < 10_000 => format!("{bytes} B/s"),
+        Some(bytes) if bytes < 10_000_000 => format!("{} kB/s", bytes / 1000),
+        Some(bytes) => format!("{} MB/s", bytes / 1_000_000),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn answer(at: u64, busy: u64, received: u64) -> Look {
+        let vm = |instance: &str, processor_ns| proto::InstanceUse {
+            read_bytes: None,
+            written_bytes: None,
+            instance: instance.to_owned(),
+            memory_bytes: Some(96 << 20),
+            disk_bytes: Some(5 << 20),
+            processor_ns,
+            received_bytes: Some(received),
+            sent_bytes: None,
+        };
+        let answer = proto::MeasureHostReply {
+            at_ns: at * 1_000_000_000,
+            cpus: 4,
+            busy_ns: busy * 1_000_000_000,
+            memory_bytes: 64 << 30,
+            free_memory_bytes: 60 << 30,
+            instances: vec![vm("db-0", Some(0)), vm("web-0", Some(busy * 500_000_000))],
+            ..proto::MeasureHostReply::default()
+        };
+        [("alpha".to_owned(), Ok(answer)), ("beta".to_owned(), Err("it is off".to_owned()))].into()
+    }
+
+    #[test]
+    fn the_use_is_what_was_used_between_two_looks() {
+        let (hosts, vms) = uses(&answer(100, 50, 0), &answer(102, 53, 40_000));
+        let seen: Vec<_> = hosts.iter().chain(&vms).map(|uses| (&*uses.name, uses.cpus)).collect();
+        assert_eq!(seen, [("alpha", Some(1.5)), ("beta", None), ("web-0", Some(0.75)), ("db-0", Some(0.0))]);
+        let text = tables(&hosts, &vms, false);
+        for words in ["1.5 of 4", "4096 MiB of 64 GiB", "it is off", "20 kB/s", "96 MiB", "5 MiB"] {
+            assert!(text.contains(words), "{words}: {text}");
+        }
+        let (hosts, _) = uses(&answer(100, 50, 0), &answer(5, 1, 0));
+        assert_eq!(hosts[0].cpus, None, "it has booted in between");
+    }
+}

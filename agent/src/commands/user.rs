@@ -1,0 +1,148 @@
+//! The verbs about users.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use blixard_cluster::pki::user::{UserSecrets, password_hash};
+use blixard_core::types::{UserName, UserRole};
+use blixard_proto::api as proto;
+use blixard_sys::duration::age;
+use blixard_sys::wall_clock::now;
+use clap::{Args, Subcommand};
+use serde_json::json;
+use tonic::{Code, Status};
+
+use super::events::moment;
+use crate::client::connect;
+use crate::error::{AskError, Asked};
+use crate::options::{Changing, Reading};
+use crate::output::table::{Cell, Colour, render};
+use crate::output::text::look;
+use crate::values::{duration, one_of};
+
+const MAX_TTL: Duration = Duration::from_secs(3650 * 24 * 3600);
+
+#[derive(Subcommand, Debug)]
+pub enum UserVerb {
+    /// Add a user, and write the file with the user's secrets
+    ///
+    /// The file has a certificate for `blixard --host`, and a password for the page. The cluster keeps only their hashes.
+    /// A viewer may look, an operator may also drain, move and restart, and an admin may do all that root may.
+    #[command(after_long_help = "\
+Examples:
+  blixard user add oncall --role operator
+  blixard user add wall --role viewer --ttl 30d --out /tmp/wall.pem")]
+    Add(AddArgs),
+    /// List users, with their roles
+    #[command(after_long_help = "\
+Examples:
+  blixard user ls")]
+    Ls {
+        #[command(flatten)]
+        reading: Reading,
+    },
+    /// Remove a user; open pages and consoles of the user end
+    #[command(after_long_help = "\
+Examples:
+  blixard user rm oncall")]
+    Rm {
+        /// Name of the user
+        name: UserName,
+        #[command(flatten)]
+        changing: Changing,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct AddArgs {
+    /// Name of the user, as the events are to show it
+    name: UserName,
+    /// Role of the user
+    #[arg(long, value_parser = one_of::<UserRole>(UserRole::ALL.map(UserRole::as_str)))]
+    role: UserRole,
+    /// Time until the user expires, such as 12h or 90d; 3650 days at most
+    #[arg(long, value_name = "TIME", default_value = "365d", value_parser = ttl)]
+    ttl: Duration,
+    /// File to write, which must not exist [default: NAME.pem]
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+    #[command(flatten)]
+    changing: Changing,
+}
+
+pub async fn ask(verb: UserVerb) -> Asked {
+    match verb {
+        UserVerb::Add(args) => add(args).await,
+        UserVerb::Ls { reading } => list(&reading).await,
+        UserVerb::Rm { name, changing } => {
+            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+            client.remove_user(proto::RemoveUserRequest { name: name.to_string() }).await.map_err(AskError::Refused)?;
+            changing.answer.say(&format!("{name} is removed"))
+        }
+    }
+}
+
+async fn add(AddArgs { name, role, ttl, out, changing }: AddArgs) -> Asked {
+    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    let status = client.status(proto::StatusRequest::default()).await.map_err(AskError::Refused)?.into_inner();
+    let cluster = status.cluster.unwrap_or_default().authority.parse();
+    let cluster =
+        cluster.map_err(|_| AskError::Refused(Status::unavailable("the cluster is being founded: try again")))?;
+    let UserSecrets { file, password, certificate } = UserSecrets::draw(&name, cluster, ttl).map_err(AskError::User)?;
+
+    // The file comes first: without it, there would be a user whose secrets nobody has.
+    let path = out.unwrap_or_else(|| format!("{name}.pem").into());
+    let created = File::options().write(true).create_new(true).mode(0o600).open(&path);
+    let written = created.and_then(|mut created| created.write_all(file.as_bytes()).and_then(|()| created.sync_all()));
+    written.map_err(|source| AskError::WriteIdentity { path: path.clone(), source })?;
+
+    let expires = now() + ttl.as_secs() * 1000;
+    let user = Some(proto::User { name: name.to_string(), role: role.to_string(), expires });
+    let request = proto::AddUserRequest {
+        user,
+        certificate: certificate.to_string(),
+        password: password_hash(&password).to_string(),
+    };
+    if let Err(refusal) = client.add_user(request).await {
+        // After any other error the user may be there.
+        if matches!(refusal.code(), Code::FailedPrecondition | Code::PermissionDenied | Code::Unimplemented) {
+            let _ = fs::remove_file(&path);
+        }
+        return Err(AskError::Refused(refusal));
+    }
+    let file = path.display().to_string();
+    let text = format!(
+        "{name} is added as {role}, until {}. Give {file} to that person alone.\n\
+         It works on each host with services.blixard.web.enable:\n  \
+         command line:  blixard --host HOST --identity {file} status\n  \
+         page:          https://HOST:7421, with the password in the file",
+        moment(expires)
+    );
+    changing.answer.give(&text, || json!({ "name": name, "role": role, "expires": expires, "file": file }))
+}
+
+async fn list(reading: &Reading) -> Asked {
+    let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+    let request = proto::ListUsersRequest { freshness: reading.freshness().into() };
+    let (users, look) = (client.list_users(request).await.map_err(AskError::Refused)?.into_inner().users, look());
+    let row = |user: &proto::User| {
+        let left =
+            user.expires.checked_sub(look.now).map_or(Cell::new("expired", Colour::Bad), |left| age(left).into());
+        vec![user.name.as_str().into(), user.role.as_str().into(), left]
+    };
+    let table = render(&["USER", "ROLE", "EXPIRES IN"], &users.iter().map(row).collect::<Vec<_>>(), look.coloured);
+    let shape = |user: &proto::User| json!({ "name": user.name, "role": user.role, "expires": user.expires });
+    reading.answer.give(table.trim_end(), || json!({ "users": users.iter().map(shape).collect::<Vec<_>>() }))
+}
+
+fn ttl(text: &str) -> Result<Duration, String> {
+    if text.parse::<u64>().is_ok() {
+        return Err(format!("add a unit, such as {text}d"));
+    }
+    Some(duration(text)?)
+        .filter(|ttl| !ttl.is_zero() && *ttl <= MAX_TTL)
+        .ok_or_else(|| "it has to be from 1s to 3650d".to_owned())
+}

@@ -1,0 +1,399 @@
+//! The verbs about VMs, including those that the command line makes itself.
+
+mod migrate;
+mod restart;
+use std::num::NonZeroU16;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use blixard_core::manifest::VmSpec;
+use blixard_core::types::{Check, Failover, Hypervisor, Labels, NodeName, Priority, RestartPolicy, StorePath, VmName};
+use blixard_proto::api as proto;
+use clap::{Args, Subcommand};
+use migrate::{MoveArgs, move_one};
+
+use super::volume::adopt::{AdoptArgs, adopt};
+use crate::client::lookup::{find, get_status, named};
+use crate::client::{Client, connect};
+use crate::error::{AskError, Asked};
+use crate::options::{Changing, Reading};
+use crate::output::stdout::print;
+use crate::output::text::look;
+use crate::output::usage::Uses;
+use crate::output::{json, text};
+use crate::values::{duration, label, one_of, size_mib};
+
+/// Longest that a person waits for how much instances use.
+const MAX_MEASURE: Duration = Duration::from_secs(2);
+
+#[derive(Subcommand, Debug)]
+pub enum VmVerb {
+    /// List the instances of all VMs
+    #[command(after_long_help = "\
+Examples:
+  blixard vm ls
+  blixard vm ls --json | jq -r '.vms[].instance'")]
+    Ls {
+        #[command(flatten)]
+        reading: Reading,
+    },
+    /// Show a VM, and how much memory and processor time it uses
+    #[command(after_long_help = "\
+Examples:
+  blixard vm show web
+  blixard vm show web-0 --json")]
+    Show {
+        /// Name of a VM, or of one instance of it, such as web-0
+        name: String,
+        #[command(flatten)]
+        reading: Reading,
+    },
+    /// List the volumes of VMs, and the host that has each
+    ///
+    /// The volumes of a VM that isn't declared any more are kept for it. Volumes that were given up are set aside on their
+    /// host: delete the directory there to free the room.
+    #[command(after_long_help = "\
+Examples:
+  blixard vm volumes
+  ssh alpha rm -r /var/lib/blixard/vms/db-0.given-up-1")]
+    Volumes {
+        #[command(flatten)]
+        reading: Reading,
+    },
+    /// Take a VM of microvm.nix' host module over, with its volumes
+    ///
+    /// Run this on its host. Nothing is changed without --yes, and the VM's directory stays as it is in any case.
+    #[command(after_long_help = "\
+Examples:
+  blixard vm adopt web          # shows the steps, and the VM's new declaration
+  blixard vm adopt web --yes")]
+    Adopt(AdoptArgs),
+    /// Create a VM that no manifest declares
+    ///
+    /// No manifest changes or removes the VM: `blixard vm start`, `stop` and `rm` do. Its host needs the runner in its
+    /// Nix store, or a substituter that has it.
+    #[command(after_long_help = "\
+Examples:
+  nix build .#nixosConfigurations.scratch.config.microvm.declaredRunner
+  blixard vm create scratch --runner $(readlink result) --vcpus 1 --memory 512M
+  blixard vm rm scratch")]
+    Create(Box<CreateArgs>),
+    /// Start a stopped VM
+    #[command(after_long_help = "\
+Examples:
+  blixard vm start web")]
+    Start {
+        /// Name of the VM
+        name: VmName,
+        #[command(flatten)]
+        changing: Changing,
+    },
+    /// Stop a VM until `blixard vm start`
+    ///
+    /// It stays stopped when a manifest changes it.
+    #[command(after_long_help = "\
+Examples:
+  blixard vm stop web
+  blixard vm start web")]
+    Stop {
+        /// Name of the VM
+        name: VmName,
+        #[command(flatten)]
+        changing: Changing,
+    },
+    /// Stop an instance and start it again on the same host, and wait until it runs
+    ///
+    /// With the name of a VM, all its instances are restarted, one after the other.
+    #[command(after_long_help = "\
+Examples:
+  blixard vm restart web-0
+  blixard vm restart web")]
+    Restart(restart::RestartArgs),
+    /// Halt a VM where it runs
+    ///
+    /// It keeps its memory and uses no CPU time. It runs again after `blixard vm resume`, or when it is restarted, for example on
+    /// another host. On resume, the host sets the guest's wall clock if the guest has the login module.
+    #[command(after_long_help = "\
+Examples:
+  blixard vm pause web-0
+  blixard vm resume web-0")]
+    Pause {
+        /// Name of a VM, or of one instance of it, such as web-0
+        name: String,
+        #[command(flatten)]
+        changing: Changing,
+    },
+    /// Have a paused VM go on
+    #[command(after_long_help = "\
+Examples:
+  blixard vm resume web-0")]
+    Resume {
+        /// Name of a VM, or of one instance of it, such as web-0
+        name: String,
+        #[command(flatten)]
+        changing: Changing,
+    },
+    /// Have a VM take its newest declaration
+    ///
+    /// VMs do that by themselves, one instance after the other, unless their updatePolicy is another one. A declaration
+    /// that has failed is tried again.
+    #[command(after_long_help = "\
+Examples:
+  blixard vm update web")]
+    Update {
+        /// Name of the VM
+        name: VmName,
+        #[command(flatten)]
+        changing: Changing,
+    },
+    /// Have a VM go back to its earlier declaration
+    ///
+    /// Its instances are restarted one after the other. The VM stays there until its declaration changes, or until
+    /// `blixard vm update`.
+    #[command(after_long_help = "\
+Examples:
+  blixard vm rollback web")]
+    Rollback {
+        /// Name of the VM
+        name: VmName,
+        #[command(flatten)]
+        changing: Changing,
+    },
+    /// Move an instance to another host, and wait until it runs there
+    ///
+    /// The instance is stopped once the other host has its runner, and then boots there. It may be moved on later, as when that host is drained.
+    #[command(after_long_help = "\
+Examples:
+  blixard vm move web-0 --to beta")]
+    Move(MoveArgs),
+    /// Stop a VM and remove it
+    ///
+    /// This works for VMs of `blixard vm create`. Remove the others from the manifest.
+    #[command(after_long_help = "\
+Examples:
+  blixard vm rm scratch")]
+    Rm {
+        /// Name of the VM
+        name: VmName,
+        #[command(flatten)]
+        changing: Changing,
+    },
+}
+
+/// A VM in the words of the manifest, which docs/formats.md explains.
+#[derive(Args, Debug)]
+#[command(override_usage = "blixard vm create <NAME> --runner <PATH>... --vcpus <N> --memory <SIZE> [OPTIONS]")]
+pub struct CreateArgs {
+    /// Name of the VM
+    name: VmName,
+    /// Store path of a microvm.nix runner; one for each replica
+    #[arg(long = "runner", value_name = "PATH", required = true, num_args = 1..)]
+    runners: Vec<StorePath>,
+    /// Virtual CPUs; at most as many as the host has CPUs
+    #[arg(long, value_name = "N")]
+    vcpus: u32,
+    /// Memory of the guest, such as 512M or 1.5G; a bare number is MiB, and 1G is 1024M
+    #[arg(long, value_name = "SIZE", value_parser = size_mib, allow_hyphen_values = true)]
+    memory: u64,
+    /// Memory that the hypervisor takes on top, such as 64M [default: by hypervisor]
+    #[arg(long, value_name = "SIZE", value_parser = size_mib, allow_hyphen_values = true)]
+    memory_overhead: Option<u64>,
+    /// Memory that the guest can be given while it runs, such as 512M
+    #[arg(long, value_name = "SIZE", default_value_t = 0, value_parser = size_mib, allow_hyphen_values = true)]
+    hotplug: u64,
+    /// Disk space that the volumes take, such as 10G; a bare number is MiB
+    #[arg(long, value_name = "SIZE", default_value_t = 0, value_parser = size_mib, allow_hyphen_values = true)]
+    disk: u64,
+    /// Hypervisor that the runner starts
+    #[arg(long, value_name = "NAME", default_value = "qemu")]
+    #[arg(value_parser = one_of::<Hypervisor>(Hypervisor::ALL.map(Hypervisor::as_str)))]
+    hypervisor: Hypervisor,
+    /// Machine type of the host, as Nix names it
+    #[arg(long, value_name = "NAME", default_value_t = blixard_host::inventory::system())]
+    system: String,
+    /// Run it also on hosts without /dev/kvm
+    #[arg(long)]
+    no_kvm: bool,
+    /// Label that a host must have; may be repeated
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
+    labels: Vec<(String, String)>,
+    /// Host on which alone it is to run
+    #[arg(long, value_name = "HOST")]
+    host: Option<NodeName>,
+    /// When to start it again after it has ended
+    #[arg(long, value_name = "WHEN", default_value = "always")]
+    #[arg(value_parser = one_of::<RestartPolicy>(["always", "on-failure", "never"]))]
+    restart: RestartPolicy,
+    /// Wait for the runner to tell systemd that the guest is up
+    #[arg(long)]
+    notifies: bool,
+    /// Address at which it answers once it is ready, such as `tcp://192.168.1.21:5432` or `http://192.168.1.21/health`
+    #[arg(long, value_name = "CHECK")]
+    ready: Option<Check>,
+    /// Address at which it answers for as long as it lives, such as `tcp://192.168.1.21:22`: else it is restarted
+    #[arg(long, value_name = "CHECK")]
+    live: Option<Check>,
+    /// Kill a guest that is not ready after this time [default: 15m for --notifies, unlimited for --ready]
+    #[arg(long, value_name = "TIME", value_parser = timeout_seconds)]
+    start_timeout: Option<NonZeroU16>,
+    /// Kill a guest that has not shut down after this time [default: 150s]
+    #[arg(long, value_name = "TIME", value_parser = timeout_seconds)]
+    stop_timeout: Option<NonZeroU16>,
+    /// Start it elsewhere when its host is lost, or wait until a person confirms that the host is dead
+    #[arg(long, value_name = "POLICY", default_value = "automatic")]
+    #[arg(value_parser = one_of::<Failover>(["automatic", "manual"]))]
+    failover: Failover,
+    /// Priority from 0 to 1000: VMs with the highest get a host first
+    #[arg(long, value_name = "N", default_value_t)]
+    priority: Priority,
+    /// Replicas that keep running while hosts are drained [default: all but one]
+    #[arg(long, value_name = "N")]
+    min_available: Option<u16>,
+    /// Create it stopped, until `blixard vm start`
+    #[arg(long)]
+    stopped: bool,
+    #[command(flatten)]
+    changing: Changing,
+}
+
+fn timeout_seconds(text: &str) -> Result<NonZeroU16, String> {
+    let seconds = u16::try_from(duration(text)?.as_secs()).ok().and_then(NonZeroU16::new);
+    seconds.ok_or_else(|| format!("the timeout must be between 1 and {} seconds", u16::MAX))
+}
+
+impl CreateArgs {
+    fn spec(&self) -> Result<VmSpec, AskError> {
+        let mut requires = Labels::new();
+        for (key, value) in &self.labels {
+            if requires.insert(key.clone(), value.clone()).is_some() {
+                return Err(AskError::LabelTwice { key: key.clone() });
+            }
+        }
+        Ok(VmSpec {
+            memory_overhead_mib: self.memory_overhead,
+            disk_mib: self.disk,
+            kvm: !self.no_kvm,
+            requires,
+            restart: self.restart,
+            notifies: self.notifies,
+            failover: self.failover,
+            priority: self.priority,
+            min_available: self.min_available,
+            hotplug_mib: self.hotplug,
+            ready: self.ready.clone(),
+            live: self.live.clone(),
+            host: self.host.clone(),
+            start_timeout_seconds: self.start_timeout,
+            stop_timeout_seconds: self.stop_timeout,
+            ..VmSpec::new(self.runners.clone(), &self.system, self.hypervisor, self.vcpus, self.memory)
+        })
+    }
+}
+
+pub async fn ask(verb: VmVerb) -> Asked {
+    match verb {
+        VmVerb::Ls { reading } => list(&reading).await,
+        VmVerb::Show { name, reading } => show(&reading, &name).await,
+        VmVerb::Volumes { reading } => volumes(&reading).await,
+        VmVerb::Adopt(args) => adopt(&args).await,
+        VmVerb::Create(args) => create(&args).await,
+        VmVerb::Start { name, changing } => set_running(&changing, &name, true).await,
+        VmVerb::Stop { name, changing } => set_running(&changing, &name, false).await,
+        VmVerb::Restart(args) => restart::restart(&args).await,
+        VmVerb::Pause { name, changing } => pause(&changing, &name, true).await,
+        VmVerb::Resume { name, changing } => pause(&changing, &name, false).await,
+        VmVerb::Update { name, changing } => steer(&changing, &name, false).await,
+        VmVerb::Rollback { name, changing } => steer(&changing, &name, true).await,
+        VmVerb::Move(args) => move_one(&args).await,
+        VmVerb::Rm { name, changing } => remove(&changing, &name).await,
+    }
+}
+
+async fn list(reading: &Reading) -> Asked {
+    let instances = get_status(reading).await?.instances;
+    print(&if reading.answer.json { json::instances(instances) } else { text::instances(&instances, look()) })
+}
+
+async fn show(reading: &Reading, name: &str) -> Asked {
+    let named = named(get_status(reading).await?.instances, name)?;
+    let uses = measure(reading, &named).await?;
+    print(&if reading.answer.json { json::vms(named, uses) } else { text::vm(&named, &uses, look()) })
+}
+
+/// Asks the hosts of all of these at once.
+async fn measure(reading: &Reading, named: &[proto::Instance]) -> Result<Vec<Uses>, AskError> {
+    let runs = |vm: &proto::Instance| !vm.node.is_empty() && !matches!(vm.state.as_str(), "stopped" | "failed");
+    if reading.stale || !named.iter().any(runs) {
+        return Ok(vec![None; named.len()]);
+    }
+    let client = connect(reading.path()).await.map_err(AskError::Connect)?;
+    let asked = named.iter().map(|vm| runs(vm).then(|| tokio::spawn(measure_one(client.clone(), vm.name.clone()))));
+    let asked: Vec<_> = asked.collect();
+    let mut uses = Vec::new();
+    for asked in asked {
+        uses.push(match asked {
+            Some(answer) => Some(answer.await.expect("asking doesn't panic")),
+            None => None,
+        });
+    }
+    Ok(uses)
+}
+
+async fn measure_one(mut client: Client, instance: String) -> Result<proto::MeasureReply, String> {
+    match tokio::time::timeout(MAX_MEASURE, client.measure(proto::MeasureRequest { instance })).await {
+        Ok(Ok(reply)) => Ok(reply.into_inner()),
+        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
+            Err("this host's agent is older than this command: restart it with `systemctl restart blixard`".to_owned())
+        }
+        Ok(Err(status)) => Err(status.message().to_owned()),
+        Err(_) => Err(format!("no answer within {} s", MAX_MEASURE.as_secs())),
+    }
+}
+
+async fn volumes(reading: &Reading) -> Asked {
+    let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+    let request = proto::ListVolumesRequest { freshness: reading.freshness().into() };
+    let volumes = client.list_volumes(request).await.map_err(AskError::Refused)?.into_inner().volumes;
+    print(&if reading.answer.json { json::volumes(volumes) } else { text::volumes(&volumes, look()) })
+}
+
+async fn create(args: &CreateArgs) -> Asked {
+    let json = serde_json::to_vec(&args.spec()?).expect("a VM has only text and numbers");
+    let mut client = connect(args.changing.path()).await.map_err(AskError::Connect)?;
+    let must = proto::Presence::Absent.into();
+    let request = proto::PutVmRequest { name: args.name.to_string(), json, running: !args.stopped, must };
+    client.put_vm(request).await.map_err(AskError::Refused)?;
+    let but = if args.stopped { ", and is stopped" } else { "" };
+    args.changing.answer.say(&format!("{} is created{but}", args.name))
+}
+
+async fn set_running(changing: &Changing, name: &VmName, running: bool) -> Asked {
+    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    let request = proto::SetVmRunningRequest { name: name.to_string(), running };
+    client.set_vm_running(request).await.map_err(AskError::Refused)?;
+    changing.answer.say(&format!("{name} is being {}", if running { "started" } else { "stopped" }))
+}
+
+/// Each host is asked about its own instances.
+async fn pause(changing: &Changing, name: &str, paused: bool) -> Asked {
+    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    for proto::Instance { name: instance, .. } in find(&mut client, name, proto::Freshness::Linearizable).await? {
+        let request = proto::SetInstancePausedRequest { instance: instance.clone(), paused };
+        client.set_instance_paused(request).await.map_err(AskError::Refused)?;
+        changing.answer.say(&format!("{instance} {}", if paused { "is paused" } else { "goes on" }))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn steer(changing: &Changing, vm: &VmName, back: bool) -> Asked {
+    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    client.steer_rollout(proto::SteerRolloutRequest { vm: vm.to_string(), back }).await.map_err(AskError::Refused)?;
+    let to = if back { "goes back to its earlier declaration" } else { "takes its newest declaration" };
+    changing.answer.say(&format!("{vm} {to}, one instance after the other: `blixard status` shows how far it is"))
+}
+
+async fn remove(changing: &Changing, name: &VmName) -> Asked {
+    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    client.remove_vm(proto::RemoveVmRequest { name: name.to_string() }).await.map_err(AskError::Refused)?;
+    changing.answer.say(&format!("{name} is removed; what runs of it is being stopped"))
+}

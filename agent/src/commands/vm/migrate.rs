@@ -1,0 +1,121 @@
+//! The move of an instance to another host.
+
+use std::time::Duration;
+
+use blixard_core::types::NodeName;
+use blixard_proto::api as proto;
+use clap::Args;
+
+use crate::client::lookup::only_instance;
+use crate::client::wait::{Left, watch};
+use crate::client::{Client, connect};
+use crate::error::{AskError, Asked};
+use crate::options::Changing;
+
+/// The time after which a person is told what is waited for.
+const QUIET: Duration = Duration::from_secs(2);
+
+#[derive(Args, Debug)]
+pub struct MoveArgs {
+    /// Name of an instance, such as web-0, or of a VM that has one instance
+    instance: String,
+    /// Name of the host
+    #[arg(long, value_name = "HOST")]
+    to: NodeName,
+    /// Move it though it has volumes, without the data in them
+    #[arg(long)]
+    abandon_volumes: bool,
+    /// Return at once; the move goes on, and the other host gets the runner only once the instance is stopped
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    changing: Changing,
+}
+
+pub(super) async fn move_one(args: &MoveArgs) -> Asked {
+    let MoveArgs { instance, to, abandon_volumes, no_wait, changing } = args;
+    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    let found = only_instance(&mut client, instance).await?;
+    let (name, abandon_volumes) = (found.name.clone(), *abandon_volumes);
+    if !no_wait {
+        bring_runner(&mut client, found, to).await?;
+    }
+    let request = proto::MoveRequest { instance: name.clone(), to: to.to_string(), abandon_volumes };
+    let generation = client.r#move(request).await.map_err(AskError::Refused)?.into_inner().generation;
+    if *no_wait {
+        return changing.answer.say(&format!("{name} is being moved to {to}"));
+    }
+    let left = |status: &proto::StatusReply| left_to_move(&name, to.as_str(), generation, status);
+    watch(left, client, changing.path(), changing.answer, |_| format!("{name} runs on {to}")).await
+}
+
+/// Has the host bring the runner first, since the instance is down from then on until it has booted there.
+async fn bring_runner(client: &mut Client, moved: proto::Instance, to: &NodeName) -> Result<(), AskError> {
+    let proto::Instance { name: instance, state, node, runner, .. } = moved;
+    if state != "running" || node == to.as_str() {
+        return Ok(());
+    }
+    // A host that can't be asked, or is too old, is the move's own matter.
+    let request = proto::BringRunnerRequest { host: to.to_string(), runner };
+    let Ok(asked) = client.bring_runner(request).await else { return Ok(()) };
+    let mut asked = asked.into_inner();
+    let mut brought = std::pin::pin!(asked.message());
+    let brought = if let Ok(brought) = tokio::time::timeout(QUIET, &mut brought).await {
+        brought
+    } else {
+        eprintln!("{to} gets the runner of {instance}, which runs on meanwhile");
+        brought.await
+    };
+    let why = |status: tonic::Status| {
+        let why = format!("{to} can't get the runner of {instance}, which runs on: {}", status.message());
+        AskError::Refused(tonic::Status::new(status.code(), why))
+    };
+    brought.map(drop).map_err(why)
+}
+
+/// How far an instance has come to where it is wanted; it was of this generation when that was said.
+pub(super) fn left_to_move(name: &str, to: &str, generation: u64, status: &proto::StatusReply) -> Left {
+    let shown = status.instances.iter().find(|shown| shown.name == name);
+    let Some(shown) = shown.filter(|shown| shown.state != "stopped" || !shown.node.is_empty()) else {
+        return Left::Never(format!("{name} is not to run any more"));
+    };
+    let proto::Instance { node, state, reason, .. } = shown;
+    let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+    let still = Left::Still(format!("{name} is {state}{why}"));
+    match state.as_str() {
+        // An instance that is placed anew before the move is carried out has another generation, too.
+        "stopping" | "pending" => still,
+        _ if shown.generation <= generation => still,
+        _ if node != to => Left::Never(format!("{to} won't do any more for {name}, which is on {node} now")),
+        "running" => Left::Nothing,
+        "stopped" | "failed" => Left::Never(format!("{name} is on {to}, and is {state} there{why}")),
+        _ => still,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_move_is_waited_for_until_it_is_done_or_comes_to_nothing() {
+        let left = |generation, node: &str, state: &str| {
+            let (name, node, state) = ("web-0".to_owned(), node.to_owned(), state.to_owned());
+            let shown = proto::Instance { name, node, state, generation, ..proto::Instance::default() };
+            let status = proto::StatusReply { instances: vec![shown], ..proto::StatusReply::default() };
+            match left_to_move("web-0", "beta", 3, &status) {
+                Left::Nothing => "done".to_owned(),
+                Left::Still(text) => text,
+                Left::Never(why) => format!("never: {why}"),
+            }
+        };
+        assert_eq!(left(3, "alpha", "stopping"), "web-0 is stopping");
+        assert_eq!(left(4, "alpha", "stopping"), "web-0 is stopping", "it was placed anew before it was stopped");
+        assert_eq!(left(3, "", "pending"), "web-0 is pending");
+        assert_eq!(left(4, "beta", "starting"), "web-0 is starting");
+        assert_eq!(left(4, "beta", "running"), "done");
+        assert_eq!(left(4, "gamma", "starting"), "never: beta won't do any more for web-0, which is on gamma now");
+        assert_eq!(left(3, "", "stopped"), "never: web-0 is not to run any more");
+        assert_eq!(left(4, "beta", "failed"), "never: web-0 is on beta, and is failed there");
+    }
+}

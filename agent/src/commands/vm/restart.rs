@@ -1,0 +1,55 @@
+//! The verb that restarts instances, one after the other.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use blixard_proto::api as proto;
+use clap::Args;
+
+use super::migrate::left_to_move;
+use crate::client::lookup::find;
+use crate::client::wait::watch;
+use crate::client::{Client, connect};
+use crate::error::{AskError, Asked};
+use crate::options::Changing;
+
+/// How long an instance has to run until the next one is restarted: systemd takes a hypervisor for started before the
+/// guest boots.
+const BETWEEN: Duration = Duration::from_secs(30);
+
+#[derive(Args, Debug)]
+pub struct RestartArgs {
+    /// Name of a VM, or of one instance of it, such as web-0
+    name: String,
+    #[command(flatten)]
+    changing: Changing,
+}
+
+pub async fn restart(args: &RestartArgs) -> Asked {
+    let mut client = connect(args.changing.path()).await.map_err(AskError::Connect)?;
+    let named = find(&mut client, &args.name, proto::Freshness::Linearizable).await?;
+    if let Some(stopped) = named.iter().find(|instance| instance.state == "stopped" && instance.node.is_empty()) {
+        return Err(AskError::Overtaken(format!(
+            "{} is stopped: `blixard vm start {}` starts it",
+            stopped.name, stopped.vm
+        )));
+    }
+    for (place, proto::Instance { name: instance, .. }) in named.iter().enumerate() {
+        if place > 0 {
+            args.changing.answer.tell(&format!("{instance} is next, in {} s\n", BETWEEN.as_secs()))?;
+            tokio::time::sleep(BETWEEN).await;
+        }
+        restart_one(client.clone(), args, instance).await?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn restart_one(mut client: Client, args: &RestartArgs, instance: &str) -> Asked {
+    let request = proto::RestartInstanceRequest { instance: instance.to_owned() };
+    let generation = client.restart_instance(request).await.map_err(AskError::Refused)?.into_inner().generation;
+    let left = |status: &proto::StatusReply| {
+        let node = status.instances.iter().find(|shown| shown.name == instance).map(|shown| shown.node.clone());
+        left_to_move(instance, &node.unwrap_or_default(), generation, status)
+    };
+    watch(left, client, args.changing.path(), args.changing.answer, |_| format!("{instance} runs again")).await
+}

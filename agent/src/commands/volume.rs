@@ -1,0 +1,137 @@
+//! The verbs for volumes that are carried out on the host that has them.
+
+pub mod adopt;
+mod backup;
+mod import;
+mod restore;
+
+use std::collections::BTreeSet;
+use std::io::{self, IsTerminal as _};
+use std::time::{Duration, Instant};
+
+use blixard_core::types::{InstanceId, NodeName};
+use blixard_proto::api as proto;
+use clap::Subcommand;
+
+use crate::client::connect;
+use crate::error::{AskError, Asked, NotHere};
+use crate::options::Changing;
+
+/// The time between two looks whether the cluster knows a volume, and the longest wait for that.
+const LOOK_AGAIN: Duration = Duration::from_millis(250);
+const MAX_WAIT: Duration = Duration::from_secs(60);
+
+#[derive(Subcommand, Debug)]
+pub enum VolumeVerb {
+    /// Bring in the disk of another machine, for a VM that isn't declared yet
+    ///
+    /// It becomes a volume on this host. Declare the VM afterwards, with a volume of that name: it starts on this host, with the
+    /// data. The source isn't changed; nothing may write to it meanwhile.
+    #[command(after_long_help = "\
+Examples:
+  blixard volume import db /dev/pve/vm-101-disk-0
+  blixard volume import db db.qcow2 --partition 1
+  blixard volume import db logs.img --image logs.img    # a second disk")]
+    Import(import::ImportArgs),
+    /// Back the volumes of VMs up, also while they run
+    ///
+    /// All volumes of an instance are copied as they are at one moment. Run this on the host that has them; `blixard vm volumes` lists
+    /// the hosts. A VM that runs under another hypervisor than QEMU has to be paused or stopped meanwhile.
+    #[command(after_long_help = "\
+Examples:
+  blixard volume backup --to /mnt/backup             # all VMs with volumes on this host
+  blixard volume backup db --to /mnt/backup --keep 7")]
+    Backup(backup::BackupArgs),
+    /// Give a stopped VM the volumes of a backup
+    ///
+    /// The present volumes are set aside, and stay on the disk. Run this on the host that has them.
+    #[command(after_long_help = "\
+Examples:
+  blixard vm stop db && blixard volume restore db --from /mnt/backup && blixard vm start db
+  blixard volume restore db-0 --from /mnt/backup --at 2026-12-21T02-00-05Z")]
+    Restore(restore::RestoreArgs),
+}
+
+pub async fn ask(verb: VolumeVerb) -> Asked {
+    match verb {
+        VolumeVerb::Import(args) => import::import(&args).await,
+        VolumeVerb::Backup(args) => backup::back_up(args).await,
+        VolumeVerb::Restore(args) => restore::restore(&args).await,
+    }
+}
+
+/// The volumes that the cluster knows, without those that were given up.
+async fn all(changing: &Changing, freshness: proto::Freshness) -> Result<Vec<proto::Volumes>, AskError> {
+    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    let request = proto::ListVolumesRequest { freshness: freshness.into() };
+    let mut known = client.list_volumes(request).await.map_err(AskError::Refused)?.into_inner().volumes;
+    known.retain(|volumes| volumes.state != "given-up");
+    Ok(known)
+}
+
+/// The volumes of an instance that the cluster knows.
+async fn known(changing: &Changing, instance: &InstanceId) -> Result<Vec<proto::Volumes>, AskError> {
+    let (mut known, name) = (all(changing, proto::Freshness::Linearizable).await?, instance.to_string());
+    known.retain(|volumes| volumes.instance == name);
+    Ok(known)
+}
+
+/// The instances of these VMs, or with these names, that have their volumes on this host; where none is named, all that use
+/// volumes here.
+async fn of_host(
+    changing: &Changing,
+    own: &NodeName,
+    names: &[String],
+    freshness: proto::Freshness,
+) -> Result<Vec<InstanceId>, AskError> {
+    let known = all(changing, freshness).await?;
+    let is_here = |volumes: &&proto::Volumes| volumes.node == own.as_str();
+    let id = |volumes: &proto::Volumes| volumes.instance.parse::<InstanceId>().ok();
+    if names.is_empty() {
+        return Ok(known.iter().filter(is_here).filter(|volumes| volumes.state == "used").filter_map(id).collect());
+    }
+    let mut found = BTreeSet::new();
+    for name in names {
+        // An unused copy isn't the VM's.
+        let is_meant = |volumes: &&proto::Volumes| {
+            let is_named =
+                volumes.instance == *name || id(volumes).is_some_and(|instance| instance.vm.as_str() == name);
+            is_named && volumes.state != "unused"
+        };
+        let before = found.len();
+        found.extend(known.iter().filter(is_meant).filter(is_here).filter_map(id));
+        if found.len() == before {
+            let elsewhere = known.iter().find(is_meant).map(|volumes| volumes.node.clone());
+            let name = name.clone();
+            let why =
+                elsewhere.map_or(NotHere::Nowhere { name: name.clone() }, |node| NotHere::Elsewhere { name, node });
+            return Err(AskError::NotHere(why));
+        }
+    }
+    Ok(found.into_iter().collect())
+}
+
+/// Waits until the cluster knows that an instance has volumes on this host. Returns whether it does within a minute.
+async fn is_told(changing: &Changing, instance: &InstanceId, own: &NodeName) -> Result<bool, AskError> {
+    changing.answer.tell("waiting until the cluster knows the volume\n")?;
+    let begun = Instant::now();
+    while !known(changing, instance).await?.iter().any(|volumes| volumes.node == own.as_str()) {
+        if begun.elapsed() > MAX_WAIT {
+            return Ok(false);
+        }
+        tokio::time::sleep(LOOK_AGAIN).await;
+    }
+    Ok(true)
+}
+
+/// Says on a terminal how far something is.
+fn said(done: &'static str, bytes: u64) -> Box<dyn FnMut(u64)> {
+    let (is_shown, mut last) = (io::stderr().is_terminal(), 0);
+    Box::new(move |so_far| {
+        let percent = so_far.saturating_mul(100) / bytes.max(1);
+        if is_shown && percent > last {
+            eprint!("\r{percent} % {done}{}", if percent == 100 { "\n" } else { "" });
+            last = percent;
+        }
+    })
+}

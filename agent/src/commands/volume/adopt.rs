@@ -1,0 +1,105 @@
+//! A VM of microvm.nix' host module → one of this cluster, on the same host.
+
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+
+use blixard_core::types::{InstanceId, VmName};
+use blixard_daemon::config::Config;
+use blixard_host::volumes::VolumeDir;
+use blixard_host::volumes::adopt::declaration::declaration;
+use blixard_host::volumes::adopt::source::{Source, SourceName};
+use blixard_host::volumes::adopt::{AdoptError, change_unit, systemctl};
+use blixard_host::volumes::staging::gather;
+use clap::Args;
+
+use super::import::check;
+use super::{is_told, said};
+use crate::error::{AskError, Asked};
+use crate::options::Changing;
+
+#[derive(Args, Debug)]
+pub struct AdoptArgs {
+    /// Name of the VM in `microvm.vms`, or as given to the `microvm` command
+    vm: SourceName,
+    /// Name of the VM in the cluster, if it differs
+    #[arg(long, value_name = "NAME")]
+    name: Option<VmName>,
+    /// Do it. Without this it is only shown.
+    #[arg(long)]
+    yes: bool,
+    /// Directory of microvm.nix, as in `microvm.stateDir`
+    #[arg(long, value_name = "DIR", default_value = "/var/lib/microvms")]
+    from: PathBuf,
+    /// Configuration of this host
+    #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
+    config: PathBuf,
+    #[command(flatten)]
+    changing: Changing,
+}
+
+pub async fn adopt(args: &AdoptArgs) -> Asked {
+    let AdoptArgs { vm: old, name, yes, from, config, changing } = args;
+    let config = Config::load(config).map_err(AskError::Config)?;
+    let source = Source::read(from, old).map_err(AskError::Adopt)?;
+    let vm = name.clone().map_or_else(|| old.in_cluster(), Ok).map_err(AskError::Adopt)?;
+    let instance = InstanceId { vm: vm.clone(), replica: 0 };
+    check(changing, &instance, config.name().as_str()).await?;
+    let declaration = declaration(&source, &vm, config.name());
+    if !yes {
+        let to = VolumeDir::of(&config.node.data_dir).path(&instance.to_string());
+        return changing.answer.say(&plan(&source, name.as_ref(), &to, &declaration));
+    }
+    let unit = source.unit();
+    let was_active = systemctl("is-active", &unit).map_err(AskError::Adopt)?;
+    change_unit("stop", &unit).map_err(AskError::Adopt)?;
+    let adopted = copy_images(args, &config, &instance).await;
+    if adopted.is_err() && was_active {
+        changing.answer.tell(&format!("{unit} is started again\n"))?;
+        change_unit("start", &unit).map_err(AskError::Adopt)?;
+    }
+    let copied = match adopted?.as_slice() {
+        [] => "it has no images to copy".to_owned(),
+        images => format!("its volumes are copied ({})", images.join(", ").escape_debug()),
+    };
+    let (old, declaration) = (old.as_str(), declaration.trim_end());
+    changing
+        .answer
+        .say(&format!("{old} has stopped, and {copied}. Declare it now, and switch this host:\n\n{declaration}"))
+}
+
+/// Copies the images of the stopped VM, and waits until the cluster knows them. Returns their names.
+async fn copy_images(args: &AdoptArgs, config: &Config, instance: &InstanceId) -> Result<Vec<String>, AskError> {
+    // The directory could change for as long as the VM ran.
+    let source = Source::read(&args.from, &args.vm).map_err(AskError::Adopt)?;
+    if source.images.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (volumes, changing) = (VolumeDir::of(&config.node.data_dir), &args.changing);
+    let gathered = gather(&volumes, &config.vm_account(), instance, &source.directory, source.images.keys(), said);
+    let gathered = gathered.map_err(|error| AskError::Adopt(AdoptError::Gather(error)))?;
+    // It may have been declared meanwhile.
+    check(changing, instance, config.name().as_str()).await?;
+    let replaced = volumes.replace(&instance.to_string(), &gathered);
+    replaced.map_err(|error| AskError::Adopt(AdoptError::Volumes(error)))?;
+    let is_told = is_told(changing, instance, config.name()).await?;
+    is_told.then(|| source.images.into_keys().collect()).ok_or(AskError::Adopt(AdoptError::Untold))
+}
+
+fn plan(source: &Source, name: Option<&VmName>, to: &Path, declaration: &str) -> String {
+    let (old, unit) = (source.name.as_str(), source.unit());
+    let renamed = name.map_or_else(String::new, |name| format!(" --name {name}"));
+    let mut text = format!("`blixard vm adopt {old}{renamed} --yes` does this:\n  stop {unit}\n");
+    for (name, image) in &source.images {
+        let (mib, from) = (image.bytes.div_ceil(1 << 20), image.path.to_string_lossy());
+        let _ = writeln!(
+            text,
+            "  copy {}, {mib} MiB, from {} to {}",
+            name.escape_debug(),
+            from.escape_debug(),
+            to.display()
+        );
+    }
+    let _ = write!(text, "\nThen declare the VM, and switch this host:\n\n{declaration}");
+    let directory = source.directory.display();
+    text + &format!("\n{directory} stays as it is: `systemctl start {unit}` goes back, until the switch.")
+}

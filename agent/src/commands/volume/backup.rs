@@ -1,0 +1,77 @@
+//! The volumes on this host → a directory that a person has chosen.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use blixard_daemon::config::Config;
+use blixard_host::run_dir::RunDir;
+use blixard_host::volumes::VolumeDir;
+use blixard_host::volumes::backup::Backup;
+use blixard_proto::api as proto;
+use clap::Args;
+
+use super::{of_host, said};
+use crate::error::{AskError, Asked};
+use crate::options::Changing;
+use crate::values::duration;
+
+#[derive(Args, Debug)]
+pub struct BackupArgs {
+    /// VMs or instances; all that have volumes on this host, if none is named
+    names: Vec<String>,
+    /// Directory that gets the backups, such as a mounted network share
+    #[arg(long, value_name = "DIR")]
+    to: PathBuf,
+    /// Number of backups of each instance that stay there; earlier ones are removed
+    #[arg(long, value_name = "N")]
+    keep: Option<NonZeroUsize>,
+    /// Have `blixard status` report a problem if there is no newer backup after this time
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    next_within: Option<Duration>,
+    /// Configuration of this host
+    #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
+    config: PathBuf,
+    #[command(flatten)]
+    changing: Changing,
+}
+
+pub async fn back_up(args: BackupArgs) -> Asked {
+    let config = Config::load(&args.config).map_err(AskError::Config)?;
+    let answer = args.changing.answer;
+    // As this host knows them: a cluster without a quorum is no reason to have no backups.
+    let instances = of_host(&args.changing, config.name(), &args.names, proto::Freshness::Stale).await?;
+    let host = Arc::new(Backup {
+        volumes: VolumeDir::of(&config.node.data_dir),
+        run_dir: RunDir::new(&config.node.run_dir),
+        node: config.name().clone(),
+        to: args.to,
+        keep: args.keep,
+        next_within: args.next_within,
+        progress: said,
+        is_to_end: AtomicBool::new(false),
+    });
+    let (mut made, mut failed) = (Vec::new(), BTreeMap::new());
+    for instance in instances {
+        match host.wait_for(&instance).await {
+            Ok(path) => {
+                answer.tell(&format!("{instance} is backed up in {}\n", path.display()))?;
+                made.push(path);
+            }
+            // The others are backed up all the same.
+            Err(error) => {
+                let text = blixard_sys::error_chain(&error);
+                eprintln!("blixard: {instance} isn't backed up: {text}");
+                failed.insert(instance.to_string(), text);
+            }
+        }
+    }
+    let sentence = format!("{} of {} instances are backed up", made.len(), made.len() + failed.len());
+    let is_whole = failed.is_empty();
+    answer.give(&sentence, || serde_json::json!({ "backups": made, "failed": failed }))?;
+    Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

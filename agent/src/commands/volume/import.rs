@@ -1,0 +1,81 @@
+//! The disk of another machine → a volume of a VM that isn't declared yet.
+
+use std::path::PathBuf;
+
+use blixard_core::types::{InstanceId, VmName};
+use blixard_daemon::config::Config;
+use blixard_host::launcher::account::Ids;
+use blixard_host::volumes::VolumeDir;
+use blixard_host::volumes::import::{ImportError, bring_in, keep};
+use blixard_proto::api as proto;
+use clap::Args;
+
+use super::{is_told, known, said};
+use crate::client::connect;
+use crate::error::{AskError, Asked};
+use crate::options::Changing;
+
+#[derive(Args, Debug)]
+pub struct ImportArgs {
+    /// Name that the VM will have
+    vm: VmName,
+    /// File or block device with the disk: raw, or a file in the format qcow2 or vhdx
+    source: PathBuf,
+    /// Name that the VM's declaration gives to the volume's image
+    #[arg(long, value_name = "NAME", default_value = "data.img")]
+    image: String,
+    /// Partition to bring in: a volume has a file system, and no partitions
+    #[arg(long, value_name = "N")]
+    partition: Option<usize>,
+    /// Replica that gets it
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    replica: u16,
+    /// Configuration of this host
+    #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
+    config: PathBuf,
+    #[command(flatten)]
+    changing: Changing,
+}
+
+pub async fn import(args: &ImportArgs) -> Asked {
+    let ImportArgs { vm, source, image, partition, replica, config, changing } = args;
+    let instance = InstanceId { vm: vm.clone(), replica: *replica };
+    let config = Config::load(config).map_err(AskError::Config)?;
+    let own = config.name().to_string();
+    check(changing, &instance, &own).await?;
+    let volumes = VolumeDir::of(&config.node.data_dir);
+    let target = volumes.path(&instance.to_string()).join(image);
+    let ids = Ids::of(&config.vm_account(), None).map_err(|error| AskError::Import(ImportError::Account(error)))?;
+    let (copied, bytes) = bring_in(source, *partition, image, &target, &ids, said).map_err(AskError::Import)?;
+    // It may have been declared meanwhile: then it runs, or looks for its volumes elsewhere.
+    check(changing, &instance, &own).await?;
+    keep(&copied, &target, &ids).map_err(AskError::Import)?;
+    if !is_told(changing, &instance, config.name()).await? {
+        return Err(AskError::Import(ImportError::Untold(target)));
+    }
+    check(changing, &instance, &own).await?;
+    let size = bytes.div_ceil(1 << 20);
+    changing
+        .answer
+        .say(&format!("{instance} has {image} of {size} MiB on {own}: declare {vm} now, and it starts there"))
+}
+
+/// Makes sure that an instance has neither run nor volumes elsewhere.
+pub async fn check(changing: &Changing, instance: &InstanceId, own: &str) -> Result<(), AskError> {
+    let taken = |node: String| Err(AskError::Import(ImportError::Taken { instance: instance.to_string(), node }));
+    let is_other = |volumes: &proto::Volumes| volumes.node != own || volumes.state != "kept";
+    if let Some(other) = known(changing, instance).await?.into_iter().find(is_other) {
+        return taken(other.node);
+    }
+    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
+    let status = client.status(request).await.map_err(AskError::Refused)?.into_inner();
+    if status.cluster.is_some_and(|cluster| cluster.feature_level < 2) {
+        return Err(AskError::Import(ImportError::Forgetful));
+    }
+    let name = instance.to_string();
+    match status.instances.into_iter().find(|shown| shown.name == name && !shown.node.is_empty()) {
+        Some(placed) => taken(placed.node),
+        None => Ok(()),
+    }
+}

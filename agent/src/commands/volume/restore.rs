@@ -1,0 +1,108 @@
+//! A backup → the volumes of a stopped instance.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use blixard_core::types::{InstanceId, NodeName};
+use blixard_daemon::config::Config;
+use blixard_host::fence::processes_of;
+use blixard_host::volumes::VolumeDir;
+use blixard_host::volumes::backup_store::Backups;
+use blixard_host::volumes::restore::{Restore, RestoreError, choose};
+use blixard_proto::api as proto;
+use clap::Args;
+
+use super::{LOOK_AGAIN, is_told, of_host, said};
+use crate::client::connect;
+use crate::error::{AskError, Asked, NotHere};
+use crate::options::Changing;
+
+/// The longest wait for an instance that is stopping.
+const MAX_STOP: Duration = Duration::from_secs(300);
+
+#[derive(Args, Debug)]
+pub struct RestoreArgs {
+    /// VM, or one instance of it
+    name: String,
+    /// Directory with the backups
+    #[arg(long, value_name = "DIR")]
+    from: PathBuf,
+    /// Name of the backup, which is the time of it; the newest, if none is named
+    #[arg(long, value_name = "TIME")]
+    at: Option<String>,
+    /// Configuration of this host
+    #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
+    config: PathBuf,
+    #[command(flatten)]
+    changing: Changing,
+}
+
+pub async fn restore(args: &RestoreArgs) -> Asked {
+    let RestoreArgs { name, from, at, config, changing } = args;
+    let config = Config::load(config).map_err(AskError::Config)?;
+    let instance = instance(changing, config.name(), name, from).await?;
+    check(changing, &instance).await?;
+    let host = Restore {
+        volumes: VolumeDir::of(&config.node.data_dir),
+        owner: config.vm_account(),
+        progress: said,
+        instance: &instance,
+    };
+    let backups = Backups::of(from, &instance);
+    let backup = choose(&backups, from, &instance, at.as_ref()).map_err(AskError::Restore)?;
+    let restored = host.bring_back(&backups, &backup).map_err(AskError::Restore)?;
+    // It may have been started meanwhile.
+    check(changing, &instance).await?;
+    let aside = host.volumes.replace(&instance.to_string(), &restored);
+    let aside = aside.map_err(|error| AskError::Restore(RestoreError::Volumes(error)))?;
+    if !is_told(changing, &instance, config.name()).await? {
+        return Err(AskError::Restore(RestoreError::Untold { instance }));
+    }
+    let before = aside
+        .map_or(String::new(), |aside| format!("; the earlier ones are in {}", host.volumes.path(&aside).display()));
+    changing.answer.say(&format!("{instance} has the volumes of {backup}{before}"))
+}
+
+/// The one instance that is meant. It has its volumes on this host, or none anywhere.
+async fn instance(changing: &Changing, own: &NodeName, name: &str, from: &Path) -> Result<InstanceId, AskError> {
+    let found = match of_host(changing, own, &[name.to_owned()], proto::Freshness::Linearizable).await {
+        Err(AskError::NotHere(NotHere::Nowhere { .. })) => {
+            let has_backups = |id: &InstanceId| Backups::of(from, id).names().is_ok_and(|names| !names.is_empty());
+            let meant = [name.to_owned(), format!("{name}-0")].into_iter().filter_map(|name| name.parse().ok());
+            meant.filter(has_backups).take(1).collect()
+        }
+        found => found?,
+    };
+    match found.as_slice() {
+        [instance] => Ok(instance.clone()),
+        [] => {
+            let (from, name) = (from.to_owned(), name.to_owned());
+            Err(AskError::Restore(RestoreError::NoBackup { from, name, known: Vec::new() }))
+        }
+        several => {
+            let names: Vec<_> = several.iter().map(ToString::to_string).collect();
+            Err(AskError::WhichInstance { vm: name.to_owned(), names: names.join(", ") })
+        }
+    }
+}
+
+/// Makes sure that an instance neither runs nor is to run. Waits for one that is stopping.
+async fn check(changing: &Changing, instance: &InstanceId) -> Result<(), AskError> {
+    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    let (name, begun) = (instance.to_string(), Instant::now());
+    loop {
+        let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
+        let status = client.status(request).await.map_err(AskError::Refused)?.into_inner();
+        let shown = status.instances.into_iter().find(|shown| shown.name == name);
+        let state = match shown {
+            Some(shown) if shown.state != "stopped" => shown.state,
+            Some(shown) if !shown.node.is_empty() => "stopping".to_owned(),
+            _ if !processes_of(instance).is_empty() => "stopping".to_owned(),
+            _ => return Ok(()),
+        };
+        if state != "stopping" || begun.elapsed() > MAX_STOP {
+            return Err(AskError::Restore(RestoreError::Runs { instance: instance.clone(), state }));
+        }
+        tokio::time::sleep(LOOK_AGAIN).await;
+    }
+}

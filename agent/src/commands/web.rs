@@ -1,0 +1,137 @@
+//! The verb that opens the page. It passes a browser's requests on to the agent, in the name of the person who runs it.
+//!
+//! Any account of this machine can connect to its port. So the link has a key, which the first browser replaces with
+//! one of its own: the link is of no use to anybody who finds it in a history later.
+
+use std::net::Ipv4Addr;
+use std::process::ExitCode;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{any, get};
+use axum::{Extension, Router};
+use blixard_cluster::pki::user::{draw_password, password_hash};
+use blixard_core::types::Hash;
+use blixard_daemon::http_listener::{self, Known};
+use blixard_daemon::web::bearer;
+use clap::Args;
+use http::{StatusCode, header};
+use tokio::net::TcpListener;
+use tonic::body::Body;
+use tower::ServiceExt as _;
+
+use crate::client::{Connection, Route, connection};
+use crate::error::{AskError, Asked};
+use crate::options::Changing;
+
+const USUAL_PORT: u16 = 7423;
+const LINK_LASTS: Duration = Duration::from_secs(600);
+
+#[derive(Args, Debug)]
+pub struct WebArgs {
+    /// Port on 127.0.0.1 [default: 7423, or any if that is taken]
+    #[arg(long)]
+    port: Option<u16>,
+    #[command(flatten)]
+    changing: Changing,
+}
+
+/// The one key that counts, by its hash.
+#[derive(Clone, Copy)]
+enum Key {
+    Link { hash: Hash, until: Instant },
+    Browser(Hash),
+}
+
+#[derive(Clone)]
+struct Passage {
+    agent: Connection,
+    key: Arc<Mutex<Key>>,
+}
+
+/// Serves until the process is ended.
+pub async fn web(WebArgs { port, changing }: &WebArgs) -> Asked {
+    let agent = connection(changing.path()).await.map_err(AskError::Connect)?;
+    let page = pass_on(agent.clone(), Request::default()).await;
+    if !page.headers().contains_key(header::CONTENT_SECURITY_POLICY) {
+        return Err(AskError::NoPage { agent: Route::place(changing.path()) });
+    }
+    let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, port.unwrap_or(USUAL_PORT))).await {
+        Err(_) if port.is_none() => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await,
+        bound => bound,
+    };
+    let listener = listener.map_err(AskError::Listen)?;
+    let (address, link_key) = (listener.local_addr().map_err(AskError::Listen)?, draw_password());
+    let link = format!("http://{address}/#link={link_key}");
+    changing.answer.give(&link, || serde_json::json!({ "link": link }))?;
+    eprintln!(
+        "Open this link within 10 minutes; it works once. The page is served until you press Ctrl-C.\n\
+         From another machine, forward the port first: ssh -L {}:{address} THIS-HOST",
+        address.port()
+    );
+    let key = Key::Link { hash: password_hash(&link_key), until: Instant::now() + LINK_LASTS };
+    // The page itself is no secret. The API's calls aren't passed on.
+    let document = get(async |State(passage): State<Passage>, request: Request| pass_on(passage.agent, request).await);
+    let routes = Router::new()
+        .route("/", document)
+        .route("/page/{*rest}", any(admit))
+        .with_state(Passage { agent, key: Arc::new(Mutex::new(key)) });
+    http_listener::accept(listener, |tcp| http_listener::answer(tcp, routes.clone(), http::Extensions::new())).await;
+    Ok(ExitCode::SUCCESS)
+}
+
+impl Key {
+    /// Whether a browser's own key counts. It does from the request on that is the first to show the link's key with it.
+    fn admits(&mut self, own: Hash, link: Option<Hash>, now: Instant) -> bool {
+        if let (Self::Link { hash, until }, Some(link)) = (*self, link)
+            && hash.equals_secretly(&link)
+            && now < until
+        {
+            *self = Self::Browser(own);
+        }
+        matches!(self, Self::Browser(hash) if hash.equals_secretly(&own))
+    }
+}
+
+async fn admit(State(passage): State<Passage>, request: Request) -> Response {
+    let link = request.headers().get("blixard-link").and_then(|key| key.to_str().ok()).map(password_hash);
+    let admits =
+        |own| passage.key.lock().expect("nothing panics while it holds this lock").admits(own, link, Instant::now());
+    if !bearer(request.headers()).map(password_hash).is_some_and(admits) {
+        return (StatusCode::UNAUTHORIZED, "this link was used, or is too old: run `blixard web` again")
+            .into_response();
+    }
+    (Extension(Known), pass_on(passage.agent, request).await).into_response()
+}
+
+async fn pass_on(agent: Connection, request: Request) -> Response {
+    let (mut head, body) = request.into_parts();
+    let kept = [header::ACCEPT_ENCODING, header::CONTENT_TYPE].into_iter();
+    head.headers = kept.filter_map(|name| Some((name.clone(), head.headers.remove(name)?))).collect();
+    head.version = http::Version::HTTP_2;
+    match agent.oneshot(http::Request::from_parts(head, Body::new(body))).await {
+        Ok(answer) => answer.into_response(),
+        Err(error) => {
+            (StatusCode::BAD_GATEWAY, format!("the agent doesn't answer: {}", blixard_sys::error_chain(&error)))
+                .into_response()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_link_lets_one_browser_in_and_only_in_time() {
+        let (link, now) = (password_hash("link"), Instant::now());
+        let mut key = Key::Link { hash: link, until: now + LINK_LASTS };
+        let [first, second] = ["first", "second"].map(password_hash);
+        assert!(!key.admits(link, None, now) && !key.admits(first, Some(first), now));
+        assert!(!key.admits(first, Some(link), now + LINK_LASTS));
+        assert!(key.admits(first, Some(link), now) && key.admits(first, None, now + LINK_LASTS));
+        assert!(!key.admits(second, Some(link), now) && !key.admits(link, None, now));
+    }
+}

@@ -1,0 +1,147 @@
+//! The errors of CLI commands, and their exit status.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use blixard_cluster::pki::user::UserError;
+use blixard_core::manifest::ManifestError;
+use blixard_daemon::agent::recovery::RecoveryError;
+use blixard_daemon::config::ConfigError;
+use blixard_host::fence::{self, FenceError};
+use blixard_host::volumes::adopt::AdoptError;
+use blixard_host::volumes::import::ImportError;
+use blixard_host::volumes::restore::RestoreError;
+
+use crate::client::{ConnectError, Route};
+
+/// The errors of a verb.
+#[derive(Debug, thiserror::Error)]
+pub enum AskError {
+    #[error(transparent)]
+    Connect(ConnectError),
+    #[error(transparent)]
+    Config(ConfigError),
+    #[error("cannot read the manifest {path}")]
+    ReadManifest { path: PathBuf, source: std::io::Error },
+    #[error("cannot read {path}, a file of the certificate authority")]
+    ReadAuthority { path: PathBuf, source: std::io::Error },
+    #[error("{path}")]
+    Manifest { path: PathBuf, source: ManifestError },
+    #[error("{}", refusal(.0))]
+    Refused(tonic::Status),
+    #[error(
+        "the agent at {} has stopped: see `journalctl -u blixard`, or start it with `systemctl start blixard`",
+        Route::place(path)
+    )]
+    Ended { path: PathBuf },
+    #[error("there is no {kind} {name:?}: see `blixard {kind} ls`")]
+    Unknown { kind: &'static str, name: String },
+    #[error("{name} was removed")]
+    Removed { name: String },
+    #[error("cannot start ssh: is it in the PATH?")]
+    Ssh(#[source] std::io::Error),
+    #[error("cannot find out when the task is due next: is systemd-analyze in the PATH?")]
+    Calendar(#[source] std::io::Error),
+    #[error("{vm} has several instances: name one of {names}")]
+    WhichInstance { vm: String, names: String },
+    #[error("--label {key} is given twice: a host has one value for each label")]
+    LabelTwice { key: String },
+    #[error(transparent)]
+    Backup(BackupError),
+    #[error(transparent)]
+    Adopt(AdoptError),
+    #[error(transparent)]
+    Import(ImportError),
+    #[error(transparent)]
+    NotHere(NotHere),
+    #[error(transparent)]
+    Restore(RestoreError),
+    #[error(transparent)]
+    Recovery(RecoveryError),
+    #[error(transparent)]
+    Fence(FenceError),
+    #[error(transparent)]
+    EndFence(fence::AskError),
+    #[error(transparent)]
+    User(UserError),
+    #[error("cannot write {path}, so no user was added: name a new file with --out")]
+    WriteIdentity { path: PathBuf, source: std::io::Error },
+    #[error(
+        "this command works on the files of the host that it runs on: run it there, without --host or BLIXARD_HOST"
+    )]
+    OnlyHere,
+    #[error("the agent at {agent} serves no page: it is of an earlier release, or has stopped; see `blixard status`")]
+    NoPage { agent: String },
+    #[error("cannot listen for the browser: choose another --port")]
+    Listen(#[source] std::io::Error),
+    #[error("cannot read what was typed")]
+    Confirm(#[source] std::io::Error),
+    #[error("nothing was changed: to go on, type {cluster} when asked, or add --confirm {cluster}")]
+    NotConfirmed { cluster: String },
+    #[error(
+        "{name} is not empty after {seconds} s, and the drain goes on: wait again with `blixard node drain {name}`, or end it with \
+         `blixard node uncordon {name}`"
+    )]
+    NotDrained { name: String, seconds: u64 },
+    #[error("cannot ask systemd whether this host is going down: is systemctl in the PATH?")]
+    Systemctl(#[source] std::io::Error),
+    #[error("{0}")]
+    Overtaken(String),
+    #[error("cannot write the man pages and shell completions to {path}")]
+    Manual { path: PathBuf, source: std::io::Error },
+    #[error("cannot write to standard output")]
+    Print(#[source] std::io::Error),
+}
+
+pub type Asked = Result<ExitCode, AskError>;
+
+impl AskError {
+    /// 2 where no agent answers, or none that is a member, 1 otherwise.
+    pub fn exit_code(&self) -> ExitCode {
+        ExitCode::from(if self.is_unreachable() { 2 } else { 1 })
+    }
+
+    /// Whether no agent answers, or none that is a member.
+    pub fn is_unreachable(&self) -> bool {
+        match self {
+            Self::Connect(_) | Self::Ended { .. } => true,
+            Self::Refused(status) => has_ended(status) || status.code() == tonic::Code::Unavailable,
+            _ => false,
+        }
+    }
+}
+
+/// Whether the agent says nothing any more: what comes from it has no cause on this side.
+fn has_ended(status: &tonic::Status) -> bool {
+    std::error::Error::source(status).is_some()
+}
+
+fn refusal(status: &tonic::Status) -> &str {
+    if has_ended(status) {
+        return "the agent ended before it answered, so it is unknown whether anything was changed: see `blixard status` first";
+    }
+    if status.code() == tonic::Code::Unimplemented && status.message().is_empty() {
+        return "the agent is of an earlier release, and doesn't know this command: upgrade it";
+    }
+    status.message()
+}
+
+/// Why there is no backup; nothing has the name that it was to have.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    #[error("{path} is there already, and no file is overwritten: name another one")]
+    Exists { path: PathBuf },
+    #[error("cannot write the backup {path}: check that its directory exists and has room")]
+    Write { path: PathBuf, source: std::io::Error },
+    #[error("the backup can't be read back as it was written, and is not kept: try another disk")]
+    Verify(#[source] RecoveryError),
+}
+
+/// Why an instance has no volumes on this host.
+#[derive(Debug, thiserror::Error)]
+pub enum NotHere {
+    #[error("the volumes of {name} are on {node}: run this there")]
+    Elsewhere { name: String, node: String },
+    #[error("{name} has no volumes: `blixard vm volumes` lists all")]
+    Nowhere { name: String },
+}

@@ -1,0 +1,77 @@
+//! The help of `blixard` itself: its commands, in groups.
+
+use std::fmt::Write as _;
+
+use clap::Command;
+use clap::error::{ContextKind, ContextValue};
+
+/// The commands for each purpose. Those that only units run are in no group.
+const GROUPS: [(&str, &[&str]); 5] = [
+    ("See what runs", &["status", "explain", "events", "logs", "console", "ssh", "top", "web", "doctor"]),
+    ("Run VMs and tasks", &["vm", "volume", "task"]),
+    ("Change what is declared", &["plan", "apply", "manifest"]),
+    ("Manage hosts and the cluster", &["node", "rollout", "token", "user", "cluster", "backup", "restore"]),
+    ("Check files, run the agent", &["check-config", "check-manifest", "agent"]),
+];
+
+/// Adds the grouped overview to the root command. clap cannot group commands, so this uses a custom template.
+pub fn with_overview(command: Command) -> Command {
+    let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
+    let mut help = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (purpose, verbs) in GROUPS {
+        let _ = writeln!(help, "\n{header}{purpose}:{header:#}");
+        for verb in verbs {
+            let about = command.find_subcommand(verb).and_then(Command::get_about).map(ToString::to_string);
+            let _ = writeln!(help, "  {literal}{verb:<14}{literal:#}  {}", about.unwrap_or_default());
+        }
+    }
+    let _ = write!(help, "\n{header}Options:{header:#}\n{{options}}\n\n");
+    help += "`blixard COMMAND --help` explains a command, with examples.";
+    command.help_template(help)
+}
+
+/// The unknown command in an error, if there is one of that name below another command.
+pub fn meant(command: &Command, error: &clap::Error) -> Option<String> {
+    let Some(ContextValue::String(verb)) = error.get(ContextKind::InvalidSubcommand) else { return None };
+    (!longer(command, verb).is_empty()).then(|| verb.clone())
+}
+
+/// The option of `blixard` itself that was given to one of its commands, if that is the error.
+pub fn misplaced(error: &clap::Error) -> Option<&str> {
+    let Some(ContextValue::String(option)) = error.get(ContextKind::InvalidArg) else { return None };
+    matches!(option.as_str(), "--host" | "--identity").then_some(option)
+}
+
+/// The commands that end with a verb.
+pub fn longer(command: &Command, verb: &str) -> Vec<String> {
+    let groups =
+        command.get_subcommands().filter(|group| !group.is_hide_set() && group.find_subcommand(verb).is_some());
+    groups.map(|group| format!("`blixard {} {verb}`", group.get_name())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::command;
+
+    #[test]
+    fn a_verb_that_lacks_its_group_is_found() {
+        let error = command().try_get_matches_from(["blixard", "restart", "web"]).unwrap_err();
+        assert_eq!(
+            meant(&command(), &error).map(|verb| longer(&command(), &verb)),
+            Some(vec!["`blixard vm restart`".to_owned()])
+        );
+        let error = command().try_get_matches_from(["blixard", "statsu"]).unwrap_err();
+        assert_eq!(meant(&command(), &error), None);
+    }
+
+    #[test]
+    fn every_command_for_people_is_in_one_group_in_this_order_and_on_one_line() {
+        let mut command = command();
+        let shown: Vec<_> =
+            command.get_subcommands().filter(|verb| !verb.is_hide_set()).map(Command::get_name).collect();
+        assert_eq!(GROUPS.map(|(_, verbs)| verbs).concat(), shown);
+        let help = command.render_help().to_string();
+        assert!(help.lines().all(|line| !line.starts_with("  ") || line.chars().count() <= 80), "{help}");
+    }
+}

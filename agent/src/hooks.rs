@@ -1,0 +1,6 @@
+//! Hidden commands that systemd units and the NixOS activation script run.
+
+pub mod activation;
+pub mod fence;
+pub mod scheduled_task;
+pub mod shutdown_drain;

@@ -1,0 +1,52 @@
+//! The word of a switch that changes nothing in the cluster, before it is made.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use blixard_daemon::config::Config;
+use blixard_proto::api as proto;
+use clap::Args;
+
+use crate::client::connect;
+use crate::error::Asked;
+use crate::manifest_file::read_manifest;
+
+/// Longest that a switch waits for this.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+#[derive(Args, Debug)]
+pub struct SwitchingArgs {
+    /// Configuration that this host switches to
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+}
+
+/// Says if the cluster will hold the manifest that this host is switched to. Where nobody can say, neither does it: the
+/// switch goes on in any case.
+pub async fn ask(args: &SwitchingArgs) -> Asked {
+    if let Ok(Some(held)) = tokio::time::timeout(PATIENCE, will_be_held(args)).await {
+        eprintln!("blixard: {held}");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn will_be_held(args: &SwitchingArgs) -> Option<String> {
+    let config = Config::load(&args.config).ok()?;
+    let manifest = config.manifest.as_ref()?;
+    let hash = read_manifest(&manifest.path).ok()?.1.hash().to_string();
+    let mut client = connect(&config.node.run_dir.join("api.sock")).await.ok()?;
+    let heads = client.list_manifests(proto::ListManifestsRequest::default()).await.ok()?.into_inner().heads;
+    let head = heads.last().filter(|head| head.hash != hash)?;
+    let was_head = heads.iter().any(|head| head.hash == hash);
+    let carried = std::fs::read_to_string(config.last_offer()).unwrap_or_default();
+    // As the agent and the cluster decide when it is offered.
+    let is_taken = manifest.authority.unwrap_or_else(|| carried.trim() == head.hash);
+    (was_head && !is_taken).then(|| {
+        format!(
+            "this system's VMs are those of an earlier configuration, and the cluster goes on with its present one. If these \
+             are wanted: `blixard manifest accept {}`",
+            config.name()
+        )
+    })
+}

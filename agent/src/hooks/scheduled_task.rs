@@ -1,0 +1,133 @@
+//! The submission of a scheduled task, which each host's timer begins. The cluster takes the first one for each occasion.
+
+use std::process::{Command, ExitCode};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use blixard_core::types::TaskName;
+use blixard_proto::api as proto;
+use clap::Args;
+
+use crate::client::{Client, connect};
+use crate::commands::task::TaskArgs;
+use crate::error::{AskError, Asked};
+use crate::options::Socket;
+
+/// By how much the clocks of hosts may differ, so that one occasion is one to all of them.
+const SKEW: Duration = Duration::from_secs(60);
+
+#[derive(Args, Debug)]
+pub struct DueArgs {
+    /// Name of the task
+    name: TaskName,
+    /// Times at which it runs, as in `OnCalendar=` of its timer
+    #[arg(long, value_name = "TIMES")]
+    calendar: String,
+    /// Have it wait for the run before it, instead of leaving it out
+    #[arg(long)]
+    waits: bool,
+    #[command(flatten)]
+    task: TaskArgs,
+    #[command(flatten)]
+    socket: Socket,
+}
+
+/// Submits the task, unless another host has done that for this occasion.
+pub async fn submit(args: &DueArgs) -> Asked {
+    let DueArgs { name, calendar, waits, task, socket } = args;
+    let mut client = connect(&socket.socket).await.map_err(AskError::Connect)?;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let last = last_occasion(&mut client, name).await?;
+    let occasion = match last {
+        Some(last) => next(calendar, last)?.filter(|next| *next <= now),
+        None => Some(now),
+    };
+    let Some(occasion) = occasion else {
+        println!("{name} was submitted already, perhaps by another host");
+        return Ok(ExitCode::SUCCESS);
+    };
+    // Of several occasions that were missed, one is made up for: the newest.
+    let mut at = occasion.max(now.saturating_sub(SKEW));
+    while let Some(next) = next(calendar, at)?.filter(|next| *next <= now) {
+        at = next;
+    }
+    let due = proto::Due { at: millis(at), waits: *waits, last: last.map_or(0, millis) };
+    match client.run_task(task.request(name.to_string(), Some(due))).await {
+        Ok(reply) => println!("{name} is submitted as {}", reply.into_inner().task),
+        // Another host was faster.
+        Err(_) if last_occasion(&mut client, name).await? != last => {
+            println!("{name} was submitted by another host");
+        }
+        Err(status) => return Err(AskError::Refused(status)),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn last_occasion(client: &mut Client, name: &TaskName) -> Result<Option<Duration>, AskError> {
+    let freshness = proto::Freshness::Linearizable.into();
+    let request = proto::ListTasksRequest { freshness, newest: 1, ..proto::ListTasksRequest::default() };
+    let occasions = client.list_tasks(request).await.map_err(AskError::Refused)?.into_inner().occasions;
+    Ok(occasions.get(&name.to_string()).map(|at| Duration::from_millis(*at)))
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The first time behind `after`; nothing if there is none. systemd reads the times, since its timer does.
+fn next(calendar: &str, after: Duration) -> Result<Option<Duration>, AskError> {
+    let output = Command::new("systemd-analyze")
+        .args(["calendar", &format!("--base-time=@{}", after.as_secs()), "--", calendar])
+        .env("LC_ALL", "C")
+        .output()
+        .map_err(AskError::Calendar)?;
+    if !output.status.success() {
+        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(AskError::Calendar(std::io::Error::other(said)));
+    }
+    Ok(read(&String::from_utf8_lossy(&output.stdout)))
+}
+
+/// The time in the answer. systemd adds a line in UTC where that isn't the host's time zone.
+fn read(answer: &str) -> Option<Duration> {
+    let line = |name: &str| answer.lines().find_map(|line| line.trim().strip_prefix(name));
+    let text = line("(in UTC):").or_else(|| line("Next elapse:"))?.trim();
+    // "Mon 2026-12-21 03:00:00 UTC", perhaps with a fraction of the second.
+    let mut words = text.split(' ').skip(1);
+    let (date, time) = (words.next()?, words.next()?);
+    let numbers = |text: &str, by: char| -> Option<Vec<i32>> { text.split(by).map(|word| word.parse().ok()).collect() };
+    let (date, time) = (numbers(date, '-')?, numbers(time.split('.').next()?, ':')?);
+    let ([year, month, day], [hour, minute, second]) =
+        (<[i32; 3]>::try_from(date).ok()?, <[i32; 3]>::try_from(time).ok()?);
+    let month = time::Month::try_from(u8::try_from(month).ok()?).ok()?;
+    let date = time::Date::from_calendar_date(year, month, u8::try_from(day).ok()?).ok()?;
+    let seconds = date.midnight().assume_utc().unix_timestamp() + i64::from(hour * 3600 + minute * 60 + second);
+    u64::try_from(seconds).ok().map(Duration::from_secs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_occasion_is_read_from_systemds_answer() {
+        let answer = "  Original form: *-*-* 03:00\nNormalized form: *-*-* 03:00:00\n";
+        let at = Some(Duration::from_secs(1_766_372_400));
+        let of = |rest: &str| read(&format!("{answer}{rest}"));
+        assert_eq!(of("    Next elapse: Mon 2025-12-22 03:00:00 UTC\n       From now: 2h left\n"), at);
+        assert_eq!(
+            of("    Next elapse: Mon 2025-12-22 04:00:00 CET\n       (in UTC): Mon 2025-12-22 03:00:00 UTC\n"),
+            at
+        );
+        assert_eq!(of("    Next elapse: never\n"), None);
+        assert_eq!(read(""), None);
+    }
+
+    #[test]
+    fn systemd_says_when_the_next_occasion_is_and_what_is_wrong_with_the_times() {
+        let after = Duration::from_secs(1_766_372_400);
+        let day = Duration::from_secs(24 * 3600);
+        assert_eq!(next("*-*-* 03:00 UTC", after).unwrap(), Some(after + day), "that time itself is over");
+        assert_eq!(next("2020-01-01", after).unwrap(), None);
+        assert!(next("every day", after).is_err());
+    }
+}

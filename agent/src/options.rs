@@ -1,0 +1,89 @@
+//! The options that most verbs have: the agent that is asked, and the form of the answer.
+
+use std::path::{Path, PathBuf};
+
+use blixard_proto::api::Freshness;
+use clap::Args;
+use serde_json::Value;
+
+use crate::error::{AskError, Asked};
+use crate::output::stdout::{print, write_out};
+
+pub const SOCKET: &str = "/run/blixard/api.sock";
+
+/// Where the agent of this host listens.
+#[derive(Args, Debug, Clone)]
+pub struct Socket {
+    /// Socket of this host's agent
+    #[arg(long, value_name = "PATH", default_value = SOCKET)]
+    pub socket: PathBuf,
+}
+
+/// The form of the answer.
+#[derive(Args, Debug, Clone, Copy)]
+pub struct Answer {
+    /// Print JSON, in the stable format that docs/formats.md describes
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// The source, the freshness and the form of a read.
+#[derive(Args, Debug, Clone)]
+pub struct Reading {
+    #[command(flatten)]
+    pub answer: Answer,
+    /// Take what this host's agent knows, without asking the other servers: it may be out of date
+    #[arg(long)]
+    pub stale: bool,
+    #[command(flatten)]
+    pub socket: Socket,
+}
+
+/// The agent that has the cluster change something, and the form of its answer.
+#[derive(Args, Debug, Clone)]
+pub struct Changing {
+    #[command(flatten)]
+    pub answer: Answer,
+    #[command(flatten)]
+    pub socket: Socket,
+}
+
+impl Answer {
+    pub const TEXT: Self = Self { json: false };
+
+    /// Says what has come of a verb.
+    pub fn say(self, sentence: &str) -> Asked {
+        self.give(sentence, || serde_json::json!({ "message": sentence }))
+    }
+
+    /// Says something on the way to the answer. Beside JSON it goes to standard error.
+    /// Returns whether somebody still reads.
+    pub fn tell(self, text: &str) -> Result<bool, AskError> {
+        if !self.json {
+            return write_out(text).map(|goes_on| goes_on.is_continue());
+        }
+        eprint!("{text}");
+        Ok(true)
+    }
+
+    /// Prints a text for people, or an object for programs.
+    pub fn give(self, text: &str, json: impl FnOnce() -> Value) -> Asked {
+        print(&if self.json { format!("{}\n", json()) } else { format!("{text}\n") })
+    }
+}
+
+impl Reading {
+    pub fn freshness(&self) -> Freshness {
+        if self.stale { Freshness::Stale } else { Freshness::Linearizable }
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.socket.socket
+    }
+}
+
+impl Changing {
+    pub fn path(&self) -> &Path {
+        &self.socket.socket
+    }
+}

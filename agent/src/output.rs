@@ -1,0 +1,7 @@
+//! Output formats: text, JSON and tables.
+
+pub mod json;
+pub mod stdout;
+pub mod table;
+pub mod text;
+pub mod usage;

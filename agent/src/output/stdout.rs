@@ -1,0 +1,21 @@
+//! Writes to standard output, which may be a closed pipe.
+
+use std::io::Write as _;
+use std::ops::ControlFlow;
+use std::process::ExitCode;
+
+use crate::error::{AskError, Asked};
+
+pub fn print(text: &str) -> Asked {
+    write_out(text).map(|_| ExitCode::SUCCESS)
+}
+
+/// Breaks when the reader has seen enough, as `head` does.
+pub fn write_out(text: &str) -> Result<ControlFlow<()>, AskError> {
+    let mut out = std::io::stdout().lock();
+    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(ControlFlow::Break(())),
+        Err(error) => Err(AskError::Print(error)),
+        Ok(()) => Ok(ControlFlow::Continue(())),
+    }
+}

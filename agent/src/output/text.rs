@@ -1,0 +1,421 @@
+//! Replies → text for a person; pure, given the time.
+
+use std::fmt::Write as _;
+
+use blixard_proto::api as proto;
+use blixard_sys::duration::age;
+use blixard_sys::wall_clock::now;
+
+use super::table::{Cell, Colour, paint, render, wants_colour};
+use crate::output::usage::Uses;
+
+/// The look of the text, besides what the reply says.
+#[derive(Clone, Copy)]
+pub struct Look {
+    /// Unix time in milliseconds.
+    pub now: u64,
+    pub coloured: bool,
+}
+
+impl Look {
+    fn since(self, since: u64) -> String {
+        if since == 0 { "-".to_owned() } else { age(self.now.saturating_sub(since)) }
+    }
+}
+
+pub fn status(reply: &proto::StatusReply, look: Look) -> String {
+    let cluster = reply.cluster.clone().unwrap_or_default();
+    let mut text = String::new();
+    let (word, colour) = if reply.problems.is_empty() { ("healthy", Colour::Good) } else { ("degraded", Colour::Bad) };
+    let leader = if cluster.leader.is_empty() { "no leader".to_owned() } else { format!("leader {}", cluster.leader) };
+    let quorum = if cluster.quorum { "quorum" } else { "no quorum" };
+    let renewed = match cluster.renewal.as_str() {
+        "" => String::new(),
+        how => format!(", epoch {} ({how} {} ago)", cluster.epoch, look.since(cluster.renewed_at)),
+    };
+    let _ = writeln!(
+        text,
+        "cluster {}  {}  {leader}, term {}, {} servers, {quorum}{renewed}",
+        cluster.id.get(..8).unwrap_or("?"),
+        paint(word, colour, look.coloured),
+        cluster.term,
+        cluster.servers,
+    );
+    if let Some(upgrade) = &cluster.upgrade {
+        let _ = writeln!(text, "{}", self::upgrade(upgrade, cluster.feature_level, look));
+    }
+    let _ = write!(text, "\n{}", nodes(&reply.nodes, look));
+    if !reply.instances.is_empty() {
+        let _ = write!(text, "\n{}", instances(&reply.instances, look));
+    }
+    if !reply.rollouts.is_empty() {
+        let _ = writeln!(text, "\n{}", paint("updates", Colour::Waiting, look.coloured));
+        for rollout in &reply.rollouts {
+            let _ = writeln!(text, "  {}: {}", rollout.vm, self::rollout(rollout));
+        }
+    }
+    if let Some(reboots) = &reply.reboots {
+        let _ = writeln!(text, "\n{}\n  {}", paint("reboots", Colour::Waiting, look.coloured), self::reboots(reboots));
+    }
+    if !reply.problems.is_empty() {
+        let _ = writeln!(text, "\n{}", paint("problems", Colour::Bad, look.coloured));
+        for problem in &reply.problems {
+            let _ = writeln!(text, "  {problem}");
+        }
+    }
+    text
+}
+
+fn reboots(reboots: &proto::Reboots) -> String {
+    let proto::Reboots { now, left, reason, halted } = reboots;
+    let now = match (now.as_str(), reason.as_str()) {
+        _ if *halted => "halted".to_owned(),
+        ("", "") => "the next host has its turn in a moment".to_owned(),
+        ("", reason) => format!("the next host waits: {reason}"),
+        (now, _) => format!("{now} is emptied, and reboots"),
+    };
+    let left = if left.is_empty() { String::new() } else { format!("; then {}", left.join(", ")) };
+    now + &left
+}
+
+fn rollout(rollout: &proto::Rollout) -> String {
+    let proto::Rollout { vm, state, replicas, ready, .. } = rollout;
+    let so_far = format!("{ready} of {replicas} ready");
+    match state.as_str() {
+        "waiting" => format!("its newest declaration waits for `blixard vm update {vm}`"),
+        "on-restart" => format!("its instances take the newest declaration when they are started anew ({so_far})"),
+        "halted" => format!("halted, {so_far}"),
+        "returning" => format!("goes back to its earlier declaration, {so_far}"),
+        "returned" => format!("runs by its earlier declaration; `blixard vm update {vm}` tries the newest one"),
+        _ => format!("takes its newest declaration, {so_far}"),
+    }
+}
+
+fn upgrade(upgrade: &proto::Upgrade, now: u64, look: Look) -> String {
+    let proto::Upgrade { level, waits_for, rises_at } = upgrade;
+    if waits_for.is_empty() {
+        let left = age(rises_at.saturating_sub(look.now));
+        return format!(
+            "feature level {now}, {level} within {left}: until then hosts can go back to the release before"
+        );
+    }
+    let (shown, more) = waits_for.split_at(waits_for.len().min(3));
+    let more = if more.is_empty() { "" } else { " and others" };
+    format!("feature level {now}, {level} once Blixard is upgraded on {}{more}", shown.join(", "))
+}
+
+pub fn nodes(nodes: &[proto::Node], look: Look) -> String {
+    let rows: Vec<Vec<Cell>> = nodes.iter().map(|node| node_row(node, look)).collect();
+    render(
+        &["NODE", "ROLE", "STATE", "FOR", "LEASE", "CPUS FREE", "MEMORY FREE", "DISK FREE", "ADDRESS"],
+        &rows,
+        look.coloured,
+    )
+}
+
+fn node_row(node: &proto::Node, look: Look) -> Vec<Cell> {
+    let worker = node.worker.clone().unwrap_or_default();
+    let amount = |amount: Option<proto::Amount>, unit: &str| match amount {
+        // Nothing can be placed there.
+        Some(amount) if node.alive => format!("{}/{}{unit}", amount.free, amount.total),
+        _ => "-".to_owned(),
+    };
+    let state = match node.availability.as_str() {
+        _ if !node.alive => Cell::new("silent", Colour::Bad),
+        _ if node.leaving => Cell::new("leaving", Colour::Bad),
+        "draining" if node.held == 0 => Cell::new("drained", Colour::Waiting),
+        closed @ ("cordoned" | "draining" | "rebooting") => Cell::new(closed, Colour::Waiting),
+        _ => Cell::new("alive", Colour::Good),
+    };
+    let lease = match node.lease.as_str() {
+        "none" | "" => Cell::new("-", Colour::Plain),
+        "armed" => Cell::new(format!("armed, epoch {}", node.epoch), Colour::Good),
+        lease @ ("fenced" | "dead") => Cell::new(lease, Colour::Bad),
+        lease => Cell::new(lease, Colour::Waiting),
+    };
+    vec![
+        node.name.as_str().into(),
+        node.role.as_str().into(),
+        state,
+        look.since(node.since).into(),
+        lease,
+        amount(worker.cpus, "").into(),
+        amount(worker.memory_mib, " MiB").into(),
+        amount(worker.disk_mib, " MiB").into(),
+        node.address.as_str().into(),
+    ]
+}
+
+pub fn instances(instances: &[proto::Instance], look: Look) -> String {
+    let has_addresses = instances.iter().any(|instance| !instance.addresses.is_empty());
+    let row = |instance: &proto::Instance| -> Vec<Cell> {
+        let mut row = vec![
+            instance.name.as_str().into(),
+            Cell::new(instance.state.as_str(), colour_of(&instance.state)),
+            or_dash(&instance.node).into(),
+            look.since(instance.since).into(),
+            instance.restarts.to_string().into(),
+            or_dash(&instance.owner).into(),
+        ];
+        row.extend(has_addresses.then(|| or_dash(&instance.addresses.join(",")).into()));
+        row.push(instance.reason.as_str().into());
+        row
+    };
+    let rows: Vec<Vec<Cell>> = instances.iter().map(row).collect();
+    let mut header = vec!["VM", "STATE", "NODE", "FOR", "RESTARTS", "OWNER"];
+    header.extend(has_addresses.then_some("ADDRESSES"));
+    header.push("REASON");
+    render(&header, &rows, look.coloured)
+}
+
+fn or_dash(text: &str) -> &str {
+    if text.is_empty() { "-" } else { text }
+}
+
+fn colour_of(state: &str) -> Colour {
+    match state {
+        "running" | "done" => Colour::Good,
+        "failed" | "unready" | "unknown" => Colour::Bad,
+        "stopped" | "cancelled" => Colour::Faint,
+        _ => Colour::Waiting,
+    }
+}
+
+pub fn node(node: &proto::Node, instances: &[proto::Instance], look: Look) -> String {
+    let worker = node.worker.clone().unwrap_or_default();
+    let mut text = nodes(std::slice::from_ref(node), look);
+    let labels = worker.labels.iter().map(|(key, value)| format!("{key}={value}"));
+    let mut labels: Vec<String> = labels.collect();
+    labels.sort();
+    let _ = writeln!(text, "\nid          {}", node.id);
+    let _ = writeln!(text, "system      {}", worker.system);
+    let (cpus, vcpus) = (worker.cpus_before_overcommit(), worker.cpus.unwrap_or_default().total);
+    let overcommit = if vcpus > cpus { format!(", overcommitted to {vcpus} vCPUs") } else { String::new() };
+    let _ = writeln!(text, "cpus        {cpus}{overcommit}");
+    let _ = writeln!(text, "kvm         {}", if worker.kvm { "yes" } else { "no" });
+    let _ = writeln!(text, "hypervisors {}", worker.hypervisors.join(" "));
+    let _ = writeln!(text, "labels      {}", if labels.is_empty() { "-".to_owned() } else { labels.join(" ") });
+    if !worker.no_fence.is_empty() {
+        let _ = writeln!(text, "no fence    {}", worker.no_fence);
+    }
+    let here: Vec<_> = instances.iter().filter(|instance| instance.node == node.name).cloned().collect();
+    if !here.is_empty() {
+        let _ = write!(text, "\n{}", self::instances(&here, look));
+    }
+    text
+}
+
+/// So many of a thing, in words: `1 CPU`, `2 CPUs`.
+pub fn count(of: usize, thing: &str) -> String {
+    format!("{of} {thing}{}", if of == 1 { "" } else { "s" })
+}
+
+pub fn vm(named: &[proto::Instance], uses: &[Uses], look: Look) -> String {
+    let mut text = instances(named, look);
+    for (instance, uses) in named.iter().zip(uses) {
+        let uses = uses.as_ref().map_or_else(String::new, |uses| format!("\n  uses        {}", self::uses(uses)));
+        let _ = writeln!(
+            text,
+            "\n{}\n  runner      {}\n  takes       {}, {} MiB memory, {} MiB disk{uses}\n  generation  {}\n  owner       {}\n  \
+             failover    {}\n  priority    {}\n  addresses   {}",
+            instance.name,
+            instance.runner,
+            count(instance.vcpus as usize, "CPU"),
+            instance.memory_mib,
+            instance.disk_mib,
+            instance.generation,
+            or_dash(&instance.owner),
+            or_dash(&instance.failover),
+            instance.priority,
+            or_dash(&instance.addresses.join(" "))
+        );
+    }
+    text
+}
+
+fn uses(uses: &Result<proto::MeasureReply, String>) -> String {
+    let (memory, time) = match uses {
+        Ok(proto::MeasureReply { memory_bytes, processor_ns }) => (memory_bytes, processor_ns),
+        Err(why) => return format!("not known: {why}"),
+    };
+    let memory = memory.map_or_else(|| "memory not measured".to_owned(), |bytes| format!("{} MiB memory", bytes >> 20));
+    let time = time.map_or_else(
+        || "processor time not measured".to_owned(),
+        |time| format!("{} processor time since its start", age(time / 1_000_000)),
+    );
+    format!("{memory}, {time}")
+}
+
+pub fn explained(reply: &proto::ExplainReply, look: Look) -> String {
+    let mut text = String::new();
+    for explained in &reply.instances {
+        let instance = explained.instance.clone().unwrap_or_default();
+        let state = paint(&instance.state, colour_of(&instance.state), look.coloured);
+        let place = if instance.node.is_empty() { String::new() } else { format!(" on {}", instance.node) };
+        let since =
+            if instance.since == 0 { String::new() } else { format!(", since {} ago", look.since(instance.since)) };
+        let _ = writeln!(text, "{} is {state}{place}{since}", instance.name);
+        let _ = writeln!(
+            text,
+            "  it takes {}, {} MiB memory with its hypervisor's, {} MiB disk",
+            count(instance.vcpus as usize, "CPU"),
+            instance.memory_mib,
+            instance.disk_mib
+        );
+        if instance.restarts > 0 {
+            let _ = writeln!(text, "  it was started again {} there", count(instance.restarts as usize, "time"));
+        }
+        if !explained.failover.is_empty() {
+            let _ = writeln!(text, "  {}", explained.failover);
+        }
+        if instance.node.is_empty() {
+            if instance.state == "stopped" {
+                let _ = writeln!(text, "  {}", instance.reason);
+            }
+            for verdict in &explained.verdicts {
+                let obstacle = if verdict.obstacle.is_empty() { "will do" } else { verdict.obstacle.as_str() };
+                let _ = writeln!(text, "  {}: {obstacle}", verdict.node);
+            }
+            continue;
+        }
+        if !instance.reason.is_empty() {
+            let _ = writeln!(text, "  {}", instance.reason);
+        }
+        let _ = writeln!(
+            text,
+            "  it was placed there (generation {}) by a person or by this rule: of the hosts with room, the one with the \
+             fewest replicas of {}, then the one with the most room; it stays while that host can run it",
+            instance.generation, instance.vm
+        );
+        for verdict in &explained.verdicts {
+            let obstacle = if verdict.obstacle.is_empty() { "could run it, too" } else { verdict.obstacle.as_str() };
+            let _ = writeln!(text, "  {}: {obstacle}", verdict.node);
+        }
+    }
+    text
+}
+
+pub fn plan(reply: &proto::PlanReply, look: Look) -> String {
+    let row = |planned: &proto::Planned| -> Vec<Cell> {
+        let colour = match planned.action.as_str() {
+            "start" => Colour::Good,
+            "stop" => Colour::Bad,
+            _ => Colour::Waiting,
+        };
+        vec![Cell::new(planned.action.as_str(), colour), planned.instance.as_str().into(), planned.why.as_str().into()]
+    };
+    let rows: Vec<Vec<Cell>> = reply.planned.iter().map(row).collect();
+    let mut text = String::new();
+    if !rows.is_empty() {
+        text = render(&["ACTION", "VM", "WHY"], &rows, look.coloured);
+    }
+    for line in &reply.settings {
+        let _ = writeln!(text, "{line}");
+    }
+    let _ = writeln!(text, "{} changed, {} as they are", rows.len(), reply.unchanged);
+    text
+}
+
+pub fn manifests(reply: &proto::ListManifestsReply, look: Look) -> String {
+    let short = |hash: &str| hash.get(..12).unwrap_or(hash).to_owned();
+    let last = reply.heads.len().saturating_sub(1);
+    let rows: Vec<Vec<Cell>> = reply
+        .heads
+        .iter()
+        .enumerate()
+        .map(|(position, head)| {
+            let state =
+                if position == last { Cell::new("head", Colour::Good) } else { Cell::new("was head", Colour::Faint) };
+            vec![
+                short(&head.hash).into(),
+                state,
+                look.since(head.at).into(),
+                head.from.as_str().into(),
+                head.diff.len().to_string().into(),
+            ]
+        })
+        .chain(reply.held.iter().map(|held| {
+            vec![
+                short(&held.hash).into(),
+                Cell::new("held", Colour::Waiting),
+                look.since(held.since).into(),
+                held.node.as_str().into(),
+                held.diff.len().to_string().into(),
+            ]
+        }))
+        .collect();
+    let mut text = render(&["MANIFEST", "STATE", "AGE", "FROM", "CHANGES"], &rows, look.coloured);
+    for held in &reply.held {
+        let _ = writeln!(text, "\n{} carries {}; accepting it would change:", held.node, short(&held.hash));
+        for line in &held.diff {
+            let _ = writeln!(text, "  {line}");
+        }
+    }
+    text
+}
+
+pub fn tokens(reply: &proto::ListTokensReply, look: Look) -> String {
+    let row = |token: &proto::Token| -> Vec<Cell> {
+        let left = token.expires.saturating_sub(look.now);
+        let (state, colour) = match token.state.as_str() {
+            "unused" if left > 0 => ("unused", Colour::Good),
+            "unused" => ("expired", Colour::Faint),
+            state => (state, Colour::Faint),
+        };
+        let until = if left > 0 { age(left) } else { "-".to_owned() };
+        vec![
+            token.id.as_str().into(),
+            Cell::new(state, colour),
+            look.since(token.created).into(),
+            until.into(),
+            or_dash(&token.role).into(),
+            or_dash(&token.node).into(),
+        ]
+    };
+    let rows: Vec<Vec<Cell>> = reply.tokens.iter().map(row).collect();
+    render(&["TOKEN", "STATE", "AGE", "EXPIRES IN", "ROLE", "NODE"], &rows, look.coloured)
+}
+
+pub fn volumes(volumes: &[proto::Volumes], look: Look) -> String {
+    let row = |volumes: &proto::Volumes| -> Vec<Cell> {
+        let colour = if volumes.state == "used" { Colour::Good } else { Colour::Faint };
+        vec![
+            volumes.directory.as_str().into(),
+            volumes.node.as_str().into(),
+            Cell::new(&volumes.state, colour),
+            look.since(volumes.backed_up).into(),
+        ]
+    };
+    let rows: Vec<Vec<Cell>> = volumes.iter().map(row).collect();
+    render(&["DIRECTORY", "NODE", "STATE", "LAST BACKUP"], &rows, look.coloured)
+}
+
+pub fn tasks(reply: &proto::ListTasksReply, look: Look) -> String {
+    let has_titles = reply.tasks.iter().any(|task| !task.title.is_empty());
+    let row = |task: &proto::Task| -> Vec<Cell> {
+        let told = if task.exit.is_empty() { &task.reason } else { &task.exit };
+        let again = if task.again.is_empty() { String::new() } else { format!(", run again as {}", task.again) };
+        let mut row = vec![
+            task.name.as_str().into(),
+            Cell::new(task.state.as_str(), colour_of(&task.state)),
+            or_dash(&task.node).into(),
+            look.since(task.since).into(),
+            format!("{told}{again}").into(),
+            task.command.join(" ").into(),
+        ];
+        if has_titles {
+            row.insert(1, or_dash(&task.title).into());
+        }
+        row
+    };
+    let mut head = vec!["TASK", "STATE", "NODE", "FOR", "RESULT", "COMMAND"];
+    if has_titles {
+        head.insert(1, "NAME");
+    }
+    let rows: Vec<Vec<Cell>> = reply.tasks.iter().map(row).collect();
+    render(&head, &rows, look.coloured)
+}
+
+pub fn look() -> Look {
+    Look { now: now(), coloured: wants_colour() }
+}

@@ -1,0 +1,31 @@
+//! The span of a whole command, with which its trace begins.
+
+use blixard_core::command::TraceParent;
+use blixard_daemon::config::Collector;
+use blixard_daemon::telemetry::traces::{self, Span};
+use blixard_sys::error_chain;
+
+use crate::error::Asked;
+
+/// The variable of the environment that names the collector.
+const VARIABLE: &str = "BLIXARD_TRACES";
+
+/// Runs a command, in a span if traces are on. A trace that can't be sent changes nothing in its outcome.
+pub async fn run(name: &str, command: impl AsyncFnOnce(Option<TraceParent>) -> Asked) -> Asked {
+    let warn = |why: String| eprintln!("warning: {VARIABLE}: {why}");
+    start().unwrap_or_else(warn);
+    let span = Span::begin(name, None);
+    let done = command(span.as_ref().and_then(Span::as_parent)).await;
+    if let Some((span, error)) = span.zip(done.as_ref().err()) {
+        span.fail(&error_chain(error));
+    }
+    traces::flush().await.unwrap_or_else(|error| warn(error.to_string()));
+    done
+}
+
+fn start() -> Result<(), String> {
+    let Some(endpoint) = std::env::var(VARIABLE).ok().filter(|endpoint| !endpoint.is_empty()) else { return Ok(()) };
+    let (collector, system) = (Collector::try_from(endpoint)?, rustix::system::uname());
+    traces::start(collector.as_str(), "blixard", &system.nodename().to_string_lossy())
+        .map_err(|error| error_chain(&error))
+}

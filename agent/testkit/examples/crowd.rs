@@ -1,0 +1,28 @@
+//! Whole agents in one process, with units that are made up: a cluster of hundreds of hosts on one machine.
+//!
+//! Each line of standard input names the configuration of one more agent. All end with the input.
+
+use std::path::Path;
+
+use blixard_daemon::agent::{self, Traits};
+use blixard_daemon::config::Config;
+use blixard_testkit::fake_units::FakeUnits;
+use tokio::sync::mpsc;
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    blixard_daemon::telemetry::start();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    for line in std::io::stdin().lines() {
+        let (config, units) = (Config::load(Path::new(&line?))?, FakeUnits::default());
+        runtime.spawn(async move {
+            let (_tell, mut told) = mpsc::channel(1);
+            // The servers share their processors with all other hosts.
+            let traits = Traits { election_ticks: 200, ..Traits::default() };
+            let connect = move |_| std::future::ready(Ok(units.clone()));
+            if let Err(error) = agent::serve(config, traits, connect, &mut told).await {
+                eprintln!("an agent has ended: {}", blixard_sys::error_chain(&error));
+            }
+        });
+    }
+    std::process::exit(0)
+}

@@ -1,0 +1,83 @@
+//! Starts and stops a VM as the agent does, and by `systemctl`, in turn; prints how long each start took until systemd called the
+//! unit active, in milliseconds: `start_vm CONFIG INSTANCE RUNNER TIMES`.
+//!
+//! For a host whose agent is stopped, and whose fence waits to be armed: see `tests/measure/start.py`.
+
+use std::error::Error;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use blixard_core::fence::{Reply, Request, Stage, Status};
+use blixard_core::reconcile::UnitChange;
+use blixard_core::types::{Failover, Generation, LeaseTerms, NodeEpoch};
+use blixard_core::unit::VmUnit;
+use blixard_daemon::agent::systemd;
+use blixard_daemon::config::Config;
+use blixard_host::systemd::{Units, ask_fence, vm_unit};
+use blixard_sys::boot_time;
+use rustix::time::{ClockId, clock_gettime};
+
+const EPOCH: NodeEpoch = NodeEpoch(1);
+
+#[tokio::main(worker_threads = 2)]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let [config, instance, runner, times] = &arguments[..] else {
+        return Err("usage: start_vm CONFIG INSTANCE RUNNER TIMES".into());
+    };
+    let config = Config::load(Path::new(config))?;
+    let run_dir = config.node.run_dir.clone();
+    let units = systemd(config).await?;
+    let mut vm =
+        VmUnit { failover: Failover::Automatic, memory_max_mib: 64, ..VmUnit::new(instance.parse()?, runner.parse()?) };
+    let unit = vm_unit(&vm.instance, vm.failover);
+    arm(&run_dir).await?;
+    for _ in 0..times.parse()? {
+        for side in ["agent", "systemctl"] {
+            tell(&run_dir, Request::Renewed { epoch: EPOCH, sent: boot_time::now() }).await?;
+            // A VM that was stopped never starts again under the same generation.
+            vm.generation = Generation(vm.generation.0 + 1);
+            let begun = if side == "agent" {
+                let begun = clock_gettime(ClockId::Monotonic);
+                units.perform(&UnitChange::StartVm(vm.clone(), EPOCH, None)).await?;
+                begun
+            } else {
+                units.perform(&UnitChange::UpdateVm(vm.clone(), EPOCH)).await?;
+                let begun = clock_gettime(ClockId::Monotonic);
+                if !Command::new("systemctl").args(["start", &unit]).status()?.success() {
+                    return Err(format!("{unit} does not start").into());
+                }
+                begun
+            };
+            let took = active_since(&unit)?.checked_sub(begun.try_into()?).ok_or("the unit has not started since")?;
+            println!("{side} {:.3}", took.as_secs_f64() * 1e3);
+            units.perform(&UnitChange::StopVm(vm.instance.clone())).await?;
+        }
+    }
+    Ok(())
+}
+
+/// On the monotonic clock.
+fn active_since(unit: &str) -> Result<Duration, Box<dyn Error>> {
+    let show = ["show", "--property=ActiveEnterTimestampMonotonic", "--value", unit];
+    let output = Command::new("systemctl").args(show).output()?;
+    Ok(Duration::from_micros(String::from_utf8(output.stdout)?.trim().parse()?))
+}
+
+/// Arms the fence of the host, for as long as the longest lease.
+async fn arm(run_dir: &Path) -> Result<(), Box<dyn Error>> {
+    match ask_fence(run_dir, Request::Status).await? {
+        Reply::Status(Status { stage: Stage::Idle { nonce }, .. }) => {
+            tell(run_dir, Request::Arm { nonce, epoch: EPOCH, terms: LeaseTerms::RELAXED }).await
+        }
+        other => Err(format!("the fence does not wait to be armed: {other:?}").into()),
+    }
+}
+
+async fn tell(run_dir: &Path, request: Request) -> Result<(), Box<dyn Error>> {
+    match ask_fence(run_dir, request).await? {
+        Reply::Done => Ok(()),
+        other => Err(format!("the fence refuses: {other:?}").into()),
+    }
+}

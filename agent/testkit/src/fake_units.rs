@@ -1,0 +1,130 @@
+//! Units that exist only in memory: the requests to a host, and the units that run on it.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use blixard_core::reconcile::UnitChange;
+use blixard_core::types::{Exit, Generation};
+use blixard_core::unit::{ExitRecord, Observed, ObservedTask, ObservedVm, UnitPhase, Usage, VmUnit};
+use blixard_host::systemd::{Units, UnitsError};
+use tokio::sync::watch;
+
+use crate::agents::wait_for;
+
+/// One host's units; all clones are of the same host.
+#[derive(Clone, Default)]
+pub struct FakeUnits {
+    held: Arc<Mutex<HeldUnits>>,
+    changes: Arc<watch::Sender<u64>>,
+}
+
+/// The units of a host, and what was asked of them.
+#[derive(Default)]
+pub struct HeldUnits {
+    pub observed: Observed,
+    /// Every change that was asked for, such as `start web-0`.
+    pub asked: Vec<String>,
+    /// Why starts fail, while they do.
+    pub broken: Option<String>,
+    /// Resources that each unit uses which runs.
+    pub usage: Usage,
+    /// Whether nobody answers how much that is.
+    pub is_silent: bool,
+}
+
+impl FakeUnits {
+    pub fn held(&self) -> MutexGuard<'_, HeldUnits> {
+        self.held.lock().unwrap()
+    }
+
+    /// Changes something by itself, which the agent then hears of.
+    pub fn change(&self, change: impl FnOnce(&mut HeldUnits)) {
+        change(&mut self.held());
+        self.changes.send_modify(|count| *count += 1);
+    }
+}
+
+impl Units for FakeUnits {
+    async fn observe(&self) -> Result<Observed, UnitsError> {
+        Ok(self.held().observed.clone())
+    }
+
+    fn is_prepared(&self, _unit: &VmUnit) -> bool {
+        false
+    }
+
+    async fn prepare(&self, _unit: &VmUnit) -> Result<(), UnitsError> {
+        Ok(())
+    }
+
+    async fn perform(&self, change: &UnitChange) -> Result<(), UnitsError> {
+        let mut held = self.held();
+        let (verb, broken) = (change.verb(), held.broken.clone());
+        let name = match change {
+            UnitChange::StopVm(instance) | UnitChange::SetAside(instance, _) => instance.to_string(),
+            UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) => unit.instance.to_string(),
+            UnitChange::StopTask(task) => task.to_string(),
+            UnitChange::StartTask(unit) => unit.task.to_string(),
+        };
+        held.asked.push(format!("{verb} {name}"));
+        if let (Some(result), "start") = (broken, verb) {
+            return Err(UnitsError::Started { unit: name, result });
+        }
+        let Observed { vms, tasks, .. } = &mut held.observed;
+        match change.clone() {
+            UnitChange::StopVm(instance) => drop(vms.remove(&instance)),
+            UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) => {
+                let instance = unit.instance.clone();
+                let phase = UnitPhase::Running;
+                vms.insert(instance, ObservedVm { phase, installed: Some(unit), restarts: 0, last_exit: None });
+            }
+            UnitChange::SetAside(..) => {}
+            UnitChange::StopTask(task) => drop(tasks.remove(&task)),
+            UnitChange::StartTask(unit) => {
+                let phase = UnitPhase::Running;
+                tasks.insert(unit.task, ObservedTask { phase, installed: Some(unit), last_exit: None });
+            }
+        }
+        drop(held);
+        self.changes.send_modify(|count| *count += 1);
+        Ok(())
+    }
+
+    async fn usage(&self, vm: &VmUnit) -> Result<Usage, UnitsError> {
+        if self.held().is_silent {
+            std::future::pending::<()>().await;
+        }
+        let held = self.held();
+        Ok(if held.observed.vms.contains_key(&vm.instance) { held.usage } else { Usage::default() })
+    }
+
+    fn changes(&self) -> watch::Receiver<u64> {
+        self.changes.subscribe()
+    }
+}
+
+impl FakeUnits {
+    /// A VM's process ends, and systemd doesn't start it again.
+    pub fn end_vm(&self, name: &str, exit: Exit) {
+        self.change(|held| {
+            let vm = held.observed.vms.get_mut(&name.parse().unwrap()).expect("it runs");
+            let generation = vm.installed.as_ref().expect("it was installed").generation;
+            vm.phase = UnitPhase::Inactive;
+            vm.last_exit = Some(ExitRecord { generation, exit });
+        });
+    }
+
+    /// A task is said to run before it does.
+    pub async fn end_task(&self, name: &str, exit: Exit) {
+        let id = name.parse().unwrap();
+        wait_for("the task's unit", async || {
+            let observed = self.held().observed.clone();
+            observed.tasks.contains_key(&id).then_some(()).ok_or_else(|| format!("{observed:?}"))
+        })
+        .await;
+        self.change(|held| {
+            let task = held.observed.tasks.get_mut(&id).expect("nothing else ends it");
+            task.phase = UnitPhase::Inactive;
+            task.last_exit = Some(ExitRecord { generation: Generation(0), exit });
+        });
+    }
+}
