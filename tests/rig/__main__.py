@@ -2,6 +2,8 @@
 
     python3 tests/rig                            every scenario, side by side
     python3 tests/rig CLAIM...                   these
+    python3 tests/rig --hosts-of SCENARIO FILE.py
+                                                 run a script on the hosts of a scenario, in place of its scenario.py
     python3 tests/rig --measure [PART...]        what is in tests/measure, or these parts of it
     python3 tests/rig --prepare                  download and build what hosts are made of
     python3 tests/rig --shell HOST [COMMAND...]  a root shell in a host of whichever rig is up
@@ -14,7 +16,8 @@ import os
 import subprocess
 import sys
 
-from driver import measure, prepare, run_scenario
+from arguments import hosts_of
+from driver import measure, prepare, run_scenario, run_script
 from host import shell_in
 from install import agent_binary, claims, parts
 from isolation import find_host, is_isolated, isolate
@@ -34,6 +37,13 @@ def main(arguments: list[str]) -> int:
     if arguments == ["--prepare"]:
         prepare()
         return 0
+    if arguments[:1] == ["--hosts-of"]:
+        scenario, script = hosts_of(arguments[1:], claims())
+        agent = agent_binary(os.environ.get("BLIXARD_BIN"))
+        if not is_isolated():
+            prepare()
+        isolate()
+        return 0 if run_script(scenario, script, agent) else 1
     option = arguments[:1] if arguments[:1] == ["--measure"] else []
     asked, known, run = arguments[len(option):], *((parts(), measure) if option else (claims(), run_scenario))
     unknown = set(asked) - set(known)

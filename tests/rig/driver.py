@@ -101,6 +101,12 @@ def run_scenario(claim: str, agent: Path) -> bool:
     return _run(claim, rig, [TESTS / claim / "scenario.py"], rig.names(claim))
 
 
+def run_script(scenario: str, file: Path, agent: Path) -> bool:
+    """Runs a script on the hosts of a scenario. The logs are named after the script."""
+    rig = Rig.of(scenario, agent)
+    return _run(file.stem, rig, [file], rig.names(file.stem))
+
+
 def measure(part: str, agent: Path) -> bool:
     """Measure it, and say whether each of its gates holds."""
     rig, report = Rig.of(MEASURED.name, agent), Report()
@@ -124,7 +130,7 @@ def _run(title: str, rig: Rig, scripts: list[Path], names: dict[str, Any]) -> bo
         rig.observer.check()
     except BaseException as error:  # a failed `assert` of the scenario, Ctrl-C, and a bug of its own alike
         signal.alarm(0)
-        _explain(title, error, rig)
+        _explain(title, error, rig, scripts)
         return False
     finally:
         signal.alarm(0)
@@ -134,9 +140,10 @@ def _run(title: str, rig: Rig, scripts: list[Path], names: dict[str, Any]) -> bo
     return True
 
 
-def _explain(claim: str, error: BaseException, rig: Rig) -> None:
+def _explain(claim: str, error: BaseException, rig: Rig, scripts: list[Path]) -> None:
     where = [frame for frame in traceback.extract_tb(error.__traceback__)
-             if frame.filename.startswith(str(TESTS)) and not frame.filename.startswith(str(TESTS / "rig"))]
+             if Path(frame.filename) in scripts
+             or frame.filename.startswith(str(TESTS)) and not frame.filename.startswith(str(TESTS / "rig"))]
     print("".join(f"  at {os.path.relpath(frame.filename, TESTS.parent)}:{frame.lineno}: {frame.line}\n" for frame in where)
           + f"  {type(error).__name__}: {error}", flush=True)
     if not isinstance(error, AssertionError | KeyboardInterrupt):
