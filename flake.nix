@@ -99,8 +99,8 @@
       nixosConfigurations = import ./hosts/cluster.nix {
         inherit lib;
         blixard = self;
-        site = import ./tests/getting_started_works_as_written/site.nix;
-        hardware = _: ./tests/getting_started_works_as_written/hardware.nix;
+        site = import ./tests/scenarios/docs/getting_started_works_as_written/site.nix;
+        hardware = _: ./tests/scenarios/docs/getting_started_works_as_written/hardware.nix;
       };
 
       checks = eachSystem (

@@ -35,7 +35,8 @@ def script(claim: Path) -> str:
 
 
 def main(mypy: str) -> int:
-    claims = [TESTS / claim for claim in json.loads((LIB / "on-nixos.json").read_text())]
+    directories = {path.name: path for path in TESTS.glob("scenarios/*/*")}
+    claims = [directories[name] for name in json.loads((LIB / "on-nixos.json").read_text())]
     foreign = methods(TESTS / "rig/machine.py", TESTS / "rig/host.py") - methods(LIB / "nixos_driver.pyi")
     with tempfile.TemporaryDirectory() as scratch:
         for claim in claims:

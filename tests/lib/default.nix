@@ -12,7 +12,8 @@ let
   # The scenarios that also run in NixOS VMs: all run on the rig, with the same units. A host takes a third of a gigabyte
   # to evaluate, so these have few between them, and none uses what only the rig has.
   claims = lib.importJSON ./on-nixos.json;
-  describe = claim: cluster: import ../${claim}/nodes.nix { inherit cluster; };
+  scenarios = import ./scenarios.nix { inherit lib; };
+  describe = claim: cluster: import (scenarios.${claim} + "/nodes.nix") { inherit cluster; };
 
   # A manifest's guests are what takes long to evaluate: claims with the same VMs share theirs.
   key =
@@ -59,7 +60,7 @@ let
   drivers = lib.mapAttrs (_: sharing: (test "blixard" (lib.head sharing) "").driver) (
     lib.groupBy hostsOf claims
   );
-  hostsOf = claim: builtins.hashFile "sha256" ../${claim}/nodes.nix;
+  hostsOf = claim: builtins.hashFile "sha256" (scenarios.${claim} + "/nodes.nix");
   run =
     claim:
     pkgs.runCommand "vm-test-run-${claim}"
@@ -68,7 +69,9 @@ let
           "kvm"
           "nixos-test"
         ];
-        script = pkgs.writeText "${claim}.py" (readFile ../prelude.py + readFile ../${claim}/scenario.py);
+        script = pkgs.writeText "${claim}.py" (
+          readFile ../prelude.py + readFile (scenarios.${claim} + "/scenario.py")
+        );
       }
       ''
         mkdir $out

@@ -7,7 +7,7 @@ let
   system = "x86_64-linux";
   pkgs = import nixpkgs { inherit system; };
   inherit (pkgs) lib;
-  inherit (builtins) hashString pathExists readDir;
+  inherit (builtins) hashString;
 
   package = {
     type = "derivation";
@@ -64,12 +64,14 @@ let
       ];
     };
 
-  claims = lib.filter (name: pathExists ../${name}/nodes.nix) (
-    lib.attrNames (lib.filterAttrs (_: type: type == "directory") (readDir ../.))
-  );
-  hosts = lib.genAttrs claims (
-    name:
-    import ../${name}/nodes.nix {
+  # The measurements and the release compatibility test have hosts, but no scenario.py.
+  directories = lib.attrsets.unionOfDisjoint (import ./scenarios.nix { inherit lib; }) {
+    measure = ../measure;
+    released = ../released;
+  };
+  hosts = lib.mapAttrs (
+    _: directory:
+    import (directory + "/nodes.nix") {
       cluster = import ./cluster.nix {
         inherit lib;
         carry =
@@ -80,7 +82,7 @@ let
           };
       };
     }
-  );
+  ) directories;
 
   # No more settings than it must have. It has a watchdog device, as no claim's host has.
   byDefault = {

@@ -14,7 +14,7 @@ from cache import CACHE, tell
 from clients import Clients
 from host import RUN
 from image import image
-from install import MEASURED, TESTS, downgrade, example, hosts, install, instances, upgrade
+from install import MEASURED, TESTS, downgrade, example, hosts, install, instances, script, upgrade
 from isolation import cgroups
 from journal import save_journal
 from machine import Failure, Machine
@@ -98,7 +98,7 @@ def retry(fn: Callable[[bool], bool], timeout: int = 900) -> None:
 def run_scenario(claim: str, agent: Path) -> bool:
     """Run it, and say what went wrong if something did."""
     rig = Rig.of(claim, agent)
-    return _run(claim, rig, [TESTS / claim / "scenario.py"], rig.names(claim))
+    return _run(claim, rig, [script(claim)], rig.names(claim))
 
 
 def run_script(scenario: str, file: Path, agent: Path) -> bool:

@@ -8,6 +8,7 @@ import os
 import re
 from pathlib import Path
 
+from catalog import scenario_directories
 from host import PATH
 from image import put
 from machine import Machine
@@ -72,13 +73,13 @@ def _newest(candidates: list[Path], build: str) -> Path:
 
 
 def claims() -> list[str]:
-    """Every folder of tests/ with a scenario in it."""
-    return sorted(path.parent.name for path in TESTS.glob("*/scenario.py"))
+    """Every folder of tests/scenarios/AREA/ with a scenario in it."""
+    return sorted(scenario_directories())
 
 
 def script(claim: str) -> Path:
     """What its hosts go through."""
-    return TESTS / claim / "scenario.py"
+    return scenario_directories()[claim] / "scenario.py"
 
 
 def parts() -> list[str]:

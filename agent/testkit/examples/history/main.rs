@@ -6,7 +6,8 @@
 //! history-checker try.history
 //! ```
 //!
-//! `tests/what_was_answered_is_linearizable` runs it against three hosts while these have every possible misfortune.
+//! `tests/scenarios/cluster/what_was_answered_is_linearizable` runs it against three hosts while these have every
+//! possible misfortune.
 
 use std::process::ExitCode;
 

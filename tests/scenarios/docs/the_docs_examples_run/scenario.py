@@ -13,24 +13,25 @@ from typing import NamedTuple
 from install import TESTS
 
 REPOSITORY = TESTS.parent
+HERE = TESTS / "scenarios/docs/the_docs_examples_run"
 HOME = "/root/examples"
 SECRET = "/var/lib/secrets/blixard"  # as in the template
 OWN_SCENARIO = "docs/getting-started.md"  # getting_started_works_as_written
 # A command → what this cluster lacks for it, and the test that runs the command instead.
 COVERED_ELSEWHERE = {
-    "api.blixard.invalid": ("a gRPC client", "tests/a_stock_grpc_client_calls_the_api/scenario.py"),
+    "api.blixard.invalid": ("a gRPC client", "tests/scenarios/security/a_stock_grpc_client_calls_the_api/scenario.py"),
     "blixard agent": ("systemd starts the agents", "tests/rendered/units/blixard.service"),
-    "blixard console": ("a guest with a shell", "tests/a_vm_is_reached_from_any_host/scenario.py"),
-    "blixard ssh": ("a guest with an SSH server", "tests/a_vm_is_reached_from_any_host/scenario.py"),
-    "cluster resume": ("a fifth host", "tests/many_hosts_lost_at_once_wait_for_a_person/scenario.py"),
-    "manifest accept": ("a host with an older manifest", "tests/an_old_manifest_is_held/scenario.py"),
-    "node remove": ("a host to spare", "tests/a_lost_quorum_is_recovered/scenario.py"),
-    "rollout end": ("time for reboots", "tests/all_hosts_reboot_in_turn/scenario.py"),
-    "rollout reboot": ("time for reboots", "tests/all_hosts_reboot_in_turn/scenario.py"),
+    "blixard console": ("a guest with a shell", "tests/scenarios/guest/a_vm_is_reached_from_any_host/scenario.py"),
+    "blixard ssh": ("a guest with an SSH server", "tests/scenarios/guest/a_vm_is_reached_from_any_host/scenario.py"),
+    "cluster resume": ("a fifth host", "tests/scenarios/failover/many_hosts_lost_at_once_wait_for_a_person/scenario.py"),
+    "manifest accept": ("a host with an older manifest", "tests/scenarios/cluster/an_old_manifest_is_held/scenario.py"),
+    "node remove": ("a host to spare", "tests/scenarios/cluster/a_lost_quorum_is_recovered/scenario.py"),
+    "rollout end": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),
+    "rollout reboot": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),
     "rotate-secret": ("a next secret", "agent/tests/cluster/secrets.rs"),
-    "vm adopt": ("a VM of microvm.nix", "tests/a_vm_of_microvm_nix_moves_in/scenario.py"),
+    "vm adopt": ("a VM of microvm.nix", "tests/scenarios/storage/a_vm_of_microvm_nix_moves_in/scenario.py"),
 }
-HINT = f"Fix the example. If it is right and needs more than this cluster has, see {TESTS.name}/the_docs_examples_run."
+HINT = f"Fix the example. If it is right and needs more than this cluster has, see {HERE.relative_to(REPOSITORY)}."
 
 hosts = [alpha, beta, gamma]
 failures, preparations = [], []
@@ -298,7 +299,7 @@ with subtest("a cluster of three hosts runs web"):
     start_all()
     for host in machines:
         host.succeed(f"mkdir -p {HOME} /var/backup", f"install -D -m 600 /etc/blixard/cluster-secret {SECRET}")
-        host.copy_from_host(str(TESTS / "the_docs_examples_run/stand-ins.sh"), "/root/stand-ins.sh")
+        host.copy_from_host(str(HERE / "stand-ins.sh"), "/root/stand-ins.sh")
     cluster = wait_for_cluster(hosts)
     spare, job = add_runner("spare"), add_runner("job", "echo done")
     declare_web(add_runner("web"))

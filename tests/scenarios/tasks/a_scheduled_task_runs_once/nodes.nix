@@ -1,6 +1,6 @@
 { cluster }:
 let
-  host.services.blixard.tasks.tick = import ../lib/tick.nix;
+  host.services.blixard.tasks.tick = import ../../../lib/tick.nix;
 in
 cluster {
   hosts = {

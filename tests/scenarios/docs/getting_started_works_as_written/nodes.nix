@@ -2,10 +2,10 @@
 { cluster }:
 let
   site = import ./site.nix;
-  host = name: _: import ../../hosts/host.nix { inherit site name; };
-  declared = import ../../hosts/vms.nix {
+  host = name: _: import ../../../../hosts/host.nix { inherit site name; };
+  declared = import ../../../../hosts/vms.nix {
     inherit site;
-    blixard.nixosModules.guest = ../../modules/guest.nix;
+    blixard.nixosModules.guest = ../../../../modules/guest.nix;
   };
 in
 cluster {

@@ -10,7 +10,7 @@ import subprocess
 from image import put
 from install import TESTS
 
-HERE = TESTS / "getting_started_works_as_written"
+HERE = TESTS / "scenarios/docs/getting_started_works_as_written"
 TEMPLATE = TESTS.parent / "hosts"
 # The rig's network has another number than the page's.
 PAGE = (TESTS.parent / "docs/getting-started.md").read_text().replace("10.0.0.", "192.168.1.")

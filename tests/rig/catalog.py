@@ -1,0 +1,17 @@
+"""Finds the scenarios in tests/scenarios/AREA/NAME. A scenario is identified by its name alone."""
+
+from pathlib import Path
+
+SCENARIOS = Path(__file__).resolve().parent.parent / "scenarios"
+
+
+def scenario_directories(root: Path = SCENARIOS) -> dict[str, Path]:
+    """Returns the directory of each scenario, by name. Exits with an error message if two areas use the same name."""
+    found: dict[str, Path] = {}
+    for script in sorted(root.glob("*/*/scenario.py")):
+        directory = script.parent
+        if directory.name in found:
+            areas = f"{found[directory.name].parent.name} and {directory.parent.name}"
+            raise SystemExit(f"rig: duplicate scenario {directory.name} in the areas {areas}\nhint: rename one of them")
+        found[directory.name] = directory
+    return found
