@@ -29,7 +29,7 @@ def faults_of(claim: Path, foreign: set[str]) -> list[str]:
 
 def script(claim: Path) -> str:
     """A scenario as the driver gets it, with the types of the names that it finds defined."""
-    hosts = sorted(host.name for host in (TESTS / "rendered" / claim.name).iterdir() if host.is_dir())
+    hosts = sorted(json.loads((TESTS / f"rendered/scenarios/{claim.name}.json").read_text())["hosts"])
     given = ["from nixos_driver import Machine, start_all, subtest", *(f"{host}: Machine" for host in hosts)]
     return "\n".join([*given, (TESTS / "prelude.py").read_text(), (claim / "scenario.py").read_text()])
 

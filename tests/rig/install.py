@@ -8,6 +8,7 @@ import os
 import re
 from pathlib import Path
 
+import rendered_files
 from catalog import scenario_directories
 from host import PATH
 from image import put
@@ -89,29 +90,26 @@ def parts() -> list[str]:
 
 def hosts(claim: str) -> list[str]:
     """The hosts of a claim, in the order in which they are numbered."""
-    rendered = RENDERED / claim
-    if not rendered.is_dir():
-        raise SystemExit(f"rig: {rendered} is missing: render the module's files for the scenario {claim}")
-    return sorted(path.name for path in rendered.iterdir() if path.is_dir())
+    return list(rendered_files.load(claim))
 
 
 def instances(claim: str = "*") -> set[str]:
     """Every instance that this scenario's manifests name a runner for, or those of any scenario."""
-    manifests = RENDERED.glob(f"{claim}/*/manifest.json")
-    return {instance for path in manifests for instance in STAND_IN_RUNNER.findall(path.read_text())}
+    scenarios = rendered_files.names() if claim == "*" else set(rendered_files.names()) & {claim}
+    manifests = [host.etc["manifest.json"] for name in scenarios for host in rendered_files.load(name).values()]
+    return {instance for text in manifests for instance in STAND_IN_RUNNER.findall(text)}
 
 
 def install(machine: Machine, claim: str, agent: Path, runners: dict[str, str]) -> None:
     """Before the host's first boot."""
     units = machine.root / "etc/systemd/system"
     secret = None
-    own = RENDERED / claim / machine.name
-    for top in (RENDERED / "units", own / "units"):
-        for rendered in sorted(path for path in top.rglob("*") if path.is_file()):
-            text = rendered.read_text()
-            name = str(rendered.relative_to(top))
+    own = rendered_files.load(claim)[machine.name]
+    shared = {path.name: path.read_text() for path in (RENDERED / "units").iterdir()}
+    for texts in (shared, own.units):
+        for name, text in sorted(texts.items()):
             put(units / name, text)
-            if rendered.suffix == ".service":
+            if name.endswith(".service"):
                 put(units / f"{name}.d/debian.conf", ON_DEBIAN + (DEBIAN_PROGRAMS if "\nRootDirectory=" in text else ""))
             for target in re.findall(r"^WantedBy=(multi-user|sockets)\.target$", text, re.MULTILINE):
                 wanted = units / f"{target}.target.wants" / name
@@ -122,8 +120,8 @@ def install(machine: Machine, claim: str, agent: Path, runners: dict[str, str]) 
     if secret is None:
         raise SystemExit(f"rig: no unit in {RENDERED / 'units'} loads the credential cluster-secret")
     put(machine.root / secret.lstrip("/"), SECRET, 0o600)
-    for rendered in (path for path in own.iterdir() if path.is_file()):
-        text = STAND_IN_RUNNER.sub(lambda found: runners[found[1]], rendered.read_text())
-        put(machine.root / "etc/blixard" / rendered.name, text)
+    for name, rendered in own.etc.items():
+        text = STAND_IN_RUNNER.sub(lambda found: runners[found[1]], rendered)
+        put(machine.root / "etc/blixard" / name, text)
     machine.binds.append((agent, AGENT))
     (machine.root / "usr/local/bin/blixard").symlink_to(AGENT)

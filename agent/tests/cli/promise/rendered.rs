@@ -35,10 +35,13 @@ fn the_files_of_a_released_module_are_accepted_and_keep_their_hash() {
 /// A manifest with another hash replaces the current one, and one of a later level waits until all hosts are upgraded.
 #[test]
 fn an_unchanged_declaration_keeps_its_manifest() {
-    let rendered = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/rendered/released");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/rendered/scenarios/released.json");
+    let rendered: serde_json::Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     for (host, ..) in HOSTS {
-        let file = format!("{host}/manifest.json");
-        let (today, then) = (manifest(&rendered.join(&file)), manifest(&released(&file)));
+        // A manifest that all hosts share is stored once.
+        let json = rendered["hosts"][host].get("manifest").unwrap_or(&rendered["common"]["manifest"]).to_string();
+        let today = Manifest::parse(json.as_bytes()).unwrap_or_else(|error| panic!("{host}: {error}"));
+        let then = manifest(&released(&format!("{host}/manifest.json")));
         assert_eq!(today, then, "{host}: the module must leave a new option out of the manifest while it is unset");
     }
 }
