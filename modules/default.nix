@@ -1,27 +1,28 @@
 # The NixOS module `services.blixard`. Every file holds one noun; this one only lists them.
 {
+  # Sorted by file name, not by directory. The order determines how list options are merged.
   imports = [
-    ./agent.nix
-    ./assertions.nix
-    ./backups.nix
-    ./bridges.nix
-    ./disabled.nix
-    ./firewall.nix
-    ./interface-names.nix
-    ./macvtap.nix
-    ./manifest.nix
-    ./networks.nix
-    ./package.nix
-    ./pinned.nix
-    ./runners.nix
-    ./secret.nix
-    ./settings.nix
-    ./store-share.nix
-    ./tasks.nix
-    ./units.nix
-    ./vm-files.nix
-    ./vms.nix
-    ./warnings.nix
-    ./watching.nix
+    ./host/agent.nix
+    ./cluster/assertions.nix
+    ./host/backups.nix
+    ./host/bridges.nix
+    ./host/disabled.nix
+    ./host/firewall.nix
+    ./host/interface-names.nix
+    ./host/macvtap.nix
+    ./cluster/manifest.nix
+    ./cluster/networks.nix
+    ./host/package.nix
+    ./host/pinned.nix
+    ./host/runners.nix
+    ./host/secret.nix
+    ./host/settings.nix
+    ./host/store-share.nix
+    ./cluster/tasks.nix
+    ./host/units.nix
+    ./host/vm-files.nix
+    ./cluster/vms.nix
+    ./cluster/warnings.nix
+    ./monitoring/watching.nix
   ];
 }

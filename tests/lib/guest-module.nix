@@ -23,6 +23,13 @@ let
   checked = {
     "a tap" = { };
     "a bridge" = interface "bridge";
+    "the guest modules imported by both of their paths" = {
+      imports = [
+        ../../modules/guest/guest.nix
+        ../../modules/guest/job.nix
+        ../../modules/job.nix
+      ];
+    };
     "AllowUsers with root" = ssh {
       AllowUsers = [
         "joe"

@@ -64,7 +64,7 @@ let
           lib.length messages == 1 && hasInfix words (head messages);
       facts = {
         entry = blixard.rendered.manifest.vms.web;
-        replica = import ../../modules/replica.nix { inherit lib; } "web" blixard.vms.web 0;
+        replica = import ../../modules/guest/replica.nix { inherit lib; } "web" blixard.vms.web 0;
         units = evaluated.systemd.services;
       };
     in

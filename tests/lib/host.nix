@@ -28,7 +28,7 @@ in
     ];
   };
   services.blixard.openFirewall = true;
-  environment.etc."saved-files.sh".source = ../../modules/saved-files.sh;
+  environment.etc."saved-files.sh".source = ../../modules/guest/saved-files.sh;
   environment.systemPackages = [
     pkgs.curl
     pkgs.jq

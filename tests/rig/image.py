@@ -53,7 +53,7 @@ exec /lib/systemd/systemd "$@"
 
 FILES = {
     # A scenario gives it to its guest.
-    "etc/saved-files.sh": (Path(__file__).parents[2] / "modules/saved-files.sh").read_text(),
+    "etc/saved-files.sh": (Path(__file__).parents[2] / "modules/guest/saved-files.sh").read_text(),
     "etc/systemd/journald.conf.d/rig.conf": "[Journal]\nRateLimitIntervalSec=0\nSystemMaxUse=64M\n",
     "etc/systemd/system.conf.d/rig.conf": "[Manager]\nDefaultTimeoutStopSec=10s\nShowStatus=no\n",
     # As on NixOS: a service that may not write to the store asks the daemon.

@@ -2,7 +2,7 @@
 
 hosts = [alpha, beta, gamma]
 SHARE = "blixard-store@files-0"
-# The rig's guest mounts its virtiofs share at /www/data. This is what modules/replica.nix does to a runner.
+# The rig's guest mounts its virtiofs share at /www/data. This is what modules/guest/replica.nix does to a runner.
 WITH_STORE_SHARE = """
     sed -i s,files-0-data.sock,files-0.store, bin/microvm-run share/microvm/virtiofs/data/socket
     echo /nix/store > share/microvm/virtiofs/data/source

@@ -7,7 +7,7 @@ from install import TARGET, TESTS
 
 hosts = [alpha, beta, gamma]
 TOOLS = {"PATH": f"{TARGET.resolve()}/prometheus/usr/bin:{os.environ['PATH']}"}
-MONITORING = TESTS.parent / "monitoring"
+MONITORING = TESTS.parent / "modules/monitoring"
 TRACED = "BLIXARD_TRACES=http://192.168.1.254:4317 blixard"
 
 

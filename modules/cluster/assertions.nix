@@ -18,8 +18,8 @@ let
     mapAttrsToList
     ;
   cfg = config.services.blixard;
-  hypervisors = import ./hypervisors.nix;
-  replica = import ./replica.nix { inherit lib; };
+  hypervisors = import ../lib/hypervisors.nix;
+  replica = import ../guest/replica.nix { inherit lib; };
 
   vms = if cfg.vms == null then { } else cfg.vms;
   guests = filterAttrs (_: vm: vm.config != null) vms;
@@ -59,7 +59,7 @@ let
         ${option}.${other} is an option of microvm.nix's microvm.vms, and a Blixard VM does not have it.
         ${fix}
       '';
-    }) (import ./microvm-host-options.nix)
+    }) (import ../lib/microvm-host-options.nix)
     ++ lib.optionals (given == 1 && vm.config == null) [
       {
         assertion =
@@ -149,7 +149,7 @@ let
       badUnbridged = lib.subtractLists (map (interface: interface.id) (
         lib.filter (interface: interface.type == "tap") microvm.interfaces
       )) vm.unbridgedInterfaces;
-      uses = import ./uses.nix { inherit lib; } vm microvm;
+      uses = import ../lib/uses.nix { inherit lib; } vm microvm;
       ofHost = uses.words ++ map (share: share.source) uses.shares;
       # Addresses that no replica can be told apart by.
       common = concatMap (network: lib.optionals (!(network.matchConfig ? Host)) network.address) (

@@ -14,7 +14,7 @@ let
       DefaultDependencies = false;
       CollectMode = "inactive-or-failed";
     };
-    serviceConfig = import ./confined.nix // {
+    serviceConfig = import ../lib/confined.nix // {
       Type = "oneshot";
       Slice = "system.slice";
       PrivateTmp = false;

@@ -4,9 +4,9 @@ let
   cfg = config.services.blixard;
   blixard = lib.getExe cfg.package;
   inherit (cfg.settings.node) data_dir;
-  path = import ./unit-path.nix { inherit lib; };
+  path = import ../lib/unit-path.nix { inherit lib; };
 
-  sandbox = import ./confined.nix // {
+  sandbox = import ../lib/confined.nix // {
     MemoryDenyWriteExecute = true;
     PrivateDevices = true;
     PrivateNetwork = true;

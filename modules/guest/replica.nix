@@ -5,7 +5,7 @@
 let
   inherit (lib) elem optionalAttrs;
   identity = import ./identity.nix { inherit lib; };
-  virtiofsd = import ./virtiofsd.nix { inherit lib; };
+  virtiofsd = import ../lib/virtiofsd.nix { inherit lib; };
 
   # Any host serves the store to a VM that is not pinned; see store-share.nix. pinned.nix serves all shares of a pinned VM.
   withStoreShare =

@@ -12,7 +12,7 @@ let
     };
 
   cfg = config.services.blixard;
-  inherit (import ./ranges.nix { inherit lib; }) split;
+  inherit (import ../lib/ranges.nix { inherit lib; }) split;
 
   # The manifest has one range for each IP version and knows no gateways, so a range is narrowed to leave them out. The lowest part
   # is kept, because the cluster assigns the lowest addresses first.

@@ -11,7 +11,7 @@ let
     optional
     ;
   cfg = config.services.blixard;
-  isStated = import ./is-stated.nix { inherit lib; };
+  isStated = import ../lib/is-stated.nix { inherit lib; };
   isInStore = path: hasPrefix "${builtins.storeDir}/" "${path}/";
 
   ofIdentity =
@@ -57,7 +57,7 @@ let
     vm:
     let
       guest = vm.evaluated.config;
-      networks = import ./guest-networks.nix { inherit lib; };
+      networks = import ../guest/guest-networks.nix { inherit lib; };
       own = networks.own guest;
       first = ''systemd.network.networks."${lib.head (lib.attrNames own)}"'';
       isInferred = !vm.stated.clusterAddresses && own != { };

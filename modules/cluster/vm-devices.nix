@@ -55,7 +55,8 @@ in
     };
     clusterAddresses = mkOption {
       type = types.bool;
-      default = fromGuest && (import ./guest-networks.nix { inherit lib; }).takesClusterAddresses guest;
+      default =
+        fromGuest && (import ../guest/guest-networks.nix { inherit lib; }).takesClusterAddresses guest;
       defaultText = literalMD "true, unless a network in the guest's `systemd.network.networks` can match an Ethernet interface";
       description = ''
         Whether the guest's interfaces get addresses from {option}`services.blixard.networks`. Such an address takes precedence

@@ -7,7 +7,7 @@ let
     attrValues
     concatMap
     ;
-  inherit (import ./glob.nix { inherit lib; }) matches patternsOf;
+  inherit (import ../lib/glob.nix { inherit lib; }) matches patternsOf;
   cfg = config.services.blixard;
   networking = config.networking;
   firewall = networking.firewall or { };

@@ -10,7 +10,7 @@ let
     filterAttrs
     hasPrefix
     ;
-  inherit (import ./glob.nix { inherit lib; }) matches patternsOf;
+  inherit (import ../lib/glob.nix { inherit lib; }) matches patternsOf;
 
   literalPrefix = pattern: lib.head (builtins.split "[*?[]" pattern);
   # The kernel and udev give a virtio NIC a name with one of these prefixes.

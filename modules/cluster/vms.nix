@@ -16,12 +16,12 @@ let
     ;
   cfg = config.services.blixard;
 
-  hypervisors = import ./hypervisors.nix;
+  hypervisors = import ../lib/hypervisors.nix;
   check = types.strMatching "(tcp|http)://[^[:space:]]+|exec:.+";
-  replica = import ./replica.nix { inherit lib; };
-  microvmHostOptions = import ./microvm-host-options.nix;
-  isStated = import ./is-stated.nix { inherit lib; };
-  inherit (import ./guests.nix { inherit cfg lib; }) buildRunners evaluate networksOf;
+  replica = import ../guest/replica.nix { inherit lib; };
+  microvmHostOptions = import ../lib/microvm-host-options.nix;
+  isStated = import ../lib/is-stated.nix { inherit lib; };
+  inherit (import ../guest/guests.nix { inherit cfg lib; }) buildRunners evaluate networksOf;
 
   vmModule =
     {
@@ -312,7 +312,7 @@ let
           '';
         };
         updatePolicy = mkOption {
-          type = types.nullOr (types.enum (import ./update-policies.nix));
+          type = types.nullOr (types.enum (import ../lib/update-policies.nix));
           default = null;
           example = "manual";
           description = ''
@@ -390,7 +390,7 @@ let
           internal = true;
           default =
             if fromGuest && config.host != null then
-              import ./uses.nix { inherit lib; } config (replica name config 0)
+              import ../lib/uses.nix { inherit lib; } config (replica name config 0)
             else
               { };
           description = "The things of its host that the VM uses, as uses.nix lists them.";

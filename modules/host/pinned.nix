@@ -38,7 +38,7 @@ let
   each = of: lib.concatMapAttrs of here;
   all = of: concatMap of (lib.attrValues here);
 
-  path = import ./unit-path.nix { inherit lib; };
+  path = import ../lib/unit-path.nix { inherit lib; };
   isDevice = hasPrefix "/dev/";
   # As ProtectHome= has it.
   isAtHome =

@@ -17,7 +17,7 @@ let
   inherit (import (pkgs.path + "/nixos/lib/utils.nix") { inherit config lib pkgs; })
     escapeSystemdExecArgs
     ;
-  path = import ./unit-path.nix { inherit lib; };
+  path = import ../lib/unit-path.nix { inherit lib; };
 in
 {
   options.services.blixard.backups = {
@@ -58,7 +58,7 @@ in
       # A switch doesn't end one that is being made.
       restartIfChanged = false;
       unitConfig.RequiresMountsFor = path backups.directory;
-      serviceConfig = import ./confined.nix // {
+      serviceConfig = import ../lib/confined.nix // {
         Type = "oneshot";
         ExecStart = escapeSystemdExecArgs [
           (getExe cfg.package)

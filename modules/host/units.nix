@@ -11,7 +11,7 @@ let
   inherit (cfg.settings) fence;
   blixard = getExe cfg.package;
 
-  confined = import ./confined.nix;
+  confined = import ../lib/confined.nix;
 
   # Calls by which a hypervisor confines itself.
   sandboxing = [

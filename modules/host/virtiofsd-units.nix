@@ -30,7 +30,7 @@ in
     stopIfChanged = false;
     unitConfig.X-StopOnRemoval = false;
     startLimitIntervalSec = 0;
-    serviceConfig = import ./confined.nix // {
+    serviceConfig = import ../lib/confined.nix // {
       # A VM that outlives its daemon is killed, and so restarted. virtiofsd also exits with status 0 after some errors, so the
       # status does not tell. The PID is noted first, because the VM may already have started again when the daemon is gone.
       ExecStartPre = privileged instance ''${hypervisorPid} > "$2"'';

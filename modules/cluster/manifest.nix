@@ -43,7 +43,7 @@ let
         })
         (
           lib.filter (interface: interface.type != "user")
-            (import ./identity.nix { inherit lib; } name vm 0).interfaces
+            (import ../guest/identity.nix { inherit lib; } name vm 0).interfaces
         )
     );
   milliseconds =
@@ -131,7 +131,7 @@ in
         '';
       };
       updatePolicy = mkOption {
-        type = types.nullOr (types.enum (import ./update-policies.nix));
+        type = types.nullOr (types.enum (import ../lib/update-policies.nix));
         default = null;
         example = "manual";
         description = ''

@@ -51,7 +51,7 @@ let
   );
 
   # Options of the manifest's content that a person has set, and those that this host would ignore.
-  isStated = import ./is-stated.nix { inherit lib; };
+  isStated = import ../lib/is-stated.nix { inherit lib; };
   ofManifest = {
     inherit (options.services.blixard) networks nodes;
   }

@@ -1,0 +1,112 @@
+# For guests: an SSH server that lets in the cluster that runs the VM, and a check by which that knows when the guest is ready.
+#
+# Each start of a VM has a key of its own. The gate writes the public half to login.pub in the working directory, which the guest
+# sees as a small disk: every hypervisor has those.
+{
+  config,
+  lib,
+  pkgs,
+  ...
+}:
+let
+  file = "/run/blixard-login/key";
+  inherit (config.services) openssh;
+  # The host cannot reach a guest through user networking or a macvtap.
+  isOnBridge =
+    interface:
+    lib.elem interface.type [
+      "bridge"
+      "tap"
+    ];
+  # Whether the VM's host gets in, as a check by a command needs it.
+  letsIn =
+    openssh.enable
+    && lib.elem 22 openssh.ports
+    && (
+      openssh.openFirewall
+      || !config.networking.firewall.enable
+      || lib.elem 22 config.networking.firewall.allowedTCPPorts
+    )
+    && import ./admits-root.nix { inherit lib; } openssh
+    && lib.any isOnBridge config.microvm.interfaces;
+  check = pkgs.writeShellScriptBin "blixard-ready" ''
+    exec ${pkgs.runtimeShell} ${./ready.sh} ${lib.escapeShellArgs config.blixard.ignoredUnits}
+  '';
+in
+{
+  # A guest that imports both this file and its public path gets the module once.
+  key = toString ../guest.nix;
+
+  options.blixard = {
+    ready = lib.mkOption {
+      type = lib.types.nullOr lib.types.str;
+      default = if letsIn then "exec:blixard-ready" else null;
+      defaultText = lib.literalMD "`\"exec:blixard-ready\"`, if the VM's host can log in as root at port 22";
+      description = ''
+        Default of the VM's `ready`. {command}`blixard-ready` passes once `default.target` is reached, unless a unit that the
+        target depends on has failed or is in a crash loop.
+      '';
+    };
+    ignoredUnits = lib.mkOption {
+      type = lib.types.listOf lib.types.str;
+      default = [ ];
+      example = [
+        "smartd.service"
+        "acme-*.service"
+      ];
+      description = "Units whose failure affects neither readiness nor updates: full names, or shell patterns.";
+    };
+  };
+
+  config = {
+    # These restart at every logout.
+    blixard.ignoredUnits = [ "*getty@*.service" ];
+    environment.systemPackages = [ check ];
+    services.openssh = {
+      enable = lib.mkDefault true;
+      settings.PermitRootLogin = lib.mkDefault "prohibit-password";
+      # Root's alone: nobody else can read it.
+      authorizedKeysFiles = [ file ];
+    };
+    microvm = {
+      # The last one, so that the others keep their letters.
+      volumes = lib.mkAfter [
+        {
+          image = "login.pub";
+          autoCreate = false;
+          readOnly = true;
+          mountPoint = null;
+          size = 0;
+        }
+      ];
+      # A runner that is started by hand has no key, and its hypervisor wants a disk.
+      preStart = "[ -e login.pub ] || printf '%4095s\\n' > login.pub";
+    };
+    systemd.services.blixard-login = {
+      description = "Key with which the cluster logs in";
+      wantedBy = [ "multi-user.target" ];
+      # Early enough for a server that systemd starts with the first connection.
+      unitConfig.DefaultDependencies = false;
+      after = [ "local-fs.target" ];
+      before = [
+        "sshd.service"
+        "sshd.socket"
+        "sshd-vsock.socket"
+      ];
+      serviceConfig = {
+        Type = "oneshot";
+        RemainAfterExit = true;
+        RuntimeDirectory = "blixard-login";
+        RuntimeDirectoryMode = "0700";
+        UMask = "0077";
+      };
+      # No other disk is as small: 8 sectors.
+      script = ''
+        for size in /sys/block/vd*/size; do
+          disk=''${size%/size}
+          if [ "$(< "$size")" = 8 ]; then cat "/dev/''${disk##*/}" > ${file}; fi
+        done
+      '';
+    };
+  };
+}
