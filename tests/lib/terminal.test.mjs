@@ -5,7 +5,7 @@ import { readFileSync } from "node:fs";
 import test from "node:test";
 
 // Node takes a file *.js for a module only beside a package.json.
-const source = readFileSync(new URL("../../agent/page/terminal.js", import.meta.url), "base64");
+const source = readFileSync(new URL("../../agent/daemon/ui/terminal.js", import.meta.url), "base64");
 const { Terminal } = await import(`data:text/javascript;base64,${source}`);
 
 function shown(...pieces) {

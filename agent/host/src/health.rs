@@ -30,7 +30,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for the command of a readiness check, which also runs while the guest is busy booting.
 const READY_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The exit statuses by which a command reports that the guest is still starting (`EX_TEMPFAIL`), or has started and is broken
-/// (`EX_CONFIG`). Its last line on standard error is then the whole reason. See `modules/ready.sh`.
+/// (`EX_CONFIG`). Its last line on standard error is then the whole reason. See `modules/guest/ready.sh`.
 const STARTING: i32 = 75;
 const BROKEN: i32 = 78;
 

@@ -23,7 +23,7 @@ use crate::launcher::runner;
 const LIST: &str = "bin/blixard-credentials";
 /// The list of the interfaces that get addresses: the MAC address and the tap of each.
 const INTERFACES: &str = "bin/blixard-addresses";
-/// The link in the working directory, and the first line of the disk: see `modules/credentials.nix`.
+/// The link in the working directory, and the first line of the disk: see `modules/guest/credentials.nix`.
 const LINK: &str = "credentials.disk";
 const FIRST: &str = "blixard-credentials";
 /// A disk is made of whole pages, and this one is never as small as that of the login key.

@@ -14,7 +14,7 @@ const SYSTEM: &str = "share/microvm/system";
 const OF_SYSTEM: [&str; 2] = ["init=/nix/store/", "regInfo=/nix/store/"];
 /// The parts of a NixOS system that `switch-to-configuration` does not apply, and their names for users.
 const BOOT_ONLY: [(&str, &str); 7] = [
-    // See modules/addresses.nix.
+    // See modules/guest/addresses.nix.
     ("etc/blixard", "the gateway or DNS servers"),
     ("etc/machine-id", "the machine id"),
     ("etc/modprobe.d", "the options of kernel modules"),
@@ -69,7 +69,7 @@ pub fn compare(booted: &Path, next: &Path) -> Result<Switch, NeedsRestart> {
     Ok(Switch { system, registration })
 }
 
-/// Whether the host of this runner can log in to its guest, as far as the runner shows: see `modules/guest.nix`.
+/// Whether the host of this runner can log in to its guest, as far as the runner shows: see `modules/guest/guest.nix`.
 pub fn admits_host(runner: &Path) -> bool {
     let text = |file| fs::read_to_string(runner.join(file)).unwrap_or_default();
     text("bin/microvm-run").contains("login.pub") && !text("share/microvm/tap-interfaces").is_empty()

@@ -1,4 +1,4 @@
-//! The key by which the cluster's hosts log in to a guest that lets them: see `modules/guest.nix`.
+//! The key by which the cluster's hosts log in to a guest that lets them: see `modules/guest/guest.nix`.
 //!
 //! The runner gives its guest the public half, a file in the working directory, as a disk. The private half is root's. A runner
 //! that doesn't name the file has a guest of another kind, for which there is no key.

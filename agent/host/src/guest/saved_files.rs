@@ -1,5 +1,5 @@
 //! The small files that a guest saves. It writes them to a disk of its own in the VM's working directory, from where the agent
-//! takes them to the cluster. `modules/saved-files.sh` says how the disk looks.
+//! takes them to the cluster. `modules/guest/saved-files.sh` says how the disk looks.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _};

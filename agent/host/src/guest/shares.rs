@@ -1,5 +1,5 @@
 //! The directories of its host that a guest shares by virtiofs. This host's own configuration has systemd listen for the
-//! hypervisor and start a daemon for each: see `modules/pinned.nix`.
+//! hypervisor and start a daemon for each: see `modules/host/pinned.nix`.
 
 use std::fs;
 use std::path::{Path, PathBuf};

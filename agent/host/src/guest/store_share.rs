@@ -1,7 +1,7 @@
 //! The virtiofs share of the Nix store, which every host serves to any VM.
 //!
 //! The runner brings its own virtiofsd command. `blixard-store@INSTANCE.service` runs it as a dynamic user that can see only
-//! the store (see `modules/store-share.nix`), so a runner gains nothing that it could not already read. The gate opens the
+//! the store (see `modules/host/store-share.nix`), so a runner gains nothing that it could not already read. The gate opens the
 //! unit's socket before each start, and systemd starts the daemon when the hypervisor connects.
 
 use std::path::{Path, PathBuf};

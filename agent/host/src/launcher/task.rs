@@ -16,7 +16,7 @@ use super::run::{self, Terminal};
 use super::{exit, exit_cause, files_of, make_work_dir, record_exit, record_not_started};
 use crate::run_dir::{self, InstalledTask, RunDir};
 
-/// The disk in the working directory on which `modules/job.nix` records the result of a guest's job, and its first word.
+/// The disk in the working directory on which `modules/guest/job.nix` records the result of a guest's job, and its first word.
 const JOB_DISK: &str = "job-status.disk";
 const JOB_HEADER: &str = "blixard-job";
 const SECTOR: u64 = 512;

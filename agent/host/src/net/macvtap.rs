@@ -17,7 +17,7 @@ const LIST: &str = "share/microvm/macvtap-interfaces";
 const SYS_CLASS_NET: &str = "/sys/class/net";
 const MODES: [&str; 5] = ["private", "vepa", "bridge", PASSTHRU, "source"];
 const PASSTHRU: &str = "passthru";
-/// The links that this VM may take over, separated by spaces. `modules/pinned.nix` sets it on the VM's unit.
+/// The links that this VM may take over, separated by spaces. `modules/host/pinned.nix` sets it on the VM's unit.
 const PASSTHRU_LINKS: &str = "BLIXARD_PASSTHRU_LINKS";
 
 /// One macvtap interface of a VM.

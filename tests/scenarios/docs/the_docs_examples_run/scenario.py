@@ -28,7 +28,7 @@ COVERED_ELSEWHERE = {
     "node remove": ("a host to spare", "tests/scenarios/cluster/a_lost_quorum_is_recovered/scenario.py"),
     "rollout end": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),
     "rollout reboot": ("time for reboots", "tests/scenarios/maintenance/all_hosts_reboot_in_turn/scenario.py"),
-    "rotate-secret": ("a next secret", "agent/tests/cluster/secrets.rs"),
+    "rotate-secret": ("a next secret", "agent/daemon/tests/cluster/secrets.rs"),
     "vm adopt": ("a VM of microvm.nix", "tests/scenarios/storage/a_vm_of_microvm_nix_moves_in/scenario.py"),
 }
 HINT = f"Fix the example. If it is right and needs more than this cluster has, see {HERE.relative_to(REPOSITORY)}."

@@ -38,7 +38,7 @@ with subtest("a guest is ready once default.target is reached"):
     start_all()
     wait_for_cluster([alpha])
     alpha.succeed("systemctl start default.target")
-    for script in ["modules/guest/ready.sh", "modules/guest/saved-files.sh", "agent/src/units/switch.sh"]:
+    for script in ["modules/guest/ready.sh", "modules/guest/saved-files.sh", "agent/host/src/systemd/switch.sh"]:
         alpha.copy_from_host(str(ROOT / script), f"/root/{pathlib.Path(script).name}")
     alpha.succeed("ln -s / /run/current-system")
     assert check() == READY, check()
