@@ -77,8 +77,8 @@
       lib.oneManifest = { pkgs, hosts }: pkgs.callPackage ./modules/one-manifest.nix { inherit hosts; };
 
       # Files for services.prometheus.ruleFiles, and for a provider of Grafana's dashboards.
-      lib.alerts = ./modules/modules/monitoring/alerts.yml;
-      lib.dashboard = ./modules/modules/monitoring/dashboard.json;
+      lib.alerts = ./modules/monitoring/alerts.yml;
+      lib.dashboard = ./modules/monitoring/dashboard.json;
 
       templates.default = {
         path = ./hosts;

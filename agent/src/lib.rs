@@ -1,7 +1,7 @@
 //! The `blixard` command line.
 
 pub mod cli;
-pub mod client;
+mod client;
 mod commands;
 mod error;
 mod help;

@@ -1,5 +1,5 @@
 # For `promtool test rules`: each alert fires for its cause, in time, and for nothing else.
-rule_files: [../../modules/modules/monitoring/alerts.yml]
+rule_files: [../../modules/monitoring/alerts.yml]
 tests:
   - name: a VM stays down under two leaders, and another one only boots
     interval: 1m

@@ -1,6 +1,6 @@
 """A cluster of hundreds of hosts on the rig's loopback.
 
-Its hosts are whole agents with fake units (agent/testkit/examples/crowd.rs), or simulated (agent/testkit/examples/simulated_hosts.rs).
+Its hosts are whole agents with fake units (crowd.rs), or simulated (simulated_hosts.rs); both are in agent/testkit/examples.
 Hundreds of whole agents saturate a slow machine and then miss their heartbeats, so only measurements use that many.
 """
 

@@ -41,7 +41,7 @@ def agent_binary(given: str | None) -> Path:
 def example(name: str) -> Path:
     """A program of agent/testkit/examples/, the newest that cargo built."""
     candidates = [TARGET / profile / "examples" / name for profile in ("release", "debug")]
-    return _newest(candidates, f"cargo build --example {name}")
+    return _newest(candidates, f"cargo build --workspace --example {name}")
 
 
 def upgrade(machine: Machine) -> None:

@@ -1,6 +1,8 @@
 //! How many instances the scheduler places a second; and how long it takes to decide on a slice of them, or to apply
 //! that: the leader does nothing else meanwhile.
 
+#![allow(clippy::disallowed_types, clippy::disallowed_macros, reason = "a benchmark reads the clock and prints")]
+
 use std::time::{Duration, Instant};
 
 use blixard_core::command::{Command, Entry, NewNode, Origin, Reply, Worker};

@@ -2,5 +2,5 @@
 
 pub mod kernel_messages;
 pub mod monitor;
-pub mod serial;
+mod serial;
 pub mod service;

@@ -123,6 +123,7 @@ impl Power {
     }
 
     /// The disk when power is back: all that was synced, and as much of the rest as `random` leaves.
+    #[must_use]
     pub fn back(&self, random: &mut Random) -> Self {
         let image = self.image();
         let mut names = image.durable.clone();

@@ -1,6 +1,8 @@
 //! The resources that a process takes, and two things on which the numbers depend: the present speed of the disk, and
 //! other users of the processor.
 
+#![allow(clippy::cast_precision_loss, reason = "measurements are far less precise than 52 bits")]
+
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;

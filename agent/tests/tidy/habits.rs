@@ -8,7 +8,7 @@ use super::source::{Source, numbered};
 /// identified by the end of its path.
 const MAY_SLEEP: &[(&str, &str)] = &[
     ("consensus/slow.rs", "it is what makes a disk slow"),
-    ("measure/probe.rs", "a bench measures for a while, and looks again until a condition holds"),
+    ("testkit/src/machine_load.rs", "a bench measures for a while, and looks again until a condition holds"),
     ("prelude.py", "wait_for, which scenarios wait by"),
     ("rig/driver.py", "retry, which the NixOS test driver gives a script"),
     ("rig/demo.py", "waits until guests answer, and shows what it waits for"),
@@ -158,12 +158,12 @@ mod tests {
         let tree = |root: &str| {
             vec![
                 Source::new("agent/src/lib.rs", root),
-                Source::new("agent/cluster/src/server.rs", "mod apply;"),
-                Source::new("agent/cluster/src/server/apply.rs", ""),
-                Source::new("agent/cluster/tests/wal/main.rs", "mod power;\n#[path = \"../support/mod.rs\"]\nmod support;"),
+                Source::new("agent/src/node.rs", "mod apply;"),
+                Source::new("agent/src/node/apply.rs", ""),
+                Source::new("agent/tests/log/main.rs", "mod power;\n#[path = \"../support/mod.rs\"]\nmod support;"),
                 Source::new("agent/tests/support/mod.rs", "mod units;"),
                 Source::new("agent/tests/support/units.rs", ""),
-                Source::new("agent/cluster/tests/wal/power.rs", ""),
+                Source::new("agent/tests/log/power.rs", ""),
                 Source::new("agent/host/tests/fence.rs", ""),
                 Source::new("agent/testkit/src/bin/scale.rs", ""),
                 Source::new("agent/testkit/src/bin/load/main.rs", "mod api;"),
@@ -178,11 +178,11 @@ mod tests {
     fn a_test_that_sleeps_is_found() {
         let sleeping = |path: &str, text: &str| unexcused(sleeping_tests, path, text);
         let sleep = "    tokio::time::sleep(PAUSE).await;\n";
-        assert_eq!(sleeping("agent/cluster/tests/wal/main.rs", sleep), 1);
+        assert_eq!(sleeping("agent/tests/log/main.rs", sleep), 1);
         assert_eq!(sleeping("agent/src/node/tests.rs", sleep), 1);
         assert_eq!(sleeping("agent/testkit/src/cluster.rs", sleep), 1);
-        assert_eq!(sleeping("agent/cluster/src/server.rs", sleep), 0);
-        assert_eq!(sleeping("agent/cluster/src/server.rs", &format!("{sleep}#[cfg(test)]\n{sleep}")), 1);
+        assert_eq!(sleeping("agent/src/node.rs", sleep), 0);
+        assert_eq!(sleeping("agent/src/node.rs", &format!("{sleep}#[cfg(test)]\n{sleep}")), 1);
         assert_eq!(sleeping("tests/scenarios/lifecycle/a_vm_runs/scenario.py", "alpha.succeed(\"sleep 5\")"), 1);
         assert_eq!(sleeping("tests/prelude.py", "time.sleep(0.1)"), 0);
         assert!(sleeping_tests(&[]).len() == MAY_SLEEP.len(), "an exception for a file that doesn't sleep");

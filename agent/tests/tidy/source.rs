@@ -41,7 +41,7 @@ impl Source {
         self.path.rsplit_once('.').is_some_and(|(_, extension)| extension == wanted)
     }
 
-    /// A finding in a line, as a rule reports it: `agent/cluster/src/server.rs:12: what`.
+    /// A finding in a line, as a rule reports it: `agent/src/node.rs:12: what`.
     pub fn at(&self, line: usize, what: impl std::fmt::Display) -> String {
         format!("{}:{line}: {what}", self.path)
     }

@@ -76,7 +76,7 @@ pub fn start_worker<U: Units, F>(
             }
         };
         #[cfg(feature = "next-level")]
-        let again = async { tokio::join!(again, reconciler::greet::greet(&own)) };
+        let again = async { tokio::join!(again, reconciler::upgrade_probe::greet(&own)) };
         tokio::join!(
             reconciler::saved_files::follow(own.clone(), units.clone()),
             reconciler::work(own.clone(), units, holds, order, has_departed),

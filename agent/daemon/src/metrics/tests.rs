@@ -17,7 +17,7 @@ fn the_docs_list_every_metric_and_rules_and_dashboard_use_no_other() {
         words.filter(|word| word.starts_with("blixard_")).map(str::to_owned).collect()
     };
     assert_eq!(named_in("docs/monitoring.md"), names);
-    for path in ["modules/modules/monitoring/alerts.yml", "modules/modules/monitoring/dashboard.json"] {
+    for path in ["modules/monitoring/alerts.yml", "modules/monitoring/dashboard.json"] {
         assert_eq!(named_in(path).difference(&names).next(), None, "{path}");
     }
 }
