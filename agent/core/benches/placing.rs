@@ -1,5 +1,5 @@
-//! How many instances the scheduler places a second; and how long it takes to decide on a slice of them, or to apply
-//! that: the leader does nothing else meanwhile.
+//! Measures the scheduler's placements per second, and the longest time to decide or apply one slice of placements,
+//! during which the leader's event loop is blocked.
 
 #![allow(clippy::disallowed_types, clippy::disallowed_macros, reason = "a benchmark reads the clock and prints")]
 
@@ -14,7 +14,7 @@ use blixard_core::types::{
 };
 
 const TERM: Term = Term(1);
-/// Least placements a second, and the longest time for which the loop is held up.
+/// Minimum placements per second, and maximum time for which the event loop is blocked.
 const GOAL: (u64, Duration) = (50_000, Duration::from_millis(20));
 
 struct Log {
@@ -66,8 +66,8 @@ impl Log {
         log
     }
 
-    /// Makes a manifest of so many VMs the head, and returns the time that this entry took. Every tenth VM needs a label
-    /// that no node has.
+    /// Applies a manifest with `vms` VMs, and returns how long that took. Every tenth VM requires a label that no node
+    /// has.
     fn declare(&mut self, vms: u64) -> Duration {
         let spec = |id: u64| {
             let runner = format!("/nix/store/{}-vm{id}", "a".repeat(32)).parse().expect("a store path");
@@ -84,8 +84,8 @@ impl Log {
         begun.elapsed()
     }
 
-    /// Places all that can be placed, in slices. Returns the number, the time that the decisions took, and the longest
-    /// time for which a leader's loop is held up.
+    /// Places all placeable instances, in slices. Returns their number, the total decision time, and the longest time
+    /// for which the leader's event loop is blocked.
     fn place(&mut self) -> (u64, Duration, Duration) {
         let (mut pass, mut placed) = (Pass::at(Timestamp(0)), 0);
         let (mut all, mut longest) = (Duration::ZERO, Duration::ZERO);

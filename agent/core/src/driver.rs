@@ -1,16 +1,16 @@
-//! Raft, as the rest of the agent uses it. No other room knows raft's `Ready`.
+//! Wraps the `raft` crate for the rest of the agent. No other module handles raft's `Ready`.
 //!
 //! ```text
-//!  tick step propose read_index …                       write_all(log)             persisted()
-//!  ───────────▶ Driver ── turn() ──▶ Turn{send, write} ───────────────▶ Durable ───────────────▶ messages to send
-//!                 ▲                    │ committed, reads
+//!  tick step propose read_index …                                  write_all(log)             persisted()
+//!  ───────────▶ Driver ── next_batch() ──▶ ReadyBatch{send, write} ───────────────▶ Durable ───────────────▶ messages
+//!                 ▲                          │ committed, reads
 //!                 └── applied(), apply_membership()
 //! ```
 //!
-//! Writes may be under way while raft goes on: a leader's entries travel to its followers before its own disk has them.
-//! A message that promises something (a vote, an acknowledgement) is inside the [`Write`] that it depends on. Only a
-//! successful write makes a [`Durable`]. Only a `Durable` releases such messages, and lets raft count this server's
-//! word for a commit.
+//! Writes are asynchronous: a leader replicates entries to its followers before its own disk has them. A message that
+//! depends on durable state (a vote, an acknowledgement) is held in the [`Write`] that it depends on. Only a successful
+//! write produces a [`Durable`], and only a `Durable` releases those messages and lets raft count this server towards a
+//! commit quorum.
 //!
 //! ```compile_fail,E0451
 //! # use blixard_core::driver::Durable;
@@ -52,33 +52,33 @@ pub use status::{CAUGHT_UP_ENTRIES, Peer, Role, Soft, Status};
 
 use crate::types::RaftId;
 
-/// One server's part in the cluster's Raft group: calls in, a [`Turn`] out.
+/// One server's Raft instance: takes ticks, messages and proposals, and produces [`ReadyBatch`]es.
 pub struct Driver {
     raw: RawNode<Mirror>,
     settings: Settings,
-    /// The hard state in the log, once all writes that are under way are done.
+    /// The hard state that the WAL will hold once all in-flight writes complete.
     written: HardState,
-    /// Numbers of raft's readies: the newest one whose write is under way, the newest one that is on disk, and the newest
-    /// one that brought another term or vote.
+    /// `Ready` numbers: the latest with a write in flight, the latest that is on disk, and the latest that changed the
+    /// term or vote.
     in_flight: Option<u64>,
     persisted: u64,
     promised: u64,
-    /// Numbers of the newest write, and of the newest one that is on disk.
+    /// Sequence numbers of the latest write issued, and of the latest write on disk.
     last_write: u64,
     written_up_to: u64,
-    /// The commit index that the log holds on disk.
+    /// The commit index that is durable in the WAL.
     commit_on_disk: CommitOnDisk,
     acknowledged: lost_log::Acknowledged,
-    /// The last index of the newest snapshot that was handed out, until raft takes it for applied. An election before
-    /// that would have raft look for entries that the snapshot replaces.
+    /// The last index of the latest snapshot returned for installation, until raft considers it applied. An election
+    /// before then would make raft look for entries that the snapshot replaces.
     installing: Option<u64>,
     last_read: u64,
     heard: peer_activity::Heard,
-    /// Indexes of membership changes that were handed out and not applied yet.
+    /// Indexes of the membership changes that were returned as committed but are not applied yet.
     unapplied_changes: VecDeque<u64>,
 }
 
-/// Why a read index was not asked for; the caller tries again after a tick or two.
+/// Why a read index could not be requested. The caller retries after a tick or two.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     #[error("cannot read: no leader is known")]
@@ -87,15 +87,15 @@ pub enum ReadError {
     LeaderNotReady,
 }
 
-/// The number of a [`Driver::read_index`] call; its answer in [`Turn::reads`] has the same one.
+/// Identifies a [`Driver::read_index`] request and its response in [`ReadyBatch::reads`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ReadId(pub u64);
 
 impl Driver {
-    /// A follower that goes on from what its log and store held.
+    /// Creates a follower from the recovered WAL and store.
     ///
     /// # Errors
-    /// When log and store don't fit each other; raft itself would panic on most of these.
+    /// Fails if the WAL and the store are inconsistent. Raft itself would panic in most of these cases.
     pub fn new(settings: Settings, recovered: Recovered) -> Result<Self, StartError> {
         recovered.validate(&settings)?;
         let (written, commit_on_disk) = (recovered.hard_state.clone(), recovered.commit());
@@ -125,12 +125,12 @@ impl Driver {
         Ok(driver)
     }
 
-    /// Lets one tick pass.
+    /// Advances the logical clock by one tick.
     pub fn tick(&mut self) {
         self.heard.tick();
-        // A single voter becomes leader at once, and raft wants everything from before on disk by then. A candidate
-        // asks for votes once its own vote is on disk: a slow disk mustn't make it stand anew before anybody has heard
-        // of it.
+        // A single voter becomes leader immediately, and raft requires all earlier writes to be on disk by then. A
+        // candidate requests votes only once its own vote is on disk: a slow disk must not make it start another
+        // election before its requests have been sent.
         let is_early = self.is_writing()
             && match self.soft().role {
                 Role::Follower => self.is_alone(),
@@ -144,10 +144,10 @@ impl Driver {
         self.pin_election_timeout();
     }
 
-    /// Takes a message that another server sent to this one.
+    /// Processes a message from another server.
     ///
     /// # Errors
-    /// When it could stop or mislead raft; nothing has changed then.
+    /// Fails, without changing any state, if the message could crash raft or corrupt its state.
     pub fn step(&mut self, message: Message) -> Result<(), RefusedMessage> {
         message::admit(&message, &self.raw.raft)?;
         if message.term >= self.term() {
@@ -164,10 +164,10 @@ impl Driver {
         stepped.map_err(|source| RefusedMessage::Step { from, source })
     }
 
-    /// Appends a command to the leader's log and returns its position there. Another leader may still replace it.
+    /// Appends a command to the leader's log and returns its position. A later leader may still overwrite the entry.
     ///
     /// # Errors
-    /// Anywhere but on a leader that takes proposals; nothing was appended.
+    /// Fails, without appending, unless this server is a leader that can accept the command.
     pub fn propose(&mut self, command: Vec<u8>) -> Result<Position, ProposeError> {
         self.assert_leader()?;
         if command.is_empty() {
@@ -181,13 +181,13 @@ impl Driver {
         Ok(self.last_position())
     }
 
-    /// Appends a change of the servers to the leader's log; `context` comes out with it when it commits.
+    /// Appends a membership change to the leader's log. `context` is returned with the change when it commits.
     ///
     /// # Errors
-    /// When raft or the group could not survive the change now; nothing was appended.
+    /// Fails, without appending, if the change is currently unsafe for raft or for the group.
     pub fn propose_membership(&mut self, change: MembershipChange, context: Vec<u8>) -> Result<Position, ProposeError> {
         self.assert_leader()?;
-        // Raft would turn the change into an empty entry and say nothing.
+        // Raft would silently replace the change with an empty entry.
         if self.raw.raft.has_pending_conf() {
             return Err(ProposeError::ChangePending);
         }
@@ -202,13 +202,13 @@ impl Driver {
         Ok(self.last_position())
     }
 
-    /// Asks the leader for an index that is at least as high as every index committed before this call.
+    /// Requests from the leader an index at least as high as every index committed before this call.
     ///
-    /// The answer comes in [`Turn::reads`]; it may get lost, so the caller asks again after a while. Many reads can wait
-    /// for one answer.
+    /// The response arrives in [`ReadyBatch::reads`]. It may be lost, so the caller retries after a timeout. Many reads
+    /// can share one response.
     ///
     /// # Errors
-    /// When raft would drop the request at once.
+    /// Fails if raft would drop the request immediately.
     pub fn read_index(&mut self) -> Result<ReadId, ReadError> {
         if self.soft().leader.is_none() {
             return Err(ReadError::NoLeader);
@@ -221,10 +221,10 @@ impl Driver {
         Ok(ReadId(self.last_read))
     }
 
-    /// Starts to hand leadership over; proposals are refused until it is done or an election timeout has passed.
+    /// Starts a leadership transfer. Proposals are refused until it completes or an election timeout has passed.
     ///
     /// # Errors
-    /// When this server doesn't lead. A target that is no voter is ignored.
+    /// Fails if this server is not the leader. A target that is not a voter is ignored.
     pub fn transfer_leader(&mut self, to: RaftId) -> Result<(), ProposeError> {
         self.assert_leader()?;
         if self.membership().voters.contains(&to) {
@@ -233,17 +233,17 @@ impl Driver {
         Ok(())
     }
 
-    /// Tells the leader that a message to `peer` was lost, so that it probes instead of pipelining.
+    /// Reports that a message to `peer` was lost, so that the leader probes instead of pipelining.
     pub fn report_unreachable(&mut self, peer: RaftId) {
         self.raw.report_unreachable(peer.0);
     }
 
-    /// Sends heartbeats at once, if this server leads: a follower that has come back learns sooner what it lacks.
+    /// Sends heartbeats now if this server is the leader, so that a reconnected follower catches up sooner.
     pub fn call(&mut self) {
         self.raw.ping();
     }
 
-    /// Becomes leader without waiting for a timeout, where no other voter could object; elsewhere nothing happens.
+    /// Becomes leader without waiting for the election timeout if this server is the only voter and its log is on disk.
     pub fn campaign_if_alone(&mut self) {
         if self.is_alone() && !self.is_writing() {
             self.raw.campaign().expect("a local message is always taken");
@@ -251,10 +251,11 @@ impl Driver {
         }
     }
 
-    /// Tells raft that everything up to `index` has been applied.
+    /// Reports that all entries up to `index` have been applied.
     ///
     /// # Panics
-    /// When a membership change up to there was not given to [`Self::apply_membership`]: the next change could then overlap it.
+    /// Panics if a membership change up to `index` was not passed to [`Self::apply_membership`], because the next
+    /// change could then overlap it.
     pub fn applied(&mut self, index: u64) {
         let pending = self.unapplied_changes.front();
         assert!(pending.is_none_or(|change| *change > index), "a membership change up to {index} was skipped");
@@ -263,18 +264,18 @@ impl Driver {
         self.pin_election_timeout();
     }
 
-    /// The servers after the change that committed at `index`. To be called for each change that was handed out, in
-    /// order.
+    /// Applies the membership change committed at `index` and returns the new membership. Must be called for every
+    /// committed change, in order.
     ///
     /// # Errors
-    /// When the change doesn't fit the servers; that is so on every server, and leaves them as they were.
+    /// Fails if the change is invalid for the current membership. It then fails on every server and has no effect.
     ///
     /// # Panics
-    /// When it isn't the next membership change that was handed out.
+    /// Panics if the change is not the next committed membership change.
     pub fn apply_membership(&mut self, index: u64, change: MembershipChange) -> Result<Membership, RefusedChange> {
         let next = self.unapplied_changes.pop_front();
         assert_eq!(next, Some(index), "membership changes are applied in the order in which they were handed out");
-        // Raft panics, or blocks the group, under a leader that isn't a member. The entry may come from an earlier leader.
+        // Raft panics or stalls the group if the leader is not a member. An earlier leader may have proposed the entry.
         if change == MembershipChange::Remove(self.settings.id) && self.soft().role == Role::Leader {
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
@@ -287,13 +288,14 @@ impl Driver {
         }
     }
 
-    /// Most ticks that come at once, after a pause: what came in meanwhile is to be heard before an election is due.
+    /// Returns the maximum number of ticks to process in one burst after a pause. Messages that arrived during the
+    /// pause must be processed before an election is due.
     pub fn most_ticks_at_once(&self) -> u16 {
         (self.settings.election_ticks / 3).max(1)
     }
 
-    /// The number of ticks until the clock alone has raft do something: a leader sends heartbeats, another server stands for
-    /// election. Ticks before that one only count.
+    /// Returns the number of ticks until raft's next timer fires: a heartbeat on a leader, an election on other
+    /// servers. Earlier ticks only advance counters.
     pub fn ticks_to_act(&self) -> usize {
         let raft = &self.raw.raft;
         let left = match self.soft().role {
@@ -312,7 +314,7 @@ impl Driver {
         self.membership().voters.iter().eq([&self.settings.id])
     }
 
-    /// Whether anything isn't on disk yet, including writes that no turn has handed out.
+    /// Returns whether any write is not on disk yet, including writes that no batch has returned.
     fn is_writing(&self) -> bool {
         self.in_flight.is_some() || !message::is_persisted(&self.raw.raft)
     }
@@ -321,7 +323,7 @@ impl Driver {
         Position { index: self.raw.raft.raft_log.last_index(), term: self.raw.raft.term }
     }
 
-    /// The context of a read, unique over servers, runs and requests: raft merges equal ones.
+    /// Returns a read context that is unique across servers, restarts and requests, because raft merges equal contexts.
     fn read_context(&self, number: u64) -> Vec<u8> {
         [self.settings.id.0, self.settings.seed, number].map(u64::to_be_bytes).concat()
     }

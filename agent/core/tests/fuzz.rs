@@ -1,16 +1,16 @@
-//! Bytes from another machine or from a disk neither stop a server nor mislead it.
+//! Checks that arbitrary bytes from the network or from disk neither crash a server nor corrupt its state.
 //!
-//! `BLIXARD_CASES` is the number of cases of each kind; `BLIXARD_CASE` is one to look at again. `agent/fuzz` gives the
-//! same code cases that a fuzzer finds.
+//! `BLIXARD_CASES` sets the number of cases per test. `BLIXARD_CASE` replays a single case. `agent/fuzz` runs the same
+//! code under a fuzzer.
 
 use std::panic::AssertUnwindSafe;
 
 use blixard_testkit::fuzz::decode;
 use blixard_testkit::fuzz::driver::{self, Counts};
 
-/// Cases of each kind by default.
+/// Default number of cases per test.
 const CASES: u64 = 3_000;
-/// Most bytes of a case.
+/// Maximum size of a case.
 const MOST_BYTES: u64 = 1_000;
 
 #[expect(clippy::disallowed_methods, reason = "how long a test takes is for whoever runs it to say")]
@@ -18,8 +18,7 @@ fn number_in(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().map(|text| text.parse().expect("it is a number"))
 }
 
-/// The bytes of a case. A small generator of our own draws them, so that no update of a crate changes the meaning of a
-/// number.
+/// Returns the input for `case`. Uses a local generator, so that no crate update changes the input of a case number.
 fn drawn(case: u64) -> Vec<u8> {
     let mut state = case ^ 0x9e37_79b9_7f4a_7c15;
     let mut draw = || {
@@ -44,7 +43,7 @@ fn try_all(mut run: impl FnMut(&[u8])) {
 }
 
 #[test]
-fn no_message_stops_or_misleads_a_server() {
+fn no_message_crashes_or_corrupts_a_server() {
     let mut all = Counts::default();
     let mut tried = 0;
     try_all(|bytes| {
@@ -64,11 +63,11 @@ fn no_message_stops_or_misleads_a_server() {
 }
 
 #[test]
-fn no_entry_harms_the_state() {
+fn no_entry_corrupts_the_state() {
     try_all(decode::entries);
 }
 
 #[test]
-fn no_manifest_stops_its_reader() {
+fn no_manifest_crashes_the_parser() {
     try_all(decode::manifest);
 }

@@ -1,8 +1,7 @@
-//! The newest entries of the log in memory, for raft to read back; and the position of the snapshot that a follower can
-//! get.
+//! The in-memory tail of the log that raft reads from, and the position of the snapshot available to followers.
 //!
-//! Memory keeps the newest `keep_bytes` of the log, more of it while a follower that answers needs more, and all
-//! entries that aren't applied. A follower that needs older entries gets a snapshot.
+//! The cache keeps the latest `cache_bytes` of the log, more while an active follower needs it, and all unapplied
+//! entries. A follower that needs older entries receives a snapshot.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -15,21 +14,21 @@ use super::Checkpoint;
 use super::recovered::{Position, Recovered};
 use crate::types::RaftId;
 
-/// The memory that an entry takes besides its command.
+/// Memory used by an entry in addition to its payload.
 const ENTRY_OVERHEAD: u64 = size_of::<Entry>() as u64;
 
-/// The log, as raft's `Storage`; it may be ahead of the disk.
+/// The log as raft's `Storage`. May be ahead of the disk.
 pub(super) struct Mirror {
-    /// The position of the entry before the first one that is kept.
+    /// The position of the entry before the first cached entry.
     base: Position,
     entries: VecDeque<Entry>,
-    /// The memory that `entries` take.
+    /// Memory used by `entries`.
     bytes: u64,
-    /// The newest state that the store holds durably: snapshots are made of it.
+    /// The store's latest durable checkpoint, from which snapshots are made.
     checkpoint: Option<Checkpoint>,
-    /// A follower needs a newer snapshot than this checkpoint.
+    /// Whether a follower needs a snapshot newer than `checkpoint`.
     wants_checkpoint: Cell<bool>,
-    /// Raft's first state; read once, when raft starts.
+    /// Raft's initial state, read once at startup.
     initial: RaftState,
 }
 
@@ -41,7 +40,7 @@ impl Mirror {
         Self { base: recovered.base, entries, bytes, checkpoint: None, wants_checkpoint: Cell::new(false), initial }
     }
 
-    /// Adds entries, and drops those that stood at their indexes and behind.
+    /// Appends entries, first truncating any existing entries from the first new index on.
     pub(super) fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first() else { return };
         assert!(first.index > self.base.index, "entry {} is compacted", first.index);
@@ -52,13 +51,13 @@ impl Mirror {
         self.entries.extend(entries);
     }
 
-    /// Forgets all entries, and begins anew behind `base`.
+    /// Drops all entries. The log then continues after `base`.
     pub(super) fn restart(&mut self, base: Position) {
         self.entries.clear();
         (self.base, self.bytes) = (base, 0);
     }
 
-    /// Notes what the store holds durably.
+    /// Records the store's latest durable checkpoint.
     pub(super) fn checkpointed(&mut self, checkpoint: Checkpoint) {
         self.wants_checkpoint.set(false);
         self.checkpoint = Some(checkpoint);
@@ -68,24 +67,24 @@ impl Mirror {
         self.wants_checkpoint.get()
     }
 
-    /// Bytes of the entries in memory.
+    /// Returns the size of the cached entries.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Index of the first entry that is kept.
+    /// Returns the index of the first cached entry.
     pub(super) fn first(&self) -> u64 {
         self.base.index + 1
     }
 
-    /// Drops the oldest entries while more than `keep` bytes are there, up to `limit` at most.
+    /// Evicts the oldest entries while the cache exceeds `keep` bytes, but none after index `limit`.
     pub(super) fn compact(&mut self, keep: u64, limit: u64) {
         while self.bytes > keep && self.entries.front().is_some_and(|entry| entry.index <= limit) {
             let entry = self.entries.pop_front().expect("it was there just now");
             self.bytes -= size_of_entry(&entry);
             self.base = Position::of(&entry);
         }
-        // A queue keeps the room of when it was longest.
+        // A `VecDeque` does not release its peak capacity by itself.
         if self.entries.capacity() / 4 > self.entries.len() {
             self.entries.shrink_to(self.entries.len() * 2);
         }
@@ -151,9 +150,9 @@ impl Storage for Mirror {
         Ok(self.last())
     }
 
-    /// The position of the store's last checkpoint; the rows travel separately.
+    /// Returns the metadata of the store's last checkpoint. The rows are transferred separately.
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot> {
-        // The follower's raft refuses a snapshot that doesn't name it among the servers.
+        // Raft on the follower refuses a snapshot whose membership does not include that follower.
         let knows = |members: &Checkpoint| {
             let membership = &members.membership;
             membership.voters.contains(&RaftId(to)) || membership.learners.contains(&RaftId(to))
@@ -205,14 +204,14 @@ mod tests {
     }
 
     #[test]
-    fn a_read_returns_one_entry_at_least_and_no_more_than_fit() {
+    fn read_returns_at_least_one_entry_and_respects_max_size() {
         assert_eq!(read(&mirror(), 5, 9, u64::MAX).unwrap(), [5, 6, 7, 8]);
         assert_eq!(read(&mirror(), 6, 9, 0).unwrap(), [6]);
         assert_eq!(read(&mirror(), 5, 9, 250).unwrap(), [5, 6]);
     }
 
     #[test]
-    fn what_was_compacted_or_never_written_is_an_error_of_its_own() {
+    fn compacted_and_unavailable_entries_are_distinct_errors() {
         assert_eq!(read(&mirror(), 4, 6, 0), Err(Error::Store(StorageError::Compacted)));
         assert_eq!(read(&mirror(), 5, 10, 0), Err(Error::Store(StorageError::Unavailable)));
         assert_eq!(mirror().term(3), Err(Error::Store(StorageError::Compacted)));
@@ -221,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_over_existing_entries_drops_those_behind_it() {
+    fn overlapping_append_truncates_later_entries() {
         let mut mirror = mirror();
         let bytes = mirror.bytes();
         mirror.append(vec![entry(6, 4)]);
@@ -230,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_dropped_that_is_small_enough_or_behind_the_limit() {
+    fn compaction_respects_size_and_index_limits() {
         let mut mirror = mirror();
         mirror.compact(mirror.bytes(), 8);
         assert_eq!(mirror.first_index(), Ok(5), "it is small enough");
@@ -241,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_that_the_log_goes_on_too_far_behind_is_no_snapshot() {
+    fn checkpoint_before_the_cached_log_is_not_offered_as_snapshot() {
         let mut mirror = mirror();
         mirror.checkpointed(checkpoint(6));
         mirror.compact(0, 6);
@@ -251,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_was_long_gives_its_memory_back() {
+    fn compaction_releases_capacity() {
         let mut mirror = mirror();
         mirror.append((9..10_000).map(|index| entry(index, 3)).collect());
         mirror.compact(1_000, u64::MAX);
@@ -259,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_offered_only_to_a_server_that_it_knows() {
+    fn snapshot_is_offered_only_to_its_members() {
         let mut mirror = mirror();
         assert!(mirror.snapshot(0, 1).is_err() && mirror.wants_checkpoint());
         mirror.checkpointed(checkpoint(7));

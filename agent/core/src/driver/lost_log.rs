@@ -1,26 +1,25 @@
-//! Detection of a lost log: a server whose disk was replaced, or put back to an earlier time, has forgotten what it
-//! promised.
+//! Detects a lost log: a server whose disk was replaced or rolled back has lost votes and entries that it acknowledged.
 //!
-//! A leader's heartbeat carries a commit index, which is never higher than this server has acknowledged in the leader's
-//! term. If the log here ends below that index, or if the disk didn't know the term at the start and the server has
-//! acknowledged less since, the log is lost. The server stops before it applies anything that others have replaced, and
-//! `agent/machine` forbids every later start from that data. A host that is made anew takes its place. A crash takes
-//! nothing that was acknowledged, so it stops no server by mistake.
+//! A leader's heartbeat carries a commit index that never exceeds what this server has acknowledged in the leader's
+//! term. The log is lost if it ends below that index, or if the term was not on disk at startup and the server has
+//! acknowledged less since. The server then stops before it applies entries that the others have overwritten, and the
+//! daemon's `agent/machine` blocks every later start from that data. A reinitialised host replaces it. A crash loses
+//! nothing that was acknowledged, so there are no false positives.
 //!
-//! Only leaders remember. A follower acknowledges anew to the next leader, and may promise twice what it forgets before
-//! a leader speaks to it. So one such disk counts as one lost server. A disk from a time when its server was the only
-//! voter asks nobody, and goes on as the cluster of that time.
+//! Only leaders track acknowledgements. A follower acknowledges again to the next leader, and until a leader contacts
+//! it, it may contradict the votes and acknowledgements that it lost. One such disk therefore counts as one failed
+//! server. A disk from a time when its server was the only voter contacts no peer, and continues as that old cluster.
 
 use raft::eraftpb::{HardState, Message, MessageType};
 
 use super::Position;
 use crate::ANEW;
 
-/// This server's log lacks entries that it has acknowledged. It has forgotten votes, too, and must not give any.
+/// This server's log lacks entries that it has acknowledged. It has lost its votes too, and must not vote.
 ///
-/// A leader's heartbeat tells a server of commits only as far as the server has acknowledged the log in the leader's
-/// term. The server acknowledges once log and term are on disk, and within a term nothing that was acknowledged is
-/// replaced.
+/// The commit index in a heartbeat never exceeds what the receiver has acknowledged in the leader's term. A server
+/// acknowledges only once the entries and the term are on disk, and acknowledged entries are never overwritten within a
+/// term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this server has acknowledged its log up to {acknowledged} to server {leader}, and the log here ends at {last}: \
@@ -32,8 +31,8 @@ pub struct LostLog {
     pub last: u64,
 }
 
-/// The part of the log that this server can have acknowledged. For the term that its disk knew at the start, that is
-/// the whole log; for a later term, the entries that it has acknowledged since.
+/// The part of the log that this server may have acknowledged: the whole log for the term that was on disk at startup,
+/// and for a later term the entries acknowledged since.
 pub(super) struct Acknowledged {
     known_term: u64,
     since: Position,
@@ -44,7 +43,7 @@ impl Acknowledged {
         Self { known_term: hard_state.term, since: Position::default() }
     }
 
-    /// Notes the acknowledgements in messages that are about to leave.
+    /// Records the acknowledgements in outgoing messages.
     pub fn note(&mut self, messages: &[Message]) {
         let is_one = |message: &&Message| message.msg_type() == MessageType::MsgAppendResponse && !message.reject;
         for Message { term, index, .. } in messages.iter().filter(is_one) {
@@ -54,11 +53,11 @@ impl Acknowledged {
     }
 
     /// # Errors
-    /// When the leader has an acknowledgement of more than this server has; its log ends at `last`.
+    /// Fails if the leader holds an acknowledgement for entries that this server lacks. The local log ends at `last`.
     pub fn check(&self, message: &Message, last: u64) -> Result<(), LostLog> {
         let acknowledged = match message.term {
             term if term <= self.known_term => last,
-            // Only a leader that lies replaces what was acknowledged in its term.
+            // Only a faulty leader overwrites entries that were acknowledged in its own term.
             term if term == self.since.term => self.since.index.min(last),
             _ => 0,
         };

@@ -1,4 +1,4 @@
-//! Voters and learners, and how they change: one server at a time, never through a joint configuration.
+//! Voters, learners and membership changes. Changes affect one server at a time; joint consensus is never used.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -13,12 +13,12 @@ use crate::types::RaftId;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Membership {
     pub voters: BTreeSet<RaftId>,
-    /// They get the log and have no vote.
+    /// Servers that replicate the log but do not vote.
     pub learners: BTreeSet<RaftId>,
 }
 
 impl Membership {
-    /// The group as it was founded. Every blank server starts from it and learns the rest from the log.
+    /// Returns the membership at bootstrap. Every uninitialised server starts from it and learns changes from the log.
     pub fn founded_by(founder: RaftId) -> Self {
         Self { voters: BTreeSet::from([founder]), learners: BTreeSet::new() }
     }
@@ -34,11 +34,11 @@ impl Membership {
     }
 }
 
-/// One step from one [`Membership`] to the next.
+/// A single-server change to a [`Membership`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MembershipChange {
     AddLearner(RaftId),
-    /// A learner becomes a voter.
+    /// Promotes a learner to voter.
     Promote(RaftId),
     Remove(RaftId),
 }
@@ -63,7 +63,7 @@ impl fmt::Display for MembershipChange {
     }
 }
 
-/// A committed change that doesn't fit the servers as they are, like the removal of the last voter.
+/// A committed change that is invalid for the current membership, such as the removal of the last voter.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {change}: it does not fit the servers as they are now")]
 pub struct RefusedChange {
@@ -72,14 +72,14 @@ pub struct RefusedChange {
     pub(super) source: raft::Error,
 }
 
-/// An entry that no agent of this version can have written.
+/// An entry that this version of the agent cannot have written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("log entry {index} is not one that this agent can read: it was written by a newer agent, or it is damaged")]
 pub struct UnreadableEntry {
     pub index: u64,
 }
 
-/// The membership change in an entry, with its context, or nothing when it holds none.
+/// Returns the membership change in `entry` and its context, or `None` for a normal entry.
 pub(super) fn of_entry(entry: &Entry) -> Result<Option<(MembershipChange, Vec<u8>)>, UnreadableEntry> {
     let unreadable = UnreadableEntry { index: entry.index };
     match EntryType::from_i32(entry.entry_type) {
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_comes_out_of_its_entry_as_it_went_in() {
+    fn change_round_trips_through_an_entry() {
         for change in [MembershipChange::AddLearner, MembershipChange::Promote, MembershipChange::Remove] {
             let change = change(RaftId(7));
             let entry = Entry {

@@ -1,9 +1,9 @@
-//! The check of each message before raft's `step`: raft takes messages for honest, so malformed ones make it panic, and others
-//! mislead it.
+//! Validates each message before raft's `step`. Raft trusts its peers, so an invalid message can make it panic or
+//! corrupt its state.
 //!
-//! The transport has checked by certificate who sent a message. Here two questions are left: does raft send such a
-//! message at all (its shape, which the message alone tells), and can it have been sent to this server (its fit to this
-//! raft's term, leader and log)? A message that raft ignores anyway, because of its term, need not fit.
+//! The transport has already authenticated the sender by certificate. Two checks remain. The format check uses only the
+//! message: does raft ever send such a message? The consistency check compares it with this server's term, leader and
+//! log. A message that raft ignores because of its term need not be consistent.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, INVALID_INDEX, Raft, StateRole, Storage};
@@ -11,15 +11,15 @@ use raft::{INVALID_ID, INVALID_INDEX, Raft, StateRole, Storage};
 use super::lost_log::LostLog;
 use super::membership::{self, UnreadableEntry};
 
-/// Highest term and index that is believed; a higher one can only be an attempt to make a sum overflow.
+/// Maximum accepted term or index. A higher value can only be an attempt to cause an overflow.
 pub(super) const MAX_NUMBER: u64 = u64::MAX / 2;
-/// A term this far ahead of ours can't be the fruit of elections: one a millisecond for a year.
+/// Maximum increase of the term in one message: one election per millisecond for a year.
 const MAX_TERM_LEAP: u64 = 1 << 35;
-/// Most entries of a message: more than fit in the largest one when each is as small as one can be.
+/// Maximum number of entries in a message: more than the largest message can hold with entries of minimal size.
 const MAX_ENTRIES: usize = 131_072;
-/// Most servers that a snapshot names.
+/// Maximum number of servers in a snapshot's membership.
 const MAX_SERVERS: usize = 4096;
-/// Longest context, in bytes; raft's own, and that of a read, have at most some tens.
+/// Maximum context length. Raft's own contexts and read contexts are at most a few tens of bytes.
 const MAX_CONTEXT: usize = 1024;
 
 /// Why a message from another server was dropped.
@@ -48,8 +48,8 @@ pub enum RefusedMessage {
 }
 
 impl RefusedMessage {
-    /// Whether an honest server may have sent the message before this one was started again, lost its lead, was sent
-    /// more entries, or followed another leader for a while. The sender asks again, or has given up.
+    /// Returns whether the message may be a stale one from a correct server, sent before this server restarted, lost
+    /// leadership, received more entries or followed another leader. The sender retries or has given up.
     pub fn may_be_late(&self) -> bool {
         use MessageType as T;
         match self {
@@ -68,10 +68,10 @@ impl RefusedMessage {
     }
 }
 
-/// The reason why a message is refused, if it is.
+/// The result of a check. The error is the reason for refusing the message.
 type Verdict = Result<(), &'static str>;
 
-/// Whether raft can take the message without harm.
+/// Checks that raft can safely process the message.
 pub(super) fn admit<S: Storage>(message: &Message, raft: &Raft<S>) -> Result<(), RefusedMessage> {
     let (from, kind) = (message.from, kind(message)?);
     shape(kind, message).map_err(|reason| RefusedMessage::Malformed { from, kind, reason })?;
@@ -84,7 +84,7 @@ pub(super) fn admit<S: Storage>(message: &Message, raft: &Raft<S>) -> Result<(),
     Ok(())
 }
 
-/// Whether raft can take the announcement of a snapshot without harm.
+/// Checks that raft can safely process a snapshot announcement.
 pub(super) fn admit_snapshot<S: Storage>(message: &Message, raft: &Raft<S>) -> Result<(), RefusedMessage> {
     let (from, kind) = (message.from, kind(message)?);
     let announces = check(kind == MessageType::MsgSnapshot, "it announces no snapshot");
@@ -97,10 +97,10 @@ fn check(holds: bool, reason: &'static str) -> Verdict {
     if holds { Ok(()) } else { Err(reason) }
 }
 
-/// The message's type, if it is one that servers send to each other.
+/// Returns the message's type, if it is a type that servers send to each other.
 fn kind(message: &Message) -> Result<MessageType, RefusedMessage> {
     use MessageType as T;
-    // Not `get_msg_type`: it panics on a number that it doesn't know.
+    // `get_msg_type` would panic on an unknown value.
     match MessageType::from_i32(message.msg_type) {
         None
         | Some(
@@ -116,7 +116,7 @@ fn kind(message: &Message) -> Result<MessageType, RefusedMessage> {
     }
 }
 
-/// Whether raft makes such messages at all, for any receiver.
+/// Checks that raft can produce such a message, regardless of the receiver.
 fn shape(kind: MessageType, message: &Message) -> Verdict {
     let Message { term, log_term, index, commit, commit_term, reject_hint, .. } = *message;
     let numbers = [term, log_term, index, commit, commit_term, reject_hint];
@@ -125,7 +125,7 @@ fn shape(kind: MessageType, message: &Message) -> Verdict {
     check(message.request_snapshot == INVALID_INDEX, "servers do not ask each other for snapshots by raft")?;
     let announces = message.snapshot.is_some() == (kind == MessageType::MsgSnapshot);
     check(announces, "a snapshot is announced by a message of its own")?;
-    // Raft takes a message without a term for a local one. Only a forwarded read is sent without.
+    // Raft treats a message without a term as local. Only a forwarded read is sent without a term.
     check(term > 0 || kind == MessageType::MsgReadIndex, "it has no term")?;
     check(term == 0 || kind != MessageType::MsgReadIndex, "it has a term")?;
     match kind {
@@ -138,11 +138,12 @@ fn shape(kind: MessageType, message: &Message) -> Verdict {
     }
 }
 
-/// The entries of an append follow its index without a gap, and their terms never fall or pass the message's.
+/// Checks that an append's entries are contiguous from its index, and that their terms neither decrease nor exceed the
+/// message's term.
 fn shape_of_append(message: &Message) -> Verdict {
     check(message.entries.len() <= MAX_ENTRIES, "it has too many entries")?;
     check(message.log_term <= message.term, "its log term is above its term")?;
-    // Raft finds term 0 before the log's first entry, and also behind its end.
+    // Raft reports term 0 before the first entry of the log, but also past its end.
     check((message.index == 0) == (message.log_term == 0), "only what is before the first entry has term 0")?;
     let mut term = message.log_term.max(1);
     for (index, entry) in (message.index + 1..).zip(&message.entries) {
@@ -153,14 +154,14 @@ fn shape_of_append(message: &Message) -> Verdict {
     Ok(())
 }
 
-/// A read carries one entry, whose data is the read's context.
+/// Checks that a read carries exactly one entry, whose data is the read's context.
 fn shape_of_read(message: &Message) -> Verdict {
     let [read] = message.entries.as_slice() else { return Err("it does not carry one read") };
     check(!read.data.is_empty(), "its read has no context")?;
     check(read.data.len() <= MAX_CONTEXT, "its read's context is too long")
 }
 
-/// The announcement of a snapshot names its position and the servers; the rows come separately.
+/// Checks a snapshot announcement, which holds the position and membership. The rows are transferred separately.
 fn shape_of_snapshot(message: &Message) -> Verdict {
     let snapshot = message.snapshot.as_ref().ok_or("it has no snapshot")?;
     let metadata = snapshot.metadata.as_ref().ok_or("its snapshot does not say what it is")?;
@@ -180,7 +181,7 @@ fn shape_of_snapshot(message: &Message) -> Verdict {
     check(ids.windows(2).all(|pair| pair[0] != pair[1]), "its snapshot names a server twice")
 }
 
-/// Whether an honest sender can have sent the message to this raft, in its present state.
+/// Checks that a correct sender could have sent the message to this server in its current state.
 fn fit<S: Storage>(kind: MessageType, message: &Message, raft: &Raft<S>) -> Verdict {
     use MessageType as T;
     check(message.to == raft.id, "it is meant for another server")?;
@@ -189,14 +190,14 @@ fn fit<S: Storage>(kind: MessageType, message: &Message, raft: &Raft<S>) -> Verd
     let is_old = message.term < raft.term;
     let follows = |leader: u64| message.term == raft.term && raft.leader_id == leader;
     match kind {
-        // Raft looks at no log for these, and this server has no part in an earlier term any more.
+        // Raft does not check these against its log, and this server no longer takes part in earlier terms.
         T::MsgSnapshot => {
             check(!is_old, "it is of an earlier term")?;
-            // Raft wouldn't say which of the two snapshots it takes.
+            // Raft would not report which of the two snapshots it accepted.
             check(raft.raft_log.unstable_snapshot().is_none(), "another snapshot is about to be installed")?;
         }
         T::MsgReadIndex => {
-            // Raft would forward the read with its first sender's id, and the leader refuses that id from this server.
+            // Raft would forward the read with the original sender's id, which the leader refuses from this server.
             return check(raft.state == StateRole::Leader, "this server does not lead");
         }
         _ if is_old => return Ok(()),
@@ -211,11 +212,11 @@ fn fit<S: Storage>(kind: MessageType, message: &Message, raft: &Raft<S>) -> Verd
         T::MsgReadIndexResp => check(follows(message.from), "its sender does not lead"),
         T::MsgTimeoutNow => {
             check(follows(message.from), "its sender does not lead")?;
-            // An honest leader sends this only to a server that has acknowledged its whole log.
+            // A correct leader sends this only to a server that has acknowledged its whole log.
             check(is_persisted(raft), "this server is still writing, and can't lead")
         }
         T::MsgRequestVoteResponse | T::MsgRequestPreVoteResponse => {
-            // Raft asks for votes once its log is on disk, and panics if it wins before.
+            // Raft requests votes once its log is on disk, and panics if it wins earlier.
             let stands = matches!(raft.state, StateRole::PreCandidate | StateRole::Candidate);
             check(!stands || is_persisted(raft), "this server has not asked for a vote yet")
         }
@@ -227,10 +228,10 @@ fn fit<S: Storage>(kind: MessageType, message: &Message, raft: &Raft<S>) -> Verd
     }
 }
 
-/// Whether a leader's message agrees with the log here: raft panics if it doesn't.
+/// Checks that a leader's message agrees with the local log. Raft panics otherwise.
 fn fits_log<S: Storage>(kind: MessageType, message: &Message, raft: &Raft<S>) -> Verdict {
     let log = &raft.raft_log;
-    // Entries before the first one in memory were committed, and only the store knows their terms.
+    // Entries before the first cached entry are committed, and only the store knows their terms.
     let known = log.first_index().saturating_sub(1)..=log.committed;
     let agrees = |index: u64, term: u64| !known.contains(&index) || log.term(index).map_or(true, |own| own == term);
     match kind {
@@ -251,7 +252,7 @@ fn fits_log<S: Storage>(kind: MessageType, message: &Message, raft: &Raft<S>) ->
     }
 }
 
-/// Whether the whole log is on disk.
+/// Returns whether the whole log is on disk.
 pub(super) fn is_persisted<S: Storage>(raft: &Raft<S>) -> bool {
     raft.raft_log.persisted >= raft.raft_log.last_index()
 }

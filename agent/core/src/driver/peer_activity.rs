@@ -1,13 +1,13 @@
-//! The servers that answer a leader.
+//! Tracks which peers respond to the leader.
 //!
-//! Raft forgets them at each check of its quorum, and knows of none until the next answers. Whoever looks at that moment
-//! would take a healthy group for a silent one, and at every look if it looks as regularly as raft checks.
+//! Raft clears its `recent_active` flags at each quorum check. A caller that samples them before the next responses
+//! arrive would see a healthy group as unreachable, and would do so every time if it samples at raft's own interval.
 
 use std::collections::BTreeMap;
 
 use super::{Driver, Role};
 
-/// The ticks that have passed, and the one at which each server was heard last while this one led.
+/// The current tick, and the tick of each peer's last message while this server was the leader.
 #[derive(Default)]
 pub(super) struct Heard {
     ticks: u64,
@@ -21,14 +21,14 @@ impl Heard {
 }
 
 impl Driver {
-    /// Notes that a message of this server was taken.
+    /// Records that a message from server `id` was processed.
     pub(super) fn hear(&mut self, id: u64) {
         if self.soft().role == Role::Leader && self.raw.raft.prs().get(id).is_some_and(|peer| peer.recent_active) {
             self.heard.last.insert(id, self.heard.ticks);
         }
     }
 
-    /// Whether a server was heard within the last election timeout.
+    /// Returns whether server `id` was active within the last election timeout.
     pub(super) fn hears(&self, id: u64) -> bool {
         let timeout = u64::from(self.settings.election_ticks);
         self.heard.last.get(&id).is_some_and(|heard| self.heard.ticks - heard <= timeout)

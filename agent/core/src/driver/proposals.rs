@@ -1,20 +1,20 @@
-//! Proposals on their way through the log, those who wait for them, and their outcomes.
+//! Tracks pending proposals, their waiters and their outcomes.
 
 use std::collections::BTreeMap;
 
 use super::{Committed, Content, Position};
 use crate::types::RaftId;
 
-/// Proposals that were appended here and whose outcome isn't known. `T` leads back to the one who waits.
+/// Proposals appended on this server whose outcome is not known yet. `T` identifies the waiter.
 ///
-/// A new leader may overwrite a proposal or commit it, so a lost lead settles nothing. The entry that is applied at the
-/// proposal's index does. A proposal that never gets that far ends at its own deadline, with its outcome unknown.
+/// A new leader may overwrite or commit a proposal, so losing leadership decides nothing. The entry that is applied at
+/// the proposal's index decides. If that never happens, the proposal expires at its deadline with an unknown outcome.
 #[derive(Debug)]
 pub struct Proposals<T> {
     waiting: BTreeMap<Position, T>,
 }
 
-/// Why a proposal was not taken; nothing was appended.
+/// Why a proposal was refused. Nothing was appended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     #[error("cannot propose here: the leader is {}", match leader { Some(id) => format!("server {id}"), None => "not known yet".to_owned() })]
@@ -38,9 +38,10 @@ pub enum ProposeError {
 pub enum Fate {
     /// The proposal is the entry that is being applied.
     Applied,
-    /// Another leader's entry took its place: it never took effect, and never will.
+    /// Another leader's entry overwrote the proposal. It did not take effect and never will.
     Superseded,
-    /// It committed as an empty entry, as raft does with a membership change at a wrong moment: it never took effect.
+    /// Raft replaced the proposal with an empty entry, as it does with an ill-timed membership change. It had no
+    /// effect.
     Emptied,
 }
 
@@ -51,12 +52,13 @@ impl<T> Default for Proposals<T> {
 }
 
 impl<T> Proposals<T> {
-    /// Remembers the one who waits for the proposal that was appended at `position`.
+    /// Registers the waiter for the proposal appended at `position`.
     pub fn track(&mut self, position: Position, waiting: T) {
         self.waiting.insert(position, waiting);
     }
 
-    /// The outcome of each proposal that is settled once `committed` is applied. The caller applies index by index.
+    /// Removes the proposals that applying `committed` decides, and returns their outcomes. Call for each index in
+    /// order.
     pub fn settle(&mut self, committed: &Committed) -> Vec<(T, Fate)> {
         let behind = Position { index: committed.position.index + 1, term: 0 };
         let rest = self.waiting.split_off(&behind);
@@ -69,14 +71,14 @@ impl<T> Proposals<T> {
         settled.into_iter().map(|(position, waiting)| (waiting, fate(position))).collect()
     }
 
-    /// Takes out all that wait for entries up to `index`: a snapshot took the place of these, and the outcome is
+    /// Removes and returns the waiters for entries up to `index`, which a snapshot has replaced. Their outcome is
     /// unknown.
     pub fn pass_over(&mut self, index: u64) -> Vec<T> {
         let rest = self.waiting.split_off(&Position { index: index + 1, term: 0 });
         std::mem::replace(&mut self.waiting, rest).into_values().collect()
     }
 
-    /// Takes out those whose deadline has passed according to `expired`; their outcome is unknown.
+    /// Removes and returns the waiters for which `expired` is true. Their outcome is unknown.
     pub fn expire(&mut self, expired: impl Fn(&T) -> bool) -> Vec<T> {
         let waiting = std::mem::take(&mut self.waiting);
         let (gone, kept): (BTreeMap<_, _>, _) = waiting.into_iter().partition(|(_, waiting)| expired(waiting));
@@ -118,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_membership_change_that_raft_emptied_did_not_happen() {
+    fn membership_change_replaced_by_an_empty_entry_has_no_effect() {
         let mut proposals = Proposals::default();
         proposals.track(at(5, 2), ());
         let emptied = Committed { position: at(5, 2), content: Content::Nothing };
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_expires_is_not_settled_later() {
+    fn expired_proposal_is_not_resolved_later() {
         let mut proposals = Proposals::default();
         proposals.track(at(5, 2), 10);
         proposals.track(at(6, 2), 20);

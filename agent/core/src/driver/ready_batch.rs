@@ -1,4 +1,4 @@
-//! Raft's `Ready`, split into messages to send, writes for the log, and entries to apply.
+//! Raft's `Ready`, split into messages to send, WAL writes and entries to apply.
 
 use raft::Ready;
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
@@ -6,55 +6,55 @@ use raft::eraftpb::{Entry, HardState, Message, MessageType};
 use super::membership::{self, Membership, MembershipChange};
 use super::{Checkpoint, Driver, Position, ReadId, Recovered, Soft};
 
-/// The work that raft wants done.
+/// One batch of work from raft.
 #[derive(Debug, Default)]
 #[must_use = "it is handed out once"]
 pub struct Turn {
     /// The role and the leader, if either has changed.
     pub soft: Option<Soft>,
-    /// Messages that may leave at once: they promise nothing that the disk doesn't hold yet.
+    /// Messages that can be sent immediately, because they depend on no pending write.
     pub send: Vec<Message>,
-    /// A snapshot that replaces everything applied so far; nothing else can be applied before it is installed.
+    /// A snapshot that replaces all applied state. It must be installed before anything else is applied.
     pub install: Option<Install>,
     pub write: Option<Write>,
-    /// Next entries to apply, in order and without gaps; a quorum and this server's disk hold them.
+    /// The next entries to apply, in order and without gaps. They are durable on a quorum and on this server.
     pub committed: Vec<Committed>,
-    /// Reads that may be served once everything up to the index is applied.
+    /// Reads that can be served once all entries up to the given index are applied.
     pub reads: Vec<(ReadId, u64)>,
 }
 
-/// Entries and hard state that the log has to hold before anybody may hear of them. The order of the writes counts.
+/// Entries and hard state that must be in the WAL before dependent messages are sent. Writes must be done in order.
 #[derive(Debug, Default)]
 #[must_use = "raft waits until it is written"]
 pub struct Write {
-    /// The number of this write.
+    /// The sequence number of this write.
     sequence: u64,
-    /// Raft's number of the `Ready` that is in it.
+    /// The number of the `Ready` that this write belongs to.
     ready: u64,
-    /// The log drops everything and begins anew behind this entry.
+    /// If set, the WAL drops all entries and continues after this position.
     restart: Option<Position>,
     entries: Vec<Entry>,
     hard_state: Option<HardState>,
-    /// Messages that promise something which is in this write or in an earlier one.
+    /// Messages that depend on this write or an earlier one.
     after: Vec<Message>,
-    /// The commit index that the log holds with it.
+    /// The commit index in the WAL after this write.
     commit: u64,
 }
 
-/// Proof that writes have succeeded; [`Driver::persisted`] takes it.
+/// Proof that writes succeeded, to be passed to [`Driver::persisted`].
 #[derive(Debug)]
 #[must_use = "raft waits until it hears of it"]
 pub struct Durable {
     first: u64,
     last: u64,
     ready: u64,
-    /// The log begins anew behind this index.
+    /// The index after which the WAL continues, if it was reset.
     restarted: Option<u64>,
     after: Vec<Message>,
     commit: u64,
 }
 
-/// A snapshot that the leader sent, which was spooled before raft heard of it.
+/// A snapshot from the leader. Its rows were spooled before raft received the announcement.
 #[derive(Debug)]
 #[must_use = "raft waits until it is installed"]
 pub struct Install {
@@ -62,7 +62,7 @@ pub struct Install {
     write: Write,
 }
 
-/// The position and the servers of the snapshot that a leader's message announces, if it announces one. The rows come
+/// Returns the position and membership of the snapshot that `message` announces, if any. The rows are transferred
 /// separately.
 pub fn announced(message: &Message) -> Option<Checkpoint> {
     let metadata = message.snapshot.as_ref()?.metadata.as_ref()?;
@@ -71,17 +71,17 @@ pub fn announced(message: &Message) -> Option<Checkpoint> {
     (message.msg_type == i32::from(MessageType::MsgSnapshot)).then_some(Checkpoint { position, membership })
 }
 
-/// Whether a message is the answer of a server that follows this one.
+/// Returns whether `message` is a follower's response to an append or a heartbeat.
 pub fn is_answer_to_leader(message: &Message) -> bool {
     matches!(message.msg_type(), MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse)
 }
 
 impl Install {
-    /// The log's next write, once the store holds the snapshot durably as `held`. After that write raft takes the
-    /// snapshot for applied.
+    /// Returns the WAL write to perform once the store has made the snapshot durable as `persisted`. After that write,
+    /// raft considers the snapshot applied.
     ///
     /// # Panics
-    /// When the store holds something else.
+    /// Panics if `persisted` is not the snapshot's checkpoint.
     pub fn installed(self, held: &Checkpoint) -> Write {
         assert_eq!(*held, self.checkpoint, "the store holds another state than the snapshot's");
         self.write
@@ -89,15 +89,15 @@ impl Install {
 }
 
 impl Write {
-    /// The bytes of its entries, roughly.
+    /// Returns the approximate size of the entries.
     pub fn bytes(&self) -> usize {
         self.entries.iter().map(|entry| entry.data.len() + size_of::<Entry>()).sum()
     }
 
-    /// Writes all of `writes`, in their order, with one sync; writes nothing if nothing in them must survive a crash.
+    /// Performs `writes` in order with a single sync. Writes nothing if none of them has data that must be durable.
     ///
     /// # Errors
-    /// The log's error. Nothing of these writes may be acknowledged, and the driver can't be used any more.
+    /// Returns the WAL's error. None of these writes may then be acknowledged, and the driver must not be used again.
     pub fn write_all<L: LogStore>(writes: Vec<Self>, log: &mut L) -> Result<Option<Durable>, L::Error> {
         let (Some(first), Some(last)) = (writes.first(), writes.last()) else { return Ok(None) };
         let (first, last, ready, commit) = (first.sequence, last.sequence, last.ready, last.commit);
@@ -108,7 +108,7 @@ impl Write {
             if let Some((base, own)) =
                 writes.peek().and_then(|write| Some((write.restart?, write.hard_state.as_ref()?)))
             {
-                // Entries behind the snapshot may be committed, but the log doesn't have them yet.
+                // Entries after the snapshot may be committed, but are not in the WAL yet.
                 log.restart(base, &HardState { commit: base.index, ..own.clone() })?;
                 restarted = Some(base.index);
             }
@@ -117,7 +117,7 @@ impl Write {
                 is_first = false;
                 after.append(&mut write.after);
                 if let Some(first) = write.entries.first() {
-                    // Entries of another leader replace those that were to be written at the same indexes.
+                    // A later leader's entries overwrite pending entries at the same indexes.
                     entries.truncate(entries.partition_point(|entry: &Entry| entry.index < first.index));
                 }
                 entries.append(&mut write.entries);
@@ -131,7 +131,7 @@ impl Write {
     }
 }
 
-/// A commit index that the log holds on disk; nothing applied beyond it may be made durable elsewhere.
+/// A commit index that is durable in the WAL. State applied beyond it must not be made durable elsewhere.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CommitOnDisk(u64);
 
@@ -148,14 +148,14 @@ impl Durable {
 }
 
 impl Recovered {
-    /// The commit index of a log that was just opened: by then it is on disk.
+    /// Returns the commit index of a WAL that was just opened, which is durable by then.
     pub fn commit(&self) -> CommitOnDisk {
         CommitOnDisk(self.hard_state.commit)
     }
 }
 
 impl Driver {
-    /// The next messages, writes and entries, if there are any. To be called until it returns `None`.
+    /// Returns the next batch of messages, writes and committed entries. Call until it returns `None`.
     pub fn turn(&mut self) -> Option<Turn> {
         if !self.raw.has_ready() {
             return None;
@@ -182,10 +182,10 @@ impl Driver {
         Some(Turn { soft, send, install, write, committed, reads: own.collect() })
     }
 
-    /// Takes the proof that writes are on disk, and returns the messages that may leave after it.
+    /// Reports that writes are on disk, and returns the messages that were waiting for them.
     ///
     /// # Panics
-    /// When a write was left out: it failed, and the node must stop.
+    /// Panics if an earlier write was skipped. That write failed, and the node must stop.
     pub fn persisted(&mut self, durable: Durable) -> Vec<Message> {
         assert_eq!(durable.first, self.written_up_to + 1, "a write was left out: the node must stop");
         self.written_up_to = durable.last;
@@ -196,7 +196,7 @@ impl Driver {
         }
         self.raw.on_persist_ready(durable.ready);
         if let Some(index) = durable.restarted {
-            // Raft takes an entry for applied only if it takes it for persisted.
+            // Raft accepts an applied index only after it considers that index persisted.
             self.raw.advance_apply_to(index);
             self.installing.take_if(|newest| *newest <= index);
         }
@@ -204,17 +204,16 @@ impl Driver {
         durable.after
     }
 
-    /// The commit index that this server would know after a restart. A server that was removed from the group may be
-    /// told so, and may go, only once its removal is below this index. Before, a crash could make this server need its
-    /// vote again.
+    /// Returns the commit index that this server would know after a restart. A removed server may be notified, and may
+    /// leave, only once this index covers its removal. Until then, a crash could make this server need its vote again.
     pub fn commit_on_disk(&self) -> CommitOnDisk {
         self.commit_on_disk
     }
 
-    /// A write that tells the log that everything applied is committed.
+    /// Returns a write that advances the WAL's commit index to the applied index.
     ///
-    /// The store may make its rows durable only after that: a node can't start from a store that is ahead of its log's
-    /// commit index.
+    /// The store may make its rows durable only after this write: a node cannot start from a store that is ahead of the
+    /// WAL's commit index.
     pub fn record_commit(&mut self) -> Write {
         let applied = self.raw.raft.raft_log.applied;
         let behind = applied > self.written.commit;
@@ -228,7 +227,7 @@ impl Driver {
         Write { sequence: self.last_write, commit: self.written.commit, ..write }
     }
 
-    /// Empties the log of raft's memory where a snapshot takes its place.
+    /// Resets the entry cache if `ready` contains a snapshot, and returns the snapshot's checkpoint.
     fn restore(&mut self, ready: &Ready) -> Option<Checkpoint> {
         let metadata = ready.snapshot().metadata.as_ref().filter(|metadata| metadata.index > 0)?;
         let position = Position { index: metadata.index, term: metadata.term };
@@ -240,7 +239,7 @@ impl Driver {
         Some(Checkpoint { position, membership })
     }
 
-    /// Splits the messages into those that may leave at once and those that have to wait for the disk.
+    /// Splits `ready` into messages that can be sent immediately and a write with the messages that must wait for it.
     fn write(&mut self, ready: &mut Ready, restart: Option<Position>) -> (Vec<Message>, Option<Write>) {
         let number = ready.number();
         let hard_state = self.raw.raft.hard_state();
@@ -252,15 +251,14 @@ impl Driver {
             assert!(must_sync, "raft syncs a new term or vote");
             self.promised = number;
         }
-        // A leader may send appends before its own disk has them, but only in a term that is on disk. A leader that is
-        // alone among learners has asked nobody for a vote, so after a crash nothing else would tell this term from a
-        // second one of the same number.
+        // A leader may send appends before its own disk has them, but only in a term that is on disk. A sole voter with
+        // learners has requested no votes, so after a crash it could otherwise reuse the same term number.
         let (mut send, mut after) = (leading, held);
         if self.promised > self.persisted {
             after.append(&mut send);
         } else {
-            // The answer to a heartbeat promises only the term, which is on disk. A leader takes followers that don't
-            // answer for lost, and their disks may be slower than its patience.
+            // A heartbeat response depends only on the term, which is on disk. It must not wait for writes: the leader
+            // treats followers that do not respond as lost, and their disks may be slower than its timeout.
             send.extend(after.extract_if(.., |message| message.msg_type() == MessageType::MsgHeartbeatResponse));
         }
         if self.in_flight.is_none() && !must_sync {
@@ -282,7 +280,7 @@ impl Driver {
         (send, Some(self.number_write(write)))
     }
 
-    /// The number and the index of a read, if this run of this server asked for it.
+    /// Returns the id and index of a read, if this process requested it.
     fn own_read(&self, read: &raft::ReadState) -> Option<(ReadId, u64)> {
         let (server_and_run, number) = read.request_ctx.split_at_checked(16)?;
         let expected = self.read_context(0);
@@ -291,7 +289,7 @@ impl Driver {
     }
 }
 
-/// An entry that a quorum holds, and its content.
+/// An entry that is durable on a quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
     pub position: Position,
@@ -300,10 +298,10 @@ pub struct Committed {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Content {
-    /// A new leader's first entry, or the rest of a membership change that raft refused.
+    /// A new leader's first entry, or the empty entry that replaces a membership change refused by raft.
     Nothing,
     Command(Vec<u8>),
-    /// A change of the servers, for [`Driver::apply_membership`].
+    /// A membership change, to be passed to [`Driver::apply_membership`].
     Membership {
         change: MembershipChange,
         context: Vec<u8>,
@@ -311,7 +309,7 @@ pub enum Content {
 }
 
 impl Committed {
-    /// The bytes that the entry takes in the log, roughly.
+    /// Returns the approximate size of the entry in the log.
     pub fn bytes(&self) -> usize {
         match &self.content {
             Content::Command(command) => command.len() + size_of::<Self>(),
@@ -321,7 +319,7 @@ impl Committed {
 
     fn of(entry: Entry) -> Self {
         let position = Position::of(&entry);
-        // The type comes first: a membership change may be zero bytes long.
+        // Check the type first: an encoded membership change may be zero bytes long.
         let content = match membership::of_entry(&entry).expect("every entry was checked as it came, or at the start") {
             Some((change, context)) => Content::Membership { change, context },
             None if entry.data.is_empty() => Content::Nothing,
@@ -331,21 +329,21 @@ impl Committed {
     }
 }
 
-/// The durable log of raft's entries and hard state.
+/// Durable storage for raft's entries and hard state: the WAL.
 pub trait LogStore {
     type Error;
 
-    /// Appends `entries` (an index that exists already drops it and all behind it first) and replaces the hard state.
+    /// Appends `entries` and replaces the hard state. Existing entries from the first new index on are truncated first.
     ///
     /// Returns once everything is on disk: one fdatasync for the whole batch.
     ///
     /// # Errors
-    /// After any error nothing may be acknowledged any more: the caller stops the node.
+    /// After any error, nothing more may be acknowledged and the caller stops the node.
     fn write(&mut self, entries: &[Entry], hard_state: Option<&HardState>) -> Result<(), Self::Error>;
 
-    /// Drops every entry and begins anew behind `base`, with this hard state; on disk when it returns.
+    /// Drops all entries, so that the log continues after `base`, and sets the hard state. Durable on return.
     ///
     /// # Errors
-    /// As [`Self::write`].
+    /// Same as [`Self::write`].
     fn restart(&mut self, base: Position, hard_state: &HardState) -> Result<(), Self::Error>;
 }

@@ -1,4 +1,4 @@
-//! The log and the store of a server that starts, and the check that they fit each other.
+//! The state recovered from the WAL and the store at startup, and its consistency checks.
 
 use raft::eraftpb::{Entry, EntryType, HardState};
 use serde::{Deserialize, Serialize};
@@ -8,7 +8,7 @@ use super::{Checkpoint, Settings, message};
 use crate::ANEW;
 use crate::types::RaftId;
 
-/// A place in the log; entries at equal positions are equal.
+/// The index and term of a log entry. Entries with equal positions are identical.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct Position {
     pub index: u64,
@@ -21,33 +21,33 @@ impl Position {
     }
 }
 
-/// The data that a driver starts from: the log's entries and hard state, the store's applied index and servers.
+/// The data that a driver starts from: the WAL's entries and hard state, and the store's applied index and membership.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
-    /// The entry before the first of `entries`; zero when none was ever dropped.
+    /// The position before the first of `entries`, or zero if the log was never compacted.
     pub base: Position,
     pub entries: Vec<Entry>,
     pub hard_state: HardState,
-    /// The servers as of `applied`.
+    /// The membership as of `applied`.
     pub membership: Membership,
     pub applied: u64,
 }
 
-/// The hard state for a log that begins anew behind an installed snapshot, if a crash came between the store's step and
-/// the log's; nothing if the log fits the store already. `held` is the term of the log's entry at that position, if
-/// there is one.
+/// Returns the hard state with which to reset the WAL after a crash between installing a snapshot in the store and
+/// resetting the WAL. Returns `None` if the WAL already matches the store. `wal_term` is the term of the WAL's entry at
+/// the snapshot's index, if there is one.
 #[must_use]
 pub fn behind_snapshot(installed: Position, held: Option<u64>, hard_state: &HardState) -> Option<HardState> {
     if held == Some(installed.term) && hard_state.commit >= installed.index {
         return None;
     }
     let HardState { term, vote, .. } = *hard_state;
-    // If the log hasn't heard of the snapshot's term, this server has not voted in it.
+    // If the WAL has not reached the snapshot's term, this server has not voted in that term.
     let vote = if term < installed.term { 0 } else { vote };
     Some(HardState { term: term.max(installed.term), vote, commit: installed.index })
 }
 
-/// Why a server can't start from what it holds.
+/// Why a server cannot start from its recovered state.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("cannot start server {id}: it has no servers to start from")]
@@ -87,12 +87,12 @@ pub enum StartError {
 }
 
 impl Recovered {
-    /// A server that holds nothing yet, of a group that `founder` founded.
+    /// Returns the state of an uninitialised server in a group that `founder` bootstrapped.
     pub fn blank(founder: RaftId) -> Self {
         Self { membership: Membership::founded_by(founder), ..Self::default() }
     }
 
-    /// The commands behind the last applied entry, in order. Nobody may know whether a quorum had the last of them.
+    /// Returns the commands after the last applied entry, in order. The last of them may not have reached a quorum.
     pub fn unapplied(&self) -> impl Iterator<Item = (Position, &[u8])> {
         let behind = self.entries.iter().filter(|entry| entry.index > self.applied);
         let commands =
@@ -100,13 +100,13 @@ impl Recovered {
         commands.map(|entry| (Position::of(entry), entry.data.as_slice()))
     }
 
-    /// The number of entries that aren't known to be committed.
+    /// Returns the number of entries that are not known to be committed.
     pub fn uncommitted(&self) -> u64 {
         self.last().index.saturating_sub(self.hard_state.commit)
     }
 
-    /// A group of this one server. It goes on behind all entries that are here, in a term that nobody here has heard
-    /// of.
+    /// Returns the state of a new group with `server` as its only member. Its log continues after all local entries, in
+    /// a term higher than any known locally.
     #[must_use]
     pub fn anew(&self, server: RaftId) -> Self {
         let last = self.last();
@@ -115,7 +115,7 @@ impl Recovered {
         Self { base: position, hard_state, applied: position.index, ..Self::blank(server) }
     }
 
-    /// The store's checkpoint that goes with `base`.
+    /// Returns the store checkpoint that corresponds to `base`.
     pub fn checkpoint(&self) -> Checkpoint {
         Checkpoint { position: self.base, membership: self.membership.clone() }
     }
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_lacks_what_the_store_needs_is_refused() {
+    fn log_with_missing_entries_is_refused() {
         let error = start(recovered(3, 5, 4, vec![entry(5, 1)])).err().unwrap();
         assert!(matches!(error, StartError::LogBeginsBehindApplied { base: 4, applied: 3, .. }), "{error}");
         let error = start(recovered(1, 3, 0, vec![entry(1, 1)])).err().unwrap();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_that_begins_anew_goes_on_behind_all_that_there_was() {
+    fn new_group_continues_after_all_existing_entries() {
         let command = |index, term| Entry { data: vec![7], ..entry(index, term) };
         let change = Entry { entry_type: EntryType::EntryConfChange.into(), ..command(6, 2) };
         let before = recovered(4, 5, 4, vec![entry(5, 1), change, command(7, 2), command(8, 2)]);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_starts_from_a_log_whose_beginning_was_dropped() {
+    fn server_starts_from_a_compacted_log() {
         let driver = start(recovered(5, 6, 4, vec![entry(5, 1), entry(6, 2)])).unwrap();
         let status = driver.status();
         assert_eq!((status.applied, status.commit, status.last_index, status.term), (5, 6, 6, 3));

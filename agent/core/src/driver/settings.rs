@@ -1,41 +1,42 @@
-//! The settings of a driver.
+//! Driver settings and election timeouts.
 
 use crate::types::RaftId;
 
-/// Ticks that a follower waits for its leader by default, and up to [`SPREAD_TICKS`] more, before it stands for election.
+/// Default minimum election timeout. Up to [`ELECTION_JITTER_TICKS`] are added.
 pub const ELECTION_TICKS: u16 = 20;
-/// The ticks over which election timeouts are spread; a long timeout is spread over half its length. Two servers don't
-/// stand at once if their timeouts differ by the time of a vote, which grows less than a timeout does.
+/// The range of the random part of the election timeout; long timeouts use half their length instead. To avoid a split
+/// vote, two timeouts need only differ by the duration of a vote, which grows more slowly than the timeout.
 const SPREAD_TICKS: u16 = 20;
-/// Ticks between two heartbeats of a leader by default.
+/// Default heartbeat interval.
 pub const HEARTBEAT_TICKS: u16 = 5;
 
-/// The settings of a driver; counts are ticks, which last 10 ms in the agent.
+/// Driver settings. Durations are in ticks, which last 10 ms in the agent.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub id: RaftId,
-    /// Draws the election timeouts, and tells this run's reads from those of an earlier run: a fresh number each start.
+    /// Seeds the election timeouts, and distinguishes this process's reads from earlier ones. Must differ on each
+    /// start.
     pub seed: u64,
-    /// A follower that hears nothing for this long, and up to [`SPREAD_TICKS`] or half as long more, stands for election.
+    /// Minimum election timeout. The jitter is up to [`ELECTION_JITTER_TICKS`] or half this value, whichever is
+    /// greater, but never more than this value.
     pub election_ticks: u16,
     pub heartbeat_ticks: u16,
-    /// Longest command that [`Driver::propose`] takes.
+    /// Maximum size of a command passed to `Driver::propose`.
     pub max_command_bytes: usize,
-    /// Most bytes of entries in one message; a single entry may be longer.
+    /// Maximum size of the entries in one message. A single entry may exceed it.
     pub max_message_bytes: u64,
     pub max_inflight_messages: usize,
-    /// The leader refuses proposals while more than this waits for a quorum.
+    /// The leader refuses proposals while its uncommitted entries exceed this size.
     pub max_uncommitted_bytes: u64,
-    /// Most bytes of committed entries that one turn hands out.
+    /// Maximum size of the committed entries in one batch.
     pub max_committed_bytes: u64,
-    /// The newest entries that stay in memory, in bytes; and the most that stay for a follower that answers and lacks
-    /// them.
+    /// The normal size of the entry cache, and its maximum size while an active follower is lagging.
     pub keep_bytes: u64,
     pub keep_for_laggards_bytes: u64,
 }
 
 impl Settings {
-    /// Heartbeats every 50 ms and elections after 200 to 400 ms at 10 ms a tick.
+    /// Returns the defaults: at 10 ms per tick, heartbeats every 50 ms and an election timeout of 200 to 400 ms.
     pub fn new(id: RaftId, seed: u64) -> Self {
         Self {
             id,
@@ -68,16 +69,16 @@ impl Settings {
         }
     }
 
-    /// The part of the first election timeout, in ticks, that a server has behind it when it starts.
+    /// Returns how many ticks of the first election timeout count as already elapsed at startup.
     ///
-    /// The server has followed nobody yet. A leader that reaches it is heard within a heartbeat. Without one, the
-    /// server may stand before its links are up. It asks for pre-votes first: those raise no term, and servers that
-    /// hear a leader refuse them.
+    /// The server has no leader yet. If a leader can reach it, a heartbeat arrives within one heartbeat interval.
+    /// Otherwise the server may campaign before its connections are up. That is harmless: pre-votes do not raise the
+    /// term, and servers with an active leader reject them.
     pub(super) fn head_start(&self) -> usize {
         usize::from(self.election_ticks - self.heartbeat_ticks)
     }
 
-    /// The election timeout of one node in one term, in ticks; raft would draw it from a thread's generator.
+    /// Returns this server's election timeout in `term`, in ticks. Raft would use a thread-local random generator.
     pub(super) fn election_timeout(&self, term: u64) -> usize {
         let mixed = mix(mix(self.seed ^ mix(self.id.0)) ^ term);
         let spread = u64::from((self.election_ticks / 2).max(SPREAD_TICKS).min(self.election_ticks));
@@ -85,7 +86,7 @@ impl Settings {
     }
 }
 
-/// The finalizer of `SplitMix64`: every bit of the input moves about half of the output's.
+/// The `SplitMix64` finalizer: each input bit flips about half of the output bits.
 fn mix(value: u64) -> u64 {
     let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -100,14 +101,14 @@ mod tests {
     use super::super::{Driver, Membership, Message, Recovered, Role};
     use super::*;
 
-    /// One of three voters, just started.
+    /// Returns one of three voters, just started.
     fn started(seed: u64) -> Driver {
         let membership = Membership { voters: [1, 2, 3].map(RaftId).into(), ..Membership::default() };
         let recovered = Recovered { membership, ..Recovered::blank(RaftId(1)) };
         Driver::new(Settings::new(RaftId(1), seed), recovered).unwrap()
     }
 
-    /// The ticks until the driver stands for election.
+    /// Ticks the driver until it campaigns, and returns the number of ticks.
     fn waits(driver: &mut Driver) -> u16 {
         let ticks = (1..1000).find(|_| {
             driver.tick();
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn who_starts_gives_a_leader_one_heartbeat_and_then_stands_within_one_timeout() {
+    fn new_server_waits_one_heartbeat_then_campaigns_within_one_timeout() {
         let Settings { election_ticks, heartbeat_ticks, .. } = Settings::new(RaftId(1), 0);
         let waited: Vec<u16> = (0..1000).map(|seed| waits(&mut started(seed))).collect();
         assert_eq!(waited.iter().min(), Some(&heartbeat_ticks));
@@ -126,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_timeout_is_spread_over_half_of_it_and_a_short_one_over_all_of_it() {
+    fn jitter_is_half_of_a_long_timeout_and_all_of_a_short_one() {
         let spread = |election_ticks| {
             let settings = Settings { election_ticks, ..Settings::new(RaftId(1), 0) };
             let timeouts: Vec<usize> = (0..2000).map(|term| settings.election_timeout(term)).collect();
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_heard_a_leader_waits_one_timeout_at_least_and_two_at_most() {
+    fn follower_of_a_leader_waits_between_one_and_two_timeouts() {
         let waited: Vec<u16> = (0..1000)
             .map(|seed| {
                 let mut driver = started(seed);

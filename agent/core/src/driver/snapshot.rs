@@ -1,5 +1,4 @@
-//! Checkpoints of the store, behind which the log can be cut; and snapshots, for a follower that needs entries from
-//! before the cut.
+//! Store checkpoints, up to which the log can be compacted, and snapshots for followers that need compacted entries.
 
 use raft::eraftpb::Message;
 use raft::{Progress, ProgressState, SnapshotStatus};
@@ -8,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{Driver, Membership, Position, RefusedMessage, Role, Settings, message};
 use crate::types::RaftId;
 
-/// The newest position up to which the store holds everything durably, and the servers as of then.
+/// The latest position up to which the store is durable, and the membership at that position.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Checkpoint {
     pub position: Position,
@@ -16,51 +15,51 @@ pub struct Checkpoint {
 }
 
 impl Driver {
-    /// Whether the snapshot that the leader has announced is worth fetching.
+    /// Checks whether the snapshot that the leader announced is worth fetching.
     ///
     /// # Errors
-    /// Where [`Self::step_snapshot`] would refuse it now.
+    /// Fails if [`Self::step_snapshot`] would currently refuse the announcement.
     pub fn check_snapshot(&self, announcement: &Message) -> Result<(), RefusedMessage> {
         message::admit_snapshot(announcement, &self.raw.raft)
     }
 
-    /// Takes the leader's announcement of a snapshot, whose rows are spooled and verified by now.
+    /// Processes the leader's announcement of a snapshot whose rows are already spooled and verified.
     ///
-    /// Returns whether the snapshot is to be installed, which the next turn hands out. It isn't if the log has reached
-    /// that point by itself.
+    /// Returns whether the snapshot must be installed, in which case the next batch contains it. Returns `false` if the
+    /// log has already reached the snapshot's position.
     ///
     /// # Errors
-    /// As [`Self::step`].
+    /// Same as [`Self::step`].
     pub fn step_snapshot(&mut self, message: Message) -> Result<bool, RefusedMessage> {
         message::admit_snapshot(&message, &self.raw.raft)?;
         self.admitted(message)?;
         Ok(self.raw.raft.raft_log.unstable.snapshot.is_some())
     }
 
-    /// Whether the leader sends `peer` nothing else, because `peer` doesn't have its announced snapshot yet.
+    /// Returns whether replication to `peer` is paused until it has the announced snapshot.
     pub fn awaits_snapshot(&self, peer: RaftId) -> bool {
         self.raw.raft.prs().get(peer.0).is_some_and(|progress| progress.state == ProgressState::Snapshot)
     }
 
-    /// Tells the leader that `peer` won't get the announced snapshot. Success is reported by `peer` itself: if others
-    /// did it, raft would send the next entries before `peer` has installed the snapshot.
+    /// Reports that the snapshot transfer to `peer` failed. Only `peer` itself reports success: otherwise raft would
+    /// send the next entries before `peer` has installed the snapshot.
     pub fn snapshot_failed(&mut self, peer: RaftId) {
         self.raw.report_snapshot(peer.0, SnapshotStatus::Failure);
         self.pin_election_timeout();
     }
 
-    /// Notes what the store holds durably.
+    /// Records the store's latest durable checkpoint.
     ///
-    /// Returns the first index that is still needed: the log on disk may drop what is before it.
+    /// Returns the first index that is still needed. The WAL may drop earlier entries.
     pub fn checkpointed(&mut self, checkpoint: Checkpoint) -> u64 {
         let behind = checkpoint.position.index + 1;
         let mirror = self.raw.mut_store();
         mirror.checkpointed(checkpoint);
-        // Memory may begin behind the store's checkpoint, or be empty while a snapshot waits to be installed.
+        // The cache may start after the store's checkpoint, or be empty while a snapshot waits to be installed.
         mirror.first().min(behind)
     }
 
-    /// Drops the oldest entries in memory that are applied here and that no follower which answers needs.
+    /// Evicts the oldest cached entries that are applied locally and that no active follower needs.
     pub(super) fn forget_applied(&mut self) {
         let Settings { id, keep_bytes, keep_for_laggards_bytes, .. } = self.settings;
         if self.raw.store().bytes() <= keep_bytes {
@@ -79,7 +78,7 @@ impl Driver {
         mirror.compact(keep_for_laggards_bytes, applied);
     }
 
-    /// Whether a follower needs a snapshot that is newer than the last checkpoint.
+    /// Returns whether a follower needs a snapshot newer than the last checkpoint.
     pub fn wants_checkpoint(&self) -> bool {
         self.raw.store().wants_checkpoint()
     }

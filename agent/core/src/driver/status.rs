@@ -1,11 +1,11 @@
-//! A view of a driver for others: its role, its term, its servers, and how far each of them is.
+//! Read-only view of a driver: role, term, membership and replication progress.
 
 use raft::StateRole;
 
 use super::{Driver, Membership};
 use crate::types::RaftId;
 
-/// A leader promotes a learner only when it lacks fewer entries than this.
+/// A leader promotes a learner only if it lags by fewer entries than this.
 pub const CAUGHT_UP_ENTRIES: u64 = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,25 +15,25 @@ pub enum Role {
     Leader,
 }
 
-/// The role that this server believes to have, and the server that it believes to lead.
+/// This server's current role and the leader that it knows of.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Soft {
     pub role: Role,
     pub leader: Option<RaftId>,
 }
 
-/// A snapshot of the driver for people and metrics.
+/// The driver's state, for status output and metrics.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Status {
     pub soft: Soft,
     pub term: u64,
     pub commit: u64,
     pub applied: u64,
-    /// The first entry of the log in memory.
+    /// The index of the first cached entry.
     pub first_index: u64,
     pub last_index: u64,
     pub membership: Membership,
-    /// The other servers as the leader sees them, by id; empty elsewhere.
+    /// The other servers as the leader sees them, sorted by id. Empty unless this server is the leader.
     pub peers: Vec<Peer>,
 }
 
@@ -41,16 +41,16 @@ pub struct Status {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Peer {
     pub id: RaftId,
-    /// The last index up to which its log is known to equal the leader's.
+    /// The highest index up to which the peer's log is known to match the leader's.
     pub matched: u64,
-    /// Whether it was heard within the last election timeout.
+    /// Whether the peer responded within the last election timeout.
     pub recently_active: bool,
-    /// Whether it is active, is known to have a part of the log, and lacks fewer than [`CAUGHT_UP_ENTRIES`] of it.
+    /// Whether the peer is active, has matched some of the log, and lags by fewer than [`CAUGHT_UP_ENTRIES`].
     pub caught_up: bool,
 }
 
 impl Driver {
-    /// This server's role, and the leader that it knows of.
+    /// Returns this server's role and the leader that it knows of.
     pub fn soft(&self) -> Soft {
         Soft::of(self.raw.raft.state, self.raw.raft.leader_id)
     }

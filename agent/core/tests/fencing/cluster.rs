@@ -1,4 +1,4 @@
-//! The cluster's declarations, and the hosts with which it begins.
+//! The cluster's declarations and initial hosts.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use blixard_core::types::{
     ClusterId, Failover, Hash, Hypervisor, LeaseTerms, Level, NodeId, NodeRole, Resources, Term, Timestamp,
 };
 
-/// The last declarations of a person.
+/// The operator's latest declarations.
 #[derive(Clone)]
 pub struct Declared {
     pub vms: BTreeMap<&'static str, Vm>,
     pub lease: LeaseTerms,
     pub servers: usize,
-    /// The number of manifests so far. It makes each one different: a manifest that was head before would be held.
+    /// The number of manifests so far. Makes each manifest unique, because a repeated one would stay pending.
     edition: u32,
 }
 
@@ -23,7 +23,7 @@ pub struct Declared {
 pub struct Vm {
     pub replicas: usize,
     pub failover: Failover,
-    /// The version of the VM's runner: another version is another runner.
+    /// The version of the VM's runner. Each version has a different store path.
     pub version: u32,
 }
 
@@ -36,7 +36,7 @@ impl Declared {
         self.vms.insert(name, Vm { replicas, failover, version: 0 });
     }
 
-    /// The command that makes these declarations the head.
+    /// Returns the command that makes these declarations the current manifest.
     pub fn command(&mut self) -> Command {
         self.edition += 1;
         let vms = self.vms.iter().map(|(name, vm)| (name.parse().expect("a name"), spec(name, *vm)));
@@ -64,7 +64,7 @@ fn spec(name: &str, vm: Vm) -> VmSpec {
     }
 }
 
-/// The state of a cluster of these hosts, the first of which are its servers.
+/// Returns the state of a cluster of `hosts` hosts, the first of which are the servers.
 pub fn founded(hosts: u64, declared: &mut Declared) -> State {
     let role = |number| if number <= declared.servers as u64 { NodeRole::Server } else { NodeRole::Worker };
     let mut commands = vec![Command::Found {
@@ -86,7 +86,7 @@ pub fn founded(hosts: u64, declared: &mut Declared) -> State {
     state
 }
 
-/// The host of this number, which is also the number of its node.
+/// Returns the host with this number, which is also its node id.
 pub fn host(number: u64, role: NodeRole) -> NewNode {
     NewNode {
         name: format!("node{number}").parse().expect("it is a name"),
@@ -97,7 +97,7 @@ pub fn host(number: u64, role: NodeRole) -> NewNode {
     }
 }
 
-/// The registration of a host in this boot.
+/// Returns the command that registers a host for `boot`.
 pub fn registration(number: u64, role: NodeRole, boot: Hash) -> Command {
     let resources = Resources { cpus: 16, memory_mib: 64, disk_mib: 0 };
     let worker = Worker { hypervisors: Hypervisor::ALL.to_vec(), ..Worker::new(resources, "x86_64-linux") };

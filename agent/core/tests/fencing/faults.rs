@@ -1,4 +1,4 @@
-//! One history: things go wrong for a while, as its seed decides. Then all is well again, and everything has to run.
+//! One simulation run: a phase of faults chosen by the seed, then a recovery phase in which all VMs must start.
 
 use std::collections::BTreeMap;
 
@@ -11,17 +11,17 @@ use super::host::{Host, UnitName};
 use super::mutations::Mutation;
 use super::world::{Backup, HostId, MILLISECOND, Network, SECOND, World};
 
-/// How long things go wrong.
+/// Duration of the fault phase.
 const TROUBLE: u64 = 70 * SECOND;
-/// The time that the cluster has, once all is well, until all declared VMs run.
+/// Timeout for all declared VMs to run once the faults are healed.
 const RECOVERY: u64 = 60 * SECOND;
-/// Hosts that a history begins with.
+/// Initial number of hosts.
 const HOSTS: u64 = 5;
 
-/// Lives through the history of `seed`.
+/// Runs the simulation for `seed`.
 ///
 /// # Panics
-/// When a rule is broken.
+/// Panics if an invariant is violated.
 pub fn live(seed: u64, mutation: Mutation) -> World {
     let servers = if seed.is_multiple_of(7) && !has_copies(seed) { 1 } else { 3 };
     let mut declared = Declared::new(servers);
@@ -49,26 +49,26 @@ pub fn live(seed: u64, mutation: Mutation) -> World {
     world
 }
 
-/// Whether disks are copied in a history. An agent starts on another machine than the one of its disk only once a
-/// person has said that the other machine is off for good. So nothing in such a history is manual: only that word would
-/// keep it from running twice.
+/// Returns whether the run clones disks. An agent starts on a different machine only after an operator has confirmed
+/// that the original is permanently off. Such runs have no manual VMs, because only that confirmation would keep them
+/// from running twice.
 fn has_copies(seed: u64) -> bool {
     seed % 3 == 1
 }
 
-/// Whether persons let the cluster begin anew in a history. No node joins or leaves in such a history: nobody waits for
-/// a node that an earlier state doesn't know, or takes for a member that is back.
+/// Returns whether operators recover or restore the cluster in the run. No node joins or leaves in such runs: the
+/// cluster does not wait for a node that the earlier state does not know, or considers a returned member.
 fn begins_anew(seed: u64) -> bool {
     seed % 5 >= 3 && !has_copies(seed)
 }
 
-/// Whether nodes are removed in a history.
+/// Returns whether the run removes nodes.
 fn come_and_go(seed: u64) -> bool {
     !has_copies(seed) && !begins_anew(seed)
 }
 
-/// Whether all misfortune of a history hits one host for a while, and then another. Then a host is silent for long
-/// enough that others take over.
+/// Returns whether the run injects all faults into one host at a time, so that a host stays unreachable long enough for
+/// a failover.
 fn hits_one(seed: u64) -> bool {
     (seed / 4).is_multiple_of(2)
 }
@@ -78,7 +78,7 @@ fn victim(world: &World, ids: &[HostId]) -> HostId {
     ids[usize::try_from(turn % ids.len() as u64).expect("it is one of them")]
 }
 
-/// Something goes wrong with a host, or between hosts.
+/// Injects a host or network fault.
 fn trouble(world: &mut World) {
     let ids: Vec<HostId> = world.hosts.keys().copied().collect();
     let leader = world.leader().filter(|_| world.random.percent(25));
@@ -92,7 +92,7 @@ fn trouble(world: &mut World) {
         0..14 => world.isolate(id),
         14..22 => {
             let other = world.random.one_of(&ids).expect("there are hosts");
-            // One way only.
+            // One direction only.
             world.network.cut.insert((id, other));
         }
         22..32 => world.network.cut.retain(|(from, to)| *from != id && *to != id),
@@ -113,7 +113,7 @@ fn trouble(world: &mut World) {
             let boots = if world.random.percent(70) { time } else { 30 * SECOND };
             match world.random.below(8) {
                 0..4 => return world.power_off(id, Some(boots)),
-                // Nobody drains it.
+                // The host cannot be drained.
                 4 | 5 => world.isolate(id),
                 _ => {}
             }
@@ -127,7 +127,7 @@ fn trouble(world: &mut World) {
     }
 }
 
-/// A copy of a worker's disk starts on another machine, or the last one ends.
+/// Starts a clone of a worker's disk on another machine, or stops the existing clone.
 fn clone(world: &mut World, of: HostId) {
     let copies: Vec<HostId> = world.hosts.keys().copied().filter(|id| id.0 > 100).collect();
     if let Some(copy) = copies.into_iter().find(|id| !world.hosts[id].is_retired) {
@@ -139,7 +139,7 @@ fn clone(world: &mut World, of: HostId) {
     }
 }
 
-/// A unit crashes, or somebody types a command that nobody should.
+/// Crashes a unit, or starts one by hand where it should not be started.
 fn units(world: &mut World) {
     let all: Vec<(HostId, UnitName)> =
         world.hosts.values().flat_map(|host| host.units.keys().map(|name| (host.id, name.clone()))).collect();
@@ -155,7 +155,7 @@ fn units(world: &mut World) {
     }
 }
 
-/// Persons declare, move, drain, remove and confirm.
+/// Submits a random operator command: declare, move, drain, remove or confirm dead.
 fn persons(world: &mut World) {
     let Some(leader) = world.leader() else { return };
     let nodes: Vec<NodeId> = world.truth.nodes().keys().copied().collect();
@@ -195,8 +195,8 @@ fn persons(world: &mut World) {
     world.propose(leader, command);
 }
 
-/// A node of which a person may say that nothing runs on it: each of its hosts is off, or has nothing manual, and
-/// nothing manual was placed on it since. Automatic instances are the fence's to stop.
+/// Returns a node that an operator may safely confirm dead: its hosts are all off, or no manual instance is running,
+/// installed or placed there. The fence stops automatic instances.
 fn confirmed(world: &mut World) -> Option<NodeId> {
     let is_manual = |node: NodeId| {
         world.truth.placed_on(node).any(|id| {
@@ -244,8 +244,7 @@ fn declare(world: &mut World) {
     }
 }
 
-/// A server of any epoch of the cluster is taken for the only one left; or the cluster begins anew with a backup; or a
-/// host that was a member before rejoins.
+/// Randomly recovers the cluster from a server of any epoch, restores a backup, or rejoins a former member.
 fn anew(world: &mut World, backups: &mut Vec<Backup>) {
     let is_up = |host: &&Host| host.is_on && host.paused_until <= world.now;
     let is_server = |host: &&Host| host.agent.as_ref().is_some_and(|agent| agent.server.is_some());
@@ -276,7 +275,7 @@ fn anew(world: &mut World, backups: &mut Vec<Backup>) {
         }
         _ => {}
     }
-    // Nobody waits for a host that isn't in the new state.
+    // The cluster does not wait for a host that the new state does not know.
     let unknown = |host: &&Host| !world.truth.nodes().contains_key(&host.node);
     let unknown: Vec<HostId> = world.hosts.values().filter(unknown).map(|host| host.id).collect();
     for id in unknown {
@@ -284,7 +283,7 @@ fn anew(world: &mut World, backups: &mut Vec<Backup>) {
     }
 }
 
-/// A new host joins.
+/// Admits a new host.
 fn join(world: &mut World, leader: HostId) {
     let id = HostId(world.hosts.keys().filter(|id| id.0 <= 100).count() as u64 + 1);
     if id.0 <= HOSTS + 3 && world.truth.newest_node().0 + 1 == id.0 {
@@ -292,7 +291,7 @@ fn join(world: &mut World, leader: HostId) {
     }
 }
 
-/// Installs hosts that were admitted, switches off those that were removed, and removes those that are off for good.
+/// Installs admitted hosts, powers off removed hosts, and removes hosts that are permanently off.
 pub fn repair(world: &mut World) {
     let truth = &world.truth;
     let known: BTreeMap<NodeId, HostId> =
@@ -318,7 +317,7 @@ pub fn repair(world: &mut World) {
     }
 }
 
-/// Every host is there and hears all others. Persons take back all that keeps instances from running.
+/// Heals all faults, undoes all operator actions that keep instances from running, and waits for recovery.
 fn all_is_well_again(world: &mut World) {
     world.network = Network::default();
     let ids: Vec<HostId> = world.hosts.keys().copied().collect();

@@ -1,4 +1,4 @@
-//! One host: its clock, its processes, its units, and its disk, which outlives them.
+//! A simulated host: its clock, processes and units, and the disk that outlives them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -12,68 +12,68 @@ use blixard_core::unit::{Observed, ObservedVm, UnitPhase, VmUnit};
 use super::server::{Beginning, Log, Server};
 use super::world::{HostId, Time};
 
-/// The name of a unit: an instance, and the template of the unit.
+/// A unit's name: the instance, and the failover policy that selects the unit template.
 pub type UnitName = (InstanceId, Failover);
 
 pub struct Host {
     pub id: HostId,
     pub node: NodeId,
-    /// The machine's id in its firmware.
+    /// The firmware's machine id.
     pub machine: Option<Hash>,
     pub clock: Clock,
     pub is_on: bool,
-    /// The time after which it is booted again; it is going down in order.
+    /// Set during a graceful shutdown: the delay before the host boots again.
     pub goes_down: Option<Time>,
     /// The host never runs again.
     pub is_retired: bool,
-    /// The whole host stands still until then.
+    /// The whole host is frozen until this time.
     pub paused_until: Time,
     pub agent: Option<Agent>,
     pub agent_paused_until: Time,
     pub systemd_paused_until: Time,
     pub fence: Option<FenceProcess>,
-    /// The files under the run directory, for the gate.
+    /// The unit files in the run directory, which the launcher reads.
     pub installed: BTreeMap<InstanceId, VmUnit>,
     pub units: BTreeMap<UnitName, Unit>,
-    /// A process that is killed before this time dies only then.
+    /// A process that is killed earlier does not exit before this time.
     pub stuck_until: Time,
     pub device: Device,
     pub disk: Disk,
 }
 
-/// The part of a host that a crash and a reboot leave.
+/// The state of a host that survives crashes and reboots.
 #[derive(Clone)]
 pub struct Disk {
-    /// The beginning of the cluster of which it is a member.
+    /// The initial state of the host's cluster epoch.
     pub beginning: Rc<Beginning>,
-    /// The data of that cluster is put aside: the host joins anew.
+    /// The cluster data was set aside, and the host is rejoining.
     pub rejoins: bool,
-    /// A server's log lacks what it has acknowledged: no agent goes on from this disk.
+    /// The server's log lacks acknowledged entries, so no agent may start from this disk.
     pub is_forbidden: bool,
     pub log: Option<(RaftId, Log)>,
-    /// The newest raft id by which it was a server.
+    /// The last Raft id that the host used as a server.
     pub spent: RaftId,
 }
 
 impl Disk {
-    /// The disk of a member that never was a server.
+    /// Returns the disk of a member that has never been a server.
     pub fn of(beginning: &Rc<Beginning>) -> Self {
         Self { beginning: beginning.clone(), rejoins: false, is_forbidden: false, log: None, spent: RaftId::default() }
     }
 }
 
-/// The watchdog device: it resets the host unless it gets a sign of life in time.
+/// The hardware watchdog, which resets the host unless it receives a keepalive in time.
 #[derive(Default)]
 pub struct Device {
     pub timeout: Option<Time>,
     pub bites_at: Option<Time>,
 }
 
-/// A host's `CLOCK_BOOTTIME`, which isn't right.
+/// A host's `CLOCK_BOOTTIME`, with drift.
 #[derive(Clone, Copy)]
 pub struct Clock {
     booted: Time,
-    /// The microseconds that it counts in a million.
+    /// Microseconds counted per second of virtual time.
     rate: u64,
 }
 
@@ -86,12 +86,12 @@ impl Clock {
         BootTime((now - self.booted) * self.rate / 1000)
     }
 
-    /// A hash that tells this boot of the host from others.
+    /// Returns a hash that identifies this boot of the host.
     pub fn boot(self) -> Hash {
         Hash::of(&self.booted.to_be_bytes())
     }
 
-    /// The virtual time at which the clock shows this.
+    /// Returns the virtual time at which the clock shows `time`.
     pub fn when(self, time: BootTime) -> Time {
         self.booted + (time.0 * 1000).div_ceil(self.rate)
     }
@@ -101,46 +101,46 @@ pub struct FenceProcess {
     pub life: u64,
     pub fence: Fence,
     pub paused_until: Time,
-    /// The time without a sign of life after which systemd takes the fence for hung, and when that is.
+    /// systemd's watchdog timeout for the fence, and the time at which it expires.
     pub watchdog: Time,
     pub hangs_at: Time,
-    /// The time of its next look; a later turn may have changed it.
+    /// The time of the fence's next wake-up. A later iteration may have changed it.
     pub wakes_at: Time,
 }
 
-/// A unit that isn't inactive, as systemd knows it.
+/// A systemd unit that is not inactive.
 pub struct Unit {
-    /// The number of this start among all starts.
+    /// Unique id of this invocation.
     pub run: u64,
     pub phase: RunPhase,
     pub generation: Generation,
-    /// It was told to end, and systemd or the kernel makes sure that it does.
+    /// The unit was killed, and systemd or the kernel ensures that it exits.
     pub is_killed: bool,
-    /// A person has said that it doesn't run, although it does.
+    /// An operator wrongly confirmed that the unit is not running.
     pub is_denied: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RunPhase {
-    /// The gate runs in the unit.
+    /// The launcher is running in the unit.
     Gate,
     Running,
-    /// It may still run.
+    /// The instance may still be running.
     Stopping,
 }
 
-/// The memory of an agent, which a crash loses.
+/// An agent's in-memory state, which a crash loses.
 pub struct Agent {
     pub boot: u64,
     pub server: Option<Server>,
-    /// The last assignment that it was given as a worker, and the entry as of which that is.
+    /// The last assignment received as a worker, with its log index.
     pub told: (u64, State),
-    /// The cluster knows of this boot of the host.
+    /// Whether the cluster has recorded this boot of the host.
     pub is_registered: bool,
-    /// The number of its request for a barrier, and the entry up to which it has to know all.
+    /// The id of the agent's read barrier request, and the index that the agent must reach before it acts.
     pub barrier: Option<u64>,
     pub needs: Option<u64>,
-    /// The epoch of each renewal, and the time at which it was sent, by the host's clock.
+    /// The epoch of each pending renewal, and its send time on the host's clock.
     pub renewals: BTreeMap<u64, (NodeEpoch, BootTime)>,
     pub beats_at: BootTime,
     pub proposes_at: BootTime,
@@ -170,7 +170,7 @@ impl Agent {
         }
     }
 
-    /// The newest state of the cluster that it knows, and the entry as of which that is.
+    /// Returns the latest cluster state that the agent knows, with its log index.
     pub fn known(&self) -> (u64, &State) {
         match &self.server {
             Some(server) if server.applied.index >= self.told.0 => (server.applied.index, &server.state),
@@ -178,7 +178,7 @@ impl Agent {
         }
     }
 
-    /// Whether it knows all that was acknowledged before it started.
+    /// Returns whether the agent has seen everything that was acknowledged before it started.
     pub fn is_current(&self) -> bool {
         self.needs.is_some_and(|index| self.known().0 >= index)
     }
@@ -207,28 +207,29 @@ impl Host {
         }
     }
 
-    /// The epoch of the cluster of which it is a member.
+    /// Returns the host's cluster epoch.
     pub fn epoch(&self) -> ClusterEpoch {
         self.disk.beginning.epoch()
     }
 
-    /// Whether the host never was a server.
+    /// Returns whether the host has never been a server.
     pub fn is_worker(&self) -> bool {
         let serves = self.agent.as_ref().is_some_and(|agent| agent.server.is_some());
         !serves && self.disk.spent == RaftId::default()
     }
 
-    /// Whether the unit may run: its gate was let through, and nobody has seen the unit dead, or said that it is.
+    /// Returns whether the unit may be running: its launcher was allowed to start it, and it has neither exited nor
+    /// been confirmed dead.
     pub fn lives(&self, name: &UnitName) -> bool {
         self.units.get(name).is_some_and(|unit| unit.phase != RunPhase::Gate && !unit.is_denied)
     }
 
-    /// Whether nothing runs in the slice that the fence kills.
+    /// Returns whether nothing runs in the slice that the fence kills.
     pub fn is_slice_empty(&self) -> bool {
         self.units.keys().all(|(_, failover)| *failover == Failover::Manual)
     }
 
-    /// The control group of an instance, as the fence finds it when the start `run` asks, or another process.
+    /// Returns the state of an instance's cgroup as the fence sees it. `run` is the requesting invocation, if any.
     pub fn group(&self, instance: &InstanceId, run: Option<u64>) -> Group {
         match self.units.get(&(instance.clone(), Failover::Automatic)) {
             None => Group::Empty,
@@ -237,7 +238,7 @@ impl Host {
         }
     }
 
-    /// The units, as the agent sees them.
+    /// Returns the units as the agent observes them.
     pub fn observed(&self) -> Observed {
         let stage = self.fence.as_ref().map(|process| process.fence.status().stage);
         let armed = stage.and_then(|stage| if let Stage::Armed { epoch, .. } = stage { Some(epoch) } else { None });

@@ -1,4 +1,4 @@
-//! The rules that hold at every moment, each as a function.
+//! The invariants, one function each.
 
 use blixard_core::command::{Command, Reply};
 use blixard_core::fence::Stage;
@@ -8,13 +8,13 @@ use blixard_core::types::{BootTime, Failover, InstanceId};
 use super::host::{Host, UnitName};
 use super::world::{HostId, SECOND, Time};
 
-/// Counts of events that histories have to contain.
+/// Coverage counters for events that the runs must contain.
 #[derive(Default, Debug)]
 pub struct Facts {
     seed: u64,
     pub boots: u64,
     pub starts: u64,
-    /// Starts that a fence refused, hosts that their watchdog device reset, and fences that systemd took for hung.
+    /// Starts refused by a fence, hosts reset by their hardware watchdog, and fences that systemd considered hung.
     pub refused: u64,
     pub resets: u64,
     pub hung: u64,
@@ -23,13 +23,13 @@ pub struct Facts {
     pub fenced: u64,
     pub confirmed: u64,
     pub frozen: u64,
-    /// Clusters that began anew with a server's data, and with a backup.
+    /// Clusters recovered from a server's data, and restored from a backup.
     pub recovered: u64,
     pub restored: u64,
-    /// Hosts that went down in order: emptied before, and with something still to stop.
+    /// Graceful shutdowns: fully drained, and with units left to stop.
     pub emptied: u64,
     pub stopped: u64,
-    /// Servers that found that their disks lack what they acknowledged.
+    /// Servers that detected a lost log.
     pub lost_logs: u64,
 }
 
@@ -38,7 +38,7 @@ impl Facts {
         Self { seed, ..Self::default() }
     }
 
-    /// Adds the counts of another history.
+    /// Adds the counters of another run.
     pub fn add(&mut self, other: &Self) {
         let Self {
             seed: _,
@@ -75,7 +75,7 @@ impl Facts {
         self.lost_logs += lost_logs;
     }
 
-    /// Notes an entry that was applied for the first time.
+    /// Records an entry that was applied for the first time.
     pub fn applied(&mut self, command: &Command, reply: &Reply) {
         if *reply == Reply::Done {
             self.armed += u64::from(matches!(command, Command::Arm { .. }));
@@ -85,7 +85,7 @@ impl Facts {
         }
     }
 
-    /// Notes a host that goes down in order, with so many units.
+    /// Records a graceful shutdown with `units` units left.
     pub fn goes_down(&mut self, units: usize) {
         self.emptied += u64::from(units == 0);
         self.stopped += u64::from(units > 0);
@@ -104,19 +104,19 @@ impl Facts {
         }
     }
 
-    /// Checks a gate that has heard that this may start; `at` is the time by its host's clock.
+    /// Checks that enough of the lease remains when the fence allows a start. `at` is the time on the host's clock.
     pub fn let_through(&self, host: &Host, name: &UnitName, at: BootTime) {
         let seed = self.seed;
         // The fence may have been killed since.
         let Some(process) = &host.fence else { return };
         if let Stage::Armed { deadline: Some(deadline), .. } = process.fence.status().stage {
-            // The answer took a few milliseconds.
+            // The response took a few milliseconds.
             let left = at.until(deadline);
             assert!(left.as_millis() > 990, "seed {seed}: {} starts {left:?} before its lease ends", name.0);
         }
     }
 
-    /// Checks an agent that has a unit stopped: the log mustn't say that this very generation is to run there.
+    /// Checks that an agent does not stop a unit whose current generation is placed on its host.
     pub fn stops(&mut self, truth: &State, host: &Host, name: &UnitName) {
         self.stops += 1;
         let (Some(installed), Some(unit)) = (host.installed.get(&name.0), host.units.get(name)) else { return };

@@ -1,9 +1,8 @@
-//! Hosts, their fences and their units in virtual time: whatever goes wrong, no instance has two live units.
+//! Deterministic simulation of hosts, fences and units. Under any faults, no instance may have two live units.
 //!
-//! The log is the real driver's. The real state, leases, scheduler and fences decide and act. Their surroundings are
-//! simulated: networks that delay, lose and repeat; clocks that differ; processes and hosts that pause, crash and come
-//! back; copies of disks; and persons. `BLIXARD_SEEDS` is the number of histories; `BLIXARD_SEED` is one to look at
-//! again.
+//! The Raft driver, state machine, leases, scheduler and fences are the real code. Their environment is simulated:
+//! networks that delay, drop and duplicate messages; clock drift; processes and hosts that pause, crash and restart;
+//! cloned disks; and operators. `BLIXARD_SEEDS` sets the number of runs. `BLIXARD_SEED` replays a single seed.
 
 mod cluster;
 mod faults;

@@ -1,4 +1,4 @@
-//! Mistakes of single parts: the simulation has to see each.
+//! Mutations: bugs injected into single components, each of which the simulation must detect.
 
 use blixard_core::command::{Command, Entry, Reply};
 use blixard_core::driver::Position;
@@ -11,28 +11,28 @@ use blixard_core::unit::Observed;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A mistake that the world makes on purpose.
+/// An injected bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Mutation {
     #[default]
     None,
-    /// A deadline counts from when the answer to the renewal came.
+    /// A lease deadline counts from the receipt of the renewal's response.
     CountsFromReceipt,
     /// A leader relies on renewals that it granted in an earlier term.
     KeepsGrants,
-    /// A leader waits only for the length of a lease, and not for its end on a slow clock and for the fence.
+    /// A leader waits only for the lease duration, without the margins for a slow clock and for the fence.
     WaitsForTheLeaseOnly,
-    /// A leader grants without a quorum.
+    /// A leader grants renewals without a quorum.
     GrantsWithoutQuorum,
     /// A leader renews an epoch that it is about to end.
     GrantsAfterItsMark,
-    /// A leader grants before it has applied the decisions of its predecessors.
+    /// A leader grants renewals before it has applied its predecessors' decisions.
     GrantsBeforeItKnowsAll,
-    /// A leader doesn't check which epoch is to be renewed.
+    /// A leader does not check which epoch a renewal is for.
     GrantsAnyEpoch,
-    /// An arming is applied whatever epoch it expects.
+    /// An `Arm` command is applied regardless of the epoch that it expects.
     TakesAnyArming,
-    /// Another machine arms without a wait.
+    /// A cloned machine arms without waiting.
     LetsClonesArm,
     /// A leader's decision is forwarded to its successor.
     ForwardsDecisions,
@@ -40,56 +40,56 @@ pub enum Mutation {
     ForgetsTombstones,
     /// A fence allows starts until the last moment.
     StartsAtTheEnd,
-    /// A gate doesn't ask the fence.
+    /// The launcher does not consult the fence.
     StartsUnasked,
-    /// A fence takes its slice for empty.
+    /// A fence assumes that its slice is empty.
     ArmsBeforeItIsEmpty,
-    /// The end of a fence's lease frees the instances that are declared as automatic by then.
+    /// Lease expiry releases the instances that are currently declared automatic, whatever they were placed as.
     FreesByDeclaration,
-    /// An arming frees what is manual, too.
+    /// Arming also releases instances with manual failover.
     FreesManualOnArm,
-    /// The boot of a host frees the instances that were placed there.
+    /// A host's boot releases the instances placed on it.
     FreesAtBoot,
-    /// A leader doesn't wait for the end of a lease from before the host booted.
+    /// A leader never fences a lease from before the host's reboot.
     SparesWhoHasBooted,
-    /// An instance is reported as stopped before it has.
+    /// An instance is reported as stopped while it is still running.
     AcknowledgesTooEarly,
-    /// A node is dead as soon as a person says so.
+    /// A node is dead as soon as an operator confirms it.
     ConfirmsWhoIsGranted,
-    /// An agent acts before it knows all that was acknowledged before it started.
+    /// An agent acts before it has seen everything that was acknowledged before it started.
     ActsOnWhatIsOld,
     /// An agent acts before the cluster knows that its host has booted.
     ActsUnregistered,
-    /// An agent speaks for instances of another epoch than its fence's.
+    /// An agent reports on instances of an epoch other than its fence's.
     SpeaksUnarmed,
-    /// Nothing resets a host whose fence gives no sign of life.
+    /// No hardware watchdog resets a host whose fence stops responding.
     LacksItsDevice,
-    /// An agent arms its host's fence with the epoch of its node, even if that was raised for another fence.
+    /// An agent arms its fence with the node's current epoch, even if that epoch was issued to another fence.
     ResumesEpochs,
-    /// Processes that a fence leaves running are stopped neither by systemd nor by the next fence.
+    /// Neither systemd nor the next fence stops the processes that a fence leaves running.
     SparesWhatRuns,
-    /// A fence that is told to end does so before its instances have stopped.
+    /// A fence that is asked to exit does so before its instances have stopped.
     EndsBeforeItIsEmpty,
-    /// An instance is placed with its declared policy, however few servers there are.
+    /// An instance is placed with its declared failover policy, even with too few servers.
     PlacesAsDeclared,
-    /// A host sleeps without ending its fence before.
+    /// A host suspends without stopping its fence first.
     SleepsAsItIs,
-    /// A cluster that begins anew forgets that others may run something.
+    /// A recovered or restored cluster forgets that absent hosts may be running instances.
     ForgetsTheAbsent,
-    /// A cluster that begins anew relies on earlier leases.
+    /// A recovered or restored cluster relies on earlier leases.
     ArmsNobodyAnew,
-    /// The instances of a host that is to go down are free as soon as that is said.
+    /// A host's instances are released as soon as it announces its shutdown.
     FreesWhatIsToGoDown,
-    /// A server whose log lacks what it has acknowledged is started again from that log.
+    /// A server whose log lacks acknowledged entries is restarted from that log.
     ForgetsThatItsLogIsLost,
-    /// An agent lets instances run on that aren't placed on its node.
+    /// An agent does not stop instances that are not placed on its node.
     SparesStrays,
-    /// An agent takes a unit that runs as manual for one that is placed as automatic, or the other way.
+    /// An agent treats a unit running as manual as satisfying an automatic placement, or vice versa.
     TakesEitherTemplate,
 }
 
 impl Mutation {
-    /// The state with which a cluster begins anew, instead of the right one.
+    /// Mutates the initial state of a new cluster epoch.
     pub fn begins(self, before: &State, begun: State) -> State {
         let phase = |node| before.nodes().get(&node).map(|member| member.lease.phase).unwrap_or_default();
         match self {
@@ -101,7 +101,7 @@ impl Mutation {
         }
     }
 
-    /// The changes to its node's units that an agent makes, instead of the right ones.
+    /// Mutates an agent's unit actions.
     pub fn actions(self, mut actions: Vec<UnitAction>, node: NodeId, state: &State) -> Vec<UnitAction> {
         if self == Self::SparesStrays {
             let is_placed = |id: &InstanceId| state.placed_on(node).any(|placed| placed == id);
@@ -110,7 +110,7 @@ impl Mutation {
         actions
     }
 
-    /// The next step towards a lease that an agent takes, instead of the right one.
+    /// Mutates an agent's next lease step.
     pub fn step(self, step: Step, lease: Option<&Lease>) -> Step {
         match (self, step, lease.and_then(|lease| Some((lease.epoch, lease.arming()?.terms)))) {
             (Self::ResumesEpochs, Step::Arm { nonce, .. }, Some((epoch, terms))) => {
@@ -120,7 +120,7 @@ impl Mutation {
         }
     }
 
-    /// The units that an agent sees, instead of the real ones.
+    /// Mutates the units that an agent observes.
     pub fn observed(self, mut observed: Observed, node: NodeId, state: &State) -> Observed {
         match self {
             Self::SpeaksUnarmed => observed.armed = state.nodes().get(&node).map(|member| member.lease.epoch),
@@ -137,7 +137,7 @@ impl Mutation {
         observed
     }
 
-    /// Applies an entry, or what takes its place; returns the last reply.
+    /// Applies an entry, or the entries that the mutation substitutes, and returns the last reply.
     pub fn apply(self, state: &mut State, Position { index, term }: Position, entry: &Entry) -> Reply {
         let mut entries = self.entries(state, Term(term), entry.clone());
         let last = entries.pop().expect("there is one at least");
@@ -189,7 +189,7 @@ impl Mutation {
     }
 }
 
-/// The state after `edit` has changed the rows of a table.
+/// Returns `state` with `edit` applied to each row of `table`.
 fn edited<T: Serialize + DeserializeOwned>(state: &State, table: Table, edit: impl Fn(&[u8], &mut T)) -> State {
     let rows = state.all_rows().into_iter().map(|row| {
         let value = row.value.expect("all rows have one");
@@ -203,7 +203,7 @@ fn edited<T: Serialize + DeserializeOwned>(state: &State, table: Table, edit: im
     State::from_rows(rows).expect("they are rows")
 }
 
-/// The entries that free all that is placed on a node.
+/// Returns the entries that release all placements on `node`.
 fn free(node: NodeId, term: Term, entry: &Entry) -> Vec<Entry> {
     let silent = Command::SetWorkerAlive { node, alive: false };
     let silent = Entry { decided_in: Some(term), command: silent, ..entry.clone() };
@@ -213,7 +213,7 @@ fn free(node: NodeId, term: Term, entry: &Entry) -> Vec<Entry> {
     vec![silent, dead, back]
 }
 
-/// Whether an instance is placed there as manual and declared as automatic by now.
+/// Returns whether an instance on `node` is placed as manual but now declared automatic.
 fn has_flipped(state: &State, node: NodeId) -> bool {
     state.placed_on(node).any(|id| {
         let placement = state.instances().get(id).and_then(|instance| instance.placement.as_ref());

@@ -1,4 +1,4 @@
-//! Each rule in the history in which it matters: it holds there, and a mutation that breaks it is caught there.
+//! One scenario per safety rule. Each scenario must pass, and must fail with the mutation that breaks its rule.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -15,18 +15,18 @@ mod recovery;
 mod restart;
 mod stale;
 
-/// The worker on which the instance is at first, and another one, to which it goes.
+/// The worker that initially runs the instance, and the worker that it moves to.
 const HERE: HostId = HostId(4);
 const THERE: HostId = HostId(5);
-/// The number of histories of each rule, and of those in which a mutation has to be caught. They differ in who leads,
-/// and in when things happen.
+/// The number of seeds per rule, and the number within which its mutation must be caught. Seeds vary the leader and the
+/// timing.
 const SEEDS: u64 = 6;
 const SEEDS_TO_CATCH: u64 = 100;
 
 type History = fn(u64, Mutation);
 
-/// Lives through the right history, and then through histories with a mutation until it is caught. `expected` has the
-/// words of the failure.
+/// Runs `scenario` without a mutation, then with `mutation` until it fails. The failure message must contain one of the
+/// `expected` strings.
 #[track_caller]
 fn is_kept(history: History, mutation: Mutation, expected: &[&str]) {
     (0..SEEDS).for_each(|seed| history(seed, Mutation::None));
@@ -46,12 +46,12 @@ fn unit() -> UnitName {
     (web(), Failover::Automatic)
 }
 
-/// Three servers and four workers, two of which are open. The first one runs the instance.
+/// Returns three servers and four workers, two of which are schedulable. The first worker runs the instance.
 fn running(seed: u64, failover: Failover, mutation: Mutation) -> World {
     running_on(3, seed, failover, mutation)
 }
 
-/// As [`running`], with so many servers instead.
+/// Like [`running`], with the given number of servers.
 fn running_on(servers: usize, seed: u64, failover: Failover, mutation: Mutation) -> World {
     let mut declared = Declared::new(servers);
     declared.vm("web", 1, failover);
@@ -64,7 +64,7 @@ fn running_on(servers: usize, seed: u64, failover: Failover, mutation: Mutation)
     world
 }
 
-/// Brings a person's command to the leader.
+/// Submits an operator's command to the leader.
 fn say(world: &mut World, command: Command) {
     world.until("leader", |world| world.leader().is_some());
     let leader = world.leader().expect("as just seen");
@@ -85,14 +85,14 @@ fn takes_over(world: &mut World) {
     world.until("takeover", |world| world.alive(&web()) == [THERE]);
 }
 
-/// The two servers that don't lead.
+/// Returns the two followers.
 fn followers(world: &World) -> [HostId; 2] {
     let leader = world.leader();
     let others: Vec<HostId> = (1..=3).map(HostId).filter(|id| Some(*id) != leader).collect();
     others.try_into().expect("there are three servers")
 }
 
-/// Delays all that the servers tell the worker by this time.
+/// Delays all messages from the servers to [`HERE`] by `time`.
 fn hears_late(world: &mut World, time: Time) {
     world.network.slow.extend((1..=3).map(|server| ((HostId(server), HERE), time)));
 }
@@ -107,21 +107,21 @@ fn open(world: &mut World, id: HostId) {
     say(world, Command::SetAvailability { node, availability, abandon_volumes: false });
 }
 
-/// Hands leadership over.
+/// Transfers leadership to `to`.
 fn transfer(world: &mut World, to: HostId) {
     while world.leader() != Some(to) {
         if let Some(leader) = world.leader() {
             let raft = world.server(to).expect("it is a server").id;
             let server = world.server(leader).expect("it leads");
-            // The transfer is refused while it is under way.
+            // The result is ignored, because the loop retries.
             let _ = server.driver.transfer_leader(raft);
         }
         world.run_for(200 * MILLISECOND);
     }
 }
 
-/// The worker's agent stands still for this long between its node's arming and the moment when its fence would hear of
-/// that. The instance is placed there, in an epoch that nobody renews.
+/// Pauses the worker's agent for `time` after the cluster has armed its node but before the agent has armed the fence.
+/// The instance is placed there, in an epoch that is not renewed.
 fn armed_and_silent(seed: u64, mutation: Mutation, time: Time) -> World {
     let mut world = running(seed, Failover::Automatic, mutation);
     let (node, elsewhere) = (NodeId(HERE.0), NodeId(THERE.0));
@@ -158,7 +158,7 @@ fn a_deadline_counts_from_when_the_renewal_was_sent() {
 }
 
 #[test]
-fn a_new_leader_waits_as_if_it_had_granted_everybody_everything() {
+fn new_leader_assumes_that_all_leases_were_just_renewed() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let (first, [second, _]) = (world.leader().expect("somebody leads"), followers(&world));
@@ -173,7 +173,7 @@ fn a_new_leader_waits_as_if_it_had_granted_everybody_everything() {
 }
 
 #[test]
-fn a_leader_waits_until_a_fence_has_stopped_what_does_not_die() {
+fn leader_waits_until_the_fence_has_stopped_an_unkillable_instance() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.isolate(HERE);
@@ -186,14 +186,14 @@ fn a_leader_waits_until_a_fence_has_stopped_what_does_not_die() {
 }
 
 #[test]
-fn a_leader_grants_nothing_that_no_quorum_has_confirmed() {
+fn leader_grants_no_renewal_without_a_quorum() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let (first, others) = (world.leader().expect("somebody leads"), followers(&world));
         for other in others {
             world.network.cut.extend([(first, other), (other, first), (HERE, other), (other, HERE)]);
         }
-        // The host stands still most of the time, so it doesn't notice.
+        // The leader is paused most of the time, so it does not notice the partition.
         for _ in 0..5 {
             let now = world.now;
             world.host(first).agent_paused_until = now + 4_300 * MILLISECOND;
@@ -205,9 +205,9 @@ fn a_leader_grants_nothing_that_no_quorum_has_confirmed() {
 }
 
 #[test]
-fn what_is_about_to_end_is_not_granted_any_more() {
+fn lease_that_is_being_fenced_is_not_renewed() {
     let history = |seed, mutation| {
-        // The request comes at about the time of that decision.
+        // The renewal request arrives at about the time of the decision to fence.
         let mut world = armed_and_silent(seed, mutation, 8_300 * MILLISECOND + seed * 50 * MILLISECOND);
         for server in 1..=3 {
             let others = (1..=3).filter(|other| *other != server);
@@ -223,7 +223,7 @@ fn what_is_about_to_end_is_not_granted_any_more() {
 }
 
 #[test]
-fn a_new_leader_grants_nothing_before_it_knows_what_was_decided() {
+fn new_leader_grants_nothing_before_applying_earlier_decisions() {
     let history = |seed, mutation| {
         let mut world = armed_and_silent(seed, mutation, 14 * SECOND);
         for follower in followers(&world) {
@@ -238,7 +238,7 @@ fn a_new_leader_grants_nothing_before_it_knows_what_was_decided() {
 }
 
 #[test]
-fn an_epoch_is_not_renewed_by_another_one_of_the_same_node() {
+fn stale_epoch_is_not_renewed_under_the_nodes_current_epoch() {
     let history = |seed, mutation| {
         let mut world = armed_and_silent(seed, mutation, 16 * SECOND);
         takes_over(&mut world);
@@ -253,7 +253,7 @@ fn an_epoch_is_not_renewed_by_another_one_of_the_same_node() {
 }
 
 #[test]
-fn an_arming_that_was_long_under_way_ends_no_epoch() {
+fn delayed_arm_command_ends_no_epoch() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let lease = world.truth.nodes()[&NodeId(HERE.0)].lease;
@@ -267,13 +267,13 @@ fn an_arming_that_was_long_under_way_ends_no_epoch() {
 }
 
 #[test]
-fn a_copy_of_a_disk_on_another_machine_waits_until_the_first_one_is_fenced() {
+fn cloned_disk_waits_until_the_original_is_fenced() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let disk = world.hosts[&HERE].disk.clone();
         world.install(HostId(104), NodeId(HERE.0), disk);
         world.run_for(20 * SECOND);
-        // The other boot has ended the lease of the first one. Either may have armed since.
+        // The clone's boot has ended the original's lease. Either may have armed since.
         let alive = world.alive(&web());
         assert_eq!(alive.len(), 1);
         world.isolate(alive[0]);
@@ -283,16 +283,16 @@ fn a_copy_of_a_disk_on_another_machine_waits_until_the_first_one_is_fenced() {
 }
 
 #[test]
-fn what_a_leader_has_decided_dies_with_its_term() {
+fn leader_decisions_expire_with_their_term() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let (first, [other, _]) = (world.leader().expect("somebody leads"), followers(&world));
         open(&mut world, other);
-        // Without this it would wait, since it has renewed nobody's lease for long.
+        // Without this the leader would wait, because it has not renewed any lease for a long time.
         (5..=7).for_each(|host| world.isolate(HostId(host)));
         world.until("brake", |world| matches!(world.truth.takeover(), Takeover::Frozen { .. }));
         say(&mut world, Command::ResumeTakeover);
-        // The first thing that it does when it goes on is chance.
+        // Vary what the leader does first when it resumes.
         world.run_for(20 * MILLISECOND * (seed % 5));
         let now = world.now;
         world.host(first).agent_paused_until = now + 12 * SECOND;
@@ -300,17 +300,17 @@ fn what_a_leader_has_decided_dies_with_its_term() {
         world.run_for(20 * SECOND);
         assert_eq!(world.alive(&web()), [HERE], "it is to run on");
     };
-    // Chance decides whether the host on which it is to run on hears of it in time.
+    // The failure depends on whether the instance's host learns of the decision in time.
     is_kept(history, Mutation::ForwardsDecisions, &[TWICE, "it is to run on"]);
 }
 
 #[test]
-fn what_was_stopped_does_not_start_again() {
+fn stopped_instance_does_not_start_again() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let file = world.hosts[&HERE].installed[&web()].clone();
         move_to(&mut world, THERE);
-        // Somebody brings the file of its unit back, and starts it.
+        // An operator restores the unit's file and starts the unit.
         world.host(HERE).installed.insert(web(), file);
         world.type_start(HERE, web(), Failover::Automatic);
         world.run_for(SECOND);
@@ -334,7 +334,7 @@ fn nothing_starts_in_the_last_second_of_a_lease() {
 }
 
 #[test]
-fn nothing_starts_without_a_lease_whoever_starts_it() {
+fn manual_start_without_a_lease_is_refused() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.isolate(HERE);
@@ -361,7 +361,7 @@ fn a_fence_is_armed_only_once_nothing_runs() {
 }
 
 #[test]
-fn what_neither_its_fence_nor_systemd_stops_ends_with_a_reset_of_its_host() {
+fn watchdog_resets_the_host_if_neither_fence_nor_systemd_stops_an_instance() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let now = world.now;
@@ -375,7 +375,7 @@ fn what_neither_its_fence_nor_systemd_stops_ends_with_a_reset_of_its_host() {
 }
 
 #[test]
-fn what_an_instance_was_placed_as_holds_whatever_is_declared_since() {
+fn placed_failover_policy_applies_despite_later_declarations() {
     let history = |seed, mutation| {
         for failover in [Failover::Manual, Failover::Automatic] {
             let mut world = running(seed, failover, mutation);
@@ -393,7 +393,7 @@ fn what_an_instance_was_placed_as_holds_whatever_is_declared_since() {
 }
 
 #[test]
-fn arming_frees_nothing_that_is_manual() {
+fn arming_releases_no_manual_instance() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Manual, mutation);
         cordon(&mut world, HERE);
@@ -406,7 +406,7 @@ fn arming_frees_nothing_that_is_manual() {
 }
 
 #[test]
-fn what_is_said_to_have_stopped_has() {
+fn instance_is_reported_stopped_only_after_it_has_stopped() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         move_to(&mut world, THERE);
@@ -416,7 +416,7 @@ fn what_is_said_to_have_stopped_has() {
 }
 
 #[test]
-fn nobody_is_taken_for_dead_who_may_have_a_lease() {
+fn node_that_may_hold_a_lease_is_not_confirmed_dead() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.isolate(HERE);
@@ -428,7 +428,7 @@ fn nobody_is_taken_for_dead_who_may_have_a_lease() {
 }
 
 #[test]
-fn a_copy_of_a_disk_does_not_speak_for_what_runs_on_the_first_machine() {
+fn cloned_disk_does_not_report_for_the_originals_instances() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let disk = world.hosts[&HERE].disk.clone();
@@ -440,7 +440,7 @@ fn a_copy_of_a_disk_does_not_speak_for_what_runs_on_the_first_machine() {
 }
 
 #[test]
-fn a_host_that_sleeps_has_stopped_before_what_its_fence_could_not_stop_in_time() {
+fn host_stops_automatic_instances_before_it_suspends() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.suspend(HERE, 30 * SECOND);
@@ -452,7 +452,7 @@ fn a_host_that_sleeps_has_stopped_before_what_its_fence_could_not_stop_in_time()
 }
 
 #[test]
-fn takeover_waits_where_many_fall_silent_at_once_however_short_leases_are() {
+fn failover_freezes_when_many_hosts_become_unreachable_even_with_short_leases() {
     for seed in 0..SEEDS {
         let mut world = running(seed, Failover::Automatic, Mutation::None);
         world.declared.lease = LeaseTerms::new(1003, 1, 2000, 3024).expect("they fit");

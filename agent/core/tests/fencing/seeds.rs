@@ -1,4 +1,4 @@
-//! Many histories, on all cores.
+//! Runs the simulation with many seeds in parallel.
 
 use blixard_testkit::seeds::live_through;
 
@@ -6,7 +6,7 @@ use super::faults::live;
 use super::invariants::Facts;
 use super::mutations::Mutation;
 
-/// Histories lived through by default, all parts together.
+/// Default number of seeds, across all shards.
 const SEEDS: u64 = 100;
 
 #[expect(clippy::disallowed_macros, reason = "a seed that failed is of no use where nobody sees it")]
@@ -23,27 +23,27 @@ fn part(part: u64) {
 }
 
 #[test]
-fn every_history_of_the_first_part_is_as_it_has_to_be() {
+fn invariants_hold_for_seed_shard_0() {
     part(0);
 }
 
 #[test]
-fn every_history_of_the_second_part_is_as_it_has_to_be() {
+fn invariants_hold_for_seed_shard_1() {
     part(1);
 }
 
 #[test]
-fn every_history_of_the_third_part_is_as_it_has_to_be() {
+fn invariants_hold_for_seed_shard_2() {
     part(2);
 }
 
 #[test]
-fn every_history_of_the_fourth_part_is_as_it_has_to_be() {
+fn invariants_hold_for_seed_shard_3() {
     part(3);
 }
 
 #[test]
-fn one_seed_is_one_history_event_by_event() {
+fn same_seed_gives_the_same_trace() {
     let traces = [11, 11, 12].map(|seed| live(seed, Mutation::None).trace);
     assert!(traces[0].len() > 100);
     assert_eq!(traces[0], traces[1]);

@@ -1,4 +1,4 @@
-//! One server: the driver, the state to which it applies entries, and its memory while it leads.
+//! A simulated server: the driver, the replicated state and the leader's in-memory state.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -17,12 +17,12 @@ use raft::eraftpb::{Entry as RaftEntry, HardState};
 use super::mutations::Mutation;
 use super::world::{HostId, TICK};
 
-/// The time between two looks of a leader, and the time after which a node counts as silent, in ticks. The second one
-/// is longer than the shortest wait.
+/// In ticks: the interval of the leader's checks, and the time until a node is unreachable. The latter is longer than
+/// the shortest failover wait.
 const LOOK_TICKS: u64 = 5;
 const SILENT_TICKS: u64 = 200;
 
-/// The beginning of an epoch of a cluster: the start of its log, its first server, and the state as of then.
+/// The start of a cluster epoch: the initial log position, membership and state.
 pub struct Beginning {
     pub start: Recovered,
     pub state: State,
@@ -34,19 +34,19 @@ impl Beginning {
     }
 }
 
-/// Requests that wait for a round of reads.
+/// A request that waits for a read index.
 pub enum Waiting {
     Beat { from: HostId, request: u64, node: NodeId, epoch: NodeEpoch },
     Barrier { from: HostId, request: u64 },
 }
 
-/// An answer of a server to an agent.
+/// A server's response to an agent.
 pub enum Answer {
     Granted {
         to: HostId,
         request: u64,
     },
-    /// All that was applied before the barrier is in the entries up to this one.
+    /// The entries up to `index` include everything that was applied before the barrier.
     Index {
         to: HostId,
         request: u64,
@@ -54,7 +54,7 @@ pub enum Answer {
     },
 }
 
-/// The results of a server's turns.
+/// The output from processing a server's batches.
 #[derive(Default)]
 pub struct Told {
     pub messages: Vec<Message>,
@@ -75,19 +75,19 @@ pub struct Server {
     reads: BTreeMap<ReadId, Waiting>,
     pub grants: Grants,
     liveness: Liveness,
-    /// The last term in which it was seen to lead.
+    /// The last term in which this server was the leader.
     led: u64,
     ticks: u64,
-    /// The index of its newest decision.
+    /// The index of this server's latest decision.
     decided: u64,
-    /// Some committed entries wait to be applied.
+    /// While set, committed entries are queued instead of applied.
     pub is_behind: bool,
     committed: Vec<Committed>,
-    /// Its decisions, with [`Mutation::ForwardsDecisions`].
+    /// The decisions to forward, with [`Mutation::ForwardsDecisions`].
     pub forwards: Vec<Command>,
 }
 
-/// A log on a disk that never fails and takes no time: failing disks belong to another simulation.
+/// A WAL that never fails and has no latency. The Raft simulation covers disk faults.
 #[derive(Clone)]
 pub struct Log {
     entries: Vec<RaftEntry>,
@@ -99,7 +99,7 @@ impl Log {
         Self { entries: Vec::new(), hard_state: beginning.start.hard_state.clone() }
     }
 
-    /// The data from which its server starts. All entries are applied anew, as the log is never cut.
+    /// Returns the data that the server starts from. All entries are replayed, because the log is never compacted.
     pub fn recovered(&self, beginning: &Beginning) -> Recovered {
         let (entries, hard_state) = (self.entries.clone(), self.hard_state.clone());
         Recovered { entries, hard_state, ..beginning.start.clone() }
@@ -154,7 +154,7 @@ impl Server {
         }
     }
 
-    /// The log on its disk.
+    /// Returns the server's WAL.
     pub fn log(&self) -> &Log {
         &self.log
     }
@@ -167,7 +167,7 @@ impl Server {
         self.driver.soft().role == Role::Leader
     }
 
-    /// Whether it leads, and knows all decisions of its predecessors.
+    /// Returns whether this server is the leader and has applied all entries of earlier terms.
     fn knows_all(&self) -> bool {
         self.leads() && self.applied.term == self.driver.term()
     }
@@ -191,7 +191,7 @@ impl Server {
         }
     }
 
-    /// The regular work of a leader.
+    /// Runs the leader's periodic work.
     fn lead(&mut self, now: BootTime) {
         if self.applied.index < self.decided {
             return;
@@ -200,7 +200,7 @@ impl Server {
         let mut decisions = liveness.decide(state, *node, *ticks, SILENT_TICKS);
         let (status, own) = (driver.status(), self.id);
         match membership::next_step(state, own, &status, |_| false) {
-            // The change is refused while another one is under way, and tried again.
+            // The change is refused while another is pending, and is retried later.
             Some(Step::Change(change)) => drop(driver.propose_membership(change, Vec::new())),
             Some(Step::HandOver(peer)) => drop(driver.transfer_leader(peer)),
             Some(Step::Enlist(node)) => decisions.push(Command::Enlist { node }),
@@ -214,7 +214,7 @@ impl Server {
         }
     }
 
-    /// Its decisions about leases.
+    /// Returns the leader's decisions about leases.
     fn over(&mut self, now: BootTime) -> Vec<Command> {
         let Self { state, liveness, ticks, grants, .. } = self;
         let mut decisions = grants.decide(state, |node| liveness.is_silent_for(node, *ticks, SILENT_TICKS), now);
@@ -254,11 +254,11 @@ impl Server {
         }
     }
 
-    /// Takes a request to the cluster. One that can't be taken now comes again.
+    /// Proposes a client's command. If it cannot be accepted now, the client retries.
     pub fn propose(&mut self, command: Command, now: BootTime) {
         self.begin_to_lead(now);
         if command.is_decision() {
-            // This happens with the mutation only: decisions are never forwarded.
+            // Only reached with the mutation: decisions are otherwise never forwarded.
             return self.append(command, now);
         }
         let is_waived = match command {
@@ -270,11 +270,11 @@ impl Server {
             return;
         }
         let entry = Entry { at: Timestamp(now.0 / 1_000_000), decided_in: None, request: None, command };
-        // A refused proposal comes again.
+        // A refused proposal is retried.
         let _ = self.driver.propose(entry.encode());
     }
 
-    /// Takes a node's heartbeat, which may ask for a renewal of its lease.
+    /// Handles a node's heartbeat, which may request a lease renewal.
     pub fn beat(
         &mut self,
         (from, request): (HostId, u64),
@@ -291,7 +291,7 @@ impl Server {
         if self.mutation == Mutation::GrantsWithoutQuorum {
             return self.grant((from, request), node, epoch, now);
         }
-        // A driver that isn't ready to read drops the request, and that comes again.
+        // If the driver cannot read yet, the request is dropped and the node retries.
         let read = self.driver.read_index().ok()?;
         self.reads.insert(read, Waiting::Beat { from, request, node, epoch });
         None
@@ -311,14 +311,14 @@ impl Server {
         granted.then_some(Answer::Granted { to, request })
     }
 
-    /// Takes an agent's request for the index that it has to apply before it acts.
+    /// Handles an agent's request for the index that it must reach before it acts.
     pub fn barrier(&mut self, from: HostId, request: u64) {
         if let Ok(read) = self.driver.read_index() {
             self.reads.insert(read, Waiting::Barrier { from, request });
         }
     }
 
-    /// Does all that is to be done now.
+    /// Processes all pending batches.
     pub fn turns(&mut self, now: BootTime) -> Told {
         let mut told = Told::default();
         while let Some(turn) = self.driver.turn() {
@@ -327,7 +327,7 @@ impl Server {
             let mut writes: Vec<Write> = turn.write.into_iter().collect();
             self.committed.extend(turn.committed);
             if self.apply(&mut told) {
-                // After a crash without this record it would count on the earlier voters.
+                // Without this write, the server would use the earlier voters after a crash.
                 writes.push(self.driver.record_commit());
             }
             if let Ok(Some(durable)) = Write::write_all(writes, &mut self.log) {
@@ -348,7 +348,7 @@ impl Server {
         told
     }
 
-    /// Applies committed entries; whether the servers have changed.
+    /// Applies committed entries, and returns whether the membership changed.
     fn apply(&mut self, told: &mut Told) -> bool {
         let mut has_changed = false;
         let committed = if self.is_behind { Vec::new() } else { std::mem::take(&mut self.committed) };

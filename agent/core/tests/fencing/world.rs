@@ -1,4 +1,4 @@
-//! Hosts, the network between them, and time.
+//! The simulated hosts, network and time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -25,7 +25,7 @@ pub use network::Network;
 use network::Sent;
 pub use recovery::Backup;
 
-/// Microseconds of virtual time, which no host's clock shows.
+/// Microseconds of global virtual time, which no host's clock shows exactly.
 pub type Time = u64;
 pub const MILLISECOND: Time = 1_000;
 pub const SECOND: Time = 1_000 * MILLISECOND;
@@ -38,18 +38,18 @@ enum Event {
     Tick {
         boot: u64,
     },
-    /// An agent looks for work.
+    /// An agent polls for work.
     Look {
         boot: u64,
     },
     Deliver(Box<Sent>),
-    /// A job of an agent goes on.
+    /// An agent's job continues.
     Work {
         boot: u64,
         instance: InstanceId,
         job: u64,
     },
-    /// A request reaches a fence, and the answer reaches the process that asked.
+    /// A request reaches the fence. The next variant delivers the response to the caller.
     Asked {
         life: u64,
         asker: Asker,
@@ -63,11 +63,11 @@ enum Event {
     FenceWakes {
         life: u64,
     },
-    /// systemd checks whether a fence has given a sign of life.
+    /// systemd checks the fence's service watchdog.
     FenceHangs {
         life: u64,
     },
-    /// systemd kills the units that are bound to a fence that has ended.
+    /// systemd kills the units bound to a fence that has exited.
     FenceIsLost,
     DeviceBites,
     /// systemd starts a unit.
@@ -78,12 +78,12 @@ enum Event {
         name: UnitName,
         run: u64,
     },
-    /// A gate has its answer, and becomes the instance.
+    /// The launcher has permission and executes the instance.
     Executes {
         name: UnitName,
         run: u64,
     },
-    /// A gate has waited too long for an answer.
+    /// The launcher's request to the fence times out.
     GateGivesUp {
         name: UnitName,
         run: u64,
@@ -95,13 +95,13 @@ enum Event {
     StartFence,
     StartAgent,
     Boot,
-    /// A host that is to go down waits until it is empty.
+    /// A host that is shutting down checks whether it is drained.
     Empties(power::Emptying),
-    /// A host goes down once nothing runs on it.
+    /// A host powers off once nothing runs on it.
     GoesDown,
 }
 
-/// The process that waits for a fence's answer.
+/// The process that waits for the fence's response.
 #[derive(Clone)]
 enum Asker {
     Agent { boot: u64 },
@@ -110,7 +110,7 @@ enum Asker {
     Nobody,
 }
 
-/// The part of a host that an event needs. If that part is paused, the event happens later.
+/// The component that handles an event. While that component is paused, the event is delayed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Actor {
     Agent,
@@ -118,7 +118,7 @@ enum Actor {
     Systemd,
     /// The kernel, and the processes in units.
     Host,
-    /// Hardware, which no pause stops.
+    /// Hardware, which is never paused.
     Hardware,
 }
 
@@ -150,25 +150,25 @@ pub struct World {
     pub random: Random,
     pub now: Time,
     queue: BTreeMap<(Time, u64), (HostId, Event)>,
-    /// The last of the numbers that tell things apart.
+    /// The last unique id issued.
     numbers: u64,
     pub hosts: BTreeMap<HostId, Host>,
-    /// The host of each server, by the tag of its cluster's epoch.
+    /// The host of each server, by cluster epoch tag and Raft id.
     rafts: BTreeMap<(u32, RaftId), HostId>,
-    /// The beginning of the cluster's newest epoch. Members of an earlier one may not know of it.
+    /// The initial state of the latest cluster epoch. Members of earlier epochs may not know of it.
     beginning: Rc<Beginning>,
     pub network: Network,
     pub declared: Declared,
-    /// The state up to the newest entry that any server has applied.
+    /// The state as of the latest entry that any server has applied.
     pub truth: State,
     truth_at: u64,
     pub facts: Facts,
-    /// The events so far, in order, to be read after a history that didn't end well.
+    /// The events so far, in order, for failure messages.
     pub trace: Vec<String>,
 }
 
 impl World {
-    /// A world whose hosts were just switched on. The first of them are servers.
+    /// Returns a world whose hosts were just powered on. The first hosts are the servers.
     pub fn new(seed: u64, hosts: u64, mut declared: Declared, mutation: Mutation) -> Self {
         let state = cluster::founded(hosts, &mut declared);
         let servers: Vec<(RaftId, NodeId)> = state.servers().filter_map(|(id, node)| Some((node.raft?, *id))).collect();
@@ -203,9 +203,9 @@ impl World {
         world
     }
 
-    /// Adds a host that begins with this disk.
+    /// Adds a host with the given disk.
     pub fn install(&mut self, id: HostId, node: NodeId, disk: Disk) {
-        // Some firmwares tell no id.
+        // Some firmware reports no machine id.
         let machine = (self.seed % 5 != 2).then(|| Hash::of(&id.0.to_be_bytes()));
         self.hosts.insert(id, Host::new(id, node, machine, disk));
         self.after(0, id, Event::Boot);
@@ -237,7 +237,7 @@ impl World {
         }
     }
 
-    /// Ends a host's agent at once. It starts again after a while, if at all.
+    /// Kills a host's agent. It restarts after `starts_after`, if given.
     pub fn crash_agent(&mut self, id: HostId, starts_after: Option<Time>) {
         let host = self.host(id);
         if let Some(server) = host.agent.take().and_then(|agent| agent.server) {
@@ -274,12 +274,12 @@ impl World {
         self.turns(id);
     }
 
-    /// The newest epoch of the cluster.
+    /// Returns the latest cluster epoch.
     fn epoch(&self) -> ClusterEpoch {
         self.beginning.epoch()
     }
 
-    /// The host of the leader with the highest term.
+    /// Returns the host of the leader with the highest term.
     pub fn leader(&self) -> Option<HostId> {
         let members = self.hosts.values().filter(|host| host.epoch() == self.epoch());
         let servers = members.filter_map(|host| Some((host.id, host.agent.as_ref()?.server.as_ref()?)));
@@ -287,18 +287,18 @@ impl World {
         leaders.max_by_key(|(_, server)| server.driver.term()).map(|(id, _)| id)
     }
 
-    /// The server of a host, if it runs one.
+    /// Returns the host's server, if it runs one.
     pub fn server(&mut self, id: HostId) -> Option<&mut Server> {
         self.host(id).agent.as_mut()?.server.as_mut()
     }
 
-    /// The hosts that run servers of an epoch.
+    /// Returns the hosts that run servers of `epoch`.
     fn servers_of(&self, epoch: ClusterEpoch) -> Vec<HostId> {
         let runs = |host: &&Host| host.agent.as_ref().is_some_and(|agent| agent.server.is_some());
         self.hosts.values().filter(|host| host.epoch() == epoch).filter(runs).map(|host| host.id).collect()
     }
 
-    /// Makes the applied entries part of the truth, once.
+    /// Applies newly applied entries to `truth`, each only once.
     fn note_applied(&mut self, of: ClusterEpoch, told: &super::server::Told) {
         if of != self.epoch() {
             return;
@@ -323,7 +323,7 @@ impl World {
         }
     }
 
-    /// Goes on to the next event, and lets it happen.
+    /// Advances time to the next event and processes it.
     pub fn step(&mut self) {
         let ((time, _), (id, event)) = self.queue.pop_first().expect("clocks tick for ever");
         self.now = time;
@@ -365,7 +365,7 @@ impl World {
         self.now = end;
     }
 
-    /// Lets time pass until `found` says so.
+    /// Runs the simulation until `found` returns true.
     pub fn until(&mut self, what: &str, mut found: impl FnMut(&Self) -> bool) {
         let end = self.now + 90 * SECOND;
         while !found(self) {
@@ -374,14 +374,14 @@ impl World {
         }
     }
 
-    /// The hosts on which this instance may run now.
+    /// Returns the hosts on which `instance` may currently be running.
     pub fn alive(&self, instance: &InstanceId) -> Vec<HostId> {
         let names = [Failover::Automatic, Failover::Manual].map(|failover| (instance.clone(), failover));
         let on = |host: &Host| names.iter().filter(|name| host.lives(name)).count();
         self.hosts.values().flat_map(|host| std::iter::repeat_n(host.id, on(host))).collect()
     }
 
-    /// Whether everything that is declared runs, and where the log says so.
+    /// Returns whether every declared instance is running on the host where it is placed.
     pub fn is_settled(&self) -> bool {
         let runs = |(id, instance): (&InstanceId, &blixard_core::state::Instance)| {
             let Some(placement) = &instance.placement else { return false };
@@ -392,7 +392,7 @@ impl World {
         self.truth.instances().iter().all(runs) && !self.truth.instances().is_empty()
     }
 
-    /// Whether every member has a lease.
+    /// Returns whether every member holds a lease.
     pub fn all_are_armed(&self) -> bool {
         let fences = || self.hosts.values().filter_map(|host| Some((host, host.fence.as_ref()?.fence.stage())));
         self.truth.nodes().iter().all(|(id, member)| {
@@ -406,7 +406,7 @@ impl World {
         })
     }
 
-    /// The state of all hosts, to be read after a history that didn't end well.
+    /// Formats the state of all hosts for a failure message.
     pub fn shown(&self) -> String {
         let trace = self.trace[self.trace.len().saturating_sub(200)..].join("\n");
         let nodes: Vec<_> = self

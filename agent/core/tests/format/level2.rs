@@ -1,4 +1,4 @@
-//! The bytes of the second level: entries with what came with it, and the rows that they make.
+//! Golden encoding of level 2: entries that use its features, and the resulting rows.
 
 use blixard_core::command::{Command, Directory, Entry, InstancePhase, Origin, VmReport};
 use blixard_core::manifest::Manifest;
@@ -9,7 +9,7 @@ use super::keeps_its_bytes;
 
 const SECOND: &str = include_str!("golden/2.txt");
 
-/// A VM has volumes, which its host reports; another one has ended for good on a host that is emptied.
+/// One VM has volumes, which its host reports. Another has exited permanently and is removed from its host.
 fn log() -> Vec<Entry> {
     let (node, generation) = (NodeId(1), Generation(1));
     let changed = MANIFEST
@@ -52,6 +52,6 @@ fn log() -> Vec<Entry> {
 }
 
 #[test]
-fn what_came_with_the_second_level_keeps_its_bytes() {
+fn level_2_encoding_is_stable() {
     keeps_its_bytes(SECOND, Level(2), 2, &log());
 }

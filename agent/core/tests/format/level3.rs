@@ -1,5 +1,5 @@
-//! The bytes of the third level: a VM that is updated, goes back and is restarted, tasks that are cancelled, and the rows
-//! that they make.
+//! Golden encoding of level 3: a VM that is updated, rolled back and restarted, cancelled tasks, and the resulting
+//! rows.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use super::keeps_its_bytes;
 
 const THIRD: &str = include_str!("golden/3.txt");
 
-/// A VM whose first update is over, whose second one has failed, and whose third one is under way.
+/// A VM whose first rollout completed, whose second failed, and whose third is in progress.
 fn log() -> Vec<Entry> {
     let node = NodeId(1);
     let settings = r#""version": 1, "cluster": { "updatePolicy": "onRestart", "updatesPerHost": 2 },"#;
@@ -70,6 +70,6 @@ fn log() -> Vec<Entry> {
 }
 
 #[test]
-fn what_came_with_the_third_level_keeps_its_bytes() {
+fn level_3_encoding_is_stable() {
     keeps_its_bytes(THIRD, Level(3), 3, &log());
 }

@@ -1,5 +1,5 @@
-//! The bytes of the fourth level: tasks with terms, on the occasions of a schedule, and an instance that is paused, and
-//! then leaves a node where it ends again and again.
+//! Golden encoding of level 4: tasks with terms, scheduled tasks, and an instance that is paused and then leaves a node
+//! because of a crash loop.
 
 use blixard_core::command::{Command, Due, Entry, InstancePhase, TaskPhase, TaskReport, TaskSpec, TaskTerms, VmReport};
 use blixard_core::format::level_of;
@@ -62,12 +62,12 @@ fn log() -> Vec<Entry> {
 }
 
 #[test]
-fn what_came_with_the_fourth_level_keeps_its_bytes() {
+fn level_4_encoding_is_stable() {
     keeps_its_bytes(FOURTH, Level(4), 1, &log());
 }
 
 #[test]
-fn a_check_that_names_no_address_came_with_the_fourth_level() {
+fn check_without_an_address_requires_level_4() {
     let level = |ready: &str| {
         let json = MANIFEST.replace(r#""restart": "always""#, &format!(r#""kvm": false, "ready": "{ready}""#));
         level_of(&Manifest::parse(json.as_bytes()).expect("it is valid"))

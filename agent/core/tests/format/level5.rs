@@ -1,5 +1,5 @@
-//! The bytes of the fifth level: VMs that are updated while they run, one by its own wish and one by the cluster's; a VM
-//! that stays on its host, needs things of it and gets an address; the time of a backup; and the files of a guest.
+//! Golden encoding of level 5: live updates, set per VM and per cluster; a pinned VM with host requirements and an
+//! address; backup times; and a guest's saved files.
 
 use blixard_core::command::{Command, Directory, Entry, SavedFiles};
 use blixard_core::manifest::Manifest;
@@ -49,6 +49,6 @@ fn log() -> Vec<Entry> {
 }
 
 #[test]
-fn what_came_with_the_fifth_level_keeps_its_bytes() {
+fn level_5_encoding_is_stable() {
     keeps_its_bytes(FIFTH, Level(5), 1, &log());
 }

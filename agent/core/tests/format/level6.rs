@@ -1,4 +1,4 @@
-//! The bytes of the sixth level: users, the person behind a request, its trace, and the faults of ports.
+//! Golden encoding of level 6: users, a request's audit record and trace, and port faults.
 
 use blixard_core::command::{Command, Deed, Entry, Request, TraceParent, User};
 use blixard_core::manifest::Manifest;
@@ -40,6 +40,6 @@ fn log() -> Vec<Entry> {
 }
 
 #[test]
-fn what_came_with_the_sixth_level_keeps_its_bytes() {
+fn level_6_encoding_is_stable() {
     keeps_its_bytes(SIXTH, Level(6), 2, &log());
 }

@@ -1,4 +1,4 @@
-//! The bytes of the seventh level: CPU overcommit, the addresses of hosts, and a placement that skips reserved addresses.
+//! Golden encoding of level 7: CPU overcommit, host addresses, and a placement that skips reserved addresses.
 
 use blixard_core::command::{Command, Entry};
 use blixard_core::manifest::Manifest;
@@ -31,6 +31,6 @@ fn log() -> Vec<Entry> {
 }
 
 #[test]
-fn what_came_with_the_seventh_level_keeps_its_bytes() {
+fn level_7_encoding_is_stable() {
     keeps_its_bytes(SEVENTH, Level(7), 0, &log());
 }

@@ -1,4 +1,4 @@
-//! The bytes of level 7 for the causes of exits, and for start and stop timeouts.
+//! Golden encoding of level 7: exit causes, and start and stop timeouts.
 
 use blixard_core::command::{Command, Entry, InstancePhase, VmReport};
 use blixard_core::manifest::Manifest;
@@ -48,6 +48,6 @@ fn log() -> Vec<Entry> {
 }
 
 #[test]
-fn causes_and_timeouts_keep_their_bytes() {
+fn exit_cause_and_timeout_encoding_is_stable() {
     keeps_its_bytes(HELD, Level(7), 0, &log());
 }

@@ -1,4 +1,4 @@
-//! The bytes of level 7 for the store share and for links that macvtaps require.
+//! Golden encoding of level 7: the store share, and the links that macvtaps require.
 
 use blixard_core::command::{Command, Entry};
 use blixard_core::format::{level_of, level_of_entry};
@@ -22,7 +22,7 @@ fn registration(need: &str) -> Entry {
 }
 
 #[test]
-fn links_and_the_store_share_keep_their_bytes() {
+fn link_and_store_share_encoding_is_stable() {
     let new = [
         entry(Command::RaiseLevel { level: Level(7) }),
         registration("link:eno1"),

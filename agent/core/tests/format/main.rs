@@ -1,7 +1,7 @@
-//! The bytes of each level, which never change once an agent that understands it is released.
+//! Golden tests for the encoding of each feature level, which is frozen once an agent with that level is released.
 //!
-//! `golden/1.txt` was written by the first release: an entry of each kind, and all rows of the state that they make.
-//! `golden/2.txt` to `golden/7.txt` have the same for what came with the levels after it.
+//! `golden/1.txt` was written by the first release. It has one entry of each kind and all rows of the resulting state.
+//! `golden/2.txt` to `golden/7.txt` have the same for the additions of each later level.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ mod next_level;
 
 const FIRST: &str = include_str!("golden/1.txt");
 
-/// The fields behind this word in the lines that begin with it. The last field is a name.
+/// Returns the remaining fields of each line that starts with `word`. The last field is a name.
 fn held<'a>(file: &'a str, word: &str) -> Vec<Vec<&'a str>> {
     let lines = file.lines().map(|line| line.split(' ').collect::<Vec<_>>());
     lines.filter(|fields| fields[0] == word).map(|fields| fields[1..].to_vec()).collect()
@@ -41,7 +41,8 @@ fn name(command: &Command) -> String {
     format!("{command:?}").chars().take_while(|letter| letter.is_alphanumeric()).collect()
 }
 
-/// Asserts that these entries, the rows that they make, and the `tables` that came with the level, are as a file holds them.
+/// Asserts that `entries` and the resulting rows match the golden `file`, and that the level adds `tables` tables, each
+/// with a row.
 fn keeps_its_bytes(file: &str, level: Level, tables: usize, entries: &[Entry]) {
     let mut state = State::default();
     for (index, entry) in (1..).zip(entries) {
@@ -67,7 +68,7 @@ fn keeps_its_bytes(file: &str, level: Level, tables: usize, entries: &[Entry]) {
 }
 
 #[test]
-fn every_entry_of_the_first_level_keeps_its_bytes() {
+fn level_1_entry_encoding_is_stable() {
     let now: Vec<_> = samples().iter().map(|entry| vec![hex(&entry.encode()), name(&entry.command)]).collect();
     assert_eq!(now, held(FIRST, "entry"));
     for fields in held(FIRST, "entry") {
@@ -76,14 +77,14 @@ fn every_entry_of_the_first_level_keeps_its_bytes() {
     }
 }
 
-/// Each command by its place in the enum. Its bytes begin with that, behind a time and two fields that are empty.
+/// Identifies each command by its variant index, which is encoded after the timestamp and two empty fields.
 #[test]
-fn each_command_of_the_first_level_is_held() {
+fn golden_file_covers_every_level_1_command() {
     let of_first = |entry: &&Entry| entry.command.since() == Level::OLDEST && entry.request.is_none();
     let held: BTreeSet<u8> = samples().iter().filter(of_first).map(place).collect();
     let last = *held.last().expect("there are some");
     assert_eq!(held.len(), usize::from(last) + 1, "one before the last is missing: {held:?}");
-    // If this agent understands a later level, the fields behind them may be of that one.
+    // If this agent supports a later level, the next variant may belong to that level.
     if Level::NEWEST == Level::OLDEST {
         let next = postcard::from_bytes::<Command>(&[last + 1]);
         assert_eq!(next, Err(postcard::Error::SerdeDeCustom), "there is another command");
@@ -103,7 +104,7 @@ fn rows_of(state: &State) -> Vec<Vec<String>> {
 }
 
 #[test]
-fn the_state_that_they_make_keeps_the_bytes_of_its_rows() {
+fn level_1_row_encoding_is_stable() {
     let mut state = State::default();
     for (index, fields) in (1..).zip(held(FIRST, "entry")) {
         state.apply(index, TERM, &Entry::decode(&bytes(fields[0])).expect(fields[1]));

@@ -1,4 +1,4 @@
-//! The level behind the newest, which is tested before there is one.
+//! Tests the feature level after the newest one, before any release has it.
 
 use blixard_core::command::{Command, Entry};
 use blixard_core::format::level_of_entry;
@@ -7,7 +7,7 @@ use blixard_core::types::{Level, NodeId};
 use blixard_testkit::samples::{TERM, entry, samples};
 
 #[test]
-fn only_what_came_with_a_level_has_its_mark() {
+fn only_data_of_the_new_level_has_its_marker() {
     let mut state = State::default();
     let put = samples().into_iter().find_map(|entry| match entry.command {
         Command::PutVm { spec, .. } => Some(spec),

@@ -1,4 +1,4 @@
-//! Changes of the servers, each as a short history that is kept whole, to be read.
+//! Membership changes, as short scripted scenarios with golden traces.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use blixard_core::types::{NodeId, RaftId};
 use super::scripts::{acknowledged, applied_everywhere, is_as_kept, other_than, three};
 use super::world::{FOUNDER, MILLISECOND, SECOND, World};
 
-/// A founder, and a learner that keeps up with it.
+/// Returns a world with a bootstrap server and a learner that has caught up.
 fn with_a_learner(kept: &str) -> (World, RaftId) {
     let mut world = World::founded(6);
     applied_everywhere(&mut world, FOUNDER);
@@ -27,7 +27,7 @@ fn until_voters(world: &mut World, ids: &[RaftId]) {
 }
 
 #[test]
-fn a_learner_is_added_and_promoted_and_removed_each_by_one_entry() {
+fn learner_is_added_promoted_and_removed_with_one_entry_each() {
     let (mut world, learner) = with_a_learner(include_str!("traces/learner_added.txt"));
     let from = world.trace.len();
     world.change(FOUNDER, MembershipChange::Promote(learner)).unwrap();
@@ -41,7 +41,7 @@ fn a_learner_is_added_and_promoted_and_removed_each_by_one_entry() {
 }
 
 #[test]
-fn a_leader_is_removed_by_the_one_that_it_has_handed_over_to() {
+fn leader_is_removed_by_its_transfer_target() {
     let mut world = three(10);
     let old = world.elect();
     world.run_for(SECOND);
@@ -57,7 +57,7 @@ fn a_leader_is_removed_by_the_one_that_it_has_handed_over_to() {
 }
 
 #[test]
-fn servers_that_answer_are_active_at_every_moment_and_silent_ones_soon_are_not() {
+fn responsive_peers_are_always_active_and_unreachable_peers_become_inactive() {
     let mut world = three(14);
     let leader = world.elect();
     applied_everywhere(&mut world, leader);
@@ -73,7 +73,7 @@ fn servers_that_answer_are_active_at_every_moment_and_silent_ones_soon_are_not()
     assert_eq!(active(&world), 1);
 }
 
-/// Three servers. The leader crashes with a change that is on its disk and that it hasn't applied.
+/// Returns three servers whose leader crashed with a membership change that is on its disk but not applied.
 fn with_a_pending_change(reaches_others: bool) -> (World, RaftId, usize) {
     let mut world = three(12);
     let leader = world.elect();
@@ -93,7 +93,7 @@ fn with_a_pending_change(reaches_others: bool) -> (World, RaftId, usize) {
 }
 
 #[test]
-fn a_change_that_others_hold_is_applied_by_the_successor_of_a_leader_that_crashed() {
+fn replicated_change_is_applied_by_the_crashed_leaders_successor() {
     let (mut world, old, from) = with_a_pending_change(true);
     let learners = BTreeSet::from([RaftId(9)]);
     world.until("the change", |world| {
@@ -105,7 +105,7 @@ fn a_change_that_others_hold_is_applied_by_the_successor_of_a_leader_that_crashe
 }
 
 #[test]
-fn a_change_that_nobody_else_holds_is_superseded_and_another_one_can_be_made() {
+fn unreplicated_change_is_superseded_and_does_not_block_the_next() {
     let (mut world, old, from) = with_a_pending_change(false);
     world.heal();
     world.until("a successor", |world| world.leader().is_some());
@@ -123,7 +123,7 @@ fn a_change_that_nobody_else_holds_is_superseded_and_another_one_can_be_made() {
 }
 
 #[test]
-fn who_votes_since_a_change_is_known_after_a_crash_of_all() {
+fn promotion_survives_a_crash_of_all_servers() {
     let (mut world, learner) = with_a_learner(include_str!("traces/learner_added.txt"));
     world.change(FOUNDER, MembershipChange::Promote(learner)).unwrap();
     until_voters(&mut world, &[FOUNDER, learner]);

@@ -1,4 +1,4 @@
-//! The members of the cluster: the commands that change them, and the leader's choice of servers.
+//! Cluster members: the commands that change them, and the leader's choice of servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,14 +13,14 @@ use blixard_core::types::{ClusterId, Hash, Level, NodeId, NodeRole, RaftId, Reso
 use super::mutations::Mutation;
 use super::server::Server;
 
-/// First byte of a client's command. No entry about members begins with it.
+/// First byte of a client command. No encoded cluster command starts with it.
 pub const CLIENT: u8 = 0;
-/// The ticks between two looks of a leader, until a server counts as silent, and until another one takes its place.
+/// In ticks: the interval of the leader's checks, the time until a server is unreachable, and until it is replaced.
 const LOOK_TICKS: u64 = 10;
 const SILENT_TICKS: u64 = 100;
 const LOST_TICKS: u64 = 300;
 
-/// A cluster whose members are the servers 1 to `size`, some of them declared to be servers.
+/// Returns a cluster with nodes 1 to `size`, some of which are declared as servers.
 pub fn founded(size: u64, seed: u64) -> State {
     let first_host = |number: u64| {
         let is_declared = (seed / 5 + number).is_multiple_of(4);
@@ -42,7 +42,6 @@ pub fn founded(size: u64, seed: u64) -> State {
     state
 }
 
-/// A host.
 pub fn host(number: u64, role: NodeRole) -> NewNode {
     NewNode {
         name: format!("node{number}").parse().expect("it is a name"),
@@ -53,7 +52,7 @@ pub fn host(number: u64, role: NodeRole) -> NewNode {
     }
 }
 
-/// The command by which a host starts with another role than before.
+/// Returns the command with which a host registers with a different role.
 pub fn declared(node: NodeId, state: &State, role: NodeRole) -> Command {
     let address = state.nodes()[&node].address.clone();
     let resources = Resources { cpus: 1, memory_mib: 1, disk_mib: 1 };
@@ -69,7 +68,7 @@ pub fn declared(node: NodeId, state: &State, role: NodeRole) -> Command {
     }
 }
 
-/// The command by which a person wants so many servers.
+/// Returns the command that sets the desired number of servers.
 pub fn of_servers(servers: usize) -> Command {
     let json = format!(r#"{{"version": 1, "cluster": {{"servers": {servers}}}, "vms": {{}}}}"#);
     let manifest = Manifest::parse(json.as_bytes()).expect("it is a manifest");
@@ -78,17 +77,17 @@ pub fn of_servers(servers: usize) -> Command {
 
 fn entry(at: Position, command: Command) -> Entry {
     let decided_in = command.is_decision().then_some(Term(at.term));
-    // The time makes each proposal different.
+    // The timestamp makes each proposal unique.
     Entry { at: Timestamp(at.term << 32 | at.index), decided_in, request: None, command }
 }
 
-/// Proposes a command about the members; whether the server took it.
+/// Proposes a cluster command, and returns whether the server accepted it.
 pub fn propose(server: &mut Server, command: Command) -> bool {
     let Status { term, last_index, .. } = server.status();
     server.propose(&entry(Position { index: last_index + 1, term }, command).encode())
 }
 
-/// Applies a command to the cluster if it is about members; whether it is.
+/// Applies `command` to `state` if it is a cluster command, and returns whether it is.
 pub fn apply(state: &mut State, at: Position, command: &[u8]) -> bool {
     let is_about_members = command.first() != Some(&CLIENT);
     if is_about_members {
@@ -98,13 +97,13 @@ pub fn apply(state: &mut State, at: Position, command: &[u8]) -> bool {
     is_about_members
 }
 
-/// A leader's memory of whom it has heard, and of when it looks next.
+/// A leader's record of when it last heard from each server, and the timer for its checks.
 #[derive(Default)]
 pub struct Watch {
     ticks: u64,
     leads: bool,
     liveness: Liveness,
-    /// The time at which each server was last heard by any leader.
+    /// The tick of each server's last message.
     heard: BTreeMap<RaftId, u64>,
 }
 
@@ -116,7 +115,7 @@ impl Watch {
         }
     }
 
-    /// Counts a tick; whether it is time to look.
+    /// Counts a tick, and returns whether the leader's check is due.
     pub fn tick(&mut self, leads: bool) -> bool {
         self.ticks += 1;
         if leads && !self.leads {
@@ -126,14 +125,14 @@ impl Watch {
         leads && self.ticks.is_multiple_of(LOOK_TICKS)
     }
 
-    /// Decides who answers and who doesn't any more. Workers answer, except the `dead`.
+    /// Returns the leader's liveness decisions. All workers are reachable except the `dead`.
     fn decide(&mut self, state: &State, own: NodeId, dead: &BTreeSet<NodeId>) -> Vec<Command> {
         let workers = state.nodes().iter().filter(|(id, node)| node.raft.is_none() && !dead.contains(id));
         workers.for_each(|(id, _)| self.liveness.heard(*id, self.ticks));
         self.liveness.decide(state, own, self.ticks, SILENT_TICKS)
     }
 
-    /// Whether a server was heard lately. Raft counts anew once in an election timeout.
+    /// Returns whether a server was active recently. Raft resets its own flags once per election timeout.
     fn hears(&self, id: RaftId) -> bool {
         self.heard.get(&id).is_some_and(|heard| self.ticks - heard <= 2 * u64::from(ELECTION_TICKS))
     }
@@ -143,13 +142,13 @@ impl Watch {
     }
 }
 
-/// A voter that a leader removes from the group: the voters that are left, and those of them that were heard lately.
+/// The removal of a voter: the remaining voters, and those of them that were recently active.
 pub struct Removal {
     pub left: BTreeSet<RaftId>,
     pub heard: BTreeSet<RaftId>,
 }
 
-/// The regular work of a leader, as in the agent's event loop: the next step towards the wanted servers.
+/// Runs the leader's periodic work as the agent's event loop does: the next step towards the desired membership.
 pub fn lead(server: &mut Server, dead: &BTreeSet<NodeId>) -> Option<Removal> {
     let mut status = server.status();
     if server.mutation == Mutation::RemovesWithoutQuorum {
@@ -168,7 +167,7 @@ pub fn lead(server: &mut Server, dead: &BTreeSet<NodeId>) -> Option<Removal> {
             left.retain(|id| change != MembershipChange::Remove(*id));
             let is_heard = |id: &&RaftId| **id == own || watch.hears(**id);
             let heard = left.iter().filter(is_heard).copied().collect();
-            // The change is refused while another one is under way, and tried again.
+            // The change is refused while another is pending, and is retried later.
             let is_taken = server.driver().propose_membership(change, Vec::new()).is_ok();
             removal = (is_taken && removed(change)).then_some(Removal { left, heard });
         }

@@ -1,4 +1,4 @@
-//! The disks of a server, and the part of their content that a crash takes.
+//! A server's simulated disks, and the data that they lose in a crash.
 
 use std::collections::BTreeMap;
 
@@ -7,30 +7,30 @@ use blixard_core::state;
 use blixard_testkit::log_image::Image;
 use raft::eraftpb::{Entry, HardState};
 
-/// A write that didn't succeed.
+/// The failure that stopped a server.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Failed {
     Log,
     Checkpoint,
     Install,
-    /// No write failed, but a leader said that the log has lost entries.
+    /// No write failed, but a leader's message revealed that the log has lost entries.
     LostLog,
 }
 
-/// A fault of a disk, made on purpose.
+/// An injected disk fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Flaw {
     #[default]
     None,
-    /// It reports a sync that it hasn't done.
+    /// Reports a sync without performing it.
     ForgetsSyncs,
-    /// It keeps entries, but no hard state.
+    /// Does not store the vote in the hard state.
     ForgetsVotes,
-    /// It ignores that a log is to begin anew.
+    /// Ignores a reset of the log.
     ForgetsRestarts,
 }
 
-/// Uses up one of the writes that still succeed.
+/// Counts a write against `writes_left`, and fails if none are left.
 fn spend(writes_left: &mut Option<u32>, write: Failed) -> Result<(), Failed> {
     match writes_left {
         Some(0) => Err(write),
@@ -42,13 +42,13 @@ fn spend(writes_left: &mut Option<u32>, write: Failed) -> Result<(), Failed> {
     }
 }
 
-/// The log's disk.
+/// The WAL's disk.
 #[derive(Default)]
 pub struct LogDisk {
     pub flaw: Flaw,
-    /// The content that the system shows.
+    /// The content that reads return, including unsynced writes.
     pub live: Image,
-    /// The content that a crash leaves.
+    /// The content that survives a crash.
     pub durable: Image,
     /// The number of writes that still succeed, if the disk is about to fail.
     pub writes_left: Option<u32>,
@@ -74,7 +74,7 @@ impl LogStore for LogDisk {
         spend(&mut self.writes_left, Failed::Log)?;
         let mut hard_state = hard_state.cloned();
         if self.flaw == Flaw::ForgetsVotes {
-            // Without its term and commit index the server couldn't start again.
+            // Keep the term and the commit index, which the server needs to restart.
             hard_state = hard_state.map(|state| HardState { vote: 0, ..state });
         }
         self.live.write(entries, hard_state.as_ref());
@@ -92,36 +92,35 @@ impl LogStore for LogDisk {
     }
 }
 
-/// The state on which the servers have to agree.
+/// The replicated state.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct State {
     /// The commands that were applied, by index.
     pub applied: BTreeMap<u64, Vec<u8>>,
-    /// The members, as the commands about them have made them.
+    /// The cluster state that results from the cluster commands.
     pub cluster: state::State,
 }
 
-/// The store's disk: only checkpoints, each durable at once.
+/// The store's disk. It holds only checkpoints, each of which is durable immediately.
 #[derive(Clone, Default, Debug)]
 pub struct StoreDisk {
     pub checkpoint: Checkpoint,
     pub state: State,
-    /// A snapshot has overtaken the store. Nothing can be read from it before the next checkpoint, and the log may not
-    /// have begun anew yet.
+    /// A snapshot was installed. It cannot be read before the next checkpoint, and the WAL may not have been reset yet.
     pub installed: bool,
-    /// The number of writes that still succeed, if the disk is about to fail. A failed write leaves nothing.
+    /// The number of writes that still succeed, if the disk is about to fail. A failed write changes nothing.
     pub writes_left: Option<u32>,
-    /// The content that a crash brings back, on a disk that forgets snapshots.
+    /// The content that a crash restores, on a disk that loses snapshots.
     before: Option<Box<Self>>,
 }
 
 impl StoreDisk {
-    /// A copy of the content, on a disk that doesn't fail.
+    /// Returns a copy of the content on a disk that does not fail.
     pub fn image(&self) -> Self {
         Self { writes_left: None, ..self.clone() }
     }
 
-    /// A store with only the group's beginning.
+    /// Returns a store that holds only the bootstrap state.
     pub fn founded(cluster: &state::State) -> Self {
         let state = State { applied: BTreeMap::new(), cluster: cluster.clone() };
         Self { state, ..Self::default() }
@@ -133,7 +132,7 @@ impl StoreDisk {
         Ok(())
     }
 
-    /// Overtakes the store by a snapshot, durable at once unless the disk `forgets` it.
+    /// Installs a snapshot. It is durable immediately unless `forgets` is set.
     pub fn install(&mut self, checkpoint: Checkpoint, state: State, forgets: bool) -> Result<(), Failed> {
         spend(&mut self.writes_left, Failed::Install)?;
         let (writes_left, before) = (self.writes_left, std::mem::take(self));
@@ -149,13 +148,13 @@ impl StoreDisk {
     }
 }
 
-/// A write that was promised and that the log is told later.
+/// A write that was reported as done but has not reached the WAL yet.
 pub enum Late {
     Write(Vec<Entry>, Option<HardState>),
     Restart(Position, HardState),
 }
 
-/// A log that takes writes for done, and lets the real one hear of them later.
+/// A log that reports success immediately and queues the writes for the real WAL.
 pub struct Promise<'a>(pub &'a mut Vec<Late>);
 
 impl LogStore for Promise<'_> {

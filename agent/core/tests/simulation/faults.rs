@@ -1,5 +1,4 @@
-//! One history: things go wrong for a while, as its seed decides. Then all is well again, and everybody has to catch
-//! up.
+//! One simulation run: a phase of faults chosen by the seed, then a recovery phase in which all servers must catch up.
 
 use std::collections::BTreeSet;
 
@@ -10,19 +9,19 @@ use super::members;
 use super::mutations::Mutation;
 use super::world::{MILLISECOND, SECOND, TICK, World};
 
-/// How long things go wrong.
+/// Duration of the fault phase.
 const TROUBLE: u64 = 12 * SECOND;
-/// The time that the group has, once all is well, until everybody is up to date again.
+/// Timeout for all servers to catch up once the faults are healed.
 const RECOVERY: u64 = 30 * SECOND;
 
-/// Lives through the history of `seed`.
+/// Runs the simulation for `seed`.
 ///
 /// # Panics
-/// When a rule is broken.
+/// Panics if an invariant is violated.
 pub fn live(seed: u64, mutation: Mutation) -> World {
     let size = [1, 3, 3, 3, 5][usize::try_from(seed % 5).unwrap()];
     let mut world = World::of_voters(seed, size, mutation);
-    // Some servers have a clock of their own from the start.
+    // Some clocks drift from the start.
     for server in world.servers.values_mut() {
         server.clock_percent = 90 + (seed / 7 + server.id.0 * 3) % 21;
     }
@@ -46,7 +45,7 @@ pub fn live(seed: u64, mutation: Mutation) -> World {
         if world.random.below(250) == 0 {
             let begun = world.now;
             members::change_disks(&mut world);
-            // All was well meanwhile, so that time doesn't count.
+            // No faults were injected meanwhile, so that time does not count.
             end += world.now - begun;
         }
         let overtaken = world.running().into_iter().find(|id| world.servers[id].store.installed);
@@ -81,7 +80,7 @@ fn trouble(world: &mut World) {
         14..20 => world.isolate(id),
         20..28 => {
             let other = world.random.one_of(&ids).expect("there are servers");
-            // One way only.
+            // One direction only.
             world.network.cut.insert((id, other));
         }
         28..40 => world.network.cut.clear(),
@@ -104,7 +103,7 @@ fn trouble(world: &mut World) {
             world.servers.get_mut(&id).expect("it is one of them").log.writes_left = Some(left);
         }
         70..75 => {
-            // This also hits a server that is down. Its first write may then be a snapshot.
+            // This also applies to a server that is down, whose first write may then be a snapshot.
             let left = u32::try_from(world.random.below(3)).expect("it is small");
             world.servers.get_mut(&id).expect("it is one of them").store.writes_left = Some(left);
         }
@@ -118,7 +117,7 @@ fn trouble(world: &mut World) {
         }
         83..89 => {
             if let Some(leader) = world.leader() {
-                // Any server may be the target: the group has to cope with it.
+                // The group must cope with any server as the target.
                 let _ = world.with(leader, |server| server.driver().transfer_leader(id));
             }
         }
@@ -126,7 +125,8 @@ fn trouble(world: &mut World) {
     }
 }
 
-/// Tries to make a server lead that a snapshot has overtaken, while others need a snapshot and it can offer none.
+/// Tries to make a server with a newly installed snapshot the leader, while others need a snapshot that it cannot
+/// offer.
 fn ask_too_early(world: &mut World, id: RaftId) {
     match world.leader() {
         Some(leader) if leader == id => {
@@ -162,7 +162,7 @@ fn all_is_well_again(world: &mut World) {
     }
 }
 
-/// Whether the servers are the wanted ones, and have applied everything.
+/// Returns whether the membership is the desired one and all servers have applied everything.
 fn everybody_is_up_to_date(world: &World, leader: RaftId) -> bool {
     let servers = world.status(leader).membership;
     let cluster = world.servers[&leader].cluster();
@@ -175,7 +175,7 @@ fn everybody_is_up_to_date(world: &World, leader: RaftId) -> bool {
         let server = world.servers.get(id).filter(|server| server.is_up());
         server.is_some_and(|server| server.status().applied == world.facts.last_committed())
     };
-    // If no node may be a server, the present ones stay.
+    // If no node may be a server, the current servers stay.
     let is_any = wanted.enlisted.is_empty();
     let are_wanted = is_any || (servers.voters == rafts(wanted.voting) && all == rafts(wanted.enlisted));
     if !are_wanted || !all.iter().all(is_current) {
@@ -187,7 +187,7 @@ fn everybody_is_up_to_date(world: &World, leader: RaftId) -> bool {
     true
 }
 
-/// The state of all servers, to be read after a history that didn't end well.
+/// Formats the state of all servers for a failure message.
 fn shown(world: &World) -> String {
     let status = world.running().into_iter().map(|id| (id, world.status(id))).collect::<Vec<_>>();
     let nodes = world.leader().map(|leader| world.servers[&leader].cluster().nodes());

@@ -1,5 +1,5 @@
-//! The process that speaks for each server. The members' transport tells two apart that run from one disk, and so does
-//! this.
+//! Tracks each server's current incarnation. Like the real transport, it distinguishes two processes that run from
+//! copies of one disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,17 +7,17 @@ use blixard_core::types::RaftId;
 
 use super::world::Time;
 
-/// The treatment of a message.
+/// How the receiver handles a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
     Taken,
-    /// The sender may be a process that is gone.
+    /// The sender may be a process that has exited.
     Dropped,
-    /// The sender lives beside its successor, and is told so.
+    /// The sender is still running alongside its successor, and is notified.
     Refused,
 }
 
-/// The speakers, as one process has heard them since it started.
+/// The incarnations that one process has seen since it started.
 #[derive(Default)]
 pub struct Speakers(BTreeMap<RaftId, Speaker>);
 
@@ -28,7 +28,7 @@ struct Speaker {
 }
 
 impl Speakers {
-    /// Judges a message. If it was sent after another process came, its sender still lives.
+    /// Classifies a message. If it was sent after a newer incarnation appeared, its sender is still running.
     pub fn judge(&mut self, id: RaftId, boot: u64, sent: Time, now: Time) -> Verdict {
         let fresh = || Speaker { boot, since: now, superseded: BTreeSet::new() };
         let speaker = self.0.entry(id).or_insert_with(fresh);

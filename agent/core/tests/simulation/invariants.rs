@@ -1,4 +1,4 @@
-//! The rules that hold at every moment, each as a function.
+//! The invariants, one function each.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,43 +13,43 @@ use super::members::Deed;
 use super::output::Told;
 use super::server::Server;
 
-/// The observations so far, and counts of events that histories have to contain.
+/// The observations so far, and coverage counters for events that the runs must contain.
 pub struct Facts {
     seed: u64,
-    /// The leader of each term, and the log with which it began to lead.
+    /// The leader of each term, and its log when it was elected.
     leaders: BTreeMap<u64, (RaftId, Image)>,
-    /// The server for which each one has voted, in each term.
+    /// Each server's vote in each term.
     votes: BTreeMap<(RaftId, u64), u64>,
-    /// The term on each disk when it was last looked at.
+    /// The term last seen on each disk.
     terms: BTreeMap<u64, u64>,
     commits: BTreeMap<(RaftId, u64), u64>,
     entries: BTreeMap<(u64, u64), Entry>,
     committed: BTreeMap<u64, Committed>,
-    /// The servers after each index that changed them.
+    /// The membership after each index that changed it.
     memberships: BTreeMap<u64, Membership>,
     pub acknowledged: BTreeMap<Vec<u8>, Position>,
     pub crashes: u64,
-    /// Writes that failed, and stopped their server.
+    /// Failures that stopped a server, by kind.
     pub failed: BTreeMap<Failed, u64>,
-    /// Clocks that ticked more than once at once.
+    /// Clock jumps: bursts of more than one tick.
     pub jumps: u64,
     pub elections: u64,
     pub snapshots: u64,
     pub changes: u64,
     pub deeds: BTreeMap<Deed, u64>,
     pub reads: u64,
-    /// Processes that were told that another one speaks for their server.
+    /// Processes that were notified of a newer incarnation of their server.
     pub superseded: u64,
     pub overtaken: Overtaken,
-    /// Servers that were asked for a snapshot before they could offer it, with its index.
+    /// Servers that were asked for a snapshot before they could offer it, with the snapshot's index.
     asked: BTreeSet<(RaftId, u64)>,
 }
 
-/// Counts about servers whose store a snapshot had overtaken, so that nothing could be read from it yet.
+/// Counters for events on servers with a newly installed snapshot that was not readable yet.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Overtaken {
     pub elections: u64,
-    /// The server led, and a follower needed a snapshot.
+    /// The server was the leader, and a follower needed a snapshot.
     pub asked: u64,
     pub crashes: u64,
 }
@@ -92,12 +92,12 @@ impl Facts {
         self.acknowledged.values().map(|position| position.index).max().unwrap_or(0)
     }
 
-    /// The last index that is known to be committed.
+    /// Returns the last index that is known to be committed.
     pub fn last_committed(&self) -> u64 {
         self.committed.last_key_value().map_or(0, |(index, _)| *index)
     }
 
-    /// Checks all rules after something has happened on `server`.
+    /// Checks all invariants after an event on `server`.
     pub fn check(&mut self, server: &Server, told: &Told, servers: &[&Server]) {
         self.what_is_committed_is_on_the_disks_of_a_quorum(&told.committed, servers);
         self.all_servers_apply_the_same(server, told);
@@ -115,7 +115,7 @@ impl Facts {
         }
     }
 
-    /// Checks the disks of `server`, after something has happened or was lost there.
+    /// Checks the disks of `server` after an event or a crash.
     pub fn check_disks(&self, server: &Server) {
         self.a_log_has_no_gap_and_begins_where_the_store_is(server);
         self.no_store_is_ahead_of_its_log(server);
@@ -131,7 +131,7 @@ impl Facts {
 
     fn at_most_one_server_leads_a_term(&mut self, server: &Server) {
         let (status, image) = (server.status(), &server.log.durable);
-        // A single voter leads before its term is on disk. Nobody has heard of that term, and a crash takes it back.
+        // A single voter leads before its term is on disk. No other server has seen that term, and a crash reverts it.
         if status.soft.role == Role::Leader && image.hard_state.term >= status.term {
             let (leader, _) = self.leaders.entry(status.term).or_insert_with(|| {
                 self.elections += 1;
@@ -145,7 +145,7 @@ impl Facts {
     fn terms_and_commits_never_go_back(&mut self, server: &Server) {
         let (seed, id, status) = (self.seed, server.id, server.status());
         let term = self.terms.entry(server.disk).or_default();
-        // Nobody has heard of a term that it hasn't written.
+        // No other server has seen a term that this server has not written.
         let written = server.log.durable.hard_state.term;
         assert!(written >= *term, "seed {seed}: server {id} was in term {term}, and now wrote {written}");
         *term = written;
@@ -188,7 +188,8 @@ impl Facts {
                     is_stored || server.log.durable.term_at(index) == Some(term)
                 })
             };
-            // A leader uses the servers that it has applied. The last change may have been on its way with this entry.
+            // A leader uses the membership that it has applied. The last change may have been in flight with this
+            // entry.
             let voters: Vec<_> =
                 self.memberships.range(..index).rev().take(2).map(|(_, membership)| &membership.voters).collect();
             let is_quorum = |voters: &&BTreeSet<RaftId>| voters.iter().filter(holds).count() * 2 > voters.len();
@@ -212,27 +213,26 @@ impl Facts {
         self.memberships.insert(index, next);
     }
 
-    /// Each configuration follows from one other, and is the same everywhere. So there is one cluster, since quorums of
-    /// neighbouring configurations share a server.
+    /// Checks that each membership derives from its predecessor and is the same on all servers. Quorums of consecutive
+    /// memberships overlap, so there is only one cluster.
     fn each_index_has_its_servers(&self, server: &Server) {
         let Some((applied, membership)) = server.servers() else { return };
         let known = self.memberships.range(..=applied).next_back().map(|(_, membership)| membership);
         assert_eq!(Some(&membership), known, "seed {}: the servers as of {applied} on {}", self.seed, server.id);
     }
 
-    /// A leader that removes a voter hears enough of the others for a quorum of them.
+    /// Checks that a leader that removes a voter can reach a quorum of the remaining voters.
     pub fn no_removal_loses_the_quorum(&self, leader: RaftId, removal: &Removal) {
         let Removal { left, heard } = removal;
         let is_quorum = heard.len() * 2 > left.len();
         assert!(is_quorum, "seed {}: {leader} leaves {left:?}, of which it hears only {heard:?}", self.seed);
     }
 
-    /// A server tells another one that it isn't a server any more. After a crash without that other one, it would still
-    /// know so.
+    /// Checks that a server that notifies another of its removal would still know of the removal after a crash.
     pub fn who_goes_is_needed_by_nobody(&self, teller: &Server, gone: RaftId) {
         let is_in = |servers: &Membership| servers.voters.contains(&gone) || servers.learners.contains(&gone);
         let since = self.memberships.iter().rev().take_while(|(_, servers)| !is_in(servers)).last();
-        // A server that never was in the group has nothing to leave.
+        // A server that was never a member has no removal to check.
         let Some((index, _)) = since.filter(|_| self.memberships.values().any(is_in)) else { return };
         let held = teller.log.durable.hard_state.commit.max(teller.store.checkpoint.position.index);
         assert!(held >= *index, "seed {}: {gone} is told to go, and would be needed once more", self.seed);
@@ -288,13 +288,12 @@ impl Facts {
         }
     }
 
-    /// Whether the log on disk agrees, up to where `answer` says so, with the log of the leader to whom the answer
-    /// goes.
+    /// Returns whether the log on disk matches the leader's log up to the index that `response` acknowledges.
     ///
-    /// One write may bring an entry, the answer to it, and the entry that replaced it in a later term. Then the log
-    /// differs from that leader's at an earlier index. Such an answer is no worse than one that was long under way: the
-    /// entry was in the log, in memory, at each vote of this server since. A leader that was elected without the entry
-    /// proves that no quorum has acknowledged it.
+    /// One write may cover an entry, its acknowledgement, and the entry that overwrote it in a later term. The log then
+    /// differs from that leader's at an earlier index. Such a response is no worse than a long-delayed one: the entry
+    /// was in the in-memory log at each of this server's votes since. A leader elected without the entry proves that no
+    /// quorum acknowledged it.
     fn is_answered_for(&self, server: &Server, answer: &Message) -> bool {
         let (image, term) = (&server.log.durable, answer.term);
         if server.store.checkpoint.position.index >= answer.index {
@@ -323,7 +322,7 @@ impl Facts {
         }
     }
 
-    /// Every server has applied every acknowledged command, each once.
+    /// Checks that `server` has applied every acknowledged command exactly once.
     pub fn nothing_acknowledged_is_lost(&self, server: &Server) {
         let commands = server.commands();
         for command in self.acknowledged.keys() {

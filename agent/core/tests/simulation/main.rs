@@ -1,6 +1,6 @@
-//! Raft groups in virtual time. A seed decides what their disks, networks and clocks do.
+//! Deterministic simulation of Raft groups in virtual time. A seed determines all disk, network and clock faults.
 //!
-//! `BLIXARD_SEEDS` is the number of histories; `BLIXARD_SEED` is one to look at again.
+//! `BLIXARD_SEEDS` sets the number of runs. `BLIXARD_SEED` replays a single seed.
 
 mod changes;
 mod cluster;

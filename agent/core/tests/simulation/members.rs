@@ -1,4 +1,4 @@
-//! Persons and hosts: members join, are removed, and are made anew.
+//! Operator and host actions: members join, are removed and are replaced.
 
 use std::collections::BTreeSet;
 
@@ -14,30 +14,30 @@ use super::cluster;
 use super::server::Server;
 use super::world::{MILLISECOND, World};
 
-/// Most members: more than may be servers.
+/// Maximum number of members, which exceeds the maximum number of servers.
 const MAX_MEMBERS: usize = 8;
 
 /// Half of the hosts have no declared role.
 const ROLES: [NodeRole; 4] = [NodeRole::Auto, NodeRole::Auto, NodeRole::Server, NodeRole::Worker];
 
-/// A deed of a person or a host. It is counted once it was asked for.
+/// An action of an operator or a host. It is counted when it is requested.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Deed {
     Join,
     Remove,
-    /// The node that leads is removed.
+    /// The leader's node is removed.
     RemoveLeader,
-    /// The name of a dead host goes to one that was made anew.
+    /// A reinitialised host takes over the name of a dead host.
     Replace,
-    /// The head wants another number of servers.
+    /// The manifest changes the desired number of servers.
     Resize,
-    /// A host gets another role.
+    /// A host changes its role.
     Declare,
-    /// A server starts from an earlier content of its disks.
+    /// A server starts from an earlier disk image.
     RollBack,
     /// A server starts from empty disks.
     Wipe,
-    /// A server starts a second time, from a copy of its disks as they are or were.
+    /// A second process of a server starts from a current or earlier copy of its disks.
     Clone,
 }
 
@@ -55,11 +55,11 @@ impl Deed {
     ];
 }
 
-/// Does something about the members, if there is a leader.
+/// Performs a random action on the members, if there is a leader.
 pub fn change(world: &mut World) {
     let Some(leader) = world.leader() else { return };
     if nodes(world, leader).iter().any(|node| world.dead.contains(node)) {
-        // One thing at a time: neither of the two servers that are left may go.
+        // One change at a time: neither of the two remaining servers may leave.
         return bury(world, leader);
     }
     match world.random.below(12) {
@@ -93,7 +93,7 @@ fn nodes(world: &World, at: RaftId) -> Vec<NodeId> {
     world.servers[&at].cluster().nodes().keys().copied().collect()
 }
 
-/// A new host joins, while there are not too many.
+/// Adds a new host, unless the cluster is full.
 pub fn join(world: &mut World, leader: RaftId, role: NodeRole) {
     if nodes(world, leader).len() < MAX_MEMBERS {
         world.hosts += 1;
@@ -104,7 +104,7 @@ pub fn join(world: &mut World, leader: RaftId, role: NodeRole) {
     }
 }
 
-/// Gives a host another role. At least one other host remains that may be a server.
+/// Changes a host's role, leaving at least one other host that may be a server.
 fn declare(world: &mut World, leader: RaftId) {
     let all = nodes(world, leader);
     let Some(node) = world.random.one_of(&all) else { return };
@@ -123,7 +123,7 @@ fn declare(world: &mut World, leader: RaftId) {
     }
 }
 
-/// Whether the leader allows the removal of this node, as far as it knows who answers.
+/// Returns whether the leader allows the removal of `node`, given the servers that it can reach.
 fn may_go(world: &World, leader: RaftId, node: NodeId) -> bool {
     let server = &world.servers[&leader];
     let status = server.status();
@@ -144,11 +144,11 @@ fn remove(world: &mut World, leader: RaftId, node: NodeId, deed: Deed) {
     }
 }
 
-/// Kills a host for good, and has one that was made anew ask for its name.
+/// Kills a host permanently, and admits a reinitialised host under its name.
 fn replace(world: &mut World, leader: RaftId) {
     let voters = world.status(leader).membership.voters;
     let others: Vec<RaftId> = voters.iter().copied().filter(|id| *id != leader).collect();
-    // One at a time: with two dead servers of three the quorum is lost.
+    // One at a time: two dead servers out of three lose the quorum.
     if !is_settled(world, leader) || !voters.iter().all(|id| world.servers.get(id).is_some_and(Server::is_up)) {
         return;
     }
@@ -162,10 +162,9 @@ fn replace(world: &mut World, leader: RaftId) {
     }
 }
 
-/// Starts a follower with other disks, or a second time from a copy of its own, while all others are there and follow
-/// one leader. One such server may be lost, as any one may. It has to be stopped, or to be told all that it lacks. If
-/// two run from one disk, one of them has to be stopped. A server that was the only voter in that earlier state would
-/// ask nobody, and go on as the cluster of then.
+/// Restarts a follower with different disks, or clones it, while all other servers are up and follow one leader. This
+/// counts as the loss of one server. The server must either stop or catch up, and one of two clones must stop. Images
+/// in which the server was the only voter are excluded: it would contact no peer, and continue as the old cluster.
 pub fn change_disks(world: &mut World) {
     if [Deed::RollBack, Deed::Wipe, Deed::Clone].iter().any(|deed| world.facts.deeds.contains_key(deed)) {
         return;
@@ -197,7 +196,7 @@ pub fn change_disks(world: &mut World) {
     is_stopped_or_told_all(world, id);
 }
 
-/// Waits until the server has heard the leader and has everything, or doesn't run from that disk any more.
+/// Waits until the server has caught up with the leader, or no longer runs from that disk.
 fn is_stopped_or_told_all(world: &mut World, id: RaftId) {
     while !world.retired.contains(&id) {
         if !world.servers[&id].is_up() {
@@ -216,8 +215,8 @@ fn is_stopped_or_told_all(world: &mut World, id: RaftId) {
     }
 }
 
-/// Mends everything. Then it waits until all servers answer one leader and no change of them is under way, twice, so
-/// that no candidacy is under way either.
+/// Heals all faults, then waits until all servers follow one leader with no membership change pending. The condition
+/// must hold twice in a row, so that no election is in progress either.
 fn calm(world: &mut World) -> Option<RaftId> {
     world.heal();
     world.start_all();
@@ -233,7 +232,7 @@ fn calm(world: &mut World) -> Option<RaftId> {
     None
 }
 
-/// The leader that all servers follow, and its term.
+/// Returns the leader that all servers follow, and its term.
 fn all_follow(world: &World) -> Option<(RaftId, u64)> {
     let leader = world.leader()?;
     let Status { membership, term, peers, .. } = world.status(leader);
@@ -246,14 +245,14 @@ fn all_follow(world: &World) -> Option<(RaftId, u64)> {
     (all_follow && is_settled(world, leader)).then_some((leader, term))
 }
 
-/// Whether the leader can tell that this disk is older than its last contact with the server. It can't if the disk is
-/// of its own term, and of before the server first heard it.
+/// Returns whether the leader can detect that `image` predates its last contact with the server. It cannot if the image
+/// is from the leader's own term, but from before the server first heard from it.
 fn is_from_another_term(image: &Image, leader: &Server) -> bool {
     let last = image.last();
     image.hard_state.term < leader.status().term || image.term_at(last) == leader.log.live.term_at(last)
 }
 
-/// Whether no change of the servers is under way or about to be, in any log.
+/// Returns whether no membership change is pending in any log or about to be proposed.
 fn is_settled(world: &World, leader: RaftId) -> bool {
     let server = &world.servers[&leader];
     let (status, written) = (server.status(), server.log.live.last());
@@ -264,13 +263,13 @@ fn is_settled(world: &World, leader: RaftId) -> bool {
     is_quiet && server.cluster().emptied_nodes().next().is_none() && world.servers.values().all(is_done)
 }
 
-/// Removes every dead host that is still a member, and has one that was made anew take its name.
+/// Removes every dead host that is still a member, and admits a reinitialised host under its name.
 pub fn bury(world: &mut World, leader: RaftId) {
     let members: BTreeSet<NodeId> = nodes(world, leader).into_iter().collect();
     let dead: Vec<NodeId> = world.dead.intersection(&members).copied().collect();
     for node in dead {
         let Node { name, role, .. } = world.servers[&leader].cluster().nodes()[&node].clone();
-        // The leader has missed the host by then.
+        // By now the leader has marked the host unreachable.
         world.say(leader, Command::SetWorkerAlive { node, alive: false });
         if world.say(leader, Command::RemoveNode { node, dead: true, abandon_volumes: false }) {
             world.hosts += 1;

@@ -1,10 +1,10 @@
-//! Servers that do one thing wrong: the simulation has to see it.
+//! Mutation tests: the simulation must detect each injected bug.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::faults::live;
 
-/// A mistake that the world makes on purpose.
+/// An injected bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Mutation {
     #[default]
@@ -13,36 +13,36 @@ pub enum Mutation {
     SpeaksBeforeItWrites,
     ForgetsSyncs,
     ForgetsVotes,
-    /// The store is made durable before the log holds its commit index.
+    /// The store is made durable before the WAL holds its commit index.
     StoresBeforeItLogs,
-    /// The log is cut up to the last applied entry, and not only up to the store's checkpoint.
+    /// The log is compacted up to the last applied entry instead of the store's checkpoint.
     CutsTooMuch,
     ForgetsRestarts,
-    /// An installed snapshot isn't on disk before the next checkpoint.
+    /// An installed snapshot is not durable before the next checkpoint.
     ForgetsSnapshots,
     /// An installed snapshot is offered to others before the next checkpoint.
     OffersBeforeItCanRead,
-    /// A server starts with the group's first servers instead of the present ones.
+    /// A server starts with the bootstrap membership instead of the current one.
     ForgetsChanges,
-    /// A failed checkpoint is taken for done.
+    /// A failed checkpoint is treated as successful.
     PassesOverFailures,
     /// A proposal is acknowledged once it is appended.
     AcknowledgesAtAppend,
-    /// Any entry at the index of a proposal is taken for that proposal.
+    /// Any entry at a proposal's index is treated as that proposal.
     SkipsTheTerm,
-    /// A server goes on although a leader says that its log has lost entries.
+    /// A server continues although a leader's message reveals that its log has lost entries.
     GoesOnWithoutItsLog,
-    /// A leader removes voters without regard to who answers.
+    /// A leader removes voters regardless of which voters are reachable.
     RemovesWithoutQuorum,
-    /// A server is told that it isn't one any more before the teller has that on disk.
+    /// A server is notified of its removal before the notifying server has the removal on disk.
     DismissesEarly,
-    /// A server listens to a process although another one has spoken for the same server since.
+    /// A server accepts messages from a process although a newer incarnation of the same server has appeared.
     HearsBoth,
     /// A leader answers reads without a quorum.
     ReadsWithoutQuorum,
 }
 
-/// The first failure in histories with this mutation, and the seed of that history.
+/// Returns the first seed that fails with `mutation`, and its panic message.
 fn caught(mutation: Mutation, seeds: u64) -> (u64, String) {
     for seed in 0..seeds {
         if let Err(cause) = catch_unwind(AssertUnwindSafe(|| live(seed, mutation))) {
@@ -65,17 +65,17 @@ fn is_caught_within(seeds: u64, mutation: Mutation, expected: &str) {
 }
 
 #[test]
-fn who_speaks_before_it_writes_is_caught() {
+fn sending_before_writing_is_caught() {
     is_caught(Mutation::SpeaksBeforeItWrites, "on the disks of no quorum");
 }
 
 #[test]
-fn who_forgets_a_sync_is_caught() {
+fn skipped_sync_is_caught() {
     is_caught(Mutation::ForgetsSyncs, "on the disks of no quorum");
 }
 
 #[test]
-fn who_forgets_a_vote_is_caught() {
+fn lost_vote_is_caught() {
     is_caught(Mutation::ForgetsVotes, "leaves before it is on disk");
 }
 
@@ -85,49 +85,49 @@ fn a_store_that_is_ahead_of_its_log_is_caught() {
 }
 
 #[test]
-fn a_log_that_is_cut_too_early_is_caught() {
+fn early_compaction_is_caught() {
     is_caught(Mutation::CutsTooMuch, "lacks what is between");
 }
 
 #[test]
-fn a_log_that_does_not_begin_anew_behind_a_snapshot_is_caught() {
+fn skipped_log_reset_after_snapshot_is_caught() {
     is_caught(Mutation::ForgetsRestarts, "leaves before it is on disk");
 }
 
 #[test]
-fn a_snapshot_that_is_not_on_disk_when_the_log_begins_anew_is_caught() {
+fn log_reset_before_snapshot_is_durable_is_caught() {
     is_caught(Mutation::ForgetsSnapshots, "lacks what is between");
 }
 
 #[test]
 fn a_snapshot_that_is_offered_before_it_can_be_read_is_caught() {
-    // This was seen in 13 of 400 histories. Within the 400 ms that the tables of one snapshot take, its server has to
-    // lead, and another one has to need that very snapshot.
+    // Detected in 13 of 400 runs. During the 400 ms in which a server loads a snapshot into its tables, it must be the
+    // leader, and another server must need that same snapshot.
     is_caught_within(240, Mutation::OffersBeforeItCanRead, "offers what it cannot read yet");
 }
 
 #[test]
-fn a_checkpoint_that_failed_and_is_taken_for_done_is_caught() {
+fn ignored_checkpoint_failure_is_caught() {
     is_caught(Mutation::PassesOverFailures, "lacks");
 }
 
 #[test]
-fn who_forgets_the_changes_of_the_servers_is_caught() {
+fn lost_membership_changes_are_caught() {
     is_caught(Mutation::ForgetsChanges, "the servers as of");
 }
 
 #[test]
-fn who_takes_another_terms_entry_for_its_own_is_caught() {
+fn ignoring_the_term_of_a_proposal_is_caught() {
     is_caught(Mutation::SkipsTheTerm, "acknowledged at");
 }
 
 #[test]
-fn who_acknowledges_what_is_only_appended_is_caught() {
+fn acknowledging_before_commit_is_caught() {
     is_caught(Mutation::AcknowledgesAtAppend, "acknowledged at");
 }
 
 #[test]
-fn who_goes_on_without_the_log_that_it_lost_is_caught() {
+fn continuing_with_a_lost_log_is_caught() {
     is_caught(Mutation::GoesOnWithoutItsLog, "end of a server that has lost its log");
 }
 
@@ -137,12 +137,12 @@ fn a_leader_that_removes_a_voter_and_loses_the_quorum_is_caught() {
 }
 
 #[test]
-fn who_lets_a_server_go_before_that_is_on_disk_is_caught() {
+fn notifying_a_removed_server_too_early_is_caught() {
     is_caught(Mutation::DismissesEarly, "is told to go, and would be needed once more");
 }
 
 #[test]
-fn who_hears_two_processes_of_one_server_is_caught() {
+fn accepting_two_incarnations_of_one_server_is_caught() {
     is_caught(Mutation::HearsBoth, "end of one of two that run from one disk");
 }
 

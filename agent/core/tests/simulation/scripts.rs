@@ -1,4 +1,4 @@
-//! Corners of the protocol, each as a short history, and some of them whole, to be read.
+//! Edge cases of the protocol, as short scripted scenarios. Some are compared with golden traces.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ pub fn other_than(world: &World, ids: &[RaftId]) -> RaftId {
     world.ids().into_iter().find(|id| !ids.contains(id)).unwrap()
 }
 
-/// Proposes a command, and waits until every server that runs has applied it.
+/// Proposes a command, and waits until every running server has applied it.
 pub fn applied_everywhere(world: &mut World, leader: RaftId) -> Vec<u8> {
     let command = world.propose(leader).unwrap();
     world.until("that all apply it", |world| {
@@ -35,7 +35,7 @@ pub fn acknowledged(world: &mut World, command: &[u8]) -> u64 {
     world.facts.acknowledged[command].index
 }
 
-/// Compares the events since `from` with those that are kept in the tree.
+/// Asserts that the events since `from` match the golden trace.
 #[track_caller]
 pub fn is_as_kept(world: &World, from: usize, kept: &str) {
     let trace = world.trace[from..].join("\n") + "\n";
@@ -43,7 +43,7 @@ pub fn is_as_kept(world: &World, from: usize, kept: &str) {
 }
 
 #[test]
-fn a_group_of_one_commits_what_it_has_written_and_goes_on_after_a_restart() {
+fn single_voter_commits_its_writes_and_continues_after_a_restart() {
     let mut world = World::founded(1);
     world.run_for(SECOND);
     let from = world.trace.len();
@@ -65,7 +65,7 @@ fn an_election_goes_through_pre_votes_votes_and_an_empty_entry() {
 }
 
 #[test]
-fn leadership_goes_where_it_is_handed_and_meanwhile_nothing_is_proposed() {
+fn leadership_transfer_reaches_its_target_and_blocks_proposals() {
     let mut world = three(10);
     let old = world.elect();
     world.run_for(SECOND);
@@ -78,7 +78,7 @@ fn leadership_goes_where_it_is_handed_and_meanwhile_nothing_is_proposed() {
     is_as_kept(&world, from, include_str!("traces/transfer.txt"));
 }
 
-/// A leader, and a server that is down since before the first entry in the leader's log.
+/// Returns a world, its leader, and a server that has been down since before the leader's first retained entry.
 fn with_a_laggard() -> (World, RaftId, RaftId) {
     let mut world = three(4);
     let leader = world.elect();
@@ -91,7 +91,7 @@ fn with_a_laggard() -> (World, RaftId, RaftId) {
 }
 
 #[test]
-fn a_laggard_whose_entries_were_cut_gets_a_snapshot_and_what_came_after_it() {
+fn lagging_follower_gets_a_snapshot_and_later_entries_after_compaction() {
     let (mut world, leader, laggard) = with_a_laggard();
     let from = world.trace.len();
     world.start(laggard);
@@ -103,7 +103,7 @@ fn a_laggard_whose_entries_were_cut_gets_a_snapshot_and_what_came_after_it() {
 }
 
 #[test]
-fn a_snapshot_outlives_a_crash_and_gets_into_its_tables_though_nothing_comes_behind_it() {
+fn snapshot_survives_a_crash_and_is_checkpointed_without_further_entries() {
     let (mut world, _, laggard) = with_a_laggard();
     world.start(laggard);
     world.until("a snapshot", |world| world.facts.snapshots > 0);
@@ -119,13 +119,13 @@ fn a_snapshot_outlives_a_crash_and_gets_into_its_tables_though_nothing_comes_beh
 }
 
 #[test]
-fn a_follower_that_answers_gets_entries_where_others_have_cut_what_it_lacks() {
+fn leader_retains_entries_for_an_active_lagging_follower() {
     let mut world = three(4);
     let leader = world.elect();
     let laggard = other_than(&world, &[leader]);
     let other = other_than(&world, &[leader, laggard]);
     world.isolate(laggard);
-    // The server is back before the leader misses it, so all commands come at once.
+    // Propose all commands at once, so that the server is back before the leader considers it inactive.
     let commands: Vec<_> = (0..30).map(|_| world.propose(leader).unwrap()).collect();
     let lacks = world.status(laggard).last_index + 1;
     world.until("that the others apply them", |world| {
@@ -140,7 +140,7 @@ fn a_follower_that_answers_gets_entries_where_others_have_cut_what_it_lacks() {
 }
 
 #[test]
-fn only_a_leader_takes_proposals_and_a_follower_names_it() {
+fn only_the_leader_accepts_proposals_and_followers_name_it() {
     let mut world = three(3);
     let propose = |world: &mut World, id, command| world.with(id, |server| server.driver().propose(command));
     assert_eq!(propose(&mut world, RaftId(1), vec![1]), Err(ProposeError::NotLeader { leader: None }));
@@ -153,7 +153,7 @@ fn only_a_leader_takes_proposals_and_a_follower_names_it() {
 }
 
 #[test]
-fn a_leader_is_busy_while_as_much_waits_for_a_quorum_as_may() {
+fn leader_is_busy_at_the_uncommitted_size_limit() {
     let settings = Settings { max_message_bytes: 100, max_uncommitted_bytes: 100, ..Settings::new(FOUNDER, 0) };
     let mut driver = Driver::new(settings, Recovered::blank(FOUNDER)).unwrap();
     let mut log = LogDisk::default();
@@ -161,7 +161,7 @@ fn a_leader_is_busy_while_as_much_waits_for_a_quorum_as_may() {
     for _ in 0..2 {
         driver.propose(vec![1; 60]).unwrap();
         assert_eq!(driver.propose(vec![1; 60]), Err(ProposeError::Busy));
-        // Its own disk is the quorum.
+        // The server's own disk is the quorum.
         let write = driver.turn().unwrap().write;
         let durable = Write::write_all(write.into_iter().collect(), &mut log).unwrap().unwrap();
         driver.persisted(durable);
@@ -170,7 +170,7 @@ fn a_leader_is_busy_while_as_much_waits_for_a_quorum_as_may() {
 }
 
 #[test]
-fn what_an_isolated_leader_took_is_superseded_by_its_successor() {
+fn isolated_leaders_proposal_is_superseded_by_its_successor() {
     let mut world = three(4);
     let old = world.elect();
     applied_everywhere(&mut world, old);
@@ -187,7 +187,7 @@ fn what_an_isolated_leader_took_is_superseded_by_its_successor() {
 }
 
 #[test]
-fn a_server_that_was_cut_off_does_not_depose_the_leader_when_it_returns() {
+fn partitioned_server_does_not_depose_the_leader_on_return() {
     let mut world = three(5);
     let leader = world.elect();
     let term = world.status(leader).term;
@@ -201,14 +201,14 @@ fn a_server_that_was_cut_off_does_not_depose_the_leader_when_it_returns() {
 }
 
 #[test]
-fn a_server_that_starts_and_hears_nobody_yet_does_not_depose_the_leader() {
+fn restarted_server_that_receives_nothing_does_not_depose_the_leader() {
     let mut world = three(5);
     let leader = world.elect();
     let term = world.status(leader).term;
     let restarted = other_than(&world, &[leader]);
     world.crash(restarted);
     world.start(restarted);
-    // The others hear it, but their messages to it get lost.
+    // The others receive its messages, but their messages to it are lost.
     world.network.cut.extend(world.ids().into_iter().map(|id| (id, restarted)));
     world.until("that it stands", |world| world.status(restarted).soft.role == Role::Candidate);
     world.run_for(SECOND);
@@ -235,10 +235,10 @@ fn servers_that_all_start_at_once_mostly_have_a_leader_within_one_timeout() {
 }
 
 #[test]
-fn a_candidate_gives_its_disk_time_before_it_stands_anew() {
+fn candidate_waits_for_its_disk_before_campaigning_again() {
     let terms = (0..100).map(|seed| {
         let mut world = three(seed);
-        // A server's own vote and the other's together take longer than some wait.
+        // Two sequential syncs, for the candidate's vote and a peer's, take longer than some election timeouts.
         world.servers.values_mut().for_each(|server| server.sync_time = TICK * u64::from(ELECTION_TICKS - 1));
         world.until("leader", |world| world.leader().is_some());
         world.status(world.leader().unwrap()).term
@@ -249,7 +249,7 @@ fn a_candidate_gives_its_disk_time_before_it_stands_anew() {
 }
 
 #[test]
-fn a_leader_keeps_followers_whose_disks_are_slower_than_its_patience() {
+fn leader_keeps_followers_whose_disks_are_slower_than_the_election_timeout() {
     for seed in 0..20 {
         let mut world = three(seed);
         let leader = world.elect();
@@ -265,7 +265,7 @@ fn a_leader_keeps_followers_whose_disks_are_slower_than_its_patience() {
 }
 
 #[test]
-fn a_heartbeat_is_answered_once_its_term_is_on_disk_and_then_ahead_of_all_writes() {
+fn heartbeat_response_waits_for_its_term_but_not_for_other_writes() {
     let membership = Membership { voters: [1, 2, 3].map(RaftId).into(), ..Membership::default() };
     let recovered = Recovered { membership, ..Recovered::blank(FOUNDER) };
     let (mut driver, mut log) = (Driver::new(Settings::new(FOUNDER, 0), recovered).unwrap(), LogDisk::default());
@@ -289,7 +289,7 @@ fn a_heartbeat_is_answered_once_its_term_is_on_disk_and_then_ahead_of_all_writes
 }
 
 #[test]
-fn a_disk_that_was_put_back_is_seen_though_its_log_is_longer_and_other_messages_of_the_term_come_first() {
+fn rolled_back_disk_is_detected_despite_a_longer_log_and_earlier_appends() {
     let membership = Membership { voters: [1, 2, 3].map(RaftId).into(), ..Membership::default() };
     let entry = |index, term| Entry { index, term, ..Entry::default() };
     let entries = (1..10).map(|index| entry(index, 1)).collect();
@@ -308,10 +308,10 @@ fn a_disk_that_was_put_back_is_seen_though_its_log_is_longer_and_other_messages_
         heard
     };
     let is_lost = |heard| matches!(heard, Err(RefusedMessage::LostLog(_)));
-    // The leader has an acknowledgement from this server of more than this probe would find.
+    // The leader holds an acknowledgement from this server for more than this probe would match.
     hears(MessageType::MsgAppend, (8, 2), vec![], 8).unwrap();
     assert!(is_lost(hears(MessageType::MsgHeartbeat, (0, 0), vec![], 8)));
-    // The server has acknowledged no more than that since.
+    // The server has acknowledged only up to index 5 since it started.
     hears(MessageType::MsgAppend, (5, 1), vec![], 5).unwrap();
     hears(MessageType::MsgHeartbeat, (0, 0), vec![], 5).unwrap();
     assert!(is_lost(hears(MessageType::MsgHeartbeat, (0, 0), vec![], 6)));
@@ -320,7 +320,7 @@ fn a_disk_that_was_put_back_is_seen_though_its_log_is_longer_and_other_messages_
 }
 
 #[test]
-fn a_learner_gets_the_log_and_is_promoted_only_once_it_keeps_up() {
+fn learner_replicates_the_log_and_is_promoted_only_once_caught_up() {
     let mut world = World::founded(6);
     for _ in 0..40 {
         applied_everywhere(&mut world, FOUNDER);
@@ -343,7 +343,7 @@ fn a_learner_gets_the_log_and_is_promoted_only_once_it_keeps_up() {
 }
 
 #[test]
-fn a_second_change_of_the_servers_waits_for_the_first_and_no_leader_removes_itself() {
+fn membership_changes_are_serialised_and_a_leader_cannot_remove_itself() {
     let mut world = three(7);
     let leader = world.elect();
     world.change(leader, MembershipChange::AddLearner(RaftId(8))).unwrap();
@@ -355,7 +355,7 @@ fn a_second_change_of_the_servers_waits_for_the_first_and_no_leader_removes_itse
 }
 
 #[test]
-fn who_is_removed_goes_once_a_start_of_another_would_do_without_it() {
+fn removed_server_leaves_only_once_its_removal_is_durable() {
     let mut world = World::of_voters(3, 2, Mutation::None);
     let leader = world.elect();
     let removed = other_than(&world, &[leader]);
@@ -372,12 +372,12 @@ fn who_is_removed_goes_once_a_start_of_another_would_do_without_it() {
 }
 
 #[test]
-fn a_leader_that_its_predecessor_removed_steps_down_and_the_others_go_on() {
+fn leader_removed_by_its_predecessor_steps_down_and_the_others_continue() {
     let mut world = three(8);
     let old = world.elect();
     let removed = other_than(&world, &[old]);
     let third = other_than(&world, &[old, removed]);
-    // The removal reaches the server that it removes, and nobody knows yet that it committed.
+    // The removal reaches the removed server, and no server knows yet that it committed.
     world.isolate(third);
     world.change(old, MembershipChange::Remove(removed)).unwrap();
     world.until("the entry", |world| world.servers[&removed].log.durable.last() == world.status(old).last_index);
@@ -410,7 +410,7 @@ fn reads_are_answered_on_the_leader_and_on_a_follower() {
 
 #[test]
 #[should_panic(expected = "the node must stop")]
-fn a_write_that_failed_is_never_passed_over() {
+fn failed_write_is_never_skipped() {
     let mut driver = Driver::new(Settings::new(FOUNDER, 0), Recovered::blank(FOUNDER)).unwrap();
     driver.campaign_if_alone();
     drop(driver.turn().unwrap().write.unwrap());

@@ -1,4 +1,4 @@
-//! Many histories, on all cores.
+//! Runs the simulation with many seeds in parallel.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use super::members::Deed;
 use super::mutations::Mutation;
 use super::world::World;
 
-/// Histories lived through by default, all parts together.
+/// Default number of seeds, across all shards.
 const SEEDS: u64 = 400;
 
-/// Counts of events that histories have to contain.
+/// Coverage counters for events that the runs must contain.
 #[derive(Default, Debug)]
 struct Counts {
     acknowledged: u64,
@@ -77,27 +77,27 @@ fn part(part: u64) {
 }
 
 #[test]
-fn every_history_of_the_first_part_is_as_it_has_to_be() {
+fn invariants_hold_for_seed_shard_0() {
     part(0);
 }
 
 #[test]
-fn every_history_of_the_second_part_is_as_it_has_to_be() {
+fn invariants_hold_for_seed_shard_1() {
     part(1);
 }
 
 #[test]
-fn every_history_of_the_third_part_is_as_it_has_to_be() {
+fn invariants_hold_for_seed_shard_2() {
     part(2);
 }
 
 #[test]
-fn every_history_of_the_fourth_part_is_as_it_has_to_be() {
+fn invariants_hold_for_seed_shard_3() {
     part(3);
 }
 
 #[test]
-fn one_seed_is_one_history_message_by_message() {
+fn same_seed_gives_the_same_trace() {
     let traces = [11, 11, 12].map(|seed| live(seed, Mutation::None).trace);
     assert!(traces[0].len() > 100);
     assert_eq!(traces[0], traces[1]);

@@ -1,4 +1,4 @@
-//! One server: the driver, and around it the work of the agent's event loop, on disks that take their time.
+//! A simulated server: the real driver, a model of the agent's event loop, and disks with latency.
 
 use std::collections::BTreeMap;
 
@@ -19,68 +19,68 @@ use super::world::{MILLISECOND, TICK, Time};
 
 /// Entries between two checkpoints.
 const CHECKPOINT_EVERY: u64 = 8;
-/// The additional time of a checkpoint that puts the rows of a snapshot into their tables.
+/// Extra duration of a checkpoint that loads a snapshot's rows into their tables.
 const FILLING: Time = 400 * MILLISECOND;
 
 pub struct Server {
     pub id: RaftId,
-    /// The member whose server it is.
+    /// The node that this server runs on.
     pub member: NodeId,
     pub mutation: Mutation,
     founding: Membership,
-    /// The number of this start among all starts; no other process has it.
+    /// Unique id of this process.
     pub boot: u64,
-    /// The number of its disk among all disks.
+    /// Unique id of this server's disk.
     pub disk: u64,
     pub log: LogDisk,
     pub store: StoreDisk,
     node: Option<Node>,
-    /// The longest additional time of a sync.
+    /// Extra latency of a sync.
     pub sync_time: Time,
     pub clock_percent: u64,
     pub paused_until: Time,
-    /// The fates of the proposals that were made here.
+    /// The outcomes of the proposals made on this server.
     pub fates: Vec<(Vec<u8>, Fate)>,
 }
 
-/// The memory of a server, which a crash loses.
+/// A server's in-memory state, which a crash loses.
 struct Node {
     driver: Driver,
     state: State,
     applied: Position,
     waiting: Vec<Write>,
     writing: Option<Vec<Write>>,
-    /// With [`Mutation::SpeaksBeforeItWrites`], writes that the log is still to be told.
+    /// With [`Mutation::SendsBeforeWriting`], the writes that have not reached the WAL yet.
     late: Vec<Late>,
-    /// The failure for which it must stop.
+    /// The failure that requires the server to stop.
     failed: Option<Failed>,
     checkpointing: Option<(Checkpoint, State)>,
     stage: Stage,
     incoming: Option<(Checkpoint, State)>,
     installing: Option<Install>,
     proposals: Proposals<Vec<u8>>,
-    /// The last index that any server had acknowledged when each read was asked for.
+    /// For each read, the last index that any server had acknowledged when the read was requested.
     reads: BTreeMap<ReadId, u64>,
     told: Told,
     watch: Watch,
     speakers: Speakers,
-    /// Index of the last change of the members.
+    /// Index of the last change to the members.
     members_at: u64,
-    /// Index of the last checkpoint that others can be given; nothing if a snapshot has overtaken the store.
+    /// Index of the last checkpoint that can be sent as a snapshot. `None` after a snapshot was installed.
     held: Option<u64>,
 }
 
 /// The progress of a checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The log has to hold the commit index first.
+    /// The WAL must hold the commit index first.
     Recording,
     Recorded,
     Storing,
 }
 
 impl Server {
-    /// A server of a group that began with these servers and this state.
+    /// Returns an uninitialised server of a group with the given bootstrap membership and state.
     pub fn blank(
         (id, member): (RaftId, NodeId),
         founding: &Membership,
@@ -129,7 +129,7 @@ impl Server {
             membership,
             applied: at.index,
         };
-        // The limits are small, so that logs are cut and snapshots needed.
+        // Small limits force log compaction and snapshots.
         let keep = Settings { keep_bytes: 1_500, keep_for_laggards_bytes: 6_000, ..Settings::new(self.id, 0) };
         let settings = Settings { seed: seed ^ (self.boot << 32), max_committed_bytes: 600, ..keep };
         let mut driver = Driver::new(settings, recovered).expect("its own log and store fit each other");
@@ -158,23 +158,23 @@ impl Server {
         });
     }
 
-    /// Copies of its disks.
+    /// Returns copies of the server's disks.
     pub fn disks(&self) -> (Image, StoreDisk) {
         (self.log.durable.clone(), self.store.image())
     }
 
-    /// The same server on another disk with this content.
+    /// Returns the same server on a different disk with the given contents.
     #[must_use]
     pub fn on_disk(self, disk: u64, (log, store): (Image, StoreDisk)) -> Self {
         let log = LogDisk { live: log.clone(), durable: log, ..self.log };
         Self { disk, log, store, ..self }
     }
 
-    /// Loses everything in memory. A write that is under way is kept whole, or not at all.
+    /// Drops all in-memory state. An in-flight write is either kept entirely or lost.
     pub fn crash(&mut self, keeps_write: bool) {
         let Some(mut node) = self.node.take() else { return };
         if keeps_write && let Some(writes) = node.writing.take() {
-            // Its success makes no difference any more.
+            // The result no longer matters.
             let _ = Write::write_all(writes, &mut self.log);
         }
         self.log.crash();
@@ -189,30 +189,29 @@ impl Server {
         self.node.as_ref().expect("it runs").driver.status()
     }
 
-    /// Whether a server needs a snapshot that this one can't offer yet.
+    /// Returns whether a peer needs a snapshot that this server cannot offer yet.
     pub fn wants_checkpoint(&self) -> bool {
         self.node.as_ref().expect("it runs").driver.wants_checkpoint()
     }
 
-    /// The members, as of its last applied entry.
+    /// Returns the cluster state as of the last applied entry.
     pub fn cluster(&self) -> &state::State {
         &self.node.as_ref().expect("it runs").state.cluster
     }
 
-    /// The index up to which it has applied everything, and the servers as of then; nothing while a snapshot is about
-    /// to replace that.
+    /// Returns the applied index and the membership at that index, or `None` while a snapshot is being installed.
     pub fn servers(&self) -> Option<(u64, Membership)> {
         let node = self.node.as_ref().filter(|node| node.installing.is_none())?;
         Some((node.applied.index, node.driver.membership()))
     }
 
-    /// The members, and the server's memory of whom it has heard.
+    /// Returns the cluster state and the server's failure detector.
     pub fn watched(&mut self) -> (&state::State, &mut Watch) {
         let node = self.node();
         (&node.state.cluster, &mut node.watch)
     }
 
-    /// Whether it tells this server that it isn't one any more.
+    /// Returns whether this server would notify server `id` of its removal.
     pub fn dismisses(&self, member: NodeId, id: RaftId) -> bool {
         let node = self.node.as_ref().expect("it runs");
         let is_on_disk = node.driver.commit_on_disk().index() >= node.members_at;
@@ -220,7 +219,7 @@ impl Server {
         is_sure && node.state.cluster.is_dismissed(member, id)
     }
 
-    /// Whether it leads, knows all decisions of its predecessors, and is to decide now.
+    /// Returns whether this server is the leader, has applied all entries of earlier terms, and is due for a check.
     pub fn decides(&mut self) -> bool {
         self.node.as_mut().is_some_and(|node| {
             let is_due = node.watch.tick(node.driver.soft().role == Role::Leader);
@@ -228,7 +227,7 @@ impl Server {
         })
     }
 
-    /// The commands that it has applied, in order.
+    /// Returns the applied commands, in order.
     pub fn commands(&self) -> Vec<Vec<u8>> {
         self.node.as_ref().expect("it runs").state.applied.values().cloned().collect()
     }
@@ -241,8 +240,7 @@ impl Server {
         self.node.as_mut().expect("it runs")
     }
 
-    /// Lets its clock tick; several times if that is `late`, as the agent does after a pause. Returns how often it
-    /// ticked.
+    /// Ticks the clock, several times if the tick is `late`, as the agent does after a pause. Returns the tick count.
     pub fn tick(&mut self, late: Time) -> u64 {
         let driver = self.driver();
         let ticks = (1 + late / TICK).min(driver.most_ticks_at_once().into());
@@ -250,7 +248,7 @@ impl Server {
         ticks
     }
 
-    /// The verdict on a message that this process sent at that time.
+    /// Classifies a message that process `boot` of server `from` sent at time `sent`.
     pub fn judge(&mut self, from: RaftId, boot: u64, sent: Time, now: Time) -> Verdict {
         let hears_both = self.mutation == Mutation::HearsBoth;
         if hears_both { Verdict::Taken } else { self.node().speakers.judge(from, boot, sent, now) }
@@ -294,7 +292,7 @@ impl Server {
         }
     }
 
-    /// A write of the log is on disk, or has failed.
+    /// Completes or fails the in-flight WAL write.
     pub fn log_done(&mut self) {
         let result = self.write_log();
         self.node().failed = result.err();
@@ -316,7 +314,7 @@ impl Server {
         Ok(())
     }
 
-    /// A checkpoint of the store is on disk, or has failed.
+    /// Completes or fails the in-flight checkpoint.
     pub fn store_done(&mut self) {
         let Self { log, store, node, .. } = self;
         let node = node.as_mut().expect("it runs");
@@ -333,7 +331,7 @@ impl Server {
         log.sync();
     }
 
-    /// Takes a snapshot that was fetched whole.
+    /// Processes a completely fetched snapshot.
     pub fn fetched(&mut self, message: Message, checkpoint: Checkpoint, state: State) {
         let node = self.node();
         if node.installing.is_some() {
@@ -344,10 +342,10 @@ impl Server {
         }
     }
 
-    /// Does all that is to be done now, and begins all that takes time.
+    /// Processes all pending batches, and starts the resulting disk writes.
     ///
     /// # Errors
-    /// When a disk has failed. The server must stop, and nothing more is done.
+    /// Fails if a disk has failed. The server must then stop, and does no further work.
     pub fn turns(&mut self) -> Result<Told, Failed> {
         let mutation = self.mutation;
         let Self { store, node, fates, .. } = self;

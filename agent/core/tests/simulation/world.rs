@@ -1,4 +1,4 @@
-//! Servers, their disks, the network and their clocks, in virtual time: one seed is one history.
+//! Servers, disks, network and clocks in virtual time. The seed determines the whole run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ pub const FOUNDER: RaftId = RaftId(1);
 pub type Time = u64;
 pub const MILLISECOND: Time = 1_000;
 pub const SECOND: Time = 1_000 * MILLISECOND;
-/// The length of a server's tick, by a clock that is right.
+/// The length of a tick on an accurate clock.
 pub const TICK: Time = 10 * MILLISECOND;
 
 enum Event {
@@ -45,13 +45,13 @@ enum Event {
         server: RaftId,
         boot: u64,
     },
-    /// The rows of a snapshot reach a follower, or don't.
+    /// A snapshot transfer to a follower completes or fails.
     Fetched {
         sent: Sent,
         state: Box<State>,
         arrived: bool,
     },
-    /// A leader has waited long enough for a follower to have its snapshot.
+    /// The leader's timeout for a snapshot transfer expires.
     OfferExpires {
         server: RaftId,
         boot: u64,
@@ -60,7 +60,7 @@ enum Event {
 }
 
 impl Event {
-    /// The server to which it happens, and the process if that is known by now.
+    /// Returns the target server, and the target process if it is already known.
     fn process(&self) -> (RaftId, Option<u64>) {
         match self {
             Self::Tick { server, boot, .. }
@@ -80,32 +80,32 @@ pub struct World {
     queue: BTreeMap<(Time, u64), Event>,
     queued: u64,
     pub servers: BTreeMap<RaftId, Server>,
-    /// A second process of one of the servers, which runs from a copy of its disk.
+    /// A second process of one server, running from a copy of its disk.
     pub twin: Option<Server>,
     /// The server that had a second process.
     cloned: Option<RaftId>,
-    /// The numbers of starts and disks so far.
+    /// Counters for process starts and disks.
     boots: u64,
     disks: u64,
-    /// The servers that never start again: they were told that they aren't servers any more, or their host is dead.
+    /// Servers that never start again, because they were removed or their host is dead.
     pub retired: BTreeSet<RaftId>,
     pub dead: BTreeSet<NodeId>,
-    /// An earlier content of some servers' disks.
+    /// Earlier disk images of some servers.
     pub images: BTreeMap<RaftId, (Image, StoreDisk)>,
-    /// How many hosts there were.
+    /// The number of hosts created so far.
     pub hosts: u64,
-    /// Whether leaders work towards the servers that the cluster wants.
+    /// Whether leaders change the membership towards the desired servers.
     pub is_managed: bool,
     founding: (Membership, state::State),
     pub network: Network,
     pub facts: Facts,
-    /// The events so far, in order: messages that were delivered, writes that were begun, entries that were applied.
+    /// The events so far, in order: messages delivered, writes started and entries applied.
     pub trace: Vec<String>,
     commands: u64,
 }
 
 impl World {
-    /// A founder that runs alone and leads.
+    /// Returns a world with a single bootstrap server, which is the leader.
     pub fn founded(seed: u64) -> Self {
         let mut world = Self::empty(seed, 1, Mutation::None);
         world.install(FOUNDER);
@@ -114,14 +114,14 @@ impl World {
         world
     }
 
-    /// A world of servers 1 to `size`, all voters from the start, none of which leads yet.
+    /// Returns a world with voters 1 to `size` and no leader yet.
     pub fn of_voters(seed: u64, size: u64, mutation: Mutation) -> Self {
         let mut world = Self::empty(seed, size, mutation);
         (1..=size).for_each(|id| world.install(RaftId(id)));
         world
     }
 
-    /// A world before any of its first `size` servers starts.
+    /// Returns a world in which none of the `size` initial servers has started.
     fn empty(seed: u64, size: u64, mutation: Mutation) -> Self {
         let voters = (1..=size).map(RaftId).collect();
         let membership = Membership { voters, learners: BTreeSet::new() };
@@ -152,7 +152,7 @@ impl World {
         }
     }
 
-    /// Starts a blank server of the node that has the same number.
+    /// Starts an uninitialised server on the node with the same number.
     pub fn install(&mut self, id: RaftId) {
         self.install_on(NodeId(id.0), id);
     }
@@ -164,14 +164,14 @@ impl World {
         self.start(id);
     }
 
-    /// A server that is to start from disks with this content.
+    /// Returns a server with the given disk contents, not yet started.
     fn made(&mut self, of: (RaftId, NodeId), disks: (Image, StoreDisk)) -> Server {
         let (membership, cluster) = &self.founding;
         self.disks += 1;
         Server::blank(of, membership, cluster, self.mutation).on_disk(self.disks, disks)
     }
 
-    /// Takes a server away for good.
+    /// Stops a server permanently.
     pub fn retire(&mut self, id: RaftId) {
         self.crash(id);
         self.retired.insert(id);
@@ -184,7 +184,7 @@ impl World {
         self.begin(id, boot);
     }
 
-    /// Starts every server that is down and may start.
+    /// Starts every server that is down and not retired.
     pub fn start_all(&mut self) {
         for id in self.ids() {
             if !self.servers[&id].is_up() && !self.retired.contains(&id) {
@@ -193,7 +193,7 @@ impl World {
         }
     }
 
-    /// Starts a second process of a server that runs, from disks with this content.
+    /// Starts a second process of a running server from the given disk contents.
     pub fn start_twin(&mut self, id: RaftId, disks: (Image, StoreDisk)) {
         let mut twin = self.made((id, self.servers[&id].member), disks);
         self.boots += 1;
@@ -203,7 +203,7 @@ impl World {
         self.begin(id, boot);
     }
 
-    /// Starts a server from other disks than it had.
+    /// Restarts a server with different disks.
     pub fn change_disk(&mut self, id: RaftId, disks: (Image, StoreDisk)) {
         self.crash(id);
         let server = self.made((id, self.servers[&id].member), disks);
@@ -220,7 +220,7 @@ impl World {
         self.after(time, Event::Tick { server, boot, due: self.now + time });
     }
 
-    /// Lets a server's clock tick. The clock jumps if that is `late`.
+    /// Ticks a server's clock. A `late` tick makes the clock jump.
     pub fn tick(&mut self, id: RaftId, late: Time) {
         self.tick_of(id, self.servers[&id].boot, late);
     }
@@ -230,7 +230,7 @@ impl World {
         self.facts.jumps += u64::from(ticks > 1);
     }
 
-    /// Crashes a server: only its disks are left. A write that is under way is kept whole, or not at all.
+    /// Crashes a server, leaving only its disks. An in-flight write is either kept entirely or lost.
     pub fn crash(&mut self, id: RaftId) {
         let keeps = self.random.percent(50);
         let server = self.servers.get_mut(&id).unwrap();
@@ -252,7 +252,7 @@ impl World {
         self.servers[&id].status()
     }
 
-    /// The leader of the highest term, if it runs.
+    /// Returns the running leader with the highest term.
     pub fn leader(&self) -> Option<RaftId> {
         let running = self.servers.values().filter(|server| server.is_up());
         let leaders = running.filter(|server| server.status().soft.role == Role::Leader);
@@ -274,18 +274,18 @@ impl World {
         }
     }
 
-    /// Disks with only the group's beginning.
+    /// Returns disks that hold only the bootstrap state.
     pub fn blank(&self) -> (Image, StoreDisk) {
         (Image::default(), StoreDisk::founded(&self.founding.1))
     }
 
-    /// The voters as of a store.
+    /// Returns the voters as of a store's checkpoint.
     pub fn voters_on<'a>(&'a self, store: &'a StoreDisk) -> &'a BTreeSet<RaftId> {
         let Checkpoint { position, membership } = &store.checkpoint;
         if position.index == 0 { &self.founding.0.voters } else { &membership.voters }
     }
 
-    /// Proposes a command that nobody proposed before.
+    /// Proposes a unique client command.
     pub fn propose(&mut self, id: RaftId) -> Option<Vec<u8>> {
         self.commands += 1;
         let command = self.commands.to_be_bytes().to_vec();
@@ -293,7 +293,7 @@ impl World {
         taken.then_some(command)
     }
 
-    /// Proposes a command about the members.
+    /// Proposes a cluster command.
     pub fn say(&mut self, id: RaftId, command: Command) -> bool {
         self.with(id, |server| cluster::propose(server, command))
     }
@@ -307,12 +307,12 @@ impl World {
         self.with(id, |server| server.read(known));
     }
 
-    /// Does something on a server, and then all that follows from it at once.
+    /// Runs `act` on a server, then processes all immediate consequences.
     pub fn with<T>(&mut self, id: RaftId, act: impl FnOnce(&mut Server) -> T) -> T {
         self.act(id, self.servers[&id].boot, act)
     }
 
-    /// The same on one process of the server.
+    /// Like [`Self::with`], for one specific process of the server.
     fn act<T>(&mut self, id: RaftId, boot: u64, act: impl FnOnce(&mut Server) -> T) -> T {
         let server = self.processes_mut(id).find(|server| server.boot == boot).expect("it was started");
         let done = act(server);
@@ -323,7 +323,7 @@ impl World {
                 if failed != Failed::LostLog {
                     self.crash(id);
                 } else if self.end(id, boot) {
-                    // A person gives its place to a host that is made anew.
+                    // An operator replaces it with a reinitialised host.
                     self.retired.insert(id);
                     self.dead.insert(self.servers[&id].member);
                 }
@@ -332,13 +332,13 @@ impl World {
         done
     }
 
-    /// The processes of a server: its first one, and the twin.
+    /// Returns a server's processes: the original and its clone, if any.
     fn processes_mut(&mut self, id: RaftId) -> impl Iterator<Item = &mut Server> {
         let twin = self.twin.as_mut().filter(|twin| twin.id == id);
         self.servers.get_mut(&id).into_iter().chain(twin)
     }
 
-    /// Ends a process that is not to start again by itself; whether it was the last one of its server.
+    /// Stops a process without restarting it, and returns whether it was the server's last process.
     fn end(&mut self, id: RaftId, boot: u64) -> bool {
         if self.twin.take_if(|twin| twin.boot == boot).is_some() {
             return false;
@@ -350,7 +350,7 @@ impl World {
         is_last
     }
 
-    /// Sends, begins and checks what a server's turns ask for.
+    /// Checks the invariants, then sends the messages and schedules the writes in a server's output.
     fn follow_up(&mut self, id: RaftId, boot: u64, told: Told) {
         let all: Vec<&Server> = self.servers.values().chain(&self.twin).collect();
         let server = *all.iter().find(|server| server.id == id && server.boot == boot).expect("it has acted");
@@ -398,17 +398,17 @@ impl World {
         self.queue.insert((self.now + time, self.queued), event);
     }
 
-    /// Goes on to the next event, and lets it happen.
+    /// Advances time to the next event and processes it.
     pub fn step(&mut self) {
         let ((time, _), event) = self.queue.pop_first().expect("clocks tick for ever");
         self.now = time;
         let (id, boot) = event.process();
-        // If two processes are one server, the network leads to either.
+        // If a server has two processes, the network delivers to either.
         let skips = usize::from(boot.is_none() && self.twin.is_some() && self.random.percent(50));
         let is_meant = |server: &&mut Server| server.is_up() && boot.is_none_or(|boot| server.boot == boot);
         let Some(server) = self.processes_mut(id).filter(is_meant).take(skips + 1).last() else { return };
         if server.paused_until > time {
-            // All events of the pause happen at once when it goes on.
+            // All events of the pause are processed together when the server resumes.
             let pause = server.paused_until - time;
             return self.after(pause, event);
         }
@@ -454,7 +454,7 @@ impl World {
         self.now = end;
     }
 
-    /// Lets time pass until `found` says so.
+    /// Runs the simulation until `found` returns true.
     pub fn until(&mut self, what: &str, mut found: impl FnMut(&Self) -> bool) {
         let end = self.now + 60 * SECOND;
         while !found(self) {

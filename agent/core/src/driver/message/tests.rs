@@ -12,7 +12,7 @@ use super::super::{
 use super::*;
 use crate::types::RaftId;
 
-/// A log that keeps nothing.
+/// A WAL that discards all writes.
 struct Disk;
 
 impl LogStore for Disk {
@@ -25,7 +25,7 @@ impl LogStore for Disk {
     }
 }
 
-/// Server 11 of three, in term 5, with entries up to 9; those up to 7 are committed.
+/// Returns server 11, one of three voters, in term 5, with entries up to 9 and commit index 7.
 fn follower() -> Driver {
     let membership = Membership { voters: [11, 12, 13].map(RaftId).into(), learners: [14].map(RaftId).into() };
     let entries = vec![entry(6, 3), entry(7, 4), entry(8, 4), entry(9, 5)];
@@ -35,7 +35,7 @@ fn follower() -> Driver {
     Driver::new(Settings::new(RaftId(11), 0), recovered).unwrap()
 }
 
-/// The writes that are to be done.
+/// Drains the driver's batches and returns their writes.
 fn turns(driver: &mut Driver) -> Vec<Write> {
     let mut writes = Vec::new();
     while let Some(turn) = driver.turn() {
@@ -97,7 +97,7 @@ fn announced() -> Message {
     Message { snapshot, ..message(MessageType::MsgSnapshot) }
 }
 
-/// The fault in a message's shape.
+/// Asserts that every role refuses `message` as malformed, and returns the reason.
 fn malformed(message: &Message) -> &'static str {
     let kind = kind(message).unwrap();
     let reason = shape(kind, message).expect_err("it is malformed");
@@ -113,7 +113,7 @@ fn malformed(message: &Message) -> &'static str {
     reason
 }
 
-/// The reason why a server refuses a message of good shape; the server stays as it was.
+/// Asserts that `driver` refuses a well-formed message without changing state, and returns the reason.
 fn unfit(driver: &mut Driver, message: Message) -> &'static str {
     let before = driver.status();
     let refused = match kind(&message).unwrap() {
@@ -126,7 +126,7 @@ fn unfit(driver: &mut Driver, message: Message) -> &'static str {
 }
 
 #[test]
-fn what_raft_sends_passes() {
+fn valid_messages_are_accepted() {
     follower().step(append()).unwrap();
     follower().step(Message { entries: vec![], ..append() }).unwrap();
     leader().step(read()).unwrap();
@@ -152,7 +152,7 @@ fn what_raft_sends_passes() {
 }
 
 #[test]
-fn what_is_local_to_a_node_or_unknown_is_refused() {
+fn local_and_unknown_message_types_are_refused() {
     for kind in [
         MessageType::MsgHup as i32,
         MessageType::MsgBeat as i32,
@@ -207,7 +207,7 @@ fn an_entry_that_could_not_be_applied_is_refused() {
     let joint = EntryType::EntryConfChangeV2.into();
     let change = EntryType::EntryConfChange.into();
     for entry_type in [joint, change, 7, -1] {
-        // The data of this entry is no change of the servers either.
+        // The entry's data is not a valid membership change either.
         let with = |base: Message, index, term| {
             let entry = Entry { entry_type, data: vec![0xff], ..entry(index, term) };
             Message { entries: vec![entry], ..base }
@@ -223,8 +223,8 @@ fn an_entry_that_could_not_be_applied_is_refused() {
 }
 
 #[test]
-fn an_append_behind_nothing_is_refused() {
-    // Raft finds term 0 behind its log's end too, and would append there.
+fn append_with_inconsistent_zero_log_term_is_refused() {
+    // Raft also reports term 0 past the end of its log, and would append there.
     let far = |entries| Message { index: 1000, log_term: 0, commit: 1000, entries, ..message(MessageType::MsgAppend) };
     let no_term = "only what is before the first entry has term 0";
     assert_eq!(malformed(&far(vec![])), no_term);
@@ -330,7 +330,7 @@ fn a_malformed_announcement_of_a_snapshot_is_refused() {
 }
 
 #[test]
-fn a_snapshot_that_does_not_fit_is_refused() {
+fn inconsistent_snapshot_is_refused() {
     let with = |change: fn(&mut SnapshotMetadata)| {
         let mut message = announced();
         change(message.snapshot.as_mut().unwrap().metadata.as_mut().unwrap());
@@ -350,7 +350,7 @@ fn a_snapshot_that_does_not_fit_is_refused() {
 }
 
 #[test]
-fn of_two_snapshots_at_once_the_first_is_installed() {
+fn first_of_two_concurrent_snapshots_is_installed() {
     let mut driver = follower();
     driver.step_snapshot(announced()).unwrap();
     let mut other = announced();
@@ -363,7 +363,7 @@ fn of_two_snapshots_at_once_the_first_is_installed() {
 }
 
 #[test]
-fn a_message_is_from_another_server_and_for_this_one() {
+fn wrong_sender_or_recipient_is_refused() {
     let own = "it says that it comes from this server";
     assert_eq!(unfit(&mut follower(), Message { from: 11, ..append() }), own);
     assert_eq!(unfit(&mut follower(), Message { from: 0, ..append() }), own);
@@ -371,7 +371,7 @@ fn a_message_is_from_another_server_and_for_this_one() {
 }
 
 #[test]
-fn who_contradicts_what_is_committed_is_refused_in_any_term_that_raft_listens_to() {
+fn conflict_with_committed_entries_is_refused_in_current_and_later_terms() {
     let contradicts = "it contradicts what is committed here";
     let other = Message { index: 6, log_term: 3, entries: vec![entry(7, 5)], ..append() };
     for (index, log_term) in [(7, 3), (7, 5), (6, 2), (5, 2)] {
@@ -380,23 +380,23 @@ fn who_contradicts_what_is_committed_is_refused_in_any_term_that_raft_listens_to
     }
     assert_eq!(unfit(&mut follower(), other.clone()), contradicts);
     assert_eq!(unfit(&mut follower(), Message { term: 6, ..other.clone() }), contradicts);
-    // Raft answers it with its own term, whatever it says.
+    // Raft responds to an earlier term with its own term, whatever the message contains.
     leader().step(other).unwrap();
-    // An entry that isn't committed may be replaced.
+    // An uncommitted entry may be overwritten.
     let mut driver = follower();
     driver.step(Message { term: 6, entries: vec![entry(8, 6)], ..append() }).unwrap();
     assert_eq!(driver.status().last_index, 8);
 }
 
 #[test]
-fn a_heartbeat_beyond_what_is_on_disk_says_that_it_was_lost() {
+fn heartbeat_commit_beyond_the_disk_reports_a_lost_log() {
     let step = |term, commit| follower().step(Message { term, commit, ..message(MessageType::MsgHeartbeat) });
     let is_lost = |term, commit| matches!(step(term, commit), Err(RefusedMessage::LostLog(_)));
     assert!(is_lost(5, 10) && is_lost(6, 1) && !is_lost(6, 0) && !is_lost(4, 10));
 }
 
 #[test]
-fn a_leader_calls_when_it_is_asked_to_and_nobody_else_does() {
+fn only_a_leader_sends_heartbeats_on_request() {
     let called = |mut driver: Driver| {
         persist(&mut driver);
         driver.call();
@@ -408,14 +408,14 @@ fn a_leader_calls_when_it_is_asked_to_and_nobody_else_does() {
 }
 
 #[test]
-fn a_leader_believes_no_acknowledgement_of_what_it_never_had() {
+fn leader_refuses_acknowledgement_beyond_its_log() {
     let beyond = Message { term: 6, index: 11, ..message(MessageType::MsgAppendResponse) };
     assert_eq!(unfit(&mut leader(), beyond.clone()), "it acknowledges what was never sent");
     leader().step(Message { reject: true, ..beyond }).unwrap();
 }
 
 #[test]
-fn nobody_takes_the_place_of_a_leader_within_its_term() {
+fn second_leader_in_a_term_is_refused() {
     let mut driver = follower();
     driver.step(append()).unwrap();
     for other in [Message { from: 13, ..append() }, Message { from: 13, ..message(MessageType::MsgHeartbeat) }] {
@@ -428,7 +428,7 @@ fn nobody_takes_the_place_of_a_leader_within_its_term() {
 }
 
 #[test]
-fn only_the_leader_answers_reads_and_hands_over() {
+fn only_the_leader_answers_reads_and_transfers_leadership() {
     let answer = Message { term: 5, msg_type: MessageType::MsgReadIndexResp.into(), ..read() };
     for message in [answer, message(MessageType::MsgTimeoutNow)] {
         assert_eq!(unfit(&mut follower(), message.clone()), "its sender does not lead");
@@ -441,7 +441,7 @@ fn only_the_leader_answers_reads_and_hands_over() {
 }
 
 #[test]
-fn a_read_is_not_sent_on_in_the_name_of_who_asked() {
+fn follower_does_not_forward_reads_of_other_servers() {
     let mut led = follower();
     led.step(append()).unwrap();
     assert_eq!(unfit(&mut led, Message { from: 13, ..read() }), "this server does not lead");
@@ -449,14 +449,14 @@ fn a_read_is_not_sent_on_in_the_name_of_who_asked() {
 }
 
 #[test]
-fn a_server_that_votes_alone_does_not_stand_before_it_has_written() {
+fn single_voter_does_not_campaign_before_its_log_is_persisted() {
     let membership = Membership { voters: [RaftId(11)].into(), learners: [RaftId(12)].into() };
     let hard_state = HardState { term: 5, ..HardState::default() };
     let recovered = Recovered { hard_state, membership, ..Recovered::default() };
     let mut driver = Driver::new(Settings::new(RaftId(11), 0), recovered).unwrap();
     let first = Message { entries: vec![entry(1, 5)], ..message(MessageType::MsgAppend) };
     driver.step(first).unwrap();
-    // No turn has handed out the entry yet.
+    // No batch has returned the entry yet.
     (0..100).for_each(|_| driver.tick());
     driver.campaign_if_alone();
     assert_eq!(driver.soft().role, Role::Follower);
@@ -467,7 +467,7 @@ fn a_server_that_votes_alone_does_not_stand_before_it_has_written() {
 
 proptest! {
     #[test]
-    fn any_numbers_at_all_are_judged_without_a_panic(
+    fn arbitrary_numbers_never_cause_a_panic(
         kind in -2..25i32, numbers in proptest::array::uniform6(any::<u64>()), index in any::<u64>(), term in any::<u64>()
     ) {
         let [message_term, log_term, at, commit, commit_term, reject_hint] = numbers;

@@ -1,5 +1,5 @@
-//! Messages that three real Rafts send each other: elections, appends, conflicts, reads, transfers. All of them pass
-//! the check.
+//! Checks that validation accepts all traffic between three real Raft nodes: elections, appends, conflicts, reads and
+//! leadership transfers.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +40,7 @@ impl Group {
         Self { nodes: (0..3).map(start).collect(), away: None, seen: BTreeSet::new(), reads: 0 }
     }
 
-    /// The messages that `at` has to send, after its log is written and its state applied.
+    /// Writes and applies the `Ready` of node `at`, and returns its outgoing messages.
     fn turn(&mut self, at: usize) -> Vec<Message> {
         let node = &mut self.nodes[at];
         if !node.has_ready() {
@@ -64,7 +64,7 @@ impl Group {
         messages
     }
 
-    /// Carries messages through the check until nobody has anything to say.
+    /// Validates and delivers messages until none are left.
     fn settle(&mut self) {
         loop {
             let sent: Vec<(usize, Message)> =
@@ -84,7 +84,7 @@ impl Group {
         }
     }
 
-    /// Ticks until one of the servers that are there leads.
+    /// Ticks until a connected server is the leader.
     fn leader(&mut self) -> usize {
         for _ in 0..1000 {
             for at in 0..3 {
@@ -101,7 +101,7 @@ impl Group {
 }
 
 #[test]
-fn all_that_raft_sends_in_a_stormy_life_passes_the_gate() {
+fn all_real_raft_traffic_passes_validation() {
     let mut group = Group::new();
     for round in 0..20_u64 {
         let leader = group.leader();
@@ -112,7 +112,7 @@ fn all_that_raft_sends_in_a_stormy_life_passes_the_gate() {
         let follower = (leader + 1) % 3;
         group.nodes[follower].read_index(round.to_be_bytes().to_vec());
         group.settle();
-        // The old leader goes on alone with entries that the others' next leader overwrites.
+        // The isolated old leader appends entries that the next leader overwrites.
         group.away = Some(leader);
         let _ = group.nodes[leader].propose(vec![], b"lost".to_vec());
         let next = group.leader();

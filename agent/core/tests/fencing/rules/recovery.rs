@@ -1,15 +1,15 @@
-//! After a cluster has begun anew, its earlier members keep what they run until each of them is back, or dead.
+//! After a recovery or restore, earlier members keep their instances until each has rejoined or is confirmed dead.
 
 use super::*;
 
-/// A server that nobody hears. The others go on without it, and a person takes them for lost.
+/// Isolates a follower and returns it. The others continue without it, while the operator believes them lost.
 fn cut_off(world: &mut World) -> HostId {
     let [survivor, _] = followers(world);
     world.isolate(survivor);
     survivor
 }
 
-/// All hosts hear each other, and those that aren't members of the newest cluster rejoin.
+/// Heals the network, and rejoins all hosts that are not members of the latest epoch.
 fn all_rejoin(world: &mut World) {
     world.network.cut.clear();
     let others: Vec<HostId> =
@@ -19,14 +19,14 @@ fn all_rejoin(world: &mut World) {
     }
 }
 
-/// The cluster is whole again, and all declared VMs run.
+/// Waits until no host is absent and all declared VMs are running.
 fn goes_on(world: &mut World) {
     world.until("return", |world| world.truth.absent().is_empty());
     world.until("start in the new cluster", |world| world.all_are_armed() && world.is_settled());
 }
 
 #[test]
-fn nothing_starts_in_a_cluster_that_began_anew_that_may_run_under_a_lease_of_before() {
+fn recovered_cluster_starts_nothing_that_may_run_under_an_earlier_lease() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let [survivor, _] = followers(&world);
@@ -51,7 +51,7 @@ fn nothing_starts_in_a_cluster_that_began_anew_that_may_run_under_a_lease_of_bef
 }
 
 #[test]
-fn what_runs_as_something_else_than_it_is_placed_as_is_stopped_before_its_node_is_back() {
+fn unit_with_the_wrong_failover_policy_is_stopped_before_its_node_returns() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let survivor = cut_off(&mut world);
@@ -69,7 +69,7 @@ fn what_runs_as_something_else_than_it_is_placed_as_is_stopped_before_its_node_i
 }
 
 #[test]
-fn who_comes_back_arms_anew_whatever_it_was_armed_with() {
+fn rejoining_host_always_arms_again() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let long = LeaseTerms::new(30_000, 1_000, 3_000, 36_000).expect("they fit");
@@ -84,13 +84,13 @@ fn who_comes_back_arms_anew_whatever_it_was_armed_with() {
         world.until("start", World::is_settled);
         let after = world.back_up(world.leader().expect("somebody leads"));
 
-        // This history has forgotten all that followed the first backup. In it the host arms for longer, with an epoch
-        // of the same number.
+        // This timeline has lost everything after the first backup. In it, the host arms with a longer lease under the
+        // same epoch number.
         world.restore(HostId(108), &before);
         all_rejoin(&mut world);
         goes_on(&mut world);
         assert!(is_armed(&world));
-        // A person gives it up for the host of the second backup.
+        // The operator abandons this timeline and restores the second backup.
         world.retire(HostId(108));
         world.restore(HostId(109), &after);
         all_rejoin(&mut world);

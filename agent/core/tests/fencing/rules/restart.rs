@@ -1,9 +1,9 @@
-//! Hosts that go down or come back: nothing of an earlier life runs on, or runs again.
+//! Shutdowns and restarts: no instance from before a restart keeps running or starts again by mistake.
 
 use super::*;
 
 #[test]
-fn a_host_that_comes_back_starts_nothing_before_it_knows_what_is_its_own_now() {
+fn restarted_host_starts_nothing_before_it_knows_its_current_placements() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Manual, mutation);
         let [server, _] = followers(&world);
@@ -11,12 +11,12 @@ fn a_host_that_comes_back_starts_nothing_before_it_knows_what_is_its_own_now() {
         move_to(&mut world, server);
         cordon(&mut world, server);
         world.power_off(server, None);
-        // Its lease is over.
+        // Wait until the host's lease has expired.
         world.run_for(12 * SECOND);
         say(&mut world, Command::ConfirmDead { node: NodeId(server.0), abandon_volumes: false });
         world.until("start elsewhere", |world| world.alive(&web()).len() == 1);
         let elsewhere = world.alive(&web());
-        // All that it has is its own old log.
+        // The host has only its own stale log.
         world.isolate(server);
         world.wake(server);
         world.run_for(5 * SECOND);
@@ -28,12 +28,12 @@ fn a_host_that_comes_back_starts_nothing_before_it_knows_what_is_its_own_now() {
 }
 
 #[test]
-fn an_epoch_is_good_for_the_fence_alone_that_it_was_raised_for() {
+fn epoch_is_valid_only_for_the_fence_it_was_issued_to() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let disk = world.hosts[&HERE].disk.clone();
         world.install(HostId(104), NodeId(HERE.0), disk);
-        // The other boot has ended the lease of the first one. Either may arm now, but not with the earlier epoch.
+        // The clone's boot has ended the original's lease. Either may arm now, but not with the earlier epoch.
         world.run_for(15 * SECOND);
         assert_eq!(world.alive(&web()).len(), 1);
     };
@@ -41,7 +41,7 @@ fn an_epoch_is_good_for_the_fence_alone_that_it_was_raised_for() {
 }
 
 #[test]
-fn what_ran_in_an_epoch_ends_with_the_fence_of_that_epoch() {
+fn instances_of_an_epoch_stop_when_its_fence_exits() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.isolate(HERE);
@@ -55,7 +55,7 @@ fn what_ran_in_an_epoch_ends_with_the_fence_of_that_epoch() {
 }
 
 #[test]
-fn the_fence_of_a_host_that_goes_down_sees_to_it_that_nothing_runs() {
+fn fence_ensures_that_nothing_runs_after_shutdown() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         cordon(&mut world, HERE);
@@ -71,7 +71,7 @@ fn the_fence_of_a_host_that_goes_down_sees_to_it_that_nothing_runs() {
 }
 
 #[test]
-fn what_a_host_runs_that_is_to_go_down_has_stopped_there_before_it_starts_elsewhere() {
+fn drained_instance_stops_before_it_starts_elsewhere() {
     let history = |seed, mutation| {
         for failover in [Failover::Automatic, Failover::Manual] {
             let mut world = running(seed, failover, mutation);
@@ -85,14 +85,14 @@ fn what_a_host_runs_that_is_to_go_down_has_stopped_there_before_it_starts_elsewh
 }
 
 #[test]
-fn a_host_that_goes_down_without_a_quorum_stops_at_once_what_is_its_own_still_when_it_is_back() {
+fn host_that_shuts_down_without_quorum_stops_instances_and_keeps_their_placements() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Manual, mutation);
         world.isolate(HERE);
         world.reboot(HERE, 10 * SECOND);
         world.until("end", |world| !world.hosts[&HERE].is_on);
         assert_eq!(world.facts.stopped, 1);
-        // There is no other place for the instance.
+        // The instance cannot be placed elsewhere.
         world.until("boot", |world| world.hosts[&HERE].is_on);
         world.run_for(5 * SECOND);
         assert_eq!(world.alive(&web()), []);
@@ -103,12 +103,12 @@ fn a_host_that_goes_down_without_a_quorum_stops_at_once_what_is_its_own_still_wh
 }
 
 #[test]
-fn a_host_that_boots_while_it_is_said_to_be_dead_is_not_or_starts_nothing() {
+fn boot_racing_with_confirm_dead_leaves_one_running_instance() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Manual, mutation);
         cordon(&mut world, HERE);
         world.power_off(HERE, None);
-        // Its lease is over.
+        // Wait until the host's lease has expired.
         world.run_for(12 * SECOND);
         world.wake(HERE);
         world.until("agent", |world| world.hosts[&HERE].agent.is_some());
@@ -122,11 +122,11 @@ fn a_host_that_boots_while_it_is_said_to_be_dead_is_not_or_starts_nothing() {
 }
 
 #[test]
-fn that_a_host_has_booted_does_not_say_that_what_it_ran_has_ended() {
+fn boot_does_not_prove_that_earlier_instances_have_stopped() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.isolate(HERE);
-        // This host isn't the one that runs the instance.
+        // The clone boots, while the original still runs the instance.
         let disk = world.hosts[&HERE].disk.clone();
         world.install(HostId(104), NodeId(HERE.0), disk);
         world.until("takeover", |world| !matches!(world.alive(&web())[..], [HERE] | []));
@@ -135,7 +135,7 @@ fn that_a_host_has_booted_does_not_say_that_what_it_ran_has_ended() {
 }
 
 #[test]
-fn what_a_host_ran_that_has_booted_and_does_not_arm_starts_elsewhere() {
+fn instances_fail_over_from_a_rebooted_host_that_does_not_arm() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.power_off(HERE, Some(SECOND));
@@ -147,7 +147,7 @@ fn what_a_host_ran_that_has_booted_and_does_not_arm_starts_elsewhere() {
 }
 
 #[test]
-fn an_agent_that_starts_stops_nothing_that_rightly_runs() {
+fn agent_restart_stops_no_correctly_placed_instance() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let stops = world.facts.stops;

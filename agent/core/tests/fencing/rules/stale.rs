@@ -1,16 +1,15 @@
-//! Hosts that come back after the cluster has gone on without them: with an earlier disk, or although a person took
-//! them for dead.
+//! Hosts that return with stale state: with an earlier disk image, or after an operator confirmed them dead.
 
 use super::*;
 
-/// Cuts a host off until its lease is over.
+/// Isolates a host until its lease has expired.
 fn falls_silent(world: &mut World, id: HostId) {
     world.isolate(id);
     world.run_for(12 * SECOND);
 }
 
 #[test]
-fn an_earlier_disk_starts_nothing_that_has_moved_since() {
+fn rolled_back_disk_starts_nothing_that_has_moved() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Manual, mutation);
         let [server, _] = followers(&world);
@@ -28,7 +27,7 @@ fn an_earlier_disk_starts_nothing_that_has_moved_since() {
 }
 
 #[test]
-fn a_server_with_an_earlier_disk_promises_nothing_once_a_leader_has_told_it_of_what_it_lacks() {
+fn server_with_a_rolled_back_disk_does_not_vote_after_detecting_the_lost_log() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Manual, mutation);
         let (leader, [server, other]) = (world.leader().expect("somebody leads"), followers(&world));
@@ -39,7 +38,7 @@ fn a_server_with_an_earlier_disk_promises_nothing_once_a_leader_has_told_it_of_w
         world.host(server).disk = image;
         world.wake(server);
         world.until("word of the leader", |world| world.facts.lost_logs > 0);
-        // The servers that are left have not acknowledged the move, and are no quorum.
+        // The remaining servers lack the move, and must not form a quorum.
         world.power_off(leader, None);
         world.network.cut.clear();
         world.crash_agent(HERE, Some(SECOND));
@@ -54,7 +53,7 @@ fn a_server_with_an_earlier_disk_promises_nothing_once_a_leader_has_told_it_of_w
 }
 
 #[test]
-fn what_a_host_runs_that_was_wrongly_said_to_be_dead_stops_as_soon_as_that_is_back() {
+fn host_wrongly_confirmed_dead_stops_its_instances_on_return() {
     let history = |seed, mutation| {
         let mut world = running(seed, Failover::Manual, mutation);
         falls_silent(&mut world, HERE);
@@ -72,7 +71,7 @@ fn what_a_host_runs_that_was_wrongly_said_to_be_dead_stops_as_soon_as_that_is_ba
         world.until("end of what nobody wants there", |world| !runs(world));
         world.run_for(10 * SECOND);
         assert_eq!(world.alive(&web()), [THERE]);
-        // The host is used again.
+        // The host is usable again.
         move_to(&mut world, HERE);
     };
     is_kept(history, Mutation::SparesStrays, &["no end of what nobody wants there"]);

@@ -1,4 +1,4 @@
-//! The agent of each host: it keeps the host's lease, and makes the units match the placements.
+//! The simulated agent: renews the host's lease and reconciles its units with its placements.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,9 +16,9 @@ use crate::host::{Agent, Job, RunPhase};
 use crate::mutations::Mutation;
 use crate::server::Log;
 
-/// How long a job waits for an answer.
+/// Timeout for a job that waits for a response.
 const PATIENCE: u64 = 5 * SECOND;
-/// How long a proposal waits before it is made again.
+/// Interval between retries of a proposal.
 const PAUSE: std::time::Duration = std::time::Duration::from_millis(300);
 
 impl World {
@@ -85,8 +85,8 @@ impl World {
         self.keep_units(id, boot);
     }
 
-    /// Tells the cluster of this boot of its host, until the cluster has heard it. By then, a person's earlier commands
-    /// about this host are carried out or refused.
+    /// Registers the host's current boot, retrying until the cluster has recorded it. By then, earlier operator
+    /// commands about this host have been applied or refused.
     fn register(&mut self, id: HostId) {
         let host = self.host(id);
         let (node, boot) = (host.node, host.clock.boot());
@@ -99,7 +99,7 @@ impl World {
         }
     }
 
-    /// Starts a server after the cluster has made the node one, or ends it when the node isn't one any more.
+    /// Starts a server when the cluster promotes the node, and stops it when the node is demoted.
     fn become_server(&mut self, id: HostId) {
         let host = &self.hosts[&id];
         let agent = host.agent.as_ref().expect("it looks");
@@ -119,7 +119,7 @@ impl World {
         }
     }
 
-    /// Takes a fence's answer.
+    /// Handles a response from the fence.
     pub(super) fn agent_hears(&mut self, id: HostId, asker: &Asker, request: &Request, reply: &Reply) {
         match (asker, request, reply) {
             (Asker::Agent { boot }, Request::Status, Reply::Status(status)) => {
@@ -225,7 +225,7 @@ impl World {
         job.changes.front().cloned()
     }
 
-    /// Takes the next steps of a job, up to one that needs an answer.
+    /// Runs a job until it has to wait for a response.
     fn work(&mut self, id: HostId, boot: u64, instance: &InstanceId, job: u64) {
         match self.change(id, boot, instance, job) {
             Some(UnitChange::StopVm(_)) => self.work_at_stop(id, boot, instance, job),
@@ -280,7 +280,7 @@ impl World {
         self.next(id, boot, instance, job);
     }
 
-    /// With [`Mutation::AcknowledgesTooEarly`]: reports a unit as stopped that still runs.
+    /// With [`Mutation::AcknowledgesTooEarly`], reports a unit as stopped while it is still running.
     fn report_as_stopped(&mut self, id: HostId, instance: &InstanceId) {
         use blixard_core::command::{InstancePhase, VmReport};
         let node = self.hosts[&id].node;
@@ -312,7 +312,7 @@ impl World {
         }
     }
 
-    /// Writes the file of a unit, and starts the unit if the change says so.
+    /// Writes a unit's file, and starts the unit if the change requires it.
     fn install_unit(&mut self, id: HostId, boot: u64, unit: VmUnit, job: u64) {
         let name = (unit.instance.clone(), unit.failover);
         let starts = matches!(self.change(id, boot, &unit.instance, job), Some(UnitChange::StartVm(..)));
@@ -335,14 +335,14 @@ impl World {
         }
     }
 
-    /// Ends a job that failed. It is tried again at the next look.
+    /// Drops a failed job. It is retried at the next poll.
     fn give_up(&mut self, id: HostId, boot: u64, instance: &InstanceId) {
         if let Some(agent) = self.agent(id, boot) {
             agent.jobs.remove(instance);
         }
     }
 
-    /// The time that a host's clock shows now.
+    /// Returns the current time on the host's clock.
     pub fn time_on(&self, id: HostId) -> BootTime {
         self.hosts[&id].clock.read(self.now)
     }

@@ -1,4 +1,4 @@
-//! The connections between the hosts, and the messages on them.
+//! The simulated network between the hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::server::{Answer, Told};
 #[derive(Clone)]
 pub struct Sent {
     pub from: HostId,
-    /// The epoch of the cluster of which the sender is a member.
+    /// The sender's cluster epoch.
     pub epoch: ClusterEpoch,
     pub message: Message,
 }
@@ -21,7 +21,7 @@ pub struct Sent {
 #[derive(Clone)]
 pub enum Message {
     Raft(RaftMessage),
-    /// A heartbeat of a node. It asks for a renewal if the node has an epoch.
+    /// A node's heartbeat. Requests a lease renewal if the node has an epoch.
     Beat {
         request: u64,
         node: NodeId,
@@ -37,7 +37,7 @@ pub enum Message {
         request: u64,
         index: u64,
     },
-    /// Asks for the placements of this node.
+    /// Requests the node's assignment.
     Ask {
         node: NodeId,
         known: u64,
@@ -47,26 +47,26 @@ pub enum Message {
         command: Command,
         hops: u8,
     },
-    /// Tells a server that it isn't one any more.
+    /// Notifies a server of its removal.
     Dismissed(RaftId),
     /// A member of an earlier epoch asks to rejoin.
     Rejoin(NewNode),
-    /// Tells a host that it is a member of this epoch.
+    /// Notifies a host that it is a member of this epoch.
     Rejoined,
 }
 
-/// The state of the network.
+/// The current network faults.
 pub struct Network {
     /// Cut connections, one direction each.
     pub cut: BTreeSet<(HostId, HostId)>,
     pub drop_percent: u64,
     pub twice_percent: u64,
-    /// Longest time that a message takes, also a repeated one.
+    /// Maximum latency of a message, and of a duplicate.
     pub latency: Time,
     pub late: Time,
-    /// Hosts that don't hear their placements.
+    /// Hosts that do not receive their assignments.
     pub deaf: BTreeSet<HostId>,
-    /// Slow connections, and the time that each adds.
+    /// Slow connections, and the latency that each adds.
     pub slow: BTreeMap<(HostId, HostId), Time>,
 }
 
@@ -113,7 +113,7 @@ impl World {
         self.after(latency, to, Event::Deliver(sent));
     }
 
-    /// Brings a command to the leader, as far as its sender knows one.
+    /// Sends a command to a server, which forwards it to the leader if it knows one.
     pub fn propose(&mut self, from: HostId, command: Command) {
         let hosts = self.servers_of(self.hosts[&from].epoch());
         let own = hosts.contains(&from).then_some(from);
@@ -122,7 +122,7 @@ impl World {
         }
     }
 
-    /// Sends the messages of a server's turns.
+    /// Processes a server's batches and sends the resulting messages.
     pub(super) fn turns(&mut self, id: HostId) {
         let (at, epoch) = (self.time_on(id), self.hosts[&id].epoch());
         let Some(server) = self.server(id) else { return };
@@ -194,7 +194,7 @@ impl World {
         self.turns(id);
     }
 
-    /// Lets a host go on as a worker.
+    /// Demotes a host to worker.
     pub(super) fn dismiss(&mut self, id: HostId, raft: RaftId) {
         if let Some(agent) = self.host(id).agent.as_mut() {
             agent.server.take_if(|server| server.id == raft);
@@ -214,7 +214,7 @@ impl World {
 
     fn assigned(&mut self, id: HostId, bytes: &[u8]) {
         let Some(agent) = self.host(id).agent.as_mut() else { return };
-        // An assignment that is older than the known one is refused.
+        // An assignment older than the current one is refused.
         if let Ok(assignment) = Assignment::decode(bytes, agent.told.0) {
             agent.told = (assignment.applied, assignment.state().expect("it was made from a state"));
         }

@@ -1,4 +1,4 @@
-//! Hosts that go down and come back: at once or in order, with their own disk or an earlier one.
+//! Host shutdown and boot: abrupt or graceful, with the current disk or an earlier image.
 
 use blixard_core::command::Command;
 use blixard_core::fence::Request;
@@ -9,16 +9,16 @@ use super::{Asker, Event, HostId, MILLISECOND, SECOND, Time, World};
 use crate::host::{Clock, Device, Disk, Host, UnitName};
 use crate::mutations::Mutation;
 
-/// Longest time that a host that is to go down waits for the cluster's word, and until it is empty.
+/// Timeouts of a graceful shutdown: for the cluster to acknowledge the drain, and for the drain to complete.
 const HEARD: Time = 3 * SECOND;
 const EMPTY: Time = 10 * SECOND;
-/// The time between two looks whether the host is empty, and whether its stopped units have ended.
+/// Base interval for polling whether the host is drained and whether its units have exited.
 const LOOK: Time = 50 * MILLISECOND;
 
-/// A host that is to go down once it is empty.
+/// A host that shuts down once it is drained.
 #[derive(Clone, Copy)]
 pub struct Emptying {
-    /// The boot in which it goes down.
+    /// The boot during which the shutdown was requested.
     boot: Hash,
     since: Time,
     is_heard: bool,
@@ -40,7 +40,7 @@ impl World {
         self.after(agent, id, Event::StartAgent);
     }
 
-    /// Ends everything on a host but the disk. It is booted after a while, if at all.
+    /// Stops everything on a host, leaving only its disk. It boots again after `boots_after`, if given.
     pub fn power_off(&mut self, id: HostId, boots_after: Option<Time>) {
         self.note(|| format!("{id:?} is off"));
         self.crash_agent(id, None);
@@ -58,12 +58,12 @@ impl World {
         }
     }
 
-    /// Sends a host to sleep. Its fence ends before, so that nothing runs at the wake-up that its clock has left
-    /// behind.
+    /// Suspends a host. Its fence exits first, so that no instance resumes under a lease that expired during the
+    /// suspend.
     pub fn suspend(&mut self, id: HostId, time: Time) {
         let (now, mutation) = (self.now, self.mutation);
         let host = self.host(id);
-        // A host that goes down doesn't begin to sleep.
+        // A host that is shutting down does not suspend.
         if host.goes_down.is_some() {
             return;
         }
@@ -88,7 +88,7 @@ impl World {
         self.host(id).is_retired = true;
     }
 
-    /// Takes a host down in order: drained before, if the cluster answers, and at once if it doesn't.
+    /// Reboots a host gracefully: after a drain if the cluster responds, otherwise without one.
     pub fn reboot(&mut self, id: HostId, boots_after: Time) {
         self.note(|| format!("{id:?} is to go down"));
         let boot = self.hosts[&id].clock.boot();
@@ -117,8 +117,8 @@ impl World {
         self.after(4 * LOOK, id, Event::Empties(emptying));
     }
 
-    /// Takes a host down, and boots it after a while. Its agent ends. systemd stops the units, and last the fence,
-    /// which ends once none of them runs.
+    /// Shuts a host down and boots it after `boots_after`. The agent exits, then systemd stops the units and finally
+    /// the fence, which exits once no unit is running.
     pub fn shut_down(&mut self, id: HostId, boots_after: Time) {
         self.note(|| format!("{id:?} goes down"));
         self.crash_agent(id, None);
@@ -139,7 +139,7 @@ impl World {
         self.go_down(id);
     }
 
-    /// Switches a host off once nothing runs on it.
+    /// Powers a host off once nothing runs on it.
     pub(super) fn go_down(&mut self, id: HostId) {
         let host = &self.hosts[&id];
         let Some(boots_after) = host.goes_down else { return };
@@ -150,7 +150,7 @@ impl World {
         }
     }
 
-    /// A copy of a host's disk as it is now.
+    /// Returns a copy of the host's current disk.
     pub fn image(&self, id: HostId) -> Disk {
         let Host { agent, disk, .. } = &self.hosts[&id];
         let server = agent.as_ref().and_then(|agent| agent.server.as_ref());
@@ -158,7 +158,7 @@ impl World {
         Disk { log: log.or_else(|| disk.log.clone()), ..disk.clone() }
     }
 
-    /// Ends the agent of a server that lacks what it has acknowledged. It isn't started from that disk again.
+    /// Stops the agent of a server whose log lacks acknowledged entries, and blocks restarts from that disk.
     pub(super) fn lost_its_log(&mut self, id: HostId) {
         self.note(|| format!("{id:?} has lost its log"));
         self.facts.lost_logs += 1;

@@ -1,4 +1,4 @@
-//! Persons who let the cluster begin anew, with the data of one host or with a backup; and the return of the others.
+//! Disaster recovery from one host's data or from a backup, and the rejoining of the other hosts.
 
 use std::rc::Rc;
 
@@ -13,14 +13,14 @@ use crate::cluster;
 use crate::host::{Disk, Host};
 use crate::server::{Beginning, Log};
 
-/// The state of a server at one time.
+/// A server's state at one log position.
 pub struct Backup {
     state: State,
     position: Position,
 }
 
 impl Backup {
-    /// The node that a host becomes when it begins with this backup.
+    /// Returns the node id of a host that restores this backup.
     pub fn newcomer(&self) -> NodeId {
         NodeId(self.state.newest_node().0 + 1)
     }
@@ -33,13 +33,13 @@ impl World {
         self.install(id, node, disk);
     }
 
-    /// A backup of all that the leader has applied.
+    /// Returns a backup of the leader's applied state.
     pub fn back_up(&mut self, leader: HostId) -> Backup {
         let server = self.server(leader).expect("it leads");
         Backup { state: server.state.clone(), position: server.applied }
     }
 
-    /// Lets a server go on alone, with all that is in its log.
+    /// Recovers the cluster on one server, from all entries in its log.
     pub fn recover(&mut self, id: HostId) {
         self.crash_agent(id, None);
         let host = &self.hosts[&id];
@@ -52,7 +52,7 @@ impl World {
         self.begin_epoch(id, (Renewal::Recovered, Beginner::Survivor(node)), &recovered, state);
     }
 
-    /// Lets a host that was no member begin with a backup.
+    /// Restores a backup on a host that was not a member.
     pub fn restore(&mut self, id: HostId, backup: &Backup) {
         let node = backup.newcomer();
         let host = cluster::host(node.0, NodeRole::Server);
@@ -86,17 +86,17 @@ impl World {
         self.after(0, id, Event::StartAgent);
     }
 
-    /// The wall clock, by which each second is worth a day: so there are fewer placements than seconds.
+    /// Returns the wall clock. It advances one day per virtual second, so that there are fewer placements than seconds.
     fn wall_clock(&self) -> Timestamp {
         Timestamp(self.now * 86_400 / 1000)
     }
 
-    /// Whether the host is a member of the newest epoch.
+    /// Returns whether the host is a member of the latest epoch.
     pub fn is_member(&self, host: &Host) -> bool {
         host.epoch() == self.epoch()
     }
 
-    /// Puts a host's data of its cluster aside: it is to be a member of the newest one.
+    /// Sets a host's cluster data aside, so that it joins the latest epoch.
     pub fn rejoin(&mut self, id: HostId) {
         self.crash_agent(id, None);
         let disk = &mut self.host(id).disk;
@@ -104,7 +104,7 @@ impl World {
         self.after(0, id, Event::StartAgent);
     }
 
-    /// Lets the agent of a host that is no member ask to join.
+    /// Sends a rejoin request from a host that is not a member.
     pub(super) fn want_in(&mut self, id: HostId) {
         let (node, servers) = (self.hosts[&id].node, self.servers_of(self.epoch()));
         let role = self.beginning.state.nodes().get(&node).map_or(NodeRole::Auto, |member| member.role);

@@ -1,4 +1,4 @@
-//! The parts of a host below the agent: systemd, the gate, the fence and the watchdog device.
+//! The host components below the agent: systemd, the launcher, the fence and the hardware watchdog.
 
 use blixard_core::fence::{Action, Reply, Request};
 use blixard_core::types::{Failover, InstanceId, Nonce};
@@ -7,16 +7,16 @@ use super::{Asker, Event, HostId, MILLISECOND, SECOND, Time, World};
 use crate::host::{Device, FenceProcess, RunPhase, Unit, UnitName};
 use crate::mutations::Mutation;
 
-/// The time that systemd takes to kill the units that are bound to a dead fence, and a fence to kill its slice.
+/// Maximum time for systemd to kill the units bound to a dead fence, and for a fence to kill its slice.
 pub(super) const BOUND_KILL: Time = 600 * MILLISECOND;
 const GROUP_KILL: Time = 200 * MILLISECOND;
-/// The time that systemd waits for a sign of life of a fence that was never armed.
+/// systemd's watchdog timeout for a fence that was never armed.
 const UNARMED: Time = 10 * SECOND;
-/// How long a gate waits for its fence.
+/// Timeout for the launcher's request to the fence.
 const GATE_PATIENCE: Time = 2 * SECOND;
 
 impl World {
-    /// Sends a request to the fence of its host.
+    /// Sends a request to the host's fence.
     pub(super) fn ask(&mut self, id: HostId, asker: Asker, request: Request) {
         if let Some(process) = &self.hosts[&id].fence {
             let (life, soon) = (process.life, self.random.below(2 * MILLISECOND));
@@ -74,7 +74,7 @@ impl World {
         }
     }
 
-    /// Ends a fence's process. systemd kills the units that are bound to it, and starts it again.
+    /// Kills the fence's process. systemd kills the units bound to it and restarts it.
     pub fn kill_fence(&mut self, id: HostId) {
         if self.host(id).fence.take().is_none() {
             return;
@@ -115,7 +115,7 @@ impl World {
         self.after(soon, id, Event::Answered { asker, request, reply });
     }
 
-    /// Does the work of a fence's process, after each request and whenever it is time.
+    /// Runs the fence's main loop, after each request and whenever its timer fires.
     fn fence_turns(&mut self, id: HostId) {
         loop {
             let mut nonce = [0; 16];
@@ -173,7 +173,7 @@ impl World {
         self.after(soon.max(stuck), id, Event::Dies { name: name.clone(), run });
     }
 
-    /// Stops a unit for an agent.
+    /// Stops a unit at the agent's request.
     pub(super) fn stop_unit(&mut self, id: HostId, name: &UnitName) {
         let takes = self.random.between(10 * MILLISECOND, 2 * SECOND);
         let unit = self.host(id).units.get_mut(name).expect("it runs");
@@ -182,7 +182,7 @@ impl World {
         self.after(takes, id, Event::Dies { name: name.clone(), run });
     }
 
-    /// Ends an instance as by itself. systemd starts it again.
+    /// Crashes an instance. systemd restarts it.
     pub fn crash_unit(&mut self, id: HostId, name: &UnitName) {
         let host = self.host(id);
         if host.units.get(name).is_some_and(|unit| unit.phase == RunPhase::Running && !unit.is_killed) {
@@ -192,13 +192,13 @@ impl World {
         }
     }
 
-    /// Types `systemctl start`.
+    /// Simulates an operator running `systemctl start`.
     pub fn type_start(&mut self, id: HostId, instance: InstanceId, failover: Failover) {
         self.after(0, id, Event::Start { name: (instance, failover) });
     }
 
-    /// Has a person say of a host that nothing manual runs there, which isn't so. The person answers for the
-    /// consequences.
+    /// Simulates an operator who wrongly confirms that no manual instance runs on the host. The invariant then ignores
+    /// those units, because the operator is responsible for them.
     pub fn deny(&mut self, id: HostId) {
         let units = self.host(id).units.iter_mut().filter(|((_, failover), _)| *failover == Failover::Manual);
         units.for_each(|(_, unit)| unit.is_denied = true);

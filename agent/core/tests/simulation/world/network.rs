@@ -1,4 +1,4 @@
-//! The connections between the servers, and the messages on them.
+//! The simulated network between the servers.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +10,10 @@ use super::super::disk::State;
 use super::super::incarnations::Verdict;
 use super::{Event, MILLISECOND, Time, World};
 
-/// How long a leader waits for a follower to fetch its snapshot.
+/// Timeout for a follower to fetch a snapshot.
 const OFFER: Time = 500 * MILLISECOND;
 
-/// A message, the process that sent it, and the time of that.
+/// A message, with the sending process and the send time.
 #[derive(Clone)]
 pub struct Sent {
     pub message: Message,
@@ -21,14 +21,14 @@ pub struct Sent {
     pub at: Time,
 }
 
-/// The state of the network.
+/// The current network faults.
 #[derive(Default)]
 pub struct Network {
     /// Cut connections, one direction each.
     pub cut: BTreeSet<(RaftId, RaftId)>,
     pub drop_percent: u64,
     pub twice_percent: u64,
-    /// Longest time that a message takes.
+    /// Maximum message latency.
     pub latency: Time,
 }
 
@@ -49,7 +49,7 @@ impl World {
         self.after(latency, Event::Deliver(sent));
     }
 
-    /// Sends the rows of a snapshot on their own way. That takes longer, and breaks off now and then.
+    /// Transfers a snapshot's rows separately, which takes longer and sometimes fails.
     fn send_snapshot(&mut self, sent: Sent) {
         let (from, to, boot) = (RaftId(sent.message.from), RaftId(sent.message.to), sent.boot);
         let server = self.processes_mut(from).find(|server| server.boot == boot).expect("it has sent it");
@@ -64,7 +64,7 @@ impl World {
         self.after(takes + OFFER, Event::OfferExpires { server: from, boot, peer: to });
     }
 
-    /// Whether a process takes a message that reaches it. If not, the sender may hear why.
+    /// Returns whether a process accepts an incoming message. If not, the sender may be notified of the reason.
     pub(super) fn takes(&mut self, id: RaftId, boot: u64, sent: &Sent) -> bool {
         let (from, now) = (RaftId(sent.message.from), self.now);
         let member = self.servers[&from].member;
@@ -88,7 +88,7 @@ impl World {
                     let is_twin = self.cloned == Some(from);
                     assert!(is_twin, "seed {}: {from} is told that it runs twice", self.seed);
                     self.facts.superseded += 1;
-                    // If it is the last process of its server, a person has it start again.
+                    // If this is the server's last process, an operator restarts it.
                     self.end(from, sent.boot);
                 }
                 false
@@ -107,7 +107,7 @@ impl World {
     }
 }
 
-/// A message on one line, with the important fields of its kind.
+/// Formats a message as one trace line with its important fields.
 pub fn shown(message: &Message) -> String {
     use std::fmt::Write as _;
     let Message { from, to, term, index, log_term, commit, .. } = message;

@@ -1,9 +1,9 @@
-//! The ticks at which a driver acts by itself.
+//! Tests of the driver's timers.
 
 use super::*;
 
 #[test]
-fn ticks_before_the_one_that_acts_only_count() {
+fn nothing_happens_before_the_next_timer_fires() {
     for mut driver in [follower(), candidate(), leader()] {
         persist(&mut driver);
         let role = driver.soft().role;
@@ -20,7 +20,7 @@ fn ticks_before_the_one_that_acts_only_count() {
 }
 
 #[test]
-fn a_server_that_still_writes_wins_no_election() {
+fn server_with_pending_writes_wins_no_election() {
     let mut driver = follower();
     driver.step(Message { index: 9, log_term: 5, entries: vec![entry(10, 5)], ..append() }).unwrap();
     let writes = turns(&mut driver);
