@@ -1,8 +1,8 @@
-//! The state that all servers replicate. A committed log entry changes it through one door, [`State::apply`].
+//! The replicated state machine. Committed log entries change it through [`State::apply`].
 //!
-//! `apply` is deterministic: no clock, no randomness, no IO, ordered maps. Its time is what the leader stamped into the
-//! entry. So equal entries make equal states on every server, which `consistency` makes sure of. A command that `apply`
-//! refuses leaves the state as it was.
+//! `apply` is deterministic: it uses no clock, randomness or IO, and only ordered maps. Its time is the timestamp that
+//! the leader put into the entry. The same entries therefore produce the same state on every server, which
+//! `cluster::consistency` verifies. A refused command leaves the state unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +53,7 @@ pub use workload::rollouts::{Rollout, RolloutPhase, Take, Turn};
 pub use workload::tasks::{MAX_TASKS, Task, TaskTurn};
 pub use workload::vms::{Conflict, MAX_VMS};
 
-/// The state on which all servers agree.
+/// The cluster state, identical on all servers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct State {
     cluster: Option<Cluster>,
@@ -61,34 +61,34 @@ pub struct State {
     nodes: BTreeMap<NodeId, Node>,
     worker_status: BTreeMap<NodeId, WorkerStatus>,
     vms: BTreeMap<VmName, Packed<Vm>>,
-    /// The VM of each runner; follows from `vms`.
+    /// The VM that owns each runner. Derived from `vms`.
     runners: BTreeMap<workload::vms::RunnerKey, VmName>,
     instances: BTreeMap<InstanceId, Instance>,
     tasks: BTreeMap<TaskId, Task>,
-    /// The last occasion on which each scheduled task was submitted.
+    /// The scheduled time of the last submitted run of each scheduled task.
     occasions: BTreeMap<TaskName, Timestamp>,
-    /// By the index of the log entry that made the manifest head.
+    /// The manifest history, keyed by the index of the log entry that made each manifest current.
     manifests: BTreeMap<u64, HeadRecord>,
     held: BTreeMap<NodeId, HeldManifest>,
     tokens: BTreeMap<TokenId, Token>,
-    /// The volumes of instances that aren't declared, or have none now.
+    /// The retained volumes of instances that are no longer declared, or are now declared without volumes.
     kept: BTreeMap<InstanceId, Home>,
-    /// The directories with volumes that each node has reported.
+    /// The volume directories that each node has reported.
     directories: BTreeMap<NodeId, Vec<Directory>>,
-    /// The changes of VMs that not all of their instances have taken.
+    /// The unfinished rollouts.
     rollouts: BTreeMap<VmName, Rollout>,
-    /// The declarations by which VMs ran before their last rollout.
+    /// The spec that each VM ran before its last rollout.
     earlier: BTreeMap<VmName, Packed<VmSpec>>,
-    /// The hosts that are to reboot, one after the other.
+    /// The rolling reboot in progress.
     reboots: Option<Reboots>,
-    /// The last comparison of the servers' states.
+    /// The last consistency check.
     check: Option<Check>,
     #[cfg(feature = "next-level")]
     greetings: cluster::upgrade_probe::Greetings,
     /// The files that guests have saved.
     files: BTreeMap<InstanceId, SavedFiles>,
     users: BTreeMap<UserName, User>,
-    /// The traces of the orders that instances have yet to carry out.
+    /// The traces of user actions that have yet to take effect on each instance.
     traces: BTreeMap<InstanceId, traces::Traced>,
     events: events::Events,
     sessions: sessions::Sessions,
@@ -101,33 +101,33 @@ pub struct State {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Cluster {
     pub id: ClusterId,
-    /// DER.
+    /// The CA certificate, in DER.
     pub ca_certificate: Vec<u8>,
-    /// The authority's key, sealed with the cluster secret, whose id it begins with.
+    /// The CA key, sealed with the cluster secret and prefixed with that secret's id.
     pub sealed_ca_key: Vec<u8>,
-    /// The rotation, while another authority takes this one's place.
+    /// The CA rotation in progress.
     pub rotation: Option<Rotation>,
     pub founded_at: Timestamp,
-    /// The level at which `apply` carries out commands.
+    /// The feature level at which `apply` executes commands.
     pub level: Level,
-    /// The current epoch: members have certificates of this one.
+    /// The current cluster epoch. Member certificates are issued for this epoch.
     pub epoch: ClusterEpoch,
-    /// How this epoch began, and when; nothing for the first one.
+    /// How and when this epoch began; `None` in the first epoch.
     pub renewal: Option<(Renewal, Timestamp)>,
-    /// The members from before this epoch that haven't come back to it.
+    /// The members of an earlier epoch that have not yet returned.
     pub absent: BTreeMap<NodeId, Absence>,
     pub takeover: Takeover,
-    /// The number of servers in the founder's configuration: so many hosts are to join.
+    /// The number of servers listed in the bootstrap host's configuration, and so expected to join.
     pub listed_servers: usize,
 }
 
-/// The last id given out of each kind; ids start at 1 and are never reused.
+/// The last id allocated of each kind. Ids start at 1 and are never reused.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Counters {
     pub node: NodeId,
     pub raft: RaftId,
     pub task: u64,
-    /// The highest generation of the instances that are gone. No instance starts below it.
+    /// The highest generation of any removed instance. New instances start from it.
     pub generation_floor: Generation,
 }
 
@@ -136,28 +136,28 @@ pub struct Node {
     pub name: NodeName,
     pub address: Address,
     pub key: Hash,
-    /// The raft id by which it is a server, or is to be one.
+    /// The node's Raft id, if it is a server or is becoming one.
     pub raft: Option<RaftId>,
     pub role: NodeRole,
-    /// The role in the token with which it joined; its configuration can't change that.
+    /// The role fixed by the node's join token, which overrides its configuration.
     pub bound: Option<NodeRole>,
     pub joined_at: Timestamp,
-    /// The newest level that its agent understood when it last said so.
+    /// The newest feature level that the node's agent supports, as last reported.
     pub understands: Level,
-    /// Its room and abilities; nothing until it has registered, and nothing is placed on it before.
+    /// The node's capacity and capabilities; `None` until it registers. Nothing is placed on it before then.
     pub worker: Option<Worker>,
-    /// It is being removed: what runs on it goes, nothing comes.
+    /// Whether the node is being removed. Its workloads move away and it gets no new ones.
     pub leaving: bool,
-    /// Holds until a person changes it. `Rebooting` ends by itself when the host has booted.
+    /// Set by an operator. Only `Rebooting` clears automatically, once the host has booted.
     pub availability: Availability,
-    /// The boot of its host in which its agent registered last.
+    /// The host boot in which the agent last registered.
     pub boot: Option<Hash>,
-    /// The last step of an authority's rotation that it has reported.
+    /// The last CA rotation step that the node has acknowledged.
     pub rotated: Option<RotationStep>,
-    /// The cluster secrets that it reported last; nothing if it joined with a token or a declared key.
+    /// The cluster secrets that the node last reported; `None` if it joined with a token or a declared key.
     pub secrets: Option<SecretIds>,
     pub lease: Lease,
-    /// Its agent is to reboot its host once nothing is on it.
+    /// Whether the agent should reboot its host once the node is empty.
     #[serde(default, with = "format::since_3")]
     pub reboots: bool,
 }
@@ -168,36 +168,36 @@ pub struct WorkerStatus {
     pub since: Timestamp,
 }
 
-/// A VM, and its owner.
+/// A VM and its owner.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Vm {
     pub owner: Owner,
-    /// Whether it is to run. A VM of a manifest always is.
+    /// Whether the VM should run. Before feature level 3, always true for a VM that the manifest owns.
     pub running: bool,
     pub spec: VmSpec,
 }
 
-/// The owner of a VM, who alone may change or remove it.
+/// The owner of a VM. Only the owner may change the VM's spec or remove it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Owner {
     Manifest,
-    /// The command line: no manifest touches it.
+    /// Created with the CLI; manifests do not affect it.
     Cli,
 }
 
-/// The result of an entry.
+/// The result of applying an entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Outcome {
-    /// The answer. It names an earlier entry if the same request was carried out there.
+    /// The response. For a duplicate request, its index is that of the entry that first executed the request.
     pub answer: Answer,
-    /// The rows that the store is to write; empty when nothing changed.
+    /// The rows to write to the store; empty if nothing changed.
     pub changes: Vec<Change>,
-    /// The nodes whose placements have changed, so that they have something to do.
+    /// The nodes that are affected by the entry and need to reconcile.
     pub nodes: BTreeSet<NodeId>,
 }
 
 impl State {
-    /// Carries out one committed entry of this `term`.
+    /// Applies an entry that was committed in `term`.
     pub fn apply(&mut self, index: u64, term: Term, entry: &Entry) -> Outcome {
         let Some(request) = &entry.request else {
             let reply = self.carry_out(index, term, entry);
@@ -214,18 +214,18 @@ impl State {
         }
     }
 
-    /// Notes that the raft group has removed a server, as of one committed entry: its raft id is spent.
+    /// Applies a committed entry that removes a server from the Raft group. Its Raft id is never used again.
     pub fn apply_removal(&mut self, index: u64, raft: RaftId) -> Outcome {
         self.dismiss(raft);
         self.outcome(Answer { index, reply: Reply::Done })
     }
 
-    /// The result of all changes since the last call.
+    /// Updates the indexes and collects all changes since the last call.
     fn outcome(&mut self, answer: Answer) -> Outcome {
         let dirty = std::mem::take(&mut self.dirty);
         let mut nodes = self.index(&dirty);
         if dirty.cluster {
-            // The cluster's row says whether anything may be started at all, so every node needs it.
+            // The cluster row determines whether anything may start at all, so every node needs it.
             nodes.extend(self.nodes.keys());
         }
         Outcome { answer, nodes, changes: self.rows(dirty) }
@@ -365,7 +365,7 @@ impl State {
     pub fn worker_status(&self, node: NodeId) -> Option<WorkerStatus> {
         self.worker_status.get(&node).copied()
     }
-    /// Whether a node is a member that answers.
+    /// Returns whether `node` is a member and reachable.
     pub fn is_alive(&self, node: NodeId) -> bool {
         self.worker_status(node).is_some_and(|status| status.alive)
     }
@@ -378,19 +378,19 @@ impl State {
     pub fn tasks(&self) -> &BTreeMap<TaskId, Task> {
         &self.tasks
     }
-    /// The manifests that were head, oldest first, by the index of the entry that made them so.
+    /// Returns the manifest history, oldest first, keyed by the index of the entry that made each manifest current.
     pub fn manifests(&self) -> &BTreeMap<u64, HeadRecord> {
         &self.manifests
     }
     pub fn head(&self) -> Option<&HeadRecord> {
         self.manifests.values().next_back()
     }
-    /// The head's settings of the cluster.
+    /// Returns the cluster settings of the current manifest.
     pub fn settings(&self) -> ClusterSettings {
         let manifest = self.head().and_then(|head| head.manifest.as_ref());
         manifest.map(|manifest| manifest.cluster).unwrap_or_default()
     }
-    /// The hosts that the head declares.
+    /// Returns the hosts that the current manifest declares.
     pub fn declared_nodes(&self) -> &BTreeMap<NodeName, DeclaredNode> {
         const NONE: &BTreeMap<NodeName, DeclaredNode> = &BTreeMap::new();
         let manifest = self.head().and_then(|head| head.manifest.as_ref());
@@ -400,18 +400,19 @@ impl State {
         &self.held
     }
 
-    /// The tokens with which a host may join, and the used and revoked ones for as long as they are remembered.
+    /// Returns the join tokens, including used, revoked and expired ones that have not been pruned yet.
     pub fn tokens(&self) -> &BTreeMap<TokenId, Token> {
         &self.tokens
     }
 
-    /// The VM to which this instance belongs, whether or not it is to run; nothing if it is being removed.
+    /// Returns the VM that declares `instance`, running or stopped; `None` if the instance is being removed.
     pub fn declared(&self, instance: &InstanceId) -> Option<Vm> {
         self.vm(&instance.vm).filter(|vm| usize::from(instance.replica) < vm.spec.runners.len())
     }
 
-    /// The declaration by which this instance is to run, which may be an earlier one while a newer one is rolled out;
-    /// nothing if it is to be stopped, or is being removed.
+    /// Returns the spec that `instance` should run, which may be the previous spec during a rollout.
+    ///
+    /// Returns `None` if the instance should be stopped or is being removed.
     pub fn desired(&self, instance: &InstanceId) -> Option<VmSpec> {
         let spec = self.declared(instance).filter(|vm| vm.running).map(|vm| vm.spec)?;
         let Some(rollout) = self.rollouts.get(&instance.vm) else { return Some(spec) };
@@ -419,18 +420,19 @@ impl State {
         Some(rollout.spec(&spec, instance.replica, turn).clone())
     }
 
-    /// The resources that an instance takes of a node if it is placed now.
+    /// Returns the resources that an instance of `spec` would reserve if placed now.
     pub fn request(&self, spec: &VmSpec) -> Resources {
         spec.request(self.sizing())
     }
 
-    /// The level by whose rule instances are placed; the first level has no room to say it.
+    /// Returns the feature level whose sizing rule applies to new placements. Level 1 rows cannot store it, so it
+    /// maps to the default.
     fn sizing(&self) -> Level {
         self.level().filter(|level| *level > Level::OLDEST).unwrap_or_default()
     }
 }
 
-/// The reason why a command changes nothing.
+/// The reason why a command was refused.
 struct Refusal(String);
 
 fn refuse<T>(why: impl Into<String>) -> Result<T, Refusal> {

@@ -1,10 +1,9 @@
-//! The assignment of a node: the rows of the state that it needs, which are its own placements and tasks, and the
-//! servers.
+//! A node's assignment: the subset of the state that it needs, mainly its own placements and tasks, and the servers.
 //!
-//! A worker holds no log, and no more state than this. A server that has taken a read index makes the assignment of the
-//! whole state. It sends all of it at the beginning of each stream, and again whenever it changes. A difference to an
-//! earlier revision would take fewer bytes, but could go wrong. To the worker it is a [`State`] like any other, so
-//! `reconcile` doesn't know the difference. A worker refuses one that is older than what it knows.
+//! A worker has no log and holds only its assignment. A server derives the assignment from the full state after taking
+//! a read index. It sends the complete assignment at the start of each stream and after every change; deltas would be
+//! smaller but error-prone. The worker loads it as an ordinary [`State`], so `reconcile` works the same on workers and
+//! servers. A worker rejects an assignment older than the one it has.
 
 use std::collections::BTreeSet;
 
@@ -15,10 +14,10 @@ use super::{Change, Counters, State, Table};
 use crate::format::{self, Unreadable};
 use crate::types::{Need, NodeId, Priority, RaftId, VmName};
 
-/// The rows of a state that one node needs, as of one log entry.
+/// The rows that one node needs, as of one log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Assignment {
-    /// Index of the last entry that is in the rows.
+    /// The index of the last entry reflected in the rows.
     pub applied: u64,
     rows: Vec<(Table, Vec<u8>, Vec<u8>)>,
     /// See [`State::needs`].
@@ -26,7 +25,7 @@ pub struct Assignment {
     needs: BTreeSet<Need>,
 }
 
-/// The reason why bytes are no assignment.
+/// The reason why an assignment was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum AssignmentError {
     #[error("an assignment can't be read")]
@@ -43,9 +42,9 @@ impl State {
         self.vm(name).map(|vm| vm.spec.priority).unwrap_or_default()
     }
 
-    /// The assignment of `node`. This state holds the entries up to `applied`.
+    /// Returns the assignment of `node`. `applied` is the index of the last entry applied to this state.
     pub fn assignment(&self, node: NodeId, applied: u64) -> Assignment {
-        // A node starts its VMs by priority. Agents of every release can read the rows of VMs, so this needs no feature level.
+        // A node starts its VMs in priority order. Every release can read VM rows, so this needs no feature level.
         let placed: BTreeSet<&VmName> = self.placed_on(node).map(|id| &id.vm).collect();
         let prioritised = placed.into_iter().filter(|name| self.priority_of(name) != Priority::default());
         let rows = self.rows(Dirty {
@@ -60,7 +59,7 @@ impl State {
             directories: self.directories.get_key_value(&node).map(|(node, _)| *node).into_iter().collect(),
             ..Dirty::default()
         });
-        // Only these counters: the others change with every placement on any node.
+        // Send only these counters: the others change with activity on unrelated nodes.
         let counters = Counters { node: self.counters.node, raft: self.counters.raft, ..Counters::default() };
         let counters = Change { table: Table::Counters, key: Vec::new(), value: Some(format::row(&counters).into()) };
         let rows = rows.into_iter().chain([counters]);
@@ -74,20 +73,20 @@ impl Assignment {
         format::row(self)
     }
 
-    /// Decodes an assignment, unless it is older than the entry `known`.
+    /// Decodes an assignment that must be at least as recent as the entry `known`.
     ///
     /// # Errors
-    /// After any of them, the sender isn't to be listened to.
+    /// Fails if the assignment is unreadable or stale. The caller should then stop following the sender.
     pub fn decode(bytes: &[u8], known: u64) -> Result<Self, AssignmentError> {
         let assignment: Self = format::read_row(bytes).map_err(AssignmentError::Unreadable)?;
         let found = assignment.applied;
         if found < known { Err(AssignmentError::Stale { found, known }) } else { Ok(assignment) }
     }
 
-    /// The state that the rows make.
+    /// Builds a state from the rows.
     ///
     /// # Errors
-    /// `Row`.
+    /// Returns [`AssignmentError::Row`] if a row cannot be decoded.
     pub fn state(&self) -> Result<State, AssignmentError> {
         let rows = self.rows.iter().map(|(table, key, value)| (*table, key, value));
         let mut state = State::from_rows(rows).map_err(AssignmentError::Row)?;
@@ -95,14 +94,15 @@ impl Assignment {
         Ok(state)
     }
 
-    /// Whether the rows are the same, perhaps as of another entry.
+    /// Returns whether both assignments have the same content, ignoring the applied index.
     pub fn is_same(&self, other: &Self) -> bool {
         (&self.rows, &self.needs) == (&other.rows, &other.needs)
     }
 }
 
 impl State {
-    /// The raft id by which `node` is to be a server, if it is newer than the last one that the node has `spent`.
+    /// Returns the Raft id under which `node` should become a server, if it is newer than the last id that the node
+    /// has used.
     pub fn is_enlisted(&self, node: NodeId, spent: RaftId) -> Option<RaftId> {
         self.nodes.get(&node)?.raft.filter(|raft| *raft > spent)
     }
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_does_by_its_assignment_what_it_would_do_by_the_whole_state() {
+    fn a_node_reconciles_the_same_from_its_assignment_as_from_the_full_state() {
         let mut fixture = fixture();
         fixture.say(Command::RemoveNode { node: NodeId(7), dead: false, abandon_volumes: false });
         fixture.settle();
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn it_changes_only_with_what_the_node_has_to_know() {
+    fn an_assignment_is_unaffected_by_changes_on_other_nodes() {
         let mut fixture = fixture();
         let of = |fixture: &Fixture, node| fixture.state.assignment(NodeId(node), fixture.index);
         let before = [6, 7].map(|node| of(&fixture, node));
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_older_than_what_is_known_is_refused() {
+    fn a_stale_or_truncated_assignment_is_rejected() {
         let state = fixture().state;
         let bytes = state.assignment(NodeId(6), 7).encode();
         assert!(Assignment::decode(&bytes, 7).is_ok());
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_removed_finds_no_trace_of_itself() {
+    fn a_removed_node_sees_its_removal_in_its_assignment() {
         let mut fixture = fixture();
         fixture.decide(Command::SetWorkerAlive { node: NodeId(7), alive: false });
         fixture.say(Command::RemoveNode { node: NodeId(7), dead: true, abandon_volumes: false });
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_enlisted_only_by_an_id_that_it_never_had() {
+    fn a_node_becomes_a_server_only_with_an_unused_raft_id() {
         let mut fixture = Fixture::of_nodes(2);
         let node = NodeId(2);
         let enlisted = |fixture: &Fixture, spent| fixture.state.is_enlisted(node, RaftId(spent));

@@ -1,4 +1,4 @@
-//! Indexes over the rows, so that no decision, report or refusal has to look at all of them.
+//! In-memory indexes, so that scheduling, reports and validation need no full scans.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,34 +9,35 @@ use super::rows::Dirty;
 use super::{Instance, Rollout, State, Task, Vm};
 use crate::types::{InstanceId, NodeId, Priority, Resources, TaskId, Timestamp, VmName};
 
-/// The indexes follow from nodes, VMs, instances and tasks, and are brought up to date with every entry.
+/// Indexes derived from nodes, VMs, instances and tasks, updated after every entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Index {
     instances: Ledger<InstanceId>,
     tasks: Ledger<TaskId>,
-    /// The instances that are placed, and not as declared.
+    /// The placed instances that need updating or moving.
     changed: BTreeSet<InstanceId>,
     nowhere: Queue,
     waiting: BTreeSet<TaskId>,
-    /// The tasks for which something is due at a time: an attempt, or the end.
+    /// Tasks with a deadline: a delayed retry or a timeout.
     due: Schedule,
-    /// The tasks that are over, since when.
+    /// Finished tasks, by finish time.
     over: Schedule,
-    /// The bytes of each task's command line, and their sum.
+    /// The size of each task's command line and labels, and the total.
     task_bytes: (BTreeMap<TaskId, usize>, usize),
     pub servers: BTreeSet<NodeId>,
     /// The nodes that have a fence.
     fenced: BTreeSet<NodeId>,
-    /// The VMs whose rollouts have a next step.
+    /// The VMs with an active rollout.
     rolling: BTreeSet<VmName>,
 }
 
-/// The instances that are to run and are placed nowhere, in the order in which they get room.
+/// The unplaced instances that should run, in scheduling order.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Queue(BTreeMap<Reverse<Priority>, BTreeSet<InstanceId>>);
 
 impl Queue {
-    /// Enters an instance with this priority, or takes it out. Few priorities are in use, so nothing notes which one it had.
+    /// Inserts an instance with `priority`, or removes it. Few priorities are in use, so all of them are searched
+    /// for its old position.
     fn set(&mut self, id: &InstanceId, priority: Option<Priority>) {
         self.0.retain(|known, ids| {
             if Some(known.0) != priority {
@@ -49,7 +50,7 @@ impl Queue {
         }
     }
 
-    /// The instances behind the one that is named.
+    /// Returns the instances after the cursor `after`.
     fn after<'a>(
         &'a self,
         after: Option<&'a (Reverse<Priority>, InstanceId)>,
@@ -67,7 +68,7 @@ impl Queue {
     }
 }
 
-/// Tasks by a time.
+/// Tasks ordered by a timestamp.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Schedule {
     times: BTreeMap<TaskId, Timestamp>,
@@ -94,7 +95,7 @@ impl Schedule {
     }
 }
 
-/// The resources that each holder takes of a node.
+/// The resources that each instance or task reserves on its node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Ledger<K> {
     holders: BTreeMap<K, (NodeId, Resources)>,
@@ -160,29 +161,28 @@ impl<K: Ord + Clone> Ledger<K> {
 }
 
 impl State {
-    /// The resources of a node that instances and tasks take, including those that are stopping.
+    /// Returns the resources reserved on `node` by instances and tasks, including instances that are stopping.
     pub fn used(&self, node: NodeId) -> Resources {
         let tasks = self.index.tasks.used(node);
         self.index.instances.used(node).checked_add(tasks).expect("placements fit in a node")
     }
 
-    /// The instances that are placed on a node, those that are stopping included.
+    /// Returns the instances placed on `node`, including those that are stopping.
     pub fn placed_on(&self, node: NodeId) -> impl Iterator<Item = &InstanceId> {
         self.index.instances.on(node)
     }
 
-    /// The tasks that a node was given and that aren't over.
+    /// Returns the unfinished tasks placed on `node`.
     pub fn tasks_on(&self, node: NodeId) -> impl Iterator<Item = TaskId> {
         self.index.tasks.on(node).copied()
     }
 
-    /// The instances that are placed, and not as declared, behind the one that is named.
+    /// Returns the placed instances that need updating or moving, starting after the cursor `after`.
     pub fn changed(&self, after: Option<&InstanceId>) -> impl Iterator<Item = &InstanceId> {
         self.index.changed.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
     }
 
-    /// The instances that are to run and are placed nowhere, in the order in which they get room, behind the one that
-    /// is named.
+    /// Returns the unplaced instances that should run, in scheduling order, starting after the cursor `after`.
     pub fn nowhere<'a>(
         &'a self,
         after: Option<&'a (Reverse<Priority>, InstanceId)>,
@@ -190,12 +190,12 @@ impl State {
         self.index.nowhere.after(after)
     }
 
-    /// Whether an instance is placed, and not as declared.
+    /// Returns whether a placed instance needs updating or moving.
     pub fn is_changed(&self, id: &InstanceId) -> bool {
         self.index.changed.contains(id)
     }
 
-    /// Whether all that is to run is placed, as declared, and no rollout has a next step.
+    /// Returns whether everything that should run is placed as declared and no rollout is active.
     pub fn is_settled(&self) -> bool {
         self.index.changed.is_empty()
             && self.index.nowhere.0.is_empty()
@@ -203,36 +203,37 @@ impl State {
             && !self.rolls_out()
     }
 
-    /// Whether any node has a fence.
+    /// Returns whether any node has a fence.
     pub fn has_fence(&self) -> bool {
         !self.index.fenced.is_empty()
     }
 
-    /// The tasks behind the one that is named that no node was given yet.
+    /// Returns the unplaced tasks, starting after the cursor `after`.
     pub fn waiting_tasks(&self, after: Option<TaskId>) -> impl Iterator<Item = TaskId> {
         self.index.waiting.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)).copied()
     }
 
-    /// The bytes of all tasks' command lines, before the present entry.
+    /// Returns the total size of all tasks' command lines and labels, as of the previous entry.
     pub(super) fn task_bytes(&self) -> usize {
         self.index.task_bytes.1
     }
 
-    /// The tasks that take longer than they may. Nobody can end one on a node that doesn't answer.
+    /// Returns the tasks that have exceeded their timeout. Tasks on unreachable nodes cannot be stopped and are
+    /// skipped.
     pub fn overdue_tasks(&self, now: Timestamp) -> impl Iterator<Item = TaskId> {
         let is_alive = |node| self.is_alive(node);
         let is_running = move |id: &TaskId| self.tasks.get(id).and_then(|task| task.node).is_some_and(is_alive);
         self.index.due.until(now).filter(is_running)
     }
 
-    /// The tasks that have been over for so long that they are to be forgotten.
+    /// Returns the finished tasks whose retention period has expired.
     pub fn outdated_tasks(&self, now: Timestamp) -> impl Iterator<Item = TaskId> {
         let keep = u64::from(self.settings().keep_tasks_seconds.0) * 1000;
         let from = if self.level() >= Some(super::workload::tasks::SINCE) { now.0.checked_sub(keep) } else { None };
         from.into_iter().flat_map(|from| self.index.over.until(Timestamp(from)))
     }
 
-    /// Whether anything is due for a task at this time.
+    /// Returns whether any task is due for a timeout, a retry or pruning at `now`.
     pub fn awaits_tasks(&self, now: Timestamp) -> bool {
         let waits = |id| self.tasks.get(&id).is_some_and(|task| task.node.is_none());
         self.overdue_tasks(now).next().is_some()
@@ -240,13 +241,13 @@ impl State {
             || self.outdated_tasks(now).next().is_some()
     }
 
-    /// The instances of a VM, those that are being removed included.
+    /// Returns the instances of `vm`, including those being removed.
     pub fn instances_of(&self, vm: &VmName) -> impl Iterator<Item = (&InstanceId, &Instance)> {
         let replica = |replica| InstanceId { vm: vm.clone(), replica };
         self.instances.range(replica(0)..=replica(u16::MAX))
     }
 
-    /// The VMs behind the one that is named whose rollouts have a next step.
+    /// Returns the VMs with an active rollout, starting after the cursor `after`.
     pub(super) fn rolling(&self, after: Option<&VmName>) -> impl Iterator<Item = &VmName> {
         self.index.rolling.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
     }
@@ -267,7 +268,7 @@ impl State {
         self.index_needs(&declared);
     }
 
-    /// Follows the changes of an entry, and returns the nodes that it is about.
+    /// Updates the indexes for an entry's changes and returns the affected nodes.
     pub(super) fn index(&mut self, dirty: &Dirty) -> BTreeSet<NodeId> {
         let before = self.nodes_of(dirty);
         let of_vms = dirty.vms.iter().chain(&dirty.rollouts).flat_map(|name| self.instances_of(name)).map(|(id, _)| id);
@@ -289,20 +290,20 @@ impl State {
         before.into_iter().chain(self.nodes_of(dirty)).chain(dirty.leases.iter().copied()).collect()
     }
 
-    /// The nodes of the touched instances and tasks, as far as they are indexed.
+    /// Returns the nodes of the dirty instances and tasks, according to the current indexes.
     fn nodes_of(&self, dirty: &Dirty) -> BTreeSet<NodeId> {
         let instances = dirty.instances.iter().filter_map(|id| self.index.instances.node_of(id));
         instances.chain(dirty.tasks.iter().filter_map(|id| self.index.tasks.node_of(id))).collect()
     }
 
-    /// Whether the instance is on a node that is being emptied.
+    /// Returns whether the instance is on a node that is being evacuated.
     fn has_to_go(&self, instance: &Instance) -> bool {
         instance.placement.as_ref().is_some_and(|placement| self.is_emptied(placement.node))
     }
 }
 
 impl Index {
-    /// The same indexes in full trees: a tree that grows key by key is half empty.
+    /// Rebuilds the trees in bulk to save memory: a B-tree built key by key is half empty.
     fn full(self) -> Self {
         let Self { instances, tasks, changed, nowhere, waiting, due, over, task_bytes, servers, fenced, rolling } =
             self;
@@ -321,7 +322,7 @@ impl Index {
         }
     }
 
-    /// Enters an instance of a VM, which may be rolled out.
+    /// Updates the indexes for one instance, given its VM and that VM's rollout, if any.
     fn set_instance(
         &mut self,
         id: &InstanceId,
@@ -345,7 +346,7 @@ impl Index {
                     || instance.is_some_and(Instance::fails)
                     || (!awaits_turn && !placement.is_as_declared(id, spec)))
         });
-        // One that a person has moved or restarted keeps the room that it has just left.
+        // An instance that a user moved or restarted is scheduled first, so it keeps the capacity it just released.
         let is_bound = instance.is_some_and(|instance| instance.bound_for().is_some());
         self.instances.set(id, placement.map(|placement| (placement.node, placement.reserved)));
         self.nowhere.set(id, waits.map(|spec| if is_bound { Priority::MAX } else { spec.priority }));
@@ -374,7 +375,7 @@ impl Index {
     }
 }
 
-/// The VM of that name. It is decoded once for all its instances, which come one after the other.
+/// Returns the VM called `name`. Its instances are consecutive, so caching the last VM decodes each only once.
 fn read_once<'a>(
     last: &'a mut Option<(VmName, Option<Vm>)>,
     vms: &BTreeMap<VmName, Packed<Vm>>,

@@ -1,8 +1,8 @@
-//! Values that are kept as the bytes of their rows.
+//! Values held in memory in their encoded form.
 //!
-//! Every server has the whole state in memory, so the size of one VM counts a hundred thousand times. Most VMs are
-//! written once and looked into seldom. Their bytes are shared with the rows that wait for the store, and questions
-//! about the first fields decode only those.
+//! Every server holds the whole state in memory, which may include hundreds of thousands of VMs. Most VMs are written
+//! once and rarely read. Their bytes are shared with the rows queued for the store, and queries that need only the
+//! leading fields decode only those.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::format::{self, Unreadable};
 use crate::types::Level;
 
-/// A value as the bytes that the store keeps of it. They take a third of the value's memory. Each look decodes them.
+/// A value in its stored encoding, which uses a third of the memory of the decoded value. Every access decodes it.
 #[derive(Clone, Debug)]
 pub(super) struct Packed<T> {
     bytes: Arc<[u8]>,
@@ -25,7 +25,7 @@ impl<T: Serialize + DeserializeOwned> Packed<T> {
         Self { bytes: format::row(value).into(), of: PhantomData }
     }
 
-    /// The row that these bytes are.
+    /// Wraps an encoded row after checking that it decodes.
     pub(super) fn read(bytes: &[u8]) -> Result<Self, Unreadable> {
         format::read_row::<T>(bytes).map(|_| Self { bytes: bytes.into(), of: PhantomData })
     }
@@ -34,12 +34,12 @@ impl<T: Serialize + DeserializeOwned> Packed<T> {
         format::read_row(&self.bytes).expect("it was read or written as one")
     }
 
-    /// The first fields of the value, without the rest.
+    /// Decodes only the leading fields of the value.
     pub(super) fn head<'a, H: Deserialize<'a>>(&'a self) -> H {
         format::first_fields(&self.bytes).expect("a value has its first fields")
     }
 
-    /// The oldest level that can express the value.
+    /// Returns the oldest feature level that can encode the value.
     pub(super) fn level(&self) -> Level {
         format::level_of_row(&self.bytes)
     }
@@ -49,7 +49,7 @@ impl<T: Serialize + DeserializeOwned> Packed<T> {
     }
 }
 
-/// Equal values have equal rows.
+/// Equal values have equal encodings.
 impl<T> PartialEq for Packed<T> {
     fn eq(&self, other: &Self) -> bool {
         self.bytes == other.bytes

@@ -1,4 +1,4 @@
-//! The state as rows: what the store keeps, one table per kind.
+//! Conversion between the state and the rows of the store, which has one table per kind of object.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::command::Worker;
 use crate::format::{self, Unreadable};
 use crate::types::{InstanceId, Level, NodeId, TaskId, TaskName, TokenId, UserName, VmName};
 
-/// One row to write, or to remove where there is no value.
+/// A row to write, or to delete if `value` is `None`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Change {
     pub table: Table,
@@ -22,7 +22,7 @@ pub struct Change {
     pub value: Option<Arc<[u8]>>,
 }
 
-/// The rows that an entry has touched.
+/// The rows that an entry has modified.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "each stands for a table of one row")]
 pub(super) struct Dirty {
@@ -51,11 +51,11 @@ pub(super) struct Dirty {
     pub traces: BTreeSet<InstanceId>,
     #[cfg(feature = "next-level")]
     pub greetings: BTreeSet<NodeId>,
-    /// Events that have no number yet, in their order.
+    /// Events that have not been numbered yet, in order.
     pub happened: Vec<Happening>,
 }
 
-/// A row that can't be read.
+/// A row that cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 #[error("the row {key:02x?} of table {table} can't be read", table = .table.name())]
 pub struct RowError {
@@ -66,7 +66,7 @@ pub struct RowError {
 }
 
 impl State {
-    /// The touched rows as they are now.
+    /// Returns the current contents of the dirty rows.
     pub(super) fn rows(&self, dirty: Dirty) -> Vec<Change> {
         let mut changes = Vec::new();
         let mut put = |table, key: Vec<u8>, value: Option<Arc<[u8]>>| changes.push(Change { table, key, value });
@@ -137,7 +137,7 @@ impl State {
         changes
     }
 
-    /// Every row.
+    /// Returns every row of the state.
     pub fn all_rows(&self) -> Vec<Change> {
         let mut rows = self.rows(Dirty {
             cluster: self.cluster.is_some(),
@@ -172,15 +172,15 @@ impl State {
         rows
     }
 
-    /// The row of the outcomes that clients may ask for again, as of now.
+    /// Returns the current row of client sessions.
     pub fn sessions_row(&self) -> Change {
         Change { table: Table::Sessions, key: Vec::new(), value: row(Some(&self.sessions)) }
     }
 
-    /// The state that the rows make; they may come in any order.
+    /// Builds a state from rows in any order.
     ///
     /// # Errors
-    /// The first row that can't be read.
+    /// Returns the first row that cannot be decoded.
     pub fn from_rows(
         rows: impl IntoIterator<Item = (Table, impl AsRef<[u8]>, impl AsRef<[u8]>)>,
     ) -> Result<Self, RowError> {
@@ -190,10 +190,10 @@ impl State {
     }
 }
 
-/// A state that is being read, row by row.
+/// Builds a [`State`] incrementally from rows.
 ///
-/// The rows of a table are collected before a tree is made of them: a tree that is made of all at once is full, and one
-/// that grows by one after the other is half empty.
+/// Rows are collected per table and then turned into trees. A B-tree built in bulk is densely packed, whereas one built
+/// key by key is half empty.
 #[derive(Default)]
 pub struct Loading {
     state: State,
@@ -212,7 +212,7 @@ pub struct Loading {
     wrong: Option<RowError>,
 }
 
-/// A row that can't be read is reported by [`Loading::finish`].
+/// Decoding errors are reported by [`StateLoader::finish`].
 impl<'a> Extend<(Table, &'a [u8], &'a [u8])> for Loading {
     fn extend<T: IntoIterator<Item = (Table, &'a [u8], &'a [u8])>>(&mut self, rows: T) {
         rows.into_iter().for_each(|(table, key, value)| self.add(table, key, value));
@@ -265,11 +265,11 @@ impl Loading {
     }
 
     /// # Errors
-    /// The first row that can't be read.
+    /// Returns the first row that could not be decoded.
     pub fn finish(self) -> Result<State, RowError> {
         let Self { mut state, workers, leases, instances, wrong, .. } = self;
         if let Some(wrong) = wrong {
-            // In a cluster of a later level, any row may hold more than this agent understands.
+            // At a newer feature level, any row may contain data that this agent does not support.
             let level = state.cluster.as_ref().map(|cluster| cluster.level).filter(|level| *level > Level::NEWEST);
             return Err(RowError { why: level.map_or(wrong.why, Unreadable::Newer), ..wrong });
         }
@@ -294,7 +294,7 @@ impl Loading {
     }
 }
 
-/// All instances: those with rows, and those that follow from their VMs. Equal names share one text.
+/// Returns all instances: those with rows and those implied by their VMs. Instances share their VM's name allocation.
 fn whole(mut rows: Vec<(InstanceId, Instance)>, state: &State) -> BTreeMap<InstanceId, Instance> {
     rows.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
     let (mut rows, mut all) = (rows.into_iter().peekable(), Vec::new());
@@ -316,7 +316,7 @@ fn row<T: Serialize>(value: Option<&T>) -> Option<Arc<[u8]>> {
     value.map(|value| format::row(value).into())
 }
 
-/// A row about a node that there isn't.
+/// Returns the error for a row that refers to an unknown node.
 fn of_nobody(table: Table, node: NodeId) -> RowError {
     RowError { table, key: number(node.0), why: Unreadable::Damaged }
 }
@@ -330,7 +330,7 @@ fn put<K, V: DeserializeOwned>(
     Ok(())
 }
 
-/// Big-endian, so that the table's order is the numbers'.
+/// Encodes a key as big-endian, so that the table sorts numerically.
 fn number(id: u64) -> Vec<u8> {
     id.to_be_bytes().to_vec()
 }

@@ -1,10 +1,10 @@
-//! The requests of clients, so that one that comes twice is carried out once.
+//! Client sessions, which deduplicate requests so that each executes at most once.
 //!
-//! A client numbers its requests, and says with each below which number it has all answers. The state keeps only the
-//! outcomes that may still be asked for. Everything is counted in log entries, so all servers forget at the same entry.
+//! A client numbers its requests, and each request acknowledges all responses below some number. The state keeps only
+//! the unacknowledged responses. Expiry is measured in log entries, so all servers evict at the same entry.
 //!
-//! So an agent tries a command again until its deadline, over a change of leader, too. After the deadline, or if the
-//! agent ends before, the outcome is unknown, and that is the answer.
+//! An agent can therefore retry a command until its deadline, even across a leader change. If the deadline passes or
+//! the agent exits first, the outcome is reported as unknown.
 
 use std::collections::BTreeMap;
 
@@ -13,42 +13,42 @@ use serde::{Deserialize, Serialize};
 use crate::command::{Answer, Reply, Request};
 use crate::types::ClientId;
 
-/// The number of entries after which a client that asked nothing is forgotten. A request is valid for as many from when
-/// it was made, so none can come after that.
+/// The number of entries after which an idle client is evicted. A request is valid for the same number of entries, so
+/// none can arrive after the eviction.
 pub const WINDOW: u64 = 1 << 20;
-/// Most clients that are remembered; the one that was silent longest goes first.
+/// Maximum number of sessions. The least recently active client is evicted first.
 const MAX_CLIENTS: usize = 4096;
 
-/// Most outcomes that are kept for one client; of those above it, the oldest are given up.
+/// Maximum number of cached responses per client. The oldest are dropped first.
 const MAX_OUTCOMES: usize = 4096;
 
-/// The clients, by their ids.
+/// The client sessions.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Sessions {
     clients: BTreeMap<ClientId, Session>,
-    /// Clients by when they asked last.
+    /// Clients by the index of their last request.
     by_index: BTreeMap<u64, ClientId>,
-    /// Requests of forgotten clients may still come up to this index.
+    /// Requests from evicted clients may still arrive up to this index.
     closed_until: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct Session {
-    /// Index of its last request.
+    /// The index of the client's last request.
     last: u64,
-    /// The client has the answers of all requests below this number, or doesn't get them any more.
+    /// All responses below this sequence number were acknowledged or dropped.
     answered: u64,
-    /// The outcomes that the client may lack, by the numbers of their requests.
+    /// The unacknowledged responses, by sequence number.
     outcomes: BTreeMap<u64, Answer>,
 }
 
-/// The state's knowledge of a request.
+/// The result of looking up a request in the sessions.
 pub(super) enum Known {
-    /// It was never carried out.
+    /// The request has not been executed.
     Nothing,
-    /// It was carried out, with this answer.
+    /// The request was already executed, with this response.
     Outcome(Answer),
-    /// It may have been carried out or not, and nobody waits for its answer any more.
+    /// The request may or may not have been executed, and its response is no longer available.
     Expired,
 }
 
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_asked_before_gets_the_same_answer_until_the_client_has_it() {
+    fn a_duplicate_request_gets_the_cached_response_until_acknowledged() {
         let mut sessions = Sessions::default();
         assert_eq!(known(5, &sessions, &request(1, 1)), None);
         sessions.record(5, &request(1, 1), reply(11));
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_is_forgotten_cannot_have_an_old_request_done_again() {
+    fn an_evicted_client_cannot_replay_an_old_request() {
         let mut sessions = Sessions::default();
         sessions.record(1000, &request(1, 1), reply(1));
         let other = Request::new(ClientId(8), 1, 1, u64::MAX);
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_client_that_says_of_nothing_that_it_is_answered_the_newest_outcomes_are_kept() {
+    fn only_the_newest_responses_are_kept_for_a_client_that_never_acknowledges() {
         let mut sessions = Sessions::default();
         let last = MAX_OUTCOMES as u64 + 10;
         for sequence in 1..=last {
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_never_more_clients_than_the_limit_and_the_last_to_ask_stay() {
+    fn the_least_recently_active_clients_are_evicted_at_the_limit() {
         let mut sessions = Sessions::default();
         for number in 1..=MAX_CLIENTS as u64 + 10 {
             let request = Request::new(ClientId(number.into()), 1, 1, WINDOW);

@@ -1,4 +1,4 @@
-//! The tables in which the state's rows are kept.
+//! The tables that store the state's rows.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,7 +6,7 @@ use super::storage::volumes;
 use super::workload::rollouts;
 use crate::types::Level;
 
-/// A kind of row. The names are those of the store's tables.
+/// A table of the store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Table {
     /// One row, with an empty key.
@@ -17,19 +17,19 @@ pub enum Table {
     Workers,
     WorkerStatus,
     Vms,
-    /// An instance that was never placed has no row: it follows from its VM.
+    /// Instances. One that was never placed usually has no row and is implied by its VM.
     Placements,
     Tasks,
     Manifests,
     Held,
     /// One row, with an empty key.
     Check,
-    /// One row, with an empty key: the outcomes that clients may ask for again. It changes with every request, so it
-    /// isn't among an entry's changes: [`State::sessions_row`] gives it.
+    /// One row, with an empty key: the client sessions. It changes with every request, so it is left out of an entry's
+    /// changes; use [`State::sessions_row`].
     Sessions,
     Tokens,
     Leases,
-    /// Events, by their numbers.
+    /// Events, keyed by number.
     Events,
     Kept,
     Directories,
@@ -37,7 +37,7 @@ pub enum Table {
     Earlier,
     /// One row, with an empty key.
     Reboots,
-    /// The last occasions of scheduled tasks, by their names.
+    /// The scheduled time of the last run of each scheduled task, keyed by name.
     Occasions,
     /// The files that guests have saved.
     Files,
@@ -77,7 +77,7 @@ impl Table {
         Self::Greetings,
     ];
 
-    /// The level from which it has rows.
+    /// Returns the feature level that introduced the table.
     pub const fn since(self) -> Level {
         match self {
             Self::Cluster

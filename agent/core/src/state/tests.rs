@@ -37,7 +37,7 @@ fn a_placement_of_a_stale_generation_is_refused() {
 }
 
 #[test]
-fn what_may_still_run_elsewhere_is_not_placed() {
+fn an_instance_that_may_still_run_elsewhere_is_not_placed() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
@@ -51,7 +51,7 @@ fn what_may_still_run_elsewhere_is_not_placed() {
 }
 
 #[test]
-fn a_report_about_the_past_changes_nothing() {
+fn a_stale_report_changes_nothing() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
@@ -78,7 +78,7 @@ fn a_report_about_the_past_changes_nothing() {
 }
 
 #[test]
-fn a_report_that_says_nothing_new_changes_no_row() {
+fn a_repeated_report_changes_no_row() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
@@ -99,7 +99,7 @@ fn a_report_that_says_nothing_new_changes_no_row() {
 }
 
 #[test]
-fn room_is_kept_for_the_old_run_until_the_new_one_runs() {
+fn the_old_reservation_is_kept_until_the_new_generation_runs() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", VmSpec { vcpus: 3, ..vm("web", 1) })]);
     fixture.settle();
@@ -126,7 +126,7 @@ fn a_removed_vm_is_gone_only_once_it_is_confirmed_stopped() {
 }
 
 #[test]
-fn a_generation_never_comes_again_when_a_vm_is_declared_again() {
+fn a_redeclared_vm_never_reuses_a_generation() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
@@ -148,7 +148,7 @@ fn result_of(reply: &Reply) -> Option<ManifestReply> {
 }
 
 #[test]
-fn of_three_hosts_that_take_the_head_back_one_does_it_and_late_ones_change_nothing() {
+fn a_rollback_by_three_hosts_is_applied_once_and_a_late_offer_stays_pending() {
     let mut fixture = Fixture::of_nodes(3);
     let [old, new, newest] = [1, 2, 3].map(|replicas| [("web", vm("web", replicas))]);
     let mut switch = |node, vms: &[(&str, VmSpec)], carried| {
@@ -167,7 +167,7 @@ fn of_three_hosts_that_take_the_head_back_one_does_it_and_late_ones_change_nothi
 }
 
 #[test]
-fn where_most_hosts_have_to_carry_it_a_new_manifest_waits_for_them_or_a_person() {
+fn with_most_hosts_adoption_a_new_manifest_waits_for_a_majority_or_an_operator() {
     let mut fixture = Fixture::of_nodes(4);
     let with = |replicas| {
         let mut manifest = manifest(&[("web", vm("web", replicas))]);
@@ -188,7 +188,7 @@ fn where_most_hosts_have_to_carry_it_a_new_manifest_waits_for_them_or_a_person()
 }
 
 #[test]
-fn a_manifest_that_was_head_before_is_held_and_a_new_one_applied() {
+fn a_previously_applied_manifest_stays_pending_and_a_new_one_is_applied() {
     let mut fixture = Fixture::of_nodes(1);
     let (old, new) = ([("web", vm("web", 1))], [("web", vm("web", 2))]);
     assert_eq!(offer(&mut fixture, &old, true, false), Some(ManifestReply::Applied));
@@ -204,7 +204,7 @@ fn a_manifest_that_was_head_before_is_held_and_a_new_one_applied() {
 }
 
 #[test]
-fn what_is_held_is_forgotten_when_the_host_carries_the_head_again() {
+fn a_pending_manifest_is_cleared_when_the_host_offers_the_current_one() {
     let mut fixture = Fixture::of_nodes(1);
     let (old, new) = ([("web", vm("web", 1))], [("web", vm("web", 2))]);
     offer(&mut fixture, &old, true, false);
@@ -216,7 +216,7 @@ fn what_is_held_is_forgotten_when_the_host_carries_the_head_again() {
 }
 
 #[test]
-fn a_roll_back_makes_the_manifest_before_the_head() {
+fn a_rollback_restores_the_previous_manifest() {
     let mut fixture = Fixture::of_nodes(1);
     let back = Command::RollBackManifest { from: "test".to_owned() };
     assert!(matches!(fixture.say(back.clone()), Reply::Refused(_)));
@@ -242,7 +242,7 @@ fn a_task_runs_once_and_its_exit_is_kept() {
     assert_eq!(fixture.state.used(NodeId(1)), Resources::default());
 }
 
-/// Steps of a random history; small numbers, so that they meet.
+/// A step of a random history. The value ranges are small so that steps collide.
 #[derive(Clone, Debug)]
 enum Step {
     Declare(Vec<(usize, u32)>),

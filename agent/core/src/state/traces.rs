@@ -1,7 +1,7 @@
-//! The traces of people's orders, on their way to the hosts.
+//! Propagation of trace context from user actions to the hosts.
 //!
-//! No call leads from an order to a unit: the leader decides later, and a host acts on what it finds in the state. So the
-//! state keeps the trace beside each instance that the order touches, until that instance has started or is gone.
+//! No call chain links an action to a unit: the leader decides later, and hosts act on the state. The state therefore
+//! stores the trace context for each instance that the action affects, until that instance starts or is removed.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::{Happening, OfInstance, State};
 use crate::command::{Entry, TraceParent};
 use crate::types::{InstanceId, Timestamp};
 
-/// A change of a unit that comes later than this has another cause: not every touched instance has to start anew.
+/// Lifetime of a trace. Not every affected instance restarts, so a later unit change must have another cause.
 const LASTS_MS: u64 = 3_600_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -21,20 +21,20 @@ pub(super) struct Traced {
 }
 
 impl State {
-    /// The trace that a change of this instance's unit is part of.
+    /// Returns the trace that a change to this instance's unit belongs to.
     pub fn trace_of(&self, id: &InstanceId, now: Timestamp) -> Option<TraceParent> {
         let traced = self.traces.get(id)?;
         (now.0.saturating_sub(traced.since.0) < LASTS_MS).then_some(traced.parent)
     }
 
-    /// Begins and ends traces by the rows that this entry has touched.
+    /// Starts and ends traces according to the rows that `entry` modified.
     pub(super) fn follow_traces(&mut self, entry: &Entry) {
         let order = entry.request.as_ref().filter(|request| request.deed.is_some());
         let traced = order.and_then(|order| order.trace).map(|parent| Traced { parent, since: entry.at });
         if traced.is_none() && self.traces.is_empty() {
             return;
         }
-        // An order without a trace ends that of an earlier one.
+        // An action without a trace clears the trace of an earlier action.
         let ordered = if order.is_some() { self.touched() } else { BTreeSet::new() };
         for id in ordered {
             self.set_trace(id, traced);
@@ -45,7 +45,7 @@ impl State {
             _ => None,
         });
         let mut over: Vec<_> = arrived.cloned().collect();
-        // An instance that was never placed has no row, so only its VM is among the touched ones.
+        // An instance that was never placed has no row, so only its VM is dirty.
         let of_vms = self.dirty.vms.iter().flat_map(|vm| {
             let id = |replica| InstanceId { vm: vm.clone(), replica };
             self.traces.range(id(0)..=id(u16::MAX)).map(|(id, _)| id)
@@ -83,14 +83,14 @@ mod tests {
 
     const PARENT: TraceParent = TraceParent { trace: [1; 16], span: [2; 8] };
 
-    /// Has a person order something; the kinds of the events that come of it.
+    /// Applies `command` as a user action and returns the kinds of the resulting events.
     fn order(fixture: &mut Fixture, command: Command) -> Vec<&'static str> {
         let deed = Some(Box::new(Deed { person: "oncall".to_owned(), ..Deed::default() }));
         let request = Some(Request { deed, trace: Some(PARENT), ..Request::new(ClientId(1), 1, 1, 1000) });
         let before = fixture.state.newest_event();
         fixture.index += 1;
         let entry = Entry { at: Timestamp(0), decided_in: None, request, command };
-        // The fixture compares rows, which lack the outcomes of requests.
+        // Bypass `apply`: the fixture compares the state with its rows, which do not include sessions.
         let reply = fixture.state.carry_out(fixture.index, TERM, &entry);
         let outcome = fixture.state.outcome(crate::command::Answer { index: fixture.index, reply });
         fixture.keep(outcome.changes);
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_that_is_refused_leaves_no_event_and_a_vm_that_is_gone_no_trace() {
+    fn a_refused_action_leaves_no_event_and_a_removed_vm_no_trace() {
         let mut fixture = running();
         assert_eq!(order(&mut fixture, Command::Restart { instance: id("nobody-0") }), [""; 0]);
         let name = || "db".parse().unwrap();

@@ -1,20 +1,18 @@
-//! The rotation of the cluster's certificate authority: another one takes its place, while no two members ever refuse
-//! each other.
+//! Rotation of the cluster's certificate authority (CA), during which members never reject each other.
 //!
 //! ```text
-//!  RotateAuthority ─▶ Coming: all are to trust both ── all do ─▶ Going: all are to show a certificate of the new one
-//!                     the old one issues                         the new one issues      │ all do
-//!                                                                                        ▼
-//!                                                                      the old one is trusted no more
+//!  RotateAuthority ─▶ Incoming: trust both CAs ── all done ─▶ Outgoing: present a certificate from the new CA
+//!                     the old CA issues                       the new CA issues      │ all done
+//!                                                                                    ▼
+//!                                                                      the old CA is no longer trusted
 //! ```
-//! A node sends [`Command::Rotated`] once it has carried out the step, and has that on disk; the next step waits for
-//! all nodes. A node that admits or renews others may lag behind, but by one step at most, since it has reported the
-//! step before. So the certificates that it issues are trusted. At the end, nodes also close connections for which the
-//! old authority has vouched.
+//! A node sends [`Command::Rotated`] once it has completed and persisted a step. The next step waits for all nodes. A
+//! node that admits others or renews their certificates has acknowledged the previous step, so it lags by at most one
+//! step and the certificates it issues are trusted. At the end, nodes also close connections that were authenticated
+//! by the old CA.
 //!
-//! Certificates of both authorities are for the same name and key, so nothing else about a member changes. The old
-//! authority doesn't vouch for the new one. So tokens, and the configuration of hosts that are yet to join, have to be
-//! made anew.
+//! Both CAs certify the same name and key, so nothing else about a member changes. The old CA does not cross-sign the
+//! new one, so join tokens and the configuration of hosts that have yet to join must be regenerated.
 //!
 //! [`Command::Rotated`]: crate::command::Command::Rotated
 
@@ -25,26 +23,25 @@ use crate::state::cluster::nodes::not_a_member;
 use crate::state::{Cluster, Refusal, State, refuse};
 use crate::types::{Hash, NodeId, RotationStep, SecretId};
 
-/// A rotation of the authority, under way.
+/// A CA rotation in progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Rotation {
-    /// The log entry with which it began.
+    /// The index of the log entry that started the rotation.
     pub began: u64,
     pub other: Other,
 }
 
-/// The authority beside the one that issues certificates; each certificate is DER.
+/// The CA that is trusted but does not issue certificates. Certificates are in DER.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Other {
-    /// It is to take the place of the authority that issues.
+    /// The new CA, which will replace the issuing CA.
     Coming { certificate: Vec<u8>, sealed_key: Vec<u8> },
-    /// It issues no more, but some members still have certificates of it.
+    /// The old CA. Some members still have certificates from it.
     Going { certificate: Vec<u8> },
 }
 
 impl Cluster {
-    /// The certificates (DER) of the authorities that members trust. The first one belongs to the authority that
-    /// issues.
+    /// Returns the trusted CA certificates in DER, the issuing CA's first.
     pub fn authorities(&self) -> Vec<&[u8]> {
         let other = self.rotation.as_ref().map(|rotation| match &rotation.other {
             Other::Coming { certificate, .. } | Other::Going { certificate } => certificate,
@@ -52,7 +49,7 @@ impl Cluster {
         std::iter::once(&self.ca_certificate).chain(other).map(Vec::as_slice).collect()
     }
 
-    /// The sealed key of the authority whose certificate has this hash, if it is known.
+    /// Returns the sealed key of the CA whose certificate has this hash, if known.
     pub fn sealed_key_of(&self, authority: Hash) -> Option<&[u8]> {
         let other = self.rotation.as_ref().and_then(|rotation| match &rotation.other {
             Other::Coming { certificate, sealed_key } => Some((certificate, sealed_key)),
@@ -62,7 +59,7 @@ impl Cluster {
         known.into_iter().find(|(certificate, _)| Hash::of(certificate) == authority).map(|(_, key)| key.as_slice())
     }
 
-    /// The step that nodes are to carry out, if there is a rotation.
+    /// Returns the step that nodes should perform, if a rotation is in progress.
     pub fn rotation_step(&self) -> Option<RotationStep> {
         let Rotation { began, other } = self.rotation.as_ref()?;
         Some(RotationStep { began: *began, is_reissued: matches!(other, Other::Going { .. }) })
@@ -70,13 +67,13 @@ impl Cluster {
 }
 
 impl State {
-    /// The nodes that a rotation of the authority waits for.
+    /// Returns the nodes that have not acknowledged the current rotation step.
     pub fn not_rotated(&self) -> impl Iterator<Item = NodeId> {
         let wanted = self.cluster.as_ref().and_then(Cluster::rotation_step);
         self.nodes.iter().filter(move |(_, node)| node.rotated < wanted).map(|(id, _)| *id)
     }
 
-    /// Begins a rotation, as a person wants another authority.
+    /// Starts a CA rotation at an operator's request.
     pub(in crate::state) fn rotate_authority(
         &mut self,
         index: u64,
@@ -99,7 +96,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Notes that a node has carried out this step of the rotation, and has that on disk.
+    /// Records that `node` has completed and persisted `step`.
     pub(in crate::state) fn note_rotated(&mut self, node: NodeId, step: RotationStep) -> Result<Reply, Refusal> {
         let member = self.nodes.get_mut(&node).ok_or_else(|| not_a_member(node))?;
         if member.rotated < Some(step) {
@@ -110,7 +107,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Takes the next step, unless a node is still waited for.
+    /// Advances the rotation if all nodes have acknowledged the current step.
     pub(in crate::state) fn go_on_rotating(&mut self) {
         if self.not_rotated().next().is_some() {
             return;
@@ -154,7 +151,7 @@ mod tests {
         fixture.state.not_rotated().map(|node| node.0).collect()
     }
 
-    /// Has all nodes but the last carry out the step that the cluster wants, each in turn; returns the step.
+    /// Acknowledges the current step on every node but the last, in order, and returns the step.
     fn all_but_the_last(fixture: &mut Fixture, of: u64, authorities: &[&[u8]]) -> RotationStep {
         let step = cluster(fixture).rotation_step().unwrap();
         for node in 1..=of {
@@ -190,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_did_in_one_rotation_counts_for_nothing_in_the_next() {
+    fn acknowledgements_do_not_carry_over_to_the_next_rotation() {
         let mut fixture = Fixture::of_nodes(1);
         for to in [NEW, OLD] {
             rotate(&mut fixture, to);
@@ -204,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn one_rotation_at_a_time_and_to_another_authority() {
+    fn a_concurrent_rotation_or_one_to_the_current_ca_is_refused() {
         let mut fixture = Fixture::of_nodes(1);
         assert!(matches!(rotate(&mut fixture, OLD), Reply::Refused(why) if why.contains("already")));
         rotate(&mut fixture, NEW);
@@ -213,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_begins_with_the_authority_that_issues() {
+    fn a_new_epoch_keeps_only_the_issuing_ca() {
         for is_going in [false, true] {
             let mut fixture = Fixture::of_nodes(2);
             rotate(&mut fixture, NEW);
@@ -228,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_meanwhile_is_waited_for_and_who_leaves_is_not() {
+    fn a_rotation_waits_for_joining_nodes_but_not_for_removed_ones() {
         let mut fixture = Fixture::of_nodes(2);
         rotate(&mut fixture, NEW);
         let step = cluster(&fixture).rotation_step().unwrap();

@@ -1,11 +1,11 @@
-//! The comparison of the servers' states: every server hashes its own after the same entry, and reports the hash.
+//! Consistency checks: every server hashes its state at the same log entry and reports the hash.
 //!
-//! Each server carries out the entries by itself. A fault of its disk or memory, or a command that isn't carried out
-//! alike everywhere, would go unseen: raft compares logs, and not the states that are made of them.
+//! Each server applies entries independently, and Raft compares only logs. Without this check, a disk or memory fault
+//! or a non-deterministic command would go undetected.
 //!
-//! The leader proposes `CheckState` every ten minutes, if anything has changed. Each server makes a checkpoint of
-//! exactly that entry, and hashes its rows as the store holds them, on a thread of its own. A server that differs from
-//! the majority stops, and stays stopped. Without a majority, all stop.
+//! The leader proposes `CheckState` every ten minutes if anything has changed. Each server checkpoints exactly that
+//! entry and hashes the stored rows on a separate thread. A server that differs from the majority stops and stays
+//! stopped. If there is no majority, all servers stop.
 
 use std::collections::BTreeMap;
 
@@ -17,18 +17,18 @@ use crate::state::cluster::nodes::not_a_member;
 use crate::state::{Refusal, State, refuse};
 use crate::types::{Hash, NodeId};
 
-/// One comparison.
+/// One round of comparing the servers' state hashes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Check {
-    /// The entry after which the states are compared: the one that asked for it.
+    /// The index of the `CheckState` entry, at which the states are compared.
     pub at: u64,
     /// The hash that each server has reported so far.
     pub hashes: BTreeMap<NodeId, Hash>,
-    /// The servers whose state wasn't the majority's, in this comparison or an earlier one.
+    /// The servers that differed from the majority, in this check or an earlier one.
     pub diverged: BTreeMap<NodeId, Diverged>,
 }
 
-/// The difference between a server's state and that of others.
+/// A mismatch between a server's state hash and that of other servers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[error(
     "after log entry {at} the state of this server was {own}, and that of {others} other server(s) was {other}: equal \
@@ -42,12 +42,12 @@ pub struct Diverged {
     pub at: u64,
     pub own: Hash,
     pub other: Hash,
-    /// The number of servers with the other state.
+    /// The number of servers that reported `other`.
     pub others: usize,
 }
 
 impl Check {
-    /// The number of servers with the most frequent state; 0 while none has reported.
+    /// Returns the number of servers that reported the most common hash, or 0 if none has reported.
     pub fn equal(&self) -> usize {
         self.counts().into_values().max().unwrap_or(0)
     }
@@ -58,7 +58,7 @@ impl Check {
         counts
     }
 
-    /// The difference between the state of `node` and the one that most others have, if there is one.
+    /// Compares the hash of `node` with the most common different hash, if there is one.
     fn difference(&self, node: NodeId) -> Option<Diverged> {
         let own = *self.hashes.get(&node)?;
         let others = self.counts().into_iter().filter(|(hash, _)| *hash != own);
@@ -72,10 +72,10 @@ impl State {
         self.check.as_ref()
     }
 
-    /// The difference for which `node` has to stop, by all reports so far.
+    /// Returns the divergence that requires `node` to stop, based on the reports so far.
     ///
-    /// The majority of the servers is right. If the states differ without a majority, nobody knows which one is right.
-    /// Then no server goes on, once all that answer have reported.
+    /// The majority is assumed to be correct. If the hashes differ and none has a majority, the correct state is
+    /// unknown, so every server stops once all reachable servers have reported.
     pub fn divergence(&self, node: NodeId) -> Option<Diverged> {
         let check = self.check.as_ref()?;
         let nobody_is_right = || {
@@ -118,7 +118,7 @@ mod tests {
 
     const NOBODY: [u64; 0] = [];
 
-    /// The nodes that have to stop after a check of `nodes` servers, in which each of `found` reports this state.
+    /// Runs a check on `nodes` servers with the given reported states, and returns the nodes that must stop.
     fn stopped(nodes: u64, silent: &[u64], found: &[(u64, &str)]) -> Vec<u64> {
         let mut fixture = Fixture::of_nodes(nodes);
         for node in silent {
@@ -139,24 +139,24 @@ mod tests {
     }
 
     #[test]
-    fn servers_that_are_equal_go_on() {
+    fn servers_with_equal_states_keep_running() {
         assert_eq!(stopped(3, &[], &[(1, "a"), (2, "a"), (3, "a")]), NOBODY);
         assert_eq!(stopped(1, &[], &[(1, "a")]), NOBODY);
     }
 
     #[test]
-    fn the_odd_one_out_stops_and_the_majority_goes_on() {
+    fn a_diverged_server_stops_and_the_majority_keeps_running() {
         assert_eq!(stopped(3, &[], &[(1, "a"), (2, "b"), (3, "a")]), [2]);
         assert_eq!(stopped(5, &[5], &[(1, "b"), (2, "a"), (3, "a"), (4, "a")]), [1]);
     }
 
     #[test]
-    fn nobody_stops_before_it_is_known_who_is_wrong() {
+    fn no_server_stops_while_the_result_is_undecided() {
         assert_eq!(stopped(3, &[], &[(1, "a"), (2, "b")]), NOBODY);
     }
 
     #[test]
-    fn where_nobody_is_in_the_majority_nobody_goes_on() {
+    fn all_servers_stop_without_a_majority() {
         assert_eq!(stopped(3, &[3], &[(1, "a"), (2, "b")]), [1, 2]);
         assert_eq!(stopped(3, &[], &[(1, "a"), (2, "b"), (3, "c")]), [1, 2, 3]);
         assert_eq!(stopped(2, &[], &[(1, "a"), (2, "b")]), [1, 2]);
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_late_is_not_taken_for_the_newer_check() {
+    fn a_hash_for_an_earlier_check_is_refused() {
         let mut fixture = Fixture::of_nodes(1);
         fixture.decide(Command::CheckState);
         let at = fixture.index;

@@ -1,9 +1,8 @@
-//! Hosts whose public key the head declares. Such a host is let in by that key, and by nothing else.
+//! Admission of hosts whose public key is declared in the current manifest. Such a host can join only with that key.
 //!
-//! The key is asked for when a host joins, and at no other time. It vouches for the node's own key, which is made with
-//! the host's data. A host that has lost its disk still has its declared key, but it must not be taken for the node
-//! that it was before, which may have voted. So it gets new ids. `apply` refuses the name to every other credential
-//! before it looks who is a member.
+//! The declared key is checked only at join time. It authenticates the node key, which is generated with the host's
+//! data. A host that lost its disk still has its declared key, but must not be mistaken for its former node, which may
+//! have voted, so it gets new ids. `apply` refuses any other credential for the name before it checks membership.
 
 use crate::command::{NewNode, Reply};
 use crate::state::{Refusal, State, refuse};
@@ -24,10 +23,10 @@ impl State {
         }
     }
 
-    /// Whether this key is declared for a host of this name.
+    /// Checks that `key` is the declared key of the host `name`.
     ///
     /// # Errors
-    /// The reason why the host isn't let in.
+    /// Returns the reason why the host cannot join.
     pub fn check_key(&self, name: &NodeName, key: &PublicKey) -> Result<(), String> {
         match self.declared_nodes().get(name) {
             Some(declared) if declared.public_key == *key => Ok(()),
@@ -41,7 +40,7 @@ impl State {
         }
     }
 
-    /// Refuses a host that has joined by other means although a key is declared for it.
+    /// Refuses a host that joins with another credential although it has a declared key.
     pub(in crate::state) fn check_undeclared(&self, name: &NodeName) -> Result<(), Refusal> {
         match self.declared_nodes().get(name) {
             Some(_) => refuse(format!(
@@ -65,7 +64,7 @@ mod tests {
     const KEY: PublicKey = PublicKey::from_bytes([1; 32]);
     const OTHER: PublicKey = PublicKey::from_bytes([2; 32]);
 
-    /// Makes a manifest the head that declares these keys for node2, node3 and so on.
+    /// Applies a manifest that declares these keys for the given node numbers.
     fn declare(fixture: &mut Fixture, keys: &[(u64, PublicKey)]) {
         let mut manifest = manifest(&[]);
         let declared = |(node, key): &(u64, PublicKey)| (joiner(*node).name, DeclaredNode { public_key: *key });
@@ -77,7 +76,7 @@ mod tests {
         Command::AdmitDeclared { key, host, was_in: None }
     }
 
-    /// The same host after all of its disk was lost.
+    /// Returns the same host after it lost its disk.
     fn made_anew(node: u64) -> NewNode {
         NewNode { key: Hash::of(b"made anew"), ..joiner(node) }
     }
@@ -93,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_declared_host_is_let_in_by_its_key_and_gets_the_same_answer_again() {
+    fn a_declared_host_is_admitted_by_its_key_idempotently() {
         let mut fixture = Fixture::of_nodes(1);
         declare(&mut fixture, &[(2, KEY)]);
         assert_eq!(fixture.say(by_key(KEY, joiner(2))), admitted(2));
@@ -112,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn whose_key_is_declared_is_let_in_by_no_secret_and_no_token_not_even_a_member_that_asks_again() {
+    fn a_declared_host_cannot_use_a_secret_or_token_even_as_a_member() {
         let mut fixture = Fixture::of_nodes(1);
         let (token, secret) = (TokenId(7), Hash::of(b"secret"));
         fixture.say(Command::CreateToken { token, secret, ttl_ms: 3_600_000, role: None });
@@ -133,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_is_refused_for_its_name_has_not_used_its_token_up() {
+    fn a_host_refused_for_its_name_does_not_consume_its_token() {
         let mut fixture = Fixture::of_nodes(1);
         let (token, secret) = (TokenId(7), Hash::of(b"secret"));
         fixture.say(Command::CreateToken { token, secret, ttl_ms: 3_600_000, role: None });
@@ -145,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_declared_host_that_was_made_anew_takes_the_old_ones_place_only_where_a_person_says_so() {
+    fn a_reinstalled_declared_host_replaces_its_old_node_only_after_removal() {
         let mut fixture = Fixture::of_nodes(1);
         declare(&mut fixture, &[(2, KEY)]);
         fixture.say(by_key(KEY, joiner(2)));
@@ -157,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_that_the_head_declares_now_is_the_one_and_members_stay() {
+    fn only_the_currently_declared_key_is_accepted_and_members_stay() {
         let mut fixture = Fixture::of_nodes(1);
         declare(&mut fixture, &[(2, KEY)]);
         fixture.say(by_key(KEY, joiner(2)));

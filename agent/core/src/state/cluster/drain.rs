@@ -1,4 +1,4 @@
-//! Nodes that are cordoned, drained or rebooting, and instances that a person moves.
+//! Cordoning, draining and rebooting nodes, and moving or restarting instances on request.
 
 use crate::command::Reply;
 use crate::state::cluster::nodes::not_a_member;
@@ -6,12 +6,12 @@ use crate::state::{EpochPhase, OfNode, Refusal, State, StopBecause, refuse};
 use crate::types::{Availability, Failover, Hash, InstanceId, NodeId, Timestamp};
 
 impl State {
-    /// Whether the instances of this node are to go elsewhere.
+    /// Returns whether the instances on `node` must move elsewhere.
     pub fn is_emptied(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_none_or(|node| node.leaving || node.availability.is_emptied())
     }
 
-    /// The number of instances and tasks that a node still holds.
+    /// Returns the number of instances and tasks still placed on `node`.
     pub fn held_by(&self, node: NodeId) -> usize {
         self.placed_on(node).count() + self.tasks_on(node).count()
     }
@@ -26,7 +26,7 @@ impl State {
         if member.leaving {
             return refuse(format!("{} is being removed: it is emptied for good", member.name));
         }
-        // A boot doesn't open a node that a person has closed.
+        // A reboot must not uncordon a node that an operator cordoned or drained.
         let availability = match (availability, member.availability) {
             (Availability::Rebooting, Availability::Cordoned | Availability::Draining) => Availability::Draining,
             (availability, _) => availability,
@@ -42,8 +42,8 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Notes the boot of its host in which a node's agent runs. After another boot the node has no lease until it arms.
-    /// If it was drained only for the boot, it is open again.
+    /// Records the host boot in which a node's agent runs. After a new boot the node has no lease until it arms, and a
+    /// node that was drained only for the reboot becomes active again.
     pub(in crate::state) fn note_boot(&mut self, node: NodeId, boot: Hash, at: Timestamp) {
         let Some(member) = self.nodes.get_mut(&node).filter(|member| member.boot != Some(boot)) else { return };
         let is_first = member.boot.replace(boot).is_none();
@@ -65,8 +65,8 @@ impl State {
         self.end_reboot(node, at);
     }
 
-    /// Stops an instance, which remembers the node `to`. After the stop it is placed there, or elsewhere if that node
-    /// isn't suitable by then.
+    /// Stops an instance and records `to` as its target. Once stopped, the instance is placed there, or elsewhere if
+    /// the target is no longer suitable.
     pub(in crate::state) fn move_instance(
         &mut self,
         id: &InstanceId,
@@ -81,7 +81,7 @@ impl State {
             return refuse(format!("{id} is nowhere, so it can't be moved: `blixard explain {}` says why", id.vm));
         };
         let from = placement.node;
-        // Where the volumes are given up, the instance begins anew on its own node, too.
+        // Abandoning the volumes recreates the instance, which is useful even on the same node.
         let begins_anew = abandon_volumes && self.records_volumes() && self.volumes_on(id).is_some();
         if from == to && !begins_anew {
             return refuse(format!("{id} is on {} already", self.name_of(to)));
@@ -113,7 +113,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Has an instance stop and start again where it is.
+    /// Stops an instance and starts it again on the same node.
     pub(in crate::state) fn restart(&mut self, id: &InstanceId, at: Timestamp) -> Result<Reply, Refusal> {
         self.check_absent()?;
         if self.desired(id).is_none() {
@@ -123,7 +123,7 @@ impl State {
         let Some(node) = placement.filter(|placement| !placement.stopping).map(|placement| placement.node) else {
             return refuse(format!("{id} doesn't run, so it can't be restarted: `blixard explain {id}` says why"));
         };
-        // It could not start again there.
+        // The instance could not start again on an unschedulable node.
         self.check_open(node)?;
         let instance = self.instances.get_mut(id).expect("it was there just now");
         instance.change(|rest| rest.bound_for = Some(node));
@@ -132,7 +132,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Refuses a node that a person has closed.
+    /// Refuses a node that is cordoned, draining or rebooting.
     pub(in crate::state) fn check_open(&self, node: NodeId) -> Result<(), Refusal> {
         match self.nodes.get(&node).ok_or_else(|| not_a_member(node))? {
             node if node.availability != Availability::Active => refuse(format!(
@@ -162,7 +162,7 @@ mod tests {
         fixture.say(Command::Move { instance: id(instance), to: NodeId(to), abandon_volumes })
     }
 
-    /// A cluster of two nodes, with these VMs running.
+    /// Returns a two-node cluster running `vms`.
     fn running(vms: &[(&str, VmSpec)]) -> Fixture {
         let mut fixture = Fixture::of_nodes(2);
         fixture.declare(vms);
@@ -170,7 +170,7 @@ mod tests {
         fixture
     }
 
-    /// The instances that are being stopped.
+    /// Returns the instances that are stopping.
     fn stopping(fixture: &Fixture) -> Vec<String> {
         let all = fixture.state.instances().iter();
         let stopping = all.filter(|(_, instance)| instance.placement.as_ref().is_some_and(|placed| placed.stopping));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_placed_on_a_cordoned_node_and_what_it_runs_runs_on() {
+    fn a_cordoned_node_keeps_its_instances_and_gets_no_new_ones() {
         let mut fixture = running(&[("web", vm("web", 2))]);
         assert_eq!(set(&mut fixture, 1, Availability::Cordoned), Reply::Done);
         fixture.declare(&[("web", VmSpec { vcpus: 2, ..vm("web", 2) }), ("db", vm("db", 2))]);
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drained_node_is_emptied_one_instance_after_the_other() {
+    fn a_drain_moves_one_instance_at_a_time() {
         let mut fixture = running(&[("a", vm("a", 1)), ("b", vm("b", 1)), ("c", vm("c", 1)), ("d", vm("d", 1))]);
         let mut left: Vec<_> = fixture.state.placed_on(NodeId(1)).map(ToString::to_string).collect();
         assert_eq!(left.len(), 2);
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_reboots_is_emptied_until_its_host_has_booted() {
+    fn a_rebooting_node_is_drained_until_its_host_has_booted() {
         let mut fixture = running(&[("web", vm("web", 2))]);
         set(&mut fixture, 1, Availability::Rebooting);
         fixture.run();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn no_boot_opens_what_a_person_has_closed() {
+    fn a_reboot_does_not_undo_a_cordon_or_drain() {
         for closed in [Availability::Cordoned, Availability::Draining] {
             let mut fixture = running(&[("web", vm("web", 2))]);
             set(&mut fixture, 1, closed);
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn of_the_replicas_of_a_vm_one_is_away_at_a_time() {
+    fn a_drain_makes_one_replica_of_a_vm_unavailable_at_a_time() {
         let mut fixture = running(&[("web", vm("web", 4))]);
         set(&mut fixture, 1, Availability::Draining);
         fixture.run();
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_nodes_that_are_drained_at_once_one_gives_a_vms_replica_away_at_a_time() {
+    fn two_concurrent_drains_move_one_replica_of_a_vm_at_a_time() {
         let mut fixture = Fixture::of_nodes(3);
         fixture.declare(&[("web", vm("web", 3))]);
         fixture.run();
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_replicas_are_away_at_once_as_leave_the_minimum() {
+    fn a_drain_stops_as_many_replicas_as_min_available_allows() {
         for (min_available, at_once) in [(None, 1), (Some(3), 1), (Some(2), 2), (Some(1), 3), (Some(0), 3)] {
             let mut fixture = Fixture::of_nodes(4);
             fixture.declare(&[("web", VmSpec { min_available, ..vm("web", 4) })]);
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_its_volumes_there_is_stopped_and_comes_back_or_gives_them_up() {
+    fn a_drained_instance_with_volumes_waits_for_its_node_unless_they_are_abandoned() {
         let with_volume = || VmSpec { disk_mib: 10, ..vm("db", 1) };
         let mut fixture = running(&[("db", with_volume())]);
         let home = fixture.node_of("db-0").unwrap();
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_with_volumes_on_one_node_leave_it_though_none_of_them_can_run_elsewhere() {
+    fn a_drain_stops_replicas_with_volumes_that_cannot_run_elsewhere() {
         let mut fixture = Fixture::of_nodes(1);
         fixture.declare(&[("db", VmSpec { disk_mib: 10, ..vm("db", 2) })]);
         fixture.run();
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_that_are_declared_to_stay_leave_their_node_though_none_of_them_can_run_elsewhere() {
+    fn a_drain_stops_pinned_replicas_that_cannot_run_elsewhere() {
         let mut fixture = Fixture::of_nodes(2);
         fixture.declare(&[("web", VmSpec { host: Some("node1".parse().unwrap()), ..vm("web", 2) })]);
         fixture.run();
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn where_all_nodes_are_emptied_no_replica_waits_for_another() {
+    fn no_replica_waits_for_another_when_all_nodes_are_drained() {
         let mut fixture = Fixture::of_nodes(1);
         fixture.declare(&[("web", vm("web", 2))]);
         fixture.run();
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_stopped_for_another_node_while_it_could_not_be_started_there() {
+    fn no_instance_is_moved_while_members_are_absent() {
         let mut fixture = Fixture::of_nodes(3);
         fixture.declare(&[("web", vm("web", 1))]);
         fixture.run();
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_that_is_moved_stops_first_and_then_starts_where_it_is_wanted() {
+    fn a_moved_instance_stops_before_it_starts_on_the_target() {
         let mut fixture = running(&[("web", vm("web", 2))]);
         assert_eq!(go(&mut fixture, "web-0", 2, false), Reply::Done);
         fixture.run();
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_that_makes_no_sense_is_refused_and_changes_nothing() {
+    fn an_invalid_move_is_refused_and_changes_nothing() {
         let mut fixture = running(&[("db", VmSpec { disk_mib: 10, ..vm("db", 1) }), ("web", vm("web", 1))]);
         assert_eq!(["db-0", "web-0"].map(|id| fixture.node_of(id)), [1, 2].map(Some));
         is_refused(&go(&mut fixture, "db-0", 1, false), &["db-0 is on node1 already"]);
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn where_an_instance_was_to_go_and_cannot_any_more_it_goes_elsewhere() {
+    fn a_moved_instance_is_placed_elsewhere_if_its_target_becomes_unsuitable() {
         let mut fixture = running(&[("web", vm("web", 1))]);
         go(&mut fixture, "web-0", 2, false);
         set(&mut fixture, 2, Availability::Cordoned);
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_being_removed_is_emptied_for_good() {
+    fn the_availability_of_a_leaving_node_cannot_be_changed() {
         let mut fixture = running(&[("web", vm("web", 2))]);
         fixture.say(Command::RemoveNode { node: NodeId(1), dead: false, abandon_volumes: false });
         is_refused(&set(&mut fixture, 1, Availability::Active), &["node1 is being removed"]);

@@ -1,20 +1,20 @@
-//! A cluster that begins anew on one node, with the data of a survivor or with a backup.
+//! Cluster epochs: restarting the cluster on one node, from a survivor's data or from a backup.
 //!
-//! The last entries of the other members are lost, and with them the knowledge of what these run: one of them may have
-//! been given an instance that this state has elsewhere, or doesn't have. So they are *absent*, and nothing is started
-//! anywhere, until each has come back and runs nothing but what is placed on it, or a person has said that it is dead.
+//! The other members' last entries are lost, so their workloads are unknown: one may run an instance that this state
+//! places elsewhere or lacks. These members are *absent*. Nothing starts anywhere until each has returned and runs only
+//! what is placed on it, or an operator has declared it dead.
 //!
 //! ```text
 //!  begin_epoch ─▶ away ── Rejoin: a fresh Raft id ─▶ rejoined ── ReturnNode: its strays are stopped ─▶ a member
 //!                   └── RemoveNode{dead} ─▶ removed
 //! ```
 //!
-//! A host that gives up its data of an earlier epoch rejoins as the node that it was, by its key; if it is to be a
-//! server, by a fresh raft id. It stays absent until it has stopped all that isn't placed on it, and all that runs as
-//! automatic but is placed as manual, or the other way: the end of the one proves nothing about the other.
+//! A host that discards its data from an earlier epoch rejoins as the same node, identified by its key, with a fresh
+//! Raft id if it becomes a server. It stays absent until it has stopped every instance that is not placed on it, and
+//! every instance whose failover mode differs from its placement's. Proof that one kind stopped does not cover both.
 //!
-//! Earlier leases count for nothing, so every node arms anew. Each epoch has a random tag. Two hosts that both begin
-//! anew are two clusters, whose members refuse each other.
+//! Earlier leases are void, so every node arms again. Each epoch has a random tag. If two hosts each begin an epoch,
+//! they form two clusters whose members reject each other.
 
 use std::collections::BTreeMap;
 
@@ -27,35 +27,35 @@ use crate::state::rows::Dirty;
 use crate::state::{EpochPhase, OfCluster, OfNode, Refusal, State, Takeover, WorkerStatus, refuse};
 use crate::types::{Address, ClusterEpoch, Generation, NodeId, NodeName, NodeRole, RaftId, Timestamp};
 
-/// The source of an epoch that isn't the cluster's first.
+/// How an epoch other than the first began.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Renewal {
-    /// From the data of a node that survived.
+    /// From a surviving node's data.
     Recovered,
     /// From a backup.
     Restored,
 }
 
-/// How far a member from before the epoch has come back.
+/// The progress of a member of an earlier epoch in returning to the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Absence {
-    /// It hasn't rejoined, and may run anything.
+    /// The node has not rejoined and may be running anything.
     Away,
-    /// It is a member again, and hasn't reported yet that it runs nothing but what is placed on it.
+    /// The node has rejoined, but has not yet confirmed that it runs only what is placed on it.
     Rejoined,
 }
 
-/// The node with which an epoch begins.
+/// The first node of a new epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Beginner<'a> {
-    /// The member whose data it is. Its instances stay placed on it.
+    /// The member that owns the data. Its instances stay placed on it.
     Survivor(NodeId),
-    /// A host that was no member. With `replaces` it takes the name of a member, which runs nothing any more and whose
-    /// volumes are lost.
+    /// A host that was not a member. With `replaces`, it takes the name of a member that is dead and whose volumes are
+    /// lost.
     Newcomer { host: &'a NewNode, replaces: bool },
 }
 
-/// The reason why a cluster can't begin anew; nothing has changed.
+/// The reason why a new epoch cannot begin.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BeginError {
     #[error("there is no cluster in this data")]
@@ -72,11 +72,12 @@ pub enum BeginError {
 }
 
 impl State {
-    /// Begins the cluster anew, with one node that has a fresh raft id and is to be its only server. Only the agent
-    /// that makes the node's data anew may call this: no log entry does. The `tag` is drawn at random.
+    /// Begins a new epoch with one node, which gets a fresh Raft id and becomes the only server.
+    ///
+    /// No log entry does this; only the agent that rebuilds the node's data may call it. `tag` must be random.
     ///
     /// # Errors
-    /// The reason why it can't.
+    /// Fails if there is no cluster, the survivor is not a member, or the newcomer cannot be admitted.
     pub fn begin_epoch(
         &mut self,
         how: Renewal,
@@ -85,7 +86,7 @@ impl State {
         at: Timestamp,
     ) -> Result<(NodeId, RaftId), BeginError> {
         let cluster = self.cluster.as_mut().ok_or(BeginError::NoCluster)?;
-        // All other members get a certificate of the issuing authority when they rejoin.
+        // All other members get a certificate from the issuing CA when they rejoin.
         cluster.rotation = None;
         let first = match beginner {
             Beginner::Survivor(node) => {
@@ -117,10 +118,10 @@ impl State {
             }
         }
         for node in self.nodes.values_mut() {
-            // The raft group is another one. A node that was being removed must not be forgotten just because nothing
-            // is known to run on it.
+            // The Raft group is new. Cancel removals: a node must not be dropped merely because nothing is known to run
+            // on it.
             (node.raft, node.leaving) = (None, false);
-            // Leases are forgotten: every node arms anew before anything automatic is placed on it.
+            // Leases are void: every node must arm again before automatic instances are placed on it.
             node.lease.phase = EpochPhase::Unarmed;
         }
         self.pass_generations(at);
@@ -139,13 +140,13 @@ impl State {
         Ok((first, raft))
     }
 
-    /// The members of an earlier epoch that may run anything. Nothing is started while there is one.
+    /// Returns the members of an earlier epoch whose workloads are unknown. Nothing starts while there are any.
     pub fn absent(&self) -> &BTreeMap<NodeId, Absence> {
         const NOBODY: &BTreeMap<NodeId, Absence> = &BTreeMap::new();
         self.cluster.as_ref().map_or(NOBODY, |cluster| &cluster.absent)
     }
 
-    /// Lets a member of an earlier epoch in again that has the cluster secret, unless it has to join by a key of its own.
+    /// Readmits a member of an earlier epoch by the cluster secret, unless the member has a declared key.
     pub(in crate::state) fn rejoin_by_secret(
         &mut self,
         host: &NewNode,
@@ -155,8 +156,9 @@ impl State {
         self.rejoin(host, was_in, |bound| bound)
     }
 
-    /// Lets a member of an earlier epoch in again, which has given up its data: the same host, with the same key.
-    /// `bound` maps the role to which a token had bound it to the one that binds it from now on.
+    /// Readmits a member of an earlier epoch that has discarded its data and presents the same key.
+    ///
+    /// The closure maps the role fixed by the member's earlier token to the fixed role from now on.
     pub(in crate::state) fn rejoin(
         &mut self,
         host: &NewNode,
@@ -169,7 +171,7 @@ impl State {
         let Some((node, _)) = self.node_named(name).filter(|(_, known)| known.key == host.key) else {
             return refuse(format!("{name}, with the key of this host, is no member of the cluster any more: {ANEW}"));
         };
-        // The host may have voted in this epoch already, and has forgotten for whom.
+        // The host may already have voted in this epoch, and has lost the record of its vote.
         if was_in == cluster.epoch {
             return refuse(format!("{name} gave up what it had of this very epoch of the cluster, {was_in}: {ANEW}"));
         }
@@ -189,7 +191,7 @@ impl State {
         Ok(Reply::Admitted { node, raft })
     }
 
-    /// Notes that a node that has rejoined runs nothing but what is placed on it.
+    /// Records that a rejoined node runs only what is placed on it.
     pub(in crate::state) fn return_node(&mut self, node: NodeId) -> Result<Reply, Refusal> {
         if !self.nodes.contains_key(&node) {
             return Err(not_a_member(node));
@@ -210,7 +212,7 @@ impl State {
         self.dirty.cluster |= before != absence;
     }
 
-    /// Refuses to start anything while an absent member may run it.
+    /// Refuses to start anything while an absent member may be running it.
     pub(in crate::state) fn check_absent(&self) -> Result<(), Refusal> {
         match self.absent().keys().next() {
             Some(node) => refuse(format!("what node {node} runs is not known since the cluster began anew")),
@@ -218,9 +220,9 @@ impl State {
         }
     }
 
-    /// Makes sure that later placements have generations that were never placed before, not even by entries that are
-    /// lost: they go on from the time, in seconds. Otherwise a host would apply what it knows of an earlier placement
-    /// to the new one, above all that it was stopped for good.
+    /// Raises all generations to the current time in seconds, so that later placements reuse no generation, not even
+    /// one from a lost entry. Otherwise a host would apply its record of an earlier placement to the new one, in
+    /// particular that the instance was permanently stopped.
     fn pass_generations(&mut self, at: Timestamp) {
         let floor = self.counters.generation_floor.max(Generation(at.0 / 1000));
         self.counters.generation_floor = floor;
@@ -261,7 +263,7 @@ mod tests {
     }
 
     #[track_caller]
-    /// Three nodes, of which the first has survived, with an instance on each of two and one that waits.
+    /// Returns three nodes recovered on the first, with an instance on each of two nodes and one unplaced instance.
     fn recovered() -> Fixture {
         let mut fixture = Fixture::of_nodes(3);
         fixture.declare(&[("web", vm("web", 2))]);
@@ -291,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_started_anywhere_while_somebody_may_run_it() {
+    fn nothing_starts_while_an_absent_member_may_run_it() {
         let mut fixture = recovered();
         let place = Command::Place { instance: id("web-2"), node: HERE, generation: Generation(1) };
         is_refused(&fixture.decide(place), &["what node 2 runs is not known"]);
@@ -307,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_placed_in_a_new_epoch_is_of_no_generation_that_was_before() {
+    fn placements_in_a_new_epoch_reuse_no_generation() {
         let mut fixture = Fixture::of_nodes(1);
         fixture.declare(&[("web", vm("web", 1))]);
         fixture.settle();
@@ -321,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_declared_any_more_is_stopped_all_the_same() {
+    fn an_undeclared_instance_is_stopped_even_while_members_are_absent() {
         let mut fixture = recovered();
         fixture.declare(&[]);
         assert!(fixture.placement("web-0").unwrap().stopping);
@@ -330,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn who_rejoins_is_the_node_that_it_was_with_a_fresh_raft_id_and_is_back_once_its_strays_are_gone() {
+    fn a_rejoining_node_keeps_its_id_gets_a_fresh_raft_id_and_returns_once_its_strays_stop() {
         let mut fixture = recovered();
         is_refused(&fixture.say(Command::ReturnNode { node: NodeId(2) }), &["has not rejoined"]);
         assert_eq!(fixture.say(rejoin(2, FIRST)), Reply::Admitted { node: NodeId(2), raft: Some(RaftId(5)) });
@@ -349,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_bound_to_a_role_by_a_token_rejoins_in_it() {
+    fn a_node_rejoins_with_the_role_fixed_by_its_token() {
         let mut fixture = Fixture::of_nodes(1);
         let (token, secret) = (TokenId(7), Hash::of(b"secret"));
         fixture.say(Command::CreateToken { token, secret, ttl_ms: 3_600_000, role: Some(NodeRole::Worker) });
@@ -360,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_in_this_epoch_has_another_key_or_is_no_member_does_not_rejoin() {
+    fn rejoin_is_refused_for_the_current_epoch_another_key_or_a_non_member() {
         let mut fixture = recovered();
         is_refused(&fixture.say(rejoin(2, FIRST.next(TAG))), &["this very epoch"]);
         let elsewhere = fixture.clone().say(rejoin(2, FIRST.next(TAG + 1)));
@@ -376,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_absent_goes_only_as_dead_and_not_as_one_that_runs_nothing() {
+    fn an_absent_node_can_only_be_removed_as_dead() {
         let mut fixture = Fixture::of_nodes(2);
         let remove = Command::RemoveNode { node: NodeId(2), dead: false, abandon_volumes: false };
         assert_eq!(fixture.say(remove.clone()), Reply::Done);
@@ -388,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_takes_a_members_name_only_where_that_one_is_said_to_be_dead() {
+    fn a_newcomer_takes_a_members_name_only_when_replacing_it() {
         let mut fixture = Fixture::of_nodes(2);
         fixture.declare(&[("web", VmSpec { disk_mib: 10, ..vm("web", 2) })]);
         fixture.settle();
@@ -403,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_member_of_a_cluster_begins_it_anew() {
+    fn a_new_epoch_requires_a_cluster_and_a_valid_first_node() {
         let mut fixture = Fixture::default();
         assert_eq!(fixture.begin_epoch(Beginner::Survivor(HERE)), Err(BeginError::NoCluster));
         let mut fixture = Fixture::of_nodes(1);

@@ -1,5 +1,5 @@
-//! The epochs of nodes: how often each has armed its fence, and whether the automatic instances of the last time may
-//! still run.
+//! Node epochs, which count how often a node has armed its fence and determine whether its automatic instances may
+//! still be running.
 //!
 //! ```text
 //!              Arm                 Fence (the leader has waited)
@@ -7,23 +7,22 @@
 //!                      │  ▲ Arm, by the next epoch, from anywhere   ▲  │
 //!       its host boots ▼  │                                         │  │
 //!                    Rebooted ──────────────────────────────────────┘  │
-//!                      └──┴──── ConfirmDead (a person's word) ─────▶ Gone
+//!                      └──┴──── ConfirmDead (by an operator) ──────▶ ConfirmedDead
 //! ```
 //!
-//! `Arm` begins the next epoch, and says that nothing automatic of older epochs runs on the node: so a host that
-//! restarts waits for nothing. A boot proves less, since a copy of the host's disk reports one, too. After it the node
-//! has no lease: nothing automatic is placed there, and what is there stays in its epoch until that ends. The leader
-//! takes `Arm` from another machine than before, or from one that doesn't say which it is, only once the earlier lease
-//! is surely over.
+//! `Arm` begins the next epoch and asserts that no automatic instance of an older epoch runs on the node, so a rebooted
+//! host does not have to wait. A boot report proves less, because a clone of the host's disk also sends one. After a
+//! boot the node has no lease: it gets no new automatic instances, and existing ones stay in their epoch until it ends.
+//! The leader accepts `Arm` from a different or unidentified machine only once the old lease has certainly expired.
 //!
-//! An instance is placed as **automatic** or **manual**, and stays that until it is placed anew: later decisions must
-//! not change what a cut-off node runs. It is manual by its declaration, if it has volumes, if fewer than three servers
-//! are configured, or if no host has a fence. Hosts in the founder's configuration that are yet to join count as
-//! configured, so a founder that is alone doesn't place everything as manual.
+//! An instance is placed with **automatic** or **manual** failover and keeps that mode until its placement ends:
+//! later decisions must not change what a partitioned node runs. It is manual if it is declared so, is pinned to a host
+//! or has volumes, if fewer than three servers are configured, or if no host has a fence. Hosts listed in the bootstrap
+//! configuration count as configured before they join, so a lone bootstrap host does not place everything as manual.
 //!
-//! An automatic instance belongs to an epoch of its node, and is started, confirmed stopped and freed in that one
-//! alone. The end of the epoch proves that it runs no more. The leader's memory (`lease`) and the node's fence decide
-//! when an epoch ends, as the state has no clock.
+//! An automatic instance belongs to one epoch of its node and is started, confirmed stopped and released only in that
+//! epoch. The end of the epoch proves that the instance has stopped. The state has no clock, so the leader's lease
+//! tracking (`crate::lease`) and the node's fence decide when an epoch ends.
 
 use serde::{Deserialize, Serialize};
 
@@ -36,62 +35,62 @@ use crate::types::{Failover, Hash, InstanceId, LeaseTerms, NodeEpoch, NodeId, No
 #[cfg(test)]
 mod tests;
 
-/// The least number of servers for automatic failover: with fewer, the loss of one ends every lease.
+/// Minimum number of servers for automatic failover. With fewer, losing one server expires every lease.
 const MIN_SERVERS: usize = 3;
 
-/// The epoch of a node, and whether it still holds.
+/// A node's current epoch and its phase.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Lease {
     pub epoch: NodeEpoch,
     pub phase: EpochPhase,
 }
 
-/// How far a node's epoch has come.
+/// The phase of a node's epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum EpochPhase {
-    /// The node has never armed, or not since the cluster began anew.
+    /// The node has not armed in the current cluster epoch.
     #[default]
     Unarmed,
-    /// The node's fence stops its automatic instances when the lease ends.
+    /// The node's fence stops its automatic instances when the lease expires.
     Armed(Arming),
-    /// The lease has ended, so nothing automatic runs on the node.
+    /// The lease has expired, so no automatic instance runs on the node.
     Fenced,
-    /// A person has said that nothing runs on it.
+    /// An operator has confirmed that nothing runs on the node.
     Gone,
-    /// The host has reported a boot since the node armed, which proves nothing. Nothing is placed there or renewed any
-    /// more, and its automatic instances stay in the epoch until that ends.
+    /// The host has reported a boot since the node armed, which proves nothing. The lease is not renewed and no
+    /// automatic instance is placed there. Existing ones stay in the epoch until it ends.
     Rebooted(Arming),
 }
 
-/// The values with which a node has armed.
+/// The parameters with which a node armed its fence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Arming {
     pub nonce: Nonce,
-    /// A hash of the machine's id in its firmware; nothing if the firmware has none.
+    /// A hash of the firmware's machine id, if it has one.
     pub machine: Option<Hash>,
     pub terms: LeaseTerms,
 }
 
-/// Whether instances of nodes that aren't heard start elsewhere.
+/// Whether the instances of unreachable nodes fail over.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Takeover {
     #[default]
     Free,
-    /// Too many nodes fell silent at once: a person, or their return, decides.
+    /// Too many nodes became unreachable at once. Failover waits for an operator or for the nodes to return.
     Frozen { since: Timestamp },
-    /// A person lets it go on, until fewer nodes are silent.
+    /// An operator has overridden the freeze. This lasts until fewer nodes are unreachable.
     Resumed,
 }
 
-/// The reason why an instance is placed as manual.
+/// The reason why an instance is placed with manual failover.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ManualBecause {
     Declared,
-    /// It has volumes.
+    /// The VM has volumes.
     LocalState,
-    /// It is declared to stay on one node.
+    /// The VM is pinned to a host.
     Pinned,
-    /// The number of configured servers is too low; it includes those that are yet to join.
+    /// Too few servers are configured, counting those that have yet to join.
     FewServers {
         servers: usize,
     },
@@ -100,7 +99,7 @@ pub enum ManualBecause {
 }
 
 impl Lease {
-    /// The values with which the node is armed, if it is.
+    /// Returns the arming parameters if the node is armed.
     pub const fn arming(&self) -> Option<&Arming> {
         match &self.phase {
             EpochPhase::Armed(arming) => Some(arming),
@@ -108,12 +107,12 @@ impl Lease {
         }
     }
 
-    /// Whether the current epoch began with this arming. A node repeats it if the answer was lost.
+    /// Returns whether this `Arm` request began the current epoch. A node retries the request if the response is lost.
     pub fn is_armed_by(&self, expected: NodeEpoch, nonce: Nonce) -> bool {
         expected.next() == self.epoch && self.arming().is_some_and(|arming| arming.nonce == nonce)
     }
 
-    /// The values with which the epoch began, unless nothing automatic of it runs any more.
+    /// Returns the arming parameters while automatic instances of the epoch may still be running.
     pub const fn unended(&self) -> Option<&Arming> {
         match &self.phase {
             EpochPhase::Armed(arming) | EpochPhase::Rebooted(arming) => Some(arming),
@@ -123,7 +122,7 @@ impl Lease {
 }
 
 impl State {
-    /// The reason why an instance that isn't placed yet would be manual; nothing if it would be automatic.
+    /// Returns why a new placement of `spec` would have manual failover, or `None` if it would be automatic.
     pub fn manual_because(&self, spec: &VmSpec) -> Option<ManualBecause> {
         let servers = self.configured_servers();
         if spec.host.is_some() {
@@ -141,12 +140,12 @@ impl State {
         }
     }
 
-    /// The policy for an instance that isn't placed yet. Once it is placed, its policy doesn't change.
+    /// Returns the failover mode for a new placement of `spec`. An existing placement keeps its mode.
     pub fn failover(&self, spec: &VmSpec) -> Failover {
         if self.manual_because(spec).is_some() { Failover::Manual } else { Failover::Automatic }
     }
 
-    /// Begins a node's next epoch: its fence has seen that nothing automatic runs there, and has drawn this nonce.
+    /// Begins a node's next epoch. Its fence has verified that no automatic instance runs there and generated `nonce`.
     pub(in crate::state) fn arm(
         &mut self,
         node: NodeId,
@@ -170,7 +169,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Ends a node's epoch: the leader has waited until the fence has stopped all that it may stop.
+    /// Ends a node's epoch. The leader has waited until the fence must have stopped all automatic instances.
     pub(in crate::state) fn fence(&mut self, node: NodeId, epoch: NodeEpoch) -> Result<Reply, Refusal> {
         if let Takeover::Frozen { .. } = self.takeover() {
             return refuse("takeover is frozen: `blixard cluster resume` lets it go on");
@@ -186,7 +185,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Ends a node's epoch at a person's word: nothing runs on the node, which isn't heard.
+    /// Ends the epoch of an unreachable node after an operator has confirmed that nothing runs on it.
     pub(in crate::state) fn confirm_dead(
         &mut self,
         node: NodeId,
@@ -218,7 +217,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// The refusal for a person who takes a node for dead that is heard.
+    /// Returns the refusal message for declaring a reachable node dead.
     pub fn why_not_dead(&self, node: NodeId) -> String {
         format!("{} answers, so it isn't dead: shut it down first", self.name_of(node))
     }
@@ -227,7 +226,7 @@ impl State {
         self.cluster.as_ref().map(|cluster| cluster.takeover).unwrap_or_default()
     }
 
-    /// Freezes takeover, as the leader has seen too many silent nodes at once, or lets it go on.
+    /// Freezes failover because the leader saw too many nodes become unreachable at once, or unfreezes it.
     pub(in crate::state) fn set_takeover(&mut self, is_frozen: bool, at: Timestamp) -> Reply {
         let takeover = match (is_frozen, self.takeover()) {
             (true, Takeover::Free) => Takeover::Frozen { since: at },
@@ -238,7 +237,7 @@ impl State {
         Reply::Done
     }
 
-    /// Lets takeover go on at a person's word, although many nodes are silent.
+    /// Resumes failover at an operator's request, although many nodes are unreachable.
     pub(in crate::state) fn resume_takeover(&mut self) -> Result<Reply, Refusal> {
         match self.takeover() {
             Takeover::Frozen { .. } => self.change_takeover(Takeover::Resumed),
@@ -261,8 +260,8 @@ impl State {
         }
     }
 
-    /// Frees instances of a node, which don't run there any more. An instance that has ended and isn't started again
-    /// stays: it is over.
+    /// Releases the matching placements on a node that is known not to run them. An instance that has exited and will
+    /// not restart stays placed.
     fn free_all(&mut self, node: NodeId, because: LostBecause, which: impl Fn(Failover) -> bool) {
         let is_freed = |id: &&InstanceId| {
             let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
@@ -275,25 +274,25 @@ impl State {
         }
     }
 
-    /// Whether the instance had already ended when the epoch of its placement did, and stayed placed. The node speaks
-    /// only for instances of its present epoch, so it will never confirm the stop of this one.
+    /// Returns whether the instance had already exited when its placement's epoch ended, and so stayed placed. A node
+    /// reports only on instances of its current epoch, so it will never confirm this instance's stop.
     pub fn has_outlived_its_epoch(&self, placement: &Placement) -> bool {
         let Some(lease) = self.nodes.get(&placement.node).map(|node| &node.lease) else { return false };
         match placement.unit.failover {
             Failover::Automatic => {
                 lease.epoch > placement.epoch || matches!(lease.phase, EpochPhase::Fenced | EpochPhase::Gone)
             }
-            // The instance may have been placed after that, as a node without a fence never arms again.
+            // The placement may be newer than the confirmation, because a node without a fence never arms again.
             Failover::Manual => lease.phase == EpochPhase::Gone && placement.is_over(),
         }
     }
 
-    /// Ends the placement of an instance that doesn't run there any more, and notes this event.
+    /// Releases the placement of an instance that is known to have stopped, and records the event `what`.
     pub(in crate::state) fn free(&mut self, id: &InstanceId, what: OfInstance) {
         let is_recorded = self.records_volumes() && self.is_desired(id);
         let instance = self.instances.get_mut(id).expect("what is placed is there");
         if let Some(placement) = instance.placement.take() {
-            // A person who moves it wants it to run there.
+            // An instance that a user moves should run again on the target.
             let stays_over = is_recorded && instance.bound_for().is_none() && placement.is_over();
             if let (InstancePhase::Ended(exit), true) = (placement.phase, stays_over) {
                 let end = End { exit, at: placement.phase_since, runner: placement.unit.runner.clone() };

@@ -1,11 +1,12 @@
-//! The cluster's level, by which `apply` goes. The leader raises it: see [`upgrade`](crate::upgrade).
+//! The cluster's feature level, which selects the behaviour of `apply`. The leader raises it; see
+//! [`upgrade`](crate::upgrade).
 
 use crate::command::Reply;
 use crate::state::{OfCluster, Refusal, State, refuse};
 use crate::types::{Level, NodeName};
 
 impl State {
-    /// The level at which `apply` works; nothing before there is a cluster.
+    /// Returns the feature level, or `None` before the cluster is bootstrapped.
     pub fn level(&self) -> Option<Level> {
         self.cluster.as_ref().map(|cluster| cluster.level)
     }
@@ -20,7 +21,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Refuses a node that can't carry out the log from now on.
+    /// Refuses a node whose agent is too old to apply entries at the current feature level.
     pub(in crate::state) fn check_level(&self, name: &NodeName, understands: Level) -> Result<(), Refusal> {
         match self.level() {
             Some(level) if understands < level => refuse(format!(
@@ -58,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_is_raised_once_and_no_other_row_with_it() {
+    fn raising_the_level_changes_only_the_cluster_row_and_events() {
         let mut fixture = Fixture::of_nodes(3);
         fixture.declare(&[("web", vm("web", 2))]);
         assert_eq!(fixture.state.level(), Some(Level::NEWEST));
@@ -72,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_that_is_older_than_the_clusters_level_is_no_member_of_it() {
+    fn an_agent_older_than_the_feature_level_is_refused() {
         let mut fixture = Fixture::of_nodes(1);
         fixture.decide(Command::RaiseLevel { level: NEXT });
         assert!(is_refused(&fixture.say(Command::Admit(joiner(2))), "the agent of node2 is too old"));

@@ -1,10 +1,10 @@
-//! The members of the cluster: their addresses and resources, and whether they answer.
+//! Cluster members: admission, registration and reachability.
 
 use crate::command::{NewNode, Reply, Worker};
 use crate::state::{Lease, Node, OfNode, Refusal, State, WorkerStatus, refuse};
 use crate::types::{Address, Availability, Level, NodeId, NodeRole, Timestamp};
 
-/// Most members, so that no joiner can fill the memory.
+/// Maximum number of members, so that joining hosts cannot exhaust memory.
 const MAX_NODES: usize = 10_000;
 
 impl State {
@@ -99,12 +99,12 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// A node's name, or, where it is no member any more, its number.
+    /// Returns a node's name, or its id if it is no longer a member.
     pub fn name_of(&self, node: NodeId) -> String {
         self.nodes.get(&node).map_or_else(|| format!("node {node}"), |member| member.name.to_string())
     }
 
-    /// The names of nodes, for a person to read: the first three, and how many more there are.
+    /// Formats node names for display: the first three, and a count of the rest.
     pub fn names_of(&self, nodes: &[NodeId]) -> String {
         let named: Vec<_> = nodes.iter().take(3).map(|node| self.name_of(*node)).collect();
         match (nodes.len() - named.len(), named.split_last()) {
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_capacity_is_taken_over() {
+    fn registration_updates_capacity_address_and_role() {
         let mut fixture = Fixture::of_nodes(1);
         let larger = Worker { resources: Resources { cpus: 8, ..worker().resources }, ..worker() };
         let Command::RegisterWorker { node, understands, worker, .. } = register(1, larger) else { unreachable!() };

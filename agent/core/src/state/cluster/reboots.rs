@@ -1,13 +1,13 @@
-//! Reboots of many hosts, one after the other.
+//! Rolling reboots, one host at a time.
 //!
 //! ```text
-//!   a person ──▶ left: alpha, beta, gamma ── the others are well ──▶ beta is emptied, and reboots itself ── booted ──┐
-//!                     ▲                                                                                             │
-//!                     └──────────────────────── next, until none is left ───────────────────────────────────────────┘
+//!   operator ──▶ pending: alpha, beta, gamma ── the others are healthy ──▶ beta drains and reboots ── booted ──┐
+//!                     ▲                                                                                        │
+//!                     └──────────────────────── next, until none is pending ───────────────────────────────────┘
 //! ```
 //!
-//! The leader takes the steps: see `schedule::reboots`. Since the state knows how far they are, another leader goes on when
-//! the first one's host reboots. They come with level 3.
+//! The leader drives the steps; see `schedule::reboots`. Progress is replicated, so a new leader continues when the old
+//! leader's host reboots. Requires feature level 3.
 
 use std::collections::BTreeSet;
 
@@ -18,34 +18,34 @@ use crate::state::cluster::nodes::not_a_member;
 use crate::state::{Refusal, State, refuse};
 use crate::types::{Availability, NodeId, Timestamp};
 
-/// Most characters of the reason why reboots have halted.
+/// Maximum length of the reason for a halt.
 const MAX_WHY_CHARS: usize = 500;
 
-/// The hosts that are to reboot.
+/// The progress of a rolling reboot.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Reboots {
-    /// The nodes whose turn is yet to come.
+    /// The nodes that have yet to reboot.
     pub left: BTreeSet<NodeId>,
-    /// The node that is on its way, from its turn until its host has booted.
+    /// The node that is draining or rebooting, until its host has booted.
     pub now: Option<NodeId>,
-    /// The time of the last turn, or of the last boot after one.
+    /// The time at which the last node was selected or finished booting.
     pub since: Timestamp,
-    /// The reason why no other host has its turn, if they have halted.
+    /// The reason why the rolling reboot is halted, if it is.
     pub halted: Option<String>,
 }
 
 impl State {
-    /// The hosts that are to reboot, if there are any.
+    /// Returns the rolling reboot in progress, if any.
     pub fn reboots(&self) -> Option<&Reboots> {
         self.reboots.as_ref()
     }
 
-    /// Whether this node is to be emptied and to reboot its host.
+    /// Returns whether `node` should drain and then reboot its host.
     pub fn reboots_itself(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|node| node.reboots)
     }
 
-    /// Has these nodes reboot, or all if none is named. Those that are left from before go on, too.
+    /// Queues `nodes` for a reboot, or all nodes if the set is empty. Also resumes a halted rolling reboot.
     pub(in crate::state) fn begin_reboots(
         &mut self,
         nodes: &BTreeSet<NodeId>,
@@ -63,8 +63,8 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Lets no other host reboot. With a reason the leader has halted them, and a person can go on; otherwise they are
-    /// forgotten.
+    /// Stops the rolling reboot. With a reason, the leader has halted it and an operator can resume it. Without one, it
+    /// is cancelled.
     pub(in crate::state) fn halt_reboots(&mut self, why: Option<&str>) -> Result<Reply, Refusal> {
         let Some(reboots) = self.reboots.clone() else { return refuse("no host is to reboot") };
         if let Some(why) = why {
@@ -84,7 +84,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Gives a node its turn.
+    /// Starts draining `node` for its reboot.
     pub(in crate::state) fn reboot_node(&mut self, node: NodeId, at: Timestamp) -> Result<Reply, Refusal> {
         let is_next = |reboots: &Reboots| reboots.now.is_none() && reboots.left.contains(&node);
         if !self.reboots.as_ref().is_some_and(is_next) {
@@ -102,7 +102,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Notes that the host of a node has booted, whoever had it do so, or that the node is gone.
+    /// Records that a node's host has booted, for whatever reason, or that the node was removed.
     pub(in crate::state) fn end_reboot(&mut self, node: NodeId, at: Timestamp) {
         if let Some(member) = self.nodes.get_mut(&node).filter(|member| member.reboots) {
             member.reboots = false;
@@ -134,7 +134,7 @@ mod tests {
 
     const LEADER: NodeId = NodeId(1);
 
-    /// The node that has its turn next, if it is time.
+    /// Applies the leader's next step, if one is due, and returns the node selected to reboot.
     fn turn(fixture: &mut Fixture) -> Option<u64> {
         let decision = next(&fixture.state, LEADER, |_| true, fixture.later())?;
         assert_eq!(fixture.decide(decision.clone()), Reply::Done);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn each_host_is_emptied_and_boots_before_the_next_and_the_leaders_comes_last() {
+    fn each_host_drains_and_boots_before_the_next_and_the_leader_goes_last() {
         let mut fixture = Fixture::of_nodes(3);
         fixture.declare(&[("web", vm("web", 2))]);
         fixture.run();
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn no_host_reboots_while_a_server_is_away_and_one_that_does_not_return_halts_the_others() {
+    fn no_host_reboots_while_a_server_is_down_and_a_host_that_stays_down_halts_the_rest() {
         let mut fixture = Fixture::of_nodes(3);
         fixture.say(Command::BeginReboots { nodes: BTreeSet::from([NodeId(2), NodeId(3)]) });
         fixture.decide(Command::SetWorkerAlive { node: NodeId(1), alive: false });
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_person_who_halts_them_opens_the_host_that_has_not_gone_down() {
+    fn cancelling_a_rolling_reboot_uncordons_the_draining_host() {
         let mut fixture = Fixture::of_nodes(2);
         fixture.declare(&[("web", vm("web", 2))]);
         fixture.run();

@@ -1,10 +1,10 @@
-//! The removal of a node: its instances go first, then its vote, then the node is forgotten.
+//! Node removal: the node's instances move away, then it loses its vote, then its record is deleted.
 //!
-//! The node loses its vote by single changes of the raft group, and only if the servers that are left, and answer, are
-//! a quorum. A leader hands over first. A dead node loses its instances at a person's word alone.
+//! The vote is removed by single-server membership changes, and only if the remaining reachable servers form a quorum.
+//! A leader transfers leadership first. Removing a dead node releases its instances only on an operator's confirmation.
 //!
-//! Ids are counted and never given out twice. So an id up to the last one that is no member's was removed: there is no
-//! list of removed ids that could grow or get lost. The same holds for raft ids.
+//! Node ids are sequential and never reused, so any allocated id without a member was removed. This avoids a list of
+//! removed ids that could grow or be lost. The same applies to Raft ids.
 
 use std::collections::BTreeSet;
 
@@ -13,33 +13,33 @@ use crate::state::cluster::nodes::not_a_member;
 use crate::state::{LostBecause, OfInstance, OfNode, Refusal, State, refuse};
 use crate::types::{Exit, InstanceId, NodeId, Timestamp};
 
-/// Most names of instances in a refusal.
+/// Maximum number of instances named in a refusal.
 const NAMED: usize = 3;
 
 impl State {
-    /// Whether this id was once a member's, and isn't any more.
+    /// Returns whether `node` is a former member.
     pub fn is_removed(&self, node: NodeId) -> bool {
         node <= self.newest_node() && !self.nodes.contains_key(&node)
     }
 
-    /// The last id that was given to a node.
+    /// Returns the last allocated node id.
     pub fn newest_node(&self) -> NodeId {
         self.counters.node
     }
 
-    /// The nodes that are being removed and have nothing to run any more.
+    /// Returns the nodes that are being removed and have no workloads left.
     pub fn emptied_nodes(&self) -> impl Iterator<Item = NodeId> {
         let leaving = self.nodes.iter().filter(|(_, node)| node.leaving).map(|(id, _)| *id);
         leaving.filter(|node| self.is_empty(*node))
     }
 
-    /// Whether the node has nothing to run.
+    /// Returns whether `node` has no instances or tasks.
     pub fn is_empty(&self, node: NodeId) -> bool {
         self.placed_on(node).next().is_none() && self.tasks_on(node).next().is_none()
     }
 
-    /// Begins to remove a node, as a person wants. With `dead`, the person vouches that it runs nothing and never will
-    /// again.
+    /// Starts removing a node at an operator's request. With `dead`, the operator guarantees that the node runs nothing
+    /// and never will again.
     pub(in crate::state) fn remove_node(
         &mut self,
         node: NodeId,
@@ -50,8 +50,7 @@ impl State {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
         let name = member.name.clone();
         let leaving = self.nodes.iter().find(|(id, other)| other.leaving && **id != node).map(|(_, other)| other);
-        // The removal of a dead node has nothing to wait for, and another removal may have to wait until the dead node
-        // is gone.
+        // Removing a dead node is immediate, and another removal may be blocked until the dead node is gone.
         if let Some(other) = leaving.filter(|_| !dead) {
             return refuse(format!("{} is being removed: wait until it is gone, one node goes at a time", other.name));
         }
@@ -100,7 +99,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// The instances whose volumes are on a node.
+    /// Returns the instances whose volumes are on `node`.
     fn at_home(&self, node: NodeId) -> impl Iterator<Item = InstanceId> {
         self.instances.keys().filter(move |id| self.volumes_on(id) == Some(node)).cloned()
     }
@@ -111,7 +110,7 @@ impl State {
         }
     }
 
-    /// Forgets a node: the leader has seen that it is being removed, runs nothing and has no vote.
+    /// Completes a removal. The leader has verified that the node is leaving, empty and no longer a voter.
     pub(in crate::state) fn forget_node(&mut self, node: NodeId) -> Result<Reply, Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
         if !member.leaving {
@@ -124,7 +123,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Frees all that was placed on a dead node: a person vouches that it runs nowhere.
+    /// Releases all placements of a node that an operator has confirmed dead, and deletes the node.
     pub(in crate::state) fn bury(&mut self, node: NodeId, at: Timestamp) {
         let placed: Vec<InstanceId> = self.placed_on(node).cloned().collect();
         for id in &placed {
@@ -134,7 +133,7 @@ impl State {
         self.drop_node(node);
     }
 
-    /// Ends the tasks that were placed on a node.
+    /// Ends all tasks placed on `node`.
     pub(in crate::state) fn end_tasks(&mut self, node: NodeId, why: &str, at: Timestamp) {
         let tasks: Vec<_> = self.tasks_on(node).collect();
         for id in tasks {
@@ -160,7 +159,7 @@ impl State {
     }
 }
 
-/// The first few names, and how many more there are; `nothing` if there is none.
+/// Formats the first few names and a count of the rest, or returns `fallback` if there are none.
 fn listed(mut names: impl Iterator<Item = String>, nothing: &str) -> String {
     let shown: Vec<String> = names.by_ref().take(NAMED).collect();
     match (shown.is_empty(), names.count()) {
@@ -191,7 +190,7 @@ mod tests {
     }
 
     #[track_caller]
-    /// Two nodes, with a VM on the first.
+    /// Returns a two-node cluster with a VM on the first node.
     fn placed(spec: VmSpec) -> Fixture {
         let mut fixture = Fixture::of_nodes(2);
         fixture.declare(&[("web", spec)]);
@@ -201,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_leaving_node_runs_is_stopped_and_placed_elsewhere_and_then_it_is_forgotten() {
+    fn a_leaving_node_is_deleted_after_its_instances_have_moved() {
         let mut fixture = placed(vm("web", 1));
         assert_eq!(fixture.say(remove(1)), Reply::Done);
         fixture.settle();
@@ -231,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_dead_node_ran_is_placed_elsewhere_at_a_persons_word_alone() {
+    fn a_dead_nodes_instances_move_only_after_operator_confirmation() {
         let mut fixture = placed(vm("web", 1));
         let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
         fixture.say(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
@@ -250,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_are_given_up_only_where_a_person_says_so() {
+    fn volumes_are_abandoned_only_on_request() {
         let mut fixture = placed(VmSpec { disk_mib: 10, ..vm("web", 1) });
         is_refused(&fixture.say(remove(1)), &["web-0", "node1", "--abandon-volumes"]);
         let command = Command::RemoveNode { node: NodeId(1), dead: false, abandon_volumes: true };
@@ -263,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_node_goes_though_another_one_is_being_removed() {
+    fn a_dead_node_can_be_removed_during_another_removal() {
         let mut fixture = Fixture::of_nodes(3);
         assert_eq!(fixture.say(remove(3)), Reply::Done);
         silence(&mut fixture, 2);
@@ -274,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn one_node_goes_at_a_time_and_the_last_one_stays() {
+    fn nodes_are_removed_one_at_a_time_and_never_the_last() {
         let mut fixture = Fixture::of_nodes(3);
         assert_eq!(fixture.say(remove(3)), Reply::Done);
         is_refused(&fixture.say(remove(2)), &["node3 is being removed"]);

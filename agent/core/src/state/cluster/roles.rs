@@ -1,4 +1,4 @@
-//! The servers among the nodes. Each has a raft id of its own, which is counted and never given out again.
+//! Which nodes are servers. Each server has a Raft id; these are sequential and never reused.
 
 use crate::command::Reply;
 use crate::manifest::MAX_SERVERS;
@@ -7,21 +7,21 @@ use crate::state::{Node, OfNode, Refusal, State, refuse};
 use crate::types::{NodeId, NodeRole, RaftId};
 
 impl State {
-    /// The nodes that are servers or are to be.
+    /// Returns the nodes that are servers or are becoming servers.
     pub fn servers(&self) -> impl Iterator<Item = (&NodeId, &Node)> {
         let known = self.index.servers.iter().filter_map(|id| self.nodes.get_key_value(id));
-        // The current entry may have taken the raft id of one.
+        // The index is stale if the current entry has removed a node's Raft id.
         known.filter(|(_, node)| node.raft.is_some())
     }
 
-    /// The number of servers that there will be, given the hosts that the founder expects and the number that the head
-    /// wants; at least the present number.
+    /// Returns the eventual number of servers, given the hosts listed at bootstrap and the manifest's target. It is at
+    /// least the current number.
     pub(in crate::state) fn configured_servers(&self) -> usize {
         let listed = self.cluster.as_ref().map_or(0, |cluster| cluster.listed_servers);
         let joined = usize::try_from(self.counters.node.0).unwrap_or(usize::MAX);
         let wanted = self.settings().servers;
         let may_serve = self.nodes.values().filter(|node| node.role != NodeRole::Worker && !node.leaving);
-        // Every placement asks, and there may be thousands of nodes: no more are counted than matter.
+        // This runs for every placement and there may be thousands of nodes, so stop counting at the target.
         let may_serve = may_serve.take(wanted).count() + listed.saturating_sub(joined);
         may_serve.min(wanted).max(self.servers().count())
     }
@@ -30,17 +30,17 @@ impl State {
         self.servers().find(|(_, node)| node.raft == Some(raft)).map(|(id, node)| (*id, node))
     }
 
-    /// The last raft id that was given out.
+    /// Returns the last allocated Raft id.
     pub fn newest_raft(&self) -> RaftId {
         self.counters.raft
     }
 
-    /// Whether this raft id is not this node's any more.
+    /// Returns whether `raft` has been allocated and does not, or no longer, belong to `node`.
     pub fn is_dismissed(&self, node: NodeId, raft: RaftId) -> bool {
         raft <= self.newest_raft() && self.nodes.get(&node).is_none_or(|node| node.raft != Some(raft))
     }
 
-    /// Whether a node with this role is to be a server as soon as it joins.
+    /// Returns whether a node with `role` should become a server as soon as it joins.
     pub(in crate::state) fn lacks_server(&self, role: NodeRole) -> bool {
         let wanted = match role {
             NodeRole::Auto => self.settings().servers,
@@ -70,7 +70,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Takes the raft id from its node, if a member has it: the raft group has removed the server.
+    /// Clears a Raft id from the member that has it, if any, after the Raft group has removed that server.
     pub(in crate::state) fn dismiss(&mut self, raft: RaftId) {
         if let Some(node) = self.node_of_raft(raft).map(|(node, _)| node) {
             self.nodes.get_mut(&node).expect("it was found there").raft = None;
@@ -87,7 +87,7 @@ mod tests {
     use crate::types::Failover;
 
     #[test]
-    fn who_joins_is_a_server_at_once_where_one_is_lacking() {
+    fn a_joining_node_becomes_a_server_if_one_is_needed() {
         let mut fixture = Fixture::of_nodes(1);
         assert_eq!(fixture.join(2, NodeRole::Worker), None);
         assert_eq!(fixture.join(3, NodeRole::Auto), Some(RaftId(2)));
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_that_are_yet_to_join_are_configured_as_if_they_had() {
+    fn servers_that_have_yet_to_join_count_as_configured() {
         for (listed, wanted, expected) in [(3, 3, 3), (5, 5, 5), (1, 3, 1), (2, 3, 2), (3, 1, 1)] {
             let mut fixture = Fixture::founded(listed, NodeRole::Auto);
             let mut manifest = manifest(&[("a", vm("a", 1))]);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn each_time_a_node_becomes_a_server_it_does_so_by_a_fresh_id() {
+    fn a_node_gets_a_fresh_raft_id_each_time_it_becomes_a_server() {
         let mut fixture = Fixture::of_nodes(2);
         let (node, first) = (NodeId(2), RaftId(2));
         assert!(!fixture.state.is_dismissed(node, first));
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_declared_a_worker_is_never_made_a_server() {
+    fn a_declared_worker_never_becomes_a_server() {
         let mut fixture = Fixture::of_nodes(1);
         fixture.join(2, NodeRole::Worker);
         assert!(matches!(fixture.decide(Command::Enlist { node: NodeId(2) }), Reply::Refused(_)));

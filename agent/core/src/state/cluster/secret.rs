@@ -1,23 +1,23 @@
-//! The rotation of the cluster secret: another one takes its place, and then opens the key of the cluster's authority.
+//! Rotation of the cluster secret, which seals the CA key.
 //!
 //! ```text
-//!  nodes say that they have a next one ─▶ every server that signs has it ── Reseal ─▶ it alone opens the key
+//!  nodes report a next secret ─▶ every signing server has it ── Reseal ─▶ only the next secret unseals the key
 //! ```
-//! A node has both secrets until its configuration says otherwise, so nobody has to be switched at one moment. Sealed
-//! bytes begin with the id of their secret, and nodes report by these ids which secrets they have. `Reseal` is one
-//! entry: it replaces all that the current secret opens, if every server that signs has the next one.
+//! A node keeps both secrets until its configuration changes, so hosts need not switch simultaneously. Sealed data is
+//! prefixed with the id of its secret, and nodes report their secrets by these ids. `Reseal` replaces everything sealed
+//! with the current secret in a single entry, provided that every signing server has the next secret.
 
 use crate::command::{Reply, Resealed};
 use crate::state::{Cluster, Node, Other, Refusal, State, refuse};
 use crate::types::{Hash, NodeId, SecretId, SecretIds};
 
 impl Cluster {
-    /// The id of the cluster secret by which members sign.
+    /// Returns the id of the cluster secret that seals the CA key.
     pub fn secret(&self) -> Option<SecretId> {
         SecretId::of_sealed(&self.sealed_ca_key)
     }
 
-    /// The keys that the cluster secret opens.
+    /// Returns the keys sealed with the cluster secret.
     pub fn sealed_keys(&self) -> Vec<&[u8]> {
         let other = self.rotation.as_ref().and_then(|rotation| match &rotation.other {
             Other::Coming { sealed_key, .. } => Some(sealed_key),
@@ -43,7 +43,7 @@ impl State {
         }
     }
 
-    /// Replaces the sealed keys by the same ones under another secret, as a person wants.
+    /// Replaces the sealed keys with the same keys sealed under another secret, at an operator's request.
     pub(in crate::state) fn reseal(&mut self, keys: &[Resealed]) -> Result<Reply, Refusal> {
         let cluster = self.cluster.as_ref().expect("nothing else is carried out before there is one");
         let was: Vec<Hash> = cluster.sealed_keys().into_iter().map(Hash::of).collect();
@@ -58,7 +58,7 @@ impl State {
         let current = cluster.secret();
         let lacks = |member: &Node| match member.secrets {
             Some(secrets) => current.is_some_and(|current| secrets.contains(current)) && !secrets.contains(next),
-            // A node that has registered without a secret joined by other means, and signs nothing.
+            // A node that registered without a secret joined with another credential and signs nothing.
             None => member.worker.is_none(),
         };
         let lacking: Vec<_> =
@@ -90,7 +90,7 @@ mod tests {
     const OLD: SecretId = SecretId([2; 8]);
     const NEW: SecretId = SecretId([3; 8]);
 
-    /// A key that is sealed with the secret of this id.
+    /// Returns a key sealed with the secret `with`.
     fn sealed(with: SecretId) -> Vec<u8> {
         [&with.0[..], b"a key"].concat()
     }
@@ -112,7 +112,7 @@ mod tests {
         assert!(why.contains(about), "{why}");
     }
 
-    /// Servers, all of which have the secret with which the key is sealed.
+    /// Returns a cluster whose servers all have the current secret.
     fn fixture(servers: u64) -> Fixture {
         let mut fixture = Fixture::of_nodes(servers);
         for node in 1..=servers {
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn another_secret_opens_the_key_once_every_server_that_signs_has_it() {
+    fn reseal_succeeds_once_every_signing_server_has_the_next_secret() {
         let mut fixture = fixture(3);
         has(&mut fixture, 1, Some((OLD, Some(NEW))));
         refused(reseal(&mut fixture, NEW), "node2, node3. Set cluster.next_secret_file");
@@ -140,11 +140,11 @@ mod tests {
     }
 
     #[test]
-    fn who_signs_nothing_or_is_no_server_is_not_waited_for() {
+    fn reseal_does_not_wait_for_workers_or_non_signing_servers() {
         let mut fixture = fixture(3);
         has(&mut fixture, 1, Some((OLD, Some(NEW))));
         has(&mut fixture, 2, None);
-        // This server can't sign any more, either.
+        // This server lacks the current secret, so it cannot sign either.
         has(&mut fixture, 3, Some((SecretId([4; 8]), None)));
         fixture.say(Command::Admit(joiner(4)));
         refused(reseal(&mut fixture, NEW), ": node4. ");
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sealed_anew_from_another_key_than_there_is_or_with_no_secret_is_refused() {
+    fn reseal_of_a_stale_key_or_without_a_secret_is_refused() {
         let mut fixture = fixture(1);
         has(&mut fixture, 1, Some((OLD, Some(NEW))));
         let was = Hash::of(&fixture.state.cluster().unwrap().sealed_ca_key);
@@ -168,14 +168,14 @@ mod tests {
         }
         refused(fixture.say(reseal(vec![Resealed { was, sealed: vec![3] }])), "not sealed with one cluster secret");
         assert_eq!(secret(&fixture), OLD);
-        // Two persons at once: the second one finds it done.
+        // Two operators reseal concurrently; the second is refused.
         let key = || Resealed { was, sealed: sealed(NEW) };
         assert_eq!(fixture.say(reseal(vec![key()])), Reply::Done);
         refused(fixture.say(reseal(vec![key()])), "has changed meanwhile");
     }
 
     #[test]
-    fn while_the_authority_is_rotated_both_keys_are_sealed_anew_and_neither_with_a_secret_of_its_own() {
+    fn during_a_ca_rotation_both_keys_are_resealed_with_the_same_secret() {
         let mut fixture = fixture(1);
         has(&mut fixture, 1, Some((OLD, Some(NEW))));
         let rotate = |with: SecretId| Command::RotateAuthority {
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_says_of_its_secrets_again_changes_no_row() {
+    fn a_repeated_report_of_secrets_changes_no_row() {
         let mut fixture = fixture(1);
         let before = fixture.state.clone();
         has(&mut fixture, 1, Some((OLD, None)));

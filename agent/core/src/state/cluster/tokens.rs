@@ -1,7 +1,7 @@
-//! Join tokens: each lets one host in, once, until it expires.
+//! Join tokens. Each admits one host, once, before it expires.
 //!
-//! The state holds a hash of a token's secret. One entry both redeems the token and admits the host. So a token is used
-//! once, however many hosts race for it, and a host that is refused doesn't use it up.
+//! The state stores a hash of the token's secret. A single entry redeems the token and admits the host, so only one of
+//! several racing hosts succeeds, and a refused host does not consume the token.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,29 +9,29 @@ use crate::command::{NewNode, Reply};
 use crate::state::{Refusal, State, refuse};
 use crate::types::{ClusterEpoch, Hash, NodeId, NodeRole, Timestamp, TokenId};
 
-/// Most tokens that are remembered.
+/// Maximum number of stored tokens.
 pub const MAX_TOKENS: usize = 100;
-/// How long a token may be good for: a minute at least, and thirty days at most.
+/// Bounds on a token's lifetime: one minute to thirty days.
 pub const MIN_TTL_MS: u64 = 60 * 1000;
 pub const MAX_TTL_MS: u64 = 30 * 24 * 3600 * 1000;
 
-/// A token, remembered until it expires.
+/// A join token. Expired tokens are pruned when another is created.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Token {
-    /// SHA-256.
+    /// The SHA-256 of the secret.
     pub secret: Hash,
     pub created_at: Timestamp,
     pub expires: Timestamp,
     pub used: TokenUse,
-    /// The role of a host that joins with it, whatever its configuration says.
+    /// The role of the joining host, which overrides its configuration.
     pub role: Option<NodeRole>,
 }
 
-/// The use of a token so far.
+/// Whether a token has been used or revoked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TokenUse {
     Unused,
-    /// This node has joined with it.
+    /// Redeemed by this node.
     By(NodeId),
     Revoked,
 }
@@ -108,7 +108,7 @@ impl State {
             Ok(reply)
         };
         match token.used {
-            // The host asks again, as it does if the answer was lost.
+            // The same host retries, for example because the response was lost.
             TokenUse::By(node) if self.nodes.get(&node).is_some_and(|member| is_same(member, host)) => {
                 return enter(self);
             }
@@ -129,15 +129,15 @@ impl State {
         Ok(reply)
     }
 
-    /// The token with this secret, even if it was used or revoked.
+    /// Returns the token if `secret` matches, even if the token was used or revoked.
     ///
     /// # Errors
-    /// The reason why no host can join with it.
+    /// Fails if the token is unknown or the secret does not match.
     pub fn find_token(&self, id: TokenId, secret: &Hash, expires: Timestamp, at: Timestamp) -> Result<&Token, String> {
         match self.tokens.get(&id) {
             Some(token) if token.secret.equals_secretly(secret) => Ok(token),
             Some(_) => Err(format!("the secret in the token {id} is not the one that it was made with: {ANOTHER}")),
-            // The cluster doesn't know the token any more, so only its own expiry is left to go by.
+            // The token may have been pruned, so rely on the expiry that the host presents.
             None if expires <= at => Err(has_expired(id)),
             None => Err(format!("this cluster knows no token {id}: {ANOTHER}")),
         }
@@ -149,7 +149,7 @@ impl State {
     }
 }
 
-/// The advice for a token that is no good.
+/// The hint appended to errors about an unusable token.
 const ANOTHER: &str = "make another with `blixard token create`, and put it into cluster.token_file";
 
 fn has_expired(id: TokenId) -> String {
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_lets_one_host_in_and_the_same_host_gets_the_same_answer_again() {
+    fn a_token_admits_one_host_idempotently() {
         let mut fixture = Fixture::of_nodes(1);
         create(&mut fixture, ID, HOUR);
         let admitted = Reply::Admitted { node: NodeId(2), raft: Some(RaftId(2)) };
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_used_token_brings_no_removed_node_back() {
+    fn a_used_token_does_not_readmit_a_removed_node() {
         let mut fixture = Fixture::of_nodes(1);
         create(&mut fixture, ID, HOUR);
         redeem(&mut fixture, ID, joiner(2));
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_is_refused_has_not_used_its_token_up() {
+    fn a_refused_host_does_not_consume_its_token() {
         let mut fixture = Fixture::of_nodes(2);
         create(&mut fixture, ID, HOUR);
         refused(redeem(&mut fixture, ID, NewNode { key: joiner(3).key, ..joiner(2) }), "node2 is taken");
@@ -239,9 +239,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_token_is_said() {
+    fn a_refusal_explains_why_the_token_is_invalid() {
         let mut fixture = Fixture::of_nodes(1);
-        // The fixture's clock makes a second an entry.
+        // The fixture's clock advances one second per entry.
         create(&mut fixture, ID, MIN_TTL_MS);
         let (secret, expires) = (Hash::of(b"guessed"), Timestamp(u64::MAX));
         let guess = Command::Redeem { token: ID, secret, expires, host: joiner(2), was_in: None };
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_what_its_token_says_whatever_it_is_configured_as() {
+    fn a_tokens_role_overrides_the_hosts_configuration() {
         let mut fixture = Fixture::of_nodes(1);
         let secret = Hash::of(&ID.0.to_be_bytes());
         fixture.say(Command::CreateToken { token: ID, secret, ttl_ms: HOUR, role: Some(NodeRole::Worker) });

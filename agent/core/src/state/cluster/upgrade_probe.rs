@@ -1,4 +1,4 @@
-//! The agents that have said that they understand the level behind the newest, in a table that comes with it.
+//! A test-only table that belongs to the next, unreleased feature level. It records the agents that support that level.
 
 use std::collections::BTreeMap;
 

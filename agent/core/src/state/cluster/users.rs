@@ -1,4 +1,4 @@
-//! The users of the cluster. A user never changes: another role takes a removal, and new secrets.
+//! Cluster users. A user is immutable: changing the role requires removing the user and issuing new credentials.
 
 use std::collections::BTreeMap;
 
@@ -6,13 +6,13 @@ use crate::command::{Reply, User};
 use crate::state::{Refusal, State, refuse};
 use crate::types::{Hash, UserName};
 
-/// Most users; each call over the network looks through them.
+/// Maximum number of users. Every remote call scans them.
 pub const MAX_USERS: usize = 1000;
 
-/// The SHA-256 of the secret that somebody has shown.
+/// The SHA-256 of a credential that a client presented.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Proof {
-    /// A certificate, with its key.
+    /// A certificate whose private key the client holds.
     Certificate(Hash),
     Password(Hash),
 }
@@ -22,7 +22,7 @@ impl State {
         &self.users
     }
 
-    /// The user with this proof, expired or not.
+    /// Returns the user with this credential, even if it has expired.
     pub fn user_with(&self, proof: Proof) -> Option<(&UserName, &User)> {
         self.users.iter().find(|(_, user)| match proof {
             Proof::Certificate(hash) => user.certificate.equals_secretly(&hash),
@@ -74,13 +74,13 @@ mod tests {
     }
 
     #[test]
-    fn a_user_is_known_by_each_secret_until_the_removal() {
+    fn a_user_is_identified_by_either_credential_until_removed() {
         let mut fixture = Fixture::of_nodes(1);
         assert_eq!(add(&mut fixture, "oncall", "one"), Reply::Done);
         is_refused(&add(&mut fixture, "oncall", "two"), &["blixard user rm oncall"]);
         is_refused(&add(&mut fixture, "wall", "one"), &["oncall has the same"]);
         let User { certificate, password, .. } = user("one");
-        // A certificate is public, so it must not do as a password.
+        // A certificate is public, so it must not be accepted as a password.
         let proofs = [Proof::Certificate(certificate), Proof::Password(password), Proof::Password(certificate)];
         let known = |fixture: &Fixture| proofs.map(|proof| fixture.state.user_with(proof).is_some());
         assert_eq!(known(&fixture), [true, true, false]);

@@ -1,4 +1,4 @@
-//! The kinds of events, and their text. New kinds go to the end of their list: the position is part of the encoding.
+//! Event kinds and their text. Add new variants at the end: the position is part of the encoding.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use crate::types::{
     VmName,
 };
 
-/// An event. It has the names of nodes and not their ids, since it may outlive a node.
+/// The content of an event. It refers to nodes by name instead of id, because an event may outlive its node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Happening {
     Instance { instance: InstanceId, node: NodeName, what: OfInstance },
@@ -25,74 +25,74 @@ pub enum Happening {
 /// An event of an instance on a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum OfInstance {
-    /// It is to run there.
+    /// The instance was placed on the node.
     Placed { generation: Generation, failover: Failover, because: PlacedBecause },
-    /// It runs, for the first time since it was placed.
+    /// The instance is running for the first time since it was placed.
     Started,
-    /// It ended and was started again on the same node, `times` since it was placed. Only every 1, 2, 4, 8, … times is
-    /// noted.
+    /// The instance has restarted on the same node `times` times since it was placed. Recorded only when the count
+    /// doubles: 1, 2, 4, 8, …
     Restarted { times: u32 },
-    /// It ended, and isn't started again.
+    /// The instance exited and will not restart.
     Ended(Exit),
-    /// It is to stop.
+    /// A stop was requested.
     Stopping(StopBecause),
-    /// Nothing of it runs there any more.
+    /// The instance has stopped completely.
     Stopped,
-    /// It doesn't run there any more, though no report from there says so.
+    /// The instance is known to have stopped, although its node has not reported that.
     Lost(LostBecause),
-    /// It runs, and its guest has ceased to answer.
+    /// The instance is running, but its readiness check or live update failed.
     Unready,
-    /// Its guest answers again.
+    /// The instance is ready again.
     Ready,
     /// [`Self::Restarted`], with the exit that led to it. From feature level 7 on, as are the following.
     RestartedAfter { times: u32, exit: Exit },
     /// [`Self::Stopped`], with the exit of its last run.
     StoppedAfter(Exit),
-    /// It was killed while it was being restarted for an update.
+    /// The instance was killed during a restart for an update.
     Killed(ExitCause),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum PlacedBecause {
-    /// It was nowhere.
+    /// First placement, or no earlier departure is on record.
     Waited,
-    /// It runs there already, and its declaration has changed.
+    /// The instance is already on the node, and its spec has changed.
     Changed,
-    /// It has stopped on this node, perhaps the same one.
+    /// The instance stopped on this node, which may be the same node.
     Stopped { on: NodeName },
-    /// It was lost with this node.
+    /// The instance was lost with this node.
     Lost { from: NodeName },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum StopBecause {
     Undeclared,
-    /// A person has stopped its VM.
+    /// A user stopped the VM.
     Asked,
-    /// A person wants it elsewhere.
+    /// A user moved the instance.
     Moved {
         to: NodeName,
     },
     Draining,
-    /// Its node is being removed.
+    /// The node is being removed.
     Leaving,
-    /// Its node can't run what is declared now.
+    /// The node cannot run the current spec.
     Unsuitable,
-    /// A person wants it to start again.
+    /// A user restarted the instance.
     Restart,
-    /// It ends again and again there, and another node may do better.
+    /// The instance is in a crash loop and will be tried on another node.
     Failing,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LostBecause {
-    /// The lease of its node has ended.
+    /// The node's lease expired.
     Fenced,
-    /// Its node has begun another epoch, as it does after a restart.
+    /// The node began a new epoch, for example after a reboot.
     Armed,
-    /// A person has said that its node is dead.
+    /// An operator confirmed that the node is dead.
     ConfirmedDead,
-    /// Its node was removed as dead.
+    /// The node was removed as dead.
     Removed,
 }
 
@@ -100,11 +100,11 @@ pub enum LostBecause {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum OfNode {
     Joined,
-    /// It is a member again, of another epoch of the cluster.
+    /// The node rejoined in a new cluster epoch.
     Rejoined,
-    /// It isn't heard any more.
+    /// The node became unreachable.
     Silent,
-    /// It is heard again.
+    /// The node is reachable again.
     Back,
     Armed {
         epoch: NodeEpoch,
@@ -114,59 +114,59 @@ pub enum OfNode {
     },
     ConfirmedDead,
     Availability(Availability),
-    /// It is being removed.
+    /// The node's removal has started.
     Leaving,
-    /// It is no member any more.
+    /// The node is no longer a member.
     Removed,
-    /// It is to be a server.
+    /// The node was selected to become a server.
     Enlisted,
-    /// It carries a manifest that was head before, which is held.
+    /// The node offered a manifest that is now pending.
     Held {
         manifest: Hash,
     },
-    /// Its host has booted.
+    /// The node's host has booted.
     Booted,
 }
 
 /// An event of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum OfCluster {
-    /// A manifest is the head.
+    /// A manifest became current.
     Head {
         manifest: Hash,
         from: String,
     },
-    /// Too many nodes are silent at once.
+    /// Too many nodes became unreachable at once.
     TakeoverFrozen,
-    /// A person allows takeover all the same.
+    /// An operator overrode the freeze.
     TakeoverResumed,
-    /// No longer too many are silent.
+    /// Enough nodes are reachable again.
     TakeoverFree,
     Level(Level),
-    /// It was begun anew.
+    /// A new cluster epoch began.
     Renewed {
         how: Renewal,
         epoch: ClusterEpoch,
     },
 }
 
-/// An event of a VM whose declaration has changed.
+/// An event of a VM's rollout.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum OfRollout {
-    /// Its instances take the change one after the other.
+    /// The instances are being updated one after another.
     Begun,
-    /// All instances run by the new declaration.
+    /// All instances run the new spec.
     Over,
-    /// An instance with volumes didn't get ready.
+    /// An instance with volumes did not become ready.
     Halted { why: String },
-    /// All instances go back to the earlier declaration.
+    /// The instances are reverting to the previous spec.
     Returning { why: String },
-    /// All instances run by the earlier declaration.
+    /// All instances run the previous spec.
     Returned,
 }
 
 impl Event {
-    /// The kind of the event, in one word.
+    /// Returns the one-word name of the event's kind.
     pub fn kind(&self) -> &'static str {
         match &self.what {
             Happening::Instance { what, .. } => match what {
@@ -218,7 +218,7 @@ impl Event {
         }
     }
 
-    /// The instance that the event is about, if there is one.
+    /// Returns the instance that the event concerns, if any.
     pub fn instance(&self) -> Option<&InstanceId> {
         match &self.what {
             Happening::Instance { instance, .. } => Some(instance),
@@ -227,7 +227,7 @@ impl Event {
         }
     }
 
-    /// The VM that the event is about as a whole, if there is one.
+    /// Returns the VM that the event concerns as a whole, if any.
     pub fn vm(&self) -> Option<&VmName> {
         match &self.what {
             Happening::Rollout { vm, .. } => Some(vm),
@@ -236,7 +236,7 @@ impl Event {
         }
     }
 
-    /// The node that the event is about, if there is one.
+    /// Returns the node that the event concerns, if any.
     pub fn node(&self) -> Option<&NodeName> {
         match &self.what {
             Happening::Instance { node, .. } | Happening::Node { node, .. } => Some(node),
@@ -245,7 +245,7 @@ impl Event {
         }
     }
 
-    /// The person who has given the order, if the event is one.
+    /// Returns the user who performed the action, if this is an audit event.
     pub fn person(&self) -> Option<&str> {
         match &self.what {
             Happening::Asked(deed) => Some(&deed.person),
@@ -253,7 +253,7 @@ impl Event {
         }
     }
 
-    /// The reason, or the details; empty if the kind says it all.
+    /// Returns the reason or details; empty if the kind needs no explanation.
     pub fn reason(&self) -> String {
         match &self.what {
             Happening::Instance { what, .. } => what.reason(),

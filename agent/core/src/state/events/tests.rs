@@ -7,8 +7,8 @@ use crate::command::{InstancePhase, VmReport, Worker};
 use crate::manifest::VmSpec;
 use crate::types::{Exit, Failover, Labels, NodeEpoch};
 
-/// An invariant, after every entry: each change of placements and nodes has its event, once and in order, and there are
-/// no others.
+/// Checks that every change to placements and nodes in an entry has exactly one event, in order, and that there are no
+/// spurious events.
 pub fn what_an_entry_changes_is_told(state: &State, before: &State, index: u64) {
     let newest = before.events.kept.keys().next_back().copied().unwrap_or_default();
     let told: Vec<_> = state.events_after(newest).collect();
@@ -36,7 +36,7 @@ pub fn what_an_entry_changes_is_told(state: &State, before: &State, index: u64) 
             let (id, node) = state.node_named(name)?;
             let alive = state.worker_status(id).is_some_and(|status| status.alive);
             let is_away = state.absent().get(&id) == Some(&Absence::Away);
-            // The first report of a boot is no event.
+            // The first boot report causes no event.
             let boot = before.node_named(name).and_then(|(_, node)| node.boot).and(node.boot);
             Some((id, alive, is_away, node.availability, node.leaving, node.lease, node.raft.is_some(), boot))
         };
@@ -48,7 +48,7 @@ pub fn what_an_entry_changes_is_told(state: &State, before: &State, index: u64) 
     }
 }
 
-/// The events behind this one, a line each: kind, subject, reason.
+/// Formats the events numbered above `after`, one per line: kind, subject, reason.
 fn lines(fixture: &Fixture, after: u64) -> Vec<String> {
     let line = |(_, event): (_, Event)| {
         let (instance, node) = (event.instance().map(ToString::to_string), event.node().map(ToString::to_string));
@@ -62,7 +62,7 @@ fn newest(fixture: &Fixture) -> u64 {
     fixture.state.events.numbers().last().unwrap_or_default()
 }
 
-/// The events that `done` causes.
+/// Returns the events that the closure causes.
 fn told(fixture: &mut Fixture, done: impl FnOnce(&mut Fixture)) -> Vec<String> {
     let before = newest(fixture);
     done(fixture);
@@ -91,7 +91,7 @@ fn restarted(fixture: &mut Fixture, restarts: u32) {
 }
 
 #[test]
-fn the_history_of_a_takeover_names_the_lost_node_and_what_proves_it_lost() {
+fn failover_events_name_the_lost_node_and_the_proof_of_loss() {
     let mut fixture = Fixture::of_nodes(3);
     let started = told(&mut fixture, |fixture| {
         fixture.declare(&[("web", vm("web", 1))]);
@@ -132,7 +132,7 @@ fn the_history_of_a_takeover_names_the_lost_node_and_what_proves_it_lost() {
 }
 
 #[test]
-fn of_each_loss_it_is_told_who_said_so() {
+fn each_lost_instance_event_has_a_reason() {
     let mut fixture = Fixture::of_nodes(3);
     fixture.declare(&[("web", VmSpec { failover: Failover::Manual, ..vm("web", 1) }), ("x", vm("x", 1))]);
     fixture.settle();
@@ -161,8 +161,8 @@ fn of_each_loss_it_is_told_who_said_so() {
     assert_eq!(removed.last().unwrap(), "removed node2");
 }
 
-/// The reason in the event by which `web-0` stops after `done`. The instance is then placed again, which has an event,
-/// too.
+/// Runs the closure and returns the reason in the stopping event of `web-0`. Also checks the event of its next
+/// placement.
 fn stopped(fixture: &mut Fixture, done: impl FnOnce(&mut Fixture)) -> String {
     let lines = told(fixture, |fixture| {
         done(fixture);
@@ -180,7 +180,7 @@ fn stopped(fixture: &mut Fixture, done: impl FnOnce(&mut Fixture)) -> String {
 }
 
 #[test]
-fn of_each_stop_it_is_told_what_it_is_for_and_then_that_it_is_done() {
+fn each_stop_records_its_reason_and_then_its_completion() {
     let mut fixture = Fixture::of_nodes(3);
     let name = || "web".parse().unwrap();
     let put = |spec| Command::PutVm { name: name(), spec, running: true, must: None };
@@ -230,7 +230,7 @@ fn of_each_stop_it_is_told_what_it_is_for_and_then_that_it_is_done() {
 }
 
 #[test]
-fn what_is_declared_otherwise_is_placed_anew_where_it_is() {
+fn a_changed_spec_records_a_new_placement_on_the_same_node() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
@@ -244,7 +244,7 @@ fn what_is_declared_otherwise_is_placed_anew_where_it_is() {
 }
 
 #[test]
-fn an_instance_that_ends_again_and_again_is_told_of_ever_more_seldom() {
+fn restart_events_of_a_crash_loop_become_exponentially_rarer() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
@@ -263,7 +263,7 @@ fn an_instance_that_ends_again_and_again_is_told_of_ever_more_seldom() {
 }
 
 #[test]
-fn what_a_person_does_with_a_node_and_how_it_comes_and_goes_is_told() {
+fn membership_and_availability_changes_are_recorded() {
     let mut fixture = Fixture::default();
     let founded = told(&mut fixture, |fixture| *fixture = Fixture::of_nodes(2));
     assert_eq!(
@@ -289,7 +289,7 @@ fn what_a_person_does_with_a_node_and_how_it_comes_and_goes_is_told() {
 }
 
 #[test]
-fn a_takeover_that_is_frozen_and_resumed_is_told() {
+fn freezing_and_resuming_failover_is_recorded() {
     let mut fixture = Fixture::of_nodes(1);
     let lines = told(&mut fixture, |fixture| {
         for is_frozen in [true, true, false] {
@@ -304,7 +304,7 @@ fn a_takeover_that_is_frozen_and_resumed_is_told() {
 }
 
 #[test]
-fn a_cluster_that_begins_anew_keeps_its_history_and_says_so_in_it() {
+fn a_new_epoch_keeps_the_history_and_records_an_event() {
     let mut fixture = Fixture::of_nodes(2);
     let before = lines(&fixture, 0);
     fixture.begin_epoch(Beginner::Survivor(NodeId(1))).unwrap();
@@ -323,7 +323,7 @@ fn a_cluster_that_begins_anew_keeps_its_history_and_says_so_in_it() {
 }
 
 #[test]
-fn a_reader_gets_what_it_has_not_read_and_can_tell_what_it_has_missed() {
+fn a_reader_gets_unread_events_and_can_detect_gaps() {
     let mut fixture = Fixture::of_nodes(2);
     assert_eq!(fixture.state.oldest_event(), Some(1));
     let all: Vec<_> = fixture.state.events_after(0).collect();
@@ -342,7 +342,7 @@ fn event(instance: u64, what: OfInstance) -> Event {
 }
 
 #[test]
-fn the_oldest_events_make_room_and_their_rows_go() {
+fn the_oldest_events_and_their_rows_are_evicted() {
     let mut events = Events::default();
     let most = MAX_EVENTS as u64;
     for number in 1..=most {
@@ -357,7 +357,7 @@ fn the_oldest_events_make_room_and_their_rows_go() {
 }
 
 #[test]
-fn an_event_is_never_encoded_otherwise() {
+fn the_event_encoding_is_stable() {
     let event = event(7, OfInstance::Lost(LostBecause::Fenced));
     assert_eq!(*Packed::of(&event).bytes(), [&[1, 2, 0, 5][..], b"web-7", &[5], b"node1", &[6, 0]].concat());
 }
@@ -365,9 +365,9 @@ fn an_event_is_never_encoded_otherwise() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 8, ..ProptestConfig::default() })]
 
-    /// This holds however many events have made room.
+    /// The round trip must hold however many events have been evicted.
     #[test]
-    fn events_read_back_from_their_rows_are_what_they_were(turns in prop::collection::vec((0..300_u64, 0..3_u8), 1..200)) {
+    fn events_round_trip_through_their_rows(turns in prop::collection::vec((0..300_u64, 0..3_u8), 1..200)) {
         let mut events = Events::default();
         let others = std::iter::repeat_n(&(300, 0), MAX_EVENTS - turns.len() / 2);
         for (instance, what) in turns.iter().chain(others) {

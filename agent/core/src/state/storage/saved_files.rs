@@ -1,4 +1,4 @@
-//! The small files that guests save, such as certificates and host keys: a VM has them wherever it starts next.
+//! Small files that guests save, such as certificates and host keys. They follow an instance to its next host.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +64,7 @@ mod tests {
         assert!(save(&mut fixture, node, 3, 0, 200_000));
         let kept = SavedFiles { number: 3, archive: vec![7; 9], refused_bytes: 200_000 };
         assert_eq!(fixture.state.saved_files().get(&id), Some(&kept));
-        // Only the host of the VM is told of them.
+        // Only the VM's host receives the files.
         let told = |node| fixture.state.assignment(NodeId(node), fixture.index).state().unwrap();
         assert_eq!([told(node), told(3 - node)].map(|state| state.saved_files().len()), [1, 0]);
         fixture.declare(&[]);

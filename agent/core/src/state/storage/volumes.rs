@@ -1,19 +1,19 @@
-//! The volumes of instances, and the node that has them.
+//! Tracking of which node holds each instance's volumes.
 //!
 //! ```text
-//!             placed                 no longer declared             declared again
-//!   nothing ──────────▶ with its      ──────────────▶ kept, by      ──────────────▶ placed there, or waits for that
-//!                       instance                      its name                      node
-//!                          │ a person gives them up     │
-//!                          ▼                            ▼
-//!                 the node sets the directory aside, and the next start makes new volumes
+//!          placed               no longer declared            declared again
+//!   none ─────────▶ attached to ──────────────────▶ retained ───────────────▶ placed on that node,
+//!                   the instance                    by name                   or waiting for it
+//!                        │ a user abandons them        │
+//!                        ▼                             ▼
+//!              the node sets the directory aside, and the next start creates new volumes
 //! ```
 //!
-//! Volumes are known by the generation with which they began. A node has a note of that beside their directory, so that
-//! it never takes volumes that were given up for the ones that an instance has now. Nodes report the directories that
-//! they have. Once one is reported, its instance never starts without it.
+//! Volumes are identified by the generation that created them. The node stores that generation in a note beside their
+//! directory, so it never mistakes abandoned volumes for current ones. Nodes report their volume directories. Once a
+//! directory has been reported, its instance never starts without it.
 //!
-//! The records come with level 2. What an instance had before is found by these reports.
+//! Tracking requires feature level 2. Older volumes are discovered through these reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,22 +25,22 @@ use crate::state::cluster::nodes::not_a_member;
 use crate::state::{Instance, Placement, Refusal, State, refuse};
 use crate::types::{Generation, InstanceId, Level, NodeId};
 
-/// The level from which volumes are recorded.
+/// The feature level from which volumes are tracked.
 pub const SINCE: Level = Level(2);
 
-/// Most directories with volumes that a node may report.
+/// Maximum number of volume directories that a node may report.
 pub const MAX_DIRECTORIES: usize = 20_000;
 
 /// The volumes of an instance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Volumes {
-    /// The generation with which they began; 0 for those that are older than the records.
+    /// The generation that created the volumes; 0 if they predate tracking.
     pub since: Generation,
-    /// Whether their node has reported them: the instance must not start without them.
+    /// Whether the node has reported the volumes. If so, the instance must not start without them.
     pub exist: bool,
 }
 
-/// The node that has the volumes of an instance.
+/// An instance's volumes and the node that holds them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Home {
     pub node: NodeId,
@@ -48,41 +48,40 @@ pub struct Home {
 }
 
 impl State {
-    /// Whether the cluster's level has room for the records.
+    /// Returns whether the feature level supports volume tracking.
     pub fn records_volumes(&self) -> bool {
         self.level() >= Some(SINCE)
     }
 
-    /// The one node on which this instance finds its volumes, if it has any yet.
+    /// Returns the node that holds this instance's volumes, if it has any yet.
     pub fn volumes_on(&self, id: &InstanceId) -> Option<NodeId> {
         let home = self.home(id)?.node;
         self.declared(id).filter(|vm| vm.spec.disk_mib > 0).map(|_| home)
     }
 
-    /// The one node on which this instance can run, by its volumes or by its declaration.
+    /// Returns the only node on which this instance can run, because of its volumes or because it is pinned.
     pub fn tied_to(&self, id: &InstanceId, spec: &VmSpec) -> Option<NodeId> {
         let declared = || self.node_named(spec.host.as_ref()?).map(|(node, _)| node);
         self.volumes_on(id).or_else(declared)
     }
 
-    /// The volumes with which an instance is to start on its node; nothing if it has none, or if the cluster doesn't
-    /// record them yet.
+    /// Returns the volumes that an instance must start with; `None` if it has none or volumes are not tracked yet.
     pub fn volumes_of(&self, id: &InstanceId) -> Option<Volumes> {
         let instance = self.instances.get(id).filter(|instance| instance.volumes_on().is_some())?;
         self.records_volumes().then(|| instance.volumes())
     }
 
-    /// The directories with volumes that nodes have reported.
+    /// Returns the volume directories that all nodes have reported.
     pub fn directories(&self) -> impl Iterator<Item = (NodeId, &Directory)> {
         self.directories.iter().flat_map(|(node, directories)| directories.iter().map(|directory| (*node, directory)))
     }
 
-    /// The directories with volumes that a node has reported.
+    /// Returns the volume directories that `node` has reported.
     pub fn directories_on(&self, node: NodeId) -> &[Directory] {
         self.directories.get(&node).map_or(&[], Vec::as_slice)
     }
 
-    /// The node that keeps the volumes of an instance which isn't declared, or has none now.
+    /// Returns the retained volumes of an instance that is not declared, or is now declared without volumes.
     pub fn kept(&self, id: &InstanceId) -> Option<Home> {
         self.kept.get(id).copied()
     }
@@ -91,12 +90,13 @@ impl State {
         let instance = self.instances.get(id);
         let own =
             instance.and_then(|instance| Some(Home { node: instance.volumes_on()?, volumes: instance.volumes() }));
-        // An instance that runs without volumes gets its first ones where it is.
+        // An instance that is running without volumes gets new ones on its current node.
         let is_placed = instance.is_some_and(|instance| instance.placement.is_some());
         own.or_else(|| self.kept(id).filter(|_| !is_placed))
     }
 
-    /// The home of an instance's volumes from this placement on. `before` is the placement that it replaces.
+    /// Returns the location of an instance's volumes under `placement`, which replaces `before`, and updates the
+    /// retained volumes to match.
     pub(in crate::state) fn settle_volumes(
         &mut self,
         id: &InstanceId,
@@ -110,7 +110,7 @@ impl State {
         let home = self.home(id);
         if has_volumes {
             self.forget_kept(id);
-            // The directory of a running instance is its own, though it was declared without volumes.
+            // A running instance owns its existing directory, even if it was declared without volumes.
             let since = if before.is_some() { Generation(0) } else { placement.unit.generation };
             return Some(home.unwrap_or(Home { node, volumes: Volumes { since, exist: false } }));
         }
@@ -120,7 +120,7 @@ impl State {
         None
     }
 
-    /// Remembers the volumes of an instance that is removed.
+    /// Retains the volumes of an instance that is being removed.
     pub(in crate::state) fn keep_volumes(&mut self, id: &InstanceId) {
         let own = self.instances.get(id).filter(|instance| instance.volumes_on().is_some());
         if let (Some(home), true) = (own.and_then(|_| self.home(id)), self.records_volumes()) {
@@ -140,7 +140,7 @@ impl State {
         }
     }
 
-    /// Gives up the volumes of an instance. Their node sets them aside.
+    /// Abandons an instance's volumes. Their node then sets them aside.
     pub(in crate::state) fn give_up_volumes(&mut self, id: &InstanceId) {
         let home = self.home(id);
         self.forget_kept(id);
@@ -157,13 +157,13 @@ impl State {
         let directories = self.directories.entry(node).or_default();
         match directories.iter_mut().find(|directory| directory.name == name) {
             Some(directory) => directory.given_up = true,
-            // Their node hasn't reported them yet.
+            // The node has not reported the volumes yet.
             None => directories.push(Directory { name, since: volumes.since, given_up: true, ..Directory::default() }),
         }
         self.dirty.directories.insert(node);
     }
 
-    /// Takes a node's list of the directories that have volumes.
+    /// Applies a node's report of its volume directories.
     pub(in crate::state) fn report_volumes(&mut self, node: NodeId, reported: &[Directory]) -> Result<Reply, Refusal> {
         if !self.nodes.contains_key(&node) {
             return Err(not_a_member(node));
@@ -178,7 +178,7 @@ impl State {
         };
         let now: Vec<_> =
             reported.iter().map(|found| Directory { given_up: given_up(found), ..found.clone() }).collect();
-        // A directory that was there before has found its instance already, or was given up by it.
+        // An unchanged directory has already been matched to its instance, or abandoned.
         let is_news = |found: &&Directory| !found.given_up && known.get(&found.name) != Some(found);
         for directory in now.iter().filter(is_news) {
             if let Ok(id) = directory.name.parse() {
@@ -187,7 +187,7 @@ impl State {
         }
         let names: BTreeSet<_> = now.iter().map(|directory| &directory.name).collect();
         for gone in known.into_keys().filter(|name| !names.contains(name)) {
-            // A person has removed them.
+            // A user has deleted the directory.
             if let Ok(id) = gone.parse()
                 && self.kept(&id).is_some_and(|home| home.node == node)
             {
@@ -203,7 +203,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Notes that a node has the volumes of an instance. If nothing was known of them, they are kept for it.
+    /// Records that `node` holds an instance's volumes. Previously unknown volumes are retained for the instance.
     fn find_volumes(&mut self, id: &InstanceId, node: NodeId, found: &Directory) {
         let volumes = Volumes { since: found.since, exist: true };
         if let Some(instance) = self.instances.get_mut(id)
@@ -220,7 +220,7 @@ impl State {
         let is_better = match self.kept(id) {
             None => true,
             Some(home) if home.node == node => home.volumes.since == found.since,
-            // Both are from before the records: the later ones are the ones that were used last.
+            // If both copies predate tracking, prefer the one written last.
             Some(home) => {
                 let other = self.directories_on(home.node).iter().find(|other| other.name == found.name);
                 (home.volumes.since, found.since) == (Generation(0), Generation(0))
@@ -232,12 +232,12 @@ impl State {
         }
     }
 
-    /// The instances whose volumes a node keeps although they aren't declared.
+    /// Returns the instances with retained volumes on `node`.
     pub(in crate::state) fn kept_on(&self, node: NodeId) -> impl Iterator<Item = &InstanceId> {
         self.kept.iter().filter(move |(_, home)| home.node == node).map(|(id, _)| id)
     }
 
-    /// Forgets the directories of a node that is gone.
+    /// Deletes the directory records of a removed node.
     pub(in crate::state) fn forget_directories(&mut self, node: NodeId) {
         if self.directories.remove(&node).is_some() {
             self.dirty.directories.insert(node);

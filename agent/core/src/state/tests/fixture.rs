@@ -1,4 +1,4 @@
-//! A state that is asked as a log would ask it, and checked after every entry.
+//! A test fixture that applies entries to a state and checks the invariants after each one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::manifest::Manifest;
 use crate::schedule::schedule;
 use crate::types::{Failover, Hypervisor, NodeRole, Nonce, RaftId};
 
-/// A state, and the log that made it. Tests of other rooms start from it, too.
+/// A state and the log that produced it. Tests of other modules use it too.
 #[derive(Clone, Default)]
 pub struct Fixture {
     pub state: State,
@@ -23,13 +23,13 @@ pub const TERM: Term = Term(1);
 pub const TAG: u32 = 9;
 
 impl Fixture {
-    /// A cluster of this many registered nodes, each with 4 CPUs, 4096 MiB memory and 4096 MiB disk; up to five are
-    /// servers.
+    /// Returns a cluster of `count` registered nodes, each with 4 CPUs, 4096 MiB memory and 4096 MiB disk. Up to five
+    /// are servers.
     pub fn of_nodes(count: u64) -> Self {
         Self::of(count, ROLE)
     }
 
-    /// A cluster of the founder alone, which has this role, and whose configuration lists so many servers.
+    /// Returns a newly bootstrapped one-node cluster whose configuration lists `listed_servers` servers.
     pub fn founded(listed_servers: usize, role: NodeRole) -> Self {
         let mut fixture = Self::default();
         fixture.decide(Command::Found {
@@ -44,7 +44,7 @@ impl Fixture {
         fixture
     }
 
-    /// As [`Self::of_nodes`], with this role for all.
+    /// Like [`Self::of_nodes`], with `role` for all nodes.
     pub fn of(count: u64, role: NodeRole) -> Self {
         let mut fixture = Self::founded(1, role);
         for id in 2..=count {
@@ -53,7 +53,7 @@ impl Fixture {
         fixture
     }
 
-    /// Has the next node join and register. Returns its raft id, if it is to be a server at once.
+    /// Admits, registers and arms the next node. Returns its Raft id if it becomes a server immediately.
     pub fn join(&mut self, id: u64, role: NodeRole) -> Option<RaftId> {
         let reply = self.say(Command::Admit(NewNode { role, ..joiner(id) }));
         let Reply::Admitted { node: NodeId(node), raft } = reply else { panic!("{reply:?}") };
@@ -63,14 +63,14 @@ impl Fixture {
         raft
     }
 
-    /// Begins a node's next epoch: its fence has seen that nothing runs there.
+    /// Begins a node's next epoch, as its fence would after verifying that nothing runs there.
     pub fn arm(&mut self, id: u64) -> Reply {
         let (node, nonce) = (NodeId(id), Nonce([9; 16]));
         let expected = self.state.nodes()[&node].lease.epoch;
         self.say(Command::Arm { node, expected, nonce, machine: None })
     }
 
-    /// Has a node register with this role.
+    /// Registers a node with `role`.
     pub fn register(&mut self, id: u64, role: NodeRole) {
         let Command::RegisterWorker { node, address, understands, worker, .. } = register(id, worker()) else {
             unreachable!()
@@ -78,7 +78,7 @@ impl Fixture {
         self.say(Command::RegisterWorker { node, address, understands, role, worker, secrets: None, boot: BOOT });
     }
 
-    /// Starts a node's agent, in this boot of its host.
+    /// Simulates the start of a node's agent in the given host boot.
     pub fn start_agent(&mut self, id: u64, in_boot: Hash) {
         let mut registering = register(id, worker());
         if let Command::RegisterWorker { boot, .. } = &mut registering {
@@ -87,7 +87,7 @@ impl Fixture {
         self.say(registering);
     }
 
-    /// Applies a command that anybody may propose.
+    /// Applies a command that any node may propose.
     pub fn say(&mut self, command: Command) -> Reply {
         self.apply(None, command)
     }
@@ -116,7 +116,7 @@ impl Fixture {
         outcome.answer.reply
     }
 
-    /// The raft group has removed a server.
+    /// Applies the removal of a server from the Raft group.
     pub fn remove_server(&mut self, raft: RaftId) {
         self.index += 1;
         let outcome = self.state.apply_removal(self.index, raft);
@@ -134,7 +134,7 @@ impl Fixture {
         }
     }
 
-    /// Lets the cluster begin anew, which no entry does.
+    /// Begins a new cluster epoch, which happens outside the log.
     ///
     /// # Errors
     /// As [`State::begin_epoch`].
@@ -150,13 +150,13 @@ impl Fixture {
         begun
     }
 
-    /// Makes `vms` the head, as a person.
+    /// Applies a manifest with `vms`, as a user.
     pub fn declare(&mut self, vms: &[(&str, VmSpec)]) -> Reply {
         let manifest = manifest(vms);
         self.say(Command::OfferManifest { manifest, from: Origin::Person("test".to_owned()) })
     }
 
-    /// Lets the scheduler decide until it has nothing more to say.
+    /// Runs the scheduler until it makes no more decisions.
     pub fn settle(&mut self) {
         for _ in 0..10 {
             let decisions = schedule(&self.state, self.later());
@@ -171,7 +171,7 @@ impl Fixture {
         panic!("the scheduler does not come to rest: {:?}", schedule(&self.state, self.later()));
     }
 
-    /// Carries out all that is decided so many seconds from now.
+    /// Applies the decisions that the scheduler makes `seconds` from now.
     pub fn run_after(&mut self, seconds: u64) {
         let at = Timestamp((self.index + seconds) * 1000);
         for decision in schedule(&self.state, at) {
@@ -179,12 +179,12 @@ impl Fixture {
         }
     }
 
-    /// A time at which all that runs has run for long enough to be ready.
+    /// Returns a time by which every running instance has run long enough to count as ready.
     pub fn later(&self) -> Timestamp {
         Timestamp(self.index * 1000 + 31_000)
     }
 
-    /// Lets the scheduler decide, and has all that is placed run.
+    /// Runs the scheduler and reports every placed instance as running, unless it is stopping.
     pub fn run(&mut self) {
         self.settle();
         for id in self.state.instances().keys().map(ToString::to_string).collect::<Vec<_>>() {
@@ -194,17 +194,17 @@ impl Fixture {
         }
     }
 
-    /// Has an instance's node report that it runs, and has ended so often.
+    /// Reports an instance as running, with this restart count.
     pub fn report_restarts(&mut self, instance: &str, restarts: u32) {
         self.report_all(instance, InstancePhase::Running, restarts, 0);
     }
 
-    /// Has an instance's node report this phase, for the generation that is placed.
+    /// Reports `phase` for the placed generation of an instance.
     pub fn report(&mut self, instance: &str, phase: InstancePhase) {
         self.report_all(instance, phase, 0, 0);
     }
 
-    /// Has an instance's node report that it has ended so often in a row.
+    /// Reports an instance as starting after this many consecutive exits.
     pub fn report_ends(&mut self, instance: &str, ends: u32) {
         self.report_all(instance, InstancePhase::Starting, ends, ends);
     }
@@ -233,7 +233,7 @@ impl Fixture {
     }
 }
 
-/// Asserts that the reply is a refusal with these words in it.
+/// Asserts that `reply` is a refusal that contains all of `words`.
 pub fn is_refused(reply: &Reply, words: &[&str]) {
     let Reply::Refused(why) = reply else { panic!("{reply:?}") };
     assert!(words.iter().all(|word| why.contains(word)), "{why}");
@@ -248,7 +248,7 @@ pub fn manifest(vms: &[(&str, VmSpec)]) -> Manifest {
     Manifest::new(vms.collect()).expect("a valid manifest")
 }
 
-/// A VM of 1 CPU and 1024 MiB with its overhead and page tables; the name makes its runners' paths.
+/// Returns a VM of 1 CPU and 1024 MiB, including overhead and page tables. `name` determines the runner paths.
 pub fn vm(name: &str, replicas: usize) -> VmSpec {
     let runner = |replica| format!("/nix/store/{}-{name}-{replica}", "a".repeat(32)).parse().expect("a store path");
     let runners = (0..replicas).map(runner).collect();
@@ -264,7 +264,7 @@ pub fn worker() -> Worker {
     Worker { hypervisors: Hypervisor::ALL.to_vec(), ..Worker::new(resources, "x86_64-linux") }
 }
 
-/// The role of each node, so that up to five are servers.
+/// The default role, which makes up to five nodes servers.
 const ROLE: NodeRole = NodeRole::Server;
 /// The first boot of every host.
 pub const BOOT: Hash = Hash::from_bytes([1; 32]);
@@ -289,7 +289,7 @@ pub fn address(id: u64) -> Address {
     format!("10.0.0.{id}:7420").parse().expect("an address")
 }
 
-/// The invariants, after every entry.
+/// Checks the invariants that must hold after every entry.
 fn check(fixture: &Fixture, before: &State, command: &Command) {
     no_entry_places_more_on_a_node_than_it_has(&fixture.state, before);
     what_is_declared_has_an_instance_and_what_is_not_is_going(&fixture.state);
@@ -305,7 +305,7 @@ fn check(fixture: &Fixture, before: &State, command: &Command) {
     the_rows_are_the_state(fixture);
 }
 
-/// An automatic instance belongs to an epoch that holds, or is over. Any end of an epoch has freed it otherwise.
+/// An automatic instance either belongs to a live epoch or has finished; the end of an epoch releases all others.
 fn what_is_automatic_is_of_an_epoch_that_holds(state: &State) {
     for (id, instance) in &state.instances {
         let Some(placement) = &instance.placement else { continue };
@@ -317,7 +317,7 @@ fn what_is_automatic_is_of_an_epoch_that_holds(state: &State) {
     }
 }
 
-/// A node that has shrunk may have too much on it already.
+/// A node whose capacity has shrunk may already be over capacity.
 fn no_entry_places_more_on_a_node_than_it_has(state: &State, before: &State) {
     for (node, member) in &state.nodes {
         let has = member.worker.as_ref().map_or(Resources::default(), |worker| worker.resources);

@@ -1,4 +1,4 @@
-//! The indexes hold what a look at all rows would find.
+//! Checks that the indexes agree with a full scan of the rows.
 
 use std::cmp::Reverse;
 
@@ -44,7 +44,7 @@ pub fn the_servers_are_the_nodes_that_have_a_raft_id(state: &State) {
     assert_eq!(state.servers().collect::<Vec<_>>(), servers);
 }
 
-/// The nodes that an entry is about.
+/// Applies `command` and returns the affected nodes.
 fn nodes(fixture: &mut Fixture, decided_in: Option<Term>, command: Command) -> Vec<u64> {
     let entry = Entry { at: Timestamp(0), decided_in, request: None, command };
     fixture.index += 1;
@@ -53,7 +53,7 @@ fn nodes(fixture: &mut Fixture, decided_in: Option<Term>, command: Command) -> V
 }
 
 #[test]
-fn an_entry_names_the_nodes_whose_placements_or_tasks_it_touches() {
+fn the_outcome_lists_the_nodes_whose_placements_or_tasks_changed() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", vm("web", 1))]);
     let place = |node| Command::Place { instance: id("web-0"), node: NodeId(node), generation: Generation(1) };

@@ -1,11 +1,11 @@
-//! Requests that come twice.
+//! Tests of request deduplication.
 
 use super::*;
 use crate::command::{Request, TaskSpec};
 use crate::types::ClientId;
 
 #[test]
-fn a_request_that_comes_twice_is_carried_out_once_and_gets_one_answer() {
+fn a_duplicate_request_executes_once_and_gets_the_same_response() {
     let mut fixture = Fixture::of_nodes(1);
     let spec = TaskSpec::new(vec!["true".to_owned()], Resources { cpus: 1, memory_mib: 1, disk_mib: 0 });
     let request = Request::new(ClientId(1), 1, 1, 1_000);
@@ -14,7 +14,7 @@ fn a_request_that_comes_twice_is_carried_out_once_and_gets_one_answer() {
     assert_eq!(first.answer, Answer { index: 100, reply: Reply::Task(TaskId(1)) });
     let again = fixture.state.apply(101, TERM, &entry);
     assert_eq!((again.answer, again.changes.len(), fixture.state.tasks().len()), (first.answer, 0, 1));
-    // A snapshot takes the answers along.
+    // A snapshot includes the cached responses.
     let rows = first.changes.into_iter().chain([fixture.state.sessions_row()]);
     let rows = rows.map(|change| (change.table, change.key, change.value.unwrap()));
     let rows: BTreeMap<_, _> = rows.map(|(table, key, value)| ((table, key), value)).collect();

@@ -1,4 +1,4 @@
-//! The owners of VMs, and the changes that the command line may make to its own VMs.
+//! Tests of VM ownership and of the changes that the CLI may make to its own VMs.
 
 use proptest::prelude::*;
 
@@ -78,14 +78,14 @@ fn remove(name: &str) -> Command {
     Command::RemoveVm { name: name.parse().unwrap() }
 }
 
-/// The reason for a refusal. The fixture checks after every entry that a refusal changes nothing.
+/// Returns the reason for a refusal. The fixture has already checked that the refusal changed nothing.
 fn refusal(reply: &Reply) -> &str {
     let Reply::Refused(why) = reply else { panic!("it was not refused: {reply:?}") };
     why
 }
 
 #[test]
-fn a_vm_of_the_command_line_runs_and_a_manifest_leaves_it_alone() {
+fn a_cli_owned_vm_runs_and_is_unaffected_by_manifests() {
     let mut fixture = Fixture::of_nodes(2);
     assert_eq!(fixture.say(put("web", vm("web", 2), Some(Presence::Absent))), Reply::Done);
     fixture.settle();
@@ -100,7 +100,7 @@ fn a_vm_of_the_command_line_runs_and_a_manifest_leaves_it_alone() {
 }
 
 #[test]
-fn a_manifest_that_wants_what_the_command_line_has_is_refused_and_says_what_to_do() {
+fn a_manifest_that_conflicts_with_a_cli_owned_vm_is_refused_with_a_hint() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("wiki", vm("wiki", 1))]);
     fixture.declare(&[]);
@@ -111,7 +111,7 @@ fn a_manifest_that_wants_what_the_command_line_has_is_refused_and_says_what_to_d
     assert!(refusal(&refused).contains("wiki-0, which wiki has"), "{refused:?}");
     let refused = fixture.say(Command::RollBackManifest { from: "test".to_owned() });
     assert!(refusal(&refused).contains("blixard vm rm wiki"), "{refused:?}");
-    // A host may carry such a manifest; to accept it is refused, and it stays held.
+    // A host may offer such a manifest. Accepting it is refused, and it stays pending.
     assert_eq!(offer(&mut fixture, &[("wiki", vm("wiki", 1))], true, false), Some(ManifestReply::Held));
     let refused = fixture.say(Command::AcceptManifest { node: NodeId(1) });
     assert!(refusal(&refused).contains("blixard vm rm wiki"), "{refused:?}");
@@ -121,7 +121,7 @@ fn a_manifest_that_wants_what_the_command_line_has_is_refused_and_says_what_to_d
 }
 
 #[test]
-fn what_the_manifest_declares_is_refused_to_the_command_line() {
+fn the_cli_cannot_change_a_manifest_owned_vm() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 1))]);
     for command in [put("web", vm("web", 1), None), put("web", vm("x", 1), Some(Presence::Absent))] {
@@ -135,7 +135,7 @@ fn what_the_manifest_declares_is_refused_to_the_command_line() {
 }
 
 #[test]
-fn a_declared_vm_that_a_person_has_stopped_stays_so_until_they_start_it() {
+fn a_manifest_owned_vm_stays_stopped_until_a_user_starts_it() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.run();
@@ -150,7 +150,7 @@ fn a_declared_vm_that_a_person_has_stopped_stays_so_until_they_start_it() {
 }
 
 #[test]
-fn what_has_to_be_absent_or_present_is_refused_when_it_is_not() {
+fn presence_preconditions_are_enforced() {
     let mut fixture = Fixture::of_nodes(1);
     for command in [put("web", vm("web", 1), Some(Presence::Present)), run("web", true), remove("web")] {
         let refused = fixture.say(command);
@@ -164,7 +164,7 @@ fn what_has_to_be_absent_or_present_is_refused_when_it_is_not() {
 }
 
 #[test]
-fn a_vm_that_no_manifest_could_have_is_refused_with_its_field() {
+fn an_invalid_spec_is_refused_with_the_field_name() {
     let mut fixture = Fixture::of_nodes(1);
     let twice = [vm("web", 1).runners, vm("web", 1).runners].concat();
     for (spec, told) in [
@@ -203,7 +203,7 @@ fn a_stopped_vm_is_placed_nowhere_until_it_is_started_again() {
 }
 
 #[test]
-fn a_start_of_what_runs_and_a_stop_of_what_is_stopped_change_no_row() {
+fn a_redundant_start_or_stop_changes_no_row() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.say(put("web", vm("web", 1), None));
     fixture.settle();
@@ -215,7 +215,7 @@ fn a_start_of_what_runs_and_a_stop_of_what_is_stopped_change_no_row() {
 }
 
 #[test]
-fn a_replaced_vm_changes_as_little_as_one_of_a_manifest() {
+fn replacing_a_cli_owned_vm_updates_its_instances_in_place() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.say(put("web", vm("web", 2), None));
     fixture.settle();
@@ -235,7 +235,7 @@ fn a_replaced_vm_changes_as_little_as_one_of_a_manifest() {
 }
 
 #[test]
-fn a_vm_whose_name_begins_with_anothers_is_another() {
+fn removing_a_vm_does_not_affect_vms_that_share_its_name_prefix() {
     let mut fixture = Fixture::of_nodes(2);
     for name in ["we", "web", "web-0", "web-00", "weba"] {
         fixture.say(put(name, VmSpec { vcpus: 1, memory_mib: 100, ..vm(name, 1) }, None));
@@ -249,7 +249,7 @@ fn a_vm_whose_name_begins_with_anothers_is_another() {
 }
 
 #[test]
-fn there_are_never_more_vms_than_the_most_and_those_that_are_there_may_be_replaced() {
+fn at_the_vm_limit_creation_is_refused_and_replacement_is_allowed() {
     let mut state = Fixture::of_nodes(1).state;
     let mut say = |command| {
         let entry = Entry { at: Timestamp(99), decided_in: None, request: None, command };
@@ -265,7 +265,7 @@ fn there_are_never_more_vms_than_the_most_and_those_that_are_there_may_be_replac
 }
 
 #[test]
-fn the_first_fields_of_a_vm_are_those_that_most_questions_are_about() {
+fn the_vm_header_matches_the_fully_decoded_vm() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 2))]);
     let put = |running| Command::PutVm { name: "db".parse().unwrap(), spec: vm("db", 1), running, must: None };
@@ -288,7 +288,7 @@ fn an_instance_has_a_row_once_it_was_placed() {
     assert_eq!((rows(&fixture), fixture.state.instances().len()), (0, 2));
     fixture.settle();
     assert_eq!(rows(&fixture), 2);
-    // A generation that was given must not be given again, though it is another instance.
+    // Generations are never reused, even by a recreated instance.
     fixture.declare(&[]);
     fixture.report("web-0", InstancePhase::Stopped);
     fixture.report("web-1", InstancePhase::Stopped);

@@ -1,4 +1,4 @@
-//! The addresses that the cluster gives to VMs. An instance keeps its own wherever it runs, until its VM is removed.
+//! IP address allocation for VMs. An instance keeps its addresses across nodes until its VM is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ pub struct Given {
     pub ips: Vec<IpAddr>,
 }
 
-/// The reason why no VM may have an address.
+/// The reason why an address cannot be assigned to a VM.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reservation {
     /// The address of the network itself; in IPv6, the subnet-router anycast address.
@@ -56,23 +56,25 @@ impl State {
         ReservedAddresses { networks: self.networks(), hosts: hosts.collect() }
     }
 
-    /// Returns whether new placements skip reserved addresses. Earlier levels assign them, and `apply` must repeat that.
+    /// Returns whether new placements skip reserved addresses. Earlier levels assign them, and replay must do the same.
     pub fn skips_reserved_addresses(&self) -> bool {
         self.level() >= Some(Level(7))
     }
 
-    /// The networks in which the cluster gives addresses.
+    /// Returns the networks in which the cluster assigns addresses.
     pub fn networks(&self) -> &Networks {
         const NONE: &Networks = &Networks::new();
         let manifest = self.head().and_then(|head| head.manifest.as_ref());
         manifest.map_or(NONE, |manifest| &manifest.networks)
     }
 
-    /// The addresses of an instance if it is placed by this declaration: those that it had, or the first that nobody has. One
-    /// that stays where it is keeps them, also where a range has changed: its guest doesn't hear of that before it starts anew.
+    /// Returns the addresses that an instance would get if placed with `spec`: its previous ones, or the first free.
+    ///
+    /// An instance updated in place keeps its addresses even if a range has changed, because the guest would not see
+    /// new ones until it restarts.
     ///
     /// # Errors
-    /// The network that has none left.
+    /// Returns the name of a network that has no free address.
     pub fn addresses_for<'a>(&self, id: &InstanceId, spec: &'a VmSpec) -> Result<Vec<Given>, &'a str> {
         let instance = self.instances.get(id);
         let known = instance.map_or(&[][..], Instance::given);
@@ -108,7 +110,7 @@ impl State {
         others.flat_map(|(_, instance)| instance.given()).flat_map(|given| &given.ips).copied().collect()
     }
 
-    /// The unit of an instance that is placed now, with its addresses.
+    /// Allocates addresses for a new placement and adds them to `unit`.
     pub(in crate::state) fn with_addresses(
         &self,
         spec: &VmSpec,
@@ -134,7 +136,7 @@ impl State {
 }
 
 impl Instance {
-    /// The addresses that the cluster has given to it.
+    /// Returns the addresses assigned to the instance.
     pub fn given(&self) -> &[Given] {
         self.rest.as_ref().map_or(&[], |rest| &rest.addresses)
     }
@@ -191,13 +193,13 @@ mod tests {
         fixture.settle();
         assert_ne!(fixture.node_of("db-0"), Some(node));
         assert_eq!(all(&fixture), before);
-        // A range that has moved gives nobody the address of one that still runs with it.
+        // After a range changes, addresses still in use are not reassigned.
         declare(&mut fixture, "10.9.0.3-10.9.0.5/24", &[("db", 1), ("new", 1), ("web", 2)]);
         assert_eq!(all(&fixture), before);
         assert!(addresses(&fixture, "new-0").starts_with("10.9.0.4 "), "{}", addresses(&fixture, "new-0"));
         declare(&mut fixture, "10.9.0.1-10.9.0.3/24", &[("db", 1), ("web", 2)]);
         fixture.report("new-0", InstancePhase::Stopped);
-        // All are taken. The next VM waits until one is gone.
+        // The range is exhausted, so the next VM waits until another is removed.
         declare(&mut fixture, "10.9.0.1-10.9.0.3/24", &[("db", 1), ("mail", 1), ("web", 2)]);
         assert_eq!(addresses(&fixture, "mail-0"), "");
         declare(&mut fixture, "10.9.0.1-10.9.0.3/24", &[("mail", 1), ("web", 2)]);

@@ -1,7 +1,7 @@
-//! An instance, and the part of it that outlives its placements.
+//! Instances, and the data that outlives their placements.
 //!
-//! Every server has all instances in memory. Most have no more than a generation and a placement, so the rest is in a box
-//! of its own. In a row it has its place, whether it is there or not.
+//! Every server holds all instances in memory. Most have only a generation and a placement, so the other fields are
+//! boxed separately. The row format is flat and does not depend on whether that box exists.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -12,22 +12,22 @@ use crate::state::workload::addresses::Given;
 use crate::state::{Placement, Turn, Volumes};
 use crate::types::{Exit, Generation, InstanceId, NodeId, StorePath, Timestamp};
 
-/// One replica of a VM, perhaps of one that is being removed.
+/// One replica of a VM, which may be in the process of removal.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Instance {
-    /// The newest generation that was ever placed.
+    /// The newest generation ever placed.
     pub generation: Generation,
-    /// Boxed, so that an instance that is nowhere takes little memory.
+    /// Boxed, so that an unplaced instance uses little memory.
     pub placement: Option<Box<Placement>>,
     pub(in crate::state) rest: Option<Box<Rest>>,
 }
 
-/// The fields that few instances have.
+/// The fields that most instances leave at their defaults.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(in crate::state) struct Rest {
-    /// The node where it was placed last, if it had volumes then. They are there still, also while it is stopped.
+    /// The node of the last placement, if the instance had volumes. They remain there while it is stopped.
     pub volumes_on: Option<NodeId>,
-    /// The node where a person wants it next, if that is suitable by then.
+    /// The node that a user chose for the next placement, used if it is still suitable.
     pub bound_for: Option<NodeId>,
     pub past: Past,
     pub turn: Turn,
@@ -36,30 +36,30 @@ pub(in crate::state) struct Rest {
     pub last_exit: Option<Exit>,
 }
 
-/// The node that an instance has left because it ended there again and again. It leaves no other one for that.
+/// The node that an instance left because of a crash loop. An instance moves for this reason only once per runner.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Failed {
     pub node: NodeId,
-    /// Another runner may do better there.
+    /// The runner that crashed. The node is not avoided for other runners.
     pub runner: StorePath,
 }
 
-/// An instance that has ended so often in a row is tried on another node.
+/// The number of consecutive exits after which an instance is tried on another node.
 const MAX_ENDS: u32 = 7;
 
-/// The part of an instance that outlives its placements.
+/// The data of an instance that outlives its placements.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Past {
     pub volumes: Volumes,
     pub end: Option<End>,
 }
 
-/// The end of an instance whose policy didn't start it again.
+/// The exit of an instance that its restart policy did not restart.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct End {
     pub exit: Exit,
     pub at: Timestamp,
-    /// The runner that has ended: another one is started.
+    /// The runner that exited. A different runner starts again.
     pub runner: StorePath,
 }
 
@@ -68,12 +68,12 @@ impl Instance {
         Self { generation, placement: placement.map(Box::new), rest: None }
     }
 
-    /// The node where it was placed last, if it had volumes then.
+    /// Returns the node of the last placement, if the instance had volumes.
     pub fn volumes_on(&self) -> Option<NodeId> {
         self.rest.as_ref()?.volumes_on
     }
 
-    /// The node where a person wants it next.
+    /// Returns the node that a user chose for the next placement.
     pub fn bound_for(&self) -> Option<NodeId> {
         self.rest.as_ref()?.bound_for
     }
@@ -82,7 +82,7 @@ impl Instance {
         self.rest.as_ref().map(|rest| rest.past.volumes).unwrap_or_default()
     }
 
-    /// Its part in the rollout of its VM.
+    /// Returns the instance's phase in its VM's rollout.
     pub fn turn(&self) -> Turn {
         self.rest.as_ref().map(|rest| rest.turn).unwrap_or_default()
     }
@@ -96,18 +96,18 @@ impl Instance {
         self.rest.as_ref()?.failed.as_ref()
     }
 
-    /// Whether it ends so often where it is that another node is to try. One with volumes can't leave, nor one that is
-    /// declared to stay.
+    /// Returns whether the instance is in a crash loop and should be tried on another node. Instances that have
+    /// volumes or are pinned cannot move.
     pub fn fails(&self) -> bool {
         let placement = self.placement.as_ref().filter(|placement| placement.ends >= MAX_ENDS && !placement.stopping);
-        // One that runs by now may have recovered.
+        // An instance that is running now may have recovered.
         placement.filter(|placement| placement.phase == InstancePhase::Starting).is_some_and(|placement| {
             let has_left = self.failed().is_some_and(|failed| failed.runner == placement.unit.runner);
             placement.request.disk_mib == 0 && placement.constraints.host.is_none() && !has_left
         })
     }
 
-    /// The node that isn't to try this runner again, unless a person wants it to.
+    /// Returns the node on which this runner crash-looped. Only an explicit move places it there again.
     pub fn avoids(&self, runner: Option<&StorePath>) -> Option<NodeId> {
         if self.fails() {
             return self.placement.as_ref().map(|placement| placement.node);
@@ -115,14 +115,14 @@ impl Instance {
         self.failed().filter(|failed| Some(&failed.runner) == runner).map(|failed| failed.node)
     }
 
-    /// The end of an instance that is placed nowhere and isn't to be started again by this declaration.
+    /// Returns the final exit of an unplaced instance that `spec` does not restart.
     pub fn ended(&self, id: &InstanceId, spec: &VmSpec) -> Option<&End> {
         let end = self.rest.as_ref()?.past.end.as_ref()?;
         let is_same = spec.runners.get(usize::from(id.replica)) == Some(&end.runner);
         (is_same && !spec.restart.restarts_after(&end.exit)).then_some(end)
     }
 
-    /// Changes the fields that few instances have. Returns whether any is another one now.
+    /// Updates the boxed fields and returns whether any changed.
     pub(in crate::state) fn change(&mut self, change: impl FnOnce(&mut Rest)) -> bool {
         let before = self.rest.take().map(|rest| *rest).unwrap_or_default();
         let mut rest = before.clone();

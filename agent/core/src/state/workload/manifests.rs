@@ -1,5 +1,4 @@
-//! The history of manifests: the head, the changes that it makes, and the manifests that are held for a person to
-//! decide.
+//! The manifest history: applying a manifest, and pending manifests that await an operator's decision.
 
 use std::collections::BTreeMap;
 
@@ -11,28 +10,29 @@ use crate::state::cluster::nodes::not_a_member;
 use crate::state::{OfCluster, OfNode, Owner, Refusal, State, Vm, refuse};
 use crate::types::{Hash, NodeId, Timestamp};
 
-/// Heads that are remembered, and so known when a host offers one again.
+/// Maximum number of history records, which are used to recognise a manifest that a host offers again.
 const MAX_HISTORY: usize = 256;
-/// Heads that are kept whole, so that one can be made head again.
+/// The number of recent manifests stored in full, for rollback.
 const MAX_WHOLE: usize = 8;
-/// Lines of a head's diff that are kept.
+/// Maximum number of diff lines stored per record.
 const MAX_DIFF_LINES: usize = 100;
-/// Longest text in an event about who made a manifest the head, in characters; the rest is cut off.
+/// Maximum length of the source of a manifest in an event. Longer text is truncated.
 const MAX_WHO_CHARS: usize = 100;
 
-/// A manifest that was head, or is.
+/// The record of a current or previously applied manifest.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HeadRecord {
     pub hash: Hash,
     pub at: Timestamp,
     pub from: Origin,
-    /// The changes that it made, a line each.
+    /// The changes that the manifest made, one per line.
     pub diff: Vec<String>,
-    /// The whole manifest, kept for the newest few, so that a person can go back to one.
+    /// The full manifest, kept only for the newest records, for rollback.
     pub manifest: Option<Manifest>,
 }
 
-/// A manifest that a host carries and that was head before and isn't any more: it waits for a person.
+/// A manifest that a host offered but that was not applied, because it was superseded earlier or too few hosts declare
+/// it. An operator can accept it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HeldManifest {
     pub manifest: Manifest,
@@ -81,24 +81,24 @@ impl State {
         Ok(reply)
     }
 
-    /// Whether more hosts than `node`, and those that offer it already, have to carry a manifest that was never the head.
+    /// Returns whether a new manifest still lacks a majority of hosts, counting `node` and earlier offers.
     fn awaits_hosts(&self, hash: Hash, node: NodeId) -> bool {
         let others = self.carriers(hash).filter(|carrier| *carrier != node).count();
         self.head().is_some() && self.settings().adopt == Adopt::MostHosts && 2 * (others + 1) <= self.nodes.len()
     }
 
-    /// The hosts whose manifests are held and have this hash.
+    /// Returns the hosts whose pending manifest has this hash.
     pub fn carriers(&self, hash: Hash) -> impl Iterator<Item = NodeId> {
         let same = self.held.iter().filter(move |(_, held)| held.manifest.hash() == hash);
         same.map(|(node, _)| *node)
     }
 
-    /// Whether a manifest was the head before.
+    /// Returns whether the manifest with this hash is in the history.
     pub fn was_head(&self, hash: Hash) -> bool {
         self.manifests.values().any(|record| record.hash == hash)
     }
 
-    /// Whether the head of this log entry is the head still.
+    /// Returns whether the manifest that was current at the log index `entry` is still current.
     fn is_head_of(&self, entry: u64) -> bool {
         self.manifests.keys().next_back().is_some_and(|head| *head <= entry)
     }
@@ -130,14 +130,14 @@ impl State {
         self.set_head(index, (&manifest, hash), Origin::Person(from.to_owned()), at)
     }
 
-    /// The settings of the cluster and of hosts in which the manifest differs from the head, a line each.
+    /// Returns the cluster and host settings in which `manifest` differs from the current manifest, one per line.
     pub fn other_settings(&self, manifest: &Manifest) -> Vec<String> {
         let mut lines = self.settings().differences(&manifest.cluster);
         lines.extend(nodes::differences(self.declared_nodes(), &manifest.nodes));
         lines
     }
 
-    /// The name of the person or host that offered a manifest, and whether the offer came by itself at a boot.
+    /// Returns the name of the user or host that offered a manifest, noting if the offer was made at boot.
     pub fn who_offered(&self, from: &Origin) -> String {
         match from {
             Origin::Host { node, activated: false, .. } => format!("{}, at boot", self.name_of(*node)),
@@ -146,7 +146,7 @@ impl State {
         }
     }
 
-    /// Makes a manifest with this hash the head. No host holds it back any more.
+    /// Makes `manifest` current and clears all pending offers of it.
     fn set_head(
         &mut self,
         index: u64,
@@ -160,7 +160,7 @@ impl State {
         let diff = settings.chain(differences(&before, &manifest.vms)).take(MAX_DIFF_LINES).collect();
         let who = self.who_offered(&from).chars().take(MAX_WHO_CHARS).collect();
         let record = HeadRecord { hash, at, from, diff, manifest: Some(manifest.clone()) };
-        // Its settings say how the VMs take their changes.
+        // Insert the record first: its settings determine how the VMs are updated.
         self.manifests.insert(index, record);
         self.dirty.manifests.insert(index);
         self.replace_vms(manifest, at);
@@ -172,14 +172,14 @@ impl State {
         Ok(Reply::Manifest { result: ManifestReply::Applied, hash })
     }
 
-    /// Replaces the VMs that manifests own. The caller has checked that this manifest names no others.
+    /// Replaces the manifest-owned VMs. The caller has checked that `manifest` conflicts with no CLI-owned VM.
     fn replace_vms(&mut self, manifest: &Manifest, at: Timestamp) {
         let gone = self.of_manifest().map(|(name, _)| name).filter(|name| !manifest.vms.contains_key(name));
         let mut changes: BTreeMap<_, _> = gone.map(|name| (name.clone(), None)).collect();
         for (name, spec) in &manifest.vms {
             let before = self.vm(name);
             if before.as_ref().is_none_or(|vm| vm.spec != *spec) {
-                // One that a person has stopped stays so.
+                // A VM that a user stopped stays stopped.
                 let running = before.is_none_or(|vm| vm.running);
                 changes.insert(name.clone(), Some(Vm { owner: Owner::Manifest, running, spec: spec.clone() }));
             }

@@ -1,6 +1,7 @@
-//! The needs of all VMs: bridges and files that one host has and another lacks.
+//! The host prerequisites (needs) of all VMs: bridges and files that only some hosts have.
 //!
-//! Each host is told of them, looks, and registers with those that it has. A VM is placed only where all of its needs are.
+//! Each host receives the full set, checks it, and registers the needs that it meets. A VM is placed only on a host
+//! that meets all of its needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,19 +10,19 @@ use crate::state::packed::Packed;
 use crate::state::{State, Vm};
 use crate::types::{Level, Need, VmName};
 
-/// The level from which a VM has needs.
+/// The feature level that introduced needs.
 const SINCE: Level = Level(5);
 
-/// The needs of each VM that has some, by its declaration and those to which it may go back.
+/// The needs of each VM that has any, from its current spec and the specs that it may roll back to.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(in crate::state) struct Needs {
     of: BTreeMap<VmName, BTreeSet<Need>>,
-    /// Those of all VMs. A worker knows its own VMs alone, and is told of the others' needs.
+    /// The union over all VMs. A worker knows only its own VMs, so it receives this set in its assignment.
     pub all: BTreeSet<Need>,
 }
 
 impl State {
-    /// The needs that a host has to look for.
+    /// Returns the needs that every host must check.
     pub fn needs(&self) -> &BTreeSet<Need> {
         &self.needs.all
     }
@@ -53,7 +54,7 @@ mod tests {
     use crate::state::tests::{Fixture, register, vm, worker};
 
     #[test]
-    fn a_vm_is_placed_where_its_needs_are() {
+    fn a_vm_is_placed_on_a_host_that_meets_its_needs() {
         let mut fixture = Fixture::of_nodes(3);
         let needs: BTreeSet<Need> = ["bridge:br-dmz", "file:/run/secrets/key"].map(|need| need.parse().unwrap()).into();
         let web = VmSpec { needs: needs.iter().cloned().collect(), ..vm("web", 1) };
@@ -70,11 +71,11 @@ mod tests {
         }
         fixture.settle();
         assert_eq!(place(&fixture), Some(3));
-        // A worker that runs nothing is told of them, too.
+        // A worker that runs nothing also receives the needs.
         let assignment = fixture.state.assignment(crate::types::NodeId(2), fixture.index);
         let own = crate::state::Assignment::decode(&assignment.encode(), 0).unwrap().state().unwrap();
         assert_eq!((own.needs(), fixture.state.needs()), (&needs, &needs));
-        // The declaration to which it may go back keeps its needs.
+        // The needs of the rollback spec are retained.
         fixture.declare(&[("web", vm("other", 1))]);
         assert_eq!(fixture.state.needs(), &needs);
         fixture.declare(&[]);

@@ -1,4 +1,4 @@
-//! The place of one instance.
+//! The placement of one instance.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ use crate::manifest::{Constraints, VmSpec};
 use crate::types::{InstanceId, Level, NodeEpoch, NodeId, Resources, Timestamp};
 use crate::unit::VmUnit;
 
-/// The node on which an instance is to run, or still runs, and its unit there.
+/// The node on which an instance should run or still runs, and its unit there.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Placement {
     pub node: NodeId,
@@ -16,31 +16,29 @@ pub struct Placement {
     /// The node's epoch when the instance was placed.
     pub epoch: NodeEpoch,
     pub request: Resources,
-    /// The resources that it takes of the node: more than `request` until the node has confirmed that it runs this
-    /// generation.
+    /// The resources reserved on the node. May exceed `request` until the node confirms that it runs this generation.
     pub reserved: Resources,
     pub constraints: Constraints,
-    /// It is to stop; once that is confirmed the placement ends.
+    /// Whether the instance should stop. The placement ends once the node confirms the stop.
     pub stopping: bool,
     pub placed_at: Timestamp,
     pub phase: InstancePhase,
     pub phase_since: Timestamp,
     pub restarts: u32,
     pub message: String,
-    /// The level by whose rule `request` follows from the declaration. The rule of a later one neither moves nor stops
-    /// the instance.
+    /// The feature level whose sizing rule produced `request`. A later rule neither moves nor stops the instance.
     #[serde(default, with = "format::since_2")]
     pub sized: Level,
-    /// The runs that have ended one after the other, each soon after its start.
+    /// The number of consecutive runs that exited soon after starting.
     #[serde(default, with = "format::since_4")]
     pub ends: u32,
-    /// Its guest is to take its new system while it runs, where only that has changed.
+    /// Whether to update the running guest in place if only its system has changed.
     #[serde(default, with = "format::since_5")]
     pub in_place: bool,
 }
 
 impl Placement {
-    /// Whether the placement is what `spec` asks for now. Its addresses stay as long as it does.
+    /// Returns whether the placement matches `spec`. Addresses are ignored; they last as long as the placement.
     pub fn is_as_declared(&self, id: &InstanceId, spec: &VmSpec) -> bool {
         let unit = spec.unit(id, self.unit.generation, self.unit.failover, self.sized);
         unit.is_none_or(|unit| VmUnit { addresses: self.unit.addresses.clone(), ..unit } == self.unit)
@@ -48,7 +46,7 @@ impl Placement {
             && spec.constraints() == self.constraints
     }
 
-    /// Whether the instance has ended, and its policy doesn't start it again.
+    /// Returns whether the instance has exited and its restart policy does not restart it.
     pub fn is_over(&self) -> bool {
         matches!(&self.phase, InstancePhase::Ended(exit) if !self.unit.restart.restarts_after(exit))
     }

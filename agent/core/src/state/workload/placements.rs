@@ -1,8 +1,8 @@
-//! Placements: the leader decides them, `apply` checks them, and the node ends them when it confirms the stop.
+//! The placement lifecycle: the leader decides, `apply` validates, and the node confirms the final stop.
 //!
-//! `apply` checks the room, the generation and whether the node answers, and refuses a decision that is out of date. An
-//! instance moves in three steps: stop, confirmed stop, next placement. If its node doesn't answer, it is placed
-//! elsewhere only once it surely doesn't run any more: the node's lease is over, or a person says so.
+//! `apply` checks capacity, generation and reachability, and refuses stale decisions. An instance moves in three steps:
+//! stop, confirmed stop, new placement. If its node is unreachable, the instance is placed elsewhere only once it has
+//! certainly stopped: the node's lease has expired, or an operator has confirmed that the node is dead.
 
 use crate::command::{InstancePhase, MAX_MESSAGE_CHARS, Reply, TaskReport, VmReport};
 use crate::manifest::UpdatePolicy;
@@ -131,8 +131,8 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Takes a node's report. A report of another generation, or from another node, changes nothing: it is about the
-    /// past.
+    /// Applies a node's report on one instance. A report for another generation or from another node is stale and
+    /// is ignored.
     fn report_vm(&mut self, node: NodeId, report: &VmReport, at: Timestamp) {
         let notes_restarts = self.level() >= Some(crate::state::workload::rollouts::SINCE);
         let Some(instance) = self.instances.get_mut(&report.instance) else { return };
@@ -151,14 +151,14 @@ impl State {
         let told = told(placement, report);
         let message: String = report.message.chars().take(MAX_MESSAGE_CHARS).collect();
         let before = (placement.phase, placement.restarts, placement.ends, placement.reserved);
-        // An instance that has ended and runs again runs since then.
+        // A restart resets the phase's start time even if the phase is unchanged.
         if placement.phase != report.phase || (notes_restarts && report.restarts > placement.restarts) {
             placement.phase_since = at;
         }
         placement.phase = report.phase;
         placement.restarts = report.restarts;
         placement.ends = report.ends;
-        // While the instance starts, its earlier run may still be there.
+        // While the instance is starting, its previous run may still hold resources.
         if report.phase != InstancePhase::Starting {
             placement.reserved = placement.request;
         }
@@ -172,7 +172,7 @@ impl State {
             instance.change(|rest| rest.last_exit = report.last_exit);
             self.dirty.instances.insert(report.instance.clone());
         }
-        // Any other forced stop is part of the event that ends the run.
+        // Any other forced stop is included in the event that ends the run.
         let is_replaced = is_new_exit && report.restarts == 0 && !matches!(report.phase, InstancePhase::Ended(_));
         let killed = report.last_exit.and_then(Exit::cause).filter(|cause| is_replaced && cause.is_forced_stop());
         killed
@@ -182,11 +182,11 @@ impl State {
             .for_each(|what| self.happened_to(&report.instance, node, what));
     }
 
-    /// Stops an instance, and forgets it afterwards, unless its VM is only to be stopped.
+    /// Stops an instance, and removes it afterwards if it is no longer declared.
     pub(in crate::state) fn stop_instance(&mut self, id: &InstanceId, at: Timestamp) {
         let because = if self.is_declared(id) { StopBecause::Asked } else { StopBecause::Undeclared };
         self.begin_stop(id, because, at);
-        // A person who stops it, and then starts it, wants another run.
+        // Clear the final exit, so that stopping and starting the VM runs it again.
         let forgets = |instance: &mut Instance| instance.change(|rest| rest.past.end = None);
         if self.instances.get_mut(id).is_some_and(forgets) {
             self.dirty.instances.insert(id.clone());
@@ -194,7 +194,7 @@ impl State {
         self.drop_if_removed(id);
     }
 
-    /// Begins to stop an instance, unless that has begun. One that has outlived its epoch is known to have stopped.
+    /// Marks an instance as stopping. One that has outlived its epoch is known to have stopped and is released at once.
     pub(in crate::state) fn begin_stop(&mut self, id: &InstanceId, because: StopBecause, at: Timestamp) {
         let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
         let Some(placement) = placement.filter(|placement| !placement.stopping) else { return };
@@ -210,7 +210,7 @@ impl State {
         self.happened_to(id, node, OfInstance::Stopping(because));
     }
 
-    /// An instance that is neither declared nor placed is gone.
+    /// Deletes an instance that is neither declared nor placed.
     pub(in crate::state) fn drop_if_removed(&mut self, id: &InstanceId) {
         let Some(instance) = self.instances.get(id) else { return };
         if instance.placement.is_none() && !self.is_declared(id) {
@@ -225,7 +225,7 @@ impl State {
         }
     }
 
-    /// Refuses a node whose fence doesn't stop what was placed on it in this epoch.
+    /// Refuses a node whose fence is not armed in `epoch`.
     fn check_armed(&self, node: NodeId, epoch: NodeEpoch) -> Result<(), Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
         match member.lease.arming() {
@@ -235,7 +235,7 @@ impl State {
         }
     }
 
-    /// Refuses a node that isn't there, doesn't answer, or has less than `growth` free on top of what is placed on it.
+    /// Refuses a node that is unknown, unregistered, leaving or unreachable, or has less than `growth` free.
     pub(in crate::state) fn check_room(&self, node: NodeId, growth: Resources) -> Result<(), Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
         let Some(worker) = &member.worker else { return refuse(format!("node {} has not registered", member.name)) };
@@ -269,8 +269,8 @@ fn kept_exit(instance: &Instance) -> Option<Exit> {
     instance.last_exit().filter(|_| instance.placement.is_none())
 }
 
-/// The events in a report. Restarts are noted each time that their number has doubled, so an instance that ends again
-/// and again leaves room for other events.
+/// Returns the events that a report causes. Restarts are recorded only when their count doubles, so that a crash loop
+/// does not evict other events.
 fn told(before: &Placement, report: &VmReport) -> [Option<OfInstance>; 2] {
     let times = report.restarts;
     let is_first_run = before.phase == InstancePhase::Starting && before.phase_since == before.placed_at;

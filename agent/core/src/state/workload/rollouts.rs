@@ -1,19 +1,19 @@
-//! Rollouts: the instances of a VM take a changed declaration one after the other, and go back if one doesn't get ready.
+//! Rollouts: a VM's instances are updated one after another, and rolled back if one does not become ready.
 //!
 //! ```text
-//!   declared otherwise ──▶ going ── all instances are ready ──▶ over: no row is left
-//!     │                     ▲ │ one doesn't get ready
-//!     ▼  a person goes on   │ ├── without volumes ──▶ returning ── all run as before ──▶ returned
+//!   spec changed ─────▶ progressing ── all instances are ready ──▶ complete: the row is deleted
+//!     │                     ▲ │ an instance does not become ready
+//!     ▼  a user resumes     │ ├── without volumes ──▶ rolling back ── all run the old spec ──▶ rolled back
 //!   waiting, or on restart ─┘ └── with volumes ─────▶ halted
 //! ```
 //!
-//! The last declaration by which all instances ran stays beside the newest one. An instance that is placed anew goes by
-//! it until the rollout is over, and a declaration that has failed isn't tried again until it changes. An instance with
-//! volumes never goes back by itself, since the newer guest may have changed its data. When a rollout is over, the earlier
-//! declaration is kept, for a person who wants it back.
+//! The last known good spec, which all instances ran, is stored beside the newest. An instance that is placed again
+//! before its update uses the good spec, and a failed spec is not retried until it changes. An instance with volumes is
+//! never rolled back automatically, because the newer guest may have changed its data. After a rollout completes, the
+//! previous spec is kept for manual rollback.
 //!
-//! The leader takes the steps: see `schedule::rollouts`. Rollouts come with level 3. Before, all instances of a VM are
-//! replaced at once.
+//! The leader drives the steps; see `schedule::rollouts`. Rollouts require feature level 3. At earlier levels, all
+//! instances of a VM are replaced at once.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,60 +24,60 @@ use crate::state::workload::vms::unknown;
 use crate::state::{Happening, Instance, OfRollout, Placement, Refusal, State, Vm, refuse};
 use crate::types::{InstanceId, Level, Timestamp, VmName};
 
-/// The level from which changes are rolled out, and restarts are noted.
+/// The feature level from which changes are rolled out and a restart resets `Placement::phase_since`.
 pub const SINCE: Level = Level(3);
 
-/// Most characters of the reason why a rollout doesn't go on.
+/// Maximum length of a rollout's failure reason.
 const MAX_WHY_CHARS: usize = 500;
 
-/// A change of a VM's declaration that not all of its instances have taken.
+/// A change to a VM's spec that has not reached all of its instances.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Rollout {
-    /// The last declaration by which all instances ran.
+    /// The last spec that all instances ran.
     pub good: VmSpec,
-    /// The beginning of this rollout, which tells it from others of the VM.
+    /// The start time, which distinguishes this rollout from others of the same VM.
     pub began: Timestamp,
     pub phase: RolloutPhase,
-    /// The reason why it went no further; empty while nothing is wrong, and where a person wants it so.
+    /// The reason for a halt or rollback; empty if nothing failed or a user requested the rollback.
     pub why: String,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RolloutPhase {
-    /// A person is to begin it.
+    /// Waiting for a user to start the rollout.
     Waiting,
-    /// Each instance takes the new declaration when it is placed anew.
+    /// Each instance gets the new spec at its next placement.
     OnRestart,
     Going,
-    /// An instance with volumes didn't get ready. All stay as they are.
+    /// An instance with volumes did not become ready. All instances stay as they are.
     Halted,
-    /// All instances go back to the earlier declaration, one after the other.
+    /// The instances are reverting to the good spec, one after another.
     Returning,
-    /// All instances run by the earlier declaration.
+    /// All instances run the good spec.
     Returned,
 }
 
-/// The part of an instance in its VM's rollout.
+/// An instance's phase in its VM's rollout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Turn {
-    /// It runs on as it does.
+    /// Not updated yet.
     #[default]
     Awaited,
-    /// It runs on as it does. An earlier rollout may have changed its volumes, so it never goes back by itself.
+    /// Not updated yet. An earlier rollout may have changed its volumes, so it never reverts automatically.
     Passed,
-    /// It is to run as the rollout says.
+    /// The instance should run the rollout's target spec.
     Taken(Take),
-    /// It has got ready since it had its turn. It had ended so often before.
+    /// The instance became ready after its update. The field is its restart count before the update.
     Ready { ended: u32 },
 }
 
-/// An instance as it was when it had its turn.
+/// The state of an instance when its update began.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Take {
     pub at: Timestamp,
-    /// How often it had ended, if it runs on with the same runner.
+    /// The restart count, if the instance keeps the same runner; otherwise 0.
     pub ended: u32,
-    /// Whether it was on any node.
+    /// Whether the instance was placed.
     pub was_placed: bool,
 }
 
@@ -88,12 +88,12 @@ impl Turn {
 }
 
 impl Rollout {
-    /// Whether there is no next step until a person decides, or an instance is placed anew.
+    /// Returns whether the rollout has no next step until a user acts or an instance is placed again.
     pub const fn rests(&self) -> bool {
         !matches!(self.phase, RolloutPhase::Going | RolloutPhase::Returning)
     }
 
-    /// The declaration that all instances are to come to, unless a person decides otherwise.
+    /// Returns the spec that all instances converge to, unless a user intervenes.
     pub fn target<'a>(&'a self, declared: &'a VmSpec) -> &'a VmSpec {
         match self.phase {
             RolloutPhase::Returning | RolloutPhase::Returned => &self.good,
@@ -101,18 +101,18 @@ impl Rollout {
         }
     }
 
-    /// The declaration to which a replica comes. One that the earlier declaration hasn't goes by the newest.
+    /// Returns the target spec of one replica. A replica that the good spec lacks uses the newest spec.
     pub fn target_of<'a>(&'a self, declared: &'a VmSpec, replica: u16) -> &'a VmSpec {
         let target = self.target(declared);
         if usize::from(replica) < target.runners.len() { target } else { declared }
     }
 
-    /// The declaration by which an instance is placed next.
+    /// Returns the spec for an instance's next placement.
     pub(in crate::state) fn spec<'a>(&'a self, declared: &'a VmSpec, replica: u16, turn: Turn) -> &'a VmSpec {
         if self.is_good_for(replica, turn) { &self.good } else { declared }
     }
 
-    /// Whether that is the earlier one.
+    /// Returns whether the instance's next placement uses the good spec.
     fn is_good_for(&self, replica: u16, turn: Turn) -> bool {
         let is_new = match self.phase {
             RolloutPhase::OnRestart => true,
@@ -124,38 +124,38 @@ impl Rollout {
 }
 
 impl State {
-    /// The rollouts that aren't over, by their VMs.
+    /// Returns the unfinished rollouts and their VMs.
     pub fn rollouts(&self) -> impl Iterator<Item = (&VmName, &Rollout)> {
         self.rollouts.iter()
     }
 
-    /// The rollout with a next step that is behind the VM that is named.
+    /// Returns the first active rollout after the cursor `after`.
     pub fn next_rollout(&self, after: Option<&VmName>) -> Option<(&VmName, &Rollout)> {
         self.rolling(after).next().and_then(|vm| self.rollouts.get_key_value(vm))
     }
 
-    /// Whether any rollout has a next step.
+    /// Returns whether any rollout is active.
     pub fn rolls_out(&self) -> bool {
         self.rolling(None).next().is_some()
     }
 
-    /// Whether an instance has had its turn in a rollout that goes on, and isn't ready yet.
+    /// Returns whether an instance is being updated by an active rollout and is not ready yet.
     pub fn is_taking(&self, id: &InstanceId, instance: &Instance) -> bool {
         matches!(instance.turn(), Turn::Taken(_)) && self.rollouts.get(&id.vm).is_some_and(|rollout| !rollout.rests())
     }
 
-    /// Whether an instance is placed next by the declaration before the newest.
+    /// Returns whether an instance's next placement uses the good spec instead of the newest.
     pub fn is_behind(&self, id: &InstanceId) -> bool {
         let turn = self.instances.get(id).map(Instance::turn).unwrap_or_default();
         self.rollouts.get(&id.vm).is_some_and(|rollout| rollout.is_good_for(id.replica, turn))
     }
 
-    /// Whether an instance runs on as it is until it has its turn.
+    /// Returns whether an instance stays unchanged until its VM's rollout reaches it.
     pub fn awaits_turn(&self, id: &InstanceId) -> bool {
         self.rollouts.contains_key(&id.vm) && self.instances.get(id).is_some_and(|one| !one.turn().is_taken())
     }
 
-    /// Begins a rollout if this change of a VM would restart any of its instances, and ends the one before it.
+    /// Ends any rollout of a changed VM, and starts a new one if the change would restart an instance.
     pub(in crate::state) fn roll_out(&mut self, name: &VmName, before: Option<&Vm>, vm: Option<&Vm>, at: Timestamp) {
         if before.map(|vm| &vm.spec) == vm.map(|vm| &vm.spec) {
             return;
@@ -179,7 +179,7 @@ impl State {
             let runner = vm.spec.runners.get(usize::from(id.replica));
             let placement = instance.placement.as_ref().filter(|placement| !placement.stopping);
             placement.is_some_and(|placement| {
-                // One that grows may have to move.
+                // An instance that grows may have to move.
                 let grows = !vm.spec.request(placement.sized).fits_in(placement.reserved);
                 let is_same = runner == Some(&placement.unit.runner) && vm.spec.constraints() == placement.constraints;
                 runner.is_some() && (grows || !is_same)
@@ -202,7 +202,7 @@ impl State {
         }
     }
 
-    /// Carries out the leader's next step of a rollout.
+    /// Applies a rollout step that the leader decided.
     pub(in crate::state) fn step_rollout(
         &mut self,
         name: &VmName,
@@ -231,7 +231,7 @@ impl State {
                     self.set_rollout(name, Rollout { phase: RolloutPhase::Halted, why, ..rollout });
                 } else {
                     self.go_back(name, Rollout { why, ..rollout }, at);
-                    // It doesn't run, so it needn't wait for its turn.
+                    // The failed instance is not running, so it can be rolled back immediately.
                     self.take_turn(&failed, at);
                 }
             }
@@ -253,7 +253,7 @@ impl State {
         if back { self.roll_back(name, at) } else { self.resume_rollout(name, at) }
     }
 
-    /// A person begins a rollout that rests.
+    /// Starts or resumes an idle rollout at a user's request.
     fn resume_rollout(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
         let vm = self.vm(name).ok_or_else(|| unknown(name))?;
         let Some(known) = self.rollouts.get(name).filter(|known| known.rests()).cloned() else {
@@ -265,7 +265,7 @@ impl State {
         }
         self.happened_in(name, OfRollout::Begun);
         self.set_rollout(name, Rollout { began: at, phase: RolloutPhase::Going, why: String::new(), ..known });
-        // Earlier ends don't count any more.
+        // Reset the baseline, so that earlier exits do not count against this attempt.
         let tried = self.instances_of(name).filter(|(_, instance)| instance.turn().is_taken());
         for id in tried.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
             self.take_turn(&id, at);
@@ -273,7 +273,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// A person has a VM go back to its earlier declaration.
+    /// Rolls a VM back to its previous spec at a user's request.
     fn roll_back(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
         let vm = self.vm(name).ok_or_else(|| unknown(name))?;
         let known = self.rollouts.get(name).cloned();
@@ -296,7 +296,7 @@ impl State {
         self.set_rollout(name, Rollout { began: at, phase: RolloutPhase::Returning, ..rollout });
     }
 
-    /// Notes that an instance was placed anew. That may have been the last one to take a declaration on its restart.
+    /// Records a new placement in an on-restart rollout, and completes the rollout if all instances are now updated.
     pub(in crate::state) fn note_restart(&mut self, id: &InstanceId) {
         if self.rollouts.get(&id.vm).is_none_or(|rollout| rollout.phase != RolloutPhase::OnRestart) {
             return;
@@ -314,7 +314,7 @@ impl State {
 
     fn finish_rollout(&mut self, name: &VmName) {
         let now = self.vm(name).map(|vm| vm.spec.runners);
-        // A change that was taken back on its way leaves no other guest to go back to.
+        // A change that was reverted mid-rollout leaves no different runner to roll back to.
         if let Some(over) = self.rollouts.remove(name).filter(|over| now.as_ref() != Some(&over.good.runners)) {
             self.set_earlier(name, &over.good);
         }
@@ -328,7 +328,7 @@ impl State {
         self.dirty.earlier.insert(name.clone());
     }
 
-    /// Has an instance take the declaration to which its rollout leads.
+    /// Starts updating an instance to its rollout's target spec.
     fn take_turn(&mut self, id: &InstanceId, at: Timestamp) {
         let (Some(vm), Some(rollout)) = (self.vm(&id.vm), self.rollouts.get(&id.vm)) else { return };
         let runner = rollout.target_of(&vm.spec, id.replica).runners.get(usize::from(id.replica));
@@ -344,8 +344,8 @@ impl State {
         self.dirty.rollouts.insert(name.clone());
     }
 
-    /// Has all instances of a VM await their turns anew. Those that had one have `passed` the way back, if their volumes may
-    /// have been changed since.
+    /// Resets all instances of a VM to pending. With `no_rollback`, instances that were already updated never revert
+    /// automatically, because their volumes may have changed.
     fn await_turns(&mut self, name: &VmName, passed: bool) {
         let next = if passed { Turn::Passed } else { Turn::Awaited };
         let own = self.instances_of(name).filter(|(_, instance)| instance.turn() != Turn::Awaited);

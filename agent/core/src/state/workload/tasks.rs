@@ -1,13 +1,13 @@
-//! Tasks, each of which runs once: submitted, placed, over.
+//! Tasks: commands that run once.
 //!
 //! ```text
-//!   submitted ──▶ pending ──▶ placed ──▶ running ──▶ over ── some days later ──▶ forgotten
+//!   submitted ──▶ pending ──▶ placed ──▶ running ──▶ finished ── retention period ──▶ pruned
 //!                    ▲                                │
-//!                    ╰──── the next attempt, a task of its own, if it has failed and may be tried again
+//!                    ╰──── a retry, as a new task, if it failed and has retries left
 //! ```
 //!
-//! A schedule is a systemd timer on every host. Each of them submits the task that is due, for the same occasion, and the
-//! first one wins.
+//! A schedule is a systemd timer on every host. Each host submits the task for the same scheduled time, and the first
+//! submission wins.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,22 +16,22 @@ use crate::format;
 use crate::state::{Refusal, State, refuse};
 use crate::types::{Exit, Level, NodeId, TaskId, TaskName, Timestamp};
 
-/// Most tasks that are kept, those that are over included; the oldest that is over makes room.
+/// Maximum number of stored tasks, including finished ones. The oldest finished task is evicted first.
 pub const MAX_TASKS: usize = 100_000;
-/// The same before level 4.
+/// The task limit before feature level 4.
 const MAX_TASKS_BEFORE: usize = 1_000;
-/// The level from which tasks have terms.
+/// The feature level that introduced `TaskTerms`.
 pub const SINCE: Level = Level(4);
-/// Most bytes of a task's command line.
+/// Maximum size of a task's command line.
 const MAX_COMMAND_BYTES: usize = 64 << 10;
-/// Most bytes of the command lines of all tasks, from level 4 on.
+/// Maximum total size of all tasks' command lines and labels, from feature level 4 on.
 const MAX_ALL_BYTES: usize = 64 << 20;
 const MAX_RETRIES: u32 = 100;
-/// By how much the clock of a host may be ahead that submits a scheduled task.
+/// How far ahead the clock of a host that submits a scheduled task may be.
 const MAX_AHEAD_MS: u64 = 60_000;
-/// The time that a host has to stop a task that was ended, before another run of it begins: that of its unit, and some more.
+/// Time for a cancelled or timed-out task to stop before its next run: the unit's stop timeout plus a margin.
 const STOPS_WITHIN_MS: u64 = 40_000;
-/// The wait before the second attempt. It doubles from one to the next, up to the longest one.
+/// The delay before the first retry. It doubles with each retry, up to `MAX_RETRY_DELAY_MS`.
 const RETRY_MS: u64 = 10_000;
 const MAX_RETRY_MS: u64 = 600_000;
 
@@ -40,7 +40,7 @@ pub struct Task {
     pub spec: TaskSpec,
     pub submitted_at: Timestamp,
     pub node: Option<NodeId>,
-    /// Nothing until the node has reported that the task runs.
+    /// `None` until the node reports on the task or the task is ended.
     pub phase: Option<TaskPhase>,
     pub phase_since: Timestamp,
     pub message: String,
@@ -48,14 +48,14 @@ pub struct Task {
     pub turn: TaskTurn,
 }
 
-/// The place of a task among others.
+/// A task's ordering constraints and its link to its retry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TaskTurn {
-    /// It isn't placed before this time.
+    /// The earliest time at which the task may be placed.
     pub not_before: Timestamp,
-    /// It isn't placed before this one is over. If that is tried again, it is the next attempt.
+    /// The task that must finish first. If that task is retried, this points to the retry.
     pub after: Option<TaskId>,
-    /// The next attempt, if it has failed and is tried again.
+    /// The retry of this task, if it failed and is retried.
     pub again: Option<TaskId>,
 }
 
@@ -64,7 +64,7 @@ impl Task {
         matches!(self.phase, Some(TaskPhase::Ended(_)))
     }
 
-    /// Whether nothing of the task runs any more, as far as that is known.
+    /// Returns whether the task's processes are presumed to have exited.
     fn has_stopped(&self, now: Timestamp) -> bool {
         match self.phase {
             Some(TaskPhase::Ended(Exit::TimedOut | Exit::Cancelled)) if self.node.is_some() => {
@@ -74,12 +74,12 @@ impl Task {
         }
     }
 
-    /// The bytes of what a person has written.
+    /// Returns the size of the task's command line and labels.
     pub(in crate::state) fn bytes(&self) -> usize {
         bytes(&self.spec)
     }
 
-    /// The time at which something is due for a task that isn't over: its next attempt, or its end.
+    /// Returns the next deadline of an unfinished task: its delayed start or its timeout.
     pub(in crate::state) fn due_at(&self) -> Option<Timestamp> {
         let timeout = u64::from(self.spec.terms.timeout_seconds) * 1000;
         match self.phase {
@@ -91,12 +91,12 @@ impl Task {
 }
 
 impl State {
-    /// The last occasion on which each scheduled task was submitted.
+    /// Returns the scheduled time of the last submitted run of each scheduled task.
     pub fn occasions(&self) -> impl Iterator<Item = (&TaskName, Timestamp)> {
         self.occasions.iter().map(|(name, at)| (name, *at))
     }
 
-    /// Whether a task may be placed at this time, as far as others are concerned.
+    /// Returns whether the task's ordering constraints allow placing it at `now`.
     pub fn has_turn(&self, task: &Task, now: Timestamp) -> bool {
         let before = task.turn.after.and_then(|before| self.tasks.get(&before));
         task.turn.not_before <= now && before.is_none_or(|before| before.has_stopped(now))
@@ -123,7 +123,7 @@ impl State {
             self.dirty.occasions.insert(name.clone());
             let goes_on = |task: &&Task| !task.is_over() && task.spec.terms.name.as_ref() == Some(name);
             let before = self.tasks.iter().rfind(|(_, task)| goes_on(task)).map(|(id, task)| (*id, task.turn.after));
-            // One run waits at most.
+            // At most one run is queued.
             skips = before.is_some_and(|(_, after)| !waits || after.is_some());
             turn.after = before.map(|(id, _)| id).filter(|_| !skips);
         }
@@ -134,7 +134,7 @@ impl State {
         Ok(Reply::Task(id))
     }
 
-    /// Forgets the oldest task that is over, if there are too many, or several if they are too long.
+    /// Evicts the oldest finished tasks until a new task of `more` bytes fits within the count and size limits.
     fn make_room(&mut self, more: usize) -> Result<(), Refusal> {
         if self.level() < Some(SINCE) {
             return self.make_room_before();
@@ -186,7 +186,7 @@ impl State {
         id
     }
 
-    /// Notes the end of a task, and has it tried again if it has failed and may be.
+    /// Records the end of a task, and queues a retry if it failed and has retries left.
     pub(in crate::state) fn end_task(&mut self, id: TaskId, exit: Exit, why: &str, at: Timestamp) {
         let task = self.tasks.get_mut(&id).expect("whoever ends a task knows it");
         (task.phase, task.phase_since) = (Some(TaskPhase::Ended(exit)), at);
@@ -197,7 +197,7 @@ impl State {
         if !has_failed || spec.terms.retries == 0 {
             return;
         }
-        // The one that has failed is over, and may go for its own next attempt.
+        // The failed task is finished, so it may itself be evicted for its retry.
         if self.make_room(bytes(&spec)).is_err() {
             return;
         }
@@ -234,7 +234,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Ends a task. Its node stops what runs of it.
+    /// Cancels a queued or running task. Its node then stops the unit.
     pub(in crate::state) fn cancel_task(&mut self, id: TaskId, at: Timestamp) -> Result<Reply, Refusal> {
         let task = self.tasks.get(&id).ok_or_else(|| unknown(id))?;
         if let Some(TaskPhase::Ended(exit)) = task.phase {
@@ -245,7 +245,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Ends a task that has run for longer than it may.
+    /// Ends a task that has exceeded its timeout.
     pub(in crate::state) fn expire_task(&mut self, id: TaskId, at: Timestamp) -> Result<Reply, Refusal> {
         let task = self.tasks.get(&id).ok_or_else(|| unknown(id))?;
         if task.phase != Some(TaskPhase::Running) || task.due_at().is_none_or(|due| due > at) {
@@ -265,7 +265,7 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// A report of an unknown task, or of another node's, changes nothing: it is about the past.
+    /// Applies a node's report on one task. A report for an unknown task or another node's task is ignored.
     pub(in crate::state) fn report_task(&mut self, node: NodeId, report: &TaskReport, at: Timestamp) {
         let Some(task) = self.tasks.get_mut(&report.task) else { return };
         if task.node != Some(node) || task.is_over() || task.phase == Some(report.phase) {
@@ -320,7 +320,7 @@ mod tests {
     use crate::types::Resources;
 
     #[test]
-    fn a_task_is_cancelled_while_it_waits_or_runs_and_forgotten_once_it_is_over() {
+    fn a_queued_or_running_task_can_be_cancelled_and_then_removed() {
         let mut fixture = Fixture::of_nodes(1);
         let request = Resources { cpus: 3, memory_mib: 1, disk_mib: 0 };
         for _ in 0..2 {
@@ -342,7 +342,7 @@ mod tests {
         is_refused(&fixture.say(Command::RemoveTask { task: runs }), &["there is no task-1"]);
     }
 
-    /// A cluster of one node that knows terms, and tasks of one CPU.
+    /// Returns a one-node cluster that supports task terms.
     fn fixture() -> Fixture {
         let mut fixture = Fixture::of_nodes(1);
         fixture.settle();
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_fails_is_tried_again_by_another_task_after_a_while() {
+    fn a_failed_task_is_retried_as_a_new_task_after_a_delay() {
         let mut fixture = fixture();
         run(&mut fixture, TaskTerms { retries: 1, ..TaskTerms::default() });
         fixture.settle();
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_takes_too_long_is_ended_and_one_that_is_over_is_forgotten_in_the_end() {
+    fn a_task_times_out_and_is_pruned_after_the_retention_period() {
         let mut fixture = fixture();
         run(&mut fixture, TaskTerms { timeout_seconds: 60, ..TaskTerms::default() });
         fixture.settle();
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scheduled_task_runs_once_for_each_occasion_and_waits_or_is_left_out_while_the_last_one_goes_on() {
+    fn a_scheduled_task_runs_once_per_occurrence_and_overlapping_runs_are_queued_or_skipped() {
         let mut fixture = fixture();
         let due = |last, at, waits| TaskTerms {
             name: Some("backup".parse().unwrap()),

@@ -1,4 +1,4 @@
-//! VMs and their owners: the manifest or the command line. A change of a VM reaches its instances here.
+//! VMs and their owners (the manifest or the CLI), and the propagation of VM changes to instances.
 
 use serde::Deserialize;
 
@@ -8,13 +8,13 @@ use crate::state::packed::Packed;
 use crate::state::{Instance, Owner, Refusal, State, Vm, refuse};
 use crate::types::{Generation, Hash, InstanceId, Level, StorePath, Timestamp, VmName};
 
-/// Most VMs, so that nobody can fill the memory by making one after the other.
+/// Maximum number of VMs, so that clients cannot exhaust memory.
 pub const MAX_VMS: usize = 200_000;
 
-/// The level from which a person can stop a VM that a manifest declares.
+/// The feature level from which a user can stop a manifest-owned VM.
 const STOPS_DECLARED_SINCE: Level = Level(3);
 
-/// The reason why a manifest can't be the head: it names something that belongs to the command line.
+/// A conflict between a manifest and a CLI-owned VM, which prevents applying the manifest.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Conflict {
     #[error(
@@ -32,7 +32,7 @@ pub enum Conflict {
 /// Half of the SHA-256 of a runner's path.
 pub(in crate::state) type RunnerKey = u128;
 
-/// The first fields of a [`Vm`] and of its spec.
+/// The leading fields of an encoded [`Vm`] and its spec.
 #[derive(Deserialize)]
 pub(in crate::state) struct Head<'a> {
     pub owner: Owner,
@@ -42,35 +42,35 @@ pub(in crate::state) struct Head<'a> {
 }
 
 impl State {
-    /// The first fields of a VM, which most questions are about.
+    /// Decodes only the leading fields of a VM, which suffice for most queries.
     pub(in crate::state) fn vm_head(&self, name: &VmName) -> Option<Head<'_>> {
         self.vms.get(name).map(Packed::head)
     }
 
-    /// How many instances of a VM are declared.
+    /// Returns the number of declared replicas of a VM.
     pub fn replicas(&self, name: &VmName) -> usize {
         self.vm_head(name).map_or(0, |vm| vm.runners.len())
     }
 
-    /// Whether there is, or will be, such an instance.
+    /// Returns whether a VM declares this instance.
     pub(in crate::state) fn is_declared(&self, id: &InstanceId) -> bool {
         self.vm_head(&id.vm).is_some_and(|vm| vm.has(id.replica))
     }
 
-    /// Whether this instance is to run.
+    /// Returns whether this instance should run.
     pub fn is_desired(&self, id: &InstanceId) -> bool {
         self.vm_head(&id.vm).is_some_and(|vm| vm.runs(id.replica))
     }
 
-    /// The VMs that a manifest has declared.
+    /// Returns the manifest-owned VMs.
     pub(in crate::state) fn of_manifest(&self) -> impl Iterator<Item = (&VmName, &Packed<Vm>)> {
         self.vms.iter().filter(|(_, vm)| vm.head::<Head>().owner == Owner::Manifest)
     }
 
-    /// Checks that a manifest names nothing that belongs to the command line.
+    /// Checks that `manifest` uses no name or runner of a CLI-owned VM.
     ///
     /// # Errors
-    /// The first VM that does.
+    /// Returns the first conflict.
     pub fn check_owners(&self, manifest: &Manifest) -> Result<(), Conflict> {
         let of_cli = |name: &VmName| self.vm_head(name).is_some_and(|vm| vm.owner == Owner::Cli);
         for (name, spec) in &manifest.vms {
@@ -153,8 +153,7 @@ impl State {
         }
     }
 
-    /// Changes, makes or removes a VM; no other function does. It looks at this VM's instances only, however many
-    /// others there are.
+    /// Creates, updates or removes a VM. All VM changes go through here. Only that VM's instances are visited.
     pub(in crate::state) fn set_vm(&mut self, name: &VmName, vm: Option<&Vm>, at: Timestamp) {
         let before = match vm {
             Some(vm) => self.vms.insert(name.clone(), Packed::of(vm)),
@@ -165,7 +164,7 @@ impl State {
         let before = before.as_ref().map(Packed::head::<Head>);
         for runner in before.iter().flat_map(|vm| &vm.runners) {
             let key = key_of(runner);
-            // A manifest may have passed the runner on to another VM by now.
+            // The same manifest may already have reassigned the runner to another VM.
             if self.runners.get(&key) == Some(name) {
                 self.runners.remove(&key);
             }
@@ -195,12 +194,12 @@ impl Head<'_> {
         usize::from(replica) < self.runners.len()
     }
 
-    /// Whether this replica is to run.
+    /// Returns whether this replica should run.
     pub(in crate::state) fn runs(&self, replica: u16) -> bool {
         self.running && self.has(replica)
     }
 
-    /// The runners of this VM, each with the VM's name.
+    /// Returns the entries of the runner index for this VM.
     pub(in crate::state) fn owned_by(&self, name: &VmName) -> impl Iterator<Item = (RunnerKey, VmName)> {
         self.runners.iter().map(|runner| (key_of(runner), name.clone()))
     }

@@ -8,7 +8,7 @@ fn manual(name: &str) -> VmSpec {
     VmSpec { failover: Failover::Manual, ..vm(name, 1) }
 }
 
-/// Three servers, with these VMs running.
+/// Returns a three-server cluster running `vms`.
 fn running(vms: &[(&str, VmSpec)]) -> Fixture {
     let mut fixture = Fixture::of_nodes(3);
     fixture.declare(vms);
@@ -33,7 +33,7 @@ fn failover_of(fixture: &Fixture, instance: &str) -> Failover {
 }
 
 #[test]
-fn what_a_fenced_node_ran_starts_elsewhere_except_what_is_manual() {
+fn only_automatic_instances_of_a_fenced_node_fail_over() {
     let mut fixture = running(&[("a", vm("a", 1)), ("b", manual("b")), ("c", vm("c", 1))]);
     assert_eq!(["a-0", "b-0", "c-0"].map(|id| fixture.node_of(id)), [1, 2, 3].map(Some));
     for (node, instance) in [(1, "a-0"), (2, "b-0")] {
@@ -48,11 +48,11 @@ fn what_a_fenced_node_ran_starts_elsewhere_except_what_is_manual() {
 }
 
 #[test]
-fn of_what_a_fenced_node_ran_the_highest_priority_starts_elsewhere_first() {
+fn the_highest_priority_instance_fails_over_first() {
     let of = |name, priority, vcpus| {
         (name, VmSpec { priority: Priority::try_from(priority).unwrap(), vcpus, ..vm(name, 1) })
     };
-    // Of four processors a node: one node is full, and another one has room for one more.
+    // Each node has four CPUs: one node is full, and another has capacity for one more instance.
     let mut fixture = running(&[of("a", 1, 2), of("b", 2, 2), of("c", 3, 2), of("d", 4, 4)]);
     let ran_by = |node| -> Vec<&str> {
         ["a-0", "b-0", "c-0"].into_iter().filter(|id| fixture.node_of(id) == Some(node)).collect()
@@ -67,7 +67,7 @@ fn of_what_a_fenced_node_ran_the_highest_priority_starts_elsewhere_first() {
 }
 
 #[test]
-fn an_epoch_ends_once_and_no_other_is_ended_by_what_was_decided_of_it() {
+fn fence_ends_only_the_named_epoch_and_only_once() {
     let mut fixture = running(&[("a", vm("a", 1))]);
     is_refused(&fence(&mut fixture, 1, 0), &["node1", "epoch 0"]);
     is_refused(&fence(&mut fixture, 1, 2), &["node1", "epoch 2"]);
@@ -81,7 +81,7 @@ fn an_epoch_ends_once_and_no_other_is_ended_by_what_was_decided_of_it() {
 }
 
 #[test]
-fn an_arming_that_comes_again_changes_nothing_and_is_done() {
+fn a_repeated_arm_is_idempotent() {
     let mut fixture = running(&[("a", vm("a", 1))]);
     let lease = fixture.state.nodes()[&NodeId(1)].lease;
     let again = |nonce| Command::Arm { node: NodeId(1), expected: NodeEpoch(0), nonce, machine: None };
@@ -92,7 +92,7 @@ fn an_arming_that_comes_again_changes_nothing_and_is_done() {
 }
 
 #[test]
-fn a_node_that_arms_anew_runs_nothing_automatic_of_before_and_all_that_is_manual() {
+fn arming_again_releases_automatic_instances_and_keeps_manual_ones() {
     let mut fixture = running(&[("a", vm("a", 1)), ("b", manual("b"))]);
     let stale = Command::Arm { node: NodeId(1), expected: NodeEpoch(1), nonce: Nonce([1; 16]), machine: None };
     assert_eq!([1, 2].map(|node| fixture.arm(node)), [Reply::Done, Reply::Done]);
@@ -105,7 +105,7 @@ fn a_node_that_arms_anew_runs_nothing_automatic_of_before_and_all_that_is_manual
 }
 
 #[test]
-fn a_host_that_has_booted_has_no_lease_and_what_it_ran_is_not_freed_by_that() {
+fn a_rebooted_host_loses_its_lease_but_keeps_its_placements() {
     let mut fixture = running(&[("a", vm("a", 1)), ("b", vm("b", 1)), ("c", vm("c", 1))]);
     fixture.start_agent(1, BOOT);
     assert!(
@@ -138,7 +138,7 @@ fn a_host_that_has_booted_has_no_lease_and_what_it_ran_is_not_freed_by_that() {
 }
 
 #[test]
-fn nothing_automatic_is_placed_where_no_fence_is_armed() {
+fn automatic_instances_are_placed_only_on_armed_nodes() {
     let mut fixture = Fixture::of_nodes(3);
     for node in 1..=3 {
         fence(&mut fixture, node, 1);
@@ -154,7 +154,7 @@ fn nothing_automatic_is_placed_where_no_fence_is_armed() {
 }
 
 #[test]
-fn it_is_manual_by_its_declaration_its_volumes_with_few_servers_or_without_any_fence() {
+fn failover_is_manual_if_declared_with_volumes_with_few_servers_or_without_a_fence() {
     let mut fixture = running(&[("a", vm("a", 1)), ("b", manual("b")), ("c", VmSpec { disk_mib: 9, ..vm("c", 1) })]);
     let found = ["a-0", "b-0", "c-0"].map(|instance| failover_of(&fixture, instance));
     assert_eq!(found, [Failover::Automatic, Failover::Manual, Failover::Manual]);
@@ -184,7 +184,7 @@ fn it_is_manual_by_its_declaration_its_volumes_with_few_servers_or_without_any_f
 }
 
 #[test]
-fn a_policy_changes_only_when_the_instance_is_placed_anew() {
+fn the_failover_mode_changes_only_with_a_fresh_placement() {
     let mut fixture = running(&[("a", manual("a"))]);
     let other = VmSpec { vcpus: 2, ..vm("a", 1) };
     fixture.declare(&[("a", vm("a", 1))]);
@@ -207,7 +207,7 @@ fn a_policy_changes_only_when_the_instance_is_placed_anew() {
 }
 
 #[test]
-fn a_person_who_says_that_a_silent_node_is_dead_frees_all_that_it_ran() {
+fn confirming_an_unreachable_node_dead_releases_all_its_workloads() {
     let with_volume = VmSpec { disk_mib: 9, ..vm("c", 1) };
     let mut fixture = running(&[("a", manual("a")), ("b", vm("b", 1)), ("c", with_volume)]);
     let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
@@ -230,7 +230,7 @@ fn a_person_who_says_that_a_silent_node_is_dead_frees_all_that_it_ran() {
 }
 
 #[test]
-fn of_a_cluster_that_began_anew_nobody_is_confirmed_dead_but_removed() {
+fn an_absent_node_must_be_removed_instead_of_confirmed_dead() {
     let mut fixture = running(&[("a", vm("a", 1))]);
     fixture.begin_epoch(Beginner::Survivor(NodeId(2))).unwrap();
     is_refused(&confirm_dead(&mut fixture, 1), &["node1", "node remove node1 --dead"]);
@@ -239,7 +239,7 @@ fn of_a_cluster_that_began_anew_nobody_is_confirmed_dead_but_removed() {
 }
 
 #[test]
-fn what_has_ended_for_good_is_not_run_again_because_its_node_is_lost() {
+fn a_finished_instance_does_not_run_again_when_its_node_is_lost() {
     let once = VmSpec { restart: RestartPolicy::Never, ..vm("a", 1) };
     let mut fixture = running(&[("a", once)]);
     fixture.report("a-0", InstancePhase::Ended(Exit::Exited(0)));
@@ -253,7 +253,7 @@ fn what_has_ended_for_good_is_not_run_again_because_its_node_is_lost() {
 }
 
 #[test]
-fn what_had_ended_on_a_node_that_is_confirmed_dead_is_changed_without_its_word() {
+fn a_finished_instance_on_a_dead_node_is_updated_without_a_stop_confirmation() {
     let once = |name| VmSpec { restart: RestartPolicy::Never, ..manual(name) };
     let mut fixture = running(&[("a", once("a")), ("b", once("b"))]);
     fixture.report("a-0", InstancePhase::Ended(Exit::Exited(0)));
@@ -265,7 +265,7 @@ fn what_had_ended_on_a_node_that_is_confirmed_dead_is_changed_without_its_word()
     fixture.declare(&[("a", once("other")), ("b", once("b"))]);
     fixture.settle();
     assert!(fixture.node_of("a-0").is_some_and(|other| other != node));
-    // The node is back, and has no fence that would arm.
+    // The node returns, but has no fence to arm.
     fixture.decide(Command::SetWorkerAlive { node: NodeId(node), alive: true });
     fixture.declare(&[("a", once("other")), ("b", once("b")), ("c", once("c"))]);
     fixture.run();
@@ -274,11 +274,11 @@ fn what_had_ended_on_a_node_that_is_confirmed_dead_is_changed_without_its_word()
     assert!(fixture.placement("c-0").unwrap().stopping, "what runs there is stopped by the node alone");
 }
 
-/// An action that is tried on an instance, and the node where the instance is afterwards.
+/// An action to try on an instance, and the node on which the instance is expected afterwards.
 type Done<'a> = (&'a dyn Fn(&mut Fixture) -> Reply, Option<u64>);
 
 #[test]
-fn what_has_ended_in_an_epoch_that_is_over_is_stopped_moved_and_changed_without_its_nodes_word() {
+fn a_finished_instance_of_an_ended_epoch_is_stopped_moved_and_updated_without_a_stop_confirmation() {
     let once = |name| VmSpec { restart: RestartPolicy::Never, ..vm(name, 1) };
     let (node, instance) = (NodeId(1), id("a-0"));
     let (dead, abandon_volumes) = (false, false);
@@ -313,7 +313,7 @@ fn what_has_ended_in_an_epoch_that_is_over_is_stopped_moved_and_changed_without_
 }
 
 #[test]
-fn a_frozen_takeover_frees_nothing_until_a_person_or_the_nodes_return_resume_it() {
+fn frozen_failover_releases_nothing_until_it_is_resumed_or_the_nodes_return() {
     let mut fixture = running(&[("a", vm("a", 1))]);
     is_refused(&fixture.say(Command::ResumeTakeover), &["not frozen"]);
     fixture.decide(Command::SetTakeover { is_frozen: true });

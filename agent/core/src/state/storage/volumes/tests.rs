@@ -9,7 +9,7 @@ fn with_volume() -> VmSpec {
     VmSpec { disk_mib: 10, ..vm("db", 1) }
 }
 
-/// A cluster of three nodes, where `db-0` runs with volumes that its node has reported.
+/// Returns a three-node cluster in which `db-0` runs with reported volumes, and the node of `db-0`.
 fn running() -> (Fixture, u64) {
     let mut fixture = Fixture::of_nodes(3);
     fixture.declare(&[("db", with_volume())]);
@@ -41,14 +41,14 @@ fn undeclare(fixture: &mut Fixture) {
     assert!(fixture.state.instances().is_empty());
 }
 
-/// Takes a node out of the choice for new instances.
+/// Excludes a node from new placements.
 fn fill(fixture: &mut Fixture, node: u64) {
     let (node, abandon_volumes) = (NodeId(node), false);
     fixture.say(Command::SetAvailability { node, availability: crate::types::Availability::Cordoned, abandon_volumes });
 }
 
 #[test]
-fn a_vm_that_is_declared_again_goes_where_its_volumes_are_or_waits() {
+fn a_redeclared_vm_is_placed_with_its_volumes_or_waits() {
     let (mut fixture, home) = running();
     let before = fixture.state.volumes_of(&id("db-0"));
     assert_eq!(before.map(|volumes| volumes.exist), Some(true));
@@ -81,7 +81,7 @@ fn volumes_outlive_a_declaration_without_them() {
 }
 
 #[test]
-fn what_is_given_up_is_set_aside_and_never_found_again() {
+fn abandoned_volumes_are_set_aside_and_never_reused() {
     let (mut fixture, home) = running();
     let (other, first) = (home % 3 + 1, since(&fixture));
     let go = |to| Command::Move { instance: id("db-0"), to: NodeId(to), abandon_volumes: true };
@@ -101,7 +101,7 @@ fn what_is_given_up_is_set_aside_and_never_found_again() {
 }
 
 #[test]
-fn an_instance_begins_anew_on_its_own_node_where_its_volumes_are_given_up() {
+fn abandoning_volumes_recreates_an_instance_on_the_same_node() {
     let (mut fixture, home) = running();
     let first = since(&fixture);
     let go = |abandon_volumes| Command::Move { instance: id("db-0"), to: NodeId(home), abandon_volumes };
@@ -114,7 +114,7 @@ fn an_instance_begins_anew_on_its_own_node_where_its_volumes_are_given_up() {
 }
 
 #[test]
-fn volumes_from_before_the_records_are_found_and_the_later_ones_win() {
+fn untracked_volumes_are_discovered_and_the_newest_win() {
     let mut fixture = Fixture::of_nodes(3);
     for node in [2, 3, 1] {
         report(&mut fixture, node, &[("db-0", 0)]);
@@ -127,7 +127,7 @@ fn volumes_from_before_the_records_are_found_and_the_later_ones_win() {
 }
 
 #[test]
-fn what_a_person_has_removed_is_forgotten_and_what_a_node_has_keeps_it_a_member() {
+fn deleted_volumes_are_forgotten_and_retained_volumes_block_node_removal() {
     let (mut fixture, home) = running();
     undeclare(&mut fixture);
     let remove = |abandon_volumes| Command::RemoveNode { node: NodeId(home), dead: false, abandon_volumes };
@@ -141,7 +141,7 @@ fn what_a_person_has_removed_is_forgotten_and_what_a_node_has_keeps_it_a_member(
 }
 
 #[test]
-fn what_has_ended_for_good_stays_so_when_its_node_is_emptied() {
+fn a_finished_instance_stays_finished_when_its_node_is_drained() {
     let spec = |name: &str| VmSpec { restart: crate::types::RestartPolicy::OnFailure, ..vm(name, 1) };
     let mut fixture = Fixture::of_nodes(3);
     fixture.declare(&[("web", spec("web"))]);
@@ -161,7 +161,7 @@ fn what_has_ended_for_good_stays_so_when_its_node_is_emptied() {
 }
 
 #[test]
-fn backups_are_reported_to_a_cluster_that_knows_them() {
+fn backups_are_reported_only_at_a_feature_level_that_supports_them() {
     let (mut fixture, home) = running();
     let home = NodeId(home);
     let mut found = fixture.state.directories_on(home).to_vec();

@@ -4,12 +4,12 @@ use crate::manifest::Manifest;
 use crate::state::tests::{Fixture, id, is_refused, vm};
 use crate::types::{Exit, NodeId, Resources};
 
-/// The same VM with other runners, as after an update of nixpkgs.
+/// Returns the same VM with different runners, as after a nixpkgs update.
 fn version(version: &str, replicas: usize) -> VmSpec {
     vm(&format!("web-{version}"), replicas)
 }
 
-/// Two nodes that run three replicas by the first declaration.
+/// Returns a two-node cluster running `spec`.
 fn running(spec: &VmSpec) -> Fixture {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", spec.clone())]);
@@ -17,7 +17,7 @@ fn running(spec: &VmSpec) -> Fixture {
     fixture
 }
 
-/// The versions by which the replicas are placed.
+/// Returns the version of each placed replica.
 fn versions(fixture: &Fixture) -> Vec<String> {
     let own = fixture.state.instances().iter().filter(|(id, _)| id.vm == name());
     let placed = own.filter_map(|(_, instance)| instance.placement.as_ref());
@@ -38,7 +38,7 @@ fn steer(fixture: &mut Fixture, back: bool) -> Reply {
     fixture.say(Command::SteerRollout { vm: name(), back })
 }
 
-/// Has an instance report so many restarts.
+/// Reports this many restarts for an instance.
 fn ends(fixture: &mut Fixture, instance: &str, restarts: u32) {
     let placement = fixture.placement(instance).unwrap();
     let (node, generation) = (placement.node, placement.unit.generation);
@@ -65,7 +65,7 @@ fn replicas_are_replaced_one_after_the_other_each_ready_before_the_next() {
 }
 
 #[test]
-fn as_many_are_away_as_may_be_once_one_has_shown_that_it_works() {
+fn after_the_first_replica_is_ready_as_many_update_as_min_available_allows() {
     let of = |version: &str| VmSpec { min_available: Some(1), notifies: true, ..self::version(version, 4) };
     let mut fixture = running(&of("a"));
     fixture.declare(&[("web", of("b"))]);
@@ -77,7 +77,7 @@ fn as_many_are_away_as_may_be_once_one_has_shown_that_it_works() {
 }
 
 #[test]
-fn one_that_ends_again_and_again_goes_back_and_is_not_tried_until_it_changes() {
+fn a_crash_looping_update_is_rolled_back_and_not_retried_until_it_changes() {
     let mut fixture = running(&version("a", 3));
     fixture.declare(&[("web", version("b", 3))]);
     fixture.settle();
@@ -122,7 +122,7 @@ fn phase_and_reason(fixture: &Fixture) -> (RolloutPhase, &str) {
 }
 
 #[test]
-fn replicas_that_run_well_go_back_one_after_the_other() {
+fn healthy_replicas_are_rolled_back_one_at_a_time() {
     let mut fixture = running(&version("a", 3));
     fixture.declare(&[("web", version("b", 3))]);
     fixture.run();
@@ -139,7 +139,7 @@ fn replicas_that_run_well_go_back_one_after_the_other() {
 }
 
 #[test]
-fn one_with_volumes_halts_and_goes_back_only_for_a_person() {
+fn a_vm_with_volumes_halts_and_is_rolled_back_only_by_a_user() {
     let of = |version: &str| VmSpec { disk_mib: 10, ..self::version(version, 2) };
     let mut fixture = running(&of("a"));
     fixture.declare(&[("web", of("b"))]);
@@ -162,7 +162,7 @@ fn one_with_volumes_halts_and_goes_back_only_for_a_person() {
 }
 
 #[test]
-fn an_instance_that_is_placed_anew_meanwhile_goes_by_the_declaration_that_works() {
+fn an_instance_placed_again_before_its_update_uses_the_good_spec() {
     let mut fixture = running(&version("a", 3));
     fixture.declare(&[("web", version("b", 3))]);
     fixture.settle();
@@ -174,7 +174,7 @@ fn an_instance_that_is_placed_anew_meanwhile_goes_by_the_declaration_that_works(
 }
 
 #[test]
-fn a_change_that_is_taken_back_meanwhile_restarts_only_what_had_taken_it() {
+fn reverting_a_change_mid_rollout_restarts_only_updated_replicas() {
     let mut fixture = running(&version("a", 3));
     fixture.declare(&[("web", version("b", 3))]);
     fixture.settle();
@@ -187,7 +187,7 @@ fn a_change_that_is_taken_back_meanwhile_restarts_only_what_had_taken_it() {
 }
 
 #[test]
-fn a_person_has_the_say_where_the_policy_is_manual_or_on_restart() {
+fn manual_and_on_restart_policies_wait_for_a_user() {
     let of = |version: &str, policy| VmSpec { update_policy: Some(policy), ..self::version(version, 2) };
     let mut fixture = running(&of("a", UpdatePolicy::Manual));
     fixture.declare(&[("web", of("b", UpdatePolicy::Manual))]);
@@ -210,7 +210,7 @@ fn a_person_has_the_say_where_the_policy_is_manual_or_on_restart() {
 }
 
 #[test]
-fn a_person_can_go_back_after_a_rollout_too() {
+fn a_user_can_roll_back_a_completed_rollout() {
     let mut fixture = running(&version("a", 2));
     is_refused(&steer(&mut fixture, true), &["no earlier declaration of web"]);
     fixture.declare(&[("web", version("b", 2))]);
@@ -249,7 +249,7 @@ fn of_many_vms_on_a_node_only_a_few_are_restarted_at_a_time() {
 }
 
 #[test]
-fn a_vm_with_volumes_that_went_back_is_updated_again_one_replica_after_the_other() {
+fn a_rolled_back_vm_with_volumes_is_updated_again_one_replica_at_a_time() {
     let of = |version: &str| VmSpec { disk_mib: 10, ..self::version(version, 3) };
     let mut fixture = running(&of("a"));
     fixture.declare(&[("web", of("b"))]);
@@ -264,7 +264,7 @@ fn a_vm_with_volumes_that_went_back_is_updated_again_one_replica_after_the_other
 }
 
 #[test]
-fn what_an_instance_did_before_its_turn_is_not_held_against_the_new_declaration() {
+fn restarts_before_an_update_do_not_count_against_the_new_spec() {
     let mut fixture = running(&version("a", 2));
     ends(&mut fixture, "web-0", 7);
     fixture.report_restarts("web-0", 7);
@@ -287,7 +287,7 @@ fn what_an_instance_did_before_its_turn_is_not_held_against_the_new_declaration(
 }
 
 #[test]
-fn one_that_finds_no_room_for_the_new_declaration_goes_back() {
+fn an_update_that_fits_on_no_host_is_rolled_back() {
     let mut fixture = running(&version("a", 2));
     let large = VmSpec { memory_mib: 5000, ..version("b", 2) };
     fixture.declare(&[("web", large)]);
@@ -305,7 +305,7 @@ fn one_that_finds_no_room_for_the_new_declaration_goes_back() {
 }
 
 #[test]
-fn a_replica_that_had_no_room_before_does_not_keep_the_others_from_the_update() {
+fn an_unplaced_replica_does_not_block_the_update_of_the_others() {
     let mut fixture = Fixture::of_nodes(1);
     let of = |version: &str| VmSpec { vcpus: 2, ..self::version(version, 3) };
     fixture.declare(&[("web", of("a"))]);
@@ -326,7 +326,7 @@ fn a_replica_that_had_no_room_before_does_not_keep_the_others_from_the_update() 
 }
 
 #[test]
-fn the_way_back_leads_to_what_ran_last_though_that_was_declared_while_it_was_stopped() {
+fn rollback_restores_the_spec_that_ran_last_if_the_vm_changed_while_stopped() {
     let mut fixture = running(&version("a", 1));
     fixture.declare(&[("web", version("b", 1))]);
     (0..2).for_each(|_| fixture.run());
@@ -341,7 +341,7 @@ fn the_way_back_leads_to_what_ran_last_though_that_was_declared_while_it_was_sto
 }
 
 #[test]
-fn one_that_its_node_holds_as_it_is_ends_no_rollout_and_holds_up_no_other_replica() {
+fn a_replica_that_cannot_be_updated_on_its_node_neither_fails_nor_blocks_the_rollout() {
     let of = |version: &str, vcpus| VmSpec { disk_mib: 10, vcpus, ..self::version(version, 2) };
     let mut fixture = running(&of("a", 1));
     fixture.declare(&[("web", of("b", 9))]);
@@ -351,7 +351,7 @@ fn one_that_its_node_holds_as_it_is_ends_no_rollout_and_holds_up_no_other_replic
 }
 
 #[test]
-fn a_replica_that_got_ready_long_ago_and_starts_again_takes_no_update_back() {
+fn a_ready_replica_that_later_becomes_unready_causes_no_rollback() {
     let mut fixture = running(&version("a", 3));
     fixture.declare(&[("web", version("b", 3))]);
     fixture.run();
@@ -363,7 +363,7 @@ fn a_replica_that_got_ready_long_ago_and_starts_again_takes_no_update_back() {
 }
 
 #[test]
-fn a_halted_vm_keeps_no_other_one_on_its_host_from_an_update() {
+fn a_halted_rollout_does_not_block_other_updates_on_its_host() {
     let mut fixture = Fixture::of_nodes(1);
     let with_volume = |version: &str| VmSpec { disk_mib: 10, ..self::version(version, 1) };
     let declare = |fixture: &mut Fixture, web: &str, db: &str| {
@@ -386,7 +386,7 @@ fn a_halted_vm_keeps_no_other_one_on_its_host_from_an_update() {
 }
 
 #[test]
-fn a_restarted_instance_keeps_its_room_though_others_wait_for_it() {
+fn a_restarted_instance_keeps_its_capacity_while_others_wait() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", VmSpec { vcpus: 4, ..version("a", 1) })]);
     fixture.run();
@@ -398,7 +398,7 @@ fn a_restarted_instance_keeps_its_room_though_others_wait_for_it() {
 }
 
 #[test]
-fn replicas_that_only_the_newest_declaration_has_are_placed_by_that() {
+fn replicas_added_by_the_newest_spec_are_placed_with_it() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
@@ -410,7 +410,7 @@ fn replicas_that_only_the_newest_declaration_has_are_placed_by_that() {
 }
 
 #[test]
-fn a_replica_that_takes_its_turn_is_placed_by_the_newest_declaration() {
+fn a_replica_being_updated_is_placed_with_the_newest_spec() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.run();
