@@ -1,9 +1,9 @@
 //! The commands that change the cluster's state. Each log entry holds one.
 //!
-//! Hosts and persons send most commands, and a follower forwards them to the leader. Decisions are the leader's own:
-//! where an instance runs, whether a node answers, whether a lease has ended. The log holds the decision and not what
-//! led to it, so `apply` needs no scheduler. A decision carries the term in which it was taken. It is never forwarded,
-//! and `apply` refuses it in any other term.
+//! Hosts and users send most commands, and followers forward them to the leader. *Decisions* are commands that only the
+//! leader proposes: where an instance runs, whether a node is reachable, whether a lease has expired. The log stores
+//! the decision but not its inputs, so `apply` needs no scheduler. A decision records the term in which it was made.
+//! It is never forwarded, and `apply` rejects it in any other term.
 
 use std::collections::BTreeSet;
 
@@ -34,24 +34,24 @@ pub use saved_files::{MAX_SAVED_BYTES, SavedFiles};
 pub use task::{Due, TaskSpec, TaskTerms};
 pub use user::User;
 
-/// Longest message of a report, in characters; the rest is cut off.
+/// Maximum length of a report's message, in characters. Longer messages are truncated.
 pub const MAX_MESSAGE_CHARS: usize = 500;
-/// Largest encoded command, in bytes: a manifest of the largest size and room for the rest.
+/// Maximum size of an encoded command, in bytes: the largest manifest plus overhead.
 pub const MAX_BYTES: usize = 5 << 20;
 
-/// A command as it lies in the log.
+/// A command as stored in the Raft log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Entry {
-    /// The leader's clock when it proposed: the only time that the state knows.
+    /// The leader's clock at the time of the proposal. This is the state machine's only source of time.
     pub at: Timestamp,
-    /// The term in which the leader took this decision; `apply` refuses it in any other term. Other commands have none.
+    /// The term in which the leader made this decision; `apply` rejects it in any other term. `None` for non-decisions.
     pub decided_in: Option<Term>,
-    /// The client's request, where it would matter that the command is carried out twice.
+    /// Identifies the client's request, for commands that must not be applied twice.
     pub request: Option<Request>,
     pub command: Command,
 }
 
-/// A change of the state. New kinds go to the end: the position is part of the encoding.
+/// A state change. Append new variants at the end: the position is part of the encoding.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
     /// The first entry of every cluster.
@@ -60,86 +60,86 @@ pub enum Command {
         ca_certificate: Vec<u8>,
         sealed_ca_key: Vec<u8>,
         first: NewNode,
-        /// How many servers its configuration lists.
+        /// The number of servers listed in the first node's configuration.
         listed_servers: usize,
     },
-    /// A blank host asks to become a member. The same name with the same key gets the same ids again.
+    /// Admits an uninitialised host as a member. Repeating it with the same name and key returns the same IDs.
     Admit(NewNode),
-    /// A node's address and resources, which its agent sends at each start.
+    /// Registers a node's address and resources. The agent sends this at every start.
     RegisterWorker {
         node: NodeId,
         address: Address,
-        /// The newest level that its agent understands.
+        /// The newest feature level that the agent supports.
         understands: Level,
         role: NodeRole,
         worker: Worker,
-        /// The cluster secrets that the node has; none if it joined with a token or a declared key.
+        /// The cluster secrets that the node has; `None` if it joined with a token or a declared key.
         secrets: Option<SecretIds>,
-        /// Tells this boot of its host from others.
+        /// Identifies the current boot of the host.
         boot: Hash,
     },
-    /// A manifest, by a host that carries it or by a person.
+    /// Submits a manifest, from a host that declares it or from a user.
     OfferManifest {
         manifest: Manifest,
         from: Origin,
     },
-    /// A person wants the manifest that this host carries to be the head.
+    /// Makes the manifest that this host declares the current manifest, at a user's request.
     AcceptManifest {
         node: NodeId,
     },
-    /// A person wants the manifest that was head before to be it again.
+    /// Restores the previous manifest, at a user's request.
     RollBackManifest {
         from: String,
     },
-    /// Units of a node have changed.
+    /// Reports changes in a node's units.
     Report {
         node: NodeId,
         vms: Vec<VmReport>,
         tasks: Vec<TaskReport>,
     },
     RunTask(TaskSpec),
-    /// Decision: whether a worker answers.
+    /// Decision: marks a node as reachable or unreachable.
     SetWorkerAlive {
         node: NodeId,
         alive: bool,
     },
-    /// Decision: run this instance on this node, as this generation; also replaces the placement on the same node.
+    /// Decision: places an instance on a node with this generation. Also replaces a placement on the same node.
     Place {
         instance: InstanceId,
         node: NodeId,
         generation: Generation,
     },
-    /// Decision: stop this placement; once it is confirmed stopped, the instance can be placed anew.
+    /// Decision: stops a placement. The instance can be placed again once the stop is confirmed.
     Unplace {
         instance: InstanceId,
         generation: Generation,
     },
-    /// Decision: run this task on this node.
+    /// Decision: places a task on a node.
     PlaceTask {
         task: TaskId,
         node: NodeId,
     },
-    /// Makes or replaces a VM of the command line; `must` says whether the VM has to exist, if that matters.
+    /// Creates or replaces a CLI-managed VM. `must` optionally requires the VM to exist or not to exist.
     PutVm {
         name: VmName,
         spec: VmSpec,
         running: bool,
         must: Option<Presence>,
     },
-    /// Starts or stops a VM of the command line.
+    /// Starts or stops a CLI-managed VM.
     SetVmRunning {
         name: VmName,
         running: bool,
     },
-    /// Stops a VM of the command line and forgets it.
+    /// Stops and removes a CLI-managed VM.
     RemoveVm {
         name: VmName,
     },
-    /// Decision: from the next entry on, `apply` does what this level says.
+    /// Decision: raises the feature level, effective from the next entry.
     RaiseLevel {
         level: Level,
     },
-    /// Decision: all servers hash their state as it is after this entry.
+    /// Decision: makes every server hash its state as of this entry.
     CheckState,
     /// The SHA-256 of a server's rows after the entry `at`, which was a [`Command::CheckState`].
     StateHash {
@@ -147,178 +147,175 @@ pub enum Command {
         at: u64,
         hash: Hash,
     },
-    /// A person removes a node. With `dead`, they vouch that nothing runs on it and never will again.
+    /// Removes a node. With `dead`, the operator asserts that nothing runs on the node and nothing ever will.
     RemoveNode {
         node: NodeId,
         dead: bool,
-        /// Give up the volumes that it has.
+        /// Abandon the node's volumes.
         abandon_volumes: bool,
     },
-    /// Decision: a node that is being removed runs nothing and has no vote any more, so its membership ends.
+    /// Decision: ends the membership of a leaving node that runs nothing and no longer votes.
     ForgetNode {
         node: NodeId,
     },
-    /// A member of an earlier epoch of the cluster has put its data aside, and asks to become a member again.
+    /// Readmits a member of an earlier cluster epoch that has archived its data.
     Rejoin {
         host: NewNode,
         was_in: ClusterEpoch,
     },
-    /// A node that has rejoined runs nothing but the instances that are placed on it.
+    /// Reports that a rejoined node runs only the instances that are placed on it.
     ReturnNode {
         node: NodeId,
     },
-    /// A person makes a token with which one host can join. The cluster is told only the hash of its secret.
+    /// Creates a single-use join token. The cluster receives only the hash of its secret.
     CreateToken {
         token: TokenId,
-        /// SHA-256 of its secret.
+        /// SHA-256 of the token's secret.
         secret: Hash,
         ttl_ms: u64,
-        /// The role of the host that joins with the token, whatever its configuration says.
+        /// The role of the host that joins with the token. Overrides the host's configuration.
         role: Option<NodeRole>,
     },
-    /// A person revokes a token.
+    /// Revokes a join token.
     RevokeToken {
         token: TokenId,
     },
-    /// [`Command::Admit`] or [`Command::Rejoin`] for a host that has shown a token. The same entry uses the token up.
+    /// [`Command::Admit`] or [`Command::Rejoin`] for a host that presented a token. The same entry consumes the token.
     Redeem {
         token: TokenId,
-        /// SHA-256 of the secret that the host has shown.
+        /// SHA-256 of the secret that the host presented.
         secret: Hash,
-        /// The token's expiry, as the token itself says.
+        /// The expiry time stated in the token.
         expires: Timestamp,
         host: NewNode,
         /// The earlier epoch, if the host rejoins: see [`Command::Rejoin`].
         was_in: Option<ClusterEpoch>,
     },
-    /// Decision: this node becomes a server, by a fresh raft id.
+    /// Decision: makes a node a server, with a new Raft ID.
     Enlist {
         node: NodeId,
     },
-    /// [`Command::Admit`] or [`Command::Rejoin`] for a host that has proved that it has the private part of this key.
+    /// [`Command::Admit`] or [`Command::Rejoin`] for a host that proved possession of this key's private key.
     AdmitDeclared {
         key: PublicKey,
         host: NewNode,
         /// The earlier epoch, if the host rejoins: see [`Command::Rejoin`].
         was_in: Option<ClusterEpoch>,
     },
-    /// A person replaces the authority of the cluster's certificates by one with this certificate (DER) and this sealed
-    /// key.
+    /// Replaces the cluster's certificate authority with this certificate (DER) and sealed key.
     RotateAuthority {
         certificate: Vec<u8>,
         sealed_key: Vec<u8>,
     },
-    /// A node has carried out this step of an authority's rotation, and has that on disk.
+    /// Reports that a node has completed and persisted this step of a CA rotation.
     Rotated {
         node: NodeId,
         step: RotationStep,
     },
-    /// A person has the next cluster secret take the place of the current one. All sealed keys change at once.
+    /// Replaces the current cluster secret with the next one. All sealed keys change atomically.
     Reseal {
         keys: Vec<Resealed>,
     },
-    /// A person cordons, drains or uncordons a node.
+    /// Cordons, drains or uncordons a node.
     SetAvailability {
         node: NodeId,
         availability: Availability,
-        /// Give up the volumes that it has.
+        /// Abandon the node's volumes.
         abandon_volumes: bool,
     },
-    /// A person moves an instance to this node.
+    /// Moves an instance to another node.
     Move {
         instance: InstanceId,
         to: NodeId,
-        /// Give up its volumes, if it has any.
+        /// Abandon the instance's volumes, if any.
         abandon_volumes: bool,
     },
-    /// A node's fence has stopped all that it may stop, has seen that nothing of it runs, and has drawn this nonce. The
-    /// node begins the epoch after the `expected` one.
+    /// Starts the node epoch after `expected`. The node's fence has stopped all automatic instances, verified that none
+    /// runs, and generated `nonce`.
     Arm {
         node: NodeId,
         expected: NodeEpoch,
         nonce: Nonce,
-        /// A hash of the machine's id in its firmware; none if the firmware has none.
+        /// Hash of the machine ID in the firmware; `None` if the firmware has no ID.
         machine: Option<Hash>,
     },
-    /// Decision: this epoch of a node is over, and nothing automatic runs on it any more.
+    /// Decision: ends a node's epoch. No automatic instance runs on the node any more.
     Fence {
         node: NodeId,
         epoch: NodeEpoch,
     },
-    /// A person vouches that nothing runs on a node that doesn't answer.
+    /// Records an operator's assertion that nothing runs on an unreachable node.
     ConfirmDead {
         node: NodeId,
-        /// Give up the volumes that it has.
+        /// Abandon the node's volumes.
         abandon_volumes: bool,
     },
-    /// Decision: takeover is frozen because too many nodes are silent at once, or is no longer frozen.
+    /// Decision: freezes failover because too many nodes are unreachable at once, or unfreezes it.
     SetTakeover {
         is_frozen: bool,
     },
-    /// A person allows takeover although many nodes are silent.
+    /// Allows failover although many nodes are unreachable, at an operator's request.
     ResumeTakeover,
-    /// The directories of a node that have volumes.
+    /// Reports a node's volume directories.
     ReportVolumes {
         node: NodeId,
         directories: Vec<Directory>,
     },
-    /// Decision: the next step of a VM's rollout, which `began` at this time.
+    /// Decision: advances the VM's rollout that started at `began`.
     StepRollout {
         vm: VmName,
         began: Timestamp,
         step: RolloutStep,
     },
-    /// A person has a VM go `back` to its earlier declaration, or begins a rollout that rests.
+    /// Rolls a VM `back` to its previous declaration, or starts a rollout that is on hold.
     SteerRollout {
         vm: VmName,
         back: bool,
     },
-    /// A person ends a task, or has one that waits never run.
+    /// Cancels a running or queued task.
     CancelTask {
         task: TaskId,
     },
-    /// A person has a task forgotten that is over.
+    /// Removes a finished task.
     RemoveTask {
         task: TaskId,
     },
-    /// A person has these nodes' hosts reboot, one after the other; all, if none is named.
+    /// Starts a rolling reboot of these nodes, or of all nodes if the set is empty.
     BeginReboots {
         nodes: BTreeSet<NodeId>,
     },
-    /// A person ends the reboots, or the leader halts them for this reason.
+    /// Stops the rolling reboot, either at an operator's request or by the leader, which gives the reason in `why`.
     HaltReboots {
         why: Option<String>,
     },
-    /// Decision: empty this node, and have it reboot its host.
+    /// Decision: drains a node and then reboots its host.
     RebootNode {
         node: NodeId,
     },
-    /// A person has an instance stop and start again on its node.
+    /// Restarts an instance on its current node.
     Restart {
         instance: InstanceId,
     },
-    /// Decision: end a task that takes longer than it may.
+    /// Decision: stops a task that has exceeded its timeout.
     ExpireTask {
         task: TaskId,
     },
-    /// The files that a guest on this node has saved.
+    /// Stores the files that a guest on this node has saved.
     SaveFiles {
         node: NodeId,
         instance: InstanceId,
         saved: SavedFiles,
     },
-    /// A person adds a user.
     AddUser {
         name: UserName,
         user: User,
     },
-    /// A person removes a user.
     RemoveUser {
         name: UserName,
     },
-    /// Changes nothing. Its request has a deed that no other command records, such as a console that was opened.
+    /// Changes nothing. Its request holds an audit action that no other command records, such as opening a console.
     Note,
-    /// A node's agent says that it understands the level behind the newest.
+    /// Test-only: shows that a node's agent supports the next, unreleased feature level.
     #[cfg(feature = "next-level")]
     Greet {
         node: NodeId,
@@ -326,7 +323,7 @@ pub enum Command {
     },
 }
 
-/// A key that was sealed with another secret.
+/// A key that was sealed again with a different secret.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Resealed {
     /// SHA-256 of the sealed key that it replaces.
@@ -334,28 +331,28 @@ pub struct Resealed {
     pub sealed: Vec<u8>,
 }
 
-/// Whether a VM has to be there already: of two that create the same one, the second is refused.
+/// A precondition on a VM's existence. Of two concurrent requests that create the same VM, the second is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Presence {
     Absent,
     Present,
 }
 
-/// The source of a manifest: a host or a person.
+/// The source of a manifest: a host or a user.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Origin {
-    /// A host that carries the manifest. It may bring back an earlier head if its system was just `activated`, and not
-    /// merely booted: always with `authority`, and otherwise if it takes the present head back.
+    /// A host that declares the manifest. It may restore an earlier manifest if its system was just `activated` rather
+    /// than booted: always with `authority`, and otherwise only if it is withdrawing the current manifest.
     Host {
         node: NodeId,
         activated: bool,
         authority: bool,
-        /// The last log entry as of which the host is known to have carried the head; 0 for none. If that is the head
-        /// still, an earlier manifest takes its place.
+        /// The last log index at which the host is known to have declared the then-current manifest; 0 for never. If
+        /// that manifest is still current, an earlier manifest replaces it.
         #[serde(default, with = "format::since_2")]
         carried: u64,
     },
-    /// A person who applied it; the text says who and where.
+    /// A user who applied the manifest. The text names the user and the host.
     Person(String),
 }
 
@@ -365,10 +362,10 @@ impl Entry {
     }
 
     /// # Errors
-    /// The caller stops the node: an entry that this agent can't decode is never skipped.
+    /// Fails if this agent cannot decode the entry. The caller must stop the node: entries are never skipped.
     pub fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
         let entry: Self = format::read_entry(bytes)?;
-        // An entry that raises the level needs the level that it raises to, whatever its mark says.
+        // An entry that raises the level requires the target level, regardless of its level marker.
         match entry.command.since() {
             later if later > Level::NEWEST => Err(Unreadable::Newer(later)),
             _ => Ok(entry),
@@ -377,7 +374,7 @@ impl Entry {
 }
 
 impl Command {
-    /// The level from which it may be used; a field in it may be of a later one.
+    /// Returns the feature level that introduced this command. Individual fields may require a later level.
     pub fn since(&self) -> Level {
         match self {
             Self::Found { .. }
@@ -428,14 +425,14 @@ impl Command {
             Self::ExpireTask { .. } => Level(4),
             Self::SaveFiles { .. } => Level(5),
             Self::AddUser { .. } | Self::RemoveUser { .. } | Self::Note => Level(6),
-            // From this entry on an older agent must not go on.
+            // An older agent must stop at this entry.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]
             Self::Greet { .. } => Level(8),
         }
     }
 
-    /// The only node that may send this command, if a node speaks of itself in it.
+    /// Returns the only node that may send this command, if the command is a node's report about itself.
     pub fn speaker(&self) -> Option<NodeId> {
         match self {
             #[cfg(feature = "next-level")]
@@ -453,13 +450,13 @@ impl Command {
         }
     }
 
-    /// Whether the command says that nothing of an epoch of a node runs any more. The leader takes it only once the
-    /// node may not act.
+    /// Returns whether the command asserts that nothing of a node's epoch still runs. The leader accepts such a command
+    /// only once the node can no longer act on its lease.
     pub fn ends_epoch(&self) -> bool {
         matches!(self, Self::Arm { .. } | Self::ConfirmDead { .. } | Self::RemoveNode { dead: true, .. })
     }
 
-    /// Whether only the leader may propose the command, for the term in which it took the decision.
+    /// Returns whether only the leader may propose the command, and only in the term in which it made the decision.
     pub fn is_decision(&self) -> bool {
         matches!(
             self,

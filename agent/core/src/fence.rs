@@ -1,23 +1,23 @@
-//! The rules of a host's fence: which instances may start, and when everything is killed. `agent/src/fence` carries
-//! them out.
+//! The fence's state machine: which instances may start, and when all of them are killed. The fence process in
+//! `agent/host/src/fence` performs the IO.
 //!
 //! ```text
 //!   start ─▶ Clearing ── nothing runs, seen twice ──▶ Idle{nonce} ── Arm{nonce, epoch} ──▶ Armed{epoch, D}
 //!               ▲                     │  ▲                                                    │
-//!               │       what it needs ▼  │ is there                                           │
+//!               │   prerequisite lost ▼  │ restored                                           │
 //!               │                    Unable                                                   │
-//!               └─────────────────────────── D has passed, or it is told to end ──────────────┘
+//!               └─────────────────────────── deadline D passed, or End request ───────────────┘
 //! ```
 //!
-//! * The fence draws a **nonce** once it has seen twice that nothing runs in its slice, and is armed with an epoch for
-//!   that nonce. So when the cluster has taken the nonce, nothing of an older epoch runs here.
-//! * The **lease** counts from when its renewal was sent, on a clock that goes on while the host sleeps. At its end the
-//!   epoch is over, too: the fence refuses all starts, kills the slice by its control group, and draws another nonce.
-//! * A **start** is allowed with a second of lease left, for the generation that is placed here and wasn't stopped for
-//!   good, and only if the asking process is in the control group that will be killed.
+//! * The fence generates a **nonce** after it has twice observed its slice empty, and is armed with an epoch for that
+//!   nonce. So once the cluster has accepted the nonce, nothing of an older epoch runs on this host.
+//! * The **lease** counts from the time its renewal was sent, on a clock that keeps running during suspend. Its expiry
+//!   also ends the epoch: the fence refuses all starts, kills the slice's cgroup, and generates a new nonce.
+//! * A **start** requires more than one second of lease, a generation that is placed here and not permanently stopped,
+//!   and a caller inside the cgroup that would be killed.
 //!
-//! So all that runs was let in under the current epoch, and is reached when that is over. The fence never believes more
-//! than it was told, and refuses what it doesn't know.
+//! So every running process was admitted in the current epoch and is killed when that epoch ends. The fence assumes
+//! nothing beyond the requests it has received, and refuses unknown requests.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,22 +30,22 @@ use crate::types::{BootTime, Generation, InstanceId, LeaseTerms, Level, NodeEpoc
 #[cfg(test)]
 mod tests;
 
-/// Most instances that are allowed at a time: a status has to fit into one packet.
+/// Maximum number of instances allowed at once: a status must fit in one packet.
 pub const MAX_ALLOWED: usize = 1024;
-/// Most instances that a fence remembers in its life, allowed or stopped.
+/// Maximum number of instances, allowed or stopped, that a fence tracks over its lifetime.
 pub const MAX_INSTANCES: usize = 16_384;
 
-/// The time that has to be left of a lease for a start.
+/// A start requires more than this much remaining lease time.
 const START_MARGIN: Duration = Duration::from_secs(1);
-/// The time between two looks whether all that was killed is gone.
+/// Interval between checks that all killed processes are gone.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
-/// The time between two signs of life of a fence that was never armed: short enough for any device that an earlier
+/// Watchdog keepalive interval of a fence that was never armed. Short enough for any device timeout that an earlier
 /// fence has set.
 const PERIOD_UNARMED: Duration = Duration::from_millis(200);
 
-/// A request to the fence, whose socket only root can open.
+/// A request to the fence. Only root can open the fence's socket.
 ///
-/// A fence outlives upgrades of those that ask it, so what is here never changes, and additions come at the end.
+/// A fence outlives upgrades of its clients, so existing variants never change and new ones are appended.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Request {
     Status,
@@ -55,7 +55,7 @@ pub enum Request {
         epoch: NodeEpoch,
         terms: LeaseTerms,
     },
-    /// The leader has granted the renewal that was sent at this time.
+    /// The leader has granted the renewal that was sent at `sent`.
     Renewed {
         epoch: NodeEpoch,
         sent: BootTime,
@@ -66,24 +66,24 @@ pub enum Request {
         instance: InstanceId,
         generation: Generation,
     },
-    /// Asked by the gate, from within the instance's unit, before it becomes the instance.
+    /// Requests permission to start. The launcher sends this from inside the instance's unit, before it runs the VM.
     Start {
         instance: InstanceId,
         generation: Generation,
     },
-    /// This generation is to stop for good and never starts again. The answer says whether anything of the instance
-    /// runs; once nothing does, the cluster may be told.
+    /// Permanently stops this generation. The reply says whether any process of the instance remains. Once none does,
+    /// the stop may be reported to the cluster.
     Stop {
         instance: InstanceId,
         generation: Generation,
     },
-    /// Stop everything, close the watchdog device, and end.
+    /// Stops all instances, closes the watchdog device and exits.
     End,
-    /// Asks for the newest level that this fence understands; a fence of the first level doesn't know this request.
+    /// Requests the newest feature level that this fence supports. A level 1 fence does not know this request.
     Level,
 }
 
-/// The answer of a fence.
+/// The fence's reply to a [`FenceRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Reply {
     Done,
@@ -92,7 +92,7 @@ pub enum Reply {
     Level(Level),
 }
 
-/// The reason why a fence refuses a request.
+/// Why a fence refuses a request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum FenceRefusal {
     #[error("this host's fence isn't armed: the node has no lease; `blixard status` says why")]
@@ -129,7 +129,7 @@ fn now_allowed(allowed: Option<Generation>) -> String {
     allowed.map_or_else(String::new, |generation| format!(", and generation {generation} is"))
 }
 
-/// The reason why a fence can't be armed.
+/// Why a fence cannot be armed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum Unable {
     #[error(
@@ -143,25 +143,25 @@ pub enum Unable {
     ControlGroups { reason: String },
 }
 
-/// The state of a fence, as the fence describes it.
+/// The state that a fence reports.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Status {
     pub stage: Stage,
-    /// The one generation of each instance that may be started.
+    /// The only generation of each instance that may start.
     pub allowed: BTreeMap<InstanceId, Generation>,
 }
 
-/// How far a fence is.
+/// The stage of the fence's state machine.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Stage {
-    /// It kills what there is in its slice.
+    /// The fence is killing the processes in its slice.
     Clearing,
-    /// Nothing runs, and it can't be armed.
+    /// Nothing runs, and the fence cannot be armed.
     Unable(Unable),
-    /// Nothing runs, and nothing starts before the fence is armed for this nonce.
+    /// Nothing runs, and nothing starts until the fence is armed for this nonce.
     Idle { nonce: Nonce },
-    /// Instances may run until `deadline`, which the first renewal sets. Without a renewal for as long as a lease, the
-    /// fence clears anew.
+    /// Instances may run until `deadline`, which the first renewal sets. After one lease duration without a renewal,
+    /// the fence returns to `Clearing`.
     Armed { epoch: NodeEpoch, terms: LeaseTerms, deadline: Option<BootTime> },
 }
 
@@ -176,46 +176,46 @@ impl fmt::Display for Stage {
     }
 }
 
-/// The processes in the control group of an instance's unit.
+/// The processes in the cgroup of an instance's unit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Group {
     Empty,
-    /// Some process, but not the one that asks.
+    /// The cgroup has processes, but the caller is not among them.
     Populated,
-    /// The process that asks, at least.
+    /// The cgroup contains the caller.
     Asking,
 }
 
-/// The next action of the process that runs a fence.
+/// What the fence process must do next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Turn {
     pub action: Action,
-    /// Whether the watchdog device gets its sign of life. If not, something runs that should be dead by now, and only a
-    /// reset of the host will end it in time.
+    /// Whether to send a keepalive to the watchdog device. If false, a process that should be dead still runs, and only
+    /// a host reset can stop it in time.
     pub pet: bool,
-    /// When to look again, at the latest.
+    /// The latest time for the next tick.
     pub wake: BootTime,
 }
 
-/// See [`Turn`].
+/// See [`FenceStep`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
     Wait,
-    /// Kill all that is in the slice.
+    /// Kill all processes in the slice.
     Kill,
-    /// Nothing runs: draw a nonce, and say so by [`Fence::ready`].
+    /// Nothing runs: generate a nonce and pass it to [`Fence::ready`].
     Draw,
-    /// Nothing runs, nor ever will: close the watchdog device and end.
+    /// Nothing runs or will start: close the watchdog device and exit.
     End,
 }
 
-/// A fence's life, from its process's start to its end. Time comes from outside, and never goes back.
+/// The state of one fence process. The caller supplies the time, which must be monotonic.
 #[derive(Debug, Default)]
 pub struct Fence {
     phase: Phase,
-    /// The highest generation of each instance that was stopped for good.
+    /// Tombstones: the highest permanently stopped generation of each instance.
     stopped: BTreeMap<InstanceId, Generation>,
-    /// The terms that it was armed with last: its watchdogs still count by them.
+    /// The terms of the last arming. The watchdogs still use them.
     terms: Option<LeaseTerms>,
     is_ending: bool,
 }
@@ -238,15 +238,15 @@ struct Armed {
 }
 
 impl Armed {
-    /// The end of the lease; before the first renewal, the time by which that has to come. The epoch can't be renewed
-    /// any more then.
+    /// Returns the lease's expiry or, before the first renewal, the deadline for that renewal. The epoch cannot be
+    /// renewed after this time.
     fn end(&self) -> BootTime {
         self.deadline.unwrap_or_else(|| self.since.after(self.terms.lease()))
     }
 }
 
-/// A fence that begins gives the watchdog device no sign of life before nothing runs: an earlier fence may have left
-/// the device counting.
+/// A new fence sends no watchdog keepalive until its slice is empty, because an earlier fence may have left the device
+/// counting down.
 impl Default for Phase {
     fn default() -> Self {
         Self::Clearing { seen_empty: false, pet_until: BootTime(0) }
@@ -254,7 +254,7 @@ impl Default for Phase {
 }
 
 impl Fence {
-    /// Answers one request. `group` looks into the control group of the instance that the request is about.
+    /// Handles one request. `group` inspects the cgroup of the instance that the request names.
     pub fn handle(&mut self, now: BootTime, request: &Request, group: impl FnOnce(&InstanceId) -> Group) -> Reply {
         self.expire(now);
         let done = match request {
@@ -273,9 +273,9 @@ impl Fence {
         done.map_or_else(Reply::Refused, |()| Reply::Done)
     }
 
-    /// The next action. To be called after each request, and at the time that the last turn named.
+    /// Returns the next step. Call this after every request and at the previous step's `wake` time.
     ///
-    /// `is_empty` says whether nothing at all is in the slice.
+    /// `is_empty` is whether the slice has no processes.
     pub fn tick(&mut self, now: BootTime, is_empty: bool) -> Turn {
         self.expire(now);
         let period = now.after(self.period());
@@ -297,8 +297,8 @@ impl Fence {
         }
     }
 
-    /// Takes the nonce that was drawn, or the reason why the fence can't be armed: after [`Action::Draw`], or when its
-    /// watchdogs don't take the terms that it was armed with.
+    /// Sets the new nonce, or the reason why the fence cannot be armed. Call this after [`Action::GenerateNonce`], or
+    /// when the watchdogs reject the terms that the fence was armed with.
     pub fn ready(&mut self, drawn: Result<Nonce, Unable>) {
         let has_run = matches!(&self.phase, Phase::Armed(armed) if armed.deadline.is_some());
         assert!(!has_run, "a fence that may have let something start clears first");
@@ -377,7 +377,7 @@ impl Fence {
         if allowed.is_some_and(|allowed| generation < allowed) {
             return Err(FenceRefusal::NotAllowed { asked: generation, allowed });
         }
-        // An instance is allowed only if there is room to remember its stop.
+        // Allow an instance only if its tombstone will fit.
         let has_room = tombstone.is_some() || remembered < MAX_INSTANCES;
         if allowed.is_none() && !(has_room && armed.allowed.len() < MAX_ALLOWED) {
             return Err(FenceRefusal::Full);
@@ -424,7 +424,7 @@ impl Fence {
         if group == Group::Empty { Ok(()) } else { Err(FenceRefusal::Runs) }
     }
 
-    /// The number of instances that have, or will need, a tombstone.
+    /// Returns the number of instances that have, or will need, a tombstone.
     fn remembered(&self) -> usize {
         let allowed = match &self.phase {
             Phase::Armed(armed) => armed.allowed.keys().filter(|allowed| !self.stopped.contains_key(allowed)).count(),
@@ -440,7 +440,7 @@ impl Fence {
         }
     }
 
-    /// Ends the epoch with its lease: the fence has to be armed with another one.
+    /// Ends the epoch if its lease has expired. The fence must then be armed with a new epoch.
     fn expire(&mut self, now: BootTime) {
         if let Phase::Armed(armed) = &self.phase
             && armed.end() <= now
@@ -449,8 +449,8 @@ impl Fence {
         }
     }
 
-    /// Begins to kill what runs, in the time that there is since `since`. The watchdog device gets signs of life for
-    /// half of what it leaves of that time, so the host is reset in time if something doesn't die.
+    /// Starts killing all instances; the kill timeout counts from `since`. Watchdog keepalives continue for half of the
+    /// kill timeout that remains after the device timeout, so the host is reset in time if a process does not die.
     fn clear(&mut self, since: BootTime) {
         let patience = self.terms.map_or(Duration::ZERO, |terms| {
             let device = Duration::from_secs(terms.device_timeout_seconds().into());
@@ -459,7 +459,7 @@ impl Fence {
         self.phase = Phase::Clearing { seen_empty: false, pet_until: since.after(patience) };
     }
 
-    /// The time between two signs of life: a third of the time after which the fence counts as dead.
+    /// Returns the keepalive interval: a third of the fence's watchdog timeout.
     fn period(&self) -> Duration {
         self.terms.map_or(PERIOD_UNARMED, |terms| terms.fence_watchdog() / 3)
     }

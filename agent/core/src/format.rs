@@ -1,34 +1,34 @@
-//! The encoding of all that is kept or sent between agents: log entries, rows, a worker's assignment, and the bytes
-//! over which a manifest's hash is taken.
+//! The encoding of everything that agents store or exchange: log entries, rows, a worker's assignment, and the input of
+//! a manifest's hash.
 //!
-//! **Each value is written as the oldest level writes it that can express it.** So servers of different releases hold
-//! equal bytes, which `CheckState` compares. A manifest keeps its hash, by which the cluster recognises it. A level
-//! that rises rewrites nothing. Bytes of a later level than the first one say their level: an agent that is too old for
-//! them knows that, and says so.
+//! **Each value is encoded at the oldest feature level that can express it.** So servers of different releases store
+//! identical bytes, which `CheckState` compares. A manifest keeps its hash, which identifies it in the cluster. Raising
+//! the level rewrites nothing. Encodings above level 1 state their level, so an agent that is too old can detect and
+//! report that.
 //!
 //! ```text
-//!   entry:  level │ postcard            row:  postcard                              of the first level
-//!                                             0x80 + level │ 0 │ postcard           of a later one
+//!   entry:  level │ postcard            row:  postcard                              level 1
+//!                                             0x80 + level │ 0 │ postcard           later levels
 //! ```
 //!
-//! A row's mark is a number with more bytes than it needs. Postcard never writes such a number, and each row of the
-//! first level begins with a number or a truth value.
+//! A row's level marker is an overlong varint. Postcard never writes one, and every level 1 row starts with an integer
+//! or a boolean.
 //!
-//! Each addition names its level in one place, and never changes once an agent with that [`Level::NEWEST`] is released:
+//! Each addition declares its level in one place, and is frozen once an agent with that [`Level::NEWEST`] is released:
 //!
 //! | to add | declare its level by |
 //! | --- | --- |
-//! | a field of anything that is kept | `#[serde(default, with = "format::since_2")]`: older levels leave it out, as it is its type's default there |
-//! | a command | its line in [`Command::since`](crate::command::Command::since), which the compiler asks for |
-//! | a table | its line in [`Table::since`](crate::state::Table::since), likewise |
-//! | a variant of any other enum | nothing: it goes to the end, and `apply` writes it from its level on |
+//! | a stored field | `#[serde(default, with = "format::since_2")]`: older levels omit it and use the default |
+//! | a command | its arm in [`Command::since`](crate::command::Command::since), which the compiler requires |
+//! | a table | its arm in [`Table::since`](crate::state::Table::since), likewise |
+//! | a variant of any other enum | nothing: append it, and let `apply` write it only from its level on |
 //!
-//! The level is an attribute of the field. A copy of the struct for each level would need a copy of all that contain
-//! it, and a VM is in four kinds of rows and two of entries. Postcard writes fields by position, so the bytes of a
-//! released level never change; `core/tests/format` holds them.
+//! The level is an attribute of the field. A copy of a struct per level would require copies of all types that contain
+//! it, and a VM appears in four kinds of rows and two kinds of entries. Postcard encodes fields by position, so the
+//! bytes of a released level never change; `core/tests/format` pins them.
 //!
-//! The feature `next-level` builds an agent with one field, one command and one table of a level that isn't there yet.
-//! Scenarios upgrade to it, and its `cfg`s mark each place that has to know of an addition.
+//! The `next-level` feature builds an agent with one field, one command and one table of an unreleased level. Test
+//! scenarios upgrade to that agent, and the feature's `cfg`s mark every place that an addition must touch.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -39,11 +39,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::NEWER;
 use crate::types::{Check, Level, Need};
 
-/// Set in the first byte of a row of a later level than the first.
+/// Set in the first byte of a row above level 1.
 const LATER: u8 = 0x80;
 const _: () = assert!(Level::NEWEST.0 < LATER as u64, "a level has seven bits");
 
-/// The reason why bytes can't be read as a value.
+/// Why bytes cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Unreadable {
     #[error("it is of feature level {0}, and this agent understands {newest} at most: {NEWER}", newest = Level::NEWEST)]
@@ -52,12 +52,12 @@ pub enum Unreadable {
     Damaged,
 }
 
-/// A log entry's bytes. `since` is the level from which the command may be used; a field in it may need a later one.
+/// Encodes a log entry. `since` is the level that introduced the command; a field may require a later one.
 pub fn entry<T: Serialize>(value: &T, since: Level) -> Vec<u8> {
     encode(value, since.max(Level::OLDEST), |level| vec![byte(level)])
 }
 
-/// The value that a log entry's bytes are.
+/// Decodes a log entry.
 ///
 /// # Errors
 /// See [`Unreadable`].
@@ -66,17 +66,17 @@ pub fn read_entry<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Unreadable> {
     decode(Level(level.into()), body)
 }
 
-/// The level of a log entry.
+/// Returns the level of an encoded log entry.
 pub fn level_of_entry(bytes: &[u8]) -> Level {
     bytes.first().map_or(Level::OLDEST, |level| Level((*level).into()))
 }
 
-/// A row's bytes, or those of anything else that is compared, kept or sent by itself.
+/// Encodes a row, or any other value that is compared, stored or sent on its own.
 pub fn row<T: Serialize>(value: &T) -> Vec<u8> {
     encode(value, Level::OLDEST, |level| if level == Level::OLDEST { Vec::new() } else { vec![LATER | byte(level), 0] })
 }
 
-/// The value that a row's bytes are.
+/// Decodes a row.
 ///
 /// # Errors
 /// See [`Unreadable`].
@@ -85,17 +85,17 @@ pub fn read_row<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Unreadable> {
     decode(level, body)
 }
 
-/// The first fields of a row's value, without the rest; none of them is of a later level than the first.
+/// Decodes only the leading fields of a row. All of them must be level 1 fields.
 pub fn first_fields<'a, T: Deserialize<'a>>(row: &'a [u8]) -> Option<T> {
     postcard::take_from_bytes(split(row).1).ok().map(|(fields, _)| fields)
 }
 
-/// The oldest level that can express a value.
+/// Returns the oldest level that can express `value`.
 pub fn level_of<T: Serialize>(value: &T) -> Level {
     level_of_row(&row(value))
 }
 
-/// The level of a row.
+/// Returns the level of an encoded row.
 pub fn level_of_row(row: &[u8]) -> Level {
     split(row).0
 }
@@ -133,17 +133,17 @@ fn decode<T: DeserializeOwned>(level: Level, body: &[u8]) -> Result<T, Unreadabl
     }
 }
 
-/// One value on its way from or to bytes.
+/// The context of one encode or decode call.
 #[derive(Clone, Copy)]
 struct Pass {
     level: Level,
-    /// The oldest level that has room for all fields that were met so far.
+    /// The oldest level that can express all fields visited so far.
     needs: Level,
 }
 
 thread_local! {
-    /// The value that this thread reads or writes. serde hands a field's own functions nothing but the field, so the
-    /// level lies here for as long as the one call takes.
+    /// The context of this thread's current encode or decode call. Serde passes no context to a field's `with`
+    /// functions, so the level is kept here for the duration of the call.
     static PASS: Cell<Option<Pass>> = const { Cell::new(None) };
 }
 
@@ -169,7 +169,7 @@ fn serialize_since<T: Serialize + Default + PartialEq, S: Serializer>(
     if *value != T::default() {
         PASS.set(Some(Pass { needs: pass.needs.max(since), ..pass }));
     }
-    // Takes no byte.
+    // A unit encodes to zero bytes.
     to.serialize_unit()
 }
 
@@ -184,14 +184,14 @@ fn deserialize_since<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
     if pass.level >= since { T::deserialize(from) } else { Ok(T::default()) }
 }
 
-/// The functions that `#[serde(with = "…")]` names for a field that came with a level.
+/// Defines a `#[serde(with = "…")]` module for fields introduced at a level.
 macro_rules! since {
     ($name:ident, $level:literal) => {
         pub mod $name {
             use super::{Deserialize, Deserializer, Level, Serialize, Serializer};
 
             /// # Errors
-            /// The serializer's.
+            /// Returns the serializer's error.
             pub fn serialize<T, S>(value: &T, to: S) -> Result<S::Ok, S::Error>
             where
                 T: Serialize + Default + PartialEq,
@@ -201,7 +201,7 @@ macro_rules! since {
             }
 
             /// # Errors
-            /// The deserializer's.
+            /// Returns the deserializer's error.
             pub fn deserialize<'de, T, D>(from: D) -> Result<T, D::Error>
             where
                 T: Deserialize<'de> + Default,
@@ -222,14 +222,14 @@ since!(since_7, 7);
 #[cfg(feature = "next-level")]
 since!(since_8, 8);
 
-/// The value of a field that accepts more at later levels than at the level that introduced it.
+/// A field value whose required level depends on the value, because later levels extended the field's range.
 pub trait Grown {
-    /// The level that knows this value.
+    /// Returns the oldest level that can express this value.
     fn since(&self) -> Level;
 }
 
 impl Grown for Option<Check> {
-    /// Level 3 knows only checks that name the guest's address.
+    /// Level 3 supports only checks that name the guest's address.
     fn since(&self) -> Level {
         Level(if self.as_ref().is_none_or(|check| check.ip.is_some()) { 3 } else { 4 })
     }
@@ -252,7 +252,7 @@ impl Grown for BTreeSet<Need> {
     }
 }
 
-/// The functions for a field whose value has [`Grown`].
+/// Defines a `#[serde(with = "…")]` module for fields that implement [`MinLevel`].
 macro_rules! grown_since {
     ($name:ident, $since:ident) => {
         pub mod $name {
@@ -260,7 +260,7 @@ macro_rules! grown_since {
             use super::{Grown, Serialize, Serializer};
 
             /// # Errors
-            /// The serializer's.
+            /// Returns the serializer's error.
             pub fn serialize<T, S>(value: &T, to: S) -> Result<S::Ok, S::Error>
             where
                 T: Grown + Serialize + Default + PartialEq,

@@ -1,40 +1,39 @@
-//! Leases: a node may run automatic instances while the leader renews its lease. The leader keeps them in memory; only
-//! their end enters the log.
+//! Leases: a node may run automatic instances only while the leader renews its lease. The leader tracks leases in
+//! memory; only their expiry enters the log.
 //!
 //! ```text
-//!            the node (keep)                         the leader (grants)
-//!   fence is empty, draws a nonce ── Arm ──▶ its next epoch
-//!   fence is armed ◀──────────────────────── as the node applies it
-//!   notes `sent` ──────────────────── renew ▶ a quorum confirms that it leads, after that: granted
-//!   D = sent + lease ◀────────────── granted  notes when
-//!                                             nothing granted for as long as `wait`: marks it, then Fence
+//!            node (renewal)                           leader (grants)
+//!   fence is empty, makes a nonce ── Arm ───▶ next node epoch
+//!   fence is armed ◀───────────────────────── when the node applies the entry
+//!   records `sent` ───────────────── renew ─▶ a quorum confirms leadership, then the lease is granted
+//!   D = sent + lease ◀────────────── granted  records the time
+//!                                             no grant for `wait`: marks the node, then proposes Fence
 //! ```
 //!
-//! The node's agent asks the leader for a renewal, and tells its fence when it *asked*. So the time that the request
-//! takes, also by way of another server, only shortens the lease. The leader grants it once a round of reads that began
-//! after the request has confirmed that it leads.
+//! The node's agent requests a renewal from the leader, and gives its fence the time at which it *sent* the request. So
+//! latency, including forwarding by another server, can only shorten the lease. The leader grants the renewal once a
+//! read round that started after the request has confirmed its leadership.
 //!
-//! A new leader takes it that all leases were renewed when it began. A node without a renewal for W (`waitMs` of the
-//! terms that it armed with) is marked and renewed no more. Then the decision `Fence` ends its epoch and frees its
-//! automatic instances. Other commands that end an epoch (`ConfirmDead`, the removal of a dead node) are refused until
-//! W is over, too.
+//! A new leader assumes that all leases were renewed when its term began. A node without a renewal for W (`waitMs` of
+//! the terms it armed with) is marked and gets no further renewals. The `Fence` decision then ends its epoch and
+//! releases its automatic instances. Other commands that end an epoch (`ConfirmDead`, removal of a dead node) are also
+//! rejected until W has elapsed.
 //!
-//! W covers the lease and the time to kill, on clocks that differ by half a percent. That is enough, whichever server
-//! leads:
+//! W covers the lease and the kill timeout, with a clock rate error of 0.5%. That is sufficient whichever server leads:
 //!
-//! * The same leader has waited for W since it renewed last.
-//! * An earlier leader had its round confirmed by a server that then voted for the new one. So the node asked before
-//!   that election, and the new leader waits from then on.
-//! * A later leader has applied `Fence` before it renews anything.
+//! * The same leader has waited for W since its last grant.
+//! * An earlier leader's read round was confirmed by a server that later voted for the new leader. So the node sent its
+//!   request before that election, and the new leader's wait starts no earlier than the election.
+//! * A later leader applies `Fence` before it renews any lease.
 //!
-//! Takeover is **frozen** while more than a third of the nodes that answer or have a lease are silent at once: then it
-//! is likelier that the network is lost. It goes on when they return, or when a person says so. A node counts as silent
-//! once it wasn't renewed for the length of its lease. So no epoch ends that wasn't weighed like this, however short
-//! the leases are.
+//! Failover is **frozen** while more than a third of the nodes that are reachable or hold a lease are unreachable at
+//! once, because a network failure is then the more likely cause. It resumes when the nodes return or an operator
+//! resumes it. A node counts as unreachable after one lease duration without a renewal. So this check precedes the end
+//! of every epoch, however short the leases are.
 //!
-//! `core/tests/fencing` simulates all of this: the real state, fences, leases, `reconcile` and `schedule`, with units,
-//! clocks that drift, pauses, restarts, changes of the leader, and clusters that begin anew. Each rule has a scenario,
-//! and a mutation that breaks it.
+//! `core/tests/fencing` simulates the protocol with the real state, fences, leases, `reconcile` and `schedule`, under
+//! clock drift, pauses, restarts, leader changes and new cluster epochs. Each rule has a scenario and a mutation that
+//! breaks it.
 
 mod grants;
 mod liveness;

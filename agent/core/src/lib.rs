@@ -1,4 +1,4 @@
-//! The deterministic half of Blixard: values in, values out. No clock, no randomness, no IO.
+//! The deterministic core of Blixard. It takes and returns values, and uses no clock, randomness or IO.
 
 pub mod command;
 pub mod driver;
@@ -15,10 +15,10 @@ pub mod types;
 pub mod unit;
 pub mod upgrade;
 
-/// The advice for a server whose data can't be used any more. An old copy in its place would have forgotten what this
-/// host promised the others.
+/// Hint for a server whose data is unusable. Restoring an old copy is unsafe, because the copy lacks what this host has
+/// acknowledged to its peers since.
 pub const ANEW: &str = "move raft/ in the data directory away, start the agent, and give it the old one's place with `blixard node replace \
                         NAME` on another host: it joins as a new node";
 
-/// The advice where a newer agent has written what this one can't read: nothing is wrong with the data.
+/// Hint for intact data that this agent cannot read because a newer agent wrote it.
 pub const NEWER: &str = "written by a newer agent; upgrade this one, and keep the data";

@@ -1,5 +1,5 @@
-//! The manifest: the VMs that the cluster is to run, read from manifest.json and validated. Every error has the JSON
-//! path.
+//! The manifest: the VMs that the cluster should run, parsed from manifest.json and validated. Every validation error
+//! includes its JSON path.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
@@ -26,28 +26,28 @@ use json::{TOP, from_json, unique_keys};
 pub use networks::Networks;
 pub use nodes::DeclaredNode;
 
-/// The one version of the format that this agent reads.
+/// The only manifest version that this agent reads.
 pub const VERSION: u32 = 1;
-/// Largest manifest file, in bytes: it travels in one log entry.
+/// Maximum size of a manifest file, in bytes. A manifest must fit in one log entry.
 pub const MAX_BYTES: usize = 4 << 20;
-/// Most replicas of one VM.
+/// Maximum number of replicas of one VM.
 pub const MAX_REPLICAS: usize = 10_000;
-/// Most things of its node that a VM says it uses, or needs.
+/// Maximum number of entries in a VM's `uses`, and in its `needs`.
 const MAX_USES: usize = 64;
 
-/// The level from which a request has room for page tables, and for memory that is plugged in later.
+/// The feature level from which a resource request includes page tables and hotplug memory.
 const PAGE_TABLES_SINCE: Level = Level(2);
-/// The level whose sizing rule validation and differences use. `apply` stores their results, so these must not depend on
-/// the newest level of the agent that computes them.
+/// The level whose sizing rule validation and differences use. `apply` stores their results, so these must not depend
+/// on the newest level of the agent that computes them.
 const STORED_SIZING: Level = Level(6);
-/// How far a unit may exceed the memory that it was placed by. The overhead of a hypervisor is an estimate: the limit is
-/// there for one that leaks, and not for one that takes some MiB more.
+/// How far a unit may exceed its memory request. The hypervisor's overhead is an estimate, and the limit is meant to
+/// catch leaks, not a few extra MiB.
 const MEMORY_SLACK_MIB: u64 = 64;
-/// The time for which an instance has to run until it counts as ready: systemd takes a hypervisor for started before the
-/// guest boots.
+/// How long an instance must run to count as ready, because systemd considers a hypervisor started before the guest
+/// has booted.
 const DEFAULT_HEALTHY_SECONDS: u16 = 30;
 
-/// The declared VMs, hosts and settings. It is complete: a declared VM that isn't in it any more is removed.
+/// The declared VMs, hosts and settings. A manifest is complete: a previously declared VM that it omits is removed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
@@ -66,13 +66,13 @@ pub struct Manifest {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct VmSpec {
-    /// One runner per replica, in the replicas' order: names, taps and sockets are baked into a runner.
+    /// One runner per replica, in replica order. Names, taps and sockets are baked into a runner.
     pub runners: Vec<StorePath>,
-    /// Nix's name of the machine type, such as `x86_64-linux`.
+    /// The Nix system type, such as `x86_64-linux`.
     pub system: String,
     pub hypervisor: Hypervisor,
     pub vcpus: u32,
-    /// The guest's memory, without that of the hypervisor.
+    /// The guest's memory, excluding the hypervisor's overhead.
     #[serde(rename = "memoryMiB")]
     pub memory_mib: u64,
     /// Default: [`Hypervisor::memory_overhead_mib`].
@@ -88,7 +88,7 @@ pub struct VmSpec {
     pub requires: Labels,
     #[serde(default)]
     pub restart: RestartPolicy,
-    /// Whether the runner itself says READY=1 once the guest is up.
+    /// Whether the runner itself sends READY=1 once the guest is up.
     #[serde(default)]
     pub notifies: bool,
     /// The declared policy; a placement can be manual for other reasons, too.
@@ -96,35 +96,34 @@ pub struct VmSpec {
     pub failover: Failover,
     #[serde(default)]
     pub priority: Priority,
-    /// The least number of replicas that run while nodes are drained; all but one if it isn't set.
+    /// The minimum number of replicas that keep running during drains. Default: all but one.
     #[serde(default)]
     pub min_available: Option<u16>,
-    /// Memory that the guest may be given while it runs, beside `memory_mib`.
+    /// Memory that may be hotplugged into the guest, in addition to `memory_mib`.
     #[serde(default, rename = "hotplugMiB", with = "format::since_2")]
     pub hotplug_mib: u64,
-    /// The question that the guest of replica 0 answers once it is ready. Each other replica has the next address.
+    /// The readiness check of replica 0. Each further replica uses the next IP address.
     #[serde(default, with = "format::grown_since_3")]
     pub ready: Option<Check>,
-    /// The time for which an instance has to run until it counts as ready; by default 30 s, and none if it `notifies` or
-    /// is checked.
+    /// How long an instance must run to count as ready. Default: 30 s, or 0 if it `notifies` or has a readiness check.
     #[serde(default, with = "format::since_3")]
     pub min_healthy_seconds: Option<u16>,
-    /// How running instances take a change; the cluster's default if it isn't set.
+    /// How changes are applied to running instances. Default: the cluster's policy.
     #[serde(default, with = "format::grown_since_3")]
     pub update_policy: Option<UpdatePolicy>,
-    /// The question that the guest of replica 0 answers for as long as it lives: it is restarted if it ceases to.
+    /// The liveness check of replica 0. A guest that stops passing it is restarted.
     #[serde(default, with = "format::since_4")]
     pub live: Option<Check>,
-    /// The node on which alone it runs, as it uses something of that.
+    /// The node that the VM is pinned to, because it uses resources of that host.
     #[serde(default, with = "format::since_5")]
     pub host: Option<NodeName>,
-    /// The directories, disks and devices of that node that it uses, in words for people.
+    /// Human-readable descriptions of the host directories, disks and devices that the VM uses.
     #[serde(default, with = "format::since_5")]
     pub uses: Vec<String>,
-    /// Things that its node must have. Others lack them.
+    /// Host resources that the VM requires and that not every node has.
     #[serde(default, with = "format::grown_since_5")]
     pub needs: Vec<Need>,
-    /// The networks of the interfaces to which the cluster gives addresses.
+    /// The network of each interface that gets its addresses from the cluster.
     #[serde(default, with = "format::since_5")]
     pub addresses: Vec<String>,
     /// Whether any host must serve the Nix store to the VM by virtiofs. Hosts of earlier levels cannot.
@@ -136,20 +135,20 @@ pub struct VmSpec {
     /// See [`VmUnit::stop_timeout`].
     #[serde(default, with = "format::since_7")]
     pub stop_timeout_seconds: Option<NonZeroU16>,
-    /// A text without effect. A fence of the first level counts as one that doesn't understand it.
+    /// Test-only text without effect. A level 1 fence counts as not supporting it.
     #[cfg(feature = "next-level")]
     #[serde(default, with = "format::since_8")]
     pub motto: Option<String>,
 }
 
-/// The properties that a node must have, apart from room.
+/// The properties that a node must have, apart from capacity.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Constraints {
     pub system: String,
     pub hypervisor: Hypervisor,
     pub kvm: bool,
     pub requires: Labels,
-    /// The oldest level that the node's running fence has to understand, if the instance is automatic.
+    /// The minimum feature level of the node's running fence, if the instance is automatic.
     #[serde(default, with = "format::since_2")]
     pub fence: Level,
     #[serde(default, with = "format::since_5")]
@@ -158,7 +157,7 @@ pub struct Constraints {
     pub needs: Vec<Need>,
 }
 
-/// Why a file is not a manifest.
+/// Why a file is not a valid manifest.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
     #[error("the manifest has {bytes} bytes; at most {MAX_BYTES} are accepted: split the VMs over more clusters")]
@@ -170,7 +169,7 @@ pub enum ManifestError {
 }
 
 impl ManifestError {
-    /// The text for a VM that comes alone, without a manifest.
+    /// Returns the error message for a single VM that was submitted without a manifest.
     pub fn of_one_vm(&self) -> String {
         match self {
             Self::Invalid { path, reason } => format!("the VM is wrong at {path}: {reason}"),
@@ -183,7 +182,7 @@ impl Manifest {
     /// Parses and validates a manifest file.
     ///
     /// # Errors
-    /// The first fault, with its JSON path.
+    /// Returns the first error, with its JSON path.
     pub fn parse(json: &[u8]) -> Result<Self, ManifestError> {
         #[derive(Deserialize)]
         struct Version {
@@ -202,7 +201,7 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// A manifest of these VMs, which must be valid.
+    /// Creates and validates a manifest of these VMs.
     ///
     /// # Errors
     /// As [`Manifest::parse`].
@@ -212,8 +211,7 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// The hash of the content: neither the file's order and white space nor the release that computes it make a
-    /// difference.
+    /// Returns the content hash. It does not depend on the file's key order or white space, or on the agent's release.
     pub fn hash(&self) -> Hash {
         Hash::of(&format::row(self))
     }
@@ -222,10 +220,10 @@ impl Manifest {
         self.vms.iter().flat_map(|(vm, spec)| spec.instances(vm))
     }
 
-    /// Checks the rules that the types can't express. `apply` does so, too, since a command may come from anywhere.
+    /// Checks the rules that the types cannot express. `apply` also calls this, because commands are untrusted.
     ///
     /// # Errors
-    /// [`ManifestError::Invalid`] with the path of the first wrong value.
+    /// [`ManifestError::Invalid`] with the path of the first invalid value.
     pub fn validate(&self) -> Result<(), ManifestError> {
         self.cluster.validate()?;
         nodes::validate(&self.nodes)?;
@@ -254,7 +252,7 @@ impl Manifest {
 }
 
 impl VmSpec {
-    /// A VM with the given fields, and the defaults of a manifest for all others.
+    /// Creates a VM with the given fields and the manifest defaults for all others.
     pub fn new(runners: Vec<StorePath>, system: &str, hypervisor: Hypervisor, vcpus: u32, memory_mib: u64) -> Self {
         Self {
             runners,
@@ -288,10 +286,10 @@ impl VmSpec {
         }
     }
 
-    /// Parses the JSON of one VM as it would be in a manifest. The state checks whether the VM is valid there.
+    /// Parses one VM in the manifest's JSON format. Validation is left to the state.
     ///
     /// # Errors
-    /// [`ManifestError::Invalid`] with the path of the value that can't be read.
+    /// [`ManifestError::Invalid`] with the path of the value that cannot be parsed.
     pub fn parse(json: &[u8]) -> Result<Self, ManifestError> {
         from_json(json)
     }
@@ -301,26 +299,26 @@ impl VmSpec {
         (0..replicas).map(move |replica| InstanceId { vm: vm.clone(), replica })
     }
 
-    /// The resources that one replica takes of a node, by the rule of this level.
+    /// Returns the resources that one replica takes on a node, under the sizing rule of level `by`.
     pub fn request(&self, by: Level) -> Resources {
         let overhead = self.memory_overhead_mib.unwrap_or(self.hypervisor.memory_overhead_mib());
         let guest = if by < PAGE_TABLES_SINCE { self.memory_mib } else { self.guest_mib() };
         Resources { cpus: self.vcpus, memory_mib: guest.saturating_add(overhead), disk_mib: self.disk_mib }
     }
 
-    /// All memory that the guest may come to have, with the page tables for it: 8 bytes for each page of 4 KiB. With KVM
-    /// there are two such tables, the process's and the guest's.
+    /// Returns the guest's maximum memory plus its page tables, at 8 bytes per 4 KiB page. With KVM there are two sets
+    /// of page tables: the process's and the guest's.
     fn guest_mib(&self) -> u64 {
         let memory = self.memory_mib.saturating_add(self.hotplug_mib);
         memory.saturating_add(memory.div_ceil(512).saturating_mul(if self.kvm { 2 } else { 1 }))
     }
 
-    /// The number of replicas that may be away at once because their nodes are emptied; at least one.
+    /// Returns how many replicas may be unavailable at once during drains and rollouts; at least one.
     pub fn may_be_away(&self) -> usize {
         self.min_available.map_or(1, |least| self.runners.len().saturating_sub(least.into()).max(1))
     }
 
-    /// The milliseconds for which an instance has to run until it counts as ready.
+    /// Returns how long an instance must run to count as ready, in milliseconds.
     pub fn min_healthy_ms(&self) -> u64 {
         let default = if self.notifies || self.ready.is_some() { 0 } else { DEFAULT_HEALTHY_SECONDS };
         u64::from(self.min_healthy_seconds.unwrap_or(default)) * 1000
@@ -341,8 +339,8 @@ impl VmSpec {
         }
     }
 
-    /// The unit of this replica for a placement with this generation and failover, by the rule of this level; nothing if
-    /// there is no such replica.
+    /// Returns the unit of a replica for a placement with this generation and failover policy, under the sizing rule of
+    /// level `by`. Returns `None` if there is no such replica.
     pub fn unit(&self, instance: &InstanceId, generation: Generation, failover: Failover, by: Level) -> Option<VmUnit> {
         let slack = if by < PAGE_TABLES_SINCE { 0 } else { MEMORY_SLACK_MIB };
         Some(VmUnit {
@@ -362,8 +360,8 @@ impl VmSpec {
         })
     }
 
-    /// The differences of `after` from this declaration, a few words each. If a replica is named, only its runner is
-    /// compared.
+    /// Returns a short description of each difference between this declaration and `after`. If `replica` is given, the
+    /// runners of other replicas are ignored.
     pub fn differences(&self, after: &Self, replica: Option<u16>) -> Vec<String> {
         let mut parts = Vec::new();
         match replica.map(usize::from) {
@@ -386,7 +384,7 @@ impl VmSpec {
         if self.disk_mib != after.disk_mib {
             parts.push(format!("disk {} → {} MiB", self.disk_mib, after.disk_mib));
         }
-        // These words are kept with each manifest, and servers of all releases write the same.
+        // These strings are stored with each manifest, so servers of all releases must produce the same text.
         if (self.restart, self.notifies, &self.ready, &self.live)
             != (after.restart, after.notifies, &after.ready, &after.live)
         {
@@ -460,7 +458,7 @@ impl VmSpec {
     }
 }
 
-/// The VMs that `after` declares differently from `before`, a line each.
+/// Returns one line for each VM that differs between `before` and `after`.
 pub fn differences(
     before: &BTreeMap<VmName, VmSpec>,
     after: &BTreeMap<VmName, VmSpec>,

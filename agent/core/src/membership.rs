@@ -1,15 +1,15 @@
-//! The choice of servers: which nodes are to keep the cluster's state and vote, and the next change towards that. Only
-//! the leader acts on it.
+//! Server selection: which nodes should replicate the state and vote, and the next membership change towards that set.
+//! Only the leader acts on it.
 //!
-//! The head says how many servers there are to be, an odd number. Nodes whose role allows it are chosen. A node that
-//! votes stays, unless it is lost; a lost one stays until there is another. Each step is one change: a node is
-//! *enlisted* with a fresh raft id, is a learner until it has caught up, and votes once there are enough such learners
-//! to make the number odd. A voter that is to go goes first if it doesn't answer, and last if it does. The entry that
-//! removes it from the raft group also ends its raft id in the state, so the state names no server that the group
-//! doesn't have.
+//! The current manifest sets the number of servers, which is odd. Servers are chosen among the nodes whose role allows
+//! it. A voter stays unless it is lost, and a lost voter stays until it has a replacement. Each step is one change: a
+//! node is added with a new Raft ID, is a learner until it has caught up, and is promoted once enough learners have
+//! caught up to keep the number of voters odd. An outgoing voter is removed first if it is unreachable, and last
+//! otherwise. The entry that removes it from the Raft group also clears its Raft ID in the state, so the state never
+//! lists a server that has left the group.
 //!
-//! Of two hosts one votes and the other learns: two voters survive no more than one does. Of three voters two may be
-//! left, and both stay, since one alone would have the only copy.
+//! With two hosts, one votes and the other is a learner, because two voters tolerate no more failures than one. If two
+//! of three voters remain, both stay, because a single voter would hold the only copy.
 
 use std::collections::BTreeSet;
 
@@ -18,31 +18,31 @@ use crate::manifest::MAX_SERVERS;
 use crate::state::{Node, State};
 use crate::types::{NodeId, NodeRole, RaftId};
 
-/// The leader's next step towards the wanted servers.
+/// The leader's next step towards the desired set of servers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
     Change(MembershipChange),
-    /// The leader is to go itself: it hands over to this server first.
+    /// The leader itself must be removed, so it first transfers leadership to this server.
     HandOver(RaftId),
-    /// This node is to become a server, by a fresh raft id.
+    /// Make this node a server, with a new Raft ID.
     Enlist(NodeId),
 }
 
-/// The nodes that are to be servers.
+/// The nodes that should be servers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Wanted {
-    /// The nodes that get the log. Those among them that don't vote are spare.
+    /// The nodes that replicate the log. Those that do not vote are spares.
     pub enlisted: BTreeSet<NodeId>,
-    /// The nodes that vote: an odd number, or the two that are left of three, since one alone would have the only copy.
+    /// The voters: an odd number, or the two that remain of three, because a single voter would hold the only copy.
     pub voting: BTreeSet<NodeId>,
 }
 
-/// The nodes that are to be servers, given the current voters and the nodes that are lost: silent for so long that
-/// another takes their place.
+/// Returns the nodes that should be servers, given the current voters and the lost nodes. A node is *lost* when it has
+/// been unreachable long enough to be replaced.
 ///
-/// A voter stays as long as it isn't lost and there aren't too many. A lost one stays until there is another. If a
-/// learner was already enlisted in its place, an earlier leader has waited for the lost one, so it counts as lost for
-/// this leader, too.
+/// A voter stays unless it is lost or there are too many. A lost voter stays until it has a replacement. If a learner
+/// was already added as its replacement, an earlier leader has waited out the timeout, so this leader also counts the
+/// voter as lost.
 #[must_use]
 pub fn wanted(state: &State, servers: &Membership, is_lost: impl Fn(NodeId) -> bool) -> Wanted {
     let wanted = choose(state, servers, &is_lost);
@@ -56,12 +56,12 @@ pub fn wanted(state: &State, servers: &Membership, is_lost: impl Fn(NodeId) -> b
     if replaced.is_empty() { wanted } else { choose(state, servers, |id| is_lost(id) || replaced.contains(&id)) }
 }
 
-/// The nodes that are to be servers, given the lost ones.
+/// Returns the nodes that should be servers, given the lost nodes.
 fn choose(state: &State, servers: &Membership, is_lost: impl Fn(NodeId) -> bool) -> Wanted {
     let nodes =
         state.nodes().iter().filter(|(id, node)| node.role != NodeRole::Worker && !is_emptied(state, **id, node));
     let candidates = nodes.map(|(id, node)| Candidate::of(*id, node, state, servers, is_lost(*id)));
-    // A node that is away isn't made a server. If it is one, it may stay one.
+    // An unreachable node is not made a server, but it may remain one.
     let mut candidates: Vec<_> = candidates.filter(|of| !(of.is_poor && of.is_no_server)).collect();
     candidates.sort_unstable();
 
@@ -79,11 +79,11 @@ fn choose(state: &State, servers: &Membership, is_lost: impl Fn(NodeId) -> bool)
     }
 }
 
-/// A node that may be a server. The order decides: the first ones are chosen.
+/// A node that is eligible as a server. Candidates that sort first are chosen.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a step of the order")]
 struct Candidate {
-    /// It is lost or leaves, or it is away and no server yet.
+    /// The node is lost, is leaving, or is unreachable and not yet a server.
     is_poor: bool,
     is_no_voter: bool,
     is_undeclared: bool,
@@ -104,11 +104,11 @@ impl Candidate {
     }
 }
 
-/// The next single change on the way from the present servers to the wanted ones.
+/// Returns the next single change from the current servers towards the desired ones.
 ///
-/// A new voter is a learner until it has caught up, and votes only once all new voters have caught up: so the number of
-/// voters is even for no longer than a change takes. A voter that is to go stays until its place can be taken. It goes
-/// first if it doesn't answer, and last if it does; and only if those that are left and answer are a quorum.
+/// A new voter stays a learner until all new voters have caught up, so the number of voters is even only for the
+/// duration of a change. An outgoing voter stays until its replacement is ready. It is removed first if it is
+/// unreachable and last otherwise, and only if the remaining reachable voters form a quorum.
 #[must_use]
 pub fn next_step(state: &State, own: RaftId, status: &Status, is_lost: impl Fn(NodeId) -> bool) -> Option<Step> {
     let servers = &status.membership;
@@ -131,7 +131,7 @@ pub fn next_step(state: &State, own: RaftId, status: &Status, is_lost: impl Fn(N
         if let Some(step) = going().filter(is_silent).find_map(|raft| removal(*raft, own, &voting, status)) {
             return Some(step);
         }
-        // Of several that are to go, one goes for each that comes.
+        // With several outgoing voters, removals and promotions alternate.
         let is_full = servers.voters.len() > voting.len();
         if let Some(raft) = missing.peek().filter(|_| !is_full) {
             return Some(Step::Change(MembershipChange::Promote(**raft)));
@@ -140,8 +140,8 @@ pub fn next_step(state: &State, own: RaftId, status: &Status, is_lost: impl Fn(N
             return Some(step);
         }
     }
-    // This includes servers that aren't wanted any more: only a member of the group can be removed from it, and so be
-    // told that it is no server.
+    // This includes servers that are no longer desired: a node learns that it is not a server by being removed from the
+    // group, so it must be a member first.
     let mut named =
         state.servers().filter(|(id, node)| !is_emptied(state, **id, node)).filter_map(|(_, node)| node.raft);
     if let Some(raft) = named.find(|raft| !is_in(raft)) {
@@ -151,7 +151,7 @@ pub fn next_step(state: &State, own: RaftId, status: &Status, is_lost: impl Fn(N
     wanted.enlisted.iter().find(lacks_id).map(|node| Step::Enlist(*node))
 }
 
-/// Whether a node is being removed, and runs nothing any more.
+/// Returns whether a node is being removed and no longer runs anything.
 fn is_emptied(state: &State, id: NodeId, node: &Node) -> bool {
     node.leaving && state.is_empty(id)
 }
@@ -171,16 +171,16 @@ fn removal(id: RaftId, own: RaftId, staying: &BTreeSet<RaftId>, status: &Status)
     is_safe.then_some(Step::Change(MembershipChange::Remove(id)))
 }
 
-/// The server that a leader hands over to: of those that answer, the one that lacks least of the log.
+/// Returns the best leadership transfer target: the reachable voter with the most complete log.
 pub fn successor<'a>(voters: impl Iterator<Item = &'a Peer>) -> Option<RaftId> {
     voters.filter(|peer| peer.recently_active).max_by_key(|peer| peer.matched).map(|peer| peer.id)
 }
 
-/// The server that a leader hands over to when a person asks for it: this node, or the voter that lacks least of the
-/// log.
+/// Returns the target of a leadership transfer that an operator requested: the node `to`, or else the reachable voter
+/// with the most complete log.
 ///
 /// # Errors
-/// The reason why it can't, for the person to read.
+/// Returns a user-facing message if the transfer is not possible.
 pub fn heir(state: &State, to: Option<NodeId>, status: &Status) -> Result<RaftId, String> {
     let voters = || status.peers.iter().filter(|peer| status.membership.voters.contains(&peer.id));
     let Some(node) = to else {
@@ -199,7 +199,7 @@ pub fn heir(state: &State, to: Option<NodeId>, status: &Status) -> Result<RaftId
     }
 }
 
-/// The objection to the removal of this node: the servers that are left, and answer, would be no quorum.
+/// Returns why `node` must not be removed, if the remaining reachable servers would not form a quorum.
 #[must_use]
 pub fn objection(
     state: &State,
@@ -227,7 +227,7 @@ pub fn objection(
     })
 }
 
-/// The nodes that are being removed, run nothing any more, and are no servers.
+/// Returns the nodes that are being removed, no longer run anything, and are not servers.
 pub fn gone<'a>(state: &'a State, servers: &'a Membership) -> impl Iterator<Item = NodeId> + 'a {
     let is_server = |raft: &RaftId| servers.voters.contains(raft) || servers.learners.contains(raft);
     state.emptied_nodes().filter(move |id| state.nodes()[id].raft.is_none_or(|raft| !is_server(&raft)))

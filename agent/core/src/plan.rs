@@ -1,4 +1,4 @@
-//! The plan: all changes that would follow if a manifest became the head, per instance and with the reason.
+//! Plans: the changes that applying a manifest would cause, per instance and with reasons.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use crate::schedule::{Capacity, Change};
 use crate::state::{Conflict, Owner, Placement, State};
 use crate::types::{InstanceId, NodeId, StorePath};
 
-/// The change of one instance.
+/// The planned change of one instance.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Planned {
     pub instance: InstanceId,
@@ -18,16 +18,16 @@ pub struct Planned {
     pub live: Option<(StorePath, StorePath)>,
 }
 
-/// The kind of a change; always the smallest that is enough.
+/// The kind of a change; always the least disruptive one that suffices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PlannedAction {
     Start,
-    /// Limits, policy or the guest's system change while it runs.
+    /// Limits, policy or the guest's system change without a restart.
     Update,
     Restart,
-    /// Stopped where it is, then started on another node.
+    /// The instance is stopped and then started on another node.
     Move,
-    /// Left as it is: its node can't take the change, and its volumes are there.
+    /// The instance stays unchanged: its node cannot accommodate the change, and the instance cannot move.
     Hold,
     Stop,
 }
@@ -52,11 +52,11 @@ impl fmt::Display for Planned {
     }
 }
 
-/// The changes, in the order of the instances' names. Instances that stay as they are, or that the manifest doesn't
-/// own, aren't listed.
+/// Returns the planned changes, sorted by instance. Instances that are unchanged or not owned by the manifest are
+/// omitted.
 ///
 /// # Errors
-/// The reason why the manifest would be refused.
+/// Returns why the manifest would be rejected.
 pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<Planned>, Conflict> {
     state.check_owners(manifest)?;
     let capacity = Capacity::new(state);
@@ -137,7 +137,7 @@ fn is_awake(placement: &Placement) -> bool {
     matches!(placement.phase, InstancePhase::Starting | InstancePhase::Running | InstancePhase::Unready)
 }
 
-/// Whether an instance stays in its networks, and these keep their prefix lengths. A guest reads both only at boot.
+/// Returns whether an instance keeps its networks and their prefix lengths. A guest reads both only at boot.
 fn keeps_addresses(state: &State, manifest: &Manifest, id: &InstanceId, spec: &VmSpec) -> bool {
     let prefixes = |networks: &Networks, name: &String| -> Vec<_> {
         networks.get(name).into_iter().flatten().map(|range| range.prefix).collect()
@@ -146,7 +146,7 @@ fn keeps_addresses(state: &State, manifest: &Manifest, id: &InstanceId, spec: &V
         && spec.addresses.iter().all(|name| prefixes(state.networks(), name) == prefixes(&manifest.networks, name))
 }
 
-/// All changes, a line each, those of the cluster and its hosts first; or the reason why the manifest would be refused.
+/// Returns one line per change, with cluster and host changes first, or the reason why the manifest would be rejected.
 pub fn lines(state: &State, manifest: &Manifest) -> Vec<String> {
     match plan(state, manifest) {
         Ok(planned) => {

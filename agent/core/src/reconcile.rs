@@ -1,4 +1,4 @@
-//! The work on this node's units: the changes after which they match the placements, and the news for the cluster.
+//! Reconciliation: the actions that make this node's units match its placements, and the reports to the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,11 +12,11 @@ mod starts;
 
 pub use starts::starting;
 
-/// The changes after which this node's units match the placements. Stops come before starts.
+/// Returns the actions that make this node's units match its placements. Stops come before starts.
 ///
-/// Nothing is started here while absent members may run it, unless it runs here already. An automatic instance isn't
-/// started if its epoch isn't the fence's. `observed` holds every instance of which this node has a unit, a file or a
-/// GC root.
+/// An instance that does not already run here is not started while absent members may be running it. An automatic
+/// instance is not started unless its epoch matches the fence's. `observed` must contain every instance for which this
+/// node has a unit, a file or a GC root.
 #[must_use]
 pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &KnownAttempts) -> Vec<UnitAction> {
     let (mut stops, mut starts) = (Vec::new(), Vec::new());
@@ -65,11 +65,11 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
         }
     }
     for (id, task) in tasks_here(node, state) {
-        // A file without a unit or an exit is left of a start that didn't get far.
+        // A file without a unit or an exit record is left over from an aborted start.
         let untouched =
             observed.tasks.get(id).is_none_or(|task| task.phase == UnitPhase::Inactive && task.last_exit.is_none());
-        // A task is started only after the cluster was told so, and only by the agent that told it: so it never runs
-        // twice.
+        // A task is started only after it was reported as running, and only by the agent process that reported it. So
+        // it never runs twice.
         if task.phase == Some(TaskPhase::Running) && untouched && attempts.claimed.contains(id) {
             let unit = TaskUnit {
                 task: *id,
@@ -84,7 +84,7 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
     stops
 }
 
-/// Whether a VM runs on while its guest takes the system of another runner: it is to, and hasn't failed to.
+/// Returns whether the guest should switch to another runner's system by live update, and has not failed to do so.
 fn takes_over(
     id: &InstanceId,
     placement: &Placement,
@@ -98,8 +98,8 @@ fn takes_over(
         && attempts.restarts(id, placement.unit.generation).is_none()
 }
 
-/// The volumes on this node that are to be set aside, by the directories that were `found`. Nothing of their instances
-/// runs here.
+/// Returns the actions that set aside abandoned volumes among the directories `found` on this node. Volumes of
+/// instances that still run here are skipped.
 #[must_use]
 pub fn set_aside(node: NodeId, state: &State, observed: &Observed, found: &[Directory]) -> Vec<UnitAction> {
     let given_up = state.directories_on(node).iter().filter(|directory| directory.given_up);
@@ -113,16 +113,16 @@ pub fn set_aside(node: NodeId, state: &State, observed: &Observed, found: &[Dire
     changes.map(|change| UnitAction { change, reason: Reason::GivenUp }).collect()
 }
 
-/// The level from which a node reports when its volumes were backed up.
+/// The feature level from which a node reports backup times.
 const BACKUPS_SINCE: Level = Level(5);
 
-/// The directories with volumes, if the cluster knows others, and has room to know them.
+/// Returns a report of the volume directories, if the cluster's record differs and the cluster tracks volumes.
 #[must_use]
 pub fn report_volumes(node: NodeId, state: &State, found: &[Directory]) -> Option<Command> {
-    // The cluster takes no more: what it can't know needn't be said again and again.
+    // The cluster stores at most `MAX_DIRECTORIES`. Without this limit, the report would be repeated forever.
     let (known, found) = (state.directories_on(node), &found[..found.len().min(MAX_DIRECTORIES)]);
     let knows_backups = state.level() >= Some(BACKUPS_SINCE);
-    // Whether it was given up is the cluster's to say.
+    // `abandoned` is set by the cluster, so it is not compared.
     let is_same = |(known, found): (&Directory, &Directory)| {
         (&known.name, known.since, known.written) == (&found.name, found.since, found.written)
             && (!knows_backups || (known.backed_up, known.backup_due) == (found.backed_up, found.backup_due))
@@ -136,26 +136,25 @@ pub fn report_volumes(node: NodeId, state: &State, found: &[Directory]) -> Optio
     (state.records_volumes() && !is_known).then(report)
 }
 
-/// Whether this node is to report that it is back in the cluster: it has nothing more to stop, so all that it runs is
+/// Returns whether this rejoined node should report its return: it has nothing left to stop, so it runs only what is
 /// placed on it.
 #[must_use]
 pub fn returns(node: NodeId, state: &State, actions: &[UnitAction]) -> bool {
     state.absent().get(&node) == Some(&Absence::Rejoined) && !actions.iter().any(|action| action.change.is_stop())
 }
 
-/// The attempts to change instances and tasks, by name, as far as decisions and reports depend on them.
+/// The attempts to change instances and tasks, keyed by name, as far as actions and reports depend on them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KnownAttempts {
-    /// Instances and tasks that are being changed right now. Nothing of one may be observed although it is about to
-    /// start.
+    /// Instances and tasks with a change in progress. One that is about to start may not be observable yet.
     pub under_way: BTreeSet<String>,
-    /// Those among them whose runners are being brought into the store.
+    /// The subset whose runners are being fetched into the Nix store.
     pub lacking: BTreeSet<String>,
-    /// The errors of last attempts that failed.
+    /// The error of each last attempt that failed.
     pub failures: BTreeMap<String, String>,
     /// Tasks that this agent has reported as running since it started.
     pub claimed: BTreeSet<TaskId>,
-    /// The instances whose guests can't take their new systems while they run: the generation that is so, and why.
+    /// Instances that cannot be updated live and must restart, with the affected generation and the reason.
     pub restarts: BTreeMap<InstanceId, (Generation, String)>,
 }
 
@@ -170,10 +169,10 @@ impl KnownAttempts {
     }
 }
 
-/// The level from which a node reports pauses, and ends in a row.
+/// The feature level from which a node reports pauses and consecutive exits.
 const SINCE: Level = Level(4);
 
-/// The news of this node's instances and tasks that the cluster lacks.
+/// Returns reports for this node's instances and tasks whose state differs from the cluster's record.
 #[must_use]
 pub fn report(
     node: NodeId,
@@ -191,8 +190,8 @@ pub fn report(
             return None;
         }
         if placement.stopping && !is_within(placement, observed) {
-            // The end of its epoch frees the instance. If this host is armed at another epoch, or at none, it may see
-            // nothing of the instance because that runs on another machine, from which this host's disk was copied.
+            // The end of its epoch releases the instance. A host that is unarmed or armed at another epoch may be a
+            // disk clone, with the instance still running on the original machine.
             return None;
         }
         let phase = match phase_of(placement, vm, !message.is_empty()) {
@@ -206,7 +205,7 @@ pub fn report(
         };
         let message = match phase {
             InstancePhase::Unready => observed.unready.get(id).map(|unready| unready.why.clone()).unwrap_or_default(),
-            // The last attempt to start it may have failed, and counts no more.
+            // The error of an earlier failed start no longer applies.
             InstancePhase::Running => {
                 observed.faults.get(id).map(|fault| fault.chars().take(MAX_MESSAGE_CHARS).collect()).unwrap_or_default()
             }
@@ -214,7 +213,7 @@ pub fn report(
             InstancePhase::Ended(exit) => exits::message(state, placement, exit).unwrap_or(message),
             _ => message,
         };
-        // Until another runner takes its place, the old one's restarts say nothing of this placement.
+        // The restarts of an old runner that is still installed do not count for this placement.
         let own = vm.filter(|vm| vm.installed.as_ref().is_none_or(|unit| unit.runner == placement.unit.runner));
         let restarts = own.map_or(0, |vm| vm.restarts);
         let ends = observed.failing.get(id).filter(|_| knows_more).map_or(0, |failing| failing.ends);
@@ -247,13 +246,13 @@ pub fn report(
 
 fn phase_of(placement: &Placement, vm: Option<&ObservedVm>, failed: bool) -> InstancePhase {
     if placement.stopping {
-        // The stop is reported only once all of the instance is gone: the unit, its file and its root.
+        // Report the stop only once the unit, its file and its GC root are all gone.
         return if vm.is_none() { InstancePhase::Stopped } else { placement.phase };
     }
     let current = vm.and_then(|vm| vm.installed.as_ref()).is_some_and(|unit| *unit == placement.unit);
     match vm {
         Some(vm) if current && vm.phase == UnitPhase::Running => InstancePhase::Running,
-        // This includes a unit that still runs as it was before.
+        // This includes a unit that still runs with its previous definition.
         Some(vm) if vm.phase != UnitPhase::Inactive => InstancePhase::Starting,
         _ => match ended(placement, vm) {
             Some(exit) => InstancePhase::Ended(exit),
@@ -263,9 +262,9 @@ fn phase_of(placement: &Placement, vm: Option<&ObservedVm>, failed: bool) -> Ins
     }
 }
 
-/// The exit of this generation, if its policy doesn't start it again.
+/// Returns the exit of this generation, if the restart policy does not restart it.
 ///
-/// The unit's own record is gone after a reboot. Then the exit counts that the cluster was told.
+/// The unit's own exit record is lost on reboot. The exit that was reported to the cluster is used then.
 fn ended(placement: &Placement, vm: Option<&ObservedVm>) -> Option<Exit> {
     if vm.is_some_and(|vm| vm.phase != UnitPhase::Inactive) {
         return None;
@@ -279,38 +278,38 @@ fn ended(placement: &Placement, vm: Option<&ObservedVm>) -> Option<Exit> {
     (!placement.unit.restart.restarts_after(&exit)).then_some(exit)
 }
 
-/// The phase of a task, which is reported as running before it is started. `ours`: this agent reports so, or has.
+/// Returns a task's phase. Running is reported before the start; `ours` is whether this agent makes that report.
 fn task_phase(observed: Option<&ObservedTask>, ours: bool, failed: bool) -> TaskPhase {
     match observed {
         Some(unit) if unit.phase != UnitPhase::Inactive => TaskPhase::Running,
         Some(ObservedTask { last_exit: Some(record), .. }) => TaskPhase::Ended(record.exit),
         _ if failed => TaskPhase::Ended(Exit::NotStarted),
         _ if ours => TaskPhase::Running,
-        // An earlier agent may have started the task, perhaps before the host booted.
+        // An earlier agent process may have started the task, possibly before the host rebooted.
         _ => TaskPhase::Ended(Exit::HostRestarted),
     }
 }
 
-/// Whether this host can speak for a placement. An automatic one is its fence's to report, in the epoch in which it was
-/// placed.
+/// Returns whether this host is authoritative for a placement. An automatic placement requires a fence that is armed
+/// with the placement's epoch.
 fn is_within(placement: &Placement, observed: &Observed) -> bool {
     placement.unit.failover == Failover::Manual || observed.armed == Some(placement.epoch)
 }
 
-/// Whether the unit was installed as automatic and is placed as manual, or the other way. Its first placement was freed
-/// while this host was away, or the cluster began anew. The end of the one proves nothing about the other.
+/// Returns whether the installed unit and the placement differ in failover policy. This happens if the first placement
+/// was released during this host's absence, or in a new cluster epoch. One unit's exit proves nothing about the other.
 fn is_of_other_template(placement: &Placement, vm: &ObservedVm) -> bool {
     vm.installed.as_ref().is_some_and(|unit| unit.failover != placement.unit.failover)
 }
 
-/// Whether this node is to reboot its host now: it was told so, and nothing is on it any more.
+/// Returns whether this node should reboot its host now: the leader has ordered it, and the node is empty.
 #[must_use]
 pub fn reboots(node: NodeId, state: &State, observed: &Observed) -> bool {
     let is_idle = observed.vms.values().all(|vm| vm.phase == UnitPhase::Inactive);
     state.reboots_itself(node) && state.held_by(node) == 0 && is_idle
 }
 
-/// The checks of the guests that run here as they are to, each with the phase that the cluster knows.
+/// Returns the readiness checks of the guests that run here as placed, each with the phase that the cluster knows.
 #[must_use]
 pub fn checks(node: NodeId, state: &State, observed: &Observed) -> BTreeMap<InstanceId, (Check, InstancePhase)> {
     let check = |(id, placement): (&InstanceId, &Placement)| {
@@ -319,14 +318,14 @@ pub fn checks(node: NodeId, state: &State, observed: &Observed) -> BTreeMap<Inst
     awake_here(node, state, observed).filter_map(check).chain(starts::checks(node, state, observed)).collect()
 }
 
-/// The same for the question whether they live.
+/// Returns the liveness checks of the guests that run here as placed.
 #[must_use]
 pub fn lives(node: NodeId, state: &State, observed: &Observed) -> BTreeMap<InstanceId, Check> {
     let check = |(id, placement): (&InstanceId, &Placement)| Some((id.clone(), placement.unit.live.clone()?));
     awake_here(node, state, observed).filter_map(check).collect()
 }
 
-/// The instances that run here as they are to, and aren't paused.
+/// Returns the instances that run here as placed and are not paused.
 fn awake_here<'a>(
     node: NodeId,
     state: &'a State,
@@ -351,7 +350,7 @@ fn tasks_here(node: NodeId, state: &State) -> impl Iterator<Item = (&TaskId, &Ta
     state.tasks_on(node).filter_map(|id| state.tasks().get_key_value(&id))
 }
 
-/// One change to this node's units, and why.
+/// One change to this node's units, with its reason.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnitAction {
     pub change: UnitChange,
@@ -360,16 +359,16 @@ pub struct UnitAction {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum UnitChange {
-    /// Stop the unit and wait until nothing of it runs, then take away its file, limits and GC root.
+    /// Stop the unit, wait until its processes are gone, then remove its file, limits and GC root.
     StopVm(InstanceId),
-    /// Write the file, set the limits, start the unit and await the job. The runner is in the store already. An
-    /// automatic instance needs the fence's leave, for the epoch in which it was placed. With volumes it starts only if
-    /// they are there, or if they are to be made.
+    /// Write the file, set the limits, start the unit and wait for the job. The runner is already in the store. An
+    /// automatic instance needs the fence's permission for its placement's epoch. An instance with volumes starts only
+    /// if they exist or are due to be created.
     StartVm(VmUnit, NodeEpoch, Option<Volumes>),
-    /// Rewrite the file and set the limits of a unit that goes on running. If the runner is another one, the guest first takes
-    /// the system that belongs to it.
+    /// Rewrite the file and set the limits of a unit that keeps running. If the runner differs, the guest first
+    /// switches to that runner's system.
     UpdateVm(VmUnit, NodeEpoch),
-    /// Put the volumes that began with this generation out of the way of new ones.
+    /// Move the volumes created by this generation aside, to make way for new ones.
     SetAside(InstanceId, Generation),
     StopTask(TaskId),
     StartTask(TaskUnit),
@@ -393,19 +392,19 @@ impl UnitChange {
 /// Why a unit is changed; logged with the action.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reason {
-    /// The cluster placed it here and it doesn't run.
+    /// The instance or task is placed here and is not running.
     PlacedHere,
-    /// It isn't placed here: it was removed, stopped or moved, or was never known.
+    /// The instance is not placed here: it was removed, stopped or moved, or is unknown.
     NotPlacedHere,
-    /// It runs another runner than the declared one.
+    /// The unit runs a different runner than the declared one.
     RunnerChanged,
-    /// It was installed as automatic and is placed as manual, or the other way.
+    /// The unit was installed as automatic and is placed as manual, or vice versa.
     FailoverChanged,
     /// Only limits, policy or generation differ.
     LimitsChanged,
-    /// A person has given the volumes up.
+    /// An operator has abandoned the volumes.
     GivenUp,
-    /// The task has ended, and the cluster knows it.
+    /// The task has finished, and the cluster has recorded that.
     TaskOver,
 }
 

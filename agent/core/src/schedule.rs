@@ -1,17 +1,16 @@
-//! The leader's decisions on where instances run: place, replace, unplace; and the reasons for them, which `explain`
-//! shows.
+//! The scheduler: the leader's decisions to place, replace and unplace instances, and the reasons that `explain` shows.
 //!
-//! Instances that are nowhere are tried in the order of their priority and then of their names, so equal states give
-//! equal decisions. Of the nodes that will do, the one that a person has asked for is taken first, then one with the
-//! fewest replicas of the same VM, then the least full one, then the one with the lowest id.
+//! Unplaced instances are tried by priority and then by name, so equal states give equal decisions. Among the feasible
+//! nodes, the scheduler prefers the node that an operator requested, then the fewest replicas of the same VM, then the
+//! lowest utilisation, then the lowest ID.
 //!
-//! Nodes that are drained or removed are emptied step by step: of each node one instance is on its way at a time, and
-//! of a VM only as many replicas are away as its `minAvailable` allows.
+//! Nodes that are drained or removed are emptied incrementally: one instance per node moves at a time, and each VM's
+//! `minAvailable` is respected.
 //!
-//! A changed VM is rolled out in steps as well, which `rollouts` decides.
+//! Changed VMs are also updated incrementally; see `rollouts`.
 //!
-//! The leader has more to do than to decide, such as to be heard. So a [`Pass`] over all that is unsettled is made in
-//! slices, and each slice sees the effects of those before it.
+//! The leader has other work, such as sending heartbeats. So a [`Pass`] over all unsettled items runs in slices, and
+//! each slice sees the effects of the previous ones.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -35,45 +34,45 @@ use search::{Hopeless, Search};
 pub use unfit::Obstacle;
 use unfit::closed;
 
-/// The looks of a leader's slice: a few milliseconds.
+/// The work budget of one slice, in instances and nodes examined. A slice takes a few milliseconds.
 pub const SLICE: usize = 500;
 
-/// The decisions at this time that bring the placements closer to the declarations.
+/// Returns the decisions that bring the placements closer to the declarations at time `now`.
 #[must_use]
 pub fn schedule(state: &State, now: Timestamp) -> Vec<Command> {
     Pass::at(now).decide(state, usize::MAX)
 }
 
-/// One pass over all that is unsettled. Whoever makes it asks for its next decisions once the last ones are applied.
+/// One pass over all unsettled items. The caller requests the next decisions once the previous ones are applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pass {
     next: Next,
-    /// The leader's clock when it began.
+    /// The leader's clock at the start of the pass.
     now: Timestamp,
-    /// Requests for which no node would do.
+    /// Requests that no node can satisfy.
     hopeless: Hopeless,
 }
 
-/// The first thing that a pass has not looked at yet; it is behind the one that is named.
+/// The position of a pass: its stage, and the last item that it has examined in that stage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Next {
     Rollouts(Option<VmName>),
     Changed(Option<InstanceId>),
     Nowhere(Option<(Reverse<Priority>, InstanceId)>),
-    /// The tasks that have to end, or are to be forgotten.
+    /// Tasks that have timed out or are due for removal.
     Due,
     Tasks(Option<TaskId>),
-    /// Nothing is left.
+    /// The pass is complete.
     Over,
 }
 
 impl Pass {
-    /// A pass that begins at this time.
+    /// Creates a pass that starts at `now`.
     pub const fn at(now: Timestamp) -> Self {
         Self { next: Next::Rollouts(None), now, hopeless: Hopeless::new() }
     }
 
-    /// A pass that has nothing left to look at.
+    /// Creates a completed pass.
     pub const fn over() -> Self {
         Self { next: Next::Over, now: Timestamp(0), hopeless: Hopeless::new() }
     }
@@ -82,8 +81,8 @@ impl Pass {
         self.next == Next::Over
     }
 
-    /// The next decisions, made by about so many looks at instances and nodes. There are none while absent members may
-    /// run anything: a stopped instance could not be started elsewhere.
+    /// Returns the next decisions, examining about `budget` instances and nodes. Returns nothing while absent members
+    /// may be running instances, because a stopped instance could not be started elsewhere.
     #[must_use]
     pub fn decide(&mut self, state: &State, looks: usize) -> Vec<Command> {
         let mut decisions = Vec::new();
@@ -102,7 +101,7 @@ impl Pass {
                         decisions.extend(rollouts.step(&search.capacity, vm, rollout));
                         Next::Rollouts(Some(vm.clone()))
                     }
-                    // Replicas that take their turn now go by another declaration, which the next slice sees.
+                    // End the slice, so that the next one sees the new declarations of the replicas just selected.
                     None if !decisions.is_empty() => {
                         self.next = Next::Changed(None);
                         break;
@@ -146,7 +145,7 @@ impl Pass {
     }
 }
 
-/// The decision about an instance that is placed, and not as it is declared.
+/// Returns the decision for a placed instance that differs from its declaration.
 fn change(search: &mut Search<'_>, evictions: &mut Evictions, id: &InstanceId) -> Option<Command> {
     let state = search.state;
     let (spec, instance) = (state.desired(id)?, state.instances().get(id)?);
@@ -162,7 +161,7 @@ fn change(search: &mut Search<'_>, evictions: &mut Evictions, id: &InstanceId) -
         _ if state.has_outlived_its_epoch(placement) => Some(unplace),
         _ if !state.is_alive(placement.node) => None,
         Change::Move(obstacle) if obstacle.empties() && !evictions.begin(state, id, placement.node, &spec) => None,
-        // It isn't stopped for a change that no node has room for.
+        // Do not stop an instance for a change that no node has capacity for.
         Change::Move(obstacle) if !obstacle.empties() && search.for_leaving(id).is_none() => None,
         Change::Move(_) => Some(unplace),
         Change::Restart | Change::InPlace if !may_change(state, placement) => None,
@@ -175,7 +174,7 @@ fn change(search: &mut Search<'_>, evictions: &mut Evictions, id: &InstanceId) -
     }
 }
 
-/// The node where an instance that runs would start next if it were stopped now, and its runner there.
+/// Returns the node on which a running instance would start if it were stopped now, and the runner it would use.
 #[must_use]
 pub fn next_home(state: &State, id: &InstanceId) -> Option<(NodeId, StorePath)> {
     let placement = state.instances().get(id)?.placement.as_ref()?;
@@ -189,24 +188,24 @@ pub fn next_home(state: &State, id: &InstanceId) -> Option<(NodeId, StorePath)> 
     (node != placement.node).then_some((node, runner))
 }
 
-/// The decision about an instance that is to run, and is nowhere.
+/// Returns the decision for an unplaced instance that should run.
 fn place(search: &mut Search<'_>, id: &InstanceId) -> Option<Command> {
     let generation = next(search.state.instances().get(id)?.generation);
     let node = search.for_instance(id)?;
     Some(Command::Place { instance: id.clone(), node, generation })
 }
 
-/// The instances that leave emptied nodes: one of each node at a time, and no more of each VM than may be away.
+/// Limits evictions from draining nodes to one per node at a time, and to each VM's unavailability budget.
 #[derive(Default)]
 struct Evictions {
-    /// Whether an instance of the node is on its way already.
+    /// Whether each node already has an eviction in progress.
     nodes: BTreeMap<NodeId, bool>,
-    /// The replicas of each VM that leave by the decisions so far.
+    /// The number of replicas of each VM that the decisions so far evict.
     vms: BTreeMap<VmName, usize>,
 }
 
 impl Evictions {
-    /// Whether this instance is the next to leave its node.
+    /// Returns whether this instance may be evicted now, and records the eviction if so.
     fn begin(&mut self, state: &State, id: &InstanceId, node: NodeId, spec: &VmSpec) -> bool {
         let is_stopping = |id: &InstanceId| {
             let placement = state.instances().get(id).and_then(|instance| instance.placement.as_ref());
@@ -223,15 +222,15 @@ impl Evictions {
     }
 }
 
-/// The replica that keeps this one on a node that is emptied: it should run and doesn't, and no more may be away.
+/// Returns the unavailable replica that blocks the eviction of `id`, if the VM's unavailability budget is exhausted.
 #[must_use]
 pub fn keeps<'a>(state: &'a State, id: &InstanceId) -> Option<&'a InstanceId> {
     let here = state.instances().get(id)?.placement.as_ref()?.node;
     away(state, id, here).nth(state.desired(id)?.may_be_away() - 1)
 }
 
-/// The other replicas of a VM that should run and don't, or haven't got ready since they were updated. Those don't count that can
-/// run on the node `here` alone, nor any while no node is open: they wait for longer than this one may stay.
+/// Returns the VM's other replicas that should run but are down, or are not ready after an update. Replicas that can
+/// only run on `here` do not count, and none counts while no node is schedulable: they could stall the drain.
 fn away<'a>(state: &'a State, id: &InstanceId, here: NodeId) -> impl Iterator<Item = &'a InstanceId> {
     let is_any_open = state.nodes().values().any(|node| closed(node).is_none());
     let comes =
@@ -240,7 +239,7 @@ fn away<'a>(state: &'a State, id: &InstanceId, here: NodeId) -> impl Iterator<It
     others.filter(move |(other, instance)| is_away(state, other, instance) && comes(other)).map(|(other, _)| other)
 }
 
-/// Whether a replica that should run doesn't, or isn't ready.
+/// Returns whether a replica that should run is down or not ready.
 fn is_away(state: &State, id: &InstanceId, instance: &Instance) -> bool {
     instance.placement.as_ref().is_none_or(|placement| {
         let is_up = placement.is_over()
@@ -250,8 +249,8 @@ fn is_away(state: &State, id: &InstanceId, instance: &Instance) -> bool {
     })
 }
 
-/// Whether the node has the lease that a start needs. Without one, the instance is placed anew once the old lease has
-/// surely ended.
+/// Returns whether the node has the lease that a start requires. Without one, the instance is placed again once the
+/// old lease has certainly expired.
 fn may_change(state: &State, placement: &Placement) -> bool {
     let node = state.nodes().get(&placement.node);
     placement.unit.failover == Failover::Manual || node.is_some_and(|node| node.lease.arming().is_some())

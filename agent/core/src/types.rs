@@ -1,4 +1,4 @@
-//! Newtypes that validate on the way in, so that no room has to ask twice.
+//! Newtypes that validate on construction, so that other modules need not validate again.
 
 use std::fmt;
 use std::str::FromStr;
@@ -46,12 +46,12 @@ pub use token::TokenId;
 pub use trust_anchor::TrustAnchor;
 pub use user::{UserName, UserRole};
 
-/// Longest VM name: `-` and a replica number of up to five digits still make a DNS label of it.
+/// Maximum length of a VM name. With `-` and a replica number of up to five digits, it is still a DNS label.
 pub const MAX_VM_NAME: usize = 57;
-/// Longest DNS label (RFC 1035, 2.3.4), so the longest node name.
+/// Maximum length of a DNS label (RFC 1035, 2.3.4), and therefore of a node name.
 pub const MAX_LABEL: usize = 63;
 
-/// The reason why a text isn't the value that it was taken for.
+/// Why a string cannot be parsed as the expected value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidValue {
     #[error("{kind} {text:?} is not a DNS label: use 1 to {max} of a-z, 0-9 and '-', not beginning or ending with '-'")]
@@ -100,7 +100,7 @@ pub enum InvalidValue {
     Server { text: String },
 }
 
-/// At most 100 characters of a text that somebody else wrote, for an error message.
+/// Truncates untrusted text to 100 characters for an error message.
 fn excerpt(text: &str) -> String {
     match text.char_indices().nth(100) {
         Some((end, _)) => format!("{}…", &text[..end]),
@@ -115,7 +115,7 @@ fn label(kind: &'static str, text: &str, max: usize) -> Result<String, InvalidVa
     if valid { Ok(text.to_owned()) } else { Err(InvalidValue::Label { kind, text: excerpt(text), max }) }
 }
 
-/// A type that is written as text everywhere: on the wire, in JSON, on a terminal.
+/// Implements string conversions for a type that is text everywhere: on the wire, in JSON and on a terminal.
 macro_rules! text_newtype {
     ($type:ident) => {
         impl TryFrom<String> for $type {
@@ -139,7 +139,7 @@ macro_rules! text_newtype {
 
 use text_newtype;
 
-/// A number that counts one thing, and is never reused.
+/// Defines a `u64` newtype for a counter whose values are never reused.
 macro_rules! number_newtype {
     ($(#[$doc:meta])* $type:ident) => {
         $(#[$doc])*
@@ -160,35 +160,35 @@ macro_rules! number_newtype {
 }
 
 number_newtype!(
-    /// A node for its whole life; a reinstalled host is another node.
+    /// Identifies a node for its lifetime. A reinstalled host is a new node.
     NodeId
 );
 number_newtype!(
-    /// A server's name in Raft's messages; each promotion to server takes a fresh one, so it isn't the node's id.
+    /// Identifies a server in Raft messages. Unlike the node ID, it is new at each promotion to server.
     RaftId
 );
 number_newtype!(
-    /// How often an instance was placed. A message with an older generation is refused.
+    /// Counts the placements of an instance. A message with an older generation is rejected.
     Generation
 );
 number_newtype!(
-    /// The feature level: it says what `apply` does with each command, and which rows it writes. All servers work at
-    /// the one level that the state holds. An agent can do all levels up to its own newest.
+    /// The feature level, which determines how `apply` handles each command and which rows it writes. All servers
+    /// operate at the level stored in the state. An agent supports every level up to [`Level::NEWEST`].
     Level
 );
 
 impl Level {
-    /// The level that every agent understands.
+    /// The level that every agent supports.
     pub const OLDEST: Self = Self(1);
-    /// The newest level that this agent understands.
+    /// The newest level that this agent supports.
     pub const NEWEST: Self = Self(if cfg!(feature = "next-level") { 8 } else { 7 });
 }
 number_newtype!(
-    /// Raft's term: at most one leader decides in it.
+    /// A Raft term. Each term has at most one leader.
     Term
 );
 number_newtype!(
-    /// Milliseconds since 1970, as the leader stamped them into a command.
+    /// Milliseconds since the Unix epoch, as stamped into a command by the leader.
     Timestamp
 );
 
@@ -215,7 +215,7 @@ impl NodeName {
 }
 text_newtype!(NodeName);
 
-/// A declared VM's name: a DNS label that leaves room for a replica number.
+/// A declared VM's name: a DNS label short enough to append a replica number.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct VmName(Arc<str>);
@@ -238,7 +238,7 @@ impl VmName {
 }
 text_newtype!(VmName);
 
-/// One replica of a VM, written `web-0`: the name of its unit's instance, its directories and its GC root.
+/// One replica of a VM, written `web-0`. Names the systemd unit instance, the directories and the GC root.
 ///
 /// The text is unambiguous because only what follows the last `-` is the replica.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -265,8 +265,8 @@ impl fmt::Display for InstanceId {
 }
 text_newtype!(InstanceId);
 
-/// The absolute path of an output in `/nix/store`; that it exists and is valid is the `nix` room's to say. `nix-derivation`
-/// parses it, since the crate that is published as `nix-compat` is an empty placeholder.
+/// The absolute path of an output in `/nix/store`. The host's `nix` module checks that it exists and is valid. Parsed
+/// with `nix-derivation`, because the crate published as `nix-compat` is an empty placeholder.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct StorePath(Arc<str>);
@@ -294,13 +294,13 @@ impl StorePath {
 }
 text_newtype!(StorePath);
 
-/// A cluster for its whole life: 128 random bits, written as 32 hexadecimal digits.
+/// Identifies a cluster for its lifetime: 128 random bits, written as 32 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ClusterId(u128);
 
 impl ClusterId {
-    /// The id with these bits, which the founder of the cluster draws.
+    /// Creates an ID from the random bytes generated by the node that bootstraps the cluster.
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(u128::from_be_bytes(bytes))
     }
@@ -323,7 +323,7 @@ impl fmt::Display for ClusterId {
 }
 text_newtype!(ClusterId);
 
-/// A client that sends requests to the cluster. Its id is drawn anew at each of its starts.
+/// Identifies a client that sends requests to the cluster. The client generates a random ID at every start.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct ClientId(pub u128);
 
@@ -342,13 +342,13 @@ mod tests {
     }
 
     #[test]
-    fn a_long_wrong_name_is_quoted_in_part() {
+    fn a_long_invalid_name_is_truncated_in_the_error() {
         let error = "é".repeat(300).parse::<VmName>().unwrap_err().to_string();
         assert!(error.len() < 450 && error.contains('…'), "{error}");
     }
 
     #[test]
-    fn an_instance_reads_back_as_it_was_written() {
+    fn an_instance_id_round_trips() {
         for text in ["web-0", "web-12", "a-0-3", "web-65535"] {
             assert_eq!(text.parse::<InstanceId>().unwrap().to_string(), text);
         }
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_id_reads_back_as_it_was_written() {
+    fn a_cluster_id_round_trips() {
         let id = ClusterId::from_bytes([7; 16]);
         assert_eq!(id.to_string().parse::<ClusterId>().unwrap(), id);
         for text in ["", "07", &"g".repeat(32), &"A".repeat(32), &"0".repeat(33)] {
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_that_overflow_are_seen() {
+    fn resource_overflow_is_detected() {
         let most = Resources { cpus: 1, memory_mib: u64::MAX, disk_mib: 0 };
         assert_eq!(most.checked_add(Resources { memory_mib: 1, ..Resources::default() }), None);
     }

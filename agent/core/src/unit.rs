@@ -1,4 +1,4 @@
-//! The unit of a VM or a task: how it is to run, and what systemd reports of it.
+//! The systemd units of VMs and tasks: their desired definitions and their observed state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -20,28 +20,28 @@ const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(150);
 /// The longest stop timeout that a VM may declare: drains and host shutdowns wait for it.
 pub const MAX_STOP_TIMEOUT_SECONDS: u16 = 3600;
 
-/// The unit of a VM as it is to run: its file under the run directory, which the gate reads, and its limits.
+/// The desired unit of a VM: its limits, and the file in the run directory that the launcher reads.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VmUnit {
     pub instance: InstanceId,
     pub generation: Generation,
     pub runner: StorePath,
     pub restart: RestartPolicy,
-    /// Whether its node's fence stops it when the node isn't heard any more.
+    /// Whether the fence stops the instance when its node becomes unreachable.
     pub failover: Failover,
-    /// Whether the runner itself says READY=1.
+    /// Whether the runner itself sends READY=1.
     pub notifies: bool,
     /// The unit's `CPUQuota`, in CPUs.
     pub cpus: u32,
-    /// The unit's `MemoryMax`: the memory that it was placed by, and a little more.
+    /// The unit's `MemoryMax`: the memory request plus some slack.
     pub memory_max_mib: u64,
-    /// The question that its guest answers once it is ready.
+    /// The guest's readiness check.
     #[serde(default, with = "format::grown_since_3")]
     pub ready: Option<Check>,
-    /// The question that its guest answers for as long as it lives.
+    /// The guest's liveness check.
     #[serde(default, with = "format::since_4")]
     pub live: Option<Check>,
-    /// Nothing in a cluster that gives no addresses. Every server has all units in memory, so it is in a box.
+    /// `None` if the cluster assigns no addresses. Boxed, because every server keeps all units in memory.
     #[serde(default, with = "format::since_5")]
     pub addresses: Option<Box<UnitAddresses>>,
     /// See [`Self::start_timeout`].
@@ -52,17 +52,17 @@ pub struct VmUnit {
     pub stop_timeout_seconds: Option<NonZeroU16>,
 }
 
-/// The addresses of a VM, where the cluster gives some.
+/// The address configuration of a VM in a cluster that assigns addresses.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct UnitAddresses {
-    /// Those of each interface that gets some, as `10.0.0.100/24 fd00::100/64`.
+    /// The addresses of each interface that has any, such as `10.0.0.100/24 fd00::100/64`.
     pub own: Vec<String>,
-    /// Those of all VMs: it can take none of them but its own.
+    /// The address ranges of all VMs. Within them, the guest may use only its own addresses.
     pub guarded: Vec<AddressRange>,
 }
 
 impl VmUnit {
-    /// The first unit of this instance: manual, with one processor and little memory, and the defaults for all else.
+    /// Creates a generation 1 unit with manual failover, one CPU, little memory, and defaults for all other fields.
     pub fn new(instance: InstanceId, runner: StorePath) -> Self {
         Self {
             instance,
@@ -94,7 +94,7 @@ impl VmUnit {
         self.stop_timeout_seconds.map_or(DEFAULT_STOP_TIMEOUT, seconds)
     }
 
-    /// The addresses that the cluster has given to it.
+    /// Returns the IP addresses that the cluster has assigned to the instance.
     pub fn ips(&self) -> Vec<IpAddr> {
         self.addresses.iter().flat_map(|addresses| &addresses.own).flat_map(|own| ips_in(own)).collect()
     }
@@ -104,12 +104,12 @@ fn seconds(seconds: NonZeroU16) -> Duration {
     Duration::from_secs(seconds.get().into())
 }
 
-/// The addresses of one interface, of a text like `10.0.0.100/24 fd00::100/64`.
+/// Parses the IP addresses of one interface from text such as `10.0.0.100/24 fd00::100/64`.
 pub fn ips_in(own: &str) -> impl Iterator<Item = IpAddr> {
     own.split(' ').filter_map(|address| address.split_once('/')?.0.parse().ok())
 }
 
-/// The unit of a task as it is to run.
+/// The desired unit of a task.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TaskUnit {
     pub task: TaskId,
@@ -118,49 +118,49 @@ pub struct TaskUnit {
     pub memory_max_mib: u64,
 }
 
-/// The ways to the guest of a VM from its host.
+/// What a host needs in order to reach a guest.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct GuestWays {
-    /// Its addresses, each with port 0; the likeliest first.
+    /// The guest's candidate addresses, most likely first, each with port 0.
     pub addresses: Vec<SocketAddr>,
-    /// The file with the private key that its SSH server takes, if it has one for that.
+    /// The path of the private key that the guest's SSH server accepts, if it is set up for that.
     pub login: PathBuf,
-    /// The file that records the liveness check which it has passed since it was started.
+    /// The file that records which liveness check the guest has passed since it started.
     pub alive: PathBuf,
 }
 
 /// The phase of a unit, as systemd reports it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum UnitPhase {
-    /// Activating, or waiting to be started again.
+    /// Activating, or waiting for a restart.
     Starting,
     Running,
-    /// Deactivating: it may still run.
+    /// Deactivating; processes may still be running.
     Stopping,
-    /// Nothing of it runs.
+    /// No process of the unit is running.
     Inactive,
 }
 
-/// The resources that a unit uses, as systemd and the kernel measure them; nothing for those that they don't.
+/// A unit's resource usage, as measured by systemd and the kernel. Unmeasured values are `None`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Usage {
     pub memory_bytes: Option<u64>,
-    /// Since its last start.
+    /// CPU time since the last start.
     pub processor_ns: Option<u64>,
-    /// Taken by its volumes on the disk of its host.
+    /// Disk space used by the instance's volumes on the host.
     pub disk_bytes: Option<u64>,
-    /// By its guest, since its last start.
+    /// Network traffic of the guest since the last start.
     pub received_bytes: Option<u64>,
     pub sent_bytes: Option<u64>,
-    /// From and to the disks of its host, since its last start.
+    /// IO on the host's disks since the last start.
     pub read_bytes: Option<u64>,
     pub written_bytes: Option<u64>,
 }
 
-/// The resources of a host, and their use. Times and traffic are counted from some moment on.
+/// A host's resources and their usage. Time and traffic counters have an arbitrary origin.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HostUsage {
-    /// Its clock, since it has booted.
+    /// The time since the host booted.
     pub at_ns: u64,
     pub cpus: u32,
     pub busy_ns: u64,
@@ -172,7 +172,7 @@ pub struct HostUsage {
     pub sent_bytes: u64,
 }
 
-/// The end of a unit's last run, and the generation of that run (a task has only one: 0).
+/// The exit of a unit's last run, and that run's generation (always 0 for a task).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(from = "StoredExit", into = "StoredExit")]
 pub struct ExitRecord {
@@ -180,7 +180,7 @@ pub struct ExitRecord {
     pub exit: Exit,
 }
 
-/// An [`ExitRecord`] in the run directory. The cause is a separate field, which the gate of an older release ignores.
+/// An [`ExitRecord`] in the run directory. The cause is a separate field, which an older release's launcher ignores.
 #[derive(Serialize, Deserialize)]
 struct StoredExit {
     generation: Generation,
@@ -201,18 +201,18 @@ impl From<StoredExit> for ExitRecord {
     }
 }
 
-/// The unit of a VM on this node, as it was observed.
+/// The observed state of a VM's unit on this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ObservedVm {
     pub phase: UnitPhase,
-    /// The file that the gate reads, if there is one.
+    /// The file that the launcher reads, if it exists.
     pub installed: Option<VmUnit>,
-    /// How often it was started again since it was first started. Starts that the gate refused do not count.
+    /// The number of restarts since the first start. Starts that the launcher refused do not count.
     pub restarts: u32,
     pub last_exit: Option<ExitRecord>,
 }
 
-/// The unit of a task on this node, as it was observed.
+/// The observed state of a task's unit on this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ObservedTask {
     pub phase: UnitPhase,
@@ -220,26 +220,26 @@ pub struct ObservedTask {
     pub last_exit: Option<ExitRecord>,
 }
 
-/// Every instance and task of which this node has a loaded unit, or a file under the run directory, or a GC root.
+/// Every instance and task for which this node has a loaded unit, a file in the run directory, or a GC root.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Observed {
     /// The epoch with which this host's fence is armed, if it is.
     pub armed: Option<NodeEpoch>,
     pub vms: BTreeMap<InstanceId, ObservedVm>,
-    /// A few words for each instance that is off the network though it runs.
+    /// A short error message for each running instance that has no network connection.
     pub faults: BTreeMap<InstanceId, String>,
     pub tasks: BTreeMap<TaskId, ObservedTask>,
-    /// The instances that run, and whose guests don't answer.
+    /// The running instances whose guests fail their checks.
     pub unready: BTreeMap<InstanceId, Unready>,
-    /// The instances that end again and again.
+    /// The instances that are in a crash loop.
     pub failing: BTreeMap<InstanceId, Failing>,
-    /// The instances that a person has paused.
+    /// The instances that a user has paused.
     pub paused: BTreeSet<InstanceId>,
-    /// The instances whose guests didn't live any more, each with how that showed, until they run again.
+    /// The instances that were killed as no longer alive, each with the symptom, until they run again.
     pub killed: BTreeMap<InstanceId, String>,
     /// The instances whose hypervisors run and have not sent their boot notification.
     pub booting: BTreeSet<InstanceId>,
-    /// Those among the running ones that systemd counts as started only because the wait for the notification is over.
+    /// The running instances that systemd counts as started only because the wait for the notification timed out.
     pub unnotified: BTreeSet<InstanceId>,
     /// The instances that have been starting for [`SLOW_START`] or longer.
     pub slow: BTreeSet<InstanceId>,
@@ -247,18 +247,18 @@ pub struct Observed {
     pub stopped: BTreeMap<InstanceId, ExitRecord>,
 }
 
-/// An instance whose runs end one after the other, each soon after its start.
+/// An instance whose consecutive runs each exit soon after starting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Failing {
     pub ends: u32,
-    /// The seconds until it may start again, if it doesn't run.
+    /// The remaining restart backoff in seconds, if the instance is not running.
     pub waits_seconds: u64,
 }
 
-/// A guest that doesn't answer as its declaration says.
+/// A guest that fails its declared check.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Unready {
     pub why: String,
-    /// It has finished starting: it has been ready, or has turned out to be broken.
+    /// The guest has finished starting: it has been ready, or has turned out to be broken.
     pub was_ready: bool,
 }

@@ -1,60 +1,60 @@
-//! Agents of several releases in one cluster: when the cluster's level rises, and which nodes it waits for.
+//! Rolling upgrades: when the cluster raises its feature level, and which nodes it waits for.
 //!
 //! ```text
-//!                       all agents understand a later level, and
-//!   level ── something needs it now, or they have for long enough ──▶ later level: who goes back is told to upgrade
+//!                       all agents support a later level, and
+//!   level ── something needs it now, or the grace period is over ──▶ later level: a downgraded agent must upgrade
 //! ```
 //!
-//! The leader appends no entry of a later level than the cluster's. It raises the level first, if all agents understand
-//! it, and refuses the entry otherwise. The entry that raises the level is of the new one, so an older agent stops
-//! there, and not later. A host's manifest that needs a later level waits on its host, which says so in `status`, and
-//! is offered once the cluster has the level.
+//! The leader never appends an entry above the cluster's level. It first raises the level if all agents support it, and
+//! otherwise rejects the entry. The entry that raises the level is itself of the new level, so an older agent stops
+//! exactly there. A host whose manifest needs a later level keeps the manifest back, reports that in `status`, and
+//! submits it once the cluster has reached the level.
 //!
-//! Each agent describes itself to the leader with its heartbeats, by an [`Agent`]. That is the place for all that the
-//! leader has to know of a host and nobody has to agree on. It isn't in the state: agents of the first level raise the
-//! level as soon as the rows say that all understand the next one, and then nobody can go back. So in the state an
-//! agent is known by no later level than the cluster's.
+//! Each agent sends an [`AgentInfo`] with its heartbeats. It holds whatever the leader must know about a host that
+//! needs no consensus. It is kept out of the state, because level 1 agents raise the level as soon as the rows show
+//! that all agents support the next one, which prevents downgrades. So the level that the state records for an agent is
+//! capped at the cluster's level.
 
 use std::collections::BTreeMap;
 
 use crate::state::State;
 use crate::types::{Level, NodeId};
 
-/// An agent, as it describes itself to the leader. Another leader has to be told anew.
+/// What an agent reports about itself to the leader. It must be sent again to every new leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Agent {
-    /// The newest level that it understands.
+    /// The newest level that the agent supports.
     pub understands: Level,
-    /// The level that its host's manifest waits for, if it does.
+    /// The level that the host's manifest is waiting for, if any.
     pub awaits: Option<Level>,
 }
 
-/// An agent of the first level says nothing.
+/// The values assumed for a level 1 agent, which reports nothing.
 impl Default for Agent {
     fn default() -> Self {
         Self { understands: Level::OLDEST, awaits: None }
     }
 }
 
-/// A later level that the cluster may come to, and what it waits for.
+/// A later level that the cluster may reach, and what the upgrade is waiting for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Outlook {
     pub level: Level,
-    /// The nodes whose agents don't understand it, or haven't said so to this leader.
+    /// The nodes whose agents do not support the level, or have not reported to this leader.
     pub lacking: Vec<NodeId>,
-    /// The nodes whose manifests wait for it.
+    /// The nodes whose manifests are waiting for the level.
     pub awaited_by: Vec<NodeId>,
-    /// The ticks until the cluster has the level, if nothing needs it before; nothing while an agent lacks it.
+    /// The ticks until the level is raised, unless it is needed earlier. `None` while some agent lacks support.
     pub rises_in: Option<u64>,
 }
 
-/// The agents of a cluster, as its leader has heard of them.
+/// The leader's record of the cluster's agents.
 #[derive(Default)]
 pub struct Agents {
     heard: BTreeMap<NodeId, Agent>,
-    /// The newest level that any of them understands: mostly the cluster's, and then there is nothing to look at.
+    /// The newest level that any agent supports. Usually the cluster's level, in which case there is nothing to do.
     newest: Level,
-    /// The newest level that all understand, and the tick since which they do.
+    /// The newest level that all agents support, and the tick since which they have.
     common: Option<(Level, u64)>,
 }
 
@@ -64,7 +64,7 @@ impl Agents {
         self.heard.insert(node, agent);
     }
 
-    /// Looks at all members again, at tick `now`.
+    /// Recomputes the level that all members support, at tick `now`.
     pub fn look(&mut self, state: &State, now: u64) {
         if Some(self.newest) <= state.level() {
             self.common = None;
@@ -77,18 +77,18 @@ impl Agents {
         }
     }
 
-    /// The newest level that a node's agent understands; 0 if this leader hasn't heard the node.
+    /// Returns the newest level that a node's agent supports, or 0 if the node has not reported to this leader.
     fn understood_by(&self, node: NodeId) -> Level {
         self.heard.get(&node).map_or(Level(0), |agent| agent.understands)
     }
 
-    /// The members whose agents don't understand this level, as far as this leader knows.
+    /// Returns the members whose agents are not known to support `level`.
     pub fn lacking(&self, state: &State, level: Level) -> Vec<NodeId> {
         state.nodes().keys().copied().filter(|node| self.understood_by(*node) < level).collect()
     }
 
-    /// The next level of the cluster, if it is time for one: the newest that all agents have understood for `patience`
-    /// ticks, or one that a host's manifest waits for.
+    /// Returns the level to raise the cluster to, if one is due: the newest level that all agents have supported for
+    /// `grace_ticks`, or a level that a host's manifest is waiting for.
     pub fn next_level(&self, state: &State, patience: u64, now: u64) -> Option<Level> {
         let (common, since) = self.common.filter(|(common, _)| Some(*common) > state.level())?;
         let awaited = self.heard.values().filter_map(|agent| agent.awaits).filter(|level| *level <= common).max();
@@ -96,7 +96,7 @@ impl Agents {
         due.or(awaited.filter(|level| Some(*level) > state.level()))
     }
 
-    /// The next level, as a person is to know it; nothing while no agent understands a later one than the cluster's.
+    /// Returns the pending upgrade for display, or `None` if no agent supports a level above the cluster's.
     pub fn outlook(&self, state: &State, patience: u64, now: u64) -> Option<Outlook> {
         if Some(self.newest) <= state.level() {
             return None;
@@ -122,12 +122,12 @@ mod tests {
     const NOW: u64 = Level::NEWEST.0;
     const NEXT: Level = Level(NOW + 1);
 
-    /// An agent that understands `more` levels than the cluster has.
+    /// Returns an agent that supports `more` levels beyond the cluster's.
     fn agent(more: u64, awaits: Option<Level>) -> Agent {
         Agent { understands: Level(NOW + more), awaits }
     }
 
-    /// Three nodes, and their agents as these describe themselves.
+    /// Returns a state of three nodes and the reports of their agents.
     fn said(agents: [Option<Agent>; 3]) -> (State, Agents) {
         let mut all = Agents::default();
         for (node, agent) in (1..).zip(agents) {
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_level_rises_once_all_agents_have_understood_the_next_for_long_enough() {
+    fn the_level_rises_once_all_agents_have_supported_it_for_the_grace_period() {
         let (state, mut agents) = said([Some(agent(1, None)), Some(agent(2, None)), Some(agent(1, None))]);
         assert_eq!(agents.next_level(&state, DAY, 5 + DAY - 1), None);
         assert_eq!(agents.next_level(&state, DAY, 5 + DAY), Some(NEXT));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_that_waits_for_a_level_gets_it_at_once_where_all_understand_it() {
+    fn a_level_that_a_manifest_needs_is_raised_at_once_if_all_agents_support_it() {
         let (state, agents) = said([Some(agent(2, Some(NEXT))), Some(agent(2, None)), Some(agent(2, None))]);
         assert_eq!(agents.next_level(&state, DAY, 6), Some(NEXT), "and no later one than it needs");
         let (state, agents) = said([Some(agent(2, Some(NEXT))), None, Some(agent(2, None))]);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn people_see_until_when_hosts_can_go_back() {
+    fn the_pending_upgrade_shows_the_time_left_to_downgrade() {
         let (state, agents) = said([Some(agent(1, None)), Some(agent(1, None)), Some(agent(1, None))]);
         let outlook = agents.outlook(&state, DAY, 15).unwrap();
         assert_eq!((outlook.level, outlook.rises_in), (NEXT, Some(DAY - 10)));

@@ -1,4 +1,4 @@
-//! A host as it describes itself: when it asks to become a member, and when it offers room.
+//! What a host reports about itself when it joins and when it registers its capacity.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,52 +8,52 @@ use serde::{Deserialize, Serialize};
 use crate::format;
 use crate::types::{Address, Hash, Hypervisor, Labels, Level, Need, NodeName, NodeRole, Resources};
 
-/// The most addresses that a host registers.
+/// Maximum number of addresses that a host registers.
 pub const MAX_HOST_ADDRESSES: usize = 64;
 
-/// A host that asks to become a member.
+/// A host that requests membership.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NewNode {
     pub name: NodeName,
-    /// `HOST:PORT` at which the others reach it.
+    /// The `HOST:PORT` at which peers reach the host.
     pub address: Address,
-    /// SHA-256 of its public key (SPKI, DER): a reinstalled host has another one.
+    /// SHA-256 of the host's public key (SPKI, DER). A reinstalled host has a different key.
     pub key: Hash,
-    /// The newest level that its agent understands, but no later one than the cluster's.
+    /// The newest feature level that the agent supports, capped at the cluster's level.
     pub understands: Level,
     pub role: NodeRole,
 }
 
-/// The room and the abilities that a node offers to instances: those of the machine, less the reserve for the host itself.
+/// The capacity and capabilities that a node offers to instances: those of the machine, minus the host's reserve.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Worker {
     pub resources: Resources,
-    /// Nix's name of the machine type.
+    /// The Nix system type, such as `x86_64-linux`.
     pub system: String,
     pub kvm: bool,
     pub hypervisors: Vec<Hypervisor>,
     pub labels: Labels,
-    /// Why its fence can't be armed, so that nothing automatic is placed on it; nothing where it can.
+    /// Why the node's fence cannot be armed, which rules out automatic instances. `None` if it can be armed.
     pub no_fence: Option<String>,
-    /// The newest level that its running fence understands, which may be older than the agent.
+    /// The newest feature level that the running fence supports. The fence may be older than the agent.
     #[serde(default, with = "format::since_2")]
     pub fence: Level,
-    /// The needs of VMs that it can meet: the bridges and files that it has.
+    /// The VM needs that the node can satisfy: its bridges, network interfaces and files.
     #[serde(default, with = "format::grown_since_5")]
     pub has: BTreeSet<Need>,
-    /// The faults of its ports for users and for metrics, each a line for the status.
+    /// Errors of the node's user and metrics ports, one status line each.
     #[serde(default, with = "format::since_6")]
     pub port_faults: Vec<String>,
-    /// Set if `resources.cpus` is overcommitted: the CPUs behind it, which are the most vCPUs of one instance or task.
+    /// The real CPU count, which limits the vCPUs of one instance or task. Set if `resources.cpus` is overcommitted.
     #[serde(default, with = "format::since_7")]
     pub max_vcpus: Option<u32>,
-    /// The IP addresses of the host's interfaces, which the cluster gives to no VM.
+    /// The IP addresses of the host's interfaces. The cluster never assigns them to a VM.
     #[serde(default, with = "format::since_7")]
     pub addresses: BTreeSet<IpAddr>,
 }
 
 impl Worker {
-    /// A machine of this type with these resources; everything else has its default.
+    /// Creates a description with these resources, this system type, and defaults for all other fields.
     pub fn new(resources: Resources, system: &str) -> Self {
         Self {
             resources,
@@ -75,7 +75,7 @@ impl Worker {
         self.max_vcpus.filter(|cpus| vcpus > *cpus)
     }
 
-    /// The level of a running fence, as a cluster of this level can be told it.
+    /// Returns the running fence's level if a cluster of this level can store it, and the default otherwise.
     pub fn fence_at(cluster: Level, fence: Level) -> Level {
         if cluster > Level::OLDEST { fence } else { Level::default() }
     }
@@ -85,7 +85,7 @@ impl Worker {
         if cluster >= Level(7) { addresses } else { BTreeSet::new() }
     }
 
-    /// The faults of ports, as a cluster of this level can be told them.
+    /// Returns the port errors if a cluster of this level can store them.
     pub fn port_faults_at(cluster: Level, faults: Vec<String>) -> Vec<String> {
         if cluster >= Level(6) { faults } else { Vec::new() }
     }

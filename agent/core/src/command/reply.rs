@@ -1,34 +1,34 @@
-//! The answers of `apply`.
+//! The results of `apply`.
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::{Hash, NodeId, RaftId, TaskId, Timestamp};
 
-/// The answer of `apply`.
+/// The result of applying a command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Reply {
     Done,
     Admitted {
         node: NodeId,
-        /// The raft id of a node that is to be a server at once.
+        /// The Raft ID, if the node becomes a server immediately.
         raft: Option<RaftId>,
     },
-    /// The reply about a manifest, which the hash names.
+    /// The result of submitting the manifest with this hash.
     Manifest {
         result: ManifestReply,
         hash: Hash,
     },
     Task(TaskId),
-    /// Nothing was changed; the text says why, and what to do.
+    /// Nothing was changed. The text gives the reason and a remedy.
     Refused(String),
-    /// The request came too late: whether it was carried out before is not known any more.
+    /// The request arrived too late: the state no longer records whether it was already applied.
     Expired,
     Token {
         expires: Timestamp,
     },
 }
 
-/// The answer to a command, and the index of its log entry.
+/// The reply to a command, with the index of its log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Answer {
     pub index: u64,
@@ -37,10 +37,10 @@ pub struct Answer {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ManifestReply {
-    /// The manifest is the head already.
+    /// The manifest is already current.
     Equal,
-    /// The manifest is the head from this entry on.
+    /// The manifest is current as of this entry.
     Applied,
-    /// The manifest was head before and isn't any more: it waits for a person.
+    /// The manifest was current earlier and has been superseded. It is pending until an operator accepts it.
     Held,
 }

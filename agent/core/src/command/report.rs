@@ -1,25 +1,25 @@
-//! The units of a node, as the node reports on them.
+//! A node's reports on its units and volumes.
 
 use serde::{Deserialize, Serialize};
 
 use crate::format;
 use crate::types::{Exit, Generation, InstanceId, TaskId, Timestamp};
 
-/// A directory of a node that has volumes.
+/// A directory on a node that contains volumes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Directory {
-    /// The name of the instance; a longer one where the volumes were set aside.
+    /// The instance's name, or a longer name if the volumes were set aside.
     pub name: String,
-    /// The generation with which the volumes began; 0 for those that are older than such records.
+    /// The generation that created the volumes; 0 for volumes that predate this record.
     pub since: Generation,
-    /// The node's clock when the volumes were found without a record, so that of two the later ones are known.
+    /// The node's clock when it found the volumes without a record. Shows which of two copies is newer.
     pub written: Timestamp,
-    /// A person has given the volumes up: the node sets them aside. The cluster knows this, and not the node.
+    /// An operator has abandoned the volumes, so the node sets them aside. Set by the cluster, not by the node.
     pub given_up: bool,
     /// The node's clock at the last backup; 0 before the first one.
     #[serde(default, with = "format::since_5")]
     pub backed_up: Timestamp,
-    /// The time by which there has to be another one; 0 if none was promised.
+    /// The deadline for the next backup; 0 if there is none.
     #[serde(default, with = "format::since_5")]
     pub backup_due: Timestamp,
 }
@@ -31,12 +31,12 @@ pub struct VmReport {
     pub generation: Generation,
     pub phase: InstancePhase,
     pub restarts: u32,
-    /// One line about what went wrong; empty when nothing did.
+    /// A one-line error message; empty if there is no error.
     pub message: String,
-    /// The runs that have ended one after the other, each soon after its start.
+    /// The number of consecutive runs that exited soon after starting.
     #[serde(default, with = "format::since_4")]
     pub ends: u32,
-    /// How the last run ended, if one did.
+    /// How the last run exited, if one has.
     #[serde(default, with = "format::since_7")]
     pub last_exit: Option<Exit>,
 }
@@ -45,13 +45,13 @@ pub struct VmReport {
 pub enum InstancePhase {
     Starting,
     Running,
-    /// It ended, and its restart policy doesn't start it again.
+    /// The instance exited, and its restart policy does not restart it.
     Ended(Exit),
-    /// It was stopped as asked: nothing of it runs any more, so it may be placed elsewhere.
+    /// The instance was stopped on request. None of its processes remain, so it may be placed elsewhere.
     Stopped,
-    /// It runs, and its guest has ceased to answer.
+    /// The instance runs, but its guest no longer passes its check.
     Unready,
-    /// A person has halted it where it runs.
+    /// A user has paused the instance.
     Paused,
 }
 
@@ -59,7 +59,7 @@ pub enum InstancePhase {
 pub struct TaskReport {
     pub task: TaskId,
     pub phase: TaskPhase,
-    /// One line about what went wrong; empty when nothing did.
+    /// A one-line error message; empty if there is no error.
     pub message: String,
 }
 

@@ -1,41 +1,41 @@
-//! The request behind a command: its client, and the person who has asked for it.
+//! Request metadata of a command: the client, the user and the trace.
 
 use serde::{Deserialize, Serialize};
 
 use crate::format;
 use crate::types::{ClientId, InstanceId, Level, NodeName, VmName};
 
-/// A client's request: the state recognises it when it comes again.
+/// Identifies a client's request, so that the state can deduplicate retries.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Request {
     pub client: ClientId,
-    /// Counts the client's requests.
+    /// The client's sequence number for this request.
     pub sequence: u64,
-    /// The client waits for no answer to a request below this number any more.
+    /// The client no longer waits for responses to requests below this sequence number.
     pub answered: u64,
-    /// The last log index at which it may be carried out.
+    /// The last log index at which the request may be applied.
     pub until: u64,
-    /// Nothing where a host asks by itself.
+    /// The user action to audit; `None` if a host sends the request on its own.
     #[serde(default, with = "format::since_6")]
     pub deed: Option<Box<Deed>>,
-    /// The trace that the changes of units are to be part of.
+    /// The trace that the resulting unit changes belong to.
     #[serde(default, with = "format::since_6")]
     pub trace: Option<TraceParent>,
 }
 
 impl Request {
-    /// A request that no person has asked for.
+    /// Creates a request without an audit action or a trace.
     pub const fn new(client: ClientId, sequence: u64, answered: u64, until: u64) -> Self {
         Self { client, sequence, answered, until, deed: None, trace: None }
     }
 }
 
-/// A person's order, as the events tell it. The host that was asked writes the words: those of `apply` could never change.
+/// A user action, as recorded in events. The receiving host writes the text, because text from `apply` is frozen.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Deed {
-    /// A user, or an account of a host, such as `root@alpha`.
+    /// A user name or a host account, such as `root@alpha`.
     pub person: String,
-    /// The order, such as `drain alpha`.
+    /// The action, such as `drain alpha`.
     pub words: String,
     pub instance: Option<InstanceId>,
     pub vm: Option<VmName>,
@@ -43,11 +43,11 @@ pub struct Deed {
 }
 
 impl Deed {
-    /// The level from which a request may have a deed, or a trace.
+    /// The feature level from which a request may have an audit action or a trace.
     pub const SINCE: Level = Level(6);
 }
 
-/// A span of a trace, by the ids of W3C Trace Context.
+/// A span, identified by its W3C Trace Context IDs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TraceParent {
     pub trace: [u8; 16],

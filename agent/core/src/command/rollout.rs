@@ -2,15 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
-/// One step of a rollout; the numbers are those of replicas.
+/// One step of a rollout. The numbers are replica indexes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RolloutStep {
-    /// It takes the declaration to which the rollout leads.
+    /// The replica switches to the rollout's target declaration.
     Turn(u16),
-    /// It has got ready.
+    /// The replica has become ready.
     Ready(u16),
-    /// It doesn't get ready.
+    /// The replica has failed to become ready.
     Fail { replica: u16, why: String },
-    /// All have got ready.
+    /// All replicas are ready.
     End,
 }

@@ -2,15 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The most bytes of one archive. Every server has all of them in memory, and a host gets those of its VMs in one message.
+/// Maximum size of one archive. Servers keep all archives in memory, and a host receives its VMs' in one message.
 pub const MAX_SAVED_BYTES: usize = 28 << 10;
 
-/// The files of a guest, as it has packed them.
+/// The archive of a guest's saved files.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SavedFiles {
-    /// Grows each time that the guest saves.
+    /// Increases with every save.
     pub number: u64,
     pub archive: Vec<u8>,
-    /// The size of an archive that was larger than it may be, and isn't kept; 0 if the last one is.
+    /// The size of the last archive if it was rejected as too large; 0 if it was stored.
     pub refused_bytes: u64,
 }

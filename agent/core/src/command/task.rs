@@ -1,4 +1,4 @@
-//! A task as it is submitted.
+//! Task specifications.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +7,7 @@ use crate::types::{Labels, Resources, TaskName, Timestamp};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TaskSpec {
-    /// Program and arguments, run as they are: no shell.
+    /// The program and its arguments, executed without a shell.
     pub command: Vec<String>,
     pub request: Resources,
     #[serde(default, with = "format::since_4")]
@@ -15,35 +15,35 @@ pub struct TaskSpec {
 }
 
 impl TaskSpec {
-    /// A task on the terms that a person gets who names none.
+    /// Creates a task specification with default options.
     #[must_use]
     pub fn new(command: Vec<String>, request: Resources) -> Self {
         Self { command, request, terms: TaskTerms::default() }
     }
 }
 
-/// The terms of a task, all of which have a default.
+/// The options of a task. Each has a default.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TaskTerms {
     pub name: Option<TaskName>,
-    /// The labels that its host must have.
+    /// The labels that the host must have.
     pub requires: Labels,
-    /// The longest time that it may run; 0 for any.
+    /// The maximum run time; 0 for no limit.
     pub timeout_seconds: u32,
-    /// How often it is run again if it fails.
+    /// The maximum number of retries after a failure.
     pub retries: u32,
-    /// The number of attempts that have failed.
+    /// The number of failed attempts.
     pub failed: u32,
-    /// Its occasion, where a schedule has submitted it.
+    /// The scheduled run, if a schedule submitted the task.
     pub due: Option<Due>,
 }
 
-/// One occasion of a schedule. Each host may submit the task that is due, and one of them does.
+/// One run of a schedule. Every host may submit the task that is due, and only one submission takes effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Due {
     pub at: Timestamp,
-    /// The last occasion that the host knew of. If another one has come since, it is too late.
+    /// The last run that the submitting host knew of. The submission is stale if there has been another run since.
     pub last: Timestamp,
-    /// It waits for the run before it. Otherwise it is left out if that still goes on.
+    /// Whether to queue behind the previous run. If false, this run is skipped while the previous one is active.
     pub waits: bool,
 }

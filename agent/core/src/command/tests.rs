@@ -10,18 +10,18 @@ fn entry() -> Entry {
 }
 
 #[test]
-fn an_entry_reads_back_as_it_was_written() {
+fn an_entry_round_trips() {
     assert_eq!(Entry::decode(&entry().encode()).unwrap(), entry());
 }
 
 #[test]
-fn what_lies_in_a_log_is_never_encoded_otherwise() {
+fn the_encoding_of_an_entry_is_stable() {
     let head = [1, 0x80, 0xd0, 0x95, 0xff, 0xbc, 0x31, 1, 3, 0, 9, 5];
     assert_eq!(entry().encode(), [&head[..], b"web-0", &[2, 1]].concat());
 }
 
 #[test]
-fn an_entry_of_a_newer_agent_is_named_as_such() {
+fn an_entry_from_a_newer_agent_is_reported_as_newer() {
     let mut newer = entry().encode();
     newer[0] = u8::try_from(Level::NEWEST.0 + 1).unwrap();
     assert!(Entry::decode(&newer).unwrap_err().to_string().contains("newer agent"));
@@ -35,7 +35,7 @@ fn an_entry_of_a_newer_agent_is_named_as_such() {
 }
 
 #[test]
-fn an_entry_cut_short_is_refused() {
+fn a_truncated_entry_is_rejected() {
     let bytes = entry().encode();
     for length in 0..bytes.len() {
         assert!(Entry::decode(&bytes[..length]).is_err(), "{length} of {}", bytes.len());

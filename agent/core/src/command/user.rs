@@ -1,4 +1,4 @@
-//! A user, as the cluster knows one: by hashes alone.
+//! User records. The cluster stores only hashes of credentials.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,9 +7,9 @@ use crate::types::{Hash, Timestamp, UserRole};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct User {
     pub role: UserRole,
-    /// SHA-256 of the certificate (DER) that the user's command line shows.
+    /// SHA-256 of the certificate (DER) that the user's CLI presents.
     pub certificate: Hash,
-    /// SHA-256 of the password for the page. The password is drawn, so no slower hash is needed.
+    /// SHA-256 of the web UI password. The password is randomly generated, so a slow hash is unnecessary.
     pub password: Hash,
     pub expires: Timestamp,
 }

@@ -18,21 +18,21 @@ fn instance(number: usize) -> InstanceId {
     format!("web{number}-0").parse().unwrap()
 }
 
-/// A fence whose slice is empty unless a test says otherwise, asked from within the unit that is to start.
+/// A fence under test. By default its slice is empty, and requests come from inside the unit that is starting.
 struct Host {
     fence: Fence,
     group: Group,
 }
 
 impl Host {
-    /// A host whose fence has seen nothing, twice, and has drawn a nonce.
+    /// Returns a host whose fence has twice observed an empty slice and has generated a nonce.
     fn idle() -> Self {
         let mut host = Self { fence: Fence::default(), group: Group::Empty };
         host.clear(0, FIRST);
         host
     }
 
-    /// A host whose fence is armed with epoch 1 and holds a lease that ends at 5 s.
+    /// Returns a host whose fence is armed with epoch 1 and holds a lease that expires at 5 s.
     fn leased() -> Self {
         let mut host = Self::idle();
         assert_eq!(host.arm(0, FIRST, 1), Reply::Done);
@@ -40,7 +40,7 @@ impl Host {
         host
     }
 
-    /// A host on which web-0 may start, by generation 3.
+    /// Returns a host on which generation 3 of web-0 may start.
     fn placed() -> Self {
         let mut host = Self::leased();
         assert_eq!(host.allow(0, 1, 3), Reply::Done);
@@ -104,7 +104,7 @@ fn refused(refusal: FenceRefusal) -> Reply {
 // Rule 1: arm.
 
 #[test]
-fn it_kills_whatever_it_finds_until_it_has_seen_nothing_twice() {
+fn the_fence_kills_until_it_has_seen_an_empty_slice_twice() {
     let mut host = Host { fence: Fence::default(), group: Group::Empty };
     assert_eq!(host.turn(0, false), Action::Kill);
     assert_eq!(host.turn(10, false), Action::Kill);
@@ -118,7 +118,7 @@ fn it_kills_whatever_it_finds_until_it_has_seen_nothing_twice() {
 }
 
 #[test]
-fn only_the_nonce_that_was_drawn_last_arms_it_and_only_once() {
+fn only_the_latest_nonce_arms_the_fence_and_only_once() {
     let mut host = Host { fence: Fence::default(), group: Group::Empty };
     assert_eq!(host.arm(0, FIRST, 1), refused(FenceRefusal::Nonce), "nothing was drawn yet");
     host.clear(0, FIRST);
@@ -128,7 +128,7 @@ fn only_the_nonce_that_was_drawn_last_arms_it_and_only_once() {
 }
 
 #[test]
-fn a_delayed_arm_with_the_nonce_of_an_epoch_that_is_over_is_refused() {
+fn a_delayed_arm_with_the_nonce_of_an_ended_epoch_is_refused() {
     let mut host = Host::leased();
     assert_eq!(host.turn(5_000, true), Action::Wait);
     assert_eq!(host.turn(5_010, true), Action::Draw);
@@ -138,7 +138,7 @@ fn a_delayed_arm_with_the_nonce_of_an_epoch_that_is_over_is_refused() {
 }
 
 #[test]
-fn what_was_allowed_is_forgotten_with_its_epoch() {
+fn allowed_instances_are_cleared_when_their_epoch_ends() {
     let mut host = Host::placed();
     host.clear(5_000, SECOND);
     assert_eq!(host.arm(5_000, SECOND, 2), Reply::Done);
@@ -149,7 +149,7 @@ fn what_was_allowed_is_forgotten_with_its_epoch() {
 }
 
 #[test]
-fn what_lacks_something_is_not_armed_until_that_is_there() {
+fn the_fence_cannot_be_armed_while_a_prerequisite_is_missing() {
     let mut host = Host { fence: Fence::default(), group: Group::Empty };
     host.turn(0, true);
     assert_eq!(host.turn(0, true), Action::Draw);
@@ -165,7 +165,7 @@ fn what_lacks_something_is_not_armed_until_that_is_there() {
 }
 
 #[test]
-fn watchdogs_that_do_not_take_the_terms_take_the_arming_back() {
+fn watchdogs_that_reject_the_terms_undo_the_arming() {
     let mut host = Host::idle();
     assert_eq!(host.arm(0, FIRST, 1), Reply::Done);
     let unable = Unable::Watchdog { device: "/dev/watchdog".into(), reason: "not in 2 s".into() };
@@ -176,7 +176,7 @@ fn watchdogs_that_do_not_take_the_terms_take_the_arming_back() {
 
 #[test]
 #[should_panic(expected = "clears first")]
-fn a_fence_that_may_have_let_something_start_draws_no_nonce() {
+fn a_fence_that_may_have_allowed_a_start_accepts_no_new_nonce() {
     Host::leased().fence.ready(Ok(SECOND));
 }
 
@@ -202,7 +202,7 @@ fn a_renewal_that_was_sent_in_the_future_is_refused() {
 }
 
 #[test]
-fn a_renewal_that_arrives_when_the_lease_is_over_is_ignored() {
+fn a_renewal_that_arrives_after_expiry_is_ignored() {
     let mut host = Host::leased();
     assert_eq!(host.renewed(4_999, 1, 2_000), Reply::Done);
     assert_eq!(host.renewed(7_000, 1, 6_500), refused(FenceRefusal::NotArmed));
@@ -224,7 +224,7 @@ fn a_renewal_of_another_epoch_is_refused() {
 }
 
 #[test]
-fn one_that_is_never_renewed_is_to_be_armed_anew() {
+fn a_fence_that_is_never_renewed_must_be_armed_again() {
     let mut host = Host::idle();
     assert_eq!(host.arm(1_000, FIRST, 1), Reply::Done);
     assert_eq!(host.turn(5_999, true), Action::Wait);
@@ -238,7 +238,7 @@ fn one_that_is_never_renewed_is_to_be_armed_anew() {
 // Rule 3: start.
 
 #[test]
-fn what_is_placed_starts_and_starts_again_while_the_lease_holds() {
+fn a_placed_instance_can_start_and_restart_while_the_lease_is_valid() {
     let mut host = Host::placed();
     assert_eq!(host.start(0, 3), Reply::Done);
     assert_eq!(host.start(3_999, 3), Reply::Done);
@@ -289,7 +289,7 @@ fn an_allow_of_another_epoch_is_refused() {
 }
 
 #[test]
-fn nobody_starts_an_instance_from_outside_the_group_that_will_be_killed() {
+fn a_start_from_outside_the_instances_cgroup_is_refused() {
     let mut host = Host::placed();
     for group in [Group::Empty, Group::Populated] {
         host.group = group;
@@ -301,7 +301,7 @@ fn nobody_starts_an_instance_from_outside_the_group_that_will_be_killed() {
 // Rule 4: stop.
 
 #[test]
-fn what_was_stopped_for_good_never_starts_again() {
+fn a_permanently_stopped_generation_never_starts_again() {
     let mut host = Host::placed();
     assert_eq!(host.stop(100, 3, Group::Empty), Reply::Done);
     let is_stopped = || refused(FenceRefusal::IsStopped { stopped: Generation(3) });
@@ -318,7 +318,7 @@ fn what_was_stopped_for_good_never_starts_again() {
 }
 
 #[test]
-fn a_stop_is_confirmed_only_when_nothing_of_it_is_left() {
+fn a_stop_is_confirmed_only_when_no_process_remains() {
     let mut host = Host::placed();
     for group in [Group::Populated, Group::Asking] {
         assert_eq!(host.stop(100, 3, group), refused(FenceRefusal::Runs));
@@ -396,7 +396,7 @@ fn the_host_is_reset_in_time_if_something_does_not_die() {
 }
 
 #[test]
-fn a_fence_that_begins_pets_no_device_before_nothing_runs() {
+fn a_new_fence_sends_no_keepalive_until_its_slice_is_empty() {
     let mut host = Host { fence: Fence::default(), group: Group::Empty };
     assert!(!host.fence.tick(at(0), false).pet);
     assert!(!host.fence.tick(at(10), true).pet);
@@ -404,7 +404,7 @@ fn a_fence_that_begins_pets_no_device_before_nothing_runs() {
 }
 
 #[test]
-fn signs_of_life_come_three_times_as_often_as_they_must() {
+fn keepalives_are_sent_three_times_per_watchdog_timeout() {
     let mut host = Host::idle();
     assert_eq!(host.fence.tick(at(0), true).wake, at(200));
     host.arm(0, FIRST, 1);
@@ -416,7 +416,7 @@ fn signs_of_life_come_three_times_as_often_as_they_must() {
 }
 
 #[test]
-fn one_that_is_told_to_end_does_so_once_nothing_runs() {
+fn an_end_request_exits_the_fence_once_nothing_runs() {
     let mut host = Host::placed();
     assert_eq!(host.ask(100, &Request::End), Reply::Done);
     assert_eq!(host.start(100, 3), refused(FenceRefusal::NotArmed));
@@ -435,7 +435,7 @@ fn one_that_is_told_to_end_does_so_once_nothing_runs() {
 // Limits.
 
 #[test]
-fn nothing_is_allowed_whose_end_could_not_be_remembered() {
+fn an_instance_is_allowed_only_if_its_tombstone_fits() {
     let mut host = Host::leased();
     let ask = |host: &mut Host, request| host.fence.handle(at(0), &request, |_| Group::Empty);
     let generation = Generation(1);
@@ -456,7 +456,7 @@ fn nothing_is_allowed_whose_end_could_not_be_remembered() {
 }
 
 #[test]
-fn a_status_of_all_that_can_be_allowed_fits_into_a_packet() {
+fn a_status_with_the_maximum_of_instances_fits_in_a_packet() {
     let mut host = Host::leased();
     let longest = |number: usize| format!("{}{number:05}-65535", "a".repeat(52)).parse::<InstanceId>().unwrap();
     let allow =
@@ -469,9 +469,9 @@ fn a_status_of_all_that_can_be_allowed_fits_into_a_packet() {
     assert!(packet.len() < 128 * 1024, "{}", packet.len());
 }
 
-/// An agent, or a gate, may be newer than the fence that it asks.
+/// An agent or a launcher may be newer than the fence that it calls.
 #[test]
-fn what_is_asked_and_answered_keeps_its_bytes() {
+fn the_encoding_of_requests_and_replies_is_stable() {
     let epoch = NodeEpoch(2);
     let (instance, generation) = (web(), Generation(3));
     let bytes = |request: &Request| postcard::to_stdvec(request).unwrap();

@@ -1,6 +1,6 @@
 use super::*;
 
-/// A struct as the first level had it.
+/// A struct as defined at level 1.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 struct Old {
     name: String,
@@ -8,7 +8,7 @@ struct Old {
     last: bool,
 }
 
-/// The same struct with a field in the midst of the old ones, and one at the end.
+/// The same struct with one new field in the middle and one at the end.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 struct Grown {
     name: String,
@@ -29,7 +29,7 @@ fn grown(colour: Option<&str>, weight: u64) -> Grown {
     Grown { name, colour: colour.map(str::to_owned), size, last, weight }
 }
 
-/// Reads the bytes as an agent that understands the second level.
+/// Decodes the bytes as an agent that supports level 2.
 fn read(bytes: &[u8]) -> Grown {
     let (level, body) = split(bytes);
     at(level, || postcard::from_bytes(body)).0.unwrap()
@@ -46,7 +46,7 @@ fn a_value_that_an_older_level_can_express_has_that_levels_bytes() {
 }
 
 #[test]
-fn a_value_that_needs_a_later_level_says_so_and_reads_back() {
+fn a_value_that_needs_a_later_level_is_marked_and_round_trips() {
     for value in [grown(Some("red"), 0), grown(None, 7), grown(Some(""), 7)] {
         let bytes = row(&value);
         assert_eq!(bytes[..2], [0x82, 0]);
@@ -58,7 +58,7 @@ fn a_value_that_needs_a_later_level_says_so_and_reads_back() {
 }
 
 #[test]
-fn an_agent_that_is_too_old_says_by_which_level_and_to_keep_the_data() {
+fn the_error_of_an_old_agent_names_the_level_and_says_to_keep_the_data() {
     let newest = Level::NEWEST.0;
     let later = u8::try_from(newest + 1).unwrap();
     let refused = read_row::<Old>(&[&[LATER | later, 0], &row(&old())[..]].concat()).unwrap_err();
@@ -69,7 +69,7 @@ fn an_agent_that_is_too_old_says_by_which_level_and_to_keep_the_data() {
 }
 
 #[test]
-fn damaged_bytes_are_refused_as_such() {
+fn corrupt_bytes_are_reported_as_damaged() {
     let bytes = row(&old());
     for length in 0..bytes.len() {
         assert_eq!(read_row::<Old>(&bytes[..length]), Err(Unreadable::Damaged));
@@ -79,14 +79,14 @@ fn damaged_bytes_are_refused_as_such() {
 }
 
 #[test]
-fn no_number_begins_like_the_mark_of_a_later_level() {
+fn no_encoded_integer_starts_like_a_level_marker() {
     for number in (0..100_000_u64).chain([u64::MAX, 1 << 62]) {
         assert_eq!(split(&postcard::to_stdvec(&number).unwrap()).0, Level::OLDEST, "{number}");
     }
 }
 
 #[test]
-fn text_for_people_has_every_field_whatever_its_level() {
+fn human_readable_formats_include_the_fields_of_all_levels() {
     let json = serde_json::to_string(&grown(Some("red"), 7)).unwrap();
     assert_eq!(serde_json::from_str::<Grown>(&json).unwrap(), grown(Some("red"), 7));
     let without = r#"{ "name": "a", "size": 300, "last": true }"#;
@@ -94,6 +94,6 @@ fn text_for_people_has_every_field_whatever_its_level() {
 }
 
 #[test]
-fn what_has_a_level_is_written_nowhere_else() {
+fn versioned_fields_cannot_be_encoded_outside_this_module() {
     assert!(postcard::to_stdvec(&grown(None, 0)).is_err());
 }

@@ -1,10 +1,10 @@
-//! The leader's memory of when it last renewed each node's lease, and the decisions that follow from it.
+//! The leader's in-memory record of lease renewals, and the decisions derived from it.
 //!
-//! The node has the other half of each deadline, counted from before it asked. Three rules keep the two apart:
-//! * A node is renewed only if it asked before a quorum confirmed this leader, so no later leader's wait began before
-//!   that.
-//! * A new leader waits as if it had renewed every lease when it began.
-//! * A command that ends an epoch is preceded by a mark: nothing is renewed between the decision and its effect.
+//! The node keeps its own deadline, counted from before it sent its request. Three rules make that deadline come first:
+//! * A lease is renewed only if the request was sent before a quorum confirmed this leader, so no later leader's wait
+//!   started before the request.
+//! * A new leader waits as if it had renewed every lease at the start of its term.
+//! * A node is marked before a command that ends its epoch is proposed, so nothing is renewed until that takes effect.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,30 +13,30 @@ use crate::command::Command;
 use crate::state::{Arming, State, Takeover};
 use crate::types::{BootTime, NodeEpoch, NodeId};
 
-/// Longest time between two looks at all leases. A lease may wait so long until it is counted, and a decision until it
-/// is made or repeated.
+/// Maximum interval between two checks of all leases. It bounds the delay until a new lease is tracked, and until a
+/// decision is made or repeated.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// The renewals that a leader has granted in its term.
 #[derive(Clone, Debug, Default)]
 pub struct Grants {
     known: BTreeMap<NodeId, Grant>,
-    /// When this leader began to lead.
+    /// The start of this leader's term.
     since: BootTime,
-    /// The time of its next look. Until then nobody's lease ends, and later grants only put that off.
+    /// The time of the next check. No lease's wait ends before then, and later grants only postpone the ends.
     look_at: BootTime,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Grant {
     epoch: NodeEpoch,
-    /// The time of the last renewal; before the first one, the time at which the leader saw that the node had armed.
+    /// The time of the last renewal or, before the first one, the time at which the leader saw the node armed.
     at: BootTime,
-    /// This epoch is about to end, so nothing is granted for it any more.
+    /// The epoch is about to end, so it gets no further renewals.
     marked: bool,
 }
 
-/// Why a lease isn't renewed.
+/// Why a lease is not renewed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Denial {
     #[error("node {0} is not a member of this cluster")]
@@ -50,18 +50,18 @@ pub enum Denial {
 }
 
 impl Grants {
-    /// Begins a new term: earlier leaders may have granted anything until just now.
+    /// Starts a new term. Earlier leaders may have granted any lease until `now`.
     pub fn restart(&mut self, now: BootTime) {
         *self = Self { since: now, look_at: now, ..Self::default() };
     }
 
     /// Renews the lease of a node.
     ///
-    /// The caller has applied an entry of its own term, and a round of reads that began after the node's request came in
-    /// has confirmed that it leads.
+    /// The caller must have applied an entry of its own term, and must have confirmed its leadership with a read round
+    /// that started after the node's request arrived.
     ///
     /// # Errors
-    /// The reason for the refusal; the node has to arm anew.
+    /// Returns why the renewal is denied. The node must arm again.
     pub fn grant(&mut self, state: &State, node: NodeId, epoch: NodeEpoch, now: BootTime) -> Result<(), Denial> {
         let lease = state.nodes().get(&node).ok_or(Denial::NotAMember(node))?.lease;
         if lease.epoch != epoch {
@@ -78,12 +78,11 @@ impl Grants {
         Ok(())
     }
 
-    /// The decisions about leases that are due now: to freeze takeover or to let it go on. If neither is, to end the
-    /// epochs of nodes that were granted nothing for as long as their fences may take.
+    /// Returns the lease decisions that are due: freezing or unfreezing failover or, if neither is due, ending the
+    /// epochs of nodes that have had no grant for as long as their fences may need.
     ///
-    /// `is_silent` says whether a node doesn't answer. A node that was granted nothing for the length of its lease
-    /// counts as silent, too, whatever else is known of it. That time is shorter than any wait, so the brake has
-    /// weighed each epoch before it ends.
+    /// `is_unreachable` returns whether a node is unreachable. A node without a grant for one lease duration also
+    /// counts as unreachable. A lease is shorter than its wait, so the freeze check covers every epoch before it ends.
     pub fn decide(&mut self, state: &State, is_silent: impl Fn(NodeId) -> bool, now: BootTime) -> Vec<Command> {
         if now < self.look_at {
             return Vec::new();
@@ -94,7 +93,7 @@ impl Grants {
         }
     }
 
-    /// Whether a node's lease has ended, by this clock and as far as this leader knows.
+    /// Returns whether a node's lease has expired, according to this leader's clock and records.
     fn is_over(&self, state: &State, node: NodeId, now: BootTime) -> bool {
         let lease = state.nodes().get(&node).map(|member| member.lease);
         let (Some(lease), Some(grant)) = (lease, self.known.get(&node)) else { return false };
@@ -102,8 +101,8 @@ impl Grants {
         grant.epoch == lease.epoch && lease.unended().is_some_and(is_over)
     }
 
-    /// Marks the nodes whose wait is over, and decides to end their epochs, again until that is carried out. None is
-    /// while takeover is frozen.
+    /// Marks the nodes whose wait has elapsed, and returns the decisions that end their epochs. A decision is repeated
+    /// until it is applied. Returns nothing while failover is frozen.
     fn expired(&mut self, state: &State, now: BootTime) -> Vec<Command> {
         let mut decisions = Vec::new();
         self.look_at = now.after(LOOK);
@@ -128,10 +127,10 @@ impl Grants {
         decisions
     }
 
-    /// The objection to a command that would end the epoch of a node that may still act. Without one, the command is to
-    /// be proposed at once: the node is granted nothing more.
+    /// Returns why `command` must be rejected, if it would end the epoch of a node that may still act. If the result is
+    /// `None`, the caller must propose the command immediately, because the node gets no further renewals.
     ///
-    /// The caller has applied an entry of its own term; without that, it may not know the current epoch.
+    /// The caller must have applied an entry of its own term; otherwise it may not know the current epoch.
     pub fn objection(&mut self, state: &State, command: &Command, now: BootTime) -> Option<String> {
         let (node, shown) = match *command {
             Command::Arm { node, expected, nonce, machine } => (node, Some((expected, nonce, machine))),
@@ -147,8 +146,8 @@ impl Grants {
             if expected != epoch {
                 return Some(format!("{name} is at epoch {epoch}, so arming it after {expected} is stale"));
             }
-            // A fence on the same machine has stopped what ran there. A fence elsewhere, which runs from a copy of the
-            // disk, has not.
+            // A fence on the same machine has stopped everything that ran there. A fence on another machine, booted
+            // from a copy of the disk, has not.
             if machine.is_some() && machine == arming.machine {
                 return None;
             }
@@ -167,8 +166,8 @@ impl Grants {
     }
 }
 
-/// The decision to freeze takeover, or to let it go on. It is frozen while more than a third of the nodes that answer
-/// or have a lease are silent: then it is likelier that the network is lost. A node that was emptied may be silent.
+/// Returns the decision to freeze or unfreeze failover, if due. Failover is frozen while more than a third of the nodes
+/// that are reachable or hold a lease are unreachable, which suggests a network failure. Drained nodes do not count.
 fn takeover(state: &State, is_silent: impl Fn(NodeId) -> bool) -> Option<Command> {
     let is_missed = |node| is_silent(node) && !(state.is_emptied(node) && state.held_by(node) == 0);
     let silent = unended(state).filter(|(node, ..)| is_missed(*node)).count();
@@ -201,7 +200,7 @@ mod tests {
     /// `wait` of the default terms, in seconds.
     const WAIT: u64 = 16;
 
-    /// The command by which node 1 arms again, on this machine.
+    /// Returns the command that arms node 1 again on `machine`.
     fn arm(expected: u64, machine: Option<&str>) -> Command {
         let machine = machine.map(|machine| Hash::of(machine.as_bytes()));
         let (node, nonce) = (NodeId(1), Nonce(u128::from(expected).to_be_bytes()));
@@ -212,7 +211,7 @@ mod tests {
         Command::Fence { node: NodeId(node), epoch: NodeEpoch(epoch) }
     }
 
-    /// So many nodes, all armed at epoch 1, and a leader since the tenth second.
+    /// Returns `count` nodes armed at epoch 1, and a leader whose term started at 10 s.
     fn armed_nodes(count: u64) -> (Fixture, Grants) {
         let (fixture, mut grants) = (Fixture::of_nodes(count), Grants::default());
         grants.restart(at(10));
@@ -224,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_armed_by_that_epoch_is_granted_its_lease_and_nobody_else() {
+    fn only_a_node_armed_with_the_epoch_is_granted_a_lease() {
         let (mut fixture, mut grants) = armed_nodes(2);
         assert_eq!(grant(&mut grants, &fixture, 2, 11), Ok(()));
         assert_eq!(grant(&mut grants, &fixture, 3, 11), Err(Denial::NotAMember(NodeId(3))));
@@ -241,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_ends_when_nothing_was_granted_for_as_long_as_the_wait() {
+    fn a_lease_expires_after_the_wait_without_a_grant() {
         let (fixture, mut grants) = armed_nodes(2);
         for second in 10..40 {
             grant(&mut grants, &fixture, 1, second).unwrap();
@@ -254,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn whose_epoch_is_about_to_end_is_granted_nothing_more_in_this_term() {
+    fn a_marked_epoch_gets_no_further_grants_in_this_term() {
         let (fixture, mut grants) = armed_nodes(1);
         grant(&mut grants, &fixture, 1, 10).unwrap();
         assert_eq!(grants.expired(&fixture.state, at(10 + WAIT)), [fence(1, 1)]);
@@ -266,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_waits_as_if_everybody_was_granted_a_lease_when_it_began() {
+    fn a_new_leader_waits_as_if_it_had_just_renewed_every_lease() {
         let (fixture, mut grants) = armed_nodes(1);
         grant(&mut grants, &fixture, 1, 10).unwrap();
         grants.restart(at(20));
@@ -276,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn who_arms_has_the_whole_wait_for_its_first_renewal() {
+    fn a_newly_armed_node_has_the_full_wait_for_its_first_renewal() {
         let (mut fixture, mut grants) = armed_nodes(1);
         grants.expired(&fixture.state, at(20));
         fixture.join(2, crate::types::NodeRole::Server);
@@ -287,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn while_takeover_is_frozen_no_epoch_ends_and_afterwards_it_does() {
+    fn no_epoch_ends_until_frozen_failover_is_resumed() {
         let (mut fixture, mut grants) = armed_nodes(1);
         fixture.decide(Command::SetTakeover { is_frozen: true });
         assert_eq!(grants.expired(&fixture.state, at(90)), []);
@@ -298,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn another_machine_under_the_same_name_waits_and_the_same_one_does_not() {
+    fn a_different_machine_must_wait_to_arm_but_the_same_machine_need_not() {
         let (mut fixture, mut grants) = armed_nodes(1);
         fixture.say(arm(1, Some("its machine")));
         grants.grant(&fixture.state, NodeId(1), NodeEpoch(2), at(11)).unwrap();
@@ -311,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn whose_host_has_booted_is_granted_nothing_and_its_epoch_ends_like_any_other() {
+    fn a_rebooted_host_gets_no_grant_and_its_epoch_expires_normally() {
         let (mut fixture, mut grants) = armed_nodes(2);
         fixture.say(arm(1, Some("its machine")));
         grants.grant(&fixture.state, NodeId(1), NodeEpoch(2), at(12)).unwrap();
@@ -327,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn machines_that_do_not_say_which_they_are_are_not_the_same() {
+    fn machines_without_an_id_count_as_different() {
         let (mut fixture, mut grants) = armed_nodes(1);
         fixture.say(arm(1, None));
         assert!(grants.objection(&fixture.state, &arm(2, None), at(11)).is_some());
@@ -335,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn once_another_machine_may_arm_the_one_before_is_granted_nothing_more() {
+    fn the_previous_machine_gets_no_grant_once_another_may_arm() {
         let (fixture, mut grants) = armed_nodes(1);
         assert!(grants.objection(&fixture.state, &arm(0, Some("a clone")), at(90)).is_some(), "it is late");
         assert_eq!(grant(&mut grants, &fixture, 1, 10), Ok(()));
@@ -344,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_confirmed_dead_who_may_still_have_a_lease() {
+    fn a_node_that_may_hold_a_lease_cannot_be_confirmed_dead() {
         let (mut fixture, mut grants) = armed_nodes(3);
         let confirm = |node| Command::ConfirmDead { node: NodeId(node), abandon_volumes: false };
         let bury = |node| Command::RemoveNode { node: NodeId(node), dead: true, abandon_volumes: false };
@@ -363,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn takeover_is_frozen_while_more_than_a_third_is_silent() {
+    fn failover_is_frozen_while_more_than_a_third_is_unreachable() {
         let (mut fixture, _) = armed_nodes(6);
         let decided = |fixture: &Fixture, silent: u64| takeover(&fixture.state, |node| node.0 <= silent);
         assert_eq!(decided(&fixture, 2), None);
@@ -381,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_was_emptied_and_switched_off_is_not_missed() {
+    fn a_drained_and_powered_off_host_does_not_freeze_failover() {
         let (mut fixture, _) = armed_nodes(5);
         fixture.declare(&[("web", vm("web", 5))]);
         fixture.run();
@@ -396,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn no_epoch_ends_that_the_brake_has_not_weighed_however_short_leases_are() {
+    fn the_freeze_check_precedes_expiry_for_any_lease_duration() {
         let shortest = LeaseTerms::new(1003, 1, 2000, 3024).expect("they fit");
         for terms in [shortest, LeaseTerms::FAST, LeaseTerms::DEFAULT, LeaseTerms::RELAXED] {
             let (mut fixture, mut grants) = armed_nodes(6);
@@ -409,7 +408,7 @@ mod tests {
                 for node in 4..=6 {
                     grants.grant(&fixture.state, NodeId(node), NodeEpoch(2), now).unwrap();
                 }
-                // The leader has heard every node just now.
+                // The leader has just received a heartbeat from every node.
                 let decided = grants.decide(&fixture.state, |_| false, now);
                 if !decided.is_empty() {
                     break decided;
@@ -432,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn an_arming_that_comes_again_is_not_objected_to() {
+    fn a_repeated_arm_command_is_accepted() {
         let (mut fixture, mut grants) = armed_nodes(2);
         fixture.say(arm(1, None));
         assert_eq!(grants.objection(&fixture.state, &arm(1, None), at(11)), None, "it was carried out");
@@ -442,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_lease_counts_for_the_brake_while_it_answers() {
+    fn a_node_without_a_lease_counts_for_the_freeze_check_while_reachable() {
         let mut fixture = Fixture::of_nodes(4);
         for node in 3..=4 {
             fixture.decide(fence(node, 1));
@@ -452,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_looked_at_before_somebodys_lease_may_end() {
+    fn leases_are_not_checked_before_the_next_check_is_due() {
         let (fixture, mut grants) = armed_nodes(1);
         grants.expired(&fixture.state, at(10));
         let looks = |grants: &Grants| grants.look_at;

@@ -1,5 +1,5 @@
-//! The leader's memory of when it last heard each node, in ticks. Only the change between alive and silent enters the
-//! log.
+//! The leader's failure detector. It tracks the last contact with each node in memory, in ticks. Only transitions
+//! between reachable and unreachable enter the log.
 
 use std::collections::BTreeMap;
 
@@ -7,19 +7,19 @@ use crate::command::Command;
 use crate::state::State;
 use crate::types::NodeId;
 
-/// The nodes that the leader has heard in its term, and when, in its own ticks.
+/// The leader's last contact with each node in its term, in its own ticks.
 #[derive(Debug, Default)]
 pub struct Liveness {
     last_heard: BTreeMap<NodeId, u64>,
-    /// The nodes that weren't heard yet, and since when the leader listens to each.
+    /// The nodes without any contact yet, each with the tick at which the leader started waiting for it.
     awaited: BTreeMap<NodeId, u64>,
-    /// When this leader began to listen.
+    /// The tick at which this leader's term started.
     since: u64,
 }
 
 impl Liveness {
-    /// Begins a new term, in which nobody was heard yet. A node that answered the leader before gets the whole time; a
-    /// node that was silent stays so until it is heard.
+    /// Starts a new term without any contacts. A node that was reachable under the previous leader gets the full
+    /// timeout. An unreachable node stays unreachable until it makes contact.
     pub fn restart(&mut self, now_tick: u64) {
         *self = Self { since: now_tick, ..Self::default() };
     }
@@ -29,18 +29,18 @@ impl Liveness {
         self.awaited.remove(&node);
     }
 
-    /// Whether a node was heard in this term, and within this time.
+    /// Returns whether the node made contact in this term and within `timeout_ticks`.
     pub fn answers(&self, node: NodeId, now_tick: u64, timeout_ticks: u64) -> bool {
         self.last_heard.get(&node).is_some_and(|heard| now_tick.saturating_sub(*heard) < timeout_ticks)
     }
 
-    /// Whether a node has been silent all this time, as far as this leader knows.
+    /// Returns whether the node has made no contact for `ticks`, as far as this leader knows.
     pub fn is_silent_for(&self, node: NodeId, now_tick: u64, ticks: u64) -> bool {
         let heard = self.last_heard.get(&node).copied().unwrap_or(self.since);
         now_tick.saturating_sub(heard) >= ticks
     }
 
-    /// The decisions that follow: some nodes have been silent for longer than `timeout_ticks`, others are back.
+    /// Returns the decisions for nodes that have made no contact for `timeout_ticks`, and for nodes that are back.
     pub fn decide(&mut self, state: &State, itself: NodeId, now_tick: u64, timeout_ticks: u64) -> Vec<Command> {
         self.heard(itself, now_tick);
         let mut decisions = Vec::new();
@@ -70,13 +70,13 @@ mod tests {
         Command::SetWorkerAlive { node: NodeId(node), alive }
     }
 
-    /// The decisions of node 1 as the leader.
+    /// Returns the decisions of node 1 as the leader.
     fn decided(liveness: &mut Liveness, fixture: &Fixture, tick: u64) -> Vec<Command> {
         liveness.decide(&fixture.state, NodeId(1), tick, SILENT)
     }
 
     #[test]
-    fn who_falls_silent_is_given_up_on_and_who_is_heard_again_is_back() {
+    fn a_node_is_unreachable_after_the_timeout_and_alive_after_contact() {
         let (mut fixture, mut liveness) = (Fixture::of_nodes(2), Liveness::default());
         liveness.heard(NodeId(2), 10);
         assert_eq!(decided(&mut liveness, &fixture, 309), []);
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_gives_the_whole_time_to_who_answered_the_one_before() {
+    fn a_new_leader_gives_reachable_nodes_the_full_timeout() {
         let (fixture, mut liveness) = (Fixture::of_nodes(2), Liveness::default());
         liveness.heard(NodeId(2), 10);
         liveness.restart(1000);
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silence_is_as_long_as_this_leader_has_heard_nothing() {
+    fn unreachable_time_counts_from_this_leaders_last_contact() {
         let mut liveness = Liveness::default();
         liveness.restart(1000);
         let is_silent = |liveness: &Liveness, tick| liveness.is_silent_for(NodeId(2), tick, 500);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_takes_nobody_for_alive_who_was_silent_before_it_is_heard() {
+    fn a_new_leader_keeps_a_node_unreachable_until_it_makes_contact() {
         let (mut fixture, mut liveness) = (Fixture::of_nodes(3), Liveness::default());
         fixture.decide(set(3, false));
         liveness.restart(1000);

@@ -1,26 +1,26 @@
-//! The margin of a lease: how close it has come to its end lately.
+//! Lease margins: how close a lease has recently come to expiring.
 
 use std::time::Duration;
 
 use crate::types::{BootTime, LeaseTerms};
 
-/// A reading counts for the rest of its period, and for the next one.
+/// A sample counts for the rest of its period and for the next period.
 const PERIOD_NS: u64 = 3_600_000_000_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Margin {
-    /// The time that was left of the lease.
+    /// The remaining lease time.
     pub left: Duration,
-    /// The time that is left when a renewal is on time.
+    /// The remaining lease time when a renewal is on time.
     pub usual: Duration,
 }
 
-/// The least margins of the last two hours of a host's clock, each with the number of its hour.
+/// The minimum margins of the last two hours on a host's clock, each with the index of its hour.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Margins([Option<(u64, Margin)>; 2]);
 
 impl Margins {
-    /// Notes that a lease which ends at `deadline` was not renewed until `now`.
+    /// Records that a lease expiring at `deadline` was not renewed until `now`.
     pub fn note(&mut self, now: BootTime, deadline: BootTime, terms: LeaseTerms) {
         let margin = Margin { left: now.until(deadline), usual: terms.lease().saturating_sub(terms.renew()) };
         let period = now.0 / PERIOD_NS;
@@ -29,7 +29,7 @@ impl Margins {
         *slot = Some((period, before.map_or(margin, |(_, least)| least.min(margin))));
     }
 
-    /// The least margin of the last one to two hours; nothing without a lease in that time.
+    /// Returns the minimum margin of the last one to two hours, or `None` if there was no lease in that time.
     pub fn least(&self, now: BootTime) -> Option<Margin> {
         self.0.iter().flatten().filter(|(of, _)| of + 1 >= now.0 / PERIOD_NS).map(|(_, margin)| *margin).min()
     }
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_renewal_is_remembered_for_an_hour_at_least_and_then_forgotten() {
+    fn a_late_renewal_is_retained_for_at_least_an_hour_and_then_dropped() {
         let at = |seconds: u64| BootTime(seconds * 1_000_000_000);
         let mut margins = Margins::default();
         let mut renew = |now, left| {

@@ -1,23 +1,23 @@
-//! The next step of a node towards an armed fence and a renewed lease.
+//! The node's side of the lease protocol: the next step towards an armed fence and a renewed lease.
 
 use crate::fence::{Stage, Status};
 use crate::state::Lease;
 use crate::types::{LeaseTerms, NodeEpoch, Nonce};
 
-/// One step towards a renewed lease. Each may be taken twice, and may get lost.
+/// One step towards a renewed lease. Every step may safely be repeated or lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Nothing: the fence is at work or lacks something, or the epoch is over and the fence's deadline yet to come.
+    /// Do nothing: the fence is clearing or cannot be armed, or the epoch has ended before the fence's deadline.
     Wait,
-    /// Ask the cluster for the epoch after the `expected` one, by [`crate::command::Command::Arm`].
+    /// Request the epoch after `expected` from the cluster, with [`crate::command::Command::Arm`].
     Arm { expected: NodeEpoch, nonce: Nonce },
-    /// Tell the fence that the cluster has raised the epoch for it.
+    /// Arm the fence with the epoch that the cluster has started for its nonce.
     TellFence { nonce: Nonce, epoch: NodeEpoch, terms: LeaseTerms },
-    /// Note the time, then ask the leader for a renewal; as often as the terms say.
+    /// Record the time, then request a renewal from the leader. Repeats at the terms' renewal interval.
     Renew { epoch: NodeEpoch, terms: LeaseTerms },
 }
 
-/// The next step, given what the cluster says of the node, which may be old, and what its fence says of itself.
+/// Returns the next step, given the node's `lease` in the cluster state (possibly stale) and the status of its `fence`.
 #[must_use]
 pub fn next_step(lease: &Lease, fence: &Status) -> Step {
     match (&fence.stage, lease.arming()) {
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_that_has_seen_that_nothing_runs_asks_for_the_next_epoch() {
+    fn an_idle_fence_requests_the_next_epoch() {
         let idle = || Stage::Idle { nonce: OWN };
         for lease in [Lease::default(), ended(0), armed(0, OTHER)] {
             assert_eq!(step(&lease, idle()), Step::Arm { expected: NodeEpoch(0), nonce: OWN });
@@ -67,12 +67,12 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_that_clears_is_waited_for() {
+    fn renewal_waits_while_the_fence_is_clearing() {
         assert_eq!(step(&armed(3, OWN), Stage::Clearing), Step::Wait);
     }
 
     #[test]
-    fn a_lease_is_renewed_until_its_epoch_is_known_to_be_over() {
+    fn a_lease_is_renewed_until_its_epoch_is_known_to_have_ended() {
         let stage = || Stage::Armed { epoch: NodeEpoch(3), terms: LeaseTerms::FAST, deadline: None };
         let renew = Step::Renew { epoch: NodeEpoch(3), terms: LeaseTerms::FAST };
         assert_eq!(step(&armed(3, OWN), stage()), renew);

@@ -1,5 +1,4 @@
-//! The settings of the cluster itself. They are in the manifest, so that no option has to change on all hosts at one
-//! moment.
+//! Cluster-wide settings. They are part of the manifest, so that no option has to change on all hosts simultaneously.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,24 +6,24 @@ use super::{ManifestError, invalid};
 use crate::format::{self, Grown};
 use crate::types::{LeaseTerms, Level};
 
-/// Most servers that vote: each more costs every write, and five survive the loss of two.
+/// Maximum number of voters. Each voter adds cost to every write, and five survive the loss of two.
 pub const MAX_SERVERS: usize = 5;
-/// The shortest time that may be set: a restart or an upgrade of a server takes less.
+/// Lower bound of `replace_servers_after_seconds`. Restarting or upgrading a server takes less than this.
 const SHORTEST_SECONDS: u32 = 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct ClusterSettings {
-    /// The number of servers that vote, as far as there are hosts for it: 1, 3 or 5.
+    /// The number of voters, given enough hosts: 1, 3 or 5.
     pub servers: usize,
-    /// The time for which a server has to be silent until another host takes its place.
+    /// How long a server must be unreachable before another host replaces it.
     pub replace_servers_after_seconds: u32,
-    /// The terms of the leases of nodes that arm from now on.
+    /// The lease terms for nodes that arm from now on.
     pub lease: LeaseTerms,
-    /// The hosts that have to carry a manifest that the cluster has never seen before it becomes the head.
+    /// Which hosts must declare a new manifest before it becomes current.
     #[serde(with = "format::since_2")]
     pub adopt: Adopt,
-    /// How running instances take a change of their VM, unless that says otherwise.
+    /// The update policy of VMs that do not set their own.
     #[serde(with = "format::grown_since_3")]
     pub update_policy: UpdatePolicy,
     #[serde(with = "format::since_3")]
@@ -33,18 +32,18 @@ pub struct ClusterSettings {
     pub keep_tasks_seconds: KeepTasks,
 }
 
-/// How the running instances of a VM take a change that needs a restart.
+/// How a change that requires a restart is applied to a VM's running instances.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum UpdatePolicy {
-    /// One after the other, each ready before the next.
+    /// One replica at a time; each must be ready before the next is updated.
     #[default]
     Rolling,
-    /// Each when it is started anew for another reason.
+    /// Each replica when it restarts for another reason.
     OnRestart,
-    /// Once a person says so.
+    /// When an operator starts the rollout.
     Manual,
-    /// As `Rolling`, but the guest goes on running where it can take its new system so.
+    /// Like `Rolling`, but the guest switches to its new system without a restart where possible.
     Live,
 }
 
@@ -60,7 +59,7 @@ impl Grown for Option<UpdatePolicy> {
     }
 }
 
-/// Most instances of one host that are restarted at a time because they were declared otherwise.
+/// Maximum number of instances per host that restart concurrently for an update.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct UpdatesPerHost(pub u16);
 
@@ -70,7 +69,7 @@ impl Default for UpdatesPerHost {
     }
 }
 
-/// The time after which a task that is over is forgotten.
+/// How long a finished task is retained, in seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct KeepTasks(pub u32);
 
@@ -80,7 +79,7 @@ impl Default for KeepTasks {
     }
 }
 
-/// The hosts that have to carry a new manifest.
+/// Which hosts must declare a new manifest before it becomes current.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Adopt {
@@ -126,7 +125,7 @@ impl ClusterSettings {
         Ok(())
     }
 
-    /// The settings that `after` changes, a line each.
+    /// Returns one line for each setting that `after` changes.
     pub fn differences(self, after: &Self) -> Vec<String> {
         let mut lines = Vec::new();
         if self.servers != after.servers {
@@ -181,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_set_has_its_documented_default() {
+    fn unset_settings_have_their_documented_defaults() {
         let without = Manifest::parse(br#"{ "version": 1, "vms": {} }"#).unwrap();
         assert_eq!(
             without.cluster,
@@ -200,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn an_even_number_of_servers_or_no_time_to_restart_is_refused_by_its_path() {
+    fn invalid_settings_are_rejected_with_their_path() {
         for (cluster, path) in [
             (r#"{ "servers": 0 }"#, "cluster.servers"),
             (r#"{ "servers": 2 }"#, "cluster.servers"),

@@ -1,14 +1,14 @@
-//! Text files as editors save them.
+//! Handling of byte-order marks and UTF-16 in text files.
 
-/// The reason why such a file can't be read.
+/// The error for a file that is encoded as UTF-16.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the file is UTF-16: save it as UTF-8")]
 pub struct Utf16;
 
-/// The text of a file in UTF-8, without the byte-order mark that some editors begin it with.
+/// Returns the contents of a UTF-8 file without its byte-order mark, if any.
 ///
 /// # Errors
-/// [`Utf16`], which such editors also write. It is known by its mark, or by a first or second byte that is zero.
+/// [`Utf16`] if the file has a UTF-16 byte-order mark, or if its first or second byte is zero.
 pub fn unmarked(file: &[u8]) -> Result<&[u8], Utf16> {
     match file {
         [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] | [0, _, ..] | [_, 0, ..] => Err(Utf16),
@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_is_left_out_and_utf_16_is_named() {
+    fn a_bom_is_stripped_and_utf_16_is_rejected() {
         assert_eq!(unmarked("\u{feff}{ }".as_bytes()), Ok(b"{ }".as_slice()));
         for plain in ["", "{", "é", "[node]\n"] {
             assert_eq!(unmarked(plain.as_bytes()), Ok(plain.as_bytes()));

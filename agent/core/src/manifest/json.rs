@@ -1,4 +1,4 @@
-//! The JSON of a manifest: every error has the path of the value that is wrong.
+//! JSON parsing for manifests. Every error includes the path of the invalid value.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::{ManifestError, invalid};
 
-/// An error of serde's, with the advice for a file that a newer module has written.
+/// Adds an upgrade hint to serde's "unknown field" errors, because a newer NixOS module may have written the file.
 pub fn of_later_release(error: String) -> String {
     if error.contains("unknown field") {
         return format!("{}: correct it, or, if a later release has it, upgrade this agent", error.trim_end());
@@ -33,7 +33,7 @@ pub(super) fn from_json<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, Man
     Ok(value)
 }
 
-/// A map in which a key that appears twice is an error; JSON leaves that open, and the last one winning hides a VM.
+/// Deserializes a map and rejects duplicate keys. JSON allows them, but letting the last one win would hide a VM.
 pub(super) fn unique_keys<'de, D, K, V, M>(deserializer: D) -> Result<M, D::Error>
 where
     D: Deserializer<'de>,

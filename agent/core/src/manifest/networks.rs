@@ -1,18 +1,18 @@
-//! The networks in which the cluster hands out addresses.
+//! The networks in which the cluster assigns addresses.
 
 use std::collections::BTreeMap;
 
 use super::{ManifestError, VmSpec, invalid};
 use crate::types::{AddressRange, VmName};
 
-/// The ranges of each network, by the name of its bridge: at most one for IPv4 and one for IPv6. That of the hosts' own
-/// bridges is [`OWN`].
+/// The address ranges of each network, keyed by bridge name: at most one IPv4 and one IPv6 range. The network of the
+/// hosts' own bridges is named [`DEFAULT_NETWORK`].
 pub type Networks = BTreeMap<String, Vec<AddressRange>>;
 
 /// The network of the hosts' own bridges.
 pub const OWN: &str = "default";
 
-/// Most interfaces of a VM with addresses from the cluster.
+/// Maximum number of interfaces per VM that get addresses from the cluster.
 const MAX_INTERFACES: usize = 16;
 
 pub(super) fn validate(networks: &Networks, vms: &BTreeMap<VmName, VmSpec>) -> Result<(), ManifestError> {
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_gets_addresses_only_where_there_is_a_range_of_them() {
+    fn a_vm_gets_addresses_only_in_a_network_with_a_range() {
         let [own, both] = [r#"["10.0.0.1-10.0.0.9/24"]"#, r#"["10.0.0.1-10.0.0.9/24", "fd00::1-fd00::9/64"]"#];
         assert_eq!(refusal(&format!(r#"{{ "default": {own}, "br-dmz": {both} }}"#), r#"["default", "br-dmz"]"#), "");
         assert!(refusal(&format!(r#"{{ "default": {own} }}"#), r#"["br-dmz"]"#).contains("vms.web.addresses"));

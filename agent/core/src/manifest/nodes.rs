@@ -11,7 +11,7 @@ use crate::types::{NodeName, PublicKey};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct DeclaredNode {
-    /// The public key by which a host of this name joins. Nothing else lets it in.
+    /// The public key with which the host of this name joins. No other credential admits it.
     pub public_key: PublicKey,
 }
 
@@ -26,7 +26,7 @@ pub(super) fn validate(nodes: &BTreeMap<NodeName, DeclaredNode>) -> Result<(), M
     Ok(())
 }
 
-/// The hosts that `after` declares differently from `before`, a line each.
+/// Returns one line for each host that differs between `before` and `after`.
 pub fn differences(before: &BTreeMap<NodeName, DeclaredNode>, after: &BTreeMap<NodeName, DeclaredNode>) -> Vec<String> {
     let added = after.keys().filter(|name| !before.contains_key(*name)).map(|name| format!("add the key of {name}"));
     let removed =
@@ -57,13 +57,13 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_declared_by_name_and_nobody_has_to_declare_any() {
+    fn keys_are_declared_by_name_and_are_optional() {
         assert!(Manifest::parse(br#"{ "version": 1, "vms": {} }"#).unwrap().nodes.is_empty());
         assert_eq!(parse(&format!(r#"{{ "beta": {{ "publicKey": "{KEY}" }} }}"#)), Ok(of(&[("beta", KEY)])));
     }
 
     #[test]
-    fn a_declaration_that_is_none_or_a_key_of_two_hosts_is_refused_by_its_path() {
+    fn an_invalid_declaration_or_a_shared_key_is_rejected_with_its_path() {
         for (nodes, path, about) in [
             (r#"{ "beta": {} }"#.to_owned(), "nodes.beta", "publicKey"),
             (r#"{ "beta": { "publicKey": "x" } }"#.to_owned(), "nodes.beta.publicKey", "openssl"),
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_declared_otherwise_is_a_line_a_host() {
+    fn differences_have_one_line_per_host() {
         let (before, after) = (of(&[("a", KEY), ("b", OTHER)]), of(&[("b", KEY), ("c", OTHER)]));
         let lines = ["add the key of c", "remove the key of a", "change the key of b"];
         assert_eq!(differences(&before, &after), lines);

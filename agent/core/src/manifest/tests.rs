@@ -9,7 +9,7 @@ fn refusal(json: &str) -> String {
 }
 
 #[test]
-fn what_is_not_said_has_its_documented_default() {
+fn omitted_fields_have_their_documented_defaults() {
     let manifest = Manifest::parse(GOOD.as_bytes()).unwrap();
     let spec = &manifest.vms[&"web".parse().unwrap()];
     assert_eq!(spec.request(Level::OLDEST), Resources { cpus: 1, memory_mib: 96 + 128, disk_mib: 0 });
@@ -59,7 +59,7 @@ fn an_error_names_the_json_path() {
 }
 
 #[test]
-fn a_field_that_a_newer_module_may_have_written_says_so() {
+fn an_unknown_field_gets_an_upgrade_hint() {
     let error = refusal(&GOOD.replace("\"vcpus\": 1", "\"vcpus\": 1, \"colour\": \"red\""));
     assert!(error.contains("vms.web.colour") && error.contains("upgrade this agent"), "{error}");
 }
@@ -76,7 +76,7 @@ fn a_vm_that_is_named_twice_is_refused() {
 }
 
 #[test]
-fn another_version_is_named_before_anything_else() {
+fn a_version_mismatch_is_reported_before_other_errors() {
     let error = refusal(r#"{ "version": 2, "machines": [] }"#);
     assert!(error.contains("version 2") && error.contains("upgrade"), "{error}");
 }
@@ -104,7 +104,7 @@ fn the_hash_is_of_the_content_not_of_the_file() {
 }
 
 #[test]
-fn the_difference_of_two_manifests_is_a_line_a_vm() {
+fn differences_have_one_line_per_vm() {
     use crate::state::tests::{manifest, vm};
     let before = manifest(&[("web", vm("web", 2)), ("db", vm("db", 1)), ("old", vm("old", 1))]);
     let after = manifest(&[("web", VmSpec { vcpus: 2, ..vm("web", 1) }), ("db", vm("db", 1)), ("new", vm("new", 1))]);
@@ -124,7 +124,7 @@ proptest::proptest! {
     }
 
     #[test]
-    fn a_manifest_reads_back_as_it_was_written(vcpus in 1..64_u32, memory in 1..1_000_000_u64, replicas in 1..5_usize) {
+    fn a_manifest_round_trips(vcpus in 1..64_u32, memory in 1..1_000_000_u64, replicas in 1..5_usize) {
         let spec = VmSpec { vcpus, memory_mib: memory, ..crate::state::tests::vm("web", replicas) };
         let manifest = Manifest::new([("web".parse().unwrap(), spec)].into()).unwrap();
         let json = serde_json::to_vec(&manifest).unwrap();
@@ -133,7 +133,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn page_tables_and_plugged_memory_count_from_the_second_level_on() {
+fn page_tables_and_hotplug_memory_count_from_level_2() {
     let kvm = VmSpec::new(Vec::new(), "x86_64-linux", Hypervisor::Firecracker, 1, 20 << 10);
     let [old, new] = [Level::OLDEST, Level(2)].map(|by| kvm.request(by).memory_mib);
     assert_eq!((old, new), ((20 << 10) + 32, (20 << 10) + 32 + 80));

@@ -1,4 +1,4 @@
-//! The steps towards the servers that are wanted, one by one.
+//! Tests of individual membership steps.
 
 use super::*;
 use crate::command::{Command, InstancePhase, Origin, Reply};
@@ -29,7 +29,7 @@ fn next(state: &State, status: &Status) -> Option<Step> {
     next_step(state, RaftId(1), status, |_| false)
 }
 
-/// A cluster of three nodes, of which this one is being removed.
+/// Returns a cluster of three nodes in which `node` is being removed.
 fn without(node: u64) -> State {
     let mut fixture = Fixture::of_nodes(3);
     let command = Command::RemoveNode { node: NodeId(node), dead: false, abandon_volumes: false };
@@ -54,7 +54,7 @@ fn removed(raft: u64) -> Step {
     Step::Change(MembershipChange::Remove(RaftId(raft)))
 }
 
-/// A cluster of nodes of which none is declared a server.
+/// Returns a cluster in which no node is declared a server.
 fn auto(count: u64) -> Fixture {
     Fixture::of(count, NodeRole::Auto)
 }
@@ -66,12 +66,12 @@ fn set_servers(fixture: &mut Fixture, servers: usize) {
 }
 
 #[test]
-fn a_member_that_is_to_be_a_server_becomes_a_learner_first() {
+fn a_new_server_becomes_a_learner_first() {
     assert_eq!(next(&Fixture::of_nodes(2).state, &status(&[1], &[], &[])), Some(added(2)));
 }
 
 #[test]
-fn a_learner_votes_once_all_have_caught_up_that_make_the_number_odd() {
+fn learners_are_promoted_once_enough_have_caught_up_for_an_odd_count() {
     let state = auto(3).state;
     assert_eq!(next(&state, &status(&[1], &[2], &[2])), Some(added(3)));
     assert_eq!(next(&state, &status(&[1], &[2, 3], &[2])), None);
@@ -81,7 +81,7 @@ fn a_learner_votes_once_all_have_caught_up_that_make_the_number_odd() {
 }
 
 #[test]
-fn who_is_away_since_an_earlier_epoch_is_no_server_before_it_has_rejoined() {
+fn a_node_from_an_earlier_epoch_is_no_server_until_it_rejoins() {
     let mut fixture = Fixture::of_nodes(2);
     let (_, own) = fixture.begin_epoch(Beginner::Survivor(NodeId(1))).unwrap();
     let alone = Status { membership: Membership::founded_by(own), ..status(&[], &[], &[]) };
@@ -91,12 +91,12 @@ fn who_is_away_since_an_earlier_epoch_is_no_server_before_it_has_rejoined() {
 }
 
 #[test]
-fn of_two_hosts_one_votes_and_the_other_has_the_log() {
+fn with_two_hosts_one_is_a_voter_and_one_a_learner() {
     assert_eq!(next(&auto(2).state, &status(&[1], &[2], &[2])), None);
 }
 
 #[test]
-fn of_three_servers_that_became_two_both_stay() {
+fn the_two_remaining_voters_of_three_both_stay() {
     assert_eq!(next(&auto(2).state, &status(&[1, 2], &[], &[])), None);
 }
 
@@ -120,13 +120,13 @@ fn a_fourth_host_is_a_worker_until_a_server_is_lost_and_then_takes_its_place() {
 }
 
 #[test]
-fn a_replacement_that_is_under_way_goes_on_under_another_leader() {
+fn a_replacement_in_progress_continues_under_a_new_leader() {
     let mut fixture = auto(7);
     set_servers(&mut fixture, 5);
     for node in [4, 5].map(NodeId) {
         fixture.decide(Command::Enlist { node });
     }
-    // Of two nodes that don't answer, the other one was to take the place of the one that was silent longer.
+    // Of the two unreachable nodes, the replacement is for the one that has been unreachable longer.
     for node in [5, 4].map(NodeId) {
         fixture.decide(Command::SetWorkerAlive { node, alive: false });
     }
@@ -153,7 +153,7 @@ fn without_another_host_a_lost_server_keeps_its_vote() {
 }
 
 #[test]
-fn two_more_servers_vote_once_both_are_there_and_go_one_by_one() {
+fn two_extra_servers_are_promoted_together_and_removed_one_by_one() {
     let mut fixture = auto(4);
     let three = status(&[1, 2, 3], &[], &[]);
     set_servers(&mut fixture, 5);
@@ -196,7 +196,7 @@ fn a_declared_server_without_a_vote_is_a_spare_and_is_the_first_to_get_one() {
 }
 
 #[test]
-fn who_is_to_go_loses_its_vote_and_does_not_get_it_back() {
+fn a_leaving_node_loses_its_vote_permanently() {
     let state = without(3);
     assert_eq!(next(&state, &status(&[1, 2, 3], &[], &[])), Some(removed(3)));
     assert_eq!(next(&state, &status(&[1, 2], &[3], &[3])), Some(removed(3)), "a learner, too");
@@ -204,7 +204,7 @@ fn who_is_to_go_loses_its_vote_and_does_not_get_it_back() {
 }
 
 #[test]
-fn who_is_to_go_votes_until_it_runs_nothing_or_another_host_takes_its_place() {
+fn a_leaving_node_votes_until_it_is_empty_or_replaced() {
     let mut fixture = Fixture::of_nodes(3);
     fixture.declare(&[("web", vm("web", 3))]);
     fixture.settle();
@@ -227,21 +227,21 @@ fn who_is_to_go_votes_until_it_runs_nothing_or_another_host_takes_its_place() {
 }
 
 #[test]
-fn a_vote_goes_only_where_those_that_are_left_and_answer_are_a_quorum() {
+fn a_voter_is_removed_only_if_the_remaining_reachable_voters_are_a_quorum() {
     let (state, all) = (without(3), status(&[1, 2, 3], &[], &[]));
     assert!(next(&state, &silent(all.clone(), &[3])).is_some(), "it isn't needed itself");
     assert_eq!(next(&state, &silent(all, &[2])), None);
 }
 
 #[test]
-fn a_leader_that_is_to_go_hands_over_to_one_that_stays() {
+fn a_leaving_leader_transfers_leadership_to_a_remaining_voter() {
     let (state, all) = (without(1), status(&[1, 2, 3], &[], &[]));
     assert_eq!(next(&state, &silent(all.clone(), &[2])), Some(Step::HandOver(RaftId(3))));
     assert_eq!(next(&state, &silent(all, &[2, 3])), None);
 }
 
 #[test]
-fn leadership_goes_at_a_persons_word_to_a_voter_that_answers_and_to_nobody_else() {
+fn a_requested_transfer_targets_only_a_reachable_voter() {
     let state = auto(4).state;
     let all = silent(status(&[1, 2, 3], &[], &[]), &[2]);
     let given = |node: u64| heir(&state, Some(NodeId(node)), &all);
@@ -266,7 +266,7 @@ fn a_node_is_forgotten_once_it_runs_nothing_and_is_no_server() {
 }
 
 #[test]
-fn a_removal_that_would_cost_the_quorum_is_objected_to_by_name() {
+fn a_removal_that_would_lose_quorum_is_rejected_and_names_the_hosts() {
     let state = Fixture::of_nodes(3).state;
     let voters = BTreeSet::from([1, 2, 3].map(RaftId));
     let objection_with = |node, silent: u64| objection(&state, NodeId(node), &voters, |id| id != NodeId(silent));

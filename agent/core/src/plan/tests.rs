@@ -4,7 +4,7 @@ use crate::manifest::VmSpec;
 use crate::state::tests::{Fixture, manifest, vm};
 
 #[test]
-fn a_plan_is_what_applying_it_does() {
+fn a_plan_matches_the_effect_of_applying_the_manifest() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", vm("web", 2)), ("db", vm("db", 1)), ("old", vm("old", 1))]);
     fixture.settle();
@@ -28,7 +28,7 @@ fn a_plan_is_what_applying_it_does() {
 }
 
 #[test]
-fn a_plan_leaves_the_command_lines_vms_alone_and_is_refused_where_applying_is() {
+fn a_plan_ignores_cli_managed_vms_and_is_rejected_when_applying_would_be() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", vm("web", 1))]);
     let put = Command::PutVm { name: "db".parse().unwrap(), spec: vm("db", 1), running: true, must: None };
@@ -43,7 +43,7 @@ fn a_plan_leaves_the_command_lines_vms_alone_and_is_refused_where_applying_is() 
 }
 
 #[test]
-fn a_change_that_no_node_has_room_for_leaves_the_instance_alone() {
+fn a_change_that_fits_on_no_node_leaves_the_instance_unchanged() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();

@@ -22,7 +22,7 @@ pub(super) fn lost_cause(state: &State, exit: Exit) -> Option<String> {
     exit.cause().filter(|_| !knows_causes(state)).map(|cause| cause.to_string())
 }
 
-/// Returns the message for an instance that has ended with `exit`.
+/// Returns the message for an instance that has exited with `exit`.
 ///
 /// After a reboot of the host the exit comes from the placement, whose message is then the only record of the cause.
 pub(super) fn message(state: &State, placement: &Placement, exit: Exit) -> Option<String> {

@@ -73,7 +73,7 @@ pub(super) fn reason(id: &InstanceId, placement: &Placement, observed: &Observed
     reason.chars().take(MAX_MESSAGE_CHARS).collect()
 }
 
-/// The text does not name the elapsed time, because each change of it would be a log entry.
+/// The text omits the elapsed time, because every change of the text would be a log entry.
 fn slow_start(timeout: Option<Duration>, unready: Option<&str>) -> String {
     let timeout = timeout.map(|timeout| format!(" (start timeout: {} s)", timeout.as_secs()));
     format!(
@@ -84,7 +84,7 @@ fn slow_start(timeout: Option<Duration>, unready: Option<&str>) -> String {
     )
 }
 
-/// Returns how the last run of a restarting instance ended, and where to find out why.
+/// Returns how the last run of a restarting instance exited, and where to find the cause.
 fn last_end(id: &InstanceId, placement: &Placement, vm: &ObservedVm, failing: Option<&Failing>) -> Option<String> {
     let is_current = |last: &ExitRecord| last.generation == placement.unit.generation;
     let waits = failing.filter(|failing| failing.waits_seconds > 0);

@@ -34,7 +34,7 @@ fn phases(fixture: &Fixture, observed: &Observed) -> Vec<InstancePhase> {
 }
 
 #[test]
-fn what_is_placed_here_is_started_and_then_left_alone() {
+fn a_placed_instance_is_started_and_then_left_alone() {
     let fixture = fixture();
     let unit = fixture.placement("web-0").unwrap().unit;
     assert_eq!(changes(&fixture, &Observed::default()), [UnitChange::StartVm(unit, NodeEpoch(1), None)]);
@@ -44,7 +44,7 @@ fn what_is_placed_here_is_started_and_then_left_alone() {
 }
 
 #[test]
-fn what_is_automatic_is_started_and_confirmed_to_have_stopped_only_in_the_epoch_of_the_fence() {
+fn an_automatic_instance_is_started_or_reported_stopped_only_in_the_fences_epoch() {
     let mut fixture = Fixture::of_nodes(3);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
@@ -60,13 +60,13 @@ fn what_is_automatic_is_started_and_confirmed_to_have_stopped_only_in_the_epoch_
 }
 
 #[test]
-fn what_is_placed_elsewhere_is_nothing_to_this_node() {
+fn an_instance_placed_elsewhere_is_ignored() {
     let fixture = fixture();
     assert_eq!(reconcile(NodeId(2), &fixture.state, &Observed::default(), &KnownAttempts::default()), []);
 }
 
 #[test]
-fn what_is_not_placed_here_is_stopped_whatever_is_left_of_it() {
+fn any_remnant_of_an_instance_not_placed_here_is_stopped() {
     let mut fixture = fixture();
     let mut units = observed(&fixture, UnitPhase::Running);
     fixture.declare(&[]);
@@ -92,7 +92,7 @@ fn a_changed_runner_is_stopped_before_the_new_one_starts() {
 }
 
 #[test]
-fn a_guest_that_can_takes_another_system_while_it_runs() {
+fn a_live_update_switches_the_guests_system_without_a_restart() {
     let live = |runner| VmSpec { update_policy: Some(UpdatePolicy::Live), ..vm(runner, 1) };
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", live("web"))]);
@@ -119,7 +119,7 @@ fn a_guest_that_can_takes_another_system_while_it_runs() {
 }
 
 #[test]
-fn what_was_installed_as_the_other_of_automatic_and_manual_is_stopped_though_nothing_may_start_yet() {
+fn a_unit_with_the_wrong_failover_policy_is_stopped_even_if_nothing_may_start() {
     let mut fixture = Fixture::of_nodes(3);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
@@ -146,7 +146,7 @@ fn changed_limits_leave_the_vm_running() {
 }
 
 #[test]
-fn a_vm_that_ended_is_started_again_only_if_its_policy_says_so() {
+fn an_exited_vm_is_restarted_only_if_its_policy_says_so() {
     for (restart, exit, restarts) in [
         (RestartPolicy::Always, Exit::Exited(0), true),
         (RestartPolicy::OnFailure, Exit::Exited(0), false),
@@ -178,13 +178,13 @@ fn a_failed_start_is_reported_with_its_message_and_tried_again() {
     assert_eq!(vms[0].phase, InstancePhase::Ended(Exit::NotStarted));
     assert_eq!(vms[0].message, "no such path");
     assert_eq!(changes(&fixture, &Observed::default()).len(), 1);
-    // The unit runs before the attempt that has started it is over.
+    // The unit is running before the attempt that started it has finished.
     let (vms, _) = report(HERE, &fixture.state, &observed(&fixture, UnitPhase::Running), &attempts);
     assert_eq!((&vms[0].phase, &*vms[0].message), (&InstancePhase::Running, ""));
 }
 
 #[test]
-fn a_vm_that_starts_again_says_how_it_ended() {
+fn a_restarting_vm_reports_its_last_exit() {
     let fixture = fixture();
     let generation = fixture.placement("web-0").unwrap().unit.generation;
     let told = |phase, generation, exit| {
@@ -202,7 +202,7 @@ fn a_vm_that_starts_again_says_how_it_ended() {
 }
 
 #[test]
-fn nothing_is_confirmed_stopped_while_a_start_of_it_is_under_way() {
+fn a_stop_is_not_confirmed_while_a_start_is_in_progress() {
     let mut fixture = fixture();
     fixture.declare(&[]);
     let under_way = BTreeSet::from(["web-0".to_owned()]);
@@ -213,7 +213,7 @@ fn nothing_is_confirmed_stopped_while_a_start_of_it_is_under_way() {
 }
 
 #[test]
-fn a_start_that_waits_for_its_runner_says_so() {
+fn a_start_reports_that_it_is_waiting_for_its_runner() {
     let names = || BTreeSet::from(["web-0".to_owned()]);
     let told = |lacking| {
         let attempts = KnownAttempts { under_way: names(), lacking, ..KnownAttempts::default() };
@@ -225,7 +225,7 @@ fn a_start_that_waits_for_its_runner_says_so() {
 }
 
 #[test]
-fn a_long_failure_is_reported_once() {
+fn a_long_error_message_is_reported_once() {
     let mut fixture = fixture();
     let failures = BTreeMap::from([("web-0".to_owned(), "é".repeat(3 * MAX_MESSAGE_CHARS))]);
     let attempts = KnownAttempts { failures, ..KnownAttempts::default() };
@@ -237,7 +237,7 @@ fn a_long_failure_is_reported_once() {
 }
 
 #[test]
-fn what_ended_by_its_policy_stays_so_after_a_reboot() {
+fn a_vm_that_its_policy_does_not_restart_stays_stopped_after_a_reboot() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", VmSpec { restart: RestartPolicy::OnFailure, ..vm("web", 1) })]);
     fixture.settle();
@@ -248,7 +248,7 @@ fn what_ended_by_its_policy_stays_so_after_a_reboot() {
 }
 
 #[test]
-fn a_failed_change_of_limits_is_no_failed_start() {
+fn a_failed_change_of_limits_is_not_a_failed_start() {
     let mut fixture = fixture();
     let units = observed(&fixture, UnitPhase::Running);
     fixture.report("web-0", InstancePhase::Running);
@@ -260,7 +260,7 @@ fn a_failed_change_of_limits_is_no_failed_start() {
 }
 
 #[test]
-fn what_the_cluster_knows_is_not_reported_again() {
+fn unchanged_state_is_not_reported_again() {
     let mut fixture = fixture();
     let units = observed(&fixture, UnitPhase::Running);
     assert_eq!(phases(&fixture, &units), [InstancePhase::Running]);
@@ -301,7 +301,7 @@ fn observed_task(phase: UnitPhase, exit: Option<Exit>) -> Observed {
 }
 
 #[test]
-fn a_task_is_started_only_once_the_cluster_was_told() {
+fn a_task_is_started_only_after_it_is_reported_as_running() {
     let mut fixture = placed_task();
     assert!(!starts(&fixture, &Observed::default(), &claim()));
     assert_eq!(tell(&mut fixture, &Observed::default(), &KnownAttempts::default()), [TaskPhase::Running]);
@@ -319,7 +319,7 @@ fn a_task_that_an_earlier_agent_may_have_started_is_not_started_again() {
 }
 
 #[test]
-fn a_task_is_cleared_away_when_the_cluster_knows_its_end() {
+fn a_task_is_cleaned_up_once_the_cluster_has_recorded_its_exit() {
     let mut fixture = placed_task();
     tell(&mut fixture, &Observed::default(), &KnownAttempts::default());
     let over = observed_task(UnitPhase::Inactive, Some(Exit::Exited(3)));

@@ -1,4 +1,4 @@
-//! The room that each node has left. Decisions and explanations are made from it.
+//! The free capacity of each node, on which decisions and explanations are based.
 
 use std::collections::BTreeMap;
 
@@ -8,28 +8,27 @@ use crate::manifest::{Constraints, VmSpec};
 use crate::state::{Node, Placement, State};
 use crate::types::{Failover, InstanceId, Labels, NodeId, Resources};
 
-/// The change that a new declaration asks of a placement; the smallest that is enough.
+/// The least disruptive change that brings a placement in line with a new declaration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// Limits or policy alone: it runs on.
+    /// Only limits or policy change; the instance keeps running.
     InPlace,
-    /// Another runner on the same node.
+    /// The instance restarts with a different runner on the same node.
     Restart,
-    /// The node isn't suitable any more.
+    /// The node no longer fits.
     Move(Obstacle),
-    /// The node isn't suitable any more, but the volumes are there, or only its fence is too old: the instance runs on
-    /// as it is.
+    /// The node no longer fits, but it has the volumes, or only its fence is too old. The instance runs unchanged.
     Held(Obstacle),
 }
 
-/// The properties that a node must have, apart from room.
+/// The properties that a node must have, apart from capacity.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Needs<'a> {
     OfInstance(&'a Constraints, Failover),
     OfTask(&'a Labels),
 }
 
-/// The free room of each node.
+/// The free capacity of each node.
 pub struct Capacity {
     free: BTreeMap<NodeId, Resources>,
 }
@@ -56,7 +55,7 @@ impl Capacity {
         }
     }
 
-    /// The change that `spec` asks of a placement; nothing if the placement is as declared.
+    /// Returns the change that `spec` requires of a placement, or `None` if the placement is as declared.
     #[must_use]
     pub fn change(&self, state: &State, id: &InstanceId, placement: &Placement, spec: &VmSpec) -> Option<Change> {
         let node = state.nodes().get(&placement.node)?;
@@ -83,7 +82,7 @@ impl Capacity {
         })
     }
 
-    /// Every node, with the obstacle to placing this instance there now; no obstacle if it could go there.
+    /// Returns every node with the reason why the instance cannot be placed there now, or `None` if it can.
     #[must_use]
     pub fn explain(&self, state: &State, id: &InstanceId, spec: &VmSpec) -> Vec<(NodeId, Option<Obstacle>)> {
         let mut verdicts =
@@ -101,8 +100,8 @@ impl Capacity {
         verdicts
     }
 
-    /// The reason why each node won't do for an instance that should leave its own; nothing if one will do. It runs on
-    /// until then.
+    /// Returns each node's unfit reason for an instance that should move, or `None` if some node fits. The instance
+    /// keeps running until one does.
     #[must_use]
     pub fn kept_by_all(
         &self,
@@ -114,14 +113,14 @@ impl Capacity {
         verdicts.iter().all(|(_, obstacle)| obstacle.is_some()).then_some(verdicts)
     }
 
-    /// The same for a task.
+    /// Like [`Self::explain`], for a task.
     #[must_use]
     pub fn explain_task(&self, state: &State, spec: &TaskSpec) -> Vec<(NodeId, Option<Obstacle>)> {
         self.verdicts(state, Needs::OfTask(&spec.terms.requires), spec.request)
     }
 
-    /// The obstacle to placing such an instance on this node now, wherever its volumes are; nothing if it could go
-    /// there.
+    /// Returns why an instance of `spec` cannot be placed on `node` now, ignoring the location of its volumes. Returns
+    /// `None` if it can.
     #[must_use]
     pub fn obstacle(&self, state: &State, node: NodeId, spec: &VmSpec) -> Option<Obstacle> {
         let member = state.nodes().get(&node)?;
@@ -135,7 +134,7 @@ impl Capacity {
         state.nodes().iter().map(verdict).collect()
     }
 
-    /// The taken part of a node's scarcest resource, in thousandths.
+    /// Returns the utilisation of the node's scarcest resource, in thousandths.
     pub(super) fn fullness(&self, state: &State, node: NodeId) -> u64 {
         let total = state.nodes().get(&node).and_then(|node| node.worker.as_ref()).map(|worker| worker.resources);
         let (Some(total), Some(free)) = (total, self.free.get(&node)) else { return 1000 };

@@ -1,4 +1,4 @@
-//! The fate of a node's instances if that node were lost now.
+//! Estimates what would happen to a node's instances if the node failed now.
 
 use std::cmp::Reverse;
 
@@ -6,21 +6,21 @@ use super::capacity::{Capacity, Needs};
 use crate::state::State;
 use crate::types::{Failover, InstanceId, NodeId};
 
-/// The instances of one node, by what would become of them.
+/// The instances of one node, grouped by what would happen to them if the node failed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Loss {
-    /// They would start elsewhere.
+    /// Instances that would start on another node.
     pub moved: Vec<InstanceId>,
-    /// They would be free to start elsewhere, and no other node would do.
+    /// Instances that could fail over, but fit on no other node.
     pub stranded: Vec<InstanceId>,
-    /// They would wait for their node, or for a person.
+    /// Instances that would wait for their node or for an operator.
     pub waiting: Vec<InstanceId>,
 }
 
-/// The room of all nodes, for the losses of one after the other.
+/// The capacity of all nodes, for estimating the loss of each node in turn.
 ///
-/// The result is an estimate. The scheduler looks for the emptiest node for each instance; this takes the nodes in turn,
-/// the emptiest first, so that all losses together cost about one look for each instance.
+/// The scheduler searches for the least utilised node for each instance. The estimate instead goes round-robin through
+/// the nodes, least utilised first, so all estimates together cost about one fit check per instance.
 pub struct Losses {
     capacity: Capacity,
     emptiest_first: Vec<NodeId>,
@@ -34,7 +34,7 @@ impl Losses {
         Self { capacity, emptiest_first }
     }
 
-    /// The loss of this node alone.
+    /// Estimates the loss of the node `gone` alone.
     pub fn of(&mut self, state: &State, gone: NodeId) -> Loss {
         let placed = state.placed_on(gone).filter_map(|id| {
             let placement = state.instances().get(id)?.placement.as_ref().filter(|placement| !placement.is_over())?;
@@ -79,7 +79,7 @@ mod tests {
     use crate::state::tests::{Fixture, id, vm};
 
     #[test]
-    fn as_many_instances_are_foreseen_to_find_no_room_as_find_none() {
+    fn the_estimate_of_stranded_instances_matches_the_scheduler() {
         let mut seen = Vec::new();
         for replicas in [8, 9, 12] {
             let mut fixture = Fixture::of_nodes(3);

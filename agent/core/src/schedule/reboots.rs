@@ -1,19 +1,19 @@
-//! The next step of reboots: a host has its turn once those before it are back.
+//! Rolling reboots: a host reboots once the previous hosts are back.
 //!
-//! A majority of the servers must stay, so no host reboots while a server is away. What the last host ran has some time to
-//! start again. It isn't waited for longer than that: a VM may be in trouble for another reason.
+//! A majority of the servers must stay up, so no host reboots while a server is down. The VMs of the previous host get
+//! a limited time to start again. The wait is bounded because a VM may be down for an unrelated reason.
 
 use super::is_away;
 use crate::command::Command;
 use crate::state::{Instance, State};
 use crate::types::{InstanceId, NodeId, Timestamp};
 
-/// The longest time from a host's turn until it has booted, its drain included.
+/// Timeout from a host's reboot decision until it has booted, including its drain.
 const MAX_REBOOT_MS: u64 = 45 * 60 * 1000;
-/// The longest time until the VMs run again after a boot.
+/// Timeout for VMs to run again after a boot.
 const MAX_START_MS: u64 = 10 * 60 * 1000;
 
-/// The leader's next decision. `leader` is its own node, and reboots last; `is_well` says whether a server follows.
+/// Returns the next reboot decision. The `leader` reboots last. `is_caught_up` returns whether a server is up to date.
 #[must_use]
 pub fn next(state: &State, leader: NodeId, is_well: impl Fn(NodeId) -> bool, now: Timestamp) -> Option<Command> {
     let reboots = state.reboots().filter(|reboots| reboots.halted.is_none())?;
@@ -29,7 +29,7 @@ pub fn next(state: &State, leader: NodeId, is_well: impl Fn(NodeId) -> bool, now
     Some(Command::RebootNode { node: next })
 }
 
-/// The reason why no host may reboot: a server is away, or lags.
+/// Returns why no host may reboot, if a server is unreachable or lagging.
 #[must_use]
 pub fn missing_server(state: &State, is_well: impl Fn(NodeId) -> bool) -> Option<String> {
     let (server, node) = state.servers().find(|(id, _)| !state.is_alive(**id) || !is_well(**id))?;
@@ -37,7 +37,7 @@ pub fn missing_server(state: &State, is_well: impl Fn(NodeId) -> bool) -> Option
     Some(format!("{}, a server, {what}", node.name))
 }
 
-/// The reason why the next host waits for a while: a VM doesn't run yet.
+/// Returns why the next reboot is delayed, if a VM is not running yet.
 #[must_use]
 pub fn missing_vm(state: &State) -> Option<String> {
     let is_missed = |(id, instance): &(&InstanceId, &Instance)| is_away(state, id, instance) && state.is_desired(id);

@@ -1,5 +1,5 @@
-//! The next steps of rollouts. The first replica shows alone whether the new declaration works. Each further one is
-//! replaced once the others run and are ready, as far as the VM's `minAvailable` asks for it. Drains share that budget.
+//! Rollout scheduling. The first replica is updated alone, as a canary. Each further replica is updated once enough
+//! others are ready to satisfy the VM's `minAvailable`. Drains share that budget.
 
 use std::collections::BTreeMap;
 
@@ -9,25 +9,25 @@ use crate::manifest::VmSpec;
 use crate::state::{Instance, Placement, Rollout, RolloutPhase, State, Take, Turn};
 use crate::types::{InstanceId, NodeId, Timestamp, VmName};
 
-/// An instance that has ended so often since it was updated doesn't get ready.
+/// An instance that exits this many times after its update fails the rollout.
 const MAX_ENDS: u32 = 3;
-/// The longest time until an instance is ready. Most of it is for its runner, which its host may have to fetch.
+/// Timeout for an instance to become ready. Most of it allows for fetching the runner.
 const PATIENCE_MS: u64 = 30 * 60 * 1000;
 
-/// The longest time until an updated instance has a host.
+/// Timeout for an updated instance to be placed.
 const MAX_SEARCH_MS: u64 = 5 * 60 * 1000;
 
-/// An instance that is unready for this long during its turn fails the update.
+/// An instance that is unready for this long during its update fails the rollout.
 const MAX_UNREADY_MS: u64 = 30 * 1000;
 
 const NO_HOST: &str = "finds no host with room for it";
 
-/// The steps that are decided at one time.
+/// Decides the rollout steps of one slice.
 pub(super) struct Rollouts<'a> {
     state: &'a State,
     now: Timestamp,
     per_host: usize,
-    /// The instances of each node that are being updated.
+    /// The number of instances being updated on each node.
     nodes: BTreeMap<NodeId, usize>,
 }
 
@@ -36,7 +36,7 @@ impl<'a> Rollouts<'a> {
         Self { state, now, per_host: state.settings().updates_per_host.0.into(), nodes: BTreeMap::new() }
     }
 
-    /// The next step of one rollout.
+    /// Returns the next step of one rollout.
     pub fn step(&mut self, capacity: &Capacity, name: &VmName, rollout: &Rollout) -> Option<Command> {
         let step = self.next(capacity, name, rollout)?;
         Some(Command::StepRollout { vm: name.clone(), began: rollout.began, step })
@@ -57,7 +57,7 @@ impl<'a> Rollouts<'a> {
                 Turn::Taken(_) if self.is_ready(capacity, id, instance, target) => {
                     return Some(RolloutStep::Ready(id.replica));
                 }
-                // It had no room before its turn either, so the others don't wait for it.
+                // The replica was already unplaced before its update, so the others do not wait for it.
                 Turn::Taken(take)
                     if !take.was_placed && instance.placement.is_none() && self.is_late(take, MAX_SEARCH_MS) =>
                 {
@@ -75,7 +75,7 @@ impl<'a> Rollouts<'a> {
         let allowed = rollout.target(&vm.spec).may_be_away();
         let next = waiting.into_iter().find(|(id, instance, target)| {
             let (is_away, placement) = (is_away(state, id, instance), instance.placement.as_deref());
-            // One that runs as it should already isn't restarted, and nobody misses one that doesn't run.
+            // A replica that already matches the target needs no restart, and updating one that is down is free.
             placement.is_some_and(|placement| placement.is_as_declared(id, target))
                 || ((is_proven || taken == 0)
                     && (away - usize::from(is_away) < allowed || (is_away && taken == 0))
@@ -88,13 +88,13 @@ impl<'a> Rollouts<'a> {
         self.now.0.saturating_sub(take.at.0) >= after_ms
     }
 
-    /// Only the time during an instance's turn counts.
+    /// Only the time during an instance's update counts.
     fn is_unready_for_long(&self, placement: &Placement, take: Option<Take>) -> bool {
         self.now.0.saturating_sub(placement.phase_since.0) >= MAX_UNREADY_MS
             && take.is_some_and(|take| self.is_late(take, MAX_UNREADY_MS))
     }
 
-    /// Takes one of the turns that a node has at a time.
+    /// Takes one of the node's concurrent update slots. Returns whether one was free.
     fn has_turn(&mut self, placement: Option<&Placement>) -> bool {
         let Some(node) = placement.map(|placement| placement.node) else { return true };
         let state = self.state;
@@ -109,7 +109,7 @@ impl<'a> Rollouts<'a> {
 
     fn is_ready(&self, capacity: &Capacity, id: &InstanceId, instance: &Instance, target: &VmSpec) -> bool {
         let Some(placement) = &instance.placement else { return instance.ended(id, target).is_some() };
-        // One that its node holds as it is runs on, and status says why. Nobody waits for that to change.
+        // An instance whose change is blocked on its node keeps running, and status shows why. Do not wait for it.
         if matches!(capacity.change(self.state, id, placement, target), Some(Change::Held(_))) {
             return true;
         }
@@ -121,7 +121,7 @@ impl<'a> Rollouts<'a> {
                 || (placement.phase == InstancePhase::Running && has_run_for >= target.min_healthy_ms()))
     }
 
-    /// The reason why an instance doesn't get ready, or doesn't stay so, once that is certain.
+    /// Returns why an instance has failed to become or stay ready, once that is certain.
     fn failure(&self, capacity: &Capacity, id: &InstanceId, instance: &Instance, target: &VmSpec) -> Option<String> {
         let (take, ended_before) = match instance.turn() {
             Turn::Taken(take) => (Some(take), take.ended),
@@ -129,7 +129,7 @@ impl<'a> Rollouts<'a> {
             Turn::Awaited | Turn::Passed => return None,
         };
         let Some(placement) = &instance.placement else {
-            // One that can run on one node alone waits for that, however long it is away.
+            // An instance that is tied to one node waits for that node indefinitely.
             let searches = self.state.tied_to(id, target).is_none() && instance.ended(id, target).is_none();
             let is_lost = take.is_some_and(|take| take.was_placed && self.is_late(take, MAX_SEARCH_MS));
             return (searches && is_lost).then(|| NO_HOST.to_owned());
@@ -150,7 +150,7 @@ impl<'a> Rollouts<'a> {
                 _ => {}
             }
         }
-        // It runs on as it did before.
+        // An instance that fits on no node keeps running with its previous declaration.
         let has_searched = take.is_some_and(|take| self.is_late(take, MAX_SEARCH_MS));
         if has_searched
             && matches!(capacity.change(self.state, id, placement, target), Some(Change::Move(_)))

@@ -1,5 +1,5 @@
-//! The search for a node. The least full nodes are looked at first, so most searches end at the first one, however many
-//! nodes there are.
+//! Node selection. The least utilised nodes are examined first, so most searches end at the first node regardless of
+//! cluster size.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,41 +10,41 @@ use crate::manifest::{Constraints, VmSpec};
 use crate::state::{Instance, State};
 use crate::types::{Failover, InstanceId, Labels, NodeId, Resources, VmName};
 
-/// Requests for which no node would do. None will do for more either, until room is made; that is for the next pass.
+/// Requests that no node can satisfy. Larger requests also fail until capacity is freed, which the next pass sees.
 pub(super) type Hopeless = Vec<(Constraints, Failover, Resources)>;
 
-/// Most requests that are remembered as hopeless.
+/// Maximum number of cached infeasible requests.
 const MAX_HOPELESS: usize = 32;
 
-/// The searches of one slice: each sees the decisions that were made by those before it.
+/// The searches of one slice. Each search sees the results of the previous ones.
 pub(super) struct Search<'a> {
     pub state: &'a State,
     pub capacity: Capacity,
-    /// The looks at instances and nodes so far.
+    /// The number of instances and nodes examined so far.
     pub looks: usize,
-    /// The nodes on which anything may be placed, by how full they are.
+    /// The schedulable nodes, ordered by utilisation.
     open: BTreeSet<(u64, NodeId)>,
-    /// The VM that was asked for last: its replicas come one after the other.
+    /// The VM of the previous search, cached because its replicas are placed consecutively.
     last: Option<Last>,
     pub hopeless: Hopeless,
-    /// The same for tasks, in this slice.
+    /// Infeasible task requests, cached for this slice only.
     hopeless_tasks: Vec<(Labels, Resources)>,
-    /// Whether those that are being stopped to go elsewhere have their room.
+    /// Whether capacity has been reserved for the instances that are stopping in order to move.
     has_reserved: bool,
 }
 
 struct Last {
     vm: VmName,
-    /// The declaration by which its last replica was placed, and whether that is the one before the newest.
+    /// The declaration used for the previous replica. `is_behind` is whether it is the VM's previous declaration.
     spec: VmSpec,
     is_behind: bool,
     spread: Spread,
 }
 
-/// The replicas of a VM on each node.
+/// The number of a VM's replicas on each node.
 struct Spread {
     on: BTreeMap<NodeId, u32>,
-    /// How many of the open nodes have so many replicas.
+    /// The number of schedulable nodes with each replica count.
     nodes: BTreeMap<u32, usize>,
 }
 
@@ -56,7 +56,7 @@ impl<'a> Search<'a> {
         Self { state, capacity, looks: 0, open, last: None, hopeless, hopeless_tasks: Vec::new(), has_reserved: false }
     }
 
-    /// Takes room of a node.
+    /// Reserves capacity on a node.
     pub fn take(&mut self, node: NodeId, request: Resources) {
         let was_open = self.open.remove(&(self.capacity.fullness(self.state, node), node));
         self.capacity.take(node, request);
@@ -65,7 +65,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The node for a task, whose room is taken.
+    /// Selects a node for a task and reserves its capacity.
     pub fn for_task(&mut self, spec: &TaskSpec) -> Option<NodeId> {
         let (request, requires) = (spec.request, &spec.terms.requires);
         if self.hopeless_tasks.iter().any(|(other, least)| least.fits_in(request) && other == requires) {
@@ -81,9 +81,9 @@ impl<'a> Search<'a> {
         found
     }
 
-    /// The node for an instance that is to leave its own, whose room is taken.
+    /// Selects a node for an instance that must move, and reserves its capacity.
     pub fn for_leaving(&mut self, id: &InstanceId) -> Option<NodeId> {
-        // Others are on their way already, to room that is still free.
+        // Instances that are already moving will need capacity that still appears free.
         if !std::mem::replace(&mut self.has_reserved, true) {
             let leaves = |(id, instance): &(&InstanceId, &Instance)| {
                 let stops = instance.placement.as_ref().is_some_and(|placement| placement.stopping);
@@ -97,7 +97,7 @@ impl<'a> Search<'a> {
         self.for_instance(id)
     }
 
-    /// The node for an instance that is nowhere, whose room is taken.
+    /// Selects a node for an unplaced instance and reserves its capacity.
     pub fn for_instance(&mut self, id: &InstanceId) -> Option<NodeId> {
         let is_behind = self.state.is_behind(id);
         let mut last = match self.last.take() {
@@ -147,7 +147,7 @@ impl<'a> Search<'a> {
             return None;
         }
         let least = spread.nodes.keys().next().copied().unwrap_or_default();
-        // Where it has failed it is tried again only if no other node will do.
+        // The node on which the instance has failed is the last resort.
         let replicas = |node| if Some(node) == avoided { u32::MAX } else { spread.on(node) };
         let (found, looks) = self.first(Needs::OfInstance(&constraints, failover), request, replicas, least);
         if found == avoided && state.instances().get(id).is_some_and(Instance::fails) {
@@ -160,8 +160,8 @@ impl<'a> Search<'a> {
         found
     }
 
-    /// The node with the fewest replicas, of those the least full one; and the number of nodes that were looked at. No
-    /// node has fewer than the `least`.
+    /// Returns the feasible node with the fewest replicas and then the lowest utilisation, and the number of nodes
+    /// examined. `least` is a lower bound on the replica count of any node.
     fn first(
         &self,
         needs: Needs<'_>,
@@ -205,7 +205,7 @@ impl Spread {
         self.on.get(&node).copied().unwrap_or_default()
     }
 
-    /// Notes one more replica on an open node.
+    /// Records one more replica on a schedulable node.
     fn add(&mut self, node: NodeId) {
         let count = self.on.entry(node).or_default();
         if let Some(nodes) = self.nodes.get_mut(count) {

@@ -33,7 +33,7 @@ fn replicas_are_spread() {
 }
 
 #[test]
-fn a_node_gets_no_more_than_it_has() {
+fn placements_do_not_exceed_a_nodes_capacity() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 5))]);
     fixture.settle();
@@ -42,7 +42,7 @@ fn a_node_gets_no_more_than_it_has() {
 }
 
 #[test]
-fn a_pending_instance_is_placed_once_there_is_room() {
+fn a_pending_instance_is_placed_once_there_is_capacity() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 5))]);
     fixture.settle();
@@ -66,7 +66,7 @@ fn the_highest_priority_is_placed_first_then_the_first_name() {
 }
 
 #[test]
-fn another_priority_or_failover_leaves_what_runs_as_it_is() {
+fn changing_priority_or_failover_leaves_running_instances_unchanged() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", VmSpec { vcpus: 4, ..vm("web", 1) }), ("db", vm("db", 1))]);
     fixture.settle();
@@ -79,7 +79,7 @@ fn another_priority_or_failover_leaves_what_runs_as_it_is() {
 }
 
 #[test]
-fn each_obstacle_is_named_with_what_is_there_and_what_is_needed() {
+fn each_unfit_reason_names_what_is_available_and_what_is_needed() {
     let mut fixture = Fixture::of_nodes(7);
     give(&mut fixture, 1, |worker| worker.system = "aarch64-linux".to_owned());
     give(&mut fixture, 2, |worker| worker.kvm = false);
@@ -123,7 +123,7 @@ fn each_obstacle_is_named_with_what_is_there_and_what_is_needed() {
 }
 
 #[test]
-fn what_runs_on_a_silent_node_stays_placed_there() {
+fn instances_on_an_unreachable_node_stay_placed() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", vm("web", 2))]);
     fixture.settle();
@@ -134,7 +134,7 @@ fn what_runs_on_a_silent_node_stays_placed_there() {
 }
 
 #[test]
-fn the_next_home_of_one_that_runs_is_known_before_it_is_stopped() {
+fn the_failover_target_of_a_running_instance_is_known_before_it_stops() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
@@ -153,7 +153,7 @@ fn the_next_home_of_one_that_runs_is_known_before_it_is_stopped() {
 }
 
 #[test]
-fn another_runner_restarts_and_other_limits_do_not() {
+fn a_new_runner_restarts_and_new_limits_do_not() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", vm("web", 1)), ("db", vm("db", 1))]);
     fixture.settle();
@@ -242,7 +242,7 @@ fn a_vm_with_a_volume_that_was_stopped_starts_where_its_volume_is_or_waits() {
 }
 
 #[test]
-fn one_that_is_to_stay_on_a_node_runs_there_or_nowhere() {
+fn a_pinned_instance_runs_only_on_its_node() {
     let mut fixture = Fixture::of_nodes(3);
     let on = |node| VmSpec { host: Some(format!("node{node}").parse().unwrap()), ..vm("web", 1) };
     fixture.declare(&[("web", on(3))]);
@@ -262,7 +262,7 @@ fn one_that_is_to_stay_on_a_node_runs_there_or_nowhere() {
 }
 
 #[test]
-fn two_that_grow_on_one_node_do_not_get_the_same_room() {
+fn two_growing_instances_do_not_get_the_same_capacity() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 2))]);
     fixture.settle();
@@ -274,7 +274,7 @@ fn two_that_grow_on_one_node_do_not_get_the_same_room() {
 }
 
 #[test]
-fn what_does_not_grow_changes_even_on_a_node_that_has_shrunk() {
+fn a_change_without_growth_applies_even_on_a_node_that_has_shrunk() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 2))]);
     fixture.settle();
@@ -287,7 +287,7 @@ fn what_does_not_grow_changes_even_on_a_node_that_has_shrunk() {
 }
 
 #[test]
-fn a_task_is_placed_where_there_is_room_for_it() {
+fn a_task_is_placed_on_a_node_with_capacity() {
     let mut fixture = Fixture::of_nodes(2);
     give(&mut fixture, 2, |worker| worker.resources.cpus = 8);
     let request = Resources { cpus: 6, memory_mib: 64, disk_mib: 0 };
@@ -300,7 +300,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
     #[test]
-    fn nothing_waits_while_a_node_would_do(vcpus in prop::collection::vec(1..6_u32, 1..8), nodes in 1..5_u64) {
+    fn no_instance_is_pending_while_a_node_fits(vcpus in prop::collection::vec(1..6_u32, 1..8), nodes in 1..5_u64) {
         let mut fixture = Fixture::of_nodes(nodes);
         let names: Vec<String> = (0..vcpus.len()).map(|n| format!("vm{n}")).collect();
         let specs: Vec<_> = names.iter().zip(&vcpus).map(|(name, vcpus)| {
@@ -319,7 +319,7 @@ proptest! {
 }
 
 #[test]
-fn a_pass_in_slices_settles_what_a_whole_one_does() {
+fn a_sliced_pass_gives_the_same_result_as_a_full_pass() {
     let declared = |fixture: &mut Fixture| {
         let of = |name: &'static str, priority| {
             (name, VmSpec { priority: Priority::try_from(priority).unwrap(), ..vm(name, 3) })
@@ -339,7 +339,7 @@ fn a_pass_in_slices_settles_what_a_whole_one_does() {
 }
 
 #[test]
-fn one_that_ends_again_and_again_is_tried_on_one_other_node() {
+fn a_crash_looping_instance_is_tried_on_one_other_node() {
     let mut fixture = Fixture::of_nodes(3);
     fixture.declare(&[("web", vm("web", 1)), ("db", VmSpec { disk_mib: 10, ..vm("db", 1) })]);
     fixture.settle();
@@ -360,7 +360,7 @@ fn one_that_ends_again_and_again_is_tried_on_one_other_node() {
 }
 
 #[test]
-fn nothing_is_stopped_for_room_to_which_another_is_on_its_way() {
+fn no_instance_is_stopped_for_capacity_that_a_moving_instance_needs() {
     let mut fixture = Fixture::of_nodes(3);
     let large = |name: &str| VmSpec { vcpus: 3, ..vm(name, 1) };
     fixture.declare(&[("a", large("a")), ("b", large("b"))]);

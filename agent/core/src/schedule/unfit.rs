@@ -1,4 +1,4 @@
-//! The reasons why a node isn't suitable for an instance, and the checks that find them.
+//! The reasons why an instance does not fit on a node, and the checks that find them.
 
 use std::fmt;
 
@@ -7,17 +7,17 @@ use crate::manifest::Constraints;
 use crate::state::Node;
 use crate::types::{Availability, Hypervisor, Labels, Need, NodeName, Resources, Timestamp};
 
-/// The reason why a node isn't suitable.
+/// Why an instance or task cannot be placed on a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Obstacle {
     NotRegistered,
-    /// The node can't stop an automatic instance in time.
+    /// The node cannot stop an automatic instance in time.
     NoFence {
         why: String,
     },
     /// The node's fence has no lease.
     NotArmed,
-    /// The node's running fence is older than the instance needs.
+    /// The node's running fence is older than the instance requires.
     OldFence,
     /// The node is being removed.
     Leaving,
@@ -32,7 +32,7 @@ pub enum Obstacle {
         needs: String,
     },
     NoKvm,
-    /// The instance is declared to stay on another node.
+    /// The instance is pinned to another node.
     Elsewhere {
         on: NodeName,
     },
@@ -76,14 +76,14 @@ pub enum Obstacle {
     NoAddress {
         network: String,
     },
-    /// The instance was on another node, and its volumes are there.
+    /// The instance's volumes are on another node.
     Volumes {
         on: NodeName,
     },
 }
 
 impl Obstacle {
-    /// Whether the obstacle also drives away what the node runs already.
+    /// Returns whether this reason also evicts the instances that already run on the node.
     pub fn empties(&self) -> bool {
         matches!(self, Self::Leaving | Self::Draining | Self::Rebooting)
     }
@@ -123,7 +123,7 @@ impl fmt::Display for Obstacle {
     }
 }
 
-/// The obstacle that a person has put up: nothing is placed on the node.
+/// Returns why an operator's action has made the node unschedulable, if one has.
 pub(super) fn closed(node: &Node) -> Option<Obstacle> {
     match node.availability {
         _ if node.leaving => Some(Obstacle::Leaving),
@@ -164,7 +164,7 @@ pub(super) fn has_labels(worker: &Worker, requires: &Labels) -> Result<(), Obsta
     Ok(())
 }
 
-/// Checks that an instance with `vcpus` in all can take `needs` more of what `worker` has `free`.
+/// Checks that `needs` fits into `free`, and that the node can run an instance with `vcpus` in total.
 pub(super) fn has_room(worker: &Worker, vcpus: u32, needs: Resources, free: Resources) -> Result<(), Obstacle> {
     if let Some(cpus) = worker.exceeded_cpus(vcpus) {
         return Err(Obstacle::TooManyVcpus { needs: vcpus, cpus });

@@ -47,13 +47,13 @@ impl Address {
         self.0.parse::<SocketAddr>().ok().map(|address| address.ip().to_canonical())
     }
 
-    /// The reason why no other host reaches this one there, whatever the network is like. Addresses that were accepted
-    /// before may have one, so it is for whoever writes a new one.
+    /// Returns why no other host could reach this address on any network. Previously accepted addresses may fail this
+    /// check, so apply it only to new ones.
     pub fn fault(&self) -> Option<&'static str> {
         let (host, _) = self.0.rsplit_once(':').expect("it was parsed");
         match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             Some(ip) => fault_of_ip(ip.parse().ok()?),
-            // No top-level domain is a number, so a host that ends with one was meant as an IPv4 address.
+            // No top-level domain is numeric, so a host that ends in a number was meant as an IPv4 address.
             None if host.rsplit('.').next().is_some_and(|last| last.parse::<u32>().is_ok()) => {
                 host.parse().map_or(Some("it is no IPv4 address: write four numbers up to 255"), fault_of_ip)
             }
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_that_nobody_reaches_have_a_fault() {
+    fn unreachable_addresses_are_diagnosed() {
         let fault = |address: &str| address.parse::<Address>().unwrap().fault();
         for fine in ["10.0.0.1:1", "127.0.0.1:1", "[fd00::1]:1", "[::1]:1", "alpha:1", "Alpha.LAN.:1", "1a.b-c.d2:1"] {
             assert_eq!(fault(fine), None, "{fine}");

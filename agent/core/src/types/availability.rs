@@ -1,24 +1,24 @@
-//! The availability of a node: whether a person lets the cluster place anything on it.
+//! Node availability: whether the operator allows placements on a node.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A person's wish for a node, for the time being.
+/// The scheduling state that an operator has set for a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Availability {
     #[default]
     Active,
-    /// Nothing is placed on it; what it runs runs on.
+    /// Nothing new is placed on the node; its instances keep running.
     Cordoned,
-    /// Nothing is placed on it, and what it runs goes elsewhere, one after the other.
+    /// Nothing new is placed on the node, and its instances move to other nodes one at a time.
     Draining,
-    /// As `Draining`, until its host has booted.
+    /// Like `Draining`, until the host has rebooted.
     Rebooting,
 }
 
 impl Availability {
-    /// Whether the instances of such a node are to go elsewhere.
+    /// Returns whether the node's instances must move to other nodes.
     pub fn is_emptied(self) -> bool {
         matches!(self, Self::Draining | Self::Rebooting)
     }

@@ -1,4 +1,4 @@
-//! The epochs of a cluster, which count its beginnings.
+//! Cluster epochs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{InvalidValue, excerpt};
 
-/// A cluster begins when it is founded, and again each time that it is recovered or restored. Written as `2-1f3a9c04`.
+/// A cluster epoch, written `2-1f3a9c04`. The first starts at bootstrap, and a new one at every recovery or restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterEpoch {
     /// Counts from 1.
     pub number: u64,
-    /// Drawn at random: two hosts that both begin the same cluster anew have not begun the same one.
+    /// A random value that distinguishes independent recoveries of the same cluster on different hosts.
     pub tag: u32,
 }
 
@@ -31,7 +31,7 @@ impl FromStr for ClusterEpoch {
         let parsed = text.split_once('-').and_then(|(number, tag)| {
             Some(Self { number: number.parse().ok()?, tag: u32::from_str_radix(tag, 16).ok()? })
         });
-        // Only one form of each is valid: it is part of a name in certificates.
+        // Only the canonical form is valid, because the epoch is part of a name in certificates.
         let exact = parsed.filter(|epoch| epoch.to_string() == text);
         exact.ok_or_else(|| InvalidValue::Epoch { text: excerpt(text) })
     }
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_exact_form_of_an_epoch_is_read() {
+    fn only_the_canonical_form_of_an_epoch_parses() {
         let epoch = ClusterEpoch::FIRST.next(0x1f);
         assert_eq!((epoch.to_string(), "2-0000001f".parse().ok()), ("2-0000001f".to_owned(), Some(epoch)));
         for bad in ["", "2", "2-1f", "2-0000001F", "02-0000001f", "+2-0000001f", "2-0000001f-", "2-10000001f"] {

@@ -1,10 +1,10 @@
-//! The end of a process, and its consequence for the instance.
+//! Process exits and restart policies.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Whether an instance that ended is started again, on the node where it ended.
+/// Whether an instance that exits is restarted on the same node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartPolicy {
@@ -15,8 +15,7 @@ pub enum RestartPolicy {
 }
 
 impl RestartPolicy {
-    /// Whether the instance is started again after this exit. A process that could not be started hasn't ended, so no
-    /// policy is against another start.
+    /// Returns whether the instance is restarted after `exit`. Every policy retries a start that failed.
     pub fn restarts_after(self, exit: &Exit) -> bool {
         if *exit == Exit::NotStarted {
             return true;
@@ -29,23 +28,23 @@ impl RestartPolicy {
     }
 }
 
-/// How a process ended, in systemd's words (`EXIT_CODE`, `EXIT_STATUS` in `systemd.exec(5)`).
+/// How a process exited, following systemd (`EXIT_CODE` and `EXIT_STATUS` in `systemd.exec(5)`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Exit {
-    /// It ended by itself, with this status.
+    /// The process exited with this status.
     Exited(i32),
-    /// A signal of this number ended it.
+    /// The process was killed by this signal.
     Killed(i32),
-    /// It was never started: the reason is in the node's journal.
+    /// The process never started. The reason is in the host's journal.
     NotStarted,
-    /// The host went down under it.
+    /// The host went down while the process was running.
     HostRestarted,
-    /// A person has ended it.
+    /// A user cancelled the task.
     Cancelled,
-    /// It took longer than it may.
+    /// The task exceeded its timeout.
     TimedOut,
-    /// The run before it was still going on.
+    /// The previous run was still active.
     Skipped,
     /// The host knows more than the exit status says. Reported from feature level 7 on.
     Cause(ExitCause),

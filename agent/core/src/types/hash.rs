@@ -7,13 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{InvalidValue, excerpt, text_newtype};
 
-/// A SHA-256, written as 64 hexadecimal digits.
+/// A SHA-256 digest, written as 64 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Hash([u8; 32]);
 
 impl Hash {
-    /// The hash with these bytes.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
@@ -24,15 +23,15 @@ impl Hash {
         use sha2::Digest;
         Self(sha2::Sha256::digest(bytes).into())
     }
-    /// Equality of hashes that nobody may guess bit by bit: it takes the same time wherever the two differ.
+    /// Compares two hashes in constant time, so that timing does not reveal where they differ.
     pub fn equals_secretly(&self, other: &Self) -> bool {
         self.0.iter().zip(other.0).fold(0, |differing, (one, other)| differing | (one ^ other)) == 0
     }
-    /// The first half: still enough that no two are alike.
+    /// Returns the first 128 bits, which are still enough to avoid collisions.
     pub fn half(&self) -> u128 {
         u128::from_be_bytes(*self.0.first_chunk().expect("it is longer"))
     }
-    /// The first 12 digits: enough for a person to tell two apart.
+    /// Returns the first 12 hexadecimal digits, for display.
     pub fn short(&self) -> String {
         self.to_string()[..12].to_owned()
     }

@@ -1,4 +1,4 @@
-//! Checks by which a host finds out whether a guest is ready, or lives.
+//! Readiness and liveness checks for guests.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -8,30 +8,30 @@ use serde::{Deserialize, Serialize};
 
 use super::{InvalidValue, excerpt, text_newtype};
 
-/// The most characters of a command.
+/// Maximum length of a command, in characters.
 const MAX_COMMAND: usize = 1000;
 
-/// A question that a guest has to answer: `tcp://10.0.0.21:5432`, `http://10.0.0.21/health`, or `exec:pg_isready`.
+/// A health check: `tcp://10.0.0.21:5432`, `http://10.0.0.21/health`, or `exec:pg_isready`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Check {
-    /// The guest's address; without one, its host finds it.
+    /// The guest's address. If `None`, the host discovers it.
     pub ip: Option<IpAddr>,
     pub question: Question,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Question {
-    /// This TCP port takes connections.
+    /// Passes if this TCP port accepts connections.
     Connect(u16),
-    /// The HTTP server at this port answers with success when it is asked for this path.
+    /// Passes if an HTTP GET of this path on this port succeeds.
     Get(u16, String),
-    /// This command of a shell in the guest ends with the exit status 0.
+    /// Passes if this shell command exits with status 0 in the guest.
     Run(String),
 }
 
 impl Check {
-    /// The check of a VM's replica: each has the address behind that of the one before it.
+    /// Returns the check for a replica: the IP address is offset by the replica's index.
     #[must_use]
     pub fn of_replica(&self, replica: u16) -> Self {
         let ip = self.ip.map(|ip| match ip {
@@ -42,7 +42,7 @@ impl Check {
     }
 }
 
-/// An address and a port, either of which may be missing.
+/// Parses an address and a port, either of which may be missing. `port` is the default port.
 fn parse_at(at: &str, port: Option<u16>) -> Option<(Option<IpAddr>, u16)> {
     let with_port = || Some((None, at.strip_prefix(':')?.parse().ok()?));
     let alone = || {
@@ -68,7 +68,7 @@ impl FromStr for Check {
             }
             let rest = text.strip_prefix("http://")?;
             let (at, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-            // It becomes a part of a request's first line.
+            // The path becomes part of an HTTP request line.
             let is_plain = path.bytes().all(|byte| byte.is_ascii_graphic()) && !path.contains('#');
             let path = if path.is_empty() { "/" } else { path };
             let (ip, port) = parse_at(at, Some(80)).filter(|_| is_plain)?;

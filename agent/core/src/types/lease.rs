@@ -1,4 +1,4 @@
-//! The times of a lease, and the numbers that name one.
+//! Lease timing, node epochs and nonces.
 //!
 //! ```text
 //!   sent ────────── lease ──────────▶ D ── kill ──▶ nothing runs
@@ -11,16 +11,16 @@ use std::time::Duration;
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// How far two clocks may differ in rate, in thousandths: that of a machine without any synchronization, ten times over.
+/// Maximum clock rate error, in thousandths: ten times that of a machine without any synchronization.
 const CLOCK_ERROR_PER_MILLE: u64 = 5;
-/// Longest time from a leader's loss until the next one leads, in milliseconds, with room for a second attempt.
+/// Maximum time to elect a new leader, in milliseconds, allowing for a second attempt.
 const ELECTION_MS: u32 = 1000;
-/// The shortest time for a fence to kill what runs: it and its watchdogs count in seconds.
+/// Minimum kill timeout. The fence and its watchdogs count in seconds.
 const MIN_KILL_MS: u32 = 2000;
-/// The longest lease: with a longer one there would be no failover.
+/// Maximum lease duration. A longer lease would effectively disable failover.
 const MAX_LEASE_MS: u32 = 600_000;
 
-/// How often a node has armed its fence; ordered.
+/// Counts how often a node has armed its fence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct NodeEpoch(pub u64);
 
@@ -37,19 +37,19 @@ impl fmt::Display for NodeEpoch {
     }
 }
 
-/// A random number that a fence draws each time it has seen that nothing runs that it would have to stop. It arms the
-/// fence once.
+/// A random value that a fence generates whenever it has verified that no automatic instance runs. It can arm the
+/// fence only once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Nonce(pub [u8; 16]);
 
-/// The policy for an instance whose node isn't heard any more.
+/// The policy for an instance whose node becomes unreachable.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Failover {
-    /// Its node's fence stops it in time, and it starts elsewhere.
+    /// The node's fence stops the instance in time, and the instance starts on another node.
     #[default]
     Automatic,
-    /// It runs on, and starts elsewhere only once a person says that its node is dead.
+    /// The instance keeps running. It starts on another node only after an operator confirms that its node is dead.
     Manual,
 }
 
@@ -72,14 +72,14 @@ impl BootTime {
         Self(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
     }
 
-    /// How long it is until `later`; nothing if that has passed.
+    /// Returns the time until `later`, or zero if `later` has passed.
     #[must_use]
     pub const fn until(self, later: Self) -> Duration {
         Duration::from_nanos(later.0.saturating_sub(self.0))
     }
 }
 
-/// The times that keep an instance from running twice, in milliseconds; they fit together.
+/// The validated timing parameters that prevent an instance from running twice, in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct LeaseTerms {
     #[serde(rename = "leaseMs")]
@@ -92,7 +92,7 @@ pub struct LeaseTerms {
     wait: u32,
 }
 
-/// The reason why times, in milliseconds, don't fit together.
+/// Why lease parameters are inconsistent. All values are in milliseconds.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InvalidLease {
     #[error("a lease of {lease} ms is too long for a failover: at most {MAX_LEASE_MS} ms")]
@@ -123,7 +123,7 @@ impl LeaseTerms {
     pub const RELAXED: Self = Self { lease: 30_000, renew: 5_000, kill: 15_000, wait: 50_000 };
 
     /// # Errors
-    /// The time that doesn't fit the others.
+    /// Returns the first parameter that is inconsistent with the others.
     pub fn new(lease: u32, renew: u32, kill: u32, wait: u32) -> Result<Self, InvalidLease> {
         if lease > MAX_LEASE_MS {
             return Err(InvalidLease::Lease { lease });
@@ -145,38 +145,38 @@ impl LeaseTerms {
         Ok(Self { lease, renew, kill, wait })
     }
 
-    /// The time for which a node may act after it has sent a renewal that was granted.
+    /// Returns how long a node may act after sending a renewal that was granted.
     #[must_use]
     pub fn lease(self) -> Duration {
         Duration::from_millis(self.lease.into())
     }
 
-    /// The time between two renewals.
+    /// Returns the renewal interval.
     #[must_use]
     pub fn renew(self) -> Duration {
         Duration::from_millis(self.renew.into())
     }
 
-    /// The time that a fence may take, after that, until nothing runs.
+    /// Returns how long a fence may take to stop all instances after the lease expires.
     #[must_use]
     pub fn kill(self) -> Duration {
         Duration::from_millis(self.kill.into())
     }
 
-    /// The time for which a leader waits after its last grant until it takes instances over.
+    /// Returns how long the leader waits after its last grant before it fails instances over.
     #[must_use]
     pub fn wait(self) -> Duration {
         Duration::from_millis(self.wait.into())
     }
 
-    /// The time without a sign of life after which a fence is killed, and all that depends on it stops: a third of the
-    /// time to kill.
+    /// Returns the fence's watchdog timeout, a third of the kill timeout. A fence that sends no keepalive for this long
+    /// is killed, and all units that depend on it stop.
     #[must_use]
     pub fn fence_watchdog(self) -> Duration {
         self.kill() / 3
     }
 
-    /// The time without a sign of life after which the host is reset, in whole seconds: two thirds of the time to kill.
+    /// Returns the timeout after which the watchdog device resets the host: two thirds of the kill timeout.
     #[must_use]
     pub fn device_timeout_seconds(self) -> u32 {
         self.kill * 2 / 3000
@@ -202,7 +202,7 @@ impl Default for LeaseTerms {
     }
 }
 
-/// In JSON, a profile's name or the four times.
+/// In JSON, either a profile name or the four durations.
 impl<'de> Deserialize<'de> for LeaseTerms {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         if deserializer.is_human_readable() {
@@ -255,7 +255,7 @@ impl<'de> Visitor<'de> for ProfileOrTimes {
     }
 }
 
-/// W ≥ (1 + ρ) · (L / (1 − ρ) + K): the node's clock slow, the leader's fast.
+/// W ≥ (1 + ρ) · (L / (1 − ρ) + K): the worst case of a slow node clock and a fast leader clock.
 fn min_wait_ms(lease: u32, kill: u32) -> u32 {
     let (fast, slow) = (1000 + CLOCK_ERROR_PER_MILLE, 1000 - CLOCK_ERROR_PER_MILLE);
     let min = (fast * u64::from(lease)).div_ceil(slow) + (fast * u64::from(kill)).div_ceil(1000);
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn the_profiles_keep_to_the_rule() {
+    fn the_profiles_are_valid() {
         for (profile, min) in [(LeaseTerms::FAST, 8_066), (LeaseTerms::DEFAULT, 15_126), (LeaseTerms::RELAXED, 45_377)]
         {
             let (lease, renew, kill, wait) = times(profile);
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wait_covers_the_slowest_node_before_the_fastest_leader() {
+    fn the_wait_covers_the_slowest_node_clock_and_the_fastest_leader_clock() {
         for (lease, kill) in [(5_000, 3_000), (10_000, 5_000), (600_000, 600_000), (1_001, 2_000)] {
             let rate = 0.005;
             let exact = (1.0 + rate) * (f64::from(lease) / (1.0 - rate) + f64::from(kill));
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn times_that_do_not_fit_are_refused_and_which_is_said() {
+    fn inconsistent_terms_are_rejected_and_the_error_names_the_parameter() {
         assert!(matches!(LeaseTerms::new(600_001, 1, 3_000, u32::MAX), Err(InvalidLease::Lease { .. })));
         assert!(matches!(LeaseTerms::new(5_000, 1_251, 3_000, 9_000), Err(InvalidLease::Renew { max: 1_250, .. })));
         assert!(matches!(LeaseTerms::new(5_000, 0, 3_000, 9_000), Err(InvalidLease::Renew { .. })));
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn they_are_read_back_as_they_were_written() {
+    fn lease_terms_round_trip() {
         let own = LeaseTerms::new(6_000, 1_000, 4_000, 11_000).unwrap();
         let json = serde_json::to_string(&own).unwrap();
         assert_eq!(serde_json::from_str::<LeaseTerms>(&json).unwrap(), own);

@@ -1,4 +1,4 @@
-//! Things that a VM needs of its host, and that one host has and another lacks.
+//! Host resources that a VM requires and that not every host has.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,17 +7,17 @@ use serde::{Deserialize, Serialize};
 
 use super::{InvalidValue, excerpt, text_newtype};
 
-/// The most bytes of a link's name, and of a path.
+/// Maximum lengths of an interface name and of a path, in bytes.
 const MAX_LINK: usize = 15;
 const MAX_PATH: usize = 1024;
 
-/// A thing that a VM needs of its host: `bridge:br-dmz`, `link:eno1`, or `file:/run/secrets/db-password`.
+/// A host resource that a VM requires: `bridge:br-dmz`, `link:eno1`, or `file:/run/secrets/db-password`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Need {
     /// A bridge of this name.
     Bridge(String),
-    /// A file that the user of the VMs may read.
+    /// A file that the VMs' system user can read.
     File(String),
     /// A network interface of this name, for a macvtap.
     Link(String),

@@ -5,12 +5,12 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// How early a VM that is nowhere is placed, from 0 to [`Self::MAX`]: the highest first.
+/// The placement priority of a VM, from 0 to [`Self::MAX`]. The highest is placed first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(try_from = "u16")]
 pub struct Priority(u16);
 
-/// The reason why a text is no priority.
+/// The error for a value that is not a valid priority.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0} is no priority: it is a number from 0 to {max}", max = Priority::MAX)]
 pub struct InvalidPriority(String);
@@ -24,7 +24,7 @@ impl Priority {
     }
 }
 
-/// Half way, so that there is room on both sides.
+/// The midpoint, so that both higher and lower priorities are available.
 impl Default for Priority {
     fn default() -> Self {
         Self(Self::MAX.0 / 2)
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_that_is_no_priority_is_refused_and_the_range_is_said() {
+    fn an_invalid_priority_is_rejected_and_the_error_names_the_range() {
         for number in [0, 1000] {
             let priority = Priority::try_from(number).unwrap();
             assert_eq!(priority.to_string().parse(), Ok(priority));

@@ -1,4 +1,4 @@
-//! The public keys by which hosts are declared.
+//! The public keys of declared hosts.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,17 +8,16 @@ use serde::{Deserialize, Serialize};
 
 use super::{InvalidValue, excerpt, text_newtype};
 
-/// The bytes before the key itself in the `SubjectPublicKeyInfo` of every Ed25519 key (RFC 8410).
+/// The fixed prefix of every Ed25519 `SubjectPublicKeyInfo` (RFC 8410).
 const SPKI: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
-/// An Ed25519 public key, written as its `SubjectPublicKeyInfo` in base64: the line that `openssl pkey -pubout` prints between
-/// BEGIN and END.
+/// An Ed25519 public key, written as its `SubjectPublicKeyInfo` in base64: the line that `openssl pkey -pubout` prints
+/// between BEGIN and END.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PublicKey([u8; 32]);
 
 impl PublicKey {
-    /// The key with these bytes.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
@@ -59,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_another_kind_or_length_or_with_more_around_it_is_refused() {
+    fn a_key_of_the_wrong_type_or_length_or_with_extra_text_is_rejected() {
         for text in [
             "",
             "GUI=",

@@ -1,4 +1,4 @@
-//! Ranges of addresses that the cluster hands out to VMs.
+//! Address ranges that the cluster assigns to VMs.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{InvalidValue, excerpt, text_newtype};
 
-/// The addresses from one to another, and the length of their network's prefix: `10.0.0.100-10.0.0.199/24`.
+/// An inclusive range of addresses with the network's prefix length: `10.0.0.100-10.0.0.199/24`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct AddressRange {
@@ -18,12 +18,12 @@ pub struct AddressRange {
 }
 
 impl AddressRange {
-    /// The number of addresses, or so many as can be counted.
+    /// Returns the number of addresses, saturating at `u32::MAX`.
     fn size(&self) -> u32 {
         u32::try_from(number(self.last) - number(self.first)).unwrap_or(u32::MAX).saturating_add(1)
     }
 
-    /// The addresses, lowest first.
+    /// Returns the addresses in ascending order.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         let first = self.first;
         (0..self.size()).map(move |place| match first {
@@ -73,7 +73,7 @@ impl FromStr for AddressRange {
             if !is_one || range.prefix == 0 || range.prefix > bits {
                 return None;
             }
-            // All of them are in the network that the prefix makes.
+            // Both ends must be in the same network.
             let host = u32::from(bits - range.prefix);
             let network = |ip| number(ip).checked_shr(host).unwrap_or(0);
             (network(range.first) == network(range.last)).then_some(range)

@@ -1,4 +1,4 @@
-//! The resources of a node, and the part that an instance takes.
+//! Resource amounts, labels and hypervisors.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,11 +7,11 @@ use std::ops::{Deref, DerefMut};
 use litemap::LiteMap;
 use serde::{Deserialize, Serialize, Serializer};
 
-/// Labels of a node, and what a VM requires of them; both keys and values are free text.
+/// The labels of a node, or the labels that a VM requires. Keys and values are free text.
 ///
-/// A sorted vector: a B-tree's smallest node has room for eleven, and most VMs have none or one. It is written and read
-/// as a map. `LiteMap` itself would write an empty array for an empty map, and would reserve as much room as the input
-/// claims to need.
+/// Stored as a sorted vector, because the smallest B-tree node has eleven slots and most VMs have at most one label.
+/// Serialized as a map. `LiteMap`'s own serde support would write an empty map as an array, and would preallocate
+/// whatever length the input claims.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(from = "BTreeMap<String, String>")]
 pub struct Labels(LiteMap<String, String>);
@@ -59,7 +59,7 @@ pub struct Resources {
 }
 
 impl Resources {
-    /// The sum, or nothing when a part overflows.
+    /// Returns the sum, or `None` if any component overflows.
     pub fn checked_add(self, other: Self) -> Option<Self> {
         Some(Self {
             cpus: self.cpus.checked_add(other.cpus)?,
@@ -67,7 +67,7 @@ impl Resources {
             disk_mib: self.disk_mib.checked_add(other.disk_mib)?,
         })
     }
-    /// The rest after `other` is taken; a part that has less than that is left empty.
+    /// Subtracts `other`, saturating each component at zero.
     #[must_use]
     pub fn saturating_sub(self, other: Self) -> Self {
         Self {
@@ -76,7 +76,7 @@ impl Resources {
             disk_mib: self.disk_mib.saturating_sub(other.disk_mib),
         }
     }
-    /// The larger of each part: what must be free to hold one and then the other.
+    /// Returns the component-wise maximum: the capacity needed to hold first one amount and then the other.
     #[must_use]
     pub fn max(self, other: Self) -> Self {
         Self {
@@ -114,7 +114,7 @@ impl Hypervisor {
         Self::Alioth,
     ];
 
-    /// The memory that the hypervisor itself may take beside the guest's, in MiB, if the manifest doesn't say.
+    /// Returns the default memory overhead of the hypervisor, in MiB, for VMs that do not declare one.
     ///
     /// Part of the placement and of the unit's `MemoryMax`. Measured for QEMU (its page tables, device buffers, and a
     /// translation cache of up to 75 MiB without KVM); a generous round number for the others.

@@ -1,4 +1,4 @@
-//! Servers and workers.
+//! Node roles: server and worker.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{InvalidValue, excerpt};
 
-/// The roles that a host's configuration can allow.
+/// The role that a host's configuration requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeRole {
     /// A server if the cluster needs one, else a worker.
     #[default]
     Auto,
-    /// A server, chosen before hosts that aren't declared one. It follows the log also while it has no vote.
+    /// A server, preferred over `Auto` hosts. It replicates the log even while it is not a voter.
     Server,
     /// Never a server.
     Worker,
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_role_reads_back_as_it_is_written() {
+    fn a_role_round_trips() {
         for role in [NodeRole::Auto, NodeRole::Server, NodeRole::Worker] {
             assert_eq!(role.to_string().parse(), Ok(role));
         }

@@ -1,12 +1,12 @@
-//! The progress of a node in the rotation of the cluster's authority.
+//! A node's progress in the rotation of the cluster's certificate authority (CA).
 
 use serde::{Deserialize, Serialize};
 
-/// A step of a rotation, which nodes carry out and report.
+/// A rotation step that nodes perform and report.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct RotationStep {
-    /// The log entry with which the rotation began.
+    /// The log index at which the rotation started.
     pub began: u64,
-    /// Whether the node also shows a certificate of the new authority, and doesn't only trust it.
+    /// Whether the node presents a certificate from the new CA, in addition to trusting that CA.
     pub is_reissued: bool,
 }

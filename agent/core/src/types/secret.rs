@@ -1,15 +1,14 @@
-//! The ids of cluster secrets, for places where the secret itself must not be known.
+//! IDs of cluster secrets, for use where the secret itself must not appear.
 
 use serde::{Deserialize, Serialize};
 
-/// The id of a secret. It is derived from the secret one way, for this purpose alone, tells secrets apart, and is shown
-/// to nobody.
+/// Identifies a secret. The ID is a one-way derivation of the secret, is used for nothing else, and is never displayed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SecretId(pub [u8; 8]);
 
 impl SecretId {
-    /// The id of the secret that opens these sealed bytes, which begin with it.
+    /// Returns the ID of the secret that unseals `sealed`. The ID is the prefix of the sealed bytes.
     pub fn of_sealed(sealed: &[u8]) -> Option<Self> {
         sealed.first_chunk().copied().map(Self)
     }
@@ -19,7 +18,7 @@ impl SecretId {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SecretIds {
     pub current: SecretId,
-    /// The secret that is to take the place of the current one.
+    /// The secret that will replace the current one.
     pub next: Option<SecretId>,
 }
 

@@ -1,4 +1,4 @@
-//! The id of a task, which the cluster gives, and the name that a person may give it.
+//! Task IDs, which the cluster assigns, and optional task names, which users choose.
 
 use std::fmt;
 use std::str::FromStr;
@@ -29,7 +29,7 @@ impl fmt::Display for TaskId {
 }
 text_newtype!(TaskId);
 
-/// The name of a task: many may have the same, one after the other.
+/// The name of a task. Successive tasks may share a name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TaskName(Arc<str>);

@@ -1,4 +1,4 @@
-//! The name of a join token, by which people and the state know it.
+//! Join token IDs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::InvalidValue;
 
-/// A join token for its whole life, written as 16 hexadecimal digits. It is no secret.
+/// Identifies a join token, written as 16 hexadecimal digits. The ID is not secret.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TokenId(pub u64);
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_id_reads_back_as_it_was_written() {
+    fn a_token_id_round_trips() {
         let id = TokenId(0xab);
         assert_eq!(id.to_string(), "00000000000000ab");
         assert_eq!(id.to_string().parse(), Ok(id));

@@ -1,4 +1,4 @@
-//! The trust anchor, by which a host that joins recognises its cluster.
+//! The trust anchor with which a joining host authenticates its cluster.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{ClusterId, Hash, InvalidValue, excerpt, text_newtype};
 
-/// A cluster, and the key of its authority, written as `CLUSTER:KEY` in hexadecimal digits.
+/// A cluster ID and the hash of its CA's key, written as `CLUSTER:KEY` in hexadecimal.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TrustAnchor {
     pub cluster: ClusterId,
-    /// SHA-256 of the authority's public key (SPKI, DER).
+    /// SHA-256 of the CA's public key (SPKI, DER).
     pub authority: Hash,
 }
 
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_authority_reads_back_as_it_was_written() {
+    fn a_trust_anchor_round_trips() {
         let anchor = TrustAnchor { cluster: ClusterId::from_bytes([7; 16]), authority: Hash::of(b"a key") };
         let text = anchor.to_string();
         assert_eq!((text.len(), text.parse()), (97, Ok(anchor)));

@@ -1,4 +1,4 @@
-//! The people who reach a cluster over the network.
+//! Names and roles of the users who access a cluster over the network.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{InvalidValue, MAX_LABEL, excerpt, label, text_newtype};
 
-/// The name of a user. It has no `@`, so events tell it from an account of a host, such as `root@alpha`.
+/// A user name. It cannot contain `@`, which distinguishes it in events from a host account such as `root@alpha`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct UserName(Arc<str>);
@@ -26,7 +26,7 @@ impl fmt::Display for UserName {
 }
 text_newtype!(UserName);
 
-/// The rights of a person. Each role has all rights of those before it.
+/// A user's role. Each role includes the permissions of the roles before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum UserRole {

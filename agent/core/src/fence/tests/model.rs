@@ -1,4 +1,4 @@
-//! Requests to a fence in any order, and the rules that hold whatever it answers.
+//! Property test: the fence's invariants hold for any sequence of requests.
 
 use proptest::prelude::*;
 
@@ -32,10 +32,10 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 }
 
 proptest! {
-    /// An instance starts only with a lease at that time, a placement in that epoch, and no stop. Once the lease is
-    /// over, nothing that ran is left when the fence is armed again.
+    /// An instance starts only with a valid lease, a placement in that epoch, and no stop. After the lease expires, no
+    /// earlier process is left when the fence is armed again.
     #[test]
-    fn whatever_is_asked_nothing_starts_that_may_run_elsewhere(events in events()) {
+    fn no_request_sequence_starts_an_instance_that_may_run_elsewhere(events in events()) {
         let mut fence = Fence::default();
         let (mut now, mut draws, mut runs) = (0, 0, false);
         let (mut lease_until, mut placed, mut buried) = (0, None, Generation(0));

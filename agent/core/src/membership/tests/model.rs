@@ -1,5 +1,5 @@
-//! Random sequences of joins, crashes, returns, removals and other settings. Each step is one change, no step costs a
-//! quorum, and once nothing more comes the servers are the wanted ones.
+//! Property test over random joins, crashes, recoveries, removals and setting changes. Each step is one change, no step
+//! loses quorum, and the servers converge to the desired set once the events stop.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +10,10 @@ use crate::command::{Command, Origin, Reply};
 use crate::driver::{Role, Soft};
 use crate::state::tests::{Fixture, manifest};
 
-/// Most nodes that join.
+/// Maximum number of nodes that join.
 const MOST: u64 = 9;
-/// Steps within which the servers are as wanted: each node is removed, dismissed, enlisted, added and promoted once at
-/// most.
+/// Upper bound on the steps to converge: each node is removed, demoted, made a server, added as a learner and promoted
+/// at most once.
 const ENOUGH: usize = 100;
 
 #[derive(Clone, Copy, Debug)]
@@ -21,7 +21,7 @@ enum Event {
     Join(NodeRole),
     Declare(u64, NodeRole),
     Crash(u64),
-    /// The node has been away for so long that it is lost.
+    /// The node has been unreachable long enough to count as lost.
     Lose(u64),
     Return(u64),
     Leave(u64),
@@ -53,7 +53,7 @@ struct Model {
     away: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,
     caught_up: BTreeSet<RaftId>,
-    /// Raft ids that were in the group and aren't any more.
+    /// Raft IDs that have left the group.
     spent: BTreeSet<RaftId>,
 }
 
@@ -90,7 +90,7 @@ impl Model {
             Event::Lose(node) if is_member(node) => self.crash(NodeId(node), true),
             Event::Return(node) if is_member(node) => self.come_back(NodeId(node)),
             Event::Leave(node) => {
-                // The command is refused if the node is the last one, or if another one leaves.
+                // The command is rejected if the node is the last one, or if another node is leaving.
                 self.fixture.say(Command::RemoveNode { node: NodeId(node), dead: false, abandon_volumes: true });
             }
             Event::SetServers(servers) => {
@@ -118,7 +118,7 @@ impl Model {
         self.fixture.decide(Command::SetWorkerAlive { node, alive: true });
     }
 
-    /// Finds a leader if the last one is gone; whether there is a leader with a quorum.
+    /// Elects a leader if the last one is gone. Returns whether there is a leader with a quorum.
     fn elect(&mut self) -> bool {
         if !self.servers.voters.contains(&self.leader) || self.is_away(self.leader) {
             let Some(next) = self.servers.voters.iter().copied().find(|raft| !self.is_away(*raft)) else {
@@ -150,7 +150,7 @@ impl Model {
         }
     }
 
-    /// Takes one step of the leader; whether there was one.
+    /// Performs the leader's next step. Returns whether there was one.
     fn step(&mut self) -> bool {
         if !self.elect() {
             return false;
@@ -197,7 +197,7 @@ impl Model {
         gone.is_some_and(|node| self.fixture.decide(Command::ForgetNode { node }) == Reply::Done)
     }
 
-    /// Has every node come back and catch up; then the steps must end.
+    /// Recovers all nodes and lets them catch up. The steps must then converge.
     fn come_to_rest(&mut self) {
         for node in self.fixture.state.nodes().keys().copied().collect::<Vec<_>>() {
             self.come_back(node);
@@ -218,7 +218,7 @@ impl Model {
             nodes.iter().map(|node| state.nodes()[node].raft.expect("who is wanted has one")).collect()
         };
         if voting.is_empty() {
-            // All are declared workers: the node that has the log keeps it.
+            // If all nodes are declared workers, the node that has the log keeps it.
             return assert!(!self.servers.voters.is_empty());
         }
         assert_eq!(self.servers.voters, rafts(&voting));
@@ -234,7 +234,7 @@ impl Model {
 }
 
 #[test]
-fn of_several_voters_that_go_one_goes_for_each_that_comes() {
+fn removals_and_promotions_alternate_when_several_voters_leave() {
     use Event::{CatchUp, Declare, Join, Leave, SetServers, Steps};
     use NodeRole::{Auto, Worker};
     let mut model = Model::new();
@@ -249,7 +249,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_happens_no_step_costs_a_quorum_and_the_servers_become_those_that_are_wanted(
+    fn no_step_loses_quorum_and_the_servers_converge(
         events in prop::collection::vec(event(), 0..60)
     ) {
         let mut model = Model::new();

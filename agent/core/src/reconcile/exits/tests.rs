@@ -122,7 +122,7 @@ fn the_start_timeout_spares_a_guest_that_passes_its_check_or_is_paused() {
     let check = || "tcp://10.0.0.9:22".parse().ok();
     let notifies = || VmSpec { notifies: true, ..vm("web", 1) };
     let checked = || VmSpec { ready: check(), ..vm("web", 1) };
-    // The timeout in seconds, if it counts as starting. `fails` is whether its check has never passed.
+    // Returns the timeout in seconds if the instance is starting. `fails` is whether its check has never passed.
     let timeout = |spec: VmSpec, fails: bool, paused: bool| {
         let (booting, is_checked) = (spec.notifies, spec.ready.is_some() || spec.live.is_some());
         let fixture = cluster(7, spec);
