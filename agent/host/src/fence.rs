@@ -1,31 +1,31 @@
-//! The fence of a host: a process that stops every automatic instance when the node's lease is over. It needs no help
-//! from the agent, the network or PID 1. Its rules are in `core/src/fence`.
+//! The fence: a process that stops every automatic-failover instance on this host when the node's lease expires. It
+//! does not depend on the agent, the network or PID 1. Its rules are in `blixard_core::fence`.
 //!
 //! ```text
-//!   agent ── Arm, Renewed, Allow, Stopped ──▶ fence.sock ◀── Start ── gate, in each instance's unit
+//!   agent ── Arm, Renewed, Allow, Stop ─────▶ fence.sock ◀── Start ── launcher, in each instance's unit
 //!                                                 │
 //!   CLOCK_BOOTTIME ──────────────────────────▶  Fence  ──▶ cgroup.kill of blixard-fenced.slice
-//!                                                 └──────▶ signs of life: to the watchdog device, and to PID 1
+//!                                                 └──────▶ keep-alives: to the watchdog device and to PID 1
 //! ```
 //!
-//! One thread that nothing can block: it waits in one `poll`, reads only what is there, and drops what can't be written
-//! at once. Its memory is locked, and it opens no file of any disk once it has begun.
+//! The fence is a single thread that never blocks outside one `poll`: it reads only available data and drops what it
+//! cannot write immediately. Its memory is locked, and it opens no file on a disk after startup.
 //!
-//! If a part of the host fails, another one stops the automatic instances, always within the time that the cluster
-//! waits for (K, `killMs`):
+//! If one component of the host fails, another stops the automatic instances, always within the time that the cluster
+//! waits (K, `killMs`):
 //!
 //! | failure | instances are stopped by |
 //! | --- | --- |
-//! | agent, network or quorum | the fence, when the lease ends |
-//! | the fence dies | PID 1, as their units are bound to it; it starts the fence again at once, which kills what is left before it answers |
-//! | the fence hangs | PID 1, by `WatchdogSec=` (a third of K), then as above |
-//! | PID 1 hangs | the fence, which doesn't need it |
-//! | both, or a process that doesn't die | the watchdog device, which resets the host (after two thirds of K) |
+//! | agent, network or quorum | the fence, when the lease expires |
+//! | the fence dies | PID 1, because their units are bound to it; the restarted fence first kills what remains |
+//! | the fence hangs | PID 1, through `WatchdogSec=` (a third of K), then as above |
+//! | PID 1 hangs | the fence, which does not depend on PID 1 |
+//! | both, or an unkillable process | the watchdog device, which resets the host (after two thirds of K) |
 //!
-//! The device goes on counting when the fence dies, and the next fence takes it over only once nothing runs. A device
-//! that can't count by the terms of the lease keeps the fence from being armed. So does a virtual host, unless the
-//! configuration allows it. The fence's status says so. No switch of the system restarts the fence, so it may be older
-//! than the agent that asks it: its requests only grow.
+//! The watchdog device keeps running when the fence dies, and the next fence takes it over only once no instance runs.
+//! The fence cannot be armed if the device does not support the timeout that the lease terms require, or if the host is
+//! virtual and the configuration does not allow that. The fence's status reports the reason. A NixOS switch never
+//! restarts the fence, so it may be older than the agent: request types may only be added.
 
 mod priority;
 mod process;
@@ -55,19 +55,19 @@ use socket::{Client, Heard, Listener, MAX_CLIENTS};
 use systemd::Systemd;
 use watchdog::{Device, NoWatchdog, Watchdog};
 
-/// The parts of this host that a fence works with.
+/// The host resources that the fence uses.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub socket: PathBuf,
-    /// The root of the control groups; another one only in tests.
+    /// The cgroup root. Only tests override it.
     pub control_groups: PathBuf,
-    /// The device that resets the host if this process hangs. Without one, nothing is stopped if PID 1 hangs as well.
+    /// The device that resets the host if this process hangs. Without it, nothing stops VMs if PID 1 also hangs.
     pub watchdog: Option<PathBuf>,
-    /// The hypervisor that this host runs on, if that may pause the host.
+    /// The hypervisor under this host, if it may pause the host.
     pub hypervisor: Option<String>,
 }
 
-/// The reason why a fence ends without an order.
+/// A fatal error of the fence.
 #[derive(Debug, thiserror::Error)]
 pub enum FenceError {
     #[error("cannot listen on {}: does the directory exist, and may this process write there?", path.display())]
@@ -76,15 +76,15 @@ pub enum FenceError {
     Wait { source: io::Error },
 }
 
-/// The socket on which the fence of a host with this run directory answers.
+/// Returns the path of the fence's socket in `run_dir`.
 pub fn socket_in(run_dir: &Path) -> PathBuf {
     run_dir.join("fence.sock")
 }
 
-/// Runs this host's fence until it is told to end, and no automatic VM runs any more.
+/// Runs this host's fence until shutdown is requested and no automatic VM is running.
 ///
 /// # Errors
-/// When the fence can't go on. The process that is started next kills everything first.
+/// Fails if the fence cannot continue. The next fence process first kills all automatic instances.
 pub fn run(settings: Settings) -> Result<(), FenceError> {
     let Settings { socket, control_groups, watchdog, hypervisor } = settings;
     let mut systemd = Systemd::of_this_unit();
@@ -104,7 +104,7 @@ pub fn run(settings: Settings) -> Result<(), FenceError> {
     serve(Process::new(slice, watchdog, systemd, unable), &listener).map_err(|source| FenceError::Wait { source })
 }
 
-/// Answers and acts in turn, until the fence is told to end.
+/// Runs the event loop until shutdown is requested.
 fn serve(mut process: Process, listener: &Listener) -> io::Result<()> {
     let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
     let (mut clients, mut told_to_end) = (Vec::<Client>::new(), Vec::new());
@@ -130,7 +130,7 @@ fn serve(mut process: Process, listener: &Listener) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits until a client calls or asks, or that time has come.
+/// Blocks until a client connects or sends a request, or until `wake`.
 fn wait(timer: &OwnedFd, wake: BootTime, listener: &Listener, clients: &[Client]) -> io::Result<()> {
     const NANOS: u64 = 1_000_000_000;
     let part = |nanos: u64| i64::try_from(nanos).unwrap_or(i64::MAX);

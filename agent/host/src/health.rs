@@ -1,4 +1,4 @@
-//! The question to a guest whether it is ready, asked again and again for as long as it runs here.
+//! Periodic readiness and liveness checks of the guests on this host.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,16 +25,16 @@ use readiness::Readiness;
 
 use crate::guest::exec::{self, CONNECT_TIMEOUT, Connection, InsideError};
 
-/// The time limit for an HTTP response, and for the command of a liveness check.
+/// Timeout for an HTTP response, and for the command of a liveness check.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time limit for the command of a readiness check, which also runs while the guest is busy booting.
+/// Timeout for the command of a readiness check, which also runs while the guest is busy booting.
 const READY_COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// The exit statuses by which a command reports that the guest is still starting (`EX_TEMPFAIL`), or has started and is broken
-/// (`EX_CONFIG`). Its last line on standard error is then the whole reason. See `modules/guest/ready.sh`.
+/// Exit statuses with which a command reports that the guest is still starting (`EX_TEMPFAIL`), or has started and is
+/// broken (`EX_CONFIG`). The last line on standard error is then the complete reason. See `modules/guest/ready.sh`.
 const STARTING: i32 = 75;
 const BROKEN: i32 = 78;
 
-/// The reason why a guest isn't ready.
+/// Why a check failed.
 #[derive(Debug, thiserror::Error)]
 enum CheckError {
     #[error("{0} doesn't answer: {1}")]
@@ -69,16 +69,16 @@ impl CheckError {
         matches!(self, Self::Broken(_))
     }
 
-    /// Whether the guest accepted no connection, as during every boot.
+    /// Returns whether the guest accepted no connection, which is normal during boot.
     const fn is_unreachable(&self) -> bool {
         matches!(self, Self::Silent(..) | Self::NotRun(_, InsideError::NoAddress | InsideError::Unreachable(_)))
     }
 }
 
-/// The ways to a guest of this host, as they are now.
+/// Looks up the current endpoints of a guest on this host.
 pub type FindGuest = Arc<dyn Fn(&InstanceId) -> GuestWays + Send + Sync>;
 
-/// The guests that are asked.
+/// The readiness and liveness checks of this host's guests.
 pub struct Checks {
     find: FindGuest,
     guests: BTreeMap<InstanceId, Guest<Unready>>,
@@ -86,10 +86,10 @@ pub struct Checks {
     news: watch::Sender<u64>,
 }
 
-/// A guest that is asked again and again.
+/// A periodic check of one guest. Dropping it stops the check.
 struct Guest<T> {
     check: Check,
-    /// The fault that its last answers show; nothing while there is none.
+    /// The current failure, or `None` while the guest is healthy.
     seen: watch::Receiver<Option<T>>,
     asking: AbortHandle,
 }
@@ -106,8 +106,8 @@ impl Checks {
         Self { guests: BTreeMap::new(), lives: Lives::new(find.clone(), news.clone()), find, news }
     }
 
-    /// Asks these guests from now on, and no others. One that the cluster knows as ready is so until it misses some
-    /// questions.
+    /// Sets the guests whose readiness is checked. A guest that the cluster considers ready stays ready until it fails
+    /// several checks.
     pub fn follow(&mut self, wanted: BTreeMap<InstanceId, (Check, InstancePhase)>) {
         self.guests.retain(|id, guest| wanted.get(id).is_some_and(|(check, _)| *check == guest.check));
         for (id, (check, phase)) in wanted {
@@ -122,20 +122,20 @@ impl Checks {
         }
     }
 
-    /// The guests that aren't ready.
+    /// Returns the guests that are not ready.
     pub fn unready(&self) -> BTreeMap<InstanceId, Unready> {
         let unready = |(id, guest): (&InstanceId, &Guest<Unready>)| Some((id.clone(), guest.seen.borrow().clone()?));
         self.guests.iter().filter_map(unready).collect()
     }
 
-    /// Changes whenever a guest begins or ceases to be ready.
+    /// Returns a counter that increases when a guest's readiness changes or its liveness timeout has expired.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.news.subscribe()
     }
 }
 
-/// The ways to this guest. A bridge forgets a guest that is silent, and one that was made anew knows none: then the addresses
-/// from before are tried, and the guest's answer brings it to mind.
+/// Returns a function that looks up a guest's endpoints. A bridge ages out an idle guest, and a re-created bridge has
+/// no entries. The last known addresses are tried then, and the guest's response restores the entry.
 fn one(find: &FindGuest, id: &InstanceId) -> impl Fn() -> GuestWays + Send + 'static {
     let (find, id, last) = (Arc::clone(find), id.clone(), Mutex::new(Vec::new()));
     move || {
@@ -194,7 +194,7 @@ async fn get(check: &Check, stream: TcpStream, at: SocketAddr, path: &str) -> Re
         .header(hyper::header::USER_AGENT, "blixard")
         .body(Empty::<Bytes>::new())
         .expect("a check has a path that can be asked for");
-    // The connection does the work while the answer is awaited. It ends with this function.
+    // The connection must be polled while the response is awaited. It closes when this function returns.
     let answer = sender.send_request(request);
     tokio::pin!(answer, connection);
     let answer = tokio::select! {
@@ -217,10 +217,10 @@ mod tests {
 
     use super::*;
 
-    /// An address of these tests alone: on a shared one, the port of a listener that has gone may be another test's next.
+    /// An address that only these tests use. On a shared address, another test could reuse a closed listener's port.
     const OWN_ADDRESS: &str = "127.0.0.77:0";
 
-    /// A guest that answers each connection with this text, and what it was asked.
+    /// Starts a fake guest that sends `response` on one connection. Its task returns the request.
     async fn guest(answer: &'static str) -> (String, tokio::task::JoinHandle<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap().to_string();
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_guest_is_ready_if_it_answers_with_success() {
+    async fn a_guest_is_ready_if_it_responds_with_success() {
         for (answer, told) in [
             ("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok", "ready"),
             ("HTTP/1.0 302 Found\r\nlocation: /login\r\n\r\n", "ready"),
@@ -264,7 +264,7 @@ mod tests {
             ..GuestWays::default()
         };
         ask(&format!("tcp://:{}", at.port()).parse().unwrap(), &found, RESPONSE_TIMEOUT).await.unwrap();
-        // Nobody listens there, and nobody else can.
+        // Bound but not listening, so no other test can listen there.
         let silent = tokio::net::TcpSocket::new_v4().unwrap();
         silent.bind(OWN_ADDRESS.parse().unwrap()).unwrap();
         let at = silent.local_addr().unwrap();
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_guest_that_starts_is_ready_once_it_answers_and_one_that_ran_before_is_so_at_once() {
+    async fn a_starting_guest_is_ready_after_a_passed_check_and_a_running_guest_immediately() {
         let listener = TcpListener::bind(OWN_ADDRESS).await.unwrap();
         let check: Check = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
         let id: InstanceId = "web-0".parse().unwrap();

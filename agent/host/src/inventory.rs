@@ -1,4 +1,4 @@
-//! The resources and abilities of this machine, before anything is reserved for the host.
+//! The resources and capabilities of this machine, before any reservation for the host.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -11,11 +11,11 @@ mod usage;
 
 pub use usage::usage;
 
-/// The files in which firmware names the machine: DMI, and the device tree.
+/// The files in which firmware exposes the machine's id: DMI and the device tree.
 const MACHINE_IDS: [&str; 2] = ["/sys/class/dmi/id/product_uuid", "/sys/firmware/devicetree/base/serial-number"];
-/// Ids that many boards have because their makers set none.
+/// Placeholder ids that many boards share because the vendor set none.
 const GENERIC_IDS: [&str; 2] = ["03000200-0400-0500-0006-000700080009", "12345678-1234-5678-90ab-cddeefaabbcc"];
-/// The names of hypervisors or their machines in DMI.
+/// DMI vendor and product names that indicate a hypervisor.
 const HYPERVISORS: [&str; 10] = [
     "QEMU",
     "KVM",
@@ -29,24 +29,24 @@ const HYPERVISORS: [&str; 10] = [
     "Virtual Machine",
 ];
 
-/// The most that ZFS keeps in memory, in bytes; 0 if nobody has set it.
+/// The maximum size of the ZFS ARC in bytes, or 0 if unset.
 const ZFS_CACHE: &str = "/sys/module/zfs/parameters/zfs_arc_max";
 
 /// The properties of this machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Machine {
-    /// All resources of the machine: CPUs online, memory without the cache of ZFS, and the size of the file system that
-    /// holds the data directory.
+    /// Total resources: online CPUs, memory minus the ZFS ARC, and the size of the file system that contains the data
+    /// directory.
     pub resources: Resources,
-    /// Nix's name of the architecture, like `x86_64-linux`.
+    /// The Nix system name, such as `x86_64-linux`.
     pub system: String,
     /// Whether this process may use `/dev/kvm`.
     pub kvm: bool,
-    /// Every hypervisor that microvm.nix knows: a runner brings its own.
+    /// Every hypervisor that microvm.nix supports, because each runner includes its own.
     pub hypervisors: BTreeSet<Hypervisor>,
 }
 
-/// The reason why a property of this machine can't be read.
+/// An error while reading a property of this machine.
 #[derive(Debug, thiserror::Error)]
 pub enum ProbeError {
     #[error("cannot read {}: is /proc mounted?", path.display())]
@@ -59,12 +59,12 @@ pub enum ProbeError {
     Disk { path: PathBuf, source: io::Error },
 }
 
-/// The id of a machine, whatever disk is in it.
+/// A hardware id, which is independent of the machine's disks.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MachineId(String);
 
 impl MachineId {
-    /// The id in the firmware's text, unless many machines have the same.
+    /// Parses a firmware id. Returns `None` for placeholders that many machines share.
     pub fn of(text: &str) -> Option<Self> {
         let id = text.trim_matches(|c: char| c == '\0' || c.is_whitespace()).to_ascii_lowercase();
         let is_of_one = |filler: char| id.chars().all(|c| c == filler || c == '-');
@@ -83,14 +83,14 @@ impl fmt::Display for MachineId {
     }
 }
 
-/// The id of this machine, if it has one.
+/// Returns this machine's hardware id, if it has one.
 pub fn machine_id() -> Option<MachineId> {
-    // An id that can't be read is the same as none.
+    // An unreadable id counts as missing.
     MACHINE_IDS.iter().find_map(|path| MachineId::of(&fs::read_to_string(path).ok()?))
 }
 
-/// The hypervisor that this machine runs on, if it is a virtual one. It may pause the machine, and no clock of the
-/// machine shows that.
+/// Returns the hypervisor under this machine, if it is virtual. A hypervisor can pause the machine without any of the
+/// machine's clocks showing it.
 pub fn hypervisor() -> Option<String> {
     let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let vendor =
@@ -98,7 +98,7 @@ pub fn hypervisor() -> Option<String> {
     hypervisor_of(&text("/proc/cpuinfo"), &vendor, &text("/sys/firmware/devicetree/base/hypervisor/compatible"))
 }
 
-/// On x86 a bit of the CPU shows any hypervisor. Elsewhere firmware shows those that are known.
+/// On x86, a CPU flag reveals any hypervisor. On other architectures, known hypervisors are detected from firmware.
 fn hypervisor_of(cpuinfo: &str, vendor: &str, compatible: &str) -> Option<String> {
     let mut flags = cpuinfo.lines().filter_map(|line| line.strip_prefix("flags")?.split_once(':'));
     let said = |text: &str| {
@@ -118,7 +118,7 @@ fn hypervisor_of(cpuinfo: &str, vendor: &str, compatible: &str) -> Option<String
 /// Reads the properties of this machine; `data_dir` must exist.
 ///
 /// # Errors
-/// One variant a thing that can't be found out, each naming the setting that makes it unnecessary.
+/// Fails if the CPU count, memory size or disk size cannot be determined.
 pub fn machine(data_dir: &Path) -> Result<Machine, ProbeError> {
     let cpus = std::thread::available_parallelism().map_err(|source| ProbeError::Cpus { source })?;
     Ok(Machine {
@@ -134,16 +134,16 @@ pub fn machine(data_dir: &Path) -> Result<Machine, ProbeError> {
     })
 }
 
-/// The bytes that can still be written to the file system that holds `dir`.
+/// Returns the free bytes on the file system that contains `dir`.
 ///
 /// # Errors
-/// `Disk`.
+/// [`InventoryError::Disk`].
 pub fn free_bytes(dir: &Path) -> Result<u64, ProbeError> {
     let stat = stat_disk(dir)?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// Nix's name of the architecture that this program was built for.
+/// Returns the Nix system name of this build.
 pub fn system() -> String {
     format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS)
 }
@@ -152,8 +152,8 @@ fn text(path: &str) -> Result<String, ProbeError> {
     fs::read_to_string(path).map_err(|source| ProbeError::Read { path: path.into(), source })
 }
 
-/// The memory that programs may have. ZFS gives its cache back too slowly for a VM that starts. A limit that nobody has set
-/// is nearly all memory in some of its releases, and can't be taken off.
+/// Returns total memory minus the ZFS ARC limit, because ZFS releases its cache too slowly for a starting VM. An unset
+/// limit is not subtracted: in some ZFS releases it defaults to nearly all memory.
 fn memory_mib(meminfo: &str, zfs_cache: &str) -> Option<u64> {
     let cache: u64 = zfs_cache.trim().parse().unwrap_or(0);
     Some((kib(meminfo, "MemTotal:")? / 1024).saturating_sub(cache >> 20))
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_has_something_of_everything() {
+    fn this_machine_has_cpus_memory_and_disk() {
         let dir = tempfile::tempdir().unwrap();
         let machine = machine(dir.path()).unwrap();
         let Resources { cpus, memory_mib, disk_mib } = machine.resources;
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_read_as_the_kernel_writes_it() {
+    fn memory_is_parsed_from_meminfo() {
         let meminfo = "MemTotal:       16384000 kB\nMemFree: 1 kB\n";
         assert_eq!([memory_mib(meminfo, ""), memory_mib(meminfo, "0\n")], [Some(16000); 2]);
         assert_eq!(memory_mib(meminfo, "4294967296\n"), Some(11904), "the cache of ZFS is taken");
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_is_known_by_what_its_firmware_says_to_nobody_else() {
+    fn placeholder_machine_ids_are_rejected() {
         let id = |text: &str| MachineId::of(text).map(|id| id.to_string());
         let uuid = "4c4c4544-0042-4a10-8056-b3c04f4e3532";
         assert_eq!(id(&format!("{}\n", uuid.to_uppercase())).as_deref(), Some(uuid));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_virtual_machine_is_known_as_one() {
+    fn virtual_machines_are_detected() {
         let x86 =
             |flags: &str, vendor: &str| hypervisor_of(&format!("processor\t: 0\nflags\t\t: {flags}\n"), vendor, "");
         assert_eq!(x86("fpu vme de hypervisor lm", "QEMU Standard PC").as_deref(), Some("QEMU Standard PC"));
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_data_directory_that_is_not_there_is_named() {
+    fn a_missing_data_directory_is_named_in_the_error() {
         let error = disk_mib(Path::new("/nowhere")).unwrap_err();
         assert!(error.to_string().contains("/nowhere"), "{error}");
     }

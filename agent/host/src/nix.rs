@@ -1,4 +1,4 @@
-//! The Nix store of this host, by the commands that every host with Nix has.
+//! Access to this host's Nix store, through commands that every Nix installation has.
 
 use std::fs::{self, File, TryLockError};
 use std::future::Future;
@@ -25,42 +25,42 @@ use roots::Meanwhile;
 /// The directory of the agent's GC roots.
 pub const ROOTS: &str = "/nix/var/nix/gcroots/blixard";
 
-/// The Nix store, as the cluster needs it: a path is there and stays.
+/// The Nix store operations that the cluster needs: realising paths and protecting them from garbage collection.
 ///
-/// A root has the name of an instance. It keeps one path, and all that the path refers to.
+/// A GC root is named after an instance. It protects one path and that path's closure.
 pub trait NixStore: Send + Sync + 'static {
-    /// Has a path valid in the store, from another host or a substituter if need be. A path with a root stays, also if a
-    /// collector runs that had read the roots before.
+    /// Makes a path valid in the store, fetching it from a peer or a substituter if necessary. A rooted path then
+    /// survives even a garbage collection that read the roots earlier.
     ///
     /// # Errors
     /// [`NixError::Start`], [`NixError::Realise`], [`NixError::TimedOut`].
     fn realise(&self, path: &StorePath) -> impl Future<Output = Result<(), NixError>> + Send;
 
-    /// Has a root keep this path from the next collection on. The one that it kept before stays for a day.
+    /// Points a GC root at `path`, effective from the next collection. Its previous target is retained for a day.
     ///
     /// # Errors
     /// [`NixError::AddRoot`].
     fn add_root(&self, root: &str, path: &StorePath) -> impl Future<Output = Result<(), NixError>> + Send;
 
-    /// Removes a root, if it is there. Its path stays for a day.
+    /// Removes a GC root if it exists. Its target is retained for a day.
     ///
     /// # Errors
     /// [`NixError::RemoveRoot`].
     fn remove_root(&self, root: &str) -> impl Future<Output = Result<(), NixError>> + Send;
 
-    /// The names of all roots.
+    /// Returns the names of all GC roots.
     ///
     /// # Errors
     /// [`NixError::ListRoots`].
     fn roots(&self) -> impl Future<Output = Result<Vec<String>, NixError>> + Send;
 
-    /// Whether a collector is at work, which may have read the roots before one was added.
+    /// Returns whether a garbage collection is running. It may have read the roots before one was added.
     fn is_collecting(&self) -> bool;
 
-    /// Lets paths come from other hosts from now on.
+    /// Enables fetching paths from other hosts.
     fn meet(&self, _: Arc<dyn Others>) {}
 
-    /// The archives of some paths that a runner needs, for another host.
+    /// Streams the archives of paths in a runner's closure, for another host.
     ///
     /// # Errors
     /// [`NixError::Absent`].
@@ -69,7 +69,7 @@ pub trait NixStore: Send + Sync + 'static {
     }
 }
 
-/// The reason why the store could not do its work.
+/// An error from the Nix store.
 #[derive(Debug, thiserror::Error)]
 pub enum NixError {
     #[error("cannot run nix-store: is Nix in the agent's PATH?")]
@@ -91,33 +91,33 @@ pub enum NixError {
     ListRoots { path: PathBuf, source: io::Error },
 }
 
-/// The store behind `nix-store`.
+/// A [`NixStore`] that runs `nix-store`.
 #[derive(Debug)]
 pub struct NixCommand {
     program: Program,
     roots: PathBuf,
     max_wait: Duration,
-    /// Nothing on a host whose system has all runners.
+    /// `None` on a host whose system closure contains all runners.
     copies: Option<Copies>,
 }
 
-/// Removes the parts of copies that an agent that was killed has left, in this directory and among its roots.
+/// Removes the partial copies in `incoming`, and their temporary GC roots, that a killed agent left behind.
 ///
 /// # Errors
-/// They can't be removed.
+/// Fails if they cannot be removed.
 pub fn forget_copies(incoming: &Path) -> io::Result<()> {
     copies::remove(incoming)?;
     roots::forget_incoming(Path::new(ROOTS))
 }
 
 impl NixCommand {
-    /// The store whose roots are in `roots`, a directory below `/nix/var/nix/gcroots`, made when it is needed.
-    /// `max_wait` bounds one download.
+    /// Creates a store whose GC roots are in `roots`, a directory under `/nix/var/nix/gcroots` that is created on
+    /// demand. `download_timeout` applies to each download.
     pub fn new(roots: impl Into<PathBuf>, max_wait: Duration, copies: Option<Copies>) -> Self {
         Self { program: Program(PathBuf::from("nix-store")), roots: roots.into(), max_wait, copies }
     }
 
-    /// Brings a path that isn't in the store from another host, if this one lacks runners.
+    /// Fetches a missing path from another host. Returns `None` if the path is present or peer fetching is disabled.
     async fn copy(&self, path: &StorePath) -> Option<Result<Meanwhile, String>> {
         let copies = self.copies.as_ref().filter(|_| !is_complete(Path::new(path.as_str())))?;
         let brought = copies.bring(&self.program, &self.roots, path, self.max_wait).await;
@@ -175,7 +175,7 @@ impl NixStore for NixCommand {
     }
 
     fn is_collecting(&self) -> bool {
-        // A collector holds this lock from before it reads the roots until it has ended.
+        // The garbage collector holds this lock from before it reads the roots until it exits.
         let lock = self.roots.parent().and_then(Path::parent).map(|state| File::open(state.join("gc.lock")));
         matches!(lock, Some(Ok(lock)) if matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
     }
@@ -186,8 +186,8 @@ impl NixStore for NixCommand {
     }
 }
 
-/// Whether a path is complete, as far as a look at it shows. The store dates a path to the first second of 1970 once it
-/// is complete, and any change of the path would change that date.
+/// Returns whether a store path is complete, judging by its mtime. Nix sets the mtime to 1 once the path is complete,
+/// and any modification would change it.
 pub fn is_complete(path: &Path) -> bool {
     const COMPLETE: i64 = 1;
     fs::symlink_metadata(path).is_ok_and(|metadata| metadata.mtime() == COMPLETE)
@@ -204,12 +204,11 @@ mod tests {
         "/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-runner".parse().unwrap()
     }
 
-    /// A store whose `nix-store` is this script.
+    /// Returns a store whose `nix-store` is `script`.
     fn store(dir: &Path, script: &str) -> NixCommand {
         let program = dir.join("nix-store");
-        // Written by a shell and not by this process. A test beside this one may start a program, which inherits the
-        // file open for writing until it runs, and a file that is open for writing can't be executed ("Text file
-        // busy").
+        // A shell writes the script. If this process did, a child forked by a concurrent test would inherit the
+        // writable descriptor until exec, and running the script would fail with "Text file busy".
         let write = r#"printf '#!/bin/sh\n%s\n' "$1" > "$2" && chmod 755 "$2""#;
         let written = std::process::Command::new("sh").args(["-c", write, "sh", script]).arg(&program).status();
         assert!(written.unwrap().success());
@@ -234,7 +233,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_root_keeps_what_it_was_added_for_last() {
+    async fn a_root_points_to_its_latest_path() {
         let dir = tempfile::tempdir().unwrap();
         let store = store(dir.path(), "exit 1");
         let before = format!("{}-before", runner()).parse().unwrap();
@@ -247,7 +246,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_path_before_stays_for_a_while() {
+    async fn the_previous_path_is_retained() {
         let dir = tempfile::tempdir().unwrap();
         let store = store(dir.path(), "");
         let before: StorePath = runner().as_str().replace("-runner", "-earlier").parse().unwrap();
@@ -264,12 +263,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_root_that_is_as_wanted_is_never_away() {
+    async fn an_unchanged_root_is_not_recreated() {
         let dir = tempfile::tempdir().unwrap();
         let store = store(dir.path(), "exit 1");
         store.add_root("web-0", &runner()).await.unwrap();
         let number = |path: PathBuf| fs::symlink_metadata(path).unwrap().ino();
-        // The link keeps the file's number from being used again.
+        // The hard link prevents reuse of the inode number.
         fs::hard_link(store.roots.join("web-0"), dir.path().join("first")).unwrap();
         store.add_root("web-0", &runner()).await.unwrap();
         assert_eq!(number(store.roots.join("web-0")), number(dir.path().join("first")));
@@ -285,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_collector_is_known_by_its_lock() {
+    fn garbage_collection_is_detected_by_its_lock() {
         let dir = tempfile::tempdir().unwrap();
         let store = NixCommand::new(dir.path().join("gcroots/blixard"), Duration::from_secs(60), None);
         assert!(!store.is_collecting(), "there has never been one");
@@ -298,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_being_written_or_removed_is_not_complete() {
+    fn a_path_being_written_or_removed_is_not_complete() {
         let dir = tempfile::tempdir().unwrap();
         assert!(!is_complete(&dir.path().join("nothing")));
         let path = dir.path().join("runner");
@@ -313,7 +312,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_path_is_realised_and_no_root_is_made_of_it() {
+    async fn realising_a_path_adds_no_root() {
         let dir = tempfile::tempdir().unwrap();
         let store = store(dir.path(), &format!(r#"[ "$*" = "--realise {}" ]"#, runner()));
         store.realise(&runner()).await.unwrap();
@@ -321,7 +320,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_path_that_cannot_be_had_is_named_with_the_end_of_the_complaint() {
+    async fn a_realise_error_has_the_path_and_the_tail_of_stderr() {
         let dir = tempfile::tempdir().unwrap();
         let store = store(dir.path(), "seq 10000 >&2; echo the last word >&2; exit 1");
         let error = store.realise(&runner()).await.unwrap_err().to_string();
@@ -329,7 +328,7 @@ mod tests {
         assert!(error.len() < 2 * MAX_COMPLAINT, "{}", error.len());
     }
 
-    /// Other hosts, each with what it sends of a path.
+    /// Fake peers, each with the chunks that it sends for a path.
     struct Sending(Vec<(&'static str, Vec<&'static str>)>);
 
     impl Others for Sending {
@@ -345,8 +344,7 @@ mod tests {
         }
     }
 
-    /// Has the store take a runner, and what that needs, from these hosts. Returns the error, and the archives that the store
-    /// was given.
+    /// Fetches a runner and its closure from `hosts`. Returns the error, and the archives that the store received.
     async fn copy_from(hosts: &[(&'static str, &[&'static str])]) -> (String, String) {
         let dir = tempfile::tempdir().unwrap();
         let at = dir.path().display();
@@ -386,7 +384,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_download_that_never_ends_is_given_up() {
+    async fn a_stalled_download_times_out() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = store(dir.path(), "exec tail -f /dev/null");
         store.max_wait = Duration::from_millis(10);
@@ -395,7 +393,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_host_without_nix_says_so() {
+    async fn a_missing_nix_store_command_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = NixCommand::new(dir.path().join("roots"), Duration::from_secs(60), None);
         store.program = Program(dir.path().join("nowhere"));

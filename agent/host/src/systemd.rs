@@ -1,7 +1,7 @@
-//! This node's units: their state in systemd and in the run directory, and the changes to them.
+//! Observes and changes this host's units, in systemd and in the run directory.
 //!
-//! They are instances of two templates that the host's configuration installs. An agent that ends in the middle of a
-//! change leaves something that [`Units::observe`] shows, so the next reconcile finishes it.
+//! The units are instances of templates that the host's configuration installs. If the agent exits during a change,
+//! [`Units::observe`] shows the partial state, so the next reconcile completes the change.
 
 mod bus;
 mod cleanup;
@@ -48,40 +48,40 @@ use crate::run_dir::{self, Account, FileError, Installed, InstalledTask, Run, Ru
 use crate::volumes::VolumeDir;
 
 const UNIT_INTERFACE: &str = "org.freedesktop.systemd1.Unit";
-/// Units of manual VMs, and of automatic ones.
+/// Unit prefixes for VMs with manual and with automatic failover.
 const VM_PREFIX: &str = "blixard-vm@";
 const AUTO_PREFIX: &str = "blixard-auto@";
-/// Asks the guest of one VM to stop, and waits for that.
+/// Prefix of the unit that requests a guest's shutdown and waits for it.
 const STOP_PREFIX: &str = "blixard-stop@";
 const TASK_PREFIX: &str = "blixard-task@";
-/// Its number on x86-64 and arm64.
+/// Signal numbers on x86-64 and arm64.
 const SIGKILL: i32 = 9;
 const SIGSTOP: i32 = 19;
 /// How long a start waits for a guest's boot notification. After that the unit is observed like any other, so that it
 /// can be updated while it boots.
 const START_JOB_TIMEOUT: Duration = Duration::from_secs(10);
-/// Keeps the VMs' taps on the bridge. Its state changes when it has something to say.
+/// Keeps the VMs' taps attached to the bridge. Its state changes when it has something to report.
 const TAPS_UNIT: &str = "blixard-taps.service";
 
-/// The parts of this host that every unit is made with.
+/// The host settings that apply to every unit.
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub run_dir: PathBuf,
     pub data_dir: PathBuf,
     /// The account that VMs run as.
     pub vms: Account,
-    /// The account that tasks run as; one that may signal a VM's processes could end the VM.
+    /// The account that tasks run as. It is separate so that a task cannot signal a VM's processes.
     pub tasks: Account,
     /// The bridge for taps.
     pub bridge: Option<String>,
-    /// The directory of systemd's run-time settings; another one only in tests.
+    /// The directory of systemd's runtime settings. Only tests override it.
     pub control_dir: PathBuf,
 }
 
 /// The directory in which systemd keeps properties that were set at run time.
 pub const CONTROL_DIR: &str = "/run/systemd/system.control";
 
-/// The units of the systemd that is PID 1 here, over the system bus.
+/// The [`Units`] implementation that talks to PID 1 over the system bus.
 #[derive(Debug)]
 pub struct Systemd<N> {
     settings: Settings,
@@ -117,7 +117,7 @@ impl<N: NixStore> Systemd<N> {
         }
         let unit = vm_unit(&vm.instance, vm.failover);
         let installed = async {
-            // The root is made again, since the stop of an earlier run has removed it.
+            // Re-create the GC root, because stopping the previous run removed it.
             self.runners.keep(vm).await?;
             let exit = self.run_dir.vm_exit(&vm.instance);
             if run_dir::read::<ExitRecord>(&exit)
@@ -125,7 +125,7 @@ impl<N: NixStore> Systemd<N> {
             {
                 run_dir::remove(&exit).map_err(files_of(&unit))?;
             }
-            // Restarts are counted for each placement.
+            // Restarts are counted per placement.
             let run = self.run_dir.vm_run(&vm.instance);
             if !matches!(run_dir::read::<Run>(&run.run()), Ok(Some(run)) if run.generation == vm.generation) {
                 run.remove().map_err(files_of(&unit))?;
@@ -139,7 +139,7 @@ impl<N: NixStore> Systemd<N> {
             Err(error) => Err(error),
         };
         if kept.is_err() {
-            // This is no stop for good. The fence isn't told, or it would never let this generation start again.
+            // This stop is temporary. Do not notify the fence, or it would never let this generation start again.
             match vm.failover {
                 Failover::Manual => self.stop_manual(&vm.instance).await?,
                 Failover::Automatic => self.stop_automatic(&vm.instance, None).await?,
@@ -153,7 +153,7 @@ impl<N: NixStore> Systemd<N> {
         let unit = vm_unit(&vm.instance, vm.failover);
         if vm.failover == Failover::Automatic {
             let (instance, generation) = (vm.instance.clone(), vm.generation);
-            // The fence is asked before the file is written: the gate may start all that it finds there.
+            // Get the fence's permission before writing the file, because the launcher may start any installed unit.
             self.ask_fence(&unit, Request::Allow { epoch, instance, generation }).await?;
         }
         let installed = Installed {
@@ -173,7 +173,7 @@ impl<N: NixStore> Systemd<N> {
                 let stop = Request::Stop { instance: instance.clone(), generation };
                 self.stop_automatic(instance, Some(stop)).await?;
             }
-            // Without its file it may be either kind of VM.
+            // Without the file, the failover policy is unknown.
             None => {
                 self.stop_automatic(instance, None).await?;
                 self.stop_manual(instance).await?;
@@ -191,13 +191,13 @@ impl<N: NixStore> Systemd<N> {
             run_dir::remove(&of(run_dir, instance)).map_err(files_of(&instance.to_string()))?;
         }
         run_dir.vm_run(instance).remove().map_err(files_of(&instance.to_string()))?;
-        // The root goes last, so that the instance is still seen if this agent ends before.
+        // Remove the GC root last, so that the instance is still observed if the agent exits before this point.
         self.runners.release(instance).await
     }
 
     async fn stop_manual(&self, instance: &InstanceId) -> Result<(), UnitsError> {
         let unit = vm_unit(instance, Failover::Manual);
-        // Systemd lets a unit ask its guest only once the unit has said that it has started.
+        // systemd runs a unit's own stop command only after the unit has reported that it has started.
         self.services.ask_to_stop(&unit, instance, |phase| phase == UnitPhase::Starting).await?;
         self.stop_unit_of(instance, &unit, None).await
     }
@@ -205,8 +205,8 @@ impl<N: NixStore> Systemd<N> {
     async fn stop_automatic(&self, instance: &InstanceId, stop: Option<Request>) -> Result<(), UnitsError> {
         let unit = vm_unit(instance, Failover::Automatic);
         if let Some(stop) = stop.clone() {
-            // The fence is told before the guest is off. Otherwise the unit would start it again, even if it is stopped
-            // right after.
+            // Notify the fence before the guest shuts down. Otherwise the unit would restart the guest, even if the
+            // unit is stopped right afterwards.
             match self.ask_fence(&unit, stop).await {
                 Ok(()) | Err(UnitsError::Refused { refusal: FenceRefusal::Runs, .. }) => {}
                 Err(error) => return Err(error),
@@ -247,7 +247,7 @@ impl<N: NixStore> Systemd<N> {
             return limited;
         }
         if matches!(started, Err(UnitsError::Started { .. })) {
-            // A unit that ended before systemd called it started has run all the same, as its record then says.
+            // A unit that exited before systemd considered it started has still run, as its exit record shows.
             self.services.settle(&unit).await.map_err(|source| UnitsError::Start { unit, source })?;
             if self.run_dir.task_exit(task.task).exists() {
                 return Ok(());
@@ -256,8 +256,8 @@ impl<N: NixStore> Systemd<N> {
         started
     }
 
-    /// Stops a unit, and removes the file without which it can't start again. Where `stop` is for the fence, the fence
-    /// first checks that no process of it runs. Returns the record of its last exit, which is removed too.
+    /// Stops a unit and removes the file that it needs to start. If `stop` is given, the fence first verifies that the
+    /// unit has no processes. Returns the last exit record, which is also removed.
     async fn stop(
         &self,
         unit: &str,
@@ -269,7 +269,7 @@ impl<N: NixStore> Systemd<N> {
             if let Some(stop) = stop {
                 self.ask_fence(unit, stop).await?;
             }
-            // No gate lets a unit without its file start, so an inactive one stays so.
+            // The launcher refuses to start a unit without its file, so an inactive unit stays inactive.
             run_dir::remove(file).map_err(files_of(unit))
         };
         self.services.stop(unit, barred).await?;
@@ -304,7 +304,7 @@ impl<N: NixStore> Units for Systemd<N> {
             UnitChange::StartTask(task) => self.start_task(task).await,
             UnitChange::StopTask(task) => {
                 self.stop(&task_unit(*task), &self.run_dir.task(*task), &self.run_dir.task_exit(*task), None).await?;
-                // The root goes last, as that of a VM.
+                // Remove the GC root last, as for a VM.
                 self.runners.release_task(*task).await
             }
         }
@@ -335,7 +335,7 @@ impl<N: NixStore> Units for Systemd<N> {
     }
 
     async fn port(&self, vm: &VmUnit, port: u16) -> Result<Way, UnitsError> {
-        // It runs as it did before until it has its turn in an update.
+        // During a rollout, the instance runs its installed definition until it is updated.
         let installed = run_dir::read::<Installed>(&self.run_dir.vm(&vm.instance)).ok().flatten();
         let vm = installed.map_or_else(|| vm.clone(), |installed| installed.unit);
         let work_dir = self.volumes.path(&vm.instance.to_string());
@@ -386,7 +386,7 @@ impl<N: NixStore> Units for Systemd<N> {
 
     async fn kill_for(&self, vm: &VmUnit, cause: ExitCause) -> Result<(), UnitsError> {
         let path = self.run_dir.vm_run(&vm.instance).stop();
-        // A gate that is still preparing the start would delete the file.
+        // Suspend the launcher first: while it is still preparing the start, it would delete the file.
         self.services.signal(&vm_unit(&vm.instance, vm.failover), "main", SIGSTOP).await?;
         let written = run_dir::write(&path, &cause).map_err(files_of(&vm.instance.to_string()));
         // If the kill fails, a later exit must not get this cause.
@@ -425,18 +425,17 @@ impl<N: NixStore> Units for Systemd<N> {
     }
 }
 
-/// Asks the fence of the host with this run directory, on a thread that may block: a fence that hangs takes two
-/// seconds.
+/// Calls the fence on a blocking thread, because a call to a hung fence takes two seconds.
 ///
 /// # Errors
-/// As [`fence::ask`].
+/// See [`fence::send_request`].
 pub async fn ask_fence(run_dir: &Path, request: Request) -> Result<Reply, fence::AskError> {
     let socket = fence::socket_in(run_dir);
     let asked = tokio::task::spawn_blocking(move || fence::ask(&socket, &request)).await;
     asked.expect("asking doesn't panic")
 }
 
-/// The name of an instance's unit.
+/// Returns the name of an instance's unit.
 pub fn vm_unit(instance: &InstanceId, failover: Failover) -> String {
     let prefix = match failover {
         Failover::Manual => VM_PREFIX,
@@ -445,7 +444,7 @@ pub fn vm_unit(instance: &InstanceId, failover: Failover) -> String {
     format!("{prefix}{instance}.service")
 }
 
-/// The name of a task's unit.
+/// Returns the name of a task's unit.
 pub fn task_unit(task: TaskId) -> String {
     format!("{TASK_PREFIX}{task}.service")
 }

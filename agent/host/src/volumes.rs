@@ -1,12 +1,12 @@
-//! The volumes on this host: a directory for each instance, in which its runner makes them, and a note beside it.
+//! The volumes on this host. Each instance has a directory, in which its runner creates them, and a metadata note.
 //!
 //! ```text
-//!   vms/db-0/data.img             the volumes that db-0 has now
-//!   vms/db-0.given-up-1/data.img  earlier ones, which only a person removes
-//!   vms/.volumes/db-0.json        the generation with which they began, and the names of their images
+//!   vms/db-0/data.img             the current volumes of db-0
+//!   vms/db-0.given-up-1/data.img  abandoned volumes, which only an operator removes
+//!   vms/.volumes/db-0.json        the note: the generation that created them, and the image names
 //! ```
 //!
-//! A runner makes each image that isn't there. So whoever starts one looks first whether those of the last run are.
+//! A runner creates any missing image, so every start first verifies that the images of the last run still exist.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt as _, PermissionsExt};
@@ -32,13 +32,13 @@ pub mod staging;
 
 const NOTES: &str = ".volumes";
 const GIVEN_UP: &str = ".given-up-";
-/// Endings of disk images. A file with another one is an image if it has room for a file system.
+/// Extensions of disk images. A file with another extension is an image if it is large enough for a file system.
 const IMAGES: &[&str] = &["img", "raw", "qcow2", "qcow", "vhd", "vhdx", "vmdk", "vdi", "ext4", "btrfs", "xfs"];
 const MIN_IMAGE: u64 = 1 << 20;
-/// The unit of `st_blocks`, whatever the file system.
+/// The unit of `st_blocks` on every file system.
 const BLOCK: u64 = 512;
 
-/// The reason why an instance can't have its volumes.
+/// An error while preparing or listing volumes.
 #[derive(Debug, thiserror::Error)]
 pub enum VolumesError {
     #[error(
@@ -54,17 +54,17 @@ pub enum VolumesError {
     SetAside { path: PathBuf, source: io::Error },
 }
 
-/// The directory that has those of all instances.
+/// The parent of all instances' volume directories.
 #[derive(Clone, Debug)]
 pub struct VolumeDir(PathBuf);
 
-/// The note beside the volumes of an instance.
+/// The metadata of an instance's volumes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct Note {
     since: Generation,
-    /// The time at which they were found without a note.
+    /// The directory's modification time when it was found without a note.
     written: Timestamp,
-    /// The images that were ever seen.
+    /// All images seen so far.
     images: BTreeSet<String>,
     #[serde(default)]
     backed_up: Timestamp,
@@ -73,22 +73,22 @@ struct Note {
 }
 
 impl VolumeDir {
-    /// The volumes below an agent's `node.data_dir`.
+    /// Returns the volume directory under the agent's `node.data_dir`.
     pub fn of(data_dir: &Path) -> Self {
         Self(data_dir.join("vms"))
     }
 
-    /// The directory that has the volumes of an instance.
+    /// Returns the directory with an instance's volumes.
     pub fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
-    /// Whether a file of this name and size is taken for a volume.
+    /// Returns whether a file with this name and size counts as a volume.
     pub fn is_volume(name: &str, bytes: u64) -> bool {
         !name.starts_with('.') && !name.contains('/') && is_image(name, bytes)
     }
 
-    /// The time at which a directory was last added or removed.
+    /// Returns when a directory was last added or removed.
     pub fn changed_at(&self) -> Option<SystemTime> {
         fs::metadata(&self.0).ok()?.modified().ok()
     }
@@ -96,7 +96,7 @@ impl VolumeDir {
     fn make_notes(&self) -> io::Result<()> {
         if !self.0.exists() {
             fs::create_dir_all(&self.0)?;
-            // Each instance's user passes through to its own directory.
+            // Each instance's user must be able to traverse to its own directory.
             fs::set_permissions(&self.0, fs::Permissions::from_mode(0o711))?;
         }
         fs::DirBuilder::new().recursive(true).mode(0o700).create(self.0.join(NOTES))
@@ -106,11 +106,11 @@ impl VolumeDir {
         self.0.join(NOTES).join(format!("{name}.json"))
     }
 
-    /// Makes sure that an instance starts with the volumes that began with this generation, and without any if they are
-    /// yet to be made. Others are set aside.
+    /// Ensures that an instance starts with the volumes created at generation `since`, or with none if they do not
+    /// exist yet. Older volumes are set aside.
     ///
     /// # Errors
-    /// `Missing`, if they `exist` and aren't there.
+    /// `Missing` if the volumes should `exist` but are absent.
     pub fn begin(
         &self,
         instance: &InstanceId,
@@ -120,8 +120,8 @@ impl VolumeDir {
     ) -> Result<(), VolumesError> {
         let name = instance.to_string();
         let mut note = self.read_note(&name);
-        // Volumes that nobody has noted were brought by a person, or are older than the notes. Later ones than the
-        // cluster knows were made before it was restored.
+        // Volumes without a note were added by an operator or predate notes. Volumes newer than the cluster's record
+        // were created before the cluster was restored.
         let is_earlier = |note: &Note| note.since > Generation(0) && note.since < since;
         if let Some(earlier) = note.take_if(|note| is_earlier(note)) {
             self.set_aside(instance, earlier.since)?;
@@ -137,8 +137,8 @@ impl VolumeDir {
         self.write_note(&name, &Note { since: since.max(noted.since), images, ..noted })
     }
 
-    /// Checks that no image is gone that an instance had when it ran last, and that its runner would make anew. The
-    /// process has to be in the group of the instance's directory.
+    /// Checks that no image from the instance's last run is missing that its runner would re-create. This process must
+    /// be in the group of the instance's directory.
     ///
     /// # Errors
     /// `Missing`.
@@ -159,7 +159,7 @@ impl VolumeDir {
         if gone.is_empty() {
             return Ok(());
         }
-        // A declaration may have left an image behind, which a person has removed since.
+        // An operator may have removed an image that the VM no longer declares.
         let script = fs::read(Path::new(runner.as_str()).join("bin/microvm-run")).unwrap_or_default();
         let script = String::from_utf8_lossy(&script);
         let all_gone = gone.len() == note.images.len();
@@ -173,7 +173,7 @@ impl VolumeDir {
         VolumesError::Missing { instance: name.to_owned(), what, path: self.path(name) }
     }
 
-    /// Every directory that has volumes, in the order of their names. Those without a note get one.
+    /// Returns every directory that contains volumes, sorted by name. Writes any missing notes.
     ///
     /// # Errors
     /// `Read`, `Note`.
@@ -208,7 +208,7 @@ impl VolumeDir {
         Ok(found)
     }
 
-    /// Puts the volumes that began with this generation out of the way, if they are there.
+    /// Sets aside the volumes created at generation `since`, if they exist.
     ///
     /// # Errors
     /// `SetAside`.
@@ -227,7 +227,7 @@ impl VolumeDir {
         moved.map_err(|source| VolumesError::SetAside { path, source })
     }
 
-    /// Notes a backup, if there was one, and the time by which there has to be the next; 0 promises none. The agent tells the
+    /// Records the time of a backup, if any, and the deadline for the next (0 for none). The agent reports both to the
     /// cluster.
     ///
     /// # Errors
@@ -241,14 +241,14 @@ impl VolumeDir {
         self.tell(name)
     }
 
-    /// Has the agent look at the directories anew. It looks at nothing else.
+    /// Triggers a rescan by touching the parent directory, whose mtime is all that the agent watches.
     fn tell(&self, name: &str) -> Result<(), VolumesError> {
         let touched = fs::File::open(&self.0).and_then(|all| all.set_modified(SystemTime::now()));
         touched.map_err(|source| VolumesError::Note { instance: name.to_owned(), path: self.note(name), source })
     }
 
-    /// Makes this directory the one with the volumes of an instance, and sets the earlier one aside. Returns the name that that has
-    /// now.
+    /// Makes `by` the instance's volume directory and sets the previous directory aside. Returns that directory's new
+    /// name.
     ///
     /// # Errors
     /// `SetAside`, `Note`.
@@ -260,7 +260,7 @@ impl VolumeDir {
                 fs::rename(by, &path)?;
                 return Ok(None);
             }
-            // At no time the instance has no volumes, which would be reported.
+            // Swap atomically, so that the volumes are never reported as missing.
             renameat_with(CWD, by, CWD, &path, RenameFlags::EXCHANGE)?;
             fs::rename(by, self.path(&aside))?;
             Ok(Some(aside))
@@ -272,20 +272,19 @@ impl VolumeDir {
         Ok(aside)
     }
 
-    /// The next name for volumes of an instance that are set aside.
+    /// Returns the next free name for an instance's set-aside volumes.
     fn aside(&self, name: &str) -> String {
         let mut names = (1_u32..).map(|number| format!("{name}{GIVEN_UP}{number}"));
         names.find(|aside| !self.path(aside).exists()).expect("a directory has an end")
     }
 
-    /// The bytes that the files of an instance take on this disk; nothing where that can't be seen. An image has holes, which
-    /// take none.
+    /// Returns the bytes allocated to an instance's files, excluding holes, or `None` if they cannot be read.
     pub fn taken(&self, instance: &InstanceId) -> Option<u64> {
         let files = fs::read_dir(self.path(&instance.to_string())).ok()?;
         files.map(|file| Some(file.ok()?.metadata().ok()?.blocks() * BLOCK)).sum()
     }
 
-    /// The images in a directory; nothing where this process may not look into it.
+    /// Returns the images in a directory, or `None` if permission is denied.
     ///
     /// # Errors
     /// `Read`.
@@ -296,7 +295,7 @@ impl VolumeDir {
             for entry in fs::read_dir(&path)? {
                 let entry = entry?;
                 let Ok(name) = entry.file_name().into_string() else { continue };
-                // A link may lead to another disk, and that of the credentials to any file of this process.
+                // A symlink may point to another disk, but the credentials link resolves to a file of this process.
                 if fs::read_link(entry.path()).is_ok_and(|to| to.starts_with("/proc")) {
                     continue;
                 }
@@ -314,7 +313,7 @@ impl VolumeDir {
         }
     }
 
-    /// A note that can't be read counts as none.
+    /// An unreadable note counts as missing.
     fn read_note(&self, name: &str) -> Option<Note> {
         serde_json::from_slice(&fs::read(self.note(name)).ok()?).ok()
     }
@@ -331,15 +330,15 @@ impl VolumeDir {
     }
 }
 
-/// A file without a name on the disk of this directory, which is gone with the last process that has it.
+/// Creates an unnamed file (`O_TMPFILE`) on the file system of `directory`. It is deleted on its last close.
 ///
 /// # Errors
-/// Those of the file system.
+/// Returns any file system error.
 pub fn nameless(directory: &Path) -> io::Result<fs::File> {
     Ok(open(directory, OFlags::TMPFILE | OFlags::RDWR, Mode::RUSR | Mode::WUSR)?.into())
 }
 
-/// Whether a directory is an instance's, or was set aside.
+/// Returns whether `name` is a current or set-aside directory of an instance.
 fn is_known(name: &str) -> bool {
     let of = name.split_once(GIVEN_UP).map_or(name, |(of, _)| of);
     of.parse::<InstanceId>().is_ok_and(|id| id.to_string() == of)
@@ -396,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_in_an_image_take_no_room() {
+    fn holes_do_not_count_as_disk_usage() {
         let dir = tempfile::tempdir().unwrap();
         let (volumes, web) = (VolumeDir::of(dir.path()), "web-0".parse().unwrap());
         assert_eq!(volumes.taken(&web), None);
@@ -410,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_are_made_once_and_missing_ones_are_waited_for() {
+    fn volumes_are_created_once_and_missing_volumes_block_the_start() {
         let host = Host::new();
         host.begin(NOW.0, false).unwrap();
         assert_eq!(host.found(), [], "a runner has yet to make them");
@@ -436,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_that_were_given_up_are_set_aside_and_listed() {
+    fn abandoned_volumes_are_set_aside_and_listed() {
         let host = Host::new();
         host.write("db-0", "data.img");
         assert_eq!(host.found(), [("db-0".to_owned(), 0)], "they are older than the notes");
@@ -452,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_person_has_put_there_is_taken() {
+    fn volumes_added_by_an_operator_are_adopted() {
         let host = Host::new();
         host.write("db-0", "data.img");
         host.found();

@@ -1,16 +1,16 @@
-//! Real-time priority, for a process that must act within seconds however busy the host is.
+//! Real-time priority, so that the fence acts within seconds even on an overloaded host.
 
 #![allow(unsafe_code, reason = "rustix has no sched_setscheduler")]
 
 use std::io;
 
-/// The lowest real-time priority, which still comes before all threads without one.
+/// The lowest real-time priority, which still preempts all non-real-time threads.
 const PRIORITY: i32 = 1;
 
-/// Gives this thread real-time priority; processes that it starts don't get it.
+/// Gives this thread real-time priority. Child processes do not inherit it.
 ///
 /// # Errors
-/// It isn't allowed to: by the limits of its unit, or within some control groups.
+/// Fails if the unit's limits or its cgroup do not permit real-time scheduling.
 pub fn raise() -> io::Result<()> {
     let parameters = libc::sched_param { sched_priority: PRIORITY };
     // SAFETY: the call reads the parameters, which outlive it.

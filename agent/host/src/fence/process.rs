@@ -1,4 +1,4 @@
-//! The process of a fence: it applies the fence's decisions to the slice and the watchdogs, and answers requests.
+//! Applies the fence's decisions to the slice and the watchdogs, and handles requests.
 
 use blixard_core::fence::{Action, Fence, FenceRefusal, Reply, Request, Unable};
 use blixard_core::types::{BootTime, LeaseTerms, Nonce};
@@ -9,13 +9,13 @@ use super::slice::Slice;
 use super::systemd::Systemd;
 use super::watchdog::Watchdog;
 
-/// A fence from its start to its end.
+/// The state of a running fence.
 pub struct Process {
     fence: Fence,
     slice: Slice,
     watchdog: Box<dyn Watchdog>,
     systemd: Systemd,
-    /// The reason why this process can't be armed as long as it lives.
+    /// Why this process can never be armed, if so.
     unable: Option<Unable>,
 }
 
@@ -24,7 +24,7 @@ impl Process {
         Self { fence: Fence::default(), slice, watchdog, systemd, unable }
     }
 
-    /// Answers a request of the process `asking`.
+    /// Handles a request from the process `caller`.
     pub fn answer(&mut self, now: BootTime, request: &Request, asking: Pid) -> Reply {
         let reply = self.fence.handle(now, request, |instance| self.slice.group(instance, asking));
         match request {
@@ -40,7 +40,7 @@ impl Process {
         }
     }
 
-    /// Does the next step. Returns the latest time for another one, or nothing where the fence is to end.
+    /// Performs the next step. Returns the deadline for the following step, or `None` if the fence should exit.
     pub fn turn(&mut self, now: BootTime) -> Option<BootTime> {
         let turn = self.fence.tick(now, self.slice.is_empty());
         match turn.action {
@@ -69,7 +69,7 @@ impl Process {
         Some(turn.wake)
     }
 
-    /// Draws the nonce that arms the fence once, and opens the watchdog device, which counts from here on.
+    /// Opens the watchdog device, which starts its timer, and generates the single-use nonce for arming.
     fn draw(&mut self) -> Result<Nonce, Unable> {
         if let Some(unable) = &self.unable {
             return Err(unable.clone());
@@ -80,7 +80,7 @@ impl Process {
         Ok(Nonce(nonce))
     }
 
-    /// Sets the watchdogs so that they act within the time that the cluster waits.
+    /// Sets both watchdog timeouts so that they fire within the time that the cluster waits.
     fn count_by(&mut self, terms: LeaseTerms) -> Result<(), Unable> {
         self.watchdog.set_timeout(terms.device_timeout_seconds())?;
         self.systemd.set_watchdog(terms.fence_watchdog());

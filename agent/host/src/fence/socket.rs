@@ -1,4 +1,4 @@
-//! The socket of a fence: a connection carries one request and one reply, each a packet, between processes of root.
+//! The fence's socket. A connection carries one request packet and one reply packet, between root processes.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt as _;
@@ -16,17 +16,17 @@ use rustix::net::{
 };
 use rustix::process::{Pid, Uid, geteuid};
 
-/// Most clients that the fence listens to at a time; the others wait until one of these has asked.
+/// Maximum number of concurrent clients. Further clients wait in the backlog.
 pub const MAX_CLIENTS: usize = 32;
 const BACKLOG: i32 = 128;
-/// How long a client may take to send its request.
+/// Timeout for a client to send its request.
 const MAX_SILENCE: Duration = Duration::from_secs(1);
-/// How long a fence may take to answer: a slower one hangs, and is killed for it.
+/// Timeout for the fence's reply. A slower fence is hung, and is killed for that.
 const MAX_ANSWER: Duration = Duration::from_secs(2);
 const MAX_REQUEST: usize = 4096;
 const MAX_REPLY: usize = 256 * 1024;
 
-/// The reason why a fence couldn't be asked.
+/// An error from a call to the fence.
 #[derive(Debug, thiserror::Error)]
 pub enum AskError {
     #[error("cannot reach this host's fence at {}: does blixard-fence.service run?", path.display())]
@@ -37,10 +37,10 @@ pub enum AskError {
     Decode { source: postcard::Error },
 }
 
-/// Asks the fence of this host, and waits for its answer: at most two seconds, unless the request is to end.
+/// Sends a request to this host's fence and waits for the reply: at most two seconds, except for `Request::End`.
 ///
 /// # Errors
-/// It isn't there, doesn't answer, or says what can't be understood: nothing may be started then.
+/// Fails if the fence is absent, does not reply, or sends an undecodable reply. Nothing may be started then.
 pub fn ask(path: &Path, request: &Request) -> Result<Reply, AskError> {
     let unreachable = |source: Errno| AskError::Connect { path: path.to_owned(), source: source.into() };
     let silent = |source: Errno| AskError::Answer { source: source.into() };
@@ -63,16 +63,16 @@ pub fn ask(path: &Path, request: &Request) -> Result<Reply, AskError> {
     postcard::from_bytes(&packet[..length.min(MAX_REPLY)]).map_err(|source| AskError::Decode { source })
 }
 
-/// The socket on which clients call the fence.
+/// The fence's listening socket.
 #[derive(Debug)]
 pub struct Listener {
     socket: OwnedFd,
-    /// The user whose processes may call.
+    /// The only user whose processes may connect.
     owner: Uid,
 }
 
 impl Listener {
-    /// Takes the place of a socket that an earlier fence has left.
+    /// Binds the socket, replacing one left by a previous fence.
     pub fn bind(path: &Path) -> io::Result<Self> {
         let socket = socket(SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)?;
         match fs::remove_file(path) {
@@ -85,7 +85,7 @@ impl Listener {
         Ok(Self { socket, owner: geteuid() })
     }
 
-    /// Adds the clients that have called, as far as there is room.
+    /// Accepts pending connections, up to `MAX_CLIENTS`.
     pub fn accept(&self, clients: &mut Vec<Client>, now: BootTime) {
         while clients.len() < MAX_CLIENTS
             && let Ok(socket) = accept_with(&self.socket, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)
@@ -105,20 +105,20 @@ impl AsFd for Listener {
     }
 }
 
-/// A process that has called, and may ask once.
+/// A connected process, which may send one request.
 #[derive(Debug)]
 pub struct Client {
     socket: OwnedFd,
     pub pid: Pid,
-    /// The time at which the fence gives up on it.
+    /// The time at which the fence drops the connection.
     pub until: BootTime,
 }
 
-/// The outcome of listening to a client once.
+/// The result of one non-blocking read from a client.
 #[derive(Debug)]
 pub enum Heard {
     Request(Request),
-    /// A request that this fence is too old for.
+    /// A request that this fence is too old to decode.
     Unknown,
     Nothing,
     Gone,
@@ -136,7 +136,7 @@ impl Client {
         }
     }
 
-    /// Answers; it is the client's concern whether it takes the answer.
+    /// Sends the reply, ignoring errors: a lost reply is the client's problem.
     pub fn reply(self, reply: &Reply) {
         let packet = postcard::to_stdvec(reply).expect("what a fence says can be encoded");
         let _ = send(&self.socket, &packet, SendFlags::NOSIGNAL);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_another_user_is_not_listened_to() {
+    fn connections_from_other_users_are_rejected() {
         assert_eq!(accepted(geteuid()), 1);
         assert_eq!(accepted(Uid::from_raw(geteuid().as_raw() + 1)), 0);
     }

@@ -1,4 +1,4 @@
-//! The fence's messages to PID 1 and to the journal. Both may hang, so the fence never waits for them.
+//! The fence's messages to PID 1 and the journal. Either may hang, so the fence never blocks on them.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -9,22 +9,22 @@ use blixard_core::types::BootTime;
 use rustix::io::ioctl_fionbio;
 use sd_notify::NotifyState;
 
-/// Least time between two signs of life: while the fence kills, it looks far more often than systemd has to know of.
+/// Minimum interval between keep-alives. While killing, the fence polls far more often than systemd needs to know.
 const MIN_PERIOD: Duration = Duration::from_millis(100);
 
-/// The service manager of this process, if it has one, and the journal.
+/// A non-blocking sender to the service manager, if there is one, and to the journal.
 pub struct Systemd {
     socket: Option<(UnixDatagram, OsString)>,
     journal: Box<dyn Write>,
     next_sign: BootTime,
-    /// How long the process may give no sign of life before it counts as dead, once systemd was told.
+    /// The watchdog timeout, once it has been set.
     watchdog: Option<Duration>,
     status: String,
     complaint: String,
 }
 
 impl Systemd {
-    /// The service manager of the unit that this process is in. A message that nobody takes is lost.
+    /// Creates a notifier for `NOTIFY_SOCKET` and standard error. Undeliverable messages are dropped.
     pub fn of_this_unit() -> Self {
         let _ = ioctl_fionbio(io::stderr(), true);
         Self::at(std::env::var_os("NOTIFY_SOCKET"), Box::new(io::stderr()))
@@ -46,18 +46,18 @@ impl Systemd {
         }
     }
 
-    /// Says that the fence has started: nothing runs.
+    /// Reports that the fence has started, which implies that no automatic instance is running.
     pub fn ready(&self) {
         self.tell(&[NotifyState::Ready]);
     }
 
-    /// Sets the time after which the process counts as dead without a sign of life.
+    /// Sets how long systemd waits for a keep-alive before it considers this process dead.
     pub fn set_watchdog(&mut self, timeout: Duration) {
         self.watchdog = Some(timeout);
         self.sign();
     }
 
-    /// Gives a sign of life, with the fence's state.
+    /// Sends a rate-limited keep-alive, and the status if it has changed.
     pub fn alive(&mut self, now: BootTime, status: String) {
         if self.status != status {
             self.tell(&[NotifyState::Status(&status)]);
@@ -70,7 +70,7 @@ impl Systemd {
         }
     }
 
-    /// Each sign says again when the next one is due, since any of them may be lost.
+    /// Every keep-alive repeats the timeout, because any message may be lost.
     fn sign(&self) {
         let micros = |timeout: Duration| u32::try_from(timeout.as_micros()).unwrap_or(u32::MAX);
         let timeout = self.watchdog.map(|timeout| NotifyState::WatchdogUsec(micros(timeout)));
@@ -78,7 +78,7 @@ impl Systemd {
         self.tell(&states);
     }
 
-    /// Logs a fault once, not at each turn.
+    /// Logs a warning, unless it repeats the previous one.
     pub fn complain(&mut self, complaint: String) {
         if self.complaint != complaint {
             self.log(&complaint);
@@ -90,7 +90,7 @@ impl Systemd {
         let _ = writeln!(self.journal, "blixard fence: {message}");
     }
 
-    /// A message that systemd can't take at once is lost.
+    /// Sends a notification, or drops it if systemd cannot receive it immediately.
     fn tell(&self, states: &[NotifyState<'_>]) {
         let Some((socket, path)) = &self.socket else { return };
         let message: Vec<String> = states.iter().map(ToString::to_string).collect();

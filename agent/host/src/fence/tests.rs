@@ -24,7 +24,7 @@ fn web() -> InstanceId {
     "web-0".parse().unwrap()
 }
 
-/// The state that a watchdog was set to, and the shortest timeout that it can do.
+/// The state of a fake watchdog, and the shortest timeout that it supports.
 #[derive(Debug, Default)]
 struct Told {
     is_open: bool,
@@ -61,7 +61,7 @@ impl Watchdog for FakeWatchdog {
     }
 }
 
-/// A tree of control groups, as far as a fence looks at it.
+/// A fake cgroup tree with the files that the fence uses.
 struct Groups(tempfile::TempDir);
 
 impl Groups {
@@ -77,7 +77,7 @@ impl Groups {
         self.0.path().join("blixard.slice/blixard-fenced.slice")
     }
 
-    /// These processes are in web-0's unit, or none.
+    /// Sets the processes in web-0's unit.
     fn run(&self, processes: &[Pid]) {
         let unit = self.slice().join("blixard-auto@web-0.service");
         for group in [&self.slice(), &unit] {
@@ -101,7 +101,7 @@ fn populate(group: &Path, is_populated: bool) {
     fs::write(group.join("cgroup.events"), events).unwrap();
 }
 
-/// A fence with its control groups, its watchdog and PID 1, whose clock is the test's.
+/// A fence with fake cgroups, watchdog and PID 1, driven by the test's clock.
 struct Host {
     groups: Groups,
     watchdog: FakeWatchdog,
@@ -125,7 +125,7 @@ impl Host {
         Self { groups, watchdog, systemd, process }
     }
 
-    /// One that is armed with the fast profile, holds a lease until 5 s, and runs web-0.
+    /// Returns a host that is armed with the fast profile, holds a lease until 5 s, and runs web-0.
     fn running() -> Self {
         let mut host = Self::new();
         let nonce = host.clear(0);
@@ -171,7 +171,7 @@ impl Host {
         self.watchdog.0.lock().unwrap().pets
     }
 
-    /// All that PID 1 was told since the last call.
+    /// Returns the notifications that PID 1 has received since the last call.
     fn told(&self) -> String {
         let mut told = String::new();
         let mut message = [0; 4096];
@@ -183,7 +183,7 @@ impl Host {
 }
 
 #[test]
-fn what_runs_when_it_begins_is_killed_before_anything_else() {
+fn leftover_processes_are_killed_first_at_startup() {
     let mut host = Host::new();
     host.groups.run(&[getpid()]);
     host.process.turn(at(0));
@@ -198,13 +198,13 @@ fn what_runs_when_it_begins_is_killed_before_anything_else() {
 }
 
 #[test]
-fn each_nonce_is_another() {
+fn nonces_are_unique() {
     let (mut host, mut other) = (Host::new(), Host::new());
     assert_ne!(host.clear(0), other.clear(0));
 }
 
 #[test]
-fn only_a_process_of_the_unit_starts_it() {
+fn only_a_process_in_the_unit_may_request_its_start() {
     let mut host = Host::running();
     let start = Request::Start { instance: web(), generation: GENERATION };
     let stranger = Pid::from_raw(1).unwrap();
@@ -242,7 +242,7 @@ fn at_the_deadline_the_whole_slice_is_killed() {
 }
 
 #[test]
-fn a_host_that_wakes_after_the_deadline_kills_before_it_answers() {
+fn a_host_that_resumes_after_the_deadline_refuses_starts_and_kills() {
     let mut host = Host::running();
     assert_eq!(host.start(3_600_000), Reply::Refused(FenceRefusal::NotArmed));
     host.process.turn(at(3_600_000));
@@ -250,7 +250,7 @@ fn a_host_that_wakes_after_the_deadline_kills_before_it_answers() {
 }
 
 #[test]
-fn what_does_not_die_has_the_device_run_out() {
+fn an_unkillable_process_lets_the_watchdog_expire() {
     let mut host = Host::running();
     host.process.turn(at(5_000));
     let pets = host.pets();
@@ -265,20 +265,20 @@ fn what_does_not_die_has_the_device_run_out() {
 }
 
 #[test]
-fn both_watchdogs_count_by_the_terms() {
+fn both_watchdog_timeouts_follow_the_lease_terms() {
     let mut host = Host::new();
     let nonce = host.clear(0);
     assert_eq!(host.watchdog.0.lock().unwrap().timeout, None);
     assert_eq!(host.arm(0, nonce), Reply::Done);
     assert_eq!(host.watchdog.0.lock().unwrap().timeout, Some(2));
     assert!(host.told().contains("WATCHDOG_USEC=1000000\n"));
-    // PID 1 may not have taken it.
+    // PID 1 may have missed the message.
     host.process.turn(at(1_000));
     assert!(host.told().contains("WATCHDOG_USEC=1000000\nWATCHDOG=1"), "it is said with each sign of life");
 }
 
 #[test]
-fn a_device_that_cannot_count_so_little_is_said_and_nothing_is_armed_again_and_again() {
+fn an_unsupported_watchdog_timeout_is_reported_and_arming_is_not_retried() {
     let mut host = Host::new();
     host.watchdog.0.lock().unwrap().shortest = 3;
     let nonce = host.clear(0);
@@ -294,7 +294,7 @@ fn a_device_that_cannot_count_so_little_is_said_and_nothing_is_armed_again_and_a
 }
 
 #[test]
-fn a_pid_1_that_hears_nothing_holds_up_nothing() {
+fn a_hung_pid_1_does_not_block_the_fence() {
     let mut host = Host::running();
     for second in 0..5_000 {
         let now = second * 1_000;
@@ -308,7 +308,7 @@ fn a_pid_1_that_hears_nothing_holds_up_nothing() {
 }
 
 #[test]
-fn a_device_is_written_to_as_the_kernel_wants_it() {
+fn the_device_follows_the_kernel_watchdog_protocol() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("watchdog");
     let mut device = Device::at(&path);
@@ -327,7 +327,7 @@ fn a_device_is_written_to_as_the_kernel_wants_it() {
     assert_eq!(fs::read_to_string(path).unwrap(), "11V");
 }
 
-/// A fence that serves its socket, by the clock of this machine.
+/// A fence that serves its socket, driven by the real clock.
 struct Serving {
     groups: Groups,
     watchdog: FakeWatchdog,
@@ -355,7 +355,7 @@ impl Serving {
         ask(&self.path(), request).unwrap()
     }
 
-    /// Arm it, for a lease from now.
+    /// Arms the fence with a lease that starts now.
     fn lease(&self) {
         let deadline = Instant::now() + MAX_WAIT;
         let nonce = loop {
@@ -386,7 +386,7 @@ impl Drop for Serving {
 }
 
 #[test]
-fn the_gate_of_a_unit_gets_its_yes() {
+fn a_launcher_in_its_unit_is_allowed_to_start() {
     let fence = Serving::start();
     fence.lease();
     fence.ask(&Request::Allow { epoch: EPOCH, instance: web(), generation: GENERATION });
@@ -397,20 +397,20 @@ fn the_gate_of_a_unit_gets_its_yes() {
 }
 
 #[test]
-fn only_its_own_user_may_ask() {
+fn the_socket_is_accessible_only_to_its_owner() {
     use std::os::unix::fs::PermissionsExt as _;
     let fence = Serving::start();
     assert_eq!(fs::metadata(fence.path()).unwrap().permissions().mode() & 0o777, 0o600);
 }
 
 #[test]
-fn a_connection_is_good_for_one_request() {
+fn a_connection_serves_one_request() {
     let fence = Serving::start();
     let caller = call(&fence.path());
     let status = postcard::to_stdvec(&Request::Status).unwrap();
     send(&caller, &status, SendFlags::NOSIGNAL).unwrap();
     assert!(receive(&caller).is_ok_and(|packet| !packet.is_empty()));
-    // Whether a second one is still taken is chance; nobody answers it.
+    // Sending a second request may or may not succeed, but it gets no reply.
     let _ = send(&caller, &status, SendFlags::NOSIGNAL);
     let next = receive(&caller);
     assert!(next.as_ref().map_or(true, Vec::is_empty), "{next:?}");
@@ -424,7 +424,7 @@ fn receive(caller: &OwnedFd) -> Result<Vec<u8>, Errno> {
 }
 
 #[test]
-fn no_more_clients_are_taken_than_it_has_room_for() {
+fn accepted_clients_are_limited() {
     let dir = tempfile::tempdir().unwrap();
     let listener = Listener::bind(&socket_in(dir.path())).unwrap();
     let _callers: Vec<OwnedFd> = (0..=MAX_CLIENTS).map(|_| call(&socket_in(dir.path()))).collect();
@@ -437,7 +437,7 @@ fn no_more_clients_are_taken_than_it_has_room_for() {
 }
 
 #[test]
-fn clients_that_say_nothing_keep_nobody_waiting_for_long() {
+fn idle_clients_do_not_starve_others() {
     let fence = Serving::start();
     fence.lease();
     let silent: Vec<OwnedFd> = (0..2 * MAX_CLIENTS).map(|_| call(&fence.path())).collect();
@@ -445,7 +445,7 @@ fn clients_that_say_nothing_keep_nobody_waiting_for_long() {
     drop(silent);
 }
 
-/// As a client does that is told to wait longer than it may.
+/// Requests the status, retrying after timeouts.
 fn ask_until_heard(fence: &Serving) -> Reply {
     let deadline = Instant::now() + MAX_WAIT;
     loop {
@@ -457,7 +457,7 @@ fn ask_until_heard(fence: &Serving) -> Reply {
 }
 
 #[test]
-fn what_an_older_fence_does_not_know_it_refuses() {
+fn unknown_requests_are_refused() {
     let fence = Serving::start();
     let caller = call(&fence.path());
     send(&caller, &[200, 1, 2, 3], SendFlags::NOSIGNAL).unwrap();
@@ -466,7 +466,7 @@ fn what_an_older_fence_does_not_know_it_refuses() {
 }
 
 #[test]
-fn the_longest_status_arrives() {
+fn the_largest_status_fits_in_a_reply() {
     let fence = Serving::start();
     fence.lease();
     for number in 0..MAX_ALLOWED {
@@ -479,7 +479,7 @@ fn the_longest_status_arrives() {
 }
 
 #[test]
-fn who_tells_it_to_end_hears_so_when_nothing_runs_and_the_device_is_closed() {
+fn shutdown_is_acknowledged_after_the_slice_is_empty_and_the_device_is_closed() {
     let mut fence = Serving::start();
     fence.lease();
     fence.groups.run(&[getpid()]);
@@ -493,7 +493,7 @@ fn who_tells_it_to_end_hears_so_when_nothing_runs_and_the_device_is_closed() {
     assert_eq!(told.join().unwrap(), Reply::Done);
     assert!(!fence.watchdog.0.lock().unwrap().is_open);
     fence.thread.take().unwrap().join().unwrap();
-    // A process that another test starts just now has the socket, too, until it executes its program.
+    // A child that another test has just forked also holds the socket until it calls exec.
     while !ask(&fence.path(), &Request::Status).unwrap_err().to_string().contains("blixard-fence.service") {
         assert!(Instant::now() < deadline, "its socket is still there");
     }

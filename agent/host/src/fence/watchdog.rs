@@ -1,8 +1,8 @@
-//! The watchdog device, which resets the host if the fence doesn't say in time that all is well.
+//! The watchdog device, which resets the host unless the fence pets it in time.
 //!
-//! The device goes on counting when the process dies that has it open. Only a close in the right way stops it
-//! (`linux/watchdog.h`). [`set_timeout`] is the one place with `unsafe`: a number of that header, with an
-//! argument of the type that it demands.
+//! The timer keeps running when the process that opened the device dies. Only a magic close stops it
+//! (`linux/watchdog.h`). [`set_timeout`] contains the only `unsafe` block: an ioctl from that header, with an
+//! argument of the required type.
 #![allow(unsafe_code)]
 
 use std::fmt;
@@ -18,46 +18,46 @@ use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 const WDIOC_SETTIMEOUT: Opcode = opcode::read_write::<u32>(b'W', 6);
 /// The device only raises an alarm.
 const WDIOF_ALARMONLY: u32 = 0x0400;
-/// The first device of the kernel; named by default, and then any will do.
+/// The kernel's first watchdog device. It is the default, and means that any usable device may be chosen.
 const ANY: &str = "/dev/watchdog";
 const CLASS: &str = "/sys/class/watchdog";
-/// The identity of the kernel's own software.
+/// The identity of the kernel's software watchdog.
 const SOFTDOG: &str = "Software Watchdog";
-/// Written before the device is closed: it then stops counting, if its driver allows that.
+/// Written before closing the device to stop its timer, if the driver allows that.
 const MAGIC_CLOSE: &[u8] = b"V";
 
 /// A timer that resets the host unless it is petted.
 pub trait Watchdog {
-    /// Opens the watchdog, if that wasn't done yet: it counts from now on.
+    /// Opens the watchdog, which starts its timer. Does nothing if it is already open.
     ///
     /// # Errors
-    /// It isn't there, or another has it.
+    /// Fails if the device is missing or in use.
     fn open(&mut self) -> Result<(), Unable>;
 
-    /// Sets the time without being petted after which it resets the host.
+    /// Sets how long after the last pet the watchdog resets the host.
     ///
     /// # Errors
-    /// It can't count so far, or not so little.
+    /// Fails if the device does not support the timeout.
     fn set_timeout(&mut self, seconds: u32) -> Result<(), Unable>;
 
-    /// Says that all is well. A watchdog that isn't open is left alone.
+    /// Restarts the timer. Does nothing if the watchdog is not open.
     ///
     /// # Errors
-    /// It wasn't heard: the host will be reset.
+    /// Fails if the write fails. The host will then be reset.
     fn pet(&mut self) -> io::Result<()>;
 
-    /// Stops it from counting.
+    /// Stops the timer.
     fn disarm(&mut self);
 }
 
-/// Devices of the kernel's watchdog interface: one that a person has named, or whichever will do.
+/// A kernel watchdog device: the configured one, or any usable one.
 ///
-/// A device may take no time as short as this host's terms want it, and then the next one is tried. It may also go on
-/// counting after it was closed. So all that were opened stay open, and are petted.
+/// If a device does not support the timeout that the lease terms require, the next is tried. A device may keep running
+/// after it is closed, so all opened devices stay open and are petted.
 #[derive(Debug)]
 pub struct Device {
     path: PathBuf,
-    /// The last one counts by the terms.
+    /// The last device has the timeout from the lease terms.
     open: Vec<(PathBuf, File)>,
 }
 
@@ -66,7 +66,7 @@ impl Device {
         Self { path: path.into(), open: Vec::new() }
     }
 
-    /// Opens the next device that wasn't tried yet.
+    /// Opens the next untried device.
     fn open_next(&mut self) -> Result<(), Unable> {
         let candidates = if self.path == Path::new(ANY) { able(Path::new(CLASS)) } else { Vec::new() };
         let named = vec![self.path.clone()];
@@ -92,8 +92,8 @@ fn unable(device: &Path, reason: &dyn fmt::Display) -> Unable {
     Unable::Watchdog { device: device.display().to_string(), reason: reason.to_string() }
 }
 
-/// The devices that reset a host, by what the kernel says of each. The kernel's own software comes last: it doesn't help
-/// where the kernel hangs.
+/// Returns the devices that can reset the host, according to sysfs. The software watchdog comes last, because it does
+/// not help if the kernel hangs.
 fn able(class: &Path) -> Vec<PathBuf> {
     let mut able = Vec::new();
     for entry in fs::read_dir(class).into_iter().flatten().flatten() {
@@ -114,8 +114,8 @@ fn set_timeout(path: &Path, file: &File, seconds: u32) -> Result<(), Unable> {
     // SAFETY: WDIOC_SETTIMEOUT reads and writes an int.
     let set = unsafe { ioctl(file, Updater::<WDIOC_SETTIMEOUT, u32>::new(&mut granted)) };
     set.map_err(|error| unable(path, &format_args!("it can't be set to {seconds} s: {error}")))?;
-    // Drivers round the time. A much shorter one would reset a host whose fence is well, and a longer one would reset a
-    // host after its instances have started elsewhere.
+    // Drivers round the timeout. A much shorter timeout would reset a host whose fence is healthy, and a longer one
+    // would reset the host only after its instances have started elsewhere.
     if (seconds.div_ceil(2)..=seconds).contains(&granted) {
         Ok(())
     } else {
@@ -141,7 +141,7 @@ impl Watchdog for Device {
                 Some(Ok(())) => return Ok(()),
             }
         }
-        // The next terms may suit one of those before.
+        // One of the earlier devices may support the next lease terms.
         self.open.rotate_left(1);
         if let Unable::Watchdog { reason, .. } = &mut first
             && self.open.len() > 1
@@ -157,13 +157,13 @@ impl Watchdog for Device {
 
     fn disarm(&mut self) {
         for (_, mut file) in self.open.drain(..) {
-            // If the device goes on counting, the host has to shut down within its time.
+            // If the timer keeps running, the host must shut down before it expires.
             let _ = file.write_all(MAGIC_CLOSE);
         }
     }
 }
 
-/// No watchdog, as the host's configuration says.
+/// A no-op watchdog, for hosts that are configured without a device.
 #[derive(Debug)]
 pub struct NoWatchdog;
 
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hardware_that_resets_the_host_comes_first_and_an_alarm_is_none() {
+    fn hardware_watchdogs_come_first_and_alarm_only_devices_are_skipped() {
         let class = tempfile::tempdir().unwrap();
         for (name, identity, options) in [
             ("watchdog0", SOFTDOG, "0x8180"),
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_that_is_named_is_the_only_one_that_is_tried() {
+    fn a_configured_device_is_the_only_one_tried() {
         let mut device = Device::at("/nowhere/watchdog");
         let error = device.open().unwrap_err().to_string();
         assert!(error.contains("/nowhere/watchdog") && error.contains("No such file"), "{error}");

@@ -1,4 +1,4 @@
-//! The question to a guest whether it still lives. One that has answered, and then is silent for long, is to be restarted.
+//! Liveness checks. A guest that has passed its check and then keeps failing it is restarted.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,20 +10,20 @@ use tokio::sync::watch;
 
 use super::{FindGuest, Guest, RESPONSE_TIMEOUT, ask, one};
 
-/// The time between two questions, and between the first ones, to a guest that may still boot.
+/// Interval between checks. Until a guest first passes, the interval may be as short as `MIN_STARTUP_INTERVAL`.
 const EVERY: Duration = Duration::from_secs(5);
 const FIRST: Duration = Duration::from_secs(1);
-/// The time for which a guest may be silent.
+/// How long a guest may fail its check before it is considered dead.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Since when a guest is silent, and how that shows. One that has never answered isn't: it may take any time to boot.
+/// When a guest started failing, and the last error. A guest that has never passed is still booting, not failing.
 type Silence = (Instant, String);
 
-/// The guests that are asked.
+/// The liveness checks of this host's guests.
 pub struct Lives {
     find: FindGuest,
     guests: BTreeMap<InstanceId, Guest<Silence>>,
-    /// The last time at which all were silent.
+    /// The last time at which all guests were failing.
     all_silent: Option<Instant>,
     news: watch::Sender<u64>,
 }
@@ -33,7 +33,7 @@ impl Lives {
         Self { find, guests: BTreeMap::new(), all_silent: None, news }
     }
 
-    /// Asks these guests from now on, and no others.
+    /// Sets the guests whose liveness is checked.
     pub fn follow(&mut self, wanted: BTreeMap<InstanceId, Check>) {
         self.guests.retain(|id, guest| wanted.get(id) == Some(&guest.check));
         for (id, check) in wanted {
@@ -47,16 +47,16 @@ impl Lives {
         }
     }
 
-    /// The guests that don't live any more, each with how that shows. They are asked anew from the beginning.
+    /// Returns the dead guests with their last errors, and resets their checks.
     ///
-    /// There are none while all guests of a host are silent, if it has several: then its network is at fault.
+    /// Returns none while several guests are checked and all are failing, because that indicates a host network fault.
     pub fn take_dead(&mut self) -> BTreeMap<InstanceId, String> {
         let is_silent = |guest: &Guest<Silence>| guest.seen.borrow().is_some();
         if self.guests.len() > 1 && self.guests.values().all(is_silent) {
             self.all_silent = Some(Instant::now());
             return BTreeMap::new();
         }
-        // Once the network is back, each has its time to answer.
+        // After the network recovers, each guest gets the full timeout again.
         let all_silent = self.all_silent;
         let dead = |(id, guest): (&InstanceId, &Guest<Silence>)| match &*guest.seen.borrow() {
             Some((since, why)) if all_silent.map_or(*since, |all| all.max(*since)).elapsed() >= PATIENCE => {
@@ -67,7 +67,7 @@ impl Lives {
         let dead: BTreeMap<_, _> = self.guests.iter().filter_map(dead).collect();
         for id in dead.keys() {
             self.guests.remove(id);
-            // The next start removes it as well, but the guest may be followed again before that.
+            // The next start also removes the marker, but checks may resume before that.
             let _ = fs::remove_file((self.find)(id).alive);
         }
         dead
@@ -80,7 +80,7 @@ async fn ask_while_it_lives(
     say: watch::Sender<Option<Silence>>,
     news: watch::Sender<u64>,
 ) {
-    // The marker outlives the agent, so a guest that hangs while the agent restarts is not taken for one that boots.
+    // The marker outlives the agent, so a guest that hangs during an agent restart is not mistaken for a booting one.
     let (marker, text) = (find().alive, check.to_string());
     let mut has_lived = fs::read_to_string(&marker).is_ok_and(|passed| passed == text);
     loop {
@@ -88,7 +88,7 @@ async fn ask_while_it_lives(
         match ask(&check, &find, RESPONSE_TIMEOUT).await {
             Ok(()) => {
                 if !has_lived {
-                    // Without the marker, only the next agent waits for a first answer again.
+                    // If this fails, the next agent merely waits for a first success again.
                     let _ = fs::write(&marker, &text);
                 }
                 has_lived = true;
@@ -120,7 +120,7 @@ mod tests {
         Guest { check: "tcp://127.0.0.1:1".parse().unwrap(), seen: watch::channel(silent).1, asking }
     }
 
-    /// The dead of guests that are silent for so many seconds.
+    /// Returns which guests are dead, given how many seconds each has been failing.
     fn dead(guests: &[Option<u64>]) -> Vec<String> {
         let mut lives = Lives::new(Arc::new(|_| GuestWays::default()), watch::Sender::new(0));
         for (number, silent) in guests.iter().enumerate() {
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_is_silent_for_long_is_dead_unless_all_are() {
+    async fn a_guest_is_dead_after_the_timeout_unless_all_guests_are_failing() {
         assert_eq!(dead(&[Some(31), None, Some(29)]), ["web-0"]);
         assert_eq!(dead(&[Some(31)]), ["web-0"], "it is the only one");
         assert_eq!(dead(&[Some(31), Some(1)]), [""; 0], "the network is at fault");
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn none_is_dead_at_the_moment_when_the_network_is_back() {
+    async fn no_guest_is_dead_right_after_the_network_recovers() {
         let mut lives = Lives::new(Arc::new(|_| GuestWays::default()), watch::Sender::new(0));
         let [web, db] = ["web-0", "db-0"].map(|id| id.parse::<InstanceId>().unwrap());
         for id in [&web, &db] {
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_agent_knows_that_a_guest_has_answered() {
+    async fn a_restarted_agent_remembers_that_a_guest_has_passed() {
         let dir = tempfile::tempdir().unwrap();
         let alive = dir.path().join("web-0.alive");
         let listener = tokio::net::TcpListener::bind("127.0.0.78:0").await.unwrap();
@@ -170,9 +170,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_never_answered_may_still_boot() {
+    async fn a_guest_that_never_passed_counts_as_booting() {
         let mut lives = Lives::new(Arc::new(|_| GuestWays::default()), watch::Sender::new(0));
-        // A port that was free a moment ago may be another test's by now; nobody listens on the first.
+        // Another test could take a port that was just free. Nothing listens on port 1.
         let wanted = [("web-0".parse().unwrap(), "tcp://127.0.0.1:1".parse().unwrap())];
         lives.follow(wanted.into());
         let guest = lives.guests.values().next().unwrap();

@@ -1,4 +1,4 @@
-//! Readiness: what a series of check results says about a guest, and when to check next.
+//! Derives a guest's readiness, and the time of its next check, from a series of check results.
 
 use std::time::{Duration, Instant};
 
@@ -7,23 +7,23 @@ use blixard_core::unit::{SLOW_START, Unready};
 
 use super::CheckError;
 
-/// The time between two checks of a guest that passes.
+/// Interval between checks of a passing guest.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The pause after a failure grows from this to [`INTERVAL`], as an eighth of the time for which the check has failed.
+/// The pause after a failure is an eighth of the time spent failing, between this and [`CHECK_INTERVAL`].
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// A ready guest becomes unready after this many failures in a row, or after failing for this long.
 const MAX_FAILURES: u32 = 3;
 const MAX_FAILING: Duration = Duration::from_secs(30);
-/// The shortest time between two reasons for the same guest: each is a log entry of the cluster.
+/// Minimum interval between changes of a guest's reported reason, because each change is a Raft log entry.
 const REASON_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The readiness of one guest.
 pub(super) struct Readiness {
-    /// The reported fault; none while the guest is ready.
+    /// The reported failure, or `None` while the guest is ready.
     pub unready: Option<Unready>,
     reported_at: Option<Instant>,
-    /// The start of the first in a row of failed checks, and their number.
+    /// When the current run of consecutive failures started, and its length.
     failing: Option<(Instant, u32)>,
     waiting: String,
 }
@@ -38,7 +38,7 @@ impl Readiness {
 
     /// Records the result of a check that ran from `began` to `now`. Returns the pause before the next one.
     pub fn record(&mut self, result: Result<(), CheckError>, began: Instant, now: Instant) -> Duration {
-        // A slow guest gets as much time without a check as the last one took.
+        // A slow guest gets a pause as long as the last check took.
         let took = (now - began).min(MAX_PAUSE);
         let Err(error) = result else {
             (self.unready, self.failing) = (None, None);

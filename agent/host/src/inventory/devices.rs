@@ -1,4 +1,4 @@
-//! The devices that VMs depend on, as they are now: KVM, watchdogs, bridges and the disk.
+//! The current state of the devices that VMs depend on: KVM, watchdogs, bridges and the disk.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -6,11 +6,11 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// The kernel's directory of devices by their kinds.
+/// The sysfs directory of device classes.
 pub const CLASSES: &str = "/sys/class";
 /// The kernel's network settings.
 pub const SYSCTLS: &str = "/proc/sys/net";
-/// Writes that are timed, unless they take longer than this together.
+/// Number of timed writes. The measurement stops early after `WRITE_BUDGET`.
 const WRITES: usize = 15;
 const WRITE_FOR: Duration = Duration::from_secs(1);
 /// Set in the flags of a link that is up (`netdevice(7)`).
@@ -20,23 +20,23 @@ const IFF_UP: u32 = 1;
 pub struct Bridge {
     pub up: bool,
     pub mtu: u32,
-    /// Its ports that aren't taps, with their MTUs.
+    /// The ports that are not taps, with their MTUs.
     pub uplinks: BTreeMap<String, u32>,
     pub taps: BTreeMap<String, u32>,
 }
 
-/// Whether this process may use `/dev/kvm`.
+/// Returns whether this process may use `/dev/kvm`.
 pub fn has_kvm() -> bool {
     File::options().read(true).write(true).open("/dev/kvm").is_ok()
 }
 
-/// The identities of the watchdogs that count now.
+/// Returns the identities of the active watchdogs.
 pub fn watchdogs(classes: &Path) -> Vec<String> {
     let active = entries(&classes.join("watchdog")).filter(|device| value(device, "state") == "active");
     active.map(|device| value(&device, "identity")).collect()
 }
 
-/// The bridge of this name, if there is one.
+/// Returns the bridge called `name`, if it exists.
 pub fn bridge(classes: &Path, name: &str) -> Option<Bridge> {
     let link = |name: &str| classes.join("net").join(name);
     let mtu = |name: &str| value(&link(name), "mtu").parse().unwrap_or_default();
@@ -64,10 +64,10 @@ pub fn ipv6_macvtaps(classes: &Path, sysctls: &Path) -> Vec<String> {
     names.filter(|name| value(&sysctls.join("ipv6/conf").join(name), "disable_ipv6") == "0").collect()
 }
 
-/// The times of some small appends with `fdatasync` in a directory, as the log makes them. Blocks for as long.
+/// Measures the latency of small appends with `fdatasync` in `dir`, like those of the WAL. Blocks while measuring.
 ///
 /// # Errors
-/// Those of the file system.
+/// Returns any file system error.
 pub fn time_writes(dir: &Path) -> io::Result<Vec<Duration>> {
     let path = dir.join("timed-writes");
     let mut file = File::create(&path)?;
@@ -77,7 +77,7 @@ pub fn time_writes(dir: &Path) -> io::Result<Vec<Duration>> {
         file.write_all(&[1; 4096]).and_then(|()| file.sync_data()).map(|()| begun.elapsed())
     });
     let times = times.collect();
-    // Another examination may have removed it.
+    // A concurrent measurement may have removed the file.
     let _ = fs::remove_file(path);
     times
 }
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_watchdog_that_counts_is_named() {
+    fn only_active_watchdogs_are_listed() {
         let classes = tempfile::tempdir().unwrap();
         for (device, state, identity) in
             [("watchdog0", "inactive\n", "iTCO_wdt\n"), ("watchdog1", "active\n", "Software Watchdog\n")]

@@ -1,4 +1,4 @@
-//! The use of this machine's resources, as the kernel counts it.
+//! This machine's resource usage, from kernel counters.
 
 use std::fs;
 use std::path::Path;
@@ -7,14 +7,14 @@ use blixard_core::unit::HostUsage;
 
 use super::{ProbeError, kib, stat_disk, text};
 
-/// The kernel counts processor time in hundredths of a second (`USER_HZ`).
+/// The kernel counts CPU time in hundredths of a second (`USER_HZ`).
 const TICK_NS: u64 = 10_000_000;
 const LINKS: &str = "/sys/class/net";
 
-/// The use of the processors, the memory, the disk with the volumes in `data_dir`, and the network.
+/// Returns the usage of CPUs, memory, the network, and the disk that contains `data_dir`.
 ///
 /// # Errors
-/// A file of the kernel can't be read.
+/// Fails if a file in `/proc` or the disk's statistics cannot be read.
 pub fn usage(data_dir: &Path) -> Result<HostUsage, ProbeError> {
     let (memory, disk) = (text("/proc/meminfo")?, stat_disk(data_dir)?);
     let (cpus, busy_ns) = busy(&text("/proc/stat")?);
@@ -36,7 +36,7 @@ pub fn usage(data_dir: &Path) -> Result<HostUsage, ProbeError> {
     })
 }
 
-/// The links to other machines: those with a device, or with another end (veth).
+/// Returns the external links: those backed by a device or with a peer (veth).
 fn links() -> Vec<String> {
     let names =
         fs::read_dir(LINKS).into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().into_string().ok());
@@ -52,11 +52,11 @@ fn number(path: &str) -> Option<u64> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
-/// The number of processors, and the time for which they have worked: all but what they were idle or waited for a disk.
+/// Returns the number of CPUs and their busy time in nanoseconds, which excludes idle and iowait time.
 fn busy(stat: &str) -> (u32, u64) {
     let cpus = stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count();
     let all = stat.lines().next().unwrap_or_default();
-    // user, nice, system, idle, iowait, irq, softirq, steal; what follows is part of the first two (`proc_stat(5)`).
+    // user, nice, system, idle, iowait, irq, softirq, steal. The first two include later fields (`proc_stat(5)`).
     let times = all.split_whitespace().skip(1).take(8).enumerate().filter(|(place, _)| !matches!(place, 3 | 4));
     let ticks: u64 = times.filter_map(|(_, text)| text.parse::<u64>().ok()).sum();
     (u32::try_from(cpus).unwrap_or(u32::MAX), ticks.saturating_mul(TICK_NS))
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processors_are_busy_for_all_but_their_idle_time() {
+    fn busy_time_excludes_idle_and_iowait() {
         let stat = "cpu  10 1 5 900 70 2 3 4 8 0\ncpu0 5 1 2 450 35 1 1 2 4 0\ncpu1 5 0 3 450 35 1 2 2 4 0\nintr 1\n";
         assert_eq!(busy(stat), (2, 250_000_000));
         let usage = usage(Path::new("/")).unwrap();

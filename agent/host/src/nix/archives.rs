@@ -1,4 +1,4 @@
-//! Archives of store paths, in the format of `nix-store --dump`, for another host.
+//! Streams store paths to another host as NAR archives (the format of `nix-store --dump`).
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
@@ -13,20 +13,20 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::program::Program;
 
-/// Archives one behind the other, in parts, and behind them the reason why there are no more.
+/// Concatenated archives in chunks. An error is the last item.
 pub type Archives = BoxStream<'static, Result<Vec<u8>, String>>;
-/// An answer that takes a while, or a reason for a person.
+/// A pending response from a peer. The error is a user-facing message.
 pub type Soon<T> = BoxFuture<'static, Result<T, String>>;
 
-/// The bytes of a part, about.
+/// Approximate size of a chunk.
 const PART: usize = 64 << 10;
-/// Parts that wait for a slow reader.
+/// Number of chunks buffered for a slow reader.
 const WAITING: usize = 4;
 
 type Sender = mpsc::Sender<Result<Vec<u8>, String>>;
 
-/// Reads these paths, if this runner needs them, until nobody listens any more. The answer begins at once: the store may take
-/// its time.
+/// Streams `paths`, which must be in the closure of `runner`, until the receiver is dropped. Returns immediately,
+/// because the store may be slow.
 pub fn read(nix: Program, runner: StorePath, paths: Vec<String>) -> Archives {
     let (sender, archives) = mpsc::channel(WAITING);
     tokio::spawn(async move {
@@ -38,7 +38,7 @@ pub fn read(nix: Program, runner: StorePath, paths: Vec<String>) -> Archives {
     ReceiverStream::new(archives).boxed()
 }
 
-/// Whether this runner needs all of these paths. Others of the store are nobody's business.
+/// Checks that all `paths` are in the closure of `runner`. Peers may not read any other store path.
 async fn check(nix: &Program, runner: &StorePath, paths: &[String]) -> Result<(), String> {
     let needed = nix.requisites(runner.as_str()).await?;
     let needed: BTreeSet<_> = needed.lines().collect();
@@ -61,13 +61,13 @@ fn send_all(paths: &[String], to: &Sender) {
     }
 }
 
-/// Sends the archive of a path. Returns whether somebody still listens.
+/// Sends the archive of a path. Returns whether the receiver is still open.
 fn send(path: &str, to: &Sender) -> Result<bool, String> {
     let mut encoder = Encoder::new(path).map_err(|error| error.to_string())?;
     let mut buffer = vec![0; PART];
     loop {
         let mut part = Vec::with_capacity(2 * PART);
-        // The encoder returns each entry of a directory by itself.
+        // The encoder returns each directory entry in a separate read.
         while part.len() < PART {
             match encoder.read(&mut buffer).map_err(|error| error.to_string())? {
                 0 => break,

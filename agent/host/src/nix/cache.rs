@@ -1,4 +1,4 @@
-//! A binary cache in a directory, into which another host sends store paths.
+//! A temporary binary cache in a directory, filled with store paths from another host.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,21 +12,21 @@ use super::archives::Archives;
 use super::contents::Listed;
 use super::copies::remove;
 
-/// Longest silence of a host that sends.
+/// Timeout for the next chunk from a peer.
 const SILENCE: Duration = Duration::from_secs(20);
 const BUFFER: usize = 1 << 20;
 
-/// The reason why a copy wasn't made, for a person.
+/// Why a fetch failed, with a user-facing message.
 pub enum Fault {
-    /// Another host may do, and this one next time.
+    /// Another peer, or a retry with this peer, may succeed.
     Passing(String),
-    /// This host has something else than is listed here.
+    /// The peer's copy differs from this host's list.
     Wrong(String),
-    /// No host makes a difference.
+    /// A local failure, which no peer can fix.
     Here(String),
 }
 
-/// The cache goes with this.
+/// The cache directory, which is removed on drop.
 pub struct Cache(PathBuf);
 
 impl Cache {
@@ -42,7 +42,7 @@ impl Cache {
         &self.0
     }
 
-    /// Writes the archives of these paths, each as long as it is listed.
+    /// Splits the stream into one archive for each path, using the listed sizes.
     pub async fn receive(&self, mut archives: Archives, paths: &[&Listed]) -> Result<(), Fault> {
         let failed = |error: io::Error| self.cannot_write(&error);
         let mut part = Vec::new();
@@ -78,7 +78,7 @@ impl Cache {
 
 impl Drop for Cache {
     fn drop(&mut self) {
-        // The next one removes the rest.
+        // The next `create` removes any remainder.
         let _ = remove(&self.0);
     }
 }

@@ -1,7 +1,7 @@
-//! The contents of store paths as this host's own system lists them: by its hashes, what another host sends is checked.
+//! The list of store paths in this host's system configuration. Paths from other hosts are verified against its hashes.
 //!
-//! The list is in the format of `nix-store --dump-db`. Of each path it has these lines: the path, the hash and the size of its
-//! archive, its deriver or nothing, the number of its references, and each of them.
+//! The list has the format of `nix-store --dump-db`. Each path has these lines: the path, the NAR hash, the NAR size,
+//! the deriver (possibly empty), the number of references, and one line for each reference.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::Lines;
@@ -17,14 +17,14 @@ pub struct Contents(BTreeMap<String, Listed>);
 pub struct Listed {
     pub path: String,
     hash: String,
-    /// The length of its archive in bytes.
+    /// The NAR size in bytes.
     pub size: u64,
     references: Vec<String>,
 }
 
 impl Contents {
     /// # Errors
-    /// The first line that isn't as it should be.
+    /// Fails with the path of the first malformed entry.
     pub fn parse(text: &str) -> Result<Self, String> {
         let (mut lines, mut contents) = (text.lines(), BTreeMap::new());
         while let Some(path) = lines.find(|line| !line.is_empty()) {
@@ -34,10 +34,10 @@ impl Contents {
         Ok(Self(contents))
     }
 
-    /// A path and all that it needs; what a path refers to comes before it. Nothing if one of them isn't listed.
+    /// Returns the closure of a path, dependencies first, or `None` if any path in it is not listed.
     pub fn closure(&self, of: &StorePath) -> Option<Vec<&Listed>> {
         let (mut begun, mut closure) = (BTreeSet::new(), Vec::new());
-        // Each path is there twice: it comes last once its references are done.
+        // Each path is pushed twice. The second entry is popped after all its references.
         let mut left = vec![(self.0.get(of.as_str())?, false)];
         while let Some((listed, is_done)) = left.pop() {
             if is_done {
@@ -58,22 +58,22 @@ impl Listed {
         let (path, hash, size) = (path_of(path)?, lines.next()?, lines.next()?.parse().ok()?);
         let (_deriver, count) = (lines.next()?, lines.next()?.parse::<usize>().ok()?);
         let references = lines.take(count).map(path_of).collect::<Option<Vec<_>>>()?;
-        // Without its algorithm it is of that one.
+        // A hash without an algorithm prefix is SHA-256.
         let hash = if hash.contains([':', '-']) { hash.to_owned() } else { format!("sha256:{hash}") };
         let is_hash = hash.bytes().all(|byte| byte.is_ascii_graphic());
         (is_hash && references.len() == count).then_some(Self { path, hash, size, references })
     }
 
-    /// The part of its name that no other path has.
+    /// Returns the hash part of the store path.
     pub fn digest(&self) -> &str {
         base(&self.path).split('-').next().unwrap_or_default()
     }
 
-    /// Its description in a binary cache that is a directory.
+    /// Returns the `.narinfo` file for a `file://` binary cache.
     pub fn narinfo(&self) -> String {
         let Self { path, hash, size, references } = self;
         let digest = self.digest();
-        // Nix wants a space behind the colon even where nothing follows.
+        // Nix requires a space after the colon even if the value is empty.
         let references = references.iter().map(|path| base(path)).collect::<Vec<_>>().join(" ");
         format!(
             "StorePath: {path}\nURL: {digest}.nar\nCompression: none\nNarHash: {hash}\nNarSize: {size}\n\
@@ -82,7 +82,7 @@ impl Listed {
     }
 }
 
-/// A path of the store, also one that a [`StorePath`] can't be: a guest may need a derivation.
+/// Validates a store path. Unlike [`StorePath`], this accepts derivations, which a guest may need.
 fn path_of(line: &str) -> Option<String> {
     let name = line.strip_prefix(STORE)?;
     let is_name = name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/');
@@ -90,7 +90,7 @@ fn path_of(line: &str) -> Option<String> {
     (is_name && has_digest).then(|| line.to_owned())
 }
 
-/// A path without the store's directory.
+/// Strips the store directory from a path.
 fn base(path: &str) -> &str {
     path.strip_prefix(STORE).unwrap_or_default()
 }
@@ -111,7 +111,7 @@ mod tests {
         Contents::parse(&text(paths)).unwrap()
     }
 
-    /// A list of paths that refer to others.
+    /// Renders a list of paths with their references.
     fn text(paths: &[(char, &str)]) -> String {
         let one = |(name, references): &(char, &str)| {
             let references: Vec<_> = references.chars().map(|name| path(name).to_string()).collect();
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closure_begins_with_what_the_others_need() {
+    fn a_closure_lists_dependencies_first() {
         let contents = listed(&[('a', "abc"), ('b', "cd"), ('c', "d"), ('d', ""), ('f', "")]);
         let closure = names(contents.closure(&path('a'))).unwrap();
         assert_eq!(closure.len(), 4, "{closure}: each once");
@@ -138,7 +138,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_list_stops_its_reader(
+        fn no_list_makes_the_parser_hang_or_panic(
             references in vec(vec(0..10_usize, 0..6), 10),
             cut in any::<Index>(),
             other in any::<u8>(),
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_chain_of_references_is_no_deep_one() {
+    fn a_long_chain_of_references_does_not_overflow_the_stack() {
         let name = |at: usize| format!("/nix/store/{at:0>32}-path");
         let chain = (0..100_000).map(|at| format!("{}\nabc\n96\n\n1\n{}\n", name(at), name(at + 1)));
         let last = format!("{}\nabc\n96\n\n0\n", name(100_000));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_is_cut_off_or_wrong_is_refused() {
+    fn a_truncated_or_malformed_list_is_rejected() {
         let (one, two) = (path('a'), path('b'));
         let whole = format!("{one}\nsha256:abc\n96\n\n2\n{one}\n{two}\n");
         assert!(Contents::parse(&whole).is_ok());

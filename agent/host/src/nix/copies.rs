@@ -1,9 +1,9 @@
-//! Copies of runners from other hosts, for a host whose system doesn't have them all.
+//! Fetches runners from other hosts, for a host whose system closure does not contain them all.
 //!
 //! ```text
-//!  another host ──▶ a binary cache in a directory ──▶ nix-store, which checks each path by this host's list
+//!  another host ──▶ a binary cache in a directory ──▶ nix-store, which verifies each path against this host's list
 //! ```
-//! Another host is believed nothing: a path whose hash isn't the listed one doesn't get into the store.
+//! Peers are not trusted: a path whose hash differs from the listed hash never enters the store.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -22,37 +22,37 @@ use super::contents::{Contents, Listed};
 use super::program::Program;
 use super::roots::Meanwhile;
 
-/// The bytes that are brought at a time: they are on the disk twice until the store has them.
+/// Maximum size of a batch. A batch is on disk twice until the store has imported it.
 const AT_ONCE: u64 = 256 << 20;
-/// The time for which a host isn't asked again for a runner, once its copy was another one than the listed.
+/// How long a peer is skipped for a runner after its copy did not match the list.
 const WRONG_FOR: Duration = Duration::from_secs(600);
 const STORE: &str = "/nix/store";
 
-/// The other hosts of the cluster, as far as they have store paths.
+/// The other hosts of the cluster, as sources of store paths.
 pub trait Others: Send + Sync {
-    /// The names of those that can be asked.
+    /// Returns the names of the peers that can be queried.
     fn names(&self) -> Soon<Vec<String>>;
-    /// The archives of some paths that this runner needs, from one host.
+    /// Requests the archives of paths in a runner's closure from one peer.
     fn read(&self, host: &str, runner: &StorePath, paths: &[String]) -> Soon<Archives>;
 }
 
-/// The way to copies from other hosts.
+/// Fetches runners from peers.
 pub struct Copies {
-    /// The file that lists the contents of all paths that may be copied: see [`Contents`].
+    /// The file that lists all paths that may be fetched. See [`Contents`].
     list: PathBuf,
-    /// The directory for what isn't in the store yet.
+    /// The directory for downloads that are not yet in the store.
     dir: PathBuf,
     others: OnceLock<Arc<dyn Others>>,
-    /// One runner after the other: most of what they need is the same.
+    /// The lock also serialises fetches, because runners share most of their closure.
     past: Mutex<Past>,
 }
 
-/// The outcome of earlier copies.
+/// The outcomes of earlier fetches.
 #[derive(Default)]
 struct Past {
-    /// The list by which they were checked.
+    /// The hash of the list that they were verified against.
     list: u64,
-    /// Copies that were wrong, by host and runner: when, and how.
+    /// The time and reason of each mismatch, by host and runner.
     wrong: BTreeMap<(String, StorePath), (Instant, String)>,
     failures: usize,
 }
@@ -68,16 +68,16 @@ impl Copies {
         Self { list, dir, others: OnceLock::new(), past: Mutex::default() }
     }
 
-    /// Lets copies be made from now on.
+    /// Enables fetching.
     pub fn meet(&self, others: Arc<dyn Others>) {
-        // Another one would reach the same hosts.
+        // A second value would reach the same hosts.
         let _ = self.others.set(others);
     }
 
-    /// Brings a runner into the store from the first host that has it. It stays there as long as the answer is held.
+    /// Fetches a runner from the first peer that has it. The returned roots protect it until they are dropped.
     ///
     /// # Errors
-    /// The reason why none has, for a person.
+    /// Returns a user-facing reason if no peer provided the runner.
     pub async fn bring(
         &self,
         nix: &Program,
@@ -93,7 +93,7 @@ impl Copies {
             .closure(runner)
             .ok_or("this host's configuration lists no such runner: switch it to the one that the other hosts have")?;
         let past = self.past_of(&text).await;
-        // The paths that are there already are needed, too.
+        // Paths that are already present need a root too.
         let kept = Meanwhile::keep(roots, closure.iter().map(|listed| listed.path.as_str()));
         let kept = kept.map_err(|error| format!("cannot keep what comes from a collector: {error}"))?;
         let brought = self.ask_others(nix, others.as_ref(), runner, &closure, past);
@@ -103,7 +103,7 @@ impl Copies {
         }
     }
 
-    /// Waits for its turn. Nothing is known once the list has changed.
+    /// Locks the history. Forgets expired mismatches, and all mismatches if the list has changed.
     async fn past_of(&self, list: &str) -> MutexGuard<'_, Past> {
         let mut hasher = DefaultHasher::new();
         list.hash(&mut hasher);
@@ -125,7 +125,7 @@ impl Copies {
     ) -> Result<(), String> {
         let mut reasons = Vec::new();
         let mut names = others.names().await?;
-        // Different runners come from different hosts, and each attempt begins with another one.
+        // Spread runners across peers, and start each retry with a different peer.
         let first = runner.as_str().bytes().map(usize::from).sum::<usize>() + past.failures;
         let first = first % names.len().max(1);
         names.rotate_left(first);
@@ -134,7 +134,7 @@ impl Copies {
             let reason = if let Some((_, reason)) = past.wrong.get(&of) {
                 reason.clone()
             } else {
-                // A host may have sent a part before it failed.
+                // A previous peer may have sent some paths before it failed.
                 let missing = nix.missing(closure).await?;
                 match self.copy(nix, others, &of.0, runner, &missing).await {
                     Ok(()) => return Ok(()),
@@ -177,7 +177,7 @@ impl Copies {
     }
 }
 
-/// The number of paths that are brought first: at least one.
+/// Returns the number of paths in the first batch, which is at least one.
 fn first_batch(missing: &[&Listed]) -> usize {
     let mut sum = 0;
     let fits = missing.iter().take_while(|listed| {
@@ -187,9 +187,9 @@ fn first_batch(missing: &[&Listed]) -> usize {
     fits.count().max(1)
 }
 
-/// Whether these paths fit onto a disk, before any of them is sent.
+/// Checks that `paths` fit on the disk before any is downloaded.
 fn has_room(at: &Path, paths: &[&Listed]) -> Result<(), Fault> {
-    // A disk that doesn't say how much room it has shows it as it is written to.
+    // If the free space is unknown, a full disk shows up as a write error.
     let Ok(disk) = rustix::fs::statvfs(at) else { return Ok(()) };
     let (needed, free) = (paths.iter().map(|listed| listed.size).sum::<u64>(), disk.f_bavail * disk.f_frsize);
     let mib = |bytes: u64| bytes.div_ceil(1 << 20);
@@ -204,10 +204,10 @@ fn has_room(at: &Path, paths: &[&Listed]) -> Result<(), Fault> {
     )))
 }
 
-/// Removes what an agent that was killed has left.
+/// Removes a directory tree if it exists, such as one left by a killed agent.
 ///
 /// # Errors
-/// It can't be removed.
+/// Fails if the directory cannot be removed.
 pub fn remove(dir: &Path) -> io::Result<()> {
     match std::fs::remove_dir_all(dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

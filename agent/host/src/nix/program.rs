@@ -1,4 +1,4 @@
-//! `nix-store`, as far as the agent asks it.
+//! A wrapper for the `nix-store` commands that the agent uses.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -9,13 +9,13 @@ use tokio::process::Command;
 use super::NixError;
 use super::contents::Listed;
 
-/// Most characters of a command's complaints that go into an error.
+/// Maximum number of characters of standard error to include in an error.
 pub const MAX_COMPLAINT: usize = 1000;
 
 #[derive(Debug, Clone)]
 pub struct Program(pub PathBuf);
 
-/// The output of a command that succeeded, or the complaint of one that failed.
+/// The standard output of a successful command, or the error message of a failed one.
 pub type Said = Result<String, String>;
 
 impl Program {
@@ -24,24 +24,24 @@ impl Program {
     pub async fn ask(&self, arguments: &[&str]) -> Result<Said, NixError> {
         let mut command = Command::new(&self.0);
         command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
-        // Root's own profile doesn't matter here, and the complaints end up in a status line.
+        // Ignore root's own Nix configuration. Disable colour, because error messages end up in a status line.
         command.env("HOME", "/nonexistent").env("NO_COLOR", "1").env("TERM", "dumb");
         let output = command.output().await.map_err(|source| NixError::Start { source })?;
         let is_done = output.status.success();
         Ok(if is_done { Ok(String::from_utf8_lossy(&output.stdout).into_owned()) } else { Err(complaint(&output)) })
     }
 
-    /// The same, where a person is told of either error.
+    /// Like [`Self::run`], but reports both kinds of failure as a message.
     async fn say(&self, arguments: &[&str]) -> Said {
         self.ask(arguments).await.unwrap_or_else(|error| Err(blixard_sys::error_chain(&error)))
     }
 
-    /// A path and all that it refers to, a line each.
+    /// Returns the closure of a path, one path per line.
     pub async fn requisites(&self, path: &str) -> Said {
         self.say(&["--query", "--requisites", path]).await
     }
 
-    /// Those of these paths that aren't in the store.
+    /// Returns the subset of `paths` that is not in the store.
     pub async fn missing<'a>(&self, paths: &[&'a Listed]) -> Result<Vec<&'a Listed>, String> {
         let mut arguments = vec!["--check-validity", "--print-invalid"];
         arguments.extend(paths.iter().map(|listed| listed.path.as_str()));
@@ -50,10 +50,10 @@ impl Program {
         Ok(paths.iter().copied().filter(|listed| printed.contains(listed.path.as_str())).collect())
     }
 
-    /// Brings these paths into the store from the binary cache in this directory, and from nowhere else.
+    /// Imports `paths` into the store, using the binary cache in `cache` as the only substituter.
     pub async fn substitute(&self, paths: &[String], cache: &Path) -> Result<(), String> {
         let cache = format!("file://{}?trusted=true", cache.display());
-        // Quiet, so that a complaint begins with the error.
+        // `--quiet` makes standard error start with the error.
         let mut arguments =
             vec!["--realise", "--quiet", "--option", "substitute", "true", "--option", "substituters", &cache];
         arguments.extend(paths.iter().map(String::as_str));
@@ -61,7 +61,7 @@ impl Program {
     }
 }
 
-/// The end of a command's complaints on stderr, or its exit status if it had none.
+/// Returns the tail of a command's standard error, or its exit status if that is empty.
 fn complaint(output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stderr);
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();

@@ -1,4 +1,4 @@
-//! The GC roots of the agent: a link for each instance to a path that stays, and those that they kept before.
+//! The agent's GC roots: one symlink for each instance, plus the recent previous targets.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -8,15 +8,15 @@ use std::{fs, io};
 
 use super::copies::remove;
 
-/// The directory beside the roots with the paths that they kept before.
+/// The subdirectory with the previous targets of roots.
 pub const EARLIER: &str = "earlier";
-/// How long such a path stays: an update that fails goes back to it, also without a substituter.
+/// How long a previous target is retained, so that a failed update can roll back without a substituter.
 const KEEPS_EARLIER: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The directory beside the roots of those that are only kept meanwhile.
+/// The extension of the sibling directory with temporary roots.
 const INCOMING: &str = "incoming";
 
-/// Keeps some paths for the time in which a copy of others that refer to them is made. They may still be missing.
+/// Temporary GC roots that protect a closure while it is being fetched. Their targets need not exist yet.
 pub struct Meanwhile(PathBuf);
 
 impl Meanwhile {
@@ -34,19 +34,18 @@ impl Meanwhile {
 
 impl Drop for Meanwhile {
     fn drop(&mut self) {
-        // The next agent removes the rest.
+        // The next agent removes any remainder.
         let _ = remove(&self.0);
     }
 }
 
-/// Removes what an agent that was killed has kept meanwhile.
+/// Removes the temporary roots that a killed agent left behind.
 pub fn forget_incoming(roots: &Path) -> io::Result<()> {
     remove(&roots.with_extension(INCOMING))
 }
 
-/// Makes a root a link to that path, as `--add-root` does, but without a program, and without another link in
-/// `gcroots/auto` that stays. There is no link for a moment while one replaces another; the old path isn't needed by
-/// then.
+/// Points `root` at `path`, like `--add-root` but without a subprocess or a lasting link in `gcroots/auto`.
+/// Replacing a link is not atomic, but the old path is no longer needed by then.
 pub fn link(path: &Path, root: &Path) -> io::Result<()> {
     if fs::read_link(root).is_ok_and(|kept| kept == path) {
         return Ok(());
@@ -58,13 +57,13 @@ pub fn link(path: &Path, root: &Path) -> io::Result<()> {
     }
 }
 
-/// Has the path of a root stay for a while, whatever becomes of the root. Where that fails, as on a full disk, it only goes
-/// earlier.
+/// Retains the current target of `root` for `EARLIER_RETENTION`. If this fails, for example on a full disk, the path is
+/// merely collected sooner.
 pub fn keep_for_now(root: &Path) {
     let Ok(path) = fs::read_link(root) else { return };
-    // By the path's own name: there is one for all tasks that ran the same program.
+    // Named after the store path, so all tasks that ran the same program share one link.
     let earlier = root.with_file_name(EARLIER).join(path.file_name().unwrap_or_default());
-    // Its time begins anew.
+    // Re-create the link to restart its retention period.
     let _ = fs::remove_file(&earlier);
     let _ = link(&path, &earlier);
 }
@@ -80,16 +79,16 @@ pub fn list(dir: &Path) -> io::Result<Vec<String>> {
     }
 }
 
-/// Removes the paths beside these roots that have been there for their time.
+/// Removes the previous targets whose retention period has expired.
 pub fn forget_earlier(roots: &Path) -> io::Result<()> {
     forget(&roots.join(EARLIER), KEEPS_EARLIER)
 }
 
-/// Removes the roots in this directory that are older than this.
+/// Removes the roots in `dir` that are older than `retention`.
 pub fn forget(dir: &Path, keeps: Duration) -> io::Result<()> {
     for name in list(dir)? {
         let root = dir.join(name);
-        // A clock that was put back makes it younger.
+        // A clock that was set back only makes a root look younger.
         if fs::symlink_metadata(&root)?.modified()?.elapsed().is_ok_and(|age| age >= keeps) {
             fs::remove_file(root)?;
         }

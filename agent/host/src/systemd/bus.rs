@@ -1,7 +1,7 @@
-//! The connection to systemd over the system bus: calls, the ends of jobs, and that something has changed.
+//! The D-Bus connection to systemd: method calls, job results and change notifications.
 //!
-//! One task owns the connection. It reads signals at once, so no caller's wait delays them. After a loss of the bus it
-//! connects and subscribes anew; callers that waited for a job are told that its end wasn't seen.
+//! One task owns the connection and reads signals immediately, so slow callers do not delay them. If the connection is
+//! lost, the task reconnects and resubscribes, and callers waiting for a job get [`BusError::JobResultUnknown`].
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -27,20 +27,20 @@ const MANAGER: &str = "org.freedesktop.systemd1.Manager";
 const PROPERTIES: &str = "org.freedesktop.DBus.Properties";
 const UNITS: &str = "/org/freedesktop/systemd1/unit";
 
-/// Most calls that wait for an answer; the bus itself refuses the 129th of a connection.
+/// Maximum number of calls in flight. The bus itself rejects more than 128 per connection.
 const MAX_CALLS: usize = 16;
-/// Signals that may wait to be drained.
+/// Capacity of the signal queue.
 const MAX_SIGNALS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
-/// Most ends of jobs that a waiter may lag behind.
+/// Maximum number of job events by which a waiter may lag.
 const MAX_ENDS: usize = 4096;
-/// How long systemd may take to answer a call; one that reloads 2,000 units takes a second.
+/// Timeout for a call to systemd. Reloading 2,000 units takes a second.
 const MAX_ANSWER: Duration = Duration::from_secs(30);
-/// How long a job may take: more than the longest stop timeout and the kill after it.
+/// Timeout for a job. It exceeds the longest stop timeout plus the kill that follows.
 const MAX_JOB: Duration = Duration::from_secs(MAX_STOP_TIMEOUT_SECONDS as u64 + 600);
-/// The pause between two attempts to reach a bus that has gone away.
+/// Interval between attempts to reconnect to the bus.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The reason why a call has no answer.
+/// An error from a call to systemd.
 #[derive(Debug, thiserror::Error)]
 pub enum BusError {
     #[error("cannot reach systemd on the system bus: is dbus running?")]
@@ -54,7 +54,7 @@ pub enum BusError {
 }
 
 impl BusError {
-    /// Whether systemd has answered that it has no such unit loaded.
+    /// Returns whether systemd replied that the unit is not loaded.
     pub fn is_no_such_unit(&self) -> bool {
         let Self::Call { source, .. } = self else { return false };
         match &**source {
@@ -65,14 +65,14 @@ impl BusError {
     }
 }
 
-/// News for those that wait for a job.
+/// An event for callers that are waiting for a job.
 #[derive(Clone, Debug)]
 enum JobNews {
     Ended { job: OwnedObjectPath, result: String },
     Lost,
 }
 
-/// A connection to the system bus, which is made again whenever it is lost, as long as this lives.
+/// A connection to the system bus that reconnects automatically until it is dropped.
 #[derive(Debug)]
 pub struct Bus {
     connection: watch::Receiver<Option<Connection>>,
@@ -90,7 +90,7 @@ impl Drop for Bus {
 }
 
 impl Bus {
-    /// Connects, subscribes, and keeps doing so. `unit_prefixes` names the units whose changes are news.
+    /// Connects and subscribes to signals. Only units that match `unit_prefixes` cause change notifications.
     ///
     /// # Errors
     /// [`BusError::Connect`] when the first attempt fails.
@@ -105,12 +105,12 @@ impl Bus {
         Ok(Self { connection, changes, touched, jobs, calls: Semaphore::new(MAX_CALLS), keeper })
     }
 
-    /// A counter that goes up whenever one of the units may have changed, and after each new connection.
+    /// Returns a counter that increases whenever a unit may have changed, and after each reconnect.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.clone()
     }
 
-    /// Counts a change of which systemd doesn't tell.
+    /// Records a change that systemd does not signal.
     pub fn touch(&self) {
         self.touched.send_modify(|count| *count += 1);
     }
@@ -118,7 +118,7 @@ impl Bus {
     /// Calls one method of systemd's manager.
     ///
     /// # Errors
-    /// [`BusError::Gone`], [`BusError::Call`].
+    /// [`BusError::Disconnected`], [`BusError::Call`].
     pub async fn manager<B, R>(&self, method: &'static str, body: &B) -> Result<R, BusError>
     where
         B: Serialize + DynamicType + Sync,
@@ -127,10 +127,10 @@ impl Bus {
         self.call(PATH, MANAGER, method, body).await
     }
 
-    /// One property of a unit, as a variant.
+    /// Returns one property of a unit as a variant.
     ///
     /// # Errors
-    /// [`BusError::Gone`], [`BusError::Call`].
+    /// [`BusError::Disconnected`], [`BusError::Call`].
     pub async fn property(
         &self,
         unit: &OwnedObjectPath,
@@ -140,10 +140,10 @@ impl Bus {
         self.call(unit.as_str(), PROPERTIES, "Get", &(interface, property)).await
     }
 
-    /// Calls a method of the manager that makes a job. Returns how the job ended.
+    /// Calls a manager method that queues a job, and waits for the job's result.
     ///
     /// # Errors
-    /// As [`Bus::begin_job`] and [`Job::end`].
+    /// See [`Bus::begin_job`] and [`Job::wait`].
     pub async fn job<B: Serialize + DynamicType + Sync>(
         &self,
         method: &'static str,
@@ -152,26 +152,26 @@ impl Bus {
         self.begin_job(method, body).await?.end().await
     }
 
-    /// Calls a method of the manager that makes a job. Returns the job.
+    /// Calls a manager method that queues a job, and returns the job.
     ///
     /// # Errors
-    /// [`BusError::Gone`], [`BusError::Call`].
+    /// [`BusError::Disconnected`], [`BusError::Call`].
     pub async fn begin_job<B: Serialize + DynamicType + Sync>(
         &self,
         method: &'static str,
         body: &B,
     ) -> Result<Job, BusError> {
-        // Subscribed before the call, since the job may be over before its answer is read.
+        // Subscribe before the call, because the job may finish before the reply is read.
         let news = self.jobs.subscribe();
         Ok(Job { path: self.manager(method, body).await?, news })
     }
 
-    /// Keeps a unit loaded that has nothing to do yet, for as long as the returned value lives.
+    /// Keeps an idle unit loaded until the returned guard is dropped.
     ///
     /// # Errors
-    /// [`BusError::Gone`], [`BusError::Call`].
+    /// [`BusError::Disconnected`], [`BusError::Call`].
     pub async fn use_unit(&self, unit: &str) -> Result<Used, BusError> {
-        // Made first, since a caller may give up waiting for this.
+        // Create the guard first, because the caller may cancel this future.
         let used = Used { connection: self.connection.borrow().clone(), unit: unit.to_owned() };
         self.manager::<_, ()>("RefUnit", &(unit,)).await?;
         Ok(used)
@@ -197,7 +197,7 @@ impl Bus {
     }
 }
 
-/// A unit that systemd doesn't forget before this is dropped, or the connection ends.
+/// A reference that keeps a unit loaded until it is dropped or the connection closes.
 #[derive(Debug)]
 pub struct Used {
     connection: Option<Connection>,
@@ -218,7 +218,7 @@ impl Drop for Used {
     }
 }
 
-/// A job of systemd's.
+/// A systemd job.
 #[derive(Debug)]
 pub struct Job {
     path: OwnedObjectPath,
@@ -226,10 +226,10 @@ pub struct Job {
 }
 
 impl Job {
-    /// How it ended: `done`, `failed`, `canceled` ….
+    /// Waits for the job's result, such as `done`, `failed` or `canceled`.
     ///
     /// # Errors
-    /// [`BusError::UnseenJob`] when it may still run.
+    /// [`BusError::JobResultUnknown`] if the job may still be running.
     pub async fn end(mut self) -> Result<String, BusError> {
         let end = async {
             loop {
@@ -246,7 +246,7 @@ impl Job {
 
 type Signals = Select<MessageStream, MessageStream>;
 
-/// A connection that subscribes to its signals before anything is asked.
+/// Opens a connection, and subscribes to signals before any other call.
 async fn open() -> zbus::Result<(Connection, Signals)> {
     let connection = Builder::system().method_timeout(MAX_ANSWER).build().await?;
     let manager = signals().path(PATH).interface(MANAGER).build()?;
@@ -260,7 +260,7 @@ fn signals() -> MatchRuleBuilder<'static> {
     MatchRule::builder().msg_type(Type::Signal).sender(SYSTEMD)
 }
 
-/// One signal for each change of a unit. Systemd sends one for the unit's type, and then always one for the unit.
+/// Matches one signal per unit change. systemd signals the unit type's interface, and then always the unit interface.
 fn unit_changes() -> zbus::Result<MatchRule<'static>> {
     let changes = signals().path_namespace(UNITS).interface(PROPERTIES).member("PropertiesChanged");
     changes.arg(0, UNIT_INTERFACE).build()
@@ -279,7 +279,7 @@ impl Keeper {
         self.drain(&connection, &mut signals).await;
         loop {
             self.connection.send_replace(None);
-            // Nobody may be waiting for a job.
+            // There may be no waiters.
             let _ = self.jobs.send(JobNews::Lost);
             match open().await {
                 Ok((connection, mut signals)) => {
@@ -294,7 +294,7 @@ impl Keeper {
         }
     }
 
-    /// Reads signals until the connection ends. A rule's stream may outlive the connection, so both are watched.
+    /// Reads signals until the connection closes. A match rule's stream may outlive the connection, so watch both.
     async fn drain(&self, connection: &Connection, signals: &mut Signals) {
         loop {
             tokio::select! {
@@ -335,7 +335,7 @@ impl Keeper {
     }
 }
 
-/// A unit's name, from the last element of its object's path: `_40` is `@`.
+/// Decodes a unit name from the last element of its object path. For example, `_40` is `@`.
 fn unescape(element: &str) -> String {
     let mut parts = element.split('_');
     let mut name = parts.next().unwrap_or_default().to_owned();
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_units_change_is_heard_once() {
+    fn a_unit_change_matches_one_signal() {
         let is_heard = |interface| {
             let signal = Message::signal(format!("{UNITS}/web"), PROPERTIES, "PropertiesChanged");
             let signal = signal.build(&(interface, HashMap::<&str, Variant<'_>>::new(), [""; 0])).unwrap();

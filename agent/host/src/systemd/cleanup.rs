@@ -10,7 +10,7 @@ use super::{Systemd, UnitsError, files_of};
 use crate::guest::saved_files;
 use crate::run_dir;
 
-/// Deletes an instance's files, which belong to the VM user and are out of the agent's reach.
+/// Prefix of the unit that deletes an instance's files, which belong to the VM user and are inaccessible to the agent.
 const PURGE_PREFIX: &str = "blixard-purge@";
 
 impl<N> Systemd<N> {

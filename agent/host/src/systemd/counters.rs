@@ -1,11 +1,11 @@
-//! The counters of a unit's control group. They are read from the kernel: each would be one more call to systemd, for each
-//! VM at each scrape.
+//! The counters of a unit's cgroup. They are read from the kernel, because each would otherwise cost one call to
+//! systemd per VM and scrape.
 
 use blixard_core::unit::Usage;
 
 use crate::fence::control_groups;
 
-/// The counters of the group with this path. A unit that is over has an empty one, and no counters.
+/// Returns the counters of the cgroup at `group`. An exited unit has an empty path and no counters.
 pub fn of(group: &str) -> Usage {
     let Some(group) = group.strip_prefix('/').map(|group| control_groups().join(group)) else {
         return Usage::default();
@@ -19,7 +19,7 @@ fn is_stacked(device: &str) -> bool {
     std::fs::read_dir(format!("/sys/dev/block/{device}/slaves")).is_ok_and(|mut below| below.next().is_some())
 }
 
-/// `io` has a line for each layer of devices, and is missing where its controller is off. Only the lowest layer is counted.
+/// `io` has a line for each device layer, and is `None` if the controller is off. Only the lowest layer is counted.
 fn read(cpu: &str, io: Option<&str>, is_stacked: impl Fn(&str) -> bool) -> Usage {
     let physical = |line: &&str| !line.split(' ').next().is_some_and(&is_stacked);
     let io = io.map(|io| io.lines().filter(physical).collect::<Vec<_>>().join("\n"));

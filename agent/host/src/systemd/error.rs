@@ -1,4 +1,4 @@
-//! The ways in which units can't be seen or changed.
+//! The error type of unit operations.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use crate::nix::NixError;
 use crate::run_dir::FileError;
 use crate::volumes::VolumesError;
 
-/// The reason why units could not be seen or changed.
+/// An error while observing or changing units.
 #[derive(Debug, thiserror::Error)]
 pub enum UnitsError {
     #[error(transparent)]
@@ -71,7 +71,7 @@ pub enum UnitsError {
     NoTap { instance: InstanceId },
     #[error("{instance} doesn't answer at {at}")]
     NoPort { instance: InstanceId, at: SocketAddr, source: io::Error },
-    /// The VM runs on as it did, and has to restart.
+    /// The VM keeps running unchanged and must be restarted.
     #[error("the guest of {instance} can't take its new system while it runs")]
     System { instance: InstanceId, source: SystemError },
     #[error("cannot send a signal to {unit}")]

@@ -1,4 +1,4 @@
-//! The interface of reconcile to a host: see its units, change one, hear that one has changed.
+//! The reconciler's interface to a host: observe units, change them, and watch for changes.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -20,52 +20,51 @@ use crate::nix::{Archives, NixError, Others};
 
 /// The units of one host.
 pub trait Units: Send + Sync + 'static {
-    /// Every instance and task that has a loaded unit, a file or a GC root on this node.
+    /// Returns every instance and task that has a loaded unit, a file or a GC root on this host.
     ///
     /// # Errors
-    /// Systemd or a directory can't be read. One file that can't be understood counts as missing, and is logged.
+    /// Fails if systemd or a directory cannot be read. An unparsable file is logged and treated as missing.
     fn observe(&self) -> impl Future<Output = Result<Observed, UnitsError>> + Send;
 
-    /// Whether a VM's runner is in the store, as far as a look at it shows.
+    /// Returns whether a VM's runner appears to be in the store, without querying Nix.
     fn is_prepared(&self, unit: &VmUnit) -> bool;
 
-    /// Brings a VM's runner into the store, and roots it. May take as long as a download; dropping the future gives it
-    /// up.
+    /// Realises a VM's runner and adds a GC root. This may involve a download; dropping the future cancels it.
     ///
     /// # Errors
-    /// The path can't be had, or isn't a runner.
+    /// Fails if the path cannot be realised or is not a runner.
     fn prepare(&self, unit: &VmUnit) -> impl Future<Output = Result<(), UnitsError>> + Send;
 
-    /// Makes one change, and waits until it is made. Making it again changes nothing more.
+    /// Applies one change and waits for it to complete. Idempotent.
     ///
     /// # Errors
-    /// A variant for each attempt that can fail. A stop that returns Ok is confirmed: nothing of the unit runs.
+    /// Fails with the variant for the failed step. A stop that returns `Ok` is confirmed: the unit has no processes.
     fn perform(&self, change: &UnitChange) -> impl Future<Output = Result<(), UnitsError>> + Send;
 
-    /// Resources that a VM's unit uses now.
+    /// Returns the current resource usage of a VM's unit.
     ///
     /// # Errors
-    /// Systemd can't be asked.
+    /// Fails if systemd cannot be reached.
     fn usage(&self, vm: &VmUnit) -> impl Future<Output = Result<Usage, UnitsError>> + Send;
 
-    /// The serial console of a VM that runs here.
+    /// Connects to the serial console of a VM on this host.
     ///
     /// # Errors
-    /// It has none.
+    /// Fails if the VM has no console.
     fn console(&self, instance: &InstanceId) -> impl Future<Output = Result<UnixStream, UnitsError>> + Send {
         let instance = instance.clone();
         async { Err(UnitsError::Console { instance, cause: io::ErrorKind::NotFound.into() }) }
     }
 
-    /// A TCP port of a VM's guest.
+    /// Connects to a TCP port of a VM's guest.
     ///
     /// # Errors
-    /// Its address isn't known, or it doesn't answer there.
+    /// Fails if the guest's address is unknown or the guest does not respond.
     fn port(&self, vm: &VmUnit, port: u16) -> impl Future<Output = Result<Way, UnitsError>> + Send {
         network::connect(vm, port)
     }
 
-    /// The ways to the guest of a VM that runs here.
+    /// Returns the endpoints of a guest on this host.
     fn ways(&self, _: &InstanceId) -> GuestWays {
         GuestWays::default()
     }
@@ -73,16 +72,16 @@ pub trait Units: Send + Sync + 'static {
     /// Pauses or resumes a VM.
     ///
     /// # Errors
-    /// Systemd can't be asked, or the VM doesn't run.
+    /// Fails if systemd cannot be reached or the VM is not running.
     fn pause(&self, vm: &VmUnit, paused: bool) -> impl Future<Output = Result<(), UnitsError>> + Send {
         let _ = (vm, paused);
         async { Ok(()) }
     }
 
-    /// Kills a VM whose guest doesn't live any more. Its unit starts it again.
+    /// Kills a VM that has failed its liveness check. Its unit restarts it.
     ///
     /// # Errors
-    /// Systemd can't be asked.
+    /// Fails if systemd cannot be reached.
     fn kill(&self, vm: &VmUnit) -> impl Future<Output = Result<(), UnitsError>> + Send {
         let _ = vm;
         async { Ok(()) }
@@ -96,20 +95,20 @@ pub trait Units: Send + Sync + 'static {
         self.kill(vm)
     }
 
-    /// Whether the saved files with this number are here for the next start of a guest, or none are.
+    /// Returns whether the saved files staged for a guest's next start have this number. `None` means no files.
     fn has_files(&self, _: &InstanceId, _number: Option<u64>) -> bool {
         true
     }
 
-    /// Has saved files ready for the next start of a guest, or none.
+    /// Stages saved files for a guest's next start, or removes them.
     ///
     /// # Errors
-    /// They can't be written.
+    /// Fails if the files cannot be written.
     fn give_files(&self, _: &InstanceId, _: Option<&SavedFiles>) -> Result<(), UnitsError> {
         Ok(())
     }
 
-    /// The files that a guest has saved here, if they are newer than this number.
+    /// Returns the files that a guest has saved on this host, if their number is greater than `_after`.
     fn saved_files(&self, _: &InstanceId, _after: u64) -> Option<SavedFiles> {
         None
     }
@@ -119,7 +118,7 @@ pub trait Units: Send + Sync + 'static {
         BTreeSet::new()
     }
 
-    /// Returns whether this host may hold saved files of a guest that are newer than the last ones given to [`Self::give_files`].
+    /// Returns whether this host may have saved files that are newer than those last passed to [`Self::stage_files`].
     fn has_unconfirmed_save(&self, _: &InstanceId) -> bool {
         false
     }
@@ -140,34 +139,34 @@ pub trait Units: Send + Sync + 'static {
         Ok(())
     }
 
-    /// The directories of this host that have volumes.
+    /// Returns the directories on this host that contain volumes.
     ///
     /// # Errors
-    /// They can't be read.
+    /// Fails if they cannot be read.
     fn directories(&self) -> impl Future<Output = Result<Vec<Directory>, UnitsError>> + Send {
         async { Ok(Vec::new()) }
     }
 
-    /// The time at which such a directory was last added or removed, as far as a quick look shows.
+    /// Returns when a volume directory was last added or removed. This is a cheap approximation.
     fn directories_changed_at(&self) -> Option<SystemTime> {
         None
     }
 
-    /// Lets runners come from other hosts from now on.
+    /// Enables fetching runners from other hosts.
     fn meet(&self, _: Arc<dyn Others>) {}
 
-    /// Brings a runner into the store before it is needed. It stays for a day.
+    /// Prefetches a runner into the store, where it is retained for a day.
     ///
     /// # Errors
-    /// It can't be had.
+    /// Fails if the runner cannot be realised.
     fn bring(&self, _: &StorePath) -> impl Future<Output = Result<(), NixError>> + Send {
         async { Ok(()) }
     }
 
-    /// The archives of some store paths that a runner needs, for another host.
+    /// Streams the archives of paths in a runner's closure, for another host.
     ///
     /// # Errors
-    /// They aren't here.
+    /// Fails if this host does not have the runner.
     fn archives(&self, _: &StorePath, _: Vec<String>) -> Result<Archives, NixError> {
         Err(NixError::Absent)
     }
@@ -175,11 +174,11 @@ pub trait Units: Send + Sync + 'static {
     /// Reboots this host, as `systemctl reboot` does.
     ///
     /// # Errors
-    /// Systemd can't be asked, or refuses.
+    /// Fails if systemd cannot be reached or refuses.
     fn reboot(&self) -> impl Future<Output = Result<(), UnitsError>> + Send {
         async { Ok(()) }
     }
 
-    /// A counter that goes up when one of the units may have changed by itself.
+    /// Returns a counter that increases when a unit may have changed on its own.
     fn changes(&self) -> watch::Receiver<u64>;
 }

@@ -1,4 +1,5 @@
-//! The lines that the VMs and tasks of this host have written to its journal, with systemd's words about their units. `journalctl` reads them, since the format of the files is systemd's own.
+//! Reads the journal entries of this host's VMs and tasks, including systemd's messages about their units. It runs
+//! `journalctl`, because the file format is internal to systemd.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -13,12 +14,12 @@ use tokio::sync::mpsc;
 
 use crate::systemd::{task_unit, vm_unit};
 
-/// Lines that are read ahead of whoever wants them.
+/// Number of lines buffered for the consumer.
 const AHEAD: usize = 512;
 
 const MACHINE_ID: &str = "/etc/machine-id";
 
-/// Why a journal can't be read.
+/// An error while reading the journal.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
     #[error("cannot start journalctl: is it in the PATH of blixard.service?")]
@@ -31,7 +32,7 @@ pub enum JournalError {
     Failed { complaint: String },
 }
 
-/// The writer of lines.
+/// The instance or task that a line belongs to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Source {
     Instance(InstanceId),
@@ -39,7 +40,7 @@ pub enum Source {
 }
 
 impl Source {
-    /// The units that it may have. An instance has one of either kind, by its failover at the time.
+    /// Returns the possible unit names. An instance's unit depends on its failover policy at the time.
     fn units(&self) -> Vec<String> {
         match self {
             Self::Instance(id) => [Failover::Manual, Failover::Automatic].map(|kind| vm_unit(id, kind)).to_vec(),
@@ -57,15 +58,15 @@ impl fmt::Display for Source {
     }
 }
 
-/// The lines that somebody wants to read.
+/// A selection of journal lines.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Wanted {
     pub sources: Vec<Source>,
-    /// Unix time in microseconds of the oldest.
+    /// The earliest time to include, in Unix microseconds.
     pub since: u64,
-    /// At most so many, the newest.
+    /// Limits the result to this many of the newest lines.
     pub newest: Option<u32>,
-    /// Also those that are written from now on.
+    /// Whether to keep streaming new lines.
     pub follow: bool,
 }
 
@@ -75,7 +76,7 @@ pub struct Line {
     pub at: u64,
     pub source: Source,
     pub text: String,
-    /// systemd says it of the unit.
+    /// Whether systemd wrote this line about the unit.
     pub by_systemd: bool,
 }
 
@@ -93,10 +94,10 @@ impl Default for Journal {
 }
 
 impl Journal {
-    /// The lines, oldest first. Reading ends when nobody wants them any more.
+    /// Streams the matching lines, oldest first, until the receiver is dropped.
     ///
     /// # Errors
-    /// `Machine` and `Start`; the others come behind the lines that were read.
+    /// `Machine` or `Start`. Other errors arrive on the channel, after the lines that were read.
     pub fn read(&self, wanted: Wanted) -> Result<mpsc::Receiver<Result<Line, JournalError>>, JournalError> {
         let mut command = Command::new(&self.program);
         let machine = fs::read_to_string(&self.machine_id_file).map_err(JournalError::Machine)?;
@@ -113,7 +114,7 @@ impl Journal {
                 () = lines.closed() => return,
             };
             if let Err(error) = all {
-                // The reader of the lines may have gone.
+                // The receiver may have been dropped.
                 let _ = lines.send(Err(error)).await;
             }
         });
@@ -121,14 +122,14 @@ impl Journal {
     }
 }
 
-/// Reads until journalctl ends.
+/// Forwards lines until `journalctl` exits.
 async fn pass_on(
     mut child: Child,
     wanted: &Wanted,
     to: &mpsc::Sender<Result<Line, JournalError>>,
 ) -> Result<(), JournalError> {
     let mut entries = BufReader::new(child.stdout.take().expect("it is a pipe")).lines();
-    // The newest lines since a time are known once all have been read.
+    // With both a limit and a start time, the newest lines are known only after all have been read.
     let most = wanted.newest.filter(|_| wanted.since > 0 && !wanted.follow).map(|lines| lines as usize);
     let mut newest = VecDeque::new();
     while let Some(entry) = entries.next_line().await.map_err(JournalError::Read)? {
@@ -155,12 +156,12 @@ async fn pass_on(
 
 impl Wanted {
     fn arguments(&self, machine: &str) -> Vec<String> {
-        // Without `--all`, long lines come as null. Without `--merge`, `--follow` leaves out what was before this boot; with
-        // it, lines of other machines come, too, if this one collects them.
+        // Without `--all`, long messages are null. Without `--merge`, `--follow` omits earlier boots; with it, entries
+        // collected from other machines appear too, hence the machine id filter.
         let mut arguments = ["--output=json", "--all", "--merge", "--quiet", "--no-pager"].map(str::to_owned).to_vec();
         arguments.push(format!("_MACHINE_ID={machine}"));
         arguments.push("--output-fields=MESSAGE,UNIT,OBJECT_SYSTEMD_UNIT,_SYSTEMD_UNIT".to_owned());
-        // With both, journalctl would print the oldest lines since then.
+        // Given both options, journalctl would print the oldest lines after that time.
         arguments.push(match self.newest.filter(|_| self.since == 0) {
             Some(lines) => format!("--lines={lines}"),
             None => format!("--since=@{}", self.since / 1_000_000),
@@ -174,11 +175,11 @@ impl Wanted {
         self.sources.iter().flat_map(|source| source.units().into_iter().map(move |unit| (unit, source)))
     }
 
-    /// The line of a journal's entry; nothing if it isn't wanted. journalctl knows `since` to the second only.
+    /// Parses an entry, or returns `None` if it does not match. `journalctl` applies `since` only to the second.
     fn line(&self, entry: &str) -> Option<Line> {
         let entry: Value = serde_json::from_str(entry).ok()?;
         let at = entry.get("__REALTIME_TIMESTAMP")?.as_str()?.parse().ok().filter(|at| *at >= self.since)?;
-        // systemd, and the service of the consoles, name the unit that they speak of; the last field is their own then.
+        // systemd and the console service name the subject unit in the first two fields; the last is then their own.
         let unit =
             ["UNIT", "OBJECT_SYSTEMD_UNIT", "_SYSTEMD_UNIT"].iter().find_map(|field| entry.get(field))?.as_str()?;
         let source = self.units().find_map(|(name, source)| (name == unit).then(|| source.clone()))?;
@@ -186,7 +187,7 @@ impl Wanted {
     }
 }
 
-/// journalctl writes a message that is no UTF-8 as an array of its bytes.
+/// Decodes a message. `journalctl` writes invalid UTF-8 as an array of bytes.
 fn text(message: &Value) -> String {
     match message {
         Value::String(text) => text.clone(),
@@ -208,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_a_line_of_the_instance_that_it_is_about() {
+    fn an_entry_is_attributed_to_its_instance() {
         let line = |entry: &str| wanted().line(entry).map(|line| (line.at, line.source.to_string(), line.text));
         let console = r#"{"__REALTIME_TIMESTAMP":"1700000000500000","_SYSTEMD_UNIT":"blixard-auto@web-1.service","MESSAGE":"a [0m"}"#;
         assert_eq!(line(console), Some((1_700_000_000_500_000, "web-1".to_owned(), "a [0m".to_owned())));
@@ -225,14 +226,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_come_before_the_reason_why_there_are_no_more() {
+    async fn lines_are_delivered_before_the_error() {
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("journalctl");
         let script = "#!/bin/sh\n\
             echo '{\"__REALTIME_TIMESTAMP\":\"1700000001000000\",\"UNIT\":\"blixard-vm@web-0.service\",\"MESSAGE\":\"one\"}'\n\
             echo \"$@\" >&2\nexit 1\n";
         let write = "printf %s \"$1\" > \"$0\" && chmod 755 \"$0\"";
-        // A shell writes it: a file that this process has open for writing can't be started by another thread.
+        // A shell writes the script, because a file that this process has open for writing cannot be executed.
         let written = std::process::Command::new("sh").args(["-c", write]).arg(&program).arg(script).status();
         assert!(written.unwrap().success());
         let machine_id_file = dir.path().join("machine-id");

@@ -1,4 +1,4 @@
-//! Loaded units, files and GC roots → [`Observed`].
+//! Builds [`Observed`] from loaded units, run directory files and GC roots.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -21,17 +21,17 @@ use crate::net::bridge::Faults;
 use crate::nix::NixStore;
 use crate::run_dir::{self, Installed, InstalledTask, Run, RunDir};
 
-/// The time after its last end from which a unit that runs is known to run.
+/// Time after its last exit before an active unit counts as running.
 const SETTLES_AFTER: Duration = Duration::from_secs(10);
 
 pub const SERVICE_INTERFACE: &str = "org.freedesktop.systemd1.Service";
 
-/// A row of `ListUnitsByPatterns`: name, description, load, active and sub state, followed unit, object, job's number,
-/// type and object.
+/// A row of `ListUnitsByPatterns`: name, description, load state, active state, sub-state, followed unit, object path,
+/// job id, job type and job path.
 type Row = (String, String, String, String, String, String, OwnedObjectPath, u32, String, OwnedObjectPath);
 
-/// The units, files and roots of this host. They are read one after another, so a change in between is seen at the next
-/// look.
+/// Observes this host's units, files and GC roots. The reads are not atomic, so a concurrent change shows up in the
+/// next observation.
 pub async fn observe(bus: &Bus, run_dir: &RunDir, nix: &impl NixStore) -> Result<Observed, UnitsError> {
     let patterns = [VM_PREFIX, AUTO_PREFIX, TASK_PREFIX].map(|prefix| format!("{prefix}*.service"));
     let rows: Vec<Row> = bus
@@ -40,7 +40,7 @@ pub async fn observe(bus: &Bus, run_dir: &RunDir, nix: &impl NixStore) -> Result
         .map_err(|source| UnitsError::List { source })?;
     let mut observed = Observed::default();
     let mut vms = Vec::new();
-    // Asked all at once: one after another, the hundreds of units of a large host would take long.
+    // Query concurrently, because a large host has hundreds of units.
     let phases = rows.iter().map(|(_, _, _, active, _, _, object, _, job, _)| phase_of(bus, object, active, job));
     let phases = try_join_all(phases).await.map_err(|source| UnitsError::List { source })?;
     for ((name, _, _, _, sub_state, _, object, ..), phase) in rows.into_iter().zip(phases) {
@@ -58,7 +58,7 @@ pub async fn observe(bus: &Bus, run_dir: &RunDir, nix: &impl NixStore) -> Result
     }
     let restarts = try_join_all(vms.iter().map(|(_, _, object)| restarts(bus, object))).await?;
     for ((instance, phase, _), restarts) in vms.iter().cloned().zip(restarts) {
-        // An instance that has two units has one left from before.
+        // If an instance has two units, one is a leftover.
         let known = observed.vms.entry(instance).or_insert_with(unloaded_vm);
         if known.phase == UnitPhase::Inactive {
             *known = ObservedVm { phase, restarts, ..unloaded_vm() };
@@ -87,7 +87,7 @@ pub async fn observe(bus: &Bus, run_dir: &RunDir, nix: &impl NixStore) -> Result
     Ok(observed)
 }
 
-/// Adds what the run directory says of each instance.
+/// Adds each instance's data from the run directory.
 fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
     for (instance, vm) in &mut observed.vms {
         vm.installed = read::<Installed>(&run_dir.vm(instance)).map(|installed| installed.unit);
@@ -112,8 +112,8 @@ fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
     }
 }
 
-/// Returns the restarts that the gate has counted. There is no `run` if the gate of an older release started the VM, or
-/// if the gate was killed at once. systemd's count is used then, unless it may include a refused start.
+/// Returns the launcher's restart count. `run` is missing if an older launcher started the VM, or if the launcher was
+/// killed immediately. systemd's count is used then, unless it may include a refused start.
 fn real_restarts(vm: &ObservedVm, run: Option<Run>) -> u32 {
     let Some(unit) = &vm.installed else { return vm.restarts };
     let is_final = |last: ExitRecord| last.generation == unit.generation && !unit.restart.restarts_after(&last.exit);
@@ -124,8 +124,8 @@ fn real_restarts(vm: &ObservedVm, run: Option<Run>) -> u32 {
     }
 }
 
-/// A unit's phase. It is inactive once systemd says so and its control group is empty. A process that SIGKILL doesn't
-/// end, as it waits for a disk, runs on in a unit that systemd has given up.
+/// Returns a unit's phase. A unit is inactive only if systemd says so and its cgroup is empty: a process in
+/// uninterruptible disk wait survives SIGKILL, even after systemd has abandoned the unit.
 pub async fn phase_of(bus: &Bus, unit: &OwnedObjectPath, active: &str, job: &str) -> Result<UnitPhase, BusError> {
     let phase = phase(active, job);
     if phase != UnitPhase::Inactive {
@@ -133,22 +133,22 @@ pub async fn phase_of(bus: &Bus, unit: &OwnedObjectPath, active: &str, job: &str
     }
     match bus.property(unit, SERVICE_INTERFACE, "ControlGroup").await {
         Ok(group) => Ok(emptied(&control_groups(), <&str>::try_from(&*group).unwrap_or_default())),
-        // The unit was unloaded meanwhile: systemd keeps units that have processes.
+        // The unit has been unloaded. systemd never unloads a unit that has processes.
         Err(error) if error.is_no_such_unit() => Ok(UnitPhase::Inactive),
         Err(error) => Err(error),
     }
 }
 
-/// The phase of a unit that systemd calls inactive. It names the unit's control group for as long as there is one.
+/// Returns the phase of a unit that systemd reports as inactive. `group` is empty once the cgroup is gone.
 fn emptied(control_groups: &Path, group: &str) -> UnitPhase {
     let is_empty = group.is_empty() || fence::is_empty(&control_groups.join(group.trim_start_matches('/')));
     if is_empty { UnitPhase::Inactive } else { UnitPhase::Stopping }
 }
 
-/// The phase that follows from the active state and from the type of the job that waits for the unit.
+/// Maps a unit's active state and the type of its pending job to a phase.
 ///
-/// A unit is `activating` also between two automatic starts. An unknown state of a newer systemd counts as stopping,
-/// since something may run in it.
+/// A unit is also `activating` between automatic restarts. An unknown state from a newer systemd counts as stopping,
+/// because the unit may still have processes.
 fn phase(active: &str, job: &str) -> UnitPhase {
     match active {
         "active" | "reloading" | "refreshing" => UnitPhase::Running,
@@ -190,13 +190,13 @@ async fn restarts(bus: &Bus, unit: &OwnedObjectPath) -> Result<u32, UnitsError> 
     }
 }
 
-/// The instance or task that a unit belongs to; nothing where the unit's name isn't as the agent writes it.
+/// Returns the instance or task of a unit, or `None` if the name is not in the agent's canonical form.
 fn instance_of<T: FromStr + ToString>(unit: &str, prefix: &str) -> Option<T> {
     let text = unit.strip_prefix(prefix)?.strip_suffix(".service")?;
     text.parse().ok().filter(|id: &T| id.to_string() == text)
 }
 
-/// The instances or tasks that have a file in a directory.
+/// Returns the instances or tasks that have a file in `dir`.
 fn owners<T: FromStr + Ord>(dir: &Path) -> Result<BTreeSet<T>, UnitsError> {
     let read = || -> io::Result<BTreeSet<T>> {
         let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
@@ -208,14 +208,14 @@ fn owners<T: FromStr + Ord>(dir: &Path) -> Result<BTreeSet<T>, UnitsError> {
     }
 }
 
-/// Whether a unit has ended so recently that it may end again at once. Until it has run for longer, it is starting:
-/// else a VM that ends again and again would seem to run at every other look.
+/// Returns whether a unit exited so recently that it may exit again. Such a unit counts as starting; otherwise a VM in
+/// a crash loop would appear to be running in every other observation.
 fn is_fresh(exit: &Path) -> bool {
     let written = fs::metadata(exit).and_then(|file| file.modified());
     written.is_ok_and(|written| written.elapsed().is_ok_and(|age| age < SETTLES_AFTER))
 }
 
-/// The content of a file. A file that can't be used counts as missing, so that reconcile writes it anew.
+/// Reads a run directory file. An unusable file counts as missing, so that the reconciler rewrites it.
 fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
     run_dir::read(path).unwrap_or_else(|error| {
         tracing::warn!(%error, cause = std::error::Error::source(&error), "a unit's file can't be used");
@@ -236,21 +236,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_unit_that_waits_to_be_started_again_is_starting() {
+    fn a_unit_waiting_for_a_restart_is_starting() {
         assert_eq!(phase("activating", ""), UnitPhase::Starting);
         assert_eq!(phase("inactive", "start"), UnitPhase::Starting);
         assert_eq!(phase("failed", "restart"), UnitPhase::Starting);
     }
 
     #[test]
-    fn a_unit_of_which_nothing_runs_is_inactive_however_it_ended() {
+    fn a_unit_without_processes_is_inactive_however_it_exited() {
         assert_eq!(phase("inactive", ""), UnitPhase::Inactive);
         assert_eq!(phase("failed", ""), UnitPhase::Inactive);
         assert_eq!(phase("inactive", "stop"), UnitPhase::Inactive);
     }
 
     #[test]
-    fn a_unit_that_systemd_has_given_up_stops_until_its_control_group_is_empty() {
+    fn an_abandoned_unit_is_stopping_until_its_cgroup_is_empty() {
         let root = tempfile::tempdir().unwrap();
         let group = "/blixard.slice/blixard-vms.slice/blixard-vm@web-0.service";
         let dir = root.path().join(&group[1..]);
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_that_ended_a_moment_ago_has_yet_to_show_that_it_runs() {
+    fn an_exit_is_recent_until_the_minimum_uptime_has_passed() {
         let file = tempfile::NamedTempFile::new().unwrap();
         assert!(is_fresh(file.path()));
         file.as_file().set_modified(std::time::SystemTime::now() - SETTLES_AFTER).unwrap();
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_still_run_is_never_called_inactive() {
+    fn a_unit_that_may_have_processes_is_never_inactive() {
         for active in ["deactivating", "maintenance", "of-a-newer-systemd", ""] {
             assert_eq!(phase(active, ""), UnitPhase::Stopping, "{active}");
         }
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_units_instance_is_read_only_as_the_agent_writes_it() {
+    fn only_canonical_unit_names_are_parsed() {
         let web = instance_of::<InstanceId>("blixard-vm@web-0.service", VM_PREFIX);
         assert_eq!(web, Some("web-0".parse().unwrap()));
         assert_eq!(instance_of::<TaskId>("blixard-task@task-7.service", TASK_PREFIX), Some(TaskId(7)));
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_understood_counts_as_missing_but_still_names_its_instance() {
+    fn an_unparsable_file_counts_as_missing_but_still_identifies_its_instance() {
         let dir = tempfile::tempdir().unwrap();
         let run_dir = RunDir::new(dir.path());
         let web: InstanceId = "web-0".parse().unwrap();

@@ -1,6 +1,6 @@
 //! Pausing and resuming a VM, and setting its guest's clock afterwards.
 //!
-//! The gate does the pause, in a unit of its own, because only the VM's user may use the hypervisor's control socket.
+//! The launcher pauses the VM from a separate unit, because only the VM's user may use the hypervisor's control socket.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -13,7 +13,7 @@ use crate::guest::network;
 use crate::nix::NixStore;
 use crate::run_dir;
 
-/// How long a command that sets the clock may run in the guest.
+/// Timeout for a command that sets the guest's clock.
 const CLOCK_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a resume waits for the clock to be set. A slower guest gets it in the background.
 const CLOCK_WAIT: Duration = Duration::from_secs(5);

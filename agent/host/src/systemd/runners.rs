@@ -1,8 +1,8 @@
-//! The runners of this node's VMs in the Nix store: each is brought there, and kept by a GC root.
+//! Realises the runners of this host's VMs in the Nix store, and protects them with GC roots.
 //!
-//! A start links the runner as a root and begins at once if the runner is there. A collector that had read the roots
-//! before may still take it away, which only `nix-store` can tell. It is asked once the VM has started, and a VM whose
-//! runner can't be had is stopped again.
+//! A start adds a GC root and proceeds immediately if the runner is present. A garbage collection that read the roots
+//! earlier may still delete the runner, which only `nix-store` can rule out. It is queried after the VM has started,
+//! and the VM is stopped again if its runner cannot be realised.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,21 +14,21 @@ use tokio::sync::Semaphore;
 use super::UnitsError;
 use crate::nix::{self, NixError, NixStore};
 
-/// Most processes that ask the store at the same time about runners of started VMs: each keeps a processor busy.
+/// Maximum number of concurrent `nix-store` processes that confirm runners. Each keeps one CPU busy.
 const MAX_ASKING: usize = 16;
 const TASK_ROOT: &str = "task_";
 const AHEAD_ROOT: &str = "ahead_";
 const BOOTED_ROOT: &str = "booted_";
 const ASK_AGAIN: Duration = Duration::from_secs(10);
-/// How long the store may take to confirm a runner that is there.
+/// Timeout for the store to confirm a runner that is present.
 const MAX_ANSWER: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub struct Runners<N> {
     pub nix: N,
-    /// One permit for each runner that the store is asked about.
+    /// One permit for each confirmation in progress.
     asking: Semaphore,
-    /// The time between two questions about a runner that a collector may still take away.
+    /// Interval between confirmations while a garbage collection is running.
     pause: Duration,
 }
 
@@ -37,24 +37,24 @@ impl<N: NixStore> Runners<N> {
         Self { nix, asking: Semaphore::new(MAX_ASKING), pause: ASK_AGAIN }
     }
 
-    /// Brings a VM's runner into the store, and has it kept.
+    /// Realises a VM's runner and adds its GC root.
     pub async fn prepare(&self, vm: &VmUnit) -> Result<(), UnitsError> {
         self.realise(vm).await?;
         self.keep(vm).await
     }
 
-    /// Brings a runner into the store before any VM here needs it. It stays for as long as one that was needed.
+    /// Realises a runner before any VM here needs it. It is retained as long as a previously used runner.
     pub async fn bring(&self, runner: &StorePath) -> Result<(), NixError> {
         if !nix::is_complete(Path::new(runner.as_str())) {
             self.nix.realise(runner).await?;
         }
         let root = format!("{AHEAD_ROOT}{}", runner.as_str().rsplit('/').next().unwrap_or_default());
         self.nix.add_root(&root, runner).await?;
-        // Its path stays for a day.
+        // The target of a removed root is retained for a day.
         self.nix.remove_root(&root).await
     }
 
-    /// Roots a runner that is in the store.
+    /// Adds the GC root for a runner that is in the store.
     pub async fn keep(&self, vm: &VmUnit) -> Result<(), UnitsError> {
         if !Path::new(vm.runner.as_str()).join("bin/microvm-run").exists() {
             return Err(UnitsError::NotARunner { instance: vm.instance.clone(), runner: vm.runner.clone() });
@@ -63,14 +63,14 @@ impl<N: NixStore> Runners<N> {
         added.map_err(|source| UnitsError::Roots { source })
     }
 
-    /// Returns once the store has confirmed that a runner stays. Only the store knows whether a collector that had read
-    /// the roots before will remove it. That is rare, and asking takes as long as a start, so the store is asked after
-    /// the VM has started. If this agent ends before the answer, the VM runs on, and its next start brings the runner
+    /// Waits until the store confirms that a runner will not be collected. Only the store knows whether a collection
+    /// that read the roots earlier will delete it. That is rare, and the query takes as long as a start, so it runs
+    /// after the VM has started. If the agent exits first, the VM keeps running and its next start realises the runner
     /// again.
     ///
-    /// A collector may take a runner away although the store has confirmed it (Nix before 2.35), and the store may fail to
-    /// bring it again while the collector still removes what the runner refers to. So the store is asked again until the
-    /// collector has ended, and only its answer after that counts. The VM runs on meanwhile, as its files are open.
+    /// Before Nix 2.35, a collection may delete a runner that the store has confirmed, and realising it again may fail
+    /// while its references are being deleted. The query is therefore repeated until the collection ends, and only the
+    /// result after that counts. The VM keeps running meanwhile, because its files are open.
     pub async fn confirm_kept(&self, vm: &VmUnit) -> Result<(), UnitsError> {
         while self.nix.is_collecting() {
             if let Err(error) = self.confirm(vm).await {
@@ -87,32 +87,32 @@ impl<N: NixStore> Runners<N> {
         let mut realised = std::pin::pin!(self.realise(vm));
         match tokio::time::timeout(MAX_ANSWER, &mut realised).await {
             Ok(Ok(())) => Ok(()),
-            // The store calls a path missing only once it is gone, so here the store itself has a fault.
+            // The store reports a path as missing only once it is deleted, so the store itself is at fault here.
             answer if is_there(vm) => {
                 let error = answer.ok().and_then(Result::err).map(|error| blixard_sys::error_chain(&error));
                 tracing::warn!(instance = %vm.instance, error, "the Nix store doesn't confirm a runner: is its daemon well?");
                 Ok(())
             }
             Ok(gone) => gone,
-            // The runner is brought into the store again.
+            // The runner is being downloaded again.
             Err(_) => realised.await,
         }
     }
 
-    /// Roots the runner with which a VM has booted, beside the one that it has now.
+    /// Adds a GC root for the runner that a VM booted with, in addition to the root for its current runner.
     pub async fn keep_booted(&self, instance: &InstanceId, booted: &StorePath) -> Result<(), UnitsError> {
         let added = self.nix.add_root(&booted_root(instance), booted).await;
         added.map_err(|source| UnitsError::Roots { source })
     }
 
-    /// Lets an instance's runner go, and the one with which it has booted.
+    /// Removes the GC roots of an instance's current runner and of the runner that it booted with.
     pub async fn release(&self, instance: &InstanceId) -> Result<(), UnitsError> {
         self.nix.remove_root(&booted_root(instance)).await.map_err(|source| UnitsError::Roots { source })?;
         self.nix.remove_root(&instance.to_string()).await.map_err(|source| UnitsError::Roots { source })
     }
 
-    /// Brings the program of a task into the store, if it is from there, and has it kept until the task is over. Without it the
-    /// task ends as one with any other program that isn't there.
+    /// Realises a task's program, if it is a store path, and roots it until the task finishes. If that fails, the task
+    /// fails as it would with any other missing program.
     pub async fn prepare_task(&self, task: &TaskUnit) {
         let Some(path) = task.command.first().and_then(|program| in_store(program)) else { return };
         let is_there = nix::is_complete(Path::new(path.as_str()));
@@ -136,28 +136,28 @@ impl<N: NixStore> Runners<N> {
     }
 }
 
-/// The root beside that of an instance. No instance has such a name.
+/// Returns the root name for an instance's booted runner. It is never a valid instance name.
 fn booted_root(instance: &InstanceId) -> String {
     format!("{BOOTED_ROOT}{instance}")
 }
 
-/// The root of a task. No instance has such a name.
+/// Returns the root name for a task. It is never a valid instance name.
 fn task_root(task: TaskId) -> String {
     format!("{TASK_ROOT}{}", task.0)
 }
 
-/// The task that a root is of, if it is a task's.
+/// Returns the task that a root belongs to, if any.
 pub fn task_of(root: &str) -> Option<TaskId> {
     root.strip_prefix(TASK_ROOT)?.parse().ok().map(TaskId)
 }
 
-/// The store path that a program is in.
+/// Returns the store path that contains `program`.
 fn in_store(program: &str) -> Option<StorePath> {
     let path: Vec<_> = program.splitn(5, '/').take(4).collect();
     path.join("/").parse().ok()
 }
 
-/// Whether a VM's runner is in the store, as far as a look at it shows. The store is asked once the VM has started.
+/// Returns whether a VM's runner appears to be in the store. Nix itself is queried after the VM has started.
 pub fn is_there(vm: &VmUnit) -> bool {
     nix::is_complete(Path::new(vm.runner.as_str()))
 }
@@ -168,7 +168,7 @@ mod tests {
 
     use super::*;
 
-    /// A store in which a collector is at work for so many looks. No path can be had meanwhile, and maybe none after that.
+    /// A store that reports a running collection for `polls_left` polls. Realising fails meanwhile, or always if lost.
     struct Collected {
         looks: AtomicUsize,
         asked: AtomicUsize,
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_of_the_store_is_kept_by_a_root_that_is_no_instances() {
+    fn a_task_program_gets_a_root_that_is_not_an_instance_name() {
         let path = format!("/nix/store/{}-job", "a".repeat(32));
         for program in [path.clone(), format!("{path}/bin/job")] {
             assert_eq!(in_store(&program).unwrap().as_str(), path);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_runner_is_asked_for_until_no_collector_can_take_it() {
+    async fn a_runner_is_confirmed_until_garbage_collection_ends() {
         let vm = VmUnit::new("web-0".parse().unwrap(), format!("/nix/store/{}-web-0", "a".repeat(32)).parse().unwrap());
         for (collecting, is_lost, asked) in [(0, false, 1), (2, false, 3), (2, true, 3)] {
             let (looks, asked_before, is_collecting) = (collecting.into(), 0.into(), false.into());

@@ -1,4 +1,4 @@
-//! Single units of systemd: their limits, start, stop and state.
+//! Operations on a single systemd unit: limits, start, stop and state.
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -13,23 +13,23 @@ use super::bus::{Bus, BusError, Job};
 use super::observe::{self, SERVICE_INTERFACE};
 use super::{STOP_PREFIX, UNIT_INTERFACE, UnitsError, counters};
 
-/// How long tidying up after a task may take before its record is read.
+/// Timeout for a task's cleanup, after which its exit record is read anyway.
 const MAX_SETTLE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub struct Services {
     pub bus: Bus,
-    /// The directory of systemd's run-time settings.
+    /// The directory of systemd's runtime settings.
     pub control_dir: PathBuf,
 }
 
 impl Services {
-    /// Begins to start a unit, whose gate first needs what `installed` does. Returns the job, and whether the unit has
-    /// its limits, without which it must be stopped again.
+    /// Queues a unit's start job after `installed` has written the launcher's files. Returns the job and the result of
+    /// setting the limits. If that failed, the caller must stop the unit.
     ///
-    /// Systemd carries out requests in order, so there is no wait in between: it loads the unit and sets the limits
-    /// while this host's files are written. Without a user it would forget the unit and its control groups after each
-    /// call, and loading it again takes as long as the start itself.
+    /// systemd handles requests in order, so they are pipelined: it loads the unit and sets the limits while the files
+    /// are written. Without a reference, systemd would unload the unit and its cgroups after each call, and reloading
+    /// takes as long as the start itself.
     pub async fn begin_start(
         &self,
         unit: &str,
@@ -39,7 +39,7 @@ impl Services {
     ) -> Result<(Job, Result<(), UnitsError>), UnitsError> {
         let begun = async {
             installed.await?;
-            // "fail": a stop that is under way isn't replaced by a start.
+            // Mode "fail" keeps the start from replacing a stop in progress.
             Ok(self.bus.begin_job("StartUnit", &(unit, "fail")).await)
         };
         let limited = self.set_limits(unit, cpus, memory_max_mib);
@@ -47,14 +47,14 @@ impl Services {
         let limited = used.map_err(|source| UnitsError::SetLimits { unit: unit.to_owned(), source }).and(limited);
         match begun {
             Ok(Ok(job)) => Ok((job, limited)),
-            // Where both fail, as without the template, the error of the limits says why.
+            // If both fail, for example without the template, the limits error gives the cause.
             Ok(Err(source)) => limited.and(Err(UnitsError::Start { unit: unit.to_owned(), source })),
             Err(error) => limited.and(self.remove_limits(unit)).and(Err(error)),
         }
     }
 
-    /// Limits can be set before the unit is loaded: systemd keeps them in `/run`, and they hold from the first
-    /// instruction.
+    /// Sets a unit's CPU and memory limits. This works before the unit is loaded: systemd stores them in `/run`, and
+    /// they apply from the first instruction.
     pub async fn set_limits(&self, unit: &str, cpus: u32, memory_max_mib: u64) -> Result<(), UnitsError> {
         let properties = [
             ("MemoryMax", Variant::from(memory_max_mib.saturating_mul(1 << 20))),
@@ -74,8 +74,8 @@ impl Services {
         }
     }
 
-    /// Asks the guest of a unit in such a phase to stop, and waits for it. The stop of the unit itself shows the
-    /// outcome.
+    /// Requests a guest's shutdown and waits for it, if `should_request` accepts the unit's phase. The subsequent stop
+    /// of the unit determines the outcome.
     pub async fn ask_to_stop(
         &self,
         unit: &str,
@@ -97,15 +97,14 @@ impl Services {
         }
     }
 
-    /// Stops a unit, and has `barred` keep it from starting again once it has no process. It is an error if it was
-    /// started in between.
+    /// Stops a unit, then awaits `prevent_restart` once it has no processes. Fails if the unit was started in between.
     pub async fn stop(
         &self,
         unit: &str,
         barred: impl Future<Output = Result<(), UnitsError>>,
     ) -> Result<(), UnitsError> {
         let failed = |source| UnitsError::Stop { unit: unit.to_owned(), source };
-        // While the host goes down, the unit has a stop job already, which waits until the host is empty.
+        // During host shutdown, the unit already has a stop job, which waits until the host is drained.
         let result = match self.bus.job("StopUnit", &(unit, "ignore-dependencies")).await {
             Err(error) if error.is_no_such_unit() => "not loaded".to_owned(),
             result => result.map_err(failed)?,
@@ -121,7 +120,7 @@ impl Services {
         self.remove_limits(unit)
     }
 
-    /// Has systemd count the restarts of a unit from now on, whether it runs or not.
+    /// Resets a unit's failed state and restart counter, whether or not it is running.
     pub async fn forget_runs(&self, unit: &str) -> Result<(), BusError> {
         match self.bus.manager::<_, ()>("ResetFailedUnit", &(unit,)).await {
             Err(error) if !error.is_no_such_unit() => Err(error),
@@ -129,7 +128,7 @@ impl Services {
         }
     }
 
-    /// Waits until a unit is neither starting nor stopping, or until the time is up.
+    /// Waits until a unit is neither starting nor stopping, for at most `SETTLE_TIMEOUT`.
     pub async fn settle(&self, unit: &str) -> Result<(), BusError> {
         let mut changes = self.bus.changes();
         let settled = async {
@@ -149,7 +148,7 @@ impl Services {
         sent.map_err(|source| UnitsError::Signal { unit: unit.to_owned(), source })
     }
 
-    /// Memory that a unit has in use, and its processor time and traffic with disks since its last start.
+    /// Returns a unit's current memory usage, and its CPU time and disk I/O since its last start.
     pub async fn usage(&self, unit: &str) -> Result<Usage, BusError> {
         let Some(path) = self.find(unit).await? else { return Ok(Usage::default()) };
         let (memory, group) = tokio::try_join!(
@@ -165,7 +164,7 @@ impl Services {
         observe::phase_of(&self.bus, &path, <&str>::try_from(&*state).unwrap_or_default(), "").await
     }
 
-    /// The unit's object; nothing where the unit isn't loaded.
+    /// Returns the unit's object path, or `None` if the unit is not loaded.
     async fn find(&self, unit: &str) -> Result<Option<OwnedObjectPath>, BusError> {
         match self.bus.manager("GetUnit", &(unit,)).await {
             Err(error) if error.is_no_such_unit() => Ok(None),
@@ -174,12 +173,12 @@ impl Services {
     }
 }
 
-/// A number that systemd has measured. Without accounting systemd reports the largest number instead.
+/// Decodes a systemd counter, which is `u64::MAX` if accounting is off.
 fn measured(value: &Variant<'_>) -> Option<u64> {
     u64::try_from(value).ok().filter(|number| *number != u64::MAX)
 }
 
-/// Returns once the job that starts a unit is over.
+/// Waits for a unit's start job to finish.
 pub async fn started(unit: String, job: Job) -> Result<(), UnitsError> {
     match job.end().await {
         Ok(result) if result == "done" => Ok(()),

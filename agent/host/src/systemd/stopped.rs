@@ -1,7 +1,7 @@
 //! The last exits of instances that the agent has stopped, kept until they have been reported.
 //!
-//! They are in memory, because a stop is reported only when all files of the instance are gone. If the agent restarts in
-//! between, the stop is reported without a cause.
+//! They are kept in memory, because a stop is reported only after all files of the instance are removed. If the agent
+//! restarts in between, the stop is reported without a cause.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 use blixard_core::types::InstanceId;
 use blixard_core::unit::ExitRecord;
 
-/// How long an exit is kept for a cluster that is unreachable.
+/// How long an exit is retained while the cluster is unreachable.
 const RETENTION: Duration = Duration::from_secs(3600);
 
 #[derive(Default, Debug)]
 pub struct Stopped(Mutex<BTreeMap<InstanceId, (Instant, ExitRecord)>>);
 
 impl Stopped {
-    /// Keeps an exit that has a cause. Any other may be that of a refused restart.
+    /// Records an exit that has a cause. An exit without a cause may come from a refused restart.
     pub fn note(&self, instance: &InstanceId, last: ExitRecord) {
         let Some(cause) = last.exit.cause() else { return };
         if cause.is_forced_stop() {

@@ -1,11 +1,11 @@
-//! The system inside a guest, which another one replaces while the guest runs, as `nixos-rebuild test` does it.
+//! Live switch: replaces the system of a running guest, as `nixos-rebuild test` does.
 //!
-//! | outcome | consequence |
+//! | outcome | consequence for the VM |
 //! | --- | --- |
-//! | the switch succeeds | the VM keeps running |
-//! | it is [not possible](crate::guest::live_update), the guest is unreachable, or the result is unknown | the VM restarts |
+//! | the switch succeeds | keeps running |
+//! | it is [not possible](crate::guest::live_update), the guest is unreachable, or the result unknown | restart |
 //! | it runs and fails | the instance is unready, so the update fails |
-//! | it fails on the way back to the previous system | the VM restarts |
+//! | it fails during a rollback | restart |
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,12 +21,12 @@ use crate::guest::network;
 use crate::nix::NixStore;
 use crate::run_dir::{self, Installed, RunDir};
 
-/// The longest time that a guest may take: its services stop and start meanwhile.
+/// Timeout for a switch, which includes stopping and starting the guest's services.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The exit status of `switch-to-configuration` if the new system requires a reboot.
 const NEEDS_REBOOT: i32 = 100;
 
-/// The reason why a VM restarts for an update.
+/// Why an update requires a restart of the VM.
 #[derive(Debug, thiserror::Error)]
 pub enum SystemError {
     #[error(transparent)]
@@ -38,7 +38,7 @@ pub enum SystemError {
 /// The last switch that has run in a guest since it booted.
 #[derive(Serialize, Deserialize)]
 struct LastSwitch {
-    /// The last runner before it whose switch did not fail.
+    /// The most recent earlier runner whose switch did not fail.
     from: StorePath,
     to: StorePath,
     failure: Option<String>,
@@ -54,14 +54,14 @@ fn last_switch(run_dir: &RunDir, vm: &VmUnit) -> Option<LastSwitch> {
 }
 
 impl<N: NixStore> Systemd<N> {
-    /// Has a VM that runs go on by this unit.
+    /// Updates a running VM to the definition `vm` without a restart.
     pub(crate) async fn update_vm(&self, vm: &VmUnit, epoch: NodeEpoch) -> Result<(), UnitsError> {
         let unit = vm_unit(&vm.instance, vm.failover);
         let installed = run_dir::read::<Installed>(&self.run_dir.vm(&vm.instance)).ok().flatten();
         let before = installed.map(|installed| installed.unit).filter(|before| before.runner != vm.runner);
         if let Some(before) = &before {
             self.switch_system(vm, before).await?;
-            // Earlier ends say nothing of the new system.
+            // Earlier exits do not count against the new system.
             self.services
                 .forget_runs(&unit)
                 .await
@@ -72,16 +72,16 @@ impl<N: NixStore> Systemd<N> {
         if before.is_some() { self.runners.confirm_kept(vm).await } else { Ok(()) }
     }
 
-    /// Runs the switch and records its result. A failed switch counts as run: the guest has parts of the new system, and a
-    /// rollback must undo them.
+    /// Runs the switch and records its result. A failed switch is also recorded, because the guest has parts of the new
+    /// system and a rollback must undo them.
     async fn switch_system(&self, vm: &VmUnit, before: &VmUnit) -> Result<(), UnitsError> {
-        // A VM that an earlier release has started has no such file, and its guest has the system with which it has booted.
+        // A VM started by an older release has no such file, and still runs the system that it booted with.
         let path = self.run_dir.vm_booted(&vm.instance);
         let files_of = |error| files_of(&vm.instance.to_string())(error);
         let restart = |source: SystemError| UnitsError::System { instance: vm.instance.clone(), source };
         let booted = run_dir::read::<StorePath>(&path).map_err(files_of)?.unwrap_or_else(|| before.runner.clone());
         run_dir::write(&path, &booted).map_err(files_of)?;
-        // The guest loads its kernel's modules from there for as long as it runs.
+        // The guest loads kernel modules from the booted runner for as long as it runs.
         self.runners.keep_booted(&vm.instance, &booted).await?;
         self.runners.keep(vm).await?;
         if !own_addresses(before).eq(own_addresses(vm)) {
@@ -114,7 +114,7 @@ fn own_addresses(vm: &VmUnit) -> impl Iterator<Item = &String> {
     vm.addresses.iter().flat_map(|addresses| &addresses.own)
 }
 
-/// Whether the switch has run and shown that the new system is faulty.
+/// Returns whether the switch ran and showed that the new system is faulty.
 fn has_failed(error: &InsideError) -> bool {
     match error {
         InsideError::Failed { status, .. } => *status != NEEDS_REBOOT,

@@ -1,4 +1,4 @@
-//! Takes over a VM from microvm.nix's host module on the same host.
+//! Adopts a VM from microvm.nix's host module on the same host.
 
 pub mod declaration;
 mod runner;
@@ -13,7 +13,7 @@ use blixard_core::types::MAX_VM_NAME;
 use super::VolumesError;
 use super::staging::GatherError;
 
-/// Why a VM isn't taken over. It runs on as before, unless the error says so.
+/// Why a VM was not adopted. It keeps running as before, unless the error says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum AdoptError {
     #[error("{0} has no VM of microvm.nix: is it on this host, and is its directory another one (--from)?")]
@@ -51,7 +51,7 @@ pub fn change_unit(verb: &'static str, unit: &str) -> Result<(), AdoptError> {
     systemctl(verb, unit)?.then_some(()).ok_or_else(|| AdoptError::Unit { unit: unit.to_owned(), verb })
 }
 
-/// Whether systemctl does this, or says yes.
+/// Runs `systemctl` on a unit, and returns whether it exited successfully.
 pub fn systemctl(verb: &str, unit: &str) -> Result<bool, AdoptError> {
     Command::new("systemctl")
         .args(["--quiet", verb, unit])

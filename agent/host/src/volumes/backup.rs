@@ -22,7 +22,7 @@ use super::{VolumeDir, VolumesError};
 use crate::fence::processes_of;
 use crate::run_dir::{self, Installed, RunDir};
 
-/// Why volumes aren't backed up; earlier backups are as they were.
+/// An error from a volume backup. Earlier backups are unaffected.
 #[derive(Debug, thiserror::Error)]
 pub enum NoBackup {
     #[error("there is no directory {0}: is its disk mounted?")]
@@ -50,7 +50,7 @@ pub enum NoBackup {
     Volumes(VolumesError),
 }
 
-/// An instance while its volumes are copied.
+/// The state of an instance while its volumes are copied.
 #[derive(PartialEq, Eq, Debug)]
 enum Doing {
     Rests,
@@ -68,7 +68,7 @@ pub struct Backup {
     pub keep: Option<NonZeroUsize>,
     pub next_within: Option<Duration>,
     pub progress: Progress,
-    /// A person or systemd has told this process to end. Before it does, QEMU has to forget the backup.
+    /// Set on SIGINT or SIGTERM. The backup's state in QEMU must be cleaned up before this process exits.
     pub is_to_end: AtomicBool,
 }
 
@@ -103,7 +103,7 @@ impl Backup {
         let due = self.next_within.map_or(Timestamp(0), |within| {
             Timestamp(at.0.saturating_add(u64::try_from(within.as_millis()).unwrap_or(u64::MAX)))
         });
-        // An instance whose first backup fails is reported, too.
+        // Record the deadline first, so that an instance whose first backup fails is also reported.
         if due > Timestamp(0) {
             self.volumes.note_backup(&name, None, due).map_err(NoBackup::Volumes)?;
         }
@@ -166,7 +166,7 @@ impl Backup {
                 let piece = |at, piece: &mut [u8]| self.goes_on().and_then(|()| disk.read(at, piece));
                 copy_pieces(bytes, piece, &copied, (self.progress)("copied", bytes))
             } else {
-                // Nothing has it open.
+                // The image is not in use.
                 let source = File::open(&path).map_err(read)?;
                 let about = source.metadata().map_err(read)?;
                 unchanged.push((path.clone(), about.modified().map_err(read)?));
@@ -202,14 +202,14 @@ impl Backup {
     }
 }
 
-/// The socket of QEMU's monitor, as a runner names it.
+/// Returns the name of the QMP socket in a runner's command line.
 fn monitor_of(runner: &Path) -> Option<String> {
     let script = fs::read_to_string(runner.join("bin/microvm-run")).ok()?;
     let (_, behind) = script.split_once("-qmp")?.1.split_once("unix:")?;
     behind.split([',', '\'', '"', ' ', '\n']).next().filter(|socket| !socket.contains('/')).map(str::to_owned)
 }
 
-/// Keeps others from backing up or restoring an instance for as long as the file is open.
+/// Locks an instance against concurrent backups and restores until the returned file is closed.
 pub(super) fn lock(directory: &Path) -> Result<File, NoBackup> {
     let opened = File::open(directory).map_err(|source| NoBackup::Read { path: directory.to_owned(), source })?;
     match opened.try_lock() {

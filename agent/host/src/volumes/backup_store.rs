@@ -1,9 +1,9 @@
-//! The backups of an instance's volumes, in a directory that a person has chosen.
+//! The backups of an instance's volumes, in a directory chosen by the operator.
 //!
 //! ```text
-//!   db-0/2026-12-21T02-00-05Z/data.img      a volume, as it was at that time
-//!                             backup.json   the host that it is of; written last
-//!   db-0/unfinished/                        what a backup leaves behind that was killed; the next one removes it
+//!   db-0/2026-12-21T02-00-05Z/data.img      a volume as of that time
+//!                             backup.json   metadata, including the source host; written last
+//!   db-0/unfinished/                        left by a killed backup; removed by the next backup
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,12 +19,12 @@ use time::OffsetDateTime;
 const ABOUT: &str = "backup.json";
 const UNFINISHED: &str = "unfinished";
 
-/// The text beside the images of a backup.
+/// The contents of `backup.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct About {
     pub instance: InstanceId,
     pub node: NodeName,
-    /// The images by their names, with their sizes in bytes.
+    /// The size in bytes of each image, by name.
     pub images: BTreeMap<String, u64>,
 }
 
@@ -32,7 +32,7 @@ pub struct About {
 #[derive(Debug)]
 pub struct Backups(PathBuf);
 
-/// A backup that is being made, and is removed if it isn't finished.
+/// A backup in progress. It is removed on drop unless it was finished.
 #[derive(Debug)]
 pub struct Unfinished<'a> {
     backups: &'a Backups,
@@ -44,15 +44,15 @@ impl Backups {
         Self(directory.join(instance.to_string()))
     }
 
-    /// The directory of a backup with this name.
+    /// Returns the directory of the backup `name`.
     pub fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
-    /// The names of all whole backups, the earliest first.
+    /// Returns the names of all complete backups, oldest first.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Returns any file system error.
     pub fn names(&self) -> io::Result<BTreeSet<String>> {
         let entries = match fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
@@ -68,18 +68,18 @@ impl Backups {
         Ok(names)
     }
 
-    /// The text about a backup.
+    /// Reads a backup's metadata.
     ///
     /// # Errors
-    /// It isn't there, or isn't whole.
+    /// Fails if the file is missing or invalid.
     pub fn about(&self, name: &str) -> io::Result<About> {
         Ok(serde_json::from_slice(&fs::read(self.path(name).join(ABOUT))?)?)
     }
 
-    /// Begins a backup. The directory that a person has chosen has to be there: it may be a disk that isn't mounted.
+    /// Starts a backup. The target directory is never created, because its absence may mean an unmounted disk.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Returns any file system error.
     pub fn begin(&self) -> io::Result<Unfinished<'_>> {
         let path = self.0.join(UNFINISHED);
         if !self.0.exists() {
@@ -92,10 +92,10 @@ impl Backups {
         Ok(Unfinished { backups: self, path })
     }
 
-    /// The backups of each host, the earliest first. A host that got the instance later began with other volumes.
+    /// Returns each host's backups, oldest first. A host that got the instance later started with different volumes.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Returns any file system error.
     pub fn by_node(&self) -> io::Result<BTreeMap<NodeName, Vec<String>>> {
         let mut all = BTreeMap::<_, Vec<_>>::new();
         for name in self.names()? {
@@ -104,15 +104,15 @@ impl Backups {
         Ok(all)
     }
 
-    /// Removes the earliest backups that this host has made of the instance, up to this number. Returns their names.
+    /// Removes all but the newest `keep` backups made by `node`. Returns the names of the removed backups.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Returns any file system error.
     pub fn prune(&self, node: &NodeName, keep: usize) -> io::Result<Vec<String>> {
         let mut old = self.by_node()?.remove(node).unwrap_or_default();
         old.truncate(old.len().saturating_sub(keep));
         for name in &old {
-            // Without this text it is no backup any more, however far the removal gets.
+            // Remove the metadata first, so that a partly removed backup is not listed.
             fs::remove_file(self.path(name).join(ABOUT))?;
             fs::remove_dir_all(self.path(name))?;
         }
@@ -121,18 +121,18 @@ impl Backups {
 }
 
 impl Unfinished<'_> {
-    /// Makes the file for an image.
+    /// Creates the file for an image.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Returns any file system error.
     pub fn create(&self, image: &str) -> io::Result<File> {
         OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(self.path.join(image))
     }
 
-    /// Gives the backup its name, once all of it is on the disk.
+    /// Writes the metadata, syncs the backup and renames it to its final name, which is returned.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Returns any file system error.
     pub fn finish(self, at: Timestamp, instance: &InstanceId, node: &NodeName) -> io::Result<String> {
         let mut images = BTreeMap::new();
         for image in fs::read_dir(&self.path)? {
@@ -144,7 +144,7 @@ impl Unfinished<'_> {
         serde_json::to_writer_pretty(&text, &About { instance: instance.clone(), node: node.clone(), images })?;
         text.sync_all()?;
         File::open(&self.path)?.sync_all()?;
-        // Two may be made within a second.
+        // Two backups may be made within one second.
         let mut names = (0..).map(|later| name_of(Timestamp(at.0 + later * 1000)));
         let name = names.find(|name| !self.backups.path(name).exists()).expect("times don't end");
         fs::rename(&self.path, self.backups.path(&name))?;
@@ -155,12 +155,12 @@ impl Unfinished<'_> {
 
 impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
-        // It has another name once it is finished. Otherwise the next backup tries it again.
+        // A finished backup has already been renamed. If the removal fails, the next backup retries it.
         _ = fs::remove_dir_all(&self.path);
     }
 }
 
-/// The name of a backup: a time that every file system takes, and that sorts by itself.
+/// Returns a backup's name: a timestamp that is valid on every file system and sorts chronologically.
 fn name_of(at: Timestamp) -> String {
     let seconds = i64::try_from(at.0 / 1000).unwrap_or_default();
     let at = OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH);
@@ -168,7 +168,7 @@ fn name_of(at: Timestamp) -> String {
     format!("{:04}-{month:02}-{:02}T{:02}-{:02}-{:02}Z", date.year(), date.day(), at.hour(), at.minute(), at.second())
 }
 
-/// Whether a name is such a time.
+/// Returns whether `name` has the format of `name_of`.
 fn is_time(name: &str) -> bool {
     let pattern = "0000-00-00T00-00-00Z";
     let fits = |(is, like): (char, char)| if like == '0' { is.is_ascii_digit() } else { is == like };
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn only_whole_backups_count_and_only_surplus_ones_are_removed() {
+    fn only_complete_backups_count_and_only_surplus_ones_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let backups = Backups::of(dir.path(), &"db-0".parse().unwrap());
         assert!(backups.names().unwrap().is_empty());

@@ -37,7 +37,7 @@ impl VolumeDir {
     /// Symlinks inside the directory are never followed. The instance must not be running.
     ///
     /// # Errors
-    /// Those of the file system. A second call continues where the first one stopped.
+    /// Returns any file system error. A second call continues where the first stopped.
     pub fn purge(&self, instance: &InstanceId) -> io::Result<()> {
         for name in self.directories_of(instance) {
             for path in self.leftovers(&name)? {
@@ -53,10 +53,10 @@ impl VolumeDir {
         Ok(())
     }
 
-    /// Takes the lock that keeps a purge and the start of a VM apart. Only root can open the locked directory.
+    /// Takes the lock that serialises a purge with the start of a VM. Only root can open the locked directory.
     ///
     /// # Errors
-    /// Those of the file system. There is nothing to lock while the directory does not exist.
+    /// Returns any file system error. A missing directory is not an error, and yields `None`.
     pub fn lock(&self, operation: FlockOperation) -> io::Result<Option<fs::File>> {
         let directory = match fs::File::open(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -68,8 +68,8 @@ impl VolumeDir {
 
     /// Returns the entries of a directory that cannot be volumes or other data of a guest.
     ///
-    /// Kept are files that look like a disk image, files that root put there, subdirectories (a guest may share one), and symlinks
-    /// (one may lead to a disk that is not mounted).
+    /// These are kept: files that look like disk images, files owned by root, subdirectories (a guest may share one)
+    /// and symlinks (one may point to an unmounted disk).
     fn leftovers(&self, name: &str) -> io::Result<Vec<PathBuf>> {
         let noted = self.read_note(name).unwrap_or_default().images;
         let mut found = Vec::new();
@@ -116,7 +116,7 @@ mod tests {
 
     use super::*;
 
-    /// Writes a file as a hypervisor does, which is never root.
+    /// Writes a file owned by a non-root user, as a hypervisor does.
     fn write(path: &Path, bytes: usize) {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, vec![1; bytes]).unwrap();

@@ -1,4 +1,4 @@
-//! Copies of disks, whose holes stay holes.
+//! Sparse copies of disks.
 
 use std::fs::File;
 use std::io;
@@ -8,20 +8,19 @@ use rustix::fs::ioctl_ficlone;
 
 const PIECE: usize = 1 << 20;
 
-/// The file that failed.
+/// An I/O error, tagged with the file on which it occurred.
 #[derive(Debug)]
 pub enum CopyError {
     Source(io::Error),
     Copy(io::Error),
 }
 
-/// Copies a part of a disk to the beginning of an empty file, and has that on the disk. `so_far` hears how many bytes are
-/// done.
+/// Copies a byte range of a disk to the start of an empty file and syncs it. Calls `on_progress` with the bytes done.
 ///
 /// # Errors
-/// The source may be shorter than it says.
+/// Fails on an I/O error, or if the source is shorter than the range.
 pub fn copy(source: &File, from: u64, bytes: u64, target: &File, mut so_far: impl FnMut(u64)) -> Result<(), CopyError> {
-    // Btrfs, XFS and ZFS can share the blocks, which takes no time.
+    // Btrfs, XFS and ZFS support reflinks, which are instant.
     if from == 0 && source.metadata().is_ok_and(|file| file.len() == bytes) && ioctl_ficlone(target, source).is_ok() {
         so_far(bytes);
         return target.sync_all().map_err(CopyError::Copy);
@@ -29,10 +28,10 @@ pub fn copy(source: &File, from: u64, bytes: u64, target: &File, mut so_far: imp
     copy_pieces(bytes, |at, piece| source.read_exact_at(piece, from + at), target, so_far)
 }
 
-/// Copies a disk that `read` reads in pieces, as [`copy`] does.
+/// Like [`copy`], but gets the source's chunks from `read`.
 ///
 /// # Errors
-/// Those of `read`, and of the copy.
+/// Fails if `read` or a write fails.
 pub fn copy_pieces(
     bytes: u64,
     mut read: impl FnMut(u64, &mut [u8]) -> io::Result<()>,
@@ -47,10 +46,10 @@ pub fn copy_pieces(
     target.set_len(bytes).and_then(|()| target.sync_all()).map_err(CopyError::Copy)
 }
 
-/// Whether a copy is equal to its source.
+/// Returns whether a copy equals its source.
 ///
 /// # Errors
-/// One of the files can't be read.
+/// Fails if either file cannot be read.
 pub fn is_equal(source: &File, from: u64, bytes: u64, copy: &File, so_far: impl FnMut(u64)) -> Result<bool, CopyError> {
     let (mut other, mut is_equal) = (vec![0; PIECE], true);
     pieces(bytes, so_far, |at, piece| {
@@ -78,7 +77,7 @@ fn pieces(
     Ok(())
 }
 
-/// Starts reporting one step, given its name (such as "copied") and its size in bytes. The result is called with the bytes done.
+/// Starts reporting a step, given its name (such as "copied") and size in bytes. Call the result with the bytes done.
 pub type Progress = fn(&'static str, u64) -> Box<dyn FnMut(u64)>;
 #[cfg(test)]
 mod tests {

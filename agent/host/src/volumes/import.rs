@@ -13,7 +13,7 @@ use super::source_disk::{Disk, DiskError};
 use super::{VolumeDir, nameless};
 use crate::launcher::account::{AccountError, Ids};
 
-/// Why a disk isn't brought in; nothing of it is left then, unless the error says so.
+/// An error from a disk import. Nothing is left behind, unless the error says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     #[error("{0:?} is no name of an image: write it as the declaration does, with an ending such as .img")]
@@ -46,7 +46,7 @@ pub enum ImportError {
     Untold(PathBuf),
 }
 
-/// Copies the disk into a file without a name, which is gone if this process ends. Returns its size, too.
+/// Copies the disk into an unnamed file, which disappears if this process exits. Returns the file and its size.
 pub fn bring_in(
     path: &Path,
     partition: Option<usize>,
@@ -61,7 +61,7 @@ pub fn bring_in(
     }
     let failed = |source| ImportError::Write { path: target.to_owned(), source };
     let nameless = || nameless(directory.parent().expect("it is below the data directory"));
-    // The directory of all volumes is there from now on; that of the instance isn't, as an empty one could be taken for it.
+    // Create the parent directory but not the instance's, because an empty one could be mistaken for its volumes.
     ids.make_dir(directory).and_then(|()| fs::remove_dir(directory)).or_else(is_filled).map_err(failed)?;
     let Disk { file, from, bytes } = Disk::find(path, partition, &nameless).map_err(ImportError::Disk)?;
     if !VolumeDir::is_volume(image, bytes) {
@@ -79,12 +79,12 @@ pub fn bring_in(
     Ok((copied, bytes))
 }
 
-/// An instance may have another disk already.
+/// Ignores `DirectoryNotEmpty`: the instance may already have another disk.
 fn is_filled(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::DirectoryNotEmpty { Ok(()) } else { Err(error) }
 }
 
-/// Gives the copy its name.
+/// Links the unnamed copy to `target`.
 pub fn keep(copied: &File, target: &Path, ids: &Ids) -> Result<(), ImportError> {
     let directory = target.parent().expect("it is in a directory");
     let own = PathBuf::from(format!("/proc/self/fd/{}", copied.as_raw_fd()));
@@ -93,7 +93,7 @@ pub fn keep(copied: &File, target: &Path, ids: &Ids) -> Result<(), ImportError> 
         linkat(CWD, &own, CWD, target, AtFlags::SYMLINK_FOLLOW)?;
         ids.own(target)?;
         File::open(directory)?.sync_all()?;
-        // The agent looks at nothing else, and the instance may have had a directory before.
+        // The agent watches only this mtime, which is unchanged if the instance's directory already existed.
         File::open(directory.parent().expect("it is below that of all volumes"))?.set_modified(SystemTime::now())
     };
     keep().map_err(|source| ImportError::Write { path: target.to_owned(), source })

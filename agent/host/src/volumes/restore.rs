@@ -12,7 +12,7 @@ use super::staging::{GatherError, gather};
 use super::{VolumeDir, VolumesError};
 use crate::run_dir::Account;
 
-/// Why volumes aren't restored; the present ones are as they were, unless the error says so.
+/// An error from a restore. The current volumes are unchanged, unless the error says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     #[error("{from} has no backup of {name}{}", list(.known))]
@@ -47,7 +47,7 @@ pub fn choose(
     at: Option<&String>,
 ) -> Result<String, RestoreError> {
     let by_node = backups.by_node().map_err(|source| RestoreError::Read { path: from.to_owned(), source })?;
-    // The newest one may be of the empty volumes with which it began on another host.
+    // The newest backup may contain the empty volumes with which the instance started on another host.
     if at.is_none() && by_node.len() > 1 {
         let last = by_node.iter().filter_map(|(node, names)| Some(format!("{} ({node})", names.last()?)));
         return Err(RestoreError::WhichBackup { last: last.collect::<Vec<_>>().join(", ") });
@@ -74,7 +74,7 @@ pub struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    /// Copies a backup into a directory beside those with volumes.
+    /// Copies a backup into a staging directory, and returns that directory.
     pub fn bring_back(&self, backups: &Backups, backup: &str) -> Result<PathBuf, RestoreError> {
         let from = backups.path(backup);
         let unread = |source| RestoreError::Read { path: from.clone(), source };

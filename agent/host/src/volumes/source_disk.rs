@@ -1,6 +1,6 @@
-//! The part of a foreign disk that can become a volume: its file system.
+//! Locates the file system in a foreign disk, which is the part that can become a volume.
 //!
-//! An earlier guest has written the disk, so no other file that it names is opened.
+//! A guest wrote the disk, so it is untrusted: files that it references are never opened.
 
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
@@ -12,13 +12,13 @@ use std::process::{Command, Output, Stdio};
 use serde::Deserialize;
 
 const SECTOR: u64 = 512;
-/// The beginnings of files that qemu-img converts, and the names that it has for their formats.
+/// Magic numbers of the formats that are converted, with their `qemu-img` names.
 const FORMATS: [(&[u8], &str); 2] = [(b"QFI\xfb", "qcow2"), (b"vhdxfile", "vhdx")];
-/// The beginnings of others. Some of these name further files, which would be read, too: a person has to convert them.
+/// Magic numbers of formats that the operator must convert. Some reference other files, which would also be read.
 const OTHERS: [&[u8]; 4] = [b"KDMV", b"# Disk D", b"conectix", b"<<< "];
 const PACKED: [&[u8]; 5] = [&[0x1f, 0x8b], &[0x28, 0xb5, 0x2f, 0xfd], b"\x89LZO", b"\xfd7zXZ", b"PK\x03\x04"];
 
-/// The reason why a disk can't become a volume.
+/// Why a disk cannot become a volume.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
     #[error("cannot read {path}")]
@@ -45,7 +45,7 @@ pub enum DiskError {
     NoFileSystem { path: PathBuf, kind: String, way_on: &'static str },
 }
 
-/// A part of a raw disk.
+/// A byte range of a raw disk.
 pub struct Disk {
     pub file: File,
     pub from: u64,
@@ -53,7 +53,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Finds the part to bring in: all, or one partition. Another format is converted into a file of `nameless`.
+    /// Finds the range to import: the whole disk or one partition. Other formats are converted to raw first.
     pub fn find(
         path: &Path,
         partition: Option<usize>,
@@ -79,7 +79,7 @@ impl Disk {
     }
 }
 
-/// The format that qemu-img has to read, if a file isn't raw.
+/// Returns the `qemu-img` format of a file, or `None` if it is raw.
 fn format_of(path: &Path, file: &File) -> Result<Option<&'static str>, DiskError> {
     let mut head = [0; 8];
     let length = file.read_at(&mut head, 0).map_err(|source| DiskError::Read { path: path.to_owned(), source })?;
@@ -123,7 +123,7 @@ fn convert(path: &Path, format: &'static str, to: &File) -> Result<(), DiskError
         return Err(DiskError::Backed { path: path.to_owned(), other });
     }
     to.set_len(info.virtual_size).map_err(|source| DiskError::Read { path: path.to_owned(), source })?;
-    // The file has no name of its own.
+    // The file is unnamed, so pass it through /proc.
     let own = format!("/proc/{}/fd/{}", std::process::id(), to.as_raw_fd());
     run(Command::new("qemu-img").args(["convert", "-n", "-f", format, "-O", "raw"]).arg(path).arg(own)).map(drop)
 }
@@ -137,13 +137,13 @@ struct Partitions {
 struct Table {
     #[serde(default)]
     partitions: Vec<Partition>,
-    /// Bytes; older versions of sfdisk don't say it.
+    /// In bytes. Older versions of `sfdisk` omit it.
     sectorsize: Option<u64>,
 }
 
 #[derive(Deserialize)]
 struct Partition {
-    /// The name that its device would have: the disk's, with the partition's number behind it.
+    /// The device name: the disk's name followed by the partition number.
     node: String,
     start: u64,
     size: u64,
@@ -155,12 +155,12 @@ impl Partition {
     }
 }
 
-/// The beginning and the length of a partition, or of all.
+/// Returns the offset and length of a partition, or of the whole disk.
 fn part(path: &Path, file: &File, size: u64, wanted: Option<usize>) -> Result<(u64, u64), DiskError> {
     let disk = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
     let asked = Command::new("sfdisk").args(["--json", &disk]).stdin(Stdio::null()).output();
     let asked = asked.map_err(|source| DiskError::Program("sfdisk", "util-linux", source))?;
-    // It fails where there is no table.
+    // sfdisk fails if there is no partition table.
     let table = serde_json::from_slice::<Partitions>(&asked.stdout).ok().map(|found| found.partitiontable);
     let sector = table.as_ref().and_then(|table| table.sectorsize).unwrap_or(SECTOR);
     let partitions = table.map(|table| table.partitions).unwrap_or_default();
@@ -182,7 +182,7 @@ fn part(path: &Path, file: &File, size: u64, wanted: Option<usize>) -> Result<(u
     }
 }
 
-/// Refuses a part that holds something else than a file system. One in which nothing is found may be a guest's own matter.
+/// Rejects LVM, RAID and encrypted containers. Unrecognised contents are accepted, because the guest may know them.
 fn has_file_system(path: &Path, file: &File, from: u64, bytes: u64) -> Result<(), DiskError> {
     let disk = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
     let mut blkid = Command::new("blkid");

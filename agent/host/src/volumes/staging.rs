@@ -1,4 +1,4 @@
-//! Images from elsewhere → a directory that can become the one with an instance's volumes.
+//! Copies images into a staging directory, which can then replace an instance's volume directory.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,7 +22,7 @@ pub enum GatherError {
     Account(AccountError),
 }
 
-/// Copies these images of a directory into one that is beside those with volumes, and that no agent looks at.
+/// Copies `images` from `from` into a staging directory next to the volume directories, which the agent ignores.
 pub fn gather<'a>(
     volumes: &VolumeDir,
     owner: &Account,

@@ -1,7 +1,7 @@
 //! Reads a guest's identity and its host resources from a runner that microvm.nix built.
 //!
-//! A runner lists its taps, virtiofs shares and devices in `share/microvm`. Its volumes and 9p shares appear only on the
-//! hypervisor's command line.
+//! A runner lists its taps, virtiofs shares and devices in `share/microvm`. Its volumes and 9p shares appear only on
+//! the hypervisor's command line.
 
 use std::fs;
 use std::path::{Path, PathBuf};

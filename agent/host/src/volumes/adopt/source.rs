@@ -116,7 +116,7 @@ impl Source {
         }
     }
 
-    /// Notes that the VM keeps using a path of this host, which it must then name absolutely.
+    /// Records that the VM keeps using a path on this host, which it must then declare as an absolute path.
     fn pin(&mut self, option: &'static str, declared: String) {
         let path = self.directory.join(&declared);
         // A link such as `data.img` to a block device is replaced by the device's own name.
@@ -139,7 +139,7 @@ fn images(directory: &Path, runner: &Runner) -> Result<BTreeMap<String, Image>, 
         let is_expected = runner.images.contains(&name) || VolumeDir::is_volume(&name, 1);
         let file = match fs::metadata(&link) {
             Ok(file) => file,
-            // The disk with the image may not be mounted. Without the image, the guest would start with an empty volume.
+            // The image's disk may not be mounted. Without the image, the guest would start with an empty volume.
             Err(source) if is_expected => return Err(AdoptError::MissingImage { link, source }),
             Err(_) => continue,
         };

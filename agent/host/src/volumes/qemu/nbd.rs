@@ -1,18 +1,18 @@
-//! The client of a disk that QEMU exports by NBD, to read it.
+//! A read-only NBD client for disks that QEMU exports.
 //!
-//! Only as much of the protocol as that takes: the `fixed newstyle` handshake, and simple replies.
+//! It implements only the `fixed newstyle` handshake and simple replies.
 
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 
 const GREETING: &[u8; 16] = b"NBDMAGICIHAVEOPT";
-/// Both sides know this handshake, and leave its padding out.
+/// `NBD_FLAG_C_FIXED_NEWSTYLE | NBD_FLAG_C_NO_ZEROES`.
 const CLIENT_FLAGS: u32 = 0b11;
 const EXPORT_NAME: u32 = 1;
 const REQUEST: u32 = 0x2560_9513;
 const REPLY: u32 = 0x6744_6698;
 
-/// A disk that can be read.
+/// An open NBD export.
 #[derive(Debug)]
 pub struct Export {
     stream: UnixStream,
@@ -20,10 +20,10 @@ pub struct Export {
 }
 
 impl Export {
-    /// Asks for the export of this name.
+    /// Performs the handshake and opens the export `name`.
     ///
     /// # Errors
-    /// There is none, or this isn't an NBD server.
+    /// Fails if the export does not exist or the peer is not an NBD server.
     pub fn open(mut stream: UnixStream, name: &str) -> io::Result<Self> {
         let mut greeting = [0; GREETING.len() + 2];
         stream.read_exact(&mut greeting)?;
@@ -42,12 +42,12 @@ impl Export {
         Ok(Self { stream, bytes })
     }
 
-    /// Reads a piece of the disk.
+    /// Fills `chunk` from offset `at`.
     ///
     /// # Errors
-    /// The server's, or it is gone.
+    /// Fails if the server returns an error or disconnects.
     pub fn read(&mut self, at: u64, piece: &mut [u8]) -> io::Result<()> {
-        // A command to read is 0, and so are its flags and its name.
+        // The flags, the type (`NBD_CMD_READ`) and the cookie are all 0.
         let mut request = REQUEST.to_be_bytes().to_vec();
         request.extend([0; 12]);
         request.extend(at.to_be_bytes());
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_read_and_an_error_is_told() {
+    fn reads_return_data_or_the_server_error() {
         let (own, mut server) = UnixStream::pair().unwrap();
         let serving = thread::spawn(move || {
             server.write_all(b"NBDMAGICIHAVEOPT\0\x03").unwrap();

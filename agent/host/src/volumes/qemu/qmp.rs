@@ -1,7 +1,7 @@
-//! QEMU's monitor (QMP), asked for one thing after the other.
+//! A synchronous client for QEMU's monitor (QMP).
 //!
-//! QEMU serves one client at a time, and `microvm-shutdown` is another. So whoever waits for something connects anew for
-//! each look, and the VM can be stopped meanwhile.
+//! QEMU serves one client at a time, and `microvm-shutdown` is also a client. A caller that polls should therefore
+//! reconnect for each poll, so that the VM can be stopped meanwhile.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, IoSlice};
@@ -14,7 +14,7 @@ use std::time::Duration;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use serde_json::{Value, json};
 
-/// The time for an answer; another client may be asking first.
+/// Timeout for a response. Another client may be served first.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
@@ -32,10 +32,10 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Connects to the socket of a monitor in this directory.
+    /// Connects to the monitor socket in `directory`.
     ///
     /// # Errors
-    /// `Silent`.
+    /// `Unreachable`, `Refused`.
     pub fn connect(directory: &Path, socket: &str) -> Result<Self, MonitorError> {
         let path = directory.join(socket);
         match connect(directory, socket) {
@@ -47,7 +47,7 @@ impl Monitor {
     /// Negotiates QMP on a connection to the socket at `path`.
     ///
     /// # Errors
-    /// `Silent`, `Refused`.
+    /// `Unreachable`, `Refused`.
     pub fn greet(stream: UnixStream, path: PathBuf) -> Result<Self, MonitorError> {
         let mut monitor = Self { lines: BufReader::new(stream), path };
         monitor.read()?;
@@ -55,18 +55,18 @@ impl Monitor {
         Ok(monitor)
     }
 
-    /// Has QEMU do something, and returns what it says.
+    /// Executes a QMP command and returns its result.
     ///
     /// # Errors
-    /// `Silent`, `Refused`.
+    /// `Unreachable`, `Refused`.
     pub fn ask(&mut self, command: &str, arguments: &Value) -> Result<Value, MonitorError> {
         self.send(command, arguments, &[])
     }
 
-    /// Gives QEMU a file, which it then finds at `/dev/fdset/NUMBER`.
+    /// Passes a file descriptor to QEMU, which can then open it as `/dev/fdset/NUMBER`.
     ///
     /// # Errors
-    /// `Silent`, `Refused`.
+    /// `Unreachable`, `Refused`.
     pub fn lend(&mut self, number: usize, file: &File) -> Result<(), MonitorError> {
         self.send("add-fd", &json!({ "fdset-id": number }), &[file.as_fd()]).map(drop)
     }
@@ -78,7 +78,7 @@ impl Monitor {
         if !files.is_empty() {
             beside.push(SendAncillaryMessage::ScmRights(files));
         }
-        // A socket of this kind takes a short message whole.
+        // A Unix stream socket accepts a short message in a single write.
         let sent = sendmsg(self.lines.get_ref(), &[IoSlice::new(line.as_bytes())], &mut beside, SendFlags::NOSIGNAL);
         sent.map_err(|error| self.silent(error.into()))?;
         loop {
@@ -93,7 +93,7 @@ impl Monitor {
         }
     }
 
-    /// The next line, which may also be about an event.
+    /// Reads the next message, which may be an event.
     fn read(&mut self) -> Result<Value, MonitorError> {
         let mut line = String::new();
         let read = match self.lines.read_line(&mut line) {
@@ -109,10 +109,10 @@ impl Monitor {
     }
 }
 
-/// Connects to a socket in a directory whose path may be longer than an address can be.
+/// Connects to a socket in `directory`, whose path may exceed the length limit of a socket address.
 ///
 /// # Errors
-/// Nobody listens there.
+/// Fails if nothing is listening.
 pub fn connect(directory: &Path, socket: &str) -> io::Result<UnixStream> {
     let directory = File::open(directory)?;
     let stream = UnixStream::connect(format!("/proc/self/fd/{}/{socket}", directory.as_raw_fd()))?;
@@ -126,7 +126,7 @@ mod tests {
 
     use super::*;
 
-    /// The answer to a question of a monitor that says these lines.
+    /// Executes a command against a fake monitor that sends `lines`.
     fn answered(lines: &str) -> Result<Value, MonitorError> {
         let (own, mut other) = UnixStream::pair().unwrap();
         other.write_all(format!("{{\"QMP\": {{}}}}\n{{\"return\": {{}}}}\n{lines}").as_bytes()).unwrap();
@@ -135,13 +135,13 @@ mod tests {
     }
 
     #[test]
-    fn events_are_passed_over_until_the_answer_comes() {
+    fn events_are_skipped_until_the_response() {
         let answer = answered("{\"event\": \"JOB_STATUS_CHANGE\"}\n{\"return\": [1]}\n");
         assert_eq!(answer.unwrap(), json!([1]));
     }
 
     #[test]
-    fn a_refusal_and_an_end_are_told_apart() {
+    fn a_refusal_is_distinguished_from_a_disconnect() {
         let refused = answered("{\"error\": {\"class\": \"GenericError\", \"desc\": \"no such job\"}}\n").unwrap_err();
         assert_eq!(refused.to_string(), "QEMU refuses query-jobs: no such job");
         assert!(matches!(answered("").unwrap_err(), MonitorError::Silent { .. }));

@@ -1,7 +1,7 @@
-//! A running VM's disks as they were at one moment.
+//! Point-in-time snapshots of a running VM's disks.
 //!
-//! Before the guest changes a part of a disk, QEMU saves that part in a file beside the volumes. It exports the disk as it was, by
-//! NBD. So whoever reads it may be slow or fail, and the guest doesn't notice.
+//! Before the guest overwrites a block, QEMU copies it to an overlay file next to the volumes, and exports the overlay
+//! over NBD. A slow or failing reader therefore does not affect the guest.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,11 +15,11 @@ use super::nbd::Export;
 use super::qmp::{Monitor, MonitorError, connect};
 use crate::volumes::nameless;
 
-/// The beginning of the names that QEMU's jobs and nodes have for a backup.
+/// Prefix of the QEMU jobs and block nodes that a backup creates.
 const OWN: &str = "blixard-backup-";
-/// The socket of the exports, in the VM's working directory, which is QEMU's.
+/// The NBD socket, relative to the VM's working directory, which is also QEMU's.
 const EXPORTS: &str = "backup.sock";
-/// The number of the first file that QEMU is given.
+/// The id of the first fd set passed to QEMU.
 const FIRST_FILE: usize = 7420;
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
@@ -63,20 +63,20 @@ struct Job {
     error: Option<String>,
 }
 
-/// The disks of one VM at the moment when this was made. QEMU forgets them with it.
+/// A snapshot of one VM's disks. Dropping it removes the snapshot from QEMU.
 #[derive(Debug)]
 pub struct Snapshot<'a> {
     /// The VM's working directory, with its images.
     directory: &'a Path,
-    /// The socket of its monitor, which is there, too.
+    /// The QMP socket, relative to `directory`.
     socket: &'a str,
-    /// The disks that the guest has, by the names of their images, and the names of their exports.
+    /// The export name of each attached disk, by image name.
     exports: BTreeMap<String, String>,
 }
 
 impl<'a> Snapshot<'a> {
     /// # Errors
-    /// The VM goes on as before.
+    /// Fails if QEMU cannot take the snapshot. The VM keeps running.
     pub fn take(directory: &'a Path, socket: &'a str) -> Result<Self, SnapshotError> {
         let mut snapshot = Self { directory, socket, exports: BTreeMap::new() };
         // An earlier backup may have been killed.
@@ -85,7 +85,7 @@ impl<'a> Snapshot<'a> {
         Ok(snapshot)
     }
 
-    /// The disk with this image; nothing if the guest doesn't have it.
+    /// Opens the snapshot of `image`, or returns `None` if the image is not attached to the guest.
     ///
     /// # Errors
     /// `Read`.
@@ -105,7 +105,7 @@ impl<'a> Snapshot<'a> {
         let mut exports = BTreeMap::new();
         let mut actions = Vec::new();
         for (number, drive) in drives.into_iter().filter_map(|drive| drive.inserted).enumerate() {
-            // Other disks are the host's own.
+            // Disks outside the working directory belong to the host.
             let Some(image) = self.image(&drive.file) else { continue };
             let own = format!("{OWN}{number}");
             self.add_spare(&mut monitor, number, &own, &drive)?;
@@ -116,7 +116,7 @@ impl<'a> Snapshot<'a> {
             exports.insert(image, own);
         }
         monitor.ask("transaction", &json!({ "actions": actions }))?;
-        // QEMU doesn't replace one that a killed VM has left behind.
+        // QEMU does not replace a socket left by a killed VM.
         _ = fs::remove_file(self.directory.join(EXPORTS));
         monitor.ask("nbd-server-start", &json!({ "addr": { "type": "unix", "data": { "path": EXPORTS } } }))?;
         for own in exports.values() {
@@ -125,13 +125,13 @@ impl<'a> Snapshot<'a> {
         Ok(exports)
     }
 
-    /// The name of an image in the working directory.
+    /// Returns the image name of `file`, if it is in the working directory.
     fn image(&self, file: &Path) -> Option<String> {
         let file = self.directory.join(file);
         (file.parent() == Some(self.directory)).then(|| file.file_name()?.to_str().map(str::to_owned)).flatten()
     }
 
-    /// Adds the disk as it is now. The file takes the parts that the guest changes later, and has no name: it is gone with QEMU.
+    /// Adds an overlay that receives the old contents of overwritten blocks. Its unnamed file disappears with QEMU.
     fn add_spare(
         &self,
         monitor: &mut Monitor,
@@ -161,10 +161,10 @@ impl<'a> Snapshot<'a> {
         Ok(())
     }
 
-    /// Has QEMU forget all that a backup has asked of it.
+    /// Removes all of a backup's exports, jobs, block nodes and fd sets from QEMU.
     fn clear(&self) -> Result<(), SnapshotError> {
         let mut monitor = self.monitor()?;
-        // It fails where there is no server.
+        // This fails if no server is running.
         _ = monitor.ask("nbd-server-stop", &json!({}));
         loop {
             let jobs = jobs(&mut monitor)?;
@@ -183,7 +183,7 @@ impl<'a> Snapshot<'a> {
         let nodes = monitor.ask("query-named-block-nodes", &json!({ "flat": true }))?;
         let names = all(&nodes).iter().filter_map(|node| node["node-name"].as_str());
         let mut names: Vec<_> = names.filter(|name| name.starts_with(OWN)).collect();
-        // A disk goes before its file.
+        // Delete each overlay node before its file node.
         names.sort_by_key(|name| name.len());
         for name in names {
             monitor.ask("blockdev-del", &json!({ "node-name": name }))?;
@@ -193,7 +193,7 @@ impl<'a> Snapshot<'a> {
                 monitor.ask("remove-fd", &json!({ "fdset-id": set["fdset-id"] }))?;
             }
         }
-        // Where there was no room for a part that the guest was changing, QEMU has paused it.
+        // QEMU pauses the guest if the overlay ran out of space.
         if monitor.ask("query-status", &json!({}))?["status"] == "io-error" {
             monitor.ask("cont", &json!({}))?;
         }
@@ -203,7 +203,7 @@ impl<'a> Snapshot<'a> {
 
 impl Drop for Snapshot<'_> {
     fn drop(&mut self) {
-        // The VM may have ended. Otherwise the next backup tries it again.
+        // The VM may have exited. Otherwise the next backup retries the cleanup.
         _ = self.clear();
     }
 }
