@@ -1,4 +1,4 @@
-//! The command line: the arguments of each verb, and its output.
+//! The top-level command line: argument parsing and dispatch.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -41,7 +41,7 @@ pub fn command() -> clap::Command {
 }
 
 impl Cli {
-    /// The command line of this process. Ends the process where that is wrong, or asks for help.
+    /// Parses this process's arguments. Exits on a usage error or a request for help.
     pub fn read() -> Self {
         let matches = command().try_get_matches().unwrap_or_else(|error| {
             if let Some(verb) = help::meant(&Cli::command(), &error) {
@@ -278,7 +278,7 @@ Examples:
 }
 
 impl Verb {
-    /// Whether it changes files or units of the host that it runs on, so that the agent of another one is of no use to it.
+    /// Returns whether the command changes local files or units, and so cannot be used with `--host`.
     fn works_here(&self) -> bool {
         use crate::commands::cluster::ClusterVerb::{Recover, Rejoin};
         matches!(
@@ -288,9 +288,9 @@ impl Verb {
     }
 }
 
-/// Carries out one command line; the exit status is part of each verb's description.
+/// Runs a command. Each command's help describes its exit status.
 pub fn run(cli: Cli) -> ExitCode {
-    // A switch may have inherited a person's BLIXARD_HOST.
+    // The activation script may have inherited BLIXARD_HOST from the user.
     let remote = cli.remote.remote().filter(|_| !matches!(cli.command, Verb::Switching(_)));
     match cli.command {
         verb if remote.is_some() && verb.works_here() => finish(Err(error::AskError::OnlyHere)),
@@ -363,7 +363,7 @@ mod tests {
 
     use super::*;
 
-    /// The arguments that say nothing of what they are, each with its verb.
+    /// Returns the arguments that have no help text, each with its command.
     fn unsaid(command: &clap::Command) -> Vec<String> {
         let own = command.get_arguments().filter(|argument| argument.get_help().is_none());
         let own = own.map(|argument| format!("{} {}", command.get_name(), argument.get_id()));
@@ -371,14 +371,14 @@ mod tests {
         own.chain(verbs.flat_map(unsaid)).collect()
     }
 
-    /// The verbs for people, below this one.
+    /// Returns the visible leaf commands under `command`.
     fn verbs(command: &clap::Command) -> Vec<&clap::Command> {
         let shown = command.get_subcommands().filter(|verb| !verb.is_hide_set());
         shown.flat_map(|verb| if verb.has_subcommands() { verbs(verb) } else { vec![verb] }).collect()
     }
 
     #[test]
-    fn every_verb_has_an_example_and_answers_programs() {
+    fn every_command_has_an_example_and_json_output() {
         let command = Cli::command();
         let verbs = verbs(&command);
         let without = |has: &dyn Fn(&clap::Command) -> bool| {
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn every_verb_and_argument_says_what_it_is() {
+    fn every_command_and_argument_has_help() {
         let command = Cli::command();
         assert_eq!(unsaid(&command), [""; 0]);
         let all = |command: &clap::Command| command.get_subcommands().all(|verb| verb.get_about().is_some());

@@ -1,4 +1,4 @@
-//! A connection to an agent: that of this host, or the one that `--host` names.
+//! Connects to the local agent, or to the agent named by `--host`.
 
 pub mod follow;
 pub mod lookup;
@@ -20,7 +20,7 @@ use tonic::{Request, Status};
 
 use crate::options::SOCKET;
 
-/// Why no agent answers.
+/// An error while connecting to an agent.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error(
@@ -37,7 +37,7 @@ pub enum ConnectError {
     Remote(RemoteError),
 }
 
-/// The options before the verb, which hold for all calls of this process.
+/// The global options, which apply to all calls of this process.
 #[derive(Default)]
 pub struct Route {
     pub remote: Option<Remote>,
@@ -47,7 +47,7 @@ pub struct Route {
 static ROUTE: OnceLock<Route> = OnceLock::new();
 
 impl Route {
-    /// Has all calls take this route. Without effect after the first call.
+    /// Sets the route for all calls. Has no effect once a route is in use.
     pub fn take(self) {
         ROUTE.get_or_init(|| self);
     }
@@ -56,7 +56,7 @@ impl Route {
         ROUTE.get_or_init(Self::default)
     }
 
-    /// The place of the agent, for a message.
+    /// Returns the agent's address or socket path, for messages.
     pub fn place(socket: &Path) -> String {
         Self::taken().remote.as_ref().map_or_else(|| socket.display().to_string(), |remote| remote.address.to_string())
     }
@@ -65,15 +65,15 @@ impl Route {
 pub type Connection = InterceptedService<Channel, fn(Request<()>) -> Result<Request<()>, Status>>;
 pub type Client = ApiClient<Connection>;
 
-/// A client of the agent with this socket, unless the route leads to another host.
+/// Returns a client for the agent at `socket`, or for the remote host if the route has one.
 ///
 /// # Errors
-/// Each says what to do.
+/// Fails if the agent cannot be reached. The message suggests a fix.
 pub async fn connect(socket: &Path) -> Result<Client, ConnectError> {
     Ok(ApiClient::new(connection(socket).await?).max_decoding_message_size(MAX_REPLY_BYTES))
 }
 
-/// The same for any request of HTTP. It connects anew when the agent has restarted.
+/// Like [`connect`], but for arbitrary HTTP requests. The connection is re-established after an agent restart.
 pub async fn connection(socket: &Path) -> Result<Connection, ConnectError> {
     let channel = match &Route::taken().remote {
         Some(_) if socket != Path::new(SOCKET) => return Err(ConnectError::TwoAgents),
@@ -83,7 +83,7 @@ pub async fn connection(socket: &Path) -> Result<Connection, ConnectError> {
     Ok(InterceptedService::new(channel, |request| Ok(introduce(request))))
 }
 
-/// Adds the trace that a request is part of, and the account that has called sudo.
+/// Adds the trace context and the user who invoked sudo to a request.
 fn introduce(mut request: Request<()>) -> Request<()> {
     let headers =
         [(traces::HEADER, Route::taken().trace.map(traces::header)), (SUDO_USER, std::env::var("SUDO_USER").ok())];
@@ -97,7 +97,7 @@ fn introduce(mut request: Request<()>) -> Request<()> {
 
 async fn local(path: &Path) -> Result<Channel, ConnectError> {
     let own = || path.to_owned();
-    // Asked once beforehand: tonic hides the operating system's answer.
+    // Connect once directly, because tonic hides the OS error.
     UnixStream::connect(path).await.map_err(|source| match source.kind() {
         ErrorKind::PermissionDenied => ConnectError::Denied { path: own(), source },
         _ => ConnectError::Absent { path: own(), source },

@@ -14,7 +14,7 @@ use blixard_host::volumes::restore::RestoreError;
 
 use crate::client::{ConnectError, Route};
 
-/// The errors of a verb.
+/// An error from a CLI command.
 #[derive(Debug, thiserror::Error)]
 pub enum AskError {
     #[error(transparent)]
@@ -96,12 +96,12 @@ pub enum AskError {
 pub type Asked = Result<ExitCode, AskError>;
 
 impl AskError {
-    /// 2 where no agent answers, or none that is a member, 1 otherwise.
+    /// Returns 2 if the agent is unreachable or not a cluster member, and 1 otherwise.
     pub fn exit_code(&self) -> ExitCode {
         ExitCode::from(if self.is_unreachable() { 2 } else { 1 })
     }
 
-    /// Whether no agent answers, or none that is a member.
+    /// Returns whether the agent is unreachable or not a cluster member.
     pub fn is_unreachable(&self) -> bool {
         match self {
             Self::Connect(_) | Self::Ended { .. } => true,
@@ -111,7 +111,7 @@ impl AskError {
     }
 }
 
-/// Whether the agent says nothing any more: what comes from it has no cause on this side.
+/// Returns whether the connection broke. A status sent by the agent has no local error source.
 fn has_ended(status: &tonic::Status) -> bool {
     std::error::Error::source(status).is_some()
 }
@@ -126,7 +126,7 @@ fn refusal(status: &tonic::Status) -> &str {
     status.message()
 }
 
-/// Why there is no backup; nothing has the name that it was to have.
+/// An error from `blixard backup`. No backup file was created.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("{path} is there already, and no file is overwritten: name another one")]

@@ -1,11 +1,11 @@
-//! The help of `blixard` itself: its commands, in groups.
+//! The top-level help, with commands in groups.
 
 use std::fmt::Write as _;
 
 use clap::Command;
 use clap::error::{ContextKind, ContextValue};
 
-/// The commands for each purpose. Those that only units run are in no group.
+/// The commands, grouped by purpose. Hidden commands are in no group.
 const GROUPS: [(&str, &[&str]); 5] = [
     ("See what runs", &["status", "explain", "events", "logs", "console", "ssh", "top", "web", "doctor"]),
     ("Run VMs and tasks", &["vm", "volume", "task"]),
@@ -30,19 +30,19 @@ pub fn with_overview(command: Command) -> Command {
     command.help_template(help)
 }
 
-/// The unknown command in an error, if there is one of that name below another command.
+/// Returns the unknown command in `error`, if some group has a subcommand with that name.
 pub fn meant(command: &Command, error: &clap::Error) -> Option<String> {
     let Some(ContextValue::String(verb)) = error.get(ContextKind::InvalidSubcommand) else { return None };
     (!longer(command, verb).is_empty()).then(|| verb.clone())
 }
 
-/// The option of `blixard` itself that was given to one of its commands, if that is the error.
+/// Returns the global option in `error`, if it was given after the command.
 pub fn misplaced(error: &clap::Error) -> Option<&str> {
     let Some(ContextValue::String(option)) = error.get(ContextKind::InvalidArg) else { return None };
     matches!(option.as_str(), "--host" | "--identity").then_some(option)
 }
 
-/// The commands that end with a verb.
+/// Returns the full commands whose last word is `name`.
 pub fn longer(command: &Command, verb: &str) -> Vec<String> {
     let groups =
         command.get_subcommands().filter(|group| !group.is_hide_set() && group.find_subcommand(verb).is_some());
@@ -55,7 +55,7 @@ mod tests {
     use crate::cli::command;
 
     #[test]
-    fn a_verb_that_lacks_its_group_is_found() {
+    fn a_subcommand_without_its_group_is_suggested() {
         let error = command().try_get_matches_from(["blixard", "restart", "web"]).unwrap_err();
         assert_eq!(
             meant(&command(), &error).map(|verb| longer(&command(), &verb)),
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_for_people_is_in_one_group_in_this_order_and_on_one_line() {
+    fn every_visible_command_is_in_one_group_in_order_and_on_one_line() {
         let mut command = command();
         let shown: Vec<_> =
             command.get_subcommands().filter(|verb| !verb.is_hide_set()).map(Command::get_name).collect();

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use blixard::cli::{Cli, run};
 
 fn main() -> ExitCode {
-    // A panic ends the process, whatever the profile that it was built with, and systemd starts it again from what is on disk.
+    // Abort on a panic in every build profile. systemd then restarts the process from its state on disk.
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);

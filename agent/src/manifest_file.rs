@@ -6,7 +6,7 @@ use blixard_core::manifest::{MAX_BYTES, Manifest, ManifestError, unmarked};
 
 use crate::error::AskError;
 
-/// The file's bytes, and what they mean.
+/// Returns a manifest file's bytes and the parsed manifest.
 pub fn read_manifest(path: &Path) -> Result<(Vec<u8>, Manifest), AskError> {
     let failed = |source| AskError::ReadManifest { path: path.to_owned(), source };
     let wrong = |source| AskError::Manifest { path: path.to_owned(), source };
@@ -17,7 +17,7 @@ pub fn read_manifest(path: &Path) -> Result<(Vec<u8>, Manifest), AskError> {
     }
     let json = std::fs::read(path).map_err(failed)?;
     let manifest = Manifest::parse(&json).map_err(wrong)?;
-    // An agent of an earlier release may be the one that answers.
+    // The agent may be from an older release.
     let unmarked = unmarked(&json).expect("it was parsed").to_vec();
     Ok((unmarked, manifest))
 }

@@ -1,4 +1,4 @@
-//! The options that most verbs have: the agent that is asked, and the form of the answer.
+//! Options that most commands share: the agent's socket and the output format.
 
 use std::path::{Path, PathBuf};
 
@@ -51,13 +51,12 @@ pub struct Changing {
 impl Answer {
     pub const TEXT: Self = Self { json: false };
 
-    /// Says what has come of a verb.
+    /// Prints a command's result message.
     pub fn say(self, sentence: &str) -> Asked {
         self.give(sentence, || serde_json::json!({ "message": sentence }))
     }
 
-    /// Says something on the way to the answer. Beside JSON it goes to standard error.
-    /// Returns whether somebody still reads.
+    /// Prints a progress message, to standard error with `--json`. Returns whether standard output is still open.
     pub fn tell(self, text: &str) -> Result<bool, AskError> {
         if !self.json {
             return write_out(text).map(|goes_on| goes_on.is_continue());
@@ -66,7 +65,7 @@ impl Answer {
         Ok(true)
     }
 
-    /// Prints a text for people, or an object for programs.
+    /// Prints `text`, or with `--json` the JSON value.
     pub fn give(self, text: &str, json: impl FnOnce() -> Value) -> Asked {
         print(&if self.json { format!("{}\n", json()) } else { format!("{text}\n") })
     }

@@ -1,4 +1,4 @@
-//! The span of a whole command, with which its trace begins.
+//! The root span of a command's trace.
 
 use blixard_core::command::TraceParent;
 use blixard_daemon::config::Collector;
@@ -7,10 +7,10 @@ use blixard_sys::error_chain;
 
 use crate::error::Asked;
 
-/// The variable of the environment that names the collector.
+/// The environment variable that names the collector.
 const VARIABLE: &str = "BLIXARD_TRACES";
 
-/// Runs a command, in a span if traces are on. A trace that can't be sent changes nothing in its outcome.
+/// Runs a command, in a span if tracing is enabled. A failure to export the trace does not affect the result.
 pub async fn run(name: &str, command: impl AsyncFnOnce(Option<TraceParent>) -> Asked) -> Asked {
     let warn = |why: String| eprintln!("warning: {VARIABLE}: {why}");
     start().unwrap_or_else(warn);

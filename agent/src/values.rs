@@ -1,11 +1,11 @@
-//! Values as people type them: times, sizes and choices.
+//! Parsers for argument values: durations, sizes and choices.
 
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::de::DeserializeOwned;
 
-/// A number and its unit: `30m`. A bare number is seconds.
+/// Parses a duration such as `30m`. A bare number is seconds.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let (number, unit) = split(text);
     let unit_seconds = match unit {
@@ -19,9 +19,9 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     seconds.map(Duration::from_secs).ok_or_else(|| "write a time as 90s, 10m, 2h or 3d".to_owned())
 }
 
-/// A size in MiB: `512M`, `1.5G`. A bare number is MiB.
+/// Parses a size such as `512M` or `1.5G` into MiB. A bare number is MiB.
 ///
-/// M and G are binary units, as they are to systemd and QEMU. `MB` may mean either, so it is refused.
+/// M and G are binary units, as in systemd and QEMU. `MB` is ambiguous, so it is rejected.
 pub fn size_mib(text: &str) -> Result<u64, String> {
     let (number, unit) = split(text);
     let unit_mib = match unit.to_ascii_lowercase().as_str() {
@@ -37,7 +37,7 @@ pub fn size_mib(text: &str) -> Result<u64, String> {
     size.ok_or_else(|| "write a size in whole MiB, as 512M, 1.5G or 2T".to_owned())
 }
 
-/// One of these names, each the one that its value has in a manifest.
+/// Returns a parser that accepts one of `names`, spelled as in a manifest.
 pub fn one_of<T>(names: impl IntoIterator<Item = &'static str>) -> impl TypedValueParser<Value = T>
 where
     T: DeserializeOwned + Clone + Send + Sync + 'static,
@@ -51,7 +51,7 @@ fn split(text: &str) -> (&str, &str) {
     (number.trim_end(), &text[number.len()..])
 }
 
-/// So many times a decimal fraction, where that is a whole number.
+/// Multiplies a decimal number by `unit`. Returns `None` unless the product is an integer.
 fn times(number: &str, unit: u128) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits: u128 = format!("{whole}{fraction}").parse().ok()?;

@@ -1,4 +1,4 @@
-//! The conditions that end a command which follows output: its reader, its VM or its user is gone.
+//! The conditions that stop a streaming command: standard output is closed, the VM is removed, or the user is revoked.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,15 +13,15 @@ use super::Client;
 use crate::error::AskError;
 
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The time in which the last output of a removed VM arrives.
+/// How long to wait for the last output of a removed VM.
 pub const LAST_OUTPUT_DELAY: Duration = Duration::from_secs(1);
-/// The status that a shell reports for a process killed by SIGPIPE. It is for commands whose success would mean more than that.
+/// The status that a shell reports for a process killed by SIGPIPE. Used where status 0 would imply a result.
 pub const BROKEN_PIPE: u8 = 128 + 13;
 
-/// Resolves when nothing reads standard output any more, even if nothing is written. Never resolves for a regular file.
+/// Resolves when the reader closes standard output, even if nothing is written. Never resolves for a regular file.
 pub async fn reader_gone() {
     let (gone, is_gone) = oneshot::channel();
-    // The thread ends with the process. Registering the descriptor with tokio would require making it non-blocking.
+    // The thread exits with the process. Registering the descriptor with tokio would require making it non-blocking.
     std::thread::spawn(move || {
         let stdout = std::io::stdout();
         // Without requested events, poll reports only errors and hangups.
@@ -36,7 +36,7 @@ pub async fn reader_gone() {
     }
 }
 
-/// Runs `work` to its end. Returns `None` if the reader of standard output is gone before.
+/// Runs `work` to completion. Returns `None` if standard output is closed first.
 pub async fn while_read<T>(work: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
@@ -45,7 +45,7 @@ pub async fn while_read<T>(work: impl Future<Output = T>) -> Option<T> {
     }
 }
 
-/// Runs a command whose only purpose is its output, so that a reader which has seen enough is a success.
+/// Runs a command whose only purpose is its output, and treats a closed standard output as success.
 pub async fn for_reader(command: impl Future<Output = Result<ExitCode, AskError>>) -> Result<ExitCode, AskError> {
     while_read(Box::pin(command)).await.unwrap_or(Ok(ExitCode::SUCCESS))
 }
@@ -55,7 +55,7 @@ pub fn is_revoked(status: &Status) -> bool {
     status.code() == Code::Unauthenticated
 }
 
-/// Resolves when the VM or instance `name` is removed. One that does not exist yet is first waited for, unless it `has_existed`.
+/// Resolves when the VM or instance `name` is removed. Unless it `has_existed`, first waits for it to be created.
 ///
 /// # Errors
 /// The user has expired or was removed. Other failures are retried.
@@ -65,7 +65,7 @@ pub async fn removal(mut client: Client, name: &str, mut has_existed: bool) -> R
     loop {
         let mut found = first_instance(&mut client, &probe, Freshness::Stale).await;
         if has_existed && found.as_ref().is_err_and(|status| status.code() == Code::NotFound) {
-            // The server may be behind, or other replicas may remain.
+            // The server may be lagging, or other replicas may remain.
             found = first_instance(&mut client, name, Freshness::Linearizable).await;
         }
         match found {

@@ -13,13 +13,13 @@ pub async fn get_status(reading: &Reading) -> Result<proto::StatusReply, AskErro
     Ok(reply.into_inner())
 }
 
-/// The instance of that name, or all of the VM.
+/// Returns the instance called `name`, or all instances of the VM called `name`.
 pub fn named(instances: Vec<proto::Instance>, name: &str) -> Result<Vec<proto::Instance>, AskError> {
     let named: Vec<_> = instances.into_iter().filter(|vm| vm.vm == name || vm.name == name).collect();
     if named.is_empty() { Err(AskError::Unknown { kind: "vm", name: name.to_owned() }) } else { Ok(named) }
 }
 
-/// The same, as the cluster knows them now.
+/// Like [`named`], but fetches the instances from the cluster.
 pub async fn find(
     client: &mut Client,
     name: &str,
@@ -30,7 +30,7 @@ pub async fn find(
     named(status.instances, name)
 }
 
-/// The instance of that name, or the only one of the VM.
+/// Returns the instance called `name`, or the only instance of the VM called `name`.
 pub async fn only_instance(client: &mut Client, name: &str) -> Result<proto::Instance, AskError> {
     let mut found = find(client, name, proto::Freshness::Stale).await?;
     if found.len() > 1 {

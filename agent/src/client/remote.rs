@@ -1,4 +1,4 @@
-//! The way to the agent of another machine, as a user of its cluster.
+//! Connects to a remote agent over TLS, authenticated as a cluster user.
 
 use std::io;
 use std::path::PathBuf;
@@ -81,7 +81,7 @@ impl RemoteArgs {
 impl Remote {
     pub async fn channel(&self) -> Result<Channel, RemoteError> {
         let tls = TlsConnector::from(Arc::new(user::client(&self.identity).map_err(RemoteError::Identity)?));
-        // The first connection is made here, since tonic hides the cause of a failure.
+        // Make the first connection here, because tonic hides the cause of a failure.
         let (mut first, remote) = (Some(self.open(&tls).await?), self.clone());
         let connector = tower::service_fn(move |_| {
             let (first, remote, tls) = (first.take(), remote.clone(), tls.clone());
@@ -97,7 +97,7 @@ impl Remote {
         let channel = endpoint.connect_with_connector(connector).await;
         let refused = |source| RemoteError::Talk { address: self.address.clone(), source };
         let channel = channel.map_err(refused)?;
-        // In TLS 1.3 a client learns only from the first answer whether its certificate was refused.
+        // In TLS 1.3, a client learns only from the first response that its certificate was rejected.
         let question = http::Request::get("/health").body(tonic::body::Body::empty()).expect("the path is one");
         channel.clone().oneshot(question).await.map_err(refused)?;
         Ok(channel)
@@ -122,7 +122,7 @@ async fn in_time<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> 
     tokio::time::timeout(PATIENCE, step).await?
 }
 
-/// A host with or without its port, or the address of its page.
+/// Parses a host with an optional port, or the URL of its web UI.
 fn address(text: &str) -> Result<Address, String> {
     let host = text.trim().trim_start_matches("https://").split('/').next().unwrap_or_default();
     let spellings = [host.to_owned(), format!("{host}:{PORT}"), format!("[{host}]:{PORT}")];
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_read_as_people_write_it() {
+    fn host_addresses_are_parsed_in_common_forms() {
         for (typed, meant) in [
             ("alpha", "alpha:7421"),
             ("10.0.0.1:8443", "10.0.0.1:8443"),

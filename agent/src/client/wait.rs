@@ -1,4 +1,4 @@
-//! A wait for something that the cluster does, with a line of output whenever the rest of it changes.
+//! Waits for a cluster operation, and prints a line whenever its progress changes.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -11,16 +11,16 @@ use super::follow::reader_gone;
 use crate::error::{AskError, Asked};
 use crate::options::Answer;
 
-/// How far it has come.
+/// The progress of an operation.
 pub enum Left {
     Nothing,
-    /// The thing that it waits for.
+    /// Still in progress, with a description of what remains.
     Still(String),
-    /// Why it won't come to that any more.
+    /// The operation can no longer complete, with the reason.
     Never(String),
 }
 
-/// Watches the cluster from now on and says what is `left`, until that is nothing; then says `done`.
+/// Watches the cluster status and prints `progress` until the operation completes, then prints `done`.
 pub async fn watch(
     left: impl Fn(&proto::StatusReply) -> Left,
     mut client: Client,

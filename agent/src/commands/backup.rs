@@ -1,4 +1,4 @@
-//! The verbs that write a backup, and begin a cluster with one.
+//! `blixard backup` and `blixard restore`.
 
 use std::fmt::Write as _;
 use std::fs::{self, File, OpenOptions};
@@ -68,7 +68,7 @@ pub async fn backup(args: &BackupArgs) -> Asked {
     ))
 }
 
-/// A file that isn't whole; it is gone with this.
+/// A partly written file, which is removed on drop.
 struct Unfinished {
     path: PathBuf,
     file: File,
@@ -83,7 +83,7 @@ impl Unfinished {
         Ok(Self { path, file })
     }
 
-    /// The name is its own, on disk, unless something has it by now.
+    /// Renames the file to `name` and syncs the directory. Fails if `name` exists.
     fn take_name(&self, name: &Path) -> io::Result<()> {
         rustix::fs::renameat_with(CWD, &self.path, CWD, name, RenameFlags::NOREPLACE)?;
         let directory = name.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -93,7 +93,7 @@ impl Unfinished {
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        // Where it has got its name there is nothing any more.
+        // After `persist`, there is nothing to remove.
         let _ = fs::remove_file(&self.path);
     }
 }

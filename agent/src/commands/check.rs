@@ -22,7 +22,7 @@ pub fn check_manifest(file: &Path, answer: Answer) -> Result<ExitCode, AskError>
     let (_, manifest) = read_manifest(file)?;
     for (vm, spec) in &manifest.vms {
         for (replica, runner) in spec.runners.iter().enumerate() {
-            // The runners are there when the manifest is built, and perhaps not elsewhere.
+            // The runners exist where the manifest is built, but may be absent elsewhere.
             if let Some(reason) = launcher::runner::unfit(Path::new(runner.as_str()), spec) {
                 let source = ManifestError::Invalid { path: format!("vms.{vm}.runners[{replica}]"), reason };
                 return Err(AskError::Manifest { path: file.to_owned(), source });

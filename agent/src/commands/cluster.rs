@@ -1,4 +1,4 @@
-//! The verbs about the cluster as a whole.
+//! `blixard cluster`.
 
 use std::fmt::Write as _;
 use std::io::BufRead as _;
@@ -19,7 +19,7 @@ use crate::client::{connect, connection};
 use crate::error::{AskError, Asked};
 use crate::options::{Answer, Changing, Reading};
 
-/// By so many characters of its id a cluster is named, as status shows it.
+/// Length of the abbreviated cluster id, as `status` shows it.
 const SHORT: usize = 8;
 
 #[derive(Subcommand, Debug)]
@@ -248,7 +248,7 @@ fn warning(survivor: &Survivor) -> String {
     text
 }
 
-/// The nodes that are absent then, and what that means; nothing if there are none.
+/// Lists the hosts that will be marked absent, and the consequences. Returns an empty string if there are none.
 pub fn absent(state: &State, is_other: impl Fn(NodeId, &Node) -> bool) -> String {
     let mut others = state.nodes().iter().filter(|(id, member)| is_other(**id, member)).peekable();
     if others.peek().is_none() {
@@ -264,7 +264,7 @@ pub fn absent(state: &State, is_other: impl Fn(NodeId, &Node) -> bool) -> String
     text
 }
 
-/// Returns only after the person has named the cluster.
+/// Requires the user to confirm by giving the cluster id.
 pub fn confirm(cluster: ClusterId, given: Option<&str>, answer: Answer) -> Result<(), AskError> {
     let short = short(cluster);
     let mut named = given.unwrap_or_default().to_owned();

@@ -1,4 +1,4 @@
-//! The verb that opens the serial console of an instance.
+//! `blixard console`: attaches to the serial console of an instance.
 
 use std::io::{self, Read as _, Write as _};
 use std::process::ExitCode;
@@ -21,10 +21,10 @@ use crate::options::Socket;
 
 /// Ctrl-], as with telnet and virsh.
 const LEAVE: u8 = 0x1d;
-/// How long it takes until an instance that has ended is tried again.
+/// Interval between attempts to reattach to an instance.
 const TRY_AGAIN: Duration = Duration::from_secs(1);
 
-/// How long the guest may be silent after the last key of a script.
+/// Timeout for further guest output after standard input has ended.
 const QUIET: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
@@ -35,16 +35,16 @@ pub struct ConsoleArgs {
     socket: Socket,
 }
 
-/// The end of one connection to a console.
+/// Why a console session ended.
 enum End {
-    /// The person has left.
+    /// The user detached.
     Left,
-    /// The instance has ended, or its host.
+    /// The instance exited, or its host went down.
     Ended,
     Refused(Status),
 }
 
-/// Goes on until the person leaves. A script leaves once it has typed all, and the guest has fallen silent.
+/// Runs until the user detaches. With piped input, detaches once the input has ended and the guest is idle.
 pub async fn console(args: &ConsoleArgs) -> Asked {
     let mut client = connect(&args.socket.socket).await.map_err(AskError::Connect)?;
     let instance = only_instance(&mut client, &args.name).await?.name;
@@ -72,7 +72,7 @@ async fn stay_attached(client: &mut Client, instance: &str, terminal: &mut Termi
             End::Refused(status) if terminal.before.is_none() || is_revoked(&status) => {
                 return Err(AskError::Refused(status));
             }
-            // It may be on its way to another host.
+            // The instance may be moving to another host.
             End::Refused(status) => status.message().to_owned(),
         };
         if news != said {
@@ -85,7 +85,7 @@ async fn stay_attached(client: &mut Client, instance: &str, terminal: &mut Termi
     }
 }
 
-/// Connects the terminal with the instance until one of both ends.
+/// Connects the terminal to the instance until either side closes.
 async fn attach(
     client: &mut Client,
     instance: &str,
@@ -115,7 +115,7 @@ async fn attach(
                 Some(data) if data.contains(&LEAVE) => return Ok(End::Left),
                 Some(data) => {
                     let data = proto::AttachRequest { data, ..proto::AttachRequest::default() };
-                    // Where it fails, the output has ended, too.
+                    // If the send fails, the output stream has also ended.
                     let _ = typed.as_ref().expect("asked above").send(data).await;
                 }
                 None => typed = None,
@@ -125,7 +125,7 @@ async fn attach(
     }
 }
 
-/// Opens the way into an instance, to a port of its guest or, with 0, to its console: for what is typed, and the output.
+/// Opens a stream to a guest's `port`, or to its console if `port` is 0. Returns the input and the output half.
 pub async fn open(
     client: &mut Client,
     instance: &str,
@@ -137,7 +137,7 @@ pub async fn open(
     Ok((typed, client.attach(request).await?.into_inner()))
 }
 
-/// Whether the person leaves in that time. Other keys have nobody to go to.
+/// Returns whether the user presses the detach key within `time`. Other keys are discarded.
 async fn is_left_within(time: Duration, keys: &mut mpsc::Receiver<Vec<u8>>) -> bool {
     let left = async {
         while let Some(data) = keys.recv().await {
@@ -150,7 +150,7 @@ async fn is_left_within(time: Duration, keys: &mut mpsc::Receiver<Vec<u8>>) -> b
     tokio::time::timeout(time, left).await.is_ok()
 }
 
-/// Reads standard input on a thread of its own, which ends with the process.
+/// Reads standard input on a dedicated thread, which exits with the process.
 pub fn read_keys() -> mpsc::Receiver<Vec<u8>> {
     let (keys, read) = mpsc::channel(16);
     thread::spawn(move || {
@@ -164,15 +164,15 @@ pub fn read_keys() -> mpsc::Receiver<Vec<u8>> {
     read
 }
 
-/// The person's terminal, which gets its settings back in the end.
+/// The user's terminal, whose settings are restored on drop.
 #[derive(Default)]
 struct Terminal {
-    /// Nothing where standard input is none, or the console hasn't been open yet.
+    /// The original settings. `None` if standard input is not a terminal or the console has not been opened yet.
     before: Option<Termios>,
 }
 
 impl Terminal {
-    /// Passes all keys on from now on, Ctrl-C, too.
+    /// Switches to raw mode, so that all keys are forwarded, including Ctrl-C.
     fn open(&mut self, instance: &str) {
         if self.before.is_some() {
             return;

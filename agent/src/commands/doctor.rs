@@ -1,4 +1,4 @@
-//! The verb that examines all hosts. Their agents gather the facts, and `checks` judges them.
+//! `blixard doctor`. Each host's agent gathers facts, and `blixard_daemon::doctor` evaluates them.
 
 use std::fmt::Write as _;
 use std::process::ExitCode;
@@ -19,9 +19,9 @@ use crate::output::table::{Colour, paint, wants_colour};
 use crate::output::text::count;
 
 const AT_ONCE: usize = 16;
-/// The longest wait for one host, whose disk may hang.
+/// Timeout for one host, whose disk may hang.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Most hosts that are named beside one finding.
+/// Maximum number of hosts listed for one finding.
 const NAMED: usize = 8;
 
 #[derive(Args, Debug)]
@@ -41,7 +41,7 @@ pub async fn doctor(DoctorArgs { hosts, changing }: &DoctorArgs) -> Asked {
         return Err(AskError::Unknown { kind: "node", name: name.to_string() });
     }
     let volumes = client.list_volumes(proto::ListVolumesRequest { freshness }).await.map_err(AskError::Refused)?;
-    // All are asked, since clocks, MTUs and versions are judged by those of the others.
+    // Query all hosts, because clocks, MTUs and versions are compared across hosts.
     let examined = stream::iter(status.nodes).map(|node| examine(client.clone(), node)).buffered(AT_ONCE);
     let mut findings = Cluster::new(examined.collect().await, volumes.into_inner().volumes).findings();
     findings.retain(|finding| hosts.is_empty() || hosts.iter().any(|name| name.as_str() == finding.host));
@@ -67,7 +67,7 @@ async fn examine(mut client: Client, node: proto::Node) -> Result<Host, (proto::
     }
 }
 
-/// One line for each check that all hosts pass, and two for each finding. Hosts with the same finding share its lines.
+/// Renders one line per passed check and two per finding. Hosts with the same finding are grouped.
 fn report(findings: &[Finding], shows_all: bool, coloured: bool) -> String {
     let mut text = String::new();
     for (check, passed, _) in CHECKS {

@@ -1,4 +1,4 @@
-//! The verb that prints events, a line each.
+//! `blixard events`.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use crate::options::Reading;
 use crate::output::stdout::write_out;
 use crate::output::table::{Colour, paint, wants_colour};
 
-/// How long whoever follows waits for an agent that has ended, as it does when it is upgraded, and how often it looks.
+/// How long `--follow` tries to reconnect to an agent that has exited, for example during an upgrade.
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
@@ -38,7 +38,7 @@ pub struct EventsArgs {
     reading: Reading,
 }
 
-/// The shape of an event as JSON. It is stable: fields are added, never renamed or removed.
+/// The JSON format of an event. It is stable: fields are added, never renamed or removed.
 #[derive(Serialize)]
 struct Event<'a> {
     number: u64,
@@ -52,7 +52,7 @@ struct Event<'a> {
     person: Option<&'a str>,
 }
 
-/// Prints events. Following those of one VM ends with its removal.
+/// Prints events. With `--follow --vm`, exits when the VM is removed.
 pub async fn events(args: &EventsArgs) -> Asked {
     let Some(vm) = args.vm.as_ref().filter(|_| args.follow) else { return print(args).await };
     let mut client = connect(args.reading.path()).await.map_err(AskError::Connect)?;
@@ -85,7 +85,7 @@ async fn print(args: &EventsArgs) -> Asked {
     }
 }
 
-/// Prints what is behind the event `after`, which becomes the last that was looked at, until that ends.
+/// Prints the events after number `after` until the stream ends, and advances `after`.
 async fn read(args: &EventsArgs, after: &mut u64, heard: &mut Option<Instant>) -> Asked {
     let EventsArgs { follow, vm, node, reading, .. } = args;
     let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
@@ -102,7 +102,7 @@ async fn read(args: &EventsArgs, after: &mut u64, heard: &mut Option<Instant>) -
     let mut is_any = false;
     loop {
         let reply = replies.message().await;
-        // Also if the stream breaks: the wait for the agent starts now, however long ago the last event was.
+        // Update this even if the stream broke: the reconnect timeout starts now, however old the last event is.
         *heard = Some(Instant::now());
         let Some(reply) = reply.map_err(AskError::Refused)? else { break };
         let lines: String =
@@ -141,13 +141,13 @@ fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
     let said = match (&**person, &**reason) {
         (_, "") => about,
         ("", reason) => format!("{about}: {reason}"),
-        // An order names what it is about.
+        // An audit entry already names its subject.
         (_, order) => format!("by {order}"),
     };
     format!("{}  {}  {said}\n", moment(*at), paint(&format!("{kind:<10}"), colour, coloured))
 }
 
-/// Of a Unix time in milliseconds, the second in UTC.
+/// Formats a Unix time in milliseconds as UTC, to the second.
 pub fn moment(at: u64) -> String {
     let time = i64::try_from(at / 1000).ok().and_then(|at| OffsetDateTime::from_unix_timestamp(at).ok());
     let time = time.unwrap_or(OffsetDateTime::UNIX_EPOCH);
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_says_when_what_of_whom_and_why() {
+    fn a_line_shows_time_kind_subject_and_reason() {
         let event = |instance: &str, vm: &str, node: &str, reason: &str| {
             let [kind, instance, vm, node, reason] = ["placed", instance, vm, node, reason].map(str::to_owned);
             proto::Event {

@@ -1,4 +1,4 @@
-//! The verb that prints what VMs have written, from the journals of all hosts on which they are or were.
+//! `blixard logs`: merges a VM's output from the journals of all hosts on which it runs or has run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -20,13 +20,13 @@ use crate::options::Socket;
 use crate::output::stdout::write_out;
 use crate::values::duration;
 
-/// The lines that are printed where nobody says how many, or since when.
+/// Number of lines printed if neither `--lines` nor `--since` is given.
 const NEWEST: u32 = 100;
-/// How long a line waits for an earlier one of another host, while new ones are followed.
+/// With `--follow`, how long lines are buffered so that lines from different hosts can be sorted.
 const SORT_FOR: Duration = Duration::from_millis(300);
-/// By how much the clocks of hosts may differ.
+/// Tolerated clock skew between hosts.
 const SKEW: Duration = Duration::from_secs(60);
-/// How long it takes until a host is asked again that didn't answer, or whose answer broke off.
+/// Interval between retries after a request to a host failed or its stream broke.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
@@ -49,7 +49,7 @@ pub struct LogsArgs {
     socket: Socket,
 }
 
-/// The shape of a line as JSON. It is stable: fields are added, never renamed or removed.
+/// The JSON format of a line. It is stable: fields are added, never renamed or removed.
 #[derive(Serialize)]
 struct Line<'a> {
     at: u64,
@@ -67,17 +67,17 @@ struct Written {
     text: String,
 }
 
-/// The news of one host's journal.
+/// A message from a reader task.
 enum News {
     Lines(Vec<Written>),
-    /// Its lines are missing, at least for now.
+    /// A host's lines are unavailable, at least for now.
     Missing {
         host: String,
         why: String,
     },
     /// The user has expired or was removed.
     Revoked(tonic::Status),
-    /// An instance is on a host from this time on.
+    /// An instance was placed on a host at this time.
     Placed {
         host: String,
         instance: String,
@@ -87,13 +87,13 @@ enum News {
 
 /// The hosts that may have lines of a VM.
 struct Places {
-    /// The instances that are or were on each host, as far as the cluster remembers.
+    /// The current and former instances on each host, as far as the retained events show.
     hosts: BTreeMap<String, BTreeSet<String>>,
     last_event: u64,
     is_removed: bool,
 }
 
-/// The journals that are read, each by a task of its own.
+/// Reads the journals of several hosts, each in its own task.
 struct Reading {
     client: Client,
     follow: bool,
@@ -104,7 +104,7 @@ struct Reading {
     tasks: JoinSet<()>,
 }
 
-/// Prints the lines of a VM, and with `--follow` those that come.
+/// Prints a VM's log, and with `--follow` keeps streaming it.
 pub async fn logs(args: &LogsArgs) -> Asked {
     let mut client = connect(&args.socket.socket).await.map_err(AskError::Connect)?;
     let Places { hosts, last_event, is_removed } = places(&mut client, &args.vm).await?;
@@ -134,7 +134,7 @@ fn micros(time: Duration) -> u64 {
 }
 
 /// Finds the hosts that may have lines of a VM.
-/// This host's agent says what it knows: lines are wanted most of all while there is no quorum.
+/// Uses stale reads, because logs are needed most when there is no quorum.
 async fn places(client: &mut Client, vm: &str) -> Result<Places, AskError> {
     let mut places: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let mut note = |host: String, instance: String| {
@@ -150,7 +150,7 @@ async fn places(client: &mut Client, vm: &str) -> Result<Places, AskError> {
         last = reply.until;
         reply.events.into_iter().for_each(|event| note(event.node, event.instance));
     }
-    // An instance that has been in its place for long is in no event any more.
+    // The placement event of a long-running instance may have been discarded.
     let request = proto::ExplainRequest { vm: vm.to_owned(), freshness };
     let explained = client.explain(request).await.map(|reply| reply.into_inner().instances);
     let is_removed = explained.as_ref().is_err_and(|status| status.code() == tonic::Code::NotFound);
@@ -166,7 +166,7 @@ async fn places(client: &mut Client, vm: &str) -> Result<Places, AskError> {
 }
 
 impl Reading {
-    /// Begins to read lines of instances on a host that weren't read there yet.
+    /// Starts reading those of `instances` that are not yet being read from `host`.
     fn begin(&mut self, host: String, instances: &BTreeSet<String>, since: u64, newest: Option<u32>) {
         let read = self.places.entry(host.clone()).or_default();
         let instances: Vec<_> = instances.difference(read).cloned().collect();
@@ -179,7 +179,7 @@ impl Reading {
     }
 }
 
-/// Reads one host's lines; while they are followed, again and again.
+/// Reads one host's lines. With `--follow`, reconnects whenever the stream ends.
 async fn read_host(mut client: Client, mut request: proto::LogsRequest, news: mpsc::Sender<News>) {
     let mut said = String::new();
     loop {
@@ -202,7 +202,7 @@ async fn read_host(mut client: Client, mut request: proto::LogsRequest, news: mp
     }
 }
 
-/// Reads until the answer ends. The next request then begins behind the last line.
+/// Reads until the stream ends, and advances `request` past the last line.
 async fn read_once(
     client: &mut Client,
     request: &mut proto::LogsRequest,
@@ -224,7 +224,7 @@ async fn read_once(
     Ok(())
 }
 
-/// Prints all lines once every host has answered.
+/// Prints all lines once every host has responded.
 async fn print_all(reading: Reading, mut heard: mpsc::Receiver<News>, args: &LogsArgs) -> Asked {
     let Reading { newest, news, mut tasks, .. } = reading;
     drop(news);
@@ -270,7 +270,7 @@ async fn follow(mut reading: Reading, mut heard: mpsc::Receiver<News>, args: &Lo
             },
             _ = due.tick() => {
                 waiting.sort_by_key(|line: &Written| line.at);
-                // Each host has sent as many old lines as are wanted of all.
+                // Each host has sent the full number of old lines, so trim the merged result.
                 let newest = surplus.take_if(|_| !waiting.is_empty()).map_or(waiting.len(), |newest| newest as usize);
                 let text: String =
                     waiting[waiting.len().saturating_sub(newest)..].iter().map(|line: &Written| line.show(args.json)).collect();
@@ -287,7 +287,7 @@ async fn follow(mut reading: Reading, mut heard: mpsc::Receiver<News>, args: &Lo
     }
 }
 
-/// Says where instances of the VM are placed from now on.
+/// Reports new placements of the VM's instances.
 async fn watch_places(mut client: Client, vm: String, mut after: u64, news: mpsc::Sender<News>) {
     let freshness = proto::Freshness::Stale.into();
     loop {
@@ -313,14 +313,14 @@ fn warn(host: &str, why: &str) {
     eprintln!("warning: lines of {host} are missing: {why}");
 }
 
-/// A line without escape sequences and control characters: on a terminal, the text of a guest must only be text.
+/// Strips escape sequences and control characters, so that a guest cannot control the user's terminal.
 pub fn plain(line: &str) -> String {
     let line = strip_str(line).to_string();
     line.chars().filter(|character| *character == '\t' || !character.is_control()).collect()
 }
 
 impl Written {
-    /// On a terminal, a guest's text must not do what control characters do.
+    /// Formats the line as JSON, or as text without control characters.
     fn show(&self, as_json: bool) -> String {
         let Self { at, host: node, instance, text } = self;
         if as_json {
@@ -341,7 +341,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_says_when_which_instance_and_where_and_is_only_text() {
+    fn a_line_shows_time_instance_and_host_without_control_characters() {
         let line = |text: &str| Written {
             at: 1_700_000_000_123_456,
             host: "beta".to_owned(),

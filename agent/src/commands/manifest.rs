@@ -1,4 +1,4 @@
-//! The verbs about manifests.
+//! `blixard manifest`, `blixard apply` and `blixard plan`.
 
 use std::path::Path;
 
@@ -95,7 +95,7 @@ fn applied(answer: Answer, reply: &proto::ApplyReply) -> Asked {
     answer.give(&text, || serde_json::json!({ "hash": reply.hash, "changed": !was_head }))
 }
 
-/// The person who asks, for the history: `USER at HOST`.
+/// Returns `USER at HOST` for the manifest history.
 fn who() -> String {
     let user = std::env::var("SUDO_USER").or_else(|_| std::env::var("USER")).unwrap_or_else(|_| "root".to_owned());
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();

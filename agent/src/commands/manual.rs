@@ -25,7 +25,7 @@ pub fn write(directory: &Path, all: &Command) -> Asked {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The command line without the commands that only units run: completions would offer them.
+/// Returns the command line without hidden commands, which completions would otherwise offer.
 fn for_people(all: &Command) -> Command {
     let shown = all.get_subcommands().filter(|verb| !verb.is_hide_set()).cloned();
     let about = all.get_about().cloned().unwrap_or_default();
@@ -50,7 +50,7 @@ fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
     fs::write(directory.join(page.get_filename()), text)
 }
 
-/// The lines as they are. `clap_mangen` would join them.
+/// Renders the examples verbatim. `clap_mangen` would join the lines.
 fn example_section(lines: &str) -> Roff {
     let mut section = Roff::new();
     section.control("SH", ["EXAMPLES"]).control("nf", []);

@@ -1,4 +1,4 @@
-//! The verbs about nodes.
+//! `blixard node`.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -18,7 +18,7 @@ use crate::output::text::look;
 use crate::output::{json, text};
 use crate::values::duration;
 
-/// A time in which a leader is elected, if one can be, with much to spare.
+/// Timeout for seeing a quorum. It leaves ample time for a leader election.
 const ELECTION: Duration = Duration::from_secs(1);
 
 const NO_QUORUM: &str = "there is no quorum to move anything";
@@ -227,10 +227,10 @@ async fn drain(args: &DrainArgs) -> Asked {
     tokio::time::timeout(*limit, watched).await.map_err(too_long)?
 }
 
-/// Empties a node until its host has booted, while there is a quorum to do so. What ends the wait before it is empty is
-/// the inner error: it can be asked for again.
+/// Drains a node until its next boot, provided that there is a quorum. The inner error means that the wait was
+/// interrupted and can be retried.
 pub async fn empty_until_boot(name: &NodeName, socket: &Path) -> Result<Asked, AskError> {
-    // A proposal would wait for longer, and the host with it.
+    // Without a quorum, a proposal would block for longer and delay the shutdown.
     let without_quorum = |_| Err(AskError::Overtaken(NO_QUORUM.to_owned()));
     tokio::time::timeout(ELECTION, see_quorum(socket)).await.unwrap_or_else(without_quorum)?;
     let client = set_availability(name, socket, proto::Availability::Rebooting, false).await?;
@@ -241,7 +241,7 @@ pub async fn empty_until_boot(name: &NodeName, socket: &Path) -> Result<Asked, A
     Ok(watch(left, client, socket, Answer::TEXT, |status| emptied(name, status)).await)
 }
 
-/// Until this host's agent knows of a leader that a quorum has elected.
+/// Waits until the local agent reports a quorum.
 async fn see_quorum(socket: &Path) -> Result<(), AskError> {
     let request = proto::StatusRequest { freshness: proto::Freshness::Stale.into() };
     let mut client = connect(socket).await.map_err(AskError::Connect)?;
@@ -254,7 +254,7 @@ async fn see_quorum(socket: &Path) -> Result<(), AskError> {
     Err(AskError::Ended { path: socket.to_owned() })
 }
 
-/// The end of a drain; before it, what runs nowhere now, on whichever host it was.
+/// Returns the final message of a drain, preceded by all pending instances, whichever host they were on.
 fn emptied(name: &NodeName, status: &proto::StatusReply) -> String {
     let waits =
         |instance: &&proto::Instance| instance.state == "pending" && instance.reason != proto::ABOUT_TO_BE_PLACED;
@@ -263,7 +263,7 @@ fn emptied(name: &NodeName, status: &proto::StatusReply) -> String {
     lines.chain([format!("{name} is empty")]).collect()
 }
 
-/// The instances and tasks that a drained node still has.
+/// Returns the progress of a drain.
 fn left_on(name: &NodeName, status: &proto::StatusReply) -> Left {
     let Some(member) = status.nodes.iter().find(|member| member.name == name.as_str()) else {
         return Left::Never(format!("{name} is not in the cluster any more"));
@@ -277,7 +277,7 @@ fn left_on(name: &NodeName, status: &proto::StatusReply) -> Left {
     held_by(member, status).map_or(Left::Nothing, Left::Still)
 }
 
-/// The instances and tasks that an emptied node still has, and why; nothing if it has none.
+/// Describes the instances and tasks that remain on a draining node and why, or returns `None` if it is empty.
 fn held_by(member: &proto::Node, status: &proto::StatusReply) -> Option<String> {
     let there: Vec<_> = status.instances.iter().filter(|instance| instance.node == member.name).collect();
     let tasks = (member.held as usize).saturating_sub(there.len());
@@ -335,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_node_that_is_emptied_it_is_said_what_it_has_still_and_why() {
+    fn a_drain_reports_the_remaining_workloads_and_their_reasons() {
         let member = |held| proto::Node { name: "alpha".to_owned(), held, ..proto::Node::default() };
         let instance = |name: &str, node: &str, reason: &str| {
             let [name, node, reason] = [name, node, reason].map(str::to_owned);

@@ -1,4 +1,4 @@
-//! The verbs that take all hosts through something, one after the other.
+//! `blixard rollout`: rolling reboots of hosts.
 
 use blixard_proto::api as proto;
 use clap::Subcommand;

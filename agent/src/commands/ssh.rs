@@ -1,4 +1,4 @@
-//! The verb that logs in to a guest by SSH, and the connection that it takes: through the cluster, to the host of the VM.
+//! `blixard ssh`, and the proxy that tunnels its connection through the cluster to the VM's host.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -21,7 +21,7 @@ use crate::client::{Route, connect};
 use crate::error::{AskError, Asked};
 use crate::options::Socket;
 
-/// The time that ssh gets to report the command's own exit status after its output is no longer read.
+/// How long ssh gets to report the remote command's exit status after standard output is closed.
 const EXIT_GRACE: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
@@ -46,7 +46,7 @@ pub struct WayArgs {
     socket: Socket,
 }
 
-/// Runs ssh, whose connection is [`way`].
+/// Runs ssh with [`proxy`] as its `ProxyCommand`.
 pub async fn ssh(args: &SshArgs) -> Asked {
     let SshArgs { name, port, socket, command } = args;
     let (user, name) = name.rsplit_once('@').unwrap_or(("root", name));
@@ -54,7 +54,7 @@ pub async fn ssh(args: &SshArgs) -> Asked {
     let instance = only_instance(&mut client, name).await?.name;
     let own = std::env::current_exe().map_err(AskError::Ssh)?;
     let way = format!("{} way --socket {} {instance} {port}", quoted(&own), quoted(&socket.socket));
-    // Another guest lets in the person, by keys that ssh finds.
+    // Without a cluster login key, ssh falls back to the user's own keys.
     let key = match client.login_key(proto::LoginKeyRequest { instance: instance.clone() }).await {
         Ok(reply) if user == "root" => Some(hold(&reply.into_inner().private_key).map_err(AskError::Ssh)?),
         _ => None,
@@ -63,15 +63,15 @@ pub async fn ssh(args: &SshArgs) -> Asked {
     if let Some(remote) = &Route::taken().remote {
         ssh.env("BLIXARD_HOST", remote.address.as_str()).env("BLIXARD_IDENTITY", &remote.identity);
     }
-    // The hosts know each other, and whose guest this is. A guest without volumes has other keys after each start.
+    // The cluster already authenticates the path to the guest. A guest without volumes gets new host keys at each boot.
     ssh.args(["-o", &format!("ProxyCommand={way}"), "-o", "StrictHostKeyChecking=no"])
         .args(["-o", "UserKnownHostsFile=/dev/null", "-o", "LogLevel=ERROR"])
-        // A guest that is killed doesn't say so: the session ends after half a minute.
+        // A killed guest does not close the connection, so time the session out after 30 s.
         .args(["-o", "ServerAliveInterval=10"])
         .args(["-l", user]);
     if let Some(key) = &key {
         ssh.args(["-i", &format!("/proc/{}/fd/{}", std::process::id(), key.as_raw_fd())]);
-        // A person's agent may hold more keys than the guest lets anybody try, and this one is of no use later.
+        // The user's ssh-agent may hold more keys than the guest allows attempts, and this key is useless later.
         ssh.args(["-o", "IdentitiesOnly=yes", "-o", "AddKeysToAgent=no"]);
     }
     let mut running = ssh.args(["--", &instance]).args(command).kill_on_drop(true).spawn().map_err(AskError::Ssh)?;
@@ -83,7 +83,7 @@ pub async fn ssh(args: &SshArgs) -> Asked {
     };
     let ended = tokio::select! {
         ended = running.wait() => ended.map_err(AskError::Ssh)?,
-        // ssh ends with this process.
+        // ssh is killed when its handle is dropped.
         () = unread => return Ok(ExitCode::from(BROKEN_PIPE)),
         removed = removal(client, &instance, true) => return removed.and(Err(AskError::Removed { name: instance.clone() })),
         _ = terminated.recv() => return Ok(ExitCode::from(128 + 15)),
@@ -93,7 +93,7 @@ pub async fn ssh(args: &SshArgs) -> Asked {
     Ok(ExitCode::from(u8::try_from(status).unwrap_or(u8::MAX)))
 }
 
-/// A file in memory that is gone with this process. ssh closes those that it inherits, and opens this one by its name.
+/// Writes `key` to a memfd. ssh closes inherited descriptors, so it opens the file through `/proc`.
 fn hold(key: &str) -> io::Result<OwnedFd> {
     let file = memfd_create("login", MemfdFlags::CLOEXEC)?;
     // ssh refuses a key that others may read.
@@ -102,12 +102,12 @@ fn hold(key: &str) -> io::Result<OwnedFd> {
     Ok(file)
 }
 
-/// A path as the shell that ssh starts reads it. ssh itself takes `%` for a sign of its own.
+/// Quotes a path for the shell that ssh starts, and escapes `%`, which ssh itself expands.
 fn quoted(path: &Path) -> String {
     format!("'{}'", path.display().to_string().replace('%', "%%").replace('\'', "'\\''"))
 }
 
-/// Connects standard input and output with a TCP port of a guest.
+/// Connects standard input and output to a TCP port of a guest.
 pub async fn way(args: &WayArgs) -> Asked {
     let mut client = connect(&args.socket.socket).await.map_err(AskError::Connect)?;
     let (typed, mut output) = open(&mut client, &args.instance, args.port).await.map_err(AskError::Refused)?;
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_with_anything_in_it_is_one_word_to_the_shell() {
+    fn any_path_is_quoted_as_one_shell_word() {
         let path = "/run/it's 100% $(mine)";
         let said = quoted(Path::new(path)).replace("%%", "%");
         let printed = std::process::Command::new("sh").args(["-c", &format!("printf %s {said}")]).output().unwrap();

@@ -1,4 +1,4 @@
-//! The verbs about tasks.
+//! `blixard task`.
 
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
@@ -18,14 +18,14 @@ use crate::output::text::look;
 use crate::output::{json, text};
 use crate::values::{duration, label, size_mib};
 
-/// The exit status where the task has none.
+/// The exit status for a task that has none.
 const NO_STATUS: u8 = 125;
-/// The time between two looks at a task that is waited for.
+/// Interval between polls while waiting for a task.
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
-/// How long the output of a task may take to its host's journal after its end.
+/// How long a task's output may take to reach the journal after the task exits.
 const SETTLES: Duration = Duration::from_millis(500);
 
-/// Most tasks that are listed, unless all are asked for.
+/// Maximum number of tasks listed without `--all`.
 const NEWEST: u32 = 1000;
 
 #[derive(Subcommand, Debug)]
@@ -189,18 +189,18 @@ pub async fn ask(verb: TaskVerb) -> Asked {
     }
 }
 
-/// The task with this ID, or the newest of this name.
+/// Returns the task with this ID, or the newest task with this name.
 async fn find(client: &mut Client, wanted: &str) -> Result<proto::Task, AskError> {
     let id = wanted.parse::<TaskId>().map_or_else(|_| wanted.to_owned(), |id| id.to_string());
     let freshness = proto::Freshness::Linearizable.into();
     let request = proto::ListTasksRequest { freshness, task: id.clone(), newest: 1 };
     let tasks = client.list_tasks(request).await.map_err(AskError::Refused)?.into_inner().tasks;
-    // An older agent lists all.
+    // An older agent ignores the filter and returns all tasks.
     let known = tasks.into_iter().rfind(|task| task.name == id || task.title == id);
     known.ok_or_else(|| AskError::Unknown { kind: "task", name: wanted.to_owned() })
 }
 
-/// Waits until a task is over, and with it all further attempts. While it finds no host, the reason is said once.
+/// Waits until a task and all its retries have finished. While it cannot be placed, prints each new reason once.
 async fn await_end(client: &mut Client, wanted: &str) -> Result<proto::Task, AskError> {
     let (mut name, mut said) = (find(client, wanted).await?.name, String::new());
     loop {
@@ -222,7 +222,7 @@ async fn await_end(client: &mut Client, wanted: &str) -> Result<proto::Task, Ask
     }
 }
 
-/// Ends as a task has; for programs with the task itself.
+/// Returns the task's exit status, and with `--json` also prints the task.
 fn over(task: proto::Task, answer: Answer) -> Asked {
     let status = status_of(&task);
     if answer.json {
@@ -231,7 +231,7 @@ fn over(task: proto::Task, answer: Answer) -> Asked {
     Ok(status)
 }
 
-/// The exit status that stands for a task's.
+/// Maps a task's result to this process's exit status.
 fn status_of(task: &proto::Task) -> ExitCode {
     if let Some(Ok(status)) = task.status.map(u8::try_from) {
         return ExitCode::from(status);

@@ -1,4 +1,4 @@
-//! The verbs about join tokens.
+//! `blixard token`: join tokens.
 
 use std::time::Duration;
 

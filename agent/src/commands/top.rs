@@ -1,4 +1,4 @@
-//! The verb that shows how much hosts and VMs use.
+//! `blixard top`: the resource usage of hosts and VMs.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -17,9 +17,9 @@ use crate::options::Socket;
 use crate::output::stdout::{print, write_out};
 use crate::output::table::{Cell, Colour, render};
 
-/// The time between two looks: the use of processors and networks is what was used in between.
+/// Interval between samples. CPU and network usage are averages over this interval.
 const EVERY: Duration = Duration::from_secs(2);
-/// Clears a terminal, and goes to its first line.
+/// Clears the terminal and moves the cursor to the first line.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
 #[derive(Args, Debug)]
@@ -34,27 +34,27 @@ pub struct TopArgs {
     socket: Socket,
 }
 
-/// The answers of all hosts, by their names.
+/// The response of each host, by name.
 type Look = BTreeMap<String, Result<proto::MeasureHostReply, String>>;
 
 #[derive(Serialize, Default, Clone, PartialEq, Debug)]
 #[serde(rename_all = "camelCase")]
 struct Uses {
-    /// Of a host or an instance.
+    /// The name of a host or an instance.
     name: String,
     /// The host of an instance.
     #[serde(skip_serializing_if = "Option::is_none")]
     node: Option<String>,
-    /// Processors in use: 1.5 is one and a half.
+    /// CPUs in use, which may be fractional.
     cpus: Option<f64>,
     memory_bytes: Option<u64>,
     disk_bytes: Option<u64>,
     received_bytes_per_second: Option<u64>,
     sent_bytes_per_second: Option<u64>,
-    /// Of a host alone.
+    /// Set only for hosts.
     #[serde(skip_serializing_if = "Option::is_none")]
     total: Option<Total>,
-    /// Why nothing is known.
+    /// Why usage is unavailable.
     #[serde(skip_serializing_if = "Option::is_none")]
     why: Option<String>,
 }
@@ -103,7 +103,7 @@ async fn look(client: &mut Client) -> Result<Look, AskError> {
     Ok(asked.join_all().await.into_iter().collect())
 }
 
-/// The use of hosts and of instances between two looks, the busiest first.
+/// Returns the usage of hosts and of instances between two samples, busiest first.
 fn uses(before: &Look, now: &Look) -> (Vec<Uses>, Vec<Uses>) {
     let (mut hosts, mut vms) = (Vec::new(), Vec::new());
     for (node, answer) in now {
@@ -116,7 +116,7 @@ fn uses(before: &Look, now: &Look) -> (Vec<Uses>, Vec<Uses>) {
             }
         };
         let earlier = before.get(node).and_then(|earlier| earlier.as_ref().ok());
-        // A host that has booted in between counts from the beginning.
+        // A host's counters reset if it rebooted between the samples.
         let time = earlier.and_then(|earlier| answer.at_ns.checked_sub(earlier.at_ns)).filter(|time| *time > 0);
         #[expect(clippy::cast_precision_loss, reason = "a share of a processor needs no ten digits")]
         let cpus = |before: u64, now: u64| Some(now.checked_sub(before)? as f64 / time? as f64);
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn the_use_is_what_was_used_between_two_looks() {
+    fn usage_is_the_difference_between_two_samples() {
         let (hosts, vms) = uses(&answer(100, 50, 0), &answer(102, 53, 40_000));
         let seen: Vec<_> = hosts.iter().chain(&vms).map(|uses| (&*uses.name, uses.cpus)).collect();
         assert_eq!(seen, [("alpha", Some(1.5)), ("beta", None), ("web-0", Some(0.75)), ("db-0", Some(0.0))]);

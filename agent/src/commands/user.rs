@@ -1,4 +1,4 @@
-//! The verbs about users.
+//! `blixard user`.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -93,7 +93,7 @@ async fn add(AddArgs { name, role, ttl, out, changing }: AddArgs) -> Asked {
         cluster.map_err(|_| AskError::Refused(Status::unavailable("the cluster is being founded: try again")))?;
     let UserSecrets { file, password, certificate } = UserSecrets::draw(&name, cluster, ttl).map_err(AskError::User)?;
 
-    // The file comes first: without it, there would be a user whose secrets nobody has.
+    // Write the file first. Otherwise a failure could leave a user whose secrets nobody has.
     let path = out.unwrap_or_else(|| format!("{name}.pem").into());
     let created = File::options().write(true).create_new(true).mode(0o600).open(&path);
     let written = created.and_then(|mut created| created.write_all(file.as_bytes()).and_then(|()| created.sync_all()));
@@ -107,7 +107,7 @@ async fn add(AddArgs { name, role, ttl, out, changing }: AddArgs) -> Asked {
         password: password_hash(&password).to_string(),
     };
     if let Err(refusal) = client.add_user(request).await {
-        // After any other error the user may be there.
+        // After any other error, the user may have been added.
         if matches!(refusal.code(), Code::FailedPrecondition | Code::PermissionDenied | Code::Unimplemented) {
             let _ = fs::remove_file(&path);
         }

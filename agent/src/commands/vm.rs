@@ -1,4 +1,4 @@
-//! The verbs about VMs, including those that the command line makes itself.
+//! `blixard vm`, including the creation of VMs that no manifest declares.
 
 mod migrate;
 mod restart;
@@ -23,7 +23,7 @@ use crate::output::usage::Uses;
 use crate::output::{json, text};
 use crate::values::{duration, label, one_of, size_mib};
 
-/// Longest that a person waits for how much instances use.
+/// Timeout for measuring an instance's resource usage.
 const MAX_MEASURE: Duration = Duration::from_secs(2);
 
 #[derive(Subcommand, Debug)]
@@ -320,7 +320,7 @@ async fn show(reading: &Reading, name: &str) -> Asked {
     print(&if reading.answer.json { json::vms(named, uses) } else { text::vm(&named, &uses, look()) })
 }
 
-/// Asks the hosts of all of these at once.
+/// Queries the usage of all instances concurrently.
 async fn measure(reading: &Reading, named: &[proto::Instance]) -> Result<Vec<Uses>, AskError> {
     let runs = |vm: &proto::Instance| !vm.node.is_empty() && !matches!(vm.state.as_str(), "stopped" | "failed");
     if reading.stale || !named.iter().any(runs) {
@@ -374,7 +374,7 @@ async fn set_running(changing: &Changing, name: &VmName, running: bool) -> Asked
     changing.answer.say(&format!("{name} is being {}", if running { "started" } else { "stopped" }))
 }
 
-/// Each host is asked about its own instances.
+/// Sends one request per instance, because each host handles only its own instances.
 async fn pause(changing: &Changing, name: &str, paused: bool) -> Asked {
     let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
     for proto::Instance { name: instance, .. } in find(&mut client, name, proto::Freshness::Linearizable).await? {

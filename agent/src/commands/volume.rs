@@ -1,4 +1,4 @@
-//! The verbs for volumes that are carried out on the host that has them.
+//! `blixard volume`. These commands run on the host that has the volumes.
 
 pub mod adopt;
 mod backup;
@@ -17,7 +17,7 @@ use crate::client::connect;
 use crate::error::{AskError, Asked, NotHere};
 use crate::options::Changing;
 
-/// The time between two looks whether the cluster knows a volume, and the longest wait for that.
+/// Interval between polls of the cluster, and the timeout for the agent to report a volume.
 const LOOK_AGAIN: Duration = Duration::from_millis(250);
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
@@ -60,7 +60,7 @@ pub async fn ask(verb: VolumeVerb) -> Asked {
     }
 }
 
-/// The volumes that the cluster knows, without those that were given up.
+/// Returns the cluster's volumes, except abandoned ones.
 async fn all(changing: &Changing, freshness: proto::Freshness) -> Result<Vec<proto::Volumes>, AskError> {
     let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
     let request = proto::ListVolumesRequest { freshness: freshness.into() };
@@ -69,15 +69,15 @@ async fn all(changing: &Changing, freshness: proto::Freshness) -> Result<Vec<pro
     Ok(known)
 }
 
-/// The volumes of an instance that the cluster knows.
+/// Returns the cluster's records of an instance's volumes.
 async fn known(changing: &Changing, instance: &InstanceId) -> Result<Vec<proto::Volumes>, AskError> {
     let (mut known, name) = (all(changing, proto::Freshness::Linearizable).await?, instance.to_string());
     known.retain(|volumes| volumes.instance == name);
     Ok(known)
 }
 
-/// The instances of these VMs, or with these names, that have their volumes on this host; where none is named, all that use
-/// volumes here.
+/// Returns the instances that match `names` (of VMs or instances) and have their volumes on this host. If `names` is
+/// empty, returns all instances that use volumes here.
 async fn of_host(
     changing: &Changing,
     own: &NodeName,
@@ -92,7 +92,7 @@ async fn of_host(
     }
     let mut found = BTreeSet::new();
     for name in names {
-        // An unused copy isn't the VM's.
+        // An unused copy does not belong to the VM.
         let is_meant = |volumes: &&proto::Volumes| {
             let is_named =
                 volumes.instance == *name || id(volumes).is_some_and(|instance| instance.vm.as_str() == name);
@@ -111,7 +111,7 @@ async fn of_host(
     Ok(found.into_iter().collect())
 }
 
-/// Waits until the cluster knows that an instance has volumes on this host. Returns whether it does within a minute.
+/// Waits for the agent to report an instance's volumes on this host. Returns `false` after `REPORT_TIMEOUT`.
 async fn is_told(changing: &Changing, instance: &InstanceId, own: &NodeName) -> Result<bool, AskError> {
     changing.answer.tell("waiting until the cluster knows the volume\n")?;
     let begun = Instant::now();
@@ -124,7 +124,7 @@ async fn is_told(changing: &Changing, instance: &InstanceId, own: &NodeName) -> 
     Ok(true)
 }
 
-/// Says on a terminal how far something is.
+/// Returns a callback that prints a percentage if standard error is a terminal.
 fn said(done: &'static str, bytes: u64) -> Box<dyn FnMut(u64)> {
     let (is_shown, mut last) = (io::stderr().is_terminal(), 0);
     Box::new(move |so_far| {

@@ -1,7 +1,7 @@
-//! The verb that opens the page. It passes a browser's requests on to the agent, in the name of the person who runs it.
+//! `blixard web`: proxies a browser's requests for the web UI to the agent, as the user who runs the command.
 //!
-//! Any account of this machine can connect to its port. So the link has a key, which the first browser replaces with
-//! one of its own: the link is of no use to anybody who finds it in a history later.
+//! Any local account can connect to the port. The link therefore contains a key, which the first browser exchanges for
+//! its own, so a link found later in a history is useless.
 
 use std::net::Ipv4Addr;
 use std::process::ExitCode;
@@ -38,7 +38,7 @@ pub struct WebArgs {
     changing: Changing,
 }
 
-/// The one key that counts, by its hash.
+/// The hash of the only valid key.
 #[derive(Clone, Copy)]
 enum Key {
     Link { hash: Hash, until: Instant },
@@ -51,7 +51,7 @@ struct Passage {
     key: Arc<Mutex<Key>>,
 }
 
-/// Serves until the process is ended.
+/// Serves the web UI until the process is terminated.
 pub async fn web(WebArgs { port, changing }: &WebArgs) -> Asked {
     let agent = connection(changing.path()).await.map_err(AskError::Connect)?;
     let page = pass_on(agent.clone(), Request::default()).await;
@@ -72,7 +72,7 @@ pub async fn web(WebArgs { port, changing }: &WebArgs) -> Asked {
         address.port()
     );
     let key = Key::Link { hash: password_hash(&link_key), until: Instant::now() + LINK_LASTS };
-    // The page itself is no secret. The API's calls aren't passed on.
+    // The HTML document is public. gRPC calls are not forwarded.
     let document = get(async |State(passage): State<Passage>, request: Request| pass_on(passage.agent, request).await);
     let routes = Router::new()
         .route("/", document)
@@ -83,7 +83,7 @@ pub async fn web(WebArgs { port, changing }: &WebArgs) -> Asked {
 }
 
 impl Key {
-    /// Whether a browser's own key counts. It does from the request on that is the first to show the link's key with it.
+    /// Returns whether a browser's key is valid. It becomes valid when it is the first one presented with the link key.
     fn admits(&mut self, own: Hash, link: Option<Hash>, now: Instant) -> bool {
         if let (Self::Link { hash, until }, Some(link)) = (*self, link)
             && hash.equals_secretly(&link)
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_lets_one_browser_in_and_only_in_time() {
+    fn a_link_admits_one_browser_before_it_expires() {
         let (link, now) = (password_hash("link"), Instant::now());
         let mut key = Key::Link { hash: link, until: now + LINK_LASTS };
         let [first, second] = ["first", "second"].map(password_hash);

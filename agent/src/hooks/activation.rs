@@ -1,4 +1,4 @@
-//! The word of a switch that changes nothing in the cluster, before it is made.
+//! Prints a warning during activation if this host's manifest will not be applied.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -12,7 +12,7 @@ use crate::client::connect;
 use crate::error::Asked;
 use crate::manifest_file::read_manifest;
 
-/// Longest that a switch waits for this.
+/// Maximum time by which this check may delay activation.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
@@ -22,8 +22,8 @@ pub struct SwitchingArgs {
     config: PathBuf,
 }
 
-/// Says if the cluster will hold the manifest that this host is switched to. Where nobody can say, neither does it: the
-/// switch goes on in any case.
+/// Warns if the new manifest will stay pending. Prints nothing if that cannot be determined, and never fails the
+/// activation.
 pub async fn ask(args: &SwitchingArgs) -> Asked {
     if let Ok(Some(held)) = tokio::time::timeout(PATIENCE, will_be_held(args)).await {
         eprintln!("blixard: {held}");
@@ -40,7 +40,7 @@ async fn will_be_held(args: &SwitchingArgs) -> Option<String> {
     let head = heads.last().filter(|head| head.hash != hash)?;
     let was_head = heads.iter().any(|head| head.hash == hash);
     let carried = std::fs::read_to_string(config.last_offer()).unwrap_or_default();
-    // As the agent and the cluster decide when it is offered.
+    // This mirrors the decision of the agent and the cluster when the manifest is offered.
     let is_taken = manifest.authority.unwrap_or_else(|| carried.trim() == head.hash);
     (was_head && !is_taken).then(|| {
         format!(

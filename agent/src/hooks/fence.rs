@@ -1,4 +1,4 @@
-//! `blixard fence`, which its unit runs.
+//! `blixard fence`, which `blixard-fence.service` runs.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -27,7 +27,7 @@ pub enum FenceVerb {
     },
 }
 
-/// Returns when the fence has ended.
+/// Runs or stops the fence. Returns when the fence has exited.
 pub fn run(verb: &FenceVerb) -> Result<ExitCode, AskError> {
     match verb {
         FenceVerb::Run { config } => {

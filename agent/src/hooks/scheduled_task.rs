@@ -1,4 +1,4 @@
-//! The submission of a scheduled task, which each host's timer begins. The cluster takes the first one for each occasion.
+//! Submits a scheduled task. Every host's timer fires, and the cluster accepts the first submission per occurrence.
 
 use std::process::{Command, ExitCode};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -12,7 +12,7 @@ use crate::commands::task::TaskArgs;
 use crate::error::{AskError, Asked};
 use crate::options::Socket;
 
-/// By how much the clocks of hosts may differ, so that one occasion is one to all of them.
+/// Tolerated clock skew within which all hosts agree on an occurrence.
 const SKEW: Duration = Duration::from_secs(60);
 
 #[derive(Args, Debug)]
@@ -31,7 +31,7 @@ pub struct DueArgs {
     socket: Socket,
 }
 
-/// Submits the task, unless another host has done that for this occasion.
+/// Submits the task, unless another host has already submitted this occurrence.
 pub async fn submit(args: &DueArgs) -> Asked {
     let DueArgs { name, calendar, waits, task, socket } = args;
     let mut client = connect(&socket.socket).await.map_err(AskError::Connect)?;
@@ -45,7 +45,7 @@ pub async fn submit(args: &DueArgs) -> Asked {
         println!("{name} was submitted already, perhaps by another host");
         return Ok(ExitCode::SUCCESS);
     };
-    // Of several occasions that were missed, one is made up for: the newest.
+    // If several occurrences were missed, run only the newest.
     let mut at = occasion.max(now.saturating_sub(SKEW));
     while let Some(next) = next(calendar, at)?.filter(|next| *next <= now) {
         at = next;
@@ -73,7 +73,7 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The first time behind `after`; nothing if there is none. systemd reads the times, since its timer does.
+/// Returns the first occurrence after `after`, if any. systemd evaluates `calendar`, so the result matches its timer.
 fn next(calendar: &str, after: Duration) -> Result<Option<Duration>, AskError> {
     let output = Command::new("systemd-analyze")
         .args(["calendar", &format!("--base-time=@{}", after.as_secs()), "--", calendar])
@@ -87,7 +87,7 @@ fn next(calendar: &str, after: Duration) -> Result<Option<Duration>, AskError> {
     Ok(read(&String::from_utf8_lossy(&output.stdout)))
 }
 
-/// The time in the answer. systemd adds a line in UTC where that isn't the host's time zone.
+/// Parses the output of `systemd-analyze calendar`, which adds a UTC line if the host uses another time zone.
 fn read(answer: &str) -> Option<Duration> {
     let line = |name: &str| answer.lines().find_map(|line| line.trim().strip_prefix(name));
     let text = line("(in UTC):").or_else(|| line("Next elapse:"))?.trim();
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_occasion_is_read_from_systemds_answer() {
+    fn the_next_occurrence_is_parsed_from_systemd_output() {
         let answer = "  Original form: *-*-* 03:00\nNormalized form: *-*-* 03:00:00\n";
         let at = Some(Duration::from_secs(1_766_372_400));
         let of = |rest: &str| read(&format!("{answer}{rest}"));
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn systemd_says_when_the_next_occasion_is_and_what_is_wrong_with_the_times() {
+    fn systemd_computes_the_next_occurrence_and_rejects_invalid_calendars() {
         let after = Duration::from_secs(1_766_372_400);
         let day = Duration::from_secs(24 * 3600);
         assert_eq!(next("*-*-* 03:00 UTC", after).unwrap(), Some(after + day), "that time itself is over");

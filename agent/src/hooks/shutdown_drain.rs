@@ -1,4 +1,4 @@
-//! The drain of this host before its system goes down, so that its VMs run elsewhere meanwhile.
+//! Drains this host before it shuts down, so that its VMs run elsewhere meanwhile.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,9 +19,9 @@ use crate::options::Answer;
 use crate::output::stdout::print;
 use crate::values::duration;
 
-/// The time within which a server that goes down isn't heard any more.
+/// Time within which a server that is shutting down becomes unreachable.
 const GONE_BY: Duration = Duration::from_secs(10);
-/// How long whoever was asked has time to be replaced.
+/// Interval between drain attempts, which gives another server time to take over.
 const PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Args, Debug)]
@@ -34,9 +34,9 @@ pub struct GoingDownArgs {
     timeout: Duration,
 }
 
-/// Empties this host if its system goes down, and only then: whoever merely stops the unit wants nothing moved.
+/// Drains this host, but only during a system shutdown: merely stopping the unit must not move VMs.
 ///
-/// It gives up when there is no quorum to move anything: what is left then is stopped with the host.
+/// Gives up if there is no quorum. Remaining VMs then stop with the host.
 pub async fn ask(args: &GoingDownArgs) -> Asked {
     if !is_system_stopping()? {
         return print("this host isn't going down: what it runs runs on\n");
@@ -46,7 +46,7 @@ pub async fn ask(args: &GoingDownArgs) -> Asked {
     let socket = config.node.run_dir.join("api.sock");
     let emptied = async {
         loop {
-            // The wait breaks off if the server that was asked goes down, too, or loses its quorum: another one may have it.
+            // The wait is interrupted if the queried server also shuts down or loses its quorum. Another may have one.
             match empty_until_boot(config.name(), &socket).await? {
                 Ok(code) => return Ok(code),
                 Err(error) => eprintln!("{}", blixard_sys::error_chain(&error)),
@@ -57,8 +57,8 @@ pub async fn ask(args: &GoingDownArgs) -> Asked {
     let too_long = |_| AskError::NotDrained { name: config.name().to_string(), seconds: args.timeout.as_secs() };
     let emptied = tokio::time::timeout(args.timeout, emptied).await.map_err(too_long);
     if keeps_run_directory() {
-        // To the cluster the next start is a boot all the same: it opens the host again, and nobody has switched to the
-        // manifest that the host carries then.
+        // Make the next start look like a boot to the cluster: the host is uncordoned, and its manifest does not count
+        // as a new switch.
         for file in [config.last_offer(), boot::file(&config.node.run_dir)] {
             if let Err(error) = run_dir::remove(&file) {
                 eprintln!("{}", blixard_sys::error_chain(&error));
@@ -72,22 +72,22 @@ pub async fn ask(args: &GoingDownArgs) -> Asked {
     emptied?
 }
 
-/// Waits while so many servers are on their way through a reboot that the cluster would lose its quorum with this one.
+/// Waits while so many other servers are rebooting that losing this one would cost the cluster its quorum.
 async fn await_turn(name: &NodeName, socket: &Path) {
     let left = |by_id| {
         move |status: &proto::StatusReply| ahead(name.as_str(), by_id, status).map_or(Left::Nothing, Left::Still)
     };
-    // Without an answer there is nobody to wait for.
+    // Without an agent, there is nothing to wait for.
     let Ok(client) = connect(socket).await else { return };
     let done = |_: &proto::StatusReply| format!("{name} may go down");
-    // Another one that wants to may be on its way already. Who is there after this time waits, too.
+    // Another rebooting server may already be shutting down. One that is still up after this time is also waiting.
     if tokio::time::timeout(GONE_BY, watch(left(false), client.clone(), socket, Answer::TEXT, done)).await.is_err() {
         let _ = watch(left(true), client, socket, Answer::TEXT, done).await;
     }
 }
 
-/// The servers for which this one waits before it goes down, if it has to: those that are away, and those that want to go
-/// down. `by_id`, only those of the latter with a lower id go first.
+/// Describes the servers that this one must wait for, if any: those that are down or about to reboot. With `by_id`, a
+/// server that is about to reboot goes first only if its id is lower.
 fn ahead(name: &str, by_id: bool, status: &proto::StatusReply) -> Option<String> {
     let is_server = |node: &&proto::Node| matches!(&*node.role, "leader" | "follower");
     let servers: Vec<_> = status.nodes.iter().filter(is_server).collect();
@@ -102,19 +102,19 @@ fn ahead(name: &str, by_id: bool, status: &proto::StatusReply) -> Option<String>
     (!has_turn).then(|| format!("{name} waits until {} is back, or the cluster would stop", first.join(" or ")))
 }
 
-/// Whether the system comes up again. Nobody waits for hosts that are switched off.
+/// Returns whether the system is rebooting. A host that powers off does not wait for its turn.
 fn is_rebooting() -> bool {
     let reboots = ["reboot.target", "kexec.target", "soft-reboot.target"];
     systemctl(&["list-jobs", "--no-legend"]).is_ok_and(|jobs| reboots.iter().any(|target| jobs.contains(target)))
 }
 
-/// Whether systemd is on its way down, or into a reboot.
+/// Returns whether systemd is shutting down or rebooting.
 fn is_system_stopping() -> Result<bool, AskError> {
-    // Its exit status is 0 where it is running, and nothing else.
+    // Ignore the exit status, which is 0 only in the state "running".
     Ok(systemctl(&["is-system-running"])? == "stopping")
 }
 
-/// Whether the system comes up again with the same kernel and the same `/run`, as after `systemctl soft-reboot`.
+/// Returns whether the system restarts with the same kernel and `/run`, as with `systemctl soft-reboot`.
 fn keeps_run_directory() -> bool {
     systemctl(&["list-jobs", "--no-legend", "soft-reboot.target"]).is_ok_and(|jobs| jobs.contains("soft-reboot.target"))
 }
@@ -128,7 +128,7 @@ fn systemctl(args: &[&str]) -> Result<String, AskError> {
 mod tests {
     use super::*;
 
-    /// The servers that each one waits for, where every letter is a server: up, rebooting, or silent.
+    /// Returns the server that each server waits for. Each letter is a server: `u` up, `r` rebooting, `s` unreachable.
     fn ahead_of(servers: &str, by_id: bool) -> Vec<Option<String>> {
         let node = |(id, state): (u64, char)| proto::Node {
             id,
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_that_are_told_to_reboot_at_once_go_one_after_the_other() {
+    fn servers_that_reboot_simultaneously_take_turns() {
         let of = |names: [&str; 3]| names.map(|name| Some(name.to_owned()).filter(|name| !name.is_empty())).to_vec();
         assert_eq!(ahead_of("rrr", true), of(["", "node1", "node1"]));
         assert_eq!(ahead_of("srr", true), of(["", "node1", "node1"]));

@@ -1,4 +1,4 @@
-//! The shapes of what verbs print with `--json`. They are stable: fields are added, never renamed or removed.
+//! The formats of `--json` output. They are stable: fields are added, never renamed or removed.
 
 use std::collections::BTreeMap;
 
@@ -10,28 +10,28 @@ use crate::output::usage::Uses;
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Status {
-    /// No problems.
+    /// Whether `problems` is empty.
     healthy: bool,
-    /// One line each.
+    /// One line per problem.
     problems: Vec<String>,
     cluster: Cluster,
     nodes: Vec<Node>,
     vms: Vec<Vm>,
     held: Vec<Held>,
-    /// The VMs whose instances haven't all taken their newest declaration.
+    /// The VMs with an incomplete rollout.
     updates: Vec<Update>,
-    /// The hosts that are to reboot, one after the other; null where there are none.
+    /// The rolling reboot; null if none is in progress.
     reboots: Option<Reboots>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Reboots {
-    /// The node that is being emptied, or whose host reboots; null between two.
+    /// The node that is draining or rebooting; null between two nodes.
     now: Option<String>,
     left: Vec<String>,
     halted: bool,
-    /// Why the next one waits, or why they have halted; null while one is on its way.
+    /// Why the next node is waiting, or why the reboots have halted; null while a node is in progress.
     reason: Option<String>,
 }
 
@@ -51,7 +51,7 @@ struct Update {
     ready: u32,
     /// Unix time in milliseconds.
     since: u64,
-    /// Why it has halted or goes back; null where nothing is wrong.
+    /// Why the rollout has halted or is rolling back; null otherwise.
     reason: Option<String>,
 }
 
@@ -65,34 +65,34 @@ impl From<proto::Rollout> for Update {
 #[serde(rename_all = "camelCase")]
 struct Cluster {
     id: String,
-    /// A node's name; null when none is known.
+    /// The leader's name; null if unknown.
     leader: Option<String>,
     term: u64,
     quorum: bool,
     servers: u32,
-    /// Index of the newest log entry that is in this picture.
+    /// Index of the newest log entry that this status reflects.
     applied: u64,
-    /// The node that answered.
+    /// The node that responded.
     answered_by: String,
-    /// A quorum has confirmed that nothing newer was acknowledged before.
+    /// Whether a quorum has confirmed that this status is up to date.
     confirmed: bool,
-    /// The feature level, by which the servers carry out commands; it rises once every node's agent understands the next one.
+    /// The feature level at which servers apply commands. It rises once every agent supports the next level.
     feature_level: u64,
-    /// The feature level that the cluster comes to; null where no agent understands a later one.
+    /// The pending feature level upgrade; null if no agent supports a higher level.
     upgrade: Option<Upgrade>,
-    /// Log entry after which the servers' states were last compared; null before the first time.
+    /// Log index of the last consistency check; null before the first.
     checked_at: Option<u64>,
-    /// How many servers had the same state then.
+    /// Number of servers whose state matched in that check.
     checked_equal: u32,
-    /// 1, and one more each time that the cluster was recovered or restored.
+    /// Starts at 1 and increases with each recovery or restore.
     epoch: u64,
-    /// How this epoch began, recovered or restored; null in the first.
+    /// How this epoch began, recovered or restored; null in the first epoch.
     renewal: Option<String>,
-    /// Unix time in milliseconds since when it is in this epoch; null in the first.
+    /// When this epoch began, in Unix milliseconds; null in the first epoch.
     renewed_at: Option<u64>,
-    /// Unix time in milliseconds when the certificate of the node that answered expires.
+    /// When the responding node's certificate expires, in Unix milliseconds.
     certificate_expires: u64,
-    /// Whether instances of nodes that don't answer start elsewhere: free, frozen or resumed.
+    /// The state of failover: free, frozen or resumed.
     takeover: String,
 }
 
@@ -102,7 +102,7 @@ struct Upgrade {
     level: u64,
     /// The nodes whose agents have to be upgraded first.
     waits_for: Vec<String>,
-    /// Unix time in milliseconds until when hosts can go back to the release before; null while it waits.
+    /// Until when hosts can be downgraded, in Unix milliseconds; null while waiting for agents.
     rises_at: Option<u64>,
 }
 
@@ -134,17 +134,17 @@ struct Node {
     kvm: bool,
     hypervisors: Vec<String>,
     labels: BTreeMap<String, String>,
-    /// It is being removed.
+    /// Whether the node is being removed.
     leaving: bool,
-    /// active, cordoned or draining.
+    /// active, cordoned, draining or rebooting.
     availability: String,
-    /// How many instances and tasks are on it that aren't over.
+    /// Number of unfinished instances and tasks on the node.
     held: u32,
     /// none, unarmed, armed, fenced or dead.
     lease: String,
-    /// Why it has no fence, if it has none.
+    /// Why the node has no fence, if so.
     no_fence: Option<String>,
-    /// How often it has armed.
+    /// Number of times the node has armed its fence.
     epoch: u64,
 }
 
@@ -163,14 +163,14 @@ struct Vm {
     instance: String,
     /// pending, starting, running, stopping, stopped, failed or unknown.
     state: String,
-    /// Null while it is nowhere.
+    /// Null while the instance is not placed.
     node: Option<String>,
-    /// Unix time in milliseconds since when it is in this state; null when it was never placed.
+    /// When the instance entered this state, in Unix milliseconds; null if it was never placed.
     since: Option<u64>,
     restarts: u32,
-    /// Why it isn't running, or still runs where it is; null when there is nothing to say.
+    /// Why the instance is not running, or has not moved yet; null otherwise.
     reason: Option<String>,
-    /// Grows each time it is placed.
+    /// Increases with each placement.
     generation: u64,
     runner: String,
     vcpus: u32,
@@ -178,33 +178,33 @@ struct Vm {
     memory_mib: u64,
     #[serde(rename = "diskMiB")]
     disk_mib: u64,
-    /// manifest or cli; null while it is being removed.
+    /// manifest or cli; null during removal.
     owner: Option<String>,
-    /// automatic or manual; null while it is being removed and is nowhere.
+    /// automatic or manual; null during removal once the instance is no longer placed.
     failover: Option<String>,
-    /// Of the VM: those of the highest are placed first.
+    /// The VM's priority. Higher priorities are placed first.
     priority: u32,
-    /// The IP addresses that the cluster has given to it.
+    /// The IP addresses that the cluster has assigned to the instance.
     addresses: Vec<String>,
-    /// How its last run ended, such as shutdown or kernel-panic; null if that is not known.
+    /// The cause of the last exit, such as shutdown or kernel-panic; null if unknown.
     last_exit: Option<String>,
 }
 
-/// A VM as in the status, and how much it uses.
+/// A VM as in the status, with its resource usage.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct MeasuredVm {
     #[serde(flatten)]
     vm: Vm,
-    /// Null where it isn't measured, as the next one.
+    /// Null if not measured, like the next field.
     memory_used_bytes: Option<u64>,
-    /// Since it was started where it is.
+    /// CPU time since the instance started on its current host.
     processor_time_ms: Option<u64>,
-    /// Why its host doesn't say how much it uses, if it doesn't.
+    /// Why usage is unavailable, if so.
     no_usage: Option<String>,
 }
 
-/// Instances with how much each of them uses, as one line.
+/// Renders instances with their resource usage as one line.
 pub fn vms(instances: Vec<proto::Instance>, uses: Vec<Uses>) -> String {
     let measured = |(instance, uses): (proto::Instance, Uses)| {
         let (usage, no_usage) = match uses.transpose() {
@@ -218,7 +218,7 @@ pub fn vms(instances: Vec<proto::Instance>, uses: Vec<Uses>) -> String {
     line_of(&serde_json::json!({ "vms": vms }))
 }
 
-/// The shape of a task.
+/// The JSON format of a task.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Task {
@@ -228,18 +228,18 @@ struct Task {
     node: Option<String>,
     /// Unix time in milliseconds.
     since: u64,
-    /// How it ended.
+    /// How the task exited.
     exit: Option<String>,
     status: Option<i32>,
     reason: Option<String>,
-    /// The task that tries again what this one has failed at.
+    /// The task that retries this one.
     again: Option<String>,
     cpus: u32,
     memory_mib: u64,
     command: Vec<String>,
 }
 
-/// Tasks as one line.
+/// Renders tasks as one line.
 pub fn tasks(tasks: Vec<proto::Task>) -> String {
     let task = |task: proto::Task| Task {
         id: task.name,
@@ -264,7 +264,7 @@ struct Held {
     hash: String,
     /// Unix time in milliseconds.
     since: u64,
-    /// The changes that accepting it would make, a line an instance.
+    /// The changes that accepting the manifest would make, one line per instance.
     diff: Vec<String>,
 }
 
@@ -372,11 +372,11 @@ struct Volumes {
     node: String,
     /// used, kept, unused or given-up.
     state: String,
-    /// 0 before the first one.
+    /// Time of the last backup; 0 if there is none.
     backed_up: u64,
 }
 
-/// The volumes of all nodes.
+/// Renders the volumes of all nodes.
 pub fn volumes(volumes: Vec<proto::Volumes>) -> String {
     let of = |proto::Volumes { node, directory, instance, state, backed_up, .. }| Volumes {
         directory,
@@ -389,31 +389,31 @@ pub fn volumes(volumes: Vec<proto::Volumes>) -> String {
     line_of(&serde_json::json!({ "volumes": volumes }))
 }
 
-/// Instances as in the status.
+/// Renders instances as in the status.
 pub fn instances(instances: Vec<proto::Instance>) -> String {
     line_of(&serde_json::json!({ "vms": instances.into_iter().map(Vm::from).collect::<Vec<_>>() }))
 }
 
-/// Nodes as in the status.
+/// Renders nodes as in the status.
 pub fn nodes(nodes: Vec<proto::Node>) -> String {
     line_of(&serde_json::json!({ "nodes": nodes.into_iter().map(Node::from).collect::<Vec<_>>() }))
 }
 
-/// A node, and the instances on it.
+/// Renders a node and its instances.
 pub fn node(node: proto::Node, here: Vec<proto::Instance>) -> String {
     let vms: Vec<_> = here.into_iter().map(Vm::from).collect();
     line_of(&serde_json::json!({ "nodes": [Node::from(node)], "vms": vms }))
 }
 
-/// An instance as in the status, and why it is where it is.
+/// An instance as in the status, with an explanation of its placement.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Explained {
     #[serde(flatten)]
     vm: Vm,
-    /// The fate of the instance if its host is lost, and why; null where that isn't known.
+    /// What happens to the instance if its host is lost, and why; null if unknown.
     when_lost: Option<String>,
-    /// Each host, and why the instance can't run there; null where it can.
+    /// For each host, why the instance cannot run there; null if it can.
     hosts: BTreeMap<String, Option<String>>,
 }
 
@@ -454,7 +454,7 @@ pub fn tokens(tokens: Vec<proto::Token>) -> String {
     line_of(&serde_json::json!({ "tokens": tokens.into_iter().map(of).collect::<Vec<_>>() }))
 }
 
-/// A line that a task has written, without its end.
+/// Renders one line of a task's output, without a trailing newline.
 pub fn written(task: &proto::Task, line: &proto::LogLine) -> String {
     serde_json::json!({ "at": line.at, "task": task.name, "node": task.node, "text": line.text }).to_string()
 }

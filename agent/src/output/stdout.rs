@@ -10,7 +10,7 @@ pub fn print(text: &str) -> Asked {
     write_out(text).map(|_| ExitCode::SUCCESS)
 }
 
-/// Breaks when the reader has seen enough, as `head` does.
+/// Writes `text`. Returns `Break` if the reader has closed the pipe, as `head` does.
 pub fn write_out(text: &str) -> Result<ControlFlow<()>, AskError> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {

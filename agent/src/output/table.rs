@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal as _;
 
-/// How a cell looks on a terminal; elsewhere it is its text alone.
+/// The colour of a cell. It is used only on a terminal.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Colour {
     Plain,
@@ -29,7 +29,7 @@ impl<T: Into<String>> From<T> for Cell {
     }
 }
 
-/// Whether standard output is a terminal that wants colour.
+/// Returns whether standard output is a terminal and `NO_COLOR` is unset or empty.
 pub fn wants_colour() -> bool {
     std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
@@ -46,7 +46,7 @@ pub fn paint(text: &str, colour: Colour, coloured: bool) -> String {
     format!("\u{1b}[{code}m{text}\u{1b}[0m")
 }
 
-/// Rows under a header, each column as wide as its widest cell; nothing behind a row's last cell.
+/// Renders rows under a header. Each column is as wide as its widest cell, and trailing spaces are trimmed.
 pub fn render(header: &[&str], rows: &[Vec<Cell>], coloured: bool) -> String {
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.text.chars().count());
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_aligned_and_lines_have_no_tail() {
+    fn columns_are_aligned_without_trailing_spaces() {
         let rows = vec![vec!["é".into(), "x".into()], vec!["alpha".into(), "".into()]];
         assert_eq!(render(&["A", "B"], &rows, false), "A      B\né      x\nalpha\n");
     }

@@ -1,4 +1,4 @@
-//! Replies → text for a person; pure, given the time.
+//! Renders API replies as text. Rendering is pure, given a [`Style`].
 
 use std::fmt::Write as _;
 
@@ -9,7 +9,7 @@ use blixard_sys::wall_clock::now;
 use super::table::{Cell, Colour, paint, render, wants_colour};
 use crate::output::usage::Uses;
 
-/// The look of the text, besides what the reply says.
+/// The inputs to rendering other than the reply.
 #[derive(Clone, Copy)]
 pub struct Look {
     /// Unix time in milliseconds.
@@ -116,7 +116,7 @@ pub fn nodes(nodes: &[proto::Node], look: Look) -> String {
 fn node_row(node: &proto::Node, look: Look) -> Vec<Cell> {
     let worker = node.worker.clone().unwrap_or_default();
     let amount = |amount: Option<proto::Amount>, unit: &str| match amount {
-        // Nothing can be placed there.
+        // Nothing can be placed on an unreachable node, so its capacity is hidden.
         Some(amount) if node.alive => format!("{}/{}{unit}", amount.free, amount.total),
         _ => "-".to_owned(),
     };
@@ -205,7 +205,7 @@ pub fn node(node: &proto::Node, instances: &[proto::Instance], look: Look) -> St
     text
 }
 
-/// So many of a thing, in words: `1 CPU`, `2 CPUs`.
+/// Formats a count with its noun: `1 CPU`, `2 CPUs`.
 pub fn count(of: usize, thing: &str) -> String {
     format!("{of} {thing}{}", if of == 1 { "" } else { "s" })
 }

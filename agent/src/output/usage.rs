@@ -2,5 +2,5 @@
 
 use blixard_proto::api as proto;
 
-/// How much an instance uses, or why that isn't known; nothing where it doesn't run, or its host isn't asked.
+/// An instance's usage, or why it is unavailable. `None` if the instance is not running or its host was not queried.
 pub type Uses = Option<Result<proto::MeasureReply, String>>;

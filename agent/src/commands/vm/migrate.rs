@@ -1,4 +1,4 @@
-//! The move of an instance to another host.
+//! `blixard vm move`.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::client::{Client, connect};
 use crate::error::{AskError, Asked};
 use crate::options::Changing;
 
-/// The time after which a person is told what is waited for.
+/// Delay before telling the user that the runner is being fetched.
 const QUIET: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
@@ -49,13 +49,13 @@ pub(super) async fn move_one(args: &MoveArgs) -> Asked {
     watch(left, client, changing.path(), changing.answer, |_| format!("{name} runs on {to}")).await
 }
 
-/// Has the host bring the runner first, since the instance is down from then on until it has booted there.
+/// Prefetches the runner on the target host, because the instance is down from the move until it has booted there.
 async fn bring_runner(client: &mut Client, moved: proto::Instance, to: &NodeName) -> Result<(), AskError> {
     let proto::Instance { name: instance, state, node, runner, .. } = moved;
     if state != "running" || node == to.as_str() {
         return Ok(());
     }
-    // A host that can't be asked, or is too old, is the move's own matter.
+    // If the host is unreachable or too old, leave any error to the move itself.
     let request = proto::BringRunnerRequest { host: to.to_string(), runner };
     let Ok(asked) = client.bring_runner(request).await else { return Ok(()) };
     let mut asked = asked.into_inner();
@@ -73,7 +73,7 @@ async fn bring_runner(client: &mut Client, moved: proto::Instance, to: &NodeName
     brought.map(drop).map_err(why)
 }
 
-/// How far an instance has come to where it is wanted; it was of this generation when that was said.
+/// Returns the progress of a move to `to` that was requested while the instance had `generation`.
 pub(super) fn left_to_move(name: &str, to: &str, generation: u64, status: &proto::StatusReply) -> Left {
     let shown = status.instances.iter().find(|shown| shown.name == name);
     let Some(shown) = shown.filter(|shown| shown.state != "stopped" || !shown.node.is_empty()) else {
@@ -83,7 +83,7 @@ pub(super) fn left_to_move(name: &str, to: &str, generation: u64, status: &proto
     let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
     let still = Left::Still(format!("{name} is {state}{why}"));
     match state.as_str() {
-        // An instance that is placed anew before the move is carried out has another generation, too.
+        // The generation also changes if the instance is placed again before the move takes effect.
         "stopping" | "pending" => still,
         _ if shown.generation <= generation => still,
         _ if node != to => Left::Never(format!("{to} won't do any more for {name}, which is on {node} now")),
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_move_is_waited_for_until_it_is_done_or_comes_to_nothing() {
+    fn a_move_is_awaited_until_it_completes_or_fails() {
         let left = |generation, node: &str, state: &str| {
             let (name, node, state) = ("web-0".to_owned(), node.to_owned(), state.to_owned());
             let shown = proto::Instance { name, node, state, generation, ..proto::Instance::default() };

@@ -1,4 +1,4 @@
-//! The verb that restarts instances, one after the other.
+//! `blixard vm restart`: restarts instances one at a time.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use crate::client::{Client, connect};
 use crate::error::{AskError, Asked};
 use crate::options::Changing;
 
-/// How long an instance has to run until the next one is restarted: systemd takes a hypervisor for started before the
-/// guest boots.
+/// How long an instance must run before the next is restarted. systemd considers a hypervisor started before the guest
+/// has booted.
 const BETWEEN: Duration = Duration::from_secs(30);
 
 #[derive(Args, Debug)]

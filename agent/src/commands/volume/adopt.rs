@@ -1,4 +1,4 @@
-//! A VM of microvm.nix' host module → one of this cluster, on the same host.
+//! `blixard vm adopt`: turns a VM of microvm.nix's host module into a cluster VM on the same host.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -67,9 +67,9 @@ pub async fn adopt(args: &AdoptArgs) -> Asked {
         .say(&format!("{old} has stopped, and {copied}. Declare it now, and switch this host:\n\n{declaration}"))
 }
 
-/// Copies the images of the stopped VM, and waits until the cluster knows them. Returns their names.
+/// Copies the images of the stopped VM and waits until they are reported to the cluster. Returns their names.
 async fn copy_images(args: &AdoptArgs, config: &Config, instance: &InstanceId) -> Result<Vec<String>, AskError> {
-    // The directory could change for as long as the VM ran.
+    // Read the directory again, because it could change while the VM was running.
     let source = Source::read(&args.from, &args.vm).map_err(AskError::Adopt)?;
     if source.images.is_empty() {
         return Ok(Vec::new());
@@ -77,7 +77,7 @@ async fn copy_images(args: &AdoptArgs, config: &Config, instance: &InstanceId) -
     let (volumes, changing) = (VolumeDir::of(&config.node.data_dir), &args.changing);
     let gathered = gather(&volumes, &config.vm_account(), instance, &source.directory, source.images.keys(), said);
     let gathered = gathered.map_err(|error| AskError::Adopt(AdoptError::Gather(error)))?;
-    // It may have been declared meanwhile.
+    // The VM may have been declared in the meantime.
     check(changing, instance, config.name().as_str()).await?;
     let replaced = volumes.replace(&instance.to_string(), &gathered);
     replaced.map_err(|error| AskError::Adopt(AdoptError::Volumes(error)))?;

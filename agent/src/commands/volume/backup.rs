@@ -1,4 +1,4 @@
-//! The volumes on this host → a directory that a person has chosen.
+//! `blixard volume backup`: copies this host's volumes to a directory.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -43,7 +43,7 @@ pub struct BackupArgs {
 pub async fn back_up(args: BackupArgs) -> Asked {
     let config = Config::load(&args.config).map_err(AskError::Config)?;
     let answer = args.changing.answer;
-    // As this host knows them: a cluster without a quorum is no reason to have no backups.
+    // Use a stale read, so that backups also work without a quorum.
     let instances = of_host(&args.changing, config.name(), &args.names, proto::Freshness::Stale).await?;
     let host = Arc::new(Backup {
         volumes: VolumeDir::of(&config.node.data_dir),
@@ -62,7 +62,7 @@ pub async fn back_up(args: BackupArgs) -> Asked {
                 answer.tell(&format!("{instance} is backed up in {}\n", path.display()))?;
                 made.push(path);
             }
-            // The others are backed up all the same.
+            // Continue with the other instances.
             Err(error) => {
                 let text = blixard_sys::error_chain(&error);
                 eprintln!("blixard: {instance} isn't backed up: {text}");

@@ -1,4 +1,4 @@
-//! The disk of another machine → a volume of a VM that isn't declared yet.
+//! `blixard volume import`: turns another machine's disk into a volume of a VM that is not declared yet.
 
 use std::path::PathBuf;
 
@@ -47,7 +47,7 @@ pub async fn import(args: &ImportArgs) -> Asked {
     let target = volumes.path(&instance.to_string()).join(image);
     let ids = Ids::of(&config.vm_account(), None).map_err(|error| AskError::Import(ImportError::Account(error)))?;
     let (copied, bytes) = bring_in(source, *partition, image, &target, &ids, said).map_err(AskError::Import)?;
-    // It may have been declared meanwhile: then it runs, or looks for its volumes elsewhere.
+    // The VM may have been declared in the meantime, and may be running or expect its volumes elsewhere.
     check(changing, &instance, &own).await?;
     keep(&copied, &target, &ids).map_err(AskError::Import)?;
     if !is_told(changing, &instance, config.name()).await? {
@@ -60,7 +60,7 @@ pub async fn import(args: &ImportArgs) -> Asked {
         .say(&format!("{instance} has {image} of {size} MiB on {own}: declare {vm} now, and it starts there"))
 }
 
-/// Makes sure that an instance has neither run nor volumes elsewhere.
+/// Checks that an instance has never run and has no volumes on another host.
 pub async fn check(changing: &Changing, instance: &InstanceId, own: &str) -> Result<(), AskError> {
     let taken = |node: String| Err(AskError::Import(ImportError::Taken { instance: instance.to_string(), node }));
     let is_other = |volumes: &proto::Volumes| volumes.node != own || volumes.state != "kept";

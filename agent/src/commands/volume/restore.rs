@@ -1,4 +1,4 @@
-//! A backup → the volumes of a stopped instance.
+//! `blixard volume restore`: replaces a stopped instance's volumes with a backup.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use crate::client::connect;
 use crate::error::{AskError, Asked, NotHere};
 use crate::options::Changing;
 
-/// The longest wait for an instance that is stopping.
+/// Timeout for an instance that is stopping.
 const MAX_STOP: Duration = Duration::from_secs(300);
 
 #[derive(Args, Debug)]
@@ -51,7 +51,7 @@ pub async fn restore(args: &RestoreArgs) -> Asked {
     let backups = Backups::of(from, &instance);
     let backup = choose(&backups, from, &instance, at.as_ref()).map_err(AskError::Restore)?;
     let restored = host.bring_back(&backups, &backup).map_err(AskError::Restore)?;
-    // It may have been started meanwhile.
+    // The instance may have been started in the meantime.
     check(changing, &instance).await?;
     let aside = host.volumes.replace(&instance.to_string(), &restored);
     let aside = aside.map_err(|error| AskError::Restore(RestoreError::Volumes(error)))?;
@@ -63,7 +63,7 @@ pub async fn restore(args: &RestoreArgs) -> Asked {
     changing.answer.say(&format!("{instance} has the volumes of {backup}{before}"))
 }
 
-/// The one instance that is meant. It has its volumes on this host, or none anywhere.
+/// Resolves `name` to exactly one instance, whose volumes are on this host or on no host.
 async fn instance(changing: &Changing, own: &NodeName, name: &str, from: &Path) -> Result<InstanceId, AskError> {
     let found = match of_host(changing, own, &[name.to_owned()], proto::Freshness::Linearizable).await {
         Err(AskError::NotHere(NotHere::Nowhere { .. })) => {
@@ -86,7 +86,7 @@ async fn instance(changing: &Changing, own: &NodeName, name: &str, from: &Path) 
     }
 }
 
-/// Makes sure that an instance neither runs nor is to run. Waits for one that is stopping.
+/// Checks that an instance is neither running nor about to run. Waits if it is stopping.
 async fn check(changing: &Changing, instance: &InstanceId) -> Result<(), AskError> {
     let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
     let (name, begun) = (instance.to_string(), Instant::now());
