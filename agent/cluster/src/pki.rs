@@ -1,14 +1,13 @@
-//! The identity of a node: its certificate from the cluster's authority, that authority, and the secret that admits
-//! strangers.
+//! The cluster's PKI: node certificates, the certificate authority (CA), and the cluster secret that admits new hosts.
 //!
-//! The founder makes the authority. Its key travels in the replicated state, sealed with the cluster secret. Between
-//! members there is only mutual TLS 1.3. The name of a node in its certificate is the URI
-//! `blixard://CLUSTER/epoch/EPOCH/node/ID`; members of different epochs of a cluster refuse each other.
+//! The node that bootstraps the cluster creates the CA. Its key is replicated in the state, sealed with the cluster
+//! secret. Members communicate only over mutual TLS 1.3. A certificate names its node by the URI
+//! `blixard://CLUSTER/epoch/EPOCH/node/ID`, and members of different epochs of a cluster refuse each other.
 //!
-//! Members trust each other. Root of any node operates the whole cluster, by the node's API. The certificate says which
-//! node it is, but not whether it is a server: a member that says that it became one lately is believed. So a stolen
-//! token is one node that can do harm until it is removed. A stolen cluster secret is as many nodes as its thief wants,
-//! and the authority.
+//! Members trust each other: root on any host can operate the whole cluster through that host's API. A certificate
+//! identifies the node but not its role, so a member that claims a recent promotion to server is trusted. A stolen
+//! token therefore yields one node that can do harm until it is removed. A stolen cluster secret yields any number of
+//! nodes, and the CA.
 
 mod api_certificate;
 mod authority;
@@ -39,7 +38,7 @@ pub use tls::{
 };
 pub use token::{JoinToken, TokenError, TokenSecret};
 
-/// Why a node's identity could not be made or read.
+/// An error while creating or reading a node's identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error("cannot make a key for this node")]
@@ -54,19 +53,19 @@ pub enum IdentityError {
     NoApiName,
 }
 
-/// A fresh id for a cluster that is about to be founded.
+/// Generates the id of a new cluster.
 pub fn draw_cluster_id() -> ClusterId {
     ClusterId::from_bytes(random())
 }
 
-/// `N` bytes of the system's random source.
+/// Returns `N` bytes from the system's random source.
 pub fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     secret::fill_random(&mut bytes);
     bytes
 }
 
-/// A node's key pair, before the cluster has certified it; it never leaves the node.
+/// A node's key pair. The private key never leaves the node.
 pub struct NodeKey(KeyPair);
 
 impl fmt::Debug for NodeKey {
@@ -76,7 +75,7 @@ impl fmt::Debug for NodeKey {
 }
 
 impl NodeKey {
-    /// A fresh ECDSA P-256 key.
+    /// Generates an ECDSA P-256 key.
     ///
     /// # Errors
     /// `MakeKey`.
@@ -84,12 +83,12 @@ impl NodeKey {
         KeyPair::generate().map(Self).map_err(IdentityError::MakeKey)
     }
 
-    /// The bytes to keep.
+    /// Serialises the key for storage.
     pub fn encode(&self) -> Vec<u8> {
         self.0.serialize_der()
     }
 
-    /// The key that [`Self::encode`] has encoded.
+    /// Parses the output of [`Self::encode`].
     ///
     /// # Errors
     /// `ReadKey`.
@@ -97,7 +96,7 @@ impl NodeKey {
         KeyPair::try_from(bytes).map(Self).map_err(IdentityError::ReadKey)
     }
 
-    /// The public key as a signed request (PKCS#10, DER): proof that its sender holds the private one.
+    /// Returns a certificate signing request (PKCS#10, DER), which proves possession of the private key.
     ///
     /// # Errors
     /// `MakeKey`.
@@ -106,11 +105,11 @@ impl NodeKey {
         Ok(request.der().to_vec())
     }
 
-    /// The identity that this key and the cluster's certificates make.
+    /// Combines this key and the issued certificates into an identity.
     ///
     /// # Errors
-    /// `Issued` if the certificate isn't one of this epoch of `cluster` for `node` by the first of the authorities;
-    /// `ForeignKey` if it is for another key.
+    /// `Issued` unless the first CA issued the certificate to `node` in this epoch of `cluster`. `ForeignKey` if the
+    /// certificate is for another key.
     pub fn identify(
         &self,
         cluster: ClusterId,
@@ -124,16 +123,16 @@ impl NodeKey {
     }
 }
 
-/// The certificates that a cluster gives to a member.
+/// The certificates that a cluster issues to a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Issued {
-    /// The certificates, DER, of the authorities that members trust: first that of the one that issues.
+    /// The certificates (DER) of the trusted CAs, the issuer first.
     pub authorities: Vec<Vec<u8>>,
-    /// The member's certificate, DER.
+    /// The member's certificate (DER).
     pub certificate: Vec<u8>,
 }
 
-/// The identity of a member, and its proof; kept in the data directory, which only root reads.
+/// A member's ids, certificates and private key. Stored in the data directory, which only root can read.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdentity {
     pub cluster: ClusterId,
@@ -151,7 +150,7 @@ impl fmt::Debug for NodeIdentity {
 }
 
 impl NodeIdentity {
-    /// The key that the certificate is for.
+    /// Returns the key pair that the certificate is for.
     ///
     /// # Errors
     /// `ReadKey`.
@@ -159,20 +158,19 @@ impl NodeIdentity {
         NodeKey::decode(&self.key)
     }
 
-    /// The certificate, and that of the authority which has issued it: a host with a token knows the cluster by the
-    /// authority's key.
+    /// Returns the certificate and its issuer's. A host with a token needs the latter to recognise the cluster.
     fn chain(&self) -> Vec<CertificateDer<'static>> {
         let issuer = self.issued.authorities.first();
         [&self.issued.certificate].into_iter().chain(issuer).map(|der| CertificateDer::from(der.clone())).collect()
     }
 
-    /// Whether both are of one node, with one key, in one epoch of its cluster.
+    /// Returns whether both identities have the same cluster, epoch, node and key.
     pub fn is_same_node(&self, other: &Self) -> bool {
         let of = |identity: &Self| (identity.cluster, identity.epoch, identity.node);
         of(self) == of(other) && self.key == other.key
     }
 
-    /// The request for the certificate that follows this one.
+    /// Returns the signing request for the next certificate.
     ///
     /// # Errors
     /// `ReadKey`, `MakeKey`.
@@ -180,31 +178,31 @@ impl NodeIdentity {
         self.key()?.request()
     }
 
-    /// The time at which its certificate expires; nothing where that can't be read.
+    /// Returns the certificate's expiry time, or `None` if it cannot be parsed.
     pub fn expires(&self) -> Option<Timestamp> {
         let (_, until) = tls::validity(&self.issued.certificate).ok()?;
         Some(Timestamp(u64::try_from(until.as_millis()).unwrap_or(u64::MAX)))
     }
 
-    /// Whether two thirds of its certificate's time are over, or can't be read, or are yet to come: then the clock was
-    /// ahead when the certificate was issued, and until that time nobody else would accept it.
+    /// Returns whether the certificate needs renewal: two thirds of its lifetime have passed, it cannot be parsed, or
+    /// it is not valid yet. In the last case the clock was ahead when it was issued, and peers would reject it.
     pub fn is_due(&self, clock: Clock) -> bool {
         let Ok((from, until)) = tls::validity(&self.issued.certificate) else { return true };
         !(from..from + until.saturating_sub(from) / 3 * 2).contains(&clock.unix())
     }
 
-    /// This identity with a new certificate (DER), which one of its authorities has issued.
+    /// Returns this identity with a new certificate (DER), issued by one of the CAs that it trusts.
     ///
     /// # Errors
     /// As [`NodeKey::identify`].
     pub fn renewed(&self, certificate: Vec<u8>, clock: Clock) -> Result<Self, IdentityError> {
         let mut authorities = self.issued.authorities.clone();
-        // A certificate by none of them is refused below.
+        // Move the issuer to the front. A certificate from an unknown issuer is refused below.
         authorities.sort_by_key(|authority| !tls::is_issued_by([authority], &certificate));
         self.reissued(Issued { authorities, certificate }, clock)
     }
 
-    /// This identity with new certificates of the cluster.
+    /// Returns this identity with a new certificate and new trusted CAs.
     ///
     /// # Errors
     /// As [`NodeKey::identify`].
@@ -214,7 +212,7 @@ impl NodeIdentity {
         Ok(renewed)
     }
 
-    /// Whether one of the authorities that it trusts has issued this certificate, expired or not.
+    /// Returns whether a trusted CA issued `certificate`, regardless of expiry.
     pub fn vouches_for(&self, certificate: &[u8]) -> bool {
         tls::is_issued_by(&self.issued.authorities, certificate)
     }
@@ -235,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_shows_no_key() {
+    fn debug_output_of_an_identity_omits_the_key() {
         let cluster = draw_cluster_id();
         let authority = Authority::create(cluster).unwrap();
         let identity = authority.identify(NodeId(3)).unwrap();
@@ -243,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_for_another_key_node_epoch_or_cluster_makes_no_identity() {
+    fn a_certificate_for_another_key_node_epoch_or_cluster_is_refused() {
         let (cluster, epoch) = (draw_cluster_id(), ClusterEpoch::FIRST.next(7));
         let authority = Authority::create(cluster).unwrap();
         let (mine, other) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
@@ -267,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_goes_over_to_another_authority_in_steps() {
+    fn a_node_rotates_to_another_ca_in_steps() {
         let [old, new] = {
             let cluster = draw_cluster_id();
             [Authority::create(cluster).unwrap(), Authority::create(cluster).unwrap()]

@@ -1,15 +1,15 @@
-//! The connections between nodes: Raft's messages, forwarded commands, and the requests of hosts that want to join.
+//! Networking between nodes: Raft messages, forwarded commands and join requests.
 //!
 //! ```text
-//!  event loop  ── send ──▶ link (a bounded queue a peer) ── mTLS, one stream ──▶ listener ──▶ frame ──▶ Inbound::step
-//!  follower    ── snapshot ────────────────────────────── mTLS ────────────────▶ listener ──────────▶ Inbound::snapshot
-//!  api         ── forward ─────────────────────────────── mTLS ────────────────▶ listener ──────────▶ Inbound::forward
-//!  worker      ── follow ──────────────────────────────── mTLS ────────────────▶ listener ──────────▶ Inbound::follow
-//!              ── beat, renew_lease ───────────────────── mTLS ────────────────▶ listener ──────────▶ Inbound::heartbeat
-//!  server      ── pass_heartbeats ─────────────────────── mTLS ────────────────▶ listener ──────────▶ Inbound::heartbeats
-//!  new host    ── ask_all, join ── TLS + proofs of the cluster secret ─────────▶ listener ──▶ door ──▶ Inbound::admit
-//!              ── redeem ───────── TLS, the authority known by a token ────────▶ listener ──▶ door ──▶ Inbound::admit
-//!              ── join_declared ── TLS, the same by configuration + signature ─▶ listener ──▶ door ──▶ Inbound::admit
+//!  event loop ── send ──▶ link (bounded queue) ── mTLS, one stream ──▶ listener ──▶ frame ──────▶ Inbound::step
+//!  follower   ── snapshot ─────────────────────── mTLS ──────────────▶ listener ────────────────▶ Inbound::snapshot
+//!  api        ── forward ──────────────────────── mTLS ──────────────▶ listener ────────────────▶ Inbound::forward
+//!  worker     ── follow ───────────────────────── mTLS ──────────────▶ listener ────────────────▶ Inbound::follow
+//!             ── beat, renew_lease ────────────── mTLS ──────────────▶ listener ────────────────▶ Inbound::heartbeat
+//!  server     ── relay_heartbeats ─────────────── mTLS ──────────────▶ listener ────────────────▶ Inbound::heartbeats
+//!  new host   ── probe_servers, join ── TLS + proofs of the secret ──▶ listener ──▶ admission ──▶ Inbound::admit
+//!             ── redeem ────────── TLS, CA pinned by the token ──────▶ listener ──▶ admission ──▶ Inbound::admit
+//!             ── join_declared ─── TLS, configured CA + signature ───▶ listener ──▶ admission ──▶ Inbound::admit
 //! ```
 
 mod address_candidates;
@@ -71,89 +71,86 @@ use crate::pki::{
     Clock, IdentityError, Issued, NodeIdentity, Secrets, ServerSide, TlsError, member_server, stranger_server,
 };
 
-/// Largest encoded command that is forwarded: 5 MiB.
+/// Maximum encoded size of a forwarded command: 5 MiB.
 pub const MAX_COMMAND: usize = 5 << 20;
-/// Largest encoded Raft message that is sent: room for one command and what Raft adds.
+/// Maximum encoded size of a Raft message: one command plus Raft's overhead.
 pub const MAX_MESSAGE: usize = 6 << 20;
-/// Largest frame of messages, or forwarded command with its envelope, that is decoded.
+/// Maximum size that is decoded for a frame of messages, or for a forwarded command with its envelope.
 const MAX_FRAME: usize = 8 << 20;
-/// How long a connection may be silent before it is asked whether it lives. The client asks, as it may need the
-/// connection at any time, and so does the server, which itself waits for nothing on it.
+/// Idle time before a client sends a keepalive ping. Clients ping often because they may need the connection at any
+/// time. The server pings too, at the longer interval below.
 const KEEPALIVE: Duration = Duration::from_secs(2);
 const IDLE_KEEPALIVE: Duration = Duration::from_secs(10);
-/// How long the answer to that question may take.
+/// Timeout for the response to a keepalive ping.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The interface of this node to the requests of others; the node room implements it.
+/// Handler for requests from other hosts. The daemon implements it.
 #[tonic::async_trait]
 pub trait Inbound: Send + Sync + 'static {
-    /// Raft messages of one frame, in order, each from the sender that it names. Must not block: a full queue drops
-    /// them.
+    /// Delivers the Raft messages of one frame, in order. Must not block: messages are dropped if the queue is full.
     ///
-    /// Anything else in them may be a lie: the driver judges it.
+    /// Only the sender of each message is authenticated. The driver validates everything else.
     fn step(&self, messages: Vec<Message>);
-    /// Messages to `peer` were lost: its connection failed, or its queue is full. Must not block.
+    /// Reports that messages to `peer` were lost to a failed connection or a full queue. Must not block.
     fn unreachable(&self, peer: RaftId);
-    /// A member has opened its stream to this one, and can be called. Must not block.
+    /// Reports that a member has opened its stream to this node and is therefore reachable. Must not block.
     fn called(&self);
-    /// Enters a member that introduces itself and that this node hasn't heard of yet. Returns once the directory has
-    /// it.
+    /// Adds a member that has introduced itself and is not yet known. Returns once the directory contains it.
     ///
-    /// The member's certificate is checked, and no raft id that this node knows is claimed by it.
+    /// The member's certificate has been verified, and it claims no Raft id that this node already knows.
     async fn introduce(&self, node: NodeId, member: Member);
-    /// A member says that this node was removed from the cluster. Must not block.
+    /// Reports that, according to member `by`, this node was removed from the cluster. Must not block.
     fn removed(&self, by: NodeId);
-    /// A member says that this node is no server any more. Must not block.
+    /// Reports that, according to member `by`, this node is no longer a server. Must not block.
     fn dismissed(&self, by: NodeId);
-    /// A member says that another process speaks for this node, and that both run. Must not block.
+    /// Reports that, according to member `by`, another running process acts as this node. Must not block.
     fn superseded(&self, by: NodeId);
-    /// The assignments of `from`, encoded; as of no earlier than this call, and again whenever they change.
+    /// Streams the encoded assignments of `from`: first one that is no older than this call, then one per change.
     ///
-    /// A refusal's text is for the journal of `from`.
+    /// The text of a refusal goes to the journal of `from`.
     async fn follow(&self, from: NodeId) -> Result<Told, RefusedPeer>;
-    /// Takes the beat of a member that is no server; the leader hears of it.
+    /// Records a beat from a worker, to be relayed to the leader.
     fn beat(&self, from: NodeId, agent: Agent) -> Beat;
-    /// Takes a member's heartbeat, with which it has its lease renewed. Returns the node that leads. Only a server
-    /// answers.
+    /// Handles a member's heartbeat and renews its lease. Returns the leader. Only servers respond.
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<NodeId, LeaseError>;
-    /// Takes the heartbeats that others have sent to another server, if this one leads.
+    /// Handles heartbeats relayed by another server, if this node is the leader.
     async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError>;
-    /// The later level that the cluster comes to, as this node knows.
+    /// Returns the pending feature level upgrade, as far as this node knows.
     fn outlook(&self) -> Option<Outlook>;
-    /// The servers that don't follow the leader, as this node knows.
+    /// Returns the lagging servers (those that the leader has not heard from recently), as far as this node knows.
     fn straying(&self) -> Vec<NodeId>;
-    /// The answer of this node's own API, asked by another member on behalf of its own client.
+    /// Serves an API request that another member has proxied for its client.
     async fn api(&self, question: ApiRequest) -> ApiResponse;
-    /// The cluster that this node is in, if it is in one. Every caller may know it, with the secret or without.
+    /// Returns this node's cluster, if any. The id is public: callers do not need the cluster secret.
     fn cluster(&self) -> Option<ClusterId>;
-    /// Proposes `command` if this node leads, and answers what applying it returned, by `deadline`.
+    /// Proposes `command` if this node is the leader, and returns the result of applying it by `deadline`.
     async fn forward(&self, from: NodeId, command: Vec<u8>, deadline: Instant) -> Result<Vec<u8>, ForwardError>;
-    /// The rows of the snapshot at this position, if this node has announced it to `from`.
+    /// Returns the rows of the snapshot at position `at`, if this node has announced that snapshot to `from`.
     async fn snapshot(&self, from: NodeId, at: Position) -> Option<Arc<dyn SnapshotRows>>;
-    /// Admits a host by its credential; on a follower, by way of the leader.
+    /// Admits a host based on its credential. A follower forwards the request to the leader.
     ///
-    /// A refusal's text is shown to the host's operator.
+    /// The text of a refusal is shown to the host's operator.
     async fn admit(&self, candidate: Candidate) -> Result<Admission, RefusedPeer>;
-    /// A certificate (DER) for the member whose key this request is about. It is issued by the authority whose
-    /// certificate has this hash, or, where that isn't known, by the present one. This node answers by its own state
-    /// alone, since a cluster whose certificates have all expired has no leader.
+    /// Issues a certificate (DER) for the member that owns the key in `request`. The issuer is the CA whose certificate
+    /// has the hash `issuer`, or the current CA if that hash is unknown. Only local state is consulted, because a
+    /// cluster whose certificates have all expired has no leader.
     ///
     /// # Errors
-    /// There is none such, or this node can't sign.
+    /// No member owns the key, or this node cannot sign.
     fn renew(&self, request: &[u8], issuer: Hash) -> Result<Vec<u8>, RefusedPeer>;
 }
 
 /// The rows of one snapshot, in chunks.
 pub trait SnapshotRows: Send + Sync + 'static {
-    /// The chunk behind a token, which is empty for the first one; and the next token, or nothing after the last chunk.
-    /// Blocks.
+    /// Returns the chunk after the continuation token `after` (empty for the first chunk) and the next token (`None`
+    /// after the last chunk). Blocks.
     ///
     /// # Errors
-    /// A line that says why it can't be read.
+    /// A message that explains why the chunk cannot be read.
     fn chunk(&self, after: &[u8]) -> Result<(Vec<u8>, Option<Vec<u8>>), String>;
 }
 
-/// The reason why the rows of a snapshot don't come.
+/// An error while fetching the rows of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     #[error("node {from} does not offer this snapshot (any more)")]
@@ -162,57 +159,57 @@ pub enum SnapshotError {
     Broken { from: NodeId, reason: String },
 }
 
-/// A host that asks to become a member.
+/// A host that requests to join the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
     pub name: NodeName,
     pub address: Address,
-    /// The host's public key, in a request as `Authority::issue` takes it.
+    /// The certificate signing request with the host's public key, as `Authority::issue` expects it.
     pub request: Vec<u8>,
-    /// The newest level that the host's agent understands.
+    /// The highest feature level that the host's agent supports.
     pub understands: Level,
     pub role: NodeRole,
-    /// The epoch in which the host was a member, if it was one.
+    /// The cluster epoch in which the host was a member before, if any.
     pub was_in: Option<ClusterEpoch>,
     pub credential: Credential,
 }
 
-/// The credential by which a host is to be let in.
+/// The credential that a joining host has presented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Credential {
-    /// The host has proved this cluster secret.
+    /// The host has proved that it knows this cluster secret.
     Secret(SecretId),
-    /// The host has proved that it has this key, which the cluster must have declared for its name.
+    /// The host has proved that it owns this key. The cluster must have the key declared for the host's name.
     Key(PublicKey),
-    /// The host has shown a token, which the cluster has to check.
+    /// The host has presented a join token, which the cluster still has to validate.
     Token {
         id: TokenId,
         /// SHA-256 of the token's secret.
         secret: Hash,
-        /// The expiry that the token itself names.
+        /// The expiry time stated in the token.
         expires: Timestamp,
     },
 }
 
-/// The identity and the members that a new member is given.
+/// The identity and member list that a new member receives.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Admission {
     pub cluster: ClusterId,
     pub epoch: ClusterEpoch,
     pub issued: Issued,
     pub node: NodeId,
-    /// The raft id of a host that is to be a server at once; nothing for others.
+    /// The Raft id, if the host becomes a server immediately.
     pub raft: Option<RaftId>,
-    /// The servers, and the new member.
+    /// The servers and the new member.
     pub members: Directory,
 }
 
-/// The reason why this node refuses another host's request; that host's operator reads it.
+/// The reason for refusing another host's request, written for that host's operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct RefusedPeer(pub String);
 
-/// The reason why a command that was handed to another node has no outcome.
+/// An error while forwarding a command to another node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ForwardError {
     #[error("node {to} is not the leader{}", leader.map_or(String::new(), |leader| format!(", node {leader} is")))]
@@ -225,20 +222,20 @@ pub enum ForwardError {
     Unreachable { to: NodeId, reason: String },
 }
 
-/// The settings of a transport.
+/// Transport configuration.
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub listen: SocketAddr,
-    /// This node's name, and the address at which the others reach it.
+    /// This node's name and advertised address.
     pub own: Server,
-    /// `cluster.servers`, in its order.
+    /// `cluster.servers`, in configured order.
     pub servers: Vec<Server>,
-    /// The cluster secrets of this host. Without any, it can't prove itself to hosts that join by the secret.
+    /// This host's cluster secrets. Without them it cannot authenticate to hosts that join by secret.
     pub secrets: Option<Secrets>,
     pub clock: Clock,
 }
 
-/// The reason why the transport could not be started, or take its identity.
+/// An error while starting the transport or setting its identity.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
     #[error("cannot listen on {address}: check node.listen, and whether another program has the port")]
@@ -247,14 +244,14 @@ pub enum TransportError {
     Tls(#[source] TlsError),
 }
 
-/// The listener, and the links to all members. Dropping it ends all of its tasks.
+/// The listener and the links to other members. Dropping it cancels all of its tasks.
 pub struct Transport {
     shared: Arc<Shared>,
     renewals: heartbeat::Renewals,
     address: SocketAddr,
 }
 
-/// The parts that the tasks of one transport have in common.
+/// State shared by the tasks of one transport.
 struct Shared {
     own: Server,
     servers: Vec<Server>,
@@ -263,11 +260,11 @@ struct Shared {
     inbound: Arc<dyn Inbound>,
     directory: watch::Receiver<Arc<Directory>>,
     identity: watch::Sender<Option<Arc<NodeIdentity>>>,
-    /// The reason why this node's certificate can't be renewed, if there is one.
+    /// The reason why this node's certificate cannot be renewed, if any.
     certificate_fault: watch::Sender<Option<String>>,
-    /// The raft id by which this member is a server, if it is one; known before its identity is.
+    /// This member's Raft id if it is a server. Set before `identity`.
     raft: OnceLock<Option<RaftId>>,
-    /// The number of this process, and those of the other members' processes.
+    /// The incarnation of this process. `incarnations` tracks those of the other members.
     incarnation: u64,
     incarnations: incarnations::Incarnations,
     side: watch::Sender<Side>,
@@ -280,20 +277,20 @@ struct Shared {
 }
 
 impl Shared {
-    /// Returns once this node isn't a member any more.
+    /// Waits until `node` has been removed from the cluster.
     async fn removal(&self, node: NodeId) {
         self.directory_says(|directory| directory.is_removed(node)).await;
     }
 
-    /// Returns once this node doesn't trust the authority any more that has issued this certificate.
+    /// Waits until this node no longer trusts the CA that issued `certificate`.
     async fn distrust(&self, certificate: &[u8]) {
         let mut identity = self.identity.subscribe();
         let trusts = |own: &NodeIdentity| own.vouches_for(certificate);
-        // The sender belongs to this object, so it can't be gone.
+        // Cannot fail: `self` owns the sender.
         let _ = identity.wait_for(|own| own.as_ref().is_some_and(|own| !trusts(own))).await;
     }
 
-    /// Returns once this node is no server by this raft id any more.
+    /// Waits until `node` is no longer a server with the Raft id `raft`.
     async fn dismissal(&self, node: NodeId, raft: RaftId) {
         self.directory_says(|directory| directory.is_dismissed(node, raft)).await;
     }
@@ -301,12 +298,12 @@ impl Shared {
     async fn directory_says(&self, what: impl Fn(&Directory) -> bool) {
         let mut directory = self.directory.clone();
         if directory.wait_for(|directory| what(directory)).await.is_err() {
-            // A node that ends says nothing about the other members.
+            // The directory closes at shutdown, which says nothing about other members.
             std::future::pending::<()>().await;
         }
     }
 
-    /// The answer of this node's API to a member.
+    /// Serves an API request proxied by `peer`, if `peer` is a member.
     async fn api(&self, peer: NodeId, question: ApiRequest) -> ApiResponse {
         let known = self.directory.borrow().member(peer).map(|_| ());
         match known {
@@ -320,7 +317,7 @@ impl Shared {
     }
 }
 
-/// The certificate that the listener shows, and the cluster and the epoch whose members it accepts.
+/// The listener's TLS configuration, and the cluster and epoch whose members it accepts.
 #[derive(Clone)]
 struct Side {
     tls: ServerSide,
@@ -328,10 +325,10 @@ struct Side {
 }
 
 impl Transport {
-    /// Listens; as a blank node until [`Self::become_member`] is called. Needs a tokio runtime.
+    /// Starts listening. The node is uninitialised until [`Self::become_member`] is called. Requires a tokio runtime.
     ///
     /// # Errors
-    /// `Listen` if the port can't be had, `Tls`.
+    /// `Listen` if the port cannot be bound, or `Tls`.
     pub async fn start(
         settings: Settings,
         inbound: Arc<dyn Inbound>,
@@ -366,26 +363,26 @@ impl Transport {
         Ok(Self { shared, renewals: heartbeat::Renewals::default(), address })
     }
 
-    /// The address that it listens on, with the actual port if port 0 was asked for.
+    /// Returns the listen address, with the actual port if port 0 was requested.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// From now on this node shows its certificate, accepts the members of its cluster, and calls the servers: as one of
-    /// them where it has a `raft` id.
+    /// Starts to present this node's certificate, accept members of its cluster and connect to the servers. With a
+    /// `raft` id the node acts as a server itself.
     ///
     /// # Errors
-    /// `Tls` if the identity is damaged; then nothing changed.
+    /// `Tls` if the identity is corrupt. Nothing has changed in that case.
     pub fn become_member(&self, identity: &NodeIdentity, raft: Option<RaftId>) -> Result<(), TransportError> {
         self.shared.raft.set(raft).expect("a transport becomes a member once");
         self.present(identity)
     }
 
-    /// Shows this certificate from now on. Connections stay, except those whose other side has a certificate of an
-    /// authority that isn't trusted any more.
+    /// Switches to a new identity. Connections stay open unless the peer's certificate was issued by a CA that is no
+    /// longer trusted.
     ///
     /// # Errors
-    /// `Tls` if the identity is damaged; then nothing changed.
+    /// `Tls` if the identity is corrupt. Nothing has changed in that case.
     pub fn present(&self, identity: &NodeIdentity) -> Result<(), TransportError> {
         let tls = member_server(identity).map_err(TransportError::Tls)?.at(self.shared.clock);
         self.shared.side.send_replace(Side { tls, cluster: Some((identity.cluster, identity.epoch)) });
@@ -393,11 +390,11 @@ impl Transport {
         Ok(())
     }
 
-    /// The next certificate (DER) for `identity`, from any member that can sign and has the authority with this hash;
-    /// `accept` says which certificates are of use.
+    /// Requests a new certificate (DER) for `identity` from each known member in turn, preferably issued by the CA with
+    /// the hash `issuer`. Returns the first that `accept` accepts.
     ///
     /// # Errors
-    /// Why there is none of each of them.
+    /// The failure of every member, joined into one message.
     pub async fn renew<T>(
         &self,
         identity: &NodeIdentity,
@@ -428,25 +425,25 @@ impl Transport {
         Err(failures.join("; "))
     }
 
-    /// Hands `messages` to the links of their receivers; never blocks, and may be called from any thread.
+    /// Queues `messages` on the links of their recipients. Never blocks and may be called from any thread.
     ///
-    /// A message whose link has a full queue is dropped, and reported once a call and peer by [`Inbound::unreachable`];
-    /// a message to nobody in the directory is dropped.
+    /// A message is dropped if its link's queue is full, which is reported through [`Inbound::unreachable`] once per
+    /// call and peer. A message for a recipient that is not in the directory is also dropped.
     pub fn send(&self, messages: Vec<Message>) {
         for peer in self.shared.links.offer(messages) {
             self.shared.inbound.unreachable(peer);
         }
     }
 
-    /// The reason why a member can't be reached, for each such member.
+    /// Returns the unreachable members, each with the reason.
     pub fn faults(&self) -> BTreeMap<NodeId, String> {
         self.shared.links.faults()
     }
 
-    /// The outcome of `command`, proposed by node `to`, which is thought to lead.
+    /// Forwards `command` to node `to`, the presumed leader, and returns the outcome.
     ///
     /// # Errors
-    /// After `OutcomeUnknown` the command may be applied or not, even later; after any other it was not and won't be.
+    /// After `OutcomeUnknown` the command may have been applied, or may be later. After any other error it never is.
     pub async fn forward(&self, to: NodeId, command: Vec<u8>, deadline: Instant) -> Result<Vec<u8>, ForwardError> {
         let Some(channel) = self.shared.links.channel(to) else {
             return Err(ForwardError::Unreachable { to, reason: "it is not in the directory of members".to_owned() });
@@ -454,18 +451,18 @@ impl Transport {
         peer::call_forward(channel, to, command, deadline).await
     }
 
-    /// The answer of the API of member `to`.
+    /// Proxies an API request to member `to` and returns the response.
     ///
     /// # Errors
-    /// After `NotAsked` and `Older` another server may be asked.
+    /// After `NotSent` and `Unimplemented` the request may be retried on another server.
     pub async fn pass_on(&self, to: NodeId, question: HeldRequest) -> Result<ApiResponse, PassError> {
         proxy::pass_on(self.shared.side_channels.channel(to, &self.shared), to, question).await
     }
 
-    /// The rows of a snapshot that node `from` has announced, from a token on.
+    /// Fetches the rows of a snapshot that node `from` has announced, starting at the continuation token `after`.
     ///
     /// # Errors
-    /// `Gone` where another try won't help.
+    /// `Gone` if a retry cannot succeed.
     pub async fn snapshot(&self, from: NodeId, at: Position, after: Vec<u8>) -> Result<Chunks, SnapshotError> {
         let Some(channel) = self.shared.links.channel(from) else {
             return Err(SnapshotError::Broken { from, reason: "it is not in the directory of members".to_owned() });
@@ -473,7 +470,7 @@ impl Transport {
         snapshot::call(channel, from, at, after).await
     }
 
-    /// Ends all tasks and connections, and returns once they are gone.
+    /// Cancels all tasks and connections and waits for them to finish.
     pub async fn shutdown(&self) {
         self.shared.tasks.close().await;
     }

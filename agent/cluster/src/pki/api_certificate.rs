@@ -1,8 +1,9 @@
 //! The certificate that a host presents to stock gRPC clients.
 //!
-//! Such clients verify a DNS name, which a node certificate cannot have: released agents and CLIs reject any name beside the
-//! node's URI. A host therefore gets a second certificate for the same key, valid only for server authentication. It uses the
-//! renewal RPC, with [`API_NAME`] in the request. An older agent ignores the name, and the host tries again later.
+//! Such clients verify a DNS name, which a node certificate cannot have: released agents and CLIs reject any name other
+//! than the node's URI. A host therefore gets a second certificate for the same key, valid only for server
+//! authentication. It uses the renewal RPC, with [`API_NAME`] in the request. An older agent ignores the name, and the
+//! host retries later.
 
 use data_encoding::BASE64;
 use rcgen::{CertificateParams, SanType};
@@ -26,10 +27,10 @@ impl NodeIdentity {
         Ok(params.serialize_request(&self.key()?.0).map_err(IdentityError::MakeKey)?.der().to_vec())
     }
 
-    /// Returns this identity with `certificate` in place of its own, for the port for users.
+    /// Returns this identity with `certificate` in place of its own, for use on the user port.
     ///
     /// # Errors
-    /// `NoApiName`, or as [`Self::reissued`]: it must be valid now, and issued by the node's current authority.
+    /// `NoApiName`, or as [`Self::reissued`]: the certificate must be valid now and issued by the node's current CA.
     pub fn for_api(&self, certificate: Vec<u8>, clock: Clock) -> Result<Self, IdentityError> {
         if !has_api_name(&certificate) {
             return Err(IdentityError::NoApiName);
@@ -37,7 +38,7 @@ impl NodeIdentity {
         self.reissued(Issued { authorities: self.issued.authorities.clone(), certificate }, clock)
     }
 
-    /// Returns the certificates of the trusted authorities as PEM. There are two during a rotation.
+    /// Returns the certificates of the trusted CAs as PEM. There are two during a rotation.
     pub fn authorities_pem(&self) -> String {
         let mut pem = String::new();
         for certificate in &self.issued.authorities {

@@ -1,4 +1,4 @@
-//! The cluster's certificate authority: made once, when the cluster is founded; its key travels only sealed.
+//! The cluster's certificate authority (CA). It is created at bootstrap, and its key is only ever transferred sealed.
 
 use std::fmt;
 use std::time::Duration;
@@ -17,17 +17,16 @@ use serde::{Deserialize, Serialize};
 use super::api_certificate::is_api_name;
 use super::{Clock, ClusterSecret, IdentityError, Issued, NodeIdentity, NodeKey, SecretError, Secrets, random, tls};
 
-/// How long a node's certificate holds; it is renewed when two thirds of that are over.
+/// Lifetime of a node certificate. It is renewed after two thirds of this time.
 pub(super) const VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
-/// How long the authority's own certificate says that it holds. Members know the authority by its key, and replace it
-/// when a person says so.
+/// Nominal lifetime of the CA certificate. Members pin the CA's key and rotate it only at an operator's request.
 const AUTHORITY_VALIDITY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// How far a certificate's start lies in the past, so that a host whose clock is behind accepts it.
+/// How far certificates are backdated, so that a host with a slow clock accepts them.
 const BACKDATED: Duration = Duration::from_secs(24 * 3600);
-/// The purpose that the secret's sealing key is derived for.
+/// The purpose string from which the sealing key is derived.
 const PURPOSE: &str = "the key of the cluster's certificate authority";
 
-/// The reason why the cluster's authority failed.
+/// An error from the cluster's CA.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
     #[error("cannot make a certificate authority for cluster {cluster}")]
@@ -83,7 +82,7 @@ impl fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// A new CA, which the founder of a cluster makes once.
+    /// Creates a CA with a new key.
     ///
     /// # Errors
     /// `Create`.
@@ -97,10 +96,10 @@ impl Authority {
         Ok(Self { cluster, certificate, issuer: Issuer::new(params, key), clock: Clock::default() })
     }
 
-    /// The authority of this certificate and its key, as a person gives them, PEM.
+    /// Loads a CA from a certificate and key (PEM) supplied by the operator.
     ///
     /// # Errors
-    /// Why it can't be a cluster's.
+    /// The reason why they are unusable as the cluster's CA.
     pub fn of_pem(cluster: ClusterId, certificate: &str, key: &str) -> Result<Self, AuthorityError> {
         let clock = Clock::default();
         let certificate =
@@ -116,7 +115,7 @@ impl Authority {
         let key = KeyPair::try_from(&key).map_err(|_| AuthorityError::ReadGivenKey)?;
         let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(|_| AuthorityError::ReadGivenCertificate)?;
         let given = Self { cluster, certificate: certificate.to_vec(), issuer, clock };
-        // The given certificate and key may be of any kind, so members have to accept what they issue.
+        // The certificate and key may use any algorithm, so check that members accept what they issue.
         match given.identify(NodeId(1)) {
             Ok(_) => Ok(given),
             Err(AuthorityError::Identify(error)) => Err(AuthorityError::Useless(error)),
@@ -124,7 +123,7 @@ impl Authority {
         }
     }
 
-    /// The same authority, with another clock than the system's.
+    /// Returns this CA with `clock` in place of the system clock.
     #[must_use]
     pub fn at(self, clock: Clock) -> Self {
         Self { clock, ..self }
@@ -134,28 +133,28 @@ impl Authority {
         self.cluster
     }
 
-    /// The authority's own certificate, DER: members check each other against it.
+    /// Returns the CA certificate (DER), against which members verify each other.
     pub fn certificate(&self) -> &[u8] {
         &self.certificate
     }
 
-    /// SHA-256 of the public key (SPKI, DER) in a request, which tells one host from another of the same name.
+    /// Returns the SHA-256 of the public key (SPKI, DER) in a request. It distinguishes hosts with the same name.
     ///
     /// # Errors
-    /// `ReadKeyRequest` unless `request` is a PKCS#10 request that its own key signed.
+    /// `ReadKeyRequest` unless `request` is a PKCS#10 request signed by its own key.
     pub fn key_of(request: &[u8]) -> Result<Hash, AuthorityError> {
         let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))
             .map_err(AuthorityError::ReadKeyRequest)?;
         Ok(Hash::of(&request.public_key.subject_public_key_info()))
     }
 
-    /// A certificate (DER) that names the holder of the key in `request` as `node` of this epoch of the cluster.
+    /// Issues a certificate (DER) that identifies the owner of the key in `request` as `node` in this cluster epoch.
     ///
-    /// Of the request (PKCS#10, DER, at most a few hundred bytes) only the public key is used. A request that names
+    /// Only the public key is taken from the request (PKCS#10, DER, at most a few hundred bytes). A request that names
     /// the API gets an [API certificate](super::api_certificate).
     ///
     /// # Errors
-    /// `ReadRequest` if the request isn't one or its signature is wrong; `Issue`.
+    /// `ReadRequest` if the request is malformed or its signature is invalid, or `Issue`.
     pub fn issue(&self, request: &[u8], epoch: ClusterEpoch, node: NodeId) -> Result<Vec<u8>, AuthorityError> {
         let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))
             .map_err(|source| AuthorityError::ReadRequest { node, source })?;
@@ -174,7 +173,7 @@ impl Authority {
         Ok(certificate.der().to_vec())
     }
 
-    /// The same for a member of a cluster that has no other authority.
+    /// Like [`Self::issue`], and returns this CA as the only trusted one.
     ///
     /// # Errors
     /// As [`Self::issue`].
@@ -183,7 +182,7 @@ impl Authority {
         Ok(Issued { authorities: vec![self.certificate.clone()], certificate })
     }
 
-    /// An identity with a fresh key: the founder's own.
+    /// Creates an identity with a new key, for the node that bootstraps the cluster.
     ///
     /// # Errors
     /// `Identify` or `Issue`.
@@ -194,7 +193,7 @@ impl Authority {
         key.identify(self.cluster, ClusterEpoch::FIRST, node, issued).map_err(AuthorityError::Identify)
     }
 
-    /// The CA with its key, readable only with the cluster secret; this form may be replicated and stored.
+    /// Encrypts the CA and its key with the cluster secret. The result may be replicated and stored.
     pub fn seal(&self, secret: &ClusterSecret) -> Vec<u8> {
         let sealed = Sealed {
             cluster: self.cluster,
@@ -204,10 +203,10 @@ impl Authority {
         secret.seal(PURPOSE, &postcard::to_stdvec(&sealed).expect("it is plain data"))
     }
 
-    /// The authority that [`Self::seal`] has sealed.
+    /// Decrypts the output of [`Self::seal`].
     ///
     /// # Errors
-    /// `Unseal` if it was sealed with none of these secrets; `Decode`, `ReadKey`.
+    /// `Unseal` if it was sealed with none of `secrets`, `Decode` or `ReadKey`.
     pub fn unseal(sealed: &[u8], secrets: &Secrets) -> Result<Self, AuthorityError> {
         let plain = secrets.open(PURPOSE, sealed).map_err(AuthorityError::Unseal)?;
         let Sealed { cluster, certificate, key } = postcard::from_bytes(&plain).map_err(AuthorityError::Decode)?;
@@ -217,8 +216,7 @@ impl Authority {
         Ok(Self { cluster, certificate, issuer, clock: Clock::default() })
     }
 
-    /// Seals an authority's key anew: the result of [`Self::seal`] with the secret `from` becomes that with the secret
-    /// `to`.
+    /// Re-encrypts the output of [`Self::seal`] from the secret `from` to the secret `to`.
     ///
     /// # Errors
     /// `Unseal`.
@@ -227,14 +225,14 @@ impl Authority {
     }
 }
 
-/// The cluster's id and authority, by which a host that joins knows the cluster; nothing where the authority's
-/// certificate can't be read.
+/// Returns the cluster id and CA key hash by which a joining host authenticates the cluster, or `None` if the CA
+/// certificate cannot be parsed.
 pub fn anchor_of(cluster: &Cluster) -> Option<TrustAnchor> {
     let authority = tls::key_of(&cluster.ca_certificate).ok()?;
     Some(TrustAnchor { cluster: cluster.id, authority })
 }
 
-/// The parameters that every certificate of this product has in common.
+/// Returns the parameters common to all Blixard certificates.
 pub(super) fn params(name: &str, clock: Clock, validity: Duration) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -249,7 +247,8 @@ pub(super) fn params(name: &str, clock: Clock, validity: Duration) -> Certificat
 
 /// Returns 126 random bits as a positive number of 16 bytes.
 ///
-/// By default rcgen derives the number from the key, which a renewal keeps. RFC 5280 requires a unique one, and Firefox enforces it.
+/// By default rcgen derives the number from the key, which a renewal keeps. RFC 5280 requires a unique number, and
+/// Firefox enforces that.
 fn serial_number() -> SerialNumber {
     let mut bytes = random::<16>();
     bytes[0] = bytes[0] & 0x3f | 0x40;
@@ -267,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unsealed_authority_issues_what_the_sealed_one_vouches_for() {
+    fn an_unsealed_ca_issues_certificates_that_the_original_verifies() {
         let made = Authority::create(draw_cluster_id()).unwrap();
         let sealed = made.seal(secrets(1).current());
         let read = Authority::unseal(&sealed, &secrets(1)).unwrap();
@@ -299,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_anew_opens_with_the_next_secret_alone() {
+    fn a_resealed_ca_opens_only_with_the_next_secret() {
         let made = Authority::create(draw_cluster_id()).unwrap();
         let (old, new) = (secrets(1), secrets(2));
         let sealed = Authority::reseal(&made.seal(old.current()), old.current(), new.current()).unwrap();
@@ -320,7 +319,7 @@ mod tests {
         assert!(authority.issue(b"garbage", ClusterEpoch::FIRST, NodeId(1)).is_err());
     }
 
-    /// An authority as another tool makes it, and its key; `change` is made to it first.
+    /// Returns a CA certificate as an external tool would create it, and its key. `change` adjusts the parameters.
     fn given(change: impl FnOnce(&mut CertificateParams)) -> (String, KeyPair) {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
         let mut params = params("Example Corp", Clock::default(), AUTHORITY_VALIDITY);
@@ -330,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_that_a_person_gives_issues_and_is_sealed_like_one_that_was_made() {
+    fn an_imported_ca_issues_and_seals_like_a_generated_one() {
         let (certificate, key) = given(|_| {});
         let given = Authority::of_pem(draw_cluster_id(), &certificate, &key.serialize_pem()).unwrap();
         let read = Authority::unseal(&given.seal(secrets(1).current()), &secrets(1)).unwrap();
@@ -339,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_be_no_authority_is_refused_and_why_is_said() {
+    fn an_unusable_ca_is_refused_with_the_reason() {
         let (good, key) = given(|_| {});
         let key = key.serialize_pem();
         let refused = |certificate: &str, key: &str| {

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 
-/// This host's clock; tests have one that is ahead of it.
+/// The system clock, with an offset for tests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Clock {
     pub ahead: Duration,
@@ -16,7 +16,7 @@ impl Clock {
         SystemTime::now() + self.ahead
     }
 
-    /// Time since 1970.
+    /// Returns the time since the Unix epoch.
     pub(super) fn unix(self) -> Duration {
         self.now().duration_since(UNIX_EPOCH).unwrap_or_default()
     }

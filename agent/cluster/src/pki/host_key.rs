@@ -1,4 +1,4 @@
-//! The key by which a host is declared: it vouches for the key of the node that the host asks to become.
+//! The key by which a host is declared. The host signs its join request, including its node key, with it.
 
 use std::fmt;
 use std::io::Read as _;
@@ -11,10 +11,10 @@ use rustls::pki_types::pem::PemObject as _;
 
 use super::secret::transcript;
 
-/// Longest key file that is read, in bytes.
+/// Maximum number of bytes read from a key file.
 const MAX_FILE: u64 = 4096;
 
-/// Why a host's key could not be used.
+/// An error while reading a host key.
 #[derive(Debug, thiserror::Error)]
 pub enum HostKeyError {
     #[error("cannot read this host's key {}: check node.key_file, and who may read it", path.display())]
@@ -27,7 +27,7 @@ pub enum HostKeyError {
     Unusable { path: PathBuf },
 }
 
-/// A host's private key, given to it from outside. A node makes another one for itself, which never leaves it.
+/// A host's private key, provisioned externally. It is distinct from the node key, which the node generates itself.
 pub struct HostKey(Ed25519KeyPair);
 
 impl fmt::Debug for HostKey {
@@ -37,7 +37,7 @@ impl fmt::Debug for HostKey {
 }
 
 impl HostKey {
-    /// The key in the file at `path`: PKCS#8, as PEM.
+    /// Reads a PKCS#8 PEM key from `path`.
     ///
     /// # Errors
     /// `Read` or `Unusable`, each naming the file.
@@ -46,7 +46,7 @@ impl HostKey {
         let mut pem = Vec::new();
         std::fs::File::open(path).map_err(failed)?.take(MAX_FILE).read_to_end(&mut pem).map_err(failed)?;
         let der = PrivatePkcs8KeyDer::from_pem_slice(&pem).ok();
-        // openssl leaves the public part out, so there is none to check it against.
+        // openssl omits the public key, so there is nothing to check the private key against.
         let key = der.and_then(|der| Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der()).ok());
         key.map(Self).ok_or_else(|| HostKeyError::Unusable { path: path.to_owned() })
     }
@@ -56,14 +56,13 @@ impl HostKey {
         PublicKey::from_bytes(key.expect("an Ed25519 public key has 32 bytes"))
     }
 
-    /// A signature of `parts`. `label` names their purpose, so that a signature for one purpose never serves for
-    /// another.
+    /// Signs `parts`. `label` provides domain separation: a signature for one purpose is invalid for any other.
     pub fn sign(&self, label: &str, parts: &[&[u8]]) -> Vec<u8> {
         self.0.sign(&transcript(label, parts)).as_ref().to_vec()
     }
 }
 
-/// Whether `signature` is what [`HostKey::sign`] returns for the same label and parts, by the key that belongs to this one.
+/// Returns whether `signature` is a [`HostKey::sign`] signature of `label` and `parts` under the public `key`.
 pub fn verify_signature(key: &PublicKey, label: &str, parts: &[&[u8]], signature: &[u8]) -> bool {
     UnparsedPublicKey::new(&ED25519, key.as_bytes()).verify(&transcript(label, parts), signature).is_ok()
 }
@@ -72,7 +71,7 @@ pub fn verify_signature(key: &PublicKey, label: &str, parts: &[&[u8]], signature
 mod tests {
     use super::*;
 
-    /// The key of RFC 8410, section 10.3, as `openssl genpkey` would write it.
+    /// The key from RFC 8410, section 10.3, as `openssl genpkey` would write it.
     const PEM: &str = "-----BEGIN PRIVATE KEY-----\n\
         MC4CAQAwBQYDK2VwBCIEINTuctv5E1hK1bbY8fdp+K06/nwoy/HU++CXqI9EdVhC\n\
         -----END PRIVATE KEY-----\n";
@@ -85,14 +84,14 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_openssl_is_read_and_shows_only_its_public_part() {
+    fn an_openssl_key_is_read_and_only_its_public_part_is_printed() {
         let key = read(PEM.as_bytes()).unwrap();
         assert_eq!(key.public().to_string(), PUBLIC);
         assert_eq!(format!("{key:?}"), "HostKey(…)");
     }
 
     #[test]
-    fn a_signature_is_of_one_label_one_list_of_parts_and_one_key() {
+    fn a_signature_is_bound_to_its_label_parts_and_key() {
         let (key, other) = (read(PEM.as_bytes()).unwrap().public(), PublicKey::from_bytes([7; 32]));
         let signature = read(PEM.as_bytes()).unwrap().sign("join", &[b"ab", b"c"]);
         assert!(verify_signature(&key, "join", &[b"ab", b"c"], &signature));
@@ -103,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_file_or_one_with_another_kind_of_key_is_named_with_what_to_do() {
+    fn a_missing_or_unusable_key_file_is_reported_with_path_and_hint() {
         let p256 = rcgen::KeyPair::generate().unwrap().serialize_pem();
         let public = format!("-----BEGIN PUBLIC KEY-----\n{PUBLIC}\n-----END PUBLIC KEY-----\n");
         let long = [vec![b'\n'; 4096], PEM.as_bytes().to_vec()].concat();

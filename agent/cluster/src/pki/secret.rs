@@ -1,4 +1,4 @@
-//! The cluster secret: every host of a cluster has it in a file, and can prove that to a stranger.
+//! The cluster secret: a file shared by hosts, knowledge of which a host can prove to an unauthenticated peer.
 
 use std::fmt;
 use std::io::Read;
@@ -11,12 +11,12 @@ use ring::{hkdf, hmac};
 
 use super::random;
 
-/// Shortest secret that is accepted, in bytes; the cost of guessing it grows with its length.
+/// Minimum secret length in bytes, to resist guessing.
 pub const MIN_SECRET: usize = 32;
-/// Longest secret file that is read, in bytes.
+/// Maximum secret length in bytes.
 const MAX_SECRET: usize = 64 * 1024;
 
-/// The reason why a cluster secret, or data that it has sealed, could not be used.
+/// An error while reading a cluster secret or opening data sealed with it.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
     #[error("cannot read the cluster secret {}: check cluster.secret_file and cluster.next_secret_file, and who may read them", path.display())]
@@ -36,7 +36,7 @@ pub enum SecretError {
     Damaged { what: &'static str },
 }
 
-/// The secret that all hosts of a cluster share; never printed, never sent.
+/// The secret shared by the hosts of a cluster. Never printed or sent.
 #[derive(Clone)]
 pub struct ClusterSecret(Vec<u8>);
 
@@ -47,7 +47,7 @@ impl fmt::Debug for ClusterSecret {
 }
 
 impl ClusterSecret {
-    /// The content of the file at `path`, without newlines at its end.
+    /// Reads the secret from `path`, ignoring trailing newlines.
     ///
     /// # Errors
     /// `Read` or `Length`, each naming the file.
@@ -65,26 +65,26 @@ impl ClusterSecret {
         Ok(Self(bytes))
     }
 
-    /// HMAC-SHA256 over `parts`.
+    /// Computes an HMAC-SHA256 over `parts`.
     ///
-    /// `label` names the purpose, so that a proof for one purpose never serves for another.
+    /// `label` provides domain separation: a proof for one purpose is invalid for any other.
     pub fn prove(&self, label: &str, parts: &[&[u8]]) -> [u8; 32] {
         let tag = hmac::sign(&self.proof_key(), &transcript(label, parts));
         tag.as_ref().try_into().expect("an HMAC-SHA256 has 32 bytes")
     }
 
-    /// Whether `proof` is what [`Self::prove`] returns for the same label and parts; takes constant time.
+    /// Returns whether `proof` matches [`Self::prove`] for `label` and `parts`, in constant time.
     pub fn verify(&self, label: &str, parts: &[&[u8]], proof: &[u8]) -> bool {
         hmac::verify(&self.proof_key(), &transcript(label, parts), proof).is_ok()
     }
 
-    /// The public name of the secret, for those who don't have the secret itself.
+    /// Returns a public identifier of the secret.
     pub fn id(&self) -> SecretId {
         SecretId(*self.derive("id").first_chunk().expect("a key is longer"))
     }
 
-    /// `plain`, encrypted and authenticated under a key derived from the secret for `purpose`: the secret's id, nonce,
-    /// ciphertext.
+    /// Encrypts and authenticates `plain` with a key derived for `purpose`. The result is the secret's id, the nonce
+    /// and the ciphertext.
     pub fn seal(&self, purpose: &'static str, plain: &[u8]) -> Vec<u8> {
         let nonce: [u8; NONCE_LEN] = random();
         let mut sealed = plain.to_vec();
@@ -95,10 +95,10 @@ impl ClusterSecret {
         sealed
     }
 
-    /// The plain bytes that [`Self::seal`] was given.
+    /// Decrypts the output of [`Self::seal`].
     ///
     /// # Errors
-    /// `Other` if it was sealed with another secret; `Damaged` if for another purpose, or it was changed.
+    /// `Other` if it was sealed with another secret. `Damaged` if it was sealed for another purpose or modified.
     pub fn open(&self, purpose: &'static str, sealed: &[u8]) -> Result<Vec<u8>, SecretError> {
         if SecretId::of_sealed(sealed) != Some(self.id()) {
             return Err(SecretError::Other { what: purpose });
@@ -122,7 +122,7 @@ impl ClusterSecret {
         LessSafeKey::new(key)
     }
 
-    /// HKDF-SHA256 of the secret; one key a purpose.
+    /// Derives one key per purpose with HKDF-SHA256.
     fn derive(&self, purpose: &str) -> [u8; 32] {
         let mut key = [0; 32];
         let info = [purpose.as_bytes()];
@@ -135,8 +135,7 @@ impl ClusterSecret {
     }
 }
 
-/// The bytes that are proved or signed: each part is preceded by its length, so that no two lists of parts have the
-/// same.
+/// Returns the bytes to authenticate or sign. Each part is length-prefixed, so the encoding is unambiguous.
 pub(super) fn transcript(label: &str, parts: &[&[u8]]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for part in std::iter::once(&label.as_bytes()).chain(parts) {
@@ -168,7 +167,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn newlines_at_the_end_of_the_file_are_no_part_of_the_secret() {
+    fn trailing_newlines_are_not_part_of_the_secret() {
         let plain = secret(&[b'a'; 32]).unwrap();
         let edited = secret(format!("{}\r\n\n", "a".repeat(32)).as_bytes()).unwrap();
         assert_eq!(plain.prove("x", &[]), edited.prove("x", &[]));
@@ -176,7 +175,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_short_a_huge_or_a_missing_secret_is_refused_by_name() {
+    fn a_short_oversized_or_missing_secret_is_refused_with_its_path() {
         for content in [vec![], vec![b'a'; 31], [vec![b'a'; 31], vec![b'\n'; 9]].concat(), vec![b'a'; MAX_SECRET + 1]] {
             let error = secret(&content).unwrap_err().to_string();
             assert!(error.contains("/secret") && error.contains("openssl rand"), "{error}");
@@ -186,7 +185,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_proof_holds_for_its_own_label_parts_and_secret_only() {
+    fn a_proof_is_bound_to_its_label_parts_and_secret() {
         let (one, other) = (secret(&[1; 32]).unwrap(), secret(&[2; 32]).unwrap());
         let proof = one.prove("server", &[b"ab", b"c"]);
         assert!(one.verify("server", &[b"ab", b"c"], &proof));
@@ -198,7 +197,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_was_sealed_opens_only_whole_and_with_the_same_secret() {
+    fn sealed_data_opens_only_unmodified_and_with_the_same_secret() {
         let (one, other) = (secret(&[1; 32]).unwrap(), secret(&[2; 32]).unwrap());
         let sealed = one.seal("a key", b"plain");
         assert_eq!(one.open("a key", &sealed).unwrap(), b"plain");

@@ -1,8 +1,8 @@
-//! The cluster secrets of a host: the current one and, during a rotation, the next one.
+//! A host's cluster secrets: the current one and, during a rotation, the next one.
 //!
-//! Either is accepted as proof, and each opens what it has sealed. A host that has both uses the newest one that the
-//! other side has, too. So a joiner with the old secret can be refused once the cluster's keys are sealed with the next
-//! one.
+//! Either secret is accepted as proof, and each opens the data sealed with it. A host that has both uses the newest one
+//! that the peer also has. A joiner with the old secret can therefore be refused once the cluster's keys are sealed
+//! with the next one.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use blixard_core::types::SecretIds;
 
 use super::{ClusterSecret, SecretError};
 
-/// The cluster secrets of a host, at least one. A host may join with either; only sealed data tells them apart.
+/// A host's one or two cluster secrets. A host may join with either; only sealed data distinguishes them.
 #[derive(Debug, Clone)]
 pub struct Secrets {
     current: ClusterSecret,
@@ -18,7 +18,7 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    /// The secrets in these files. A next one that is the current one already doesn't count.
+    /// Reads the secrets from their files. A next secret that equals the current one is ignored.
     ///
     /// # Errors
     /// As [`ClusterSecret::read`].
@@ -40,17 +40,17 @@ impl Secrets {
         SecretIds { current: self.current.id(), next: self.next().map(ClusterSecret::id) }
     }
 
-    /// All secrets: first the one that is good for longer.
+    /// Returns the next secret, if any, and then the current one.
     pub fn newest_first(&self) -> impl Iterator<Item = &ClusterSecret> {
         self.next().into_iter().chain([&self.current])
     }
 
-    /// The newest secret for which `holds` is true.
+    /// Returns the newest secret that satisfies the predicate.
     pub fn find(&self, holds: impl Fn(&ClusterSecret) -> bool) -> Option<&ClusterSecret> {
         self.newest_first().find(|secret| holds(secret))
     }
 
-    /// Opens data that either of the secrets has sealed for this purpose.
+    /// Opens data that was sealed for `purpose` with either secret.
     ///
     /// # Errors
     /// As [`ClusterSecret::open`].
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn either_opens_what_it_has_sealed_and_nobody_else_does() {
+    fn data_sealed_with_either_secret_opens_and_other_secrets_fail() {
         let both = secrets(1, Some(2));
         for sealed in [both.current().seal("a key", b"plain"), both.next().unwrap().seal("a key", b"plain")] {
             assert_eq!(both.open("a key", &sealed).unwrap(), b"plain");
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_next_one_that_is_the_current_one_is_none() {
+    fn a_next_secret_equal_to_the_current_one_is_ignored() {
         assert_eq!(secrets(1, Some(1)).ids(), secrets(1, None).ids());
         let both = secrets(1, Some(2));
         assert_eq!(both.ids().next, Some(secrets(2, None).ids().current));
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_next_one_that_cannot_be_read_is_named() {
+    fn an_unreadable_next_secret_is_reported_with_its_path() {
         let current = in_file(&[1; 32]);
         let error = Secrets::read(current.path(), Some(Path::new("/nowhere/next"))).unwrap_err().to_string();
         assert!(error.contains("/nowhere/next") && error.contains("cluster.next_secret_file"), "{error}");

@@ -1,4 +1,4 @@
-//! TLS between nodes: version 1.3 only, members checked by the URI in their certificate instead of a DNS name.
+//! TLS between nodes: version 1.3 only, with members verified by the URI in their certificate instead of a DNS name.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::user_port::API_NAME;
 use super::verify::{ClientVerifier, ServerVerifier, check_chain};
 use super::{Clock, NodeIdentity, authority};
 
-/// Why a TLS configuration could not be made.
+/// An error while building a TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     #[error("cannot make a temporary certificate")]
@@ -30,7 +30,7 @@ pub enum TlsError {
     Own(#[source] rustls::Error),
 }
 
-/// The reason why a certificate isn't that of the expected peer.
+/// The reason why a peer's certificate was rejected.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum PeerError {
     #[error("the certificate cannot be read")]
@@ -66,14 +66,14 @@ pub enum PeerError {
     OtherAuthority,
 }
 
-/// The member that is to answer a call.
+/// The member that a client expects to reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expected {
     Node(NodeId),
     AnyMember,
 }
 
-/// A server's side of TLS, and the SHA-256 of the certificate that it shows, to which the join proofs are bound.
+/// A TLS server configuration and the SHA-256 of its certificate, to which join proofs are bound.
 #[derive(Debug, Clone)]
 pub struct ServerSide {
     pub config: Arc<ServerConfig>,
@@ -81,7 +81,7 @@ pub struct ServerSide {
 }
 
 impl ServerSide {
-    /// The same, with another clock than the system's.
+    /// Returns this configuration with `clock` in place of the system clock.
     #[must_use]
     pub fn at(self, clock: Clock) -> Self {
         let mut config = (*self.config).clone();
@@ -91,7 +91,7 @@ impl ServerSide {
 }
 
 impl PeerError {
-    /// The reason why rustls didn't accept a certificate.
+    /// Converts a chain verification error from rustls.
     pub(super) fn of_chain(error: rustls::Error) -> Self {
         use rustls::CertificateError::{Expired, ExpiredContext};
         match error {
@@ -101,10 +101,10 @@ impl PeerError {
     }
 }
 
-/// A member's client side: shows its own certificate, and accepts only the expected member of its cluster.
+/// Returns a member's client configuration, which presents its certificate and accepts only the expected member.
 ///
 /// # Errors
-/// `Root` or `Own` if the identity is damaged.
+/// `Root` or `Own` if the identity is corrupt.
 pub fn member_client(identity: &NodeIdentity, expected: Expected) -> Result<ClientConfig, TlsError> {
     let mut config = client_builder()
         .dangerous()
@@ -115,10 +115,10 @@ pub fn member_client(identity: &NodeIdentity, expected: Expected) -> Result<Clie
     Ok(config)
 }
 
-/// A member's server side: a client needs no certificate, but one that it shows must be of a member of the cluster.
+/// Returns a member's server configuration. A client certificate is optional, but must be a member's if presented.
 ///
 /// # Errors
-/// `Root`, `ClientVerifier` or `Own` if the identity is damaged.
+/// `Root`, `ClientVerifier` or `Own` if the identity is corrupt.
 pub fn member_server(identity: &NodeIdentity) -> Result<ServerSide, TlsError> {
     let inner = WebPkiClientVerifier::builder_with_provider(roots(&identity.issued.authorities)?, provider())
         .allow_unauthenticated()
@@ -132,20 +132,20 @@ pub fn member_server(identity: &NodeIdentity) -> Result<ServerSide, TlsError> {
     Ok(finish_server(config, &identity.issued.certificate))
 }
 
-/// A client that takes any server's certificate, because a proof bound to that certificate follows.
+/// Returns a client configuration that accepts any certificate. The caller must verify a proof bound to it.
 pub fn stranger_client() -> ClientConfig {
     anonymous_client(ServerVerifier::Anybody)
 }
 
-/// A client of a host that knows only this of its cluster: accepts any member of it.
+/// Returns a client configuration for a host that knows only `anchor`. It accepts any member of that cluster.
 pub fn joining_client(anchor: TrustAnchor) -> ClientConfig {
     anonymous_client(ServerVerifier::ByAuthority(anchor))
 }
 
-/// The client of a node whose own certificate may have expired: accepts any other member of its cluster.
+/// Returns a client configuration for a node whose certificate may have expired. It accepts any member of the cluster.
 ///
 /// # Errors
-/// `Root` if the identity is damaged.
+/// `Root` if the identity is corrupt.
 pub fn renewing_client(identity: &NodeIdentity) -> Result<ClientConfig, TlsError> {
     member_verifier(identity, Expected::AnyMember).map(anonymous_client)
 }
@@ -157,7 +157,7 @@ fn anonymous_client(verifier: ServerVerifier) -> ClientConfig {
     config
 }
 
-/// A server with a temporary self-signed certificate: what a node without a cluster shows.
+/// Returns a server configuration with a temporary self-signed certificate, for a node without a cluster.
 ///
 /// # Errors
 /// `Temporary`.
@@ -174,7 +174,7 @@ pub fn stranger_server() -> Result<ServerSide, TlsError> {
     Ok(finish_server(config, certificate.der()))
 }
 
-/// The node that a certificate of this epoch of `cluster` names; the certificate's chain is the caller's to check.
+/// Returns the node named in a certificate of this epoch of `cluster`. The caller must verify the chain.
 ///
 /// # Errors
 /// `Read`, `NoNode`, `OtherCluster` or `OtherEpoch`.
@@ -187,7 +187,7 @@ pub fn peer_of(certificate: &[u8], cluster: ClusterId, epoch: ClusterEpoch) -> R
     }
 }
 
-/// The name of a node in a certificate.
+/// Parses the node URI in a certificate.
 pub(super) fn name_in(certificate: &[u8]) -> Result<(ClusterId, ClusterEpoch, NodeId), PeerError> {
     let (rest, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|_| PeerError::Read)?;
     let names = parsed.subject_alternative_name().map_err(|_| PeerError::Read)?.ok_or(PeerError::NoNode)?;
@@ -202,7 +202,7 @@ pub(super) fn name_in(certificate: &[u8]) -> Result<(ClusterId, ClusterEpoch, No
     parse_node_uri(uri).ok_or(PeerError::NoNode)
 }
 
-/// The name of a node in its certificate.
+/// Returns the URI that names a node in its certificate.
 pub(super) fn node_uri(cluster: ClusterId, epoch: ClusterEpoch, node: NodeId) -> String {
     format!("blixard://{cluster}/epoch/{epoch}/node/{node}")
 }
@@ -214,13 +214,13 @@ fn parse_node_uri(uri: &str) -> Option<(ClusterId, ClusterEpoch, NodeId)> {
     (node_uri(cluster, epoch, node) == uri).then_some((cluster, epoch, node))
 }
 
-/// The public key in a certificate (SPKI, DER).
+/// Returns the public key (SPKI, DER) in a certificate.
 pub(super) fn public_key_of(certificate: &[u8]) -> Result<Vec<u8>, PeerError> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|_| PeerError::Read)?;
     Ok(parsed.public_key().raw.to_vec())
 }
 
-/// SHA-256 of the public key (SPKI, DER) in a certificate.
+/// Returns the SHA-256 of the public key (SPKI, DER) in a certificate.
 ///
 /// # Errors
 /// `Read`.
@@ -228,21 +228,21 @@ pub fn key_of(certificate: &[u8]) -> Result<Hash, PeerError> {
     public_key_of(certificate).map(|key| Hash::of(&key))
 }
 
-/// The times from which and until which a certificate holds, since 1970.
+/// Returns the start and end of a certificate's validity, relative to the Unix epoch.
 pub(super) fn validity(certificate: &[u8]) -> Result<(Duration, Duration), PeerError> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|_| PeerError::Read)?;
     let since = |time: x509_parser::time::ASN1Time| Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0));
     Ok((since(parsed.validity().not_before), since(parsed.validity().not_after)))
 }
 
-/// Whether a certificate is an authority's.
+/// Returns whether `certificate` is a CA certificate that may sign certificates.
 pub(super) fn may_issue(certificate: &[u8]) -> bool {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return false };
     let is_for_that = |usage: Option<BasicExtension<&KeyUsage>>| usage.is_none_or(|usage| usage.value.key_cert_sign());
     parsed.is_ca() && parsed.key_usage().is_ok_and(is_for_that)
 }
 
-/// Checks that the first of an identity's authorities has issued its certificate, for this node in this epoch.
+/// Checks that the identity's first CA issued its certificate, for this node and epoch.
 pub(super) fn check_own(identity: &NodeIdentity, clock: Clock) -> Result<(), PeerError> {
     let NodeIdentity { cluster, epoch, node, ref issued, .. } = *identity;
     let roots = roots(issued.authorities.iter().take(1)).map_err(|_| PeerError::Read)?;
@@ -251,7 +251,7 @@ pub(super) fn check_own(identity: &NodeIdentity, clock: Clock) -> Result<(), Pee
     verifier.check(&certificate, &[], UnixTime::since_unix_epoch(clock.unix()))
 }
 
-/// Whether one of these authorities has issued this certificate, whatever time it is.
+/// Returns whether one of `authorities` issued `certificate`, regardless of the current time.
 pub(super) fn is_issued_by(authorities: impl IntoIterator<Item = impl AsRef<[u8]>>, certificate: &[u8]) -> bool {
     let (Ok(roots), Ok((from, _))) = (roots(authorities), validity(certificate)) else { return false };
     let certificate = CertificateDer::from(certificate);
@@ -263,7 +263,7 @@ fn member_verifier(identity: &NodeIdentity, expected: Expected) -> Result<Server
     Ok(ServerVerifier::Member { roots: roots(&identity.issued.authorities)?, cluster, epoch, expected })
 }
 
-/// The reason why this side refused the other's certificate, if that is why a handshake failed.
+/// Returns why this side rejected the peer's certificate, if that caused the handshake failure.
 pub fn refusal(error: &std::io::Error) -> Option<PeerError> {
     match error.get_ref()?.downcast_ref::<rustls::Error>()? {
         rustls::Error::InvalidCertificate(rustls::CertificateError::Other(other)) => {
@@ -302,7 +302,7 @@ pub(super) fn server_builder() -> rustls::ConfigBuilder<ServerConfig, rustls::Wa
         .expect("the ring provider has TLS 1.3")
 }
 
-/// HTTP/2 only; no name is sent; no session is resumed, so each connection checks its peer anew.
+/// Selects HTTP/2, and disables SNI and session resumption so that every connection verifies its peer.
 pub(super) fn finish_client(config: &mut ClientConfig) {
     config.alpn_protocols = vec![b"h2".to_vec()];
     config.enable_sni = false;
@@ -347,7 +347,7 @@ mod tests {
         let authority = Authority::create(draw_cluster_id()).unwrap();
         let (one, two) = (authority.identify(NodeId(1)).unwrap(), authority.identify(NodeId(2)).unwrap());
         let foreign = Authority::create(draw_cluster_id()).unwrap().identify(NodeId(2)).unwrap();
-        // The same cluster id under another authority: an attacker forges the name.
+        // A forged name: the same cluster id from another CA.
         let forged = Authority::create(authority.cluster()).unwrap().identify(NodeId(2)).unwrap();
         let server = || member_server(&two).unwrap();
         shake(member_client(&one, Expected::Node(NodeId(2))).unwrap(), server()).unwrap();
@@ -363,7 +363,7 @@ mod tests {
             shake(member_client(&one, Expected::Node(NodeId(2))).unwrap(), server).unwrap_err();
         }
         for client in [&foreign, &forged] {
-            // The client accepts anybody, so the server has to refuse.
+            // The client accepts any server, so the refusal must come from the server.
             let mut config = stranger_client();
             config.client_auth_cert_resolver =
                 member_client(client, Expected::AnyMember).unwrap().client_auth_cert_resolver;
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_due_at_two_thirds_of_ninety_days_and_refused_on_both_sides_after_them() {
+    fn a_certificate_needs_renewal_after_60_days_and_both_sides_refuse_it_after_90() {
         let day = |days: u64| Clock { ahead: Duration::from_secs(days * 24 * 3600) };
         let authority = Authority::create(draw_cluster_id()).unwrap();
         let (one, two) = (authority.identify(NodeId(1)).unwrap(), authority.identify(NodeId(2)).unwrap());
@@ -390,7 +390,7 @@ mod tests {
         let renewed = one.renewed(certificate, day(80)).unwrap();
         assert!(one.is_same_node(&renewed) && !renewed.is_due(day(91)) && !one.is_same_node(&two));
         assert!(renewed.is_due(day(0)), "the clock was ahead");
-        // Only the certificate of node 2 has expired, whichever of the two calls.
+        // Only node 2's certificate has expired. The handshake fails in both directions.
         assert_eq!(meet(&renewed, &two, day(91)), Err(PeerError::Expired));
         assert_eq!(meet(&two, &renewed, day(91)), Err(PeerError::Expired));
         assert!(PeerError::Expired.to_string().contains("cluster secret"));
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn who_joins_accepts_only_what_the_authority_has_issued_by_which_it_knows_the_cluster() {
+    fn a_joining_host_accepts_only_certificates_from_the_pinned_ca() {
         let authority = Authority::create(draw_cluster_id()).unwrap();
         let cluster = authority.cluster();
         let anchor = TrustAnchor { cluster, authority: key_of(authority.certificate()).unwrap() };
@@ -409,7 +409,7 @@ mod tests {
         };
         let member = authority.identify(NodeId(1)).unwrap();
         shake(joining_client(anchor), member_server(&member).unwrap()).unwrap();
-        // An attacker forges the name, and then shows the true authority beside it.
+        // An attacker forges the name, first with its own CA and then with the real CA in the chain.
         let mut forged = Authority::create(cluster).unwrap().identify(NodeId(1)).unwrap();
         assert_eq!(refused(member_server(&forged).unwrap()), PeerError::OtherAuthority);
         forged.issued.authorities = vec![authority.certificate().to_vec()];
@@ -451,7 +451,7 @@ mod tests {
             let error = shake(client, member_server(&found).unwrap()).unwrap_err();
             let expected = PeerError::OtherEpoch { found: found.epoch, own: own.epoch };
             assert_eq!(refusal(&std::io::Error::other(error)), Some(expected));
-            // The client accepts anybody, so the server has to refuse.
+            // The client accepts any server, so the refusal must come from the server.
             let mut config = stranger_client();
             config.client_auth_cert_resolver =
                 member_client(&own, Expected::AnyMember).unwrap().client_auth_cert_resolver;
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_exact_form_of_a_name_is_read() {
+    fn only_the_canonical_node_uri_is_parsed() {
         let (cluster, epoch) = (draw_cluster_id(), ClusterEpoch { number: 34, tag: 7 });
         let good = node_uri(cluster, epoch, NodeId(12));
         assert_eq!(parse_node_uri(&good), Some((cluster, epoch, NodeId(12))));

@@ -1,4 +1,4 @@
-//! Join tokens as text: `blx1.` and, in base64url, what a host needs to find its cluster and be let into it once.
+//! The text form of single-use join tokens: `blx1.` followed by the trust anchor and credential in base64url.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -10,14 +10,14 @@ use data_encoding::BASE64URL_NOPAD;
 use super::random;
 
 const PREFIX: &str = "blx1.";
-/// Cluster, key hash, id, secret, expiry; and the first bytes of the SHA-256 of all that, which reveal a typing error.
+/// Body length: cluster id, CA key hash, token id, secret, expiry. A truncated SHA-256 follows to detect typos.
 const BODY: usize = 16 + 32 + 8 + SECRET + 8;
 const CHECK: usize = 4;
 const SECRET: usize = 32;
-/// Longest token file that is read, in bytes.
+/// Maximum number of bytes read from a token file.
 const MAX_FILE: u64 = 4096;
 
-/// Why a token could not be read.
+/// An error while reading a token.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
     #[error("cannot read the join token {}: check cluster.token_file, and who may read it", path.display())]
@@ -29,7 +29,7 @@ pub enum TokenError {
     Garbled { path: PathBuf },
 }
 
-/// The secret part of a token; never printed but within one.
+/// The secret part of a token. Only ever printed as part of the token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct TokenSecret([u8; SECRET]);
 
@@ -40,12 +40,12 @@ impl fmt::Debug for TokenSecret {
 }
 
 impl TokenSecret {
-    /// Draws a secret.
+    /// Generates a random secret.
     pub fn draw() -> Self {
         Self(random())
     }
 
-    /// The hash by which the cluster knows the secret.
+    /// Returns the hash that the cluster stores in place of the secret.
     pub fn hash(&self) -> Hash {
         Hash::of(&self.0)
     }
@@ -55,7 +55,7 @@ impl TokenSecret {
     }
 }
 
-/// A token as its holder has it.
+/// A join token, including its secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinToken {
     pub anchor: TrustAnchor,
@@ -65,10 +65,10 @@ pub struct JoinToken {
 }
 
 impl JoinToken {
-    /// The token in the file at `path`.
+    /// Reads a token from `path`.
     ///
     /// # Errors
-    /// `Read` or `Garbled`, each naming the file.
+    /// `Read` or `Malformed`, each naming the file.
     pub fn read(path: &Path) -> Result<Self, TokenError> {
         use std::io::Read as _;
         let mut text = String::new();
@@ -97,7 +97,7 @@ impl fmt::Display for JoinToken {
     }
 }
 
-/// The error of a text that is no token.
+/// The text is not a valid token.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Garbled;
 
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_reads_back_as_it_was_written_and_shows_no_secret_otherwise() {
+    fn a_token_round_trips_and_debug_output_omits_its_secret() {
         let token = token();
         let text = token.to_string();
         assert!(text.starts_with("blx1.") && text.len() == 139, "{text}");
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_with_one_letter_changed_lost_or_added_is_none() {
+    fn a_token_with_one_character_changed_removed_or_added_is_invalid() {
         let text = token().to_string();
         for at in 0..text.len() {
             let other = if text.as_bytes()[at] == b'A' { "B" } else { "A" };
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_garbled_file_is_named_with_what_to_do() {
+    fn a_missing_or_malformed_token_file_is_reported_with_path_and_hint() {
         for content in [&b""[..], b"blx1.", b"blx2.AAAA", &[0xff; 9], &[b'a'; 10_000]] {
             let error = read(content).unwrap_err().to_string();
             assert!(error.contains("/token") && error.contains("blixard token create"), "{error}");

@@ -1,7 +1,7 @@
-//! The secrets of a user, and the file that holds them.
+//! A user's credentials and the identity file that contains them.
 //!
-//! A user's certificate signs itself: it is its own authority, which the cluster trusts by its hash, on the port for users
-//! alone. So no host has a key that makes users, and no connection between hosts accepts a user.
+//! A user's certificate is self-signed. The cluster trusts it by its hash, and only on the user port. No host therefore
+//! has a key that can create users, and no connection between hosts accepts a user.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -20,9 +20,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use super::verify::ServerVerifier;
 use super::{Clock, authority, random, tls};
 
-/// The line of the file that names the cluster and its authority.
+/// Prefix of the line in the identity file that names the cluster and its CA.
 const CLUSTER: &str = "Cluster:";
-/// Longest file that is read, in bytes; one has about a thousand.
+/// Maximum number of bytes read from an identity file. A typical file has about a thousand.
 const MAX_FILE: u64 = 64 << 10;
 
 #[derive(Debug, thiserror::Error)]
@@ -37,9 +37,9 @@ pub enum UserError {
     Garbled { path: PathBuf, reason: &'static str },
 }
 
-/// The secrets of a new user, drawn where `blixard user add` runs.
+/// The credentials of a new user, generated where `blixard user add` runs.
 pub struct UserSecrets {
-    /// The text of the user's file.
+    /// The content of the identity file.
     pub file: String,
     pub password: String,
     pub certificate: Hash,
@@ -63,22 +63,22 @@ impl UserSecrets {
     }
 }
 
-/// 120 random bits, in groups that can be typed on a phone.
+/// Generates a password of 120 random bits, in groups that are easy to type on a phone.
 pub fn draw_password() -> String {
     let letters = BASE32_NOPAD.encode(&random::<15>()).to_lowercase();
     [&letters[..6], &letters[6..12], &letters[12..18], &letters[18..]].join("-")
 }
 
-/// The hash by which a password is known, however its letters are cased and grouped.
+/// Hashes a password, ignoring case and separators.
 pub fn password_hash(typed: &str) -> Hash {
     let letters = typed.bytes().filter(u8::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase());
     Hash::of(&letters.collect::<Vec<_>>())
 }
 
-/// The side of TLS of the user with this file. It accepts any host of the user's cluster.
+/// Returns the TLS client configuration for the identity file at `path`. It accepts any host of the user's cluster.
 ///
 /// # Errors
-/// `Read`, `Garbled`.
+/// `Read` or `Malformed`.
 pub fn client(path: &Path) -> Result<ClientConfig, UserError> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(MAX_FILE).read_to_end(&mut bytes));
@@ -88,7 +88,7 @@ pub fn client(path: &Path) -> Result<ClientConfig, UserError> {
 
 fn client_of(bytes: &[u8]) -> Result<ClientConfig, &'static str> {
     let text = String::from_utf8_lossy(unmarked(bytes).map_err(|_| "it is saved as UTF-16, and not as UTF-8")?);
-    // Mail and password managers indent lines, and change their ends.
+    // Mail clients and password managers may indent lines and change line endings.
     let lines: Vec<_> = text.split(['\r', '\n']).map(str::trim).collect();
     let cluster = lines.iter().find_map(|line| line.strip_prefix(CLUSTER)?.trim().parse().ok());
     let cluster = cluster.ok_or("it has no valid line `Cluster:`")?;
@@ -101,7 +101,7 @@ fn client_of(bytes: &[u8]) -> Result<ClientConfig, &'static str> {
         .with_client_auth_cert(vec![certificate], key)
         .map_err(|_| "its key doesn't belong to its certificate")?;
     tls::finish_client(&mut config);
-    // The port tells a command line from a browser by the name that it asks for.
+    // The user port distinguishes API clients from browsers by SNI.
     config.enable_sni = true;
     Ok(config)
 }
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_work_as_people_pass_them_on() {
+    fn credentials_tolerate_changes_in_whitespace_and_case() {
         let UserSecrets { file, password, .. } = secrets();
         for text in [file.replace('\n', "\r\n"), file.replace('\n', " \n\t"), format!("\u{feff}{}", file.trim_end())] {
             assert_eq!(client_of(text.as_bytes()).err(), None, "{text}");
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_cut_short_is_refused_and_no_damage_makes_a_panic() {
+    fn a_truncated_identity_file_is_refused_and_corruption_never_panics() {
         let file = secrets().file.into_bytes();
         let mut random = fastrand::Rng::with_seed(7);
         for end in 0..file.len() - 1 {

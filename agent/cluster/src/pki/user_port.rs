@@ -1,4 +1,4 @@
-//! A host's side of TLS on its port for users.
+//! TLS server configurations for a host's user port.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use rustls::{CipherSuite, DigitallySignedStruct, DistinguishedName, PeerIncompat
 use super::NodeIdentity;
 use super::tls::{finish_server, provider, server_builder, validity};
 
-/// The server name that a client with a user's certificate asks for. Others aren't asked for one, as a browser would
+/// The server name (SNI) that API clients send. Only they are asked for a client certificate, because a browser would
 /// open a dialog.
 pub const API_NAME: &str = "api.blixard.invalid";
 
@@ -29,7 +29,7 @@ pub enum GivenError {
 
 /// Returns whether a client is the `blixard` command, whose released versions reject an API certificate.
 ///
-/// They send the same server name as stock clients, and differ from them only in their cipher suites: those of rustls, in its
+/// They send the same server name as stock clients and differ only in their cipher suites: those of rustls, in its
 /// order, without any for TLS 1.2.
 pub fn needs_node_certificate(hello: &ClientHello<'_>) -> bool {
     const RELEASED: [CipherSuite; 3] = [
@@ -42,22 +42,22 @@ pub fn needs_node_certificate(hello: &ClientHello<'_>) -> bool {
     offered.eq(&RELEASED)
 }
 
-/// The server configuration for API clients, which authenticate with a certificate or with a password.
+/// Returns the server configuration for API clients, which authenticate with a certificate or a password.
 pub fn for_command_lines(identity: &NodeIdentity) -> Option<Arc<ServerConfig>> {
     let config = server_builder().with_client_cert_verifier(Arc::new(AnyHolder));
     let config = config.with_single_cert(identity.chain(), identity.private_key()).ok()?;
     Some(finish_server(config, &identity.issued.certificate).config)
 }
 
-/// The side for a browser, with this host's own certificate.
+/// Returns the server configuration for browsers, using this host's own certificate.
 pub fn for_browsers(identity: &NodeIdentity) -> Option<Arc<ServerConfig>> {
     without_clients(identity.chain(), identity.private_key()).ok()
 }
 
-/// The side for a browser, with the certificates and the key in these files; and the expiry of the first certificate.
+/// Loads a server configuration for browsers from PEM files. Also returns the expiry of the first certificate.
 ///
 /// # Errors
-/// The file that is wrong.
+/// An error that names the invalid file.
 pub fn given(certificate: &Path, key: &Path) -> Result<(Arc<ServerConfig>, Option<Timestamp>), GivenError> {
     let unread = |path: &Path, source| GivenError::Read { path: path.to_owned(), source };
     let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect::<Result<Vec<_>, _>>);
@@ -80,7 +80,7 @@ fn without_clients(
     Ok(Arc::new(config))
 }
 
-/// Accepts any client that has the key of its certificate. Each call then looks the certificate up among the users.
+/// Accepts any client that owns the key of its certificate. Each call then looks up the certificate among the users.
 #[derive(Debug)]
 struct AnyHolder;
 

@@ -1,4 +1,4 @@
-//! The check of certificates. Every handshake also proves that the other side has the certificate's key.
+//! Certificate verifiers. Every handshake also proves that the peer owns the certificate's key.
 
 use std::sync::Arc;
 
@@ -11,14 +11,14 @@ use rustls::{DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureS
 
 use super::tls::{Expected, PeerError, key_of, name_in, peer_of, provider, refused, roots};
 
-/// The server that a client accepts.
+/// Determines which servers a client accepts.
 #[derive(Debug)]
 pub enum ServerVerifier {
-    /// The member that was called: its certificate holds now, names it, and was issued by an authority of the cluster.
+    /// The expected member, with a currently valid certificate issued by one of the cluster's CAs.
     Member { roots: Arc<RootCertStore>, cluster: ClusterId, epoch: ClusterEpoch, expected: Expected },
-    /// Any member of this cluster, which shows this authority beside its certificate.
+    /// Any member of this cluster whose chain contains, and verifies against, the pinned CA.
     ByAuthority(TrustAnchor),
-    /// Any server: a proof of its identity follows, bound to its certificate.
+    /// Any server. A proof bound to its certificate follows.
     Anybody,
 }
 
@@ -29,7 +29,7 @@ impl ServerVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), PeerError> {
-        // The name comes first: to a person, "another cluster" says more than "unknown issuer".
+        // Check the name first: "another cluster" helps an operator more than "unknown issuer".
         match self {
             Self::Member { roots, cluster, epoch, expected } => {
                 let found = peer_of(certificate, *cluster, *epoch)?;
@@ -54,7 +54,7 @@ impl ServerVerifier {
     }
 }
 
-/// Whether one of `roots` has issued a certificate that holds `now`.
+/// Checks that one of `roots` issued `certificate` and that it is valid at `now`.
 pub fn check_chain(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -100,7 +100,7 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// Checks a client's certificate: the chain by rustls, then the cluster and its epoch in the name.
+/// Verifies a client certificate: the cluster and epoch in its name, then the chain.
 #[derive(Debug)]
 pub struct ClientVerifier {
     pub inner: Arc<dyn ClientCertVerifier>,

@@ -1,8 +1,8 @@
-//! The addresses at which a member may be: the one that the cluster knows, the one in this host's configuration, and the
-//! one that the member has said itself.
+//! Candidate addresses of a member: the one in the cluster state, the one in this host's configuration, and the one
+//! that the member has advertised.
 //!
-//! A host that gets another address can tell the cluster only through servers, and perhaps it is one of those that are
-//! missing. Its certificate says who it is, so any address will do.
+//! A host whose address changes can update the cluster state only through a quorum of servers, and may itself be needed
+//! for that quorum. Its certificate authenticates it, so any address is safe to try.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -17,7 +17,7 @@ use tokio_rustls::client::TlsStream;
 use super::Member;
 use super::connect::{ConnectError, STALE, connect, newly};
 
-/// All addresses but those that the cluster knows. Clones share them.
+/// Member addresses from sources other than the cluster state. Clones share the same data.
 #[derive(Clone, Default)]
 pub struct Whereabouts {
     configured: Arc<BTreeMap<NodeName, Address>>,
@@ -25,19 +25,19 @@ pub struct Whereabouts {
 }
 
 impl Whereabouts {
-    /// Addresses that are in this host's configuration.
+    /// Creates the set from the servers in this host's configuration.
     pub fn new(configured: &[Server]) -> Self {
         let configured = configured.iter().map(|server| (server.name.clone(), server.address.clone())).collect();
         Self { configured: Arc::new(configured), said: Arc::default() }
     }
 
-    /// Notes the address that a member has given itself. Returns whether that is news.
+    /// Records the address that a member has advertised. Returns whether it changed.
     pub fn note(&self, node: NodeId, address: &Address) -> bool {
         let mut said = self.said.lock().expect("nothing panics while it holds this lock");
         said.insert(node, address.clone()).as_ref() != Some(address)
     }
 
-    /// The addresses to try, each once; the one that the cluster knows comes first.
+    /// Returns the addresses to try, without duplicates. The address in the cluster state comes first.
     fn of(&self, node: NodeId, member: &Member) -> Vec<Address> {
         let said = self.said.lock().expect("nothing panics while it holds this lock").get(&node).cloned();
         let others = self.configured.get(&member.name).cloned().into_iter().chain(said);
@@ -50,10 +50,10 @@ impl Whereabouts {
         addresses
     }
 
-    /// A connection to a member, at whichever of its addresses it answers first. The `config` expects its certificate.
+    /// Connects to all addresses of a member and returns the first connection. `config` must verify its certificate.
     ///
     /// # Errors
-    /// Why none of them has it.
+    /// The last failure, if no address works.
     pub async fn connect(
         &self,
         node: NodeId,

@@ -1,13 +1,13 @@
-//! The server's side of joining. A host proves the cluster secret, or a key that is declared for it; this side proves
-//! the secret, too. Both proofs are bound to the certificate that the server showed. The host gets a certificate of its
-//! own only after that.
+//! Server side of the join protocol. A host proves that it has the cluster secret or a key declared for it, and the
+//! server proves that it has the secret. Both proofs are bound to the server's TLS certificate. Only then is the host
+//! issued a certificate.
 //!
 //! ```text
-//!              Hello: draws a nonce          Admit: takes the nonce, right or wrong
-//!  (nothing) ──────────────────────▶ challenged ──────────────────────────────────▶ (nothing)
+//!           Hello: generates a nonce      Admit: consumes the nonce, valid or not
+//!  (idle) ─────────────────────────▶ challenged ──────────────────────────────────▶ (idle)
 //! ```
-//! The nonce belongs to one connection and holds for 30 s. So a recorded Admit is worth nothing on another one, and
-//! there are never more nonces than connections.
+//! A nonce belongs to one connection and is valid for 30 s. An Admit therefore cannot be replayed on another
+//! connection, and there are never more nonces than connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,30 +27,30 @@ use super::listener::Caller;
 use super::{Admission, Candidate, Credential, Shared};
 use crate::pki::{ClusterSecret, HostKey, Issued, Secrets, random, verify_signature};
 
-/// How long after Hello an Admit is taken.
+/// How long after Hello an Admit is accepted.
 const CHALLENGE_LIFETIME: Duration = Duration::from_secs(30);
-/// How long the cluster may take to agree on a new member.
+/// Timeout for the cluster to commit a new member.
 pub const ADMIT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Bytes of a nonce.
+/// Nonce length in bytes.
 pub const NONCE: usize = 32;
 
-/// All that both sides of one Hello saw of it: each proof is over all of this.
+/// The Hello exchange as both sides saw it. Every proof covers all fields.
 #[derive(Debug, Clone)]
 pub struct Transcript {
     pub joiner_nonce: Vec<u8>,
     pub server_nonce: Vec<u8>,
-    /// SHA-256 of the certificate in the TLS handshake that this side saw.
+    /// SHA-256 of the server certificate that this side saw in the TLS handshake.
     pub leaf: Hash,
     pub joiner: NodeName,
     pub server: NodeName,
-    /// The server's cluster; empty if it has none.
+    /// The server's cluster id, or empty if it is in no cluster.
     pub cluster: String,
-    /// The server's list of servers.
+    /// The hash of the server's `cluster.servers`; see [`hash_of_names`].
     pub servers: String,
 }
 
 impl Transcript {
-    /// The server's proof, in its answer to Hello.
+    /// Computes the server's proof for the Hello reply.
     pub fn prove_server(&self, secret: &ClusterSecret) -> [u8; 32] {
         self.with(&[], |parts| secret.prove("blixard join 1: server", parts))
     }
@@ -59,7 +59,7 @@ impl Transcript {
         self.with(&[], |parts| secret.verify("blixard join 1: server", parts, proof))
     }
 
-    /// The joiner's proof, in its Admit.
+    /// Computes the joiner's proof for the Admit request.
     pub fn prove_joiner(&self, secret: &ClusterSecret, address: &Address, request: &[u8]) -> [u8; 32] {
         self.with(&[address.as_str().as_bytes(), request], |parts| secret.prove("blixard join 1: joiner", parts))
     }
@@ -69,7 +69,7 @@ impl Transcript {
         self.with(&more, |parts| secret.verify("blixard join 1: joiner", parts, proof))
     }
 
-    /// The proof of a joiner that has a key of its own instead of the secret, in its Admit.
+    /// Signs the Admit request of a joiner that has a declared key instead of the secret.
     pub fn sign_joiner(&self, key: &HostKey, address: &Address, request: &[u8]) -> Vec<u8> {
         self.with(&[address.as_str().as_bytes(), request], |parts| key.sign("blixard join 1: declared joiner", parts))
     }
@@ -95,19 +95,19 @@ impl Transcript {
     }
 }
 
-/// The Hello that the next Admit on a connection must answer.
+/// The Hello exchange that the next Admit on the same connection must respond to.
 pub struct Challenge {
     transcript: Transcript,
     since: Instant,
 }
 
-/// The names of `cluster.servers` in their order, as one hash: hosts with equal ones have the same founder.
+/// Hashes the names in `cluster.servers`, in order. Hosts with equal hashes agree on which server bootstraps.
 pub fn hash_of_names(servers: &[Server]) -> Hash {
     let names: Vec<&str> = servers.iter().map(|server| server.name.as_str()).collect();
     Hash::of(names.join("\n").as_bytes())
 }
 
-/// The Join service.
+/// The `Join` gRPC service.
 pub struct Door {
     pub(super) shared: Arc<Shared>,
 }
@@ -117,13 +117,13 @@ impl Door {
         Self { shared }
     }
 
-    /// Counts a try to join, and refuses it if there were too many.
+    /// Counts a join attempt, and refuses it if the rate limit is exceeded.
     pub(super) fn try_join(&self, caller: &Caller) -> Result<(), Status> {
         let tried = self.shared.strangers.try_join(caller.remote.ip(), Instant::now());
         tried.map_err(|error| Status::resource_exhausted(error.to_string()))
     }
 
-    /// Uncounts a try that has succeeded.
+    /// Refunds a successful attempt to the rate limit.
     pub(super) fn forgive(&self, caller: &Caller) {
         self.shared.strangers.forgive(caller.remote.ip(), Instant::now());
     }
@@ -133,7 +133,7 @@ impl Door {
         self.shared.secrets.as_ref().ok_or_else(without)
     }
 
-    /// The cluster's decision on a candidate that has shown its credential.
+    /// Returns the cluster's decision on a candidate that has presented its credential, and logs it.
     pub(super) async fn decide(&self, candidate: Candidate) -> Reply {
         let name = candidate.name.clone();
         let reply = self.ask_cluster(candidate).await;
@@ -214,7 +214,7 @@ impl Join for Door {
             self.shared.noise.warn(format_args!("{name} at {remote} did not prove {what}"));
             return Err(Status::permission_denied(format!("{name} did not prove {what}")));
         };
-        // Anybody can have a key: the cluster says whether it is the declared one.
+        // Anyone can generate a key, so the attempt counts until the cluster confirms that the key is declared.
         let is_stranger = !matches!(credential, Credential::Secret(_));
         if !is_stranger {
             self.forgive(&caller);
@@ -250,7 +250,7 @@ pub(super) fn role_of(role: proto::Role) -> NodeRole {
     }
 }
 
-/// How a role goes over the wire.
+/// Converts a role to its wire form.
 pub fn encode_role(role: NodeRole) -> proto::Role {
     match role {
         NodeRole::Auto => proto::Role::Auto,

@@ -1,13 +1,13 @@
-//! The description of an agent for the leader, and the cluster's next level, as they travel between nodes.
+//! Wire encoding of an agent's feature level information and of the cluster's pending upgrade.
 
 use blixard_core::types::{Level, NodeId};
 use blixard_core::upgrade::{Agent, Outlook};
 use blixard_proto::peer as proto;
 
-/// Most nodes that are named: more than a person reads, and few enough to be sent again and again.
+/// Maximum number of nodes listed: more than an operator reads, and few enough to send repeatedly.
 const MOST_NAMED: usize = 100;
 
-/// Describes an agent. Agents of the first level send no description, and neither does one that has nothing to add.
+/// Encodes an agent's information. Returns `None` for the default value, as first-level agents send nothing.
 pub fn encode(agent: Agent) -> Option<proto::Agent> {
     let Agent { understands, awaits } = agent;
     let said = proto::Agent { understands: understands.0, awaits: awaits.unwrap_or_default().0 };

@@ -1,22 +1,22 @@
-//! The next step of a blank node after it has asked all listed servers: join, found a cluster, or ask again.
+//! Decides what an uninitialised node does after probing the configured servers: join, bootstrap a cluster or retry.
 
 use blixard_core::types::{ClusterId, Server};
 use blixard_sys::error_chain;
 
 use super::join::Answer;
 
-/// The next step of a blank node.
+/// The next step of an uninitialised node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
-    /// Become a member by way of one of these, tried in this order.
+    /// Join through one of these servers, tried in order.
     Join(Vec<Server>),
-    /// Found a cluster: no other node that lists the same servers ever decides this.
+    /// Bootstrap a cluster. No other node with the same server list ever makes this decision.
     Found,
-    /// Ask again later; the text says what is missing.
+    /// Retry later. The text says what is missing.
     Wait(String),
 }
 
-/// The listed servers are of more than one cluster, so none can be chosen.
+/// The configured servers belong to more than one cluster, so none can be chosen.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "cannot join: {} is in cluster {} and {} is in cluster {}; cluster.servers must list the servers of one cluster",
@@ -27,14 +27,14 @@ pub struct TwoClusters {
     pub other: Box<(Server, ClusterId)>,
 }
 
-/// The decision that follows from the answers of all listed servers, in the list's order, [`Answer::Own`] among them.
+/// Decides from the probe results of all configured servers, in list order and including [`ProbeResult::Own`].
 ///
-/// A server that knows the cluster is joined. Only the first server of the list founds a cluster, not the first that
-/// can be reached, and only when it and other blank servers are a majority of the list. So a host that was reinstalled
-/// while others are away never founds a second one.
+/// If any server is in a cluster, the node joins it. Only the first server in the list bootstraps a cluster, not the
+/// first reachable one, and only if the uninitialised servers, itself included, are a majority of the list. A host that
+/// is reinstalled while the others are down therefore never bootstraps a second cluster.
 ///
 /// # Errors
-/// [`TwoClusters`] if two servers are in different clusters: a person must correct the list.
+/// [`TwoClusters`] if two servers are in different clusters. The operator must correct the list.
 pub fn decide(answers: &[(Server, Answer)]) -> Result<Decision, TwoClusters> {
     let members: Vec<(&Server, ClusterId)> = answers
         .iter()
@@ -109,7 +109,7 @@ mod tests {
         seen.iter().enumerate().map(answer).collect()
     }
 
-    /// Every view that each node can have of a list of one to five servers.
+    /// Enumerates every view that each node can have of a list of one to five servers.
     fn every_view() -> Vec<(usize, Vec<Seen>)> {
         let mut views = Vec::new();
         for count in 1..=5_u32 {
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn of_one_list_no_two_nodes_found_whatever_each_of_them_sees() {
+    fn only_the_first_listed_server_bootstraps_in_every_view() {
         let mut founders = 0;
         for (own, seen) in every_view() {
             let decision = decide(&answers(own, &seen));
@@ -134,7 +134,7 @@ mod tests {
             let blank = 1 + others().filter(|seen| *seen == Seen::Blank).count();
             let known = others().any(|seen| matches!(seen, Seen::One | Seen::Two));
             let founds = decision == Ok(Decision::Found);
-            // Only the node at one fixed place founds, so never two.
+            // Only the node at one fixed position bootstraps, so two nodes never do.
             assert_eq!(founds, own == 0 && !known && blank * 2 > seen.len(), "{own} {seen:?}");
             founders += usize::from(founds);
         }
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_knows_the_cluster_is_joined_and_two_clusters_are_an_error() {
+    fn an_existing_cluster_is_joined_and_two_clusters_are_an_error() {
         for (own, seen) in every_view() {
             let others: Vec<(usize, Seen)> = seen.iter().copied().enumerate().filter(|(at, _)| *at != own).collect();
             let members: Vec<Server> = others
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_waits_says_for_whom() {
+    fn the_wait_reason_names_the_missing_servers() {
         for (own, seen) in every_view() {
             let Ok(Decision::Wait(reason)) = decide(&answers(own, &seen)) else { continue };
             for (at, seen) in seen.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! One TLS connection to one address.
+//! Outgoing TLS and HTTP/2 connections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,14 +18,14 @@ use tonic::transport::{Channel, Endpoint};
 use super::{KEEPALIVE, KEEPALIVE_TIMEOUT, Tasks};
 use crate::pki::{PeerError, TlsError, refusal};
 
-/// How long looking the host up, TCP's handshake and TLS's may take together.
+/// Combined timeout for name resolution and the TCP and TLS handshakes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// An attempt that somebody waits for has failed by then.
+/// An attempt that is being polled has failed by this time, so a later failure is stale.
 pub const STALE: Duration = CONNECT_TIMEOUT.saturating_add(Duration::from_millis(250));
-/// Most bytes on their way to a peer that hasn't read them yet, for each connection.
+/// HTTP/2 flow-control window per stream, in bytes.
 const WINDOW: u32 = 8 << 20;
 
-/// The reason why there is no connection to an address.
+/// An error while connecting to an address.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error("cannot use this host's own certificate to connect")]
@@ -42,13 +42,13 @@ pub enum ConnectError {
     OtherProtocol { address: Address },
 }
 
-/// A TLS connection on which HTTP/2 was agreed.
+/// Opens a TLS connection and checks that HTTP/2 was negotiated.
 pub async fn connect(address: &Address, config: Arc<ClientConfig>) -> Result<TlsStream<TcpStream>, ConnectError> {
     let attempt = async {
         let reach = |source| ConnectError::Reach { address: address.clone(), source };
         let tcp = TcpStream::connect(address.as_str()).await.map_err(reach)?;
         tcp.set_nodelay(true).map_err(reach)?;
-        // No server looks at this name: the certificate is checked by its URI, or a proof bound to it follows.
+        // The name is ignored: the certificate is verified by its URI, or by a later proof that is bound to it.
         let name = ServerName::try_from("blixard").expect("it is a DNS name");
         let tls = TlsConnector::from(config).connect(name, tcp).await.map_err(|source| match refusal(&source) {
             Some(source) => ConnectError::OtherPeer { address: address.clone(), source },
@@ -63,8 +63,8 @@ pub async fn connect(address: &Address, config: Arc<ClientConfig>) -> Result<Tls
     tokio::time::timeout(CONNECT_TIMEOUT, attempt).await.map_err(timed_out)?
 }
 
-/// The outcome of an attempt to connect. A channel goes on with its last attempt only when it is used next, perhaps much
-/// later. A failure that is `stale` by then says nothing about now, so a new attempt follows.
+/// Runs `connect`, and retries if it fails after `stale` or longer. A channel polls its pending attempt only when it is
+/// next used, which may be much later, and such an old failure says nothing about the present.
 pub async fn newly<T, E, F>(stale: Duration, connect: impl Fn() -> F) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
@@ -78,7 +78,7 @@ where
     }
 }
 
-/// The settings of HTTP/2 on such a connection, whose tasks end with `tasks`.
+/// Returns the HTTP/2 settings for a peer connection whose tasks run on `tasks`.
 pub fn endpoint<E>(tasks: E) -> Endpoint
 where
     E: hyper::rt::Executor<BoxFuture<'static, ()>> + Send + Sync + 'static,
@@ -89,17 +89,17 @@ where
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW)
-        // One stream whose reader stands still leaves room for others.
+        // Larger than the stream window, so that one stalled stream does not block the others.
         .initial_connection_window_size(4 * WINDOW)
         .http2_max_header_list_size(16 * 1024)
 }
 
-/// A connection that is made when it is first used.
+/// A connection that is opened on first use.
 pub struct OnDemand {
     open: Box<dyn Fn() -> Channel + Send + Sync>,
     channel: Channel,
     was_used: AtomicBool,
-    /// Held by all that go on using the connection.
+    /// Cloned by every long-lived user of the connection.
     lasting: Arc<()>,
 }
 
@@ -113,12 +113,12 @@ impl OnDemand {
         self.channel.clone()
     }
 
-    /// The channel. The connection counts as used for as long as the second value lives.
+    /// Returns the channel and a guard. The connection counts as in use while the guard lives.
     pub fn go_on_using_it(&self) -> (Channel, Arc<()>) {
         (self.use_it(), self.lasting.clone())
     }
 
-    /// Closes the connection, unless it was used since the last call of this. Calls on it still end.
+    /// Closes the connection unless it was used since the previous call. RPCs in flight still complete.
     pub fn close_if_unused(&mut self) {
         if !std::mem::take(self.was_used.get_mut()) && Arc::strong_count(&self.lasting) == 1 {
             self.channel = (self.open)();
@@ -126,13 +126,13 @@ impl OnDemand {
     }
 }
 
-/// Whether a call that failed like this had a connection, and may have reached the other side.
+/// Returns whether a call that failed with `error` had a connection, and so may have reached the peer.
 pub fn had_connection(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     !causes.any(<dyn std::error::Error>::is::<ConnectError>)
 }
 
-/// HTTP/2 over this one connection: all that was checked or proved holds for no other.
+/// Runs HTTP/2 over `stream` without reconnecting, because checks and proofs are valid only for this connection.
 pub async fn over(stream: TlsStream<TcpStream>, tasks: &Tasks) -> Result<Channel, tonic::transport::Error> {
     let mut once = Some(TokioIo::new(stream));
     let connector = tower::service_fn(move |_| {
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_attempt_that_failed_while_nobody_waited_is_followed_by_a_new_one() {
+    async fn a_stale_connect_failure_is_retried() {
         const STALE: Duration = Duration::from_millis(1);
         let (attempts, begun, is_over) = (Cell::new(0), Instant::now(), Notify::new());
         let connect = || async {

@@ -1,14 +1,14 @@
-//! The directory of members: their addresses, and which of them are servers.
+//! The member directory: the address of each member, and which members are servers.
 //!
-//! Ids are counted. So an id up to the newest known one that is no member's was removed, and a removed node is told so
-//! on every stream; its agent stops what still runs there, and ends. A node that isn't a server any more is told that
-//! in the same way, also by a node that isn't one either: of the servers that it knew, none may be one by now. Both are
-//! told only once the teller has the change committed on disk: a start without it would need the removed vote once
-//! more.
+//! Ids are sequential, so an id up to the newest known one that belongs to no member was removed. A removed node is
+//! notified on every stream; its agent then stops what still runs on the host and exits. A demoted server is notified
+//! in the same way, also by workers, because all servers that it knew may have been demoted since. A node sends either
+//! notification only once the change is committed on its disk: after a restart without the change it would need the
+//! removed vote again.
 //!
-//! A server that was away while others joined or became servers doesn't know them. The first frame of a stream says who
-//! sends it. A sender with a higher id or raft id than any known one is believed, since its certificate is the
-//! cluster's.
+//! A server that was down while others joined or were promoted does not know them. The first frame of a stream
+//! therefore introduces its sender. A sender with a higher node id or Raft id than any known one is trusted, because
+//! the cluster issued its certificate.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +17,14 @@ use blixard_proto::peer as proto;
 
 use super::frame::Refused;
 
-/// The name and the address of a member.
+/// The name and address of a member.
 ///
-/// On the wire it comes with its node's id.
+/// The wire form also carries the node id.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Member {
     pub name: NodeName,
     pub address: Address,
-    /// The raft id of a server; nothing for a worker.
+    /// The Raft id of a server, or `None` for a worker.
     pub raft: Option<RaftId>,
 }
 
@@ -41,27 +41,26 @@ impl Member {
     }
 }
 
-/// A raft id as it goes over the wire: 0 is none.
+/// Decodes a Raft id from the wire, where 0 means none.
 pub(super) fn raft(id: u64) -> Option<RaftId> {
     (id != 0).then_some(RaftId(id))
 }
 
-/// Members of the cluster, among them this node. Others are neither called nor listened to. The directory of a server
-/// has all members, that of a worker only the servers.
+/// The cluster members known to this node, including itself. Other nodes are neither called nor accepted. A server's
+/// directory has all members, and a worker's has only the servers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Directory {
-    /// Kept apart from the others, of which there may be ten thousand.
+    /// Separate from the other members, of which there may be ten thousand.
     servers: BTreeMap<NodeId, Member>,
     others: BTreeMap<NodeId, Member>,
-    /// The last node id that was given out: a node up to it that isn't here was removed. 0 where not all members are
-    /// here.
+    /// The last allocated node id. A node up to this id that is absent was removed. 0 if the directory is partial.
     pub newest: NodeId,
-    /// The last raft id that was given out: one up to it that no member has was given up.
+    /// The last allocated Raft id. An id up to this one that no member has is retired.
     pub newest_raft: RaftId,
 }
 
 impl Directory {
-    /// A directory of some members, all servers among them.
+    /// Creates a directory from `members`, which must include all servers.
     pub fn of(members: impl IntoIterator<Item = (NodeId, Member)>) -> Self {
         let mut directory = Self::default();
         members.into_iter().for_each(|(node, member)| directory.enter(node, member));
@@ -69,7 +68,7 @@ impl Directory {
         directory
     }
 
-    /// Adds a member, in the place of an earlier entry for its node.
+    /// Inserts a member, replacing any earlier entry for `node`.
     pub fn enter(&mut self, node: NodeId, member: Member) {
         self.servers.remove(&node);
         self.others.remove(&node);
@@ -81,7 +80,7 @@ impl Directory {
         self.servers.get(&node).or_else(|| self.others.get(&node))
     }
 
-    /// All members, the servers first.
+    /// Returns all members, servers first.
     pub fn members(&self) -> impl Iterator<Item = (NodeId, &Member)> {
         self.servers().chain(self.others.iter().map(|(node, member)| (*node, member)))
     }
@@ -90,20 +89,20 @@ impl Directory {
         self.servers.iter().map(|(node, member)| (*node, member))
     }
 
-    /// The node of this server.
+    /// Returns the node of the server with this Raft id.
     pub fn node_of(&self, raft: RaftId) -> Option<NodeId> {
         self.servers().find(|(_, member)| member.raft == Some(raft)).map(|(node, _)| node)
     }
 
-    /// A directory of the servers alone, without those that are known only by their own word. Any raft id that isn't in
-    /// it, and isn't later than all in it, is spent.
+    /// Returns a directory of only the servers, without those known only from their own introduction. In the result, an
+    /// absent Raft id is retired unless it is higher than all present ones.
     #[must_use]
     pub fn only_servers(&self) -> Self {
         let is_given_out = |(_, member): &(NodeId, &Member)| member.raft.is_some_and(|raft| raft <= self.newest_raft);
         Self::of(self.servers().filter(is_given_out).map(|(node, member)| (node, member.clone())))
     }
 
-    /// A directory of the servers and one more member.
+    /// Returns a directory of the servers and `node`.
     #[must_use]
     pub fn servers_and(&self, node: NodeId) -> Self {
         let one = self.others.get(&node).map(|member| (node, member.clone()));
@@ -111,7 +110,7 @@ impl Directory {
     }
 
     /// # Errors
-    /// Why `node` isn't one.
+    /// `Removed` or `UnknownNode` if `node` is not a member.
     pub(super) fn member(&self, node: NodeId) -> Result<&Member, Refused> {
         let absent =
             if node <= self.newest { Refused::Removed { peer: node } } else { Refused::Stranger { peer: node } };
@@ -122,18 +121,18 @@ impl Directory {
         matches!(self.member(node), Err(Refused::Removed { .. }))
     }
 
-    /// Whether this member is no server by this raft id any more.
+    /// Returns whether member `node` is no longer a server with the Raft id `raft`.
     pub(super) fn is_dismissed(&self, node: NodeId, raft: RaftId) -> bool {
         raft <= self.newest_raft && self.get(node).is_some_and(|member| member.raft != Some(raft))
     }
 
-    /// Whether nobody is a server by this raft id any more.
+    /// Returns whether `raft` was allocated and no longer belongs to any server.
     pub fn is_spent(&self, raft: RaftId) -> bool {
         raft <= self.newest_raft && self.node_of(raft).is_none()
     }
 
-    /// Whether a member's own word is newer than this directory: it has joined since, or has become a server since. A
-    /// raft id that was given out before then is no news.
+    /// Returns whether a member's introduction is newer than this directory, because the member has joined or been
+    /// promoted since. An introduction with an already allocated Raft id is not newer.
     pub fn is_news(&self, node: NodeId, member: &Member) -> bool {
         match member.raft {
             Some(raft) => raft > self.newest_raft,
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn up_to_the_newest_ids_who_is_absent_is_gone_and_beyond_them_is_news() {
+    fn absent_ids_up_to_the_newest_are_removed_and_higher_ids_are_new() {
         let directory = directory();
         assert!(
             directory.is_removed(NodeId(3)) && !directory.is_removed(NodeId(5)) && !directory.is_removed(NodeId(2))
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn who_becomes_a_server_or_none_is_in_it_once() {
+    fn a_promoted_or_demoted_member_is_listed_once() {
         let mut directory = directory();
         directory.enter(NodeId(4), member(6));
         directory.enter(NodeId(2), member(0));
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_no_server_is_told_of_the_servers_and_itself() {
+    fn a_worker_directory_has_the_servers_and_the_worker() {
         let few = directory().servers_and(NodeId(4));
         assert_eq!(few.members().count(), 3);
         assert_eq!(directory().servers_and(NodeId(2)), directory().only_servers());
@@ -194,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_goes_over_the_wire_as_it_is() {
+    fn a_member_round_trips_through_the_wire_format() {
         for raft in [0, 7] {
             let member = member(raft);
             assert_eq!(Member::decode(&member.encode(NodeId(3))).unwrap(), (NodeId(3), member));

@@ -1,4 +1,4 @@
-//! Calls of a member to a server: it follows its assignment, and says that it is there.
+//! Calls from a member to a server: following its assignment, and sending beats to show that it is alive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,22 +17,22 @@ use super::link::describe;
 use super::{Directory, MAX_FRAME, Member, Tasks, Transport, agent_info, connect};
 use crate::pki::{Clock, Expected, NodeIdentity, member_client};
 
-/// How long the answer to a beat may take.
+/// Timeout for the response to a beat.
 const BEAT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Assignments, encoded, one after the other.
+/// A stream of encoded assignments.
 pub type Told = BoxStream<'static, Vec<u8>>;
 
-/// The answer to a beat.
+/// The response to a beat.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Beat {
     pub leader: Option<NodeId>,
-    /// The servers that the answering node knows, and the log entry as of which it knows them.
+    /// The servers known to the responding node, as of log index `applied`.
     pub servers: Directory,
     pub applied: u64,
 }
 
-/// The reason why a server is no help to a member that follows.
+/// An error while following a server or sending it a beat.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FollowError {
     #[error("cannot reach node {to}: {reason}")]
@@ -43,20 +43,19 @@ pub enum FollowError {
     Removed { to: NodeId },
 }
 
-/// The assignments of a member, as one server tells them.
+/// The client side of a member's assignment stream from one server.
 pub struct Assignments {
     from: NodeId,
     stream: Streaming<FollowReply>,
-    /// Keeps the connection open for other calls, too: it is needed at once when no other server renews this node's
-    /// lease.
+    /// Keeps the connection open for other calls. It is needed immediately if no other server renews this node's lease.
     _connection: Option<Arc<()>>,
 }
 
 impl Assignments {
-    /// The next assignment, encoded.
+    /// Returns the next encoded assignment.
     ///
     /// # Errors
-    /// Why there are no more.
+    /// The reason why the stream ended.
     pub async fn next(&mut self) -> Result<Vec<u8>, FollowError> {
         match self.stream.message().await {
             Ok(Some(FollowReply { told: Some(Reply::Assignment(assignment)) })) => Ok(assignment),
@@ -69,10 +68,10 @@ impl Assignments {
 }
 
 impl Transport {
-    /// The assignments of this node, told by server `to`.
+    /// Subscribes to this node's assignments on server `to`.
     ///
     /// # Errors
-    /// `Unreachable`, `Refused`; another server may do better.
+    /// `Unreachable` or `Refused`. Another server may succeed.
     pub async fn follow(&self, to: NodeId) -> Result<Assignments, FollowError> {
         let (channel, connection) = self.shared.links.lasting_channel(to).unzip();
         let mut client = client(channel, to)?.max_decoding_message_size(MAX_FRAME);
@@ -80,15 +79,15 @@ impl Transport {
         Ok(Assignments { from: to, stream: reply.into_inner(), _connection: connection })
     }
 
-    /// Tells `to` that this node is there.
+    /// Sends a beat to server `to`.
     ///
     /// # Errors
-    /// `Unreachable`, `Refused`, each within a second.
+    /// `Unreachable` or `Refused`, within a second.
     pub async fn beat(&self, to: NodeId, agent: Agent) -> Result<Beat, FollowError> {
         call_beat(self.shared.links.channel(to), to, agent).await
     }
 
-    /// The answer to a beat of the first configured server that answers, whichever node is at its address.
+    /// Sends a beat to each configured server address in turn and returns the first response, from whichever member.
     pub async fn beat_configured(&self) -> Option<Beat> {
         let identity = self.shared.identity.borrow().clone()?;
         for server in self.shared.servers.iter().filter(|server| server.name != self.shared.own.name) {
@@ -111,7 +110,7 @@ async fn call_beat(channel: Option<Channel>, to: NodeId, agent: Agent) -> Result
     Beat::try_from(reply).map_err(|error| FollowError::Refused { to, reason: error.to_string() })
 }
 
-/// The answer of the member of the cluster that is at this address; nothing where none answers.
+/// Sends a beat to whichever member is at `address`. Returns `None` if no member responds.
 async fn beat_at(address: &Address, identity: &NodeIdentity, clock: Clock) -> Option<Beat> {
     let mut config = member_client(identity, Expected::AnyMember).ok()?;
     config.time_provider = Arc::new(clock);

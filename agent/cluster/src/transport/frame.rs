@@ -1,8 +1,8 @@
-//! The check of a frame of Raft messages: the frame is of this cluster, and its messages are from the node in the
-//! certificate.
+//! Validation of Raft frames: a frame must belong to this cluster, and its messages must come from the node named in
+//! the peer's certificate.
 //!
-//! Only this side knows the certificate and the directory. The driver, which knows the node's log and term, judges
-//! whether raft can take a message.
+//! Only the transport knows the certificate and the directory. The driver, which knows the log and the term, decides
+//! whether Raft can accept a message.
 
 use blixard_core::driver::{Message, wire};
 use blixard_core::types::{ClusterId, NodeId};
@@ -10,10 +10,10 @@ use blixard_proto::peer::RaftFrame;
 
 use super::{Directory, MAX_MESSAGE};
 
-/// Most messages of a frame; a link sends at most [`super::link::BATCH_MESSAGES`].
+/// Maximum number of messages accepted per frame. A link sends at most [`super::link::BATCH_MESSAGES`].
 const MAX_MESSAGES: usize = 4096;
 
-/// The reason why a frame was refused.
+/// The reason why a frame or call from a peer was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     #[error("the frame is of cluster {found:?}, and this is cluster {own}")]
@@ -36,10 +36,10 @@ pub enum Refused {
     From { found: u64, peer: NodeId, expected: u64 },
 }
 
-/// The messages of a frame that `peer` (by its certificate) sent.
+/// Validates and decodes the messages of a frame. `peer` is the sender according to its certificate.
 ///
 /// # Errors
-/// The first thing that is wrong; then none of the frame's messages may be used.
+/// The first problem found. None of the frame's messages may be used in that case.
 pub fn open(
     frame: &RaftFrame,
     cluster: ClusterId,
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_of_another_cluster_or_sender_is_refused_whole() {
+    fn a_frame_from_another_cluster_or_sender_is_refused_entirely() {
         let good = wire::encode_message(&message());
         assert_eq!(opened(&frame(vec![good.clone(), good.clone()])).unwrap(), vec![message(), message()]);
         let other = RaftFrame { cluster: "x".repeat(1000), ..frame(vec![good.clone()]) };
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_in_the_directory_is_refused_even_without_a_message() {
+    fn an_unknown_sender_is_refused_even_with_an_empty_frame() {
         for messages in [vec![], vec![wire::encode_message(&message())]] {
             let stranger = RaftFrame { sender: 9, ..frame(messages) };
             let refused = open(&stranger, cluster(), NodeId(9), &directory());
@@ -139,7 +139,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_at_all_are_opened_without_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_are_decoded_without_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             for message in opened(&frame(vec![bytes])).into_iter().flatten() {
                 prop_assert_eq!(message.from, 12);
             }

@@ -1,5 +1,5 @@
-//! Heartbeats: a node says that it is there, and has its lease renewed. A server passes on to the leader what many
-//! nodes say.
+//! Heartbeats, by which a node shows that it is alive and renews its lease. A server relays the heartbeats of many
+//! nodes to the leader in batches.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -21,21 +21,21 @@ use super::link::describe;
 use super::peer::{PeerService, status_of};
 use super::{Refused, Shared, Transport, agent_info};
 
-/// How long an answer may take. After four servers that don't answer, a fifth is still asked within the shortest lease.
+/// Timeout for one lease renewal. After four servers time out, a fifth can still be tried within the shortest lease.
 const RENEWAL_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the leader may take to answer many heartbeats at once, while no other leader is known.
+/// Timeout for the leader's response to a batch of heartbeats, as long as no other leader is known.
 const PASSING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The sign of life of a node.
+/// A node's heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Heartbeat {
     pub node: NodeId,
-    /// The epoch for which the node's lease is to be renewed, if it is.
+    /// The node epoch for which to renew the lease, or `None` if no renewal is requested.
     pub epoch: Option<NodeEpoch>,
     pub agent: Agent,
 }
 
-/// The reason why a lease isn't renewed.
+/// The reason why a lease was not renewed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LeaseError {
     #[error("no leader is known")]
@@ -46,17 +46,17 @@ pub enum LeaseError {
     Denied(String),
 }
 
-/// The leader's answer to the heartbeats that another server passes on.
+/// The leader's response to relayed heartbeats.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Passed {
     pub denials: Denials,
     pub outlook: Option<Outlook>,
-    /// The servers that don't follow the leader.
+    /// The lagging servers: those that the leader has not heard from recently.
     pub straying: Vec<NodeId>,
 }
 
-/// For each of several heartbeats, in order, the reason why its lease isn't renewed; nothing where it is, or needn't
-/// be.
+/// For each heartbeat of a batch, in order, the reason why its lease was not renewed. `None` if the lease was renewed
+/// or no renewal was requested.
 pub type Denials = Vec<Option<String>>;
 
 /// The stream on which this node's lease was last renewed, unless it has failed.
@@ -69,7 +69,7 @@ impl Renewals {
     }
 }
 
-/// A stream of renewals. Each request has its answer before the next one is made.
+/// A lease renewal stream. At most one request is outstanding.
 struct Renewing {
     by: NodeId,
     requests: mpsc::Sender<LeaseRequest>,
@@ -92,13 +92,13 @@ impl Renewing {
 }
 
 impl Transport {
-    /// Has this node's lease renewed by way of server `by`. Returns the node that leads.
+    /// Renews this node's lease through server `by`. Returns the leader.
     ///
     /// # Errors
-    /// Within half a second.
+    /// Any error is returned within half a second.
     pub async fn renew_lease(&self, by: NodeId, epoch: NodeEpoch, agent: Agent) -> Result<NodeId, LeaseError> {
         let request = LeaseRequest { epoch: epoch.0, agent: agent_info::encode(agent) };
-        // The stream is put back only once its answer is here, so that a late answer is never taken for that to another
+        // The stream is put back only after its response arrives, so that a late response is never matched to another
         // request.
         let last = self.renewals.last().take().filter(|renewing| renewing.by == by);
         let asked = self.say(by, RENEWAL_TIMEOUT, async |mut client| {
@@ -118,10 +118,10 @@ impl Transport {
         }
     }
 
-    /// Passes heartbeats of other nodes on to server `to`.
+    /// Relays the heartbeats of other nodes to server `to`.
     ///
     /// # Errors
-    /// Within a second; `NoLeader` if it doesn't lead.
+    /// `NoLeader` if `to` is not the leader. Any error is returned within a second.
     pub async fn pass_heartbeats(&self, to: NodeId, heartbeats: &[Heartbeat]) -> Result<Passed, LeaseError> {
         let encode = |beat: &Heartbeat| proto::Heartbeat {
             node: beat.node.0,
@@ -154,7 +154,7 @@ impl Transport {
     }
 }
 
-/// The replies to a node that has its lease renewed.
+/// The stream of responses to a node's lease renewals.
 pub(super) type LeaseReplies = BoxStream<'static, Result<LeaseReply, Status>>;
 
 pub(super) fn renew_leases(shared: Arc<Shared>, of: NodeId, requests: Streaming<LeaseRequest>) -> LeaseReplies {

@@ -1,18 +1,19 @@
-//! The process that speaks for each member. If two do, one of them runs from a copy of the other's disk.
+//! Detects two processes that act as the same member, which means that one runs from a copy of the other's disk.
 //!
 //! ```text
-//!  process A ── hello A ──▶ A speaks for the node, and a token is drawn
-//!  process B ── hello B ──▶ B is asked for the token ── hello B, token ──▶ B speaks, A is superseded, another is drawn
-//!  process A ── hello A ──▶ A is asked for the token ── hello A, token ──▶ A is refused
+//!  process A ── hello A ──▶ A is current, new token
+//!  process B ── hello B ──▶ B is challenged ── hello B, token ──▶ B is current, A is superseded, new token
+//!  process A ── hello A ──▶ A is challenged ── hello A, token ──▶ A is refused
 //! ```
-//! A process that sends the token has lived after that was drawn; a late message of a dead process can't have it. So B
-//! lived after A had come, and A after B had: they ran at the same time. A restart draws another incarnation, and never
-//! goes back to an earlier one. The agent of the refused process ends, and starts again from that data only when a
-//! person has chosen.
+//! A process that echoes the token was alive after the token was generated; a delayed message from a dead process
+//! cannot contain it. B was therefore alive after A connected, and A after B connected: they ran concurrently. A
+//! restart generates a new incarnation and never reuses an earlier one. The refused agent exits, and starts from that
+//! data again only after the operator has chosen a copy.
 //!
-//! Two limits: the later process is believed, and starts what is placed on its node beside what runs there. Until one
-//! is refused, both may promise things to different members, so they count as one lost server. A copy of a worker isn't
-//! noticed, as a worker has no such stream.
+//! There are two limitations. First, the later process is trusted, and starts the node's instances although they
+//! already run on the original. Until one process is refused, both may send votes and acknowledgements to different
+//! members, so they count as one failed server. Second, a copy of a worker is not detected, because workers have no
+//! Raft stream.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,47 +22,47 @@ use tokio::sync::watch;
 
 use crate::pki;
 
-/// Most superseded incarnations of one node that are remembered. A forgotten one is taken for a restart, and supersedes
-/// the other in turn.
+/// Maximum number of superseded incarnations remembered per node. A forgotten incarnation is treated as a restart and
+/// supersedes the current one.
 const MAX_SUPERSEDED: usize = 32;
 
-/// A number that nobody else draws; 0 is none.
+/// Returns a random non-zero number. 0 means none.
 pub fn draw() -> u64 {
     u64::from_be_bytes(pki::random()).max(1)
 }
 
-/// The numbers with which a process begins a stream.
+/// The values that a process sends at the start of a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hello {
     pub incarnation: u64,
-    /// The token that it was last asked to bring, or 0.
+    /// The token from the last challenge, or 0.
     pub token: u64,
 }
 
-/// The answer to such a process.
+/// The response to a [`Hello`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// The process speaks for its node.
+    /// The process is the node's current incarnation.
     Speaks,
-    /// Another process speaks for the node. This one has to come again with this token.
+    /// Another incarnation is current. The process must reconnect with this token.
     Prove(u64),
-    /// Another process has begun to speak for the node since this one did, and both run.
+    /// A later incarnation has replaced this one, and both are running.
     Superseded,
 }
 
-/// The process that speaks for each member, as this one has heard since it started.
+/// The current incarnation of each member, as observed since this process started.
 #[derive(Default)]
 pub struct Incarnations(watch::Sender<BTreeMap<NodeId, Known>>);
 
 struct Known {
     speaks: u64,
-    /// The token that was drawn when that process came.
+    /// The token generated when the current incarnation connected.
     token: u64,
     superseded: VecDeque<u64>,
 }
 
 impl Incarnations {
-    /// Judges the process that begins a stream for `node`. Nodes that aren't members by then are forgotten.
+    /// Checks the process that opens a stream for `node`. A new node also evicts the entries of former members.
     pub fn judge(&self, node: NodeId, hello: Hello, is_member: impl Fn(NodeId) -> bool) -> Verdict {
         let mut verdict = Verdict::Speaks;
         self.0.send_if_modified(|nodes| {
@@ -80,7 +81,7 @@ impl Incarnations {
         verdict
     }
 
-    /// Returns once another process speaks for this node, with the answer to this one.
+    /// Waits until `incarnation` is no longer current for `node`, and returns the challenge for it.
     pub async fn succession(&self, node: NodeId, incarnation: u64) -> Verdict {
         let mut nodes = self.0.subscribe();
         let successor = nodes.wait_for(|nodes| nodes.get(&node).is_some_and(|known| known.speaks != incarnation)).await;
@@ -114,7 +115,7 @@ mod tests {
 
     const NODE: NodeId = NodeId(1);
 
-    /// Begins streams until no other token is asked for.
+    /// Simulates a process that connects and responds to a challenge.
     fn come(incarnations: &Incarnations, incarnation: u64) -> Verdict {
         let judge = |token| incarnations.judge(NODE, Hello { incarnation, token }, |_| true);
         match judge(0) {
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn who_restarts_speaks_and_who_goes_on_beside_its_successor_is_refused() {
+    fn a_restart_is_accepted_and_a_superseded_process_is_refused() {
         let incarnations = Incarnations::default();
         for incarnation in [1, 1, 2, 2, 3] {
             assert_eq!(come(&incarnations, incarnation), Verdict::Speaks, "{incarnation}");
@@ -136,13 +137,13 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_late_of_a_process_that_is_gone_changes_nothing() {
+    fn a_delayed_hello_from_a_dead_process_changes_nothing() {
         let incarnations = Incarnations::default();
         let late = |incarnation, token| incarnations.judge(NODE, Hello { incarnation, token }, |_| true);
         assert_eq!(come(&incarnations, 1), Verdict::Speaks);
         let Verdict::Prove(token) = late(2, 0) else { panic!("it is to prove that it lives") };
         assert_eq!(come(&incarnations, 2), Verdict::Speaks);
-        // Both a process that was known before, and one that was never heard.
+        // Covers both a previously known process and an unknown one.
         for (incarnation, token) in [(1, 0), (1, token), (9, 0), (9, token)] {
             assert!(matches!(late(incarnation, token), Verdict::Prove(_)), "{incarnation} {token}");
         }
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_open_stream_ends_when_another_process_speaks() {
+    async fn an_open_stream_ends_when_its_process_is_superseded() {
         let incarnations = Incarnations::default();
         come(&incarnations, 1);
         let (ended, ()) = tokio::join!(incarnations.succession(NODE, 1), async {
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_is_remembered_than_there_are_members_and_a_few_restarts_of_each() {
+    fn memory_is_bounded_by_members_and_restarts_per_member() {
         let incarnations = Incarnations::default();
         for incarnation in 1..=1000 {
             come(&incarnations, incarnation);

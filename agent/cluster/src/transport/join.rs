@@ -1,7 +1,7 @@
-//! The host's side of joining: it asks all listed servers what they know, and becomes a member by way of one of them.
+//! Client side of the join protocol: a host probes all configured servers and joins through one of them.
 //!
-//! A host with a declared key recognises the cluster by the authority's key in its configuration. It signs both nonces,
-//! the server's certificate, its address, and the key of the node that it is to become. It gets no cluster secret.
+//! A host with a declared key authenticates the cluster by the CA key in its configuration. It signs both nonces, the
+//! server's certificate, its own address and its new node key. It does not receive the cluster secret.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,24 +28,24 @@ use crate::pki::{
     stranger_client,
 };
 
-/// How long one server may take to answer Hello, beyond the connection.
+/// Timeout for a server's response to Hello, excluding the time to connect.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
-/// Largest answer to Admit: the directory grows with the cluster.
+/// Maximum size of the Admit reply, which grows with the directory.
 pub(super) const MAX_ADMITTED: usize = 1 << 20;
 
-/// The answer of a listed server that was asked whether it knows the cluster.
+/// The result of probing a configured server for its cluster.
 #[derive(Debug)]
 pub enum Answer {
-    /// The listed server is the one that asks.
+    /// The server is the probing host itself.
     Own,
-    /// The server proved the secret, lists the same servers, and is in no cluster.
+    /// The server proved the secret, has the same server list, and is in no cluster.
     Blank,
-    /// The server proved the secret, and is in this cluster.
+    /// The server proved the secret and is in this cluster.
     Member(ClusterId),
     Failed(AskError),
 }
 
-/// The reason why a listed server gave no answer that counts.
+/// The reason why a configured server gave no valid response.
 #[derive(Debug, thiserror::Error)]
 pub enum AskError {
     #[error(transparent)]
@@ -69,7 +69,7 @@ pub enum AskError {
     OtherList { server: Server },
 }
 
-/// The reason why a host did not become a member.
+/// An error while joining a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     #[error("cannot join by way of {server}")]
@@ -91,32 +91,32 @@ pub enum JoinError {
     Identity { server: Server, source: IdentityError },
 }
 
-/// A host that asks to become a member.
+/// The parameters of a host's request to join.
 #[derive(Debug)]
 pub struct Asking {
-    /// The host's name, and the address at which the others will reach it.
+    /// The host's name and advertised address.
     pub own: Server,
     pub key: NodeKey,
-    /// The epoch in which the host was a member, if it was one.
+    /// The cluster epoch in which the host was a member before, if any.
     pub was_in: Option<ClusterEpoch>,
-    /// The newest level that the host's agent understands.
+    /// The highest feature level that the host's agent supports.
     pub understands: Level,
     pub role: NodeRole,
 }
 
-/// The identity of a host that has joined, and its place in the cluster.
+/// The identity and membership of a host that has joined.
 #[derive(Debug)]
 pub struct Joined {
     pub identity: NodeIdentity,
-    /// The raft id of a host that is to be a server at once; nothing for a worker.
+    /// The Raft id if the host becomes a server immediately, or `None` for a worker.
     pub raft: Option<RaftId>,
-    /// The servers, and this node.
+    /// The servers and this node.
     pub members: Directory,
 }
 
-/// The answer of each of `servers`, in their order, all asked at once; takes at most some seconds.
+/// Probes all `servers` concurrently and returns the results in list order. Takes a few seconds at most.
 ///
-/// `own` is this node's name in the list, and isn't asked.
+/// The server named `own` is this node and is not contacted.
 pub async fn ask_all(servers: &[Server], secrets: &Secrets, own: &NodeName) -> Vec<(Server, Answer)> {
     let list = hash_of_names(servers).to_string();
     let questions = servers.iter().map(|server| async {
@@ -139,8 +139,8 @@ pub async fn ask_all(servers: &[Server], secrets: &Secrets, own: &NodeName) -> V
 /// Joins the cluster that `server` is in.
 ///
 /// # Errors
-/// Nothing is left half-done on this side after any of them. After `TimedOut` the cluster may know this host already;
-/// asking again with the same `key` gets the same node id.
+/// No error leaves partial state on this host. After `TimedOut` the cluster may already have admitted the host; a retry
+/// with the same `key` gets the same node id.
 pub async fn join(server: &Server, secrets: &Secrets, asking: &Asking) -> Result<Joined, JoinError> {
     let asked = |source| JoinError::Ask { server: server.clone(), source: Box::new(source) };
     let (greeted, secret) = ask(server, secrets, &asking.own.name).await.map_err(asked)?;
@@ -150,7 +150,7 @@ pub async fn join(server: &Server, secrets: &Secrets, asking: &Asking) -> Result
     greeted.admit(server, cluster, asking, None, prove).await
 }
 
-/// Joins the cluster that the host knows by `anchor`, with the key that is declared for the host.
+/// Joins the cluster identified by `anchor`, authenticating with the host's declared key.
 ///
 /// # Errors
 /// As [`join`].
@@ -168,8 +168,8 @@ pub async fn join_declared(
     greeted.admit(server, anchor.cluster, asking, Some(key.public()), prove).await
 }
 
-/// The error of a host that knows its cluster by the authority, and has not found it at `server`. `key` names the
-/// setting that says which cluster.
+/// Maps `error` for a host that identifies its cluster by CA and did not find that cluster at `server`. `key` names the
+/// setting that selects the cluster.
 pub(super) fn not_found(server: &Server, key: &'static str, error: AskError) -> JoinError {
     let server = server.clone();
     match error {
@@ -182,10 +182,10 @@ pub(super) fn not_found(server: &Server, key: &'static str, error: AskError) -> 
 }
 
 impl Joined {
-    /// The place in the cluster, from the answer of a server of `cluster` to a request to join.
+    /// Builds the result from the join reply of a server of `cluster`.
     ///
     /// # Errors
-    /// A refusal, or what can't be used.
+    /// The server refused, or its reply is invalid.
     pub(super) fn of(server: &Server, cluster: ClusterId, key: &NodeKey, reply: AdmitReply) -> Result<Self, JoinError> {
         let server = || server.clone();
         let admitted = match reply.result {
@@ -203,17 +203,17 @@ impl Joined {
     }
 }
 
-/// A server that has proved that it is of the cluster, over the connection for which the proof holds.
+/// A completed Hello exchange, with the connection to which its proofs are bound.
 struct Greeted {
     client: JoinClient<Channel>,
     transcript: Transcript,
-    /// The server's cluster; nothing where it is in none yet.
+    /// The server's cluster, or `None` if it is not in one yet.
     cluster: Option<ClusterId>,
     _tasks: Connection,
 }
 
 impl Greeted {
-    /// This server, if it has the name of the one that was called.
+    /// Checks that the responding server has the expected name.
     fn check_name(self, server: &Server) -> Result<Self, AskError> {
         let found = &self.transcript.server;
         if *found == server.name {
@@ -223,8 +223,7 @@ impl Greeted {
         }
     }
 
-    /// The server's answer to the request to join its `cluster`. `prove` makes the proof from the transcript and the
-    /// PKCS#10.
+    /// Requests admission to `cluster`. `prove` computes the proof from the transcript and the PKCS#10 request.
     async fn admit(
         mut self,
         server: &Server,
@@ -245,7 +244,7 @@ impl Greeted {
             role: encode_role(*role).into(),
             declared: declared.map(|key| key.to_string()),
         };
-        // The server has a shorter limit of its own, and its answer then says more.
+        // The server's own timeout is shorter, so that its more specific error arrives first.
         let reply = match tokio::time::timeout(ADMIT_TIMEOUT + HELLO_TIMEOUT, self.client.admit(admit)).await {
             Ok(Ok(reply)) => reply.into_inner(),
             Ok(Err(status)) => {
@@ -263,7 +262,7 @@ impl From<proto::Issued> for Issued {
     }
 }
 
-/// Ends the tasks of one connection.
+/// Cancels the tasks of one connection when dropped.
 pub(super) struct Connection(pub Tasks);
 
 impl Drop for Connection {
@@ -272,20 +271,20 @@ impl Drop for Connection {
     }
 }
 
-/// The server, once it has proved one of the secrets.
+/// Sends Hello and verifies that the server proves one of `secrets`. Returns the session and that secret.
 async fn ask<'a>(
     server: &Server,
     secrets: &'a Secrets,
     own: &NodeName,
 ) -> Result<(Greeted, &'a ClusterSecret), AskError> {
     let (greeted, proofs) = greet(server, own, stranger_client()).await?;
-    // The proof is checked before anything in the answer is believed.
+    // Verify the proof before trusting anything else in the reply.
     let is_proved = |secret: &ClusterSecret| proofs.iter().any(|proof| greeted.transcript.verify_server(secret, proof));
     let secret = secrets.find(is_proved).ok_or_else(|| AskError::Secret { server: server.clone() })?;
     Ok((greeted.check_name(server)?, secret))
 }
 
-/// The process that answers Hello at the address of `server`, and its proofs of secrets.
+/// Sends Hello to the address of `server`. Returns the session and the server's unverified proofs.
 async fn greet(server: &Server, own: &NodeName, client: ClientConfig) -> Result<(Greeted, Vec<Vec<u8>>), AskError> {
     let stream = connect::connect(&server.address, Arc::new(client)).await?;
     let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();

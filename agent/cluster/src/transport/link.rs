@@ -1,10 +1,10 @@
-//! The links of a node, one to each server: a connection, and between servers also a bounded queue, with a task that
-//! carries it over one stream, again and again.
+//! A node's links, one to each server. A link is a connection. Between servers it also has a bounded queue of Raft
+//! messages and a task that sends them over one stream, reconnecting as needed.
 //!
 //! ```text
-//!           directory changes            stream ends: what is queued is dropped, the peer reported unreachable
-//!  (none) ───────────────────▶ streaming ─────────────────────────────▶ waiting (50 ms, doubling up to 500 ms,
-//!                                  ▲                                        │   or until the peer calls)
+//!           directory changes            stream ends: queue is dropped, peer is reported unreachable
+//!  (none) ───────────────────▶ streaming ─────────────────────────────▶ backoff (50 ms, doubling up to 500 ms,
+//!                                  ▲                                        │   or until the peer connects)
 //!                                  └────────────────────────────────────────┘
 //! ```
 
@@ -32,23 +32,23 @@ use super::incarnations::Hello;
 use super::{Directory, Inbound, MAX_MESSAGE, Member, Shared, Tasks, connect};
 use crate::pki::{Expected, NodeIdentity, member_client};
 
-/// Most messages that wait for one peer.
+/// Maximum number of messages queued per peer.
 pub const QUEUE_MESSAGES: usize = 4096;
-/// Most bytes that wait for one peer.
+/// Maximum number of bytes queued per peer.
 const QUEUE_BYTES: usize = 64 << 20;
-/// Most messages of one frame.
+/// Maximum number of messages per frame.
 pub const BATCH_MESSAGES: usize = 256;
-/// A frame that has this many bytes takes no further message, so it stays below 8 MiB.
+/// A frame of this size takes no further messages, which keeps it below 8 MiB.
 const BATCH_BYTES: usize = 1 << 20;
-/// Frames that were taken off the queue and that the connection hasn't taken yet.
+/// Maximum number of frames that are dequeued but not yet taken by the connection.
 const FRAMES_IN_FLIGHT: usize = 2;
 pub const FIRST_BACKOFF: Duration = Duration::from_millis(50);
 const LAST_BACKOFF: Duration = Duration::from_millis(500);
-/// How long a worker keeps a connection to a server that it has nothing to say to. With thousands of hosts, checking
-/// whether each such connection lives would be most of the servers' work.
+/// How long a worker keeps an idle connection to a server. With thousands of hosts, keepalives on idle connections
+/// would otherwise dominate the servers' load.
 const MAX_UNUSED: Duration = Duration::from_secs(60);
 
-/// The links of this node, one to each other server.
+/// This node's links, one to each other server.
 #[derive(Default)]
 pub struct Links(RwLock<Table>);
 
@@ -63,14 +63,14 @@ struct Link {
     queue: mpsc::Sender<Queued>,
     waiting_bytes: Arc<AtomicUsize>,
     channel: OnDemand,
-    /// Woken when the peer has called this node, and so can be called, too.
+    /// Notified when the peer connects to this node, which shows that the peer is reachable.
     called: Arc<Notify>,
     fault: Fault,
-    /// Dropped with the link, which ends the link's task.
+    /// Dropped with the link, which cancels the link's task.
     _alive: watch::Sender<()>,
 }
 
-/// The reason why the last stream ended, unless the peer was reached since. All clones belong to one link.
+/// The reason why a link's last stream ended, cleared when the peer is reached. Clones share the value.
 #[derive(Clone)]
 struct Fault(Arc<Mutex<Option<String>>>);
 
@@ -90,8 +90,7 @@ struct Queued {
 }
 
 impl Links {
-    /// Queues each message with the link of its receiver. Returns the receivers whose messages were dropped for want of
-    /// room.
+    /// Queues each message on the link of its recipient. Returns the recipients whose messages did not fit.
     pub fn offer(&self, messages: Vec<Message>) -> BTreeSet<RaftId> {
         let table = self.0.read().expect("nothing panics while it holds this lock");
         let mut dropped = BTreeSet::new();
@@ -108,19 +107,19 @@ impl Links {
         dropped
     }
 
-    /// The connection to a member, made when it is first used.
+    /// Returns the channel to a member. It connects on first use.
     pub fn channel(&self, node: NodeId) -> Option<Channel> {
         let table = self.0.read().expect("nothing panics while it holds this lock");
         table.links.get(&node).map(|link| link.channel.use_it())
     }
 
-    /// The same connection, kept open for as long as the second value lives.
+    /// Like [`Self::channel`], but also returns a guard that keeps the connection open.
     pub fn lasting_channel(&self, node: NodeId) -> Option<(Channel, Arc<()>)> {
         let table = self.0.read().expect("nothing panics while it holds this lock");
         table.links.get(&node).map(|link| link.channel.go_on_using_it())
     }
 
-    /// Closes connections on which no call was made since this was called last.
+    /// Closes the connections that were not used since the previous call.
     pub fn close_unused(&self) {
         self.change(|table| {
             for link in table.links.values_mut() {
@@ -129,13 +128,13 @@ impl Links {
         });
     }
 
-    /// The reason why a member can't be reached, for each such member.
+    /// Returns the unreachable members, each with the reason.
     pub fn faults(&self) -> BTreeMap<NodeId, String> {
         let table = self.0.read().expect("nothing panics while it holds this lock");
         table.links.iter().filter_map(|(node, link)| Some((*node, link.fault.get()?))).collect()
     }
 
-    /// Has the link try its peer now, if it is waiting to do so.
+    /// Ends the link's backoff early, because its peer has connected to this node.
     pub fn called_by(&self, node: NodeId) {
         let table = self.0.read().expect("nothing panics while it holds this lock");
         if let Some(link) = table.links.get(&node) {
@@ -164,7 +163,7 @@ impl Link {
     }
 }
 
-/// Keeps one link to each other server of the directory, once this node is a member itself.
+/// Maintains one link to each other server in the directory, once this node is a member.
 pub async fn follow_directory(shared: Arc<Shared>) {
     let mut directory = shared.directory.clone();
     let mut identity = shared.identity.subscribe();
@@ -178,21 +177,20 @@ pub async fn follow_directory(shared: Arc<Shared>) {
             trusted.clone_from(&own.issued.authorities);
             shared.links.change(|table| {
                 if trusts_less {
-                    // The other sides of these connections may have certificates of an authority that isn't trusted any
-                    // more.
+                    // The peers of these connections may have certificates from a CA that is no longer trusted.
                     table.links.clear();
                 }
                 table.match_members(&members, &own, &shared);
             });
             shared.side_channels.retain(|node, member| !trusts_less && members.get(node) == Some(member));
         }
-        // At a shutdown both senders may be gone; then this task has been ended, or soon is.
+        // At shutdown both senders may be dropped, and this task is about to be cancelled.
         tokio::select! {
             changed = directory.changed() => if changed.is_err() { return },
             changed = identity.changed() => if changed.is_err() { return },
             _ = unused.tick() => {
                 shared.side_channels.close_unused();
-                // Servers keep their connections for raft's messages.
+                // Servers keep their connections open for Raft messages.
                 if shared.raft().is_none() {
                     shared.links.close_unused();
                 }
@@ -232,8 +230,8 @@ fn open_link(node: NodeId, member: Member, own: &Arc<NodeIdentity>, shared: &Arc
     let (queue, waiting) = mpsc::channel(QUEUE_MESSAGES);
     let waiting_bytes = Arc::new(AtomicUsize::new(0));
     let called = Arc::new(Notify::new());
-    // Every server carries raft's messages, also one whose state doesn't say yet that it is a server, since it still
-    // replays its log.
+    // Every server sends Raft messages, even if it is still replaying its log and its state does not list it as a
+    // server yet.
     if let Some(raft) = shared.raft() {
         let Server { name, address } = shared.own.clone();
         let carrier = Carrier {
@@ -261,8 +259,8 @@ fn open_link(node: NodeId, member: Member, own: &Arc<NodeIdentity>, shared: &Arc
     Link { member, queue, waiting_bytes, channel, called, fault, _alive: alive }
 }
 
-/// A connection that is made when it is used. It shows the certificate that this node has by then, and ends with the
-/// sender of `gone`; `reached` is called when it is made.
+/// Creates a connection that opens on first use, presents this node's certificate as of that time, and closes when the
+/// sender of `gone` is dropped. `reached` is called on each successful connect.
 pub fn on_demand(
     node: NodeId,
     member: &Member,
@@ -288,7 +286,7 @@ pub fn on_demand(
     OnDemand::new(move || endpoint.connect_with_connector_lazy(connector.clone()))
 }
 
-/// Spawns the tasks of a link's connections, which end when the link does.
+/// Executor for the tasks of a link's connections. The tasks are cancelled when the link is dropped.
 #[derive(Clone)]
 struct LinkTasks {
     tasks: Tasks,
@@ -308,7 +306,7 @@ impl<F: Future + Send + 'static> hyper::rt::Executor<F> for LinkTasks {
     }
 }
 
-/// The parts with which the task of a link works.
+/// The task that sends a link's queued Raft messages.
 struct Carrier {
     node: NodeId,
     member: Member,
@@ -325,9 +323,9 @@ struct Carrier {
     inbound: Arc<dyn Inbound>,
 }
 
-/// The end of a stream.
+/// The reason why a stream ended.
 enum Ended {
-    /// The peer first wants to hear this token.
+    /// The peer requires a reconnect with this incarnation token.
     Asked(u64),
     Failed(String),
 }
@@ -347,7 +345,7 @@ impl Carrier {
                 Ended::Failed(reason) => reason,
             };
             self.fault.set(Some(reason.clone()));
-            // A peer that ends each stream at once is reported as unreachable only once.
+            // Warn only once about a peer that ends every stream immediately.
             let lasted = begun.elapsed() > LAST_BACKOFF * 4;
             if !said || (lasted && self.connected.swap(false, Ordering::Relaxed)) {
                 warn!(peer = %self.member.name, address = %self.member.address, reason, "peer is unreachable");
@@ -366,7 +364,7 @@ impl Carrier {
         }
     }
 
-    /// Sends the queued messages until the stream ends, and returns why it did.
+    /// Sends queued messages until the stream ends, and returns the reason.
     async fn stream(&mut self) -> Ended {
         let (frames, outgoing) = mpsc::channel(FRAMES_IN_FLIGHT);
         let mut client = PeerClient::new(self.channel.clone());
@@ -375,11 +373,11 @@ impl Carrier {
         let mut introduced = false;
         loop {
             let step = async {
-                // Either the call no longer reads, or the link is gone: both are about to end this.
+                // The call has stopped reading or the link was dropped. Either is about to cancel this future.
                 let is_ending = std::future::pending();
-                // Room comes first, so that a message that was taken off the queue has somewhere to go.
+                // Reserve capacity first, so that a dequeued message can always be sent.
                 let Ok(room) = frames.reserve().await else { return is_ending.await };
-                // Sent also without messages: a node that is no server any more hears of it this way.
+                // Sent even without messages, because this is how a demoted server learns of its demotion.
                 if !introduced {
                     introduced = true;
                     return room.send(self.hello());
@@ -427,9 +425,9 @@ impl Carrier {
         }
     }
 
-    /// Drops queued messages until the peer is called again: they would be stale by then. A peer that calls can be
-    /// reached, and is called back, but not before `earliest`: two that end each other's streams at once would never
-    /// wait.
+    /// Waits out the backoff and drops queued messages, which would be stale afterwards. The wait ends early if the
+    /// peer connects, but not before `earliest`: otherwise two nodes that end each other's streams immediately would
+    /// never back off.
     async fn drop_queued_for(&mut self, backoff: Duration, earliest: Instant) {
         let called = async {
             self.called.notified().await;
@@ -450,7 +448,7 @@ impl Carrier {
     }
 }
 
-/// One frame of `first` and the messages queued behind it.
+/// Builds one frame from `first` and the messages queued after it.
 fn batch(
     first: Queued,
     queue: &mut mpsc::Receiver<Queued>,
@@ -471,7 +469,7 @@ fn batch(
     RaftFrame { cluster: cluster.to_string(), sender: own.0, messages, ..RaftFrame::default() }
 }
 
-/// A status in words for a person: the peer's own, or the fault on the way.
+/// Describes a status for the operator: the transport error if there is one, otherwise the peer's message.
 pub fn describe(status: &tonic::Status) -> String {
     match std::error::Error::source(status) {
         Some(cause) => error_chain(cause),

@@ -1,4 +1,4 @@
-//! The port for members and for hosts that join: TLS 1.3 and HTTP/2, with a limit on everything.
+//! The listener for members and joining hosts: TLS 1.3 and HTTP/2, with a limit on every resource.
 
 use std::convert::Infallible;
 use std::io::{self, ErrorKind};
@@ -27,52 +27,51 @@ use super::rate_limit::Place;
 use super::{IDLE_KEEPALIVE, KEEPALIVE_TIMEOUT, MAX_FRAME, Shared, Side};
 use crate::pki::peer_of;
 
-/// How long a TLS handshake may take.
+/// Timeout for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most connections of members. Each worker has one to the server that it follows, one to the server that helps to
-/// renew its lease, and for a minute one to the leader when it has proposed something.
+/// Maximum number of member connections. Each worker has one to the server that it follows, one to the server that
+/// renews its lease, and, for a minute after a proposal, one to the leader.
 const MAX_PEERS: usize = 20_000;
-/// How long a connection without a member's certificate may last; a join takes far less.
+/// Maximum lifetime of a connection without a member certificate. A join takes far less.
 const STRANGER_LIFETIME: Duration = Duration::from_secs(60);
-/// Most calls on such a connection; a join takes two.
+/// Maximum number of calls on an unauthenticated connection. A join needs two.
 const MAX_STRANGER_CALLS: u32 = 16;
-/// How long a removed node has to hear that it was removed.
+/// How long a removed node's connection stays open, so that the node learns of its removal.
 const LAST_WORDS: Duration = Duration::from_secs(1);
-/// Largest message of the join protocol.
+/// Maximum message size in the join protocol.
 const MAX_JOIN: usize = 64 * 1024;
-/// Most calls at a time on one connection: of a member, and of anybody else.
+/// Maximum number of concurrent calls per connection, for members and for unauthenticated peers.
 const MAX_STREAMS: u32 = 64;
 const MAX_STRANGER_STREAMS: u32 = 4;
 const MAX_HEADERS: u32 = 16 * 1024;
-/// Bytes that a peer may send ahead of this node's reading, for each stream and each connection.
+/// HTTP/2 flow-control window in bytes, per stream and per connection.
 const WINDOW: u32 = 8 << 20;
 const STRANGER_WINDOW: u32 = 64 * 1024;
-/// Most streams that a client may open and reset before they are looked at.
+/// Maximum number of streams that a client may open and reset before they are accepted.
 const MAX_PENDING_RESETS: usize = 20;
-/// The beginning of the paths of all calls between members.
+/// Path prefix of the `Peer` service.
 const PEER_PATH: &str = "/blixard.peer.v1.Peer/";
-/// Least time between two warnings about what came from the network.
+/// Minimum interval between warnings about refused connections and requests.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
-/// An answer on its way.
 type Answering = BoxFuture<'static, Result<ApiResponse, Infallible>>;
 
-/// The other side of a connection, as far as it is known; each request carries it.
+/// What is known about the remote end of a connection. Attached to each request.
 #[derive(Clone)]
 pub struct Caller {
     pub remote: SocketAddr,
-    /// The member in its certificate, if it has shown one.
+    /// The member named in the client certificate, if one was presented.
     pub peer: Option<NodeId>,
-    /// SHA-256 of the certificate that this node has shown it.
+    /// SHA-256 of the certificate that this node presented.
     pub leaf: Hash,
-    /// The nonce that its next Admit must answer.
+    /// The challenge that the caller's next Admit must respond to.
     pub challenge: Arc<Mutex<Option<Challenge>>>,
 }
 
-/// Opens the port. `[::]` is every address of the host, so those of IPv4 where its kernel has no IPv6.
+/// Binds the port. `[::]` means all addresses, and falls back to `0.0.0.0` if the kernel has no IPv6.
 ///
 /// # Errors
-/// The operating system's.
+/// The error from the operating system.
 pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let bound = TcpListener::bind(address).await;
     match &bound {
@@ -83,7 +82,7 @@ pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     }
 }
 
-/// Accepts connections until it is dropped.
+/// Accepts connections until the future is dropped.
 pub async fn run(listener: TcpListener, shared: Arc<Shared>) {
     let peer = PeerServer::new(PeerService::new(shared.clone()));
     let join = JoinServer::new(Door::new(shared.clone()));
@@ -101,7 +100,7 @@ pub async fn run(listener: TcpListener, shared: Arc<Shared>) {
             },
             Err(error) => {
                 warn!(%error, "cannot accept a connection");
-                // Most likely there are no file descriptors left: one must be closed first.
+                // File descriptors are most likely exhausted, so wait for one to be closed.
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
@@ -193,7 +192,7 @@ impl Port {
                 return Box::pin(std::future::pending());
             }
             request.extensions_mut().insert(caller.clone());
-            // Each service answers "unimplemented" to a call that it doesn't know.
+            // Each service returns `Unimplemented` for an unknown method.
             let is_of = |path| request.uri().path().starts_with(path);
             match caller.peer {
                 Some(_) if is_of(PEER_PATH) => tower::Service::call(&mut peer.clone(), request),
@@ -201,7 +200,7 @@ impl Port {
                     let shared = shared.clone();
                     Box::pin(async move { Ok(shared.api(peer, request.map(Body::new)).await) })
                 }
-                // Refused before its frame is read, which may be large.
+                // Refuse before reading the body, which may be large.
                 None if is_of(PEER_PATH) => Box::pin(std::future::ready(Ok(no_certificate().into_http()))),
                 _ => tower::Service::call(&mut join.clone(), request),
             }
@@ -225,7 +224,7 @@ impl Port {
     }
 }
 
-/// Faults of others: a warning once in a while, otherwise logged for debugging, so that nobody can fill the journal.
+/// Limits warnings about peers to one per interval and logs the rest at debug level, so peers cannot flood the journal.
 #[derive(Default)]
 pub struct Noise(Mutex<Option<Instant>>);
 

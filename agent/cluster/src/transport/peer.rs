@@ -1,4 +1,4 @@
-//! The calls between members: the stream of Raft messages, the rows of snapshots, and forwarded commands.
+//! The RPCs between members: the Raft stream, snapshot transfer and command forwarding.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,12 +30,12 @@ use super::{
     ForwardError, MAX_COMMAND, MAX_FRAME, Member, Refused, Shared, agent_info, connect, directory, frame, snapshot,
 };
 
-/// Longest wait for a forwarded command, whatever its sender asks.
+/// Upper bound on the timeout that the sender of a forwarded command may request.
 const MAX_FORWARD: Duration = Duration::from_secs(120);
-/// A frame with more bytes of messages has a large manifest in it.
+/// Size in bytes above which a frame is assumed to contain a large manifest.
 const LARGE_FRAME: usize = 256 << 10;
 
-/// The service for other members.
+/// The `Peer` gRPC service.
 pub struct PeerService {
     pub(super) shared: Arc<Shared>,
 }
@@ -45,7 +45,7 @@ impl PeerService {
         Self { shared }
     }
 
-    /// The member that calls, this node, and their cluster.
+    /// Returns the calling member, this node and their cluster.
     pub(super) fn authenticate<T>(&self, request: &Request<T>) -> Result<(NodeId, NodeId, ClusterId), Status> {
         let caller = request.extensions().get::<Caller>().expect("the listener adds it to each request");
         let identity = self.shared.identity.borrow().clone();
@@ -55,8 +55,8 @@ impl PeerService {
         }
     }
 
-    /// The raft id that a member has introduced itself with. A member that has joined or become a server after this
-    /// node's last news is believed; for all others the directory counts.
+    /// Processes a member's introduction and returns the Raft id that it claims. The introduction is trusted if the
+    /// member joined or was promoted after this node's directory was last updated. Otherwise the directory prevails.
     async fn meet(&self, peer: NodeId, introduction: &proto::Member) -> Option<RaftId> {
         let (_, member) = Member::decode(introduction).ok().filter(|(node, _)| *node == peer)?;
         let (is_news, known) = {
@@ -72,8 +72,8 @@ impl PeerService {
         member.raft
     }
 
-    /// Answers a member that takes this node for a server, which it isn't. A server that was away for long learns at
-    /// least that it was dismissed, since each server that it knows may have become a worker.
+    /// Rejects a Raft stream because this node is not a server. A demoted sender is still notified of its demotion,
+    /// because after a long outage every server that it knows may have become a worker.
     async fn turn_away(
         &self,
         peer: NodeId,
@@ -89,7 +89,7 @@ impl PeerService {
         Err(Status::unavailable(format!("node {own} is no server")))
     }
 
-    /// The end of a stream that begins with this Hello, if it has to end.
+    /// Checks the incarnation in `hello`. Returns the final response if the stream must end.
     fn judge(&self, peer: NodeId, hello: Hello) -> Option<RaftEnd> {
         let directory = self.shared.directory.borrow().clone();
         let verdict = self.shared.incarnations.judge(peer, hello, |node| directory.get(node).is_some());
@@ -100,7 +100,7 @@ impl PeerService {
         end_of(verdict)
     }
 
-    /// Returns the end of a process's stream once another process speaks for its node.
+    /// Waits until another process replaces the sender of `hello`, and returns the final response for its stream.
     async fn succession(&self, peer: NodeId, hello: Option<Hello>) -> Option<RaftEnd> {
         match hello {
             Some(hello) => end_of(self.shared.incarnations.succession(peer, hello.incarnation).await),
@@ -157,8 +157,8 @@ impl Peer for PeerService {
             if claimed.is_some_and(|raft| directory.is_dismissed(peer, raft)) {
                 return Ok(Response::new(RaftEnd { dismissed: true, ..RaftEnd::default() }));
             }
-            // A frame with a large manifest takes some 10 ms to read, as many to decode and as many for raft. The loop is on
-            // this thread, and hears its clock in between.
+            // A frame with a large manifest takes about 10 ms each to read, to decode and to step through Raft. The
+            // event loop shares this thread, so yield in between to let it process its ticks.
             let is_large = frame.messages.iter().map(Vec::len).sum::<usize>() > LARGE_FRAME;
             if is_large {
                 tokio::task::yield_now().await;
@@ -266,12 +266,12 @@ fn end_of(verdict: Verdict) -> Option<RaftEnd> {
     }
 }
 
-/// The refusal of a caller that is no member.
+/// Returns the status for a caller without a member certificate.
 pub fn no_certificate() -> Status {
     Status::unauthenticated("this call needs a client certificate of this node's cluster")
 }
 
-/// The status by which a node hears that its frame or its call is refused. Every [`Refused`] gets its status here.
+/// Maps a [`Refused`] to the gRPC status that the peer receives.
 pub fn status_of(error: &Refused) -> Status {
     let code = match error {
         Refused::Cluster { .. }
@@ -289,7 +289,7 @@ fn too_large(bytes: usize) -> String {
     format!("the command has {bytes} bytes, and at most {MAX_COMMAND} are taken: make it smaller")
 }
 
-/// The client side of `Forward`.
+/// Client side of the `Forward` RPC.
 pub async fn call_forward(
     channel: Channel,
     to: NodeId,
@@ -319,9 +319,9 @@ pub async fn call_forward(
     }
 }
 
-/// Whether the command may have reached the node that was to propose it.
+/// Returns whether the command may have reached the node that should propose it.
 fn was_sent(status: &Status) -> bool {
-    // The other side answers these before it looks at the command.
+    // The peer returns these codes before it looks at the command.
     let is_refused = matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented);
     connect::had_connection(status) && !is_refused
 }

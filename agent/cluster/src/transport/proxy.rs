@@ -1,5 +1,5 @@
-//! Questions to the local API that are passed on to another host: to a server, which answers as it answers its own
-//! clients, or to the host of an instance.
+//! Proxies local API requests to another host: to a server, which serves them like those of its own clients, or to the
+//! host of an instance.
 
 use blixard_core::types::NodeId;
 use blixard_sys::error_chain;
@@ -10,25 +10,25 @@ use tower::ServiceExt as _;
 use super::connect;
 use super::replay_body::Held;
 
-/// The common beginning of both kinds of paths below.
+/// Common prefix of the two path prefixes below.
 pub(super) const API_PATHS: &str = "/blixard.api.v1.";
-/// Paths of the local API's calls.
+/// Path prefix of the API's RPCs.
 pub const API: &str = "/blixard.api.v1.Api/";
-/// Paths of the same calls for a host that has to answer itself and must not pass them on. Agents that don't know these
-/// paths say so.
+/// Path prefix of the same RPCs when the receiving host must serve them itself and not proxy them. Older agents respond
+/// with `Unimplemented`.
 const HOST: &str = "/blixard.api.v1.Host/";
-/// A header of an answer that sends the caller to another server: this one has not looked at the question.
+/// Response header that says that this server did not process the request, so the caller should try another.
 pub const NOT_HERE: &str = "blixard-not-here";
-/// The status of an answer to a call that isn't known.
+/// The gRPC status code for an unknown method.
 const UNIMPLEMENTED: &str = "12";
 
-/// A question to a host's API, and its answer.
+/// A request to a host's API.
 pub type ApiRequest = http::Request<Body>;
 pub type ApiResponse = http::Response<Body>;
-/// A question that can be asked of one server after the other.
+/// A request that can be retried on several servers.
 pub type HeldRequest = http::Request<Held>;
 
-/// The reason why a server has not answered a question that was passed on to it.
+/// An error while proxying a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PassError {
     #[error("node {to} can't be asked: {reason}")]
@@ -39,12 +39,12 @@ pub enum PassError {
     Older { to: NodeId },
 }
 
-/// Marks a question, so that the host that gets it answers itself and doesn't pass it on.
+/// Marks a request so that the receiving host serves it and does not proxy it.
 pub fn mark_for_host(question: &mut HeldRequest) {
     replace(question, API, HOST);
 }
 
-/// Removes that mark. Returns whether there was one.
+/// Removes the mark set by [`mark_for_host`]. Returns whether the request was marked.
 pub fn unmark_for_host(question: &mut ApiRequest) -> bool {
     replace(question, HOST, API)
 }
@@ -55,7 +55,7 @@ fn replace<B>(question: &mut http::Request<B>, from: &str, to: &str) -> bool {
     true
 }
 
-/// The answer of `to`, which may be a stream.
+/// Sends the request to `to` and returns the response, which may be a stream.
 pub(super) async fn pass_on(
     channel: Option<Channel>,
     to: NodeId,

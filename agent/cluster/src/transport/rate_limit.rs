@@ -1,6 +1,8 @@
-//! The limits for strangers, who have shown no member's certificate (yet): connections, handshakes and tries to join.
-//! Each holds for all strangers together and for one address, so none keeps the others out. Handshakes and strangers
-//! are counted apart, so strangers that stay keep no member out. `listener` limits each single connection.
+//! Limits on the connections, handshakes and join attempts of peers that have not presented a member certificate.
+//!
+//! The limits apply globally and per address, so that one peer cannot lock out the others. Handshakes are counted
+//! separately from unauthenticated connections, so that long-lived ones cannot lock out members. Per-connection limits
+//! are in `listener`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -9,20 +11,20 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Most TLS handshakes under way: of all addresses, and of one.
+/// Maximum number of concurrent TLS handshakes: (global, per address).
 const MAX_HANDSHAKES: (usize, usize) = (64, 16);
-/// Most connections without a member's certificate: of all addresses, and of one.
+/// Maximum number of connections without a member certificate: (global, per address).
 const MAX_STRANGERS: (usize, usize) = (64, 16);
-/// Most connections of one address a minute, those of members too: a peer that restarts is called twice a second at
-/// most.
+/// Maximum number of new connections per address and minute, including those of members. A member reconnects to a
+/// restarting peer at most twice per second.
 const MAX_CONNECTIONS: u32 = 1200;
-/// Most failed tries to join a minute: of all addresses, and of one. A host that waits for a person tries less often.
+/// Maximum failed join attempts per minute: (global, per address). A host waiting for an operator retries less often.
 const MAX_TRIES: (u32, u32) = (200, 20);
-/// Most addresses that are told apart, by far more than a cluster has nodes. All others share one count.
+/// Maximum number of addresses tracked individually, far more than a cluster has nodes. The rest share one counter.
 const MAX_ADDRESSES: usize = 16_384;
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// The reason why a stranger is turned away.
+/// The limit that a peer has exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TooMany {
     #[error("too many TLS handshakes are under way")]
@@ -35,7 +37,7 @@ pub enum TooMany {
     Tries,
 }
 
-/// The places and tries that strangers have taken.
+/// Tracks connections and join attempts against the limits.
 #[derive(Default)]
 pub struct Strangers(Mutex<Taken>);
 
@@ -45,7 +47,7 @@ struct Taken {
     each: BTreeMap<Origin, Share>,
 }
 
-/// An IPv4 address, or a network of IPv6 addresses that is given to one customer; nothing for those that aren't told apart.
+/// An IPv4 address or an IPv6 /64 network. `None` stands for all addresses that are not tracked individually.
 type Origin = Option<IpAddr>;
 
 #[derive(Default)]
@@ -56,7 +58,7 @@ struct Share {
     tries: Window,
 }
 
-/// The number of events in a minute.
+/// Counts events in a fixed one-minute window.
 #[derive(Default)]
 struct Window {
     began: Option<Instant>,
@@ -71,7 +73,7 @@ impl Window {
         &mut self.count
     }
 
-    /// Counts one more event. Returns whether that is within the limit.
+    /// Counts one event. Returns whether the count is within `limit`.
     fn takes(&mut self, limit: u32, now: Instant) -> bool {
         let count = self.count(now);
         *count = count.saturating_add(1);
@@ -104,10 +106,10 @@ impl Taken {
 }
 
 impl Strangers {
-    /// A place for a connection of `remote`, on which TLS is to be agreed.
+    /// Acquires a permit for a TLS handshake with `remote`.
     ///
     /// # Errors
-    /// That there is none.
+    /// `Connections` or `Handshakes` if that limit is reached.
     pub fn connect(self: &Arc<Self>, remote: IpAddr, now: Instant) -> Result<Place, TooMany> {
         let mut taken = self.taken();
         let origin = taken.origin(remote, now);
@@ -123,20 +125,20 @@ impl Strangers {
         Ok(Place { strangers: self.clone(), origin, stranger: false })
     }
 
-    /// Counts a try to join of `remote`, until [`Self::forgive`], and refuses it if there were too many.
+    /// Counts a join attempt from `remote`. [`Self::refund_attempt`] undoes this.
     ///
     /// # Errors
-    /// That it may not for now.
+    /// `JoinAttempts` if the limit is exceeded.
     pub fn try_join(&self, remote: IpAddr, now: Instant) -> Result<(), TooMany> {
         let mut taken = self.taken();
         let origin = taken.origin(remote, now);
         let (all, own) = taken.shares(origin);
-        // A stranger that has used up its own tries takes none from the others.
+        // An address that has exhausted its own attempts does not consume the global budget.
         let may = own.tries.takes(MAX_TRIES.1, now) && all.tries.takes(MAX_TRIES.0, now);
         if may { Ok(()) } else { Err(TooMany::Tries) }
     }
 
-    /// Uncounts the last try of `remote`, which has succeeded.
+    /// Refunds the last attempt from `remote`, which has succeeded.
     pub fn forgive(&self, remote: IpAddr, now: Instant) {
         let mut taken = self.taken();
         let origin = taken.origin(remote, now);
@@ -152,19 +154,19 @@ impl Strangers {
     }
 }
 
-/// A connection's place, given up when it is dropped.
+/// A connection's slot, released on drop.
 pub struct Place {
     strangers: Arc<Strangers>,
     origin: Origin,
-    /// Whether TLS was agreed without a certificate.
+    /// Whether the handshake completed without a client certificate.
     stranger: bool,
 }
 
 impl Place {
-    /// Notes that TLS was agreed without a certificate.
+    /// Converts the handshake permit into a permit for an unauthenticated connection.
     ///
     /// # Errors
-    /// That there is no place for another such connection.
+    /// `Unauthenticated` if that limit is reached.
     pub fn stay_stranger(mut self) -> Result<Self, TooMany> {
         let shared = self.strangers.clone();
         let mut taken = shared.taken();
@@ -194,7 +196,7 @@ impl Drop for Place {
     }
 }
 
-/// The address by which a remote one is counted: for IPv6 that of its network.
+/// Returns the address under which `remote` is counted: its /64 network for IPv6.
 pub fn origin_of(remote: IpAddr) -> IpAddr {
     match remote.to_canonical() {
         IpAddr::V6(address) => {
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_address_takes_only_its_own_share_of_the_handshakes() {
+    async fn handshakes_are_limited_per_address_and_globally() {
         let (strangers, now) = (Arc::new(Strangers::default()), Instant::now());
         let mut all = Vec::new();
         for number in 0..4 {
@@ -238,7 +240,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn strangers_that_stay_leave_room_for_handshakes_and_take_only_their_own_share() {
+    async fn unauthenticated_connections_are_limited_and_do_not_block_handshakes() {
         let (strangers, now) = (Arc::new(Strangers::default()), Instant::now());
         let connect = |number| strangers.connect(address(number), now).unwrap();
         let mut staying: Vec<Place> =
@@ -254,7 +256,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_connects_only_so_often_a_minute() {
+    async fn connections_per_minute_are_limited_per_address() {
         let (strangers, now) = (Arc::new(Strangers::default()), Instant::now());
         for _ in 0..MAX_CONNECTIONS {
             drop(strangers.connect(address(1), now).unwrap());
@@ -265,7 +267,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tries_that_fail_are_limited_of_one_address_and_of_all() {
+    async fn failed_join_attempts_are_limited_per_address_and_globally() {
         let (strangers, now) = (Strangers::default(), Instant::now());
         for _ in 0..100 {
             assert_eq!(strangers.try_join(address(0), now), Ok(()));
@@ -282,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_remembered_of_addresses_is_bounded() {
+    async fn the_number_of_tracked_addresses_is_bounded() {
         let (strangers, now) = (Arc::new(Strangers::default()), Instant::now());
         for number in 0..17_000 {
             drop(strangers.connect(address(number), now));
@@ -293,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_one_customer_are_one() {
+    fn addresses_in_one_ipv6_network_share_an_origin() {
         let origin = |text: &str| origin_of(text.parse().unwrap());
         assert_eq!(origin("2001:db8::1"), origin("2001:db8::ffff:0:0:1"));
         assert_ne!(origin("2001:db8::1"), origin("2001:db8:0:1::1"));

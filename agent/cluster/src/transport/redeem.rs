@@ -1,8 +1,8 @@
-//! Joining with a token. The host knows the cluster by the hash of its authority's key, and shows the token's secret
-//! only to a member for which that authority has vouched.
+//! Joining with a token. The host authenticates the cluster by the hash of its CA key, and sends the token's secret
+//! only to a member certified by that CA.
 //!
-//! A token makes a host a node, and no more. The host gets no cluster secret, so it can neither open the sealed key nor
-//! vouch for others; a node with the secret signs for it. So at least two hosts should have the secret.
+//! A token grants membership and nothing else. The host does not receive the cluster secret, so it can neither unseal
+//! the CA key nor certify others; a node with the secret signs for it. At least two hosts should have the secret.
 
 use std::sync::Arc;
 
@@ -19,11 +19,11 @@ use super::link::describe;
 use super::{Candidate, Credential, Tasks, connect};
 use crate::pki::{JoinToken, joining_client};
 
-/// Joins the token's cluster by way of `server`.
+/// Joins the token's cluster through `server`.
 ///
 /// # Errors
-/// Nothing is left half-done on this side after any of them. After `TimedOut` the token may be used up; asking again with
-/// the same `key` gets the same node id.
+/// No error leaves partial state on this host. After `TimedOut` the token may be consumed; a retry with the same `key`
+/// gets the same node id.
 pub async fn redeem(server: &Server, token: &JoinToken, asking: &Asking) -> Result<Joined, JoinError> {
     let Asking { own, key, was_in, understands, role } = asking;
     let server = || server.clone();

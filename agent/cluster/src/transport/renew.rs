@@ -1,5 +1,5 @@
-//! The next certificate of a member, from a server that can sign. It is issued for the key with which the member has
-//! joined, so only that member can use it, whoever asks. So an expired certificate is no obstacle.
+//! Certificate renewal through a server that can sign. The certificate is issued for the key with which the member
+//! joined, so only that member can use it, whoever requests it. Renewal therefore works with an expired certificate.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -18,10 +18,10 @@ use super::link::describe;
 use super::{Tasks, Transport};
 use crate::pki::{Clock, IdentityError, NodeIdentity, TlsError, renewing_client};
 
-/// How long one server may take to answer, beyond the connection.
+/// Timeout for a server's response, excluding the time to connect.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The reason why a member has renewed no certificate.
+/// An error while requesting a certificate from one member.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewError {
     #[error("cannot ask for it")]
@@ -38,18 +38,18 @@ pub enum RenewError {
     Issued { address: Address, source: IdentityError },
 }
 
-/// The certificate that a member shows.
+/// The status of a member's certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
     pub expires: Timestamp,
-    /// The time until it expires.
+    /// The time until expiry.
     pub left: Duration,
-    /// The reason why it can't be renewed, if there is one.
+    /// The reason why renewal fails, if it does.
     pub fault: Option<String>,
 }
 
 impl Transport {
-    /// The certificate that this node shows; nothing where it is no member.
+    /// Returns the status of this node's certificate, or `None` if the node is not a member.
     pub fn certificate(&self) -> Option<Certificate> {
         let expires = self.shared.identity.borrow().as_ref()?.expires()?;
         let until = UNIX_EPOCH + Duration::from_millis(expires.0);
@@ -57,21 +57,21 @@ impl Transport {
         Some(Certificate { expires, left, fault: self.shared.certificate_fault.borrow().clone() })
     }
 
-    /// The identity that this node shows; nothing before it is a member.
+    /// Returns this node's identity, or `None` if the node is not a member yet.
     pub fn identity(&self) -> Option<std::sync::Arc<NodeIdentity>> {
         self.shared.identity.borrow().clone()
     }
 
-    /// Notes why this node's certificate can't be renewed, or that nothing is wrong with it.
+    /// Records why this node's certificate cannot be renewed, or clears the fault.
     pub fn set_certificate_fault(&self, fault: Option<String>) {
         self.shared.certificate_fault.send_replace(fault);
     }
 }
 
-/// The certificate (DER) that the member at `address` has issued for `identity`.
+/// Requests a certificate (DER) for `identity` from the member at `address`.
 ///
 /// # Errors
-/// Nothing is left half-done after any of them.
+/// No error leaves partial state.
 pub async fn renew(
     address: &Address,
     identity: &NodeIdentity,
@@ -113,7 +113,7 @@ impl Door {
             }
             Err(refusal) => Reply::Refused(refusal.0),
         };
-        // An agent of the first release does not say its node.
+        // Agents of the first release do not send their node id.
         let is_removed = *node != 0 && self.shared.directory.borrow().is_removed(NodeId(*node));
         let own = self.shared.identity.borrow().as_ref().map_or(0, |identity| identity.node.0);
         Ok(Response::new(RenewReply { result: Some(result), removed_by: if is_removed { own } else { 0 } }))

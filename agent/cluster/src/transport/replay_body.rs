@@ -1,4 +1,4 @@
-//! A question to the local API that can be asked of one host after the other, until one has an answer.
+//! A buffered API request body that can be replayed to one host after another until one responds.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -9,23 +9,23 @@ use tokio::sync::oneshot;
 use tonic::Status;
 use tonic::body::Body;
 
-/// The bytes in front of each message of gRPC: a mark, and the length.
+/// Length of the gRPC message prefix: a compression flag and the message length.
 const PREFIX: usize = 5;
 
-/// All of a question, or the beginning of one that goes on while it is answered.
+/// A complete request body, or the start of a streaming one.
 #[derive(Clone)]
 pub struct Held {
     begun: Bytes,
-    /// Is taken by the host that answers.
+    /// The rest of a streaming body. Taken by the host that responds.
     rest: Option<Arc<Mutex<Option<Body>>>>,
 }
 
-/// The word that a host has begun to answer, and gets the rest of the question. Without it the next host gets it.
+/// Releases the rest of the body to a host that has started to respond. If dropped, the rest stays for the next host.
 pub struct Answered(oneshot::Sender<()>);
 
 impl Answered {
     pub fn yes(self) {
-        // Nobody waits for it where the question has no rest.
+        // There is no receiver if the body was complete.
         let _ = self.0.send(());
     }
 }
@@ -35,10 +35,10 @@ impl Held {
         Self { begun: bytes, rest: None }
     }
 
-    /// Reads the first message of a question.
+    /// Buffers the first message of a streaming body.
     ///
     /// # Errors
-    /// It breaks off, or is too large.
+    /// The body ends early or the message exceeds `max_bytes`.
     pub async fn begin(mut body: Body, max_bytes: usize) -> Result<Self, Status> {
         let mut begun = Vec::new();
         while message_in(&begun).is_none() {
@@ -51,12 +51,12 @@ impl Held {
         Ok(Self { begun: begun.into(), rest: Some(Arc::new(Mutex::new(Some(body)))) })
     }
 
-    /// The first message, as it is encoded.
+    /// Returns the encoded first message.
     pub fn message(&self) -> &[u8] {
         message_in(&self.begun).unwrap_or_default()
     }
 
-    /// The question for one host.
+    /// Returns the body for an attempt on one host, and the handle that releases the rest of it.
     pub fn ask(self) -> (Body, Answered) {
         let (answered, hears) = oneshot::channel();
         let Self { begun, rest } = self;
@@ -83,7 +83,7 @@ mod tests {
         [&[0][..], &u32::try_from(text.len()).unwrap().to_be_bytes(), text.as_bytes()].concat()
     }
 
-    /// A question that comes in pieces of three bytes.
+    /// Builds a body that arrives in pieces of three bytes.
     async fn held(messages: &[&str], max_bytes: usize) -> Result<Held, Status> {
         let bytes: Vec<_> = messages.iter().flat_map(|text| message(text)).collect();
         let pieces: Vec<_> =
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_host_that_does_not_answer_gets_the_first_message_alone() {
+    async fn a_host_that_does_not_respond_gets_only_the_first_message() {
         let question = held(&["web-0", "l", "s"], 100).await.unwrap();
         assert_eq!(question.message(), b"web-0");
         let (body, refused) = question.clone().ask();
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_beginning_that_breaks_off_or_is_too_large_is_refused() {
+    async fn a_truncated_or_oversized_first_message_is_refused() {
         assert_eq!(held(&[], 100).await.err().unwrap().code(), tonic::Code::InvalidArgument);
         assert_eq!(held(&["web-0"], 8).await.err().unwrap().code(), tonic::Code::OutOfRange);
         assert_eq!(Held::whole(message("web-0").into()).message(), b"web-0");

@@ -1,5 +1,5 @@
-//! Connections to any member apart from the links, for questions that are passed on. The answers may be streams that
-//! last, and a connection has room for a limited number.
+//! Connections to any member for proxied API requests. They are separate from the links because responses may be
+//! long-lived streams, and a connection allows only a limited number of streams.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -11,19 +11,19 @@ use tonic::transport::Channel;
 use super::connect::OnDemand;
 use super::{Member, Shared, link};
 
-/// A connection to each member that was asked something.
+/// One connection to each member that a request was proxied to.
 #[derive(Default)]
 pub struct SideChannels(Mutex<BTreeMap<NodeId, SideChannel>>);
 
 struct SideChannel {
     member: Member,
     channel: OnDemand,
-    /// Dropped with the channel, which ends its connection.
+    /// Dropped with the channel, which closes its connection.
     _alive: watch::Sender<()>,
 }
 
 impl SideChannels {
-    /// The connection to a member, made when it is first used.
+    /// Returns the channel to a member. It connects on first use.
     pub fn channel(&self, node: NodeId, shared: &Arc<Shared>) -> Option<Channel> {
         let member = shared.directory.borrow().get(node)?.clone();
         let mut channels = self.channels();
@@ -35,12 +35,12 @@ impl SideChannels {
         Some(side_channel.channel.use_it())
     }
 
-    /// Keeps only these connections. The others end at once, with the calls on them.
+    /// Keeps the connections for which `keep` returns true. The others close immediately, aborting their calls.
     pub fn retain(&self, keep: impl Fn(NodeId, &Member) -> bool) {
         self.channels().retain(|node, side_channel| keep(*node, &side_channel.member));
     }
 
-    /// Closes connections that had no call since the last call of this, once their calls are over.
+    /// Closes the connections that were not used since the previous call, once their RPCs have completed.
     pub fn close_unused(&self) {
         self.channels().values_mut().for_each(|side_channel| side_channel.channel.close_if_unused());
     }

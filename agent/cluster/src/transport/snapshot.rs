@@ -1,4 +1,4 @@
-//! The rows of a snapshot on the wire: one stream, in chunks, no faster than its reader and than a limit.
+//! Snapshot transfer: one stream of chunks, with backpressure and a rate limit.
 
 use std::io;
 use std::sync::Arc;
@@ -16,21 +16,21 @@ use tonic::{Code, Status, Streaming};
 use super::link::describe;
 use super::{MAX_FRAME, SnapshotError, SnapshotRows};
 
-/// Most bytes a second that one snapshot takes of a leader, whose other work comes first.
+/// Rate limit per snapshot transfer, so that the leader's other work takes priority.
 const BYTES_PER_SECOND: u32 = 256 << 20;
-/// How far it may run ahead of that rate: timers are too coarse for single chunks.
+/// How far a transfer may run ahead of the rate limit. Timers are too coarse to pace single chunks.
 const BURST: Duration = Duration::from_millis(5);
-/// Chunks that are read and not sent yet.
+/// Maximum number of chunks that are read but not yet sent.
 pub const CHUNKS_AHEAD: usize = 2;
 
-/// The rows as they come in.
+/// An incoming stream of snapshot rows.
 pub struct Chunks {
     from: NodeId,
     stream: Streaming<SnapshotChunk>,
 }
 
 impl Chunks {
-    /// The next chunk. Only its content says whether it is the last one.
+    /// Returns the next chunk. Only its content shows whether it is the last.
     ///
     /// # Errors
     /// `Broken` when the stream ends.
@@ -44,7 +44,7 @@ impl Chunks {
     }
 }
 
-/// The client side.
+/// Client side of the `Snapshot` RPC.
 pub async fn call(channel: Channel, from: NodeId, at: Position, after: Vec<u8>) -> Result<Chunks, SnapshotError> {
     let mut client = PeerClient::new(channel).max_decoding_message_size(MAX_FRAME);
     let request = SnapshotRequest { index: at.index, term: at.term, after };
@@ -61,10 +61,10 @@ fn refused(from: NodeId, status: &Status) -> SnapshotError {
     }
 }
 
-/// The server side: reads chunk after chunk in the background, as fast as they are taken.
+/// Server side of the `Snapshot` RPC: reads chunks on a background thread as fast as `out` accepts them.
 ///
 /// # Errors
-/// When the system has no thread to spare.
+/// The thread cannot be spawned.
 pub fn serve(
     rows: Arc<dyn SnapshotRows>,
     mut after: Vec<u8>,
@@ -78,7 +78,7 @@ pub fn serve(
                 Ok((rows, next)) => (rows.len(), next.clone()),
                 Err(_) => (0, None),
             };
-            // The caller may have gone.
+            // The caller may have disconnected.
             let taken = out.blocking_send(chunk.map(|(rows, _)| SnapshotChunk { rows }));
             let (Ok(()), Some(next)) = (taken, next) else { return };
             after = next;
@@ -89,14 +89,14 @@ pub fn serve(
     })
 }
 
-/// Keeps a stream to [`BYTES_PER_SECOND`].
+/// Limits a stream to [`BYTES_PER_SECOND`].
 struct Throttle {
-    /// The time at which all sent bytes would have gone at that rate.
+    /// The time at which all bytes so far would have been sent at that rate.
     due: Instant,
 }
 
 impl Throttle {
-    /// The pause after so many more bytes. Time that a slow reader has left unused isn't made up for.
+    /// Returns the pause required after sending `bytes`. A slow reader accumulates no credit.
     fn pause(&mut self, now: Instant, bytes: usize) -> Option<Duration> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.due = self.due.max(now) + Duration::from_secs(1) * bytes / BYTES_PER_SECOND;
@@ -112,7 +112,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_snapshot_takes_no_more_of_a_leader_than_its_rate() {
+    fn a_snapshot_transfer_stays_within_the_rate_limit() {
         let begun = Instant::now();
         let (mut now, mut throttle) = (begun, Throttle { due: begun });
         let rate = usize::try_from(BYTES_PER_SECOND).unwrap();
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_reader_is_not_slowed_and_gets_no_burst_for_it() {
+    fn a_slow_reader_is_not_throttled_and_accumulates_no_burst() {
         let begun = Instant::now();
         let mut throttle = Throttle { due: begun };
         let slow = (0..100).map(|number| begun + BURST * number);

@@ -1,10 +1,10 @@
-//! Tasks that end with the transport, or with one connection.
+//! Task groups that are cancelled with the transport or with one connection.
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// Spawns tasks that end when the transport does.
+/// A group of tasks that are cancelled together.
 #[derive(Clone, Default)]
 pub struct Tasks(pub(super) Arc<watch::Sender<bool>>);
 
@@ -24,7 +24,7 @@ impl Tasks {
         self.0.send_replace(true);
     }
 
-    /// Each task holds a receiver until it is gone.
+    /// Cancels all tasks and waits for them. Each task holds a receiver until it has finished.
     pub async fn close(&self) {
         self.begin_close();
         self.0.closed().await;

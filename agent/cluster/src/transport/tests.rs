@@ -1,4 +1,4 @@
-//! Real endpoints on the loopback, over real TLS.
+//! Transport tests with real endpoints and real TLS on the loopback interface.
 
 mod copies;
 mod declared;

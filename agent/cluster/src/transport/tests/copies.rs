@@ -1,4 +1,4 @@
-//! Two processes that are one member.
+//! Two processes that act as the same member.
 
 use std::sync::atomic::Ordering;
 
@@ -12,14 +12,14 @@ fn supersessions(node: &Node) -> usize {
     node.recorder.supersessions.load(Ordering::Relaxed)
 }
 
-/// Another process of the second member, which knows the first.
+/// Starts another process as the second member, with the first member in its directory.
 async fn copy(cluster: &Cluster) -> Node {
     let started = cluster.start_node(1, "127.0.0.1:0".parse().unwrap()).await;
     started.directory.send_replace(Arc::new(cluster.directory()));
     started
 }
 
-/// Waits until the first member hears this process of the second.
+/// Waits until the first member receives a message from `process`.
 async fn is_heard(cluster: &mut Cluster, process: &Transport, term: u64) {
     let first = &mut cluster.nodes[0].steps;
     let send = || process.send(vec![heartbeat(1, 0, term)]);
@@ -27,7 +27,7 @@ async fn is_heard(cluster: &mut Cluster, process: &Transport, term: u64) {
 }
 
 #[tokio::test]
-async fn who_goes_on_beside_a_copy_of_its_disk_is_told_so_and_not_heard_any_more() {
+async fn a_process_superseded_by_a_disk_copy_is_notified_and_refused() {
     let mut cluster = Cluster::pair().await;
     let original = cluster.nodes[1].transport.clone();
     is_heard(&mut cluster, &original, 1).await;
@@ -42,14 +42,14 @@ async fn who_goes_on_beside_a_copy_of_its_disk_is_told_so_and_not_heard_any_more
 }
 
 #[tokio::test]
-async fn who_starts_again_and_calls_as_often_as_it_likes_is_heard() {
+async fn a_restarted_process_is_accepted_however_often_it_reconnects() {
     let mut cluster = Cluster::pair().await;
     let original = cluster.nodes[1].transport.clone();
     is_heard(&mut cluster, &original, 1).await;
     original.shutdown().await;
     let again = copy(&cluster).await;
     is_heard(&mut cluster, &again.transport, 2).await;
-    // Its stream ends and begins anew, as does that of whoever follows it.
+    // Close and reopen the stream repeatedly.
     for term in 3..6 {
         again.directory.send_replace(Arc::default());
         wait_for("no link", || (), || again.transport.shared.links.channel(node(0)).is_none()).await;
@@ -60,7 +60,7 @@ async fn who_starts_again_and_calls_as_often_as_it_likes_is_heard() {
 }
 
 #[tokio::test]
-async fn a_stream_of_a_process_that_is_gone_comes_late_and_silences_nobody() {
+async fn a_delayed_stream_from_a_dead_process_does_not_supersede_the_running_one() {
     let mut cluster = Cluster::pair().await;
     let running = cluster.nodes[1].transport.clone();
     is_heard(&mut cluster, &running, 1).await;

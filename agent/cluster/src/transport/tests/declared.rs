@@ -1,4 +1,4 @@
-//! Hosts with a key of their own: each proves that it has it to the server that it talks to, and to no other.
+//! Joining with a declared key. The proof is valid only for the server that the host is connected to.
 
 use std::sync::atomic::Ordering;
 
@@ -23,7 +23,7 @@ async fn join_at(address: std::net::SocketAddr, key: &HostKey, anchor: TrustAnch
     join_declared(&server(0, address), key, anchor, &asking(own)).await
 }
 
-/// The request to join of a host that has `key`, and names `declared`.
+/// Builds a join request that is signed with `key` and claims the key `declared`.
 fn admit_request(transcript: &Transcript, key: &HostKey, declared: PublicKey) -> AdmitRequest {
     let address: Address = "127.0.0.1:9".parse().unwrap();
     let request = NodeKey::generate().unwrap().request().unwrap();
@@ -40,7 +40,7 @@ fn admit_request(transcript: &Transcript, key: &HostKey, declared: PublicKey) ->
 }
 
 #[tokio::test]
-async fn a_declared_host_is_given_its_certificate_and_the_cluster_is_told_its_key() {
+async fn a_declared_host_gets_a_certificate_and_the_cluster_receives_its_key() {
     let (cluster, key) = (Cluster::start(1).await, host_key());
     let anchor = anchor(cluster.authority.cluster(), &cluster.authority);
     let Joined { identity, members, .. } = join_at(cluster.nodes[0].address(), &key, anchor).await.unwrap();
@@ -54,10 +54,10 @@ async fn a_declared_host_is_given_its_certificate_and_the_cluster_is_told_its_ke
 }
 
 #[tokio::test]
-async fn a_server_of_another_authority_or_cluster_or_of_none_is_told_nothing() {
+async fn no_request_is_sent_to_a_server_with_another_ca_another_cluster_or_no_cluster() {
     let (cluster, key) = (Cluster::start(1).await, host_key());
     let (id, address) = (cluster.authority.cluster(), cluster.nodes[0].address());
-    // Somebody who says that he is of this cluster.
+    // An impostor that claims to be in this cluster.
     let forged = member_server(&Authority::create(id).unwrap().identify(NodeId(1)).unwrap()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let his = listener.local_addr().unwrap();
@@ -83,7 +83,7 @@ async fn a_server_of_another_authority_or_cluster_or_of_none_is_told_nothing() {
 }
 
 #[tokio::test]
-async fn who_does_not_have_the_key_that_it_names_or_signed_something_else_is_refused() {
+async fn a_wrong_key_or_a_tampered_request_is_refused() {
     let (cluster, key, other) = (Cluster::start(1).await, host_key(), host_key());
     let mut joiner = Joiner::connect(&cluster.nodes[0]).await;
     let foreign = NodeKey::generate().unwrap().request().unwrap();
@@ -110,7 +110,7 @@ async fn who_does_not_have_the_key_that_it_names_or_signed_something_else_is_ref
 }
 
 #[tokio::test]
-async fn a_replayed_signature_is_refused_on_this_and_on_any_other_connection_and_at_any_other_server() {
+async fn a_replayed_signature_is_refused_on_any_connection_and_server() {
     let (cluster, key) = (Cluster::start(2).await, host_key());
     let mut joiner = Joiner::connect(&cluster.nodes[0]).await;
     let transcript = joiner.hello().await;
@@ -130,11 +130,11 @@ async fn a_replayed_signature_is_refused_on_this_and_on_any_other_connection_and
 }
 
 #[tokio::test]
-async fn what_is_signed_for_another_channel_is_refused() {
+async fn a_signature_for_another_tls_channel_is_refused() {
     let (cluster, key) = (Cluster::start(1).await, host_key());
     let middle = man_in_the_middle(cluster.nodes[0].address()).await;
     join_at(middle, &key, anchor(cluster.authority.cluster(), &cluster.authority)).await.unwrap_err();
-    // Nor is a host passed on that doesn't look whom it talks to.
+    // The relay also fails for a host that does not verify the server.
     let client = JoinClient::new(channel(middle, stranger_client()).await.unwrap());
     let mut joiner = Joiner { client, leaf: Hash::of(b"the man's certificate") };
     let transcript = joiner.hello().await;
@@ -144,7 +144,7 @@ async fn what_is_signed_for_another_channel_is_refused() {
 }
 
 #[tokio::test]
-async fn a_key_that_the_cluster_does_not_take_is_a_try_that_failed() {
+async fn a_key_that_the_cluster_refuses_counts_as_a_failed_attempt() {
     let (cluster, key) = (Cluster::start(1).await, host_key());
     let own = Some(cluster.authority.cluster());
     let refusing = Node::listen(0, "127.0.0.1:0".parse().unwrap(), secret(1), None, own).await;

@@ -1,4 +1,4 @@
-//! Strangers: a host that proves the secret is told about the cluster and admitted, and no other is.
+//! Joining with the cluster secret. Only a host that proves the secret is admitted.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::pki::{Authority, NodeKey, Secrets, draw_cluster_id, random, stranger_
 use crate::transport::admission::{NONCE, Transcript, hash_of_names};
 use crate::transport::*;
 
-/// A joiner that keeps to the protocol only as far as a test wants.
+/// A joiner that lets a test deviate from the protocol.
 pub struct Joiner {
     pub client: JoinClient<Channel>,
     pub leaf: Hash,
@@ -33,7 +33,7 @@ impl Joiner {
         self.hello_with(random::<NONCE>().to_vec()).await
     }
 
-    /// With a nonce that may have been used before.
+    /// Sends Hello with the given nonce, which may be a reused one.
     pub async fn hello_with(&mut self, nonce: Vec<u8>) -> Transcript {
         let request = HelloRequest { nonce: nonce.clone(), name: "gamma".to_owned() };
         let reply = self.client.hello(request).await.unwrap().into_inner();
@@ -74,7 +74,7 @@ fn own_server() -> Server {
 }
 
 #[tokio::test]
-async fn a_blank_host_finds_the_cluster_joins_and_is_a_member() {
+async fn an_uninitialised_host_discovers_and_joins_the_cluster() {
     let mut cluster = Cluster::start(2).await;
     let servers: Vec<Server> =
         vec![server(0, cluster.nodes[0].address()), server(1, cluster.nodes[1].address()), own_server()];
@@ -114,9 +114,9 @@ async fn a_blank_host_finds_the_cluster_joins_and_is_a_member() {
 }
 
 #[tokio::test]
-async fn blank_hosts_find_each_other_and_only_the_first_listed_founds() {
+async fn uninitialised_hosts_discover_each_other_and_only_the_first_listed_bootstraps() {
     let nodes = [Node::blank(0, secret(1)).await, Node::blank(1, secret(1)).await];
-    // Nobody listens at gamma's address, which no other test has.
+    // Nothing listens at gamma's address, and no other test uses it.
     let gone = TcpListener::bind("127.0.0.78:0").await.unwrap().local_addr().unwrap();
     let servers = [server(0, nodes[0].address()), server(1, nodes[1].address()), server(2, gone)];
     let answers = ask_all(&servers, &secret(1), &servers[0].name).await;
@@ -125,7 +125,7 @@ async fn blank_hosts_find_each_other_and_only_the_first_listed_founds() {
     let answers = ask_all(&servers, &secret(1), &servers[1].name).await;
     let Ok(Decision::Wait(reason)) = decide(&answers) else { panic!("{answers:?}") };
     assert!(reason.contains("alpha, first in cluster.servers") && reason.contains("gamma: cannot connect"), "{reason}");
-    // A blank host admits nobody.
+    // An uninitialised host admits nobody.
     let error = join(&servers[0], &secret(1), &asking(servers[1].clone())).await.unwrap_err();
     assert!(matches!(error, JoinError::Blank { .. }), "{error}");
 }
@@ -149,7 +149,7 @@ async fn a_host_at_the_wrong_address_or_with_another_list_does_not_count() {
 }
 
 #[tokio::test]
-async fn a_joiner_believes_nothing_of_a_server_with_another_secret() {
+async fn a_joiner_does_not_trust_a_server_with_another_secret() {
     for node in [Cluster::start(1).await.nodes.pop().unwrap(), Node::blank(0, secret(1)).await] {
         let alpha = server(0, node.address());
         let answers = ask_all(&[alpha.clone(), own_server()], &secret(2), &own_server().name).await;
@@ -169,17 +169,17 @@ async fn a_server_admits_nobody_with_another_secret() {
     let status = joiner.admit(admit_request(&transcript, &secret(2))).await.unwrap_err();
     assert_eq!(status.code(), Code::PermissionDenied);
     assert!(status.message().contains("cluster.secret_file"), "{status}");
-    // The failed attempt used up the nonce: the right proof comes too late.
+    // The failed attempt consumed the nonce, so even the correct proof is refused.
     let status = joiner.admit(admit_request(&transcript, &secret(1))).await.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
-    // The server's own proof proves nothing for a joiner.
+    // The server's own proof cannot be reflected as the joiner's.
     let transcript = joiner.hello().await;
     let reflected = AdmitRequest {
         proof: transcript.prove_server(secret(1).current()).to_vec(),
         ..admit_request(&transcript, &secret(1))
     };
     assert_eq!(joiner.admit(reflected).await.unwrap_err().code(), Code::PermissionDenied);
-    // A proof is for what it was made for.
+    // A proof is bound to the address and the name.
     let transcript = joiner.hello().await;
     let moved = AdmitRequest { address: "127.0.0.1:10".to_owned(), ..admit_request(&transcript, &secret(1)) };
     assert_eq!(joiner.admit(moved).await.unwrap_err().code(), Code::PermissionDenied);
@@ -209,7 +209,7 @@ async fn a_replayed_admit_is_refused_on_this_and_on_any_other_connection() {
     assert_eq!(cluster.nodes[0].recorder.admits.load(Ordering::Relaxed), 1);
 }
 
-/// The secret with which a joiner that has these secrets joins a server that has those.
+/// Joins with the given (current, next) secrets on each side, and returns the secret that was used.
 async fn joined_by(server_has: (u8, u8), joiner_has: (u8, u8)) -> Result<u8, JoinError> {
     let authority = Arc::new(Authority::create(draw_cluster_id()).unwrap());
     let cluster = Some(authority.cluster());
@@ -225,7 +225,7 @@ async fn joined_by(server_has: (u8, u8), joiner_has: (u8, u8)) -> Result<u8, Joi
 }
 
 #[tokio::test]
-async fn while_a_secret_is_rotated_hosts_find_the_one_that_both_have_and_the_next_one_before_the_current_one() {
+async fn during_a_rotation_hosts_use_the_newest_secret_that_both_have() {
     for (server_has, joiner_has, by) in [
         ((1, 1), (1, 2), 1),
         ((1, 2), (1, 1), 1),
@@ -242,7 +242,7 @@ async fn while_a_secret_is_rotated_hosts_find_the_one_that_both_have_and_the_nex
     }
 }
 
-/// Passes everything on between its own TLS on both sides; what it is told it can read and change.
+/// Starts a relay that terminates TLS on both sides, so it could read and modify the traffic.
 pub async fn man_in_the_middle(to: SocketAddr) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -262,12 +262,12 @@ pub async fn man_in_the_middle(to: SocketAddr) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_man_in_the_middle_with_his_own_certificate_is_noticed_by_both_sides() {
+async fn a_man_in_the_middle_is_detected_by_both_sides() {
     let cluster = Cluster::start(1).await;
     let middle = man_in_the_middle(cluster.nodes[0].address()).await;
     let error = join(&server(0, middle), &secret(1), &asking(own_server())).await.unwrap_err();
     assert!(matches!(error, JoinError::Ask { source, .. } if matches!(*source, AskError::Secret { .. })));
-    // A joiner that doesn't check the server's proof still can't be passed on: its own proof names the wrong channel.
+    // The relay also fails if the joiner skips verification: its proof is bound to the wrong certificate.
     let client = JoinClient::new(channel(middle, stranger_client()).await.unwrap());
     let mut joiner = Joiner { client, leaf: Hash::of(b"the man's certificate") };
     let transcript = joiner.hello().await;
@@ -277,7 +277,7 @@ async fn a_man_in_the_middle_with_his_own_certificate_is_noticed_by_both_sides()
 }
 
 #[tokio::test]
-async fn a_refusal_reaches_the_joiner_in_the_words_of_the_cluster() {
+async fn the_joiner_receives_the_text_of_a_refusal() {
     let node =
         Node::listen(0, "127.0.0.1:0".parse().unwrap(), secret(1), None, Some(crate::pki::draw_cluster_id())).await;
     let error = join(&server(0, node.address()), &secret(1), &asking(own_server())).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! Requests that are too many, too big, or make no sense.
+//! Excessive, oversized and malformed requests.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,11 +35,11 @@ async fn garbage_on_the_port_leaves_the_node_working() {
         let _ = tcp.write_all(&garbage).await;
         let _ = tcp.shutdown().await;
         let mut answer = Vec::new();
-        // It is closed, by an error or not, and nothing but an alert comes back.
+        // The connection is closed, with or without an error, and at most a TLS alert comes back.
         let _ = tokio::time::timeout(MAX_WAIT, tcp.read_to_end(&mut answer)).await.unwrap();
         assert!(answer.len() < 32, "{answer:?}");
     }
-    // Good TLS, and garbage inside.
+    // Valid TLS with garbage inside.
     let address: Address = address.to_string().parse().unwrap();
     let mut tls = connect::connect(&address, Arc::new(stranger_client())).await.unwrap();
     tls.write_all(&[0xff; 1000]).await.unwrap();
@@ -51,7 +51,7 @@ async fn garbage_on_the_port_leaves_the_node_working() {
 }
 
 #[tokio::test]
-async fn idle_strangers_take_only_their_own_places() {
+async fn idle_handshakes_do_not_disturb_connected_members() {
     let mut cluster = Cluster::start(2).await;
     let sender = cluster.nodes[0].transport.clone();
     let mut term = 0;
@@ -60,12 +60,12 @@ async fn idle_strangers_take_only_their_own_places() {
         sender.send(vec![heartbeat(0, 1, term)]);
     };
     wait_for("a message", &mut send, || cluster.nodes[1].steps.try_recv().is_ok()).await;
-    // Each says nothing, and is kept until its handshake times out; only then another is let in.
+    // Each connection sends nothing and keeps its permit until the handshake times out.
     let mut idle: Vec<TcpStream> = Vec::new();
     let refused = async {
         loop {
             let mut tcp = TcpStream::connect(cluster.nodes[1].address()).await.unwrap();
-            // A connection that has a place hears nothing; one that finds none is closed at once.
+            // A connection with a permit receives nothing. One without is closed immediately.
             let answer = tokio::time::timeout(Duration::from_millis(20), tcp.read(&mut [0])).await;
             if answer.is_ok() {
                 return;
@@ -79,13 +79,13 @@ async fn idle_strangers_take_only_their_own_places() {
 }
 
 #[tokio::test]
-async fn strangers_that_stay_leave_members_their_way_in() {
+async fn lingering_unauthenticated_connections_do_not_lock_out_members() {
     let mut cluster = Cluster::start(2).await;
     let address: Address = cluster.nodes[1].address().to_string().parse().unwrap();
     let mut staying = Vec::new();
     loop {
         let mut stream = connect::connect(&address, Arc::new(stranger_client())).await.unwrap();
-        // A connection that may stay hears the server's HTTP/2 settings; one that may not hears nothing.
+        // An accepted connection receives the server's HTTP/2 settings. A refused one receives nothing.
         let mut settings = [0];
         match tokio::time::timeout(MAX_WAIT, stream.read(&mut settings)).await.expect("an answer") {
             Ok(1) => staying.push(stream),
@@ -98,7 +98,7 @@ async fn strangers_that_stay_leave_members_their_way_in() {
 }
 
 #[tokio::test]
-async fn tries_to_join_that_fail_are_limited_and_say_so() {
+async fn failed_join_attempts_are_rate_limited_with_a_clear_error() {
     let cluster = Cluster::start(1).await;
     let redeem = |node: &Node| {
         let channel = channel(node.address(), stranger_client());
@@ -119,10 +119,10 @@ async fn tries_to_join_that_fail_are_limited_and_say_so() {
 }
 
 #[tokio::test]
-async fn a_frame_of_who_has_no_certificate_is_not_even_read() {
+async fn an_unauthenticated_request_is_refused_before_its_body_is_read() {
     let cluster = Cluster::start(1).await;
     let channel = channel(cluster.nodes[0].address(), stranger_client()).await.unwrap();
-    // A message of 8 MiB, of which no more comes than its head.
+    // The prefix of an 8 MiB message whose body never arrives.
     let head = hyper::body::Bytes::from_static(&[0, 0, 0x80, 0, 0]);
     let frames = tokio_stream::once(Ok::<_, std::convert::Infallible>(hyper::body::Frame::data(head)));
     let body = tonic::body::Body::new(http_body_util::StreamBody::new(frames.chain(tokio_stream::pending())));
@@ -133,7 +133,7 @@ async fn a_frame_of_who_has_no_certificate_is_not_even_read() {
 }
 
 #[tokio::test]
-async fn who_has_no_certificate_asks_only_so_often_on_a_connection() {
+async fn calls_per_unauthenticated_connection_are_limited() {
     let cluster = Cluster::start(2).await;
     let mut client = JoinClient::new(channel(cluster.nodes[1].address(), stranger_client()).await.unwrap());
     let hello = || HelloRequest { nonce: vec![0; 32], name: "gamma".to_owned() };
@@ -141,7 +141,7 @@ async fn who_has_no_certificate_asks_only_so_often_on_a_connection() {
         client.hello(hello()).await.unwrap();
     }
     client.hello(hello()).await.unwrap_err();
-    // A member does, and so does a stranger on another connection.
+    // A member has no such limit, and a new unauthenticated connection starts at zero.
     let mut client = JoinClient::new(cluster.call(0, 1).await);
     for _ in 0..100 {
         client.hello(hello()).await.unwrap();
@@ -158,13 +158,13 @@ async fn fifty_megabytes_are_refused_everywhere_with_a_clear_error() {
     let mut cluster = Cluster::start(2).await;
     let sender = cluster.nodes[0].transport.clone();
     wait_for("a message", || sender.send(vec![heartbeat(0, 1, 1)]), || cluster.nodes[1].steps.try_recv().is_ok()).await;
-    // By this side.
+    // Refused by the sender.
     sender.send(vec![append(SIZE)]);
     assert_eq!(next("report", &mut cluster.nodes[0].unreachable, |_| true).await, raft(1));
     let error = sender.forward(node(1), vec![0; SIZE], Instant::now() + MAX_WAIT).await.unwrap_err();
     let ForwardError::Refused { reason, .. } = &error else { panic!("{error}") };
     assert!(reason.contains("52428800 bytes") && reason.contains("at most 5242880"), "{reason}");
-    // By the other side.
+    // Refused by the receiver.
     let frame = RaftFrame {
         cluster: cluster.authority.cluster().to_string(),
         sender: node(0).0,
@@ -178,7 +178,7 @@ async fn fifty_megabytes_are_refused_everywhere_with_a_clear_error() {
     let mut client = JoinClient::new(channel(cluster.nodes[1].address(), stranger_client()).await.unwrap());
     let hello = HelloRequest { nonce: vec![0; 65 * 1024], name: "gamma".to_owned() };
     assert_eq!(client.hello(hello).await.unwrap_err().code(), Code::OutOfRange);
-    // And the largest that is taken, is taken: many, in one go.
+    // Messages of the maximum size are accepted, also several at once.
     let largest = append(MAX_COMMAND);
     sender.send(vec![largest.clone(); 5]);
     for _ in 0..5 {
@@ -190,7 +190,7 @@ async fn fifty_megabytes_are_refused_everywhere_with_a_clear_error() {
 #[tokio::test]
 async fn a_full_queue_drops_and_reports_and_does_not_block() {
     let mut cluster = Cluster::start(1).await;
-    // It accepts, and then says nothing: the queue only fills.
+    // The peer accepts the connection and never responds, so the queue only fills.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut directory = cluster.directory();
     let Server { name, address } = server(1, silent.local_addr().unwrap());

@@ -1,4 +1,4 @@
-//! Calls between members: messages, forwarded commands, and the refusal of others.
+//! Calls between members: Raft messages, forwarded commands, and the refusal of non-members.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ async fn members_exchange_messages_in_order_over_mutual_tls() {
     let mut term = 0;
     for (from, to) in [(0, 1), (1, 0)] {
         let sender = cluster.nodes[from].transport.clone();
-        // The directory may not have reached the links yet: Raft, too, sends again.
+        // The links may not have the directory yet, so resend as Raft does.
         wait_for(
             "the first message",
             || {
@@ -49,7 +49,7 @@ async fn members_exchange_messages_in_order_over_mutual_tls() {
             || cluster.nodes[to].steps.try_recv().is_ok(),
         )
         .await;
-        // From a thread that tokio knows nothing of, as Raft's is.
+        // Send from a thread outside the tokio runtime.
         let messages: Vec<_> = (0..1000).map(|n| heartbeat(from, to, 1_000_000 + n)).collect();
         std::thread::spawn(move || sender.send(messages)).join().unwrap();
         for n in 0..1000 {
@@ -61,7 +61,7 @@ async fn members_exchange_messages_in_order_over_mutual_tls() {
 }
 
 #[tokio::test]
-async fn a_message_from_somebody_else_than_the_certificate_is_refused() {
+async fn a_message_whose_sender_differs_from_the_certificate_is_refused() {
     let mut cluster = Cluster::start(3).await;
     let mut client = PeerClient::new(cluster.call(1, 0).await);
     let status = stream(&mut client, frame(&cluster, 1, &[heartbeat(2, 0, 1)])).await;
@@ -69,7 +69,7 @@ async fn a_message_from_somebody_else_than_the_certificate_is_refused() {
     assert!(status.message().contains("from 13, and node 2 is 12"), "{status}");
     let status = stream(&mut client, frame(&cluster, 2, &[heartbeat(2, 0, 1)])).await;
     assert_eq!(status.code(), Code::PermissionDenied, "{status}");
-    // One bad message takes the good ones of its frame with it.
+    // One invalid message causes the whole frame to be refused.
     let status = stream(&mut client, frame(&cluster, 1, &[heartbeat(1, 0, 1), heartbeat(2, 0, 1)])).await;
     assert_eq!(status.code(), Code::PermissionDenied, "{status}");
     assert!(cluster.nodes[0].steps.try_recv().is_err());
@@ -96,7 +96,7 @@ async fn without_a_certificate_there_are_no_messages_and_no_commands() {
 async fn a_member_of_another_cluster_is_refused_on_both_sides() {
     let cluster = Cluster::start(2).await;
     let other = Cluster::start(2).await;
-    // It calls us: its own check is switched off, so that it is ours that refuses.
+    // Incoming: the client does not verify the server, so the refusal must come from this cluster.
     for foreign in
         [&other.identities[1], &Authority::create(cluster.authority.cluster()).unwrap().identify(node(1)).unwrap()]
     {
@@ -113,23 +113,23 @@ async fn a_member_of_another_cluster_is_refused_on_both_sides() {
         called.unwrap_err();
     }
     assert_eq!(cluster.nodes[0].recorder.forwards.load(Ordering::Relaxed), 0);
-    // We call it.
+    // Outgoing.
     let config = member_client(&cluster.identities[1], Expected::Node(node(0))).unwrap();
     let error = channel(other.nodes[0].address(), config).await.unwrap_err();
     let (found, own) = (other.authority.cluster(), cluster.authority.cluster());
     assert!(error.contains(&format!("of cluster {found}, and this is cluster {own}")), "{error}");
-    // One of ours, but not the one that was called.
+    // A member of this cluster, but not the expected one.
     let config = member_client(&cluster.identities[0], Expected::Node(node(2))).unwrap();
     let error = channel(cluster.nodes[1].address(), config).await.unwrap_err();
     assert!(error.contains("node 2's, and node 3 was called"), "{error}");
 }
 
-/// The directory of one that knows nobody else.
+/// Returns a directory that contains only member `at`.
 fn only(all: &Directory, at: usize) -> Directory {
     Directory::of([(node(at), all.get(node(at)).unwrap().clone())])
 }
 
-/// The directory in which all but this one were removed.
+/// Returns a directory in which all members but `at` were removed.
 fn left(cluster: &Cluster, at: usize) -> Directory {
     let mut directory = only(&cluster.directory(), at);
     directory.newest = cluster.directory().newest;
@@ -137,7 +137,7 @@ fn left(cluster: &Cluster, at: usize) -> Directory {
 }
 
 #[tokio::test]
-async fn who_is_not_in_the_directory_is_refused() {
+async fn a_node_missing_from_the_directory_is_refused() {
     let cluster = Cluster::start(2).await;
     let known = only(&cluster.directory(), 0);
     cluster.nodes[0].directory.send_replace(Arc::new(known));
@@ -150,9 +150,9 @@ async fn who_is_not_in_the_directory_is_refused() {
 }
 
 #[tokio::test]
-async fn who_is_new_to_a_member_says_who_it_is_and_nobody_else_is_asked() {
+async fn only_an_unknown_member_introducing_itself_is_added() {
     let mut cluster = Cluster::pair().await;
-    // Its own stream has begun by then.
+    // Wait until the member's own stream is open.
     let process = cluster.nodes[1].transport.clone();
     let steps = &mut cluster.nodes[0].steps;
     wait_for("a message", || process.send(vec![heartbeat(1, 0, 1)]), || steps.try_recv().is_ok()).await;
@@ -162,7 +162,7 @@ async fn who_is_new_to_a_member_says_who_it_is_and_nobody_else_is_asked() {
     let mut client = PeerClient::new(cluster.call(1, 0).await);
     let incarnation = process.shared.incarnation;
     let says = |introduction| RaftFrame { introduction: Some(introduction), incarnation, ..frame(&cluster, 1, &[]) };
-    // It is known, or speaks for another.
+    // Ignored: the introduction of a known member, and one on behalf of another node.
     client.raft(tokio_stream::iter([says(own.clone())])).await.unwrap();
     let known = only(&all, 0);
     cluster.nodes[0].directory.send_replace(Arc::new(known));
@@ -173,7 +173,7 @@ async fn who_is_new_to_a_member_says_who_it_is_and_nobody_else_is_asked() {
 }
 
 #[tokio::test]
-async fn a_member_that_became_a_server_after_what_is_known_says_so_by_its_newer_raft_id() {
+async fn a_recently_promoted_member_is_introduced_by_its_newer_raft_id() {
     let cluster = Cluster::start(2).await;
     let member = Member { raft: Some(RaftId(20)), ..cluster.directory().get(node(1)).unwrap().clone() };
     let mut client = PeerClient::new(cluster.call(1, 0).await);
@@ -182,7 +182,7 @@ async fn a_member_that_became_a_server_after_what_is_known_says_so_by_its_newer_
     assert_eq!(*cluster.nodes[0].recorder.introduced.lock().unwrap(), [(node(1), member)]);
 }
 
-/// The directory in which a member is no server any more.
+/// Returns a directory in which member `at` was demoted.
 fn without_server(cluster: &Cluster, at: usize) -> Arc<Directory> {
     let mut directory = cluster.directory();
     let member = Member { raft: None, ..directory.get(node(at)).unwrap().clone() };
@@ -191,12 +191,12 @@ fn without_server(cluster: &Cluster, at: usize) -> Arc<Directory> {
 }
 
 #[tokio::test]
-async fn who_is_no_server_any_more_is_told_so_at_once_and_whenever_it_calls() {
+async fn a_demoted_server_is_notified_immediately_and_on_every_reconnect() {
     let cluster = Cluster::pair().await;
     let told = || cluster.nodes[1].recorder.dismissals.load(Ordering::Relaxed);
     wait_for("its stream", || (), || cluster.nodes[0].recorder.calls.load(Ordering::Relaxed) > 0).await;
     assert_eq!(told(), 0);
-    // Its stream is open, and nothing comes on it.
+    // The stream is open and idle.
     cluster.nodes[0].directory.send_replace(without_server(&cluster, 1));
     wait_for("its link to hear it", || (), || told() > 0).await;
     wait_for("it to hear it again", || (), || told() > 1).await;
@@ -207,7 +207,7 @@ async fn who_is_no_server_any_more_is_told_so_at_once_and_whenever_it_calls() {
 }
 
 #[tokio::test]
-async fn a_question_that_is_passed_on_is_answered_or_may_be_asked_elsewhere() {
+async fn a_proxied_request_is_served_or_can_be_retried_elsewhere() {
     let cluster = Cluster::pair().await;
     let asking = &cluster.nodes[1].transport;
     let question = |verb: &str| {
@@ -220,7 +220,7 @@ async fn a_question_that_is_passed_on_is_answered_or_may_be_asked_elsewhere() {
     let elsewhere = asking.pass_on(node(0), question("Elsewhere")).await.unwrap_err();
     assert!(matches!(elsewhere, PassError::NotAsked { .. }), "{elsewhere}");
     assert_eq!(cluster.nodes[0].recorder.questions.load(Ordering::Relaxed), 2);
-    // A removed node gets no answer any more, and neither does a stranger.
+    // A removed node is no longer served.
     cluster.nodes[0].directory.send_replace(Arc::new(left(&cluster, 0)));
     let answer = asking.pass_on(node(0), question("Echo")).await;
     let refused = answer.map(|answer| tonic::Status::from_header_map(answer.headers()).unwrap().code());
@@ -229,12 +229,12 @@ async fn a_question_that_is_passed_on_is_answered_or_may_be_asked_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_member_that_is_no_server_takes_no_streams_and_opens_none() {
+async fn a_worker_neither_accepts_nor_opens_raft_streams() {
     let cluster = Cluster::with_worker().await;
     let mut client = PeerClient::new(cluster.call(0, 1).await);
     let status = stream(&mut client, frame(&cluster, 0, &[heartbeat(0, 1, 1)])).await;
     assert_eq!(status.code(), Code::Unavailable, "{status}");
-    // A node whose raft id is spent, as far as the worker knows, hears at least that. One with a later id doesn't.
+    // A node whose Raft id the worker knows to be retired is notified. A node with a current or later id is not.
     let says = |raft| {
         let member = Member { raft: Some(RaftId(raft)), ..cluster.directory().get(node(0)).unwrap().clone() };
         tokio_stream::iter([RaftFrame { introduction: Some(member.encode(node(0))), ..frame(&cluster, 0, &[]) }])
@@ -243,13 +243,13 @@ async fn a_member_that_is_no_server_takes_no_streams_and_opens_none() {
     for raft in [raft(0).0, 30] {
         assert_eq!(client.raft(says(raft)).await.unwrap_err().code(), Code::Unavailable);
     }
-    // It can be used, and it was not.
+    // The worker's link works, but it has opened no Raft stream.
     assert_eq!(cluster.nodes[1].transport.beat(node(0), Agent::default()).await.unwrap().applied, 7);
     assert_eq!(cluster.nodes[0].recorder.calls.load(Ordering::Relaxed), 0);
 }
 
 #[tokio::test]
-async fn streams_that_last_take_no_room_from_what_the_nodes_say_to_each_other() {
+async fn long_lived_proxied_streams_do_not_block_peer_calls() {
     let cluster = Cluster::pair().await;
     let asking = &cluster.nodes[1].transport;
     *cluster.nodes[0].recorder.assignments.lock().unwrap() = Some(vec![]);
@@ -262,7 +262,7 @@ async fn streams_that_last_take_no_room_from_what_the_nodes_say_to_each_other() 
 }
 
 #[tokio::test]
-async fn who_was_removed_is_told_so_and_its_connections_are_cut() {
+async fn a_removed_node_is_notified_and_its_calls_are_refused() {
     let mut cluster = Cluster::start(2).await;
     let mut connected = PeerClient::new(cluster.call(1, 0).await);
     let stays_open = tokio_stream::once(frame(&cluster, 1, &[heartbeat(1, 0, 1)])).chain(tokio_stream::pending());
@@ -275,7 +275,7 @@ async fn who_was_removed_is_told_so_and_its_connections_are_cut() {
     let mut client = PeerClient::new(cluster.call(1, 0).await);
     let refused = client.forward(ForwardRequest { command: vec![1], timeout_ms: 1000 }).await.unwrap_err();
     assert!(refused.message().contains("node 2 was removed from this cluster"), "{refused}");
-    // Although there is something for it.
+    // Refused even though an assignment is available.
     *cluster.nodes[0].recorder.assignments.lock().unwrap() = Some(vec![vec![1]]);
     let refused = client.beat(BeatRequest::default()).await.unwrap_err();
     assert!(refused.message().contains("node 2 was removed from this cluster"), "{refused}");
@@ -284,13 +284,13 @@ async fn who_was_removed_is_told_so_and_its_connections_are_cut() {
 }
 
 #[tokio::test]
-async fn a_forwarded_command_is_answered_with_its_outcome_or_why_there_is_none() {
+async fn a_forwarded_command_returns_its_outcome_or_the_reason_for_failure() {
     let cluster = Cluster::start(2).await;
     let (sender, leader) = (&cluster.nodes[0].transport, &cluster.nodes[1].recorder);
     let soon = || Instant::now() + MAX_WAIT;
     wait_for("a link", || (), || sender.shared.links.channel(node(1)).is_some()).await;
     assert_eq!(sender.forward(node(1), b"command".to_vec(), soon()).await, Ok(b"command".to_vec()));
-    // The largest command that is taken.
+    // A command of the maximum size.
     let largest = vec![7; MAX_COMMAND];
     assert_eq!(sender.forward(node(1), largest.clone(), soon()).await, Ok(largest));
 
@@ -312,7 +312,7 @@ async fn a_forwarded_command_is_answered_with_its_outcome_or_why_there_is_none()
     let error = sender.forward(NodeId(77), vec![1], soon()).await.unwrap_err();
     assert!(matches!(error, ForwardError::Unreachable { .. }), "{error}");
     cluster.nodes[1].transport.shutdown().await;
-    // The old connection may be noticed first; from then on it is known that nothing is sent.
+    // The first call may still use the old connection. After that it is certain that nothing is sent.
     let mut error = sender.forward(to, vec![1], soon()).await.unwrap_err();
     if matches!(error, ForwardError::OutcomeUnknown { .. }) {
         error = sender.forward(to, vec![1], soon()).await.unwrap_err();
@@ -336,15 +336,15 @@ async fn a_peer_that_restarts_is_reported_and_then_reached_again() {
     let peer = next("report", &mut cluster.nodes[0].unreachable, |_| true).await;
     assert_eq!(peer, raft(1));
 
-    // The port is free again at once: nothing of the old one is left.
+    // The port can be reused immediately, because shutdown has released everything.
     cluster.nodes[1] = cluster.start_node(1, address).await;
     cluster.publish();
     wait_for("a message", &mut send, || cluster.nodes[1].steps.try_recv().is_ok()).await;
 }
 
 #[tokio::test]
-async fn a_peer_that_calls_is_called_at_once() {
-    // Without that it takes as long as the link would wait, each time; a busy machine takes its time now and then.
+async fn an_incoming_connection_ends_the_backoff() {
+    // Without this feature every attempt takes the full backoff. Retry, because a busy machine is sometimes slow.
     for _ in 0..20 {
         let mut cluster = Cluster::start(2).await;
         let address = cluster.nodes[1].address();
@@ -366,7 +366,7 @@ async fn a_peer_that_calls_is_called_at_once() {
     panic!("it is called when the link has waited");
 }
 
-/// Passes bytes on, until `silenced` changes: what is connected then stays so, and carries nothing any more.
+/// Starts a TCP proxy. When `silenced` changes, its existing connections stay open but carry no more data.
 async fn cable(to: SocketAddr, silenced: watch::Receiver<()>) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -391,7 +391,7 @@ async fn cable(to: SocketAddr, silenced: watch::Receiver<()>) -> (SocketAddr, Ar
 }
 
 #[tokio::test]
-async fn a_connection_that_falls_silent_is_given_up_and_made_anew() {
+async fn an_unresponsive_connection_is_dropped_and_reopened() {
     let mut cluster = Cluster::start(2).await;
     let silence = watch::Sender::new(());
     let (address, accepted) = cable(cluster.nodes[1].address(), silence.subscribe()).await;
@@ -420,7 +420,7 @@ async fn a_member_that_moves_is_reached_at_its_new_address() {
 }
 
 #[tokio::test]
-async fn shutdown_ends_every_task_even_with_a_command_under_way() {
+async fn shutdown_cancels_every_task_even_with_a_command_in_flight() {
     let cluster = Cluster::start(2).await;
     let before = cluster.nodes[1].transport.shared.tasks.0.receiver_count();
     assert!(before >= 2, "{before}");

@@ -1,4 +1,4 @@
-//! Certificates that change while a node runs.
+//! Certificate changes while a node is running.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,7 +13,7 @@ use crate::transport::*;
 const LATER: Clock = Clock { ahead: Duration::from_secs(80 * 24 * 3600) };
 const LAST: Clock = Clock { ahead: Duration::from_secs(100 * 24 * 3600) };
 
-/// As issued when most of the time of the first ones was over.
+/// Returns `identity` as renewed near the end of its first certificate's lifetime.
 fn renewed(authority: &Authority, identity: &NodeIdentity) -> NodeIdentity {
     let sealed = authority.seal(secret(1).current());
     let authority = Authority::unseal(&sealed, &secret(1)).unwrap().at(LATER);
@@ -22,7 +22,7 @@ fn renewed(authority: &Authority, identity: &NodeIdentity) -> NodeIdentity {
 }
 
 #[tokio::test]
-async fn a_renewed_certificate_is_shown_on_new_connections_and_the_others_go_on() {
+async fn a_renewed_certificate_is_used_for_new_connections_and_existing_ones_stay_open() {
     let mut cluster = Cluster::start(2).await;
     let senders = [0, 1].map(|at| cluster.nodes[at].transport.clone());
     let mut term = 0;
@@ -45,7 +45,7 @@ async fn a_renewed_certificate_is_shown_on_new_connections_and_the_others_go_on(
     next("a message", &mut cluster.nodes[0].steps, |message| message.term == 1000).await;
     assert_eq!(cluster.nodes[0].recorder.calls.load(Ordering::Relaxed), opened, "no stream is opened anew");
 
-    // One that takes only the renewed one: the first has expired by its clock.
+    // This node accepts only the renewed certificate, because by its clock the first has expired.
     let address = cluster.nodes[0].address();
     cluster.nodes[0].transport.shutdown().await;
     let own = Some(cluster.authority.cluster());
@@ -58,7 +58,7 @@ async fn a_renewed_certificate_is_shown_on_new_connections_and_the_others_go_on(
 }
 
 #[tokio::test]
-async fn what_was_vouched_for_by_an_authority_ends_when_that_is_trusted_no_more() {
+async fn connections_close_when_their_ca_is_no_longer_trusted() {
     let mut cluster = Cluster::pair().await;
     let new = Authority::create(cluster.authority.cluster()).unwrap();
     let [old_root, new_root] = [&cluster.authority, &Arc::new(new)].map(Arc::clone);
@@ -93,7 +93,7 @@ async fn what_was_vouched_for_by_an_authority_ends_when_that_is_trusted_no_more(
     meet(&mut cluster, 0, 1).await;
     meet(&mut cluster, 1, 0).await;
     assert_eq!(calls(&cluster), opened, "all is vouched for still");
-    // The connections in both directions are made anew, with what is trusted.
+    // The connections in both directions are reopened with certificates from the trusted CA.
     let last = Issued { authorities: authorities(&[&new_root]), certificate: identities[1].issued.certificate.clone() };
     let last = identities[1].reissued(last, Clock::default()).unwrap();
     cluster.nodes[1].transport.present(&last).unwrap();

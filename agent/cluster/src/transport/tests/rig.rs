@@ -1,4 +1,4 @@
-//! Nodes that record the calls that reach them.
+//! Test nodes that record incoming calls.
 
 use std::fmt::Debug;
 use std::net::SocketAddr;
@@ -20,22 +20,22 @@ use tonic::transport::Channel;
 use crate::pki::{Authority, Clock, Expected, HostKey, NodeIdentity, NodeKey, Secrets, draw_cluster_id, member_client};
 use crate::transport::*;
 
-/// Longest that anything is waited for.
+/// Timeout for every wait in these tests.
 pub const MAX_WAIT: Duration = Duration::from_secs(20);
 
 pub const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 
-/// A joiner's own.
+/// Generates a node key for a joiner.
 pub fn key() -> NodeKey {
     NodeKey::generate().unwrap()
 }
 
-/// A new host with this name and address.
+/// Returns join parameters for a new host with this name and address.
 pub fn asking(own: Server) -> Asking {
     Asking { own, key: key(), was_in: None, understands: Level::NEWEST, role: NodeRole::Auto }
 }
 
-/// A host's, as openssl would make it.
+/// Generates a host key in the format that openssl writes.
 pub fn host_key() -> HostKey {
     let dir = tempfile::tempdir().unwrap();
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
@@ -47,7 +47,7 @@ pub fn secret(byte: u8) -> Secrets {
     secrets(byte, byte)
 }
 
-/// The current one, and the next one if that is another.
+/// Returns a current secret, and a next one if `next` differs.
 pub fn secrets(current: u8, next: u8) -> Secrets {
     let dir = tempfile::tempdir().unwrap();
     let [current, next] = [("current", current), ("next", next)].map(|(name, byte)| {
@@ -62,12 +62,12 @@ pub fn server(at: usize, address: SocketAddr) -> Server {
     format!("{}@{address}", NAMES[at]).parse().unwrap()
 }
 
-/// A list whose addresses aren't looked at.
+/// Returns a server list with placeholder addresses.
 pub fn list() -> Vec<Server> {
     (0..3).map(|at| server(at, "127.0.0.1:1".parse().unwrap())).collect()
 }
 
-/// Waits for `wanted` to come out of `channel`.
+/// Waits for an item on `channel` that satisfies `wanted`.
 pub async fn next<T: Debug>(what: &str, channel: &mut mpsc::UnboundedReceiver<T>, wanted: impl Fn(&T) -> bool) -> T {
     let mut last = None;
     let found = async {
@@ -83,7 +83,7 @@ pub async fn next<T: Debug>(what: &str, channel: &mut mpsc::UnboundedReceiver<T>
     found.unwrap_or_else(|| panic!("no {what} within {MAX_WAIT:?}; last seen: {last:?}"))
 }
 
-/// Polls `condition`, calling `nudge` before each look, until it holds.
+/// Polls until `condition` is true, calling `nudge` before each check.
 pub async fn wait_for(what: &str, mut nudge: impl FnMut(), mut condition: impl FnMut() -> bool) {
     let until = Instant::now() + MAX_WAIT;
     let mut tick = tokio::time::interval(Duration::from_millis(5));
@@ -97,7 +97,7 @@ pub async fn wait_for(what: &str, mut nudge: impl FnMut(), mut condition: impl F
     }
 }
 
-/// The answer of a [`Recorder`] to a forwarded command.
+/// How a [`Recorder`] responds to a forwarded command.
 #[derive(Clone)]
 pub enum Answering {
     Echo,
@@ -110,32 +110,32 @@ pub struct Recorder {
     pub answering: Mutex<Answering>,
     pub authority: Option<Arc<Authority>>,
     pub admits: AtomicUsize,
-    /// The credential of the last host that was to be let in.
+    /// The credential of the last host that requested admission.
     pub credential: Mutex<Option<Credential>>,
     pub forwards: AtomicUsize,
     pub heartbeats: AtomicUsize,
     pub calls: AtomicUsize,
     /// Members that have introduced themselves.
     pub introduced: Mutex<Vec<(NodeId, Member)>>,
-    /// How often it was told that it is no member.
+    /// Number of removal notifications.
     pub removals: AtomicUsize,
-    /// How often it was told that it is no server.
+    /// Number of demotion notifications.
     pub dismissals: AtomicUsize,
-    /// How often it was told that another process speaks for it.
+    /// Number of notifications that another process has superseded this one.
     pub supersessions: AtomicUsize,
-    /// The assignments for each node that follows.
+    /// The assignments sent to every follower.
     pub assignments: Mutex<Option<Vec<Vec<u8>>>>,
-    /// The servers for each node that beats.
+    /// The servers returned in response to a beat.
     pub servers: Mutex<Directory>,
-    /// How often its API was asked.
+    /// Number of API requests.
     pub questions: AtomicUsize,
-    /// The rows for each node that asks for a snapshot.
+    /// The rows returned for every snapshot request.
     pub rows: Mutex<Option<Arc<dyn SnapshotRows>>>,
     steps: mpsc::UnboundedSender<Message>,
     unreachable: mpsc::UnboundedSender<RaftId>,
 }
 
-/// To a renewal for this epoch there is no answer.
+/// A renewal for this epoch never gets a response.
 pub const UNANSWERED: NodeEpoch = NodeEpoch(99);
 
 #[tonic::async_trait]
@@ -263,7 +263,7 @@ impl Node {
         Self::listen_at(Clock::default(), at, listen, secrets, authority, cluster).await
     }
 
-    /// One whose clock is this.
+    /// Like [`Self::listen`], with the given clock.
     pub async fn listen_at(
         clock: Clock,
         at: usize,
@@ -305,7 +305,7 @@ impl Node {
     }
 }
 
-/// Members 1, 2 … of one cluster, with the Raft ids 11, 12 …, who all know each other.
+/// A cluster of members 1, 2, … with Raft ids 11, 12, …, all known to each other.
 pub struct Cluster {
     pub authority: Arc<Authority>,
     pub identities: Vec<NodeIdentity>,
@@ -325,14 +325,14 @@ impl Cluster {
         cluster
     }
 
-    /// Two members, of whom the second has its link to the first.
+    /// Starts two members and waits for the link from the second to the first.
     pub async fn pair() -> Self {
         let cluster = Self::start(2).await;
         wait_for("a link", || {}, || cluster.nodes[1].transport.shared.links.channel(node(0)).is_some()).await;
         cluster
     }
 
-    /// One server, and a member that is none and has its link to it.
+    /// Starts one server and one worker, and waits for the worker's link.
     pub async fn with_worker() -> Self {
         let mut cluster = Self::start(1).await;
         let (identity, listen) = (cluster.authority.identify(node(1)).unwrap(), "127.0.0.1:0".parse().unwrap());
@@ -371,7 +371,7 @@ impl Cluster {
         }
     }
 
-    /// A client with the certificate of one member, to the listener of another.
+    /// Connects to member `to` with the certificate of member `from`.
     pub async fn call(&self, from: usize, to: usize) -> Channel {
         let config = member_client(&self.identities[from], Expected::Node(node(to))).unwrap();
         channel(self.nodes[to].address(), config).await.unwrap()
@@ -396,7 +396,7 @@ pub fn heartbeat(from: usize, to: usize, term: u64) -> Message {
     }
 }
 
-/// A connection made by hand, which sends whatever a test wants.
+/// Opens a raw channel on which a test can send anything.
 pub async fn channel(address: SocketAddr, config: ClientConfig) -> Result<Channel, String> {
     let address: Address = address.to_string().parse().unwrap();
     let stream = connect::connect(&address, Arc::new(config)).await.map_err(|error| error_chain(&error))?;

@@ -1,4 +1,4 @@
-//! The rows of a snapshot on their way between two members.
+//! Snapshot transfer between two members.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::transport::*;
 
 const AT: Position = Position { index: 7, term: 2 };
 
-/// Chunks `0`, `1` … each named by its number; one of them can't be read.
+/// Chunks `0`, `1`, …, each containing its own number. The chunk `broken` cannot be read.
 struct Numbers {
     count: u8,
     broken: Option<u8>,
@@ -35,14 +35,14 @@ async fn fetched(cluster: &Cluster, after: Vec<u8>, count: usize) -> Result<Vec<
 }
 
 #[tokio::test]
-async fn a_snapshot_comes_whole_and_in_order() {
+async fn a_snapshot_arrives_complete_and_in_order() {
     let cluster = Cluster::pair().await;
     *cluster.nodes[0].recorder.rows.lock().unwrap() = Some(Arc::new(Numbers { count: 40, broken: None }));
     assert_eq!(fetched(&cluster, Vec::new(), 40).await.unwrap(), (0..40).collect::<Vec<u8>>());
 }
 
 #[tokio::test]
-async fn a_snapshot_that_broke_off_is_gone_on_with() {
+async fn an_interrupted_snapshot_is_resumed() {
     let cluster = Cluster::pair().await;
     *cluster.nodes[0].recorder.rows.lock().unwrap() = Some(Arc::new(Numbers { count: 9, broken: Some(5) }));
     let broken = fetched(&cluster, Vec::new(), 9).await.unwrap_err();
@@ -52,7 +52,7 @@ async fn a_snapshot_that_broke_off_is_gone_on_with() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_was_not_announced_is_not_to_be_had() {
+async fn an_unannounced_snapshot_cannot_be_fetched() {
     let cluster = Cluster::pair().await;
     let gone = fetched(&cluster, Vec::new(), 1).await.unwrap_err();
     assert_eq!(gone, SnapshotError::Gone { from: node(0) });

@@ -1,4 +1,4 @@
-//! Hosts with a token: they know the cluster by it, and show its secret to nobody else.
+//! Joining with a token. The host authenticates the cluster by the token and sends its secret to nobody else.
 
 use std::sync::atomic::Ordering;
 
@@ -8,7 +8,7 @@ use super::rig::*;
 use crate::pki::{Authority, JoinToken, PeerError, TokenSecret, draw_cluster_id, key_of};
 use crate::transport::*;
 
-/// A token of this authority's cluster.
+/// Returns a token for `cluster` that pins `authority`.
 fn token(cluster: ClusterId, authority: &Authority) -> JoinToken {
     JoinToken {
         anchor: TrustAnchor { cluster, authority: key_of(authority.certificate()).unwrap() },
@@ -24,7 +24,7 @@ async fn redeem_at(node: &Node, token: &JoinToken) -> Result<Joined, JoinError> 
 }
 
 #[tokio::test]
-async fn a_host_with_a_token_is_given_its_certificate_and_the_cluster_no_more_than_the_hash_of_the_secret() {
+async fn a_host_with_a_token_gets_a_certificate_and_the_cluster_only_the_secret_hash() {
     let cluster = Cluster::start(1).await;
     let token = token(cluster.authority.cluster(), &cluster.authority);
     let Joined { identity, members, .. } = redeem_at(&cluster.nodes[0], &token).await.unwrap();
@@ -36,10 +36,10 @@ async fn a_host_with_a_token_is_given_its_certificate_and_the_cluster_no_more_th
 }
 
 #[tokio::test]
-async fn a_server_of_another_authority_or_cluster_or_of_none_is_never_shown_the_secret() {
+async fn the_secret_is_never_sent_to_a_server_with_another_ca_another_cluster_or_no_cluster() {
     let cluster = Cluster::start(1).await;
     let (id, node) = (cluster.authority.cluster(), &cluster.nodes[0]);
-    // Somebody who says that he is of this cluster.
+    // The server has the token's cluster id but not its CA, as an impostor would.
     let forged = Authority::create(id).unwrap();
     let error = redeem_at(node, &token(id, &forged)).await.unwrap_err();
     let JoinError::Ask { source, .. } = error else { panic!("{error}") };

@@ -1,4 +1,4 @@
-//! Workers, and the servers that they follow.
+//! Workers and the servers that they follow.
 
 use std::sync::Arc;
 
@@ -11,11 +11,11 @@ use super::rig::*;
 use crate::transport::*;
 
 #[tokio::test]
-async fn a_worker_closes_a_connection_that_it_does_not_use_once_nothing_is_said_on_it() {
+async fn a_worker_closes_an_unused_connection_once_its_streams_end() {
     let cluster = Cluster::with_worker().await;
     let [server, worker] = [0, 1].map(|at| &cluster.nodes[at].transport);
     let tasks = || server.shared.tasks.0.receiver_count();
-    // The first call closes connections that were unused before, the second those that were used until then.
+    // The first call resets the usage flag, and the second closes the connection.
     let close_unused = || (0..2).for_each(|_| worker.shared.links.close_unused());
     let idle = tasks();
     *cluster.nodes[0].recorder.assignments.lock().unwrap() = Some(vec![vec![1]]);
@@ -30,7 +30,7 @@ async fn a_worker_closes_a_connection_that_it_does_not_use_once_nothing_is_said_
     close_unused();
     wait_for("the connections to end", || (), || tasks() == idle).await;
 
-    // To the server that it follows it keeps one.
+    // The connection to the followed server stays open.
     let assignments = worker.follow(node(0)).await.unwrap();
     let following = tasks();
     close_unused();
@@ -42,7 +42,7 @@ async fn a_worker_closes_a_connection_that_it_does_not_use_once_nothing_is_said_
 }
 
 #[tokio::test]
-async fn a_server_asks_a_worker_over_a_connection_that_is_closed_when_it_is_not_used() {
+async fn a_server_proxies_to_a_worker_and_closes_the_connection_when_unused() {
     let cluster = Cluster::with_worker().await;
     let [server, worker] = [0, 1].map(|at| &cluster.nodes[at]);
     let question = |path: &str| http::Request::post(path).body(Held::whole(b"what"[..].into())).unwrap();
@@ -69,7 +69,7 @@ async fn a_server_asks_a_worker_over_a_connection_that_is_closed_when_it_is_not_
 }
 
 #[tokio::test]
-async fn a_lease_is_renewed_for_who_asks_or_it_hears_why_not() {
+async fn a_lease_renewal_is_granted_or_returns_the_reason() {
     let cluster = Cluster::pair().await;
     let asking = &cluster.nodes[1].transport;
     let renew = async |to, epoch| asking.renew_lease(node(to), NodeEpoch(epoch), Agent::default()).await;
@@ -83,7 +83,7 @@ async fn a_lease_is_renewed_for_who_asks_or_it_hears_why_not() {
 }
 
 #[tokio::test]
-async fn what_many_say_to_one_server_is_passed_on_to_another_and_by_nobody_else() {
+async fn only_servers_may_relay_heartbeats() {
     let cluster = Cluster::pair().await;
     let passing = &cluster.nodes[1].transport;
     let heartbeats =
@@ -100,7 +100,7 @@ async fn what_many_say_to_one_server_is_passed_on_to_another_and_by_nobody_else(
 }
 
 #[tokio::test]
-async fn who_follows_is_told_what_it_has_to_do_and_where_the_servers_are() {
+async fn a_follower_receives_its_assignments_and_the_server_list() {
     let cluster = Cluster::pair().await;
     let (server, worker) = (&cluster.nodes[0].recorder, &cluster.nodes[1].transport);
     let refused = worker.follow(node(0)).await.err().unwrap();
