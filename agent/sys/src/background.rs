@@ -1,4 +1,4 @@
-//! Threads for work that can wait. The event loop comes first when the processors have too much to do.
+//! Low-priority background threads, so that the event loop runs first under CPU contention.
 
 use std::io;
 use std::time::Duration;
@@ -9,14 +9,14 @@ use rustix::time::{ClockId, clock_gettime};
 /// The nice value of a background thread.
 const NICE: i32 = 10;
 
-/// Does work on a thread of its own that takes the processor for long, but holds no lock for long that the loop may
-/// want.
+/// Runs `work` on a new low-priority thread. The work may be CPU-intensive, but must not hold a lock for long that the
+/// event loop may need.
 ///
 /// # Errors
-/// When the system has no thread to spare.
+/// The thread cannot be spawned.
 pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let stand_back = move || {
-        // On Linux this sets the priority of this thread alone, and is always allowed.
+        // On Linux this affects only the calling thread, and is always permitted.
         if let Err(error) = setpriority_process(None, NICE) {
             tracing::warn!(%error, "cannot lower the priority of a background thread");
         }
@@ -25,7 +25,7 @@ pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()>
     std::thread::Builder::new().name(name.to_owned()).spawn(stand_back).map(|_| ())
 }
 
-/// The processor time that this thread has taken. One that is late and has worked little has waited for others.
+/// Returns the CPU time used by this thread. A thread that is late but used little CPU time was waiting.
 pub fn processor_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

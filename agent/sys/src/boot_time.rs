@@ -1,9 +1,9 @@
-//! The clock by which leases are counted.
+//! The clock for leases.
 
 use blixard_core::types::BootTime;
 use rustix::time::{ClockId, clock_gettime};
 
-/// `CLOCK_BOOTTIME`: it counts while the host is suspended, and nobody sets it.
+/// Reads `CLOCK_BOOTTIME`, which keeps counting during suspend and cannot be set.
 #[must_use]
 pub fn now() -> BootTime {
     let time = clock_gettime(ClockId::Boottime);

@@ -1,6 +1,6 @@
 //! Formats durations for display.
 
-/// An age such as `12s`, `5m 3s`, `2h 7m` or `3d 4h`.
+/// Formats an age such as `12s`, `5m 3s`, `2h 7m` or `3d 4h`.
 pub fn age(milliseconds: u64) -> String {
     let seconds = milliseconds / 1000;
     match (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60, seconds % 60) {

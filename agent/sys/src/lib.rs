@@ -1,4 +1,4 @@
-//! Process-level utilities shared by all crates that do IO: clocks, background threads, heap trimming and error chains.
+//! Process-level utilities for all crates that do IO: clocks, background threads, heap trimming and error chains.
 
 use std::error::Error;
 
@@ -8,13 +8,13 @@ pub mod duration;
 pub mod memory;
 pub mod wall_clock;
 
-/// An error and its causes on one line, each once.
+/// Formats an error and its causes on one line, without repeating a cause.
 pub fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {
         let next = inner.to_string();
-        // Some errors print their cause themselves.
+        // Some errors already include their cause in their message.
         if !text.ends_with(&next) {
             text = format!("{text}: {next}");
         }

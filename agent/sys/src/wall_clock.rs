@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-/// Milliseconds since 1970.
+/// Returns milliseconds since the Unix epoch.
 pub fn now() -> u64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
