@@ -7,15 +7,15 @@ mod generated {
 
 pub use generated::*;
 
-/// The reason of an instance that waits only for the leader's next decision.
+/// The reason shown for an instance that only waits for the leader's next scheduling decision.
 pub const ABOUT_TO_BE_PLACED: &str = "about to be placed";
-/// The header in which the command line of root names the account that has called sudo.
+/// The header in which the CLI, running as root, names the user who invoked sudo.
 pub const SUDO_USER: &str = "blixard-sudo-user";
-/// Largest answer that clients take: the status of a large cluster is larger than tonic's default of 4 MiB.
+/// Maximum response size that clients accept. The status of a large cluster exceeds tonic's default of 4 MiB.
 pub const MAX_REPLY_BYTES: usize = 64 << 20;
 
 impl Instance {
-    /// Whether it is to run, and doesn't.
+    /// Returns whether the instance should be running but is not.
     pub fn is_down(&self) -> bool {
         !matches!(self.state.as_str(), "running" | "stopped" | "paused")
     }

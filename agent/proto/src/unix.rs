@@ -16,6 +16,6 @@ pub async fn connect(path: &Path) -> Result<Channel, Error> {
         let path = path.clone();
         async move { Ok::<_, std::io::Error>(TokioIo::new(UnixStream::connect(path).await?)) }
     });
-    // The address is never used: the connector has the path.
+    // The URI is a placeholder: the connector uses `path`.
     Endpoint::from_static("http://agent").connect_with_connector(connector).await
 }

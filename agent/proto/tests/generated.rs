@@ -1,10 +1,10 @@
-//! `proto/generated` is made from `proto/*.proto`. It is committed, so that a build needs no compiler of protocols.
+//! Checks that `generated/` matches the `.proto` files. The code is committed, so a build needs no protobuf compiler.
 //!
-//! `BLIXARD_WRITE=1 cargo test -p blixard-proto --test generated` makes it anew.
+//! To regenerate it, run `BLIXARD_WRITE=1 cargo test -p blixard-proto --test generated`.
 
 use std::path::Path;
 
-/// The messages that the page gets as JSON.
+/// The messages that the web UI receives as JSON.
 const SHOWN: [&str; 14] = [
     "Amount",
     "Cluster",
@@ -22,7 +22,7 @@ const SHOWN: [&str; 14] = [
     "Worker",
 ];
 
-/// Their fields that the page doesn't show, and that would be a quarter of its first status.
+/// Fields that the web UI does not show. They would make up a quarter of its initial status.
 const UNSHOWN: [&str; 7] = [
     "Instance.failover",
     "Instance.generation",
@@ -34,7 +34,7 @@ const UNSHOWN: [&str; 7] = [
 ];
 
 #[test]
-fn the_generated_code_is_that_of_the_protocols() {
+fn generated_code_matches_the_proto_files() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
     let fresh = tempfile::tempdir().unwrap();
     let compiled = protox::compile([folder.join("api.proto"), folder.join("peer.proto")], [&folder]).unwrap();
