@@ -1,9 +1,9 @@
-//! The results of both systems, side by side.
+//! Prints the results of both systems side by side.
 
 use blixard_testkit::bench_report::{Samples, Target, bounds, median, print_conditions, print_numbers, show};
 use blixard_testkit::machine_load::Conditions;
 
-/// Both systems in the same round.
+/// The measurements of both systems in one round.
 pub struct Round {
     pub blixard: (Samples, Conditions),
     pub etcd: (Samples, Conditions),
@@ -15,7 +15,7 @@ pub enum System {
     Etcd,
 }
 
-/// Two kinds of numbers that are compared.
+/// A comparison of two series of measurements.
 pub struct Row {
     what: String,
     unit: &'static str,
@@ -31,7 +31,7 @@ struct Side {
 }
 
 impl Row {
-    /// The same of both systems.
+    /// Compares the same metric between Blixard and etcd.
     pub fn beside_etcd(what: impl Into<String>, unit: &'static str) -> Self {
         let what = what.into();
         let sides = [("blixard", System::Blixard), ("etcd", System::Etcd)];
@@ -39,7 +39,7 @@ impl Row {
         Self { what, unit, sides, target: None, worst: None }
     }
 
-    /// Two things of one system.
+    /// Compares two metrics of one system.
     pub fn within(what: &str, unit: &'static str, system: System, sides: [(&'static str, &str); 2]) -> Self {
         let sides = sides.map(|(shown, what)| Side { shown, system, what: what.to_owned() });
         let system = if system == System::Blixard { "blixard" } else { "etcd" };
@@ -54,12 +54,12 @@ impl Row {
         Self { target: Some(Target::AtLeast { gate, goal }), ..self }
     }
 
-    /// The first side's largest number is not to be larger, as a goal.
+    /// Sets a goal for the maximum of the first series.
     pub fn worst(self, worst: f64) -> Self {
         Self { worst: Some(worst), ..self }
     }
 
-    /// Prints it, if it was measured; whether its gate holds.
+    /// Prints the row if it was measured. Returns whether its threshold is met.
     fn print(&self, rounds: &[Round]) -> bool {
         let [first, second] = self.sides.each_ref().map(|side| side.rounds(rounds));
         if first.is_empty() || second.is_empty() {
@@ -86,7 +86,7 @@ impl Row {
 }
 
 impl Side {
-    /// Its numbers, by rounds.
+    /// Returns the samples, grouped by round.
     fn rounds(&self, rounds: &[Round]) -> Vec<Vec<f64>> {
         let samples = rounds.iter().map(|round| match self.system {
             System::Blixard => &round.blixard.0,
@@ -96,7 +96,7 @@ impl Side {
     }
 }
 
-/// Prints everything; whether each gate holds that was measured.
+/// Prints all rows. Returns whether every measured threshold is met.
 pub fn print(title: &str, rows: &[Row], rounds: &[Round]) -> bool {
     println!("\n{title}");
     let holds = rows.iter().filter(|row| !row.print(rounds)).count() == 0;
@@ -104,7 +104,7 @@ pub fn print(title: &str, rows: &[Row], rounds: &[Round]) -> bool {
     holds
 }
 
-/// Nothing beside nothing is as good as nothing beside something.
+/// Divides `one` by `other`, treating 0/0 as 0.
 fn ratio(one: f64, other: f64) -> f64 {
     if one == 0.0 { 0.0 } else { one / other }
 }

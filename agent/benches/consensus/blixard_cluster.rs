@@ -1,4 +1,4 @@
-//! Members of Blixard, and clients that call them as members call each other, or by their local sockets.
+//! A Blixard cluster, and clients that call it over the peer protocol or the members' local sockets.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -50,7 +50,7 @@ impl Cluster for Blixard {
         start(&mut self.members[member], self.setup);
     }
 
-    /// The one that takes a write: its status tells of all VMs, which may be many.
+    /// Finds the leader by trying a write, because a status would list all VMs, of which there may be many.
     async fn leader(&self) -> usize {
         let mut clients: Vec<_> = (0..self.members.len()).map(|member| self.client(member)).collect();
         let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
@@ -83,9 +83,9 @@ impl Cluster for Blixard {
         (0..clients).map(client).collect()
     }
 
-    /// By one manifest, which is applied by the member's socket.
+    /// Applies one manifest through the member's socket.
     async fn declare(&self, mut clients: Vec<Client>, count: u32, revision: u32) -> Duration {
-        // No command of a client's may touch a VM that is the manifest's.
+        // Use separate names, because client commands may not modify a VM that the manifest owns.
         let name = |key| format!("declared{key:05}").parse::<VmName>().expect("a label");
         let vms: BTreeMap<_, _> = (0..count).map(|key| (name(key), spec(&format!("{key:05}-{revision}")))).collect();
         let json = serde_json::to_vec(&Manifest::new(vms).expect("it is valid")).expect("it is plain data");
@@ -96,7 +96,7 @@ impl Cluster for Blixard {
         begun.elapsed()
     }
 
-    /// One more server, which lists the others and itself: it has the log and no vote, as a spare.
+    /// Adds a server that lists the others and itself. It becomes a learner: it receives the log but does not vote.
     async fn join(&mut self) -> (usize, Instant) {
         let number = self.members.len();
         self.members.push(Member::new(&self.dir, NAMES[number]));
@@ -116,7 +116,7 @@ fn start(member: &mut Member, Setup { slow, timers }: Setup) {
     member.process = Some(slow::start(member.command(), &member.log(), slow));
 }
 
-/// A client of a local agent, connected when it is first used, and again after the agent was away.
+/// Returns a client for a local agent. It connects on first use and reconnects after a restart.
 fn to_socket(path: PathBuf) -> ApiClient<Channel> {
     let connect = tower::service_fn(move |_| {
         let path = path.clone();
@@ -126,7 +126,7 @@ fn to_socket(path: PathBuf) -> ApiClient<Channel> {
     ApiClient::new(channel).max_decoding_message_size(64 << 20)
 }
 
-/// Writes as the members forward what they are asked, and reads as the command line does with `--stale`.
+/// Writes through the `Forward` RPC, as members do, and reads like the CLI with `--stale`.
 pub struct Client {
     channel: Channel,
     local: ApiClient<Channel>,

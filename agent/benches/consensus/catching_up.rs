@@ -1,4 +1,4 @@
-//! Members that lack entries: blank ones, and such as were away.
+//! Catch-up time of new and restarted members.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,7 @@ pub struct Joins {
 impl Joins {
     const IDLE: &str = "a blank fourth member: from its start until it has the last VM";
     const LOADED: &str = "a blank fifth one, while 16 clients write";
-    /// Median and 99th percentile, before it starts and while it catches up.
+    /// Median and 99th percentile write latency, before the member starts and while it catches up.
     const BEFORE: [&str; 2] = ["p50 before it starts", "p99 before it starts"];
     const MEANWHILE: [&str; 2] = ["p50 while it catches up", "p99 while it catches up"];
     const MEMORY: &str = "the leader's memory meanwhile, more than before";
@@ -103,7 +103,7 @@ impl Part for Restarts {
 }
 
 pub struct Growth {
-    /// Measured with two fifths of that, and with twice that: the state takes 200,000 at most.
+    /// The benchmark runs with two fifths of this number and with twice it. The state holds at most 200,000 VMs.
     pub vms: u32,
     pub kills: usize,
 }
@@ -117,7 +117,7 @@ impl Growth {
     }
 }
 
-/// VMs that are written beside those that are counted.
+/// Headroom for the marker VMs, which are written in addition to the counted ones.
 const MARGIN: u32 = 100;
 
 impl Part for Growth {
@@ -146,7 +146,7 @@ impl Part for Growth {
     }
 }
 
-/// Kills a follower so many times: how many milliseconds it takes, once started, to have what it has missed.
+/// Kills and restarts a follower `kills` times. Returns the milliseconds from each start until it has caught up.
 async fn restarts<C: Cluster>(cluster: &mut C, kills: usize, marks: u32) -> Vec<f64> {
     let mut took = Vec::new();
     for mark in (marks..).take(kills) {

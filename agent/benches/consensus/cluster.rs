@@ -1,4 +1,4 @@
-//! The operations that both systems have, and their use in every part of the bench.
+//! The operations common to both systems, used by every part of the benchmark.
 
 use std::ops::Range;
 use std::path::Path;
@@ -11,70 +11,69 @@ use rustix::process::Pid;
 
 use crate::load::{PATIENCE, RETRY, fill};
 
-/// The members' names, those that join included.
+/// Member names, including those of members that join later.
 pub const NAMES: [&str; 5] = ["alpha", "beta", "gamma", "delta", "epsilon"];
 
 /// The settings with which members are started.
 #[derive(Clone, Copy, Default)]
 pub struct Setup {
-    /// How much longer each of their fsyncs takes.
+    /// Delay added to every fsync.
     pub slow: Option<Duration>,
-    /// Where they don't have the defaults of their system.
+    /// Overrides the system's default timers.
     pub timers: Option<Timers>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timers {
-    /// How long a member waits for its leader before it stands for election: one of etcd's up to twice as long, one of
-    /// Blixard's up to half as long more.
+    /// Election timeout. etcd randomises it up to twice this value, and Blixard up to 1.5 times.
     pub election: Duration,
     pub heartbeat: Duration,
 }
 
-/// Members of one of the systems: three, and those that join.
+/// A cluster of either system: three members, plus those that join.
 pub trait Cluster: Sized {
     type Client: Client;
 
-    /// A new cluster that has a leader.
+    /// Starts a new cluster and waits for a leader.
     async fn start(dir: &Path, setup: Setup) -> Self;
 
-    /// Those of all members, in the order in which they are numbered everywhere else; none of one that was ended.
+    /// Returns each member's process in member order, or `None` for a stopped member.
     fn processes(&mut self) -> impl Iterator<Item = &mut Option<Process>>;
 
     fn start_member(&mut self, member: usize);
 
-    /// Which member leads, once one does.
+    /// Waits for a leader and returns its index.
     async fn leader(&self) -> usize;
 
     async fn term(&self) -> u64;
 
-    /// Clients of one member, over so many connections.
+    /// Returns `clients` clients of one member, sharing `connections` connections.
     fn clients(&self, member: usize, clients: usize, connections: usize) -> Vec<Self::Client>;
 
-    /// How long it takes to declare so many VMs, as fast as these clients can; `revision` makes each of them another.
+    /// Declares `count` VMs as fast as possible and returns the time taken. A new `revision` changes every VM.
     async fn declare(&self, clients: Vec<Self::Client>, count: u32, revision: u32) -> Duration;
 
-    /// Starts one more, blank, which is to become a member: its number, and when it was started.
+    /// Starts a new, empty member. Returns its index and start time.
     async fn join(&mut self) -> (usize, Instant);
 
-    /// One client of one member.
+    /// Returns one client of a member.
     fn client(&self, member: usize) -> Self::Client {
         self.clients(member, 1, 1).pop().expect("it was asked for")
     }
 
-    /// Clients of the leader, over so many connections.
+    /// Returns `clients` clients of the leader, sharing `connections` connections.
     async fn writers(&self, clients: usize, connections: usize) -> Vec<Self::Client> {
         self.clients(self.leader().await, clients, connections)
     }
 
-    /// Writes all VMs with these numbers, whoever leads meanwhile.
+    /// Writes the VMs with these keys, following leader changes.
     async fn fill(&self, mut keys: Range<u32>) {
         while !keys.is_empty() {
             keys.start = fill(self.writers(64, 8).await, keys.clone()).await;
         }
     }
 
-    /// Returns once this member itself has the VM of this number.
+    /// Waits until `member` has the VM with this key locally.
     async fn holds(&self, member: usize, key: u32) {
         let (begun, mut client) = (Instant::now(), self.client(member));
         loop {
@@ -104,11 +103,11 @@ pub trait Cluster: Sized {
     }
 }
 
-/// Somebody who asks one member, one thing at a time.
+/// A client of one member, with one request in flight at a time.
 pub trait Client: Send + 'static {
     /// Returns once the write is durable on a quorum and applied.
     fn write(&mut self, key: u32) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// Whether the member has it, by what it knows without asking the others.
+    /// Returns whether the member has the key, using a stale read.
     fn read(&mut self, key: u32) -> impl Future<Output = Result<bool, String>> + Send;
 }

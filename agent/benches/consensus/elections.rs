@@ -1,4 +1,4 @@
-//! Leaders that change although nothing has failed: the machine is only slow.
+//! Spurious leader elections on an overloaded machine.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,9 +12,9 @@ use crate::beside::Row;
 use crate::cluster::{Cluster, Setup};
 use crate::load::Persistent;
 
-/// Threads that do nothing but use a processor, each processor.
+/// Number of busy-looping threads per CPU.
 const HOGS: usize = 4;
-/// Clients wait this long for a slow answer.
+/// Timeout for each write.
 const PATIENCE: Duration = Duration::from_secs(5);
 const SLOW: Duration = Duration::from_millis(20);
 
@@ -57,7 +57,7 @@ impl Part for Elections {
     }
 }
 
-/// They end when it is dropped.
+/// Busy-looping threads that stop when this is dropped.
 struct Hogs(Arc<AtomicBool>);
 
 impl Hogs {

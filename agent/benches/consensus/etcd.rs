@@ -1,4 +1,4 @@
-//! Three members of etcd, with TLS between them and to their clients.
+//! A three-member etcd cluster with TLS for peers and clients.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use crate::cluster::{self, Cluster, NAMES, Setup, Timers};
 use crate::load::{BYTES, fill};
 use crate::slow;
 
-/// Members that a cluster begins with.
+/// Initial number of members.
 const FIRST: usize = 3;
 
 pub struct Etcd {
@@ -36,7 +36,7 @@ struct Host {
     process: Option<Process>,
 }
 
-/// The certificates and the key that all members and clients show each other, in the forms that etcd and rustls want.
+/// The certificates and key that all members and clients share.
 struct Credentials {
     authority: CertificateDer<'static>,
     certificate: CertificateDer<'static>,
@@ -44,7 +44,7 @@ struct Credentials {
 }
 
 impl Etcd {
-    /// Where its program is, if it is installed.
+    /// Returns etcd's version if it is installed.
     pub fn version() -> Option<String> {
         let output = Command::new("etcd").arg("--version").output().ok()?;
         let text = String::from_utf8(output.stdout).ok()?;
@@ -56,7 +56,7 @@ impl Etcd {
         call(&channel, "/etcdserverpb.Maintenance/Status", StatusRequest {}).await
     }
 
-    /// The statuses of all members that answer, once those agree who leads, and the leader is one of them.
+    /// Waits until a majority responds and agrees on a leader among them. Returns the leader and their statuses.
     async fn agreed(&self) -> (usize, Vec<StatusResponse>) {
         let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
         loop {
@@ -125,14 +125,14 @@ impl Cluster for Etcd {
         (0..clients).map(|client| Client { channel: channels[client % connections].clone() }).collect()
     }
 
-    /// By one put each.
+    /// Uses one put per VM.
     async fn declare(&self, clients: Vec<Client>, count: u32, _revision: u32) -> Duration {
         let begun = Instant::now();
         assert_eq!(fill(clients, 0..count).await, count, "a put failed");
         begun.elapsed()
     }
 
-    /// A voter at once, as `etcdctl member add` makes it.
+    /// Adds the member as a voter immediately, like `etcdctl member add`.
     async fn join(&mut self) -> (usize, Instant) {
         let number = self.hosts.len();
         self.hosts.push(Host::new(number));
@@ -141,7 +141,7 @@ impl Cluster for Etcd {
         let request = MemberAddRequest { peers: vec![format!("https://{}", host.peer)] };
         let (asked, mut polls) = (Instant::now(), tokio::time::interval(POLL));
         let add = || call::<_, MemberAddResponse>(&leader.channel, "/etcdserverpb.Cluster/MemberAdd", request.clone());
-        // It wants the members to have been connected for a while.
+        // etcd refuses until the members have been connected for a while.
         while let Err(refusal) = add().await {
             assert!(asked.elapsed() < MAX_WAIT, "no member can be added: {refusal}");
             polls.tick().await;
@@ -180,7 +180,7 @@ impl Host {
 }
 
 impl Credentials {
-    /// For members that are at `ip`; what calls another one has the first address of the loopback network.
+    /// Writes PEM files for members at `ip`. They also cover 127.0.0.1, the source address of peer connections.
     fn write(dir: &Path, ip: IpAddr) -> Self {
         let authority_key = KeyPair::generate().expect("a key");
         let mut authority = CertificateParams::default();
@@ -212,7 +212,7 @@ impl Credentials {
     }
 }
 
-/// A client of etcd.
+/// An etcd client.
 pub struct Client {
     channel: Channel,
 }

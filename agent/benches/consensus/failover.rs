@@ -1,4 +1,4 @@
-//! Members end, one way or another, while a client of each writes and tries again after 2 ms.
+//! Members are killed or stopped while one client per member writes and retries after 2 ms.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use crate::beside::Row;
 use crate::cluster::{Cluster, Setup, Timers};
 use crate::load::{PATIENCE, Persistent};
 
-/// How long members are left alone after one has come back.
+/// Settling time after a member has restarted.
 const SETTLE: Duration = Duration::from_secs(1);
 
 /// The defaults in `etcd --help`.
@@ -18,7 +18,7 @@ pub const TIMERS_OF_ETCD: Timers = Timers { election: Duration::from_secs(1), he
 
 pub struct Kills {
     pub kills: usize,
-    /// Those of both systems, or each its defaults.
+    /// Timers for both systems, or `None` for each system's defaults.
     pub timers: Option<Timers>,
 }
 
@@ -127,10 +127,10 @@ impl Part for Crashes {
     }
 }
 
-/// Keys that are written once each, to be seen elsewhere.
+/// First marker key. Markers are written once each, to detect when a member has caught up.
 pub const MARKS: u32 = 1_000_000;
 
-/// Starts an ended member, and waits until it has what was written meanwhile.
+/// Restarts a member and waits until it has caught up.
 async fn come_back<C: Cluster>(cluster: &mut C, member: usize, number: u32) {
     let mark = MARKS + number;
     cluster.fill(mark..mark + 1).await;

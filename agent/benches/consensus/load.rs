@@ -1,4 +1,4 @@
-//! Clients that ask as fast as they are answered, and clients that try again until they are.
+//! Load generators: closed-loop clients, and clients that retry until they succeed.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,24 +12,24 @@ use tokio::task::JoinSet;
 
 use crate::cluster::{Client, Cluster};
 
-/// Keys that are written, over and over.
+/// Number of keys that are written repeatedly.
 pub const KEYS: u32 = 10_000;
-/// Bytes of one write: of a value, or of a whole command.
+/// Size of one write: etcd's value, or Blixard's whole command.
 pub const BYTES: usize = 256;
-/// How long clients write before anything counts.
+/// How long clients write before measurement starts.
 pub const WARM_UP: Duration = Duration::from_millis(500);
-/// How long a client waits for an answer while members come and go, and how long until it tries again.
+/// Request timeout while members stop and start.
 pub const PATIENCE: Duration = Duration::from_millis(50);
 pub const RETRY: Duration = Duration::from_millis(2);
 
-/// A request that was answered.
+/// The timing of a completed request.
 #[derive(Clone, Copy, Debug)]
 pub struct Answered {
     pub asked: Instant,
     pub at: Instant,
 }
 
-/// How requests fared.
+/// Throughput and latency.
 #[derive(Clone, Debug)]
 pub struct Sample {
     pub per_second: f64,
@@ -38,7 +38,7 @@ pub struct Sample {
 }
 
 impl Sample {
-    /// Of the requests that were asked and answered between two moments.
+    /// Summarises the requests that started and completed between `begin` and `end`.
     pub fn between(answered: &[Answered], begin: Instant, end: Instant) -> Self {
         let counts = answered.iter().filter(|one| one.asked >= begin && one.at <= end);
         let mut latencies: Vec<_> = counts.map(|one| one.at - one.asked).collect();
@@ -52,7 +52,7 @@ impl Sample {
     }
 }
 
-/// Clients that write one key after the other, and must not fail.
+/// Clients that write keys in sequence. A failed write panics.
 pub struct Load {
     clients: JoinSet<Vec<Answered>>,
     ends: Arc<AtomicBool>,
@@ -77,14 +77,14 @@ impl Load {
         Self { clients: clients.collect(), ends }
     }
 
-    /// Everything that was answered.
+    /// Stops the clients and returns all completed requests.
     pub async fn end(self) -> Vec<Answered> {
         self.ends.store(true, Ordering::Relaxed);
         self.clients.join_all().await.concat()
     }
 }
 
-/// Lets them all write for so long; also how many writes there were, those of the warm-up included.
+/// Writes for `duration`. Returns the summary and the number of writes, including the warm-up.
 pub async fn run<C: Client>(clients: Vec<C>, duration: Duration) -> (Sample, usize) {
     let load = Load::start(clients);
     let begin = Instant::now() + WARM_UP;
@@ -93,7 +93,7 @@ pub async fn run<C: Client>(clients: Vec<C>, duration: Duration) -> (Sample, usi
     (Sample::between(&answered, begin, begin + duration), answered.len())
 }
 
-/// Writes all of these keys once, or until a write fails; all below the number that is returned are written.
+/// Writes each key once, stopping at the first failure. All keys below the returned one are written.
 pub async fn fill<C: Client>(clients: Vec<C>, keys: Range<u32>) -> u32 {
     let (next, unwritten) = (Arc::new(AtomicU32::new(keys.start)), Arc::new(AtomicU32::new(keys.end)));
     let clients = clients.into_iter().map(|mut client| {
@@ -114,7 +114,7 @@ pub async fn fill<C: Client>(clients: Vec<C>, keys: Range<u32>) -> u32 {
     unwritten.load(Ordering::Relaxed)
 }
 
-/// One client reads one key after the other for so long.
+/// Reads keys in sequence with one client for `duration`.
 pub async fn read<C: Client>(mut client: C, keys: Range<u32>, duration: Duration) -> Sample {
     let begin = Instant::now() + WARM_UP;
     let mut answered = Vec::new();
@@ -129,14 +129,14 @@ pub async fn read<C: Client>(mut client: C, keys: Range<u32>, duration: Duration
     Sample::between(&answered, begin, begin + duration)
 }
 
-/// A client of each member that writes all the time, and tries again whatever happens.
+/// One client per member that writes continuously and retries on every error.
 pub struct Persistent {
     answers: mpsc::UnboundedReceiver<Answered>,
     _clients: JoinSet<()>,
 }
 
 impl Persistent {
-    /// Each waits for an answer for so long at most.
+    /// Starts the clients with the given request timeout.
     pub fn start<C: Cluster>(cluster: &mut C, patience: Duration) -> Self {
         let (tell, answers) = mpsc::unbounded_channel();
         let clients = (0..cluster.processes().count()).zip(0..).map(|(member, key)| {
@@ -154,7 +154,7 @@ impl Persistent {
         Self { _clients: clients.collect(), answers }
     }
 
-    /// When the first write was answered that was asked for after this.
+    /// Returns the completion time of the first write that started after `event`.
     pub async fn first_after(&mut self, event: Instant) -> Instant {
         loop {
             let Answered { asked, at } = self.next().await;
@@ -164,7 +164,7 @@ impl Persistent {
         }
     }
 
-    /// The longest time without an answer, from an event until so long from now.
+    /// Returns the longest time without a completed write, from `event` until `longer` from now.
     pub async fn longest_gap(&mut self, event: Instant, longer: Duration) -> Duration {
         let (end, mut last, mut longest) = (Instant::now() + longer, event, Duration::ZERO);
         while last < end {
@@ -179,7 +179,7 @@ impl Persistent {
         answered.expect("a write is answered again").expect("the clients go on")
     }
 
-    /// How many writes were answered since this was last asked.
+    /// Returns the number of writes completed since the previous call.
     pub fn count(&mut self) -> usize {
         std::iter::from_fn(|| self.answers.try_recv().ok()).count()
     }

@@ -1,4 +1,4 @@
-//! A comparison of three members with three of etcd: the same clients, disk, machine and minute, TLS on.
+//! Compares three Blixard servers with three etcd members, using the same clients, disk and machine, with TLS.
 //!
 //! ```text
 //! cargo bench --bench consensus                  # the writes; needs `etcd` in the PATH
@@ -6,9 +6,9 @@
 //! cargo bench --bench consensus -- kills stops crashes --kills 10
 //! ```
 //!
-//! A write is durable on a quorum and applied when it is answered. Every round starts a new cluster of each, one after
-//! the other. The result is the median over the rounds of the ratios of their medians. The exit status is 1 if a gate
-//! doesn't hold.
+//! A write is acknowledged once it is durable on a quorum and applied. Every round starts a new cluster of each system,
+//! one after the other. The result is the median, over the rounds, of the ratio of their medians. The exit status is 1
+//! if a threshold is missed.
 #![allow(clippy::cast_precision_loss, reason = "what is measured is far from exact to 52 bits")]
 
 use std::process::ExitCode;
@@ -98,14 +98,14 @@ enum PartName {
     Growth,
 }
 
-/// Something that both systems do in turn.
+/// A benchmark that runs on both systems in turn.
 trait Part {
-    /// The line above its numbers.
+    /// Returns the heading of the results.
     fn title(&self) -> String;
 
     fn rows(&self) -> Vec<Row>;
 
-    /// The settings with which members are started.
+    /// Returns the settings with which members are started.
     fn setup(&self) -> Setup {
         Setup::default()
     }
@@ -140,7 +140,7 @@ fn main() -> ExitCode {
 }
 
 impl Options {
-    /// Whether each gate of the part holds.
+    /// Runs one part. Returns whether all of its thresholds are met.
     async fn measure(&self, part: PartName) -> bool {
         let duration = Duration::from_secs(self.seconds);
         let Self { rounds, vms, kills, .. } = *self;
@@ -175,7 +175,7 @@ impl Options {
     }
 }
 
-/// Measures both systems in turn, and prints what came of it; whether each gate holds.
+/// Measures both systems alternately and prints the results. Returns whether all thresholds are met.
 async fn alternate<P: Part>(part: &P, rounds: usize) -> bool {
     let mut measured = Vec::new();
     for round in 1..=rounds {

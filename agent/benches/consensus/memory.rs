@@ -1,4 +1,4 @@
-//! The memory that members take.
+//! Memory usage of members.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::beside::{Row, System};
 use crate::cluster::Cluster;
 use crate::load::BYTES;
 
-/// How long members have nothing to do before they are looked at: what they do every few seconds has been done.
+/// Idle time before a measurement, long enough for periodic work to have run.
 const SETTLE: Duration = Duration::from_secs(10);
 
 pub struct Memory {
@@ -68,11 +68,11 @@ impl Part for Memory {
     }
 }
 
-/// Memory of a process that is in RAM, in MB.
+/// Resident memory of a process, in MB.
 #[derive(Clone, Copy, Debug)]
 pub struct Resident {
     pub now: f64,
-    /// Most so far.
+    /// The peak so far.
     pub peak: f64,
 }
 
@@ -86,7 +86,7 @@ pub fn memory_of(process: Pid) -> Resident {
     Resident { now: field("VmRSS"), peak: field("VmHWM") }
 }
 
-/// Has the peak begin with what it takes now.
+/// Resets the peak to the current usage.
 pub fn forget_peak_of(process: Pid) {
     std::fs::write(format!("/proc/{process}/clear_refs"), "5").expect("a child's peak can be forgotten");
 }

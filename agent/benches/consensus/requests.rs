@@ -1,4 +1,4 @@
-//! Requests of people: all VMs of a flake at once, and the explanation of one VM.
+//! User requests: applying a manifest with many VMs, and explaining one VM.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ impl Part for OneManifest {
         for revision in (1..).take(self.times) {
             let mut clients = cluster.writers(64, 8).await;
             for client in &mut clients {
-                // So that it is connected.
+                // Establish the connection before measuring.
                 client.read(0).await.expect("a member answers");
             }
             samples.add(Self::TOOK, millis(cluster.declare(clients, DECLARED, revision).await));

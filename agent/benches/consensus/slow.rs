@@ -1,6 +1,6 @@
-//! A slower disk: every fsync of a program takes a fixed time longer, in whichever language the program is written.
+//! Simulates a slow disk by delaying every fsync of a program, whatever language it is written in.
 //!
-//! A seccomp filter hands each of its sync calls to a thread of the bench, which lets it go on after the delay.
+//! A seccomp filter hands each sync call to a thread of the benchmark, which resumes the call after the delay.
 #![allow(unsafe_code, reason = "seccomp's notifications have no safe interface")]
 
 use std::io::{IoSlice, IoSliceMut};
@@ -21,13 +21,13 @@ use rustix::net::{
     recvmsg, sendmsg,
 };
 
-/// The verb under which the bench starts itself to become the slowed program.
+/// The subcommand with which the benchmark re-executes itself to wrap the slowed program.
 pub const VERB: &str = "with-slow-sync";
-/// Syncs of one program that are held at the same time.
+/// Maximum number of sync calls per program that are delayed concurrently.
 const THREADS: usize = 8;
 const SYNCS: [libc::c_long; 4] = [libc::SYS_fsync, libc::SYS_fdatasync, libc::SYS_sync_file_range, libc::SYS_msync];
 
-/// Starts a program whose output is added to `log`; with `slow`, each of its fsyncs takes so much longer.
+/// Starts a program and appends its output to `log`. With `slow`, each fsync is delayed by that duration.
 pub fn start(mut command: Command, log: &Path, slow: Option<Duration>) -> Process {
     let supervisor = slow.map(|delay| SlowSync::wrap(&mut command, delay));
     let process = Process::start(command, log);
@@ -37,14 +37,14 @@ pub fn start(mut command: Command, log: &Path, slow: Option<Duration>) -> Proces
     process
 }
 
-/// Holds the syncs of a program that is about to be started.
+/// Supervisor that delays the sync calls of a program about to be started.
 struct SlowSync {
     socket: UnixStream,
     delay: Duration,
 }
 
 impl SlowSync {
-    /// Has `command` start the bench, which becomes what `command` was.
+    /// Rewrites `command` to start the benchmark binary, which then executes the original command.
     fn wrap(command: &mut Command, delay: Duration) -> Self {
         let (socket, theirs) = UnixStream::pair().expect("the system has a socket to spare");
         let mut bench = Command::new(std::env::current_exe().expect("the bench knows its own path"));
@@ -53,7 +53,7 @@ impl SlowSync {
         Self { socket, delay }
     }
 
-    /// Takes the listener over from the program, and holds its syncs until it ends.
+    /// Receives the seccomp listener from the program and delays its sync calls until it exits.
     fn attend(self) {
         let listener = Arc::new(receive(&self.socket));
         for _ in 0..THREADS {
@@ -63,7 +63,7 @@ impl SlowSync {
     }
 }
 
-/// In the started program: installs the filter, hands its listener over, and becomes `program`.
+/// Runs in the child: installs the filter, sends the listener to the parent and executes `program`.
 pub fn become_slow(program: &str, arguments: &[String]) -> ! {
     rustix::thread::set_no_new_privs(true).expect("a program may give privileges up");
     send(&install());
@@ -77,7 +77,7 @@ fn install() -> OwnedFd {
         libc::sock_filter { code, jt: 0, jf, k }
     };
     let (load, jump, end) = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, libc::BPF_JMP | libc::BPF_JEQ, libc::BPF_RET);
-    // The number of the call is the first field of `seccomp_data`.
+    // The syscall number is the first field of `seccomp_data`.
     let mut filter = vec![statement(load, 0, 0)];
     for call in SYNCS {
         filter.push(statement(jump | libc::BPF_K, 1, u32::try_from(call).expect("calls have small numbers")));
@@ -90,7 +90,7 @@ fn install() -> OwnedFd {
     // SAFETY: the program and its filter live until the call returns, which copies them.
     let listener = unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) };
     assert!(listener >= 0, "seccomp refuses the filter: {}", std::io::Error::last_os_error());
-    // SAFETY: the kernel has just opened it, and nobody else knows it.
+    // SAFETY: the kernel has just opened the descriptor, and nothing else owns it.
     unsafe { OwnedFd::from_raw_fd(i32::try_from(listener).expect("descriptors are small")) }
 }
 
@@ -115,7 +115,7 @@ fn receive(socket: &UnixStream) -> OwnedFd {
     descriptors.expect("the program could not install its filter: its log says why")
 }
 
-/// Lets each sync of the program go on after the delay; returns when the program has ended.
+/// Resumes each sync call after `delay`. Returns when the program has exited.
 fn hold(listener: &OwnedFd, delay: Duration) {
     // Otherwise the kernel may round each delay up by 50 µs.
     let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1000));
@@ -126,17 +126,17 @@ fn hold(listener: &OwnedFd, delay: Duration) {
         if !polls[0].revents().contains(rustix::event::PollFlags::IN) {
             return;
         }
-        // SAFETY: all zeroes is a value of this plain structure, and what the kernel wants to be given.
+        // SAFETY: all zeroes is a valid value of this plain struct, and the kernel requires it to be zeroed.
         let mut request: libc::seccomp_notif = unsafe { std::mem::zeroed() };
-        // SAFETY: the kernel writes one such structure to it.
+        // SAFETY: the kernel writes one `seccomp_notif` to the pointer.
         if unsafe { libc::ioctl(listener.as_raw_fd(), RECEIVE, &raw mut request) } != 0 {
-            // Another thread has it, or its caller is gone.
+            // Another thread took the notification, or the caller has exited.
             continue;
         }
         std::thread::sleep(delay);
         let go_on = u32::try_from(libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE).expect("it is one bit");
         let response = libc::seccomp_notif_resp { id: request.id, val: 0, error: 0, flags: go_on };
-        // SAFETY: the kernel reads one such structure from it. If the caller is gone, there is nobody to answer.
+        // SAFETY: the kernel reads one `seccomp_notif_resp` from the pointer. A failure means the caller has exited.
         unsafe { libc::ioctl(listener.as_raw_fd(), SEND, &raw const response) };
     }
 }

@@ -1,4 +1,4 @@
-//! Clients of the leader that write as fast as they are answered.
+//! Write throughput and latency with closed-loop clients of the leader.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::beside::Row;
 use crate::cluster::{Cluster, Setup};
 use crate::{Part, load};
 
-/// Clients, and the connections that they share.
+/// Pairs of the number of clients and the number of connections that they share.
 pub const LOADS: [(usize, usize); 4] = [(1, 1), (16, 4), (64, 8), (256, 16)];
 
 pub struct Writes {

@@ -1,4 +1,4 @@
-//! The cost of hosts for the leader when they only say that they are there.
+//! The leader's CPU cost for hosts that only send heartbeats.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -15,7 +15,7 @@ use crate::row::Row;
 use crate::servers::{Servers, pid};
 use crate::workers::{Calls, Workers};
 
-/// How long all is left alone before the leader is looked at.
+/// Settling time before the leader is measured.
 const SETTLE: Duration = Duration::from_secs(10);
 
 pub struct Heartbeats {
@@ -59,7 +59,7 @@ impl Part for Heartbeats {
         let idle = self.cpu(&servers).await;
         let workers = Workers::start(&servers, self.hosts, LeaseTerms::FAST.renew()).await;
         pause(SETTLE).await;
-        // So many that come at once may have cost the one before its place.
+        // The burst of joins may have caused a leader change.
         let leader = &servers.members[servers.leader().await];
         let Calls { granted, failed } = &*workers.calls;
         let counts = || [granted, failed].map(|count| count.load(Ordering::Relaxed));
@@ -87,14 +87,14 @@ impl Part for Heartbeats {
     }
 }
 
-/// The processor time that the servers have taken.
+/// The CPU time used by the servers.
 struct Cpu {
     leader: Duration,
     others: Duration,
 }
 
 impl Heartbeats {
-    /// In the time that they are looked at.
+    /// Measures the servers' CPU time over `self.duration`.
     async fn cpu(&self, servers: &Servers) -> Cpu {
         let leader = servers.leader().await;
         let now = || servers.members.iter().map(|member| cpu_of(pid(member))).collect::<Vec<_>>();
@@ -105,7 +105,7 @@ impl Heartbeats {
     }
 }
 
-/// The last entry that it has applied.
+/// Returns the leader's applied index.
 async fn applied(leader: &Member) -> u64 {
     let status: StatusReply = leader.status().await.expect("it leads");
     status.cluster.map_or(0, |cluster| cluster.applied)

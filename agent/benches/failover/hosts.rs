@@ -1,5 +1,4 @@
-//! Hosts that run VMs as far as their agents know: an agent and a fence each, as processes, and units that are only
-//! noted.
+//! Simulated hosts: a real agent and fence process each, with fake units that only record their starts.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -24,19 +23,19 @@ use tokio::sync::watch;
 
 use crate::servers::Servers;
 
-/// Names the folder in a process that is to be a host's agent, or its fence.
+/// Environment variables that make a process run as a host's agent or fence. The value is the host's directory.
 const AGENT: &str = "BLIXARD_HOST_AGENT";
 const FENCE: &str = "BLIXARD_HOST_FENCE";
-/// How often a condition is looked at.
+/// Interval at which conditions are polled.
 const LOOK: Duration = Duration::from_millis(2);
 
-/// A host: its place, which stays, and its processes, if they run.
+/// A host's directory, and its processes while they run.
 pub struct Host {
     dir: PathBuf,
     running: Option<[Process; 2]>,
 }
 
-/// In a process that [`Host::start`] has started: an agent or a fence until it ends, and its exit status; nothing elsewhere.
+/// Runs the agent or fence if [`Host::start`] started this process, and returns its exit status. Otherwise `None`.
 pub fn be_host() -> Option<ExitCode> {
     if let Some(dir) = std::env::var_os(FENCE).map(PathBuf::from) {
         let settings = Settings {
@@ -54,7 +53,7 @@ pub fn be_host() -> Option<ExitCode> {
 }
 
 impl Host {
-    /// A worker of these servers with room for so many VMs of one processor, which doesn't run yet.
+    /// Configures a worker of `servers` with capacity for `vms` single-CPU VMs. Does not start it.
     pub fn new(dir: &Path, name: &str, servers: &Servers, vms: u32) -> Self {
         let dir = dir.join(name);
         let (at, address) = (dir.display(), free_address());
@@ -68,7 +67,7 @@ impl Host {
              [cluster]\nservers = {listed:?}\nsecret_file = \"{secret}\"\n\
              [resources]\ncpus = {vms}\nmemory_mib = 1000000\nhypervisors = [\"qemu\"]\n"
         );
-        // The fence kills by control group, so each host has a folder that looks like one.
+        // The fence kills by cgroup, so each host has a directory that looks like one.
         let own = fs::read_to_string("/proc/self/cgroup").expect("this is Linux");
         let own = own.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
         let group = dir.join("groups").join(own);
@@ -88,17 +87,17 @@ impl Host {
         }));
     }
 
-    /// Kills it right after its lease was renewed, and with it all that could have it renewed again: when others may run what
-    /// it has run, counted from when it had asked for that renewal.
+    /// Kills the agent and fence right after a lease renewal. Returns the time from which other hosts may run the
+    /// host's VMs, counted from when it requested that renewal.
     pub async fn lose(&mut self, terms: LeaseTerms) -> BootTime {
         let before = self.deadline();
         let renewed = until("a renewal", || self.deadline().filter(|deadline| Some(*deadline) > before)).await;
         self.running = None;
-        // The deadline is as much earlier than that as the one is shorter than the other.
+        // The fence deadline precedes that time by the difference between the wait and the lease.
         renewed.after(terms.wait().saturating_sub(terms.lease()))
     }
 
-    /// Until when its fence lets VMs run.
+    /// Returns the time until which the fence allows VMs to run.
     pub fn deadline(&self) -> Option<BootTime> {
         match fence::ask(&fence::socket_in(&self.dir.join("run")), &Request::Status) {
             Ok(Reply::Status(status)) => match status.stage {
@@ -109,7 +108,7 @@ impl Host {
         }
     }
 
-    /// The VMs that it was told to start, and when, in this order.
+    /// Returns the VMs that the agent has started, with their start times, in order.
     pub fn starts(&self) -> Vec<(String, BootTime)> {
         let noted = fs::read_to_string(self.dir.join("starts")).unwrap_or_default();
         let line = |line: &str| {
@@ -120,7 +119,7 @@ impl Host {
     }
 }
 
-/// Returns once there is what is looked for.
+/// Polls until the closure returns a value.
 pub async fn until<T>(what: &str, look: impl Fn() -> Option<T>) -> T {
     let begun = Instant::now();
     loop {
@@ -132,7 +131,7 @@ pub async fn until<T>(what: &str, look: impl Fn() -> Option<T>) -> T {
     }
 }
 
-/// Units that run as soon as they are started, and end with the agent.
+/// Fake units that run as soon as they are started and disappear with the agent.
 struct NotedUnits {
     dir: PathBuf,
     observed: Mutex<Observed>,

@@ -1,11 +1,11 @@
-//! The cost of noticing that a host is lost, and the time until its VMs run elsewhere; TLS on.
+//! Measures the cost of detecting a lost host and the time until its VMs run elsewhere, with TLS.
 //!
 //! ```text
 //! cargo bench --bench failover                  # all parts
 //! cargo bench --bench failover -- heartbeats --hosts 5000 --seconds 20
 //! ```
 //!
-//! Every round starts a new cluster of three servers. The exit status is 1 if a gate doesn't hold.
+//! Every round starts a new cluster of three servers. The exit status is 1 if a threshold is missed.
 #![allow(clippy::cast_precision_loss, reason = "what is measured is far from exact to 52 bits")]
 
 use std::process::ExitCode;
@@ -60,9 +60,9 @@ enum PartName {
     Takeover,
 }
 
-/// Something that is measured on a new cluster.
+/// A benchmark that runs on a new cluster.
 trait Part {
-    /// The line above its numbers.
+    /// Returns the heading of the results.
     fn title(&self) -> String;
 
     fn rows(&self) -> Vec<Row>;
@@ -86,7 +86,7 @@ fn main() -> ExitCode {
 }
 
 impl Options {
-    /// Whether each gate of the part holds.
+    /// Runs one part. Returns whether all of its thresholds are met.
     async fn measure(&self, part: PartName) -> bool {
         let Self { rounds, hosts, vms, losses, .. } = *self;
         match part {
@@ -100,7 +100,7 @@ impl Options {
     }
 }
 
-/// Measures it on one cluster after the other, and prints what came of it; whether each gate holds.
+/// Runs `part` on a new cluster per round and prints the results. Returns whether all thresholds are met.
 async fn repeat<P: Part>(part: &P, rounds: usize) -> bool {
     let mut measured = Vec::new();
     for round in 1..=rounds {

@@ -1,4 +1,4 @@
-//! The time for which a large manifest keeps the servers from hearing each other.
+//! How long a large manifest stalls the servers' event loops.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use crate::row::Row;
 use crate::servers::Servers;
 use crate::workers::Workers;
 
-/// How long all is left alone before the manifest comes.
+/// Settling time before the manifest is applied.
 const SETTLE: Duration = Duration::from_secs(10);
 
 pub struct Large {
@@ -74,7 +74,7 @@ impl Part for Large {
 }
 
 impl Large {
-    /// As short as it can be written: a manifest has a limit.
+    /// Returns the manifest in compact form, to stay within the size limit.
     fn manifest(&self) -> String {
         let vm = |number: u32| {
             let runner = format!("/nix/store/{}-vm{number}", "a".repeat(32));
@@ -96,7 +96,7 @@ fn log(member: &Member) -> String {
     std::fs::read_to_string(member.log()).expect("it has a log")
 }
 
-/// The greatest number of this field in the messages about late ticks, in milliseconds.
+/// Returns the maximum of `field` in the log messages about late ticks, in milliseconds.
 fn most(log: &str, field: &str) -> f64 {
     let late = log.lines().filter(|line| line.contains("raft's clock stood still"));
     let numbers = late.filter_map(|line| line.split(field).nth(1)?.split(' ').next()?.parse::<f64>().ok());

@@ -1,4 +1,4 @@
-//! The printed row of each kind of number, with absolute targets.
+//! Result rows with absolute targets.
 
 use blixard_testkit::bench_report::{Samples, Target, bounds, median, print_conditions, print_numbers, show};
 use blixard_testkit::machine_load::Conditions;
@@ -9,7 +9,7 @@ pub struct Round {
     pub conditions: Conditions,
 }
 
-/// The number that has to hold the gate: the median, the greatest or the least.
+/// The statistic that is compared with the threshold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Judged {
     Median,
@@ -17,7 +17,7 @@ enum Judged {
     Least,
 }
 
-/// One kind of number.
+/// One metric and its targets.
 pub struct Row {
     what: &'static str,
     unit: &'static str,
@@ -29,7 +29,7 @@ impl Row {
         Self { what, unit, targets: Vec::new() }
     }
 
-    /// The median over all rounds.
+    /// Sets a target for the median over all rounds.
     pub fn median_at_most(self, gate: f64, goal: f64) -> Self {
         self.with(Judged::Median, Target::AtMost { gate, goal })
     }
@@ -47,7 +47,7 @@ impl Row {
         self
     }
 
-    /// Prints it, if it was measured; whether its gates hold.
+    /// Prints the row if it was measured. Returns whether its thresholds are met.
     fn print(&self, rounds: &[Round]) -> bool {
         let numbers: Vec<_> =
             rounds.iter().filter_map(|round| round.samples.of(self.what)).flatten().copied().collect();
@@ -71,7 +71,7 @@ impl Row {
     }
 }
 
-/// Prints everything; whether each gate holds that was measured.
+/// Prints all rows. Returns whether every measured threshold is met.
 pub fn print(title: &str, rows: &[Row], rounds: &[Round]) -> bool {
     println!("\n{title}");
     let holds = rows.iter().filter(|row| !row.print(rounds)).count() == 0;

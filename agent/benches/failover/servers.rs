@@ -1,4 +1,4 @@
-//! The three servers of a cluster, which run nothing themselves.
+//! The three servers of a cluster. They run no VMs.
 
 use std::path::Path;
 
@@ -13,12 +13,12 @@ const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 
 pub struct Servers {
     pub members: [Member; 3],
-    /// With which others call as one of them does.
+    /// A server's identity, with which the benchmark makes peer calls.
     pub identity: NodeIdentity,
 }
 
 impl Servers {
-    /// A new cluster that has a leader, and leases on these terms, as in a manifest.
+    /// Starts a cluster and waits for a leader. `lease` is the lease setting as manifest JSON.
     pub async fn start(dir: &Path, lease: &str) -> Self {
         let mut members = Member::write(dir, NAMES);
         let start = |member: &mut Member| {
@@ -32,7 +32,7 @@ impl Servers {
         servers
     }
 
-    /// Has the cluster take this manifest.
+    /// Applies `manifest`.
     pub async fn declare(&self, manifest: &str) {
         let client = client::connect(&self.members[0].dir.join("run/api.sock")).await;
         let request = ManifestRequest { json: manifest.into(), from: "the bench".to_owned() };
@@ -40,7 +40,7 @@ impl Servers {
         assert_eq!(applied.into_inner().result, "applied", "it is another one each time");
     }
 
-    /// Which one leads, once one does.
+    /// Waits for a leader and returns its index.
     pub async fn leader(&self) -> usize {
         let leads = |status: &StatusReply| status.cluster.as_ref().map(|cluster| cluster.leader.clone());
         let has_leader = |status: &StatusReply| leads(status).is_some_and(|leader| !leader.is_empty());

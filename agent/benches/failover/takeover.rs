@@ -1,4 +1,4 @@
-//! The time from the end of a lost host's lease until others are told to start its VMs.
+//! Failover latency: the time from the end of a lost host's lease until other hosts start its VMs.
 
 use std::path::Path;
 
@@ -10,12 +10,12 @@ use crate::hosts::{Host, until};
 use crate::row::Row;
 use crate::servers::Servers;
 
-/// As short as they may be where a host is to start something in the last two seconds of a lease, too.
+/// The shortest lease terms that work, given that a host must also start VMs in the last two seconds of a lease.
 const TERMS: [u32; 4] = [3000, 500, 2000, 5050];
-/// VMs of one host, and the hosts that have room for all of them.
+/// Number of VMs on the lost host, and number of hosts that together have capacity for them.
 const VMS: u32 = 200;
 const HOSTS: u32 = 20;
-/// The VM that is alone.
+/// Name of the VM in the single-VM measurement.
 const ONE: &str = "one";
 
 pub struct Takeover {
@@ -48,7 +48,7 @@ impl Part for Takeover {
         let profile = serde_json::to_string(&terms).expect("it is plain data");
         let servers = Servers::start(dir, &profile).await;
 
-        // It has all of them, as nobody else is there.
+        // This host gets all VMs, because no other host has joined yet.
         let mut full = Host::new(dir, "full", &servers, VMS);
         full.start();
         until("a lease", || full.deadline()).await;
@@ -80,19 +80,19 @@ impl Part for Takeover {
     }
 }
 
-/// How much later than its due time something was, in milliseconds; less than nothing where it was earlier.
+/// Returns the milliseconds by which `at` is later than `due`. Negative if it is earlier.
 fn late(due: BootTime, at: BootTime) -> f64 {
     if at < due { -millis(at.until(due)) } else { millis(due.until(at)) }
 }
 
-/// Which host was told last to start the only VM, and when.
+/// Returns the host that started the single VM last, and the time of that start.
 fn last_start(hosts: &[Host]) -> Option<(usize, BootTime)> {
     let last_of = |host: &Host| host.starts().into_iter().rfind(|(instance, _)| *instance == format!("{ONE}-0"));
     let last = hosts.iter().enumerate().filter_map(|(at, host)| Some((at, last_of(host)?.1)));
     last.max_by_key(|(_, started)| *started)
 }
 
-/// These VMs, and leases on these terms.
+/// Returns a manifest with these VMs and lease terms.
 fn manifest(profile: &str, vms: &[String]) -> String {
     let vm = |name: &String| {
         let runner = format!("/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-microvm-qemu-{name}-0");

@@ -1,5 +1,4 @@
-//! Hosts that only say that they are there: by the calls of a worker, each over its own connections and with its own
-//! certificate.
+//! Simulated workers that only send heartbeats, each with its own connections and certificate.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -27,13 +26,13 @@ use tonic::transport::Channel;
 
 use crate::servers::Servers;
 
-/// So many join at a time.
+/// Number of workers that join concurrently.
 const JOINING: usize = 16;
-/// As hosts do: how long an answer may take, and how often a server may know of no leader until another is asked.
+/// As on real hosts: the renewal timeout, and how many renewals may fail before another server is tried.
 const MAX_ANSWER: Duration = Duration::from_secs(1);
 const MAX_MISSES: usize = 4;
 
-/// A stream of renewals by one server.
+/// A lease renewal stream to one server.
 type Renewals = (mpsc::Sender<LeaseRequest>, Streaming<LeaseReply>);
 
 /// The outcomes of the renewals so far.
@@ -43,13 +42,13 @@ pub struct Calls {
     pub failed: AtomicU64,
 }
 
-/// Hosts that go on until this is dropped.
+/// Workers that run until this is dropped.
 pub struct Workers {
     pub calls: Arc<Calls>,
     _running: JoinSet<()>,
 }
 
-/// The connections of one member to the servers, each made when it is first used.
+/// One member's connections to the servers, each opened on first use.
 #[derive(Clone)]
 struct Link {
     servers: Vec<Channel>,
@@ -61,22 +60,22 @@ impl Link {
         &self.servers[self.at]
     }
 
-    /// That one was no help: perhaps the next is.
+    /// Switches to the next server.
     fn pass(&mut self) {
         self.at = (self.at + 1) % self.servers.len();
     }
 }
 
 struct Worker {
-    /// To the server that tells it what to do.
+    /// The connection to the server that sends the assignments.
     followed: Channel,
-    /// To the one that is asked next to pass on a renewal.
+    /// The connections for lease renewals.
     link: Link,
     epoch: NodeEpoch,
 }
 
 impl Workers {
-    /// So many, armed, which have their leases renewed as often as this from when they are.
+    /// Starts `count` armed workers. Each renews its lease every `period` from the time it is armed.
     pub async fn start(servers: &Servers, count: u32, period: Duration) -> Self {
         let tls = credentials(&servers.identity);
         let own = servers.members.iter().map(|member| connect(member.address, tls.clone())).collect();
@@ -98,7 +97,7 @@ impl Workers {
 }
 
 impl Worker {
-    /// A new host that the cluster knows by way of this member, and whose fence is armed.
+    /// Admits a new host through `by`, registers it and arms its fence.
     async fn join(servers: &Servers, mut by: Link, applied: &AtomicU64, number: u32) -> Self {
         let mut commands = Commands { client: ClientId(u128::from_be_bytes(random())), sequence: 0, applied };
         let key = NodeKey::generate().expect("a key can be made");
@@ -122,10 +121,10 @@ impl Worker {
         commands.forward(&mut link, Command::Arm { node, expected: NodeEpoch(0), nonce, machine: None }).await;
         link.at = usize::try_from(node.0).expect("it is small") % servers.members.len();
         let followed = link.asked().clone();
-        // As hosts do: connections that aren't used any more are closed.
+        // Close unused connections, as real hosts do.
         link = Link { servers: servers.members.iter().map(channel).collect(), ..link };
         link.servers[link.at] = followed.clone();
-        // As hosts do once it has led for two minutes.
+        // Renew through a follower, as real hosts do once the leader has been stable for two minutes.
         if link.at == by.at {
             let others = servers.members.len() - 1;
             let turns = usize::try_from(node.0).expect("it is small") / servers.members.len() % others;
@@ -134,7 +133,7 @@ impl Worker {
         Self { followed, link, epoch: NodeEpoch(1) }
     }
 
-    /// As often as that, nothing else says that it is there.
+    /// Renews the lease every `period`. At this rate a real host sends no separate beats.
     async fn renew(mut self, calls: Arc<Calls>, period: Duration) {
         let mut due = interval(period);
         due.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -161,7 +160,7 @@ impl Worker {
         }
     }
 
-    /// Has its lease renewed once, over the stream of the last time if there is one.
+    /// Renews the lease once, reusing the previous stream if there is one.
     async fn ask(&self, last: Option<Renewals>) -> Result<(Renewals, lease_reply::Result), String> {
         let (requests, mut replies) = match last {
             Some(last) => last,
@@ -184,8 +183,7 @@ impl Worker {
     }
 }
 
-/// The stream on which a server tells a host its assignments. It is asked for again while the server has too many
-/// connections to agree on, as hosts do.
+/// Opens the assignment stream. Like a real host, retries while the server has too many handshakes in progress.
 async fn follow(server: Channel) -> Streaming<FollowReply> {
     let begun = Instant::now();
     loop {
@@ -204,21 +202,21 @@ async fn ask_to_follow(server: &Channel) -> Result<Streaming<FollowReply>, Strin
     told.map(tonic::Response::into_inner).map_err(|status| status.to_string())
 }
 
-/// It is never told anything new.
+/// Drains the assignment stream, which never carries a change.
 async fn hear(mut told: Streaming<FollowReply>) {
     while told.message().await.expect("a server goes on").is_some() {}
 }
 
-/// Sends commands of one host to the cluster, one after the other.
+/// Sends one host's commands to the cluster in sequence.
 struct Commands<'a> {
     client: ClientId,
     sequence: u64,
-    /// The last log entry that any host has heard of.
+    /// The highest log index that any host has seen.
     applied: &'a AtomicU64,
 }
 
 impl Commands<'_> {
-    /// Tried again while the leader doesn't take it: it may not know yet that who asks is a member.
+    /// Retries until the leader accepts the command, because the leader may not know yet that the sender is a member.
     async fn forward(&mut self, link: &mut Link, command: Command) -> Reply {
         self.sequence += 1;
         let (client, sequence) = (self.client, self.sequence);
@@ -240,7 +238,7 @@ impl Commands<'_> {
     }
 }
 
-/// The certificate is issued as for one that is renewed: by whoever the key is known to.
+/// Obtains the certificate through the `Renew` RPC, which any server that knows the key serves.
 async fn identity(member: &NodeIdentity, by: &Channel, key: &NodeKey, node: NodeId, request: Vec<u8>) -> NodeIdentity {
     let request = RenewRequest { request, issuer: vec![0; 32], node: 0 };
     let reply: Result<RenewReply, _> = call(by, "/blixard.peer.v1.Join/Renew", request).await;
@@ -259,7 +257,7 @@ fn register(node: NodeId, address: Address) -> Command {
     Command::RegisterWorker { node, address, understands, role, worker, secrets: None, boot }
 }
 
-/// Each has its own, as one that calls too often is turned away.
+/// Returns a distinct source address per worker, to stay within the per-address rate limit.
 fn address(number: u32) -> Ipv4Addr {
     let [_, high, middle, low] = (number + 1).to_be_bytes();
     Ipv4Addr::new(127, 128 + high, middle, low)
