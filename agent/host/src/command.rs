@@ -1,4 +1,4 @@
-//! Runs the host's standard programs, such as `ip` and `systemctl`, for the gate.
+//! Runs the host's standard programs, such as `ip` and `systemctl`, for the launcher.
 
 use std::io;
 use std::process::{Command, Stdio};
@@ -15,7 +15,7 @@ pub enum CommandError {
 /// Runs a program from the unit's `PATH` and waits for it to exit.
 pub(super) fn run(program: &str, arguments: &[&str]) -> Result<(), CommandError> {
     let line = || format!("{program} {}", arguments.join(" "));
-    // systemd's own programs report their exit status to this socket, as if it were the VM's.
+    // systemd's own programs report their exit status to this socket, where it would be mistaken for the VM's.
     let output = Command::new(program).args(arguments).env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).output();
     let output = output.map_err(|source| CommandError::Spawn { line: line(), source })?;
     if output.status.success() {

@@ -1,4 +1,4 @@
-//! What the host gives to a guest, and how it reaches one: credentials, saved files, shares, vsock, SSH and live updates.
+//! Guest provisioning and access: credentials, saved files, shares, vsock, SSH and live updates.
 
 pub(crate) mod credentials;
 pub mod exec;

@@ -1,6 +1,6 @@
 //! The control socket of a running hypervisor, for requests that runners have no script for.
 //!
-//! The socket is found on the hypervisor's command line, so any runner works unchanged. Only the VM's user may connect.
+//! The socket is found on the hypervisor's command line, so any runner works unchanged. Only the VM user may connect.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -16,11 +16,11 @@ use serde_json::{Value, json};
 
 use crate::volumes::qemu::qmp::Monitor;
 
-/// How long QEMU may take to accept a shutdown request, which is repeated anyway.
+/// Timeout for QEMU to accept a shutdown request. The caller repeats the request.
 const POWERDOWN_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a pause or resume may take. A pause waits for the disk requests in flight.
+/// Timeout for a pause or resume. A pause waits for in-flight disk requests.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
-/// The longest HTTP response that is read.
+/// Maximum size of an HTTP response.
 const MAX_RESPONSE: u64 = 1 << 20;
 
 #[derive(PartialEq, Eq, Debug)]
@@ -35,7 +35,7 @@ enum Protocol {
     Qmp,
     CloudHypervisor,
     Firecracker,
-    /// Its protocol is private, so the running program is the client.
+    /// crosvm's protocol is private, so the running executable is used as the client.
     Crosvm(PathBuf),
 }
 
@@ -68,13 +68,13 @@ impl Control {
         self.qmp("system_powerdown", POWERDOWN_TIMEOUT)
     }
 
-    /// Pauses or resumes the guest. A guest that is in that state already is no error.
+    /// Pauses or resumes the guest. Succeeds if the guest is already in that state.
     pub fn set_paused(&self, paused: bool) -> io::Result<()> {
         let choose = |pause, resume| if paused { pause } else { resume };
         match &self.protocol {
             Protocol::Qmp => self.qmp(choose("stop", "cont"), PAUSE_TIMEOUT),
             Protocol::CloudHypervisor => {
-                // It refuses a transition to the state that it is in.
+                // cloud-hypervisor rejects a transition to its current state.
                 let info: Value = serde_json::from_slice(&self.http("GET /api/v1/vm.info", "")?)?;
                 if (info["state"] == "Paused") == paused {
                     return Ok(());
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_by_firecracker_is_an_error_with_its_reason() {
+    fn a_firecracker_error_includes_the_response_body() {
         let (result, requests) = set_paused("firecracker", false, &[(400, "not started")]);
         assert_eq!(result.unwrap_err().to_string(), "PATCH /vm failed: 400 not started");
         assert!(requests[0].ends_with("Content-Length: 19\r\n\r\n{\"state\":\"Resumed\"}"), "{requests:?}");

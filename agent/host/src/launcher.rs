@@ -1,20 +1,20 @@
-//! The gate, which the units of instances and tasks run before, beside and after the thing itself.
+//! The launcher (`blixard gate`), which the systemd units of instances and tasks run to start, stop and clean up.
 //!
 //! ```text
 //!   ExecStart=  gate vm NAME     file? policy? ─▶ account, directory, taps ─▶ drop root ─▶ READY=1 ─▶ exec microvm-run
-//!               gate auto NAME   … and the fence?
+//!               gate auto NAME   … and does the fence allow it?
 //!                                 │ no
-//!                                 ▼ exit 79, which the unit never restarts after
-//!                                                    ╰ gate relay: hears READY=1 from a runner that says it itself
+//!                                 ▼ exit 79, which prevents a restart of the unit
+//!                                                    ╰ gate relay: forwards READY=1 from a runner that sends it
 //!   ExecStop=   gate stop NAME   requests a shutdown, waits, and kills after the stop timeout
-//!               gate ask NAME    … of a unit for which systemd doesn't, before it is stopped
-//!   ExecStopPost= gate clean NAME  taps away, exit and its cause recorded
+//!               gate ask NAME    the same, before stopping a unit for which systemd would skip the shutdown
+//!   ExecStopPost= gate clean NAME  removes the taps, and records the exit and its cause
 //! ```
 //!
-//! `gate taps` and `gate consoles` run all the time, for all VMs: see [`ports`] and [`consoles`].
+//! `gate taps` and `gate consoles` are long-running services shared by all VMs: see [`bridge`] and [`service`].
 //!
-//! It runs as root and without the agent, so it uses only files, system calls and standard programs: no bus and no async.
-//! The start of a VM has no threads either, because it changes its user.
+//! The launcher runs as root and independently of the agent, so it uses only files, system calls and standard programs:
+//! no D-Bus and no async. Starting a VM is also single-threaded, because it changes the process's user.
 
 pub mod account;
 pub mod backoff;
@@ -111,7 +111,7 @@ pub enum GateCommand {
     CleanTask { name: String },
 }
 
-/// The template of the units of VMs with this kind of failover.
+/// Returns the systemd unit template for VMs with this failover mode.
 const fn template(failover: Failover) -> &'static str {
     match failover {
         Failover::Automatic => "blixard-auto",
@@ -123,10 +123,10 @@ fn unit_name(id: &InstanceId, failover: Failover) -> String {
     format!("{}@{id}.service", template(failover))
 }
 
-/// Carries out a unit's order.
+/// Runs a launcher command.
 ///
-/// Returns from a start only when it is refused (79: the unit is not to be restarted) or has failed (78, or a shell's 126
-/// and 127 when the program can't be executed: systemd tries again by the unit's `Restart=`).
+/// A start returns only if it is refused (79: the unit must not restart) or fails (78, or 126 and 127 as in a shell if
+/// the program cannot be executed). After a failure, systemd retries according to the unit's `Restart=`.
 pub fn run(args: &GateArgs) -> ExitCode {
     let run_dir = RunDir::new(&args.run_dir);
     let result = match &args.command {
@@ -155,11 +155,11 @@ pub fn run(args: &GateArgs) -> ExitCode {
     let Err(error) = result else { return ExitCode::SUCCESS };
     eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
     ExitCode::from(match error {
-        // The agent, which sees that the unit has stopped, says so, and starts it once they are there.
+        // The agent sees that the unit has stopped, reports it, and starts it once the volumes are present.
         GateError::Refused(_) | GateError::Volumes(_) => exit::REFUSED,
-        // systemd would try again for ever. The agent, which sees that the unit has stopped, brings the runner first.
+        // systemd would retry forever. The agent sees that the unit has stopped, and fetches the runner first.
         GateError::NoRunner { source, .. } if source.kind() == io::ErrorKind::NotFound => exit::REFUSED,
-        // No record can say it, as the gate isn't root any more; the exit status of a shell does.
+        // The launcher has dropped root and cannot write an exit record, so it uses the shell's exit statuses.
         GateError::Execute { source, .. } if source.kind() == io::ErrorKind::NotFound => exit::NOT_FOUND,
         GateError::Execute { .. } => exit::NOT_EXECUTABLE,
         _ => exit::NOT_STARTED,
@@ -170,7 +170,7 @@ fn instance(name: &str) -> Result<InstanceId, GateError> {
     name.parse().map_err(|source| RefusedStart::Name { name: name.chars().take(100).collect(), source }.into())
 }
 
-/// A name that the agent doesn't write is refused: `7` and `task-7` would be two units of one task.
+/// Parses a task name, which must be canonical: `7` and `task-7` would otherwise be two units for one task.
 fn task(name: &str) -> Result<TaskId, GateError> {
     let refused = |source| RefusedStart::Name { name: name.chars().take(100).collect(), source };
     let id: TaskId = name.parse().map_err(refused)?;
@@ -195,8 +195,8 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
     }
     let last = run_dir::read::<ExitRecord>(&run_dir.vm_exit(id)).map_err(files_of(&id))?;
     if let Some(last) = last.filter(|last| exit::is_over(Some(last), unit.generation, unit.restart)) {
-        // The unit is ready first: a VM that has ended as it may is no failure, so its unit has to be inactive, not
-        // failed.
+        // Report readiness first: an exit that the restart policy accepts is not a failure, so the unit must become
+        // inactive, not failed.
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
         return Err(RefusedStart::Over { name: id.to_string(), last, policy: unit.restart }.into());
     }
@@ -207,7 +207,7 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
     }
     run_dir::remove(&run_dir.vm_paused(id)).map_err(files_of(&id))?;
     if last.is_some_and(|last| last.exit == Exit::NotStarted) {
-        // Otherwise the runner's own end could be taken for the gate's.
+        // Otherwise the runner's next exit could be mistaken for a launcher failure.
         run_dir::remove(&run_dir.vm_exit(id)).map_err(files_of(&id))?;
     }
     let prepared = match failover {
@@ -224,7 +224,7 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
     Err(execute_vm(&installed, terminal))
 }
 
-/// The fence decides on each start, since it stops the VM when the node's lease is over.
+/// Requests permission to start. The fence approves every start, because it must stop the VM when the lease expires.
 fn ask_fence(run_dir: &RunDir, id: &InstanceId, generation: Generation) -> Result<(), RefusedStart> {
     let name = || id.to_string();
     match ask(&run_dir.fence(), &Request::Start { instance: id.clone(), generation }) {
@@ -237,17 +237,17 @@ fn ask_fence(run_dir: &RunDir, id: &InstanceId, generation: Generation) -> Resul
     }
 }
 
-/// Works only as root. Where it fails, the unit's exit status is all that is known.
+/// Records a failed start. Requires root; if the write fails, only the unit's exit status shows the failure.
 fn record_not_started(path: &Path, generation: Generation) {
     let _ = run_dir::write(path, &ExitRecord { generation, exit: Exit::NotStarted });
 }
 
-/// All that needs root, and root's last act.
+/// Performs the privileged setup, drops root, and then provides the guest's credentials, saved files and login key.
 fn prepare_vm(run_dir: &RunDir, installed: &Installed) -> Result<(), GateError> {
     let name = || installed.unit.instance.to_string();
     let ids = Ids::of(&installed.account, Some(account::KVM))
         .map_err(|source| GateError::Account { name: name(), source })?;
-    // The directory is open to its group, and root has no more rights there.
+    // The directory is accessible to its group, and root has no additional rights there.
     ids.join().map_err(|source| GateError::Account { name: name(), source })?;
     workdir::reclaim(&installed.work_dir, &ids)
         .map_err(|source| GateError::WorkDir { path: installed.work_dir.clone(), source })?;
@@ -260,7 +260,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &Installed) -> Result<(), GateError> 
         run_dir::remove(&of_last_run(run_dir, &installed.unit.instance)).map_err(files_of(&name()))?;
     }
     let program = runner_file(installed, "microvm-run");
-    // Checked before anything is made, and while a failure can still be recorded.
+    // Check the runner before creating any device, and while a failure can still be recorded.
     let login = login::make(run_dir, &installed.unit.instance, &program);
     fs::metadata(&program).map_err(|source| GateError::NoRunner { program, source })?;
     let taps = Taps::of(Path::new(installed.unit.runner.as_str()));
@@ -277,14 +277,14 @@ fn prepare_vm(run_dir: &RunDir, installed: &Installed) -> Result<(), GateError> 
     credentials.map_err(|source| GateError::Credentials { name: name(), source })?;
     saved_files::hand_over(runner, &installed.work_dir, installed.unit.generation, saved_files)
         .map_err(files_of(&name()))?;
-    // The guest runs without it, too.
+    // The guest can run without a login key.
     if let Err(error) = login::hand_over(&installed.work_dir, login) {
         eprintln!("blixard gate: {} gets no key for `blixard ssh`: {error}", name());
     }
     Ok(())
 }
 
-/// Becomes the runner; returns only if that fails.
+/// Execs the runner. Returns only on failure.
 fn execute_vm(installed: &Installed, terminal: Terminal) -> GateError {
     let mut command = Command::new(runner_file(installed, "microvm-run"));
     command.current_dir(&installed.work_dir);
@@ -319,10 +319,10 @@ fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), GateError> {
     let ends = run_dir::read::<Ends>(&run_dir.vm_ends(id)).map_err(files_of(&id))?;
     let (now, is_refusal) = (backoff::now(), exit == Exit::Exited(exit::REFUSED.into()));
     if is_refusal && ends.is_some_and(|ends| !ends.left(now).is_zero()) {
-        // The gate has had it wait.
+        // The launcher refused the start because of the backoff.
         return taps;
     }
-    // A start that was refused, as before the fence is armed, is no end of a run.
+    // A refused start, for example before the fence is armed, does not count as an exit.
     let counted = (!is_refusal).then(|| Ends::and_now(ends, now, exit.is_success()));
     let noted = counted.map_or(Ok(()), |ends| run_dir::write(&run_dir.vm_ends(id), &ends));
     let recorded = record_exit(&run_dir.vm_exit(id), unit.generation, unit.restart, exit);
@@ -361,7 +361,7 @@ pub mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_is_no_instance_or_not_the_tasks_own_is_refused() {
+    fn invalid_instance_names_and_non_canonical_task_names_are_refused() {
         for name in ["", "../x", "web", "web-00"] {
             assert!(matches!(instance(name), Err(GateError::Refused(_))), "{name}");
         }
@@ -372,7 +372,7 @@ pub mod tests {
     }
 
     #[test]
-    fn an_instance_without_a_file_is_refused_and_leaves_nothing() {
+    fn an_instance_without_a_file_is_refused_and_creates_no_files() {
         let dir = tempfile::tempdir().unwrap();
         let run_dir = RunDir::new(dir.path());
         let web = "web-0".parse().unwrap();
@@ -398,7 +398,7 @@ pub mod tests {
     }
 
     #[test]
-    fn the_unit_of_the_other_policy_is_refused_and_the_right_one_is_named() {
+    fn the_wrong_unit_template_is_refused_and_the_error_names_the_right_one() {
         let dir = tempfile::tempdir().unwrap();
         let web = "web-0".parse().unwrap();
         for (placed, asked, unit) in [
@@ -413,7 +413,7 @@ pub mod tests {
     }
 
     #[test]
-    fn what_is_automatic_does_not_start_where_no_fence_answers_and_has_not_ended_by_that() {
+    fn an_automatic_vm_without_a_fence_is_refused_and_recorded_as_not_started() {
         let dir = tempfile::tempdir().unwrap();
         let run_dir = installed(dir.path(), Failover::Automatic);
         let error = start_vm(&run_dir, &"web-0".parse().unwrap(), Failover::Automatic).unwrap_err();

@@ -1,4 +1,4 @@
-//! Everything that Blixard does on one machine. This crate knows nothing about Raft or gRPC.
+//! Everything that Blixard does on a single host. This crate does not depend on Raft or gRPC.
 
 mod command;
 pub mod console;

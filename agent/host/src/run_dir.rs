@@ -1,8 +1,7 @@
-//! The files under the run directory: in them the agent tells the gate how to run an instance, and the gate tells the
-//! agent how that ended.
+//! The run directory, through which the agent passes launch parameters to the launcher, and the launcher reports exits.
 //!
-//! `vms/web-0.json` and `tasks/task-7.json` are written by the agent, `….exit.json` beside them by the gate. The
-//! directory is gone after a reboot, and with it every permission to start something.
+//! The agent writes `vms/web-0.json` and `tasks/task-7.json`; the launcher writes the `*.exit.json` files next to them.
+//! A reboot clears the directory, which revokes every permission to start an instance or task.
 
 use std::fs;
 use std::io::{self, Write};
@@ -14,39 +13,39 @@ use blixard_core::unit::{TaskUnit, VmUnit};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The run directory, unless the agent's configuration names another.
+/// The default run directory.
 pub const RUN_DIR: &str = "/run/blixard";
 
 const EXIT_SUFFIX: &str = ".exit";
 
-/// A VM's unit, and the parts of this host that its gate needs to start it.
+/// A VM's unit, and the host-specific settings that the launcher needs to start it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Installed {
     pub unit: VmUnit,
     pub account: Account,
     /// The bridge that the runner's taps are attached to.
     pub bridge: Option<String>,
-    /// The directory for the runner's volumes and sockets; made by the gate. Only volumes outlive the placement.
+    /// Holds the runner's volumes and sockets. The launcher creates it. Only volumes outlive the placement.
     pub work_dir: PathBuf,
 }
 
-/// A task's unit, and the parts of this host that its gate needs to start it.
+/// A task's unit, and the host-specific settings that the launcher needs to start it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct InstalledTask {
     pub unit: TaskUnit,
     pub account: Account,
-    /// The command's scratch directory; made by the gate, and removed by it when the command has ended.
+    /// The command's scratch directory. The launcher creates it, and removes it after the command exits.
     pub work_dir: PathBuf,
 }
 
-/// The user and the group that an instance's processes run as: names of this host's `/etc/passwd` and `/etc/group`.
+/// The user and group that an instance runs as, by their names in this host's `/etc/passwd` and `/etc/group`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Account {
     pub user: String,
     pub group: String,
 }
 
-/// The reason why one of the files can't be used.
+/// An error accessing a file in the run directory.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     #[error("cannot read {}: does the run directory belong to another user?", path.display())]
@@ -73,19 +72,19 @@ impl RunDir {
     pub fn tasks(&self) -> PathBuf {
         self.0.join("tasks")
     }
-    /// The socket of the fence.
+    /// The fence's socket.
     pub fn fence(&self) -> PathBuf {
         crate::fence::socket_in(&self.0)
     }
-    /// The socket of the service that has all serial consoles.
+    /// The console service's socket.
     pub fn consoles(&self) -> PathBuf {
         self.0.join("consoles.sock")
     }
-    /// Says which instances are off the network, and why.
+    /// Holds the instances that are disconnected from the network, with the reason for each.
     pub fn taps(&self) -> PathBuf {
         self.0.join("taps.json")
     }
-    /// Holds an [`Installed`].
+    /// Holds an [`InstalledVm`].
     pub fn vm(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.json"))
     }
@@ -93,15 +92,15 @@ impl RunDir {
     pub fn vm_exit(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}{EXIT_SUFFIX}.json"))
     }
-    /// Holds an [`Ends`](crate::launcher::backoff::Ends).
+    /// Holds a [`RestartBackoff`](crate::launcher::backoff::RestartBackoff).
     pub fn vm_ends(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.ends"))
     }
-    /// Holds the private key by which the cluster's hosts log in to the guest.
+    /// Holds the private key that the cluster's hosts use to log in to the guest.
     pub fn vm_login(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.login"))
     }
-    /// Holds the runner with which the VM was started last. Its guest may have another system since.
+    /// Holds the runner that the VM last booted with. The guest may have switched to another system since then.
     pub fn vm_booted(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.booted"))
     }
@@ -113,11 +112,11 @@ impl RunDir {
     pub fn vm_alive(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.alive"))
     }
-    /// Holds the files that its guest has saved, as a disk.
+    /// Holds a disk image of the guest's saved files.
     pub fn vm_files(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.files"))
     }
-    /// Is there while a person has the VM paused.
+    /// Exists while the VM is paused by a user.
     pub fn vm_paused(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.paused"))
     }
@@ -142,20 +141,20 @@ impl RunDir {
 pub struct RunFiles(PathBuf);
 
 impl RunFiles {
-    /// Holds a [`Run`].
+    /// Holds a [`RunRecord`].
     pub fn run(&self) -> PathBuf {
         self.0.with_extension("run")
     }
-    /// Holds what the console service saw of the guest's end.
+    /// Holds the exit cause that the console service observed.
     pub fn console(&self) -> PathBuf {
         self.0.with_extension("console")
     }
-    /// Holds the [`ExitCause`](blixard_core::types::ExitCause) that the host gives for stopping the guest.
+    /// Holds the [`ExitCause`](blixard_core::types::ExitCause) of a stop that the host initiated.
     pub fn stop(&self) -> PathBuf {
         self.0.with_extension("stop")
     }
 
-    /// Removes all of them.
+    /// Removes all files of the run.
     ///
     /// # Errors
     /// [`FileError::Remove`].
@@ -164,24 +163,24 @@ impl RunFiles {
     }
 }
 
-/// A start that the gate did not refuse.
+/// A start that the launcher did not refuse.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Run {
     pub generation: Generation,
     pub runner: PathBuf,
-    /// The gate's process, which becomes the hypervisor.
+    /// The PID of the launcher, which execs the hypervisor.
     pub pid: u32,
-    /// The earlier runs of this runner. systemd's `NRestarts` also counts starts that the gate refused.
+    /// The number of earlier runs of this runner. systemd's `NRestarts` differs: it also counts refused starts.
     pub restarts: u32,
 }
 
-/// The instance or task that a file is about, by the file's name. The file is its unit or its exit record.
+/// Parses the instance or task id from the name of its unit file or exit record.
 pub fn owner<T: std::str::FromStr>(file_name: &str) -> Option<T> {
     let stem = file_name.strip_suffix(".json")?;
     stem.strip_suffix(EXIT_SUFFIX).unwrap_or(stem).parse().ok()
 }
 
-/// The content of a file, or nothing when there is no file.
+/// Reads a JSON file. Returns `None` if the file does not exist.
 ///
 /// # Errors
 /// [`FileError::Read`], [`FileError::Decode`].
@@ -194,9 +193,9 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FileError> {
     serde_json::from_slice(&bytes).map(Some).map_err(|source| FileError::Decode { path: path.to_owned(), source })
 }
 
-/// Writes a file that only root can read, whole or not at all; its directory is made where it is missing.
+/// Atomically writes a JSON file with mode 0600, creating its directory if needed.
 ///
-/// Two writers of one file would trip over each other's temporary name: the agent writes units, the gate exits.
+/// The temporary name is fixed, so each file must have one writer: the agent for units, the launcher for exits.
 ///
 /// # Errors
 /// [`FileError::Write`].
@@ -205,7 +204,7 @@ pub fn write<T: Serialize>(path: &Path, value: &T) -> Result<(), FileError> {
     write_bytes(path, &serde_json::to_vec(value).map_err(unwritten)?)
 }
 
-/// The same, for a file that isn't JSON.
+/// Like [`write()`], for raw bytes.
 ///
 /// # Errors
 /// [`FileError::Write`].
@@ -222,7 +221,7 @@ pub fn write_bytes(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     attempt().map_err(|source| FileError::Write { path: path.to_owned(), source })
 }
 
-/// Removes a file, if it is there.
+/// Removes a file if it exists.
 ///
 /// # Errors
 /// [`FileError::Remove`].
@@ -245,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_names_its_instance_and_nothing_else_does() {
+    fn only_unit_and_exit_file_names_parse_to_an_owner() {
         let web: InstanceId = "web-0".parse().unwrap();
         for name in ["web-0.json", "web-0.exit.json"] {
             assert_eq!(owner::<InstanceId>(name), Some(web.clone()), "{name}");
@@ -256,9 +255,9 @@ mod tests {
         assert_eq!(owner::<TaskId>("task-7.exit.json"), Some(TaskId(7)));
     }
 
-    /// An agent that can't understand it would have to restart the VM; an upgrade must not.
+    /// An agent that cannot decode these files would have to restart the VM, which an upgrade must not do.
     #[test]
-    fn what_the_first_release_wrote_is_still_understood() {
+    fn files_of_the_first_release_still_decode() {
         let json = r#"{"unit":{"instance":"web-0","generation":3,
             "runner":"/nix/store/aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa-web-0","restart":"always","failover":"automatic",
             "notifies":false,"cpus":1,
@@ -271,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exit_with_a_cause_is_readable_by_an_older_gate() {
+    fn an_exit_with_a_cause_is_readable_by_an_older_launcher() {
         let record = ExitRecord { generation: Generation(3), exit: Exit::Cause(ExitCause::KernelPanic) };
         let json = serde_json::to_string(&record).unwrap();
         assert_eq!(json, r#"{"generation":3,"exit":{"exited":1},"cause":"kernel-panic"}"#);
@@ -279,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_reads_back_and_is_roots_alone() {
+    fn a_written_file_round_trips_and_has_mode_0600() {
         let dir = tempfile::tempdir().unwrap();
         let run = RunDir::new(dir.path());
         let path = run.vm_exit(&"web-0".parse().unwrap());
@@ -294,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_not_json_is_refused_by_name() {
+    fn a_decode_error_names_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("web-0.json");
         fs::write(&path, "{").unwrap();

@@ -1,27 +1,27 @@
-//! The last messages of a guest's kernel on its serial console, which tell a shutdown from a reboot and a panic.
+//! Scans the serial console for the guest kernel's final messages, which distinguish a shutdown, a reboot and a panic.
 //!
-//! Linux prints them at `KERN_EMERG`, so they appear with `quiet` too; only `loglevel=0` hides them. User space can print
-//! the same text, for example an old log. A message therefore counts only while the console behaves as it does after the
-//! real one: a few more lines at once, then nothing.
+//! Linux prints them at `KERN_EMERG`, so they appear with `quiet` too; only `loglevel=0` hides them. User space can
+//! print the same text, for example from an old log. A message therefore counts only while the console behaves as it
+//! does after a real one: a few more lines immediately, then no output.
 
 use std::time::{Duration, Instant};
 
 use blixard_core::types::ExitCause;
 
-/// The bytes of a line that are examined.
+/// Maximum number of bytes that are examined per line.
 const MAX_LINE: usize = 512;
 /// Output that arrives later than this after the kernel's last line shows that the guest is still running.
 const TRAILER_TIME: Duration = Duration::from_secs(3);
-/// The lines without a kernel timestamp that may follow, such as a hypervisor's own.
+/// Maximum number of lines without a kernel timestamp, such as the hypervisor's own, that may follow a message.
 const TRAILER_LINES: u32 = 8;
-/// The same where the kernel prints no timestamps, so that a panic's stack trace has none.
+/// The limit for a kernel that prints no timestamps, where a panic's stack trace counts towards it.
 const UNSTAMPED_TRAILER_LINES: u32 = 200;
-/// How long a hypervisor may take to exit after the kernel's last line.
+/// Maximum time between the kernel's last line and the hypervisor's exit.
 const EXIT_TIME: Duration = Duration::from_secs(30);
-/// How long the console must be silent after a halt message before the guest counts as halted.
+/// How long the console must be idle after a halt message before the guest counts as halted.
 const HALT_TIME: Duration = Duration::from_secs(5);
 
-/// The messages of `kernel/reboot.c` and `kernel/panic.c`, what each means, and whether the CPUs stop for good after it.
+/// The messages of `kernel/reboot.c` and `kernel/panic.c`, each with its cause and whether the CPUs halt after it.
 const MESSAGES: [(&str, ExitCause, bool); 6] = [
     ("reboot: Power down", ExitCause::Shutdown, true),
     ("reboot: System halted", ExitCause::Shutdown, true),
@@ -46,7 +46,7 @@ pub struct LastWords {
 
 struct Message {
     cause: ExitCause,
-    /// The guest has halted, provided that the console stays silent.
+    /// The guest has halted, provided that no more output follows.
     halts: bool,
     /// The time of the kernel's last line, plus the delay that it announced before a reboot.
     until: Instant,
@@ -120,7 +120,7 @@ fn split_timestamp(line: &str) -> Option<(&str, &str)> {
     })
 }
 
-/// Returns the time that a kernel with `panic=N` says it waits before it reboots.
+/// Returns the reboot delay that a kernel with `panic=N` announces.
 fn reboot_delay(text: &str) -> Duration {
     let seconds = text.strip_prefix("Rebooting in ").and_then(|rest| rest.split(' ').next()?.parse::<u16>().ok());
     Duration::from_secs(seconds.unwrap_or_default().into())
@@ -133,7 +133,7 @@ mod tests {
     const PANIC: &str = "[    9.100000] Kernel panic - not syncing: sysrq triggered crash\r\n";
     const HALT: &str = "[    9.100000] reboot: Power off not available: System halted instead\r\n";
 
-    /// Scans each output at its second, a byte at a time. Returns the time of second 0 too.
+    /// Scans each output byte by byte at its offset in seconds. Returns the scanner and the start time.
     fn scanned(outputs: &[(u64, &str)]) -> (LastWords, Instant) {
         let (mut words, start) = (LastWords::default(), Instant::now());
         for (second, output) in outputs {

@@ -1,7 +1,7 @@
-//! The console service's watch over one guest. It records why the guest stopped, and kills a hypervisor that outlives it.
+//! Monitors one guest for the console service: records why the guest stopped, and kills a hypervisor that outlives it.
 //!
-//! Two hypervisors do that. Firecracker on x86 cannot power off, so its guest only halts. cloud-hypervisor boots a guest
-//! again in the same process after a reboot or panic, where restart policies and back-off would not apply.
+//! Two hypervisors outlive their guests. Firecracker on x86 cannot power off, so its guest only halts. cloud-hypervisor
+//! boots a guest again in the same process after a reboot or panic, which would bypass restart policies and backoff.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,16 +14,16 @@ use serde::{Deserialize, Serialize};
 use super::kernel_messages::LastWords;
 use crate::run_dir::{self, Run, RunFiles};
 
-/// How often cloud-hypervisor is checked for a reset; and how often once the guest has announced one, so that the next
-/// boot is stopped before it mounts a volume.
+/// Intervals for polling cloud-hypervisor for a reset. The shorter one applies once the guest has announced a reset, so
+/// that the next boot is stopped before it mounts a volume.
 const RESET_INTERVAL: Duration = Duration::from_secs(1);
 const ANNOUNCED_RESET_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The end of a guest, as the console service saw it.
+/// A guest's exit, as observed by the console service.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Verdict {
     pub cause: ExitCause,
-    /// The service killed the hypervisor for it.
+    /// Whether the service killed the hypervisor as a result.
     pub killed: bool,
 }
 
@@ -43,7 +43,7 @@ struct Resets {
 }
 
 impl Watch {
-    /// Returns nothing for a run that the gate of an older release started.
+    /// Returns `None` for a run that the launcher of an older release started.
     pub fn open(unit: &str, files: RunFiles, now: Instant) -> Option<Self> {
         let run = run_dir::read::<Run>(&files.run()).ok()??;
         let resets = crate::launcher::hypervisor_of(&run.runner).is_some_and(|name| name == "cloud-hypervisor");
@@ -59,7 +59,7 @@ impl Watch {
         }
     }
 
-    /// Returns when [`Self::outlived`] may change its result without new output.
+    /// Returns when the result of [`Self::check_stopped`] may change without new output.
     pub fn deadline(&self) -> Option<Instant> {
         let halt = self.words.halt().map(|(at, _)| at);
         halt.into_iter().chain(self.resets.as_ref().map(|resets| resets.next_check)).min()
@@ -84,13 +84,13 @@ impl Watch {
         is_reset.then(|| self.words.at_reset())
     }
 
-    /// Kills the hypervisor. The verdict is written first, for the unit's `ExecStopPost=`.
+    /// Kills the hypervisor. The cause is recorded first, for the unit's `ExecStopPost=`.
     pub fn kill(self, cause: ExitCause) {
         let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
         let Some(process) = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) else {
             return self.record(Verdict { cause, killed: false });
         };
-        // The number may belong to another process by now.
+        // The PID may have been reused.
         let groups = fs::read_to_string(format!("/proc/{}/cgroup", self.pid)).unwrap_or_default();
         let killed = groups.lines().any(|group| Path::new(group).ends_with(&self.unit));
         self.record(Verdict { cause, killed });
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
     use crate::run_dir::RunDir;
 
-    /// Watches this process as if it were the hypervisor.
+    /// Monitors this process as if it were the hypervisor.
     fn watch(dir: &Path, hypervisor: &str, now: Instant) -> Watch {
         let files = RunDir::new(dir).vm_run(&"web-0".parse().unwrap());
         run_dir::write_bytes(&dir.join("share/microvm/hypervisor"), hypervisor.as_bytes()).unwrap();

@@ -1,4 +1,4 @@
-//! The serial console of one VM: the journal and all who look get its output, and the guest gets their keys.
+//! One VM's serial console. Output goes to the journal and all attached viewers; their input goes to the guest.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -11,23 +11,23 @@ use rustix::io::{Errno, ioctl_fionbio};
 use rustix::pty::{OpenptFlags, grantpt, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{OptionalActions, OutputModes, tcgetattr, tcsetattr};
 
-/// Newest output that somebody who begins to look is shown: a screen and more.
+/// Amount of recent output that is replayed to a new viewer: more than one screen.
 const RECENT: usize = 16 << 10;
-/// Most output that waits for one who reads it slowly.
+/// Maximum output that is queued for a slow viewer.
 const UNREAD: usize = 256 << 10;
-/// More than the kernel buffers for a terminal. It bounds a drain while something still writes.
+/// More than the kernel buffers for a terminal. Bounds a drain while another process is still writing.
 const MAX_BUFFERED: usize = 256 << 10;
-/// Most connections at once.
+/// Maximum number of concurrent viewers.
 const VIEWERS: usize = 16;
 const LEFT_OUT: &[u8] = b"\r\n[output was left out: it came faster than it was read]\r\n";
-/// Longest line of the journal; a longer one becomes several. It is journald's own limit.
+/// Maximum length of a journal line, equal to journald's limit. Longer lines are split.
 const LINE: usize = 48 << 10;
-/// Most lines for the journal in this time, as journald takes of any unit.
+/// Maximum number of journal lines per interval, equal to journald's rate limit for a unit.
 const LINES: u32 = 10_000;
 const INTERVAL: Duration = Duration::from_secs(30);
 
-/// Both ends of a new terminal: the one that is served, and the runner's. Each byte passes as it is, since the guest has
-/// a terminal driver of its own.
+/// Opens a pty, and returns its master (for the service) and slave (for the runner). The pty is in raw mode, because
+/// the guest has its own terminal driver.
 pub fn terminal() -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let served = openpt(flags)?;
@@ -41,14 +41,14 @@ pub fn terminal() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((served, runners))
 }
 
-/// Everything between a terminal and those who look at it.
+/// Multiplexes a pty between its viewers and the journal.
 pub struct Console {
     terminal: OwnedFd,
     viewers: Vec<Viewer>,
     recent: VecDeque<u8>,
-    /// Keys that the guest hasn't taken yet.
+    /// Input that the guest has not read yet.
     typed: VecDeque<u8>,
-    /// The beginning of a line for the journal.
+    /// The incomplete line that is buffered for the journal.
     line: Vec<u8>,
     budget: Budget,
 }
@@ -56,7 +56,7 @@ pub struct Console {
 struct Viewer {
     stream: UnixStream,
     unread: VecDeque<u8>,
-    /// Whether it may still type something.
+    /// Whether the viewer may still send input.
     types: bool,
 }
 
@@ -67,7 +67,7 @@ impl Console {
         Ok(Self { terminal, viewers, recent, typed, line: Vec::new(), budget: Budget::new(Instant::now()) })
     }
 
-    /// Adds somebody who looks, and has typed something already. Returns whether there was room.
+    /// Attaches a viewer, with the input that it has already sent. Returns false if the viewer limit is reached.
     pub fn show_to(&mut self, stream: UnixStream, typed: &[u8]) -> bool {
         let has_room = self.viewers.len() < VIEWERS;
         if has_room {
@@ -77,26 +77,26 @@ impl Console {
         has_room
     }
 
-    /// The files whose news [`Self::attend`] needs, in its order.
+    /// Returns the descriptors to poll, in the order in which [`Self::handle_events`] expects their events.
     pub fn waits_for(&self) -> impl Iterator<Item = PollFd<'_>> {
         let when = |wanted: bool, flag| if wanted { flag } else { PollFlags::empty() };
         let terminal = PollFd::new(&self.terminal, PollFlags::IN | when(!self.typed.is_empty(), PollFlags::OUT));
         let viewers = self.viewers.iter().map(move |viewer| {
-            // Keys that come faster than the guest reads them have to wait.
+            // Backpressure: read no more input until the guest has consumed the pending input.
             let reads = when(viewer.types && self.typed.is_empty(), PollFlags::IN);
             PollFd::new(&viewer.stream, reads | when(!viewer.unread.is_empty(), PollFlags::OUT))
         });
         std::iter::once(terminal).chain(viewers)
     }
 
-    /// Passes on what there is: all output to `scan`, and each whole line to `log` while the journal has room. Returns
-    /// whether the hypervisor still has the terminal.
+    /// Handles poll events. Passes all output to `scan`, and each complete line to `log`, subject to the rate limit.
+    /// Returns whether the hypervisor still has the terminal open.
     pub fn attend(&mut self, news: &[PollFlags], scan: &mut impl FnMut(&[u8]), log: &mut impl FnMut(&[u8])) -> bool {
         let (terminal, viewers) = news.split_first().expect("the terminal is always waited for");
         let goes_on = terminal.difference(PollFlags::OUT).is_empty() || self.read(scan, log).is_some();
         let (mut viewers, typed) = (viewers.iter(), &mut self.typed);
         self.viewers.retain_mut(|viewer| {
-            // One that has come since has no news yet.
+            // A viewer that attached after the poll has no events yet.
             let is = viewers.next().copied().unwrap_or(PollFlags::empty());
             !is.intersects(PollFlags::HUP | PollFlags::ERR)
                 && (!is.contains(PollFlags::IN) || viewer.read(typed))
@@ -114,7 +114,7 @@ impl Console {
         }
     }
 
-    /// Reads once, so that no console holds up the others. Returns the number of bytes, or nothing at the end.
+    /// Reads once, so that no console starves the others. Returns the number of bytes, or `None` at end of file.
     fn read(&mut self, scan: &mut impl FnMut(&[u8]), log: &mut impl FnMut(&[u8])) -> Option<usize> {
         let mut buffer = [0; 4096];
         match rustix::io::read(&self.terminal, &mut buffer) {
@@ -158,12 +158,12 @@ impl Console {
         }
     }
 
-    /// Gives the guest the keys that it takes now.
+    /// Writes as much pending input as the terminal accepts.
     fn type_in(&mut self) {
         while !self.typed.is_empty() {
             match rustix::io::write(&self.terminal, self.typed.as_slices().0) {
                 Ok(length) => drop(self.typed.drain(..length)),
-                // It is full, or closed, which the next read says.
+                // The terminal is full, or closed, which the next read detects.
                 Err(_) => return,
             }
         }
@@ -171,11 +171,11 @@ impl Console {
 }
 
 impl Viewer {
-    /// Returns whether the viewer is still there.
+    /// Returns whether the viewer is still connected.
     fn read(&mut self, typed: &mut VecDeque<u8>) -> bool {
         let mut buffer = [0; 1024];
         match self.stream.read(&mut buffer) {
-            // It types no more, and may go on looking.
+            // The viewer has closed its sending side, but may still read.
             Ok(0) => self.types = false,
             Ok(length) => typed.extend(&buffer[..length]),
             Err(error) => return is_transient(&error),
@@ -183,7 +183,7 @@ impl Viewer {
         true
     }
 
-    /// Returns whether the viewer is still there.
+    /// Returns whether the viewer is still connected.
     fn write(&mut self) -> bool {
         while !self.unread.is_empty() {
             match self.stream.write(self.unread.as_slices().0) {
@@ -195,7 +195,7 @@ impl Viewer {
     }
 }
 
-/// The room that a guest has in the journal. One that writes all the time leaves some for the others.
+/// Limits a guest's journal lines, so that a noisy guest does not crowd out the others.
 struct Budget {
     since: Instant,
     lines: u32,
@@ -206,7 +206,7 @@ impl Budget {
         Self { since, lines: 0 }
     }
 
-    /// Logs a line that isn't empty, if there is room.
+    /// Logs a non-empty line unless the rate limit is exceeded.
     fn log(&mut self, line: &[u8], log: &mut impl FnMut(&[u8])) {
         let line = line.trim_ascii_end();
         if line.is_empty() {

@@ -1,4 +1,4 @@
-//! The service of all VMs' serial consoles.
+//! The console service, which serves the serial consoles of all VMs.
 //!
 //! ```text
 //!   hypervisor ◀── terminal ──▶ gate consoles ──▶ journal
@@ -6,10 +6,10 @@
 //!                                    ╰── consoles.sock ◀──▶ agent ◀──▶ blixard console
 //! ```
 //!
-//! It isn't a process of each VM's unit: systemd would kill that with the hypervisor, and the guest's last words would be
-//! lost. systemd keeps the terminals while this service starts anew (`FileDescriptorStoreMax=`), so no VM notices.
+//! The service runs outside the VMs' units, where systemd would kill it with the hypervisor and the guest's final
+//! output would be lost. systemd holds the terminals across a restart (`FileDescriptorStoreMax=`), so no VM notices.
 //!
-//! It also [watches](super::monitor) each guest, to record why it stopped.
+//! The service also [monitors](super::monitor) each guest, to record why it stopped.
 
 use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
 use std::mem::MaybeUninit;
@@ -29,27 +29,27 @@ use super::monitor::Watch;
 use super::serial::Console;
 use crate::run_dir::{self, RunDir};
 
-/// The first word of a request: to serve the terminal that comes with it, to be connected with one, or to read the rest of one.
+/// The request types: register the attached terminal, attach to a console, or read a console's remaining output.
 const SERVE: &str = "serve";
 const SHOW: &str = "show";
 const DRAIN: &str = "drain";
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The beginning of the names of tasks' units. A task has no interactive console.
+/// The name prefix of task units. A task has no interactive console.
 const TASK_UNITS: &str = "blixard-task@";
-/// The answer to who wants to look: the console follows.
+/// The response to a successful attach request. Console output follows it.
 pub const SHOWN: u8 = b'+';
-/// Longest request, with the keys that may follow it.
+/// Maximum size of a request, including any input that follows it.
 const MAX_REQUEST: usize = 1024;
 const JOURNAL: &str = "/run/systemd/journal/socket";
-/// How long the journal may take for a line. Without it the VMs go on.
+/// Timeout for writing a line to the journal, so that a hung journal does not block VMs.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The request to look at the console of an instance.
+/// Returns the request that attaches to an instance's console.
 pub fn look(instance: &str) -> String {
     format!("{SHOW} {instance}\n")
 }
 
-/// Hands over the terminal of an instance, which this unit is about to start.
+/// Passes the terminal of the instance that `unit` is about to start to the console service.
 pub(crate) fn hand_over(run_dir: &RunDir, unit: &str, terminal: &OwnedFd) -> io::Result<()> {
     let service = UnixStream::connect(run_dir.consoles())?;
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -62,7 +62,7 @@ pub(crate) fn hand_over(run_dir: &RunDir, unit: &str, terminal: &OwnedFd) -> io:
 
 /// Waits until the service has read the console of a hypervisor that has exited, and has recorded what it saw.
 ///
-/// A service that is down or of an older release records nothing, which is no error.
+/// A service that is down or from an older release records nothing, which is not an error.
 pub(crate) fn drain(run_dir: &RunDir, unit: &str) {
     let _ = UnixStream::connect(run_dir.consoles()).and_then(|mut service| {
         service.set_read_timeout(Some(DRAIN_TIMEOUT))?;
@@ -71,7 +71,7 @@ pub(crate) fn drain(run_dir: &RunDir, unit: &str) {
     });
 }
 
-/// Serves all consoles, for as long as this runs.
+/// Runs the console service until the process is stopped.
 pub(crate) fn run(run_dir: &RunDir) -> io::Result<()> {
     let mut consoles = Consoles::listen(run_dir, kept()?)?;
     let mut journal = Journal::open()?;
@@ -81,7 +81,7 @@ pub(crate) fn run(run_dir: &RunDir) -> io::Result<()> {
     }
 }
 
-/// The terminals that systemd has kept for this service, each with the unit of its VM.
+/// Returns the terminals in systemd's file descriptor store, each with the name of its VM's unit.
 fn kept() -> io::Result<Vec<(String, OwnedFd)>> {
     #[allow(unsafe_code, reason = "systemd has opened these files for this process, and nothing else here uses them")]
     let own = |(file, unit)| (unit, unsafe { OwnedFd::from_raw_fd(file) });
@@ -91,7 +91,7 @@ fn kept() -> io::Result<Vec<(String, OwnedFd)>> {
 struct Served {
     unit: String,
     console: Console,
-    /// Gone once the guest has stopped.
+    /// `None` once the guest has stopped.
     watch: Option<Watch>,
 }
 
@@ -107,7 +107,7 @@ impl Served {
         Ok(Self { unit, console: Console::new(terminal)?, watch })
     }
 
-    /// Returns whether the hypervisor still has the terminal.
+    /// Handles poll events. Returns whether the hypervisor still has the terminal open.
     fn attend(&mut self, news: &[PollFlags], log: &mut impl FnMut(&str, &[u8])) -> bool {
         let Self { unit, console, watch } = self;
         let now = Instant::now();
@@ -143,9 +143,9 @@ fn scan(watch: &mut Option<Watch>, output: &[u8]) {
 struct Consoles {
     run_dir: RunDir,
     listener: UnixListener,
-    /// Connections that haven't said yet what they want.
+    /// Connections that have not sent a request yet.
     newcomers: Vec<UnixStream>,
-    /// The console of a VM that has started anew is behind the one of its earlier run.
+    /// Oldest first: the console of a restarted VM comes after that of its previous run.
     open: Vec<Served>,
 }
 
@@ -160,7 +160,7 @@ impl Consoles {
         Ok(Self { run_dir: run_dir.clone(), listener, newcomers: Vec::new(), open })
     }
 
-    /// Waits for news, and does all that can be done without waiting. Each line goes to `log`, with the unit of its VM.
+    /// Waits for events and handles them without blocking. Passes each line to `log`, with its VM's unit name.
     fn step(&mut self, log: &mut impl FnMut(&str, &[u8])) -> io::Result<()> {
         let news = self.wait()?;
         let (own, mut news) = news.split_at(1 + self.newcomers.len());
@@ -203,7 +203,7 @@ impl Consoles {
         let (line, typed) = (String::from_utf8_lossy(&request[..end]), request.get(end + 1..).unwrap_or_default());
         match (line.split_once(' '), terminal) {
             (Some((SERVE, unit)), Some(terminal)) => {
-                // Without it, only a restart of this service would end the console.
+                // If this fails, the console is lost only when this service restarts.
                 let _ =
                     sd_notify::notify_with_fds(&[NotifyState::FdStore, NotifyState::FdName(unit)], &[terminal.as_fd()]);
                 self.open.push(Served::new(&self.run_dir, unit.to_owned(), terminal)?);
@@ -234,7 +234,7 @@ fn instance_of(unit: &str) -> &str {
     unit.split_once('@').map_or(unit, |(_, instance)| instance.trim_end_matches(".service"))
 }
 
-/// The bytes that have come, and the file with them.
+/// Receives a request, and the file descriptor that is attached to it, if any.
 fn receive(from: &UnixStream) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let (mut attached, mut bytes) = (RecvAncillaryBuffer::new(&mut space), vec![0; MAX_REQUEST]);
@@ -247,10 +247,10 @@ fn receive(from: &UnixStream) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
     Ok((bytes, file))
 }
 
-/// The journal, in journald's own protocol: only so can a line be about another unit than the one that writes it.
+/// A client of journald's native protocol, the only way to attribute a line to a unit other than the writer's.
 struct Journal {
     socket: UnixDatagram,
-    /// It has taken too long for a line. Until it takes one at once, lines are left out.
+    /// Set after a failed write. Writes are then non-blocking, and lines are dropped, until one succeeds.
     hangs: bool,
 }
 
@@ -289,7 +289,7 @@ mod tests {
     }
 
     impl Rig {
-        /// The service ends with the process.
+        /// Starts the service, which runs until the test process exits.
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let run_dir = RunDir::new(dir.path());
@@ -304,14 +304,14 @@ mod tests {
             Self { run_dir, _dir: dir, journal }
         }
 
-        /// The terminal of a guest, as its hypervisor has it.
+        /// Registers a new terminal, and returns the hypervisor's end.
         fn start(&self, instance: &str) -> File {
             let (served, runners) = terminal().unwrap();
             hand_over(&self.run_dir, &format!("blixard-vm@{instance}.service"), &served).unwrap();
             runners.into()
         }
 
-        /// The request is repeated until the terminal was handed over: that takes another way.
+        /// Retries until the terminal is registered, which happens on a separate connection.
         fn look(&self, instance: &str) -> UnixStream {
             loop {
                 let mut viewer = UnixStream::connect(self.run_dir.consoles()).unwrap();
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn all_who_look_see_the_output_and_type_and_the_journal_has_all_of_it() {
+    fn all_viewers_share_output_and_input_and_the_journal_gets_every_line() {
         let rig = Rig::new();
         let (mut guest, _other) = (rig.start("web-0"), rig.start("db-0"));
         guest.write_all(b"booting\r\n\r\nlogin: ").unwrap();
@@ -347,7 +347,7 @@ mod tests {
         read(&mut guest, "ro");
         second.write_all(b"ot\r\x03").unwrap();
         read(&mut guest, "ot\r\x03");
-        // One who types no more still looks.
+        // A viewer that has closed its sending side still receives output.
         first.shutdown(std::net::Shutdown::Write).unwrap();
         guest.write_all(b"# ").unwrap();
         read(&mut first, "# ");
@@ -364,7 +364,7 @@ mod tests {
         let rig = Rig::new();
         let files = rig.run_dir.vm_run(&"web-0".parse().unwrap());
         crate::launcher::run::begin(&files, Generation(1), "/nowhere".as_ref(), false).unwrap();
-        // It stays open, as when a child of the hypervisor has inherited it.
+        // The terminal stays open, as when a child of the hypervisor has inherited it.
         let mut guest = rig.start("web-0");
         guest.write_all(&b"noise\n".repeat(12_000)).unwrap();
         guest.write_all(b"[    9.100000] Kernel panic - not syncing: test\r\n").unwrap();
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_that_starts_again_has_a_new_console() {
+    fn a_restarted_vm_has_a_new_console() {
         let rig = Rig::new();
         let (mut before, mut now) = (rig.start("web-0"), rig.start("web-0"));
         before.write_all(b"before").unwrap();
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn one_who_reads_slowly_and_a_guest_that_reads_nothing_hold_nobody_up() {
+    fn a_slow_viewer_and_a_guest_that_reads_no_input_block_nothing() {
         let rig = Rig::new();
         let (mut guest, mut other) = (rig.start("web-0"), rig.start("db-0"));
         let mut slow = rig.look("web-0");

@@ -1,9 +1,9 @@
-//! The credentials of a guest: files of its host, which it gets as a small disk.
+//! Guest credentials: host files that are passed to the guest on a small disk.
 //!
-//! The runner names them in a script of comments, `bin/blixard-credentials`, and in another one the interfaces to which the
-//! cluster gives addresses: these come in the same way. Credentials are read as the VM's user, since whoever may
-//! create VMs chooses the runner, and must not get at files of root's by it. The disk is a file in memory that is gone with the
-//! hypervisor, and the working directory has a link to it, so nothing of it is ever written to a disk of the host.
+//! The runner lists them in the comment-only script `bin/blixard-credentials`. A second script lists the interfaces
+//! with cluster-assigned addresses, which are passed on the same disk. Credentials are read as the VM user, because
+//! anyone who may create VMs chooses the runner and must not gain access to root's files. The disk is a memfd that
+//! disappears with the hypervisor. The working directory holds only a symlink to it, so no credential is persisted.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -19,21 +19,21 @@ use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 
 use crate::launcher::runner;
 
-/// The list of credentials in a runner: the name and the path of each.
+/// The runner's list of credentials, each with its name and path.
 const LIST: &str = "bin/blixard-credentials";
-/// The list of the interfaces that get addresses: the MAC address and the tap of each.
+/// The runner's list of interfaces with cluster-assigned addresses, each with its MAC address and tap.
 const INTERFACES: &str = "bin/blixard-addresses";
-/// The link in the working directory, and the first line of the disk: see `modules/guest/credentials.nix`.
+/// The symlink in the working directory, and the disk's first line: see `modules/guest/credentials.nix`.
 const LINK: &str = "credentials.disk";
 const FIRST: &str = "blixard-credentials";
-/// A disk is made of whole pages, and this one is never as small as that of the login key.
+/// The disk's size is a multiple of this, and always larger than that of the login key's disk.
 const PAGE: usize = 4096;
-/// The lowest number under which the runner has the disk open.
+/// The lowest file descriptor at which the runner inherits the disk.
 const FIRST_NUMBER: i32 = 100;
-/// The most for one guest: systemd takes 1 MiB for one service.
+/// Maximum total size of a guest's credentials. systemd allows 1 MiB per service.
 const MAX_BYTES: usize = 700 << 10;
 
-/// The reason why a VM doesn't get its credentials, and doesn't start.
+/// An error providing credentials, which prevents the VM from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
     #[error("cannot read the credential {name}: does this host have {path}, and may the user of its VMs read it?", path = path.display())]
@@ -44,7 +44,7 @@ pub enum CredentialsError {
     Give(#[source] io::Error),
 }
 
-/// Reads the credentials of a VM, as its user. Returns its disk, if it wants one, with its addresses.
+/// Builds the disk with a VM's credentials and addresses, or returns `None` if it needs no disk. Runs as the VM user.
 pub fn read(runner: &Path, unit: &VmUnit) -> Result<Option<Vec<u8>>, CredentialsError> {
     let (list, interfaces) = (fs::read_to_string(runner.join(LIST)).ok(), interfaces(runner));
     if list.is_none() && interfaces.is_empty() {
@@ -70,21 +70,21 @@ pub fn read(runner: &Path, unit: &VmUnit) -> Result<Option<Vec<u8>>, Credentials
     Ok(Some(disk))
 }
 
-/// The MAC addresses and taps of a runner's interfaces that get addresses.
+/// Returns the MAC address and tap of each interface of the runner that has cluster-assigned addresses.
 pub fn interfaces(runner: &Path) -> Vec<(String, String)> {
     let list = fs::read_to_string(runner.join(INTERFACES)).unwrap_or_default();
-    // They get into rules and files.
+    // Validate the MAC addresses, because they are written to nftables rules and files.
     let is_mac = |text: &str| text.len() == 17 && text.bytes().all(|byte| byte == b':' || byte.is_ascii_hexdigit());
     runner::entries(&list).filter(|(mac, _)| is_mac(mac)).map(|(mac, tap)| (mac.to_owned(), tap.to_owned())).collect()
 }
 
-/// Puts the disk where the runner finds it, which this process becomes.
+/// Makes the disk available to the runner, which this process then execs.
 pub fn hand_over(work_dir: &Path, disk: Option<Vec<u8>>) -> Result<(), CredentialsError> {
     let Some(disk) = disk else { return Ok(()) };
     let give = || -> io::Result<()> {
         let file = memfd_create(LINK, MemfdFlags::empty())?;
         File::from(file.try_clone()?).write_all(&disk)?;
-        // Runners open files of their own under low numbers.
+        // Runners use low file descriptors for their own files.
         let file = fcntl_dupfd_cloexec(&file, FIRST_NUMBER)?;
         fcntl_setfd(&file, FdFlags::empty())?;
         let link = work_dir.join(LINK);
@@ -92,7 +92,7 @@ pub fn hand_over(work_dir: &Path, disk: Option<Vec<u8>>) -> Result<(), Credentia
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        // The runner has it open from the beginning, under this number.
+        // Leak the descriptor, so that the runner inherits it.
         symlink(format!("/proc/self/fd/{}", file.into_raw_fd()), link)
     };
     give().map_err(CredentialsError::Give)
@@ -106,7 +106,7 @@ mod tests {
     use crate::launcher::tests::unit;
 
     #[test]
-    fn a_runner_gets_the_files_that_it_names_as_a_disk_in_memory() {
+    fn a_runner_gets_its_listed_credentials_on_an_in_memory_disk() {
         let own = vec!["10.0.0.100/24 fd00::100/64".to_owned()];
         let addresses = Some(Box::new(UnitAddresses { own, guarded: Vec::new() }));
         let web = VmUnit { addresses, ..unit("web-0") };

@@ -1,4 +1,4 @@
-//! A command that a host runs in one of its guests: by SSH, with the key of this run of the VM.
+//! Runs commands in a guest over SSH, with the login key of the VM's current run.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,35 +12,35 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::process::Command;
 
-/// Bytes in both directions, between a host and something inside a VM.
+/// A bidirectional byte stream between a host and a guest.
 pub type Way = Box<dyn Stream>;
 
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// The time limit of a check for a TCP connection to one address.
+/// Timeout for a health check's TCP connection to one address.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const SSH_PORT: u16 = 22;
-/// The exit status of ssh after an error of its own, and that of `timeout` after it has stopped the command.
+/// The exit statuses of ssh after its own errors, and of `timeout` after it has stopped the command.
 const SSH_ERROR: i32 = 255;
 const TIMED_OUT: i32 = 124;
-/// The start of ssh's message when it gets no TCP connection. Its exit status is the same for all errors.
+/// The prefix of ssh's message for a failed TCP connection. ssh has the same exit status for all errors.
 const NO_CONNECTION: &str = "ssh: connect to host";
-/// The bytes that are kept of a command's output, from its end, and the characters that are reported of its last line.
+/// Limits on the tail of a command's output that is kept, and on the part of its last line that is reported.
 const MAX_OUTPUT_BYTES: usize = 4096;
 const MAX_LINE_CHARS: usize = 300;
-/// The reason where a host doesn't find its guest.
+/// The error message for a guest without a known address.
 const UNKNOWN: &str = "its address isn't known on its host";
-/// The time after which a host gives up, beyond that which the guest has: something may keep the connection open.
+/// How much longer the host waits than the guest's own timeout, in case a process keeps the connection open.
 const GRACE: Duration = Duration::from_secs(10);
-/// The limit for connecting and logging in. A guest keeps working on an abandoned handshake, so retrying early only makes a
-/// slow guest slower.
+/// Timeout for connecting and logging in. A guest keeps working on an abandoned handshake, so retrying early only makes
+/// a slow guest slower.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A shared connection is closed after this time without a command.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// The reason why a command hasn't succeeded in a guest.
+/// An error running a command in a guest.
 #[derive(Debug, thiserror::Error)]
 pub enum InsideError {
     #[error("this host has no ssh: {0}")]
@@ -67,9 +67,9 @@ pub enum InsideError {
 /// The SSH connection that a command uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Connection {
-    /// One that stays open between commands, which spares the guest a handshake and a login record for each.
+    /// A connection that stays open between commands, which saves a handshake and a login record for each.
     Shared,
-    /// One for a command that is not retried.
+    /// A separate connection, for a command that is not retried.
     Dedicated,
 }
 
@@ -82,11 +82,11 @@ impl Connection {
     }
 }
 
-/// Runs a shell command in the guest, at the first of its addresses that accepts a connection. The guest itself stops the
-/// command after `timeout`.
+/// Runs a shell command in the guest, at the first of its addresses that accepts a connection. The guest itself stops
+/// the command after `timeout`.
 ///
 /// # Errors
-/// All of [`InsideError`].
+/// Any [`ExecError`].
 pub async fn run(
     ways: &GuestWays,
     command: &str,
@@ -105,7 +105,7 @@ pub async fn run(
     let at = match ways.addresses[..] {
         [] => return Err(InsideError::NoAddress),
         [first, ..] if is_connected => first,
-        // ssh has one time limit for connecting and logging in, which is too long for a connection that gets no reply.
+        // Probe first: ssh has one timeout for connecting and logging in, which is too long for a dead address.
         _ => {
             let connected = connect(&ways.addresses, SSH_PORT, connection.connect_timeout()).await;
             connected.map_err(|error| InsideError::Unreachable(error.to_string()))?.1
@@ -122,7 +122,7 @@ pub async fn run(
 /// Connects to the first of these addresses that accepts within `timeout`.
 ///
 /// # Errors
-/// That of the first address, which is the likeliest.
+/// The error of the first address, which is the most likely to be correct.
 pub async fn connect(addresses: &[SocketAddr], port: u16, timeout: Duration) -> io::Result<(TcpStream, SocketAddr)> {
     let mut first = None;
     for mut at in addresses.iter().copied() {
@@ -161,7 +161,7 @@ async fn tail(mut stream: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
     Ok(kept)
 }
 
-/// Returns the last line that is not blank, without control characters: it is shown in tables.
+/// Returns the last non-empty line, without control characters because it is shown in tables.
 fn last_line(output: &[u8]) -> String {
     let output = String::from_utf8_lossy(output);
     let line = output.trim_end().lines().next_back().unwrap_or_default().trim_start();
@@ -174,7 +174,7 @@ fn ssh(at: SocketAddr, login: &Path, socket: Option<&Path>, command: &str) -> Co
         at => at.ip().to_string(),
     };
     let mut ssh = Command::new("ssh");
-    // The host knows whose guest this is, and a guest without volumes has other keys after each start.
+    // Host keys are not checked: the host knows its guest, and a guest without volumes has new keys after each start.
     let options = [
         "IdentitiesOnly=yes",
         "BatchMode=yes",
@@ -182,7 +182,7 @@ fn ssh(at: SocketAddr, login: &Path, socket: Option<&Path>, command: &str) -> Co
         "UserKnownHostsFile=/dev/null",
         "LogLevel=ERROR",
         &format!("ConnectTimeout={}", HANDSHAKE_TIMEOUT.as_secs()),
-        // A guest that is cut off doesn't keep its host waiting.
+        // Detect a guest that has become unreachable.
         "ServerAliveInterval=15",
     ];
     ssh.args(["-F", "none", "-l", "root", "-i"]).arg(login).args(options.iter().flat_map(|option| ["-o", option]));
@@ -196,8 +196,8 @@ fn ssh(at: SocketAddr, login: &Path, socket: Option<&Path>, command: &str) -> Co
     ssh
 }
 
-/// The command with a limit of its own: the guest doesn't notice when its host gives up. A line on standard output shows that
-/// it has started.
+/// Wraps a command in `timeout`, because the guest does not notice when the host gives up. The wrapper first prints a
+/// line to standard output, which shows that the command has started.
 fn limited(command: &str, timeout: Duration) -> String {
     format!("echo; timeout {} sh -c {}", timeout.as_secs(), quoted(command))
 }
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_command_that_did_not_start_is_told_from_one_that_was_cut_off() {
+    async fn a_failed_login_is_distinguished_from_a_lost_connection() {
         for (script, expected) in [
             ("echo", "ok"),
             ("echo 'ssh: connect to host web' >&2; exit 255", "the guest is unreachable: ssh: connect to host web"),
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_one_word_to_the_shell_of_the_guest() {
+    fn a_command_is_quoted_as_one_shell_word() {
         let command = limited(r#"printf %s "it's $((6 * 7))""#, Duration::from_secs(9));
         let printed = std::process::Command::new("sh").args(["-c", &command]).output();
         assert_eq!(String::from_utf8_lossy(&printed.unwrap().stdout), "\nit's 42");

@@ -1,16 +1,16 @@
-//! Whether a guest can switch to the system of another runner without a restart. The update and `blixard plan` both decide here.
+//! Decides whether a guest can switch to another runner's system without a restart, for updates and `blixard plan`.
 //!
-//! It can if it uses the host's store, if the runners differ only in the paths of their systems, and if the systems agree in all
-//! that is applied only at boot.
+//! A live update requires that the guest uses the host's store, that the runners differ only in their system paths, and
+//! that the systems agree on everything that is applied only at boot.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// The directories of a runner, and its link to the system of the guest, which is there if the guest uses the host's store.
+/// The runner's directories, and its link to the guest's system, which exists if the guest uses the host's store.
 const PARTS: [&str; 2] = ["bin", "share"];
 const SYSTEM: &str = "share/microvm/system";
-/// The kernel parameters that name paths of the system: that of its first process, and that of its list of store paths.
+/// The kernel parameters that contain system-specific paths: the init program and the store registration.
 const OF_SYSTEM: [&str; 2] = ["init=/nix/store/", "regInfo=/nix/store/"];
 /// The parts of a NixOS system that `switch-to-configuration` does not apply, and their names for users.
 const BOOT_ONLY: [(&str, &str); 7] = [
@@ -43,11 +43,11 @@ pub enum NeedsRestart {
 #[derive(Debug)]
 pub struct Switch {
     pub system: PathBuf,
-    /// The list of the system's store paths, for the guest's Nix database.
+    /// The path of the system's store registration, for the guest's Nix database.
     pub registration: Option<String>,
 }
 
-/// Compares the runner with which a guest has booted to the next one. Both must be in the store.
+/// Compares the runner that a guest booted with to the next runner. Both must be in the store.
 ///
 /// # Errors
 /// The first difference that a running guest cannot apply.
@@ -69,7 +69,7 @@ pub fn compare(booted: &Path, next: &Path) -> Result<Switch, NeedsRestart> {
     Ok(Switch { system, registration })
 }
 
-/// Whether the host of this runner can log in to its guest, as far as the runner shows: see `modules/guest/guest.nix`.
+/// Returns whether the runner indicates that the host can log in to the guest: see `modules/guest/guest.nix`.
 pub fn admits_host(runner: &Path) -> bool {
     let text = |file| fs::read_to_string(runner.join(file)).unwrap_or_default();
     text("bin/microvm-run").contains("login.pub") && !text("share/microvm/tap-interfaces").is_empty()
@@ -77,7 +77,7 @@ pub fn admits_host(runner: &Path) -> bool {
 
 type Contents = BTreeMap<PathBuf, String>;
 
-/// All that a runner says of its VM, without the system of the guest; and the list of that system's store paths.
+/// Returns the runner's files with the system paths removed, and the path of the system's store registration.
 fn machine(runner: &Path) -> io::Result<(Contents, Option<String>)> {
     let (mut files, mut paths) = (contents(runner, &PARTS)?, None);
     files.remove(Path::new(SYSTEM));
@@ -89,7 +89,7 @@ fn machine(runner: &Path) -> io::Result<(Contents, Option<String>)> {
     Ok((files, paths))
 }
 
-/// Returns the files at or below these paths of `root`. A link to a directory is represented by its target, and not followed.
+/// Returns the files at or below these paths in `root`. A symlink to a directory yields its target and is not followed.
 fn contents(root: &Path, parts: &[&str]) -> io::Result<Contents> {
     let mut files = Contents::new();
     let mut pending: Vec<PathBuf> = parts.iter().map(PathBuf::from).collect();
@@ -108,7 +108,7 @@ fn contents(root: &Path, parts: &[&str]) -> io::Result<Contents> {
     Ok(files)
 }
 
-/// A script without the values of the parameters that name the system, and the path of its list.
+/// Returns `script` without the values of the system-specific parameters, and the path of the store registration.
 fn without_system(script: &str) -> (String, Option<String>) {
     let (mut text, mut paths) = (script.to_owned(), None);
     for parameter in OF_SYSTEM {
@@ -134,7 +134,7 @@ mod tests {
 
     use super::*;
 
-    /// Compares a runner with one that has another system, and in which these files are written as well.
+    /// Compares a runner with a second one that has a different system and the additional files in `changes`.
     fn verdict(changes: &[(&str, &str)]) -> String {
         let dir = tempfile::tempdir().unwrap();
         let [booted, next] = [("a", &[][..]), ("b", changes)].map(|(name, changes)| {
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_runner_is_compared_without_the_system_of_its_guest() {
+    fn runners_are_compared_without_their_system_paths() {
         let script = |kernel: &str, system: &str| {
             let of = format!("init=/nix/store/{system}/init regInfo=/nix/store/{system}-info/registration");
             format!("exec qemu -kernel /nix/store/{kernel}/bzImage -append 'console=ttyS0 {of}' -nographic\n")

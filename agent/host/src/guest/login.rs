@@ -1,7 +1,7 @@
-//! The key by which the cluster's hosts log in to a guest that lets them: see `modules/guest/guest.nix`.
+//! Provisions the SSH key that the cluster's hosts use to log in to a guest: see `modules/guest/guest.nix`.
 //!
-//! The runner gives its guest the public half, a file in the working directory, as a disk. The private half is root's. A runner
-//! that doesn't name the file has a guest of another kind, for which there is no key.
+//! The public key is a file in the working directory, which the runner passes to the guest as a disk. Only root can
+//! read the private key. A runner that does not mention the file has a guest without login support, and gets no key.
 
 use std::path::Path;
 use std::{fs, io};
@@ -11,11 +11,11 @@ use blixard_core::types::InstanceId;
 use crate::guest::login_key::LoginKey;
 use crate::run_dir::{self, RunDir};
 
-/// The file for the runner, and its size: some hypervisors take no disk that isn't made of whole sectors.
+/// The public key file and its size. Some hypervisors require a disk to consist of whole sectors.
 const PUBLIC: &str = "login.pub";
 const SIZE: usize = 4096;
 
-/// Makes a key for the next run of a VM, and keeps the private half. Returns the other one, if `program` wants it.
+/// Generates a key pair for a VM's next run if `program` uses one. Stores the private key and returns the public key.
 pub fn make(run_dir: &RunDir, instance: &InstanceId, program: &Path) -> io::Result<Option<String>> {
     let path = run_dir.vm_login(instance);
     if !String::from_utf8_lossy(&fs::read(program)?).contains(PUBLIC) {
@@ -26,10 +26,10 @@ pub fn make(run_dir: &RunDir, instance: &InstanceId, program: &Path) -> io::Resu
     Ok(Some(key.public))
 }
 
-/// Puts the public half where the runner finds it; as the VM's user.
+/// Writes the public key to the working directory, for the runner. Runs as the VM user.
 pub fn hand_over(work_dir: &Path, public: io::Result<Option<String>>) -> io::Result<()> {
     let Some(public) = public? else { return Ok(()) };
-    // Empty lines are nothing to SSH.
+    // Pad with empty lines, which SSH ignores.
     let mut disk = public.into_bytes();
     disk.resize(SIZE, b'\n');
     fs::write(work_dir.join(PUBLIC), disk)

@@ -1,29 +1,29 @@
-//! The key by which the hosts of a cluster log in to the guest of a VM. Each start of the VM has another one.
+//! Generates the SSH key pair that hosts use to log in to a guest. Each start of a VM has a new key pair.
 
 use data_encoding::BASE64;
 use ring::error::Unspecified;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _};
 
-/// The type of key that every version of OpenSSH reads from PKCS#8, which is as ring writes it.
+/// The key type that every OpenSSH version can read from PKCS#8, the format that ring writes.
 const KIND: &str = "ecdsa-sha2-nistp256";
 const CURVE: &str = "nistp256";
-/// The width of lines in PEM.
+/// The line width of PEM.
 const WIDTH: usize = 64;
 
-/// A pair of keys, as OpenSSH reads them.
+/// A key pair in formats that OpenSSH reads.
 pub struct LoginKey {
-    /// In PEM.
+    /// PEM-encoded PKCS#8.
     pub private: String,
     /// A line of `authorized_keys`.
     pub public: String,
 }
 
 impl LoginKey {
-    /// Makes one.
+    /// Generates a random key pair.
     ///
     /// # Errors
-    /// The kernel gives no random numbers.
+    /// The kernel's random number generator is unavailable.
     pub fn generate() -> Result<Self, Unspecified> {
         let random = SystemRandom::new();
         let pkcs8 = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &random)?;
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn openssh_reads_both_halves_and_finds_that_they_belong_together() {
+    fn openssh_derives_the_same_public_key_from_the_private_key() {
         let key = LoginKey::generate().unwrap();
         assert_ne!(key.public, LoginKey::generate().unwrap().public);
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The guest of a VM as its host's network sees it: its address, a port of it, and its traffic.
+//! Access to a guest over the host's network: address discovery, TCP connections and traffic counters.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::path::Path;
@@ -14,23 +14,23 @@ use crate::net::bridge;
 use crate::run_dir::{self, Installed, RunDir};
 use crate::systemd::UnitsError;
 
-/// How long a guest may take to answer.
+/// Timeout for a TCP connection to one of a guest's addresses.
 const PATIENCE: Duration = Duration::from_millis(800);
 const LINKS: &str = "/sys/class/net";
-/// The size of an entry in a bridge's table of addresses (`struct __fdb_entry` of `linux/if_bridge.h`).
+/// The size of an entry in a bridge's forwarding database (`struct __fdb_entry` in `linux/if_bridge.h`).
 const ENTRY: usize = 16;
 
 type Mac = [u8; 6];
 
-/// The ways to the guest of a VM that runs here.
+/// Returns the addresses and files that are needed to reach a local guest.
 pub fn ways(run_dir: &RunDir, instance: &InstanceId) -> GuestWays {
     let installed = run_dir::read::<Installed>(&run_dir.vm(instance)).ok().flatten();
     let addresses = installed.map_or_else(Vec::new, |installed| addresses(&installed.unit));
     GuestWays { addresses, login: run_dir.vm_login(instance), alive: run_dir.vm_alive(instance) }
 }
 
-/// The addresses of a guest, each with port 0: the declared one alone, or those that the cluster gave to it and those that its
-/// host finds.
+/// Returns a guest's addresses, each with port 0: only the declared address if there is one, and otherwise the
+/// cluster-assigned addresses followed by the discovered ones.
 pub fn addresses(vm: &VmUnit) -> Vec<SocketAddr> {
     let declared = [&vm.ready, &vm.live].into_iter().flatten().find_map(|check| check.ip);
     if let Some(ip) = declared {
@@ -57,7 +57,7 @@ pub async fn connect(vm: &VmUnit, port: u16) -> Result<Way, UnitsError> {
     }))
 }
 
-/// The bytes that a guest has received and sent; nothing for one without a tap.
+/// Returns the bytes that a guest has received and sent, or `None` if it has no tap.
 pub fn traffic(vm: &VmUnit) -> (Option<u64>, Option<u64>) {
     let taps = bridge::taps(vm);
     let sum = |counter: &str| -> Option<u64> {
@@ -66,12 +66,12 @@ pub fn traffic(vm: &VmUnit) -> (Option<u64>, Option<u64>) {
         };
         taps.iter().map(of).sum::<Option<u64>>().filter(|_| !taps.is_empty())
     };
-    // The host sends what the guest receives.
+    // The counters are from the host's side: the host transmits what the guest receives.
     (sum("tx_bytes"), sum("rx_bytes"))
 }
 
-/// The addresses of the guest behind these taps: its IPv4 address if this host has talked with it lately, and the one that
-/// a guest with IPv6 gives itself on this link.
+/// Discovers the addresses of the guest behind `taps`: its IPv4 addresses in the host's ARP cache, and its IPv6
+/// link-local addresses.
 fn found(taps: &[String], links: &Path) -> Vec<SocketAddr> {
     let known = fs::read_to_string("/proc/net/arp").unwrap_or_default();
     let number = |path: &Path, radix| {
@@ -90,7 +90,7 @@ fn found(taps: &[String], links: &Path) -> Vec<SocketAddr> {
     neighbours.chain(macs().map(|(mac, bridge)| SocketAddrV6::new(of_link(mac), 0, 0, bridge).into())).collect()
 }
 
-/// The address that a guest makes for a link from its MAC address (RFC 4291, appendix A).
+/// Returns the EUI-64 link-local address for a MAC address (RFC 4291, appendix A).
 fn of_link(mac: Mac) -> Ipv6Addr {
     let mut octets = [0xfe, 0x80, 0, 0, 0, 0, 0, 0, mac[0] ^ 2, mac[1], mac[2], 0xff, 0xfe, 0, 0, 0];
     octets[13..].copy_from_slice(&mac[3..]);
@@ -101,14 +101,14 @@ fn text(mac: Mac) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-/// The addresses that a bridge has seen behind a port.
+/// Returns the MAC addresses that a bridge has learned on `port`.
 fn behind(port: u16, table: &[u8]) -> Vec<Mac> {
     let (entries, _) = table.as_chunks::<ENTRY>();
     let is_there = |entry: &&[u8; ENTRY]| u16::from_le_bytes([entry[6], entry[12]]) == port && entry[7] == 0;
     entries.iter().filter(is_there).map(|entry| std::array::from_fn(|byte| entry[byte])).collect()
 }
 
-/// The IP addresses that belong to a MAC address in the kernel's table. One that has ceased to answer has no flags.
+/// Returns the IP addresses of `mac` in the ARP table. Skips entries without flags, which no longer respond.
 fn addresses_of(mac: &str, known: &str) -> Vec<IpAddr> {
     let rows = known.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
     let its = rows.filter(|row| row.get(3) == Some(&mac) && row[2] != "0x0");
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_is_found_by_what_its_bridge_and_the_kernel_know() {
+    fn a_guest_is_discovered_from_the_bridge_fdb_and_the_arp_table() {
         let entry = |mac: u8, port, is_local| [[2, 0, 0, 0, 1, mac, port, is_local], [0; 8]].concat();
         let table = [entry(1, 1, 1), entry(0xab, 2, 0), entry(3, 3, 0)].concat();
         assert_eq!(behind(2, &table), [[2, 0, 0, 0, 1, 0xab]]);

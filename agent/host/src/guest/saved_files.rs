@@ -1,5 +1,5 @@
-//! The small files that a guest saves. It writes them to a disk of its own in the VM's working directory, from where the agent
-//! takes them to the cluster. `modules/guest/saved-files.sh` says how the disk looks.
+//! Small files that a guest saves. The guest writes them to a dedicated disk in the VM's working directory, and the
+//! agent uploads them to the cluster. `modules/guest/saved-files.sh` describes the disk format.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _};
@@ -12,26 +12,26 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::run_dir::{self, FileError};
 
-/// The disk's name. No volume's begins with a dot.
+/// The disk's file name. It cannot collide with a volume, because volume names do not start with a dot.
 pub const DISK: &str = ".saved-files";
-/// The generation of the placement for which the disk was made, beside it.
+/// The file next to the disk that holds the generation of the placement that the disk was created for.
 const OF: &str = ".saved-files.generation";
-/// The script by which a runner says that its guest saves files.
+/// The script whose presence in a runner indicates that the guest saves files.
 const MARK: &str = "bin/blixard-saved-files";
 const KIND: &str = "blixard-files";
 const HEAD: usize = 4096;
 
-/// Opens a file that belongs to a VM's user, who may have put something else there.
+/// Opens a regular file that belongs to the VM user, who may have replaced it with a symlink or a FIFO.
 ///
 /// # Errors
-/// Those of the file system, or `InvalidData` for anything but a regular file.
+/// Any file system error, or `InvalidData` for anything but a regular file.
 pub fn open(disk: &Path) -> io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(disk, flags, Mode::empty())?);
     if file.metadata()?.is_file() { Ok(file) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 
-/// The first line of a disk: the number of its files, the length of their archive, and its hash.
+/// Parses the disk's header: the sequence number, and the archive's length and hash.
 fn head(disk: &mut File) -> Option<(u64, u64, String)> {
     let mut head = [0; HEAD];
     disk.read_exact(&mut head).ok()?;
@@ -39,12 +39,12 @@ fn head(disk: &mut File) -> Option<(u64, u64, String)> {
     Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?, words.next()?.to_owned()))
 }
 
-/// The number of the files on a disk.
+/// Returns the sequence number of the files on a disk.
 pub fn number(disk: &Path) -> Option<u64> {
     head(&mut open(disk).ok()?).map(|(number, ..)| number)
 }
 
-/// The files on a disk, if they are newer than this number. An archive that is damaged, or half written, is none.
+/// Returns the files on a disk if their sequence number exceeds `after`. Ignores a corrupt or partly written archive.
 pub fn read(disk: &Path, after: u64) -> Option<SavedFiles> {
     let mut disk = open(disk).ok()?;
     let (number, bytes, hash) = head(&mut disk).filter(|(number, ..)| *number > after)?;
@@ -56,7 +56,7 @@ pub fn read(disk: &Path, after: u64) -> Option<SavedFiles> {
     (Hash::of(&archive).to_string() == hash).then_some(SavedFiles { number, archive, refused_bytes: 0 })
 }
 
-/// The disk with these files on it.
+/// Returns a disk image that contains `saved`.
 pub fn image(saved: &SavedFiles) -> Vec<u8> {
     let head = format!("{KIND} {} {} {}", saved.number, saved.archive.len(), Hash::of(&saved.archive));
     let mut image = format!("{head:<width$}\n", width = HEAD - 1).into_bytes();
@@ -65,8 +65,8 @@ pub fn image(saved: &SavedFiles) -> Vec<u8> {
     image
 }
 
-/// Makes the disk of a VM that starts, as its user, with the files that the cluster has. Newer ones on it stay if the VM was
-/// nowhere else since.
+/// Creates the disk for a starting VM from the cluster's copy of the files. Runs as the VM user. Newer files on an
+/// existing disk are kept if the VM has not run on another host in the meantime.
 ///
 /// # Errors
 /// [`FileError::Write`].
@@ -81,13 +81,13 @@ pub fn hand_over(
     }
     let (disk, generation) = (work_dir.join(DISK), work_dir.join(OF));
     let before = fs::read_to_string(&generation).ok().and_then(|text| text.parse().ok()).map(Generation);
-    // One that was removed and is declared anew may follow the old one by number, and the cluster has nothing of it.
+    // A deleted and recreated VM may also have the next generation, but the cluster has no files for it.
     let follows = before.is_some_and(|before| before.0 + 1 == now.0) && of_cluster.is_some();
     let saved = of_cluster.unwrap_or_default();
     let is_newer = || read(&disk, saved.number).is_some_and(|newer| newer.refused_bytes == 0);
     if !((before == Some(now) || follows) && is_newer()) {
         run_dir::write_bytes(&disk, &image(&saved))?;
-        // The agent is in the group of the VMs.
+        // The agent is in the VM user's group.
         let opened = fs::set_permissions(&disk, Permissions::from_mode(0o640));
         opened.map_err(|source| FileError::Write { path: disk, source })?;
     }
@@ -102,14 +102,14 @@ mod tests {
         SavedFiles { number, archive: text.into(), refused_bytes: 0 }
     }
 
-    /// The files that a guest finds after a start with this generation, where the cluster has `given`.
+    /// Returns the files that a guest sees after a start with `generation`, if the cluster's copy is `given`.
     fn started(dir: &Path, generation: u64, given: Option<SavedFiles>) -> Option<SavedFiles> {
         hand_over(dir, dir, Generation(generation), given).unwrap();
         read(&dir.join(DISK), 0)
     }
 
     #[test]
-    fn a_vm_starts_with_the_newest_files_that_are_whole() {
+    fn a_vm_starts_with_the_newest_intact_files() {
         let dir = tempfile::tempdir().unwrap();
         let (dir, disk) = (dir.path(), dir.path().join(DISK));
         assert!(started(dir, 1, None).is_none() && !disk.exists(), "its guest saves nothing");
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn files_from_before_a_vm_was_elsewhere_or_removed_are_void() {
+    fn local_files_are_discarded_after_a_vm_ran_elsewhere_or_was_removed() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         fs::create_dir(dir.join("bin")).unwrap();
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn something_else_than_a_file_stops_nobody() {
+    fn a_symlink_or_fifo_is_ignored_without_blocking() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         fs::write(at("disk"), image(&saved(1, "one"))).unwrap();

@@ -1,15 +1,15 @@
-//! The directories of its host that a guest shares by virtiofs. This host's own configuration has systemd listen for the
-//! hypervisor and start a daemon for each: see `modules/host/pinned.nix`.
+//! Host directories that are shared with a guest over virtiofs. The host's own configuration defines a socket-activated
+//! daemon for each share: see `modules/host/pinned.nix`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The list in a runner: a directory for each share, with a file that names its socket and one that names its source.
+/// The runner's list of shares: one directory per share, with the files `socket` and `source`.
 const LIST: &str = "share/microvm/virtiofs";
-/// The directory in which hosts listen for shares.
+/// The directory of the shares' sockets.
 pub const SOCKETS: &str = "/run/blixard-shares";
 
-/// The reason why a hypervisor would find nobody who serves a share.
+/// The error for a share that this host does not serve.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "this host does not share {} with it; switch this host to the configuration that declares the VM, with its name as \
@@ -35,7 +35,7 @@ pub fn of(runner: &Path) -> Vec<Share> {
     fs::read_dir(runner.join(LIST)).into_iter().flatten().flatten().map(share).collect()
 }
 
-/// Checks that somebody listens for each share of a runner, which starts in `work_dir`.
+/// Checks that the socket of each of the runner's shares exists. Relative paths are resolved against `work_dir`.
 pub fn look(runner: &Path, work_dir: &Path) -> Result<(), Unserved> {
     let unserved = of(runner).into_iter().find(|share| !work_dir.join(&share.socket).exists());
     unserved.map_or(Ok(()), |share| Err(Unserved { source_dir: share.source }))
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_that_this_host_does_not_serve_is_named() {
+    fn the_error_names_the_unserved_share() {
         let dir = tempfile::tempdir().unwrap();
         let (runner, work_dir) = (dir.path().join("runner"), dir.path().join("web-0"));
         assert!(look(&runner, &work_dir).is_ok(), "it has none");

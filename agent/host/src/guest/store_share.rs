@@ -1,8 +1,8 @@
 //! The virtiofs share of the Nix store, which every host serves to any VM.
 //!
-//! The runner brings its own virtiofsd command. `blixard-store@INSTANCE.service` runs it as a dynamic user that can see only
-//! the store (see `modules/host/store-share.nix`), so a runner gains nothing that it could not already read. The gate opens the
-//! unit's socket before each start, and systemd starts the daemon when the hypervisor connects.
+//! The runner brings its own virtiofsd command. `blixard-store@INSTANCE.service` runs it as a dynamic user that can see
+//! only the store (see `modules/host/store-share.nix`), so a runner gains nothing that it could not already read. The
+//! launcher starts the socket unit before each start, and systemd starts the daemon when the hypervisor connects.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -15,7 +15,7 @@ use crate::run_dir::{self, FileError, RunDir};
 /// The runner's virtiofsd command.
 const DAEMON: &str = "bin/blixard-store-share";
 
-/// Why the store cannot be shared with a VM.
+/// An error starting or stopping the store share.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreShareError {
     #[error("cannot write {}", path.display())]

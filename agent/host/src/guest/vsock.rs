@@ -1,9 +1,9 @@
-//! The sockets between a host and its guest that need no network (`microvm.vsock.cid`).
+//! vsock, which connects a host to its guest without a network (`microvm.vsock.cid`).
 //!
-//! Most hypervisors leave them to the host's kernel, which knows each guest by a number. Cloud Hypervisor and Firecracker have a
-//! Unix socket for all ports of a guest. They alone may use what they make, and root without capabilities is nobody special: an
-//! access control list lets the agent in. Cloud Hypervisor sets a umask that empties the mask of that list, so a process beside it
-//! restores the mask whenever the socket is created.
+//! Most hypervisors use the host kernel's vsock, which addresses each guest by its CID. Cloud Hypervisor and
+//! Firecracker instead create one Unix socket for all of a guest's ports. Only the VM user can open that socket, and
+//! the agent is root without capabilities, so an ACL grants it access. Cloud Hypervisor sets a umask that clears the
+//! ACL's mask, so a helper process restores the mask whenever the socket is created.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt as _;
@@ -14,21 +14,21 @@ use std::{fs, io};
 use rustix::fs::{Mode, XattrFlags, inotify, setxattr};
 use rustix::process::umask;
 
-/// The numbers below it aren't guests'.
+/// The lowest CID that a guest can have.
 const FIRST_GUEST: u32 = 3;
-/// The Unix socket in the VM's working directory, by microvm.nix.
+/// The name that microvm.nix gives the Unix socket in the VM's working directory.
 const SOCKET: &str = "notify.vsock";
-/// The list that new files of a directory get.
+/// The extended attribute for a directory's default ACL, which new files inherit.
 const DEFAULT_LIST: &str = "system.posix_acl_default";
 
-/// The way to the ports of one guest.
+/// The host-side endpoint of a guest's vsock.
 #[derive(PartialEq, Debug)]
 pub enum Vsock {
     Kernel(u32),
     Socket(PathBuf),
 }
 
-/// The way to the guest that a runner starts in this directory, if it has one.
+/// Returns the vsock endpoint of the guest that `runner` starts in `work_dir`, if the guest has one.
 pub fn of(runner: &Path, work_dir: &Path) -> Option<Vsock> {
     let about = |name| fs::read_to_string(runner.join("share/microvm").join(name)).ok();
     let guest = about("vsock-cid")?.trim().parse().ok().filter(|guest| *guest >= FIRST_GUEST)?;
@@ -38,15 +38,15 @@ pub fn of(runner: &Path, work_dir: &Path) -> Option<Vsock> {
     }
 }
 
-/// Has root be let in to the Unix socket that the runner will make; as the VM's user. Some file systems have no such lists: then
-/// its host reaches the guest by the network alone.
+/// Grants root access to the Unix socket that the runner will create. Runs as the VM user. On a file system without
+/// ACLs, the host can reach the guest only over the network.
 pub fn let_root_in(runner: &Path, work_dir: &Path) {
     if !matches!(of(runner, work_dir), Some(Vsock::Socket(_))) {
         return;
     }
     let attempt = || -> io::Result<()> {
         setxattr(work_dir, DEFAULT_LIST, &for_root(), XattrFlags::empty())?;
-        // A file's rights follow from the list alone. For a socket the kernel takes those from it that this takes from a group.
+        // The kernel ignores the umask for files under a default ACL, but not for sockets, so keep the group bits.
         let _ = umask(Mode::RWXO);
         if crate::launcher::hypervisor_of(runner).is_some_and(|name| name == "cloud-hypervisor") {
             Command::new(std::env::current_exe()?).args(["gate", "vsock"]).arg(work_dir).spawn()?;
@@ -58,7 +58,7 @@ pub fn let_root_in(runner: &Path, work_dir: &Path) {
     }
 }
 
-/// Keeps the socket in `work_dir` open to the agent until the unit stops; as the VM's user.
+/// Keeps the socket in `work_dir` accessible to the agent until the unit stops. Runs as the VM user.
 ///
 /// # Errors
 /// The directory cannot be watched.
@@ -71,7 +71,7 @@ pub fn keep_open(work_dir: &Path) -> io::Result<()> {
     }
 }
 
-/// On a file with an access control list, the group bits of the mode are the list's mask: the group itself gains nothing.
+/// Restores the ACL's mask. On a file with an ACL, the mode's group bits are the mask, so the group gains nothing.
 fn restore_mask(work_dir: &Path) -> io::Result<()> {
     match fs::set_permissions(work_dir.join(SOCKET), fs::Permissions::from_mode(0o770)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -84,7 +84,7 @@ fn wait_for_event(inotify: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// All rights for the owner and for root, none for others; as in `linux/posix_acl_xattr.h`.
+/// Returns an ACL with full access for the owner and root only, encoded as in `linux/posix_acl_xattr.h`.
 fn for_root() -> Vec<u8> {
     const VERSION: u32 = 2;
     const NOBODY: u32 = u32::MAX;
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_hypervisor_has_its_kind_of_socket() {
+    fn the_endpoint_type_depends_on_the_hypervisor() {
         let dir = tempfile::tempdir().unwrap();
         let about = dir.path().join("share/microvm");
         fs::create_dir_all(&about).unwrap();

@@ -1,4 +1,4 @@
-//! A connection to a guest that needs no network: see [`gate::vsock`](crate::guest::vsock).
+//! Connects to a guest over [vsock](crate::guest::vsock).
 
 use std::io;
 use std::path::Path;
@@ -11,12 +11,12 @@ use tokio::net::UnixStream;
 use crate::guest::exec::Way;
 use crate::guest::vsock::{Vsock, of};
 
-/// The longest wait for a guest. The network has to be tried after it.
+/// Timeout for a vsock connection. It is short because the caller then falls back to the network.
 const PATIENCE: Duration = Duration::from_millis(300);
-/// The longest line with which a hypervisor answers.
+/// Maximum length of the hypervisor's response line.
 const MAX_ANSWER: usize = 32;
 
-/// A port of the guest that a runner has started in this directory; nothing if it doesn't answer there.
+/// Connects to a port of the guest that `runner` started in `work_dir`. Returns `None` if that fails.
 pub async fn connect(runner: &Path, work_dir: &Path, port: u16) -> Option<Way> {
     let vsock = of(runner, work_dir)?;
     let connected = async {
@@ -38,16 +38,16 @@ fn dial(guest: &SockAddr) -> io::Result<UnixStream> {
     let socket = Socket::new(Domain::VSOCK, Type::STREAM, None)?;
     socket.connect_timeout(guest, PATIENCE)?;
     socket.set_nonblocking(true)?;
-    // Connected streams are read and written alike, whatever their family.
+    // Connected stream sockets are read and written the same way in every address family.
     UnixStream::from_std(socket.into())
 }
 
-/// Asks a hypervisor for a port: it takes a line, and answers with a line once the guest has taken the connection.
+/// Connects through a hypervisor's Unix socket: sends `CONNECT`, and reads the response sent once the guest accepts.
 async fn ask(socket: &Path, port: u16) -> io::Result<UnixStream> {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(format!("CONNECT {port}\n").as_bytes()).await?;
     let mut answer = Vec::new();
-    // Byte by byte: all behind the line is the guest's.
+    // Read byte by byte, because everything after the line comes from the guest.
     while answer.last() != Some(&b'\n') && answer.len() < MAX_ANSWER {
         answer.push(stream.read_u8().await?);
     }
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_hypervisor_is_asked_for_the_port() {
+    async fn the_connect_handshake_sends_the_port_and_checks_the_response() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("vsock");
         let listener = UnixListener::bind(&socket).unwrap();

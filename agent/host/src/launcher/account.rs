@@ -1,6 +1,6 @@
-//! Names of users and groups → ids, from the host's own files, and the drop of privileges to them.
+//! Resolves user and group names to ids, and drops privileges to them.
 //!
-//! The accounts that instances run as are local ones, so that no name service can be in the way of a start.
+//! Only `/etc/passwd` and `/etc/group` are read, so that a name service outage cannot block a start.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -10,19 +10,19 @@ use rustix::fs::{AtFlags, CWD, Gid, Uid};
 
 use crate::run_dir::Account;
 
-/// The group that may open `/dev/kvm`; a VM is in it wherever the host has it, a task only if it is one.
+/// The group that may open `/dev/kvm`. VMs and microVM tasks join it if it exists on the host.
 pub const KVM: &str = "kvm";
 
-/// The numbers that an account's names stand for on this host.
+/// The numeric ids of an account on this host.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Ids {
     pub uid: u32,
     pub gid: u32,
-    /// Every group of the process beside its own: those that list the user, and one more where it was asked for.
+    /// The supplementary groups: those that list the user as a member, and the extra group if one was requested.
     pub groups: Vec<u32>,
 }
 
-/// Why a process can't become the account.
+/// An error resolving or switching to an account.
 #[derive(Debug, thiserror::Error)]
 pub enum AccountError {
     #[error("cannot read {path}")]
@@ -38,10 +38,10 @@ pub enum AccountError {
 }
 
 impl Ids {
-    /// Looks an account up in `/etc/passwd` and `/etc/group`; the group `also` is added where the host has it.
+    /// Looks up an account in `/etc/passwd` and `/etc/group`. Adds `extra_group` if that group exists.
     ///
     /// # Errors
-    /// A file that can't be read, a name that isn't there, or root.
+    /// A file is unreadable, the user or group does not exist, or the user is root.
     pub fn of(account: &Account, also: Option<&str>) -> Result<Self, AccountError> {
         let text = |path: &'static str| {
             fs::read_to_string(Path::new(path)).map_err(|source| AccountError::Read { path, source })
@@ -49,10 +49,10 @@ impl Ids {
         resolve(account, also, &text("/etc/passwd")?, &text("/etc/group")?)
     }
 
-    /// Makes a directory that belongs to the account, below one that belongs to root and that everybody may pass through.
+    /// Creates a directory owned by the account. A missing parent is created with mode 0711 and stays owned by root.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Any file system error.
     pub fn make_dir(&self, path: &Path) -> io::Result<()> {
         let parent = path.parent().unwrap_or(Path::new("/"));
         if !parent.exists() {
@@ -66,20 +66,20 @@ impl Ids {
         self.own(path)
     }
 
-    /// Gives a file to the account, or the link itself.
+    /// Changes the owner of `path` to the account, without following a symlink.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// Any file system error.
     pub fn own(&self, path: &Path) -> io::Result<()> {
         let owner = (Some(Uid::from_raw(self.uid)), Some(Gid::from_raw(self.gid)));
         Ok(rustix::fs::chownat(CWD, path, owner.0, owner.1, AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
-    /// Joins the account's groups, and stays the user that it is. The process must have one thread, as the kernel changes
-    /// no other.
+    /// Switches to the account's groups and keeps the uid. The process must be single-threaded, because the kernel
+    /// changes only the calling thread.
     ///
     /// # Errors
-    /// [`AccountError::Drop`]; the process may then have dropped a part, and must end.
+    /// [`AccountError::Drop`]. Privileges may then be partly dropped, so the process must exit.
     pub fn join(&self) -> Result<(), AccountError> {
         let groups: Vec<Gid> = self.groups.iter().map(|id| Gid::from_raw(*id)).collect();
         rustix::thread::set_thread_groups(&groups)
@@ -87,10 +87,10 @@ impl Ids {
             .map_err(|error| self.dropped(error))
     }
 
-    /// Becomes this account for good.
+    /// Switches to the account's user and groups permanently.
     ///
     /// # Errors
-    /// As [`Self::join`].
+    /// As for [`Self::join_groups`].
     pub fn assume(&self) -> Result<(), AccountError> {
         self.join()?;
         rustix::thread::set_thread_uid(Uid::from_raw(self.uid)).map_err(|error| self.dropped(error))
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_has_its_own_groups_and_the_one_asked_for() {
+    fn an_account_has_its_member_groups_and_the_extra_group() {
         let of = |also| resolve(&account("blixard-vm", "blixard"), also, PASSWD, GROUP).unwrap();
         assert_eq!(of(Some(KVM)), Ids { uid: 990, gid: 980, groups: vec![104, 44] });
         assert_eq!(of(None).groups, [44]);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_not_there_and_root_are_refused() {
+    fn unknown_names_and_root_are_refused() {
         for (user, group, word) in [("web", "kvm", "web"), ("blixard-vm", "web", "web"), ("root", "kvm", "root")] {
             let error = resolve(&account(user, group), None, PASSWD, GROUP).unwrap_err();
             assert!(error.to_string().contains(word), "{error}");

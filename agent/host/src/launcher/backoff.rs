@@ -1,32 +1,34 @@
-//! The ends of a VM's runs that follow each other soon, and the wait before the next start.
+//! Crash loop detection and exponential restart backoff.
 //!
-//! systemd starts a VM again two seconds after its end, for as long as it takes. Its counter of restarts never goes back,
-//! also for a VM that has run for months in between, so the gate counts by itself.
+//! systemd restarts a VM two seconds after it exits, indefinitely. Its restart counter never resets, even if the VM ran
+//! for months in between, so the launcher keeps its own count.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-/// A VM that has run for so long has recovered.
+/// Uptime after which a VM counts as recovered.
 const RECOVERS_AFTER: u64 = 600;
 const SHORT_RUN: u64 = 60;
-/// The number of ends after which a VM begins to wait.
+/// The number of consecutive exits at which the backoff begins.
 const AT_ONCE: u32 = 5;
-/// The first wait, which doubles with each further end, and the longest one.
+/// The initial delay, which doubles with each further exit up to the maximum.
 const FIRST_WAIT: u64 = 10;
 const LONGEST_WAIT: u64 = 600;
 
-/// The ends in a row, in a file of the run directory.
+/// A VM's consecutive exits. Stored as JSON in the run directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Ends {
     pub in_a_row: u32,
-    /// Unix time in seconds.
+    /// The time of the last exit, in Unix seconds.
     last: u64,
 }
 
 impl Ends {
-    /// The ends, with one more now. One without a failure follows soon only after a minute: some guests do their work and
-    /// end. It counts all the same, since a panic on a silent console ends so, too.
+    /// Returns the state after another exit at `now`.
+    ///
+    /// A successful exit resets the count after a run of only a minute, because some guests do their work and exit.
+    /// A shorter successful run still counts, because a panic without console output also looks like a success.
     pub fn and_now(before: Option<Self>, now: u64, has_succeeded: bool) -> Self {
         let has_recovered = |before: &Self| {
             before.are_over(now) || (has_succeeded && now.saturating_sub(before.last) > SHORT_RUN + before.wait())
@@ -35,12 +37,12 @@ impl Ends {
         Self { in_a_row: in_a_row.saturating_add(1), last: now }
     }
 
-    /// Whether the VM has run for so long since that it has recovered.
+    /// Returns whether the VM has run long enough since its last exit to count as recovered.
     pub fn are_over(self, now: u64) -> bool {
         now.saturating_sub(self.last) > RECOVERS_AFTER + self.wait()
     }
 
-    /// The time until the VM may start again.
+    /// Returns the time until the VM may start again.
     pub fn left(self, now: u64) -> Duration {
         // A clock that was set back must not keep the VM down.
         Duration::from_secs((self.last + self.wait()).saturating_sub(now).min(self.wait()))
@@ -52,7 +54,7 @@ impl Ends {
     }
 }
 
-/// This host's clock, in seconds of Unix time.
+/// Returns the current Unix time in seconds.
 pub fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
@@ -62,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_further_end_has_a_longer_wait_until_the_vm_has_run_for_long() {
+    fn the_delay_grows_with_each_exit_until_the_vm_recovers() {
         let (mut ends, mut now, mut waits) = (None, 1000, Vec::new());
         for _ in 0..13 {
             let so_far = Ends::and_now(ends, now, now % 2 == 0);

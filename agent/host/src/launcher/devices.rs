@@ -7,7 +7,7 @@ use crate::guest::store_share::{self, StoreShareError};
 use crate::net::macvtap::{self, MacvtapError};
 use crate::run_dir::{Installed, RunDir};
 
-/// Why a device cannot be set up or removed.
+/// An error setting up or removing a device.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
     #[error(transparent)]
@@ -16,14 +16,14 @@ pub enum DeviceError {
     StoreShare(#[from] StoreShareError),
 }
 
-/// Sets up the devices that the runner declares. Requires root. After a failure, [`tear_down`] removes what was created.
+/// Sets up the devices that the runner declares. Requires root. After a failure, [`tear_down`] cleans up.
 pub(super) fn set_up(run_dir: &RunDir, installed: &Installed, owner: &Ids) -> Result<(), DeviceError> {
     let runner = Path::new(installed.unit.runner.as_str());
     macvtap::create(runner, owner)?;
     Ok(store_share::start(run_dir, &installed.unit.instance, runner)?)
 }
 
-/// Removes the devices of a VM that has exited. A failure does not keep the others from being removed.
+/// Removes the devices of a VM that has exited. Continues with the other devices after a failure.
 pub(super) fn tear_down(run_dir: &RunDir, installed: &Installed) -> Result<(), DeviceError> {
     let macvtaps = macvtap::delete(Path::new(installed.unit.runner.as_str()));
     store_share::stop(run_dir, &installed.unit.instance)?;

@@ -1,4 +1,4 @@
-//! The errors of the gate.
+//! Launcher errors.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use crate::net::tap::TapError;
 use crate::run_dir::FileError;
 use crate::volumes::VolumesError;
 
-/// The reason why the gate doesn't let something start.
+/// The reason why the launcher refuses to start an instance or task.
 #[derive(Debug, thiserror::Error)]
 pub enum RefusedStart {
     #[error("refuses the name {name:?}")]
@@ -42,7 +42,7 @@ pub enum RefusedStart {
     HasRun { task: TaskId, last: ExitRecord },
 }
 
-/// Why the gate could not do its work.
+/// The error of a launcher command.
 #[derive(Debug, thiserror::Error)]
 pub enum GateError {
     #[error(transparent)]

@@ -1,24 +1,24 @@
-//! The end of a run, from what systemd tells `ExecStopPost=`, and its consequence for the next start.
+//! Parses the exit status that systemd passes to `ExecStopPost=`, and decides whether the instance may start again.
 
 use blixard_core::types::{Exit, Generation, RestartPolicy};
 use blixard_core::unit::ExitRecord;
 
-/// The gate's exit status for "not to be started": the unit names it in `RestartPreventExitStatus=`.
+/// The launcher's exit status for a refused start. The unit lists it in `RestartPreventExitStatus=`.
 pub const REFUSED: u8 = 79;
-/// The gate's exit status for a start that failed before the runner's first instruction.
+/// The launcher's exit status for a start that failed before the runner was executed.
 pub const NOT_STARTED: u8 = 78;
-/// The exit statuses of a shell for a program that can't be executed, and for one that isn't there.
+/// The shell's exit statuses for a program that is not executable and for one that is not found.
 pub const NOT_EXECUTABLE: u8 = 126;
 pub const NOT_FOUND: u8 = 127;
 
-/// Signals 1 to 31, in order, as systemd writes them.
+/// The names that systemd uses for signals 1 to 31, in order.
 const SIGNALS: [&str; 31] = [
     "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE", "ALRM", "TERM",
     "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO",
     "PWR", "SYS",
 ];
 
-/// The run's end, from `$EXIT_CODE` and `$EXIT_STATUS` (`systemd.exec(5)`); without them nothing was started.
+/// Parses `$EXIT_CODE` and `$EXIT_STATUS` (`systemd.exec(5)`). If they are unset, nothing was started.
 pub fn exit_of(code: Option<&str>, status: Option<&str>) -> Exit {
     match (code, status) {
         (Some("exited"), Some(status)) => status.parse().map_or(Exit::NotStarted, Exit::Exited),
@@ -27,13 +27,14 @@ pub fn exit_of(code: Option<&str>, status: Option<&str>) -> Exit {
     }
 }
 
-/// Whether a VM that a fence may stop was ended from outside: by the fence, or by systemd for want of a fence. Its own
-/// policy then says nothing. Both send SIGKILL; every kill for a reason of the VM's own has a cause.
+/// Returns whether a fenced VM was killed externally: by the fence, or by systemd because the fence is down.
+///
+/// The restart policy does not apply then. Both send SIGKILL, whereas a kill that the VM provoked always has a cause.
 pub fn is_from_outside(exit: Exit) -> bool {
     exit == Exit::Killed(9)
 }
 
-/// Numbers as on x86-64 and arm64; 0 for a name that systemd has invented since.
+/// Returns a signal's number on x86-64 and arm64, or 0 for an unknown name.
 fn signal_number(name: &str) -> i32 {
     let named = (1..).zip(SIGNALS).find(|(_, known)| *known == name).map(|(number, _)| number);
     let from = |base: i32, offset: &str, sign: i32| Some(base + sign * offset.parse::<i32>().unwrap_or(0));
@@ -44,15 +45,15 @@ fn signal_number(name: &str) -> i32 {
         .unwrap_or(0)
 }
 
-/// Whether an instance that ended like this in this generation is not to be started again.
+/// Returns whether the last exit is from this generation and the restart policy forbids another start.
 pub fn is_over(last: Option<&ExitRecord>, generation: Generation, restart: RestartPolicy) -> bool {
     last.is_some_and(|last| last.generation == generation && !restart.restarts_after(&last.exit))
 }
 
-/// The record to write after a run; nothing where the run was only the gate's, and the older record says more.
+/// Returns the record to write after a run, or `None` if the runner never ran and the existing record must be kept.
 ///
-/// The gate asked [`is_over`] of the same record before it refused, so a runner that itself ends with [`REFUSED`] is
-/// still told apart from a refusal.
+/// The launcher evaluated [`is_finished`] on the same record before refusing, so a runner that itself exits with
+/// [`REFUSED`] is still distinguished from a refusal.
 pub fn record(
     last: Option<&ExitRecord>,
     generation: Generation,
@@ -78,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exit_is_read_as_systemd_writes_it() {
+    fn systemd_exit_variables_are_parsed() {
         assert_eq!(exit_of(Some("exited"), Some("3")), Exit::Exited(3));
         assert_eq!(exit_of(Some("killed"), Some("KILL")), Exit::Killed(9));
         assert_eq!(exit_of(Some("dumped"), Some("SEGV")), Exit::Killed(11));
@@ -89,14 +90,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_kill_that_is_not_for_memory_comes_from_outside() {
+    fn only_sigkill_without_a_cause_is_an_external_kill() {
         let ends = [Exit::Killed(9), Exit::Killed(11), Exit::Exited(0)];
         assert_eq!(ends.map(is_from_outside), [true, false, false]);
         assert!(!is_from_outside(Exit::Cause(ExitCause::OutOfMemory)));
     }
 
     #[test]
-    fn only_an_end_of_this_generation_counts_against_a_start() {
+    fn only_an_exit_of_the_current_generation_prevents_a_start() {
         assert!(!is_over(None, NOW, RestartPolicy::Never));
         assert!(!is_over(Some(&ended(1, Exit::Exited(0))), NOW, RestartPolicy::Never));
         assert!(is_over(Some(&ended(2, Exit::Killed(9))), NOW, RestartPolicy::Never));
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_keeps_the_record_of_the_run_before() {
+    fn a_refusal_keeps_the_previous_exit_record() {
         let refused = Exit::Exited(REFUSED.into());
         let last = ended(2, Exit::Exited(3));
         assert_eq!(record(Some(&last), NOW, RestartPolicy::Never, refused), None);
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_that_failed_in_the_gate_is_not_taken_for_the_runners_exit() {
+    fn a_launcher_failure_is_not_recorded_as_the_runners_exit() {
         let not_started = ended(2, Exit::NotStarted);
         for status in [NOT_STARTED, REFUSED] {
             let failed = Exit::Exited(status.into());

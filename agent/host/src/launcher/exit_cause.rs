@@ -1,4 +1,4 @@
-//! Why a run ended, from all that the host knows: the exit status, the OOM killer, a stop request and the console.
+//! Determines why a run exited, from the exit status, the OOM killer, any stop request and the console.
 
 use std::fs;
 use std::path::Path;
@@ -15,7 +15,7 @@ const CHILD_KILLED: i32 = 128 + 9;
 
 #[derive(Clone, Copy, Default)]
 struct Evidence {
-    /// systemd's result is `oom-kill`. It then stops the other processes too, so the exit status can be any.
+    /// systemd's result is `oom-kill`. systemd then stops the other processes too, so any exit status is possible.
     oom_result: bool,
     /// The OOM killer has killed a process of the unit.
     oom_kill: bool,
@@ -23,10 +23,10 @@ struct Evidence {
     console: Option<Verdict>,
 }
 
-/// Returns how the run of `unit` ended, and deletes the evidence. For `ExecStopPost=`.
+/// Returns how the run of `unit` exited, and deletes the evidence. Called from `ExecStopPost=`.
 pub fn take(run_dir: &RunDir, unit: &str, files: &RunFiles) -> Exit {
     let exit = exit::exit_of(var("EXIT_CODE").as_deref(), var("EXIT_STATUS").as_deref());
-    // After a kill, as by the fence, nothing may keep a process in the unit, and the console has nothing to add.
+    // After a kill, such as by the fence, no process may linger in the unit, and the console adds no information.
     if matches!(exit, Exit::Exited(_)) {
         service::drain(run_dir, unit);
     }
@@ -37,7 +37,7 @@ pub fn take(run_dir: &RunDir, unit: &str, files: &RunFiles) -> Exit {
         stop: run_dir::read(&files.stop()).unwrap_or_default(),
         console: run_dir::read(&files.console()).unwrap_or_default(),
     };
-    // The next start removes them too, and reports a failure.
+    // The next start also removes these files, and reports an error if it cannot.
     let _ = run_dir::remove(&files.stop()).and(run_dir::remove(&files.console()));
     cause(exit, evidence).map_or(exit, Exit::Cause)
 }
@@ -64,7 +64,7 @@ fn cause(exit: Exit, evidence: Evidence) -> Option<ExitCause> {
 
 /// Returns whether the memory cgroup among `groups`, the lines of `/proc/PID/cgroup`, has seen an OOM kill.
 ///
-/// systemd does not report one with cgroup v1, and with v2 it may handle the exit before the event.
+/// systemd does not report OOM kills with cgroup v1, and with v2 it may handle the exit before the event.
 fn has_oom_kill(root: &Path, groups: &str) -> bool {
     let counters = groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(":/")? {
         ("", group) => Some(root.join(group).join("memory.events")),

@@ -1,7 +1,7 @@
 //! Pausing and resuming a guest.
 //!
-//! A hypervisor's own pause tells the guest kernel (`KVM_KVMCLOCK_CTRL`), which then reports no soft lockups. SIGSTOP
-//! does not, and is used only where there is no control socket.
+//! A pause through the hypervisor notifies the guest kernel (`KVM_KVMCLOCK_CTRL`), which then reports no soft lockups.
+//! SIGSTOP does not, so it is used only if there is no control socket.
 
 use std::io;
 use std::path::Path;
@@ -27,7 +27,7 @@ pub fn set_paused(run_dir: &RunDir, id: &InstanceId, paused: bool) -> Result<(),
     let ids = Ids::of(&installed.account, Some(account::KVM));
     ids.and_then(|ids| ids.assume()).map_err(|source| GateError::Account { name: id.to_string(), source })?;
     match control(&installed, &processes) {
-        // An older release has paused it with SIGSTOP, or it had no control socket yet.
+        // The VM may have been paused with SIGSTOP, by an older release or before its control socket existed.
         Some(control) => signal(&processes, Signal::CONT).and_then(|()| control.set_paused(paused)),
         None => signal(&processes, if paused { Signal::STOP } else { Signal::CONT }),
     }
@@ -39,7 +39,7 @@ pub fn control(installed: &Installed, processes: &[Pid]) -> Option<Control> {
     Control::find(processes, &hypervisor_of(Path::new(installed.unit.runner.as_str()))?, &installed.work_dir)
 }
 
-/// Sends a signal to each process. One that has exited meanwhile is no error.
+/// Sends a signal to each process, ignoring those that have already exited.
 pub fn signal(processes: &[Pid], signal: Signal) -> io::Result<()> {
     let sent = processes.iter().map(|process| kill_process(*process, signal));
     let errors: Vec<_> = sent.filter_map(Result::err).filter(|error| *error != Errno::SRCH).collect();

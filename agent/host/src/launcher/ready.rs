@@ -1,8 +1,8 @@
-//! The word that a VM has booted, on its way from the runner to systemd.
+//! Relays a VM's boot notification from the runner to systemd.
 //!
-//! systemd looks up which unit the sender of a message belongs to, and drops the message if that process has ended by then
-//! (`sd_notify(3)`). A runner sends each by a process of its own, which ends at once. So a unit whose runner says when it is
-//! ready has one more process, the relay, which hears the runner, tells systemd itself, and lives on.
+//! systemd looks up the unit of a message's sender, and drops the message if the sender has already exited
+//! (`sd_notify(3)`). A runner sends each message from a short-lived process. A unit whose runner reports readiness
+//! therefore has an extra, long-lived process, the relay, which receives the notification and forwards it to systemd.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,16 +15,16 @@ use sd_notify::NotifyState;
 
 use crate::run_dir;
 
-/// Most bytes that systemd reads of a message (`NOTIFY_BUFFER_MAX`, the size of a pipe's buffer).
+/// Maximum message size that systemd reads (`NOTIFY_BUFFER_MAX`, the size of a pipe buffer).
 const MAX_MESSAGE: usize = 4096;
 
 /// The unit's status text while it counts as started without a notification from its guest.
 pub const UNNOTIFIED: &str = "no boot notification from the guest yet";
 
-/// Starts the relay, and has the runner speak to it. The socket is in the unit's own temporary directory.
+/// Starts the relay, and points the runner's `NOTIFY_SOCKET` at it. The socket is in the unit's temp directory.
 ///
-/// A guest with a readiness check is waited for only until its start is slow. From then on the check alone decides, so a
-/// guest that works but cannot notify still becomes ready.
+/// If the guest has a readiness check, the relay waits at most `SLOW_START`. After that the check alone decides, so a
+/// working guest that cannot notify still becomes ready.
 pub(super) fn relay_for(runner: &mut Command, unit: &VmUnit) -> io::Result<()> {
     let path = std::env::temp_dir().join("notify");
     run_dir::remove(&path).map_err(io::Error::other)?;
@@ -40,8 +40,9 @@ pub(super) fn relay_for(runner: &mut Command, unit: &VmUnit) -> io::Result<()> {
     Ok(())
 }
 
-/// Tells systemd that the VM is ready whenever the socket on standard input says so, and after `wait`. Nothing else that
-/// a guest says is passed on: systemd would take it for the unit's own word.
+/// Notifies systemd of readiness whenever the socket on standard input receives `READY=1`, or once `wait` has elapsed.
+///
+/// No other guest message is forwarded, because systemd would trust it as coming from the unit itself.
 pub(super) fn relay(wait: Option<Duration>) -> io::Result<()> {
     let heard = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut message = [0; MAX_MESSAGE];

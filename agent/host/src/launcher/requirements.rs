@@ -1,4 +1,4 @@
-//! The things that VMs need, and that this host may lack.
+//! Checks which VM requirements (bridges, links and files) this host meets.
 
 pub mod access;
 
@@ -17,7 +17,7 @@ pub fn met(needs: BTreeSet<Need>, is_readable: impl Fn(&str) -> bool) -> BTreeSe
     needs.into_iter().filter(is_met).collect()
 }
 
-/// Whether this host has a bridge of this name.
+/// Returns whether this host has a bridge with this name.
 pub fn is_bridge(name: &str) -> bool {
     Path::new("/sys/class/net").join(name).join("bridge").exists()
 }
@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unreadable_files_and_other_links_are_not_met() {
+    fn unreadable_files_and_missing_bridges_are_not_met() {
         let needs = ["file:/readable", "file:/closed", "bridge:lo", "bridge:br-none"].map(|need| need.parse().unwrap());
         assert_eq!(met(needs.into(), |path| path == "/readable"), ["file:/readable".parse().unwrap()].into());
     }

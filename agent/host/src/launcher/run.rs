@@ -1,4 +1,4 @@
-//! The beginning of a run: its record, and its console.
+//! Sets up a new run: its record and its serial console.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -11,11 +11,11 @@ use super::hypervisor_of;
 use crate::console::{serial, service};
 use crate::run_dir::{self, FileError, Run, RunDir, RunFiles};
 
-/// Records that this process starts `runner`. `has_run` says whether an earlier run has left an exit record.
+/// Records that this process starts `runner`. `has_run` is true if an earlier run left an exit record.
 pub fn begin(files: &RunFiles, generation: Generation, runner: &Path, has_run: bool) -> Result<(), FileError> {
     let restarts = match run_dir::read::<Run>(&files.run()).unwrap_or_default() {
         Some(before) if before.runner == runner => before.restarts.saturating_add(1),
-        // A live update has replaced the runner, and restarts are counted from there.
+        // A live update replaced the runner, which resets the restart count.
         Some(_) => 1,
         None => has_run.into(),
     };
@@ -24,12 +24,12 @@ pub fn begin(files: &RunFiles, generation: Generation, runner: &Path, has_run: b
     run_dir::write(&files.run(), &Run { generation, runner: runner.to_owned(), pid: std::process::id(), restarts })
 }
 
-/// The runner's end of its serial console, if it gets one.
+/// The runner's end of the serial console pty, if the runner gets a console.
 pub struct Terminal(Option<io::Result<OwnedFd>>);
 
 impl Terminal {
-    /// Hands a new terminal to the console service, which only root may do. A runner that names no hypervisor gets
-    /// none: it is a script, which might prompt on a terminal.
+    /// Opens a pty and registers it with the console service, which requires root. A runner that declares no
+    /// hypervisor gets no pty: it is a script, which might prompt on a terminal.
     pub fn open(run_dir: &RunDir, unit: &str, runner: &Path) -> Self {
         Self(hypervisor_of(runner).map(|_| {
             let (served, runners) = serial::terminal()?;
@@ -37,7 +37,7 @@ impl Terminal {
         }))
     }
 
-    /// Makes it the standard input and output of `command`. The hypervisor's own errors go to the journal only.
+    /// Connects the pty to the stdin and stdout of `command`. The hypervisor's stderr goes only to the journal.
     pub fn attach(self, command: &mut Command, name: &impl std::fmt::Display) {
         match self.0.map(|terminal| terminal.and_then(|terminal| Ok((terminal.try_clone()?, terminal)))) {
             None => {}

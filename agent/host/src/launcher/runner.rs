@@ -1,5 +1,5 @@
-//! The files beside a runner: microvm.nix lists there what its host has to set up, which Blixard doesn't do in each case; and
-//! Blixard's own modules add lists for the gate, as scripts of comments.
+//! Reads a runner's metadata. microvm.nix lists there what the host must set up, not all of which Blixard supports.
+//! Blixard's own modules add lists for the launcher, in the form of scripts that contain only comments.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use blixard_core::types::Need;
 use crate::guest::{shares, store_share};
 use crate::net::macvtap;
 
-/// The entries of a list for the gate, `#: KEY VALUE` each.
+/// Parses the `#: KEY VALUE` lines of a launcher list.
 pub(crate) fn entries(list: &str) -> impl Iterator<Item = (&str, &str)> {
     list.lines().filter_map(|line| line.strip_prefix("#: ")?.split_once(' '))
 }
@@ -21,7 +21,7 @@ pub fn unfit(runner: &Path, spec: &VmSpec) -> Option<String> {
     let text = |path: &Path| fs::read(path).map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default();
     let has = |file: &str| !text(&about.join(file)).trim().is_empty();
     let is_pinned = spec.host.is_some();
-    // The module lists what a host must provide only for a VM that it has built from `config`.
+    // The NixOS module lists host requirements only for a VM that it builds from `config`.
     if (has("pci-devices") || has("usb-devices")) && (!is_pinned || spec.uses.is_empty()) {
         return Some("it passes through a host device: declare the VM with `config` and `host`".to_owned());
     }

@@ -1,4 +1,4 @@
-//! The stop of a guest: the gate requests a shutdown, waits for it, and kills the hypervisor after the stop timeout.
+//! Stops a guest: requests a shutdown, waits for it, and kills the hypervisor after the stop timeout.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,35 +22,34 @@ use super::{GateError, files_of, hypervisor_of, pause, runner_file};
 use crate::fence::processes_of;
 use crate::run_dir::{self, FileError, Installed, RunDir};
 
-/// How often the shutdown request is repeated: a guest that is still booting misses it.
+/// Interval between shutdown requests. They are repeated because a guest that is still booting misses them.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a hypervisor has to close its disks between SIGTERM and SIGKILL.
+/// Time between SIGTERM and SIGKILL, in which the hypervisor can close its disks.
 const TERM_TIMEOUT: Duration = Duration::from_secs(10);
-/// How much longer than the stop timeout systemd waits for the gate.
+/// How much longer than the stop timeout systemd waits for the launcher.
 const GATE_MARGIN: Duration = Duration::from_secs(90);
 
-/// The main process of the unit that this one is to stop, as systemd says (`systemd.exec(5)`).
+/// Returns the main process of the unit being stopped, from `$MAINPID` (`systemd.exec(5)`).
 pub fn main_process() -> Option<Pid> {
     std::env::var("MAINPID").ok().and_then(|pid| pid.parse().ok()).and_then(Pid::from_raw)
 }
 
-/// The first of these processes to have started. In a unit that begins with its gate, that is the main one.
+/// Returns the process that started first. In a unit that starts with the launcher, that is the main process.
 pub fn oldest(processes: &[Pid]) -> Option<Pid> {
     let started = |pid: Pid| Some((started(pid)?, pid.as_raw_nonzero(), pid));
     processes.iter().filter_map(|pid| started(*pid)).min_by_key(|(at, number, _)| (*at, *number)).map(|(.., pid)| pid)
 }
 
-/// The time at which a process has started, in ticks since the host has (`proc_pid_stat(5)`, field 22), if it still
-/// runs.
+/// Returns a process's start time in ticks since boot (`proc_pid_stat(5)`, field 22), or `None` if it is gone.
 fn started(pid: Pid) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
-    // Field 3 comes after the process's name, which may have anything in it.
+    // Field 3 follows the process name, which may contain any character.
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
 }
 
-/// Shuts the guest down, and records for `ExecStopPost=` whether that was clean.
+/// Shuts the guest down, and records for `ExecStopPost=` whether the shutdown was clean.
 ///
-/// Returns at once if no shutdown request can be sent: systemd then kills the hypervisor.
+/// Returns immediately if no shutdown request can be sent; systemd then kills the hypervisor.
 pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(), GateError> {
     let installed = run_dir::read::<Installed>(&run_dir.vm(id)).map_err(files_of(&id))?;
     let (Some(pid), Some(installed)) = (main, installed) else { return Ok(()) };
@@ -61,9 +60,9 @@ pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(
     };
     let timeout = installed.unit.stop_timeout();
     let extension = format!("EXTEND_TIMEOUT_USEC={}", (timeout + GATE_MARGIN).as_micros());
-    // Without it, the unit's own timeout applies.
+    // If this fails, the unit's own timeout applies.
     let _ = sd_notify::notify(&[NotifyState::Custom(&extension)]);
-    // A full run directory must not cost the guest its shutdown.
+    // A full run directory must not prevent a clean shutdown.
     let record = StopRecord::create(&run_dir.vm_run(id).stop());
     let record = record.inspect_err(|error| eprintln!("blixard gate: {}", blixard_sys::error_chain(error))).ok();
     let outcome = shut_down(&installed, pid, &main, Instant::now() + timeout);
@@ -80,11 +79,11 @@ pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(
     outcome.map(drop)
 }
 
-/// The file that says why the host stopped the guest. It stays open, because the gate drops root before it knows.
+/// The file that records the stop cause. It is kept open because the launcher drops root before the cause is known.
 struct StopRecord(File);
 
 impl StopRecord {
-    /// Begins with a clean shutdown, because the guest may be gone before the gate runs again.
+    /// Initially records a clean shutdown, because the guest may exit before the launcher can update the file.
     fn create(path: &Path) -> Result<Self, FileError> {
         run_dir::write(path, &ExitCause::Shutdown)?;
         let opened = File::options().write(true).open(path);
@@ -101,7 +100,7 @@ fn wait_error(pid: Pid) -> impl Fn(io::Error) -> GateError {
     move |source| GateError::Wait { pid: pid.as_raw_nonzero().get(), source }
 }
 
-/// Becomes the VM's user, and requests a shutdown in every way that the hypervisor has.
+/// Drops privileges to the VM user, and requests a shutdown by every method that the hypervisor supports.
 fn shut_down(installed: &Installed, pid: Pid, main: &OwnedFd, deadline: Instant) -> Result<ExitCause, GateError> {
     let id = &installed.unit.instance;
     let ids = Ids::of(&installed.account, Some(account::KVM));
@@ -111,7 +110,7 @@ fn shut_down(installed: &Installed, pid: Pid, main: &OwnedFd, deadline: Instant)
     if let Some(Err(error)) = pause::control(installed, &processes_of(id)).map(|control| control.set_paused(false)) {
         eprintln!("blixard gate: cannot make sure that {id} is not paused: {error}");
     }
-    // Processes that microvm-shutdown leaves behind become children of this one, which then waits for them.
+    // Adopt the processes that microvm-shutdown orphans, so that they can be reaped.
     set_child_subreaper(Some(rustix::process::getpid())).map_err(|error| wait_error(pid)(error.into()))?;
     let is_qemu = hypervisor_of(Path::new(installed.unit.runner.as_str())).is_some_and(|name| name == "qemu");
     let program = runner_file(installed, "microvm-shutdown");
@@ -119,7 +118,7 @@ fn shut_down(installed: &Installed, pid: Pid, main: &OwnedFd, deadline: Instant)
     command.current_dir(&installed.work_dir).env("MAINPID", pid.as_raw_nonzero().to_string());
     command.env_remove("NOTIFY_SOCKET").process_group(0);
     let request = || {
-        // This comes first: QEMU serves one client at a time, and the script may stay connected.
+        // Use QMP first: QEMU serves one client at a time, and the script may stay connected.
         let control = is_qemu.then(|| pause::control(installed, &processes_of(id))).flatten();
         let is_delivered = control.is_some_and(|control| control.power_down().is_ok());
         let script = program.exists().then(|| command.spawn()).transpose();
@@ -131,16 +130,16 @@ fn shut_down(installed: &Installed, pid: Pid, main: &OwnedFd, deadline: Instant)
 
 /// One attempt to request a shutdown.
 struct Request {
-    /// The hypervisor has accepted a request from the gate itself.
+    /// Whether the hypervisor accepted a request on its control socket.
     is_delivered: bool,
-    /// The runner's `microvm-shutdown`, in a process group of its own.
+    /// The runner's `microvm-shutdown`, in its own process group.
     script: Option<Child>,
 }
 
-/// Repeats the request until the main process is gone, the first attempt has failed, or the deadline has passed.
+/// Repeats the request until the main process exits, the first attempt fails, or the deadline passes.
 ///
-/// A runner's script may wait for the guest itself. One that takes too long is killed, with all its processes, before
-/// the next attempt.
+/// A runner's script may itself wait for the guest. If it takes too long, its process group is killed before the next
+/// attempt.
 fn wait_for_main(
     main: &OwnedFd,
     deadline: Instant,
@@ -165,7 +164,7 @@ fn wait_for_main(
     }
 }
 
-/// Waits for `microvm-shutdown`, at most until the main process is gone or `until`. Returns false if it has failed.
+/// Waits for `microvm-shutdown`, at most until the main process exits or `until`. Returns false if the script failed.
 fn run_script(mut script: Child, main: &OwnedFd, until: Instant) -> io::Result<bool> {
     let pid = Pid::from_child(&script);
     let [is_gone, has_exited] = wait(&[main, &pidfd_open(pid, PidfdFlags::empty())?], until)?;
@@ -176,10 +175,10 @@ fn run_script(mut script: Child, main: &OwnedFd, until: Instant) -> io::Result<b
         }
         return Ok(status.success());
     }
-    // The group is gone when its last process is.
+    // This fails harmlessly if every process in the group has already exited.
     let _ = kill_process_group(pid, Signal::KILL);
     script.wait()?;
-    // A process that dies after this one would keep the unit's control group alive, and systemd waiting.
+    // A process that outlived the launcher would keep the unit's cgroup alive, and systemd waiting.
     while waitpgid(pid, WaitOptions::empty()).is_ok() {}
     Ok(true)
 }
@@ -198,7 +197,7 @@ fn kill(main: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns which processes have exited, as soon as one has, or at `until`.
+/// Waits until a process exits or `until` passes. Returns which processes have exited.
 fn wait<const N: usize>(processes: &[&OwnedFd; N], until: Instant) -> io::Result<[bool; N]> {
     let mut fds = processes.map(|fd| PollFd::new(fd, PollFlags::IN));
     loop {
@@ -215,7 +214,7 @@ fn wait<const N: usize>(processes: &[&OwnedFd; N], until: Instant) -> io::Result
 mod tests {
     use super::*;
 
-    /// A process that only a signal ends.
+    /// Spawns a process that runs until it is killed.
     fn endless() -> (Child, OwnedFd) {
         let child = Command::new("tail").args(["-f", "/dev/null"]).spawn().unwrap();
         let fd = pidfd_open(Pid::from_child(&child), PidfdFlags::empty()).unwrap();
@@ -237,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn the_main_process_is_the_one_that_was_first() {
+    fn the_main_process_is_the_oldest() {
         let own = rustix::process::getpid();
         let (mut child, _) = endless();
         let pid = Pid::from_child(&child);
@@ -249,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_returns_when_the_main_process_is_gone() {
+    fn a_stop_returns_when_the_main_process_exits() {
         let (mut child, main) = endless();
         let pid = child.id().to_string();
         assert_eq!(wait_for_main(&main, far_away(), || ask("kill", &pid), failed).unwrap(), ExitCause::Shutdown);
@@ -268,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_that_cannot_be_asked_for_leaves_the_rest_to_systemd() {
+    fn an_undeliverable_shutdown_request_leaves_the_kill_to_systemd() {
         let (mut child, main) = endless();
         let outcome = wait_for_main(&main, far_away(), || ask("false", ""), failed);
         assert_eq!(outcome.unwrap(), ExitCause::NoShutdownRequest);

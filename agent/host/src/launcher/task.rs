@@ -1,4 +1,4 @@
-//! The start of a task, and the clean-up after it.
+//! Starts a task, and cleans up after it.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -16,7 +16,7 @@ use super::run::{self, Terminal};
 use super::{exit, exit_cause, files_of, make_work_dir, record_exit, record_not_started};
 use crate::run_dir::{self, InstalledTask, RunDir};
 
-/// The disk in the working directory on which `modules/guest/job.nix` records the result of a guest's job, and its first word.
+/// The disk in the working directory on which `modules/guest/job.nix` records the job's result, and the disk's header.
 const JOB_DISK: &str = "job-status.disk";
 const JOB_HEADER: &str = "blixard-job";
 const SECTOR: u64 = 512;
@@ -37,7 +37,7 @@ fn unit_name(id: TaskId) -> String {
     format!("blixard-task@{id}.service")
 }
 
-/// All that needs root, and root's last act. Returns the console, if the task is a microVM.
+/// Performs the privileged setup and drops root. Returns the console if the task is a microVM.
 fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<Option<Terminal>, GateError> {
     let (id, runner) = (installed.unit.task, runner_of(installed));
     let account_error = |source| GateError::Account { name: id.to_string(), source };
@@ -56,7 +56,7 @@ fn runner_of(installed: &InstalledTask) -> Option<&Path> {
     installed.unit.command.first().map(Path::new).filter(|runner| runner.join("bin/microvm-run").exists())
 }
 
-/// Becomes the command; returns only if that fails.
+/// Execs the command. Returns only on failure.
 fn execute(installed: &InstalledTask, terminal: Option<Terminal>) -> GateError {
     let program = installed.unit.command.first().map_or("", String::as_str);
     let program = runner_of(installed).map_or_else(|| PathBuf::from(program), |runner| runner.join("bin/microvm-run"));
@@ -86,20 +86,20 @@ pub fn clean(run_dir: &RunDir, id: TaskId) -> Result<(), GateError> {
     }
 }
 
-/// Returns the result of a task whose process ended with `exit`, and whose guest recorded `job`.
+/// Returns a task's result, given its process's `exit` and the `job` result that its guest recorded.
 fn result(exit: Exit, job: Option<Exit>) -> Exit {
     match job {
-        // A panic or a kill says why the job is incomplete.
+        // A panic or a kill explains why the job is incomplete.
         Some(Exit::Cause(ExitCause::JobIncomplete)) | None if !exit.is_success() => exit,
         Some(job) => job,
         None => Exit::Exited(0),
     }
 }
 
-/// Returns what a guest has recorded of its job; nothing if it has no job disk. The disk holds the header, then the
-/// job unit's `$EXIT_CODE` and `$EXIT_STATUS`.
+/// Returns the job result that the guest recorded, or `None` if there is no job disk. The disk holds the header,
+/// followed by the job unit's `$EXIT_CODE` and `$EXIT_STATUS`.
 fn job_exit(work_dir: &Path) -> Option<Exit> {
-    // The directory belongs to the task's user, who could put a link or a pipe there.
+    // The directory belongs to the task's user, who could put a symlink or a FIFO there.
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let disk = fs::File::from(rustix::fs::open(work_dir.join(JOB_DISK), flags, Mode::empty()).ok()?);
     let mut sector = Vec::new();
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_result_of_a_microvm_is_that_of_its_job() {
+    fn a_microvm_task_reports_its_job_result() {
         let [shutdown, panic, incomplete] =
             [ExitCause::Shutdown, ExitCause::KernelPanic, ExitCause::JobIncomplete].map(Exit::Cause);
         for (disk, exit, expected) in [
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_disk_that_is_a_link_is_not_followed() {
+    fn a_symlinked_job_disk_is_not_followed() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("other"), "blixard-job exited 3\n").unwrap();
         std::os::unix::fs::symlink("other", dir.path().join(JOB_DISK)).unwrap();

@@ -1,4 +1,4 @@
-//! The privileged operations on a VM's working directory: ownership repair before a start, and cleanup after the VM has left.
+//! Privileged operations on a VM's working directory: ownership repair before a start, and cleanup after the VM leaves.
 
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
@@ -12,10 +12,10 @@ use crate::run_dir::RunDir;
 use crate::volumes::VolumeDir;
 use crate::volumes::cleanup::SCRATCH;
 
-/// Deletes everything of an instance except its volumes, unless the instance has been placed on this host again.
+/// Deletes all of an instance's files except its volumes, unless the instance has been placed on this host again.
 ///
-/// The agent writes an instance's file before it starts the unit, and [`reclaim`] waits for the lock. A start therefore either
-/// cancels the purge or runs after it.
+/// The agent writes an instance's file before it starts the unit, and [`repair_ownership`] waits for the lock. A start
+/// therefore either cancels the purge or runs after it.
 pub fn purge(run_dir: &RunDir, data_dir: &Path, instance: &InstanceId) -> io::Result<()> {
     let volumes = VolumeDir::of(data_dir);
     let _lock = volumes.lock(FlockOperation::LockExclusive)?;
@@ -24,7 +24,7 @@ pub fn purge(run_dir: &RunDir, data_dir: &Path, instance: &InstanceId) -> io::Re
 
 /// Transfers an existing working directory and its files to the VM user, whose uid or gid may have changed.
 ///
-/// Needs `CAP_CHOWN` and membership of the user's group.
+/// Requires `CAP_CHOWN` and membership of the user's group.
 pub fn reclaim(work_dir: &Path, ids: &Ids) -> io::Result<()> {
     if let Some(data_dir) = work_dir.ancestors().nth(2) {
         VolumeDir::of(data_dir).lock(FlockOperation::LockShared)?;
@@ -50,8 +50,8 @@ pub fn reclaim(work_dir: &Path, ids: &Ids) -> io::Result<()> {
 
 /// Transfers one entry of a directory that belonged to `previous_uid`.
 ///
-/// A hypervisor can put anything there, so the entry is opened once, without following a symlink, and then only used by its
-/// descriptor. Subdirectories are not entered: in a shared one, the owners belong to the guest.
+/// A hypervisor can put anything there, so the entry is opened once, without following symlinks, and then used only
+/// through its descriptor. Subdirectories are not entered: in a shared directory, the guest controls ownership.
 fn transfer(path: &Path, previous_uid: u32, ids: &Ids) -> io::Result<()> {
     let entry = rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
     let stat = rustix::fs::fstat(&entry)?;

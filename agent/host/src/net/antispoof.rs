@@ -1,7 +1,7 @@
-//! The guard of addresses: no VM on this host can take one that the cluster gives to another.
+//! Anti-spoofing rules, which prevent a VM on this host from claiming an address that the cluster assigns to another.
 //!
-//! Each tap has a chain of nftables. It drops whatever claims an address of the cluster's ranges that isn't the VM's own. An
-//! interface whose address is from the cluster sends from its own MAC address alone.
+//! Each tap has an nftables chain that drops ARP and NDP packets claiming an address in the cluster's ranges other than
+//! the VM's own. An interface with a cluster-assigned address may also send only from its own MAC address.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -19,20 +19,20 @@ use crate::guest::credentials;
 /// The table's name, as arguments of `nft list`.
 const TABLE: [&str; 3] = ["table", "netdev", "blixard"];
 
-/// A tap, and the addresses that its VM may have.
+/// A tap, and the addresses that its VM may use.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Guarded {
     tap: String,
-    /// The kernel's number of the tap: one that is made anew has another, and no rules.
+    /// The tap's interface index. A recreated tap has a new index and no rules.
     number: String,
-    /// The MAC address that the VM alone may send from, if the cluster knows it.
+    /// The only source MAC address that the VM may use, if the cluster knows it.
     mac: Option<String>,
     own: Vec<IpAddr>,
-    /// All addresses that the cluster gives to VMs.
+    /// The ranges from which the cluster assigns addresses to VMs.
     ranges: Vec<AddressRange>,
 }
 
-/// The rules that hold on this host.
+/// The rules that are installed on this host.
 #[derive(Default)]
 pub struct Guard {
     taps: Vec<Guarded>,
@@ -41,14 +41,14 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// Guards the taps of these VMs, and no others any more.
+    /// Installs rules for the taps of `vms`, and removes all others.
     ///
     /// # Errors
-    /// nftables isn't there, or refuses the rules.
+    /// nftables is missing, or rejects the rules.
     pub fn follow(&mut self, vms: &[VmUnit]) -> io::Result<()> {
         let wanted: Vec<Guarded> = vms.iter().flat_map(taps).collect();
         if wanted != self.taps {
-            // After a failure, the next change of a link is another try.
+            // After a failure, the next link event triggers a retry.
             self.taps.clear();
             put(&rules(&wanted))?;
             *self = Self { listing: list(&TABLE)?, taps: wanted };
@@ -75,7 +75,7 @@ pub fn list(object: &[&str]) -> io::Result<String> {
     stdout(&Command::new("nft").args(["--terse", "list"]).args(object).output()?)
 }
 
-/// The taps of a VM that are there, in a cluster that gives addresses.
+/// Returns a policy for each existing tap of a VM, or none if the cluster does not manage addresses.
 fn taps(unit: &VmUnit) -> Vec<Guarded> {
     let Some(addresses) = &unit.addresses else { return Vec::new() };
     let macs = credentials::interfaces(Path::new(unit.runner.as_str()));
@@ -102,7 +102,7 @@ fn stdout(done: &Output) -> io::Result<String> {
 }
 
 fn rules(taps: &[Guarded]) -> String {
-    // In one step, so that no packet passes between the old rules and the new.
+    // Replace the table in one transaction, so that no packet passes between the old and the new rules.
     let mut text = "add table netdev blixard\ndelete table netdev blixard\ntable netdev blixard {\n".to_owned();
     for (k, Guarded { tap, mac, own, ranges, .. }) in taps.iter().enumerate() {
         let _ = writeln!(text, "chain tap{k} {{ type filter hook ingress device \"{tap}\" priority 0;");
@@ -116,7 +116,7 @@ fn rules(taps: &[Guarded]) -> String {
     text
 }
 
-/// The rules against a claim of these addresses by anybody who doesn't have them for his `own`.
+/// Returns the rules that drop claims to any address in `range` except those in `own`.
 fn claims(range: &AddressRange, own: &[IpAddr]) -> String {
     match (range.first, range.last) {
         (IpAddr::V4(first), IpAddr::V4(last)) => {
@@ -126,7 +126,7 @@ fn claims(range: &AddressRange, own: &[IpAddr]) -> String {
         (IpAddr::V6(first), IpAddr::V6(last)) => {
             let own = || own.iter().filter_map(|ip| if let IpAddr::V6(ip) = ip { Some(*ip) } else { None });
             let is_source = unless("ip6 saddr", &own().map(|ip| ip.to_string()).collect::<Vec<_>>());
-            // nftables has no name for the address that an answer is about.
+            // nftables has no named field for the target address of a neighbour advertisement.
             let is_target = unless("@th,64,128", &own().map(number).collect::<Vec<_>>());
             format!(
                 "icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} ip6 saddr {first}-{last} {is_source}drop\n\

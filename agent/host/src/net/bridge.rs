@@ -1,10 +1,9 @@
-//! The taps of running VMs, which are kept as ports of this host's bridges.
+//! The taps service, which keeps the taps of running VMs attached to this host's bridges.
 //!
-//! A bridge is deleted and made anew when its unit restarts, as at an update of NixOS. The taps outlive that, and are
-//! ports of nothing then. This process hears of each change of the host's links from the kernel, and attaches them
-//! again. A unit of its own runs it, so it needs neither the agent nor whoever made the bridge. It also tells others the
-//! names of the VMs, announces their addresses, and guards them. It keeps the taps' MTUs in step with their bridges, and
-//! restores the anti-spoofing rules after a firewall reload.
+//! A bridge is recreated when its unit restarts, for example during a NixOS switch, which leaves its taps detached.
+//! This service receives link events from the kernel and reattaches the taps. It has its own unit, so it depends
+//! neither on the agent nor on the bridge's creator. It also publishes mDNS names, sends gratuitous ARP, keeps the
+//! taps' MTUs equal to their bridges', and installs the anti-spoofing rules, restoring them after a firewall reload.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -27,10 +26,10 @@ mod mtu;
 use events::Events;
 use mtu::{Attached, Mtus};
 
-/// The faults of taps: a few words for each instance that is off the network.
+/// The instances that are disconnected from the network, each with a short reason.
 pub type Faults = BTreeMap<InstanceId, String>;
 
-/// Why the taps can't be kept.
+/// A fatal error of the taps service.
 #[derive(Debug, thiserror::Error)]
 pub enum PortsError {
     #[error("cannot hear of changes of this host's links")]
@@ -45,10 +44,10 @@ pub enum PortsError {
     Names(#[source] mdns_sd::Error),
 }
 
-/// Keeps the taps where they belong, for as long as it isn't ended.
+/// Runs the taps service until the process is stopped.
 ///
 /// # Errors
-/// Links, files or systemd are out of reach; the unit then starts again.
+/// Netlink, the run directory or systemd is unavailable, or mDNS cannot start. systemd then restarts the unit.
 pub fn keep(run_dir: &RunDir, tells_names: bool) -> Result<(), PortsError> {
     let events = Events::subscribe(run_dir).map_err(PortsError::Hear)?;
     if let Err(error) = firewall::serve(run_dir) {
@@ -76,7 +75,7 @@ pub fn keep(run_dir: &RunDir, tells_names: bool) -> Result<(), PortsError> {
         }
         if known.as_ref() != Some(&faults) {
             run_dir::write(&run_dir.taps(), &faults).map_err(PortsError::Tell)?;
-            // The agent follows the states of units, and looks when this one's has changed.
+            // The agent watches unit states, and rereads the file when this unit's state changes.
             let news = if known.is_some() { &[NotifyState::Reloading][..] } else { &[] };
             sd_notify::notify(news)
                 .and_then(|()| sd_notify::notify(&[NotifyState::Ready]))
@@ -93,7 +92,7 @@ pub fn keep(run_dir: &RunDir, tells_names: bool) -> Result<(), PortsError> {
     }
 }
 
-/// The names of a VM's taps.
+/// Returns the names of a VM's taps.
 pub fn taps(unit: &VmUnit) -> Vec<String> {
     Taps::of(Path::new(unit.runner.as_str())).map(|taps| taps.names().to_vec()).unwrap_or_default()
 }
@@ -110,11 +109,11 @@ pub(crate) fn installed(run_dir: &RunDir) -> Result<Vec<Installed>, PortsError> 
     for entry in entries {
         ids.extend(entry.map_err(failed)?.file_name().to_str().and_then(run_dir::owner::<InstanceId>));
     }
-    // An instance may have gone meanwhile; one whose file can't be read is the agent's to report.
+    // An instance may have been removed in the meantime. The agent reports unreadable files.
     Ok(ids.iter().filter_map(|id| run_dir::read(&run_dir.vm(id)).ok()?).collect())
 }
 
-/// Attaches the taps of all running VMs that are ports of nothing. Returns the units and attached taps of all VMs, too.
+/// Reattaches the detached taps of running VMs. Returns the faults, and the units and attached taps of all VMs.
 fn attach_all(run_dir: &RunDir) -> Result<(Faults, Vec<VmUnit>, Attached), PortsError> {
     let (mut faults, mut units, mut attached) = (Faults::new(), Vec::new(), Attached::new());
     for Installed { unit, bridge, .. } in installed(run_dir)? {

@@ -32,7 +32,7 @@ pub fn taps_to_guard(run_dir: &RunDir) -> Vec<String> {
     installed(run_dir).unwrap_or_default().iter().flat_map(|vm| antispoof::tap_names(&vm.unit)).collect()
 }
 
-/// Serves the ruleset from a thread, so that a large listing does not delay the work on taps.
+/// Serves the ruleset from a separate thread, so that a large listing does not delay tap reconciliation.
 pub(super) fn serve(run_dir: &RunDir) -> io::Result<()> {
     let path = socket(run_dir);
     fs::remove_file(&path)

@@ -1,8 +1,7 @@
-//! The announcement of VMs: their neighbours learn at once which host they are on, also if a guest says nothing yet.
+//! Gratuitous ARP for VMs, so that the network learns a VM's new host immediately, even if the guest has sent nothing.
 //!
-//! The host sends the frame that a guest sends to tell others of its IPv4 address. Switches then bring that guest's frames
-//! here, and whoever knew the address with another MAC address has the new one. Guests with IPv6 speak as soon as their link
-//! is up.
+//! The host sends the announcement on the guest's behalf. Switches then forward the guest's frames to this host, and
+//! neighbours update stale ARP entries. IPv6 needs no announcement, because guests transmit once their link is up.
 
 #![allow(unsafe_code, reason = "rustix has no address of a packet socket")]
 
@@ -19,9 +18,9 @@ use rustix::net::{AddressFamily, SendFlags, SocketType, sendto, socket};
 use crate::guest::credentials;
 
 const BROADCAST: [u8; 6] = [0xff; 6];
-/// A request of ARP in an Ethernet frame, for the MAC address (6 bytes) of an IPv4 address (4 bytes).
+/// The `EtherType` and header of an ARP request for the MAC address (6 bytes) of an IPv4 address (4 bytes).
 const REQUEST: [u8; 10] = [0x08, 0x06, 0, 1, 0x08, 0x00, 6, 4, 0, 1];
-/// The length of the shortest frame, without its checksum.
+/// Minimum length of an Ethernet frame, without the checksum.
 const SHORTEST: usize = 60;
 
 /// An address of a VM that is connected to a bridge.
@@ -29,20 +28,20 @@ const SHORTEST: usize = 60;
 struct Neighbour {
     ip: Ipv4Addr,
     mac: [u8; 6],
-    /// The kernel's numbers of the tap and of its bridge: one that is made anew has another.
+    /// The interface indexes of the tap and its bridge. An index changes when the interface is recreated.
     tap: u32,
     bridge: u32,
 }
 
-/// The addresses that were announced from this host.
+/// Sends gratuitous ARP, and tracks which addresses this host has announced.
 #[derive(Default)]
 pub struct Announced(BTreeSet<Neighbour>);
 
 impl Announced {
-    /// Announces the addresses of VMs that have come here, or whose bridge was made anew.
+    /// Announces the addresses of VMs that are new on this host, or whose tap or bridge was recreated.
     ///
     /// # Errors
-    /// The first address that can't be announced.
+    /// The first address that cannot be announced.
     pub fn follow(&mut self, vms: &[VmUnit]) -> io::Result<()> {
         let here: BTreeSet<Neighbour> = vms.iter().flat_map(neighbours).collect();
         self.0.retain(|known| here.contains(known));
@@ -51,7 +50,7 @@ impl Announced {
                 continue;
             }
             match announce(&new) {
-                // It is told once the bridge is up, which is a change of a link.
+                // Retried when the bridge comes up, which causes a link event.
                 Err(Errno::NETDOWN) => {}
                 announced => {
                     announced?;
@@ -63,7 +62,7 @@ impl Announced {
     }
 }
 
-/// The IPv4 addresses of a VM that the cluster has given to it.
+/// Returns the IPv4 addresses that the cluster has assigned to a VM.
 fn neighbours(unit: &VmUnit) -> Vec<Neighbour> {
     let Some(addresses) = &unit.addresses else { return Vec::new() };
     let interfaces = credentials::interfaces(Path::new(unit.runner.as_str()));
@@ -89,7 +88,7 @@ fn announce(neighbour: &Neighbour) -> Result<(), Errno> {
     sendto(&socket, &frame(neighbour), SendFlags::empty(), &Link::numbered(neighbour.bridge)).map(drop)
 }
 
-/// A request for the VM's own address, by the VM: nobody answers it, and everybody learns of it.
+/// Builds a gratuitous ARP frame: a broadcast request from the VM for its own address.
 fn frame(Neighbour { ip, mac, .. }: &Neighbour) -> Vec<u8> {
     let mut frame = [&BROADCAST[..], mac, &REQUEST, mac, &ip.octets(), &[0; 6], &ip.octets()].concat();
     frame.resize(SHORTEST, 0);
@@ -116,7 +115,7 @@ impl Link {
     }
 }
 
-// SAFETY: the pointer is to a whole `sockaddr_ll`, and is good for as long as `call` runs.
+// SAFETY: the pointer refers to a complete `sockaddr_ll` and is valid for the duration of `call`.
 unsafe impl SocketAddrArg for Link {
     unsafe fn with_sockaddr<R>(&self, call: impl FnOnce(*const SocketAddrOpaque, SocketAddrLen) -> R) -> R {
         let length = size_of::<Self>().try_into().expect("it has 20 bytes");
@@ -129,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vm_asks_for_its_own_address() {
+    fn the_frame_is_an_arp_request_for_the_vms_own_address() {
         let mac = bytes("02:00:00:00:00:1f").unwrap();
         let frame = frame(&Neighbour { ip: [10, 0, 0, 4].into(), mac, tap: 7, bridge: 3 });
         let asked =

@@ -1,4 +1,4 @@
-//! This host's own IP addresses, which the cluster must not give to VMs.
+//! This host's own IP addresses, which the cluster must not assign to VMs.
 //!
 //! The agent may not use netlink, so the taps service publishes the addresses in the run directory.
 
@@ -12,7 +12,7 @@ use blixard_core::command::MAX_HOST_ADDRESSES;
 use crate::launcher::requirements::is_bridge;
 use crate::run_dir::{self, RunDir};
 
-/// Returns the addresses that were published last; none if the taps service has not run yet.
+/// Returns the last published addresses, or an empty set if the taps service has not run yet.
 pub fn read(run_dir: &RunDir) -> BTreeSet<IpAddr> {
     run_dir::read(&path(run_dir)).ok().flatten().unwrap_or_default()
 }
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_on_bridges_survive_the_limit_and_local_ones_are_left_out() {
+    fn bridge_addresses_are_preferred_and_local_addresses_are_excluded() {
         let local = ["127.0.0.1", "::1", "fe80::1", "169.254.0.1"].map(|ip| (true, ip.parse().unwrap()));
         assert_eq!(select(local.into_iter()), BTreeSet::new());
         let on_bridge: IpAddr = "fd00::1".parse().unwrap();

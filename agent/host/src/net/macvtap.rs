@@ -30,7 +30,7 @@ pub struct Macvtap {
     mode: &'static str,
 }
 
-/// Why a macvtap cannot be created or deleted.
+/// An error creating or deleting a macvtap.
 #[derive(Debug, thiserror::Error)]
 pub enum MacvtapError {
     #[error("cannot read {}", path.display())]
@@ -70,7 +70,7 @@ fn excerpt(line: &str) -> String {
     line.chars().take(100).collect()
 }
 
-/// Creates a runner's macvtaps, and gives their character devices to the VM's user.
+/// Creates a runner's macvtaps, and makes the VM user the owner of their character devices.
 pub(crate) fn create(runner: &Path, owner: &Ids) -> Result<(), MacvtapError> {
     let passthru_links = std::env::var(PASSTHRU_LINKS).unwrap_or_default();
     of(runner)?.iter().try_for_each(|macvtap| {
@@ -81,7 +81,7 @@ pub(crate) fn create(runner: &Path, owner: &Ids) -> Result<(), MacvtapError> {
     })
 }
 
-/// Deletes a runner's macvtaps. A failure does not keep the others from being deleted.
+/// Deletes a runner's macvtaps. Continues with the others after a failure.
 pub(crate) fn delete(runner: &Path) -> Result<(), MacvtapError> {
     of(runner)?.iter().map(Macvtap::delete).fold(Ok(()), Result::and)
 }

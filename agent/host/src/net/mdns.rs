@@ -1,7 +1,7 @@
-//! The names of this host's VMs: any machine in their networks finds them by multicast DNS, as `web-0.local`.
+//! Publishes this host's VMs over multicast DNS, so that machines on their networks can resolve `web-0.local`.
 //!
-//! Replica 0 has the name of its VM, too. A name that two hosts answer to for a moment, while a VM moves, has the same address
-//! at both.
+//! Replica 0 is also published under the VM's name. While a VM moves, two hosts may briefly respond for the same name,
+//! but both return the same address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,20 +13,20 @@ use mdns_sd::{Error, IfKind, IfPredicate, ServiceDaemon, ServiceInfo};
 
 use crate::launcher::requirements;
 
-/// Multicast DNS knows hosts by the services that they have.
+/// The service type to register. Host names are published as part of a service.
 const SERVICE: &str = "_blixard._tcp.local.";
 
-/// The names that are told, and their addresses.
+/// An mDNS responder, and the names and addresses that it has published.
 pub struct Names {
     daemon: ServiceDaemon,
     known: BTreeMap<String, Vec<IpAddr>>,
 }
 
 impl Names {
-    /// Answers in the networks of this host's bridges.
+    /// Starts a responder on this host's bridges.
     ///
     /// # Errors
-    /// Those of the sockets.
+    /// Any socket error.
     pub fn new() -> Result<Self, Error> {
         let daemon = ServiceDaemon::new()?;
         daemon.disable_interface(IfKind::All)?;
@@ -35,10 +35,10 @@ impl Names {
         Ok(Self { daemon, known: BTreeMap::new() })
     }
 
-    /// Tells the names of these VMs, and no others any more.
+    /// Publishes the names of `vms`, and withdraws all others.
     ///
     /// # Errors
-    /// The first name that can't be told, or taken back.
+    /// The first name that cannot be published or withdrawn.
     pub fn follow(&mut self, vms: &[VmUnit]) -> Result<(), Error> {
         let wanted = named(vms);
         for name in self.known.keys().filter(|name| !wanted.contains_key(*name)) {
@@ -47,7 +47,7 @@ impl Names {
         for (name, addresses) in wanted.iter().filter(|(name, addresses)| self.known.get(*name) != Some(*addresses)) {
             let host = format!("{name}.local.");
             let mut service = ServiceInfo::new(SERVICE, name, &host, &addresses[..], 0, &[("", ""); 0][..])?;
-            // The cluster knows that nobody else has the name.
+            // The cluster guarantees that the name is unique.
             service.set_requires_probe(false);
             patiently(|| self.daemon.register(service.clone()))?;
         }
@@ -56,7 +56,7 @@ impl Names {
     }
 }
 
-/// Tries until there is room in the daemon's queue, which is shorter than the list of a large host's VMs.
+/// Retries while the daemon's queue is full. A large host has more VMs than the queue holds.
 fn patiently(mut tell: impl FnMut() -> Result<(), Error>) -> Result<(), Error> {
     loop {
         match tell() {
@@ -69,7 +69,7 @@ fn patiently(mut tell: impl FnMut() -> Result<(), Error>) -> Result<(), Error> {
 fn named(vms: &[VmUnit]) -> BTreeMap<String, Vec<IpAddr>> {
     let known = vms.iter().map(|unit| (&unit.instance, unit.ips())).filter(|(_, ips)| !ips.is_empty());
     let names = known.flat_map(|(id, ips)| {
-        // A VM may be called like an instance of another.
+        // A VM's name may look like an instance name of another VM.
         let is_like_another = id.vm.to_string().parse::<InstanceId>().is_ok();
         let own = (id.replica == 0 && !is_like_another).then(|| (id.vm.to_string(), ips.clone()));
         own.into_iter().chain([(id.to_string(), ips)])
@@ -85,7 +85,7 @@ mod tests {
     use crate::launcher::tests::unit;
 
     #[test]
-    fn replica_0_has_its_vms_name_too() {
+    fn replica_0_is_also_published_under_the_vm_name() {
         let ip = |last| IpAddr::from([10, 0, 0, last]);
         let vms =
             [("web-0", vec!["10.0.0.1/24".to_owned()]), ("web-1", vec!["10.0.0.2/24".to_owned()]), ("db-0", vec![])];

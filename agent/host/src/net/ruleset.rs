@@ -149,7 +149,7 @@ table netdev blixard {
     }
 
     #[test]
-    fn a_tap_is_guarded_only_by_a_chain_with_rules() {
+    fn a_tap_is_protected_only_by_a_chain_with_rules() {
         let rules = Ruleset::parse(LISTING);
         assert_eq!(["vm-web-0", "vm-web", "vm-db-0"].map(|tap| rules.guards(tap)), [true, false, false]);
     }

@@ -1,13 +1,13 @@
-//! The runner's tap interfaces: made and attached to their bridges before it starts, removed when it has ended.
+//! A runner's tap interfaces: created and attached to their bridges before the VM starts, and removed after it exits.
 //!
-//! The runner names the bridges in a script of comments, `bin/blixard-bridges`; all other taps go to the host's own. A tap
-//! listed with `/none`, which is not a valid link name, stays off every bridge.
+//! The runner lists bridges in the comment-only script `bin/blixard-bridges`; unlisted taps use the host's default
+//! bridge. A tap listed with `/none`, which is not a valid link name, is not attached to any bridge.
 //!
-//! A link of that name that isn't a tap of the instances' user is never touched, nor one that something uses.
+//! An existing link of the same name is never replaced or removed unless it is an unused tap owned by the VM user.
 //!
-//! The kernel has taps configured by ioctl alone, and rustix has no safe form of these, so this file is the one place
-//! of the gate with `unsafe`: [`ioctl_int`] and [`ioctl_ifreq`], each with the numbers of `linux/if_tun.h` and
-//! `linux/sockios.h` and an argument of the type that these demand.
+//! Taps can only be configured by ioctl, and rustix has no safe wrappers for these calls. The `unsafe` code is confined
+//! to [`ioctl_int`] and [`ioctl_ifreq`], which pair each opcode from `linux/if_tun.h` and `linux/sockios.h` with the
+//! argument type that it requires.
 #![allow(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -20,12 +20,12 @@ use rustix::net::{AddressFamily, SocketType};
 
 use crate::launcher::runner;
 
-/// Longest name of an interface (`IFNAMSIZ` less its ending zero).
+/// Maximum length of an interface name (`IFNAMSIZ` without the terminating NUL).
 const MAX_NAME: usize = 15;
 
 /// The largest MTU that the kernel accepts for a tap: 65,535 less the Ethernet header.
 pub const MAX_MTU: u32 = 65_521;
-/// The kernel's directory of links.
+/// The sysfs directory of network interfaces.
 pub const NET: &str = "/sys/class/net";
 
 const TUNSETIFF: Opcode = 0x4004_54ca;
@@ -44,21 +44,21 @@ const IFF_NO_PI: u16 = 0x1000;
 const IFF_VNET_HDR: u16 = 0x4000;
 const ARPHRD_ETHER: u16 = 1;
 
-/// The list of bridges in a runner: a tap and its bridge each.
+/// The runner's list that maps taps to bridges.
 const BRIDGES: &str = "bin/blixard-bridges";
-/// Stands for the bridge of a tap that the host routes to.
+/// Placeholder for the bridge of a routed tap.
 const NO_BRIDGE: &str = "/none";
 
-/// A runner's taps, as its files in `share/microvm` name them.
+/// A runner's taps, as declared in its `share/microvm` directory.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Taps {
     names: Vec<String>,
     flags: u16,
-    /// The bridges of those taps that don't go to the host's own.
+    /// The bridge of each tap that does not use the host's default bridge.
     bridges: BTreeMap<String, String>,
 }
 
-/// Why a tap can't be made or removed.
+/// An error creating or removing a tap.
 #[derive(Debug, thiserror::Error)]
 pub enum TapError {
     #[error("cannot read {path}: is the runner whole? Try nix-store --verify-path on it")]
@@ -82,22 +82,22 @@ pub enum TapError {
     Attach { name: String, bridge: String, source: io::Error },
 }
 
-/// The link that the host has under a tap's name.
+/// The state of the host's link that has a tap's name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Link {
     Absent,
-    /// A persistent tap of the instances' user that no process has open: an earlier run has left it.
+    /// A persistent tap owned by the VM user that no process has open, left over from an earlier run.
     Ours,
-    /// The same, but a process has it open.
+    /// A tap owned by the VM user that a process has open.
     InUse,
     Foreign,
 }
 
 impl Taps {
-    /// The taps that a runner wants; none where it has no file of them.
+    /// Reads the taps that a runner declares. A runner without the list has no taps.
     ///
     /// # Errors
-    /// A file that can't be read, a name that no link can have, an unknown flag.
+    /// A file is unreadable, an interface name is invalid, or a flag is unknown.
     pub fn of(runner: &Path) -> Result<Self, TapError> {
         let text = |file: &str| {
             let path = runner.join(file);
@@ -112,7 +112,7 @@ impl Taps {
         Ok(Self { bridges, ..taps })
     }
 
-    /// The bridge of a tap, on a host where the others go to `own`.
+    /// Returns the bridge of a tap, falling back to `default_bridge`.
     fn bridge<'a>(&'a self, tap: &str, own: Option<&'a str>) -> Option<&'a str> {
         self.bridges.get(tap).map(String::as_str).or(own).filter(|bridge| *bridge != NO_BRIDGE)
     }
@@ -144,16 +144,16 @@ impl Taps {
         Ok(Self { names, flags, bridges: BTreeMap::new() })
     }
 
-    /// Makes each tap, or takes over one that an earlier run has left; owned by `uid`, up, and a port of its bridge.
+    /// Creates each tap, replacing any leftover. The tap is owned by `uid`, attached to its bridge, and brought up.
     ///
     /// # Errors
-    /// The first that can't be made; what was made before it is left for [`Taps::remove`].
+    /// The first tap that cannot be created. Taps created before it are left for [`Taps::remove`].
     pub fn make(&self, uid: u32, bridge: Option<&str>) -> Result<(), TapError> {
         self.names.iter().try_for_each(|name| {
             match link(Path::new(NET), name, uid) {
                 Link::Foreign => return Err(TapError::Foreign { name: name.clone(), uid }),
                 Link::InUse => return Err(TapError::InUse { name: name.clone() }),
-                // The kernel lets nobody take it over with another number of queues.
+                // The kernel does not allow reusing a tap with a different queue mode.
                 Link::Ours => remove(name)?,
                 Link::Absent => {}
             }
@@ -170,12 +170,12 @@ impl Taps {
         })
     }
 
-    /// Attaches the taps of a VM that has started, where they are ports of nothing. Each is tried, also after a failure.
+    /// Attaches a running VM's taps that have no master. Continues with the other taps after a failure.
     ///
     /// # Errors
-    /// The first that can't be attached.
+    /// The first tap that cannot be attached.
     pub fn attach_idle(&self, bridge: Option<&str>) -> Result<(), TapError> {
-        // The gate attaches a tap before it brings it up, and a person may have made it the port of something else.
+        // Skip taps that are down (the launcher is still configuring them) or that an operator attached elsewhere.
         let is_idle = |name: &&String| {
             let dir = Path::new(NET).join(name);
             let flags = fs::read_to_string(dir.join("flags")).unwrap_or_default();
@@ -190,17 +190,17 @@ impl Taps {
         attached.fold(Ok(()), Result::and)
     }
 
-    /// Removes the taps that are ours and unused; each is tried, also after a failure.
+    /// Removes the unused taps that `uid` owns. Continues with the other taps after a failure.
     ///
     /// # Errors
-    /// The first that can't be removed.
+    /// The first tap that cannot be removed.
     pub fn remove(&self, uid: u32) -> Result<(), TapError> {
         let ours = self.names.iter().filter(|name| link(Path::new(NET), name, uid) == Link::Ours);
         ours.map(|name| remove(name)).fold(Ok(()), Result::and)
     }
 }
 
-/// Removes a tap that nobody uses, whatever it was made with.
+/// Removes an unused tap, regardless of the flags that it was created with.
 fn remove(name: &str) -> Result<(), TapError> {
     let tap = open(name, tun_flags(&Path::new(NET).join(name)))?;
     let failed = |source| TapError::Configure { attempt: "remove", name: name.to_owned(), source };
@@ -222,7 +222,7 @@ fn open(name: &str, flags: u16) -> Result<OwnedFd, TapError> {
     Ok(tun.into())
 }
 
-/// The flags with which a link was made; none if it is neither a tun nor a tap.
+/// Returns the flags that a link was created with, or 0 if it is neither a tun nor a tap.
 fn tun_flags(link: &Path) -> u16 {
     hexadecimal(&fs::read_to_string(link.join("tun_flags")).unwrap_or_default())
 }
@@ -246,10 +246,10 @@ fn link(sys_class_net: &Path, name: &str, uid: u32) -> Link {
     }
 }
 
-/// A bridge takes the lowest address of its ports for its own unless it was given one, and peers would lose track of
-/// the host; so taps have addresses above all others, each the same whenever it is made.
+/// Gives a tap a stable, high MAC address. A bridge without an explicit address adopts the lowest address of its ports,
+/// and peers would lose contact with the host if that changed.
 fn set_address(socket: &OwnedFd, name: &str) -> io::Result<()> {
-    // FNV-1a: any hash that spreads names will do.
+    // FNV-1a; any well-distributed hash works.
     let hash = name
         .bytes()
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3));
@@ -317,7 +317,7 @@ fn socket() -> io::Result<OwnedFd> {
     Ok(rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?)
 }
 
-/// `struct ifreq` of `netdevice(7)`: a name, and a union of 24 bytes.
+/// `struct ifreq` from `netdevice(7)`: a name and a 24-byte union.
 #[repr(C, align(8))]
 struct Ifreq {
     name: [u8; MAX_NAME + 1],
@@ -325,7 +325,7 @@ struct Ifreq {
 }
 
 impl Ifreq {
-    /// Only for names of at most [`MAX_NAME`] bytes; of a longer one, the rest is left out.
+    /// Truncates `name` to [`MAX_NAME`] bytes.
     fn named(name: &str) -> Self {
         let mut request = Self { name: [0; MAX_NAME + 1], value: [0; 24] };
         request.name.iter_mut().take(MAX_NAME).zip(name.bytes()).for_each(|(to, from)| *to = from);
@@ -336,9 +336,9 @@ impl Ifreq {
     }
 }
 
-/// One of the `TUNSET…` calls that take a number.
+/// Issues a `TUNSET…` ioctl that takes an integer.
 fn ioctl_int(tap: impl AsFd, request: Opcode, value: usize) -> io::Result<()> {
-    // SAFETY: TUNSETOWNER and TUNSETPERSIST take an integer for their argument and read no memory.
+    // SAFETY: TUNSETOWNER and TUNSETPERSIST take an integer argument and read no memory.
     unsafe {
         match request {
             TUNSETOWNER => ioctl(tap, IntegerSetter::<TUNSETOWNER>::new_usize(value))?,
@@ -349,9 +349,9 @@ fn ioctl_int(tap: impl AsFd, request: Opcode, value: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// One of the calls that take a `struct ifreq`.
+/// Issues an ioctl that takes a `struct ifreq`.
 fn ioctl_ifreq(fd: impl AsFd, request: Opcode, argument: &mut Ifreq) -> io::Result<()> {
-    // SAFETY: each of these reads, and at most writes, one `struct ifreq`, which `Ifreq` is as long and as aligned as.
+    // SAFETY: each ioctl reads, and may write, one `struct ifreq`. `Ifreq` has the same size and alignment.
     unsafe {
         match request {
             TUNSETIFF => ioctl(fd, Updater::<TUNSETIFF, _>::new(argument))?,
@@ -371,7 +371,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_runners_files_name_its_taps_and_their_flags() {
+    fn tap_names_and_flags_are_parsed() {
         let taps = Taps::parse("vm-web-0\nvm-web-0b\n", "vnet_hdr multi_queue\n").unwrap();
         assert_eq!(taps.names, ["vm-web-0", "vm-web-0b"]);
         assert_eq!(taps.flags, IFF_TAP | IFF_NO_PI | IFF_VNET_HDR | IFF_MULTI_QUEUE);
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_no_link_can_have_and_unknown_flags_are_refused() {
+    fn invalid_names_and_unknown_flags_are_refused() {
         for name in ["a-name-of-16-char", "tap%d", "a/b", "..", "é"] {
             assert!(matches!(Taps::parse(name, ""), Err(TapError::Name { .. })), "{name}");
         }
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tap_goes_to_the_bridge_that_its_runner_names_or_to_the_hosts_own() {
+    fn a_tap_uses_its_declared_bridge_or_the_default() {
         let runner = tempfile::tempdir().unwrap();
         for (file, text) in [
             ("share/microvm/tap-interfaces", "vm-web-0\nvm-web-1\n"),
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_unused_tap_of_the_instances_user_is_ours() {
+    fn only_an_unused_tap_of_the_vm_user_is_a_leftover() {
         let sys = tempfile::tempdir().unwrap();
         let make = |name: &str, files: &[(&str, &str)]| {
             fs::create_dir(sys.path().join(name)).unwrap();

@@ -1,8 +1,9 @@
 //! The access check, which reports which files the VM user can read.
 //!
-//! The agent has no capabilities, so it can neither switch to that user nor enter the user's directories. The check runs in
-//! `blixard-access.service`, which has the same sandbox as a VM's unit, and opens each file as the VM user. The kernel therefore
-//! decides about directories, symlinks, ACLs and hidden paths exactly as it does when a VM starts. No file content is read.
+//! The agent has no capabilities, so it can neither switch to that user nor enter the user's directories. The check
+//! runs in `blixard-access.service`, which has the same sandbox as a VM's unit, and opens each file as the VM user. The
+//! kernel therefore treats directories, symlinks, ACLs and hidden paths exactly as it does when a VM starts. No file
+//! content is read.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read as _, Write as _};
@@ -61,7 +62,7 @@ pub fn serve() -> io::Result<()> {
     }
 }
 
-/// Runs in a thread of its own, because Linux keeps credentials per thread and the switch cannot be undone.
+/// Runs the check in a separate thread, because Linux keeps credentials per thread and the switch cannot be undone.
 fn check(request: &Request) -> io::Result<BTreeSet<String>> {
     let as_user = || {
         Ids::of(&request.account, Some(KVM)).and_then(|ids| ids.assume()).map_err(io::Error::other)?;

@@ -30,7 +30,7 @@ pub struct Events {
 
 impl Events {
     pub fn subscribe(run_dir: &RunDir) -> io::Result<Self> {
-        // The removal of a VM's files needs a watch of its own: its taps were gone before.
+        // Removal of a VM's files needs its own watch, because the VM's taps are already gone by then.
         fs::create_dir_all(run_dir.vms())?;
         let files = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
         inotify::add_watch(&files, run_dir.vms(), inotify::WatchFlags::DELETE)?;
@@ -39,7 +39,7 @@ impl Events {
         Ok(Self { links: subscribe(None, LINKS_AND_ADDRESSES)?, files, rules: rules.ok() })
     }
 
-    /// Waits for a relevant event and consumes all pending ones. Returns whether the anti-spoofing table may have changed.
+    /// Waits for a relevant event and drains the queues. Returns whether the anti-spoofing table may have changed.
     pub fn wait(&self) -> io::Result<bool> {
         loop {
             let sources = [&self.links, &self.files].into_iter().chain(&self.rules);

@@ -23,12 +23,12 @@ struct Bridge {
     taps: BTreeSet<String>,
 }
 
-/// The bridges whose MTU did not rise with their taps. Raising the taps again would cause link events without end.
+/// Tracks the bridges whose MTU did not rise with their taps. Raising those taps again would cause endless link events.
 #[derive(Default)]
 pub struct Mtus(BTreeMap<String, Bridge>);
 
 impl Mtus {
-    /// Updates the taps of all bridges, including those after a failed one.
+    /// Updates the taps of all bridges. Continues with the other bridges after a failure.
     ///
     /// # Errors
     /// The first tap whose MTU cannot be set.
