@@ -1,4 +1,4 @@
-//! The API over its socket: its answers, and the codes of its refusals.
+//! Tests the API over its Unix socket: responses and error codes.
 
 use blixard_core::manifest::MAX_BYTES;
 use blixard_daemon::agent::Told;
@@ -12,7 +12,7 @@ fn request(json: impl Into<Vec<u8>>) -> proto::ManifestRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_manifest_is_an_invalid_argument_with_its_json_path() {
+async fn an_invalid_manifest_is_an_invalid_argument_with_its_json_path() {
     let [alpha] = Host::blank(["alpha"]);
     let agent = alpha.start();
     agent.is_healthy().await;
@@ -38,7 +38,7 @@ async fn what_is_no_manifest_is_an_invalid_argument_with_its_json_path() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_that_is_too_large_is_refused_and_the_agent_goes_on() {
+async fn an_oversized_message_is_refused_and_the_agent_keeps_running() {
     let [alpha] = Host::blank(["alpha"]);
     let agent = alpha.start();
     agent.is_healthy().await;
@@ -47,7 +47,7 @@ async fn a_message_that_is_too_large_is_refused_and_the_agent_goes_on() {
         assert!([Code::OutOfRange, Code::InvalidArgument].contains(&refused.code()), "{refused}");
         assert!(refused.message().contains("4194304") || refused.message().contains("limit"), "{refused}");
     }
-    // The largest that the API takes: the state refuses it, not the log.
+    // The largest request that the API accepts is rejected by the state machine, not by the WAL.
     let command = vec!["a".repeat(MAX_BYTES + 1000)];
     let task = proto::RunTaskRequest { command, cpus: 1, memory_mib: 1, ..Default::default() };
     let refused = agent.client().await.run_task(task).await.unwrap_err();
@@ -57,7 +57,7 @@ async fn a_message_that_is_too_large_is_refused_and_the_agent_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_watches_is_told_again_after_a_change_and_until_the_agent_stops() {
+async fn a_status_watch_streams_changes_until_the_agent_stops() {
     let [alpha] = Host::blank(["alpha"]);
     let agent = alpha.start();
     agent.is_healthy().await;
@@ -73,7 +73,7 @@ async fn whoever_watches_is_told_again_after_a_change_and_until_the_agent_stops(
             if reply.instances.iter().any(runs) { Ok(()) } else { Err(format!("{:?}", reply.instances)) }
         })
         .await;
-        // A unit that changes by itself is told of, too.
+        // A unit that changes state on its own also triggers an update.
         alpha.units.change(|held| held.observed.vms.values_mut().for_each(|vm| vm.restarts = 1));
     }
     assert_eq!(alpha.units.held().asked, ["start web-0"]);
@@ -86,7 +86,7 @@ async fn whoever_watches_is_told_again_after_a_change_and_until_the_agent_stops(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_question_waits_while_the_agent_starts() {
+async fn a_request_waits_while_the_agent_starts() {
     let [alpha] = Host::blank(["alpha"]);
     for start in 0..3 {
         let agent = alpha.start();
@@ -101,7 +101,7 @@ async fn a_question_waits_while_the_agent_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_is_no_member_yet_says_for_what_it_waits() {
+async fn a_host_that_has_not_joined_reports_what_it_waits_for() {
     let [alpha, beta, _gamma] = Host::blank(["alpha", "beta", "gamma"]);
     let agent = beta.start();
     let mut client = agent.client().await;
@@ -114,16 +114,16 @@ async fn a_host_that_is_no_member_yet_says_for_what_it_waits() {
     assert_eq!(refused.code(), Code::Unavailable);
     assert!(refused.message().contains("not a member yet"), "{refused}");
     assert_eq!(client.apply(request(manifest(&[]))).await.unwrap_err().code(), Code::Unavailable);
-    // A reload has nothing to reload yet; it doesn't end the agent.
+    // There is nothing to reload yet, and a reload must not stop the agent.
     agent.tell(Told::Reload).await;
-    // With the first of the list there is a majority.
+    // The first server in the list completes a majority.
     let first = alpha.start();
     first.sees("both hosts", |status| status.nodes.len() == 2).await;
     agent.sees("both hosts", |status| status.nodes.len() == 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_there_is_not_found_and_what_cannot_be_done_says_why() {
+async fn missing_objects_are_not_found_and_failed_preconditions_give_a_reason() {
     let [alpha] = Host::blank(["alpha"]);
     let agent = alpha.start();
     agent.is_healthy().await;
@@ -149,7 +149,7 @@ async fn what_is_not_there_is_not_found_and_what_cannot_be_done_says_why() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vm_is_explained_by_its_name_and_by_that_of_an_instance() {
+async fn explain_accepts_a_vm_name_or_an_instance_name() {
     let [alpha] = Host::blank(["alpha"]);
     let agent = alpha.start();
     agent.is_healthy().await;
@@ -166,7 +166,7 @@ async fn a_vm_is_explained_by_its_name_and_by_that_of_an_instance() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plan_says_what_would_change_and_changes_nothing() {
+async fn a_plan_lists_changes_without_applying_them() {
     let [alpha] = Host::blank(["alpha"]);
     let agent = alpha.start();
     agent.is_healthy().await;

@@ -1,4 +1,4 @@
-//! A backup of a cluster that goes on, and a cluster that begins anew of it.
+//! Online backups, and restoring a cluster from a backup.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use blixard_testkit::agents::{Api, Host, manifest, runner};
 use super::removal::remove;
 use super::{apply, cluster, no_vm_runs_twice, node, sees_running, sees_servers, start};
 
-/// Written by this agent to a file in the directory.
+/// Takes a backup through `agent`, writes it to `dir/name`, and verifies it.
 pub async fn backup(agent: &Api, dir: &Path, name: &str) -> PathBuf {
     let mut client = agent.client().await;
     let mut pieces = client.backup(proto::BackupRequest::default()).await.unwrap().into_inner();
@@ -26,14 +26,14 @@ pub async fn backup(agent: &Api, dir: &Path, name: &str) -> PathBuf {
     file
 }
 
-/// Makes a cluster of this host alone of a backup.
+/// Restores a backup as a single-host cluster. Returns the new epoch.
 pub fn restore(host: &Host, file: &Path, replaces: bool) -> Result<u64, String> {
     let examined = recovery::examine_backup(file, host.config(), Level::NEWEST);
     let restored = examined.and_then(|restorable| restorable.restore(replaces));
     restored.map(|epoch| epoch.number).map_err(|error| blixard_sys::error_chain(&error))
 }
 
-/// A stopped VM of the command line's.
+/// Returns a request that creates a stopped, CLI-owned VM.
 fn vm(name: &str) -> proto::PutVmRequest {
     let json = format!(
         r#"{{ "runners": ["{}"], "system": "{}", "hypervisor": "qemu", "vcpus": 1, "memoryMiB": 100, "kvm": false }}"#,
@@ -44,7 +44,7 @@ fn vm(name: &str) -> proto::PutVmRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_of_any_server_has_all_that_was_acknowledged_before_and_nothing_out_of_order() {
+async fn a_backup_from_any_server_has_all_acknowledged_writes_in_order() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let agents = start(&hosts).await;
     let dir = tempfile::tempdir().unwrap();
@@ -69,7 +69,7 @@ async fn a_backup_of_any_server_has_all_that_was_acknowledged_before_and_nothing
         let names: Vec<String> = restorable.state().instances().keys().map(ToString::to_string).collect();
         let expected: Vec<String> = (0..names.len()).map(|count| format!("vm-{count:04}x-0")).collect();
         assert_eq!(names, expected, "one after the other was acknowledged");
-        // One more may have been under way.
+        // One more write may have been in flight.
         assert!((begun..=ended + 1).contains(&names.len()), "{begun} {} {ended}", names.len());
     }
     writing.abort();
@@ -82,7 +82,7 @@ async fn a_backup_is_restored_onto_new_hosts_that_start_nothing_before_the_old_o
     for agent in &agents {
         sees_servers(agent, 1, 2).await;
     }
-    // By way of the one that is no server.
+    // The backup is requested through the worker.
     apply(&agents[0], manifest(&[("a", ""), ("b", "")])).await.unwrap();
     sees_running(&agents[0], 2).await;
     let dir = tempfile::tempdir().unwrap();
@@ -91,7 +91,7 @@ async fn a_backup_is_restored_onto_new_hosts_that_start_nothing_before_the_old_o
         agent.stop().await;
     }
 
-    // New hosts, of which one has an old one's name.
+    // New hosts, one of which reuses an old host's name.
     let mut new = Host::blank(["alpha", "delta"]);
     new[1].role = "worker";
     let refused = restore(&new[1], &file, false).unwrap_err();
@@ -114,14 +114,14 @@ async fn a_backup_is_restored_onto_new_hosts_that_start_nothing_before_the_old_o
     sees_running(&alpha, 2).await;
     no_vm_runs_twice(&new);
 
-    // Over what is there, nothing is restored.
+    // A restore never overwrites existing cluster data.
     delta.stop().await;
     let refused = restore(&new[1], &file, true).unwrap_err();
     assert!(refused.contains("a backup is restored on a host that is in none"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_that_is_not_whole_or_needs_another_agent_or_secret_is_refused_and_nothing_is_left_of_it() {
+async fn a_truncated_or_incompatible_backup_is_refused_and_leaves_no_data() {
     let [mut alpha, mut beta] = Host::blank(["alpha", "beta"]);
     alpha.servers.pop();
     beta.servers.remove(0);
@@ -147,7 +147,7 @@ async fn a_backup_that_is_not_whole_or_needs_another_agent_or_secret_is_refused_
     assert!(foreign.contains("sealed with another cluster secret"), "{foreign}");
     beta.secret = alpha.secret;
 
-    // A blank host whose agent has waited for others is a blank one still.
+    // A host whose agent has only waited to join still counts as uninitialised.
     beta.servers.insert(0, "alpha@127.0.0.1:1".to_owned());
     let waiting = beta.start();
     waiting.client().await;
@@ -157,6 +157,6 @@ async fn a_backup_that_is_not_whole_or_needs_another_agent_or_secret_is_refused_
     let restored = beta.start();
     let status = restored.sees("the cluster", |status| cluster(status).quorum).await;
     assert_eq!((cluster(&status).epoch, &*node(&status, "alpha").role), (2, "absent"));
-    // The other goes on in its own epoch, and neither is the other's member.
+    // The original cluster continues in its own epoch, independently of the restored one.
     assert_eq!(cluster(&agent.is_healthy().await).epoch, 1);
 }

@@ -1,4 +1,4 @@
-//! Certificates that are renewed, or have expired, or are of another authority.
+//! Certificate renewal and expiry, and rotation of the certificate authority.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -33,7 +33,7 @@ async fn stop<const N: usize>(agents: [Agent; N]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_are_renewed_before_they_expire_and_nobody_notices() {
+async fn certificates_are_renewed_before_expiry_without_disruption() {
     let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
     stop(start(&hosts).await).await;
     assert!(hosts.iter().all(|host| !renewed(host).exists()));
@@ -47,7 +47,7 @@ async fn certificates_are_renewed_before_they_expire_and_nobody_notices() {
     let after = cluster(&sees_whole(&agents[0], 3).await).clone();
     assert_eq!((before.leader, before.term), (after.leader, after.term));
     stop(agents).await;
-    // The first ones have expired by now; what was kept is shown, and not renewed again before it is due.
+    // The original certificates have expired. The renewed ones are used, and not renewed again before they are due.
     later(&mut hosts, 100);
     let agents = start(&hosts).await;
     for (host, certificate) in hosts.iter().zip(&certificates) {
@@ -57,7 +57,7 @@ async fn certificates_are_renewed_before_they_expire_and_nobody_notices() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_that_cannot_be_renewed_is_a_problem_in_the_status_with_the_reason_until_it_is() {
+async fn a_failed_renewal_is_reported_with_its_reason_until_it_succeeds() {
     let (mut alpha, agent, [mut beta]) = founder_of(["beta"]).await;
     let other = beta.start();
     let first = cluster(&sees_servers(&other, 1, 2).await).certificate_expires;
@@ -78,8 +78,8 @@ async fn a_certificate_that_cannot_be_renewed_is_a_problem_in_the_status_with_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_was_off_until_all_certificates_had_expired_starts_by_itself() {
-    // A host without the secret couldn't sign its own certificate.
+async fn a_cluster_starts_unaided_after_all_certificates_have_expired() {
+    // A host without the cluster secret cannot sign its own certificate.
     let (mut alpha, agent, [mut beta]) = founder_of(["beta"]).await;
     let other = beta.start();
     sees_servers(&other, 1, 2).await;
@@ -91,7 +91,7 @@ async fn a_cluster_that_was_off_until_all_certificates_had_expired_starts_by_its
     for agent in &agents {
         sees_servers(agent, 1, 2).await;
     }
-    // One that can't be read is as none.
+    // An unreadable certificate is treated as missing.
     stop(agents).await;
     std::fs::write(renewed(&beta), "damaged").unwrap();
     let agents = [alpha.start(), beta.start()];
@@ -99,7 +99,7 @@ async fn a_cluster_that_was_off_until_all_certificates_had_expired_starts_by_its
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_host_is_told_so_though_its_certificate_has_expired() {
+async fn a_removed_host_learns_of_its_removal_despite_an_expired_certificate() {
     let (mut alpha, agent, [mut beta]) = founder_of(["beta"]).await;
     let other = beta.start();
     sees_servers(&other, 1, 2).await;
@@ -119,7 +119,7 @@ pub async fn rotate(agent: &Api, given: Option<proto::GivenAuthority>) -> Result
     agent.client().await.rotate_authority(proto::RotateAuthorityRequest { given }).await.map(|_| ())
 }
 
-/// The authorities that a host trusts after a restart, once it is one alone, and not `but` this one.
+/// Waits until a host's stored identity trusts exactly one authority, other than `except`, and returns it.
 async fn trusts_one(host: &Host, but: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let read = async || {
         let bytes = std::fs::read(renewed(host)).map_err(|error| error.to_string())?;
@@ -131,7 +131,7 @@ async fn trusts_one(host: &Host, but: &[Vec<u8>]) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_authority_takes_the_place_of_the_clusters_and_nobody_notices() {
+async fn the_authority_is_rotated_without_disruption() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let [alpha, beta, gamma] = start(&hosts).await;
     let [worker] = with_token(["delta"], &hosts[0], &create_token(&alpha).await.token);
@@ -142,11 +142,11 @@ async fn another_authority_takes_the_place_of_the_clusters_and_nobody_notices() 
     }
     let before = cluster(&sees_servers(&alpha, 3, 4).await).clone();
     let old_token = create_token(&alpha).await.token;
-    // Only who has the secret can make one.
+    // Only a host with the cluster secret can create an authority.
     let error = rotate(&delta, None).await.unwrap_err();
     assert!(error.message().contains("no cluster secret"), "{error}");
 
-    // One that is away is waited for: it would trust nobody any more.
+    // The rotation waits for a host that is down, which would otherwise trust no other host afterwards.
     beta.stop().await;
     rotate(&alpha, None).await.unwrap();
     let waits = "waits for beta to trust the new one";
@@ -163,7 +163,7 @@ async fn another_authority_takes_the_place_of_the_clusters_and_nobody_notices() 
     let after = cluster(&sees_servers(&alpha, 3, 4).await).clone();
     assert_eq!((before.leader, before.term), (after.leader, after.term));
 
-    // Everything goes on with what is on disk, and whoever joins is told of the new one only.
+    // The cluster restarts from disk, and joining hosts receive only the new authority.
     stop([alpha, beta, gamma, delta]).await;
     let [alpha, beta, gamma] = hosts.each_ref().map(Host::start);
     let delta = worker.start();
@@ -188,7 +188,7 @@ async fn a_certificate_that_expired_while_the_authority_was_being_rotated_is_ren
         agent.sees("that only gamma is waited for", is_said).await;
     }
     stop([alpha, beta]).await;
-    // Its state says that it is to trust both, and its certificate is the first one.
+    // beta's state says to trust both authorities, but it has only its original certificate.
     std::fs::remove_file(renewed(&hosts[1])).unwrap();
     later(&mut hosts, 100);
     let [alpha, beta] = [hosts[0].start(), hosts[1].start()];
@@ -200,7 +200,7 @@ async fn a_certificate_that_expired_while_the_authority_was_being_rotated_is_ren
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_authority_that_a_person_has_made_issues_the_certificates() {
+async fn a_user_supplied_authority_issues_the_certificates() {
     let [host] = Host::blank(["alpha"]);
     let alpha = host.start();
     alpha.is_healthy().await;

@@ -1,4 +1,4 @@
-//! Copies of a host's data that are started beside the host or in its place.
+//! Copies of a host's data that are started alongside the host or in its place.
 
 use std::process::Command;
 
@@ -14,7 +14,7 @@ fn machine(last: char) -> Option<MachineId> {
     MachineId::of(&format!("4c4c4544-0042-4a10-8056-b3c04f4e353{last}"))
 }
 
-/// A host of this one's name and configuration, with a copy of its data.
+/// Returns a host with the same name and server list, and a copy of the data.
 pub fn copy_of(host: &Host) -> Host {
     let [copied] = Host::blank([host.name]);
     let [from, to] = [host, &copied].map(|host| host.dir.path().join("data"));
@@ -23,7 +23,7 @@ pub fn copy_of(host: &Host) -> Host {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_that_was_made_on_another_machine_is_refused_with_both_named() {
+async fn data_from_another_machine_is_refused_with_both_machine_ids() {
     let [mut alpha] = Host::blank(["alpha"]);
     alpha.traits.machine = machine('1');
     let agent = alpha.start();
@@ -41,7 +41,7 @@ async fn data_that_was_made_on_another_machine_is_refused_with_both_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_was_moved_goes_on_where_a_person_has_said_so() {
+async fn a_moved_disk_is_accepted_once_its_machine_file_is_removed() {
     let [mut alpha] = Host::blank(["alpha"]);
     alpha.traits.machine = machine('1');
     let agent = alpha.start();
@@ -58,7 +58,7 @@ async fn a_disk_that_was_moved_goes_on_where_a_person_has_said_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_survivors_disk_begins_a_cluster_anew_in_whichever_machine_it_is() {
+async fn a_survivors_disk_can_be_recovered_in_any_machine() {
     let [mut alpha] = Host::blank(["alpha"]);
     alpha.traits.machine = machine('1');
     let agent = alpha.start();
@@ -70,7 +70,7 @@ async fn a_survivors_disk_begins_a_cluster_anew_in_whichever_machine_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_agents_from_one_disk_the_first_ends_and_stays_so_until_a_person_has_chosen() {
+async fn of_two_agents_with_cloned_data_the_first_exits_until_an_operator_chooses() {
     for of_leader in [false, true] {
         let hosts = Host::blank(["alpha", "beta", "gamma"]);
         let mut agents = start(&hosts).await.map(Some);
@@ -98,9 +98,9 @@ async fn of_two_agents_from_one_disk_the_first_ends_and_stays_so_until_a_person_
             "{refused}"
         );
 
-        // The others go on, and the one that a person chooses is heard again.
+        // The other servers continue, and accept the copy that the operator chooses.
         apply(agents[other].as_ref().unwrap(), manifest(&[("a", "")])).await.unwrap();
-        // It may lack what the other one has acknowledged since, and have ended for that.
+        // The copy may lack entries that the original has acknowledged since, and may have exited for that reason.
         let _ = copy.end().await;
         std::fs::remove_file(file).unwrap();
         sees_whole(&hosts[twice].start(), 3).await;
@@ -108,10 +108,10 @@ async fn of_two_agents_from_one_disk_the_first_ends_and_stays_so_until_a_person_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_whose_data_was_put_back_to_an_earlier_time_stops_and_a_host_made_anew_takes_its_place() {
+async fn a_server_with_rolled_back_data_exits_and_a_reinstalled_host_replaces_it() {
     let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
     for host in &mut hosts {
-        // It is the leader that knows what was acknowledged to it: it is to lead on, however busy the machine is.
+        // Only the leader knows what was acknowledged to it, so it must stay leader even on a busy machine.
         host.traits = Traits { election_ticks: 300, ..host.traits.clone() };
     }
     let mut agents = start(&hosts).await.map(Some);
@@ -129,7 +129,7 @@ async fn a_server_whose_data_was_put_back_to_an_earlier_time_stops_and_a_host_ma
     std::fs::remove_dir_all(&now).unwrap();
     std::fs::rename(then, &now).unwrap();
     let asked = hosts[back].units.held().asked.clone();
-    // Then it knows by itself, where nobody tells it, too.
+    // After the first detection, the server refuses to start on its own, without contacting the leader.
     let dir = now.join("raft").display().to_string();
     for from in ["this server has acknowledged its log", &*dir, &*dir] {
         let ended = hosts[back].start().ended().await.unwrap_err();
@@ -142,7 +142,7 @@ async fn a_server_whose_data_was_put_back_to_an_earlier_time_stops_and_a_host_ma
     let leads = agents[at].as_ref().unwrap();
     apply(leads, manifest(&[("a", ""), ("b", ""), ("c", ""), ("d", "")])).await.unwrap();
     falls_silent(leads, hosts[back].name).await;
-    // As `blixard node replace` does; then the host is made anew.
+    // Do what `blixard node replace` does, and then reinstall the host.
     remove(leads, hosts[back].name, true).await.unwrap();
     hosts[back].dir = tempfile::tempdir().unwrap();
     hosts[back].units = FakeUnits::default();

@@ -1,4 +1,4 @@
-//! Data that can't be what an agent left: it refuses to start, and says which file it is and what to do.
+//! Corrupt or missing data: the agent refuses to start, and names the file and the fix.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use blixard_testkit::agents::{Host, manifest};
 
 use super::{apply, cluster, sees_running};
 
-/// A host that was a member, and had something to do.
+/// Returns a stopped host whose data has several applied manifests.
 async fn host_with_data() -> Host {
     let [alpha] = Host::blank(["alpha"]);
     let agent = alpha.start();
@@ -20,14 +20,14 @@ async fn host_with_data() -> Host {
     alpha
 }
 
-/// The content of a file → what it is instead.
+/// Maps a file's content to a corrupted version.
 type Damage = fn(&[u8]) -> Vec<u8>;
 
 fn store(host: &Host) -> PathBuf {
     host.dir.path().join("data/raft/state.redb")
 }
 
-/// The oldest segment of a host's log.
+/// Returns the path of a segment of a host's WAL.
 pub fn log(host: &Host) -> PathBuf {
     let files = std::fs::read_dir(host.dir.path().join("data/raft/log")).unwrap();
     let mut files = files.map(|file| file.unwrap().path());
@@ -35,7 +35,7 @@ pub fn log(host: &Host) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_store_or_log_is_named_with_the_fix_and_left_as_it_is() {
+async fn a_corrupt_store_or_wal_is_reported_with_the_fix_and_left_unchanged() {
     let alpha = host_with_data().await;
     let (store, log) = (store(&alpha), log(&alpha));
     let flipped = |bytes: &[u8]| {
@@ -60,7 +60,7 @@ async fn a_damaged_store_or_log_is_named_with_the_fix_and_left_as_it_is() {
         let whole = std::fs::read(path).unwrap();
         std::fs::write(path, make(&whole)).unwrap();
         let refused = alpha.start().ended().await.expect_err(damage);
-        // Where the log is cut at the end of a record, it is whole and only too short for the store: the directory is named.
+        // A WAL truncated at a record boundary is valid but too short for the store, so the error names the directory.
         let named = refused.contains(&path.display().to_string())
             || refused.contains(&path.parent().unwrap().parent().unwrap().display().to_string());
         assert!(named, "{} {damage}: {refused}", path.display());
@@ -68,14 +68,14 @@ async fn a_damaged_store_or_log_is_named_with_the_fix_and_left_as_it_is() {
         assert!(fix, "{} {damage}: {refused}", path.display());
         std::fs::write(path, &whole).unwrap();
     }
-    // None of it was made worse.
+    // The failed starts caused no further damage.
     let agent = alpha.start();
     sees_running(&agent, 1).await;
     assert_eq!(alpha.units.held().asked.iter().filter(|asked| *asked == "start c-0").count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_or_log_that_is_gone_is_missed_and_no_second_cluster_is_founded() {
+async fn a_missing_store_or_wal_is_reported_and_no_second_cluster_is_bootstrapped() {
     let alpha = host_with_data().await;
     let id = {
         let agent = alpha.start();
@@ -95,14 +95,14 @@ async fn a_store_or_log_that_is_gone_is_missed_and_no_second_cluster_is_founded(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_agent_on_the_same_data_is_refused_and_the_first_goes_on() {
+async fn a_second_agent_on_the_same_data_is_refused_and_the_first_continues() {
     let [mut alpha] = Host::blank(["alpha"]);
     let agent = alpha.start();
     let id = cluster(&agent.is_healthy().await).id.clone();
     let refused = alpha.start().ended().await.unwrap_err();
     assert!(refused.contains("another agent has it open"), "{refused}");
     assert!(refused.contains(&alpha.dir.path().join("data/raft").display().to_string()), "{refused}");
-    // It has not taken the socket away, either.
+    // The second agent has not removed the first agent's socket.
     assert_eq!(cluster(&agent.is_healthy().await).id, id);
     agent.client().await.status(StatusRequest::default()).await.unwrap();
     alpha.cpus = 5;
@@ -111,7 +111,7 @@ async fn a_second_agent_on_the_same_data_is_refused_and_the_first_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_data_or_run_directory_that_cannot_be_made_is_named() {
+async fn a_data_or_run_directory_that_cannot_be_created_is_named() {
     for directory in ["data", "run"] {
         let [alpha] = Host::blank(["alpha"]);
         let path = alpha.dir.path().join(directory);

@@ -1,4 +1,4 @@
-//! A person says that a node is dead, and it comes back.
+//! A node that an operator confirms dead, and that later returns.
 
 use blixard_proto::api::{ConfirmDeadRequest, ResumeTakeoverRequest, StatusReply};
 use blixard_testkit::agents::{Api, FakeUnits, Host, manifest};
@@ -13,7 +13,7 @@ async fn confirm_dead(asked: &Api, name: &str) -> Result<(), tonic::Status> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_node_ran_starts_elsewhere_once_a_person_says_that_it_is_dead_and_stays_there_when_it_is_back() {
+async fn instances_of_a_node_confirmed_dead_start_elsewhere_and_stay_there_when_it_returns() {
     let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     apply(agents[0].as_ref().unwrap(), manifest(&[("a", ""), ("b", ""), ("c", "")])).await.unwrap();
@@ -27,7 +27,7 @@ async fn what_a_node_ran_starts_elsewhere_once_a_person_says_that_it_is_dead_and
     let free = asked.client().await.resume_takeover(ResumeTakeoverRequest {}).await.unwrap_err();
     assert!(free.message().contains("takeover is not frozen"), "{free}");
 
-    // Its host is powered off.
+    // Simulate a power-off.
     agents[lost].take().unwrap().stop().await;
     hosts[lost].units = FakeUnits::default();
     falls_silent(&asked, name).await;

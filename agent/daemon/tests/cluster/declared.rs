@@ -1,4 +1,4 @@
-//! Hosts whose public key the manifest declares.
+//! Hosts that join with a key that the manifest declares.
 
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Api, Host, manifest};
@@ -8,7 +8,7 @@ use super::removal::{falls_silent, remove};
 use super::tokens::{create_token, with_token};
 use super::{apply, cluster, node, sees_running, sees_servers, waits_for};
 
-/// A host's key, as PEM, and the public one as it is declared.
+/// A host's private key in PEM, and its public key in the manifest's format.
 struct Key {
     pem: String,
     public: String,
@@ -22,7 +22,7 @@ impl Key {
     }
 }
 
-/// One that has founded its cluster.
+/// Bootstraps a single-host cluster. Returns the host, its agent and the cluster's authority.
 async fn founded() -> (Host, Agent, String) {
     let [founder] = Host::blank(["alpha"]);
     let alpha = founder.start();
@@ -30,14 +30,14 @@ async fn founded() -> (Host, Agent, String) {
     (founder, alpha, authority)
 }
 
-/// beta, which has this key, and joins by way of `by`.
+/// Returns the host beta, which joins through `by` with `key`.
 fn beta(by: &Host, key: &Key, authority: &str) -> Host {
     let [host] = Host::blank(["beta"]);
     let servers = by.servers.iter().chain(&host.servers).cloned().collect();
     Host { servers, key: Some((key.pem.clone(), authority.to_owned())), zone: "b", ..host }
 }
 
-/// Makes a manifest the head that declares this key of beta's, if any, and a VM that only beta may run.
+/// Applies a manifest that declares beta's key, if any, and a VM that only beta may run.
 async fn declare(agent: &Api, key: Option<&Key>) {
     let declared = key.map_or(String::new(), |key| format!(r#""beta": {{ "publicKey": "{}" }}"#, key.public));
     let json = String::from_utf8(manifest(&[("web", r#", "requires": { "zone": "b" }"#)])).unwrap();
@@ -46,7 +46,7 @@ async fn declare(agent: &Api, key: Option<&Key>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_declared_host_joins_by_its_key_runs_vms_and_needs_the_key_no_more() {
+async fn a_declared_host_joins_with_its_key_runs_vms_and_no_longer_needs_the_key() {
     let (founder, alpha, authority) = founded().await;
     let key = Key::generate();
     declare(&alpha, Some(&key)).await;
@@ -54,7 +54,7 @@ async fn a_declared_host_joins_by_its_key_runs_vms_and_needs_the_key_no_more() {
     let agent = host.start();
     sees_running(&agent, 1).await;
     agent.stop().await;
-    // The host needs its key no more: neither the file nor the declaration matters.
+    // After joining, neither the key file nor the declaration matters.
     declare(&alpha, Some(&Key::generate())).await;
     let [host] = [Host { key: Some(("nothing".to_owned(), authority)), ..host }];
     let agent = host.start();
@@ -63,7 +63,7 @@ async fn a_declared_host_joins_by_its_key_runs_vms_and_needs_the_key_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_whose_key_is_not_declared_is_told_what_to_declare_and_then_joins() {
+async fn a_host_with_an_undeclared_key_reports_what_to_declare_and_then_joins() {
     let (founder, alpha, authority) = founded().await;
     let key = Key::generate();
     let host = beta(&founder, &key, &authority);
@@ -78,7 +78,7 @@ async fn a_host_whose_key_is_not_declared_is_told_what_to_declare_and_then_joins
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_declared_host_that_was_made_anew_is_another_node_once_the_old_one_is_said_to_be_dead() {
+async fn a_reinstalled_declared_host_joins_as_a_new_node_once_the_old_one_is_removed() {
     let (founder, alpha, authority) = founded().await;
     let key = Key::generate();
     declare(&alpha, Some(&key)).await;
@@ -95,7 +95,7 @@ async fn a_declared_host_that_was_made_anew_is_another_node_once_the_old_one_is_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_whose_key_is_declared_joins_by_nothing_else() {
+async fn a_host_with_a_declared_key_cannot_join_by_any_other_method() {
     let (founder, alpha, authority) = founded().await;
     declare(&alpha, Some(&Key::generate())).await;
     let token = create_token(&alpha).await.token;
@@ -119,7 +119,7 @@ async fn a_host_whose_key_is_declared_joins_by_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_knows_the_cluster_by_another_authority_or_has_no_key_says_so() {
+async fn a_host_with_the_wrong_authority_or_an_invalid_key_reports_it() {
     let (founder, alpha, authority) = founded().await;
     let key = Key::generate();
     declare(&alpha, Some(&key)).await;
@@ -137,7 +137,7 @@ async fn a_host_that_knows_the_cluster_by_another_authority_or_has_no_key_says_s
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_knows_the_cluster_by_an_authority_that_was_replaced_needs_the_new_one() {
+async fn a_host_configured_with_a_replaced_authority_needs_the_new_one() {
     let (founder, alpha, old) = founded().await;
     let key = Key::generate();
     rotate(&alpha, None).await.unwrap();

@@ -1,4 +1,4 @@
-//! Nodes that are emptied for a time, and instances that are moved.
+//! Draining nodes and moving instances.
 
 use blixard_core::unit::UnitPhase;
 use blixard_proto::api as proto;
@@ -13,7 +13,7 @@ async fn set(agent: &Api, name: &str, availability: proto::Availability) -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drained_node_is_emptied_and_nothing_comes_back_before_it_is_used_again() {
+async fn a_drained_node_is_emptied_and_stays_empty_until_it_is_reactivated() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let agents = start(&hosts).await;
     let names = ["a", "b", "c", "d", "e", "f"];
@@ -28,7 +28,7 @@ async fn a_drained_node_is_emptied_and_nothing_comes_back_before_it_is_used_agai
     assert_eq!(node(&status, "beta").availability, "draining");
     no_vm_runs_twice(&hosts);
     assert!(hosts[1].units.held().observed.vms.values().all(|vm| vm.phase == UnitPhase::Inactive));
-    // Of each that has left, the stop came before the start elsewhere.
+    // The drained host stopped each instance that moved away.
     let stopped = hosts[1].units.held().asked.iter().filter(|asked| asked.starts_with("stop")).count();
     assert_eq!(stopped, 2, "{:?}", hosts[1].units.held().asked);
 
@@ -43,7 +43,7 @@ async fn a_drained_node_is_emptied_and_nothing_comes_back_before_it_is_used_agai
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_instance_is_moved_to_where_a_person_wants_it() {
+async fn an_instance_is_moved_to_the_requested_node() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let agents = start(&hosts).await;
     apply(&agents[0], manifest(&[("web", "")])).await.unwrap();
@@ -72,7 +72,7 @@ async fn an_instance_is_moved_to_where_a_person_wants_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn volumes_are_not_given_up_for_a_node_that_will_not_do() {
+async fn volumes_are_not_abandoned_for_a_move_to_an_unfit_node() {
     let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
     hosts[1].zone = "b";
     let agents = start(&hosts).await;

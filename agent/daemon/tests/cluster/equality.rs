@@ -1,4 +1,4 @@
-//! Servers compare their states, and one whose state is another one stops.
+//! The consistency check: servers compare their states, and a server that has diverged exits.
 
 use blixard_daemon::agent::Traits;
 use blixard_testkit::agents::{Host, manifest};
@@ -6,13 +6,13 @@ use redb::{Database, ReadableTable as _, TableDefinition};
 
 use super::{apply, cluster, sees_running, start};
 
-/// Hosts whose servers compare their states every second.
+/// Returns hosts whose servers compare their states every second.
 fn watchful() -> [Host; 3] {
     let traits = Traits { check_ticks: 100, ..Traits::default() };
     Host::blank(["alpha", "beta", "gamma"]).map(|host| Host { traits: traits.clone(), ..host })
 }
 
-/// Another number of the last task than the log's entries have made, in a store that is whole otherwise.
+/// Changes the last task id in an otherwise intact store, so that the state no longer matches the log.
 fn alter(host: &Host) {
     let counters = TableDefinition::<&[u8], &[u8]>::new("counters");
     let database = Database::open(host.dir.path().join("data/raft/state.redb")).unwrap();
@@ -40,7 +40,7 @@ async fn servers_with_the_same_log_have_the_same_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_whose_state_is_another_one_stops_and_the_others_go_on() {
+async fn a_diverged_server_exits_and_the_others_continue() {
     let hosts = watchful();
     let [alpha, beta, gamma] = start(&hosts).await;
     apply(&alpha, manifest(&[("web", "")])).await.unwrap();
@@ -48,7 +48,7 @@ async fn a_server_whose_state_is_another_one_stops_and_the_others_go_on() {
     gamma.stop().await;
     alter(&hosts[2]);
     for _ in 0..2 {
-        // At once when it starts again, since the log says so.
+        // After a restart it exits again immediately, because the failed check is in its log.
         let stopped = hosts[2].start().ended().await.unwrap_err();
         for part in ["that of 2 other server(s)", "move raft/ in the data directory away, start the agent"] {
             assert!(stopped.contains(part), "{stopped}");
@@ -58,7 +58,7 @@ async fn a_server_whose_state_is_another_one_stops_and_the_others_go_on() {
         status.problems.iter().any(|problem| problem.contains("gamma has stopped: its state after log entry"))
     };
     beta.sees("what is wrong with gamma", told).await;
-    // Until it is known to be down, it may still be given something.
+    // Until gamma is known to be down, the scheduler may still place instances on it.
     alpha.sees("that gamma is down", |status| !super::node(status, "gamma").alive).await;
     apply(&alpha, manifest(&[("other", "")])).await.unwrap();
     beta.sees("the next VM", |status| super::instance(status, "other-0").is_some_and(|vm| vm.state == "running")).await;

@@ -1,11 +1,11 @@
-//! The events are the same on every host.
+//! Every host serves the same event history.
 
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Api, Host, manifest};
 
 use super::{apply, instance, leader, sees_running, sees_servers};
 
-/// All that has happened behind an event.
+/// Returns all events after the event number `after`.
 async fn history(api: &Api, after: u64) -> Vec<proto::Event> {
     let request = proto::EventsRequest { after, ..proto::EventsRequest::default() };
     let mut replies = api.client().await.events(request).await.unwrap().into_inner();
@@ -22,7 +22,7 @@ fn of(events: &[proto::Event], instance: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_host_tells_the_same_history_and_a_worker_goes_on_with_it_at_another_server() {
+async fn every_host_serves_the_same_history_and_a_worker_resumes_it_from_another_server() {
     let mut hosts = Host::blank(["alpha", "beta", "gamma", "delta"]);
     for host in &mut hosts {
         host.servers.truncate(3);
@@ -53,7 +53,7 @@ async fn every_host_tells_the_same_history_and_a_worker_goes_on_with_it_at_anoth
     }
     assert!(events.iter().all(|event| event.instance == "more-0"), "{events:?}");
 
-    // The leader is asked first, so it is likely the one that told.
+    // A worker tries the leader first, so the leader probably served the stream.
     let stopped = leader(&status, &hosts);
     agents[stopped].take().unwrap().stop().await;
     drop(followed);

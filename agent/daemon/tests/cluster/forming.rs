@@ -1,4 +1,4 @@
-//! Blank hosts become a cluster.
+//! Cluster bootstrap from uninitialised hosts.
 
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Host, manifest, manifest_of};
@@ -7,13 +7,13 @@ use blixard_testkit::client::Client;
 use super::{PATIENCE, apply, cluster, leader, no_vm_runs_twice, node, sees_running, sees_whole, start};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_blank_hosts_become_one_cluster_whatever_order_they_start_in() {
+async fn three_uninitialised_hosts_form_one_cluster_in_any_start_order() {
     for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0]] {
         let hosts = Host::blank(["alpha", "beta", "gamma"]);
         let mut agents = Vec::new();
         for at in order {
             let agent = hosts[at].start();
-            // Each has found out what it is to do before the next one comes.
+            // Let each agent determine its role before the next one starts.
             let mut client = agent.client().await;
             let _ = client.status(proto::StatusRequest::default()).await;
             agents.push(agent);
@@ -39,7 +39,7 @@ async fn three_blank_hosts_become_one_cluster_whatever_order_they_start_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_host_alone_founds_its_cluster_and_answers_a_proposal_at_once() {
+async fn a_single_host_bootstraps_a_cluster_and_accepts_a_proposal_immediately() {
     let hosts = Host::blank(["alpha"]);
     let [agent] = start(&hosts).await;
     let begin = std::time::Instant::now();
@@ -52,7 +52,7 @@ async fn one_host_alone_founds_its_cluster_and_answers_a_proposal_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_proposal_on_any_node_is_answered_with_its_outcome() {
+async fn a_proposal_on_any_node_returns_its_outcome() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let agents = start(&hosts).await;
     for (agent, name) in agents.iter().zip(["a", "b", "c"]) {
@@ -60,12 +60,12 @@ async fn a_proposal_on_any_node_is_answered_with_its_outcome() {
         let applied = apply(agent, json.clone()).await.unwrap();
         assert_eq!(applied.result, "applied");
         assert_eq!(apply(agent, json).await.unwrap().result, "equal");
-        // Acknowledged here is known everywhere.
+        // A write that one node has acknowledged is visible on every node.
         for other in &agents {
             let heads = other.client().await.list_manifests(proto::ListManifestsRequest::default()).await.unwrap();
             assert_eq!(heads.into_inner().heads.last().unwrap().hash, applied.hash);
         }
-        // So is what comes of going back, which only the state knows.
+        // A rollback also returns its result, which only the state machine can compute.
         let mut client = agent.client().await;
         let back = async |client: &mut Client| {
             let request = proto::RollBackManifestRequest { from: "a test".to_owned() };
@@ -104,7 +104,7 @@ async fn replicas_spread_over_the_hosts_and_each_runs_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_was_away_while_others_joined_follows_one_of_those_when_it_leads() {
+async fn a_server_follows_a_leader_that_joined_while_it_was_down() {
     let mut hosts = Host::blank(["alpha", "beta", "gamma", "delta", "epsilon"]);
     for host in &mut hosts[..3] {
         host.servers.truncate(3);
@@ -118,7 +118,7 @@ async fn a_server_that_was_away_while_others_joined_follows_one_of_those_when_it
     let mut agents = [Some(alpha), Some(beta), Some(hosts[3].start()), Some(hosts[4].start())];
     let at = [0, 1, 3, 4];
     let mut leads = 0;
-    // A leader that stops hands over to any of the other three.
+    // A stopping leader transfers leadership to any of the other three servers.
     for _ in 0..20 {
         let all_vote = |status: &proto::StatusReply| cluster(status).servers == 5 && !cluster(status).leader.is_empty();
         leads = leader(&agents[2].as_ref().unwrap().sees("a leader of five", all_vote).await, &hosts);

@@ -1,4 +1,4 @@
-//! Agents of different builds in one cluster.
+//! Feature levels in a cluster with agents of different versions.
 
 use blixard_cluster::server::now;
 use blixard_cluster::wal::{Log, Replay};
@@ -15,7 +15,7 @@ use super::{apply, cluster, sees_running, sees_whole, start};
 
 const NEWEST: Level = Level::NEWEST;
 
-/// An agent from before the first level.
+/// An agent that supports only feature level 0.
 fn older() -> Traits {
     Traits { understands: Level(0), check_ticks: 1000, ..Traits::default() }
 }
@@ -44,7 +44,7 @@ async fn is_told_to_upgrade(host: &Host) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_level_rises_with_the_last_agent_that_is_upgraded_and_older_ones_stop() {
+async fn the_level_rises_when_the_last_agent_is_upgraded_and_older_agents_exit() {
     let mut hosts = of_older_agents();
     let [alpha, beta, gamma] = start(&hosts).await;
     sees_level(&alpha, 0).await;
@@ -55,7 +55,7 @@ async fn the_level_rises_with_the_last_agent_that_is_upgraded_and_older_ones_sto
     gamma.stop().await;
     (hosts[2].traits, hosts[2].zone) = (newer(), "b");
     let gamma = hosts[2].start();
-    // It says both at once.
+    // One registration reports both the label and the supported level.
     let is_registered = |node: &Node| node.worker.as_ref().is_some_and(|worker| worker.labels["zone"] == "b");
     gamma.sees("the newer gamma", |status| status.nodes.iter().any(is_registered)).await;
     for agent in [&beta, &gamma] {
@@ -81,7 +81,7 @@ async fn the_level_rises_with_the_last_agent_that_is_upgraded_and_older_ones_sto
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn until_the_level_rises_all_hosts_can_go_back_and_status_says_how_long() {
+async fn hosts_can_downgrade_until_the_level_rises_and_status_shows_the_deadline() {
     let mut hosts = of_older_agents();
     for host in &mut hosts {
         host.level_after = 3600;
@@ -109,7 +109,7 @@ async fn until_the_level_rises_all_hosts_can_go_back_and_status_says_how_long() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_blank_host_with_an_older_agent_is_told_to_upgrade() {
+async fn an_uninitialised_host_with_an_older_agent_must_upgrade_to_join() {
     let [mut alpha, mut beta] = Host::blank(["alpha", "beta"]);
     alpha.servers.pop();
     beta.traits = older();
@@ -130,7 +130,7 @@ fn open_log(host: &Host) -> (Log, Replay) {
     Log::open(&host.dir.path().join("data/raft/log")).unwrap()
 }
 
-/// Writes two entries into a host's log, behind this index, as if a quorum had committed them.
+/// Writes two entries to a host's WAL after index `after`, as if a quorum had committed them.
 fn commit(host: &Host, behind: u64, commands: [Vec<u8>; 2]) {
     let (mut log, replay) = open_log(host);
     let HardState { term, vote, .. } = replay.hard_state;
@@ -140,7 +140,7 @@ fn commit(host: &Host, behind: u64, commands: [Vec<u8>; 2]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_stops_at_a_log_entry_of_a_newer_one_and_applies_nothing_behind_it() {
+async fn an_agent_exits_at_a_log_entry_of_a_newer_version_and_applies_nothing_after_it() {
     let [alpha] = Host::blank(["alpha"]);
     let agent = alpha.start();
     agent.is_healthy().await;
@@ -158,7 +158,7 @@ async fn an_agent_stops_at_a_log_entry_of_a_newer_one_and_applies_nothing_behind
         assert!(stopped.contains(blixard_core::NEWER), "{stopped}");
     }
     assert_eq!(alpha.units.held().asked, Vec::<String>::new());
-    // An empty one in its place, and what is behind it takes effect.
+    // With the unreadable entry replaced by an empty one, the next entry is applied.
     commit(&alpha, last, [Vec::new(), readable]);
     sees_running(&alpha.start(), 1).await;
 }
@@ -167,7 +167,7 @@ async fn an_agent_stops_at_a_log_entry_of_a_newer_one_and_applies_nothing_behind
 async fn servers_and_workers_overcommit_once_the_level_rises_without_a_restart() {
     let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
     for host in &mut hosts {
-        // Continues the table `[resources]`.
+        // Appended to the `[resources]` table.
         (host.traits, host.tables) = (newer(), "cpu_overcommit = 4\n".to_owned());
     }
     hosts[0].traits.understands = Level(6);

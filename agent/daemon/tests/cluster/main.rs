@@ -1,4 +1,4 @@
-//! Agents that are one cluster, over real TLS, with real logs and stores; only their units are made up.
+//! In-process cluster tests with real TLS, WALs and stores. Only the systemd units are faked.
 
 mod backup;
 mod certificates;
@@ -35,10 +35,10 @@ use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Api, Host, wait_for};
 use tonic::Code;
 
-/// How long a proposal or a read may wait, as their errors say.
+/// The timeout of a proposal or read, as stated in their error messages.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Starts them, and waits until each sees all of them as servers, and nothing wrong.
+/// Starts all hosts, and waits until each reports a healthy cluster in which all are servers.
 async fn start<const N: usize>(hosts: &[Host; N]) -> [Agent; N] {
     let agents = hosts.each_ref().map(Host::start);
     for agent in &agents {
@@ -51,7 +51,7 @@ async fn sees_whole(agent: &Api, servers: usize) -> proto::StatusReply {
     sees_servers(agent, servers, servers).await
 }
 
-/// So many servers that vote, of so many nodes, and nothing wrong.
+/// Waits until the cluster is healthy and has this many voting servers and nodes.
 async fn sees_servers(agent: &Api, servers: usize, nodes: usize) -> proto::StatusReply {
     let whole = |status: &proto::StatusReply| {
         let voters = status.cluster.as_ref().is_some_and(|cluster| cluster.servers as usize == servers);
@@ -61,7 +61,7 @@ async fn sees_servers(agent: &Api, servers: usize, nodes: usize) -> proto::Statu
     agent.sees("a whole and healthy cluster", whole).await
 }
 
-/// The reason why a host is no member yet, once it has all of these words.
+/// Waits until the reason why a host has not joined contains all of `words`, and returns the reason.
 async fn waits_for(api: &Api, words: &[&str]) -> String {
     let mut client = api.client().await;
     wait_for(&format!("{words:?}"), async || match client.status(proto::StatusRequest::default()).await {
@@ -73,13 +73,13 @@ async fn waits_for(api: &Api, words: &[&str]) -> String {
     .await
 }
 
-/// A manifest, made the head by way of this agent.
+/// Applies a manifest through `agent`.
 async fn apply(agent: &Api, json: Vec<u8>) -> Result<proto::ApplyReply, tonic::Status> {
     let request = proto::ManifestRequest { json, from: "a test".to_owned() };
     agent.client().await.apply(request).await.map(tonic::Response::into_inner)
 }
 
-/// A status in which this many instances run, and no others are.
+/// Waits until there are exactly `count` instances and all are running.
 async fn sees_running(agent: &Api, count: usize) -> proto::StatusReply {
     let run = |status: &proto::StatusReply| {
         status.instances.len() == count && status.instances.iter().all(|vm| vm.state == "running")
@@ -99,13 +99,13 @@ fn instance<'a>(status: &'a proto::StatusReply, name: &str) -> Option<&'a proto:
     status.instances.iter().find(|instance| instance.name == name)
 }
 
-/// Where the leader is among these hosts.
+/// Returns the leader's index in `hosts`.
 fn leader<const N: usize>(status: &proto::StatusReply, hosts: &[Host; N]) -> usize {
     let leader = &cluster(status).leader;
     hosts.iter().position(|host| host.name == *leader).expect("the leader is one of them")
 }
 
-/// How many hosts run each instance.
+/// Asserts that no instance is active on more than one host.
 fn no_vm_runs_twice<const N: usize>(hosts: &[Host; N]) {
     let mut running: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for host in hosts {

@@ -1,4 +1,4 @@
-//! The manifest that a host carries: offered at start and on reload, held when it is an old one.
+//! A host's own manifest: offered at start and on reload, and left pending if it is outdated.
 
 use blixard_daemon::agent::Told;
 use blixard_proto::api::{AcceptManifestRequest, RollBackManifestRequest, StatusReply};
@@ -6,7 +6,7 @@ use blixard_testkit::agents::{Agent, Host, manifest, manifest_of, wait_for};
 
 use super::{apply, sees_whole, start};
 
-/// The declared VMs, by name, and how many manifests are held, once that is so.
+/// Waits until exactly `vms` are declared and the number of pending manifests is `pending`.
 async fn sees(agent: &Agent, vms: &[&str], held: usize) -> StatusReply {
     let wanted = |status: &StatusReply| {
         let declared = status.instances.iter().filter(|vm| vm.state != "stopping").map(|vm| vm.vm.as_str());
@@ -20,7 +20,7 @@ fn carry(host: &Host, vm: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_carried_manifest_is_applied_at_start_and_a_changed_one_on_reload() {
+async fn a_hosts_manifest_is_applied_at_start_and_on_reload() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     carry(&hosts[1], "a");
     let agents = start(&hosts).await;
@@ -28,14 +28,14 @@ async fn a_carried_manifest_is_applied_at_start_and_a_changed_one_on_reload() {
     carry(&hosts[1], "b");
     agents[1].tell(Told::Reload).await;
     sees(&agents[2], &["b"], 0).await;
-    // The same again changes nothing.
+    // Reloading the same manifest changes nothing.
     agents[1].tell(Told::Reload).await;
     sees_whole(&agents[1], 3).await;
     sees(&agents[1], &["b"], 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_carried_manifest_that_was_head_before_is_held_until_a_person_decides() {
+async fn a_previously_current_manifest_stays_pending_until_a_user_accepts_it() {
     let hosts = Host::blank(["alpha"]);
     carry(&hosts[0], "a");
     let [agent] = start(&hosts).await;
@@ -61,7 +61,7 @@ async fn a_carried_manifest_that_was_head_before_is_held_until_a_person_decides(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_authority_brings_an_old_manifest_back_on_reload_but_not_at_boot() {
+async fn an_authoritative_host_reapplies_an_old_manifest_on_reload_but_not_at_boot() {
     let [mut alpha] = Host::blank(["alpha"]);
     alpha.authority = true;
     carry(&alpha, "a");
@@ -85,7 +85,7 @@ async fn an_authority_brings_an_old_manifest_back_on_reload_but_not_at_boot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_carried_manifest_changes_nothing_and_the_next_good_one_is_taken() {
+async fn an_invalid_host_manifest_changes_nothing_and_the_next_valid_one_is_applied() {
     let hosts = Host::blank(["alpha"]);
     carry(&hosts[0], "a");
     let [agent] = start(&hosts).await;

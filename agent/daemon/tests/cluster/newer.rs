@@ -1,5 +1,4 @@
-//! Data that a newer agent has written and this one can't read: the agent says so, and advises nobody to give the data
-//! up.
+//! Unreadable data from a newer agent: the error says so, and does not advise discarding the data.
 
 use std::path::{Path, PathBuf};
 
@@ -8,17 +7,17 @@ use redb::{Database, TableDefinition};
 
 use super::copies::copy_of;
 
-/// Has the data in this directory be what a newer agent might leave.
+/// Modifies the data in a directory to look as if a newer agent had written it.
 type Change = fn(&Path);
 
-/// Has these bytes stand in a file from `at` on.
+/// Overwrites the bytes of `file` at offset `at`.
 fn overwrite(file: &Path, at: usize, with: &[u8]) {
     let mut bytes = std::fs::read(file).unwrap();
     bytes[at..at + with.len()].copy_from_slice(with);
     std::fs::write(file, bytes).unwrap();
 }
 
-/// A row of the store that is about the store itself.
+/// Writes a row to the store's `meta` table.
 fn put(dir: &Path, row: &str, value: &[u8]) {
     let database = Database::open(dir.join("state.redb")).unwrap();
     let transaction = database.begin_write().unwrap();
@@ -30,7 +29,7 @@ fn segment(dir: &Path) -> PathBuf {
     dir.join("log/0000000000000001.log")
 }
 
-/// A record of a kind that this agent doesn't know, behind the others, with the checksums that belong to it.
+/// Appends a record of an unknown type, with valid checksums, to the WAL.
 fn append_unknown_record(dir: &Path) {
     let mut bytes = std::fs::read(segment(dir)).unwrap();
     let place = [&bytes[20..28], &(bytes.len() as u64).to_le_bytes()].concat();
@@ -67,7 +66,7 @@ const CHANGES: [(&str, Change); 9] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_of_a_newer_agent_is_named_as_such_and_nobody_is_told_to_give_it_up() {
+async fn data_of_a_newer_agent_is_reported_as_such_and_not_as_corrupt() {
     let [alpha] = Host::blank(["alpha"]);
     let agent = alpha.start();
     agent.is_healthy().await;

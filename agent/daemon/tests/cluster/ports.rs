@@ -1,4 +1,4 @@
-//! A host whose port for metrics is taken.
+//! A host whose metrics port is already in use.
 
 use std::net::TcpListener;
 
@@ -19,7 +19,7 @@ fn names_beta(status: &StatusReply) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_status_on_each_host_names_a_worker_until_its_port_is_free() {
+async fn every_host_reports_a_workers_port_conflict_until_the_port_is_free() {
     let [mut alpha, mut beta] = Host::blank(["alpha", "beta"]);
     alpha.servers.pop();
     beta.servers.pop();
@@ -36,7 +36,7 @@ async fn the_status_on_each_host_names_a_worker_until_its_port_is_free() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn beside_an_older_agent_it_registers_and_tells_the_fault_once_the_level_rises() {
+async fn a_host_with_a_port_conflict_registers_at_an_older_level_and_reports_it_once_the_level_rises() {
     let [mut alpha, mut beta, gamma] = Host::blank(["alpha", "beta", "gamma"]);
     alpha.traits.understands = Level(5);
     let _taken = take_port(&mut beta);

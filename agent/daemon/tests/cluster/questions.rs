@@ -1,4 +1,4 @@
-//! Questions about an instance, which its host answers, whichever host is asked.
+//! Requests about an instance, which any host routes to the instance's host.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ async fn measure(api: &Api, instance: &str) -> Result<Option<u64>, Status> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_host_of_an_instance_answers_whichever_is_asked_or_it_is_said_why_it_does_not() {
+async fn an_instance_request_is_routed_to_its_host_or_fails_with_the_reason() {
     let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
     for (host, memory) in hosts.iter_mut().zip(1..) {
         host.servers.truncate(1);

@@ -1,4 +1,4 @@
-//! Clusters with and without a majority of their servers.
+//! Quorum loss and leadership transfer.
 
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use super::damage::log;
 use super::{PATIENCE, apply, cluster, instance, leader, no_vm_runs_twice, sees_running, sees_whole, start};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_a_proposal_and_a_read_end_in_clear_errors_and_status_says_so() {
+async fn without_a_quorum_proposals_and_reads_fail_clearly_and_status_reports_it() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let [alpha, beta, gamma] = start(&hosts).await;
     beta.stop().await;
@@ -31,7 +31,7 @@ async fn without_a_quorum_a_proposal_and_a_read_end_in_clear_errors_and_status_s
     assert_eq!(refused.code(), Code::DeadlineExceeded, "{refused}");
     assert!(refused.message().contains("no quorum"), "{refused}");
     assert!(begin.elapsed() < 4 * PATIENCE, "{:?}", begin.elapsed());
-    // After a while, who has to be mended is named, and what to do where that can't be.
+    // After a while, the status names the unreachable servers, and explains how to recover without them.
     let way_out = |text: &str| {
         let lost = ["beta (", "gamma ("].iter().all(|name| text.contains(name));
         lost && text.contains("of 3 servers alpha answers") && text.contains("`blixard cluster recover`")
@@ -41,7 +41,7 @@ async fn without_a_quorum_a_proposal_and_a_read_end_in_clear_errors_and_status_s
     assert!(way_out(refused.message()), "{refused}");
     assert!(!cluster(&status).confirmed, "nobody could confirm it");
 
-    // A stale question is answered all the same, by what this node knows.
+    // Stale reads are still served from this node's local state.
     let (mut client, freshness) = (alpha.client().await, proto::Freshness::Stale.into());
     let explain = proto::ExplainRequest { vm: "web".to_owned(), freshness };
     assert_eq!(client.explain(explain).await.unwrap_err().code(), Code::NotFound);
@@ -59,7 +59,7 @@ async fn without_a_quorum_a_proposal_and_a_read_end_in_clear_errors_and_status_s
     let known = client.status(proto::StatusRequest { freshness }).await.unwrap().into_inner();
     assert_eq!((known.nodes.len(), cluster(&known).confirmed), (3, false));
 
-    // One more makes a majority; what was refused has never taken effect.
+    // A second server restores the quorum. The refused proposal never took effect.
     let beta = hosts[1].start();
     let status = beta.sees("a quorum", |status| cluster(status).quorum && cluster(status).confirmed).await;
     assert_eq!(status.instances, []);
@@ -72,12 +72,12 @@ async fn without_a_quorum_a_proposal_and_a_read_end_in_clear_errors_and_status_s
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_that_waits_for_a_quorum_stops_when_it_is_told_to() {
+async fn an_agent_waiting_for_a_quorum_shuts_down_on_request() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     for agent in start(&hosts).await {
         agent.stop().await;
     }
-    // Its worker waits for the cluster, and its registration, too.
+    // Both the reconciler and the node's registration are waiting for the cluster.
     let alpha = hosts[0].start();
     alpha.sees("no quorum", |status| !cluster(status).quorum).await;
     alpha.stop().await;
@@ -85,8 +85,8 @@ async fn an_agent_that_waits_for_a_quorum_stops_when_it_is_told_to() {
 
 pub type Change = JoinHandle<Result<tonic::Response<proto::ApplyReply>, tonic::Status>>;
 
-/// A leader whose followers have ended, where it is among these hosts, and a change that is in its log alone. It leads on for
-/// longer than a change waits.
+/// Returns the hosts, the index and agent of a leader whose followers have stopped, and a proposal that is only in the
+/// leader's log. The leader keeps its role for longer than the proposal timeout.
 pub async fn left_alone() -> ([Host; 3], usize, Agent, Change) {
     let traits = Traits { election_ticks: 3000, ..Traits::default() };
     let hosts = Host::blank(["alpha", "beta", "gamma"]).map(|host| Host { traits: traits.clone(), ..host });
@@ -114,7 +114,7 @@ fn is_unknown(told: &tonic::Status) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_that_no_follower_takes_in_time_has_an_unknown_outcome_and_may_be_done_later() {
+async fn a_proposal_that_times_out_has_an_unknown_outcome_and_may_commit_later() {
     let (hosts, at, alone, change) = left_alone().await;
     is_unknown(&change.await.unwrap().unwrap_err());
     let _follower = hosts[(at + 1) % 3].start();
@@ -122,21 +122,21 @@ async fn a_change_that_no_follower_takes_in_time_has_an_unknown_outcome_and_may_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_that_is_under_way_when_its_agent_stops_has_an_unknown_outcome() {
+async fn a_proposal_in_flight_at_shutdown_has_an_unknown_outcome() {
     let (_hosts, _, alone, change) = left_alone().await;
     alone.stop().await;
     is_unknown(&change.await.unwrap().unwrap_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_is_told_to_stop_hands_leadership_over_first() {
+async fn a_leader_transfers_leadership_before_shutting_down() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     let status = sees_whole(agents[0].as_ref().unwrap(), 3).await;
     let (at, term) = (leader(&status, &hosts), cluster(&status).term);
     let follower = (at + 1) % 3;
     agents[at].take().unwrap().stop().await;
-    // By then somebody has stood for election because it was asked to, and not because it missed a leader.
+    // The transfer has already started an election, without waiting for an election timeout.
     let mut terms = Vec::new();
     for agent in agents.iter().flatten() {
         let at_once = proto::StatusRequest { freshness: proto::Freshness::Stale.into() };
@@ -151,7 +151,7 @@ async fn a_leader_that_is_told_to_stop_hands_leadership_over_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_goes_to_whom_a_person_names_on_whichever_host_they_ask() {
+async fn leadership_is_transferred_to_the_named_server_from_any_host() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     let transfer = async |asked: &Agent, name: &str| {
@@ -159,7 +159,7 @@ async fn leadership_goes_to_whom_a_person_names_on_whichever_host_they_ask() {
         asked.client().await.transfer_leader(request).await.map(|reply| reply.into_inner().leader)
     };
     let at = leader(&sees_whole(agents[0].as_ref().unwrap(), 3).await, &hosts);
-    // Asked of the leader, of whom is to lead, and of neither.
+    // Send the request to the leader, to the target, and to a third server.
     for (asks, leads) in [(at, (at + 1) % 3), ((at + 2) % 3, (at + 2) % 3), (at, (at + 1) % 3)] {
         let agent = agents[asks].as_ref().unwrap();
         assert_eq!(transfer(agent, hosts[leads].name).await.unwrap(), hosts[leads].name);
@@ -181,21 +181,21 @@ async fn leadership_goes_to_whom_a_person_names_on_whichever_host_they_ask() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_restart_no_unit_is_touched_before_the_cluster_has_answered() {
+async fn after_a_restart_no_unit_changes_before_the_cluster_confirms_the_state() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let [alpha, beta, gamma] = start(&hosts).await;
     apply(&gamma, manifest(&[("a", ""), ("b", ""), ("c", "")])).await.unwrap();
     let status = sees_running(&gamma, 3).await;
     let own = status.instances.iter().find(|vm| vm.node == "gamma").expect("replicas are spread").name.clone();
     gamma.stop().await;
-    // Meanwhile the others decide something that gamma can't know.
+    // Meanwhile, the other servers commit a change that gamma misses.
     let declared: Vec<_> = ["a", "b", "c"].into_iter().filter(|name| format!("{name}-0") != own).collect();
     let declared: Vec<_> = declared.into_iter().map(|name| (name, "")).collect();
     apply(&alpha, manifest(&declared)).await.unwrap();
     alpha.stop().await;
     beta.stop().await;
 
-    // By its own old state, gamma would stop the one and start the other.
+    // With its stale state, gamma would stop the stray VM and start the removed one.
     let held = || hosts[2].units.held();
     let stray = || "stray-0".parse().unwrap();
     let vm = held().observed.vms.remove(&own.parse().unwrap()).unwrap();
@@ -203,7 +203,7 @@ async fn after_a_restart_no_unit_is_touched_before_the_cluster_has_answered() {
     held().asked.clear();
     let gamma = hosts[2].start();
     for _ in 0..2 {
-        // Each answer takes as long as a read waits for a quorum.
+        // Each response takes as long as the read timeout.
         let status = gamma.sees("no quorum", |status| !cluster(status).quorum).await;
         assert!(instance(&status, &own).is_some(), "it knows no better");
         assert_eq!(held().asked, Vec::<String>::new());

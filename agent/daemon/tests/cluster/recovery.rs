@@ -1,4 +1,4 @@
-//! A cluster that has lost its majority for good, and begins anew with the data of one host.
+//! Recovery from the data of one host after a permanent loss of quorum.
 
 use blixard_core::types::Level;
 use blixard_core::unit::{ObservedVm, UnitPhase};
@@ -8,7 +8,7 @@ use blixard_testkit::agents::{Agent, Api, Host, manifest, wait_for};
 use super::removal::remove;
 use super::{apply, cluster, instance, leader, no_vm_runs_twice, node, sees_running, sees_servers, sees_whole, start};
 
-/// Makes a cluster of this host alone of what it has.
+/// Recovers a single-host cluster from this host's data. Returns the new epoch.
 fn recover(host: &Host) -> u64 {
     recovery::examine(host.config(), Level::NEWEST).unwrap().recover().unwrap().number
 }
@@ -28,7 +28,7 @@ async fn is_absent(agent: &Api, names: &[&str]) {
         .await;
 }
 
-/// Three hosts with a VM each, of which the first two end; the second of them is left to be recovered.
+/// Starts three hosts with one VM each, and stops the first two agents.
 async fn lost() -> ([Host; 3], [Option<Agent>; 3]) {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
@@ -43,7 +43,7 @@ async fn lost() -> ([Host; 3], [Option<Agent>; 3]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_survivor_goes_on_alone_and_starts_nothing_before_each_other_is_dead_or_has_rejoined() {
+async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoined() {
     let (hosts, [.., gamma]) = lost().await;
     assert_eq!(recover(&hosts[1]), 2);
     hosts[1].units.held().asked.clear();
@@ -57,7 +57,7 @@ async fn a_survivor_goes_on_alone_and_starts_nothing_before_each_other_is_dead_o
     let held = |status: &_| reason(status).is_some_and(|reason| reason.contains("may still run on alpha, gamma"));
     beta.sees("why it waits", held).await;
 
-    // An old member is refused, and what it runs is left alone.
+    // A member of the old epoch is refused, and its VMs keep running.
     let old = units(&hosts[2]);
     let gamma = gamma.unwrap();
     let is_told = |status: &blixard_proto::api::StatusReply| {
@@ -73,7 +73,7 @@ async fn a_survivor_goes_on_alone_and_starts_nothing_before_each_other_is_dead_o
     is_absent(&beta, &["gamma"]).await;
     assert_eq!(hosts[1].units.held().asked, Vec::<String>::new(), "gamma may run it");
 
-    // It has a VM that the survivor has never heard of: that one is stopped, and what is placed there runs on.
+    // gamma runs a VM that the survivor does not know. That VM is stopped, and the VMs placed on gamma keep running.
     let stray = || "stray-0".parse().unwrap();
     hosts[2].units.change(|held| {
         let vm = held.observed.vms.values().next().unwrap().clone();
@@ -93,7 +93,7 @@ async fn a_survivor_goes_on_alone_and_starts_nothing_before_each_other_is_dead_o
     assert_eq!((cluster(&status).epoch, &*cluster(&status).renewal), (2, "recovered"));
     assert_eq!(node(&status, "gamma").id, id, "it is the node that it was");
 
-    // A host that was made anew takes its name as ever.
+    // A reinstalled host joins under its old name as usual.
     let mut hosts = hosts;
     hosts[0].dir = tempfile::tempdir().unwrap();
     let alpha = hosts[0].start();
@@ -101,7 +101,7 @@ async fn a_survivor_goes_on_alone_and_starts_nothing_before_each_other_is_dead_o
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_of_an_earlier_epoch_is_told_how_to_rejoin_and_rejoins_as_often_as_there_is_a_new_one() {
+async fn a_node_of_an_earlier_epoch_rejoins_after_each_recovery() {
     let (hosts, [.., gamma]) = lost().await;
     gamma.unwrap().stop().await;
     for epoch in 2..4 {
@@ -124,7 +124,7 @@ async fn a_node_of_an_earlier_epoch_is_told_how_to_rejoin_and_rejoins_as_often_a
             agent.stop().await;
         }
     }
-    // A host that gives up data of the present epoch can't rejoin: it may have given its vote in it.
+    // A host that discards data of the current epoch cannot rejoin, because it may have voted in that epoch.
     recovery::rejoin(&hosts[2].config()).unwrap();
     let (_alpha, _beta, gamma) = (hosts[0].start(), hosts[1].start(), hosts[2].start());
     let mut client = gamma.client().await;
@@ -137,7 +137,7 @@ async fn a_node_of_an_earlier_epoch_is_told_how_to_rejoin_and_rejoins_as_often_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_in_the_survivors_log_is_kept() {
+async fn uncommitted_entries_in_the_survivors_log_are_kept() {
     let (hosts, at, alone, change) = super::quorum::left_alone().await;
     change.await.unwrap().unwrap_err();
     alone.stop().await;
@@ -152,7 +152,7 @@ async fn what_is_in_the_survivors_log_is_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_recovered_is_refused_and_left_as_it_was() {
+async fn an_impossible_recovery_is_refused_and_changes_nothing() {
     let [mut alpha, beta] = Host::blank(["alpha", "beta"]);
     alpha.servers.pop();
     let refused = |host: &Host, understands| match recovery::examine(host.config(), understands) {
@@ -178,7 +178,7 @@ async fn what_cannot_be_recovered_is_refused_and_left_as_it_was() {
         matches!(&kept, Err(error @ RecoveryError::Kept { .. }) if error.to_string().contains("cut short")),
         "{kept:?}"
     );
-    // A host that waits to become a member has nothing to recover.
+    // A host that has not joined yet has nothing to recover.
     let waiting = beta.start();
     waiting.client().await;
     waiting.stop().await;
@@ -188,13 +188,13 @@ async fn what_cannot_be_recovered_is_refused_and_left_as_it_was() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recovery_that_a_crash_cut_short_leaves_the_old_cluster_or_the_new_one() {
+async fn an_interrupted_recovery_leaves_either_the_old_or_the_new_cluster() {
     let [mut alpha, _] = Host::blank(["alpha", "beta"]);
     alpha.servers.pop();
     let agent = alpha.start();
     agent.is_healthy().await;
     agent.stop().await;
-    // Cut short before it was whole; the exchange is one step.
+    // Simulate a crash before the new data is complete. The final swap is atomic.
     let unfinished = alpha.dir.path().join("data/raft.unfinished");
     std::fs::create_dir(&unfinished).unwrap();
     std::fs::write(unfinished.join("state.redb"), b"half a store").unwrap();

@@ -1,4 +1,4 @@
-//! Hosts that may not take part, or not yet.
+//! Hosts that are refused when they start or try to join.
 
 use std::net::TcpListener;
 
@@ -8,15 +8,15 @@ use blixard_testkit::agents::Host;
 use super::{cluster, node, sees_servers, start, waits_for};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reinstalled_host_is_refused_its_old_name_and_founds_nothing() {
+async fn a_reinstalled_host_is_refused_its_old_name_and_does_not_bootstrap() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let [alpha, beta, gamma] = start(&hosts).await;
-    // The first of the list: it is the one that may found.
+    // alpha is first in the server list, so it is the host that may bootstrap.
     alpha.stop().await;
     std::fs::remove_dir_all(hosts[0].dir.path().join("data")).unwrap();
     let again = hosts[0].start();
     waits_for(&again, &["alpha", "taken by another host", "blixard node replace alpha"]).await;
-    // Nor while it reaches nobody.
+    // It does not bootstrap while the other servers are unreachable either.
     again.stop().await;
     beta.stop().await;
     gamma.stop().await;
@@ -39,7 +39,7 @@ async fn a_host_with_data_of_another_cluster_is_refused_with_both_named() {
     for word in [&*ids[0], &*ids[1], "alpha@", &path, "move that directory away"] {
         assert!(refused.contains(word), "{word}: {refused}");
     }
-    // As it was, it goes on.
+    // With its original configuration, the host starts normally.
     other.servers.remove(0);
     assert_eq!(cluster(&other.start().is_healthy().await).id, ids[1]);
 }
@@ -57,7 +57,7 @@ async fn a_host_with_data_of_another_name_is_refused_with_both_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_with_another_secret_neither_founds_nor_joins_and_names_the_secret_file() {
+async fn a_host_with_the_wrong_secret_neither_bootstraps_nor_joins_and_names_the_secret_file() {
     let mut hosts = Host::blank(["alpha", "beta"]);
     hosts[1].secret = "another secret of thirty-two bytes";
     let agents = hosts.each_ref().map(Host::start);
@@ -71,7 +71,7 @@ async fn a_host_with_another_secret_neither_founds_nor_joins_and_names_the_secre
     for agent in [&alpha, &beta] {
         sees_servers(agent, 1, 2).await;
     }
-    // One that joins later is no better off.
+    // A host that joins later with the wrong secret is refused too.
     beta.stop().await;
     let [mut gamma] = Host::blank(["gamma"]);
     gamma.servers.splice(0..0, hosts[0].servers.clone());
@@ -92,7 +92,7 @@ async fn a_secret_file_that_is_missing_or_too_short_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_lists_other_servers_is_told_so() {
+async fn a_mismatched_server_list_is_reported() {
     let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
     hosts[1].servers.swap(0, 1);
     let (alpha, beta) = (hosts[0].start(), hosts[1].start());

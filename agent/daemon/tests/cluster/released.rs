@@ -1,4 +1,4 @@
-//! Data that released agents have left: this one opens all of it, and makes the same bytes of the same log.
+//! Compatibility with data from released versions: all of it opens, and replaying a log yields the same bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -19,34 +19,34 @@ use blixard_host::volumes::backup_store::Backups;
 use blixard_testkit::agents::Host;
 
 const SERVERS: [&str; 2] = ["beta", "gamma"];
-/// Ticks within which two servers elect one of them, and agree.
+/// Maximum number of ticks for two servers to elect a leader and converge.
 const MAX_TICKS: u32 = 1_000;
 
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
 
-/// The folder of each release.
+/// Returns the fixture directory of each release.
 fn releases() -> Vec<PathBuf> {
     let entries = std::fs::read_dir(RELEASES).unwrap().map(|entry| entry.unwrap().path());
     entries.filter(|path| path.is_dir()).collect()
 }
 
-/// That of the first one.
+/// Returns the fixture directory of the first release.
 fn first() -> PathBuf {
     Path::new(RELEASES).join("1")
 }
 
-/// That of the release with feature level 6.
+/// Returns the fixture directory of the release with feature level 6.
 fn sixth() -> PathBuf {
     Path::new(RELEASES).join("6")
 }
 
-/// A host of this name, with the cluster's secret.
+/// Returns an uninitialised host with the fixture cluster's secret.
 fn blank(name: &'static str) -> Host {
     let [host] = Host::blank([name]);
     Host { secret: "only-for-tests-0123456789abcdef0123456789abcdef", ..host }
 }
 
-/// A host with a copy of what the server of this name has left.
+/// Returns a host with a copy of the named server's data.
 fn host(release: &Path, name: &'static str) -> Host {
     let host = blank(name);
     let data = host.dir.path().join("data");
@@ -64,7 +64,7 @@ fn open_store(host: &Host) -> Store {
     Store::open(&host.dir.path().join("data/raft/state.redb")).unwrap().expect("it is there")
 }
 
-/// Rows as they were written.
+/// Raw table rows, as stored.
 #[derive(Default, PartialEq)]
 struct Rows(BTreeMap<(Table, Vec<u8>), Vec<u8>>);
 
@@ -84,7 +84,7 @@ impl Rows {
         State::from_rows(self.0.iter().map(|((table, key), value)| (*table, key, value))).unwrap()
     }
 
-    /// Names the rows that are others, since all of them are too many to read.
+    /// Asserts equality. Prints only the keys that differ, because the full set is too large to read.
     fn are(&self, expected: &Self, whose: &str) {
         let keys = self.0.keys().chain(expected.0.keys());
         let others: BTreeSet<_> = keys.filter(|key| self.0.get(key) != expected.0.get(key)).collect();
@@ -92,7 +92,7 @@ impl Rows {
     }
 }
 
-/// The rows of both stores and of the backup, and the last log entry that is in each.
+/// Returns the rows of both stores and of the backup, each with the position of its last applied entry.
 fn released(release: &Path) -> [(&'static str, Rows, Position); 3] {
     let [beta, gamma] = SERVERS.map(|name| {
         let Loaded { rows, checkpoint, .. } = open_store(&host(release, name)).load().unwrap();
@@ -103,9 +103,9 @@ fn released(release: &Path) -> [(&'static str, Rows, Position); 3] {
     [beta, gamma, ("the backup", rows, head.position)]
 }
 
-/// Old and new servers of one cluster compare their states, byte by byte.
+/// Old and new servers in one cluster compare their states byte for byte.
 #[test]
-fn a_state_of_released_rows_gives_back_every_byte_of_them() {
+fn released_rows_round_trip_byte_for_byte() {
     for (whose, rows, _) in releases().iter().flat_map(|release| released(release)) {
         assert!(rows.0.len() > 30, "{whose} has {} rows", rows.0.len());
         Rows::of(&rows.state()).are(&rows, whose);
@@ -113,9 +113,9 @@ fn a_state_of_released_rows_gives_back_every_byte_of_them() {
 }
 
 #[test]
-fn a_released_log_makes_the_rows_that_it_made_then() {
+fn replaying_a_released_log_yields_the_released_rows() {
     for release in releases() {
-        // It begins with the cluster's first entry, and has all that the others had.
+        // beta's log starts at the cluster's first entry, and contains all entries of the other servers.
         let (_, Replay { base, entries, .. }) = open_log(&host(&release, "beta"));
         assert_eq!(base, Position::default());
         let log = Recovered { base, entries, ..Recovered::default() };
@@ -129,7 +129,7 @@ fn a_released_log_makes_the_rows_that_it_made_then() {
     }
 }
 
-/// All that was declared, submitted and created.
+/// Asserts that the state has everything that was declared, submitted and created in the first release.
 fn is_whole(state: &State) {
     let names: Vec<String> = state.instances().keys().map(ToString::to_string).collect();
     assert_eq!(names, ["db-0", "db-1", "solo-0", "web-0", "web-1"]);
@@ -148,7 +148,7 @@ fn is_whole(state: &State) {
     let token: TokenId = "854d3b66ab099126".parse().unwrap();
     assert!(state.tokens().contains_key(&token), "{:?}", state.tokens());
 
-    // As the released agent computed it.
+    // The hash that the released agent computed.
     let head = state.head().unwrap().hash;
     assert_eq!(head.to_string(), "580d64ced0e311b8987ae39f2ef77a379c53bd5a2f08e31657ae699449e25ceb");
     let manifest = Manifest::parse(&std::fs::read(first().join("manifest.json")).unwrap()).unwrap();
@@ -160,7 +160,7 @@ fn is_whole(state: &State) {
     assert!(events.contains(&("fenced", "its lease of epoch 1 has ended".to_owned())), "{events:?}");
 }
 
-/// Checks that the state has all that the release with feature level 6 was given.
+/// Asserts that the state has everything that was created in the release with feature level 6.
 fn is_whole_at_level_6(state: &State) {
     let names: Vec<String> = state.instances().keys().map(ToString::to_string).collect();
     assert_eq!(names, ["app-0", "db-0", "solo-0", "web-0", "web-1"]);
@@ -169,7 +169,7 @@ fn is_whole_at_level_6(state: &State) {
     assert_eq!(state.head().unwrap().manifest.as_ref(), Some(&manifest));
     assert_eq!(state.held().len(), 1);
 
-    // The first IPv6 address is that of the network: a running VM keeps it, whatever later levels assign.
+    // The first IPv6 address is the network address. A running VM keeps it, whatever later levels would assign.
     let web = &state.instances()[&"web-0".parse().unwrap()];
     let addresses: Vec<_> = web.given()[0].ips.iter().map(ToString::to_string).collect();
     assert_eq!(addresses, ["192.168.1.200", "fd00::"]);
@@ -221,7 +221,7 @@ fn the_files_of_a_host_of_level_6_are_read() {
 }
 
 #[test]
-fn all_that_released_servers_knew_is_in_their_data_and_in_the_backup() {
+fn servers_and_the_backup_of_the_first_release_keep_all_data() {
     for name in SERVERS {
         let survivor = recovery::examine(host(&first(), name).config(), Level::NEWEST).unwrap();
         assert!(survivor.cluster().to_string().starts_with("9461f712"));
@@ -231,9 +231,9 @@ fn all_that_released_servers_knew_is_in_their_data_and_in_the_backup() {
     is_whole(recovery::examine_backup(&backup, blank("alpha").config(), Level::NEWEST).unwrap().state());
 }
 
-/// A server without its connections: the addresses in the data are those of hosts that are gone.
+/// A server without a transport, because the addresses in the data belong to hosts that no longer exist.
 struct Server {
-    /// Its disk.
+    /// Keeps the data directory alive.
     _host: Host,
     id: RaftId,
     driver: Driver,
@@ -252,7 +252,7 @@ impl Server {
         Self { _host: host, id, driver, log, state: rows.finish().unwrap() }
     }
 
-    /// Does all that raft wants done; the messages that it has for others.
+    /// Processes all pending Raft work, and returns the outgoing messages.
     fn turns(&mut self) -> Vec<Message> {
         let mut messages = Vec::new();
         while let Some(turn) = self.driver.turn() {
@@ -275,13 +275,13 @@ impl Server {
     }
 }
 
-/// Lets time pass until both have applied the same entries, behind `index`, and one of them leads: which one.
+/// Ticks both servers until one leads and both have applied the same entries past `index`. Returns the leader's index.
 fn agree(servers: &mut [Server; 2], index: u64) -> usize {
     for _ in 0..MAX_TICKS {
         for at in 0..2 {
             servers[at].driver.tick();
             for message in servers[at].turns() {
-                // The third one is lost.
+                // Messages to the third server are dropped.
                 if let Some(to) = servers.iter_mut().find(|server| server.id.0 == message.to) {
                     to.driver.step(message).unwrap();
                 }
@@ -298,7 +298,7 @@ fn agree(servers: &mut [Server; 2], index: u64) -> usize {
 }
 
 #[test]
-fn two_released_servers_go_on_as_a_quorum_and_stay_equal() {
+fn two_released_servers_resume_as_a_quorum_and_stay_consistent() {
     resume_as_quorum(&first(), is_whole, "db");
     resume_as_quorum(&sixth(), is_whole_at_level_6, "solo");
 }

@@ -1,4 +1,4 @@
-//! Nodes leave the cluster: alive, dead, or the leader itself.
+//! Node removal: live nodes, dead nodes and the leader.
 
 use blixard_proto::api::{RemoveNodeReply, RemoveNodeRequest, StatusReply};
 use blixard_testkit::agents::{Agent, Api, Host, manifest};
@@ -11,7 +11,7 @@ pub async fn remove(asked: &Api, name: &str, dead: bool) -> Result<RemoveNodeRep
     asked.client().await.remove_node(request).await.map(tonic::Response::into_inner)
 }
 
-/// An agent whose host was removed ends, and says so.
+/// Asserts that the agent exits with an error saying that its host was removed.
 pub async fn is_told(agent: Agent) {
     let ended = agent.ended().await.unwrap_err();
     assert!(
@@ -24,7 +24,7 @@ pub async fn falls_silent(asked: &Api, name: &str) {
     asked.sees("that it is silent", |status| !node(status, name).alive).await;
 }
 
-/// Three hosts with a VM each, and where the leader is.
+/// Starts three hosts with one VM each. Also returns the leader's index.
 async fn three() -> ([Host; 3], [Option<Agent>; 3], usize) {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let agents = start(&hosts).await;
@@ -35,7 +35,7 @@ async fn three() -> ([Host; 3], [Option<Agent>; 3], usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_removed_gives_up_what_it_runs_and_its_vote_and_ends() {
+async fn a_removed_node_hands_over_its_vms_and_its_vote_and_exits() {
     for of_leader in [false, true] {
         let (hosts, mut agents, at) = three().await;
         let (goes, stays) = if of_leader { (at, (at + 1) % 3) } else { ((at + 1) % 3, at) };
@@ -48,20 +48,20 @@ async fn a_node_that_is_removed_gives_up_what_it_runs_and_its_vote_and_ends() {
         sees_running(asked, 3).await;
         no_vm_runs_twice(&hosts);
         assert!(hosts[goes].units.held().observed.vms.is_empty());
-        // It is told again as often as it comes back.
+        // The agent exits with the same error on every restart.
         is_told(hosts[goes].start()).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_node_is_removed_and_its_vms_start_elsewhere_at_a_persons_word() {
+async fn removing_a_dead_node_starts_its_vms_elsewhere() {
     let (mut hosts, mut agents, at) = three().await;
     let dead = (at + 1) % 3;
     let name = hosts[dead].name;
     agents[dead].take().unwrap().stop().await;
     let asked = agents[at].as_ref().unwrap();
     let answers = remove(asked, name, true).await;
-    // It may have fallen silent by now.
+    // The node may already count as unreachable.
     if let Err(refused) = answers {
         assert!(refused.message().contains("answers, so it isn't dead"), "{refused}");
         falls_silent(asked, name).await;
@@ -76,7 +76,7 @@ async fn a_dead_node_is_removed_and_its_vms_start_elsewhere_at_a_persons_word() 
     is_told(hosts[dead].start()).await;
     no_vm_runs_twice(&hosts);
 
-    // The host is made anew, and takes its name again.
+    // The host is reinstalled, and joins again under the same name.
     hosts[dead].dir = tempfile::tempdir().unwrap();
     let again = hosts[dead].start();
     let status = sees_whole(&again, 3).await;
@@ -85,7 +85,7 @@ async fn a_dead_node_is_removed_and_its_vms_start_elsewhere_at_a_persons_word() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removal_that_would_cost_the_quorum_is_refused() {
+async fn a_removal_that_would_break_the_quorum_is_refused() {
     let (hosts, mut agents, at) = three().await;
     let [silent, other] = [(at + 1) % 3, (at + 2) % 3];
     agents[silent].take().unwrap().stop().await;

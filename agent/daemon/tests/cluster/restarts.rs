@@ -1,4 +1,4 @@
-//! Agents that end, well or badly, and come back with their data.
+//! Agents that stop and restart with their existing data.
 
 use blixard_proto::api::{RunTaskRequest, StatusReply};
 use blixard_testkit::agents::{Host, manifest};
@@ -6,7 +6,7 @@ use blixard_testkit::agents::{Host, manifest};
 use super::{apply, cluster, instance, leader, no_vm_runs_twice, node, sees_running, sees_whole, start};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_that_starts_again_with_its_data_is_the_same_node_and_leaves_its_vms_alone() {
+async fn a_restarted_agent_keeps_its_node_id_and_does_not_touch_its_vms() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     let first = agents[0].as_ref().unwrap();
@@ -27,18 +27,18 @@ async fn an_agent_that_starts_again_with_its_data_is_the_same_node_and_leaves_it
     no_vm_runs_twice(&hosts);
 }
 
-/// Whether the log of a host still begins where it once began.
+/// Returns whether a host's WAL still has its first segment.
 fn has_its_first_segment(host: &Host) -> bool {
     host.dir.path().join("data/raft/log/0000000000000001.log").exists()
 }
 
-/// A task that no host has room for, almost as large as one may be.
+/// Returns a task request near the size limit that no host has the capacity to run.
 fn large() -> RunTaskRequest {
     RunTaskRequest { command: vec!["x".repeat(60_000)], cpus: 1_000_000, memory_mib: 1, ..Default::default() }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_was_away_for_longer_than_the_log_reaches_back_gets_a_snapshot() {
+async fn a_host_that_lags_behind_the_compacted_log_gets_a_snapshot() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let [alpha, beta, gamma] = start(&hosts).await;
     gamma.stop().await;
@@ -57,7 +57,7 @@ async fn a_host_that_was_away_for_longer_than_the_log_reaches_back_gets_a_snapsh
     assert_eq!(heads.into_inner().heads.last().unwrap().hash, head);
     assert!(!has_its_first_segment(&hosts[2]), "it was brought there entry by entry");
 
-    // It is as good as any other: with it and one more the cluster goes on, and it comes back by itself.
+    // gamma is a full server: it forms a quorum with one other server, and restarts from its own data.
     beta.stop().await;
     apply(&gamma, manifest(&[("web", ""), ("db", "")])).await.unwrap();
     gamma.stop().await;
@@ -67,7 +67,7 @@ async fn a_host_that_was_away_for_longer_than_the_log_reaches_back_gets_a_snapsh
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_changed_capacity_and_changed_labels_are_taken_over_after_a_restart() {
+async fn changed_capacity_and_labels_take_effect_after_a_restart() {
     let mut hosts = Host::blank(["alpha"]);
     let [agent] = start(&hosts).await;
     apply(&agent, manifest(&[("web", r#", "requires": { "zone": "b" }, "diskMiB": 1000"#)])).await.unwrap();
@@ -86,7 +86,7 @@ async fn a_changed_capacity_and_changed_labels_are_taken_over_after_a_restart() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_starts_again_rejoins_without_an_election_of_its_own() {
+async fn a_restarted_server_rejoins_without_an_election() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     let status = sees_whole(agents[0].as_ref().unwrap(), 3).await;

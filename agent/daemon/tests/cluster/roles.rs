@@ -1,4 +1,4 @@
-//! The choice of servers, and the life of a host that isn't one.
+//! Server selection, and the lifecycle of workers.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use tonic::Code;
 use super::removal::remove;
 use super::{apply, cluster, instance, no_vm_runs_twice, node, sees_running, sees_servers, sees_whole, start};
 
-/// A VM that only the host of this zone may run.
+/// Returns a VM that only the host in `zone` may run.
 fn of_zone(name: &str, zone: &str) -> (String, String) {
     (name.to_owned(), format!(r#", "requires": {{ "zone": "{zone}" }}"#))
 }
@@ -22,7 +22,7 @@ fn declared(cluster: &str, vms: &[(String, String)]) -> Vec<u8> {
     manifest_of(cluster, &vms)
 }
 
-/// Hosts of which the first three list each other, each in the zone of its name; the others are listed nowhere.
+/// Returns hosts that all list the first three as servers. Each host's zone is its name.
 fn hosts<const N: usize>(names: [&'static str; N]) -> [Host; N] {
     let mut hosts = Host::blank(names);
     for host in &mut hosts {
@@ -37,7 +37,7 @@ async fn has_role(asked: &Api, name: &str, role: &str) -> StatusReply {
     asked.sees(&format!("{name} as a {role}"), is_it).await
 }
 
-/// Three servers and a worker, which runs a VM of its own.
+/// Starts three servers and a worker, with one VM on the worker.
 async fn three_and_one(cluster: &str) -> ([Host; 4], [Option<Agent>; 4]) {
     let hosts = hosts(["alpha", "beta", "gamma", "delta"]);
     let [alpha, beta, gamma] = [0, 1, 2].map(|at| hosts[at].start());
@@ -60,13 +60,13 @@ fn has_log(host: &Host) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fourth_host_is_a_worker_that_holds_no_log_runs_vms_and_answers_questions() {
+async fn a_fourth_host_is_a_worker_that_has_no_wal_runs_vms_and_serves_requests() {
     let (hosts, agents) = three_and_one("").await;
     let [alpha, .., delta] = agents.each_ref().map(|agent| agent.as_ref().unwrap());
     let status = has_role(delta, "delta", "worker").await;
     assert_eq!((instance(&status, "own-0").unwrap().node.as_str(), has_log(&hosts[3])), ("delta", false));
     assert_ne!(cluster(&status).answered_by, "delta");
-    // A worker answers each question as a server does, streams and refusals too.
+    // A worker serves every request as a server does, including streams and errors.
     let mut client = delta.client().await;
     let unknown = proto::ExplainRequest { vm: "nothing".to_owned(), ..Default::default() };
     assert_eq!(client.explain(unknown).await.unwrap_err().code(), Code::NotFound);
@@ -88,7 +88,7 @@ async fn a_fourth_host_is_a_worker_that_holds_no_log_runs_vms_and_answers_questi
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_takes_a_lost_servers_place_and_the_old_one_returns_as_a_worker() {
+async fn a_worker_replaces_a_lost_server_which_returns_as_a_worker() {
     let (hosts, mut agents) = three_and_one(r#""replaceServersAfterSeconds": 10"#).await;
     agents[2].take().unwrap().stop().await;
     let [alpha, _, _, delta] = agents.each_ref().map(Option::as_ref);
@@ -98,7 +98,7 @@ async fn a_worker_takes_a_lost_servers_place_and_the_old_one_returns_as_a_worker
     let status = alpha.sees("gamma's vote gone", replaced).await;
     assert!(!node(&status, "gamma").alive);
     assert!(has_log(&hosts[3]));
-    // Its VM has not noticed.
+    // The promotion did not affect delta's VM.
     assert_eq!(asked_of(&hosts[3]), ["start own-0"]);
     assert_eq!(
         instance(&delta.sees("its VM", |status| !status.instances.is_empty()).await, "own-0").unwrap().state,
@@ -116,7 +116,7 @@ async fn a_worker_takes_a_lost_servers_place_and_the_old_one_returns_as_a_worker
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn from_one_host_to_five_servers_and_back_to_one_host_every_write_is_taken() {
+async fn no_write_is_lost_while_scaling_from_one_host_to_five_servers_and_back() {
     let names = ["alpha", "beta", "gamma", "delta", "epsilon"];
     let mut hosts = hosts(names);
     for host in &mut hosts {
@@ -124,7 +124,7 @@ async fn from_one_host_to_five_servers_and_back_to_one_host_every_write_is_taken
     }
     let alpha = hosts[0].start();
     sees_whole(&alpha, 1).await;
-    // So many during each change, spread over it, as no more than a thousand may wait in all.
+    // Limit and pace the writes during each change, because at most 1000 tasks may be pending.
     let (written, room) = (AtomicU32::new(0), Semaphore::new(0));
     let begin_change = || room.add_permits(60);
     let writes = async {
@@ -135,7 +135,7 @@ async fn from_one_host_to_five_servers_and_back_to_one_host_every_write_is_taken
             pace.tick().await;
             room.acquire().await.unwrap().forget();
             let command = vec![format!("write-{}", written.load(Ordering::Relaxed))];
-            // More than any host has: it waits for ever.
+            // More CPUs than any host has, so the task stays pending.
             client
                 .run_task(proto::RunTaskRequest { command, cpus: 1_000_000, memory_mib: 1, ..Default::default() })
                 .await
@@ -188,7 +188,7 @@ async fn from_one_host_to_five_servers_and_back_to_one_host_every_write_is_taken
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_is_declared_a_worker_becomes_one_and_another_gets_its_vote() {
+async fn a_server_reconfigured_as_a_worker_is_demoted_and_replaced() {
     let (mut hosts, mut agents) = three_and_one("").await;
     let before = has_role(agents[0].as_ref().unwrap(), "delta", "worker").await;
     agents[1].take().unwrap().stop().await;
@@ -201,7 +201,7 @@ async fn a_host_that_is_declared_a_worker_becomes_one_and_another_gets_its_vote(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_comes_back_when_all_servers_that_it_knew_are_workers() {
+async fn a_worker_reconnects_when_all_servers_that_it_knew_have_become_workers() {
     let mut hosts = hosts(["alpha", "beta", "gamma", "delta", "epsilon", "zeta", "eta"]);
     hosts[6].role = "worker";
     let mut agents = Vec::from([0, 1, 2].map(|at| Some(hosts[at].start())));
@@ -217,7 +217,7 @@ async fn a_worker_comes_back_when_all_servers_that_it_knew_are_workers() {
         let three = |status: &StatusReply| cluster(status).servers == 3;
         agents[3].as_ref().unwrap().sees("three servers", three).await;
     }
-    // The first of all can't be declared one; it leaves.
+    // The bootstrap host cannot be configured as a worker, so remove it.
     let asked = agents[3].as_ref().unwrap();
     let request = proto::RemoveNodeRequest { name: "alpha".to_owned(), dead: false, abandon_volumes: false };
     asked.client().await.remove_node(request).await.unwrap();
@@ -232,7 +232,7 @@ async fn a_worker_comes_back_when_all_servers_that_it_knew_are_workers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_to_which_none_of_the_servers_is_left_that_it_knew_comes_back_by_those_that_are_configured() {
+async fn a_worker_reconnects_through_configured_servers_when_all_known_servers_are_gone() {
     let [founder, mut other, mut worker] = Host::blank(["alpha", "beta", "gamma"]);
     (other.servers, worker.servers) = (founder.servers[..2].to_vec(), founder.servers[..1].to_vec());
     worker.role = "worker";
@@ -248,7 +248,7 @@ async fn a_worker_to_which_none_of_the_servers_is_left_that_it_knew_comes_back_b
     sees_servers(&worker.start(), 1, 2).await;
 }
 
-/// Six hosts, the third of which was a server and is off; another one has taken its place.
+/// Starts six hosts, and stops the server gamma. Returns once gamma has been replaced as a server.
 async fn without_gamma() -> ([Host; 6], [Agent; 5]) {
     let hosts = hosts(["alpha", "beta", "gamma", "delta", "epsilon", "zeta"]);
     let [alpha, beta, gamma] = [0, 1, 2].map(|at| hosts[at].start());
@@ -262,14 +262,14 @@ async fn without_gamma() -> ([Host; 6], [Agent; 5]) {
     (hosts, [alpha, beta, delta, epsilon, zeta])
 }
 
-/// Until so many nodes are left, of which three are servers.
+/// Waits until the cluster has `nodes` nodes, three of which are servers.
 async fn are_left(asked: &Api, nodes: usize) {
     let is_left = |status: &StatusReply| cluster(status).servers == 3 && status.nodes.len() == nodes;
     asked.sees("those that are left", is_left).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_comes_back_as_a_worker_when_none_that_it_knew_is_a_server() {
+async fn a_server_returns_as_a_worker_when_none_of_its_known_peers_is_a_server() {
     let (mut hosts, [_alpha, beta, delta, _epsilon, _zeta]) = without_gamma().await;
     beta.stop().await;
     hosts[1].role = "worker";
@@ -284,7 +284,7 @@ async fn a_server_comes_back_as_a_worker_when_none_that_it_knew_is_a_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_comes_back_as_a_worker_when_none_that_it_knew_is_left_by_those_that_are_configured() {
+async fn a_server_returns_as_a_worker_through_configured_servers_when_all_known_peers_are_gone() {
     let (mut hosts, [alpha, beta, _delta, epsilon, _zeta]) = without_gamma().await;
     for (left, name, agent) in [(5, "beta", beta), (4, "alpha", alpha)] {
         remove(&epsilon, name, false).await.unwrap();
@@ -298,7 +298,7 @@ async fn a_server_comes_back_as_a_worker_when_none_that_it_knew_is_left_by_those
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_that_is_removed_gives_up_what_it_runs_and_ends() {
+async fn a_removed_worker_stops_its_vms_and_exits() {
     let (hosts, mut agents) = three_and_one("").await;
     let delta = agents[3].take().unwrap();
     let request = proto::RemoveNodeRequest { name: "delta".to_owned(), dead: false, abandon_volumes: false };
@@ -311,7 +311,7 @@ async fn a_worker_that_is_removed_gives_up_what_it_runs_and_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_a_worker_leaves_its_units_and_says_what_is_missing() {
+async fn without_a_quorum_a_worker_keeps_its_units_and_reports_the_cause() {
     let (hosts, mut agents) = three_and_one("").await;
     for at in [0, 1] {
         agents[at].take().unwrap().stop().await;
@@ -328,7 +328,7 @@ async fn without_a_quorum_a_worker_leaves_its_units_and_says_what_is_missing() {
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
     assert!(refused.message().contains("no server has answered") && refused.message().contains("node 1"), "{refused}");
     assert!(begin.elapsed() < Duration::from_secs(60), "{:?}", begin.elapsed());
-    // Also one that starts now: it knows nothing, and touches nothing.
+    // A worker that starts without a quorum has no state, and changes no units.
     delta.stop().await;
     let delta = hosts[3].start();
     assert_eq!(apply(&delta, manifest(&[])).await.unwrap_err().code(), Code::Unavailable);

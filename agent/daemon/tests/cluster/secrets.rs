@@ -1,4 +1,4 @@
-//! The cluster secret is rotated while everything runs.
+//! Online rotation of the cluster secret.
 
 use blixard_core::types::Level;
 use blixard_daemon::agent::recovery;
@@ -22,7 +22,7 @@ async fn is_refused(agent: &Api, words: &[&str]) {
     assert!(words.iter().all(|word| refused.message().contains(word)), "{}", refused.message());
 }
 
-/// All that a person is to do, each with its words.
+/// Waits until the status lists exactly these problems, each identified by substrings.
 async fn says<const N: usize>(agent: &Api, problems: [&[&str]; N]) {
     let is_it = |problem: &String, words: &[&str]| words.iter().all(|word| problem.contains(word));
     agent
@@ -32,7 +32,7 @@ async fn says<const N: usize>(agent: &Api, problems: [&[&str]; N]) {
         .await;
 }
 
-/// A host that is no server, with this secret.
+/// Returns a worker with this secret.
 fn joiner(name: &'static str, secret: &'static str, servers: &[Host]) -> Host {
     let [mut host] = Host::blank([name]);
     host.servers.clone_from(&servers[0].servers);
@@ -40,7 +40,7 @@ fn joiner(name: &'static str, secret: &'static str, servers: &[Host]) -> Host {
     host
 }
 
-/// It is switched to its new configuration.
+/// Restarts a host's agent with its current configuration.
 async fn switch(host: &Host, agent: &mut Option<Agent>) {
     agent.take().unwrap().stop().await;
     *agent = Some(host.start());
@@ -66,8 +66,7 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
         }
     }
 
-    // A host with either secret joins. One of the two can't sign yet, and the other won't be able to after the
-    // rotation.
+    // A host can join with either secret. epsilon cannot sign yet, and delta cannot sign after the rotation.
     let alpha = || agents[0].as_ref().unwrap();
     let (mut delta, epsilon) = (joiner("delta", old, &hosts), joiner("epsilon", NEW, &hosts));
     let mut workers = [Some(delta.start()), Some(epsilon.start()), None];
@@ -75,12 +74,12 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
     rotate(alpha()).await.unwrap();
     says(alpha(), [&["delta can't sign", "cluster.secret_file"], &["was rotated", "alpha", "beta", "gamma"]]).await;
     is_refused(alpha(), &["that is done", "make it the current one"]).await;
-    // Another authority's key is sealed with what opens the cluster's, which isn't this host's current one yet.
+    // A new authority's key is sealed with the secret that opens the existing one, not with this host's current secret.
     let request = proto::RotateAuthorityRequest { given: None };
     alpha().client().await.rotate_authority(request).await.unwrap();
     says(alpha(), [&["delta can't sign", "cluster.secret_file"], &["was rotated", "alpha", "beta", "gamma"]]).await;
 
-    // Nobody joins any more by the one that may be known to others.
+    // No host can join with the old, possibly compromised secret.
     let mut late = joiner("zeta", old, &hosts);
     let refused = late.start();
     waits_for(&refused, &["the cluster secret was rotated", "cluster.secret_file"]).await;
@@ -95,7 +94,7 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
             1 => says(agent, [&["delta can't sign"], &["was rotated", "on gamma"]]).await,
             _ => says(agent, [&["delta can't sign"]]).await,
         }
-        // By a server that has been switched, or one that hasn't.
+        // Joining works while only some servers have switched.
         if at == 0 {
             workers[2] = Some(late.start());
             agent.sees("zeta", |status| status.nodes.len() == 6).await;
@@ -104,7 +103,7 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
     let refused = joiner("eta", old, &hosts);
     waits_for(&refused.start(), &["did not prove the cluster secret", "after it was rotated"]).await;
 
-    // One that was away all the time has no more to do than to be given the secret.
+    // A host that missed the whole rotation only needs the new secret.
     delta.secret = NEW;
     switch(&delta, &mut workers[0]).await;
     for agent in agents.iter().chain(&workers).flatten() {
@@ -113,7 +112,7 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_begins_anew_by_the_secret_of_its_data_whichever_that_is() {
+async fn recovery_and_restore_require_the_secret_that_sealed_the_data() {
     let [mut alpha] = Host::blank(["alpha"]);
     let old = alpha.secret;
     alpha.next_secret = Some(NEW);

@@ -14,7 +14,7 @@ pub async fn create_token(agent: &Api) -> proto::CreateTokenReply {
     agent.client().await.create_token(request).await.unwrap().into_inner()
 }
 
-/// Hosts that have this token, and join by way of `by`.
+/// Returns hosts that join through `by` with `token`.
 pub fn with_token<const N: usize>(names: [&'static str; N], by: &Host, token: &str) -> [Host; N] {
     let mut hosts = Host::blank(names);
     for host in &mut hosts {
@@ -25,7 +25,7 @@ pub fn with_token<const N: usize>(names: [&'static str; N], by: &Host, token: &s
     hosts
 }
 
-/// A founder that runs, and hosts that have one token of its.
+/// Bootstraps a single-host cluster, and returns it with hosts that share one of its join tokens.
 pub async fn founder_of<const N: usize>(names: [&'static str; N]) -> (Host, Agent, [Host; N]) {
     let [founder] = Host::blank(["alpha"]);
     let alpha = founder.start();
@@ -41,33 +41,33 @@ async fn states(agent: &Api) -> Vec<(String, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_with_a_token_joins_and_needs_it_no_more() {
+async fn a_host_joins_with_a_token_and_no_longer_needs_it() {
     let (_founder, alpha, [host]) = founder_of(["beta"]).await;
     let beta = host.start();
     sees_servers(&beta, 1, 2).await;
     assert_eq!(states(&alpha).await, [("used".to_owned(), "beta".to_owned())]);
     beta.stop().await;
-    // The host needs its token no more: the file may hold anything.
+    // After joining, the content of the token file does not matter.
     let [host] = [Host { token: Some("nothing".to_owned()), ..host }];
     sees_servers(&host.start(), 1, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_hosts_with_one_token_one_joins_and_the_other_is_told_which() {
+async fn a_token_admits_one_of_two_hosts_and_the_error_names_that_host() {
     let (founder, alpha, hosts) = founder_of(["beta", "gamma"]).await;
     let agents = hosts.each_ref().map(Host::start);
     let status = sees_servers(&alpha, 1, 2).await;
     let joined = hosts.iter().position(|host| status.nodes.iter().any(|node| node.name == host.name)).unwrap();
     waits_for(&agents[1 - joined], &["was used already, by", hosts[joined].name, "blixard token create"]).await;
     assert_eq!(sees_servers(&agents[joined], 1, 2).await.nodes.len(), 2);
-    // With one of its own it joins at once: the file is read again.
+    // With its own token, the host joins without a restart, because it rereads the file.
     let [other] = with_token([hosts[1 - joined].name], &founder, &create_token(&alpha).await.token);
     std::fs::write(hosts[1 - joined].dir.path().join("token"), other.token.unwrap()).unwrap();
     sees_whole(&agents[1 - joined], 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_that_is_no_good_is_refused_with_what_is_wrong_with_it() {
+async fn an_invalid_token_is_refused_with_the_reason() {
     let [founder] = Host::blank(["alpha"]);
     let [other] = Host::blank(["omega"]);
     let (alpha, omega) = (founder.start(), other.start());
@@ -78,7 +78,7 @@ async fn a_token_that_is_no_good_is_refused_with_what_is_wrong_with_it() {
     alpha.client().await.revoke_token(request).await.unwrap();
     let good = create_token(&alpha).await.token;
     let [mut expired, mut guessed]: [JoinToken; 2] = [&good, &good].map(|text| text.parse().ok().unwrap());
-    // As one that the cluster has forgotten since.
+    // Simulate an expired token that the cluster has already deleted.
     expired.id.0 ^= 1;
     expired.expires = Timestamp(1);
     guessed.id = expired.id;
@@ -98,7 +98,7 @@ async fn a_token_that_is_no_good_is_refused_with_what_is_wrong_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_joined_with_a_token_vouches_for_nobody() {
+async fn a_host_that_joined_with_a_token_cannot_admit_others() {
     let (founder, alpha, [host]) = founder_of(["beta"]).await;
     let beta = host.start();
     sees_servers(&beta, 1, 2).await;
@@ -114,7 +114,7 @@ async fn who_joined_with_a_token_vouches_for_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_with_a_workers_token_is_no_server_whatever_it_is_configured_as() {
+async fn a_host_with_a_worker_token_is_a_worker_regardless_of_its_configured_role() {
     let [founder] = Host::blank(["alpha"]);
     let alpha = founder.start();
     alpha.is_healthy().await;

@@ -1,4 +1,4 @@
-//! The cluster shows the state of units.
+//! The cluster status reflects the state of systemd units.
 
 use blixard_core::types::Exit;
 use blixard_core::unit::UnitPhase;
@@ -8,7 +8,7 @@ use blixard_testkit::agents::{Api, Host, manifest, wait_for};
 use super::{apply, instance, sees_running, start};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vm_that_cannot_be_started_is_shown_failed_with_the_reason_and_tried_again() {
+async fn a_vm_that_cannot_start_is_shown_as_failed_with_the_reason_and_retried() {
     let hosts = Host::blank(["alpha"]);
     let [agent] = start(&hosts).await;
     hosts[0].units.held().broken = Some("no such kernel".to_owned());
@@ -25,7 +25,7 @@ async fn a_vm_that_cannot_be_started_is_shown_failed_with_the_reason_and_tried_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vm_that_ends_by_a_policy_that_lets_it_is_shown_with_its_exit_and_not_started_again() {
+async fn a_vm_that_exits_without_a_restart_policy_shows_its_exit_and_stays_stopped() {
     let hosts = Host::blank(["alpha"]);
     let [agent] = start(&hosts).await;
     let json = manifest(&[("bad", r#", "restart": "never""#), ("good", r#", "restart": "on-failure""#)]);
@@ -42,20 +42,20 @@ async fn a_vm_that_ends_by_a_policy_that_lets_it_is_shown_with_its_exit_and_not_
     assert_eq!(instance(&status, "good-0").unwrap().reason, "it ended by itself");
     assert_eq!(status.problems, ["bad-0 is failed: exit status 3"], "one that ended well is no problem");
 
-    // Nor does an agent that starts again start them.
+    // An agent restart does not start them either.
     agent.stop().await;
     let agent = hosts[0].start();
     agent.sees("both ended", ended).await;
     apply(&agent, manifest(&[("bad", r#", "restart": "never""#)])).await.unwrap();
     agent.sees("one VM", |status| status.instances.len() == 1).await;
     let mut asked = hosts[0].units.held().asked.clone();
-    // They are started side by side.
+    // The VMs are started concurrently.
     asked.sort();
     assert_eq!(asked, ["start bad-0", "start good-0", "stop good-0"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restarts_that_systemd_makes_are_counted_and_a_restarting_vm_is_starting() {
+async fn systemd_restarts_are_counted_and_a_restarting_vm_is_shown_as_starting() {
     let hosts = Host::blank(["alpha"]);
     let [agent] = start(&hosts).await;
     apply(&agent, manifest(&[("web", "")])).await.unwrap();
@@ -130,7 +130,7 @@ async fn a_task_runs_once_and_its_exit_status_is_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_task_that_cannot_be_started_has_failed_with_the_reason() {
+async fn a_task_that_cannot_start_fails_with_the_reason() {
     let hosts = Host::blank(["alpha"]);
     let [agent] = start(&hosts).await;
     hosts[0].units.held().broken = Some("no such template".to_owned());

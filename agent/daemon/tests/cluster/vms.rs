@@ -1,4 +1,4 @@
-//! VMs that are made by hand, beside those of a manifest.
+//! VMs created through the API, alongside those that a manifest declares.
 
 use blixard_proto::api::{Presence, PutVmRequest, RemoveVmRequest, SetVmRunningRequest, StatusReply};
 use blixard_testkit::agents::{Agent, Api, Host, manifest, runner, wait_for};
@@ -20,7 +20,7 @@ async fn set_running(api: &Api, running: bool) {
     api.client().await.set_vm_running(request).await.unwrap();
 }
 
-/// The changes that the units of all hosts were asked to make to it, in any order of hosts.
+/// Returns the unit actions for `scratch-0` on all hosts, in no particular order across hosts.
 fn asked<const N: usize>(hosts: &[Host; N]) -> Vec<String> {
     let all = hosts.iter().flat_map(|host| host.units.held().asked.clone());
     all.filter(|asked| asked.ends_with(" scratch-0")).collect()
@@ -36,7 +36,7 @@ async fn is_nowhere<const N: usize>(hosts: &[Host; N]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vm_made_by_hand_runs_stops_runs_again_and_goes_whatever_is_applied() {
+async fn a_cli_owned_vm_starts_stops_and_is_removed_independently_of_manifests() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let agents: [Agent; 3] = start(&hosts).await;
     agents[0].client().await.put_vm(scratch(Presence::Absent)).await.unwrap();
@@ -73,7 +73,7 @@ async fn a_vm_made_by_hand_runs_stops_runs_again_and_goes_whatever_is_applied() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_many_that_create_the_same_vm_at_once_one_succeeds() {
+async fn only_one_of_several_concurrent_creates_succeeds() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let agents = start(&hosts).await;
     let mut attempts = tokio::task::JoinSet::new();
@@ -90,7 +90,7 @@ async fn of_many_that_create_the_same_vm_at_once_one_succeeds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_vm_is_an_invalid_argument_with_its_field() {
+async fn an_invalid_vm_is_an_invalid_argument_that_names_the_field() {
     let hosts = Host::blank(["alpha"]);
     let [agent] = start(&hosts).await;
     let mut client = agent.client().await;
