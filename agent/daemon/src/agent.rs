@@ -1,13 +1,13 @@
-//! One host's agent: it puts the rooms together, starts them, and ends them in order. Its threads:
+//! The per-host agent: wires up the subsystems, starts them, and shuts them down in order. Its threads are:
 //!
 //! | thread | work |
 //! | --- | --- |
-//! | `servers` | the connections to the other servers, and the node's event loop |
-//! | `log`, `store` | writes that take longer than handing them over: see `node/disk` |
-//! | `snapshot`, `backup` | the rows for one follower, or one person, that fetches them |
-//! | two of tokio | everything else: API, page, metrics, units, worker, manifest |
+//! | `servers` | the connections to other servers, and the node's event loop |
+//! | `log`, `store` | disk writes that are slow enough to be worth moving off the event loop |
+//! | `snapshot`, `backup` | reading rows for a follower's snapshot or a user's backup |
+//! | two tokio workers | everything else: API, web UI, metrics, units, reconciler, manifest |
 //!
-//! The threads `store`, `snapshot` and `backup` get the processor when the others leave it.
+//! The `store`, `snapshot` and `backup` threads run at background CPU priority.
 
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -60,12 +60,12 @@ use data::Data;
 use machine::{Forbidden, MachineError};
 use role::Host;
 
-/// The exit status of an agent that can't go on from its disk: `EX_IOERR` of `sysexits.h`.
+/// Exit status after a disk or data error: `EX_IOERR` from `sysexits.h`.
 pub const EXIT_DISK: u8 = 74;
-/// Longest that a runner's download may take.
+/// Timeout for downloading a runner.
 const REALISE: Duration = Duration::from_secs(1800);
 
-/// The errors that keep an agent from running.
+/// A fatal agent error.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     #[error("cannot start")]
@@ -110,10 +110,10 @@ pub enum AgentError {
 }
 
 impl AgentError {
-    /// Whether starting again makes no difference before a person has seen to the disk, or to the data on it.
+    /// Returns whether a restart cannot help until an operator has repaired the disk or its data.
     fn is_of_disk(&self) -> bool {
         match self {
-            // The process that holds the lock is a whole agent, and has the socket.
+            // Another running agent holds the lock and owns the API socket.
             Self::OpenLog(LogError::Locked { .. }) | Self::OpenStore(StoreError::Locked { .. }) => false,
             Self::MakeDir { .. }
             | Self::OpenLog(_)
@@ -129,14 +129,15 @@ impl AgentError {
     }
 }
 
-/// Runs until a signal or an error ends the agent; its last log line says which. `connect` is called once this host is
-/// a member.
+/// Runs the agent until a signal or an error stops it; the last log line gives the cause.
+///
+/// `connect` is called once this host is a cluster member.
 pub fn run<U: Units, C>(config: &Path, traits: Traits, connect: impl Fn(Config) -> C) -> ExitCode
 where
     C: Future<Output = Result<U, UnitsError>>,
 {
     telemetry::start();
-    // A node with a broken invariant must not go on with half of its threads.
+    // Abort on any panic: a node with a broken invariant must not keep running on its remaining threads.
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         tracing::error!(error = %panic, "a broken invariant stops this agent");
@@ -148,31 +149,31 @@ where
     runtime.block_on(as_service(config, traits, connect))
 }
 
-/// Settings of an agent that no person configures; tests run others.
+/// Agent settings that are not user-configurable. Tests override them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Traits {
-    /// The newest level of `apply` that it understands.
+    /// The newest feature level that the agent supports.
     pub understands: Level,
-    /// How often the servers compare their states, in ticks of [`server::TICK`], if anything has changed.
+    /// Interval between state consistency checks, in ticks of [`server::TICK`]. Skipped if nothing has changed.
     pub check_ticks: u64,
-    /// As [`Settings::election_ticks`].
+    /// See [`Settings::election_ticks`].
     pub election_ticks: u16,
     pub heartbeat_ticks: u16,
-    /// The clock by which certificates are issued, judged and renewed.
+    /// The clock used to issue, validate and renew certificates.
     pub clock: Clock,
-    /// The machine that the agent runs on, if the machine has an id.
+    /// The id of the machine that the agent runs on, if it has one.
     pub machine: Option<MachineId>,
 }
 
 impl Traits {
-    /// The settings of this build on this machine.
+    /// Returns the default options with this machine's id.
     pub fn of_this_machine() -> Self {
         Self { machine: inventory::machine_id(), ..Self::default() }
     }
 }
 
 impl Default for Traits {
-    /// The settings of this build, on a machine without an id.
+    /// Returns the production options, without a machine id.
     fn default() -> Self {
         Self {
             understands: Level::NEWEST,
@@ -185,10 +186,10 @@ impl Default for Traits {
     }
 }
 
-/// The orders that an agent gets while it runs.
+/// A control message for a running agent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Told {
-    /// Hand leadership over and end; units run on.
+    /// Transfer leadership and exit. Units keep running.
     Stop,
     /// Offer the manifest again.
     Reload,
@@ -223,20 +224,20 @@ where
     status
 }
 
-/// Logs what ends the agent, and returns the exit status for it.
+/// Logs a fatal error and returns its exit status.
 fn failed(error: &AgentError) -> ExitCode {
-    // In the message itself: `journalctl` shows a person no fields, and this line is the one that they look for.
+    // The error is part of the message: `journalctl` hides fields by default, and operators look for this line.
     tracing::error!("the agent ends: {}", blixard_sys::error_chain(error));
     if error.is_of_disk() { ExitCode::from(EXIT_DISK) } else { ExitCode::FAILURE }
 }
 
-/// The cluster secrets of this host; none where it joins by a token.
+/// Reads this host's cluster secrets. Returns `None` if it joins without the secret.
 fn secrets(config: &Config) -> Result<Option<Secrets>, SecretError> {
     let next = config.cluster.next_secret_file.as_deref();
     config.cluster.secret_file.as_deref().map(|current| Secrets::read(current, next)).transpose()
 }
 
-/// Signals, turned into orders to the agent; none follows [`Told::Stop`].
+/// Translates Unix signals into control messages. The channel closes after [`Control::Stop`].
 fn signals() -> Result<mpsc::Receiver<Told>, std::io::Error> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let mut hang_up = signal(SignalKind::hangup())?;
@@ -256,10 +257,10 @@ fn signals() -> Result<mpsc::Receiver<Told>, std::io::Error> {
     Ok(told)
 }
 
-/// This host's units, as `config` wants them run.
+/// Connects to this host's systemd, with the unit settings from `config`.
 ///
 /// # Errors
-/// When its systemd can't be reached, or lets nobody subscribe.
+/// Fails if systemd is unreachable or rejects the subscription.
 pub async fn systemd(config: Config) -> Result<Systemd<NixCommand>, UnitsError> {
     let account = |user: &str, group: &str| Account { user: user.to_owned(), group: group.to_owned() };
     let settings = systemd::Settings {
@@ -279,10 +280,10 @@ pub async fn systemd(config: Config) -> Result<Systemd<NixCommand>, UnitsError> 
     Systemd::connect(settings, NixCommand::new(nix::ROOTS, REALISE, copies)).await
 }
 
-/// One agent, until it is told to stop or can't go on. `connect` is called once this host is a member.
+/// Runs the agent until it is stopped or fails. `connect` is called once this host is a cluster member.
 ///
 /// # Errors
-/// The error that keeps the agent from running, or has stopped it.
+/// Returns the error that prevented startup or stopped the agent.
 pub async fn serve<U, C>(
     config: Config,
     traits: Traits,
@@ -298,7 +299,7 @@ where
     make_dir(&config.node.data_dir, 0o755)?;
     make_dir(&config.node.run_dir, 0o755)?;
     make_dir(&raft_dir, 0o700)?;
-    // The directory's name, too, has to be there after a power cut.
+    // Sync the parent so that the new directory entry survives a power failure.
     let synced = std::fs::File::open(&config.node.data_dir).and_then(|dir| dir.sync_all());
     synced.map_err(|source| AgentError::MakeDir { path: config.node.data_dir.clone(), source })?;
 
@@ -320,9 +321,9 @@ where
         host.clear(*own, told).await;
     }
     let forbidden = match &result {
-        // A new start would supersede the other agent in turn.
+        // A restart would supersede the other agent in turn.
         Err(AgentError::Node(NodeError::Superseded { .. })) => Some(Forbidden::Copied),
-        // A new start would vote before a leader has told it again that its log is too old.
+        // After a restart this server would vote before a leader could detect its outdated WAL again.
         Err(AgentError::Node(NodeError::LostLog(_))) => Some(Forbidden::Outdated),
         _ => None,
     };
@@ -331,13 +332,13 @@ where
     }
     let _ = stop_api.send(());
     drop(host);
-    // Streams that people watch end with the agent.
+    // Abort open client streams instead of waiting for them.
     api.abort();
     ports.shutdown().await;
     result
 }
 
-/// Offers the manifest; one offer at a time, so that an old file is never heard after a new one.
+/// Offers the manifest. Aborts any earlier offer, so that an old manifest is never proposed after a new one.
 fn offer(config: &Config, handle: &Handle, occasion: Occasion, offering: &mut tokio::task::JoinSet<()>) {
     let Some(file) = config.manifest.clone() else { return };
     let (handle, marker) = (handle.clone(), config.last_offer());
@@ -357,14 +358,14 @@ fn make_dir(path: &Path, mode: u32) -> Result<(), AgentError> {
     result.map_err(|source| AgentError::MakeDir { path: path.to_owned(), source })
 }
 
-/// Tells systemd, if it is there.
+/// Sends a notification to systemd, if the agent runs under it.
 fn notify(news: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(news) {
         tracing::warn!(%error, "cannot tell systemd the agent's state");
     }
 }
 
-/// A reload that comes before the agent runs is ignored: the files are read later anyway.
+/// Waits for a stop. Reloads are ignored, because the files are read later anyway.
 async fn stopped(told: &mut mpsc::Receiver<Told>) {
     while told.recv().await == Some(Told::Reload) {}
 }

@@ -1,5 +1,5 @@
-//! The API, for the command line and the page. Its Unix socket is open to root and the group `blixard`; users come over the
-//! network. All people pass the `door`.
+//! The gRPC API for the CLI and the web UI. Root and the `blixard` group use its Unix socket; users connect over the
+//! network. All of their requests pass through `auth`.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -51,10 +51,10 @@ pub use routing::Front;
 use routing::is_one;
 use status::status;
 
-/// Largest request, in bytes: a manifest file of the largest size and its frame.
+/// Maximum request size: the largest manifest plus framing.
 const MAX_REQUEST_BYTES: usize = manifest::MAX_BYTES + (64 << 10);
 
-/// Why the API can't be served.
+/// Why the API cannot be served.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
     #[error("cannot take over the API socket {path}: is another agent running?")]
@@ -67,10 +67,10 @@ pub enum ApiError {
     Serve(#[source] tonic::transport::Error),
 }
 
-/// Opens the socket; a stale one of an agent that was killed is replaced.
+/// Binds the API socket, replacing a stale socket left by a killed agent.
 ///
 /// # Errors
-/// The path, and what to do.
+/// Fails if the socket cannot be replaced, bound or given its permissions.
 pub fn listen(path: &Path) -> Result<UnixListener, ApiError> {
     let own = || path.to_owned();
     match std::fs::remove_file(path) {
@@ -85,10 +85,10 @@ pub fn listen(path: &Path) -> Result<UnixListener, ApiError> {
     Ok(listener)
 }
 
-/// Answers until `stop` is ready.
+/// Serves `routes` until `stop` completes.
 ///
 /// # Errors
-/// Only when the listener itself fails.
+/// Fails only if the listener fails.
 pub async fn serve(
     listener: UnixListener,
     routes: Routes,
@@ -102,7 +102,7 @@ pub async fn serve(
         .map_err(ApiError::Serve)
 }
 
-/// The API of this host alone.
+/// The local API service, without routing or authentication.
 #[derive(Clone)]
 pub struct Service {
     stage: watch::Receiver<Stage>,
@@ -113,7 +113,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// Needs a tokio runtime, on which slow work is done.
+    /// Must be called within a tokio runtime, which is used for slow work.
     pub fn new(stage: watch::Receiver<Stage>, secrets: Option<Secrets>) -> Self {
         let (instances, runtime) = (Arc::<OnceLock<_>>::default(), tokio::runtime::Handle::current());
         let examining = Arc::new(Semaphore::new(local_facts::MAX_EXAMINATIONS));
@@ -130,14 +130,13 @@ impl Service {
         Self { stage, instances, ports, turns: concurrency::Turns::default(), inner }
     }
 
-    /// Lets this host answer questions about its instances from now on.
+    /// Enables requests about this host's instances.
     pub fn reach(&self, instances: Box<dyn Instances>) {
-        // Another one would reach the same units.
+        // A second value would refer to the same units.
         let _ = self.instances.set(instances);
     }
 
-    /// This host's answer to a question of another host. It refuses where this host is no server, and would have to ask
-    /// a server itself.
+    /// Handles a request from another host. Rejects it if this host is a worker and would have to forward it.
     pub async fn answer_member(&self, mut question: ApiRequest) -> ApiResponse {
         let is_of_one_host = is_one(OF_ONE_HOST, &question);
         if is_of_one_host && unmark_for_host(&mut question) {
@@ -174,31 +173,31 @@ impl Service {
     }
 }
 
-/// The answer of an agent that ends before it has one.
+/// Returns the response for a request that was interrupted by agent shutdown.
 pub fn silence() -> ApiResponse {
     Status::cancelled("the agent stops").into_http()
 }
 
-/// The stage of this host's agent, with the node that the API asks.
+/// The agent's lifecycle stage, with the node handle that the API uses.
 #[derive(Clone)]
 pub enum Stage {
-    /// The agent has not read yet whether this host is a member.
+    /// The agent has not yet determined whether this host is a member.
     Starting,
-    /// This host is no member yet; the text says what it waits for.
+    /// This host is not a member yet. The text describes what it is waiting for.
     Waiting(String),
     Member(Handle),
-    /// This host is no server: its questions are passed on.
+    /// This host is a worker and forwards requests to a server.
     Worker(Handle),
-    /// This host is about to become a server, or no server any more.
+    /// This host is changing between the server and worker roles.
     Changing,
-    /// The agent can't go on; the text says why.
+    /// The agent has failed. The text gives the cause.
     Broken(String),
 }
 
 impl Stage {
     fn handle(&self) -> Result<Handle, Status> {
         let reason = match self {
-            // A worker is asked only questions that it can answer: see `elsewhere`.
+            // A worker receives only requests that it can handle; see `routing`.
             Self::Member(handle) | Self::Worker(handle) => return Ok(handle.clone()),
             Self::Starting => "this host is not a member yet: the agent is starting".to_owned(),
             Self::Waiting(reason) => format!("this host is not a member yet: {reason}"),
@@ -212,7 +211,7 @@ impl Stage {
 pub struct Api {
     stage: watch::Receiver<Stage>,
     secrets: Option<Secrets>,
-    /// Nothing until this host's units are reached.
+    /// Unset until the agent has connected to systemd.
     instances: Arc<OnceLock<Box<dyn Instances>>>,
     ports: watch::Receiver<Ports>,
     examining: Arc<Semaphore>,
@@ -228,7 +227,7 @@ impl Api {
         self.handle()?.read(read).map_err(|error| to_status(&error))
     }
 
-    /// Waits until what this node reads is as fresh as it is asked to be.
+    /// Waits until local reads satisfy `freshness`.
     async fn await_fresh(&self, freshness: proto::Freshness) -> Result<(), Status> {
         match freshness {
             proto::Freshness::Linearizable => self.handle()?.barrier().await.map_err(|error| to_status(&error)),
@@ -237,7 +236,7 @@ impl Api {
     }
 
     async fn read_status(&self, freshness: proto::Freshness) -> Result<proto::StatusReply, Status> {
-        // People want to see the status most of all when the cluster has no quorum.
+        // Fall back to the local state: status matters most when the cluster has no quorum.
         let confirmed = match self.await_fresh(freshness).await {
             Ok(()) => freshness == proto::Freshness::Linearizable,
             Err(error) => {
@@ -276,12 +275,12 @@ impl Api {
     }
 }
 
-/// A name or id in a request.
+/// Parses a name or id from a request.
 fn parse<T: FromStr<Err = InvalidValue>>(text: &str) -> Result<T, Status> {
     text.parse().map_err(|error: InvalidValue| Status::invalid_argument(error.to_string()))
 }
 
-/// The code of an error; no other place gives it one.
+/// Maps a proposal error to its gRPC status. This is the only such mapping.
 fn to_status(error: &ProposeError) -> Status {
     let text = blixard_sys::error_chain(error);
     match error {

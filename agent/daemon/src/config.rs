@@ -1,4 +1,4 @@
-//! The configuration of one host, read from config.toml and checked before anything starts.
+//! A host's configuration, read from `config.toml` and validated before anything starts.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -32,9 +32,9 @@ pub struct Config {
     pub tasks: Tasks,
     #[serde(default)]
     pub fence: Fence,
-    /// Absent on a host that carries no manifest.
+    /// Absent on a host that declares no manifest.
     pub manifest: Option<ManifestFile>,
-    /// Each of these is off where it is absent.
+    /// The web UI, metrics and traces are each disabled if their section is absent.
     pub web: Option<Web>,
     pub metrics: Option<Metrics>,
     pub traces: Option<Traces>,
@@ -44,21 +44,21 @@ pub struct Config {
 #[serde(deny_unknown_fields)]
 pub struct Node {
     name: Spanned<NodeName>,
-    /// Raft's log, the store and the VMs' working directories.
+    /// Directory for the WAL, the store and the VMs' working directories.
     #[serde(default = "default_data_dir", deserialize_with = "absolute")]
     pub data_dir: PathBuf,
-    /// The directory for files that are gone after a reboot: the API's socket, and the files that the gate reads.
+    /// Directory for files that do not survive a reboot: the API socket and the launcher's input files.
     #[serde(default = "default_run_dir", deserialize_with = "absolute")]
     pub run_dir: PathBuf,
     #[serde(default = "default_listen")]
     pub listen: SocketAddr,
-    /// The role that this host may take in its cluster.
+    /// The role that this host may have in its cluster.
     #[serde(default = "auto")]
     role: Spanned<NodeRole>,
-    /// The private key whose public key the manifest declares for this host; the host joins by it.
+    /// The private key that this host joins with. The manifest declares the matching public key.
     #[serde(default, deserialize_with = "absolute_if_any")]
     pub key_file: Option<PathBuf>,
-    /// The address at which the others reach this host, if it isn't among `cluster.servers`.
+    /// The address at which other hosts reach this host, if it is not listed in `cluster.servers`.
     address: Option<Spanned<Address>>,
     #[serde(default)]
     pub labels: Labels,
@@ -68,24 +68,24 @@ pub struct Node {
 #[serde(deny_unknown_fields)]
 pub struct Cluster {
     servers: Spanned<Vec<Server>>,
-    /// At least 32 bytes that the hosts of the cluster share, and nobody else has.
+    /// The cluster secret: at least 32 bytes known only to the cluster's hosts.
     #[serde(default, deserialize_with = "absolute_if_any")]
     pub secret_file: Option<PathBuf>,
-    /// The secret that is to replace the current one.
+    /// The secret that replaces the current one in a rotation.
     #[serde(default, deserialize_with = "absolute_if_any")]
     pub next_secret_file: Option<PathBuf>,
-    /// The join token of a host that doesn't have the secret.
+    /// The join token, for a host without the cluster secret.
     #[serde(default, deserialize_with = "absolute_if_any")]
     pub token_file: Option<PathBuf>,
-    /// The cluster and its authority, by which a host with a key of its own knows the cluster.
+    /// The cluster id and CA that a host with `node.key_file` uses to authenticate the cluster.
     pub authority: Option<TrustAnchor>,
-    /// How long the agents of all hosts have to understand a later feature level before the cluster takes it over by
-    /// itself. Until then hosts can go back to the release before.
+    /// How long all agents must support a newer feature level before the cluster adopts it automatically. Until then,
+    /// hosts can be downgraded to the previous release.
     #[serde(default = "a_day")]
     pub raise_level_after_seconds: u32,
 }
 
-/// The resources that this host says it has. Each that is missing is read from the machine.
+/// Overrides for this host's resources. Unset values are detected from the machine.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ResourceOverrides {
@@ -98,7 +98,7 @@ pub struct ResourceOverrides {
     pub reserve: Reserve,
 }
 
-/// The resources that the host keeps for itself.
+/// Resources reserved for the host itself.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Reserve {
@@ -113,13 +113,12 @@ pub struct Reserve {
 pub struct Vms {
     pub user: String,
     pub group: String,
-    /// The bridge that taps are attached to; without one they stay by themselves.
+    /// The bridge that taps are attached to. If unset, taps are left unattached.
     #[serde(deserialize_with = "interface")]
     pub bridge: Option<String>,
 }
 
-/// The user and the group that tasks run as. The VMs run as another user, since a task of the same user could signal
-/// their processes.
+/// The user and group that tasks run as. The user must differ from the VMs' user, or tasks could signal VM processes.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Tasks {
@@ -127,14 +126,14 @@ pub struct Tasks {
     pub group: String,
 }
 
-/// The fence, which stops the automatic VMs of this host when it has lost its lease.
+/// Settings of the fence, which stops this host's automatic-failover VMs when its lease expires.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Fence {
-    /// The device that resets this host if the fence itself hangs; "none" for no device.
+    /// The watchdog device that resets this host if the fence hangs, or "none".
     #[serde(deserialize_with = "device")]
     pub watchdog: Option<PathBuf>,
-    /// Whether automatic VMs run although this host is a virtual machine, which can be paused without noticing.
+    /// Whether to run automatic-failover VMs even if this host is a virtual machine, which can be paused undetectably.
     pub allow_virtual_hosts: bool,
 }
 
@@ -142,15 +141,15 @@ pub struct Fence {
 #[serde(deny_unknown_fields)]
 pub struct ManifestFile {
     pub path: PathBuf,
-    /// Whether an activation of this host may bring back a manifest that was head before. Without it, one does that
-    /// takes the host back from the head itself.
+    /// Whether activating this host may reinstate a manifest that was current before. If unset, that is allowed only
+    /// for an activation that switches the host away from the current manifest.
     pub authority: Option<bool>,
-    /// A file that lists the contents of the runners' store paths, on a host whose system doesn't have them all. By it the
-    /// agent takes them from other hosts.
+    /// A file that lists the contents of the runners' store paths, for a host whose system does not include them all.
+    /// The agent uses it to copy them from other hosts.
     pub store_paths: Option<PathBuf>,
 }
 
-/// Why a configuration can't be used.
+/// Why a configuration cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("cannot read the configuration {path}")]
@@ -162,18 +161,18 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// Reads and validates a file; nothing that it names is touched.
+    /// Reads and validates a configuration file, without accessing the paths that it names.
     ///
     /// # Errors
-    /// The first thing that is wrong, with its line and key.
+    /// Returns the first error, with its line and key.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         Self::parse(path, &read(path)?)
     }
 
-    /// Reads a file that no agent has yet, and also refuses what an agent would go on with, but to no use.
+    /// Like [`Self::load`], but also rejects unusable addresses that a running agent tolerates. Used before deployment.
     ///
     /// # Errors
-    /// As [`Self::load`].
+    /// See [`Self::load`].
     pub fn check(path: &Path) -> Result<Self, ConfigError> {
         let text = read(path)?;
         let config = Self::parse(path, &text)?;
@@ -201,7 +200,7 @@ impl Config {
         *self.node.role.get_ref()
     }
 
-    /// This host as the others know it.
+    /// Returns this host's name and advertised address.
     pub fn own(&self) -> Server {
         let declared =
             |address: &Spanned<Address>| Server { name: self.name().clone(), address: address.get_ref().clone() };
@@ -209,12 +208,12 @@ impl Config {
         own.expect("validate() has found one of the two")
     }
 
-    /// The directory with the host's part of the cluster's data; the volumes of its VMs are beside it.
+    /// Returns the directory of this host's cluster data. VM volumes are stored next to it.
     pub fn raft_dir(&self) -> PathBuf {
         self.node.data_dir.join("raft")
     }
 
-    /// The file with the hash of the manifest that this host has offered last since its system came up.
+    /// Returns the path of the file that holds the hash of the last manifest offered since boot.
     pub fn last_offer(&self) -> PathBuf {
         self.node.run_dir.join("offered")
     }
@@ -223,7 +222,8 @@ impl Config {
         self.servers().iter().find(|server| server.name == *self.name())
     }
 
-    /// The resources that instances may take: the machine's, as overridden, less the reserve; before CPU overcommit.
+    /// Returns the resources available to instances: the machine's or its overrides, minus the reserve. CPU overcommit
+    /// is not applied.
     pub fn offered(&self, machine: Resources) -> Resources {
         let own = &self.resources;
         let total = Resources {
@@ -278,7 +278,7 @@ impl Tasks {
     }
 }
 
-/// A path that doesn't depend on where the agent was started.
+/// Deserialises an absolute path, so that the agent's working directory does not matter.
 fn absolute<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PathBuf, D::Error> {
     let path = PathBuf::deserialize(deserializer)?;
     let relative = || D::Error::custom(format!("{} is not an absolute path", path.display()));
@@ -298,7 +298,7 @@ fn device<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PathBuf>,
     }
 }
 
-/// A network interface's name, which Linux limits to 15 bytes.
+/// Deserialises a network interface name, which Linux limits to 15 bytes.
 fn interface<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
     let name = String::deserialize(deserializer)?;
     let valid = (1..=15).contains(&name.len()) && !name.contains(['/', ' ']);
@@ -362,7 +362,7 @@ secret_file = "/run/secret"
     }
 
     #[test]
-    fn what_is_not_set_has_its_documented_default() {
+    fn unset_options_have_their_documented_defaults() {
         let config = parse(GOOD).unwrap();
         assert_eq!(config.node.listen.to_string(), "[::]:7420");
         assert_eq!(config.own().to_string(), "alpha@192.168.1.1:7420");
@@ -371,7 +371,7 @@ secret_file = "/run/secret"
     }
 
     #[test]
-    fn a_host_that_is_not_listed_says_where_it_is_and_may_be_a_worker() {
+    fn an_unlisted_host_sets_its_address_and_may_be_a_worker() {
         let delta = "name = \"delta\"\naddress = \"delta.lan:7420\"\nrole = \"worker\"";
         let config = parse(&GOOD.replace("name = \"alpha\"", delta)).unwrap();
         assert_eq!((config.own().to_string().as_str(), config.role()), ("delta@delta.lan:7420", NodeRole::Worker));
@@ -379,7 +379,7 @@ secret_file = "/run/secret"
     }
 
     #[test]
-    fn a_host_with_a_key_of_its_own_knows_the_cluster_by_its_authority_and_no_other_has_to() {
+    fn authority_is_required_with_a_key_file_and_rejected_without_one() {
         let authority = format!("authority = \"{}:{}\"", "7".repeat(32), "8".repeat(64));
         let with_key = |rest: &str| {
             let text = GOOD.replace("[cluster]", "key_file = \"/run/key\"\n[cluster]");
@@ -395,7 +395,7 @@ secret_file = "/run/secret"
     }
 
     #[test]
-    fn a_host_is_guarded_by_its_watchdog_unless_it_is_said_to_have_none() {
+    fn the_watchdog_is_enabled_unless_set_to_none() {
         let fence = |text: &str| parse(&format!("{GOOD}[fence]\n{text}\n")).unwrap().fence;
         assert_eq!(fence("").watchdog.as_deref(), Some(Path::new("/dev/watchdog")));
         assert_eq!(fence("watchdog = \"/dev/watchdog1\"").watchdog.as_deref(), Some(Path::new("/dev/watchdog1")));
@@ -404,7 +404,7 @@ secret_file = "/run/secret"
     }
 
     #[test]
-    fn what_is_set_overrides_the_machine() {
+    fn configured_resources_override_detected_ones() {
         let text = format!("{GOOD}\n[resources]\ncpus = 2\nmemory_mib = 1000\n[resources.reserve]\nmemory_mib = 100\n");
         let machine = Resources { cpus: 4, memory_mib: 4096, disk_mib: 2048 };
         let offered = parse(&text).unwrap().offered(machine);
@@ -412,7 +412,7 @@ secret_file = "/run/secret"
     }
 
     #[test]
-    fn a_file_with_a_byte_order_mark_is_read_and_utf_16_is_named() {
+    fn a_byte_order_mark_is_accepted_and_utf_16_is_reported() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), format!("\u{feff}{GOOD}")).unwrap();
         assert!(Config::load(file.path()).is_ok());
@@ -422,7 +422,7 @@ secret_file = "/run/secret"
     }
 
     #[test]
-    fn an_agent_goes_on_with_an_address_that_a_check_refuses() {
+    fn load_accepts_an_address_that_check_rejects() {
         let file = tempfile::NamedTempFile::new().unwrap();
         for (from, to, told) in [
             (

@@ -1,4 +1,4 @@
-//! The checks of `blixard doctor`: facts → findings; pure.
+//! The checks of `blixard doctor`: pure functions from host facts to findings.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 
 mod network;
 
-/// The name of each check, the words for when all hosts pass it, and the check of one host.
+/// Each check's name, its message when all hosts pass, and its per-host function.
 pub const CHECKS: [(&str, &str, Check); 15] = [
     ("clock", "the clocks are within a second of each other", clock),
     ("watchdog", "each fence has a watchdog device", watchdog),
@@ -29,57 +29,57 @@ pub const CHECKS: [(&str, &str, Check); 15] = [
 ];
 type Check = fn(&Host, &Cluster) -> Vec<Verdict>;
 
-/// Limits from which there is a warning, and a fault.
+/// Thresholds for a warning and for a fault.
 const SKEW_MS: (u64, u64) = (1000, 60_000);
 const FSYNC_US: (u64, u64) = (20_000, 200_000);
 const DISK_PERCENT: (u64, u64) = (90, 98);
-/// An agent renews its own certificate 30 days before its end.
+/// Warning threshold for certificate expiry. An agent renews its own certificate 30 days before expiry.
 const CERTIFICATE_MS: u64 = 14 * 24 * 3_600_000;
-/// The identity of the watchdog that is the kernel's own software.
+/// The identity string of the kernel's software watchdog.
 const SOFTDOG: &str = "Software Watchdog";
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     Ok,
-    /// It works, and is weaker than it could be.
+    /// The host works, but is less robust than it could be.
     Warning,
     Fault,
 }
 
-/// Its shape as JSON is stable: fields are added, never renamed or removed.
+/// The result of one check on one host. The JSON form is stable: fields may be added, but never renamed or removed.
 #[derive(Debug, Serialize)]
 pub struct Finding {
     pub host: String,
     pub check: &'static str,
     pub severity: Severity,
     pub found: String,
-    /// Nothing where all is well.
+    /// `None` if the check passed.
     pub fix: Option<String>,
 }
 
-/// The severity, the thing that was found, and its fix.
+/// A check's severity, observation and remedy.
 pub struct Verdict(Severity, String, String);
 
 pub struct Host {
     node: proto::Node,
     facts: proto::Examination,
-    /// Its clock less that of this machine: at least, and at most. The way there and back takes the time in between.
+    /// Lower and upper bounds of the host's clock offset from this machine. The round trip accounts for the range.
     ahead_ms: (i64, i64),
 }
 
 pub struct Cluster {
     hosts: Vec<Result<Host, (proto::Node, Status)>>,
     volumes: Vec<proto::Volumes>,
-    /// The middle one of the hosts' clocks, and of each bridge's MTUs.
+    /// The median of the hosts' clock offsets, and the median MTU of each bridge.
     ahead_ms: (i64, i64),
     mtus: BTreeMap<String, u32>,
-    /// The newest agent: its level, and the numbers of its version.
+    /// The feature level and version numbers of the newest agent.
     newest: (u64, Vec<u64>),
 }
 
 impl Host {
-    /// A host that was asked and heard at these times of this machine.
+    /// Creates a host from its examination and the local times of the request and the response.
     pub fn new(node: proto::Node, facts: proto::Examination, asked_at: u64, heard_at: u64) -> Self {
         let ahead = |own: u64, here: u64| own.wrapping_sub(here).cast_signed();
         Self { ahead_ms: (ahead(facts.answered_at, heard_at), ahead(facts.asked_at, asked_at)), node, facts }
@@ -156,7 +156,7 @@ impl Cluster {
     }
 }
 
-/// A worker gives one code to all reasons why no server has answered, so only the words tell.
+/// Matches on the message, because a worker returns the same code for every reason that no server responded.
 fn is_too_old(refusal: &Status) -> bool {
     refusal.code() == Code::Unimplemented || refusal.message().contains("runs an older Blixard")
 }
@@ -196,12 +196,12 @@ fn or_ok(wrong: impl Iterator<Item = Verdict>, found: &str) -> Vec<Verdict> {
     if wrong.is_empty() { vec![ok(found)] } else { wrong }
 }
 
-/// A number of thousandths, with one decimal.
+/// Formats a number of thousandths with one decimal place.
 fn tenths(thousandths: u64) -> String {
     format!("{}.{}", thousandths / 1000, thousandths % 1000 / 100)
 }
 
-/// Leases go by no host's date. Certificates, schedules and the order of logs do.
+/// Checks clock skew. Leases do not depend on wall clocks, but certificates, schedules and log ordering do.
 fn clock(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
     let (ahead, behind) =
         (host.ahead_ms.0.saturating_sub(cluster.ahead_ms.1), cluster.ahead_ms.0.saturating_sub(host.ahead_ms.1));
@@ -289,7 +289,7 @@ fn mtu(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
     host.facts.bridges.iter().filter(|bridge| bridge.exists).map(judge).collect()
 }
 
-/// Each change of the cluster waits for the disks of its servers. A worker has no log.
+/// Checks fsync latency. Every cluster change waits for the servers' disks; workers have no WAL.
 fn fsync(host: &Host, _: &Cluster) -> Vec<Verdict> {
     let proto::Examination { fsync_us, fsync_fault, .. } = &host.facts;
     if !fsync_fault.is_empty() {
@@ -317,7 +317,7 @@ fn disk(host: &Host, _: &Cluster) -> Vec<Verdict> {
 }
 
 fn ports(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
-    // A server that nobody reaches is one finding, and not one of each host.
+    // A server that no host can reach is reported once, not once per host.
     let unreached = host.facts.unreached.iter().filter_map(|proto::Verdict { node, obstacle }| {
         let address = &cluster.hosts.iter().flatten().find(|other| other.node.name == *node)?.node.address;
         Some(fault(

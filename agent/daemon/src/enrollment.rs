@@ -1,5 +1,5 @@
-//! The seat of a host in its cluster: its identity and role there, kept in the store. A host gets it by founding the
-//! cluster or joining it.
+//! A host's enrollment: its identity and role in the cluster, persisted in the store. A host enrols by bootstrapping or
+//! joining a cluster.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -19,27 +19,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 
-/// The founder's id; every blank server starts from a group of it alone and learns the rest from the log.
+/// The bootstrap server's Raft id. Every new server starts with it as the only voter and learns the rest from the log.
 pub const FOUNDER: RaftId = RaftId(1);
-/// How long a blank host waits before it asks the others again, with the secret or without it.
+/// Retry intervals for joining: with the cluster secret, and without it.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 const ASK_MEMBERS_AGAIN: Duration = Duration::from_secs(10);
 
-/// The identity and place of a member in its cluster, as it keeps them.
+/// A member's persisted identity and role.
 #[derive(Debug, Clone)]
 pub struct Seat {
     pub identity: NodeIdentity,
-    /// The raft id of a server; nothing for a worker.
+    /// The Raft id of a server; `None` for a worker.
     pub raft: Option<RaftId>,
-    /// The last raft id that it had; it never has that again.
+    /// The most recent Raft id of this host. Raft ids are never reused.
     pub spent: RaftId,
-    /// The servers that it last heard of, to be called before it has the state.
+    /// The last known servers, which are contacted before the state is available.
     pub members: Directory,
-    /// The cluster's first entry, on the host that founds it.
+    /// The cluster's first command, on the bootstrap host only.
     pub founding: Option<Command>,
 }
 
-/// Why a host has no seat.
+/// Why a host could not enrol or load its enrollment.
 #[derive(Debug, thiserror::Error)]
 pub enum SeatError {
     #[error("cannot read this host's identity from {path}: it was {NEWER}")]
@@ -64,15 +64,15 @@ pub enum SeatError {
     OtherName { path: PathBuf, kept: String },
 }
 
-/// The seat in the store: first the key alone, then the whole seat.
+/// The stored form of an enrollment: first only the key, then the full record.
 #[derive(Serialize, Deserialize)]
 enum Kept {
-    /// The key with which a host asks to join: after a crash it asks as the same host again.
+    /// The key of a joining host, stored so that it retries with the same identity after a crash.
     Asking {
         key: Vec<u8>,
     },
     Seated(Box<Seated>),
-    /// As `Asking`, for a host that was a member of this cluster in this epoch.
+    /// Like `Joining`, for a former member of `cluster` in the given epoch.
     Rejoining {
         key: Vec<u8>,
         cluster: ClusterId,
@@ -82,7 +82,7 @@ enum Kept {
 
 impl Kept {
     fn read(config: &Config, bytes: &[u8]) -> Result<Self, SeatError> {
-        // The volumes beside it stay the host's.
+        // Errors name only the Raft directory, because the volumes next to it should be kept.
         let path = || config.raft_dir();
         match postcard::from_bytes(bytes).map_err(|_| SeatError::Decode { path: path() })? {
             Self::Seated(seated) if seated.name != *config.name() => {
@@ -104,11 +104,11 @@ struct Seated {
 }
 
 impl Seat {
-    /// The seat in the store, or a new one. A blank host asks until it may join or found a cluster: by the secret, or
-    /// else by its key or token. `tell` is told what it waits for.
+    /// Loads the stored enrollment, or creates one. An uninitialised host retries until it can join or bootstrap a
+    /// cluster, using the secret or else its key or token. `on_wait` receives the reason for each retry.
     ///
     /// # Errors
-    /// When asking again can't help.
+    /// Fails if retrying cannot help.
     pub async fn take(
         config: &Config,
         secrets: Option<&Secrets>,
@@ -134,10 +134,10 @@ impl Seat {
         Ok(seat)
     }
 
-    /// The seat that was kept; nothing for a host that is no member yet.
+    /// Decodes a stored enrollment. Returns `None` if the host is not a member yet.
     ///
     /// # Errors
-    /// When it can't be read, or is another host's.
+    /// Fails if the record is unreadable or belongs to another host.
     pub fn of_kept(config: &Config, kept: &[u8]) -> Result<Option<Self>, SeatError> {
         Ok(match Kept::read(config, kept)? {
             Kept::Seated(seated) => Some(seated.into_seat()),
@@ -145,17 +145,17 @@ impl Seat {
         })
     }
 
-    /// Keeps only its key and its cluster in a blank store, so that the node joins again by that key.
+    /// Writes only the key and the cluster to an empty store, so that the node rejoins with that key.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on a disk error.
     pub fn keep_to_rejoin(&self, store: &mut Store) -> Result<(), SeatError> {
         let NodeIdentity { cluster, epoch: was_in, .. } = self.identity;
         let key = self.identity.key().map_err(SeatError::Identity)?.encode();
         store.set_identity(&encode(&Kept::Rejoining { key, cluster, was_in })).map_err(SeatError::Keep)
     }
 
-    /// The cluster that a host is in or rejoins, by what was kept; nothing for a blank host, or where it can't be read.
+    /// Returns the cluster that a stored record is enrolled in or rejoining; `None` if it is joining or unreadable.
     pub fn cluster_of(kept: &[u8]) -> Option<ClusterId> {
         match postcard::from_bytes(kept).ok()? {
             Kept::Seated(seated) => Some(seated.identity.cluster),
@@ -164,32 +164,32 @@ impl Seat {
         }
     }
 
-    /// Stores the seat durably.
+    /// Stores the enrollment durably.
     ///
     /// # Errors
-    /// `Keep`.
+    /// Fails on a disk error.
     pub fn keep(&self, config: &Config, store: &mut Store) -> Result<(), SeatError> {
         store.set_identity(&self.encode(config)).map_err(SeatError::Keep)
     }
 
-    /// The bytes to keep.
+    /// Encodes the enrollment for the store.
     pub fn encode(&self, config: &Config) -> Vec<u8> {
         encode(&Kept::Seated(Box::new(Seated::new(config, self))))
     }
 
-    /// The same host as a server by this raft id.
+    /// Returns this enrollment as a server with the Raft id `raft`.
     #[must_use]
     pub fn enlisted(self, raft: RaftId) -> Self {
         Self { raft: Some(raft), spent: raft, ..self }
     }
 
-    /// The same host as no server, and the servers as it last heard of them.
+    /// Returns this enrollment as a worker, with `members` as the last known servers.
     #[must_use]
     pub fn dismissed(self, members: Directory) -> Self {
         Self { raft: None, members, founding: None, ..self }
     }
 
-    /// The seat that was kept, if there is one that can be read.
+    /// Decodes a stored enrollment without validation. Returns `None` if it is incomplete or unreadable.
     pub fn of(kept: &[u8]) -> Option<Self> {
         match postcard::from_bytes(kept).ok()? {
             Kept::Seated(seated) => Some(seated.into_seat()),
@@ -222,7 +222,7 @@ impl Seat {
         }
     }
 
-    /// The seat, or the reason to wait.
+    /// Makes one attempt to join or bootstrap with the cluster secret. Returns the enrollment, or the reason to retry.
     async fn ask_by_secret(
         config: &Config,
         secrets: &Secrets,
@@ -248,8 +248,7 @@ impl Seat {
         Ok(ControlFlow::Continue(failures.join("; ")))
     }
 
-    /// As [`Self::ask_by_secret`], for a host without the secret: it never founds a cluster, and joins by way of
-    /// members.
+    /// Like [`Self::try_with_secret`], for a host without the secret. It joins through a member and never bootstraps.
     async fn ask_members(config: &Config, asking: &Asking) -> ControlFlow<Self, String> {
         let credential = match Credential::read(config) {
             Ok(credential) => credential,
@@ -306,12 +305,12 @@ impl Seat {
         })
     }
 
-    /// Checks that no configured server which answers is in another cluster.
+    /// Checks that no reachable configured server belongs to another cluster.
     ///
     /// # Errors
-    /// [`SeatError::OtherCluster`].
+    /// [`EnrollmentError::OtherCluster`] if one does.
     pub async fn check_cluster(&self, config: &Config, secrets: Option<&Secrets>) -> Result<(), SeatError> {
-        // Without the secret no answer to this can be trusted. Certificates of another cluster are refused in any case.
+        // Without the secret, responses cannot be authenticated. Other clusters' certificates are rejected anyway.
         let Some(secrets) = secrets else { return Ok(()) };
         for (server, answer) in ask_all(config.servers(), secrets, config.name()).await {
             match answer {
@@ -333,14 +332,14 @@ impl Seat {
     }
 }
 
-/// The token or key by which a host without the cluster secret joins.
+/// The token or key that a host without the cluster secret joins with.
 enum Credential {
     Token(JoinToken),
     Key(HostKey, TrustAnchor),
 }
 
 impl Credential {
-    /// Read again each time, since a person may have replaced the file.
+    /// Reads the credential. Called on every attempt, because an operator may have replaced the file.
     fn read(config: &Config) -> Result<Self, String> {
         let key = config.node.key_file.as_ref().zip(config.cluster.authority);
         match (key, &config.cluster.token_file) {

@@ -1,4 +1,4 @@
-//! A TCP port that speaks HTTP to anybody, with a limit on everything.
+//! An HTTP listener for untrusted clients, with limits on all resources.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -18,24 +18,24 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tower::ServiceExt as _;
 
-/// Most connections: of all addresses, and of one.
+/// Maximum connections: in total, and per address.
 const MAX_CONNECTIONS: (usize, usize) = (512, 64);
 const MAX_STREAMS: u32 = 128;
 const MAX_HEAD_BYTES: u16 = 32 << 10;
-/// Bytes that a client may send ahead.
+/// The HTTP/2 connection flow-control window.
 const WINDOW: u32 = 256 << 10;
-/// How long a connection takes requests if nobody has shown a credential on it, and how long it may answer them then.
+/// How long an unauthenticated connection accepts requests, and the grace period for its last responses.
 const STRANGER_LIFETIME: Duration = Duration::from_secs(40);
 const LAST_ANSWER: Duration = Duration::from_secs(10);
-/// How long any other connection takes requests. Its streams go on after that.
+/// How long an authenticated connection accepts requests. Open streams continue afterwards.
 const KNOWN_LIFETIME: Duration = Duration::from_secs(3600);
 const PING_EVERY: Duration = Duration::from_secs(20);
 
-/// Marks the answer to somebody who is known: their connection stays longer.
+/// Marks a response to an authenticated client, which extends the lifetime of its connection.
 #[derive(Clone, Copy)]
 pub struct Known;
 
-/// Has each connection served that is within the limits. All end when this is dropped.
+/// Calls `serve` for each connection within the limits. Dropping the future closes all connections.
 pub async fn accept<F>(listener: TcpListener, serve: impl Fn(TcpStream) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
@@ -47,7 +47,7 @@ where
             origins.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));
         }
         let Ok((tcp, remote)) = accepted else {
-            // Most likely there are no file descriptors left.
+            // Most likely the process is out of file descriptors.
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
@@ -59,7 +59,7 @@ where
     }
 }
 
-/// Answers HTTP/1.1 or HTTP/2 on one connection. Each request has `facts` among its extensions.
+/// Serves HTTP/1.1 or HTTP/2 on one connection, adding `extensions` to each request.
 pub async fn answer(
     connection: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     routes: Router,
@@ -85,7 +85,7 @@ pub async fn answer(
         .initial_connection_window_size(WINDOW)
         .keep_alive_interval(PING_EVERY);
     let mut served = std::pin::pin!(builder.serve_connection(TokioIo::new(connection), service));
-    // An error ends the connection, and is its client's matter.
+    // Connection errors are ignored: they concern only the client.
     if timeout(STRANGER_LIFETIME, &mut served).await.is_ok() {
         return;
     }
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_address_that_takes_all_its_connections_keeps_no_other_out() {
+    async fn an_address_at_its_connection_limit_does_not_block_others() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(accept(listener, |tcp| answer(tcp, Router::new(), http::Extensions::new())));

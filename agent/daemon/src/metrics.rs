@@ -1,7 +1,8 @@
-//! Metrics for Prometheus, and the health of this agent.
+//! Prometheus metrics and the agent's health endpoint.
 //!
-//! Nothing is counted between two scrapes: each asks the API, as `blixard status` and `blixard top` do. Every host tells of
-//! itself and its VMs. Only the leader tells of the cluster, so a server that is cut off reports nothing that is out of date.
+//! Nothing is counted between scrapes: each scrape queries the API, like `blixard status` and `blixard top`. Every host
+//! reports on itself and its VMs. Only the leader reports on the cluster, so a partitioned server exports no stale
+//! data.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,23 +27,23 @@ mod scrape;
 use scrape::Sheet;
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// The longest wait for a part of the metrics; Prometheus waits 10 s by default.
+/// Timeout for collecting one group of metrics. The default scrape timeout of Prometheus is 10 s.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 struct Scraped {
     api: Service,
     host: NodeName,
-    /// One scrape at a time, so that many can't take both threads of the agent.
+    /// Serialises scrapes, so that they cannot occupy both runtime threads.
     turn: Semaphore,
 }
 
-/// `/metrics` and `/health`.
+/// Returns the routes for `/metrics` and `/health`.
 pub fn routes(api: Service, host: NodeName) -> Router {
     let scraped = Arc::new(Scraped { api: api.clone(), host, turn: Semaphore::new(1) });
     Router::new().route("/metrics", get(scrape)).with_state(scraped).merge(health(api))
 }
 
-/// `/health`: whether this agent is a member and knows a leader. Anybody may ask, so the answer has no names.
+/// Returns the `/health` route: is this agent a member with a leader? It is unauthenticated, so it reveals no names.
 pub fn health(api: Service) -> Router {
     let answer = async |State(api): State<Service>| match api.own() {
         Ok(own) if own.standing.has_quorum() => (StatusCode::OK, "ok\n"),

@@ -1,8 +1,8 @@
-//! The worker in every node: it registers the host's resources, makes the units match the placements, and reports on
-//! them.
+//! The reconciler on every node: registers the host's resources, makes its units match its placements, and reports
+//! their status.
 //!
-//! It changes nothing before this node has applied a read index that was taken after the agent started. Each instance
-//! has one attempt at a time.
+//! It changes nothing until this node has applied a read index obtained after the agent started. Each instance has at
+//! most one attempt in progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,24 +35,24 @@ use lease::HeldLease;
 use start_order::StartOrder;
 use start_timeout::Starts;
 
-/// How often everything is checked without any news. News are reliable, and a look at hundreds of VMs takes a while.
+/// Interval between full resyncs. It is long because notifications are reliable and observing hundreds of VMs is slow.
 const RESYNC: Duration = Duration::from_secs(300);
-/// How often it is checked while something stops or starts. systemd doesn't report the end of a process that outlives its
-/// unit, nor that a unit which had ended has run for a while.
+/// Resync interval while a unit is starting or stopping. systemd sends no notification when a process that outlived its
+/// unit exits, or when a restarted unit has been running for a while.
 const RESYNC_CHANGING: Duration = Duration::from_secs(10);
-/// How soon after a change the volumes are looked for again.
+/// Minimum interval between scans of the volume directories.
 const LOOK_FOR_VOLUMES: Duration = Duration::from_secs(5);
-/// How long a proposal that failed waits before the next.
+/// Delay before retrying a failed operation.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Registers this host with the cluster, by the [`Command::RegisterWorker`] that is right at the time, until that has
-/// succeeded.
+/// Registers this host with the cluster, retrying until it succeeds. `command` builds a current
+/// [`Command::RegisterWorker`] for each attempt.
 ///
-/// Returns the command that was accepted, which later changes of the host are compared with.
+/// Returns the accepted command, for detecting later changes to the host.
 pub async fn register(handle: &Handle, command: impl Fn() -> Command) -> Command {
     loop {
-        // The host registers with the cluster's present level, and an older one is refused. Without a barrier there is
-        // no quorum for the registration either.
+        // The registration must use the cluster's current level, because an older one is rejected. If the barrier
+        // fails, there is no quorum for the registration either.
         let _ = handle.barrier().await;
         let sent = command();
         match handle.propose(sent.clone()).await.map(|answer| answer.reply) {
@@ -67,10 +67,10 @@ pub async fn register(handle: &Handle, command: impl Fn() -> Command) -> Command
     }
 }
 
-/// Keeps this host's units as its placements say, for as long as the agent runs.
+/// Reconciles this host's units with its placements until the agent stops.
 ///
-/// It changes nothing before this node has applied all that was acknowledged before the agent started: an older state
-/// doesn't know every VM that rightly runs here.
+/// Changes nothing until this node has applied everything acknowledged before the agent started, because an older state
+/// may lack VMs that legitimately run here.
 pub async fn work<U: Units>(
     handle: Handle,
     units: Arc<U>,
@@ -112,7 +112,7 @@ pub async fn work<U: Units>(
     worker.run().await;
 }
 
-/// Stops everything on this host, which is no member any more: nothing is placed on it.
+/// Stops all units on a host that was removed from the cluster.
 pub async fn clear<U: Units>(own: NodeId, units: &Arc<U>) {
     let (mut attempts, mut news) = (Attempts::default(), units.changes());
     loop {
@@ -138,12 +138,12 @@ pub async fn clear<U: Units>(own: NodeId, units: &Arc<U>) {
                 );
             }
         }
-        // A unit may also end by itself.
+        // Also wake up if a unit exits on its own.
         let _ = tokio::time::timeout(wait, news.changed()).await;
     }
 }
 
-/// Begins all attempts side by side: a guest may take minutes to start or to stop, and none waits for another.
+/// Starts all attempts concurrently, because a guest may take minutes to start or stop.
 fn begin<U: Units>(
     chosen: Vec<Attempt>,
     trace_of: impl Fn(&InstanceId) -> Option<TraceParent>,
@@ -156,7 +156,7 @@ fn begin<U: Units>(
     }
 }
 
-/// Returns once a person has brought volumes here, or taken some away.
+/// Returns once volume directories have been added or removed, for example by an operator.
 async fn another_directory<U: Units>(units: &U) {
     let before = units.directories_changed_at();
     while units.directories_changed_at() == before {
@@ -167,26 +167,26 @@ async fn another_directory<U: Units>(units: &U) {
 struct Worker<U> {
     handle: Handle,
     units: Arc<U>,
-    /// Changes of the placements on this node.
+    /// Notifies of changes to this node's placements.
     changes: watch::Receiver<u64>,
-    /// Changes of the units.
+    /// Notifies of changes to the units.
     news: watch::Receiver<u64>,
     /// This node's lease.
     held: watch::Receiver<HeldLease>,
     attempts: Attempts,
     order: StartOrder,
     cleanup: Cleanup<U>,
-    /// The directories that had volumes at the last look; nothing if there was none yet, or it failed.
+    /// The volume directories from the last successful scan; `None` before the first.
     volumes: Option<Vec<Directory>>,
-    /// The time of the next look.
+    /// The time of the next volume scan.
     look_at: Instant,
-    /// Whether the guests answer that say where they do.
+    /// The health checks of the guests that declare them.
     checks: Checks,
-    /// Changes of that.
+    /// Notifies of changes to health check results.
     answers: watch::Receiver<u64>,
-    /// The time at which systemd was asked last to reboot this host.
+    /// The time of the last reboot request to systemd.
     reboots_at: Option<Instant>,
-    /// The VMs that were killed since their guests didn't live any more, until they run again.
+    /// The VMs killed for failing their liveness checks, with the reason, until they run again.
     killed: BTreeMap<InstanceId, String>,
     starts: Starts,
 }
@@ -210,7 +210,7 @@ impl<U: Units> Worker<U> {
                         (reconcile::checks(node, state, &observed), reconcile::lives(node, state, &observed))
                     };
                     let Ok((checks, lives)) = self.handle.read(|state, _| checks(state)) else {
-                        // The agent is about to end.
+                        // The agent is shutting down.
                         return;
                     };
                     self.checks.follow(checks);
@@ -241,7 +241,7 @@ impl<U: Units> Worker<U> {
             let resync = Instant::now() + again;
             let wake =
                 self.attempts.next_retry().into_iter().chain(self.order.next_deadline(began)).fold(resync, Ord::min);
-            // A VM that has just started makes its volumes.
+            // Rescan after any event, because a VM that has just started creates its volumes.
             let wake = if is_news { wake.min(self.look_at) } else { wake };
             is_news = true;
             tokio::select! {
@@ -258,7 +258,7 @@ impl<U: Units> Worker<U> {
         }
     }
 
-    /// Kills the VMs whose guests don't live any more. Their units start them again.
+    /// Kills the VMs that have failed their liveness checks. Their units restart them.
     fn kill_dead(&mut self, observed: &mut Observed) {
         let runs = |id: &InstanceId| observed.vms.get(id).is_some_and(|vm| vm.phase == UnitPhase::Running);
         self.killed.retain(|id, _| !runs(id) || observed.unready.contains_key(id));
@@ -276,7 +276,7 @@ impl<U: Units> Worker<U> {
         observed.killed.clone_from(&self.killed);
     }
 
-    /// Reboots this host, as the cluster wants it. If systemd refuses, it is asked again at the next look.
+    /// Reboots this host at the cluster's request. If systemd refuses, a later pass retries.
     fn reboot(&mut self) {
         if self.reboots_at.is_some_and(|asked| asked.elapsed() < RESYNC_CHANGING) {
             return;
@@ -328,7 +328,7 @@ impl<U: Units> Worker<U> {
             let reboots = reconcile::reboots(node, state, observed);
             (actions, reconcile::report(node, state, observed, &known), returns, volumes, reboots)
         });
-        // The agent is about to end.
+        // The read fails if the agent is shutting down.
         let Ok((mut actions, (mut vms, tasks), returns, volumes, reboots)) = read else { return };
         if reboots {
             self.reboot();
@@ -340,7 +340,7 @@ impl<U: Units> Worker<U> {
         self.order.hold_back(&mut actions, (observed, &known), priority_of, Instant::now());
         let chosen = self.attempts.choose(actions, observed, |unit| self.units.is_prepared(unit));
         self.clean_up(observed);
-        // Before `give`, which records the confirmed saves for the cleanup.
+        // This must precede `saved_files::stage`, which records the confirmed saves for the cleanup.
         let is_unsaved = |report: &mut VmReport| {
             report.phase == InstancePhase::Stopped
                 && saved_files::is_pending(&self.handle, &*self.units, &report.instance)
@@ -366,7 +366,7 @@ impl<U: Units> Worker<U> {
     }
 }
 
-/// Proposes `news`, and the last saves of the `unsaved` instances, whose stops a later step reports.
+/// Proposes `update`, then the final saves of the `unsaved` instances. A later step reports their stops.
 async fn report<U: Units>(handle: Handle, units: Arc<U>, news: Option<Command>, unsaved: Vec<InstanceId>) {
     if let Some(news) = news
         && let Err(error) = handle.propose(news).await

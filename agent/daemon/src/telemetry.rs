@@ -1,4 +1,4 @@
-//! The destination of the agent's messages: journald under systemd, standard error on a terminal.
+//! Logging setup: journald under systemd, otherwise standard error.
 
 use std::io::IsTerminal as _;
 
@@ -11,14 +11,14 @@ pub mod traces;
 
 use journald::Journald;
 
-/// Starts logging; `BLIXARD_LOG` sets what (default `info`), in the syntax of tracing's `EnvFilter`.
+/// Initialises logging. `BLIXARD_LOG` sets the filter in tracing's `EnvFilter` syntax (default `info`).
 pub fn start() {
     let filter = EnvFilter::builder()
         .with_default_directive(LevelFilter::INFO.into())
         .with_env_var("BLIXARD_LOG")
         .from_env_lossy();
     let registry = tracing_subscriber::registry().with(filter);
-    // Set by systemd where standard error is the journal.
+    // systemd sets this variable when standard error is connected to the journal.
     let under_journald = std::env::var_os("JOURNAL_STREAM").is_some() && !std::io::stderr().is_terminal();
     match Journald::open() {
         Ok(journald) if under_journald => registry.with(journald).init(),

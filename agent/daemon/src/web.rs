@@ -1,7 +1,7 @@
-//! The routes on which people reach an agent: the page, the requests of its scripts, and the API beside them.
+//! The HTTP routes for users: the web UI, its backend endpoints, and the gRPC API.
 //!
-//! The page is one more client of the API. Each of its requests becomes calls in the visitor's name, so it has no view
-//! and no rights of its own. A password comes in a header and never in a cookie, so no other site can make a request with it.
+//! The web UI is an ordinary API client. Each of its requests becomes RPCs on behalf of the user, so it has no view or
+//! permissions of its own. Passwords are sent in a header, never in a cookie, which prevents cross-site requests.
 
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::middleware::{self, Next};
@@ -27,13 +27,13 @@ mod document;
 mod json_lines;
 mod live;
 
-/// Largest request of the page: text that is pasted into a console.
+/// Maximum size of a web UI request. The largest is text pasted into a console.
 const MAX_REQUEST_BYTES: usize = 64 << 10;
 
-/// The path of the cluster's CA certificates, which every TLS handshake shows anyway.
+/// The path of the cluster's CA certificates. They are public, because every TLS handshake presents them.
 pub const CA_PATH: &str = "/ca.pem";
 
-/// The same routes serve the local socket and the port for users.
+/// Returns the routes, which serve both the local socket and the user port.
 pub fn routes(api: Service, host: NodeName) -> Router {
     let own = api.clone();
     let authorities = async move || match own.identity() {
@@ -60,12 +60,12 @@ pub fn routes(api: Service, host: NodeName) -> Router {
     page.route(&format!("{API}{{call}}"), post(call).route_layer(admit)).with_state(())
 }
 
-/// The password or key in a request's headers.
+/// Returns the bearer token, a password or key, from the request headers.
 pub fn bearer(headers: &HeaderMap) -> Option<&str> {
     headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
 }
 
-/// Gives a request the door of its visitor. A stranger is turned away before the request is read.
+/// Attaches the caller's [`AuthenticatedApi`] to a request. Rejects unauthenticated clients before reading the body.
 async fn admit(State((api, host)): State<(Service, NodeName)>, mut request: Request, next: Next) -> Response {
     let facts = request.extensions();
     let account = facts.get::<UdsConnectInfo>().and_then(|socket| socket.peer_cred);
@@ -99,7 +99,7 @@ async fn confine(mut response: Response) -> Response {
     response
 }
 
-/// An error of the API, as the page gets it: a status of HTTP, and the message as plain text.
+/// An API error as the web UI receives it: an HTTP status and a plain-text message.
 struct Refusal(Status);
 
 impl From<Status> for Refusal {

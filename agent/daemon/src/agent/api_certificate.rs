@@ -14,7 +14,7 @@ use super::data;
 use super::inbound::Inward;
 use crate::api::Service;
 
-/// DER, beside the node's certificate.
+/// File name of the DER certificate, stored next to the node's certificate.
 const FILE: &str = "api-certificate";
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay after a failure doubles from the first value to the second.
@@ -29,7 +29,7 @@ pub struct ApiCertificate {
 }
 
 impl ApiCertificate {
-    /// Keeps the certificate current until it is dropped.
+    /// Keeps the certificate current until the future is dropped.
     pub async fn run(self) {
         let (mut certificate, mut delay) = (std::fs::read(self.dir.join(FILE)).unwrap_or_default(), RETRY_DELAY.0);
         while let Some(node) = self.transport.identity() {

@@ -1,4 +1,4 @@
-//! The boot of its host in which an agent runs.
+//! The id of the host's current boot.
 
 use std::path::{Path, PathBuf};
 
@@ -6,21 +6,21 @@ use blixard_core::types::Hash;
 use blixard_host::run_dir::{self, FileError};
 use rustix::rand::{GetRandomFlags, getrandom};
 
-/// In the run directory, which is empty after a boot.
+/// File name in the run directory, which is empty after a boot.
 const FILE: &str = "boot.json";
 
-/// The file that tells a boot from the next. Without it, the next agent says that its host has booted.
+/// Returns the path of the boot id file. If it is missing, the next agent reports that the host has rebooted.
 pub fn file(run_dir: &Path) -> PathBuf {
     run_dir.join(FILE)
 }
 
-/// The id of this boot: the same for every agent of one boot, and another one after each boot. It is drawn, and kept in
-/// a directory that no boot leaves as it was.
+/// Returns the id of this boot, which is stable across agent restarts and changes with each boot. It is generated
+/// randomly and stored in the run directory.
 ///
-/// The kernel's own boot id won't do: a confined service in a container reads that of the machine.
+/// The kernel's boot id is unsuitable: a sandboxed service in a container reads the id of the outer machine.
 ///
 /// # Errors
-/// When the run directory can't be read or written.
+/// Fails if the run directory cannot be read or written.
 pub fn boot(run_dir: &Path) -> Result<Hash, FileError> {
     let path = file(run_dir);
     if let Some(drawn) = run_dir::read(&path)? {
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_boot_is_the_same_for_every_agent_until_the_run_directory_is_empty_again() {
+    fn boot_id_is_stable_until_the_run_directory_is_cleared() {
         let run_dir = tempfile::tempdir().unwrap();
         let first = boot(run_dir.path()).unwrap();
         assert_eq!(boot(run_dir.path()).unwrap(), first);

@@ -1,12 +1,14 @@
-//! The renewal of this node's certificate. A certificate holds for 90 days. When two thirds of that are over, or when
-//! another authority issues, the node gets the next one for the same key: from itself if it has the cluster secret,
-//! otherwise from any member that has. New connections show it; open ones go on. It is kept in a file of its own, with
-//! the trusted authorities, since the store belongs to the event loop.
+//! Renews this node's certificate.
 //!
-//! To issue one takes only the state that a server has, and no quorum. The key is the only proof, since nobody else can
-//! use the certificate. So a node that was off for too long comes back by itself, and so does a cluster of such nodes.
-//! The authorities to trust come from a state that a quorum has confirmed since: after a restart the node's own state
-//! may be older than its certificate.
+//! A certificate is valid for 90 days. After two thirds of that, or when the issuing CA changes, the node obtains a new
+//! certificate for the same key. It issues the certificate itself if it has the cluster secret, and otherwise requests
+//! it from any member that does. New connections use it; open connections are unaffected. The certificate and the
+//! trusted CAs are stored in a separate file, because the event loop owns the store.
+//!
+//! Issuing requires only a server's local state, not a quorum. The key is sufficient proof, because nobody else can use
+//! the certificate. A node that was offline past expiry therefore recovers automatically, as does a whole cluster of
+//! such nodes. Changes to the trusted CAs require a state confirmed by a quorum: after a restart, the node's local
+//! state may be older than its certificate.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,14 +24,13 @@ use blixard_core::types::{Hash, RotationStep};
 use super::data;
 use super::inbound::Inward;
 
-/// In the data's directory; the seat in the store has the certificate that this node has joined with.
+/// File name in the data directory. The enrollment in the store keeps the certificate that the node joined with.
 const FILE: &str = "certificate";
-/// How often the certificate's age is checked, where nothing else happens; and the pause after a failure. A clock that was
-/// set right makes a certificate useless at once.
+/// Interval between expiry checks. It is short because a clock correction can invalidate a certificate at once.
 const LOOK: Duration = Duration::from_secs(10);
 const ASK_AGAIN: Duration = Duration::from_secs(30);
 
-/// The newest certificate that this node was given.
+/// Returns the most recently issued identity of this node, falling back to `joined`.
 pub fn newest(dir: &Path, joined: &NodeIdentity) -> NodeIdentity {
     let path = dir.join(FILE);
     let kept = match std::fs::read(&path) {
@@ -52,19 +53,19 @@ pub struct Renewer {
     pub transport: Arc<Transport>,
 }
 
-/// The certificates that the cluster wants a node to show and to trust.
+/// The CA configuration that the cluster requires of a node.
 struct Wanted {
-    /// The first one is the authority that has to have issued the node's certificate.
+    /// The CAs to trust. The first must be the issuer of the node's certificate.
     authorities: Vec<Vec<u8>>,
-    /// The step that the node reports once it does so, if the cluster waits for that.
+    /// The rotation step to report once the node complies, if the cluster is waiting for it.
     step: Option<RotationStep>,
 }
 
 impl Renewer {
-    /// Renews until it is dropped, or the node ends.
+    /// Keeps the certificate current until the future is dropped or the node stops.
     pub async fn run(self, mut identity: NodeIdentity) {
         let (mut news, mut said) = (self.handle.assignments(), String::new());
-        // The identity on disk. After a failed write it isn't the one that this node shows.
+        // The identity on disk. After a failed write it differs from the identity in use.
         let mut kept = identity.clone();
         loop {
             news.mark_unchanged();
@@ -89,16 +90,16 @@ impl Renewer {
         }
     }
 
-    /// Takes the next step that the certificate needs.
+    /// Renews, stores and reports the certificate as needed.
     async fn go_on(&self, identity: &mut NodeIdentity, kept: &mut NodeIdentity) -> Result<(), String> {
         let text = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
         let mut wanted = self.wanted().map_err(|error| text(&error))?;
         let mut unheard = None;
         if wanted.as_ref().is_some_and(|wanted| wanted.authorities != identity.issued.authorities) {
-            // After a restart the state may be behind the certificate.
+            // After a restart, the local state may be older than the certificate.
             match self.handle.barrier().await {
                 Ok(()) => wanted = self.wanted().map_err(|error| text(&error))?,
-                // A node whose certificate has expired reaches no quorum before the certificate is renewed.
+                // With an expired certificate the node cannot reach a quorum, so it must renew first.
                 Err(error) => (wanted, unheard) = (None, Some(text(&error))),
             }
         }
@@ -128,7 +129,7 @@ impl Renewer {
         }
     }
 
-    /// The wanted certificates; nothing where this node knows nothing of the cluster yet.
+    /// Returns the required CA configuration, or `None` if this node has no cluster state yet.
     fn wanted(&self) -> Result<Option<Wanted>, ProposeError> {
         let node = self.handle.node();
         self.handle.read(|state, _| {
@@ -141,7 +142,7 @@ impl Renewer {
         })
     }
 
-    /// The identity with these authorities, and with a new certificate where its own isn't of the first of them.
+    /// Returns `identity` with `authorities` as its CAs, reissuing the certificate unless the first CA issued it.
     async fn rotated(&self, identity: &NodeIdentity, authorities: Vec<Vec<u8>>) -> Result<NodeIdentity, String> {
         let with = |certificate| {
             let issued = Issued { authorities: authorities.clone(), certificate };
@@ -153,8 +154,7 @@ impl Renewer {
         self.certified(identity, Hash::of(&authorities[0]), with).await
     }
 
-    /// The identity with its next certificate, issued by this node itself where it can sign, else by any member that
-    /// can.
+    /// Returns `identity` with a new certificate, issued locally if possible and otherwise by another member.
     async fn certified(
         &self,
         identity: &NodeIdentity,

@@ -1,12 +1,12 @@
-//! The thread for all that goes on between the servers: their connections with TLS, and the event loop.
+//! The thread for all server-to-server work: the TLS connections and the event loop.
 //!
-//! One thread decodes, steps, writes and answers a message without a wake-up in between, which would take longer than
-//! the work. Nothing else that the agent does keeps it waiting.
+//! A single thread decodes, steps, persists and responds to a message. This avoids cross-thread wake-ups, which would
+//! cost more than the work itself, and isolates consensus from the rest of the agent.
 
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-/// The thread of the servers' connections. When it is dropped, all that still runs on it ends.
+/// The consensus thread. Dropping it cancels all of its tasks.
 pub struct ServerThread {
     runtime: Handle,
     _running: oneshot::Sender<()>,
@@ -24,7 +24,7 @@ impl ServerThread {
         Self { runtime: handle, _running: running }
     }
 
-    /// Does some work on that thread.
+    /// Runs `work` on the consensus thread and returns its result.
     pub async fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {
         self.runtime.spawn(work).await.expect("it doesn't panic, and nobody ends it")
     }

@@ -1,4 +1,4 @@
-//! The data on a host's disk, opened and checked: a server has a log and a store, every other host only its seat.
+//! Opens and validates a host's on-disk data. A server has a WAL and a store; other hosts store only their enrollment.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -13,24 +13,24 @@ use blixard_core::state::{Loading, State};
 use super::AgentError;
 use crate::enrollment::{FOUNDER, Seat};
 
-/// Names in the data's directory.
+/// File names in the data directory.
 pub const STORE: &str = "state.redb";
 pub const LOG: &str = "log";
-/// How long files that are about to be free are waited for, and how often that is looked at.
+/// Timeout and polling interval for a store lock that is about to be released.
 const PATIENCE: Duration = Duration::from_secs(10);
 const LOOK: Duration = Duration::from_millis(20);
 
-/// A host's data, as a start finds it on disk.
+/// A host's on-disk data at startup.
 pub struct Data {
     pub dir: PathBuf,
     pub store: Store,
-    /// The seat, as it was kept.
+    /// The encoded enrollment from the store.
     pub kept: Option<Vec<u8>>,
-    /// Nothing on a host that is no server.
+    /// `None` on a host that is not a server.
     pub replica: Option<Replica>,
 }
 
-/// A server's log and state; blank on a host that is about to join.
+/// A server's WAL and state. Empty on a host that has not joined yet.
 pub struct Replica {
     pub log: Log,
     pub recovered: Recovered,
@@ -39,16 +39,16 @@ pub struct Replica {
 
 impl Data {
     /// # Errors
-    /// When something of it can't be read: nothing is skipped.
+    /// Fails if any part is unreadable; nothing is skipped.
     pub fn open(dir: PathBuf) -> Result<Self, AgentError> {
         let (path, log) = (dir.join(STORE), dir.join(LOG));
         let unfinished = || Store::remove_unfinished(&Beside::path_of(&path)).map_err(AgentError::OpenStore);
-        // Locked before anything is touched: another agent may have the files open. A host that is no server has only a
-        // store, with its own lock.
+        // Lock before touching anything, because another agent may have the files open. A worker has only a store,
+        // which has its own lock.
         let locked = (log.exists() || !path.exists()).then(|| wal::Directory::open(&log)).transpose();
         let locked = locked.map_err(AgentError::OpenLog)?;
         if locked.is_some() {
-            // The unfinished file may have filled the disk, and the log needs room to open.
+            // The unfinished file may have filled the disk, and opening the WAL requires free space.
             unfinished()?;
         }
         let store = Store::open(&path).map_err(AgentError::OpenStore)?;
@@ -66,7 +66,7 @@ impl Data {
         }
     }
 
-    /// A host that is no server (any more) has nothing but its seat.
+    /// Opens the data of a worker, removing everything but the enrollment if the host used to be a server.
     fn without_replica(
         dir: PathBuf,
         mut store: Store,
@@ -90,7 +90,7 @@ impl Data {
             let loaded = store.load::<Loading>()?;
             Ok((store, loaded))
         };
-        // Both take their time where there is much data, so they run side by side.
+        // Both are slow with large data, so they run in parallel.
         let (opened, stored) = std::thread::scope(|scope| {
             let opened = scope.spawn(|| Log::open_on(locked, wal::SEGMENT_BYTES));
             let stored = store.map(read).transpose();
@@ -99,7 +99,7 @@ impl Data {
         let (mut log, mut replay) = opened.map_err(AgentError::OpenLog)?;
         let (store, loaded) = match stored.map_err(AgentError::OpenStore)? {
             Some(stored) => stored,
-            // A new store would make this a new host, which could found a cluster on the old host's log.
+            // A new store would make this a new host, which could bootstrap a cluster on the old host's WAL.
             None if replay != Replay::default() => return Err(AgentError::StoreMissing { path: path.to_owned() }),
             None => Store::create(path).and_then(read).map_err(AgentError::OpenStore)?,
         };
@@ -108,7 +108,7 @@ impl Data {
         if installed {
             log.catch_up(&mut replay, checkpoint.position).map_err(AgentError::OpenLog)?;
         }
-        // A blank store has none.
+        // An uninitialised store has no membership.
         let membership = Some(checkpoint.membership).filter(|servers| !servers.voters.is_empty());
         let recovered = Recovered {
             base: replay.base,
@@ -120,22 +120,22 @@ impl Data {
         Ok(Self { dir, store, kept: identity, replica: Some(Replica { log, recovered, state }) })
     }
 
-    /// Removes the log of a blank host that joins: it is no server until the cluster makes it one.
+    /// Removes the WAL of a joining host, which is not a server until the cluster promotes it.
     ///
     /// # Errors
-    /// When the log can't be removed.
+    /// Fails if the WAL cannot be removed.
     pub fn give_up_replica(&mut self) -> Result<(), AgentError> {
         self.replica.take().map_or(Ok(()), |replica| replica.log.give_up()).map_err(AgentError::OpenLog)
     }
 
-    /// The data with which a host begins another role: its seat and nothing else.
+    /// Resets the data for a role change, keeping only the given enrollment.
     ///
     /// # Errors
-    /// When the disk fails, or what had the files before has them for too long.
+    /// Fails on a disk error, or if the store's lock is not released in time.
     pub async fn begin_anew(dir: PathBuf, seat: &[u8]) -> Result<Self, AgentError> {
         let path = dir.join(STORE);
         let since = Instant::now();
-        // A thread that reads for a follower may end a little later than the loop.
+        // A thread that reads a snapshot for a follower may briefly outlive the event loop.
         let store = loop {
             match Store::open(&path) {
                 Err(StoreError::Locked { .. }) if since.elapsed() < PATIENCE => tokio::time::sleep(LOOK).await,
@@ -148,10 +148,10 @@ impl Data {
     }
 }
 
-/// Makes a small file of this name in the data's directory, or makes it anew: after a crash it is as it was, or whole.
+/// Atomically creates or replaces a small file in `dir`: a crash leaves either the old or the new contents.
 ///
 /// # Errors
-/// When the disk fails.
+/// Fails on a disk error.
 pub fn write_whole(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let (path, unfinished) = (dir.join(name), dir.join(format!("{name}.unfinished")));
     let mut file = File::create(&unfinished)?;

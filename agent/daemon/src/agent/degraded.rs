@@ -1,9 +1,8 @@
-//! The pause of an agent that can't go on from its disk, before it ends: it says why, to everybody who asks for its
-//! status.
+//! Degraded mode: after a disk error, the agent keeps running for a while to report the cause to API clients.
 //!
-//! Its unit starts it again as soon as it has ended. Until a person has made room or mended the disk, that would end
-//! the same way, after the log was read and a part of it written: hence the pause. The agent sees by itself when there
-//! is room again, but not when a disk was mended.
+//! systemd restarts the agent as soon as it exits. Until an operator frees space or repairs the disk, each restart
+//! would read the WAL, rewrite part of it and fail again, so the agent delays its exit. It detects freed space, but not
+//! a repaired disk.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,15 +15,15 @@ use tonic::service::Routes;
 use super::{Told, notify, stopped, watchdog};
 use crate::api::{self, Stage};
 
-/// How long the agent says why it has stopped, unless it is told to end or there is room again.
+/// How long the agent stays in degraded mode, unless it is stopped or space is freed.
 const PAUSE: Duration = Duration::from_secs(30);
-/// How often it looks whether there is room.
+/// Interval between free space checks.
 const LOOK: Duration = Duration::from_millis(200);
-/// Free space that counts as room: enough for a start, which writes the log's newest segment anew, and for a checkpoint
-/// that takes in no snapshot.
+/// Minimum free space: enough for a start, which rewrites the newest WAL segment, and for a checkpoint that does not
+/// install a snapshot.
 const ROOM_BYTES: u64 = 16 << 20;
 
-/// Returns after the pause, or as soon as the agent is told to stop, or the disk of `dir` has room that it lacked.
+/// Serves `reason` until [`DEGRADED_TIMEOUT`] expires, the agent is stopped, or the full disk of `dir` has space again.
 pub async fn pause(run_dir: &Path, dir: &Path, reason: String, told: &mut mpsc::Receiver<Told>) {
     notify(&[NotifyState::Status(&reason)]);
     let _fed = watchdog::start();
@@ -57,7 +56,7 @@ pub async fn pause(run_dir: &Path, dir: &Path, reason: String, told: &mut mpsc::
     }
 }
 
-/// Returns once the disk of `dir` has room that it lacked.
+/// Returns once the disk of `dir` has free space after having been full.
 async fn room(dir: &Path) {
     let (mut room, mut looks) = (Room::default(), tokio::time::interval(LOOK));
     loop {
@@ -68,16 +67,16 @@ async fn room(dir: &Path) {
     }
 }
 
-/// Whether a disk has lacked room since the pause began.
+/// Tracks whether a disk has been full since degraded mode began.
 #[derive(Default)]
 struct Room {
     lacked: bool,
 }
 
 impl Room {
-    /// Whether there is room after it was lacking; `free_bytes` is nothing where that can't be told.
+    /// Returns whether the disk has space after having been full. `free_bytes` is `None` if it is unknown.
     ///
-    /// A disk that has had room all the time has another fault, and this returns false.
+    /// Returns false for a disk that was never full, because its fault is something else.
     fn is_back(&mut self, free_bytes: Option<u64>) -> bool {
         let has_room = free_bytes.is_some_and(|free| free >= ROOM_BYTES);
         self.lacked |= free_bytes.is_some() && !has_room;
@@ -89,20 +88,20 @@ impl Room {
 mod tests {
     use super::*;
 
-    /// The first of these looks at which the pause is over.
+    /// Returns the index of the first sample that ends degraded mode.
     fn over(looks: &[Option<u64>]) -> Option<usize> {
         let mut room = Room::default();
         looks.iter().position(|free_bytes| room.is_back(*free_bytes))
     }
 
     #[test]
-    fn room_that_was_lacking_ends_the_pause() {
+    fn freed_space_ends_degraded_mode() {
         assert_eq!(over(&[Some(0), Some(ROOM_BYTES - 1), None, Some(ROOM_BYTES)]), Some(3));
         assert_eq!(over(&[Some(ROOM_BYTES), Some(0), Some(u64::MAX)]), Some(2));
     }
 
     #[test]
-    fn a_disk_that_never_lacked_room_or_that_nobody_can_size_does_not() {
+    fn a_disk_that_was_never_full_or_has_unknown_space_stays_degraded() {
         assert_eq!(over(&[Some(ROOM_BYTES), Some(u64::MAX), Some(ROOM_BYTES)]), None);
         assert_eq!(over(&[None, Some(ROOM_BYTES), None, Some(ROOM_BYTES)]), None);
         assert_eq!(over(&[None, None]), None);

@@ -18,8 +18,8 @@ pub type Readable = BTreeMap<String, bool>;
 
 /// Returns the needs that this host meets.
 ///
-/// A file that has not been checked yet keeps the value that the host last registered. Otherwise an agent restart would evict
-/// every VM that has a secret.
+/// A file that has not been checked yet keeps the value that the host last registered. Otherwise an agent restart would
+/// evict every VM that has a secret.
 pub fn met(handle: &Handle, readable: &Readable) -> BTreeSet<Need> {
     let read = handle.read(|state, _| (state.needs().clone(), registered(state, handle.node())));
     let (all, registered) = read.unwrap_or_default();
@@ -32,7 +32,7 @@ fn registered(state: &State, node: NodeId) -> BTreeSet<Need> {
     worker.map(|worker| worker.has.clone()).unwrap_or_default()
 }
 
-/// Checks the files periodically, and whenever VMs need other ones. Returns when the node stops.
+/// Checks the files periodically and whenever the set of needed files changes. Returns when the node stops.
 pub async fn monitor(handle: Handle, run_dir: PathBuf, account: Account, results: watch::Sender<Readable>) {
     let (mut changes, mut is_failing) = (handle.changes(), false);
     while let Ok(paths) = handle.read(|state, _| needed_files(state)) {

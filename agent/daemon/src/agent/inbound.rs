@@ -1,4 +1,4 @@
-//! The node's answers to other nodes.
+//! Handles requests from other nodes.
 
 use std::sync::{Arc, OnceLock};
 
@@ -18,25 +18,25 @@ use tokio::time::Instant;
 
 use crate::api;
 
-/// The node behind the transport, once there is one.
+/// Dispatches inbound transport requests to the local node, once it has started.
 pub struct Inward {
     secrets: Option<Secrets>,
     clock: Clock,
-    /// The cluster of a host that was a member before: nobody may take it for blank while it starts.
+    /// The cluster id from the stored enrollment, so that peers do not see a starting member as uninitialised.
     kept: Option<ClusterId>,
     node: OnceLock<(Handle, ClusterId)>,
-    /// This host's API, and the runtime on which it answers: not the thread of the servers' connections.
+    /// This host's API, which is served on `runtime` and not on the consensus thread.
     api: api::Service,
     runtime: tokio::runtime::Handle,
 }
 
 impl Inward {
-    /// Needs a tokio runtime.
+    /// Must be called within a tokio runtime.
     pub fn new(secrets: Option<Secrets>, clock: Clock, kept: Option<ClusterId>, api: api::Service) -> Self {
         Self { secrets, clock, kept, node: OnceLock::new(), api, runtime: tokio::runtime::Handle::current() }
     }
 
-    /// The authority whose sealed key this is.
+    /// Unseals a CA key with this host's cluster secrets.
     fn unseal(&self, sealed_key: &[u8]) -> Result<Authority, String> {
         let secrets = self
             .secrets
@@ -46,7 +46,7 @@ impl Inward {
         Ok(authority.map_err(|error| blixard_sys::error_chain(&error))?.at(self.clock))
     }
 
-    /// Refuses a host that has proved a secret which another one has replaced.
+    /// Rejects a host that authenticated with a secret that has since been rotated out.
     fn check_secret(&self, cluster: &Cluster, proved: SecretId) -> Result<(), String> {
         let next = self.secrets.as_ref().and_then(Secrets::next).map(ClusterSecret::id);
         if next.is_some() && cluster.secret() == next && next != Some(proved) {
@@ -59,7 +59,7 @@ impl Inward {
         Ok(())
     }
 
-    /// A certificate for the member that has this key; see [`Inbound::renew`].
+    /// Issues a certificate for the member that owns the key in `request`; see [`Inbound::renew`].
     pub fn reissue(&self, request: &[u8], issuer: Hash) -> Result<Vec<u8>, String> {
         let text = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
         let (handle, _) = self.node.get().ok_or("this host is starting: try again")?;
@@ -76,7 +76,7 @@ impl Inward {
         authority.issue(request, cluster.epoch, member).map_err(|error| text(&error))
     }
 
-    /// Opens this node to the others.
+    /// Starts dispatching peer requests to `handle`.
     pub fn open(&self, handle: Handle, cluster: ClusterId) {
         assert!(self.node.set((handle, cluster)).is_ok(), "an agent becomes a member once");
     }
@@ -84,7 +84,7 @@ impl Inward {
     async fn issue(&self, candidate: Candidate) -> Result<Admission, String> {
         let text = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
         let (handle, _) = self.node.get().ok_or("this host is starting: try again")?;
-        // Checked before anything is proposed: a host that can't be given a certificate must not use up a token.
+        // Check before proposing: a join that cannot get a certificate must not consume a token.
         let cluster = handle.read(|state, _| state.cluster().cloned()).map_err(|error| text(&error))?;
         let cluster = cluster.ok_or("the cluster is being founded: try again")?;
         self.unseal(&cluster.sealed_ca_key)?;
@@ -93,13 +93,13 @@ impl Inward {
         }
         let key = Authority::key_of(&candidate.request).map_err(|error| text(&error))?;
         let Candidate { name, address, request, understands, role, was_in, credential } = candidate;
-        // An agent that is as new as the cluster, or newer: see `registered_level`.
+        // The joining agent may be newer than the cluster; see `registered_level`.
         let understands = understands.min(cluster.level);
         let new = NewNode { name: name.clone(), address: address.clone(), key, understands, role };
         if !matches!(credential, Credential::Secret(_)) {
             handle.barrier().await.map_err(|error| text(&error))?;
-            // A guessed token or key makes no work for the cluster: a server checks it before it proposes anything. A
-            // worker can't, since it knows no tokens and no manifest.
+            // A server validates the credential before proposing, so guessed tokens or keys cost the cluster nothing.
+            // A worker cannot, because it has neither the tokens nor the manifest.
             let known = handle.read(|state, standing| match (standing.raft, &credential) {
                 (Some(_), Credential::Token { id, secret, expires }) => {
                     state.find_token(*id, secret, *expires, now()).map(|_| ())
@@ -123,7 +123,7 @@ impl Inward {
             Reply::Refused(why) => return Err(why),
             reply => return Err(format!("unexpected answer: {reply:?}")),
         };
-        // Read only now: a rotation of the authority waits for each node that was admitted before its last step.
+        // Read after admission: a CA rotation waits for every node admitted before its last step.
         let read = handle.read(|state, _| (state.cluster().cloned(), directory_of(state)));
         let (cluster, members) = read.map_err(|error| text(&error))?;
         let cluster = cluster.expect("a cluster never ceases to be one");
@@ -215,7 +215,7 @@ impl Inbound for Inward {
     async fn api(&self, question: ApiRequest) -> ApiResponse {
         let api = self.api.clone();
         let answered = self.runtime.spawn(async move { api.answer_member(question).await });
-        // A runtime that ends gives no answer.
+        // The task fails if the runtime is shutting down.
         answered.await.unwrap_or_else(|_| api::silence())
     }
 
@@ -232,7 +232,7 @@ impl Inbound for Inward {
         }
         let (to, handle) = (handle.node(), handle.clone());
         let proposed = self.runtime.spawn(async move { propose(&handle, from, &command, deadline).await });
-        // A runtime that ends gives no answer.
+        // The task fails if the runtime is shutting down.
         proposed.await.unwrap_or(Err(ForwardError::OutcomeUnknown { to }))
     }
 
@@ -249,7 +249,7 @@ impl Inbound for Inward {
     }
 }
 
-/// Proposes the command of another node's entry on this one.
+/// Validates and proposes an entry that node `from` has forwarded.
 async fn propose(handle: &Handle, from: NodeId, entry: &[u8], deadline: Instant) -> Result<Vec<u8>, ForwardError> {
     let refused = |reason: String| ForwardError::Refused { to: handle.node(), reason };
     let entry = Entry::decode(entry).map_err(|error| refused(error.to_string()))?;

@@ -1,4 +1,4 @@
-//! This host's instances, for the API.
+//! Gives the API access to this host's instances.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -85,7 +85,7 @@ impl<U: Units> Instances for Reached<U> {
     }
 }
 
-/// The facts about this machine; blocks while the disk is timed. A host needn't have all bridges that VMs need.
+/// Collects this machine's diagnostics, blocking while it times disk writes. Missing `needed` bridges are omitted.
 fn examine(config: &Config, mut needed: Vec<String>) -> Result<proto::Examination, String> {
     let (classes, own) = (Path::new(devices::CLASSES), config.vms.bridge.clone());
     let (sysctls, run_dir) = (Path::new(devices::SYSCTLS), RunDir::new(&config.node.run_dir));

@@ -1,10 +1,10 @@
-//! The machine of a host's data: a copy of the data on another machine would be the same node a second time.
+//! Binds a host's data to its machine, because a copy of the data on another machine would duplicate the node.
 //!
-//! The file `machine` beside the data says on which machine that was made, by the id in the firmware. An agent refuses
-//! to start on another one. A person who has moved the disk removes the file.
+//! The `machine` file in the data directory records the firmware id of the machine that created the data. The agent
+//! refuses to start on any other machine. An operator who has moved the disk removes the file.
 //!
-//! Machines without an id, or with the same one, aren't told apart here, but their processes are: see
-//! `transport/incarnations`.
+//! Machines with no id or with identical ids cannot be distinguished here. The transport detects that case by
+//! comparing the incarnations of their processes.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,24 +14,24 @@ use blixard_host::inventory::MachineId;
 
 use super::data;
 
-/// The file in the data's directory that names the machine which the data belongs to, as one line.
+/// File name in the data directory. The file has one line: the id of the machine that owns the data.
 const FILE: &str = "machine";
-/// The file's line where the other members have heard two agents of this host at once.
+/// Marker written when other members have seen two agents for this host at the same time.
 const COPIED: &str = "none, as there is a copy";
-/// The file's line where a leader knows that this server has acknowledged more than its log holds.
+/// Marker written when a leader detects that this server acknowledged entries that its WAL lacks.
 const OUTDATED: &str = "none, as its log is lost";
 
-/// The reason why no agent starts from a host's data before a person has acted.
+/// Why a host's data must not be used until an operator intervenes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Forbidden {
-    /// Another agent speaks for this host: a person has to choose one of the two.
+    /// Another agent has the same identity. An operator must choose one of the two.
     Copied,
-    /// The log lacks entries that this server has acknowledged. Without a leader to tell it so, it would break its
-    /// promises.
+    /// The WAL lacks entries that this server acknowledged. Restarting without a leader to detect this would violate
+    /// Raft's guarantees.
     Outdated,
 }
 
-/// Why a host's data isn't used.
+/// Why a host's data cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
     #[error(
@@ -58,11 +58,11 @@ pub enum MachineError {
     Write { path: PathBuf, source: io::Error },
 }
 
-/// Refuses data that belongs to another machine, or is forbidden. Data without a note gets one that names this machine.
-/// A machine without an id may use any data.
+/// Rejects data that belongs to another machine or is quarantined. Unbound data is bound to this machine.
+/// A machine without an id may use the data of any machine.
 ///
 /// # Errors
-/// When the data isn't to be used here, or the disk fails.
+/// Fails if the data must not be used here, or on a disk error.
 pub fn check(dir: &Path, machine: Option<&MachineId>) -> Result<(), MachineError> {
     let file = dir.join(FILE);
     let kept = match std::fs::read_to_string(&file) {
@@ -73,7 +73,7 @@ pub fn check(dir: &Path, machine: Option<&MachineId>) -> Result<(), MachineError
     match (kept, machine) {
         (Some(kept), _) if kept == COPIED => Err(MachineError::Copied { dir: dir.to_owned(), file }),
         (Some(kept), _) if kept == OUTDATED => Err(MachineError::Outdated { dir: dir.to_owned() }),
-        // No machine's id has a blank.
+        // Machine ids contain no spaces, so this is an unknown marker.
         (Some(kept), _) if kept.contains(' ') => Err(MachineError::Unknown { file }),
         (Some(made_on), Some(this)) if made_on != this.as_str() => {
             Err(MachineError::Elsewhere { dir: dir.to_owned(), file, made_on, this: this.clone() })
@@ -83,10 +83,10 @@ pub fn check(dir: &Path, machine: Option<&MachineId>) -> Result<(), MachineError
     }
 }
 
-/// Forbids every later start from this data.
+/// Quarantines the data, so that no agent starts from it.
 ///
 /// # Errors
-/// When the disk fails.
+/// Fails on a disk error.
 pub fn forbid(dir: &Path, why: Forbidden) -> Result<(), MachineError> {
     write(
         dir,
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn data_is_used_on_the_machine_that_it_was_made_on_and_on_no_other() {
+    fn data_is_usable_only_on_the_machine_that_created_it() {
         let dir = tempfile::tempdir().unwrap();
         let (own, other) = (machine('7'), machine('8'));
         for _ in 0..2 {
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_does_not_tell_which_one_it_is_keeps_what_is_known() {
+    fn a_machine_without_an_id_keeps_the_recorded_id() {
         let dir = tempfile::tempdir().unwrap();
         check(dir.path(), None).unwrap();
         check(dir.path(), Some(&machine('7'))).unwrap();
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn data_that_is_in_two_places_is_used_nowhere_before_a_person_has_chosen() {
+    fn copied_data_is_rejected_until_an_operator_removes_the_marker() {
         for own in [None, Some(machine('7'))] {
             let dir = tempfile::tempdir().unwrap();
             check(dir.path(), own.as_ref()).unwrap();
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn data_that_lacks_what_was_acknowledged_is_never_used_again() {
+    fn data_that_lacks_acknowledged_entries_is_never_used_again() {
         for own in [None, Some(machine('7'))] {
             let dir = tempfile::tempdir().unwrap();
             check(dir.path(), own.as_ref()).unwrap();

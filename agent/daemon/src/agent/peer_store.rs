@@ -1,4 +1,4 @@
-//! The other hosts of the cluster, from which runners can be copied. They are asked as the command line asks them.
+//! Copies runners from the Nix stores of other hosts, using the same API as the CLI.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ pub struct Others {
 }
 
 impl Others {
-    /// All hosts but this one.
+    /// Creates a client for all hosts except `own`.
     pub fn of(own: &NodeName, api: &Service) -> Self {
         let api = ApiClient::new(Front::new(api.clone())).max_decoding_message_size(MAX_REPLY_BYTES);
         Self { own: own.to_string(), api }

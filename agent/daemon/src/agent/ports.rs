@@ -1,4 +1,4 @@
-//! The ports for users and for metrics, where they are configured. A fault of theirs is told, and tried again.
+//! Serves the user and metrics ports, if configured. Failures are reported and retried.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ use crate::api::Service;
 use crate::config::Config;
 use crate::{http_listener, metrics};
 
-/// How often a port that is taken is tried, and the certificate for browsers is read.
+/// Interval for retrying a failed bind and for reloading the browser certificate.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -31,11 +31,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 struct Ports {
     api: Service,
     host: NodeName,
-    /// The side of TLS with the configured certificate, as it was last read without a fault.
+    /// The TLS configuration from the last successful load of the configured certificate.
     given: watch::Sender<Option<Arc<ServerConfig>>>,
 }
 
-/// Serves the ports until the tasks end.
+/// Serves the ports until the returned tasks are stopped.
 pub fn open(config: &Config, api: &Service, for_users: &Router) -> JoinSet<()> {
     let ports = Ports { api: api.clone(), host: config.name().clone(), given: watch::Sender::default() };
     let mut tasks = JoinSet::new();
@@ -74,7 +74,7 @@ impl Ports {
         }
     }
 
-    /// Reads the files again and again, so that a renewed certificate takes no restart.
+    /// Reloads the certificate periodically, so that a renewal requires no restart.
     async fn follow_certificate(self, (certificate, key): (PathBuf, PathBuf)) {
         loop {
             let read = user_port::given(&certificate, &key);
@@ -90,7 +90,7 @@ impl Ports {
         }
     }
 
-    /// Notes the fault of a setting, or that it has none; a new one is logged.
+    /// Records or clears the fault of the setting `key`. New faults are logged.
     fn tell(&self, key: &'static str, fault: Option<String>) {
         self.api.ports().send_modify(|ports| match fault {
             Some(error) if ports.faults.get(key) != Some(&error) => {
@@ -105,7 +105,7 @@ impl Ports {
     async fn serve_user(self, tcp: TcpStream, routes: Router) {
         let (deadline, mut first) = (Instant::now() + HANDSHAKE_TIMEOUT, [0]);
         let Ok(Ok(1)) = timeout_at(deadline, tcp.peek(&mut first)).await else { return };
-        // A request begins with its method, and TLS with the byte 22. Browsers try plain HTTP when `HOST:PORT` is typed.
+        // HTTP starts with a method name, TLS with byte 22. Browsers try plain HTTP when `HOST:PORT` is typed.
         if first[0].is_ascii_uppercase() {
             let refusal = (StatusCode::BAD_REQUEST, "This port speaks only TLS: begin the address with https://\n");
             return http_listener::answer(tcp, Router::new().fallback(refusal), http::Extensions::new()).await;

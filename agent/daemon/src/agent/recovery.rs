@@ -1,12 +1,12 @@
-//! A cluster that begins anew on this host while no agent runs here, with the data of a survivor or with a backup.
+//! Offline recovery: restarts a cluster on this host from a surviving server's data or from a backup.
 //!
-//! `blixard cluster recover` reads all that a survivor has, including the end of its log, and lets the state begin the
-//! next epoch, which no log entry does: see `state/epoch` in the core. It writes a log and a store that hold this state
-//! as of one entry further, in a term that nobody has heard of, with a fresh raft id as the only voter.
-//! `blixard restore` does the same with the rows of a backup, on a host that was no member.
+//! `blixard cluster recover` replays the survivor's whole WAL, including its uncommitted tail, and starts the next
+//! cluster epoch, which no log entry can do; see [`State::begin_epoch`]. It writes a WAL and a store with that state at
+//! the next index, in an unused term, with a new Raft id as the only voter. `blixard restore` does the same with the
+//! rows of a backup, on a host that is not a member.
 //!
-//! The new data is made whole beside the old, and then the two directories are exchanged: a crash leaves the one or the
-//! other.
+//! The new data is written next to the old data, and the directories are then swapped atomically. A crash leaves one
+//! or the other.
 
 use std::fs::{self, File};
 use std::io;
@@ -28,7 +28,7 @@ use super::{AgentError, make_dir, secrets};
 use crate::config::Config;
 use crate::enrollment::{Seat, SeatError};
 
-/// Why a cluster does not begin anew on this host; its data is as it was.
+/// Why a recovery or restore failed. The host's data is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
     #[error("there is no cluster's data in {path}: check node.data_dir, and run this on a server of the cluster")]
@@ -82,24 +82,24 @@ pub enum RecoveryError {
     Exchange { path: PathBuf, source: io::Error },
 }
 
-/// A cluster's data on this host, found fit to begin the cluster anew. While this is held, no agent starts here.
+/// A surviving server's data, validated for recovery. No agent can start on this host while this value exists.
 pub struct Survivor {
     config: Config,
     dir: PathBuf,
-    /// Held open, so that no agent takes them.
+    /// Held open so that no agent can lock them.
     _files: (Log, Store),
     recovered: Recovered,
     seat: Seat,
     raft: RaftId,
-    /// The state with all of the log in it.
+    /// The state with the whole WAL applied.
     state: State,
     authority: Authority,
 }
 
-/// Reads all that this host has of its cluster. `understands` is the newest level of this agent.
+/// Loads and validates this host's data for recovery. `understands` is the newest feature level of this agent.
 ///
 /// # Errors
-/// When another agent runs, or the cluster can't begin anew from it.
+/// Fails if an agent is running, or if the data is unsuitable for recovery.
 pub fn examine(config: Config, understands: Level) -> Result<Survivor, RecoveryError> {
     let secrets = read_secrets(&config)?;
     let (Data { dir, store, replica, .. }, seat) = open(&config)?;
@@ -133,21 +133,21 @@ impl Survivor {
         &self.state
     }
 
-    /// Index of the last log entry, and how many entries aren't known to be committed.
+    /// Returns the index of the last log entry and the number of entries not known to be committed.
     pub fn entries(&self) -> (u64, u64) {
         let anew = self.recovered.anew(self.raft);
         (anew.applied - 1, self.recovered.uncommitted())
     }
 
-    /// The directory that keeps the old data, once the new data has taken its place.
+    /// Returns the directory that holds the old data after recovery.
     pub fn kept(&self) -> PathBuf {
         kept(&self.dir, self.seat.identity.epoch)
     }
 
-    /// Makes a cluster of this one node from the data, and returns the epoch that begins.
+    /// Turns the data into a single-node cluster and returns the new epoch.
     ///
     /// # Errors
-    /// When it can't be; then this host's data is as it was.
+    /// On failure, this host's data is unchanged.
     pub fn recover(mut self) -> Result<ClusterEpoch, RecoveryError> {
         let kept = self.kept();
         let begun = self.state.begin_epoch(Renewal::Recovered, Beginner::Survivor(self.node()), draw_tag(), now());
@@ -161,7 +161,7 @@ impl Survivor {
     }
 }
 
-/// A backup, found fit to begin a cluster of it on this host. While this is held, no agent starts here.
+/// A backup, validated for a restore on this host. No agent can start on this host while this value exists.
 pub struct Restorable {
     config: Config,
     data: Data,
@@ -170,11 +170,11 @@ pub struct Restorable {
     authority: Authority,
 }
 
-/// Reads all of a backup, for this host, which has to be blank.
+/// Loads and validates a backup for this host, which must be uninitialised.
 ///
 /// # Errors
-/// When this host is a member of a cluster or declared a worker, or the backup isn't whole, or of a newer agent, or needs
-/// another secret.
+/// Fails if this host is a cluster member or is configured as a worker, or if the backup is incomplete, was written by
+/// a newer agent, or requires a different secret.
 pub fn examine_backup(file: &Path, config: Config, understands: Level) -> Result<Restorable, RecoveryError> {
     if config.role() == NodeRole::Worker {
         return Err(RecoveryError::Worker);
@@ -201,10 +201,10 @@ pub fn examine_backup(file: &Path, config: Config, understands: Level) -> Result
     Ok(Restorable { config, data, head, state, authority })
 }
 
-/// Reads all of a backup, and returns its description.
+/// Reads a whole backup and returns its header.
 ///
 /// # Errors
-/// When it isn't whole.
+/// Fails if the backup is unreadable or incomplete.
 pub fn verify(file: &Path) -> Result<BackupHead, RecoveryError> {
     let failed = |source| RecoveryError::Backup { path: file.to_owned(), source };
     read_backup(open_backup(file)?, |_| (), |_| ()).map_err(failed)
@@ -228,16 +228,16 @@ impl Restorable {
         self.authority.cluster()
     }
 
-    /// This host's name.
+    /// Returns this host's name.
     pub fn name(&self) -> &NodeName {
         self.config.name()
     }
 
-    /// Makes a cluster of this host alone from the backup, and returns the epoch that begins. With `replaces`, a member
-    /// that has this host's name counts as dead.
+    /// Restores the backup as a single-node cluster and returns the new epoch. If `replaces` is set, a member with this
+    /// host's name is treated as dead.
     ///
     /// # Errors
-    /// When it can't be; then this host is as blank as it was.
+    /// On failure, this host stays uninitialised.
     pub fn restore(mut self, replaces: bool) -> Result<ClusterEpoch, RecoveryError> {
         let key = NodeKey::generate().map_err(RecoveryError::Identity)?;
         let request = key.request().map_err(RecoveryError::Identity)?;
@@ -263,7 +263,7 @@ impl Restorable {
     }
 }
 
-/// The data with which a node begins an epoch.
+/// The initial data of a node in a new epoch.
 struct Begun<'a> {
     state: &'a State,
     seat: &'a Seat,
@@ -280,11 +280,10 @@ impl Begun<'_> {
     }
 }
 
-/// Puts this host's data of its cluster aside, so that its agent joins again as the same node. Returns where the data
-/// is then.
+/// Archives this host's cluster data, so that its agent rejoins as the same node. Returns the archive's path.
 ///
 /// # Errors
-/// When another agent runs, or this host is no member of a cluster.
+/// Fails if an agent is running, or if this host is not a cluster member.
 pub fn rejoin(config: &Config) -> Result<PathBuf, RecoveryError> {
     let (data, seat) = open(config)?;
     let kept = kept(&data.dir, seat.identity.epoch);
@@ -292,7 +291,7 @@ pub fn rejoin(config: &Config) -> Result<PathBuf, RecoveryError> {
     Ok(kept)
 }
 
-/// The data of a member.
+/// Opens the data and enrollment of a cluster member.
 fn open(config: &Config) -> Result<(Data, Seat), RecoveryError> {
     let dir = config.raft_dir();
     let blank = || RecoveryError::Blank { path: dir.clone() };
@@ -312,7 +311,7 @@ fn draw_tag() -> u32 {
     u32::from_be_bytes(pki::random())
 }
 
-/// The seat of the node that begins the state's epoch.
+/// Creates the enrollment of the first node of the state's epoch.
 fn seat_of(
     state: &State,
     authority: &Authority,
@@ -326,7 +325,7 @@ fn seat_of(
     Ok(Seat { identity, raft: Some(raft), spent: raft, members: directory_of(state), founding: None })
 }
 
-/// Puts new data in the place of `dir`, and the old data into `kept`. `fill` gets an empty log and an empty store.
+/// Replaces `dir` with new data and moves the old data to `kept`. `fill` receives an empty WAL and an empty store.
 fn take_place(
     config: &Config,
     dir: &Path,
@@ -343,27 +342,27 @@ fn take_place(
         _ => {}
     }
     make_dir(&unfinished, 0o700).map_err(RecoveryError::Open)?;
-    // Both stay locked until all is in its place, so that no agent takes the data meanwhile.
+    // Both stay locked until the swap is complete, so that no agent opens the data meanwhile.
     let (mut log, _) = Log::open(&unfinished.join(data::LOG)).map_err(RecoveryError::WriteLog)?;
     let mut store = Store::create(&unfinished.join(data::STORE)).map_err(RecoveryError::WriteStore)?;
     fill(&mut log, &mut store)?;
     let sync = |dir: &Path| File::open(dir)?.sync_all();
     sync(&unfinished).map_err(failed)?;
-    // The new data gets the name that the old data will have, so that only the exchange is left to do.
+    // Move the new data to the archive's path, so that a single exchange completes the swap.
     fs::rename(&unfinished, kept).map_err(failed)?;
     let exchange = || {
         sync(&config.node.data_dir)?;
         Ok(rustix::fs::renameat_with(CWD, kept, CWD, dir, RenameFlags::EXCHANGE)?)
     };
     if let Err(source) = exchange() {
-        // The directory that is left would only stop the next try.
+        // A leftover directory would block the next attempt.
         let _ = fs::remove_dir_all(kept);
         return Err(RecoveryError::Exchange { path: kept.to_owned(), source });
     }
     sync(&config.node.data_dir).map_err(failed)
 }
 
-/// The directory for the data of an epoch that isn't this host's any more.
+/// Returns the archive directory for the data of a past epoch.
 fn kept(dir: &Path, epoch: ClusterEpoch) -> PathBuf {
     dir.with_extension(format!("epoch-{}", epoch.number))
 }

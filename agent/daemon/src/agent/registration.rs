@@ -1,4 +1,4 @@
-//! This host's registration with its cluster: before its worker starts, and again whenever the host has changed.
+//! Registers this host with the cluster: before the reconciler starts, and again whenever the host changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::reconciler;
 use crate::reconciler::lease::HeldLease;
 use crate::reconciler::start_order::StartOrder;
 
-/// How often a host looks whether it has what VMs need.
+/// Interval between checks of whether this host meets the needs of VMs.
 const LOOK: Duration = Duration::from_secs(5);
 /// How often the agent checks whether the host's addresses have changed.
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,7 +52,7 @@ pub fn start_worker<U: Units, F>(
     let (results, mut readable) = watch::channel(Readable::new());
     tasks.spawn(file_access::monitor(handle.clone(), config.node.run_dir.clone(), account, results));
     let (checked, has_departed) = (readable.clone(), has_departed(config.name(), api));
-    // Describes this host as it is when it is called.
+    // Builds the registration from the host's state at the time of the call.
     let registering = move || {
         let HeldLease { no_fence, fence, .. } = fences.borrow().clone();
         let understands = own.registered_level();
@@ -66,7 +66,7 @@ pub fn start_worker<U: Units, F>(
     };
     let (own, holds) = (handle.clone(), held.clone());
     tasks.spawn(async move {
-        // Before the lease is kept: an order about this host's last boot is carried out by then, or refused.
+        // Register before arming the fence: by then, a command about the previous boot is applied or rejected.
         let mut said = reconciler::register(&own, &registering).await;
         let order = own.read(|state, _| StartOrder::new(state, node)).unwrap_or_default();
         registered.send_replace(true);
@@ -86,7 +86,7 @@ pub fn start_worker<U: Units, F>(
     Ok(())
 }
 
-/// Returns once this host has to register again because something about it has changed; or returns that it never will.
+/// Waits until this host has changed and must register again. Returns false if the node has stopped.
 async fn next_registration(
     own: &Handle,
     held: &mut watch::Receiver<HeldLease>,
@@ -111,7 +111,7 @@ async fn next_registration(
         if registering() != *said {
             return true;
         }
-        // An agent that has registered with its newest level needs no news of the cluster's level.
+        // Once registered at its newest level, the agent need not watch the cluster's level.
         let may_rise = own.registered_level() < own.understands();
         let Ok(needs) = own.read(|state, _| state.needs().clone()) else { return false };
         let other_needs = async {

@@ -1,13 +1,13 @@
-//! One host in one role after the other: a server with log and state, or a worker, which a server tells what to do.
+//! Runs a host in successive roles: as a server with a WAL and state, or as a worker that follows a server.
 //!
 //! ```text
-//!             the cluster enlists it: the seat says so, then it begins with a blank log
+//!             promotion: update the enrollment, then start with an empty WAL
 //!   worker ──────────────────────────────────────────────────────────────────────────▶ server
 //!            ◀────────────────────────────────────────────────────────────────────────
-//!             the cluster dismisses it: the seat says so, then log and state are removed
+//!             demotion: update the enrollment, then remove the WAL and state
 //! ```
-//! The seat on disk changes first, then the files follow; a start finds the one or the other. Questions to the API wait
-//! meanwhile. The units don't notice: they are observed anew, as after a restart of the agent.
+//! The stored enrollment changes first and the files follow, so a restart finds one role or the other. API requests
+//! wait during the change. Units are unaffected: they are observed again, as after an agent restart.
 
 use std::sync::Arc;
 
@@ -38,19 +38,19 @@ use crate::reconciler;
 use crate::reconciler::lease::{self, HeldLease};
 use crate::reconciler::manifest_offer::Occasion;
 
-/// The parts of an agent that stay the same in each of its host's roles.
+/// The parts of an agent that persist across role changes.
 pub struct Host<U, F> {
     pub config: Config,
     pub traits: Traits,
-    /// Nothing on a host that joins by a token.
+    /// `None` on a host that joins without the cluster secret.
     pub secrets: Option<Secrets>,
     pub stage: watch::Sender<Stage>,
-    /// This host's API, as the other hosts ask it.
+    /// This host's API, as served to other hosts.
     pub api: api::Service,
     pub connect: F,
-    /// Nothing until they were first reached.
+    /// `None` until the first connection to systemd.
     pub units: Option<Arc<U>>,
-    /// The node that systemd's watchdog asks.
+    /// The node whose liveness feeds the systemd watchdog.
     pub watchdog: watch::Sender<Option<Handle>>,
 }
 
@@ -60,7 +60,7 @@ where
     F: Fn(Config) -> C,
     C: Future<Output = Result<U, UnitsError>>,
 {
-    /// Runs this host in one role after the other, until the agent is told to stop or can't go on.
+    /// Runs this host in successive roles until the agent is stopped or fails.
     pub async fn run(&mut self, mut data: Data, told: &mut mpsc::Receiver<Told>) -> Result<(), AgentError> {
         let dir = data.dir.clone();
         loop {
@@ -71,8 +71,8 @@ where
         }
     }
 
-    /// Stops all VMs and tasks of this host, which was removed from the cluster: they may run elsewhere by now. Returns
-    /// once that is done, or the agent is told to stop.
+    /// Stops all VMs and tasks after this host was removed from the cluster, because they may be running elsewhere.
+    /// Returns when they have stopped, or when the agent is stopped.
     pub async fn clear(&mut self, own: NodeId, told: &mut mpsc::Receiver<Told>) {
         let reason = "this host was removed from the cluster, and its VMs and tasks are being stopped".to_owned();
         self.stage.send_replace(Stage::Broken(reason));
@@ -90,7 +90,7 @@ where
         }
     }
 
-    /// Runs this host in its present role until that ends. Returns the seat for its next role, if there is one.
+    /// Runs this host in its current role. Returns the enrollment for the next role, or `None` on shutdown.
     async fn live(&mut self, mut data: Data, told: &mut mpsc::Receiver<Told>) -> Result<Option<Seat>, AgentError> {
         let Self { config, traits, secrets, .. } = &*self;
         let (directory, directories) = watch::channel(Arc::default());
@@ -106,7 +106,7 @@ where
         let servers = ServerThread::start();
         let transport = servers.run(Transport::start(settings, inward.clone(), directories.clone())).await;
         let transport = Arc::new(transport.map_err(AgentError::Transport)?);
-        // Units that wait for this one must not wait for the other hosts.
+        // Signal readiness now, so that dependent units do not wait for other hosts.
         notify(&[NotifyState::Ready]);
 
         let tell = |reason| _ = self.stage.send_replace(Stage::Waiting(reason));
@@ -152,13 +152,13 @@ where
         let life = Life { handle, ended, seat, store, directories };
         let result = self.attend(life, told).await;
         self.watchdog.send_replace(None);
-        // The next renewal writes the same file.
+        // The next role's renewer writes the same file.
         renewing.shutdown().await;
         transport.shutdown().await;
         result
     }
 
-    /// The parts of a server's event loop, with the data from the disk.
+    /// Builds the parts of a server's event loop from the on-disk data.
     fn parts(&self, seat: &Seat, raft: RaftId, data: Data, common: Common) -> Result<Parts, AgentError> {
         let Data { dir, store, replica, .. } = data;
         let Replica { log, recovered, state } = replica.expect("a server's data has one");
@@ -175,8 +175,7 @@ where
         Ok(Parts { common, raft, driver, log, store, state, founding, check_ticks, level_ticks, ahead })
     }
 
-    /// Follows the agent's orders, from when this host is a member until it is told to stop, has another role or can't
-    /// go on.
+    /// Supervises a member and handles control messages until it is stopped, changes role or fails.
     async fn attend(&mut self, life: Life, told: &mut mpsc::Receiver<Told>) -> Result<Option<Seat>, AgentError> {
         let Life { handle, mut ended, mut seat, mut store, mut directories } = life;
         if store.is_some() {
@@ -199,7 +198,7 @@ where
                 },
                 known = &mut founded, if !is_member => {
                     is_member = true;
-                    // If the loop has ended instead, `ended` says why.
+                    // If the event loop exited instead, `ended` yields the cause.
                     if known.is_ok() {
                         if store.is_none() {
                             self.stage.send_replace(Stage::Member(handle.clone()));
@@ -238,7 +237,7 @@ where
         let servers = directories.borrow().servers_and(seat.identity.node);
         let end = result?;
         if end != End::Stopped {
-            // Their answers come over the connections that end next.
+            // Wait for in-flight requests: their responses arrive on connections that are about to close.
             handle.settled().await;
         }
         Ok(match end {
@@ -248,8 +247,7 @@ where
         })
     }
 
-    /// Begins to keep this node's lease. Returns its state, and the sender that says that the cluster knows of this
-    /// boot.
+    /// Starts lease renewal. Returns the lease state and a sender for signalling that this boot is registered.
     async fn keep_lease(
         &self,
         handle: &Handle,
@@ -262,7 +260,7 @@ where
     }
 }
 
-/// The host's units, which are connected to once. From then on the API can measure them.
+/// Returns this host's units. The first call connects to systemd and makes the units available to the API.
 async fn reached<U, F, C>(
     known: Option<Arc<U>>,
     connect: &F,
@@ -283,12 +281,12 @@ where
     Ok(units)
 }
 
-/// A member in one role.
+/// The state of a member in its current role.
 struct Life {
     handle: Handle,
     ended: Ended,
     seat: Seat,
-    /// The store of a worker, for its seat; a server's loop has its own.
+    /// A worker's store, which holds its enrollment. On a server, the event loop owns the store.
     store: Option<Store>,
     directories: watch::Receiver<Arc<Directory>>,
 }

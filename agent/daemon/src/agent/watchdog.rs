@@ -1,4 +1,4 @@
-//! systemd's watchdog: fed only while the node's loop answers.
+//! Feeds the systemd watchdog, but only while the node's event loop responds.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use blixard_cluster::server::Handle;
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 
-/// The node that the watchdog asks; none while the agent waits for other hosts.
+/// The node whose liveness is checked; `None` while the agent waits for other hosts.
 type Asked = Option<Handle>;
 
 /// Feeds systemd's watchdog, if the unit has one, until the returned sender is dropped.

@@ -1,4 +1,4 @@
-//! The way into an instance of this host: its console, or a port of its guest.
+//! Attaches to a local instance's console or to a port of its guest.
 
 use blixard_proto::api as proto;
 use futures_util::stream::{self, Stream, StreamExt as _};
@@ -9,11 +9,11 @@ use tonic::{Status, Streaming};
 use super::instance::Way;
 use super::{Api, audit};
 
-/// Largest piece of output in one message.
+/// Maximum output per message.
 const PIECE: usize = 16 << 10;
 
 impl Api {
-    /// Ends with the instance, or once nobody reads any more.
+    /// Returns the output stream, which ends when the instance exits or the client stops reading.
     pub(super) async fn way_into(
         &self,
         mut request: Streaming<proto::AttachRequest>,
@@ -32,7 +32,7 @@ impl Api {
         self.note(deed);
         let mut typing = JoinSet::new();
         typing.spawn_on(pass_keys(data, request, keys), &self.runtime);
-        // Dropped with the stream, which ends the typing.
+        // The input task is dropped, and so cancelled, with the stream.
         let pieces = stream::unfold((output, typing), async |(mut output, typing)| {
             let mut data = Vec::with_capacity(PIECE);
             match output.read_buf(&mut data).await {
@@ -40,12 +40,12 @@ impl Api {
                 Ok(_) => Some((Ok(proto::AttachReply { data }), (output, typing))),
             }
         });
-        // The answer begins at once, also where the instance is silent.
+        // Start the response immediately, even if the instance produces no output.
         Ok(stream::iter([Ok(proto::AttachReply::default())]).chain(pieces))
     }
 }
 
-/// Types what comes, until nothing more does or the instance has ended.
+/// Forwards client input to the guest until the request ends or the instance exits.
 async fn pass_keys(first: Vec<u8>, mut request: Streaming<proto::AttachRequest>, mut keys: WriteHalf<Way>) {
     let mut data = first;
     while keys.write_all(&data).await.is_ok() {
@@ -54,6 +54,6 @@ async fn pass_keys(first: Vec<u8>, mut request: Streaming<proto::AttachRequest>,
             Ok(None) | Err(_) => break,
         }
     }
-    // The other direction may go on. Where this fails, the instance has ended.
+    // Half-close: output may continue. A failure means that the instance has exited.
     let _ = keys.shutdown().await;
 }

@@ -1,4 +1,4 @@
-//! The orders of people, as the events tell them.
+//! Audit records: user actions as they appear in the event log.
 
 use blixard_core::command::{Answer, Command, Deed, Reply};
 use blixard_core::state::State;
@@ -10,7 +10,7 @@ use super::{Api, permissions, to_status};
 use crate::telemetry::traces::Span;
 
 impl Api {
-    /// Has the cluster carry out a command, in the name of the person who calls.
+    /// Proposes `command` on behalf of the current caller.
     pub(super) async fn propose(&self, command: Command) -> Result<Answer, Status> {
         let (handle, caller) = (self.handle()?, Caller::current());
         let (mut deed, mut trace) = (None, None);
@@ -18,7 +18,7 @@ impl Api {
             if abandons_volumes(&command) {
                 caller.needs(Some(permissions::ABANDON_VOLUMES), "giving up volumes")?;
             }
-            // A deed alone must not raise the level: hosts could no longer go back to their earlier release.
+            // An audit record alone must not raise the feature level, which would prevent downgrades.
             let may_record = |state: &State| state.level().max(Some(command.since())) >= Some(Deed::SINCE);
             let told = self.read(|state, _| deed_of(state, &command).filter(|_| may_record(state)))?;
             deed = told.map(|deed| Deed { person: caller.person, ..deed });
@@ -32,8 +32,8 @@ impl Api {
         }
     }
 
-    /// Records something that the caller has done without a command. Nobody waits for that, since a console has to open
-    /// without a quorum, too; then only this host's journal has it.
+    /// Records a caller's action that has no command. Runs in the background, because a console must open even without
+    /// a quorum. In that case only this host's journal records the action.
     pub(super) fn note(&self, deed: Deed) {
         let (Some(Caller { person, .. }), Ok(handle)) = (Caller::current(), self.handle()) else { return };
         self.runtime.spawn(async move {
@@ -46,12 +46,12 @@ impl Api {
     }
 }
 
-/// An order about the cluster as a whole.
+/// Returns an audit record about the whole cluster.
 pub fn of_cluster(words: impl Into<String>) -> Deed {
     Deed { words: words.into(), ..Deed::default() }
 }
 
-/// An order whose words end with the name of this instance.
+/// Returns an audit record whose description ends with the name of `instance`.
 pub fn of_instance(verb: &str, instance: &InstanceId) -> Deed {
     Deed { instance: Some(instance.clone()), ..of_cluster(format!("{verb} {instance}")) }
 }
@@ -66,7 +66,7 @@ fn abandons_volumes(command: &Command) -> bool {
     )
 }
 
-/// The deed of a command, without its person; nothing for one that no person gives.
+/// Returns the audit record for `command`, without the user. Returns `None` for commands that users do not issue.
 fn deed_of(state: &State, command: &Command) -> Option<Deed> {
     let of_vm = |verb: &str, vm: &VmName| Deed { vm: Some(vm.clone()), ..of_cluster(format!("{verb} {vm}")) };
     let of_node = |verb: &str, node: &NodeId| Deed {
@@ -101,7 +101,7 @@ fn deed_of(state: &State, command: &Command) -> Option<Deed> {
         Command::RevokeToken { token } => of_cluster(format!("revoke the token {token}")),
         Command::RotateAuthority { .. } => of_cluster("replace the certificate authority"),
         Command::Reseal { .. } => of_cluster("rotate the cluster secret"),
-        // A timer submits the others. The arguments may be long, and `blixard task ls` has them.
+        // Scheduled tasks are not user actions. Arguments may be long and are omitted; `blixard task ls` shows them.
         Command::RunTask(task) if task.terms.due.is_none() => {
             let program: String = task.command.first()?.rsplit('/').next()?.chars().take(64).collect();
             of_cluster(format!("run {program:?} as a task"))

@@ -1,7 +1,7 @@
-//! The door through which people's calls come: it finds out who calls, and whether they may.
+//! Authenticates and authorises API requests.
 //!
-//! A user is looked up for each call, and again while a stream is open. For a viewer's call the state of one server is
-//! enough, since the page is needed most without a quorum. For any other call a quorum confirms that the user exists.
+//! The user is looked up for each request, and periodically while a stream is open. Viewer RPCs use one server's local
+//! state, because the web UI is needed most without a quorum. For all other RPCs a quorum confirms the user.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -27,17 +27,17 @@ use super::routing::read;
 use super::{Front, Service, parse, permissions};
 use crate::telemetry::traces::{self, Span};
 
-/// How long a stream outlives its user at most.
+/// Interval between user lookups on an open stream. Bounds how long a stream outlives its user.
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
-/// The longest time for which no server may be able to say whether a user exists.
+/// How long user lookups may fail before the request or stream is rejected.
 const UNSURE: Duration = Duration::from_secs(15);
-/// The time in which a user's call has to arrive whole.
+/// Timeout for receiving a user's complete request.
 const SEND_WITHIN: Duration = Duration::from_secs(60);
 
-/// The thing by which a caller is known.
+/// The credential that identifies a caller.
 #[derive(Clone, Debug)]
 pub enum Credential {
-    /// An account that may open the socket of this host, and so may do anything.
+    /// A local account with access to the API socket, which grants all permissions.
     Local {
         uid: u32,
         host: NodeName,
@@ -46,7 +46,7 @@ pub enum Credential {
     User(Proof),
 }
 
-/// The API, for one caller.
+/// The API as seen by one caller, with authentication and authorisation.
 #[derive(Clone)]
 pub struct Door {
     front: Front,
@@ -63,10 +63,10 @@ impl Door {
         ApiClient::new(self.clone()).max_decoding_message_size(MAX_REPLY_BYTES)
     }
 
-    /// The person with the credential.
+    /// Returns the caller that the credential identifies.
     ///
     /// # Errors
-    /// `Unauthenticated` where there is none; other codes where no server can tell.
+    /// `Unauthenticated` if there is no such user; another code if no server can perform the lookup.
     pub async fn caller(&self, freshness: Freshness) -> Result<Caller, Status> {
         let (hash, is_password) = match &self.credential {
             Credential::Local { uid, host, sudo_user } => {
@@ -83,7 +83,7 @@ impl Door {
         Ok(Caller { role: parse(&user.role)?, person: user.name, trace: None })
     }
 
-    /// The answer to a call, or its refusal.
+    /// Authorises and handles a request, or returns the rejection.
     pub async fn answer(self, question: ApiRequest) -> ApiResponse {
         self.admit(question).await.unwrap_or_else(Status::into_http)
     }
@@ -98,7 +98,7 @@ impl Door {
             let whole = timeout(SEND_WITHIN, read(question.map(|body| self.while_known(body, Err)))).await;
             let whole = whole
                 .map_err(|_| Status::deadline_exceeded("the call wasn't sent in time, so nothing was changed"))??;
-            // Only now: a call could be begun, and be finished after its user's removal.
+            // Check after reading the body: a request could otherwise be completed after its user's removal.
             if !only_looks {
                 self.caller(Freshness::Linearizable).await?;
             }
@@ -107,7 +107,7 @@ impl Door {
             (read(question).await?, None)
         };
         let parent = question.headers().get(traces::HEADER).and_then(|value| traces::read_header(value.to_str().ok()?));
-        // An open page looks all the time, and would begin a trace each time.
+        // The web UI polls constantly, so viewer RPCs do not start traces.
         let span = (parent.is_some() || !only_looks).then(|| Span::begin(call_of(&question), parent)).flatten();
         let span = span.map(|span| span.with("user.name", &caller.person));
         caller.trace = span.as_ref().map_or(parent, Span::as_parent);
@@ -124,9 +124,9 @@ impl Door {
         Ok(answer)
     }
 
-    /// The same body, which comes to this `end` once its user is removed or has expired.
+    /// Wraps `body` so that it finishes with the frame from `end` once the user is removed or expires.
     ///
-    /// A task of its own reads the body and drops it, so that a client which has ceased to read keeps nothing open.
+    /// A separate task reads and drops the body, so that a client that stops reading holds no resources.
     fn while_known(&self, mut body: Body, end: fn(Status) -> Piece) -> Body {
         let (door, (pieces, read)) = (self.clone(), mpsc::channel(1));
         tokio::spawn(async move {
@@ -141,13 +141,13 @@ impl Door {
                 () = pieces.closed() => return,
                 refusal = door.removal() => refusal,
             };
-            // The reader may be gone by now.
+            // The receiver may already be gone.
             let _ = pieces.send(end(refusal)).await;
         });
         Body::new(StreamBody::new(ReceiverStream::new(read)))
     }
 
-    /// Returns once the user is gone, or no server has vouched for the user for a while.
+    /// Returns once the user no longer exists, or no server has confirmed the user for [`IDENTIFY_TIMEOUT`].
     async fn removal(self) -> Status {
         let mut known_at = Instant::now();
         loop {
@@ -169,7 +169,7 @@ fn call_of<B>(question: &http::Request<B>) -> &str {
     question.uri().path().strip_prefix(API).unwrap_or_default()
 }
 
-/// The end of an answer that has begun.
+/// Returns the trailers that abort a response that has already started.
 fn trailers(refusal: &Status) -> Piece {
     let mut trailers = http::HeaderMap::new();
     refusal.add_header(&mut trailers).map(|()| Frame::trailers(trailers))

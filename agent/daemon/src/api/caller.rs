@@ -1,5 +1,5 @@
-//! The person behind a call. The door writes that into the call's headers, so it is known to any host that the call is
-//! passed on to: hosts believe each other.
+//! The identity of a request's caller. `auth` writes it into the request headers, so it reaches any host that the
+//! request is forwarded to. Hosts trust each other's headers.
 
 use std::fmt::Display;
 
@@ -14,21 +14,21 @@ const PERSON: &str = "blixard-person";
 const ROLE: &str = "blixard-role";
 
 tokio::task_local! {
-    /// The person whose call is being answered; nothing where a host asks by itself.
+    /// The caller of the current request; `None` for a host's own requests.
     static CALLER: Option<Caller>;
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Caller {
-    /// A user, or an account of a host, such as `root@alpha`.
+    /// A user name, or a host account such as `root@alpha`.
     pub person: String,
     pub role: UserRole,
     pub trace: Option<TraceParent>,
 }
 
 impl Caller {
-    /// An account of this host, by its name where `/etc/passwd` has one. Only root is believed that somebody else
-    /// has called it by sudo.
+    /// Returns the caller for a local account, named from `/etc/passwd` if possible. `sudo_user` is trusted only from
+    /// root.
     pub(super) fn of_account(uid: u32, host: &NodeName, sudo_user: Option<&str>) -> Self {
         let listed = || account_name(&std::fs::read_to_string("/etc/passwd").ok()?, uid);
         let name = match (uid, sudo_user) {
@@ -39,7 +39,7 @@ impl Caller {
         Self { person: format!("{name}@{host}"), role: UserRole::Admin, trace: None }
     }
 
-    /// Refuses a person with less than this role, and anybody where there is no role.
+    /// Rejects a caller whose role is below `least`. If `least` is `None`, rejects every caller.
     pub(super) fn needs(&self, least: Option<UserRole>, wanted: impl Display) -> Result<(), Status> {
         let Self { person, role, .. } = self;
         match least {
@@ -51,7 +51,7 @@ impl Caller {
         }
     }
 
-    /// Replaces all that the caller has said about itself. A password goes no further than the door.
+    /// Overwrites any identity headers sent by the client, and removes the password so that it is never forwarded.
     pub(super) fn write(&self, headers: &mut HeaderMap) {
         let value = |text: &str| HeaderValue::from_str(text).expect("names are plain");
         headers.remove(http::header::AUTHORIZATION);
@@ -69,7 +69,7 @@ impl Caller {
         Some(Self { person: header(PERSON)?.to_owned(), role: header(ROLE)?.parse().ok()?, trace })
     }
 
-    /// Works out an answer, during which [`Self::current`] is this caller.
+    /// Runs a future with [`Self::current`] set to `caller`.
     pub(super) async fn serve<T>(caller: Option<Self>, answer: impl Future<Output = T>) -> T {
         CALLER.scope(caller, answer).await
     }
@@ -84,7 +84,7 @@ fn account_name(passwd: &str, uid: u32) -> Option<String> {
     line.split(':').next().filter(|name| is_plain(name)).map(str::to_owned)
 }
 
-/// Whether an account's name can stand in a header and in a line of the events as it is.
+/// Returns whether an account name is safe to use unescaped in a header and in an event.
 fn is_plain(name: &str) -> bool {
     (1..=64).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic())
 }
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_account_is_named_only_by_plain_text() {
+    fn account_names_are_used_only_if_printable() {
         let passwd = "root:x:0:0::/root:/bin/sh\ndeploy:x:1000:1001::/:\nb\u{1b}d:x:1001:100::/:\n";
         assert_eq!([1000, 1001, 100].map(|uid| account_name(passwd, uid)), [Some("deploy".to_owned()), None, None]);
         let by_sudo = |name| Caller::of_account(0, &"alpha".parse().unwrap(), Some(name)).person;

@@ -1,4 +1,4 @@
-//! The limit on the calls that users have open at one agent. Each may hold a process, or a stream to another host.
+//! Limits the concurrent user requests on one agent. Each may hold a process or a stream to another host.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,16 +8,16 @@ use tokio::sync::watch;
 use tonic::Status;
 use tonic::body::Body;
 
-/// Most open calls: of all users, and of one. A connection between hosts has 64 streams, and root needs some.
+/// Maximum open requests: in total, and per user. A connection between hosts has 64 streams, and root needs some.
 const MAX_CALLS: (usize, usize) = (56, 32);
-/// How long a call waits for another one to end: `blixard top` asks all hosts at once.
+/// Timeout for acquiring a permit. Requests queue because `blixard top` queries all hosts at once.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The number of open calls of each user.
+/// Counts the open requests of each user.
 #[derive(Clone, Default)]
 pub(super) struct Turns(watch::Sender<BTreeMap<String, usize>>);
 
-/// One open call, until this is dropped.
+/// A permit for one open request, released on drop.
 pub(super) struct Turn {
     turns: Turns,
     user: String,
@@ -40,7 +40,7 @@ impl Turns {
     }
 }
 
-/// Counts one more call, if there is room for it.
+/// Counts one more request for `user` if the limits allow it, and returns whether they did.
 fn enter(open: &mut BTreeMap<String, usize>, user: &str) -> bool {
     let has_room = open.values().sum::<usize>() < MAX_CALLS.0 && open.get(user).is_none_or(|own| *own < MAX_CALLS.1);
     if has_room {
@@ -50,7 +50,7 @@ fn enter(open: &mut BTreeMap<String, usize>, user: &str) -> bool {
 }
 
 impl Turn {
-    /// The same answer, with which this turn ends.
+    /// Wraps a response body so that it holds this permit until it is dropped.
     pub fn keep_for(self, answer: Body) -> Body {
         Body::new(answer.map_frame(move |frame| {
             let _kept = &self;

@@ -1,4 +1,4 @@
-//! Tokens, the authority and the cluster secret. The host that is asked draws or seals all that is secret in them.
+//! Join tokens, CA rotation and secret rotation. The host that handles the request generates or seals all secrets.
 
 use blixard_cluster::pki::{self, Authority, ClusterSecret, JoinToken, Secrets, TokenSecret, anchor_of};
 use blixard_cluster::transport::Certificate;
@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::Api;
 
-/// Shows the certificate of the node that answers, and whether a person should look at it.
+/// Adds the responding node's certificate expiry to `status`, and a problem if renewal is failing.
 pub(super) fn show_certificate(status: &mut proto::StatusReply, Certificate { expires, left, fault }: Certificate) {
     let Some(cluster) = &mut status.cluster else { return };
     cluster.certificate_expires = expires.0;
@@ -67,7 +67,7 @@ impl Api {
     }
 
     /// # Errors
-    /// That there are none here.
+    /// Fails if this host does not have the cluster secret.
     pub(super) fn secrets(&self) -> Result<&Secrets, Status> {
         self.secrets.as_ref().ok_or_else(|| {
             Status::failed_precondition(
@@ -76,7 +76,7 @@ impl Api {
         })
     }
 
-    /// The command that seals the authority's keys with the next secret instead of the current one.
+    /// Returns the command that reseals the CA keys with the next cluster secret.
     pub(super) fn reseal(&self) -> Result<Command, Status> {
         let read = |state: &State, node| (state.cluster().cloned(), state.name_of(node));
         let (cluster, own) = self.read(|state, standing| read(state, standing.node))?;

@@ -1,4 +1,4 @@
-//! Nodes that are opened or closed to instances, and instances that are moved or restarted.
+//! Cordons, drains and uncordons nodes; moves and restarts instances.
 
 use blixard_core::command::Command;
 use blixard_core::schedule::{Capacity, Obstacle};
@@ -38,14 +38,14 @@ impl Api {
         let to = self.find_node(&request.to).await?;
         let (generation, obstacle) = self.read(|state, _| {
             let known = state.instances().get(&instance);
-            // The instance takes room on its own node, so the question makes no sense for that one.
+            // Skip the check on the instance's current node, where it already consumes capacity.
             let is_there = known.and_then(|known| known.placement.as_ref()).is_some_and(|placed| placed.node == to);
             let spec = state.desired(&instance).filter(|_| !is_there);
             let obstacle = spec.and_then(|spec| Capacity::new(state).obstacle(state, to, &spec));
             (known.map(|known| known.generation), obstacle)
         })?;
         let generation = generation.ok_or_else(|| unknown(&instance))?;
-        // The command itself checks whether the node is open, when it is carried out.
+        // The command checks the node's availability when it is applied.
         let suits =
             |obstacle: &Obstacle| matches!(obstacle, Obstacle::Cordoned | Obstacle::Draining | Obstacle::Rebooting);
         if let Some(obstacle) = obstacle.filter(|obstacle| !suits(obstacle)) {

@@ -1,4 +1,4 @@
-//! The events of the cluster: those that are kept, and those that follow.
+//! Streams cluster events: the retained history, and optionally new events.
 
 use std::sync::Arc;
 
@@ -12,17 +12,17 @@ use tonic::Status;
 
 use super::{Api, to_status};
 
-/// Events that are looked at at once; nothing is applied meanwhile.
+/// Maximum events scanned per state read, which blocks applying entries.
 const AT_ONCE: usize = 500;
 
-/// The filter of a request for events; an empty name stands for all.
+/// The filter of an events request. An empty name matches everything.
 struct About {
-    /// The name of a VM, or of one instance.
+    /// The name of a VM or of an instance.
     vm: String,
     node: String,
 }
 
-/// A reader that has got all events up to one.
+/// A cursor that has delivered all events up to `after`.
 struct Reader {
     handle: Handle,
     news: watch::Receiver<u64>,
@@ -33,7 +33,7 @@ struct Reader {
 }
 
 impl Api {
-    /// The events behind the one that is asked for, without a gap: it fails rather than leave one out.
+    /// Streams the events after the requested number. Fails rather than skip an event.
     pub(super) async fn events_after(
         &self,
         request: proto::EventsRequest,
@@ -59,10 +59,10 @@ impl Api {
 }
 
 impl Reader {
-    /// The next events, or the reason why there are none, after which nobody reads on.
+    /// Returns the next page of events, or an error that ends the stream.
     async fn next(mut self) -> Option<(Result<proto::EventsReply, Status>, Option<Self>)> {
         loop {
-            // A stream for another host is otherwise read on the thread of Raft's connections.
+            // Spawn, because a stream for another host is otherwise polled on the consensus thread.
             let (handle, after, about) = (self.handle.clone(), self.after, self.about.clone());
             let page = self.runtime.spawn(async move { handle.read(|state, _| page(state, after, &about)) });
             let page = page.await.unwrap_or(Err(ProposeError::Stopped));
@@ -88,8 +88,7 @@ impl About {
     }
 }
 
-/// The next page of events after the one numbered `after`: at most [`AT_ONCE`] are looked at, and those that `about`
-/// asks for are returned.
+/// Scans at most [`PAGE_SIZE`] events after number `after` and returns those that match the filter.
 fn page(state: &State, after: u64, about: &About) -> Result<proto::EventsReply, Status> {
     if let Some(oldest) = state.oldest_event().filter(|oldest| (1..oldest - 1).contains(&after)) {
         return Err(Status::out_of_range(format!(
@@ -129,7 +128,7 @@ mod tests {
 
     const ALL: About = About { vm: String::new(), node: String::new() };
 
-    /// A state in which so many events have happened, each by an entry.
+    /// Returns a state with the given number of events, one per entry.
     fn after(events: u64) -> State {
         let first = NewNode {
             name: "alpha".parse().unwrap(),
@@ -165,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_missed_an_event_is_told_so_and_who_has_read_none_begins_with_the_oldest() {
+    fn a_missed_event_is_an_error_and_a_new_reader_starts_at_the_oldest() {
         let state = after(MAX_EVENTS as u64 + 10);
         assert_eq!(page(&state, 0, &ALL).unwrap().events[0].number, 11);
         assert_eq!(page(&state, 10, &ALL).unwrap().events[0].number, 11);

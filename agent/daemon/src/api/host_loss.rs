@@ -1,4 +1,4 @@
-//! The losses of nodes, foreseen.
+//! Predicts the impact of losing a node.
 
 use blixard_cluster::server::Standing;
 use blixard_core::schedule::{Loss, Losses};
@@ -10,7 +10,7 @@ use tonic::Status;
 use super::Api;
 
 impl Api {
-    /// The loss of the node with this name, or without a name that of each. Entries are applied between two nodes.
+    /// Predicts the loss of node `name`, or of each node if it is empty. Entries may be applied between nodes.
     pub(super) async fn losses(&self, name: &str) -> Result<proto::ForeseeLossReply, Status> {
         let (mut foresight, nodes) = self.read(|state, _| {
             let named = state.nodes().iter().filter(|(_, node)| name.is_empty() || node.name.as_str() == name);

@@ -1,11 +1,11 @@
-//! Questions that only one host can answer: about its journal, or about an instance that is placed on it. Each goes to
-//! that host, and is answered or refused there, so no question goes round in circles.
+//! Host-scoped RPCs, which concern one host's journal or an instance placed on it. Each request is routed to that host
+//! and is handled or rejected there, so requests cannot loop.
 //!
 //! ```text
-//!  a worker ── at most 1.5 s ──▶ a server, which knows which host that is ── at most 1 s ──▶ that host
+//!  worker ── at most 1.5 s ──▶ server, which resolves the target ── at most 1 s ──▶ target host
 //! ```
 //!
-//! A host that is asked about itself answers at once. The times are until an answer begins, which may be a
+//! A host handles requests about itself directly. The timeouts cover only the start of the response, which may be a
 //! stream.
 
 use std::time::Duration;
@@ -26,7 +26,7 @@ use tonic::Status;
 use super::routing::{is_one, pass_on};
 use super::{Api, Service, parse, to_status};
 
-/// Verbs that one host answers; the first field of each request names that host, or its instance.
+/// RPCs that a single host handles. The first field of each request names the host or one of its instances.
 pub const OF_ONE_HOST: &[&str] = &[
     "Attach",
     "BringRunner",
@@ -39,47 +39,47 @@ pub const OF_ONE_HOST: &[&str] = &[
     "SetInstancePaused",
 ];
 const OF_NAMED_HOST: &[&str] = &["BringRunner", "Examine", "Logs", "MeasureHost", "ReadStore"];
-/// The longest wait until a server begins its answer to one, and until the instance's host does.
+/// Timeouts for the start of a response: from a server, and from the target host.
 pub const SERVER_PATIENCE: Duration = Duration::from_millis(1500);
 const HOST_PATIENCE: Duration = Duration::from_secs(1);
 
-/// An answer that takes a while.
+/// The future result of a host operation.
 pub type Soon<T> = BoxFuture<'static, Result<T, String>>;
 
-/// An answer in parts, and behind them the reason why there are no more.
+/// A stream of chunks, which an error terminates.
 pub type Parts = BoxStream<'static, Result<Vec<u8>, String>>;
 
-/// The instances that run on this host. Each error says what to do.
+/// Operations on this host and its instances. Error messages include the remedy.
 pub trait Instances: Send + Sync {
-    /// Resources that one uses.
+    /// Returns an instance's resource usage.
     fn measure(&self, vm: VmUnit) -> Soon<Usage>;
-    /// Halts one, or has it go on.
+    /// Pauses or resumes an instance.
     fn pause(&self, vm: VmUnit, paused: bool) -> Soon<()>;
-    /// The serial console of one.
+    /// Opens an instance's serial console.
     fn console(&self, instance: InstanceId) -> Soon<Way>;
-    /// A TCP port of the guest of one.
+    /// Connects to a TCP port of an instance's guest.
     fn port(&self, vm: VmUnit, port: u16) -> Soon<Way>;
-    /// The private key that the guest of one takes, if it lets the cluster log in.
+    /// Returns the private key for logging in to an instance's guest, if the guest allows cluster logins.
     ///
     /// # Errors
-    /// There is none.
+    /// Fails if the instance has no key.
     fn login(&self, instance: &InstanceId) -> Result<String, String>;
-    /// Brings a runner into this host's store, where it stays for a day.
+    /// Fetches a runner into this host's Nix store, where it is kept for a day.
     fn bring(&self, runner: StorePath) -> Soon<()>;
-    /// Resources that this host uses.
+    /// Returns this host's resource usage.
     fn host(&self) -> Soon<HostUsage>;
-    /// The part of an examination that is about the machine, with those of these bridges that it has.
+    /// Collects the machine's diagnostics, including those of `bridges` that exist on this host.
     fn examine(&self, bridges: Vec<String>) -> Soon<proto::Examination>;
-    /// The instances whose units run here.
+    /// Returns the instances with active units on this host.
     fn live(&self) -> Soon<Vec<InstanceId>>;
-    /// The archives of some store paths that a runner needs, in parts.
+    /// Streams the archives of store paths in a runner's closure.
     ///
     /// # Errors
-    /// The runner isn't here.
+    /// Fails if the runner is not on this host.
     fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<Parts, String>;
 }
 
-/// The answer of `to`, if it begins in time.
+/// Forwards a request to `to`, and fails if the response does not start within `limit`.
 pub async fn ask(
     handle: &Handle,
     to: NodeId,
@@ -90,7 +90,7 @@ pub async fn ask(
     tokio::time::timeout(limit, handle.pass_on(to, question)).await.unwrap_or_else(late)
 }
 
-/// The subject of a question, by which its host is found.
+/// The target of a host-scoped request.
 enum Subject {
     Host(NodeName),
     Instance(InstanceId),
@@ -99,7 +99,7 @@ enum Subject {
 impl Subject {
     fn of(question: &HeldRequest) -> Result<Self, Status> {
         let message = question.body().message();
-        // These requests have the first field alone, so others can be read as they are.
+        // These message types have only the first field, so they can decode the other requests too.
         let unreadable = |error: prost::DecodeError| Status::invalid_argument(error.to_string());
         if is_one(OF_NAMED_HOST, question) {
             let host = proto::MeasureHostRequest::decode(message).map_err(unreadable)?.host;
@@ -108,7 +108,7 @@ impl Subject {
         parse(&proto::MeasureRequest::decode(message).map_err(unreadable)?.instance).map(Self::Instance)
     }
 
-    /// The host that answers, as far as this state knows it.
+    /// Returns the id and name of the target's host, according to `state`.
     fn host(&self, state: &State) -> Option<(NodeId, String)> {
         let node = match self {
             Self::Host(name) => state.node_named(name)?.0,
@@ -126,7 +126,7 @@ impl Subject {
         }
     }
 
-    /// The beginning of an error about its host.
+    /// Returns the start of an error message about the target's host.
     fn prefix(&self, host: &str) -> String {
         match self {
             Self::Host(_) => host.to_owned(),
@@ -136,7 +136,7 @@ impl Subject {
 }
 
 impl Service {
-    /// The answer to such a question, from the host that it is about.
+    /// Handles a host-scoped request locally, or forwards it to its target host.
     pub async fn answer_of_one_host(&self, handle: &Handle, question: HeldRequest) -> ApiResponse {
         self.find_answer(handle, question).await.unwrap_or_else(Status::into_http)
     }
@@ -148,13 +148,13 @@ impl Service {
             (_, Some((node, _))) if node == handle.node() => return Ok(self.answer(question).await),
             (true, Some(found)) => found,
             (true, None) => return Err(subject.unknown()),
-            // A host that is no server knows of its own instances alone.
+            // A worker knows only its own instances.
             (false, _) => return pass_on(handle, question).await,
         };
         mark_for_host(&mut question);
         let prefix = subject.prefix(&name);
         ask(handle, node, question, HOST_PATIENCE).await.map_err(|error| match error {
-            // The status isn't "unimplemented": a host that passes this on would take this one for the older one.
+            // Not `Unimplemented`: a host that forwarded the request would conclude that this host is outdated.
             PassError::Older { .. } => Status::failed_precondition(format!(
                 "{prefix} runs an older Blixard that doesn't know this question: upgrade {name}"
             )),
@@ -166,13 +166,13 @@ impl Service {
 }
 
 impl Api {
-    /// Resources that an instance of this host uses.
+    /// Returns the resource usage of a local instance.
     pub(super) async fn usage(&self, instance: &str) -> Result<Usage, Status> {
         let unit = self.unit_here(instance)?;
         self.instances()?.measure(unit).await.map_err(Status::unavailable)
     }
 
-    /// Resources that this host and its instances use.
+    /// Returns the resource usage of this host and its instances.
     pub(super) async fn uses(&self) -> Result<proto::MeasureHostReply, Status> {
         let units = self.read(|state, standing| {
             let here = state.placed_on(standing.node).filter_map(|id| state.instances().get(id)?.placement.as_ref());
@@ -183,7 +183,7 @@ impl Api {
         let usages = futures_util::future::join_all(units.into_iter().map(|unit| instances.measure(unit))).await;
         let uses =
             names.into_iter().zip(usages).map(|(instance, usage)| {
-                // One that has gone meanwhile uses nothing.
+                // An instance that has disappeared meanwhile reports no usage.
                 let Usage {
                     memory_bytes,
                     processor_ns,
@@ -219,7 +219,7 @@ impl Api {
         })
     }
 
-    /// The archives of store paths that a runner needs.
+    /// Streams the archives of store paths in a runner's closure.
     pub(super) fn archives(
         &self,
         request: proto::ReadStoreRequest,
@@ -228,7 +228,7 @@ impl Api {
         Ok(parts.map(|part| part.map(|data| proto::ReadStoreReply { data }).map_err(Status::internal)))
     }
 
-    /// The outcome of bringing a runner into this host's store, once there is one.
+    /// Fetches a runner into this host's Nix store. The stream yields the result on completion.
     pub(super) fn bring(
         &self,
         request: &proto::BringRunnerRequest,
@@ -238,7 +238,7 @@ impl Api {
         Ok(reply.into_stream())
     }
 
-    /// The unit of an instance that is placed on this host.
+    /// Returns the unit of an instance that is placed on this host.
     pub(super) fn unit_here(&self, instance: &str) -> Result<VmUnit, Status> {
         let instance: InstanceId = parse(instance)?;
         let unit = self.read(|state, standing| {

@@ -1,4 +1,4 @@
-//! The things that an agent knows of itself alone, for metrics and for `blixard doctor`.
+//! Facts that only the local agent knows, for metrics and `blixard doctor`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,24 +20,24 @@ use tonic::Status;
 use super::instance::ask;
 use super::{Api, Service, to_status};
 
-/// The longest wait for a server that is only asked whether it can be reached.
+/// Timeout for a reachability probe of a server.
 const REACH: Duration = Duration::from_secs(2);
 
-/// Most examinations at once. Each writes to the disk of Raft's log, and goes on when its caller has left.
+/// Maximum concurrent examinations. Each writes to the WAL's disk and continues after its caller disconnects.
 pub(super) const MAX_EXAMINATIONS: usize = 4;
 
-/// The state of the ports for the page and for metrics. Their faults never stop an agent: its lease would end.
+/// The status of the user and metrics ports. Their faults never stop the agent, because its lease would expire.
 #[derive(Clone, Debug, Default)]
 pub struct Ports {
-    /// The fault of each setting, with what to do.
+    /// The fault and remedy for each failing setting.
     pub faults: BTreeMap<&'static str, String>,
-    /// The expiry of the certificate that was configured for browsers.
+    /// The expiry of the configured browser certificate.
     pub certificate_expires: Option<Timestamp>,
     /// This host's identity with the certificate for stock gRPC clients, once it has one.
     pub api_identity: Option<Arc<NodeIdentity>>,
 }
 
-/// This host as a member.
+/// This host's status as a cluster member.
 pub struct Own {
     pub standing: Standing,
     pub leads: bool,
@@ -47,7 +47,7 @@ pub struct Own {
 
 impl Service {
     /// # Errors
-    /// The reason why this host is no member now.
+    /// Fails with the reason if this host is not currently a member.
     pub fn own(&self) -> Result<Own, Status> {
         let handle = self.stage.borrow().handle()?;
         Ok(Own {
@@ -58,7 +58,7 @@ impl Service {
         })
     }
 
-    /// The identity that this host shows; nothing while it is no member.
+    /// Returns this host's TLS identity, or `None` while it is not a member.
     pub fn identity(&self) -> Option<Arc<NodeIdentity>> {
         self.stage.borrow().handle().ok()?.transport().identity()
     }
@@ -69,7 +69,7 @@ impl Service {
 }
 
 impl Api {
-    /// The facts about this host. They come as a stream, since they may take longer than an answer may take to begin.
+    /// Examines this host. The result is a stream, because it may take longer than the timeout for a response to start.
     pub(super) fn examination(&self) -> Result<impl Stream<Item = Result<proto::Examination, Status>> + use<>, Status> {
         let (asked_at, handle, ports) = (now().0, self.handle()?, self.ports.borrow().clone());
         let (bridges, placed) = self.read(|state, standing| (bridges(state), placed_here(state, standing)))?;
@@ -81,7 +81,7 @@ impl Api {
         let examined = async move {
             let _turn = turn;
             let (machine, live, unreached) = tokio::join!(machine, live, unreached(&handle));
-            // An instance that has come or gone meanwhile is no orphan.
+            // An instance that was placed or unplaced during the examination is not an orphan.
             let placed_now = handle.read(placed_here).map_err(|error| to_status(&error))?;
             let live = live.map_err(Status::unavailable)?;
             let orphans = live.iter().filter(|id| !placed.contains(id) && !placed_now.contains(id));
@@ -103,7 +103,7 @@ impl Api {
                 ..machine.map_err(Status::unavailable)?
             })
         };
-        // A question of another host is otherwise answered on the thread of Raft's connections.
+        // Spawn, because a request from another host is otherwise handled on the consensus thread.
         let examined = self.runtime.spawn(examined);
         Ok(examined.map(|ended| ended.unwrap_or_else(|_| Err(Status::cancelled("the agent stops")))).into_stream())
     }
@@ -117,16 +117,16 @@ fn placed_here(state: &State, standing: &Standing) -> Vec<InstanceId> {
     state.placed_on(standing.node).cloned().collect()
 }
 
-/// The bridges that any VM needs.
+/// Returns the bridges that any VM needs.
 fn bridges(state: &State) -> Vec<String> {
     let name = |need: &Need| if let Need::Bridge(name) = need { Some(name.clone()) } else { None };
     state.needs().iter().filter_map(name).collect()
 }
 
-/// The servers that don't answer this host. Two followers have no other reason to talk before their leader is lost.
+/// Returns the servers that this host cannot reach. Followers do not otherwise communicate until the leader is lost.
 async fn unreached(handle: &Handle) -> Vec<proto::Verdict> {
     let fault = async |server: NodeId| {
-        // No agent knows this call, and one that says so was reached.
+        // No agent implements this RPC, so a rejection proves that the server is reachable.
         let question = http::Request::post(format!("{API}Nothing")).body(Held::whole(hyper::body::Bytes::new()));
         match ask(handle, server, question.expect("the path is one"), REACH).await {
             Ok(_) | Err(PassError::Older { .. }) => None,

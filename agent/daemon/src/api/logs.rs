@@ -1,4 +1,4 @@
-//! The lines that instances and tasks have written to this host's journal.
+//! Streams the logs of instances and tasks from this host's journal.
 
 use blixard_host::systemd::journal::{Journal, JournalError, Line, Source, Wanted};
 use blixard_proto::api as proto;
@@ -9,9 +9,9 @@ use tonic::Status;
 
 use super::{Api, Caller, parse, permissions};
 
-/// Most lines in one message.
+/// Maximum lines per message.
 const AT_ONCE: usize = 500;
-/// Most instances and tasks whose lines are asked for at once: each adds arguments to a command line.
+/// Maximum instances and tasks per request. Each adds arguments to the `journalctl` command line.
 const MAX_SOURCES: usize = 1000;
 
 impl Api {
@@ -20,7 +20,7 @@ impl Api {
         request: proto::LogsRequest,
     ) -> Result<impl Stream<Item = Result<proto::LogsReply, Status>> + use<>, Status> {
         let proto::LogsRequest { instances, tasks, since, newest, follow, .. } = request;
-        // Without a unit journalctl would read everything.
+        // Without a unit, journalctl would read the whole journal.
         if !(1..=MAX_SOURCES).contains(&(instances.len() + tasks.len())) {
             return Err(Status::invalid_argument(format!("name 1 to {MAX_SOURCES} instances or tasks")));
         }
@@ -38,7 +38,7 @@ impl Api {
     }
 }
 
-/// The lines in one message, and behind it the reason why there are no more.
+/// Batches `lines` into one message, followed by the error that ended the stream, if any.
 fn replies(lines: Vec<Result<Line, JournalError>>) -> Vec<Result<proto::LogsReply, Status>> {
     let (mut read, mut error) = (Vec::new(), None);
     for line in lines {

@@ -1,4 +1,4 @@
-//! The answers to offers of a manifest, and the choice of a held one by a person.
+//! Applies manifests and selects a pending manifest to accept.
 
 use blixard_core::command::{Answer, Command, ManifestReply, Reply};
 use blixard_core::types::NodeId;
@@ -22,7 +22,7 @@ impl Api {
         Ok(Response::new(proto::ApplyReply { hash, result: result.to_owned(), index }))
     }
 
-    /// The host of this name whose manifest is held; without a name the only one.
+    /// Returns node `name` if it has a pending manifest. An empty name selects the only node that has one.
     pub(super) async fn find_held(&self, name: &str) -> Result<NodeId, Status> {
         self.await_fresh(proto::Freshness::Linearizable).await?;
         let mut held: Vec<(NodeId, String)> = self.read(|state, _| {

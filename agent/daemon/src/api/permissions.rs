@@ -1,8 +1,8 @@
-//! The one table of what each role may. The page and the command line have no rules of their own: they make these calls.
+//! The single table of role permissions. The web UI and the CLI call these RPCs and have no rules of their own.
 
 use blixard_core::types::UserRole::{self, Admin, Operator, Viewer};
 
-/// Each call of the API, by the least role that may make it; no role for those that only hosts make.
+/// The RPCs, grouped by the minimum role that may call them. `None` marks RPCs that only hosts may call.
 const RIGHTS: [(Option<UserRole>, &[&str]); 4] = [
     (
         Some(Viewer),
@@ -67,18 +67,18 @@ const RIGHTS: [(Option<UserRole>, &[&str]); 4] = [
     (None, &["Identify", "ReadStore"]),
 ];
 
-/// The least role that may give up volumes, by whichever call.
+/// The minimum role for abandoning volumes through any RPC.
 pub const ABANDON_VOLUMES: UserRole = Admin;
 
-/// The least role that may ask for more than so many newest lines of a log, which the agent may have to hold in memory.
+/// The minimum role for requesting more than this many recent log lines, which the agent may have to buffer.
 pub const MANY_LINES: (UserRole, u32) = (Admin, 10_000);
 
-/// The least role that may make a call; nothing where no user may, as for a call that isn't known.
+/// Returns the minimum role for an RPC, or `None` if it is host-only or unknown.
 pub fn least_role(call: &str) -> Option<UserRole> {
     RIGHTS.iter().find(|(_, calls)| calls.contains(&call))?.0
 }
 
-/// The calls that a role may make.
+/// Returns the RPCs that `role` may call.
 pub fn calls_of(role: UserRole) -> Vec<&'static str> {
     let allowed = RIGHTS.iter().filter(|(least, _)| least.is_some_and(|least| least <= role));
     allowed.flat_map(|(_, calls)| calls.iter().copied()).collect()
@@ -88,7 +88,7 @@ pub fn calls_of(role: UserRole) -> Vec<&'static str> {
 pub mod tests {
     use super::*;
 
-    /// The calls of the protocol, in its order.
+    /// Returns the RPCs in `api.proto`, in order.
     pub fn calls() -> impl Iterator<Item = &'static str> {
         include_str!("../../../proto/api.proto")
             .lines()
@@ -96,7 +96,7 @@ pub mod tests {
     }
 
     #[test]
-    fn each_call_is_in_the_table_once() {
+    fn each_rpc_is_in_the_table_once() {
         let (mut listed, mut all) = (RIGHTS.map(|(_, calls)| calls).concat(), calls().collect::<Vec<_>>());
         listed.sort_unstable();
         all.sort_unstable();

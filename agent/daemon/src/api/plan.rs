@@ -1,4 +1,4 @@
-//! The plan of a manifest. The state decides what changes; the runners decide whether an update is live.
+//! Plans a manifest. The state determines what changes; the runners determine whether an update can be live.
 
 use std::path::Path;
 

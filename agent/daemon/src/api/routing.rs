@@ -1,6 +1,6 @@
-//! The way of a question. A server answers questions itself. Another host passes them on to a server, the leader
-//! first, over a connection of its own, since streams of people who watch may fill one. Questions that only one host
-//! can answer go there: see `instance`.
+//! Request routing. A server handles requests itself. A worker forwards them to a server, trying the leader first. It
+//! uses a separate connection, because clients' watch streams can saturate one. Host-scoped requests go to their target
+//! host; see `instance`.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -18,8 +18,8 @@ use tonic::server::NamedService;
 use super::instance::{OF_ONE_HOST, SERVER_PATIENCE, ask};
 use super::{Api, MAX_REQUEST_BYTES, Service, Stage};
 
-/// Verbs that only propose a command. The node's handle does that from any host, and exactly once even if a connection
-/// breaks on the way.
+/// RPCs that only propose a command. The node handle does that from any host, exactly once even if a connection
+/// breaks.
 const PROPOSALS: &[&str] = &[
     "AddUser",
     "Apply",
@@ -37,7 +37,7 @@ const PROPOSALS: &[&str] = &[
     "RemoveTask",
     "SteerRollout",
 ];
-/// Verbs that change nothing, or nothing more when they are asked again.
+/// RPCs that are read-only or idempotent, and therefore safe to retry.
 const READS: &[&str] = &[
     "Backup",
     "BringRunner",
@@ -62,16 +62,16 @@ const READS: &[&str] = &[
     "WatchStatus",
 ];
 
-/// Verbs whose questions go on while they are answered.
+/// RPCs that stream in both directions.
 const TWO_WAY: &[&str] = &["Attach"];
-/// Verbs that only the leader carries out.
+/// RPCs that only the leader handles.
 const OF_LEADERS: &[&str] = &["TransferLeader"];
 
 pub fn is_one<B>(verbs: &[&str], question: &http::Request<B>) -> bool {
     question.uri().path().rsplit('/').next().is_some_and(|verb| verbs.contains(&verb))
 }
 
-/// The service that the door leads to, and that is asked by this agent itself.
+/// The API with request routing. Used after authentication, and directly for the agent's own requests.
 #[derive(Clone)]
 pub struct Front {
     stage: watch::Receiver<Stage>,
@@ -105,7 +105,7 @@ impl tower::Service<ApiRequest> for Front {
 }
 
 impl Front {
-    /// While the agent starts, and while this host becomes a server or ceases to be one, the question waits.
+    /// Routes a request. The request waits while the agent is starting or changing role.
     pub(super) async fn answer(mut self, asked: HeldRequest) -> Result<ApiResponse, Status> {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -127,14 +127,14 @@ impl Front {
             }
             match tokio::time::timeout_at(deadline, self.stage.changed()).await {
                 Ok(Ok(())) => {}
-                // The agent ends, or that takes too long.
+                // The agent is shutting down, or the deadline has passed.
                 Ok(Err(_)) | Err(_) => return Ok(answered),
             }
         }
     }
 }
 
-/// A question that can be asked again: all of it, or the beginning of one that goes on while it is answered.
+/// Buffers a request so that it can be retried: the whole body, or the start of a bidirectional stream.
 pub async fn read(question: ApiRequest) -> Result<HeldRequest, Status> {
     let goes_on = is_one(TWO_WAY, &question);
     let (head, body) = question.into_parts();
@@ -147,7 +147,7 @@ pub async fn read(question: ApiRequest) -> Result<HeldRequest, Status> {
     Ok(http::Request::from_parts(head, question))
 }
 
-/// The answer of the first server that has one.
+/// Forwards a request to each server in turn and returns the first response.
 pub async fn pass_on(handle: &Handle, question: HeldRequest) -> Result<ApiResponse, Status> {
     let mut reasons = Vec::new();
     for server in handle.servers() {
@@ -159,7 +159,7 @@ pub async fn pass_on(handle: &Handle, question: HeldRequest) -> Result<ApiRespon
         match answer {
             Ok(answer) => return Ok(answer),
             Err(error @ (PassError::NotAsked { .. } | PassError::Older { .. })) => reasons.push(error.to_string()),
-            // To ask again changes nothing.
+            // The RPC is safe to retry.
             Err(error @ PassError::NoAnswer { .. }) if is_one(READS, &question) => reasons.push(error.to_string()),
             Err(error @ PassError::NoAnswer { .. }) => {
                 let unknown = "the outcome is unknown, so check it before you try again";
@@ -171,7 +171,7 @@ pub async fn pass_on(handle: &Handle, question: HeldRequest) -> Result<ApiRespon
     Err(Status::unavailable(format!("this host can't answer that itself, and no server has answered: {reasons}")))
 }
 
-/// The refusal of a host that can't answer, where another host may.
+/// Returns the status for a request that this host cannot handle but another host may.
 pub fn not_here(reason: String) -> Status {
     let mut status = Status::unavailable(reason);
     status.metadata_mut().insert(NOT_HERE, tonic::metadata::MetadataValue::from_static("1"));
@@ -183,9 +183,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_each_verb_it_is_known_whether_it_may_be_asked_twice() {
+    fn every_rpc_is_classified_for_retries() {
         let verbs = crate::api::permissions::tests::calls();
-        // These look something up first, and propose it then.
+        // The remaining RPCs perform a lookup and then propose a command.
         let known = [PROPOSALS, READS, TWO_WAY, OF_LEADERS].concat();
         let others: Vec<_> = verbs.filter(|verb| !known.contains(verb)).collect();
         assert_eq!(

@@ -1,4 +1,4 @@
-//! The verbs of the API, as `proto/api.proto` lists them: each reads its request, and asks the node or proposes a command.
+//! The RPC handlers for `proto/api.proto`. Each parses its request, then queries the node or proposes a command.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -80,7 +80,7 @@ impl proto::api_server::Api for Api {
         self.await_fresh(request.freshness()).await?;
         let name = request.vm;
         let mut instances = Vec::new();
-        // Each instance takes a look at every node, so entries are applied in between.
+        // Explaining an instance scans every node, so yield between batches to let entries be applied.
         while self.read(|state, _| view::explain(state, &name, &mut instances))? {
             tokio::task::yield_now().await;
         }
@@ -430,10 +430,10 @@ impl proto::api_server::Api for Api {
 }
 
 impl Api {
-    /// Changes a VM that there is. Whoever has named an instance, as tables show it, is told the VM's name.
+    /// Changes an existing VM. If `name` is an instance name, as shown in tables, the error names its VM.
     async fn change_vm(&self, name: &VmName, command: Command) -> Result<u64, Status> {
         let changed = self.change(command).await;
-        // Any other error may stand for a change that was carried out, and says how to go on.
+        // Any other error may mean that the change was applied, and carries its own advice.
         let is_refused = changed.as_ref().is_err_and(|error| error.code() == Code::FailedPrecondition);
         let Some(instance) = name.as_str().parse::<InstanceId>().ok().filter(|_| is_refused) else { return changed };
         match self.read(|state, _| state.vm(name).is_none() && state.vm(&instance.vm).is_some()) {

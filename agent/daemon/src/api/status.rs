@@ -1,4 +1,4 @@
-//! The whole status, as this node knows it.
+//! Assembles the cluster status from this node's state.
 
 use std::time::{Duration, Instant};
 
@@ -11,12 +11,12 @@ use tonic::Status;
 
 use super::{Ports, credentials, to_status, view};
 
-/// How long a look at the state may keep it from being changed, unless it is a look at no more instances than this.
+/// Maximum time for which one read may block state changes, once it has covered `MIN_PAGE_SIZE` instances.
 const LOOK: Duration = Duration::from_millis(2);
 const AT_ONCE: usize = 200;
 
-/// The whole picture. Nothing is applied during a look at the state, so a look at many instances lets the loop have its
-/// turn in between: the later ones are then newer than the index in the reply says.
+/// Returns the full status. A read blocks applying entries, so instances are read in pages with a yield in between.
+/// Later pages may therefore be newer than the index in the reply.
 pub(super) async fn status(handle: &Handle, ports: &watch::Receiver<Ports>) -> Result<proto::StatusReply, Status> {
     let page_after = |state: &State, after: Option<&InstanceId>| {
         let until = Instant::now() + LOOK;

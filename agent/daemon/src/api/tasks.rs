@@ -1,4 +1,4 @@
-//! A task as a person or a schedule submits it.
+//! Parses task submissions from users and schedules.
 
 use blixard_core::command::{Due, TaskSpec, TaskTerms};
 use blixard_core::types::{Resources, Timestamp};
@@ -7,7 +7,7 @@ use tonic::Status;
 
 use super::parse;
 
-/// The task that a request asks for.
+/// Converts a request into a task specification.
 pub fn spec(request: proto::RunTaskRequest) -> Result<TaskSpec, Status> {
     let proto::RunTaskRequest { command, cpus, memory_mib, title, requires, timeout_seconds, retries, due } = request;
     let terms = TaskTerms {

@@ -1,4 +1,4 @@
-//! The users of the cluster.
+//! User management and lookup.
 
 use blixard_cluster::server::now;
 use blixard_core::command::{Command, User};
@@ -20,7 +20,7 @@ impl Api {
 
     pub(super) async fn forget_user(&self, name: &str) -> Result<proto::RemoveUserReply, Status> {
         let name = parse(name)?;
-        // The leader would raise the level for the command, and only then refuse it.
+        // Check first: the leader would raise the feature level for the command before rejecting it.
         self.await_fresh(proto::Freshness::Linearizable).await?;
         if self.read(|state, _| state.users().is_empty())? {
             return Err(Status::failed_precondition("the cluster has no users"));

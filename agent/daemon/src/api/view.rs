@@ -1,4 +1,4 @@
-//! (state, standing) → the messages of status and its relatives; pure.
+//! Pure functions that convert the state and Raft status into API messages.
 
 use blixard_cluster::pki::anchor_of;
 use blixard_cluster::server::Standing;
@@ -26,10 +26,10 @@ pub use problems::straying;
 pub use tasks::tasks;
 pub use volumes::volumes;
 
-/// Most nodes in the reason of one instance: a status would otherwise grow with nodes times instances. `explain` has all.
+/// Maximum nodes named in a pending reason, so that status does not grow as nodes × instances. `explain` lists all.
 const MAX_NAMED: usize = 10;
 
-/// The status without the instances, of which there may be many.
+/// Returns the status without the instances, which are paged separately.
 pub fn overview(state: &State, standing: &Standing) -> proto::StatusReply {
     let nodes: Vec<_> = state.nodes().iter().map(|(id, member)| node(state, standing, *id, member)).collect();
     proto::StatusReply {
@@ -89,7 +89,7 @@ fn absent_names(state: &State) -> Option<String> {
     (!names.is_empty()).then(|| names.join(", "))
 }
 
-/// The reason why no node was chosen, a few words a node.
+/// Summarises why no node was chosen, with a short reason per node.
 fn pending_reason(state: &State, verdicts: &[(NodeId, Option<Obstacle>)]) -> String {
     if let Some(names) = absent_names(state) {
         return format!("it may still run on {names}: `blixard status` says what to do about that");

@@ -17,7 +17,7 @@ impl Overcommit {
     const NONE: Self = Self { percent: 100 };
     const DEFAULT: Self = Self { percent: 400 };
 
-    /// Returns what a host registers in a cluster of this level. `worker` has one vCPU for each CPU.
+    /// Applies the ratio to a registration that has one vCPU per CPU, for a cluster at the given feature level.
     ///
     /// An older cluster cannot limit a single instance to the host's CPUs, so it gets no overcommit.
     pub fn apply(self, cluster: Level, mut worker: Worker) -> Worker {

@@ -1,4 +1,4 @@
-//! The settings by which people and their programs watch a host: the page, metrics and traces.
+//! Settings for the web UI, metrics and traces.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,12 +11,12 @@ use toml::Spanned;
 use super::validation::Fault;
 use super::{Config, absolute_if_any};
 
-/// The port for users: the page, and the API.
+/// The user port, which serves the web UI and the API.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Web {
     pub listen: Spanned<SocketAddr>,
-    /// The certificates that browsers are shown, and their key, PEM. Without them it is this host's own certificate.
+    /// The PEM certificate chain and key presented to browsers. Defaults to this host's node certificate.
     #[serde(default, deserialize_with = "absolute_if_any")]
     pub certificate_file: Option<PathBuf>,
     #[serde(default, deserialize_with = "absolute_if_any")]
@@ -35,7 +35,7 @@ pub struct Traces {
     pub endpoint: Collector,
 }
 
-/// The URL of a collector of traces: `http://HOST:PORT`.
+/// The URL of a trace collector: `http://HOST:PORT`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Collector(String);
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_that_would_not_work_are_refused_with_their_key() {
+    fn invalid_settings_are_rejected_with_their_key() {
         let parse = |more: &str| {
             let text =
                 format!("[node]\nname = 'a'\n[cluster]\nservers = ['a@10.0.0.1:7420']\nsecret_file = '/s'\n{more}");

@@ -1,14 +1,14 @@
-//! The rules of a configuration that types can't express.
+//! Configuration rules that types cannot express.
 
 use blixard_core::types::{Address, NodeRole};
 
 use super::{Cluster, Config};
 
-/// The byte offset, the key and the reason of a fault.
+/// A validation error: byte offset, key and reason.
 pub type Fault = (usize, &'static str, String);
 
 impl Config {
-    /// The first address at which no other host reaches its host.
+    /// Returns the first configured address that other hosts cannot connect to.
     pub(super) fn unreachable(&self) -> Option<Fault> {
         let of = |address: &Address| Some(format!("nobody reaches a host at {address}: {}", address.fault()?));
         let span = self.cluster.servers.span().start;
@@ -18,7 +18,7 @@ impl Config {
         listed.or_else(own)
     }
 
-    /// Checks the rules that types can't express.
+    /// Checks the rules that types cannot express.
     pub(super) fn validate(&self) -> Result<(), Fault> {
         let (servers, span) = (self.servers(), self.cluster.servers.span().start);
         for (position, server) in servers.iter().enumerate() {
@@ -64,7 +64,7 @@ impl Config {
         self.validate_ports()
     }
 
-    /// The fault of the credential by which this host joins, if it has one.
+    /// Returns the error in this host's join credential settings, if any.
     fn wrong_credential(&self) -> Option<&'static str> {
         let Cluster { secret_file, next_secret_file, token_file, authority, .. } = &self.cluster;
         let key_file = &self.node.key_file;

@@ -1,4 +1,4 @@
-//! The checks of what can silently break VMs' networking on a host: the firewall, anti-spoofing rules and macvtaps.
+//! Checks for host settings that can silently break VM networking: the firewall, anti-spoofing rules and macvtaps.
 //!
 //! Older agents do not report these facts, and get no findings.
 

@@ -35,7 +35,7 @@ fn well(name: &str) -> Host {
     Host::new(proto::Node { name: name.to_owned(), worker, ..proto::Node::default() }, facts, NOW, NOW + 10)
 }
 
-/// All that is wrong in a cluster of two hosts that are well, and this one.
+/// Returns the warnings and faults of a cluster of two healthy hosts and `gamma`.
 fn wrong(gamma: Result<Host, (proto::Node, Status)>, volumes: Vec<proto::Volumes>) -> Vec<(&'static str, Severity)> {
     let mut findings = Cluster::new(vec![Ok(well("alpha")), Ok(well("beta")), gamma], volumes).findings();
     findings.retain(|finding| finding.severity > Severity::Ok);
@@ -91,7 +91,7 @@ fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
 }
 
 #[test]
-fn a_slow_answer_is_not_taken_for_a_wrong_clock() {
+fn a_slow_response_is_not_mistaken_for_clock_skew() {
     let Host { node, facts, .. } = well("gamma");
     assert_eq!(wrong(Ok(Host::new(node, facts, NOW - 5000, NOW + 10)), Vec::new()), []);
 }

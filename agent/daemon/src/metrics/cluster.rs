@@ -1,4 +1,4 @@
-//! The metrics that only the leader has: the cluster as `blixard status` shows it.
+//! Cluster-wide metrics, which only the leader exports. They mirror `blixard status`.
 
 use blixard_proto::api::{self as proto, Amount, Worker};
 
@@ -86,7 +86,7 @@ impl Picture {
     }
 }
 
-/// The servers that work, beyond a majority of those that vote.
+/// Returns the number of healthy voters beyond a majority.
 fn spare_servers(voters: u32, nodes: &[proto::Node]) -> usize {
     let working =
         nodes.iter().filter(|node| node.alive && !node.out_of_sync && matches!(&*node.role, "leader" | "follower"));

@@ -1,11 +1,11 @@
-//! The metrics that every host has: of its agent, its machine and its VMs.
+//! Metrics that every host exports about its agent, machine and VMs.
 
 use blixard_proto::api as proto;
 
 use super::scrape::{Sheet, number, of_host, of_instance};
 use crate::api::Own;
 
-/// `own` is nothing while the host is no member.
+/// Adds the agent's metrics. `own` is `None` while the host is not a member.
 pub fn agent(sheet: &mut Sheet, host: &str, own: Option<&Own>, is_whole: bool) {
     let version = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
     sheet

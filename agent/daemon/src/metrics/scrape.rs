@@ -1,4 +1,4 @@
-//! The metrics of one scrape, and their text.
+//! Collects and encodes the metrics of one scrape.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
-/// The values are names of hosts and VMs, or words of the agent: no text of a person or a guest.
+/// Label values are host names, VM names or fixed strings, never free text from a user or guest.
 pub type Labels = Vec<(&'static str, String)>;
 
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ struct Family {
     samples: Vec<(Labels, f64)>,
 }
 
-/// The things that some metrics are about, each with its labels.
+/// The labelled items that a group of metrics describes.
 pub struct Rows<'a, T> {
     sheet: &'a mut Sheet,
     rows: Vec<(Labels, T)>,
@@ -40,7 +40,7 @@ impl Sheet {
 }
 
 impl<T> Rows<'_, T> {
-    /// Adds a metric, with a sample for each thing that has a value. A name that ends in `_total` is a counter's.
+    /// Adds a metric with one sample per item that has a value. A name ending in `_total` makes it a counter.
     pub fn add<V: Into<Option<f64>>>(
         &mut self,
         name: &'static str,
@@ -80,7 +80,7 @@ pub fn of_host(host: &str) -> Labels {
     vec![("host", host.to_owned())]
 }
 
-/// The labels of an instance. Prometheus itself has the label `instance`, for the address that it scrapes.
+/// Returns the labels of an instance. Prometheus reserves the `instance` label for the scrape target.
 pub fn of_instance(instance: &str) -> Labels {
     let (vm, replica) = instance.rsplit_once('-').unwrap_or((instance, ""));
     vec![("vm", vm.to_owned()), ("replica", replica.to_owned())]

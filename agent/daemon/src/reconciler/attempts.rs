@@ -1,4 +1,4 @@
-//! The changes that are under way for each instance and task, those that failed, and the time of their next try.
+//! Tracks in-progress and failed unit changes for each instance and task, and schedules retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -12,47 +12,47 @@ use tokio::sync::oneshot;
 
 use crate::telemetry::traces::Span;
 
-/// A change that failed is tried again after this long.
+/// Delay before a failed change is retried.
 const RETRY: Duration = Duration::from_secs(10);
 
 /// The attempts of this host, at most one for each instance or task.
 #[derive(Default)]
 pub struct Attempts {
     under_way: BTreeMap<String, UnderWay>,
-    /// Runners that were brought into the store, by the names of their instances.
+    /// Runners that were fetched into the Nix store, by instance name.
     prepared: BTreeMap<String, StorePath>,
     failed: BTreeMap<String, Failure>,
-    /// Tasks that were reported as running, and so may be started.
+    /// Tasks that were reported as running and may therefore be started.
     claimed: BTreeSet<TaskId>,
     /// See [`reconcile::KnownAttempts`].
     restarts: BTreeMap<InstanceId, (Generation, String)>,
 }
 
 enum UnderWay {
-    /// Units are being changed. For a VM that is started last, or whose guest takes another system, dropping the sender gives
-    /// up the wait, which may take as long as the guest does; a stop then ends that.
+    /// Units are being changed. If the last change starts or live-updates a VM, it may take as long as the guest does.
+    /// Dropping the sender abandons that wait, so that a stop can interrupt the change.
     Change { started: Option<(VmUnit, oneshot::Sender<()>)> },
-    /// A runner is being brought into the store. Dropping the sender gives that up, and leaves nothing half-done.
+    /// A runner is being fetched. Dropping the sender cancels the fetch and leaves no partial result.
     Preparation { runner: StorePath, _wanted: oneshot::Sender<()> },
 }
 
 struct Failure {
-    /// The change that failed: another one needn't wait.
+    /// The change that failed. A different change is not delayed.
     change: UnitChange,
     message: String,
     at: Instant,
 }
 
-/// Changes to be made to one instance or task.
+/// The work to perform for one instance or task.
 pub struct Attempt {
     name: String,
     work: Work,
 }
 
 enum Work {
-    /// Changes in order, a stop before a start. The last one isn't waited for any more once the other end is dropped.
+    /// Performs changes in order, stops before starts. Dropping the sender abandons the wait for the last change.
     Change(Vec<UnitAction>, oneshot::Receiver<()>),
-    /// Brings the runner of this VM, for this change. Ends early when the other end is dropped.
+    /// Fetches the VM's runner for the given change. Dropping the sender cancels the fetch.
     Prepare(VmUnit, Box<UnitChange>, oneshot::Receiver<()>),
 }
 
@@ -62,12 +62,12 @@ pub enum Outcome {
     Prepared(StorePath),
     GivenUp,
     Failed(Box<UnitChange>, String),
-    /// This VM has to restart for its new runner.
+    /// The VM must restart to use its new runner.
     Restarts(InstanceId, Generation, String),
 }
 
 impl Attempts {
-    /// The facts that decisions and reports depend on.
+    /// Returns the attempt state that reconciliation and reports depend on.
     pub fn known(&self) -> reconcile::KnownAttempts {
         let message = |(name, failure): (&String, &Failure)| (name.clone(), failure.message.clone());
         let lacks = |(_, under_way): &(&String, &UnderWay)| matches!(under_way, UnderWay::Preparation { .. });
@@ -80,7 +80,7 @@ impl Attempts {
         }
     }
 
-    /// Notes the reports on tasks that the cluster gets.
+    /// Records the task reports that are being sent to the cluster.
     pub fn report(&mut self, reports: &[TaskReport]) {
         for report in reports {
             match report.phase {
@@ -90,10 +90,10 @@ impl Attempts {
         }
     }
 
-    /// The attempts to begin now, those that begin with a stop first. A change that is under way or failed just now
-    /// isn't among them.
+    /// Returns the attempts to start now, with those that begin with a stop first. Changes that are in progress or
+    /// failed recently are excluded.
     ///
-    /// A start waits until its runner is in the store, and nothing is stopped for it before.
+    /// A start, and any stop that precedes it, waits until the runner is in the Nix store.
     pub fn choose(
         &mut self,
         actions: Vec<UnitAction>,
@@ -117,9 +117,9 @@ impl Attempts {
             let wanted = started(actions).map(|(unit, _)| unit);
             match under_way {
                 UnderWay::Change { started } => {
-                    // An instance without actions is as it should be: its start goes on.
+                    // An instance without actions is in its desired state, so its start continues.
                     let is_stopped = actions.iter().any(|action| action.change.is_stop());
-                    // A start that still waits for its stop isn't given up for one whose runner has yet to be brought.
+                    // A start that still waits for its stop is not abandoned for one whose runner is not fetched yet.
                     let gives_way =
                         |unit: &VmUnit, next| unit != next && (is_prepared(next) || has_begun(unit, observed));
                     started.take_if(|(unit, _)| is_stopped && wanted.is_none_or(|next| gives_way(unit, next)));
@@ -166,10 +166,10 @@ impl Attempts {
         Some(Attempt { name, work })
     }
 
-    /// Notes the outcome of an attempt.
+    /// Records the outcome of an attempt.
     pub fn note(&mut self, (name, outcome): (String, Outcome)) {
         match outcome {
-            // The attempt that is under way under that name is another one.
+            // Any attempt now in progress under this name is a newer one.
             Outcome::GivenUp => return,
             Outcome::Changed => {
                 self.failed.remove(&name);
@@ -189,7 +189,7 @@ impl Attempts {
         self.under_way.remove(&name);
     }
 
-    /// The time at which the next failed change is due again.
+    /// Returns the time of the next retry of a failed change.
     pub fn next_retry(&self) -> Option<Instant> {
         let idle = self.failed.iter().filter(|(name, _)| !self.under_way.contains_key(*name));
         idle.map(|(_, failure)| failure.at + RETRY).min()
@@ -201,12 +201,12 @@ impl Attempt {
         matches!(&self.work, Work::Change(actions, _) if actions.first().is_some_and(|action| action.change.is_stop()))
     }
 
-    /// The instance that it is about, unless that is a task.
+    /// Returns the attempt's instance, or `None` for a task.
     pub fn instance(&self) -> Option<InstanceId> {
         self.name.parse().ok()
     }
 
-    /// Makes the attempt, as a part of this trace.
+    /// Runs the attempt as part of `trace`.
     pub async fn make<U: Units>(self, units: &U, trace: Option<TraceParent>) -> (String, Outcome) {
         let Self { name, work } = self;
         let outcome = match work {
@@ -256,7 +256,7 @@ async fn perform<U: Units>(
     Outcome::Changed
 }
 
-/// Does some work on a unit, in a span of its own where there is a trace.
+/// Runs `work` on a unit, in its own span if there is a trace.
 async fn traced(
     trace: Option<TraceParent>,
     verb: &str,
@@ -278,13 +278,13 @@ fn failed(name: &str, change: UnitChange, error: &UnitsError) -> Outcome {
     Outcome::Failed(Box::new(change), message)
 }
 
-/// Whether this very unit starts or runs.
+/// Returns whether exactly this unit definition is installed and active.
 fn has_begun(unit: &VmUnit, observed: &Observed) -> bool {
     let seen = observed.vms.get(&unit.instance);
     seen.is_some_and(|seen| seen.phase != UnitPhase::Inactive && seen.installed.as_ref() == Some(unit))
 }
 
-/// The VM that these actions start, or whose guest takes another system; and the change that does so.
+/// Returns the VM that `actions` start or live-update, and the change that does so.
 fn started(actions: &[UnitAction]) -> Option<(&VmUnit, &UnitChange)> {
     actions.iter().find_map(|action| match &action.change {
         change @ UnitChange::StartVm(unit, ..) => Some((unit, change)),
@@ -313,7 +313,7 @@ mod tests {
         UnitAction { change: UnitChange::StopVm(instance.parse().unwrap()), reason: Reason::NotPlacedHere }
     }
 
-    /// The attempts, while no runner is in the store.
+    /// Chooses attempts as if no runner were in the Nix store.
     fn choose(attempts: &mut Attempts, actions: Vec<UnitAction>) -> Vec<Attempt> {
         attempts.choose(actions, &Observed::default(), |_| false)
     }
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_to_stop_is_told_so_before_anything_starts() {
+    fn stops_are_issued_before_starts() {
         let (mut there, mut attempts) = (start("there"), Attempts::default());
         if let UnitChange::StartVm(unit, ..) = &mut there.change {
             unit.instance = "a-0".parse().unwrap();
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn what_failed_just_now_is_not_tried_again_at_once_but_another_change_is() {
+    fn a_failed_change_is_delayed_but_a_different_change_is_not() {
         let mut attempts = Attempts::default();
         let failure = Failure { change: stop("web-0").change, message: "no".to_owned(), at: Instant::now() };
         attempts.failed.insert("web-0".to_owned(), failure);
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_forgotten_once_nothing_is_wanted_any_more() {
+    fn a_failure_is_cleared_when_no_action_remains() {
         let mut attempts = Attempts::default();
         let failure = Failure { change: stop("web-0").change, message: "no".to_owned(), at: Instant::now() };
         attempts.failed.insert("web-0".to_owned(), failure);
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_the_store_is_started_at_once() {
+    fn a_runner_in_the_store_is_started_immediately() {
         let is_there = |unit: &VmUnit| unit.runner.as_str().ends_with("there");
         for (runner, at_once) in [("there", true), ("away", false)] {
             let chosen = Attempts::default().choose(vec![stop("web-0"), start(runner)], &Observed::default(), is_there);
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_download_that_is_not_wanted_any_more_is_dropped() {
+    fn an_obsolete_download_is_cancelled() {
         let mut attempts = Attempts::default();
         let mut chosen = choose(&mut attempts, vec![start("old")]);
         let Work::Prepare(.., mut dropped) = chosen.remove(0).work else { panic!("it is to be prepared first") };
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_is_waited_for_until_it_is_to_be_stopped() {
+    fn a_start_is_awaited_until_a_stop_is_required() {
         let UnitChange::StartVm(old, ..) = start("old").change else { unreachable!() };
         let begun = ObservedVm { phase: UnitPhase::Starting, installed: Some(old), restarts: 0, last_exit: None };
         let begun = Observed { vms: [("web-0".parse().unwrap(), begun)].into(), ..Observed::default() };
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_being_tried_is_not_due() {
+    fn an_attempt_in_progress_is_not_due_for_retry() {
         let mut attempts = Attempts::default();
         let failure = Failure { change: stop("web-0").change, message: "no".to_owned(), at: Instant::now() };
         attempts.failed.insert("web-0".to_owned(), failure);
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_that_has_to_restart_is_known_until_it_has_done_so() {
+    fn a_required_restart_is_tracked_until_it_completes() {
         let mut attempts = Attempts::default();
         let (id, why) = ("web-0".parse::<InstanceId>().unwrap(), "another kernel".to_owned());
         attempts.note(("web-0".to_owned(), Outcome::Restarts(id.clone(), Generation(1), why)));

@@ -1,8 +1,9 @@
 //! Deletes the files of instances that have left this host. Volumes are kept.
 //!
-//! An instance is cleaned up only while it is not placed here and nothing of it is running. A save that the cluster has not
-//! confirmed is kept until the instance is removed or placed on another host, because a start on this host would still use it.
-//! The files on disk are the only record, so a cleanup that was interrupted or missed is made up after the next agent start.
+//! An instance is cleaned up only while it is not placed here and none of its processes is running. A save that the
+//! cluster has not confirmed is kept until the instance is removed or placed on another host, because a start on this
+//! host would still use it. The files on disk are the only record, so an interrupted or missed cleanup is completed
+//! after the next agent start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -55,8 +56,8 @@ impl<U: Units> Cleanup<U> {
 
     /// Completes cleanups as their tasks finish. Never returns, and is cancel safe.
     ///
-    /// The run directory is cleaned here and not in the task: the caller writes saved files there for a start, and the two must not
-    /// run concurrently.
+    /// The run directory is cleaned here and not in the task: the caller writes saved files there for a start, and the
+    /// two must not run concurrently.
     pub async fn drive(&mut self) {
         while let Some(finished) = self.tasks.join_next_with_id().await {
             let Ok((task, id)) = finished else { continue };

@@ -1,8 +1,8 @@
-//! The lease of this node: the cluster raises its epoch for the fence, and the leader renews the lease by which the
-//! fence goes.
+//! Maintains this node's lease: the cluster advances the node's epoch to arm the fence, and the leader renews the lease
+//! that the fence enforces.
 //!
-//! A loop looks at both, takes the step that the core names, and looks again. It keeps nothing in between, so an agent
-//! that starts goes on where another one has ended.
+//! A loop reads the cluster and fence state and performs the step that the core computes. It keeps no state between
+//! iterations, so a restarted agent resumes where the previous one stopped.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,25 +18,26 @@ use blixard_sys::boot_time;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// The pause after a step that had no effect.
+/// Delay after a step that had no effect.
 const PAUSE: Duration = Duration::from_millis(250);
-/// How often a fence is asked that can't be armed, or isn't there.
+/// Polling interval for a fence that is unreachable or cannot be armed.
 const LOOK: Duration = Duration::from_secs(2);
 
 /// The lease that this host's fence holds, or why it has none.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HeldLease {
-    /// The reason why the fence can't be armed, or isn't there; nothing where it can.
+    /// Why the fence is unreachable or cannot be armed; `None` if it is usable.
     pub no_fence: Option<String>,
     /// The epoch that the fence is armed with, if this node has a lease.
     pub epoch: Option<NodeEpoch>,
-    /// The newest level that the running fence understands. No switch restarts the fence.
+    /// The newest feature level that the running fence supports. A NixOS switch never restarts the fence.
     pub fence: Level,
 }
 
-/// Begins to keep a node's lease, in one of `tasks`. Returns the lease. `machine` is a hash of this machine's id, if it
-/// has one. The fence is armed only once the cluster knows of this boot of the host, since that news would end an
-/// earlier epoch.
+/// Spawns lease renewal in `tasks` and returns a receiver for the lease state.
+///
+/// `machine` is the hash of this machine's id, if it has one. The fence is armed only after this boot is registered,
+/// because registering a new boot ends the previous epoch.
 pub async fn keep(
     handle: Handle,
     run_dir: &Path,
@@ -58,7 +59,7 @@ struct Keeper {
     run_dir: PathBuf,
     machine: Option<Hash>,
     is_registered: watch::Receiver<bool>,
-    /// This node's lease, for the parts that start instances.
+    /// Publishes the lease state to the components that start instances.
     held: watch::Sender<HeldLease>,
 }
 
@@ -73,7 +74,7 @@ impl Keeper {
                 }
                 Err(error) => {
                     let reason = blixard_sys::error_chain(&error);
-                    // While the node has a lease, the next try is soon enough.
+                    // No warning while the lease is still held, because a retry may succeed in time.
                     if self.held.borrow().epoch.is_none() {
                         complaints.about(&reason);
                     } else {
@@ -86,7 +87,7 @@ impl Keeper {
         }
     }
 
-    /// Takes one step. Returns the time until the next.
+    /// Performs one step and returns the delay before the next.
     async fn step(&self) -> Result<Duration, StepError> {
         let mut fence = self.held.borrow().fence;
         let status = match status(&self.run_dir).await {
@@ -97,7 +98,7 @@ impl Keeper {
             }
         };
         if !matches!(status.stage, Stage::Armed { .. }) {
-            // The fence may have begun just now, and in another release.
+            // The fence may have just started, possibly from a different release.
             fence = level(&self.run_dir).await?;
         }
         self.hold(held(&status, fence, boot_time::now()));
@@ -107,7 +108,7 @@ impl Keeper {
         let own = self.handle.node();
         let lease = self.handle.read(|state, _| state.nodes().get(&own).map(|node| node.lease));
         let lease = lease.map_err(|_| StepError::Stopped)?;
-        // Before this node has its own record, its epoch is unknown, and a fence that is armed stays so.
+        // The epoch is unknown until this node has its own record. An armed fence stays armed.
         if lease.is_none() && !matches!(status.stage, Stage::Armed { .. }) {
             return Ok(PAUSE);
         }
@@ -123,7 +124,7 @@ impl Keeper {
                 if let Reply::Refused(why) = reply {
                     return Err(StepError::Arm(why));
                 }
-                // The answer may come before this node is told of its epoch.
+                // The response may arrive before this node's state has the new epoch.
                 let _ = tokio::time::timeout(PAUSE, changes.changed()).await;
                 Ok(Duration::ZERO)
             }
@@ -143,7 +144,7 @@ impl Keeper {
     }
 
     async fn renew(&self, epoch: NodeEpoch, terms: LeaseTerms) -> Result<Duration, StepError> {
-        // The lease counts from here: the leader may have confirmed it at any time after.
+        // The lease counts from the send time, because the leader may have confirmed it at any later point.
         let sent = boot_time::now();
         self.handle.renew_lease(epoch).await.map_err(|error| StepError::Renew(error.to_string()))?;
         self.tell(Request::Renewed { epoch, sent }).await?;
@@ -169,7 +170,7 @@ impl Keeper {
     }
 }
 
-/// The reason why a step failed.
+/// Why a lease step failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StepError {
     #[error("cannot keep this node's lease")]
@@ -186,7 +187,7 @@ pub(crate) enum StepError {
     Stopped,
 }
 
-/// The fault that keeps the lease from being kept, logged once.
+/// Suppresses repeated warnings about the same lease error.
 #[derive(Default)]
 struct Complaints(Option<String>);
 
@@ -213,7 +214,7 @@ async fn status(run_dir: &Path) -> Result<Status, StepError> {
     }
 }
 
-/// The newest level that this host's fence understands.
+/// Returns the newest feature level that this host's fence supports.
 pub(crate) async fn level(run_dir: &Path) -> Result<Level, StepError> {
     match ask_fence(run_dir, Request::Level).await.map_err(StepError::Ask)? {
         fence::Reply::Level(level) => Ok(level),
@@ -221,8 +222,8 @@ pub(crate) async fn level(run_dir: &Path) -> Result<Level, StepError> {
     }
 }
 
-/// The lease as others see it. It counts as held while it lasts for at least one more renewal period; the next renewal
-/// is due well before its end.
+/// Derives the published lease state. The lease counts as held while more than one renewal period remains; the next
+/// renewal is due well before that.
 fn held(status: &Status, fence: Level, now: BootTime) -> HeldLease {
     let epoch = match &status.stage {
         Stage::Armed { epoch, terms, deadline: Some(deadline) } if now.after(terms.renew()) < *deadline => Some(*epoch),
@@ -232,7 +233,7 @@ fn held(status: &Status, fence: Level, now: BootTime) -> HeldLease {
     HeldLease { no_fence, epoch, fence }
 }
 
-/// The lease of a host whose fence doesn't answer.
+/// Returns the lease state of a host whose fence is unreachable.
 fn none(error: &StepError, fence: Level) -> HeldLease {
     let why = match error {
         StepError::Ask(source) => blixard_sys::error_chain(source),

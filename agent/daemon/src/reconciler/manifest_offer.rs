@@ -1,4 +1,4 @@
-//! The manifest that this host carries, offered to the cluster when the agent starts and when it is reloaded.
+//! Offers this host's declared manifest to the cluster when the agent starts or reloads.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,7 @@ use blixard_host::fence;
 
 use crate::config::ManifestFile;
 
-/// The reason why a host's manifest could not be offered.
+/// Why a host's manifest could not be offered.
 #[derive(Debug, thiserror::Error)]
 pub enum OfferError {
     #[error("cannot read the manifest {path}")]
@@ -22,31 +22,30 @@ pub enum OfferError {
     Mark { path: PathBuf, source: std::io::Error },
 }
 
-/// The occasion on which the manifest is offered.
+/// The event that triggers an offer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Occasion {
-    /// The agent has started: at boot, after a crash, or because a switch restarted it.
+    /// The agent started: at boot, after a crash, or because a NixOS switch restarted it.
     Start,
-    /// The agent was told to reload.
+    /// The agent was reloaded.
     Reload,
 }
 
-/// A manifest as this host carries it.
+/// The manifest that this host declares.
 struct Carried {
     manifest: Manifest,
     hash: Hash,
-    /// This host's system was just activated with it, and not merely booted.
+    /// Whether the system was just activated with this manifest, as opposed to booted.
     activated: bool,
-    /// The hash of the manifest that this boot offered last.
+    /// The hash of the last manifest offered since boot.
     before: Option<String>,
-    /// The log entry as of which that one was the head; 0 if it never was.
+    /// The log index at which that earlier manifest was current; 0 if it never was.
     headed: u64,
 }
 
-/// Offers the manifest until the cluster has answered. A host whose manifest is wrong goes on without it, and the error
-/// is logged.
+/// Offers the manifest, retrying until the cluster responds. An invalid manifest is logged and skipped.
 pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, occasion: Occasion) {
-    // An earlier offer may have been ended while it waited for a level.
+    // An earlier offer may have been aborted while it waited for a feature level.
     handle.set_awaited(None);
     let carried = match read(file, marker, occasion) {
         Ok(read) => read,
@@ -81,33 +80,33 @@ pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, occasion
     }
 }
 
-/// The file that has the log entry as of which the manifest of this marker was the head.
+/// Returns the path of the file that holds the log index at which the marker's manifest was current.
 fn headed_beside(marker: &Path) -> PathBuf {
     marker.with_extension("entry")
 }
 
-/// Offers the manifest once. Whoever takes a host from the head to an earlier manifest wants that one back; a host that
-/// carried another has missed something.
+/// Proposes the manifest once. Switching a host from the current manifest to an earlier one is a deliberate rollback;
+/// a host that declared some other manifest has merely missed an update.
 async fn propose(handle: &Handle, file: &ManifestFile, carried: &Carried) -> Result<Answer, ProposeError> {
     let Carried { manifest, activated, before, headed, .. } = carried;
     let (mut authority, mut headed) = (file.authority.unwrap_or_default(), *headed);
     let known = before.as_deref().filter(|_| file.authority.is_none() && *activated && !upgrades_itself());
     match known {
         None => headed = 0,
-        // A cluster of the first level has to be told that the manifest is to be the head. Another head may come
-        // between this look and the offer, which then replaces it.
+        // A cluster at the oldest level must be told explicitly to make the manifest current. If another manifest
+        // becomes current between this read and the offer, the offer replaces it.
         Some(before) if handle.read(|state, _| state.level())? <= Some(Level::OLDEST) => {
             handle.barrier().await?;
             (authority, headed) = (head_entry(handle, before)?.is_some(), 0);
         }
-        // A person may have made it the head again after the last offer. Only servers know that.
+        // An operator may have made it current again since the last offer. Only servers know that.
         Some(before) => headed = head_entry(handle, before)?.unwrap_or(headed),
     }
     let from = Origin::Host { node: handle.node(), activated: *activated, authority, carried: headed };
     handle.propose(Command::OfferManifest { manifest: manifest.clone(), from }).await
 }
 
-/// The log entry that made this manifest the head, if it is that now and this host knows it.
+/// Returns the log index that made the manifest `hash` current, if this host knows it to be current.
 fn head_entry(handle: &Handle, hash: &str) -> Result<Option<u64>, ProposeError> {
     handle.read(|state, _| {
         let head = state.manifests().last_key_value();
@@ -115,15 +114,15 @@ fn head_entry(handle: &Handle, hash: &str) -> Result<Option<u64>, ProposeError> 
     })
 }
 
-/// Whether `system.autoUpgrade` is at work: a switch of its is nobody's wish to go back.
+/// Returns whether `system.autoUpgrade` is running. Its switches are never deliberate rollbacks.
 fn upgrades_itself() -> bool {
     !fence::is_empty(&fence::control_groups().join("system.slice/nixos-upgrade.service"))
 }
 
-/// The manifest, and whether this host's system was just activated with it.
+/// Reads the manifest and determines whether the system was just activated with it.
 ///
-/// The marker is gone after a reboot, and holds the manifest that this boot offered last. So a start with another
-/// manifest means that a switch restarted the agent, and one with the same manifest is only a restart.
+/// The marker holds the hash of the last manifest offered since boot. A start with a different manifest therefore means
+/// that a NixOS switch restarted the agent, and a start with the same manifest is a plain restart.
 fn read(file: &ManifestFile, marker: &Path, occasion: Occasion) -> Result<Carried, OfferError> {
     let path = || file.path.clone();
     let json = std::fs::read(&file.path).map_err(|source| OfferError::Read { path: path(), source })?;
@@ -161,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_that_cannot_be_read_is_named() {
+    fn a_read_error_names_the_manifest_path() {
         let file = ManifestFile { path: "/nowhere/manifest.json".into(), authority: None, store_paths: None };
         let error = read(&file, Path::new("/nowhere/offered"), Occasion::Start).err().unwrap();
         assert!(error.to_string().contains("/nowhere/manifest.json"));

@@ -1,4 +1,4 @@
-//! The small files that guests save, on their way between the VMs of this host and the cluster.
+//! Transfers the small files that guests save between this host's VMs and the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,12 +8,12 @@ use blixard_core::command::{Command, SavedFiles};
 use blixard_core::types::{InstanceId, Level};
 use blixard_host::systemd::Units;
 
-/// How often this host looks whether a guest has saved any.
+/// Interval between checks for new saves.
 const LOOK: Duration = Duration::from_secs(10);
-/// The level from which the cluster takes them.
+/// The first feature level that supports saved files.
 const SINCE: Level = Level(5);
 
-/// Has the files that the cluster knows ready for VMs that start here, and no others.
+/// Stages exactly the cluster's saved files for the instances placed on this host.
 pub fn give<U: Units>(handle: &Handle, units: &U) {
     let given = handle.read(|state, _| {
         let placed = state.placed_on(handle.node()).map(|id| (id, state.saved_files().get(id)));
@@ -27,7 +27,7 @@ pub fn give<U: Units>(handle: &Handle, units: &U) {
     }
 }
 
-/// Takes to the cluster what guests here save, for as long as the agent runs.
+/// Uploads the saves of local guests periodically until the agent stops.
 pub async fn follow<U: Units>(handle: Handle, units: Arc<U>) {
     loop {
         tokio::time::sleep(LOOK).await;
@@ -38,7 +38,7 @@ pub async fn follow<U: Units>(handle: Handle, units: Arc<U>) {
     }
 }
 
-/// Sends the new saves of these guests to the cluster.
+/// Sends the new saves of `guests` to the cluster.
 pub async fn take<U: Units>(handle: &Handle, units: &U, guests: &[InstanceId]) {
     for id in guests {
         let Some(saved) = newer_save(handle, units, id) else { continue };
@@ -54,7 +54,7 @@ pub async fn take<U: Units>(handle: &Handle, units: &U, guests: &[InstanceId]) {
 
 /// Returns whether a stopped guest has a save that is not in this node's state yet.
 ///
-/// Its stop must not be reported before: the cluster accepts saves only while the instance is placed here.
+/// The stop must not be reported until it is: the cluster accepts saves only while the instance is placed here.
 pub fn is_pending<U: Units>(handle: &Handle, units: &U, id: &InstanceId) -> bool {
     newer_save(handle, units, id).is_some()
 }

@@ -1,10 +1,10 @@
 //! Orders the starts on this host by priority.
 //!
-//! A VM is held back until systemd has launched the units of all VMs with a higher priority. It does not wait for their guests to
-//! boot, and not for a VM whose start has failed, whose runner is being downloaded, or that has to stop first.
+//! A VM is held back until systemd has launched the units of all VMs with a higher priority. It does not wait for their
+//! guests to boot, nor for a VM whose start has failed, whose runner is being downloaded, or that has to stop first.
 //!
-//! After a boot, VMs with automatic failover must be placed again, while manual ones could start at once. The automatic VMs that
-//! this host had therefore hold back others too, until they return or the timeout expires.
+//! After a boot, VMs with automatic failover must be placed again, while manual ones could start at once. The automatic
+//! VMs that this host had therefore hold back others too, until they return or the timeout expires.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

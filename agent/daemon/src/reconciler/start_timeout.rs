@@ -1,7 +1,7 @@
-//! The clock of each guest that is starting: a slow start is reported, and one that exceeds its timeout is killed.
+//! Start timeouts: a slow guest start is reported, and a guest that exceeds its timeout is killed.
 //!
-//! The agent enforces the timeout, not systemd, because only the agent knows whether a guest passes its check. The clock
-//! begins when this agent first sees the start, so no guest is killed before it has been checked for the full time.
+//! The agent enforces the timeout, not systemd, because only the agent knows whether a guest passes its check. The
+//! timer starts when this agent first sees the start, so no guest is killed before it has had the full time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use blixard_core::types::{ExitCause, InstanceId};
 use blixard_core::unit::{Observed, SLOW_START, VmUnit};
 use blixard_host::systemd::Units;
 
-/// How soon a kill is repeated if the guest is still there.
+/// Interval between repeated kills while the guest is still running.
 const KILL_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct Starts(BTreeMap<InstanceId, Start>);
 
 struct Start {
-    /// The restarts before this run, which tell it from the next.
+    /// The restart count, which distinguishes this run from the next.
     restarts: u32,
     since: Instant,
     timeout: Option<Duration>,
@@ -32,8 +32,8 @@ impl Start {
 }
 
 impl Starts {
-    /// Follows the result of [`starting`](blixard_core::reconcile::starting): marks slow starts in `observed`, and kills
-    /// guests that have exceeded their timeouts.
+    /// Updates the timers from the result of [`starting`](blixard_core::reconcile::starting): marks slow starts in
+    /// `observed`, and kills guests that have exceeded their timeouts.
     pub fn enforce<U: Units>(
         &mut self,
         starting: BTreeMap<InstanceId, Option<Duration>>,
@@ -97,7 +97,7 @@ mod tests {
         let runner = format!("/nix/store/{}-web-0", "a".repeat(32)).parse().unwrap();
         let (unit, began) = (VmUnit::new("web-0".parse().unwrap(), runner), Instant::now());
         let mut starts = Starts::default();
-        // Returns whether it is slow, whether it is killed, and the seconds until the next look.
+        // Returns whether the start is slow, whether it is killed, and the seconds until the next deadline.
         let mut look = |second, restarts, timeout: Option<u64>| {
             let vm =
                 ObservedVm { phase: UnitPhase::Starting, installed: Some(unit.clone()), restarts, last_exit: None };

@@ -1,11 +1,11 @@
-//! A command of the level behind the newest, for builds that have it: each agent greets the others as soon as the
-//! cluster has that level.
+//! Upgrade probe for `next-level` test builds: each agent proposes a command of the next feature level as soon as the
+//! cluster reaches that level.
 
 use blixard_cluster::server::Handle;
 use blixard_core::command::Command;
 use blixard_core::types::Level;
 
-/// Asks how many have greeted before, and greets.
+/// Waits for the level, counts the earlier probes, and proposes this agent's probe.
 pub async fn greet(handle: &Handle) {
     let mut changes = handle.changes();
     while handle.read(|state, _| state.level() < Some(Level::NEWEST)).unwrap_or(false) {

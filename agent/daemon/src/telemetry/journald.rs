@@ -1,5 +1,5 @@
-//! Messages for journald, each with its fields behind its text: `journalctl` shows nothing else of an entry. The fields are
-//! there by themselves, too, as `BLIXARD_UNIT` and so on, to select entries by.
+//! A tracing layer for journald. Fields are appended to the message, because `journalctl` shows only the message by
+//! default. They are also sent as journal fields, such as `BLIXARD_UNIT`, for filtering.
 
 use std::fmt::{self, Write as _};
 use std::io;
@@ -10,7 +10,7 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
 const SOCKET: &str = "/run/systemd/journal/socket";
-/// Most bytes of a text: the kernel takes no larger datagram than its socket's buffer.
+/// Maximum length of a field value. The kernel rejects datagrams larger than the socket buffer.
 const MAX_TEXT: usize = 32 << 10;
 
 /// Writes each event to journald.
@@ -18,7 +18,7 @@ pub struct Journald(UnixDatagram);
 
 impl Journald {
     /// # Errors
-    /// There is no journald.
+    /// Fails if journald's socket is unavailable.
     pub fn open() -> io::Result<Self> {
         let socket = UnixDatagram::unbound()?;
         socket.connect(SOCKET)?;
@@ -30,12 +30,12 @@ impl<S: Subscriber> Layer<S> for Journald {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut entry = Entry::default();
         event.record(&mut entry);
-        // Nobody is left to be told of a journal that is away.
+        // There is nowhere to report a failure to log.
         let _ = self.0.send(&entry.encode(*event.metadata().level()));
     }
 }
 
-/// An entry of the journal.
+/// A journal entry.
 #[derive(Default)]
 struct Entry {
     message: String,
@@ -60,7 +60,7 @@ impl Entry {
         for (name, value) in &fields {
             let _ = write!(message, " {name}={value}");
         }
-        // As syslog counts them.
+        // Syslog priorities.
         let priority = match level {
             Level::ERROR => "3",
             Level::WARN => "4",
@@ -80,7 +80,7 @@ impl Entry {
     }
 }
 
-/// Adds a field. One of several lines needs its length in front.
+/// Appends a field. A multi-line value requires a length prefix.
 fn put(entry: &mut Vec<u8>, name: &str, value: &str) {
     let value = &value.as_bytes()[..value.len().min(MAX_TEXT)];
     entry.extend_from_slice(name.as_bytes());
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_has_its_fields_in_the_text_and_by_themselves() {
+    fn fields_appear_in_the_message_and_as_journal_fields() {
         let fields = vec![("unit", "web-0".to_owned()), ("error.kind", "no\nroom".to_owned())];
         let entry = Entry { message: "a unit is changed".to_owned(), fields }.encode(Level::WARN);
         let text = "a unit is changed unit=web-0 error.kind=no\nroom";

@@ -1,4 +1,4 @@
-//! Traces for OpenTelemetry. Nothing is recorded, and no thread runs for them, until [`start`] is called.
+//! OpenTelemetry tracing. Nothing is recorded, and no exporter thread runs, until [`start`] is called.
 
 use std::collections::HashMap;
 use std::sync::OnceLock;
@@ -17,9 +17,9 @@ use opentelemetry_sdk::error::OTelSdkError;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 
-/// The header of W3C Trace Context that names the caller's span.
+/// The W3C Trace Context header that identifies the caller's span.
 pub const HEADER: &str = "traceparent";
-/// The longest wait for a collector, which is also how long it may hold up the end of a process.
+/// Timeout for exporting spans. It also bounds how long the collector can delay process exit.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 static PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
@@ -32,10 +32,10 @@ pub enum TraceError {
     Flush(#[source] OTelSdkError),
 }
 
-/// Sends the spans of this process to a collector from now on, by OTLP over gRPC. Needs a tokio runtime.
+/// Starts exporting spans to a collector with OTLP over gRPC. Must be called within a tokio runtime.
 ///
 /// # Errors
-/// `Start`. A collector that is away is no error: its spans are dropped.
+/// Fails if the exporter cannot be built. An unreachable collector is not an error; spans are dropped.
 pub fn start(endpoint: &str, service: &'static str, host: &str) -> Result<(), TraceError> {
     let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).with_timeout(PATIENCE).build();
     let exporter = exporter.map_err(|source| TraceError::Start { endpoint: endpoint.to_owned(), source })?;
@@ -47,13 +47,13 @@ pub fn start(endpoint: &str, service: &'static str, host: &str) -> Result<(), Tr
     Ok(())
 }
 
-/// Sends the spans that still wait.
+/// Exports all buffered spans.
 ///
 /// # Errors
-/// `Flush`.
+/// Fails if the collector does not accept them.
 pub async fn flush() -> Result<(), TraceError> {
     let Some(provider) = PROVIDER.get() else { return Ok(()) };
-    // The connection to the collector runs on this runtime, which therefore must not block.
+    // The collector connection runs on this runtime, so the flush must not block it.
     let flushed = tokio::task::spawn_blocking(|| provider.force_flush()).await;
     flushed.expect("sending doesn't panic").map_err(TraceError::Flush)
 }
@@ -62,7 +62,7 @@ pub async fn flush() -> Result<(), TraceError> {
 pub struct Span(opentelemetry_sdk::trace::Span);
 
 impl Span {
-    /// Begins a span, and without a parent a trace; nothing where traces are off.
+    /// Starts a span, or a new trace if there is no parent. Returns `None` if tracing is disabled.
     pub fn begin(name: impl std::fmt::Display, parent: Option<TraceParent>) -> Option<Self> {
         let tracer = PROVIDER.get()?.tracer("blixard");
         Some(Self(tracer.start_with_context(name.to_string(), &parent.map(context).unwrap_or_default())))
@@ -78,19 +78,19 @@ impl Span {
         self.0.set_status(Status::error(why.to_owned()));
     }
 
-    /// This span as the parent of others; nothing if it isn't sampled.
+    /// Returns this span as a parent for other spans, or `None` if it is not sampled.
     pub fn as_parent(&self) -> Option<TraceParent> {
         parent(self.0.span_context())
     }
 }
 
-/// The span that the value of [`HEADER`] names, if that is valid and sampled.
+/// Parses a [`HEADER`] value. Returns `None` unless it is valid and sampled.
 pub fn read_header(value: &str) -> Option<TraceParent> {
     let headers = HashMap::from([(HEADER.to_owned(), value.to_owned())]);
     parent(TraceContextPropagator::new().extract(&headers).span().span_context())
 }
 
-/// The value of [`HEADER`] that names a span.
+/// Formats `parent` as a [`HEADER`] value.
 pub fn header(parent: TraceParent) -> String {
     let mut headers = HashMap::new();
     TraceContextPropagator::new().inject_context(&context(parent), &mut headers);

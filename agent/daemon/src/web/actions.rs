@@ -1,4 +1,4 @@
-//! The buttons of the page.
+//! The actions behind the web UI's buttons.
 
 use axum::{Extension, Json};
 use blixard_proto::api::{self as proto, Availability};
@@ -8,7 +8,7 @@ use tonic::Status;
 use super::{Refusal, details};
 use crate::api::Door;
 
-/// None of them gives up a volume: that takes the command line.
+/// A web UI action. None abandons volumes; that requires the CLI.
 #[derive(Deserialize)]
 #[serde(tag = "action", rename_all = "lowercase")]
 pub(super) enum Action {
@@ -19,7 +19,7 @@ pub(super) enum Action {
     Move { instance: String, to: String },
 }
 
-/// Answers once the cluster has taken the order; the page then sees it carried out.
+/// Responds once the cluster has accepted the action. The web UI sees its effect through live updates.
 pub(super) async fn act(Extension(door): Extension<Door>, Json(action): Json<Action>) -> Result<(), Refusal> {
     Ok(match action {
         Action::Cordon { host } => set(&door, host, Availability::Cordoned).await,
@@ -37,10 +37,10 @@ async fn set(door: &Door, name: String, availability: Availability) -> Result<()
     door.client().set_availability(request).await.map(drop)
 }
 
-/// The other host gets the runner before the instance is stopped, as with `blixard vm move`.
+/// Prefetches the runner on the target host before the instance is stopped, like `blixard vm move`.
 async fn move_instance(door: &Door, instance: String, to: String) -> Result<(), Status> {
     let runner = details::explain(door, &instance).await?.instance.unwrap_or_default().runner;
-    // A host that can't be asked, or is too old, is the move's own matter.
+    // If the target is unreachable or too old, skip the prefetch and let the move decide.
     if let Ok(asked) = door.client().bring_runner(proto::BringRunnerRequest { host: to.clone(), runner }).await {
         asked.into_inner().message().await?;
     }

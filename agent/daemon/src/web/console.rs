@@ -1,5 +1,5 @@
-//! The consoles that pages have open. A browser can't go on sending in a request whose answer it reads, so the output is
-//! one long answer, and keys come in requests of their own.
+//! Web UI consoles. A browser cannot stream a request while it reads the response, so output is one long response and
+//! input arrives in separate requests.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -20,7 +20,7 @@ use super::Refusal;
 use super::json_lines::UNBUFFERED;
 use crate::api::Door;
 
-/// The way for the keys of each console, by an id that only the page knows which has opened it.
+/// The input channel of each open console, by a random id known only to the client that opened it.
 #[derive(Clone, Default)]
 pub(super) struct Consoles(Arc<Mutex<HashMap<Hash, mpsc::WeakSender<AttachRequest>>>>);
 
@@ -44,7 +44,7 @@ pub(super) async fn open(
     let id = Hash::from_bytes(random());
     consoles.open().insert(id, keys.downgrade());
     let output = output.map(move |reply| {
-        // The way for keys ends with the output.
+        // Keep the input channel open for as long as the output stream exists.
         let _ = &keys;
         reply.map(|reply| reply.data)
     });

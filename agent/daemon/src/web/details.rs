@@ -1,4 +1,4 @@
-//! The things that a page asks for once somebody looks at one host or instance.
+//! The web UI's detail endpoints for a single host or instance.
 
 use anstream::adapter::strip_str;
 use axum::extract::{Path, Query};
@@ -16,7 +16,7 @@ use super::Refusal;
 use super::json_lines::{self, line};
 use crate::api::Door;
 
-/// Most events of a history, and the lines that a log begins with.
+/// Maximum events in a history, and the initial number of log lines.
 const HISTORY: usize = 100;
 const LOG_LINES: u32 = 300;
 
@@ -32,10 +32,10 @@ pub(super) async fn instance(
     Path(id): Path<InstanceId>,
 ) -> Result<Json<Value>, Refusal> {
     let name = id.to_string();
-    // The events of its VM as a whole, such as an update, are part of its history.
+    // Include events about the whole VM, such as updates.
     let is_own = |event: &proto::Event| event.instance == name || !event.vm.is_empty();
     let history = history(&door, EventsRequest { vm: id.vm.to_string(), ..EventsRequest::default() }, is_own).await?;
-    // An instance that was removed still has a history, and one on a silent host has no use.
+    // Both are optional: a removed instance still has a history, and an unreachable host reports no usage.
     let explained = explain(&door, &name).await.ok();
     let uses = door.client().measure(proto::MeasureRequest { instance: name }).await.ok();
     Ok(Json(json!({ "history": history, "explained": explained, "uses": uses.map(tonic::Response::into_inner) })))
@@ -69,7 +69,7 @@ pub(super) struct Journal {
     follow: bool,
 }
 
-/// The lines of an instance in the journal of one host, without the sequences that steer a terminal.
+/// Streams an instance's log from one host's journal, with terminal escape sequences removed.
 pub(super) async fn log(
     Extension(door): Extension<Door>,
     Path(name): Path<String>,

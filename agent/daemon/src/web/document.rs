@@ -1,5 +1,5 @@
-//! The page itself: one document with its style and its scripts, made of the files in `page/` when it is first asked for.
-//! A request for each file would take a browser longer than drawing 300 hosts does.
+//! The web UI as a single HTML document with inline CSS and scripts, built from the files in `ui/` on first use.
+//! Fetching each file separately would take a browser longer than rendering 300 hosts.
 
 use std::io::Write as _;
 use std::sync::LazyLock;
@@ -17,7 +17,7 @@ macro_rules! embed {
     ($($name:literal),*) => { concat!($(include_str!(concat!("../../ui/", $name))),*) };
 }
 
-/// Each comes behind those that it imports. They become one module, so their names at the top level have to differ.
+/// The scripts, each after its imports. They are merged into one module, so top-level names must be unique.
 const MODULES: &str = embed!(
     "dom.js",
     "agent.js",
@@ -37,12 +37,12 @@ const MODULES: &str = embed!(
 struct Page {
     html: String,
     gzip: Vec<u8>,
-    /// The browser runs this script alone, and refuses to read any string as markup.
+    /// The content security policy: it allows only the inline script and forbids parsing strings as markup.
     policy: String,
 }
 
 static PAGE: LazyLock<Page> = LazyLock::new(|| {
-    // A browser takes the hashes of a text whose lines end in LF, whatever they end in after a checkout.
+    // Browsers hash the text with LF line endings, whichever endings the checkout has.
     let [style, script] = [embed!("page.css"), &without_imports(MODULES)].map(|text| text.replace('\r', ""));
     let html = embed!("index.html")
         .replace("{icon}", &format!("data:image/svg+xml;base64,{}", BASE64.encode(embed!("icon.svg").as_bytes())))

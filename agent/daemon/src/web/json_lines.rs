@@ -1,4 +1,4 @@
-//! An answer that goes on: one JSON object a line, each sent at once.
+//! Streaming JSON Lines responses, with each line flushed immediately.
 
 use std::convert::Infallible;
 use std::io::Write as _;
@@ -12,7 +12,7 @@ use http::{HeaderMap, header};
 use serde::Serialize;
 use tonic::Status;
 
-/// Has nginx in front of an agent pass on each piece of an answer at once.
+/// Disables response buffering in an nginx reverse proxy.
 pub const UNBUFFERED: (&str, &str) = ("x-accel-buffering", "no");
 
 pub type Lines = BoxStream<'static, Result<Vec<u8>, Status>>;
@@ -28,7 +28,7 @@ pub fn takes_gzip(request: &HeaderMap) -> bool {
     accepted.split(',').any(|encoding| encoding.trim() == "gzip")
 }
 
-/// The answer with these lines. The first error is its last line, `{"error": "…"}`.
+/// Returns a response that streams `lines`. The first error ends it with a line `{"error": "…"}`.
 pub fn answer(request: &HeaderMap, lines: Lines) -> Response {
     let packer = takes_gzip(request).then(|| GzEncoder::new(Vec::new(), Compression::new(2)));
     let encoding = packer.as_ref().map(|_| [(header::CONTENT_ENCODING, "gzip")]);

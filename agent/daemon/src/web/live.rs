@@ -1,7 +1,7 @@
-//! The cluster, for as long as a page is open: the whole status once, then its differences, and each event.
+//! Live updates for the web UI: the full status once, then status diffs and every event.
 //!
-//! An event is sent at once. The status is read after an event, and otherwise every few seconds, since a lost leader or
-//! a late backup makes no event. The pauses grow with the cluster, so an open page costs about the same at any size.
+//! Events are sent immediately. The status is read after each event and otherwise every few seconds, because a lost
+//! leader or an overdue backup emits no event. The delay scales with the cluster, so a client's cost is about constant.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,23 +22,23 @@ use super::Refusal;
 use super::json_lines::{self, line};
 use crate::api::{Door, permissions};
 
-/// The events that a page begins with.
+/// The number of recent events sent initially.
 const EVENTS: u32 = 200;
-/// Most problems, and the longest reason. A VM's details say more.
+/// Limits on the number of problems and the length of a reason. A VM's detail view shows more.
 const MAX_PROBLEMS: usize = 200;
 const MAX_REASON_CHARS: usize = 400;
-/// The least pause between two readings of the status, for each host and VM in it; and its bounds.
+/// The delay between status reads for each host and instance, and the bounds of the total delay.
 const PAUSE_PER_ROW: Duration = Duration::from_millis(1);
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(30));
-/// The further pause where no event comes.
+/// The additional delay if no event arrives.
 const QUIET: Duration = Duration::from_secs(2);
 
-/// A status, of whose hosts and VMs only those are sent that have changed.
+/// A status update that includes only the hosts and instances that changed.
 #[derive(Serialize)]
 struct News<'a> {
-    /// The agent's clock, by which ages are right in a browser whose own clock isn't.
+    /// The agent's time, so that ages are correct even if the browser's clock is wrong.
     now: u64,
-    /// The next status is read within this time; a page that gets none says so.
+    /// The maximum time until the next status read. The web UI warns if no update arrives.
     next_ms: u128,
     cluster: &'a Option<proto::Cluster>,
     problems: &'a [String],
@@ -72,7 +72,7 @@ pub(super) async fn follow(Extension(door): Extension<Door>, headers: HeaderMap)
     Ok(json_lines::answer(&headers, stream::iter([Ok(line(&visitor))]).chain(stream::select(statuses, events)).boxed()))
 }
 
-/// The line about the next status, once that is due, and the status itself.
+/// Waits until the next status is due, and returns its update line and the status itself.
 async fn next(
     door: Door,
     happened: Arc<Notify>,
@@ -87,7 +87,7 @@ async fn next(
     status.problems.iter_mut().for_each(shorten);
     for instance in &mut status.instances {
         shorten(&mut instance.reason);
-        // Hashes don't compress, and only the details show one.
+        // Store hashes compress badly, and only the detail view shows them.
         instance.runner.clear();
     }
     let news = line(&News {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use blixard_core::state::{Instance, Reservation, ReservedAddresses, State};
 use blixard_core::types::InstanceId;
 
-/// Returns the addresses that the cluster has given to an instance, in the order of its interfaces.
+/// Returns the addresses that the cluster has assigned to an instance, in the order of its interfaces.
 pub fn of(instance: &Instance) -> impl Iterator<Item = IpAddr> {
     instance.given().iter().flat_map(|given| &given.ips).copied()
 }

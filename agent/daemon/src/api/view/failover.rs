@@ -1,11 +1,11 @@
-//! The consequences for instances when their nodes are lost, in words.
+//! Describes what happens to instances when their nodes are lost.
 
 use blixard_core::manifest::VmSpec;
 use blixard_core::state::{EpochPhase, ManualBecause, Node, Placement, State, Takeover};
 use blixard_core::types::Failover;
 use blixard_proto::api as proto;
 
-/// The word for the state of a node's lease.
+/// Returns the label for a node's lease state.
 pub fn lease(member: &Node) -> &'static str {
     match member.lease.phase {
         EpochPhase::Gone => "dead",
@@ -16,7 +16,7 @@ pub fn lease(member: &Node) -> &'static str {
     }
 }
 
-/// The word for whether instances of silent nodes start elsewhere.
+/// Returns the label for the cluster's failover state.
 pub fn takeover(state: &State) -> &'static str {
     match state.takeover() {
         Takeover::Free => "free",
@@ -25,7 +25,7 @@ pub fn takeover(state: &State) -> &'static str {
     }
 }
 
-/// The problem of a takeover that waits for a person, and how to let it go on.
+/// Returns a problem, with the remedy, if failover is frozen.
 pub fn frozen(state: &State) -> Option<String> {
     matches!(state.takeover(), Takeover::Frozen { .. }).then(|| {
         "takeover is frozen, since many nodes fell silent at once: their VMs start elsewhere once enough of them are \
@@ -34,8 +34,8 @@ pub fn frozen(state: &State) -> Option<String> {
     })
 }
 
-/// The problems of nodes that can't arm, where others can. A cluster in which no node can arm has only manual failover,
-/// and no such problem.
+/// Returns a problem for each reachable node that cannot arm its fence. If no node can, the cluster uses only manual
+/// failover and there is no problem.
 pub fn unfenced(state: &State, nodes: &[proto::Node]) -> impl Iterator<Item = String> {
     let why = |node: &proto::Node| Some(node.worker.as_ref()?.no_fence.clone()).filter(|why| !why.is_empty());
     let answering = nodes.iter().filter(|node| node.alive && state.has_fence());
@@ -44,7 +44,7 @@ pub fn unfenced(state: &State, nodes: &[proto::Node]) -> impl Iterator<Item = St
     })
 }
 
-/// Whether the instance is known not to run, though its node does not answer: it has ended there for good.
+/// Returns whether an instance is known to have stopped permanently on its unreachable node.
 pub fn is_over(state: &State, placement: &Placement) -> bool {
     let phase = state.nodes().get(&placement.node).map(|node| node.lease.phase);
     match phase {
@@ -54,7 +54,7 @@ pub fn is_over(state: &State, placement: &Placement) -> bool {
     }
 }
 
-/// The reason for the state `unknown`: the node does not answer, and the instance waits for something.
+/// Returns the reason for the `unknown` state: the node is unreachable, and what the instance is waiting for.
 pub fn unknown(state: &State, placement: &Placement) -> String {
     let node = state.name_of(placement.node);
     let may_run = format!("{node} does not answer, so it may still run there");
@@ -67,12 +67,12 @@ pub fn unknown(state: &State, placement: &Placement) -> String {
     }
 }
 
-/// The kind of failover that an instance is placed with, or would be.
+/// Returns the failover mode that an instance is placed with, or would be placed with.
 pub fn failover(state: &State, placement: Option<&Placement>, spec: Option<&VmSpec>) -> Option<Failover> {
     placement.map(|placement| placement.unit.failover).or_else(|| Some(state.failover(spec?)))
 }
 
-/// The sentence on failover of an instance: what happens when its node is lost, why, and the cost.
+/// Describes an instance's failover: what happens when its node is lost, why, and at what cost.
 pub fn explained(state: &State, placement: Option<&Placement>, spec: Option<&VmSpec>) -> String {
     let node = placement.and_then(|placement| state.nodes().get(&placement.node));
     let anew = spec.and_then(|spec| state.manual_because(spec));
@@ -116,7 +116,7 @@ pub fn explained(state: &State, placement: Option<&Placement>, spec: Option<&VmS
     }
 }
 
-/// The reason why an instance stays on its node, with all that it uses there: without these it could run anywhere.
+/// Explains why an instance is pinned, listing the host resources that tie it to its node.
 fn pinned(spec: Option<&VmSpec>) -> String {
     match spec.map(|spec| spec.uses.join(", ")) {
         Some(used) if !used.is_empty() => format!("since it uses things of one node ({used})"),
@@ -146,11 +146,11 @@ mod tests {
 
     use super::*;
 
-    /// A state, and the number of its last entry.
+    /// A state and the index of its last entry.
     struct Cluster(State, u64);
 
     impl Cluster {
-        /// A cluster of so many servers, which have armed if they have a fence.
+        /// Creates a cluster of `servers` nodes, which are armed if `fence` is set.
         fn of(servers: u64, fence: bool) -> Self {
             let mut cluster = Self(State::default(), 0);
             for id in 1..=servers {
@@ -202,7 +202,7 @@ mod tests {
             self.say(Command::PutVm { name: "web".parse().unwrap(), spec, running: true, must: None });
         }
 
-        /// The VM, which runs on this node.
+        /// Declares the VM and runs it on node `on`.
         fn running(&mut self, spec: VmSpec, on: u64) {
             self.declare(spec);
             let (node, generation) = (NodeId(on), Generation(1));
@@ -227,7 +227,7 @@ mod tests {
             explained(&self.0, self.placement(), spec.as_ref())
         }
 
-        /// Its state, and the reason.
+        /// Returns the instance's displayed state and reason.
         fn shown(&self) -> (String, String) {
             let mut all = Vec::new();
             crate::api::view::explain(&self.0, "web", &mut all);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_said_what_becomes_of_an_instance_and_why() {
+    fn explain_describes_the_failover_mode_and_its_cause() {
         let mut cluster = Cluster::of(3, true);
         cluster.declare(spec());
         let automatic = "automatic failover: if its node is silent for 10 s, the instance is stopped there, and starts \
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn of_an_instance_whose_node_is_silent_it_is_said_what_it_waits_for() {
+    fn an_instance_on_an_unreachable_node_shows_what_it_waits_for() {
         let silent = Command::SetWorkerAlive { node: NodeId(1), alive: false };
         let mut cluster = Cluster::of(3, true);
         cluster.running(manual(), 1);
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_ended_for_good_on_a_node_whose_lease_has_ended_is_not_unknown() {
+    fn an_exited_instance_on_a_fenced_node_is_not_unknown() {
         for (spec, shown) in [(spec(), "stopped"), (manual(), "unknown")] {
             let mut cluster = Cluster::of(3, true);
             cluster.running(spec, 1);
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn that_a_node_has_no_fence_is_a_problem_where_another_one_has() {
+    fn a_missing_fence_is_a_problem_only_if_another_node_has_one() {
         let shown = |why: &str| {
             let worker = proto::Worker { no_fence: why.to_owned(), ..proto::Worker::default() };
             proto::Node { name: "node3".to_owned(), alive: true, worker: Some(worker), ..proto::Node::default() }
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_named_by_what_holds_of_it() {
+    fn lease_labels_follow_the_lease_phase() {
         let word = |cluster: &Cluster| lease(&cluster.0.nodes()[&NodeId(1)]);
         assert_eq!(word(&Cluster::of(1, false)), "none");
         let mut cluster = Cluster::of(3, true);

@@ -1,4 +1,4 @@
-//! Instances as status shows them, a page at a time, and as `explain` does, with what each node has against them.
+//! Instance views: paged for status, and with per-node placement verdicts for `explain`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,17 +11,17 @@ use blixard_proto::api as proto;
 
 use super::{addresses, failover, nodes, pending_reason};
 
-/// Some instances, in the order of their names.
+/// A page of instances, ordered by name.
 #[derive(Default)]
 pub struct Page {
     pub instances: Vec<proto::Instance>,
-    /// Problems that a person should look at, a line each.
+    /// Problems that need an operator's attention, one line each.
     pub problems: Vec<String>,
-    /// The last instance of this page, where there may be more.
+    /// The last instance of this page, if more may follow.
     pub last: Option<InstanceId>,
 }
 
-/// The instances behind `after`, or from the first on. `may_go_on` says whether another one may follow so many.
+/// Returns the page following `after`, or the first page. `has_budget` gets the page's length and may end the page.
 pub fn page(state: &State, after: Option<&InstanceId>, may_go_on: impl Fn(usize) -> bool) -> Page {
     let capacity = Capacity::new(state);
     let reserved = state.reserved_addresses();
@@ -44,19 +44,19 @@ pub fn page(state: &State, after: Option<&InstanceId>, may_go_on: impl Fn(usize)
     page
 }
 
-/// Adds the next few instances of the VM, or the one instance, of that name. Returns whether there may be more.
+/// Appends the next batch of instances that match `name`, a VM or an instance. Returns whether more may follow.
 pub fn explain(state: &State, name: &str, known: &mut Vec<proto::Explained>) -> bool {
     const AT_ONCE: usize = 16;
     let before = known.len();
     let capacity = Capacity::new(state);
-    // One name can be both: `web-0` is the first instance of `web`, and may be a VM.
+    // A name can be both: `web-0` is the first instance of `web`, and may also be a VM.
     let (vm, one) = (name.parse::<VmName>().ok(), name.parse::<InstanceId>().ok());
     let one = one.iter().filter_map(|id| state.instances().get_key_value(id));
     let named = one.chain(vm.iter().flat_map(|vm| state.instances_of(vm)));
     let explained = named.skip(before).take(AT_ONCE).map(|(id, inner)| {
         let own = inner.placement.as_ref().map(|placement| placement.node);
         let verdicts = state.desired(id).map(|spec| capacity.explain(state, id, &spec)).unwrap_or_default();
-        // The instance takes room on its own node, so the question makes no sense for that one.
+        // Skip the instance's current node, where it already consumes capacity.
         let others = verdicts.into_iter().filter(|(node, _)| Some(*node) != own);
         let verdicts = others.map(|(node, obstacle)| proto::Verdict {
             node: state.name_of(node),
@@ -109,7 +109,7 @@ fn instance(state: &State, id: &InstanceId, inner: &Instance) -> proto::Instance
     }
 }
 
-/// The word for an instance's state, since when, and why it isn't running, or still runs where it is.
+/// Returns an instance's state label, the time of its last change, and why it is not running or has not moved.
 fn shown_state(state: &State, id: &InstanceId, inner: &Instance, vm: Option<&Vm>) -> (&'static str, Timestamp, String) {
     let Some(placement) = &inner.placement else {
         if let Some(end) = vm.and_then(|vm| inner.ended(id, &vm.spec)) {
@@ -164,10 +164,10 @@ fn shown_end(exit: Exit, message: String) -> (&'static str, String) {
     }
 }
 
-/// Why instances wait: all replicas of a VM wait for the same, unless volumes hold them to different nodes.
+/// Cached pending reasons. All replicas of a VM share one, unless volumes tie them to different nodes.
 type Reasons = BTreeMap<(VmName, Option<NodeId>), String>;
 
-/// Says why an instance waits, if it does.
+/// Fills in the reason of a pending instance.
 fn explain_pending(
     state: &State,
     capacity: &Capacity,
@@ -194,8 +194,7 @@ fn problem_of(instance: &proto::Instance) -> Option<String> {
     }
 }
 
-/// The problem of an instance that still runs as it was declared before, since its node has no room for the new
-/// declaration.
+/// Returns a problem if an instance still runs its previous declaration, because the new one cannot be placed.
 fn behind(state: &State, capacity: &Capacity, id: &InstanceId, inner: &Instance) -> Option<String> {
     let placement = inner.placement.as_ref().filter(|_| state.is_changed(id))?;
     let spec = state.desired(id)?;
@@ -212,7 +211,7 @@ fn behind(state: &State, capacity: &Capacity, id: &InstanceId, inner: &Instance)
     Some(format!("{id} still runs as it was declared before: {node}{volumes}: {obstacle}"))
 }
 
-/// The problem of an instance that runs, and that nobody reaches.
+/// Returns a problem if an instance is running but disconnected from the network.
 fn off_network(state: &State, id: &InstanceId, inner: &Instance) -> Option<String> {
     let placement = inner.placement.as_ref()?;
     let is_off = placement.phase == InstancePhase::Running && !placement.message.is_empty();
@@ -234,7 +233,7 @@ pub mod tests {
         state.apply(index, TERM, &entry);
     }
 
-    /// A VM of so many replicas, which no node has room for.
+    /// Returns a VM with the given number of replicas, which no node has capacity for.
     pub fn spec(name: &str, replicas: usize) -> VmSpec {
         let runner = |replica| format!("/nix/store/{}-{name}-{replica}", "a".repeat(32)).parse().unwrap();
         VmSpec {
@@ -244,7 +243,7 @@ pub mod tests {
     }
 
     #[test]
-    fn pages_together_are_what_one_look_at_all_instances_sees() {
+    fn concatenated_pages_equal_a_single_read() {
         let mut state = State::default();
         let first = NewNode {
             name: "alpha".parse().unwrap(),

@@ -1,4 +1,4 @@
-//! Nodes as status shows them.
+//! The node view for status.
 
 use blixard_cluster::server::Standing;
 use blixard_core::schedule::keeps;
@@ -49,9 +49,9 @@ pub fn node(state: &State, standing: &Standing, id: NodeId, member: &Node) -> pr
     }
 }
 
-/// The reason why an instance is still on a node that is being emptied.
+/// Returns why an instance is still on a node that is being drained.
 pub fn kept(state: &State, id: &InstanceId, placement: &Placement) -> Option<String> {
-    // Checked first, since it holds for few of the many instances that are shown.
+    // Check the node first, because few of the instances are on a draining node.
     let other = state.is_emptied(placement.node).then(|| keeps(state, id))??;
     Some(format!("it leaves {} once {other} runs", state.name_of(placement.node)))
 }

@@ -1,4 +1,4 @@
-//! The problems of a cluster that a person should look at, a line each. Those of instances are on their pages.
+//! Cluster problems that need an operator's attention, one line each. Instance problems are in `instances`.
 
 use blixard_cluster::server::{self, Standing};
 use blixard_core::state::{Diverged, Node, State};
@@ -67,7 +67,7 @@ pub fn problems(state: &State, standing: &Standing, nodes: &[proto::Node]) -> Ve
     problems
 }
 
-/// The problems of servers that answer, and don't follow the leader.
+/// Returns a problem for each server that is reachable but not following the leader.
 pub fn straying(state: &State, nodes: &[NodeId]) -> Vec<String> {
     let members = nodes.iter().filter(|node| state.is_alive(**node)).filter_map(|node| state.nodes().get(node));
     let problem = |member: &Node| {
@@ -80,13 +80,13 @@ pub fn straying(state: &State, nodes: &[NodeId]) -> Vec<String> {
     members.map(problem).collect()
 }
 
-/// The faults of the ports of other hosts that answer. A host knows its own without a quorum, and at any level.
+/// Returns the port faults of other reachable hosts. Local faults are added directly, regardless of quorum or level.
 fn port_faults(state: &State, own: NodeId) -> impl Iterator<Item = String> {
     let others = state.nodes().iter().filter(move |(node, _)| **node != own && state.is_alive(**node));
     others.filter_map(|(_, member)| member.worker.as_ref()).flat_map(|worker| worker.port_faults.clone())
 }
 
-/// The problem of a rotation of the authority that waits for some nodes.
+/// Returns a problem if a CA rotation is waiting for nodes.
 fn rotating(state: &State) -> Option<String> {
     let step = state.cluster()?.rotation_step()?;
     let what = if step.is_reissued { "show a certificate of" } else { "trust" };
@@ -99,7 +99,7 @@ fn rotating(state: &State) -> Option<String> {
     Some(format!("the certificate authority is being rotated, and waits for {first}{more} to {what} the new one"))
 }
 
-/// The problems of servers whose state wasn't that of the majority.
+/// Returns a problem for each server whose state diverged from the majority's.
 fn diverged(state: &State) -> Vec<String> {
     let diverged = state.check().into_iter().flat_map(|check| &check.diverged).map(|(node, diverged)| {
         let Diverged { at, own, other, .. } = diverged;
@@ -114,7 +114,7 @@ fn diverged(state: &State) -> Vec<String> {
     diverged.collect()
 }
 
-/// The problem of members that have not rejoined since the cluster began its present epoch.
+/// Returns a problem if members have not rejoined since the current cluster epoch began.
 fn absent(state: &State) -> Option<String> {
     let (how, _) = state.cluster()?.renewal?;
     let names = absent_names(state)?;

@@ -1,4 +1,4 @@
-//! Rollouts and reboots as status shows them, and the problems of those that need a person.
+//! Views of rollouts and rolling reboots, and the problems of those that need an operator.
 
 use blixard_core::schedule::reboots::{missing_server, missing_vm};
 use blixard_core::state::{Instance, Rollout, RolloutPhase, State, Turn};
@@ -25,7 +25,7 @@ pub fn rollouts(state: &State) -> Vec<proto::Rollout> {
     state.rollouts().map(shown).collect()
 }
 
-/// The hosts that are to reboot. Whether a server lags is known to the leader alone.
+/// Returns the progress of a rolling reboot. Only the leader knows whether a server is lagging, so that is ignored.
 pub fn reboots(state: &State) -> Option<proto::Reboots> {
     let reboots = state.reboots()?;
     let awaits = || missing_server(state, |_| true).or_else(|| missing_vm(state)).filter(|_| reboots.now.is_none());
@@ -48,7 +48,7 @@ fn word(phase: RolloutPhase) -> &'static str {
     }
 }
 
-/// The problem of reboots that don't go on.
+/// Returns a problem if a rolling reboot has halted.
 pub fn halted_reboots(state: &State) -> Option<String> {
     let why = state.reboots()?.halted.as_ref()?;
     Some(format!(
@@ -57,7 +57,7 @@ pub fn halted_reboots(state: &State) -> Option<String> {
     ))
 }
 
-/// The problem of each VM whose newest declaration doesn't work.
+/// Returns a problem for each VM whose latest declaration failed to roll out.
 pub fn problems(state: &State) -> impl Iterator<Item = String> {
     state.rollouts().filter(|(_, rollout)| !rollout.why.is_empty()).map(
         |(vm, Rollout { phase, why, .. })| match phase {

@@ -1,11 +1,11 @@
-//! The progress of a rotation of the cluster secret.
+//! The progress of a cluster secret rotation.
 
 use std::collections::BTreeSet;
 
 use blixard_core::state::{Cluster, Node, State};
 use blixard_core::types::{SecretId, SecretIds};
 
-/// Steps that a person has to take about the cluster secret, a line each.
+/// Returns the actions that an operator must take for the cluster secret, one line each.
 pub fn problems(state: &State) -> Vec<String> {
     let Some(secret) = state.cluster().and_then(Cluster::secret) else { return Vec::new() };
     let names = |of: &dyn Fn(&Node, SecretIds) -> bool| {
@@ -27,7 +27,7 @@ pub fn problems(state: &State) -> Vec<String> {
     other.into_iter().chain(behind).chain(preparation(state, secret, names)).collect()
 }
 
-/// The step that is left before the secret can be rotated, if a host has a next one.
+/// Returns the remaining step before the secret can be rotated, if any host has a next secret.
 fn preparation(
     state: &State,
     secret: SecretId,
@@ -70,8 +70,7 @@ mod tests {
     const NEW: SecretId = SecretId([3; 8]);
     const WRONG: SecretId = SecretId([4; 8]);
 
-    /// The problems of a cluster whose key is sealed with the old secret, and whose two servers and one worker have
-    /// these.
+    /// Returns the problems of a cluster sealed with `OLD`, given the secrets of its two servers and one worker.
     fn told(nodes: [(SecretId, Option<SecretId>); 3]) -> String {
         let (mut state, term) = (State::default(), Term(1));
         let mut apply = |decided_in, command| {
@@ -115,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_to_do_something_about_the_secret_is_named_with_what() {
+    fn secret_problems_name_each_host_and_its_required_action() {
         assert_eq!(told([(OLD, None); 3]), "");
         assert!(
             told([(OLD, Some(NEW)), (OLD, None), (OLD, None)]).contains("alpha has the next one, and beta lacks it")

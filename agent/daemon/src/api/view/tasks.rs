@@ -1,4 +1,4 @@
-//! Tasks as `blixard task ls` shows them.
+//! The task view for `blixard task ls`.
 
 use blixard_core::command::{TaskPhase, TaskSpec};
 use blixard_core::schedule::Capacity;
@@ -8,10 +8,10 @@ use blixard_proto::api as proto;
 
 use super::pending_reason;
 
-/// The tasks that a request asks for, in the order of their ids.
+/// Returns the tasks that match `request`, ordered by id.
 pub fn tasks(state: &State, request: &proto::ListTasksRequest) -> proto::ListTasksReply {
     let capacity = Capacity::new(state);
-    // No text is both.
+    // No string is both a valid id and a valid name.
     let (wanted, name) = (request.task.parse::<TaskId>().ok(), request.task.parse::<TaskName>().ok());
     let is_wanted = |(id, task): &(&TaskId, &Task)| {
         request.task.is_empty() || wanted == Some(**id) || (name.is_some() && task.spec.terms.name == name)
@@ -29,9 +29,9 @@ pub fn tasks(state: &State, request: &proto::ListTasksRequest) -> proto::ListTas
     proto::ListTasksReply { tasks, occasions }
 }
 
-/// Why tasks of a kind wait, and whether any host would do. Many wait for the same.
+/// Caches, per set of requirements, the pending reason and whether any host fits. Many tasks share requirements.
 type Reasons = Vec<((Resources, Labels), (String, bool))>;
-/// Most kinds that are looked at: each means a look at all hosts.
+/// Maximum distinct sets of requirements to evaluate. Each requires a scan of all hosts.
 const MAX_REASONS: usize = 100;
 
 fn reason(state: &State, capacity: &Capacity, reasons: &mut Reasons, spec: &TaskSpec) -> (String, bool) {

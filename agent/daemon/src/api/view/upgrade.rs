@@ -1,4 +1,4 @@
-//! The next feature level of the cluster, and the hosts that it waits for.
+//! The cluster's next feature level, and the hosts that block it.
 
 use blixard_cluster::server::TICK;
 use blixard_core::state::State;
@@ -6,7 +6,7 @@ use blixard_core::types::Timestamp;
 use blixard_core::upgrade::Outlook;
 use blixard_proto::api as proto;
 
-/// The progress of the next feature level, as of `now`.
+/// Returns the progress towards the next feature level, as of `now`.
 pub fn upgrade(state: &State, outlook: &Outlook, now: Timestamp) -> proto::Upgrade {
     let tick_ms = u64::try_from(TICK.as_millis()).expect("a tick is short");
     proto::Upgrade {
@@ -16,7 +16,7 @@ pub fn upgrade(state: &State, outlook: &Outlook, now: Timestamp) -> proto::Upgra
     }
 }
 
-/// The problem of manifests that wait for newer agents.
+/// Returns a problem if manifests are waiting for agent upgrades.
 pub fn problem(state: &State, outlook: &Outlook) -> Option<String> {
     let Outlook { level, lacking, awaited_by, .. } = outlook;
     if awaited_by.is_empty() || lacking.is_empty() {

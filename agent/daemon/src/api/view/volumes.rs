@@ -1,4 +1,4 @@
-//! Volumes as `blixard vm volumes` shows them.
+//! The volume view for `blixard vm volumes`.
 
 use blixard_core::command::{Directory, MAX_SAVED_BYTES};
 use blixard_core::state::State;
@@ -19,7 +19,7 @@ pub fn volumes(state: &State) -> Vec<proto::Volumes> {
     shown
 }
 
-/// The problem of each VM whose next backup isn't there in time.
+/// Returns a problem for each VM whose backup is overdue.
 pub fn late_backups(state: &State, now: Timestamp) -> impl Iterator<Item = String> {
     let is_late = move |(node, directory): &(NodeId, &Directory)| {
         directory.backup_due > Timestamp(0) && directory.backup_due < now && word(state, *node, directory) == "used"
@@ -33,7 +33,7 @@ pub fn late_backups(state: &State, now: Timestamp) -> impl Iterator<Item = Strin
     })
 }
 
-/// The problem of each guest that wants to save more than it may.
+/// Returns a problem for each guest whose saved files exceed the size limit.
 pub fn unsaved_files(state: &State) -> impl Iterator<Item = String> {
     state.saved_files().iter().filter(|(_, saved)| saved.refused_bytes > 0).map(|(id, saved)| {
         format!(
@@ -44,7 +44,7 @@ pub fn unsaved_files(state: &State) -> impl Iterator<Item = String> {
     })
 }
 
-/// The instance in the name of a directory, which has more behind it once its volumes are set aside.
+/// Returns the instance name of a volume directory. Directories that were set aside have a suffix.
 fn instance(directory: &str) -> &str {
     directory.split('.').next().unwrap_or_default()
 }
