@@ -1,4 +1,4 @@
-//! Replication between hosts: the Raft log and state store, PKI, the peer transport, and the event loops of servers and workers.
+//! Replication between hosts: the WAL and state store, PKI, the peer transport, and the server and worker event loops.
 
 pub mod pki;
 pub mod server;

@@ -1,8 +1,8 @@
-//! The event loop of a server: the only place where the core meets disk and network. It owns raft, log, store and
-//! state.
+//! The server event loop, the only place where the core meets disk and network. It owns the Raft driver, the WAL, the
+//! store and the state.
 //!
-//! It is one task on the thread `servers` (see `agent/servers`). Other tasks hold a [`Handle`] and send it messages.
-//! Its inbox is bounded: a message that doesn't fit is dropped (raft's) or refused (a request). Every request has a
+//! The loop is a single task on the daemon's `servers` thread. Other tasks send it messages through a [`Handle`]. The
+//! inbox is bounded: when it is full, Raft messages are dropped and requests are rejected. Every request has a
 //! deadline.
 
 use std::collections::BTreeMap;
@@ -62,20 +62,20 @@ pub use prefetch::{Ahead, Bring};
 pub use proposals::{PATIENCE, ProposeError};
 pub use ticker::now;
 
-/// How often raft's clock ticks.
+/// Raft tick interval.
 pub const TICK: Duration = Duration::from_millis(10);
-/// Messages and requests that wait for the loop.
+/// Maximum number of inputs queued for the loop.
 pub(crate) const INBOX: usize = 4096;
-/// Most inputs that are taken before raft's turn comes: all that came in while the disk wrote are one batch.
+/// Maximum number of inputs handled before the next Raft step. Inputs that arrive during a disk write form one batch.
 const BATCH: usize = 1024;
-/// A worker that the leader hasn't heard for this long does not answer.
+/// The leader considers a node unreachable after this many ticks without contact.
 const SILENT_TICKS: u64 = 300;
-/// Most members whose word this node takes about themselves; by far more than join while it is away.
+/// Maximum number of self-introduced members. Far more than can be expected to join while this node is offline.
 const MAX_INTRODUCED: usize = 256;
-/// The index in the answer of a leader's agent that refuses by itself, without an entry: entries are counted from 1.
+/// Index in a response that the leader rejects without appending an entry. Real entries start at index 1.
 const BY_NO_ENTRY: u64 = 0;
 
-/// The parts of a server's loop.
+/// Everything needed to start a server's event loop.
 pub struct Parts {
     pub common: Common,
     pub raft: RaftId,
@@ -83,21 +83,21 @@ pub struct Parts {
     pub log: Log,
     pub store: Store,
     pub state: State,
-    /// The cluster's first entry, on the node that founds it, until the entry is applied.
+    /// The cluster's first command. Set only on the bootstrapping node.
     pub founding: Option<Command>,
-    /// How often the servers compare their states, if anything has changed.
+    /// Interval between consistency checks. A check is skipped if nothing has changed.
     pub check_ticks: u64,
-    /// The time that all agents have to understand a later level, where nothing needs it earlier.
+    /// How long all agents must support a newer feature level before it is raised, unless a command needs it sooner.
     pub level_ticks: u64,
     pub ahead: Ahead,
 }
 
-/// The parts that the loop of a server and that of a worker have in common.
+/// Inputs shared by the server and worker event loops.
 pub struct Common {
     pub node: NodeId,
-    /// The id by which the cluster knows this agent's requests; drawn anew at each start.
+    /// Client id of this agent's requests, generated at each start.
     pub client: ClientId,
-    /// The newest level of `apply` that this agent understands.
+    /// Newest feature level that this agent supports.
     pub understands: Level,
     pub transport: Arc<Transport>,
     pub directory: watch::Sender<Arc<Directory>>,
@@ -111,21 +111,21 @@ impl Common {
     }
 }
 
-/// Why the loop has ended.
+/// Why the event loop exited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
-    /// It was told to stop.
+    /// Shutdown was requested.
     Stopped,
-    /// This node is to be a server, by this raft id.
+    /// This node was promoted to a server with this Raft id.
     Enlisted(RaftId),
-    /// This node, which was a server, is none any more: its log and its store are worth nothing.
+    /// This node is no longer a server. Its WAL and store are obsolete.
     Dismissed,
 }
 
-/// The outcome of the loop, which comes when it ends.
+/// Receives the result of the event loop when it exits.
 pub type Ended = oneshot::Receiver<Result<End, NodeError>>;
 
-/// Starts the loop on the current tokio runtime, which it may keep from other work for as long as a short write takes.
+/// Starts the event loop on the current tokio runtime. The loop may block the runtime for one short disk write.
 pub fn start(mut parts: Parts) -> (Handle, Ended) {
     let (inbox, mut inputs) = channel(INBOX);
     let news = News::default();
@@ -146,13 +146,13 @@ pub fn start(mut parts: Parts) -> (Handle, Ended) {
         input::turn_away(&mut inputs).await;
         drop(tasks);
         known.change().has_ended = true;
-        // The agent may be gone, and then nobody waits for this.
+        // The agent may have dropped the receiver.
         let _ = end.send(result);
     });
     (handle, ended)
 }
 
-/// The names and addresses of this state's members.
+/// Returns the names and addresses of the members in `state`.
 pub fn directory_of(state: &State) -> Directory {
     let member = |node: &blixard_core::state::Node| Member {
         name: node.name.clone(),
@@ -171,29 +171,29 @@ struct Node {
     keeper: disk::Keeper,
     snapshots: snapshot::Snapshots,
     awaited: Vec<backup::Awaited>,
-    /// A snapshot that raft wants installed, until log and store are both here.
+    /// A snapshot waiting to be installed until both the WAL and the store are idle.
     installing: Option<Install>,
     behind: background_apply::Behind,
     known: local_view::Shared,
-    /// The place of the store; an incoming snapshot is kept beside it.
+    /// Location of the store. An incoming snapshot is spooled next to it.
     home: Beside,
     inbox: Sender<Input>,
-    /// The node's own handle, for its own proposals.
+    /// Handle for this node's own proposals.
     handle: Handle,
     transport: Arc<Transport>,
     directory: watch::Sender<Arc<Directory>>,
-    /// Members that say that they have joined after the state's last entry.
+    /// Members that claim to have joined after the last applied entry.
     introduced: BTreeMap<NodeId, Member>,
     founding: Option<Command>,
     understands: Level,
     check_ticks: u64,
     level_ticks: u64,
-    /// Index of the entry after which the state is to be hashed.
+    /// Index of the entry at which the state will be hashed.
     marked: u64,
     applied: u64,
-    /// `applied`, for the handles to read.
+    /// Copy of `applied` that the handles read.
     published: Arc<AtomicU64>,
-    /// The term of the last applied entry: a leader decides nothing before it has applied one of its own term.
+    /// Term of the last applied entry. A leader makes no decisions until it has applied an entry of its own term.
     applied_term: Term,
     proposals: Proposals<Waiting<Answer>>,
     reads: reads::Reads,
@@ -204,19 +204,19 @@ struct Node {
     liveness: Liveness,
     grants: Grants,
     ticks: u64,
-    /// Ticks at the last checkpoint since the start.
+    /// Tick of the last checkpoint since startup.
     checkpointed_at: Option<u64>,
-    /// Bytes that were applied since the last checkpoint.
+    /// Bytes applied since the last checkpoint.
     applied_bytes: usize,
     stopping_at: Option<u64>,
-    /// The node is stopping: it takes no input any more, and the store gets all that was applied.
+    /// The node is shutting down: it accepts no Raft messages or proposals, and checkpoints everything applied.
     closing: bool,
-    /// This node is no server any more, as another one has told it.
+    /// A peer reported that this node is no longer a server.
     dismissed: bool,
-    /// The last entry that has changed the members, until the log knows on disk that it is committed.
+    /// Last entry that changed the members. The directory is published once the entry's commit is durable in the WAL.
     unpublished: Option<u64>,
     workers: Workers,
-    /// Whether messages were handed to the transport since this task last let others run.
+    /// Whether messages were passed to the transport since this task last yielded.
     has_sent: bool,
     news: News,
 }
@@ -319,14 +319,14 @@ impl Node {
             Input::Removed { by } => return Err(NodeError::Removed { own: self.own, by }),
             Input::Superseded { by } => return Err(NodeError::Superseded { own: self.own, by }),
             Input::Dismissed => self.dismissed = true,
-            // The caller may have gone.
+            // The caller may have dropped the receiver.
             Input::Transfer { to, answer } => _ = answer.send(self.transfer(to)),
             Input::Propose(proposal) => self.propose(*proposal),
             Input::Barrier(waiting) => self.reads.barrier(waiting),
             Input::Heartbeats(heartbeats) if self.leads() => self.reads.heartbeats(heartbeats),
             Input::Heartbeats(beats) => beats.waiting.fail(Attempt::NotLeader(self.driver.soft().leader)),
             Input::Checkpoint(answer) => self.await_checkpoint(answer),
-            // The caller may have gone.
+            // The caller may have dropped the receiver.
             Input::Respond(answer) => _ = answer.send(()),
             Input::Written(written) => {
                 let durable = self.writer.back(*written)?;
@@ -336,7 +336,7 @@ impl Node {
             Input::Applied(applied) => self.applied_aside(*applied)?,
             Input::Fetched(fetched) => self.fetched_snapshot(fetched.0, fetched.1)?,
             Input::Serve(snapshot::Serve { peer, position, answer }) => {
-                // The caller may have gone.
+                // The caller may have dropped the receiver.
                 let _ = answer.send(self.serve_snapshot(peer, position));
             }
             Input::Stop => self.stopping_at = self.stopping_at.or(Some(self.ticks)),
@@ -377,11 +377,11 @@ impl Node {
             let known = self.known.clone();
             self.publish_directory(&known.look().state);
         }
-        // The caller may have gone.
+        // The caller may have dropped the receiver.
         let _ = done.send(());
     }
 
-    /// Gives the transport the members of the state, and later ones by their own word until the state has them.
+    /// Publishes the members in `state` to the transport, plus self-introduced members that `state` lacks so far.
     fn publish_directory(&mut self, state: &State) {
         let mut directory = directory_of(state);
         self.introduced.retain(|node, member| directory.is_news(*node, member));
@@ -400,14 +400,14 @@ impl Node {
 
     fn propose(&mut self, Proposal { command, entry, waiting }: Proposal) {
         if command.ends_epoch() && self.leads() && !self.may_decide() {
-            // A new leader may not know yet which epoch of the node this would end. The caller asks again.
+            // A new leader may not know yet which node epoch this command would end. The caller retries.
             return waiting.fail(Attempt::NotLeader(None));
         }
         if let Some(why) = self.objection(&command) {
             return waiting.answer(Answer { index: BY_NO_ENTRY, reply: Reply::Refused(why) });
         }
         if let Err(instead) = self.reach(format::level_of_entry(&entry)) {
-            // The caller may have gone.
+            // The caller may have dropped the receiver.
             let _ = waiting.answer.send(instead);
             return;
         }
@@ -416,7 +416,7 @@ impl Node {
         }
     }
 
-    /// Appends an entry to the leader's log, and remembers who waits for it.
+    /// Appends an entry to the leader's log and registers its waiter.
     fn append(
         &mut self,
         entry: Vec<u8>,
@@ -438,17 +438,17 @@ impl Node {
         self.reads.expire(now);
     }
 
-    /// Whether this node leads, as far as it knows.
+    /// Returns whether this node believes that it is the leader.
     fn leads(&self) -> bool {
         self.driver.soft().role == Role::Leader
     }
 
-    /// Whether this node leads and knows all that the leader before it did: it has applied an entry of its own term.
+    /// Returns whether this node is the leader and has applied an entry of its own term, and so all earlier entries.
     fn may_decide(&self) -> bool {
         self.leads() && self.applied_term == Term(self.driver.term())
     }
 
-    /// Notes which node leads, and in which term.
+    /// Publishes the current leader and term to the local view.
     fn note_leader(&mut self) {
         let (leader, term) = (self.driver.soft().leader, Term(self.driver.term()));
         let told = {
@@ -476,7 +476,7 @@ impl Node {
         self.changed();
     }
 
-    /// Tells everybody who watches that there is something new to read.
+    /// Notifies watchers that the local view has changed.
     fn changed(&self) {
         self.news.revision.send_modify(|revision| *revision += 1);
     }

@@ -1,12 +1,12 @@
-//! The cluster's state on this server's disk: redb, one table per kind of row.
+//! The cluster state on this server's disk: a redb database with one table per kind of row.
 //!
-//! Each commit is a checkpoint: the rows, the last entry that is in them and the servers as of it, in one transaction,
-//! on disk when it returns. The log brings back all later entries. A checkpoint asks for a [`CommitOnDisk`] at least as
-//! high as its last entry, so no store is ever ahead of its log. The exception is a store that a snapshot has
-//! overtaken: the snapshot lies beside it, and its rows come into the tables with the next checkpoint.
+//! Each commit is a checkpoint: one durable transaction with the rows, the position of the last entry that they include
+//! and the membership at that entry. Later entries are replayed from the WAL. A checkpoint requires a [`CommitOnDisk`]
+//! at least as high as its last entry, so the store is never ahead of the WAL. The exception is an installed snapshot:
+//! it is kept in a file next to the store, and the next checkpoint loads its rows into the tables.
 //!
-//! redb doesn't hold the log: with that inside, a proposal would cost twice. It has no lazy commits either, so rows
-//! wait in memory between two checkpoints, each once.
+//! The Raft log is not in redb, because that would double the cost of a proposal. Non-durable commits are not used
+//! either: between checkpoints, changed rows are buffered in memory, one version per key.
 
 mod backup;
 mod dir;
@@ -30,35 +30,33 @@ use redb::{
 pub use snapshot::{ChunkError, Incoming, Reader, rows_of};
 use spool::Spool;
 
-/// The version of the tables' layout and of the snapshot beside them. The rows have the versions of the cluster's
-/// state.
+/// Version of the table layout and of the snapshot file. Rows are versioned with the cluster state.
 const FORMAT: u32 = 1;
-/// The cache of redb's pages: the state is in memory already, so few pages are read again.
+/// Size of redb's page cache. The state is already in memory, so few pages are read twice.
 const CACHE_BYTES: usize = 2 << 20;
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 const META_FORMAT: &str = "format";
 const META_CHECKPOINT: &str = "checkpoint";
 const META_IDENTITY: &str = "identity";
 
-/// The open store; it holds the file's lock.
+/// An open store. Holds the file lock.
 pub struct Store<H: Home = Beside> {
     home: H,
     database: Database,
     checkpoint: Checkpoint,
-    /// A snapshot that is newer than what the database holds.
+    /// An installed snapshot that is newer than the database.
     overtaken: Option<Spool<H>>,
 }
 
-/// The content of a store. Its rows are in an `R`, which may be a state that takes them one by one instead of keeping
-/// them.
+/// Contents of a store. `R` collects the rows; it can be a state that consumes them one at a time.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Loaded<R> {
     pub rows: R,
-    /// The last log entry that is in the rows, and the servers as of then.
+    /// Last log entry included in the rows, and the membership at that entry.
     pub checkpoint: Checkpoint,
-    /// Whether the rows came by a snapshot, behind which the log may not have begun anew yet.
+    /// Whether the rows come from a snapshot. If so, the WAL may not have been restarted after the snapshot yet.
     pub installed: bool,
-    /// The bytes that [`Store::set_identity`] was last given.
+    /// Bytes last passed to [`Store::set_identity`].
     pub identity: Option<Vec<u8>>,
 }
 
@@ -132,28 +130,28 @@ pub enum StoreError {
 }
 
 impl Store {
-    /// A new, empty store; the file gets its name only once it is whole and on disk.
+    /// Creates an empty store. The file is renamed into place only once it is complete and durable.
     ///
     /// # Errors
-    /// When there is one already, or the directory can't be written.
+    /// Fails if a store already exists or the directory is not writable.
     pub fn create(path: &Path) -> Result<Self, StoreError> {
         Self::create_in(Beside::path_of(path))
     }
 
-    /// The store at `path`, or nothing when there is none.
+    /// Opens the store at `path`, or returns `None` if there is none.
     ///
     /// # Errors
-    /// When what is there isn't a whole store of this format, or another process has it open.
+    /// Fails if the file is not a complete store of this format, or another process has it open.
     pub fn open(path: &Path) -> Result<Option<Self>, StoreError> {
         Self::open_in(Beside::path_of(path))
     }
 }
 
 impl<H: Home> Store<H> {
-    /// As [`Store::create`], in any home.
+    /// Like [`Store::create`], in any [`StoreDir`].
     ///
     /// # Errors
-    /// The same.
+    /// As [`Store::create`].
     pub fn create_in(home: H) -> Result<Self, StoreError> {
         let path = home.path(Name::Store);
         match home.open(Name::Store) {
@@ -166,10 +164,10 @@ impl<H: Home> Store<H> {
         Ok(store)
     }
 
-    /// As [`Store::open`], in any home.
+    /// Like [`Store::open`], in any [`StoreDir`].
     ///
     /// # Errors
-    /// The same.
+    /// As [`Store::open`].
     pub fn open_in(home: H) -> Result<Option<Self>, StoreError> {
         let path = home.path(Name::Store);
         let failed = |source| StoreError::Open { path: path.clone(), source };
@@ -193,13 +191,13 @@ impl<H: Home> Store<H> {
             Some(version) => return Err(StoreError::OtherFormat { path, version }),
         }
         store.checkpoint = store.load_checkpoint()?;
-        // An earlier agent may have ended right after a rename, and the log relies on the file that has the name now.
+        // The previous agent may have exited right after a rename, and the WAL relies on the renamed file.
         store.home.sync().map_err(failed)?;
         store.overtaken = Spool::find(&store.home, &store.checkpoint)?;
         Ok(Some(store))
     }
 
-    /// A new, empty store that doesn't have its name yet. It replaces a file that an earlier attempt has left.
+    /// Creates an empty store under a temporary name, replacing any file left by an earlier attempt.
     fn unfinished(home: H) -> Result<Self, StoreError> {
         let created = home.remove(Name::Unfinished).and_then(|()| home.create(Name::Unfinished));
         let file = created.map_err(|source| StoreError::Create { path: home.path(Name::Unfinished), source })?;
@@ -216,31 +214,31 @@ impl<H: Home> Store<H> {
         Ok(store)
     }
 
-    /// Removes the files of a creation or a snapshot that broke off.
+    /// Removes the files left by an interrupted store creation or snapshot fetch.
     ///
     /// # Errors
-    /// When the directory can't be written.
+    /// Fails if the directory is not writable.
     pub fn remove_unfinished(home: &H) -> Result<(), StoreError> {
         [Name::Unfinished, Name::Incoming].into_iter().try_for_each(|name| {
             home.remove(name).map_err(|source| StoreError::Remove { path: home.path(name), source })
         })
     }
 
-    /// Gives an unfinished store its name, in the place of the store that has it.
+    /// Renames an unfinished store into place, replacing the existing store.
     fn take_place(&mut self) -> Result<(), StoreError> {
         let renamed = self.home.rename(Name::Unfinished, Name::Store);
         renamed.map_err(|source| StoreError::Create { path: self.path(), source })
     }
 
     fn on(file: H::File, home: H) -> Result<Self, StoreError> {
-        // Without the check, an altered page would be trusted, or make redb panic.
+        // Without the integrity check, redb would trust a corrupt page or panic.
         let mut builder = Builder::new();
         let database = builder.set_check_integrity_on_open(true).set_cache_size(CACHE_BYTES).create_with_backend(file);
         let database = database.map_err(|source| opened(&home.path(Name::Store), source))?;
         Ok(Self { home, database, checkpoint: Checkpoint::default(), overtaken: None })
     }
 
-    /// The place of this store.
+    /// Returns the location of this store.
     pub fn home(&self) -> &H {
         &self.home
     }
@@ -249,10 +247,10 @@ impl<H: Home> Store<H> {
         self.home.path(Name::Store)
     }
 
-    /// Reads everything.
+    /// Loads the entire store.
     ///
     /// # Errors
-    /// When the file can't be read, or a row is damaged.
+    /// Fails if the file cannot be read or a row is corrupt.
     pub fn load<R: Default + for<'a> Extend<(Table, &'a [u8], &'a [u8])>>(&self) -> Result<Loaded<R>, StoreError> {
         let mut loaded = Loaded {
             checkpoint: self.checkpoint().clone(),
@@ -270,7 +268,7 @@ impl<H: Home> Store<H> {
         let read = || {
             let transaction = self.database.begin_read()?;
             for table in Table::ALL {
-                // An older agent of the same format may not have had the table.
+                // An older agent with the same format may not have created this table.
                 let opened = match transaction.open_table(rows(table)) {
                     Err(redb::TableError::TableDoesNotExist(_)) => continue,
                     opened => opened?,
@@ -285,23 +283,23 @@ impl<H: Home> Store<H> {
         read().map_err(|source| self.unread(source))
     }
 
-    /// The bytes that [`Store::set_identity`] was last given.
+    /// Returns the bytes last passed to [`Store::set_identity`].
     ///
     /// # Errors
-    /// When the file can't be read.
+    /// Fails if the file cannot be read.
     pub fn identity(&self) -> Result<Option<Vec<u8>>, StoreError> {
         self.meta(META_IDENTITY)
     }
 
-    /// The last log entry that is in the rows, and the servers as of then.
+    /// Returns the last log entry included in the rows, and the membership at that entry.
     pub fn checkpoint(&self) -> &Checkpoint {
         self.overtaken.as_ref().map_or(&self.checkpoint, |snapshot| &snapshot.checkpoint)
     }
 
-    /// The rows in the store now, to be read while it goes on; nothing while a snapshot's rows aren't in their tables.
+    /// Returns a point-in-time reader, or `None` while an installed snapshot's rows are not in the tables.
     ///
     /// # Errors
-    /// When the file can't be read.
+    /// Fails if the file cannot be read.
     pub fn reader(&self) -> Result<Option<Reader>, StoreError> {
         if self.overtaken.is_some() {
             return Ok(None);
@@ -310,10 +308,10 @@ impl<H: Home> Store<H> {
         Ok(Some(Reader::new(transaction, self.checkpoint.clone(), self.path())))
     }
 
-    /// Writes the changes of the entries up to `checkpoint`, each key at most once: all of them or none, durably.
+    /// Writes the changes up to `checkpoint` atomically and durably. Each key may occur at most once.
     ///
     /// # Errors
-    /// When the disk fails, the store must not be used any more. [`StoreError::AheadOfLog`] has written nothing.
+    /// After a disk error, the store must not be used again. [`StoreError::AheadOfLog`] means that nothing was written.
     pub fn commit(
         &mut self,
         changes: &[Change],
@@ -331,7 +329,7 @@ impl<H: Home> Store<H> {
         Ok(())
     }
 
-    /// Replaces this store by one that has a snapshot's rows, these changes, and this node's identity.
+    /// Replaces this store with one that contains the snapshot's rows, `changes` and this node's identity.
     fn take_in(&mut self, snapshot: Spool<H>, changes: &[Change], checkpoint: &Checkpoint) -> Result<(), StoreError> {
         let identity = self.identity()?;
         let fill = || {
@@ -351,7 +349,7 @@ impl<H: Home> Store<H> {
             Ok(next)
         };
         let mut next = fill().inspect_err(|_| {
-            // The file may have filled the disk, and others want to write there. The next start would remove it, too.
+            // The file may have filled a disk that others need. Startup would also remove it.
             let _ = self.home.remove(Name::Unfinished);
         })?;
         next.take_place()?;
@@ -363,7 +361,7 @@ impl<H: Home> Store<H> {
     /// Stores this node's identity durably.
     ///
     /// # Errors
-    /// When the disk fails, the store must not be used any more.
+    /// After a disk error, the store must not be used again.
     pub fn set_identity(&mut self, identity: &[u8]) -> Result<(), StoreError> {
         self.write(|transaction| {
             transaction.open_table(META)?.insert(META_IDENTITY, identity)?;
@@ -371,22 +369,21 @@ impl<H: Home> Store<H> {
         })
     }
 
-    /// Replaces this store by one that holds only this node's new identity. After a crash, the next start finds the one
-    /// or the other.
+    /// Atomically replaces this store with one that contains only this node's new identity.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on a disk error.
     pub fn begin_anew(self, identity: &[u8]) -> Result<Self, StoreError> {
         let mut next = Self::unfinished(self.home.clone())?;
         next.set_identity(identity)?;
         next.take_place()?;
-        // After a crash here, the next start finds a snapshot of the server that this node was.
+        // After a crash here, startup finds a snapshot from this node's previous time as a server.
         let removed = self.home.remove(Name::Snapshot).and_then(|()| self.home.sync());
         removed.map_err(|source| StoreError::Remove { path: self.home.path(Name::Snapshot), source })?;
         Ok(next)
     }
 
-    /// Whether no row was ever in it.
+    /// Returns whether the store has never contained a row.
     pub fn is_blank(&self) -> bool {
         *self.checkpoint() == Checkpoint::default()
     }
@@ -420,7 +417,7 @@ impl<H: Home> Store<H> {
     fn load_checkpoint(&self) -> Result<Checkpoint, StoreError> {
         let missing = || StoreError::DamagedRow { path: self.path(), row: META_CHECKPOINT };
         let bytes = self.meta(META_CHECKPOINT)?.ok_or_else(missing)?;
-        // The file's checksums are right, so these are the bytes that an agent has written.
+        // The checksums are valid, so an agent wrote these bytes and a decoding error means a newer format.
         postcard::from_bytes(&bytes).map_err(|_| StoreError::Newer { path: self.path() })
     }
 
@@ -438,7 +435,7 @@ impl<H: Home> Store<H> {
     }
 }
 
-/// Writes what has changed up to a checkpoint.
+/// Writes `changes` and `checkpoint` in `transaction`.
 fn put(transaction: &WriteTransaction, changes: &[Change], checkpoint: &Checkpoint) -> Result<(), redb::Error> {
     transaction.open_table(META)?.insert(META_CHECKPOINT, encoded(checkpoint).as_slice())?;
     for group in changes.chunk_by(|one, other| one.table == other.table) {
@@ -461,7 +458,7 @@ fn encoded(checkpoint: &Checkpoint) -> Vec<u8> {
     postcard::to_stdvec(checkpoint).expect("numbers always encode")
 }
 
-/// The reason why redb didn't open the file.
+/// Converts an error from opening the database.
 fn opened(path: &Path, source: DatabaseError) -> StoreError {
     let path = path.to_owned();
     match source {

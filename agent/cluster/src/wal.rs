@@ -1,13 +1,12 @@
-//! Raft's entries and hard state on disk: append-only segments, one fdatasync a batch.
+//! The write-ahead log (WAL): Raft's entries and hard state in append-only segments, with one `fdatasync` per batch.
 //!
-//! A batch is one frame, so a crash keeps it whole or not at all; a later frame wins over an earlier one. A segment
-//! that doesn't begin where the one before it ended begins the log anew: a snapshot took the place of everything
-//! before. Only the newest segment can have a torn tail. When the log opens, that segment is written anew and synced
-//! before anyone reads of it: after a failed fsync the page cache may show what the disk doesn't hold. The names of the
-//! files are synced, too.
+//! A batch is one frame, so it is atomic across a crash. A later frame overrides an earlier one. A segment that does
+//! not start where its predecessor ends restarts the log, because a snapshot replaced everything before it. Only the
+//! newest segment can have a torn tail. Opening the WAL rewrites and syncs that segment before its contents are used,
+//! because after a failed `fsync` the page cache may contain data that is not on disk. The directory is synced too.
 //!
-//! The log is cut only behind the store's last checkpoint. Damage anywhere else stops the node with a message: nothing
-//! is skipped.
+//! The WAL is truncated only up to the store's last checkpoint. Any corruption other than a torn tail stops the node
+//! with an error; nothing is skipped.
 
 mod disk;
 mod segment;
@@ -22,19 +21,19 @@ pub use disk::{Directory, Disk, DiskFile};
 use raft::eraftpb::{Entry, HardState};
 use segment::{Defect, Header, Item};
 
-/// A batch that begins behind this offset goes into the next segment.
+/// A batch that would start at or after this offset goes into a new segment.
 pub const SEGMENT_BYTES: u64 = 4 << 20;
 
-/// The log, open for appending; it holds the directory's lock.
+/// The WAL, open for appending. Holds the directory lock.
 pub struct Log<D: Disk = Directory> {
     disk: D,
     segment_bytes: u64,
-    /// The segments that are full and not written any more, oldest first.
+    /// Full segments that are no longer written, oldest first.
     closed: Vec<Closed>,
     current: Current<D::File>,
     last: Position,
     hard_state: HardState,
-    /// A write failed: what the disk holds is unknown until the log is opened again.
+    /// A write failed, so the disk's contents are unknown until the WAL is reopened.
     failed: bool,
 }
 
@@ -50,10 +49,10 @@ struct Current<F> {
     highest_index: u64,
 }
 
-/// The content of a log when it was opened.
+/// Contents of the WAL at the time it was opened.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Replay {
-    /// The entry before the first of `entries`; zero where none was ever dropped.
+    /// Position of the entry before `entries`. Zero if no entry was ever dropped.
     pub base: Position,
     pub entries: Vec<Entry>,
     pub hard_state: HardState,
@@ -112,29 +111,29 @@ pub enum LogError {
 }
 
 impl Log {
-    /// Removes the log for good. It stays locked meanwhile: a process that was just begun may have the lock for a moment longer
-    /// than this one.
+    /// Deletes the WAL permanently, without releasing the lock first. A newly spawned child process may hold the lock
+    /// slightly longer than this process.
     ///
     /// # Errors
-    /// When the directory can't be changed.
+    /// Fails if the directory cannot be removed.
     pub fn give_up(self) -> Result<(), LogError> {
         self.disk.remove()
     }
 
-    /// Opens the log in `dir`, which is made when it is missing.
+    /// Opens the WAL in `dir`, creating the directory if necessary.
     ///
     /// # Errors
-    /// When another agent has it open, or what is there can't be the whole log; nothing is changed then.
+    /// Fails without changing anything if another agent has the WAL open, or the WAL is incomplete or corrupt.
     pub fn open(dir: &Path) -> Result<(Self, Replay), LogError> {
         Self::open_on(Directory::open(dir)?, SEGMENT_BYTES)
     }
 }
 
 impl<D: Disk> Log<D> {
-    /// Opens the log on any disk, with segments of the given size.
+    /// Opens the WAL on any [`Disk`], with the given segment size.
     ///
     /// # Errors
-    /// As [`Log::open`].
+    /// As [`Wal::open`].
     pub fn open_on(disk: D, segment_bytes: u64) -> Result<(Self, Replay), LogError> {
         let sequences = sequences(&disk)?;
         let mut replayed = Replayed::default();
@@ -155,8 +154,8 @@ impl<D: Disk> Log<D> {
         Ok((Self { disk, segment_bytes, closed, current, last, hard_state, failed: false }, replay))
     }
 
-    /// Begins the log behind a snapshot that the store has installed, where a crash came before that; term and vote
-    /// stay.
+    /// Restarts the WAL after a snapshot that the store has installed, if a crash interrupted that step. The term and
+    /// the vote are preserved.
     ///
     /// # Errors
     /// As [`LogStore::write`].
@@ -168,7 +167,7 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Removes segments that hold nothing at `index` or behind; the store must hold everything before it durably.
+    /// Removes segments that contain only entries before `index`. Those entries must be durable in the store.
     ///
     /// # Errors
     /// As [`LogStore::write`].
@@ -177,7 +176,7 @@ impl<D: Disk> Log<D> {
         self.attempt(|log| log.remove(kept))
     }
 
-    /// Removes the oldest segments one by one, each durably before the next, so that a crash leaves no gap.
+    /// Removes the oldest segments one at a time, syncing after each, so that a crash leaves no gap.
     fn remove(&mut self, count: usize) -> Result<(), LogError> {
         for segment in self.closed.drain(..count) {
             let name = segment::name(segment.sequence);
@@ -187,7 +186,7 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Does a write. After one failure nothing is written any more.
+    /// Runs `write`. After one failure, all further writes are rejected.
     fn attempt<T>(&mut self, write: impl FnOnce(&mut Self) -> Result<T, LogError>) -> Result<T, LogError> {
         if self.failed {
             return Err(LogError::WriteAfterFailure);
@@ -198,12 +197,12 @@ impl<D: Disk> Log<D> {
         Ok(written)
     }
 
-    /// Begins a segment whose first entry follows the log's last one.
+    /// Starts a new segment after the last entry.
     fn roll(&mut self) -> Result<(), LogError> {
         let sequence = self.current.header.sequence + 1;
         let header = Header { sequence, salt: self.disk.salt(), base: self.last };
         let mut bytes = header.encode();
-        // Older segments may be removed, so each segment begins with the hard state.
+        // Older segments may be removed, so each segment starts with the hard state.
         header.append_frame(&mut bytes, &[], Some(&self.hard_state));
         let file = write_whole(&self.disk, sequence, &bytes)?;
         let next = Current { file, header, len: bytes.len() as u64, highest_index: self.last.index };
@@ -255,7 +254,7 @@ impl<D: Disk> LogStore for Log<D> {
     }
 }
 
-/// The numbers of the segments, in order; a gap between them is an error.
+/// Returns the sequence numbers of the segments in order. A gap is an error.
 fn sequences<D: Disk>(disk: &D) -> Result<Vec<u64>, LogError> {
     let names = disk.names().map_err(|source| LogError::OpenDirectory { path: disk.path(""), source })?;
     let mut sequences = Vec::new();
@@ -270,7 +269,7 @@ fn sequences<D: Disk>(disk: &D) -> Result<Vec<u64>, LogError> {
     }
 }
 
-/// A segment with these bytes, on disk under its own name or not at all.
+/// Creates a segment with the contents `bytes`, atomically and durably.
 fn write_whole<D: Disk>(disk: &D, sequence: u64, bytes: &[u8]) -> Result<D::File, LogError> {
     let name = segment::name(sequence);
     let write = || {
@@ -314,7 +313,7 @@ impl Replayed {
         }
         self.closed.extend(self.tail.take().map(|tail| tail.closed));
         if self.closed.is_empty() || header.base != self.replay.last() {
-            // The log begins here: by the first segment that is left, or by a snapshot that took the place of all before.
+            // The log starts here: this is the oldest remaining segment, or a snapshot replaced everything before it.
             self.replay.entries.clear();
             self.replay.base = header.base;
             self.closed.iter_mut().for_each(|segment| segment.highest_index = 0);
@@ -361,11 +360,11 @@ impl Replay {
         }
     }
 
-    /// Takes the next entry of the log, or refuses one that leaves a gap.
+    /// Adds a replayed entry. Returns `None` if it would leave a gap.
     fn put(&mut self, entry: Entry) -> Option<()> {
         if entry.index <= self.base.index {
-            // An earlier segment held a longer log, whose end this entry has replaced. That segment is gone, so all
-            // before this entry is released, too.
+            // This entry overwrote the tail of a longer log in an earlier segment. That segment has been removed, so
+            // everything before this entry has been released too.
             self.entries.clear();
             self.base = Position::of(&entry);
             return Some(());

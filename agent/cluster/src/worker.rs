@@ -1,15 +1,14 @@
-//! The loop of a worker, a node that is no server. It holds no log: a server sends it its assignment.
+//! The event loop of a worker, a node that is not a server. It has no WAL; a server streams its assignment to it.
 //!
 //! ```text
-//!             stream of any server: its assignment, whole, as of no earlier than it was asked for
-//!  (nothing) ─────────────────────────────────────────────────────────────▶ known ──▶ directory, handle, worker
-//!                 │ enlisted: the loop ends, and this node begins anew as a server
-//!                 │ the stream ends, or says something older: the next server is asked
+//!          stream from any server: the full assignment, at least as recent as the request
+//!  (empty) ─────────────────────────────────────────────────────▶ local view ──▶ directory, handle, reconciler
+//!              │ promoted: the loop exits, and this node restarts as a server
+//!              │ the stream ends or is stale: try the next server
 //! ```
 //!
-//! The leader hears of the worker at least every 1.5 seconds, by way of a server: a renewal of its lease says that it
-//! is there, and without one a beat does. After 30 beats without any answer the worker asks the addresses in
-//! `cluster.servers` where the servers are.
+//! The worker contacts the leader through a server at least every 1.5 seconds, with a lease renewal or, failing that, a
+//! heartbeat. After 30 unanswered heartbeats it rediscovers the servers through the addresses in `cluster.servers`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,17 +25,17 @@ use crate::server::{
 };
 use crate::transport::{Assignments, Beat, Directory, FollowError, Transport};
 
-/// How long the leader may hear nothing of this node before this node sends a beat. The leader takes a worker for
-/// silent after three seconds.
+/// Time without contact with the leader after which a heartbeat is sent. The leader considers a worker unreachable
+/// after three seconds.
 const BEAT: Duration = Duration::from_millis(1500);
-/// The pause before a server that was no help is asked again, and between two servers while the leader is sought.
+/// Delay before trying the next server, after a failure or while searching for the leader.
 const PAUSE: Duration = Duration::from_millis(100);
-/// After so many beats in a row without an answer, the configured servers are asked where the servers are.
+/// Number of consecutive unanswered heartbeats after which the configured addresses are used for rediscovery.
 const UNANSWERED: u32 = 30;
-/// How often the deadlines of callers are checked.
+/// Interval at which callers' deadlines are checked.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Starts the loop on the current tokio runtime; `spent` is the last raft id that this node had, which it never has again.
+/// Starts the event loop on the current tokio runtime. `spent` is this node's last Raft id, which is never reused.
 pub fn follow(common: Common, spent: RaftId) -> (Handle, Ended) {
     let (inbox, mut inputs) = channel(INBOX);
     let news = News::default();
@@ -57,7 +56,7 @@ pub fn follow(common: Common, spent: RaftId) -> (Handle, Ended) {
         };
         input::turn_away(&mut inputs).await;
         known.change().has_ended = true;
-        // Nobody waits for the end of a node whose agent is gone.
+        // The agent may have dropped the receiver.
         let _ = end.send(result);
     });
     (handle, ended)
@@ -67,19 +66,19 @@ struct Worker {
     own: NodeId,
     spent: RaftId,
     known: local_view::Shared,
-    /// The last log entry that this node has heard of, which the handles read.
+    /// Highest applied index reported to this node, shared with the handles.
     applied: Arc<AtomicU64>,
     transport: Arc<Transport>,
-    /// The servers that this node knew before this start.
+    /// Servers known at startup.
     joined: Arc<Directory>,
     directory: watch::Sender<Arc<Directory>>,
     news: News,
-    /// Whether this node has got an assignment since the agent started.
+    /// Whether this node has received an assignment since the agent started.
     is_told: watch::Sender<bool>,
 }
 
 impl Worker {
-    /// Follows one server after the other, and does what they assign.
+    /// Follows each server in turn and publishes the assignments that it sends.
     async fn follow(&self) -> Result<End, NodeError> {
         for turn in 0.. {
             if let Some(server) = self.server(turn) {
@@ -148,17 +147,17 @@ impl Worker {
         self.news.revision.send_modify(|revision| *revision += 1);
     }
 
-    /// The server to ask at this turn.
+    /// Returns the server to try on the given attempt.
     fn server(&self, turn: usize) -> Option<NodeId> {
         let directory = self.directory.borrow();
         let servers: Vec<NodeId> = directory.servers().map(|(node, _)| node).filter(|node| *node != self.own).collect();
-        // The nodes begin with different servers.
+        // Different nodes start with different servers.
         let at = turn.wrapping_add(usize::try_from(self.own.0).unwrap_or_default());
         servers.get(at.checked_rem(servers.len())?).copied()
     }
 
-    /// Tells a server that this node is there, and hears which node leads. It asks the server that helps to renew its
-    /// lease, or else the one that it follows. Where that one knows no leader, it asks one after the other.
+    /// Sends heartbeats and learns the leader from the responses. Prefers the server that relays lease renewals, then
+    /// the followed server. If that server knows no leader, tries the others in turn.
     async fn beat(&self) {
         let (mut turn, mut unanswered, mut is_heard) = (0, 0, true);
         loop {
@@ -178,8 +177,7 @@ impl Worker {
             }
             self.note(answer);
             if !is_heard {
-                // Otherwise the server that helped with the last renewal would be asked for ever, once no renewal
-                // succeeds any more.
+                // Otherwise, once renewals stop succeeding, the last successful relay would be used forever.
                 self.news.renewed.send_if_modified(|renewed| renewed.leader.take().is_some());
                 turn = turn.wrapping_add(1);
                 turn = turn.wrapping_add(usize::from(self.server(turn) == to));
@@ -205,15 +203,15 @@ impl Worker {
         self.set_leader(leader.and_then(|node| self.directory.borrow().get(node)?.raft));
     }
 
-    /// Adds servers that are newer than those of the assignment, none of which this node may be able to reach any more.
-    /// The old ones stay until a server sends an assignment, as the new ones are only one member's word.
+    /// Adds servers newer than those in the assignment, all of which may have become unreachable. The old servers are
+    /// kept until the next assignment, because the new list comes from a single member and is unconfirmed.
     fn meet(&self, newer: &Directory) {
         let told = self.told();
         let all = newer.members().chain(told.members());
         self.publish(Directory::of(all.map(|(node, member)| (node, member.clone()))));
     }
 
-    /// The servers and this node, by the assignment or as known before this start.
+    /// Returns the servers and this node according to the assignment, or as known at startup.
     fn told(&self) -> Directory {
         let state = &self.known.look().state;
         if state.cluster().is_some() { directory_of(state).servers_and(self.own) } else { (*self.joined).clone() }
@@ -234,7 +232,7 @@ impl Worker {
         }
     }
 
-    /// Answers callers as a server's loop would.
+    /// Handles inputs from the [`Handle`], as a server's loop would.
     async fn serve(&self, inputs: &mut Receiver<Input>) -> Result<End, NodeError> {
         let (mut is_told, mut waiting) = (self.is_told.subscribe(), Vec::<Waiting<()>>::new());
         let mut looks = tokio::time::interval(LOOK);
@@ -252,9 +250,9 @@ impl Worker {
                     proposal.waiting.fail(Attempt::NotLeader(*self.news.leader.borrow()));
                 }
                 Some(Input::Barrier(barrier)) => waiting.push(barrier),
-                // The caller may have gone.
+                // The caller may have dropped the receiver.
                 Some(Input::Respond(answer)) => _ = answer.send(()),
-                // All others are between servers.
+                // The remaining inputs apply only to servers.
                 Some(_) | None => {}
             }
             if *is_told.borrow_and_update() {
@@ -268,8 +266,8 @@ impl Worker {
     }
 }
 
-/// Returns once the leader has heard nothing of this node for so long. Each renewal of this node's lease counts. A
-/// failed one ends the rest at once, as it is time to look for the leader.
+/// Waits until `time` has passed without a lease renewal. Returns immediately when a renewal fails, so that the caller
+/// can search for the leader.
 async fn rest(mut renewed: watch::Receiver<Renewed>, time: Duration, meet_leader: impl Fn(Option<NodeId>)) {
     while let Ok(Ok(())) = tokio::time::timeout(time, renewed.changed()).await {
         let Renewed { leader, .. } = *renewed.borrow_and_update();
@@ -280,7 +278,7 @@ async fn rest(mut renewed: watch::Receiver<Renewed>, time: Duration, meet_leader
     }
 }
 
-/// The reason why a server isn't listened to any more.
+/// Why the worker stopped following a server.
 enum Listened {
     End(End),
     Broken(String),
@@ -301,7 +299,7 @@ mod tests {
         NewNode { key: Hash::of(b"its key"), understands: Level::NEWEST, name, address, role }
     }
 
-    /// The assignment of node 2 in a cluster of one server.
+    /// Returns the assignment of node 2 in a cluster with one server.
     fn assignment() -> Vec<u8> {
         let (cluster, first) = (ClusterId::from_bytes([7; 16]), host("alpha", NodeRole::Auto));
         let found =
@@ -315,7 +313,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whose_lease_is_renewed_need_not_say_that_it_is_there_and_who_hears_of_no_leader_looks_for_it() {
+    async fn renewals_suppress_heartbeats_and_a_failed_renewal_starts_a_leader_search() {
         let (renewed, leaders) = (watch::Sender::new(Renewed::default()), watch::Sender::new(None));
         let meet = |leader| _ = leaders.send_replace(leader);
         let mut resting = Box::pin(rest(renewed.subscribe(), Duration::from_secs(3600), meet));
@@ -331,7 +329,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_list_of_servers_none_of_which_can_be_reached_keeps_nobody_from_those_that_it_knew() {
+    async fn a_list_of_unreachable_servers_does_not_replace_the_known_servers() {
         let Cluster { nodes, .. } = Cluster::pair().await;
         let [server, own] = nodes.try_into().ok().unwrap();
         let nowhere = Member {

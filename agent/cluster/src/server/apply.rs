@@ -1,4 +1,4 @@
-//! Raft's turns: write, send, apply, answer.
+//! Processes Raft's ready batches: write, send, apply, respond.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -21,11 +21,11 @@ use super::{Attempt, Node, Waiting, background_apply};
 use crate::store::StoreError;
 use crate::wal::LogError;
 
-/// A checkpoint of the store at least this often, in time and in bytes of entries, so that a crash replays little.
+/// Maximum interval between checkpoints, in ticks and in entry bytes. Bounds the WAL replay after a crash.
 const CHECKPOINT_TICKS: u64 = 500;
 const CHECKPOINT_BYTES: usize = 12 << 20;
 
-/// The errors that stop a node; it acknowledges nothing any more.
+/// A fatal error. The node stops and acknowledges nothing further.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     #[error(transparent)]
@@ -60,21 +60,21 @@ pub enum NodeError {
     Superseded { own: NodeId, by: NodeId },
 }
 
-/// The changes that a batch of entries has made.
+/// Accumulated effects of a batch of applied entries.
 #[derive(Default)]
 pub(super) struct Changed {
-    /// The rows that the keeper hasn't got yet.
+    /// Rows not yet passed to the checkpointer.
     pub rows: Vec<Change>,
     anything: bool,
-    /// Whether a member or its address has changed.
+    /// Whether a member or its address changed.
     members: bool,
-    /// The last entry that has changed the raft group.
+    /// Last entry that changed the Raft membership.
     servers: Option<u64>,
-    /// Whether something placed here has changed.
+    /// Whether this node's placements changed.
     assignment: bool,
-    /// The nodes whose placements have changed.
+    /// Nodes whose placements changed.
     nodes: BTreeSet<NodeId>,
-    /// The position of the last entry.
+    /// Position of the last entry.
     last: Option<Position>,
     decided: Vec<Decided>,
 }
@@ -86,7 +86,7 @@ impl Changed {
         self.rows.extend(rows);
     }
 
-    /// Takes the changes of a command, as the node `own` sees them. Returns its answer.
+    /// Records the changes of one command, as seen by node `own`, and returns the command's response.
     pub(super) fn take_outcome(&mut self, outcome: Outcome, own: NodeId) -> Answer {
         self.take(outcome.changes);
         self.assignment |= outcome.nodes.contains(&own);
@@ -95,12 +95,12 @@ impl Changed {
     }
 }
 
-/// A proposal whose fate is known, and its answer.
+/// A proposal's waiter, outcome and response.
 type Decided = (Waiting<Answer>, Fate, Answer);
 
 impl Node {
-    /// Does all that raft wants, in raft's order: an entry is written before it is acknowledged, and acknowledged
-    /// before it is applied.
+    /// Processes all pending Raft work in the required order: an entry is written before it is acknowledged, and
+    /// acknowledged before it is applied.
     pub(super) async fn turns(&mut self) -> Result<(), NodeError> {
         self.ask_for_reads();
         self.apply(Vec::new())?;
@@ -129,7 +129,7 @@ impl Node {
                 self.ask_for_reads();
                 if turn.install.is_some() {
                     self.installing = turn.install;
-                    // The snapshot has what they would change.
+                    // The snapshot already contains the effects of these entries.
                     self.behind.entries.clear();
                     break;
                 }
@@ -140,12 +140,12 @@ impl Node {
         }
     }
 
-    /// Writes the waiting entries; whether they are on disk already.
+    /// Starts the pending WAL writes and returns whether they completed synchronously.
     async fn write(&mut self) -> Result<bool, NodeError> {
-        // Further proposals can go to the followers while the first is written here.
+        // Later proposals can be replicated while the first is being written locally.
         let is_busy = self.proposals.len() > 1;
         if self.writer.will_block(is_busy) && std::mem::take(&mut self.has_sent) {
-            // The messages leave before this write begins, so that the followers write at the same time.
+            // Yield so that the messages are sent first and the followers write in parallel.
             tokio::task::yield_now().await;
         }
         let durable = self.writer.write(is_busy)?;
@@ -154,7 +154,7 @@ impl Node {
         Ok(is_done)
     }
 
-    /// Sends the messages that had to wait until this was on disk.
+    /// Handles a completed WAL write and sends the messages that were waiting for it.
     pub(super) fn written(&mut self, durable: Option<Durable>) {
         let Some(durable) = durable else { return };
         self.keeper.recorded(durable.commit());
@@ -173,8 +173,8 @@ impl Node {
         self.transport.send(messages);
     }
 
-    /// Applies what is committed, in order and for a few milliseconds. What comes after an entry that is applied aside
-    /// waits for it.
+    /// Applies committed entries in order, for at most a few milliseconds. Entries after a background apply wait until
+    /// it finishes.
     fn apply(&mut self, committed: Vec<Committed>) -> Result<(), NodeError> {
         self.behind.entries.extend(committed);
         if !self.behind.goes_on() {
@@ -196,7 +196,7 @@ impl Node {
         Ok(())
     }
 
-    /// Takes in what these entries have changed. Nobody could look at the state meanwhile.
+    /// Publishes the effects of a batch of entries. The write lock has kept readers out during the batch.
     pub(super) fn applied(&mut self, mut known: RwLockWriteGuard<'_, Known>, changed: Changed, servers: &Membership) {
         let Some(last) = changed.last else { return };
         self.set_applied(last);
@@ -209,7 +209,7 @@ impl Node {
         drop(known);
         self.driver.applied(self.applied);
         if changed.members || changed.servers.is_some() {
-            // A start that doesn't know of the change would count on the old voters.
+            // Persist the commit index, or a restart would use the old voters.
             let record = self.driver.record_commit();
             self.writer.add(record);
         }
@@ -236,7 +236,7 @@ impl Node {
         }
     }
 
-    /// Applies an entry, or gives it back if that would take long.
+    /// Applies an entry, or returns it if it is too expensive for the event loop.
     fn apply_one(
         &mut self,
         known: &mut Known,
@@ -289,7 +289,7 @@ impl Node {
     }
 
     pub(super) fn checkpoint_if_due(&mut self) {
-        // The first checkpoint after a start is due at once, so that the next start needn't replay the same entries.
+        // The first checkpoint after startup is due immediately, so that a restart does not replay the same entries.
         let due = self.checkpointed_at.is_none_or(|at| self.ticks.saturating_sub(at) >= CHECKPOINT_TICKS)
             || self.applied_bytes >= CHECKPOINT_BYTES
             || self.driver.wants_checkpoint()
@@ -305,7 +305,7 @@ impl Node {
         }
     }
 
-    /// Begins with the store's content from before this start.
+    /// Initialises the loop from the store's existing checkpoint.
     pub(super) fn begin(&mut self) -> Result<(), NodeError> {
         let store = self.keeper.store().expect("nothing is under way yet");
         let reader = store.reader().map_err(NodeError::WriteStore)?;
@@ -313,19 +313,19 @@ impl Node {
             self.driver.checkpointed(reader.checkpoint().clone());
             self.snapshots.latest = Some(Arc::new(reader));
         }
-        // The buffers in which the log and the rows were read are free now.
+        // The buffers used to load the WAL and the rows have been freed.
         memory::trim();
         self.judge(&self.known.look().state)
     }
 
-    /// Makes a checkpoint of everything applied so far.
+    /// Cuts a checkpoint of everything applied so far.
     pub(super) fn cut_checkpoint(&mut self, state: &State) {
         (self.checkpointed_at, self.applied_bytes) = (Some(self.ticks), 0);
         self.keeper.add(vec![state.sessions_row()]);
         self.keeper.cut(Checkpoint { position: self.position(), membership: self.driver.membership() });
     }
 
-    /// Begins to write the checkpoint that was made, unless one is under way.
+    /// Starts writing the checkpoint that was cut, unless another is in progress.
     fn begin_checkpoint(&mut self) {
         if self.keeper.begin() {
             let record = self.driver.record_commit();
@@ -333,13 +333,13 @@ impl Node {
         }
     }
 
-    /// The store holds a checkpoint: the log may forget what is before it.
+    /// Handles a completed checkpoint and releases the WAL entries that are no longer needed.
     pub(super) fn kept(&mut self, kept: super::disk::Kept) -> Result<(), NodeError> {
         let reader = self.keeper.back(kept)?;
         let is_awaited = self.driver.wants_checkpoint();
         let needed = self.driver.checkpointed(reader.checkpoint().clone());
         if is_awaited {
-            // Raft tries again when the follower answers.
+            // Raft retries the snapshot when the follower responds.
             self.driver.call();
         }
         self.writer.release_before(needed);
@@ -350,12 +350,12 @@ impl Node {
         Ok(())
     }
 
-    /// Index of the last entry whose rows are in the store's tables.
+    /// Returns the index of the last entry whose rows are in the store's tables.
     fn held(&self) -> u64 {
         self.snapshots.latest.as_ref().map_or(0, |reader| reader.checkpoint().position.index)
     }
 
-    /// Whether everything applied is in the store, and nothing is under way.
+    /// Returns whether everything applied is in the store and no write is in progress.
     pub(super) fn is_checkpointed(&self) -> bool {
         self.held() == self.applied && self.behind.is_over() && self.keeper.is_idle() && self.writer.is_idle()
     }

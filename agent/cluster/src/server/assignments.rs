@@ -1,4 +1,4 @@
-//! The workers that follow this server: each gets its assignment, and again whenever that changes.
+//! Streams assignments to the workers that follow this server: once on connection, then on every change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -14,16 +14,16 @@ use tokio::sync::{mpsc, watch};
 use super::{Handle, ProposeError};
 use crate::transport::Told;
 
-/// After this long without a leader, a server ends the streams of its workers: it may be cut off from the other
-/// servers. No successful election takes as long.
+/// A server closes its workers' streams after this long without a leader, because it may be partitioned from the other
+/// servers. A successful election takes less time.
 const LEADERLESS: Duration = Duration::from_secs(3);
 
-/// A number for each node that grows with every change for it; all clones are the same.
+/// A change counter for each watching node. Clones share the counters.
 #[derive(Clone, Default)]
 pub(crate) struct Workers(Arc<Mutex<BTreeMap<NodeId, watch::Sender<u64>>>>);
 
 impl Workers {
-    /// A number that changes whenever `node` is to look again.
+    /// Returns a counter that changes whenever the assignment of `node` may have changed.
     pub fn watch(&self, node: NodeId) -> watch::Receiver<u64> {
         let mut workers = self.lock();
         workers.retain(|_, worker| !worker.is_closed());
@@ -37,7 +37,7 @@ impl Workers {
         }
     }
 
-    /// Tells all workers that the members, or the servers among them, have changed.
+    /// Notifies all workers that the members or the servers changed.
     pub fn tell_all(&self) {
         self.lock().values().for_each(tell);
     }
@@ -48,16 +48,16 @@ impl Workers {
 }
 
 impl Handle {
-    /// The assignment of `node`, a worker: as of no earlier than this call, and again whenever it changes.
+    /// Streams the assignment of worker `node`. The first is at least as recent as this call; one follows each change.
     ///
-    /// They are made on `runtime`: a change for many workers makes many assignments, and the thread of the servers'
-    /// connections has to hear the other servers.
+    /// Assignments are computed on `runtime`. One change can affect many workers, and the thread that handles
+    /// server connections must stay responsive.
     ///
     /// # Errors
     /// `NotConfirmed`, `NoServer`.
     pub async fn assignments_of(&self, node: NodeId, runtime: &tokio::runtime::Handle) -> Result<Told, ProposeError> {
         let serving = self.serving.as_ref().ok_or(ProposeError::NoServer)?;
-        // Begun before the state is read, so that no change is missed.
+        // Subscribe before reading the state, so that no change is missed.
         let changes = serving.workers.watch(node);
         self.barrier().await?;
         let (handle, last) = (self.clone(), None);
@@ -70,7 +70,7 @@ impl Handle {
                 }
                 tokio::select! {
                     news = changes.changed() => news.ok()?,
-                    // The worker hears of nothing new here, and another server may know more.
+                    // This server receives no updates, and another server may be more current.
                     () = is_leaderless(handle.leaders.clone(), LEADERLESS) => return None,
                 }
             }
@@ -81,7 +81,7 @@ impl Handle {
     }
 }
 
-/// Passes assignments on until there are no more, or nobody wants them.
+/// Forwards assignments until the stream ends or the receiver is dropped.
 async fn pass_on(assignments: impl Stream<Item = Vec<u8>>, to: mpsc::Sender<Vec<u8>>) {
     let mut assignments = pin!(assignments);
     loop {
@@ -96,10 +96,10 @@ async fn pass_on(assignments: impl Stream<Item = Vec<u8>>, to: mpsc::Sender<Vec<
     }
 }
 
-/// Returns once no leader has been known for so long.
+/// Waits until no leader has been known for `time`.
 pub(super) async fn is_leaderless(mut leaders: watch::Receiver<Option<RaftId>>, time: Duration) {
     loop {
-        // The sender of the leaders is gone once the loop has ended.
+        // The sender is dropped when the event loop exits.
         let is_gone = leaders.wait_for(Option::is_none).await.is_err();
         let is_back = tokio::time::timeout(time, leaders.wait_for(Option::is_some)).await;
         if is_gone || !matches!(is_back, Ok(Ok(_))) {
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_not_concerned_is_not_woken_and_who_has_gone_is_forgotten() {
+    fn only_affected_workers_are_notified_and_closed_watchers_are_removed() {
         let workers = Workers::default();
         let [mut one, mut other] = [1, 2].map(|node| workers.watch(NodeId(node)));
         workers.tell(&BTreeSet::from([NodeId(1), NodeId(3)]));
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_is_leaderless_only_where_none_is_known_for_long() {
+    async fn a_server_is_leaderless_only_after_the_timeout() {
         let leaders = watch::Sender::new(Some(RaftId(1)));
         let (short, long) = (Duration::from_millis(1), Duration::from_secs(3600));
         let mut patient = Box::pin(is_leaderless(leaders.subscribe(), long));

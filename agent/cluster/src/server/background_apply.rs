@@ -1,6 +1,6 @@
-//! An entry that changes much is applied aside, on a thread of its own: to a copy of the state, which then takes the
-//! state's place. So the servers go on hearing each other, and answer questions from the state before it. Later entries
-//! wait.
+//! Applies expensive entries on a background thread, to a copy of the state that then replaces the original.
+//!
+//! Meanwhile the server keeps handling Raft messages and serves reads from the previous state. Later entries wait.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -15,20 +15,20 @@ use super::disk::{Rows, by_key};
 use super::snapshot::free;
 use super::{Input, Node, NodeError};
 
-/// An entry of more bytes changes much: about as many instances as in [`MANY`].
+/// Larger entries are applied in the background. Corresponds to roughly [`MANY_INSTANCES`] instances.
 pub const LONG_BYTES: usize = 128 << 10;
-/// So many instances change in some 10 ms.
+/// Changing this many instances takes about 10 ms.
 const MANY: usize = 1000;
 
-/// How long the loop applies entries before it hears others again.
+/// Maximum time that the loop spends applying entries before it handles inputs again.
 const MAX_APPLY: Duration = Duration::from_millis(3);
 
-/// Committed entries that aren't applied yet.
+/// Committed entries that have not been applied yet.
 pub(super) struct Behind {
     pub entries: VecDeque<Committed>,
-    /// The time since when the loop has heard nobody.
+    /// When the loop last handled inputs.
     since: Instant,
-    /// The entry before them is being applied aside.
+    /// An earlier entry is being applied in the background.
     pub is_held_up: bool,
 }
 
@@ -37,12 +37,12 @@ impl Behind {
         Self { entries: VecDeque::new(), since: Instant::now(), is_held_up: false }
     }
 
-    /// Gives the loop time for entries, now that it has heard others.
+    /// Starts a new time slice. Called after the loop has handled its inputs.
     pub fn begin(&mut self) {
         self.since = Instant::now();
     }
 
-    /// The next entry, if there is time for it.
+    /// Returns the next entry, unless the time slice is used up.
     pub fn next(&mut self) -> Option<Committed> {
         if self.since.elapsed() < MAX_APPLY { self.entries.pop_front() } else { None }
     }
@@ -51,13 +51,13 @@ impl Behind {
         self.entries.is_empty() && !self.is_held_up
     }
 
-    /// Whether some of them can be applied now.
+    /// Returns whether an entry can be applied now.
     pub fn goes_on(&self) -> bool {
         !self.entries.is_empty() && !self.is_held_up
     }
 }
 
-/// An entry that was applied aside, and all that it has changed.
+/// An entry that was applied in the background, and its result.
 pub(crate) struct Applied {
     entry: Committed,
     result: Result<Done, NodeError>,
@@ -70,7 +70,7 @@ struct Done {
     answer: Answer,
 }
 
-/// The command, if it is applied soon enough for the loop to do it.
+/// Decodes the entry, or returns `None` if it is too expensive to apply on the event loop.
 pub(super) fn short(state: &State, position: Position, bytes: &[u8]) -> Result<Option<Entry>, NodeError> {
     if bytes.len() > LONG_BYTES {
         return Ok(None);
@@ -78,7 +78,7 @@ pub(super) fn short(state: &State, position: Position, bytes: &[u8]) -> Result<O
     let entry = decode(position, bytes)?;
     let is_long = match entry.command {
         Command::OfferManifest { .. } => state.instances().len() > MANY,
-        // They bring a manifest that the state has.
+        // These entries are small, but activate a manifest that is stored in the state.
         Command::AcceptManifest { .. } | Command::RollBackManifest { .. } => true,
         _ => false,
     };
@@ -96,7 +96,7 @@ pub(super) fn carry_out(state: &mut State, Position { index, term }: Position, e
 }
 
 impl Node {
-    /// Begins to apply an entry to a copy of the state. Nothing else changes the state until that is done.
+    /// Starts applying an entry to a copy of the state. Nothing else changes the state until that finishes.
     pub(super) fn apply_aside(&mut self, entry: Committed) {
         self.behind.is_held_up = true;
         let (known, inbox, own) = (self.known.clone(), self.inbox.clone(), self.own);
@@ -109,16 +109,16 @@ impl Node {
                 let rows = by_key(std::mem::take(&mut changed.rows)).collect();
                 Done { state, changed, rows, answer }
             });
-            // The loop may have ended.
+            // The loop may have exited.
             let _ = inbox.blocking_send(Input::Applied(Box::new(Applied { entry, result })));
         });
     }
 
-    /// Puts the copy in the state's place. What has waited for it is applied next.
+    /// Replaces the state with the updated copy and unblocks the queued entries.
     pub(super) fn applied_aside(&mut self, Applied { entry, result }: Applied) -> Result<(), NodeError> {
         self.behind.is_held_up = false;
         if self.installing.is_some() {
-            // The snapshot has what it would change.
+            // The snapshot already contains the effects of this entry.
             free(result);
             return Ok(());
         }
@@ -168,8 +168,8 @@ mod tests {
     }
 
     #[test]
-    fn a_server_hears_others_while_a_large_manifest_becomes_the_head_and_applies_the_rest_behind_it() {
-        // The one thread that there is for work aside does something else at first.
+    fn a_server_stays_responsive_while_applying_a_large_manifest_and_preserves_order() {
+        // The runtime has a single blocking thread, which the test occupies at first.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build();
         runtime.unwrap().block_on(async {
             let (dir, Cluster { nodes, .. }) = (tempfile::tempdir().unwrap(), Cluster::start(1).await);

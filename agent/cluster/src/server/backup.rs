@@ -1,4 +1,4 @@
-//! A backup while the node goes on. Its checkpoint holds all that was applied when the backup was asked for.
+//! Online backups. A backup's checkpoint contains everything that was applied when the backup was requested.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -11,26 +11,26 @@ use tokio::sync::{mpsc, oneshot};
 use super::{Handle, Input, Node, ProposeError, now};
 use crate::store::{BackupHead, Reader, write_backup};
 
-/// Pieces that are read and not taken yet.
+/// Maximum number of chunks read ahead of the consumer.
 const PIECES_AHEAD: usize = 2;
 
-/// How long a checkpoint may take: the first after a snapshot fills all tables anew.
+/// Timeout for the checkpoint. The first checkpoint after a snapshot rebuilds all tables.
 const CHECKPOINT_PATIENCE: Duration = Duration::from_secs(120);
 
-/// A caller that waits for a checkpoint which holds this log entry, or a later one.
+/// A caller waiting for a checkpoint at or after `index`.
 pub(super) struct Awaited {
     index: u64,
     answer: oneshot::Sender<Arc<Reader>>,
 }
 
-/// The file, piece by piece; the last one may be why there is no more.
+/// The backup file as a stream of chunks. The last item may be an error.
 pub type Pieces = mpsc::Receiver<Result<Vec<u8>, String>>;
 
 impl Handle {
-    /// A backup of all that this node has applied by now. It is read no faster than the caller takes it.
+    /// Streams a backup of everything this node has applied. The store is read only as fast as the caller consumes.
     ///
     /// # Errors
-    /// `Stopped`, also where there is no cluster yet; `Busy`.
+    /// `Stopped`, also if the cluster is not bootstrapped yet; `Busy`.
     pub async fn backup(&self) -> Result<Pieces, ProposeError> {
         let (answer, answered) = oneshot::channel();
         self.send(Input::Checkpoint(answer))?;
@@ -45,7 +45,7 @@ impl Handle {
         let read = move || {
             let put = |piece| match out.blocking_send(Ok(piece)) {
                 Ok(()) => ControlFlow::Continue(()),
-                // The reader of the backup has gone.
+                // The consumer has disconnected.
                 Err(_) => ControlFlow::Break(()),
             };
             if let Err(error) = write_backup(&reader, &head, put) {
@@ -58,7 +58,7 @@ impl Handle {
 }
 
 impl Node {
-    /// Has a checkpoint made of all that is applied, unless the store has it already.
+    /// Requests a checkpoint of everything applied, unless the store already has one.
     pub(super) fn await_checkpoint(&mut self, answer: oneshot::Sender<Arc<Reader>>) {
         self.awaited.push(Awaited { index: self.applied, answer });
         self.serve_checkpoints();
@@ -69,7 +69,7 @@ impl Node {
         let Some(latest) = &self.snapshots.latest else { return };
         let held = latest.checkpoint().position.index;
         for Awaited { answer, .. } in self.awaited.extract_if(.., |awaited| awaited.index <= held) {
-            // The caller may have gone.
+            // The caller may have dropped the receiver.
             let _ = answer.send(latest.clone());
         }
     }

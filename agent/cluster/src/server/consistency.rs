@@ -1,4 +1,4 @@
-//! The conditions for this server to go on: it understands the cluster's level, and its state equals the others'.
+//! Checks that this server may continue: it supports the cluster's feature level and its state has not diverged.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::store::Reader;
 
 impl Node {
     /// # Errors
-    /// When this server may not go on.
+    /// Fails if the feature level is unsupported or this server's state has diverged.
     pub(super) fn judge(&self, state: &State) -> Result<(), NodeError> {
         let understands = self.understands;
         if let Some(level) = state.level().filter(|level| *level > understands) {
@@ -21,9 +21,9 @@ impl Node {
         state.divergence(self.own).map_or(Ok(()), |diverged| Err(NodeError::Diverged(diverged)))
     }
 
-    /// Makes a checkpoint of exactly what is applied now, whose rows are hashed once the store holds them.
+    /// Cuts a checkpoint at exactly `position`. Its rows are hashed once they are in the store.
     ///
-    /// While an earlier checkpoint still waits for the store, this server takes no part in the comparison.
+    /// If an earlier checkpoint is still waiting for the store, this server skips the consistency check.
     pub(super) fn mark(&mut self, state: &State, position: Position) {
         self.set_applied(position);
         if !self.keeper.has_cut() {

@@ -1,20 +1,20 @@
-//! The log and the store while the event loop goes on. Each file is with the loop, or with a thread of its own that
-//! gives it back by the inbox.
+//! WAL and store writes that run concurrently with the event loop. Each of the two is owned either by the loop or by
+//! its writer thread, which returns it through the inbox.
 //!
 //! ```text
-//!  writes ──▶ waiting ──▶ the log: on the loop's thread where the disk is fast, on its own where it isn't
-//!  applied rows ──▶ pending ── checkpoint due ──▶ commit index into the log ──▶ the store, on its own thread
+//!  writes ──▶ queue ──▶ WAL: on the loop's thread if the disk is fast, otherwise on the WAL thread
+//!  applied rows ──▶ pending ── checkpoint due ──▶ commit index to the WAL ──▶ store, on the store thread
 //! ```
 //!
-//! The order of the writes:
+//! Write ordering:
 //!
-//! * Nothing is acknowledged before its batch is in the log on disk. Raft goes on meanwhile: a message that promises
-//!   something is inside the write on which it depends.
+//! * Nothing is acknowledged before its batch is durable in the WAL. Raft continues in the meantime: a message that
+//!   requires durability is attached to the write that it depends on.
 //! * The store is written only at checkpoints: every five seconds, or after 12 MiB of entries. A checkpoint is durable,
-//!   and begins once the log holds, on disk, a commit index at least as high. After a crash the log brings back all
-//!   entries since.
-//! * A failed write stops the node. It isn't tried again, since nobody knows what the disk holds then. See
-//!   `agent/pause` for what follows.
+//!   and starts once the WAL has persisted a commit index at least as high. After a crash, later entries are replayed
+//!   from the WAL.
+//! * A failed write stops the node. It is not retried, because the disk's contents are then unknown. The daemon's
+//!   `degraded` module describes what happens next.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,23 +30,23 @@ use super::{Input, NodeError};
 use crate::store::{Reader, Store, StoreError};
 use crate::wal::{Log, LogError};
 
-/// The inbox of the loop that owns the log and the store.
+/// Inbox of the event loop that owns the WAL and the store.
 type Inbox = tokio::sync::mpsc::Sender<Input>;
 
-/// The loop waits for a disk that syncs faster than this: a handover to another thread and back takes about as long.
+/// The loop writes inline if syncs are faster than this. A round trip to another thread takes about as long.
 const FAST_SYNC: Duration = Duration::from_micros(250);
-/// The same limit for a loop that would have nothing else to do.
+/// Like [`BUSY_INLINE_SYNC_LIMIT`], for a loop that has no other work.
 const SHORT_SYNC: Duration = Duration::from_millis(1);
-/// More bytes take longer on any disk.
+/// Larger writes are slow on any disk and never run inline.
 const SHORT_BYTES: usize = 256 << 10;
 
-/// The log, and the entries that wait to be written to it.
+/// The WAL and its queued writes.
 pub(super) struct Writer {
     log: Option<Log>,
     waiting: Vec<Write>,
-    /// The index from which on the log is still needed.
+    /// First index that the WAL must retain.
     release_before: u64,
-    /// The average time of the last few writes.
+    /// Moving average of recent write latency.
     pace: Duration,
     thread: Sender<LogJob>,
 }
@@ -57,7 +57,7 @@ struct LogJob {
     release_before: u64,
 }
 
-/// The outcome of a job of the log's thread.
+/// Result of a WAL write.
 pub(crate) struct Written {
     log: Log,
     took: Duration,
@@ -85,7 +85,7 @@ impl Writer {
         self.waiting.push(write);
     }
 
-    /// The log's segments before this index may go.
+    /// Allows WAL segments before `index` to be removed.
     pub(super) fn release_before(&mut self, index: u64) {
         self.release_before = index;
     }
@@ -94,21 +94,21 @@ impl Writer {
         self.log.is_some() && self.waiting.is_empty()
     }
 
-    /// Whether [`Self::write`] would keep the loop from other work.
+    /// Returns whether [`Self::write`] would block the event loop.
     pub(super) fn will_block(&self, is_busy: bool) -> bool {
         self.log.is_some() && !self.waiting.is_empty() && self.is_short(is_busy)
     }
 
-    /// Whether the waiting entries are written faster than they are handed over.
+    /// Returns whether writing inline is faster than handing the queued writes to the WAL thread.
     fn is_short(&self, is_busy: bool) -> bool {
         let bytes: usize = self.waiting.iter().map(Write::bytes).sum();
         let pace = if is_busy { FAST_SYNC } else { SHORT_SYNC };
         self.release_before == 0 && self.pace <= pace && bytes <= SHORT_BYTES
     }
 
-    /// Writes the waiting entries, or hands them over where that takes long. Returns all that is on disk by now.
+    /// Performs the queued writes inline, or hands them to the WAL thread. Returns what an inline write made durable.
     ///
-    /// `is_busy`: the loop has other work meanwhile.
+    /// `is_busy` means that the loop has other work to do in the meantime.
     pub(super) fn write(&mut self, is_busy: bool) -> Result<Option<Durable>, NodeError> {
         if self.waiting.is_empty() {
             return Ok(None);
@@ -125,7 +125,7 @@ impl Writer {
         self.back(Written { log, took: begun.elapsed(), result })
     }
 
-    /// Takes the log back from its thread.
+    /// Takes the WAL back after a write.
     pub(super) fn back(&mut self, Written { log, took, result }: Written) -> Result<Option<Durable>, NodeError> {
         self.pace = (self.pace * 7 + took) / 8;
         self.log = Some(log);
@@ -133,7 +133,7 @@ impl Writer {
     }
 }
 
-/// Values by their keys; nothing where a row is to be removed.
+/// Rows by key. `None` deletes the row.
 pub(super) type Rows = BTreeMap<Key, Value>;
 type Key = (Table, Vec<u8>);
 type Value = Option<Arc<[u8]>>;
@@ -142,13 +142,13 @@ pub(super) fn by_key(changes: Vec<Change>) -> impl Iterator<Item = (Key, Value)>
     changes.into_iter().map(|Change { table, key, value }| ((table, key), value))
 }
 
-/// The store, and the rows that it lacks.
+/// The store and the rows not yet written to it.
 pub(super) struct Keeper {
     store: Option<Store>,
     pending: Rows,
-    /// The rows of a checkpoint that is made, until the store is here to take them.
+    /// A checkpoint that was cut and is waiting for the store to become idle.
     cut: Option<(Checkpoint, Rows)>,
-    /// The rows of the next checkpoint, until the log holds its commit index.
+    /// The next checkpoint, waiting for its commit index to be durable in the WAL.
     next: Option<(Checkpoint, Rows)>,
     thread: Sender<StoreJob>,
 }
@@ -160,10 +160,10 @@ struct StoreJob {
     commit: CommitOnDisk,
 }
 
-/// The outcome of a job of the store's thread.
+/// Result of a checkpoint write.
 pub(crate) struct Kept {
     store: Store,
-    /// The rows that were to be written.
+    /// Input rows of the write.
     changes: Vec<Change>,
     result: Result<Option<Reader>, StoreError>,
 }
@@ -185,12 +185,12 @@ impl Keeper {
         Self { store: Some(store), pending: Rows::new(), cut: None, next: None, thread }
     }
 
-    /// Rows that an entry has written; a later one replaces an earlier one of the same key.
+    /// Queues changed rows. A later change replaces an earlier one with the same key.
     pub(super) fn add(&mut self, changes: Vec<Change>) {
         self.pending.extend(by_key(changes));
     }
 
-    /// The same for many rows, which are in order already.
+    /// Like [`Self::add`], for many rows that are already sorted.
     pub(super) fn add_many(&mut self, mut rows: Rows) {
         self.pending.append(&mut rows);
     }
@@ -199,7 +199,7 @@ impl Keeper {
         self.store.is_some() && self.next.is_none() && self.cut.is_none()
     }
 
-    /// Makes a checkpoint of everything added so far; [`Self::begin`] begins to write it.
+    /// Cuts a checkpoint of everything added so far. [`Self::begin`] starts writing it.
     pub(super) fn cut(&mut self, checkpoint: Checkpoint) {
         assert!(self.cut.is_none(), "one cut at a time");
         self.cut = Some((checkpoint, std::mem::take(&mut self.pending)));
@@ -209,7 +209,7 @@ impl Keeper {
         self.cut.is_some()
     }
 
-    /// Begins to write the checkpoint that was cut, once the one before is done; [`Self::recorded`] goes on with it.
+    /// Starts the cut checkpoint unless the previous one is still in progress. [`Self::on_commit_durable`] continues.
     pub(super) fn begin(&mut self) -> bool {
         if self.store.is_none() || self.next.is_some() {
             return false;
@@ -218,7 +218,7 @@ impl Keeper {
         self.next.is_some()
     }
 
-    /// Notes the commit index that the log holds: the checkpoint that waited for it goes to the store.
+    /// Sends the waiting checkpoint to the store thread if `commit` covers it.
     pub(super) fn recorded(&mut self, commit: CommitOnDisk) {
         let is_held = |(checkpoint, _): &mut (Checkpoint, _)| checkpoint.position.index <= commit.index();
         if let Some((checkpoint, rows)) = self.next.take_if(is_held) {
@@ -228,7 +228,7 @@ impl Keeper {
         }
     }
 
-    /// Takes the store back from its thread, with a reader of its present content.
+    /// Takes the store back from its thread and returns a reader of the new checkpoint.
     pub(super) fn back(&mut self, Kept { store, changes, result }: Kept) -> Result<Reader, NodeError> {
         self.store = Some(store);
         free(changes);
@@ -237,12 +237,12 @@ impl Keeper {
             .map_err(NodeError::WriteStore)
     }
 
-    /// The store, while its thread doesn't have it. Pending rows aren't in it.
+    /// Returns the store, unless the store thread has it. Pending rows are not included.
     pub(super) fn store(&mut self) -> Option<&mut Store> {
         self.store.as_mut()
     }
 
-    /// Forgets the rows that a snapshot replaces.
+    /// Discards the rows that a snapshot replaces.
     pub(super) fn forget_pending(&mut self) {
         self.pending.clear();
         self.cut = None;

@@ -1,4 +1,4 @@
-//! The cluster's level, which the leader raises; and the next one, as every server knows it.
+//! Raises the cluster's feature level on the leader, and exposes the upcoming level on every server.
 
 use blixard_core::command::{Answer, Command, Reply};
 use blixard_core::format;
@@ -8,17 +8,17 @@ use blixard_core::upgrade::{Agent, Agents, Outlook};
 
 use super::{Attempt, BY_NO_ENTRY, Handle, Node};
 
-/// How often the leader checks which levels the agents understand, in ticks.
+/// Interval at which the leader checks the agents' supported levels.
 const LOOK_TICKS: u64 = 50;
-/// After so many ticks a leader has heard of every agent that is there.
+/// After this many ticks, a new leader has heard from every running agent.
 const HEARD_TICKS: u64 = 400;
 
-/// The agents as they have described themselves to this leader.
+/// What the agents have reported to this leader.
 pub(super) struct Levels {
     agents: Agents,
     led_since: u64,
     look_at: u64,
-    /// The last level that was decided in this term, and perhaps isn't applied yet.
+    /// Last level proposed in this term. It may not be applied yet.
     raised: Level,
 }
 
@@ -33,7 +33,7 @@ impl Levels {
 }
 
 impl Node {
-    /// Raises the cluster's level if it is time for that.
+    /// Raises the cluster's feature level when that is due.
     pub(super) fn look_at_levels(&mut self) {
         if self.ticks < self.levels.look_at {
             return;
@@ -55,7 +55,7 @@ impl Node {
         }
     }
 
-    /// Raises the level, if need be, so that the next entries may be of this one. Returns whether they may.
+    /// Proposes raising the feature level to `level`. Returns whether the proposal was appended.
     fn raise(&mut self, level: Level) -> bool {
         tracing::info!(%level, "the cluster's feature level rises, as every agent understands the later one");
         let is_raised = self.decide(Command::RaiseLevel { level });
@@ -65,11 +65,11 @@ impl Node {
         is_raised
     }
 
-    /// Has a leader raise the cluster's level to the one that an entry needs, if all agents understand it. The entry
-    /// comes after that.
+    /// On the leader, raises the feature level to the `level` that an entry requires, if all agents support it. The
+    /// caller appends the entry afterwards.
     ///
     /// # Errors
-    /// The answer instead; `NotLeader` has it asked again, as some agents may only not have been heard yet.
+    /// Returns the response to send instead. `NotLeader` causes a retry, because some agents may not have reported yet.
     pub(super) fn reach(&mut self, level: Level) -> Result<(), Result<Answer, Attempt>> {
         if level <= self.levels.raised || !self.leads() {
             return Ok(());
@@ -102,18 +102,18 @@ fn lacks(state: &State, level: Level, lacking: &[NodeId]) -> String {
 }
 
 impl Handle {
-    /// This node's agent, as it describes itself to the leader.
+    /// Returns the description of this agent that is reported to the leader.
     pub fn agent(&self) -> Agent {
         *self.agent.borrow()
     }
 
-    /// The later level that the cluster comes to, as its leader said last; nothing on a node that has heard of none.
+    /// Returns the upcoming feature level last reported by the leader, if any.
     pub fn outlook(&self) -> Option<Outlook> {
         self.outlook.borrow().clone()
     }
 
-    /// Returns once the cluster has this level, or the node's loop has ended. Until then the leader, and `status`, know that this
-    /// host's manifest waits for it.
+    /// Waits until the cluster reaches `level` or the event loop exits. Meanwhile the leader and `status` show that
+    /// this host's manifest is waiting for the level.
     pub async fn await_level(&self, level: Level) {
         let has = || self.read(|state, _| state.level() >= Some(level)).unwrap_or(true);
         let mut changes = self.changes();
@@ -125,19 +125,19 @@ impl Handle {
         self.set_awaited(None);
     }
 
-    /// Tells the leader for which level this host's manifest waits, if it waits for one.
+    /// Sets the feature level that this host's manifest is waiting for, which is reported to the leader.
     pub fn set_awaited(&self, level: Option<Level>) {
         self.agent.send_modify(|agent| agent.awaits = level);
     }
 
-    /// The reason why an older leader can't read an entry. Such a leader itself says only that it can't.
+    /// Explains why an older leader cannot decode an entry. Such a leader reports only that decoding failed.
     pub(super) fn too_new(&self, entry: &[u8], leader: NodeId) -> Option<String> {
         let level = format::level_of_entry(entry);
         self.read(|state, _| (state.level() < Some(level)).then(|| lacks(state, level, &[leader]))).ok().flatten()
     }
 
-    /// The level by which the state knows this node's agent. It is at most the cluster's, since agents of the first
-    /// level would raise the cluster to a higher one at once.
+    /// Returns the level to register for this agent in the state. It is capped at the cluster's level, because agents
+    /// of the first level would immediately raise the cluster to a higher registered level.
     pub fn registered_level(&self) -> Level {
         let level = self.read(|state, _| state.level()).ok().flatten();
         level.map_or(self.understands(), |level| level.min(self.understands()))

@@ -1,5 +1,5 @@
-//! The servers that don't follow their leader. Such a host may be well otherwise, and run its VMs, but the cluster has one
-//! server less than it seems to.
+//! Detects lagging servers, which have stopped responding to the leader. Such a host may be otherwise healthy and run
+//! its VMs, but the cluster has one server fewer than it appears to.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,10 @@ use blixard_core::types::{NodeId, RaftId};
 
 use super::{Handle, Node, SILENT_TICKS};
 
-/// How often the leader checks who follows it, in ticks.
+/// Interval at which the leader checks its followers.
 const LOOK_TICKS: u64 = 20;
 
-/// The ticks at which the leader last had an answer of each other server.
+/// Tick of the last response from each follower.
 #[derive(Default)]
 pub(super) struct Followers {
     heard: BTreeMap<RaftId, u64>,
@@ -24,7 +24,7 @@ impl Followers {
 }
 
 impl Node {
-    /// Checks who follows this leader, if it is time for that.
+    /// Updates the list of lagging servers when the check is due.
     pub(super) fn look_at_followers(&mut self) {
         if self.ticks < self.followers.look_at {
             return;
@@ -33,7 +33,7 @@ impl Node {
         let (now, peers) = (self.ticks, self.driver.status().peers);
         let heard = &mut self.followers.heard;
         heard.retain(|raft, _| peers.iter().any(|peer| peer.id == *raft));
-        // A new leader gives everybody time to answer.
+        // A new leader gives every follower a full timeout to respond.
         let strays = |raft: &RaftId| now - *heard.entry(*raft).or_insert(now) >= SILENT_TICKS;
         let strays: Vec<_> = peers.into_iter().map(|peer| peer.id).filter(strays).collect();
         let directory = self.directory.borrow().clone();
@@ -48,7 +48,7 @@ impl Node {
 }
 
 impl Handle {
-    /// The servers that don't follow the leader, as it said last.
+    /// Returns the lagging servers last reported by the leader.
     pub fn straying(&self) -> Vec<NodeId> {
         self.straying.borrow().clone()
     }

@@ -1,4 +1,4 @@
-//! The node, as the rest of the agent holds it: for reads and news, and to pass on messages from other nodes.
+//! The interface to a node for the rest of the agent: reads, notifications and delivery of peer messages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use super::snapshot::Serve;
 use super::{Common, Input, Introduced, News, Waiting};
 use crate::transport::{ApiResponse, Certificate, Directory, HeldRequest, Member, PassError, SnapshotRows, Transport};
 
-/// The way to a node's loop. It is cheap to clone, and all clones reach the same node.
+/// Handle to a node's event loop. Cloning is cheap.
 #[derive(Clone)]
 pub struct Handle {
     node: NodeId,
@@ -42,7 +42,7 @@ pub struct Handle {
     pub(super) directory: watch::Receiver<Arc<Directory>>,
     pub(super) client: Arc<Client>,
     pub(super) applied: Arc<AtomicU64>,
-    /// Nothing on a node that is no server.
+    /// `None` on a worker.
     pub(super) serving: Option<Serving>,
 }
 
@@ -77,7 +77,7 @@ impl Handle {
         }
     }
 
-    /// The index of the last applied entry, which the loop updates.
+    /// Returns the shared applied index, which the loop updates.
     pub(crate) fn applied(&self) -> Arc<AtomicU64> {
         self.applied.clone()
     }
@@ -86,22 +86,22 @@ impl Handle {
         self.node
     }
 
-    /// The newest level that this agent understands.
+    /// Returns the newest feature level that this agent supports.
     pub fn understands(&self) -> Level {
         self.understands
     }
 
-    /// The reason why this node can't reach a member, for each such member.
+    /// Returns the connection error for each member that this node cannot reach.
     pub(super) fn faults(&self) -> BTreeMap<NodeId, String> {
         self.transport.faults()
     }
 
-    /// The certificate that this node shows.
+    /// Returns the certificate that this node presents.
     pub fn certificate(&self) -> Option<Certificate> {
         self.transport.certificate()
     }
 
-    /// The margins of this node's lease, which its keeper notes.
+    /// Returns the margins of this node's lease, which the lease renewer records.
     pub fn margins(&self) -> &watch::Sender<Margins> {
         &self.margins
     }
@@ -110,7 +110,7 @@ impl Handle {
         &self.transport
     }
 
-    /// Reads the state of this node. Nothing is applied meanwhile, and `read` must not read again.
+    /// Reads this node's state. No entry is applied during the call, and `read` must not call this method again.
     ///
     /// # Errors
     /// `Stopped`.
@@ -119,16 +119,16 @@ impl Handle {
         if known.has_ended { Err(ProposeError::Stopped) } else { Ok(read(&known.state, &known.standing)) }
     }
 
-    /// Whether the loop still takes input; waits for its answer as long as it takes.
+    /// Returns whether the event loop still handles input. Waits without a timeout.
     pub async fn responds(&self) -> bool {
         let (answer, answered) = oneshot::channel();
         self.send(Input::Respond(answer)).is_ok() && answered.await.is_ok()
     }
 
-    /// Returns once this node has applied everything that was acknowledged anywhere before the call (a `ReadIndex`).
+    /// Waits until this node has applied everything acknowledged anywhere before the call (Raft's `ReadIndex`).
     ///
     /// # Errors
-    /// `NotConfirmed` after [`PATIENCE`] without a quorum.
+    /// `NotConfirmed` after [`PROPOSAL_TIMEOUT`] without a quorum.
     pub async fn barrier(&self) -> Result<(), ProposeError> {
         let (answer, answered) = oneshot::channel();
         self.send(Input::Barrier(Waiting { deadline: (Instant::now() + PATIENCE).into_std(), answer }))?;
@@ -139,7 +139,7 @@ impl Handle {
         }
     }
 
-    /// Returns once this node's state holds the cluster: at once after a restart, soon after founding or joining.
+    /// Waits until the state contains the cluster: immediately after a restart, shortly after bootstrap or join.
     ///
     /// # Errors
     /// `Stopped`.
@@ -151,17 +151,17 @@ impl Handle {
         Ok(())
     }
 
-    /// A number that grows whenever the state, the leader or the servers have changed.
+    /// Returns a counter that increases whenever the state, the leader or the servers change.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.revisions.clone()
     }
 
-    /// A number that grows whenever what is placed on this node has changed.
+    /// Returns a counter that increases whenever this node's placements change.
     pub fn assignments(&self) -> watch::Receiver<u64> {
         self.assignments.clone()
     }
 
-    /// Raft's messages from another node; dropped when the inbox is full, since raft sends them again.
+    /// Delivers Raft messages from a peer. They are dropped if the inbox is full, because Raft retransmits.
     pub fn step(&self, messages: Vec<Message>) {
         if self.inbox.try_send(Input::Step(messages)).is_err() {
             tracing::debug!("messages were dropped: the inbox is full");
@@ -169,45 +169,44 @@ impl Handle {
     }
 
     pub fn unreachable(&self, peer: RaftId) {
-        // Only a hint: raft finds out by itself.
+        // Only a hint: Raft also detects this by itself.
         let _ = self.inbox.try_send(Input::Unreachable(peer));
     }
 
     pub fn called(&self) {
-        // Only to be faster: the next heartbeat is due soon.
+        // Only an optimisation: the next heartbeat is due soon.
         let _ = self.inbox.try_send(Input::Called);
     }
 
-    /// Has a member that introduces itself entered into the directory. Returns once that is done, or the loop has
-    /// ended.
+    /// Adds a self-introduced member to the directory. Returns when that is done or the loop has exited.
     pub async fn introduce(&self, node: NodeId, member: Member) {
         let (done, is_done) = oneshot::channel();
         if self.send(Input::Introduced(Box::new(Introduced { node, member, done }))).is_ok() {
-            // The loop may end instead.
+            // The loop may exit without responding.
             let _ = is_done.await;
         }
     }
 
-    /// A member says that this node was removed from the cluster.
+    /// Handles a peer's report that this node was removed from the cluster.
     pub fn removed(&self, by: NodeId) {
-        // The member says it again.
+        // The peer repeats the report.
         let _ = self.inbox.try_send(Input::Removed { by });
     }
 
-    /// A member says that this node is no server any more.
+    /// Handles a peer's report that this node is no longer a server.
     pub fn dismissed(&self, by: NodeId) {
         tracing::info!(peer = %by, "another node says that this one is no server any more");
-        // The member says it again.
+        // The peer repeats the report.
         let _ = self.inbox.try_send(Input::Dismissed);
     }
 
-    /// A member says that another process speaks for this node, and that both run.
+    /// Handles a peer's report that a second process is running with this node's identity.
     pub fn superseded(&self, by: NodeId) {
-        // The member says it again.
+        // The peer repeats the report.
         let _ = self.inbox.try_send(Input::Superseded { by });
     }
 
-    /// The servers that this node knows, in the order in which they are to be asked: the leader first.
+    /// Returns the other known servers in the order in which to try them, leader first.
     pub fn servers(&self) -> Vec<NodeId> {
         let leader = *self.leaders.borrow();
         let directory = self.directory.borrow();
@@ -217,7 +216,7 @@ impl Handle {
         servers.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// The answer of another node's API.
+    /// Proxies an API request to another node.
     ///
     /// # Errors
     /// As [`Transport::pass_on`].
@@ -225,7 +224,7 @@ impl Handle {
         self.transport.pass_on(to, question).await
     }
 
-    /// The rows of the snapshot at this position, if it was announced to node `from`.
+    /// Returns the rows of the snapshot at `position`, if it was announced to node `from`.
     pub async fn snapshot(&self, from: NodeId, position: Position) -> Option<Arc<dyn SnapshotRows>> {
         let peer = self.directory.borrow().get(from)?.raft?;
         let (answer, answered) = oneshot::channel();
@@ -233,16 +232,16 @@ impl Handle {
         answered.await.ok()?
     }
 
-    /// Whether this node leads, as far as it knows.
+    /// Returns whether this node believes that it is the leader.
     pub fn leads(&self) -> bool {
         let known = self.known.look();
         known.standing.leader.is_some() && known.standing.leader == known.standing.raft
     }
 
-    /// Hands leadership to a node, or to the one that lacks least; returns once that one leads.
+    /// Transfers leadership to `to`, or by default to the most up-to-date server, and waits for it to take effect.
     ///
     /// # Errors
-    /// Why it isn't so, for a person to read.
+    /// Returns a message for the user.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, String> {
         let mut leaders = self.leaders.clone();
         let (answer, answered) = oneshot::channel();
@@ -260,9 +259,9 @@ impl Handle {
         }
     }
 
-    /// Asks the loop to hand leadership over and end.
+    /// Requests that the loop transfer leadership and exit.
     pub async fn stop(&self) {
-        // A full inbox empties soon: this is the one message that waits for its place.
+        // A full inbox drains quickly, so this message waits for capacity instead of being dropped.
         let _ = self.inbox.send(Input::Stop).await;
     }
 

@@ -1,14 +1,13 @@
-//! The relay of heartbeats: a server passes on to the leader what came in while its last such call was under way, all
-//! at once. So the leader's work hardly grows with the number of hosts, and no host has to connect anew when another
-//! server leads.
+//! Relays heartbeats to the leader. A server sends everything that arrived during its previous call as one batch, so
+//! the leader's load barely grows with the number of hosts, and no host has to reconnect when the leader changes.
 //!
-//! A host that follows the leader itself turns to other servers for its renewals once the leader has led for some
-//! minutes, not all hosts at once. If a server is no help, the host asks the next one. So it has its lease for as long
-//! as it reaches a server that reaches the leader.
+//! A host that follows the leader directly moves its renewals to other servers once the leader has been stable for a
+//! few minutes; hosts stagger this move. If a server fails, the host tries the next. A host therefore keeps its lease
+//! as long as it can reach a server that can reach the leader.
 //!
 //! ```text
-//!   Lease, Beat ──▶ queue ── one batch at a time ──▶ this node's loop, where it leads
-//!                                              └───▶ whoever leads
+//!   Lease, Beat ──▶ queue ── one batch at a time ──▶ this node's loop, if it is the leader
+//!                                              └───▶ the remote leader
 //! ```
 
 use std::sync::Arc;
@@ -23,46 +22,46 @@ use tokio::time::Instant;
 use super::{Handle, Workers};
 use crate::transport::{Beat, Denials, Heartbeat, LeaseError, Passed};
 
-/// Most heartbeats that wait: by far more than hosts follow one server.
+/// Maximum number of queued heartbeats. Far more than the number of hosts that follow one server.
 const QUEUE: usize = 16_384;
-/// Most heartbeats that are passed on at once.
+/// Maximum number of heartbeats relayed in one call.
 const BATCH: usize = 4096;
-/// How often a server describes its agent to the leader, which may have changed since.
+/// Interval at which a server reports its own agent to the leader, which may have changed.
 const DESCRIBE: Duration = Duration::from_secs(1);
 
-/// A heartbeat on its way.
+/// A queued heartbeat.
 pub(crate) struct Passing {
     heartbeat: Heartbeat,
-    /// The caller, which hears which node leads and has renewed the lease.
+    /// Receives the id of the leader that renewed the lease.
     answer: Option<oneshot::Sender<Result<NodeId, LeaseError>>>,
 }
 
-/// The parts with which a server serves the nodes that follow it.
+/// State that a server needs to serve the workers that follow it.
 #[derive(Clone)]
 pub(crate) struct Serving {
     pub workers: Workers,
-    /// The queue of heartbeats to be passed on.
+    /// Queue of heartbeats to relay.
     relay: mpsc::Sender<Passing>,
-    /// Whether the last heartbeats that were passed on have reached the leader.
+    /// Whether the last relayed batch reached the leader.
     passes: Arc<AtomicBool>,
 }
 
 impl Serving {
-    /// The parts, and the other end of the queue of heartbeats.
+    /// Returns the state and the receiving end of the heartbeat queue.
     pub fn new(workers: Workers) -> (Self, mpsc::Receiver<Passing>) {
         let (relay, waiting) = mpsc::channel(QUEUE);
         (Self { workers, relay, passes: Arc::new(AtomicBool::new(true)) }, waiting)
     }
 }
 
-/// Passes on the queued heartbeats, and describes this node's own agent, until it is dropped.
+/// Relays queued heartbeats and reports this node's own agent until the future is dropped.
 pub(super) async fn run(handle: Handle, mut waiting: mpsc::Receiver<Passing>) {
     let (mut batch, mut describe_at) = (Vec::new(), Instant::now());
     loop {
         tokio::select! {
             received = waiting.recv_many(&mut batch, BATCH) => if received == 0 { return },
             () = tokio::time::sleep_until(describe_at) => {
-                // A leader knows its own agent.
+                // The leader reads its own agent directly.
                 if !handle.leads() {
                     let heartbeat = Heartbeat { node: handle.node(), epoch: None, agent: handle.agent() };
                     batch.push(Passing { heartbeat, answer: None });
@@ -70,7 +69,7 @@ pub(super) async fn run(handle: Handle, mut waiting: mpsc::Receiver<Passing>) {
                 describe_at = Instant::now() + DESCRIBE;
             }
         }
-        // A node that has given up sends another heartbeat.
+        // Skip callers that have given up; they send a new heartbeat.
         batch.retain(|passing| passing.answer.as_ref().is_none_or(|answer| !answer.is_closed()));
         if batch.is_empty() {
             continue;
@@ -83,30 +82,28 @@ pub(super) async fn run(handle: Handle, mut waiting: mpsc::Receiver<Passing>) {
         let denials = denials.into_iter().chain(std::iter::repeat(None));
         for (Passing { answer, .. }, denial) in batch.drain(..).zip(denials) {
             let answered = denial.map_or_else(|| leader.clone(), |why| Err(LeaseError::Denied(why)));
-            // The node may not wait for an answer, or not any more.
+            // The caller may not be waiting for a response.
             let _ = answer.map(|answer| answer.send(answered));
         }
     }
 }
 
 impl Handle {
-    /// Tells the leader that a node is there, and has it renew the node's lease where that is wanted. Returns the node
-    /// that leads.
+    /// Relays a node's heartbeat to the leader, which renews the lease if requested. Returns the leader.
     ///
     /// # Errors
-    /// Within a few seconds; `NoLeader` where this node is no server.
+    /// Fails within a few seconds. Returns `NoLeader` if this node is not a server.
     pub async fn relay(&self, heartbeat: Heartbeat) -> Result<NodeId, LeaseError> {
         let (answer, answered) = oneshot::channel();
         self.queue(Passing { heartbeat, answer: Some(answer) })?;
         answered.await.unwrap_or(Err(LeaseError::NoLeader))
     }
 
-    /// Takes the heartbeat of a member that is no server, for the leader. Returns which node leads, and which servers
-    /// there are.
+    /// Queues a worker's heartbeat for the leader. Returns the current leader and servers.
     pub fn heard(&self, node: NodeId, agent: Agent) -> Beat {
-        // The member sends it again.
+        // The worker sends another heartbeat.
         let _ = self.queue(Passing { heartbeat: Heartbeat { node, epoch: None, agent }, answer: None });
-        // The leader is named only if the last heartbeats have reached it: a node that can't be reached is no help.
+        // Report the leader only if the last batch reached it: an unreachable leader is of no use to the worker.
         let passes = self.serving.as_ref().is_some_and(|serving| serving.passes.load(Ordering::Relaxed));
         let servers = self.directory.borrow().only_servers();
         let applied = self.read(|_, standing| standing.applied).unwrap_or_default();
@@ -118,7 +115,7 @@ impl Handle {
         serving.relay.try_send(passing).map_err(|_| LeaseError::NoLeader)
     }
 
-    /// The node that leads, as far as this one knows.
+    /// Returns the leader known to this node.
     fn leader(&self) -> Option<NodeId> {
         self.leaders.borrow().and_then(|raft| self.directory.borrow().node_of(raft))
     }
@@ -133,7 +130,7 @@ impl Handle {
 
     async fn pass_to_leader(&self, heartbeats: Vec<Heartbeat>) -> Result<(NodeId, Denials), LeaseError> {
         let mut leaders = self.leaders.clone();
-        // Marked before the leader is looked up, so that no change is missed.
+        // Mark before looking up the leader, so that no change is missed.
         leaders.mark_unchanged();
         if self.leads() {
             return Ok((self.node(), self.take_heartbeats(heartbeats).await?));
@@ -146,7 +143,7 @@ impl Handle {
                 self.straying.send_replace(straying);
                 Ok((to, denials))
             }
-            // The next leader is asked sooner than the old one gives up.
+            // Retry with the new leader rather than wait for the call to the old one to time out.
             _ = leaders.changed() => Err(LeaseError::NoLeader),
         }
     }
@@ -167,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_hears_what_the_leader_says_to_it_and_nobody_waits_for_one_that_leads_no_more() {
+    async fn each_caller_gets_its_own_response_and_a_leader_change_cancels_the_call() {
         let Cluster { nodes, .. } = Cluster::pair().await;
         let [leader, own] = nodes.try_into().ok().unwrap();
         let common = Common::of(node(1), &own);

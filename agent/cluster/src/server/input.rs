@@ -1,4 +1,4 @@
-//! The inputs of the event loop, and the tasks that wait for their results.
+//! Inputs of the event loop, and the callers that wait for their results.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -14,86 +14,86 @@ use super::{background_apply, disk, snapshot};
 use crate::store::Reader;
 use crate::transport::Member;
 
-/// Requests and news for the loop.
+/// A request or notification for the event loop.
 pub(crate) enum Input {
     Step(Vec<Message>),
     Unreachable(RaftId),
-    /// A member has opened its stream to this one: it is there, perhaps again.
+    /// A peer opened a stream to this node, so it is reachable.
     Called,
-    /// A member that this node hasn't heard of yet.
+    /// A member that is not in this node's state yet.
     Introduced(Box<Introduced>),
-    /// A member says that this node was removed.
+    /// A peer reports that this node was removed.
     Removed {
         by: NodeId,
     },
-    /// A member says that this node is no server any more.
+    /// A peer reports that this node is no longer a server.
     Dismissed,
-    /// A member says that another process speaks for this node.
+    /// A peer reports that a second process is running with this node's identity.
     Superseded {
         by: NodeId,
     },
     Propose(Box<Proposal>),
     Barrier(Waiting<()>),
-    /// Nodes are there, and want their leases renewed.
+    /// Heartbeats and lease renewals from other nodes.
     Heartbeats(Heartbeats),
-    /// Give a checkpoint that has everything applied so far.
+    /// Requests a checkpoint of everything applied so far.
     Checkpoint(oneshot::Sender<Arc<Reader>>),
-    /// Says that the loop takes what comes in.
+    /// Liveness probe of the event loop.
     Respond(oneshot::Sender<()>),
-    /// The log is back from its thread.
+    /// The WAL thread finished a write.
     Written(Box<disk::Written>),
-    /// The store is back from its thread.
+    /// The store thread finished a checkpoint.
     Kept(Box<disk::Kept>),
-    /// An entry was applied aside.
+    /// A background apply finished.
     Applied(Box<background_apply::Applied>),
-    /// A snapshot that the leader announced, or why it isn't here.
+    /// The fetch of a snapshot announced by the leader finished or failed.
     Fetched(Box<(Message, Result<snapshot::Fetched, snapshot::FetchError>)>),
-    /// A follower asks for the rows of a snapshot that was announced to it.
+    /// A follower requests the rows of a snapshot that was announced to it.
     Serve(snapshot::Serve),
-    /// A person wants another server to lead: the given one, or the one that lacks least. The answer is the next
-    /// leader, or why there is none.
+    /// A user requests a leadership transfer, to the given server or to the most up-to-date one. The response is the
+    /// transfer target or an error message.
     Transfer {
         to: Option<NodeId>,
         answer: oneshot::Sender<Result<RaftId, String>>,
     },
-    /// Hand leadership over, make everything durable, end.
+    /// Transfers leadership, makes everything durable and exits.
     Stop,
 }
 
 pub(crate) struct Introduced {
     pub node: NodeId,
     pub member: Member,
-    /// Answered once the directory has the member.
+    /// Signalled once the member is in the directory.
     pub done: oneshot::Sender<()>,
 }
 
 pub(crate) struct Proposal {
-    /// The leader may object to it. Whoever waits has it as well, so that the loop needn't free a large one.
+    /// The leader may reject the command. The caller keeps a reference, so that the loop never frees a large command.
     pub command: Arc<Command>,
-    /// The log entry that is to carry it.
+    /// Encoded log entry that contains the command.
     pub entry: Vec<u8>,
     pub waiting: Waiting<Answer>,
 }
 
-/// A caller that waits for an answer until its deadline.
+/// A caller that waits for a response until its deadline.
 pub(crate) struct Waiting<T> {
     pub deadline: Instant,
     pub answer: oneshot::Sender<Result<T, Attempt>>,
 }
 
-/// The reason why one attempt came to nothing. The handle makes the final error of it, or tries again.
+/// Why a single attempt failed. The handle either retries or converts this to the final error.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Attempt {
-    /// Nothing was done here.
+    /// This node did nothing.
     NotLeader(Option<RaftId>),
-    /// It never took effect and never will.
+    /// The request did not take effect and never will.
     Lost,
-    /// It may have taken effect, or may yet.
+    /// The request may have taken effect, or may still do so.
     Unknown,
 }
 
 impl<T> Waiting<T> {
-    /// Answers the caller, which may have gone; then nobody needs the answer.
+    /// Sends the response. Does nothing if the caller has dropped the receiver.
     pub fn answer(self, answer: T) {
         let _ = self.answer.send(Ok(answer));
     }
@@ -103,10 +103,10 @@ impl<T> Waiting<T> {
     }
 }
 
-/// Refuses all that is still in the inbox, and everything after it.
+/// Closes the inbox and rejects everything still in it.
 ///
-/// A question that is being sent meanwhile is waited for: it would stay in the inbox as long as anybody has a sender, as
-/// the one who waits for its answer does.
+/// Also waits for sends that are in progress. Their requests would otherwise stay in the inbox for as long as a sender
+/// exists, and the waiting caller holds one.
 pub(crate) async fn turn_away(inbox: &mut Receiver<Input>) {
     inbox.close();
     while let Some(input) = inbox.recv().await {
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_question_that_is_on_its_way_when_the_loop_ends_has_an_end_too() {
+    async fn a_request_in_flight_when_the_loop_exits_fails_instead_of_hanging() {
         let (sender, mut inbox) = channel(2);
         let on_its_way = sender.try_reserve().unwrap();
         let (answer, answered) = oneshot::channel();

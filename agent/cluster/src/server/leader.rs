@@ -1,4 +1,4 @@
-//! The work of a leader: it decides, and proposes its decisions for its own term.
+//! The leader's periodic work. It makes decisions and proposes them, tagged with its own term.
 
 use std::time::{Duration, Instant};
 
@@ -12,37 +12,37 @@ use tokio::sync::oneshot;
 
 use super::{Node, SILENT_TICKS, TICK, Waiting, now};
 
-/// How often the leader checks which nodes have fallen silent. With more nodes it takes longer.
+/// Interval at which the leader checks for unreachable nodes. The check takes longer with more nodes.
 const LISTEN_TICKS: u64 = 50;
 
-/// How often the leader checks which servers there should be.
+/// Interval at which the leader checks whether the set of servers should change.
 const LOOK_TICKS: u64 = 10;
 
-/// How often the leader looks at rollouts and reboots: an instance may have got ready by running for long enough.
+/// Interval at which the leader checks rollouts and reboots. An instance can become ready just by running long enough.
 const ROLLOUT_TICKS: u64 = 100;
 
-/// How long the founder of a cluster waits for the other configured servers before it places anything.
+/// How long the bootstrapping node waits for the other configured servers before it places anything.
 const FOUNDING_TICKS: u64 = 1000;
 
-/// How long the scheduler may look without finding anything to decide, before others have their turn.
+/// Maximum time that the scheduler searches without a decision before it yields to the event loop.
 const MAX_LOOK: Duration = Duration::from_millis(10);
 
-/// How long a leader that stops waits for another to take over.
+/// How long a stopping leader waits for its leadership transfer to complete.
 const HAND_OVER_TICKS: u64 = 100;
 
-/// The next step of a node that is to stop.
+/// Next step of a node that is shutting down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Leave {
     End,
     Wait,
-    /// Hand leadership over once, and then wait until the other server leads.
+    /// Start a leadership transfer once, then wait until the other server is the leader.
     HandOver(RaftId),
 }
 
-/// The next step of a node that was told to stop so many ticks ago.
+/// Returns the next step of a node whose shutdown was requested `ticks` ago.
 ///
-/// A leader that was elected a moment ago has heard nobody yet: the next answers tell which servers are active. If it gets
-/// none, raft's next check of its quorum deposes it.
+/// A newly elected leader has no responses yet and must wait to learn which servers are active. If none respond,
+/// Raft's next quorum check makes it step down.
 pub(super) fn leave(status: &Status, ticks: u64) -> Leave {
     let voters = &status.membership.voters;
     if status.soft.role != Role::Leader || voters.len() < 2 || ticks >= HAND_OVER_TICKS {
@@ -54,26 +54,26 @@ pub(super) fn leave(status: &Status, ticks: u64) -> Leave {
     }
 }
 
-/// The memory of a leader, for its term.
+/// In-memory state of a leader, valid for one term.
 pub(super) struct Lead {
-    /// Whether something has changed since the scheduler's last pass began.
+    /// Whether anything changed since the last scheduler pass started.
     pub dirty: bool,
     pass: Pass,
     pub handing_over: bool,
-    /// Decisions that aren't applied yet: the next ones have to see their effects.
+    /// Decisions that are not applied yet. Later decisions must see their effects.
     undecided: Vec<oneshot::Receiver<Result<Answer, super::Attempt>>>,
-    /// The tick at which the leader next checks which nodes are silent.
+    /// Tick of the next check for unreachable nodes.
     listen_at: u64,
-    /// The tick at which it next checks which servers there should be.
+    /// Tick of the next check of the set of servers.
     pub look_at: u64,
-    /// The tick at which it next looks at rollouts and reboots, though nothing has changed.
+    /// Tick of the next check of rollouts and reboots, which runs even if nothing changed.
     roll_at: u64,
-    /// The tick at which the states are compared next.
+    /// Tick of the next consistency check.
     check_at: u64,
 }
 
 impl Lead {
-    /// A leader that has just been elected: it looks at everything, since the leader before it may not have.
+    /// Returns the state of a newly elected leader. It rechecks everything, because its predecessor may not have.
     pub fn new(check_at: u64) -> Self {
         let pass = Pass::over();
         let (listen_at, look_at, roll_at) = (0, 0, 0);
@@ -125,7 +125,7 @@ impl Node {
         self.schedule();
     }
 
-    /// Decides on the next instances, in slices, so that this node goes on being heard.
+    /// Runs the scheduler in slices, so that this node stays responsive.
     fn schedule(&mut self) {
         if self.lead.pass.is_over() && self.ticks >= self.lead.roll_at {
             self.lead.roll_at = self.ticks + ROLLOUT_TICKS;
@@ -149,7 +149,7 @@ impl Node {
         }
     }
 
-    /// Takes the next step towards the wanted servers, or forgets a removed node that is no server any more.
+    /// Takes the next step towards the desired set of servers, and forgets removed nodes that are no longer servers.
     fn change_servers(&mut self) {
         let status = self.driver.status();
         let (step, gone) = {
@@ -162,7 +162,7 @@ impl Node {
             (membership::next_step(&known.state, own, &status, is_lost), gone)
         };
         match step {
-            // Raft refuses a change while another is under way, or the learner lags behind. It is tried again.
+            // Raft rejects a change while another is in progress or the learner is lagging. It is retried.
             Some(membership::Step::Change(change)) => {
                 if let Err(error) = self.driver.propose_membership(change, Vec::new()) {
                     tracing::debug!(%change, %error, "a change of the servers waits");
@@ -184,7 +184,7 @@ impl Node {
         }
     }
 
-    /// Gives the next host that is to reboot its turn, if it is time for that.
+    /// Advances a rolling reboot to the next host when that is due.
     fn reboot_next(&mut self) {
         let decision = {
             let known = self.known.look();
@@ -205,7 +205,7 @@ impl Node {
         }
     }
 
-    /// Begins to hand leadership over because a person wants it. Returns the next leader, or why there is none.
+    /// Starts a leadership transfer requested by a user. Returns the transfer target or an error message.
     pub(super) fn transfer(&mut self, to: Option<NodeId>) -> Result<RaftId, String> {
         let status = self.driver.status();
         if status.soft.role != Role::Leader {
@@ -218,15 +218,15 @@ impl Node {
         Ok(peer)
     }
 
-    /// The reason why a leader refuses this command now. Only its own memory knows which nodes answer, and which leases
-    /// it has granted.
+    /// Returns why the leader rejects `command` now, if it does. Which nodes are reachable and which leases were
+    /// granted is known only in the leader's memory.
     pub(super) fn objection(&mut self, command: &Command) -> Option<String> {
         if !self.leads() {
             return None;
         }
         let known = self.known.look();
         let is_heard = |node| node == self.own || self.liveness.answers(node, self.ticks, SILENT_TICKS);
-        // The state learns of it a little later.
+        // The replicated state learns of reachability slightly later.
         let lives = |node| is_heard(node).then(|| known.state.why_not_dead(node));
         let objection = match *command {
             Command::ConfirmDead { node, .. } => lives(node),
@@ -236,19 +236,19 @@ impl Node {
             }
             _ => None,
         };
-        // This check comes last: a node that it lets go gets no lease any more.
+        // This check must be last: once it passes, the node's lease is no longer renewed.
         objection.or_else(|| self.grants.objection(&known.state, command, boot_time::now()))
     }
 
-    /// Whether the log has entries since the last check, other than the check's own.
+    /// Returns whether entries were applied since the last consistency check, other than the check's own.
     fn has_changed_since_check(&self) -> bool {
         let known = self.known.look();
         let check = known.state.check();
         self.applied > check.map_or(0, |check| check.at + check.hashes.len() as u64)
     }
 
-    /// Whether the founder still gives the other servers time to join and to arm. Else it would place everything on
-    /// itself.
+    /// Returns whether the bootstrapping node is still waiting for the other servers to join and arm their fences.
+    /// Without the wait, it would place every instance on itself.
     fn awaits_servers(&mut self) -> bool {
         if self.founding.is_none() {
             return false;
@@ -270,11 +270,11 @@ impl Node {
         waits
     }
 
-    /// Appends a decision to the log; whether that succeeded. If not, the decision is made anew.
+    /// Appends a decision to the log and returns whether that succeeded. A failed decision is recomputed later.
     pub(super) fn decide(&mut self, command: Command) -> bool {
         let term = Term(self.driver.term());
         let (answer, answered) = oneshot::channel();
-        // The decision is made anew after that. One that commits late is checked by `apply` all the same.
+        // The decision is recomputed after the deadline. If it commits late, `apply` still validates it.
         let deadline = Instant::now() + Duration::from_secs(5);
         let entry = Entry { at: now(), decided_in: Some(term), request: None, command };
         match self.append(entry.encode(), Waiting { deadline, answer }) {
@@ -291,7 +291,7 @@ impl Node {
     }
 }
 
-/// Seconds, in raft's ticks.
+/// Converts seconds to Raft ticks.
 pub fn ticks_of(seconds: u32) -> u64 {
     let ticks = Duration::from_secs(seconds.into()).as_millis() / TICK.as_millis();
     u64::try_from(ticks).unwrap_or(u64::MAX)
@@ -305,8 +305,8 @@ mod tests {
 
     use super::*;
 
-    /// The status of a leader with two other voters, of which the second has more of the log, and a learner that has
-    /// even more.
+    /// Returns the status of a leader with two other voters, of which the second has the longer log, and a learner
+    /// whose log is longer still.
     fn status(active: [bool; 2]) -> Status {
         let peer = |id, matched, recently_active| Peer { id: RaftId(id), matched, recently_active, caught_up: true };
         Status {
@@ -325,20 +325,20 @@ mod tests {
     }
 
     #[test]
-    fn leadership_goes_to_the_active_voter_that_lacks_least() {
+    fn leadership_goes_to_the_most_up_to_date_active_voter() {
         assert_eq!(leave(&status([true, true]), 1), Leave::HandOver(RaftId(3)));
         assert_eq!(leave(&status([true, false]), 1), Leave::HandOver(RaftId(2)));
     }
 
     #[test]
-    fn a_leader_that_stops_waits_until_it_knows_who_is_active_but_not_for_ever() {
+    fn a_stopping_leader_waits_for_an_active_voter_until_the_timeout() {
         assert_eq!(leave(&status([false, false]), 1), Leave::Wait);
         assert_eq!(leave(&status([false, false]), HAND_OVER_TICKS), Leave::End);
         assert_eq!(leave(&status([true, true]), HAND_OVER_TICKS), Leave::End);
     }
 
     #[test]
-    fn who_does_not_lead_or_is_alone_ends_at_once() {
+    fn a_follower_or_sole_voter_exits_immediately() {
         let mut follower = status([false, false]);
         follower.soft.role = Role::Follower;
         assert_eq!(leave(&follower, 0), Leave::End);

@@ -1,5 +1,5 @@
-//! A cluster without a leader for ten seconds: the advice for a person, with the servers that answer and the way out. A
-//! server also asks the configured servers whether it is one still.
+//! Handles ten seconds or more without a leader. Builds a recovery hint that lists the reachable servers, and on a
+//! server checks with the configured servers whether this node has been demoted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,27 +10,27 @@ use blixard_core::types::{NodeId, RaftId};
 use super::assignments::is_leaderless;
 use super::{Handle, Input, Standing};
 
-/// A time without a leader that counts as long; an election takes far less.
+/// Time without a leader that counts as an outage. An election takes far less.
 const LONG: Duration = Duration::from_secs(10);
 
 impl Handle {
-    /// Asks the configured servers, after a long time without a leader, whether this node is still a server by this id.
-    /// All servers that it knows may have been replaced while it was off, and the present ones don't call it. Never
+    /// During a leader outage, checks with the configured servers whether `raft` still belongs to a server. All servers
+    /// known to this node may have been replaced while it was offline, and the current ones do not contact it. Never
     /// returns.
     pub(super) async fn doubt(&self, raft: RaftId) {
         loop {
             is_leaderless(self.leaders.clone(), LONG).await;
             if self.transport.beat_configured().await.is_some_and(|beat| beat.servers.is_spent(raft)) {
                 tracing::info!(%raft, "a configured server says that this node is no server any more");
-                // The question is asked again.
+                // If the inbox is full, the next check repeats this.
                 let _ = self.send(Input::Dismissed);
             }
             tokio::time::sleep(LONG).await;
         }
     }
 
-    /// The servers that answer and those that don't, after a long time without a leader and with less than a majority
-    /// of them; otherwise nothing.
+    /// Returns a hint that lists the reachable and unreachable servers, if there is a leader outage and no majority is
+    /// reachable.
     pub fn way_out(&self) -> Option<String> {
         let faults = self.faults();
         let told = self.read(|state, standing| {
@@ -41,13 +41,13 @@ impl Handle {
     }
 }
 
-/// `faults`: the reason why this node can't reach a member, for each such member.
+/// `faults` contains the connection error for each member that this node cannot reach.
 fn way_out(state: &State, standing: &Standing, faults: &BTreeMap<NodeId, String>) -> Option<String> {
-    // A node that is no server calls only one server, and knows nothing of the others.
+    // A worker connects to only one server and knows nothing about the others.
     standing.raft?;
     let servers: Vec<_> = standing.voters.iter().filter_map(|raft| state.node_of_raft(*raft)).collect();
     if servers.is_empty() {
-        // A server that has only just joined has no data from which a cluster could begin anew.
+        // A server that has just joined has no data from which to recover a cluster.
         return None;
     }
     let reason = |node: NodeId| faults.get(&node).filter(|_| node != standing.node);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn who_answers_and_who_does_not_is_named_with_the_reason() {
+    fn the_hint_lists_reachable_servers_and_unreachable_ones_with_their_errors() {
         let (state, standing) = three();
         let lost = BTreeMap::from([1, 3].map(|node| (NodeId(node), format!("refused {node}"))));
         let told = way_out(&state, &standing, &lost).unwrap();
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_has_heard_nothing_yet_names_nobody_and_is_no_way_out() {
+    fn a_server_with_an_empty_state_gives_no_hint() {
         let (_, standing) = three();
         let blank =
             Standing { node: NodeId(4), raft: Some(RaftId(4)), voters: BTreeSet::from([RaftId(1)]), ..standing };
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_given_up_while_a_majority_answers() {
+    fn there_is_no_hint_while_a_majority_is_reachable() {
         let (state, standing) = three();
         let lost = BTreeMap::from([(NodeId(3), "refused".to_owned())]);
         assert_eq!(way_out(&state, &standing, &lost), None);

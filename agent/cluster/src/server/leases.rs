@@ -1,4 +1,4 @@
-//! Leases: a node has the leader renew its own, and the leader ends those that are over.
+//! Lease renewal on every node, and lease expiry on the leader.
 
 use std::time::Duration;
 
@@ -11,38 +11,38 @@ use super::reads::Heartbeats;
 use super::{Attempt, Handle, Input, Node, SILENT_TICKS, Waiting};
 use crate::transport::{Denials, Heartbeat, LeaseError};
 
-/// How long heartbeats wait for a quorum.
+/// Timeout for a quorum to confirm a batch of heartbeats.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// How often a server that can be reached may know no leader, as during an election, before another one is asked.
+/// Number of `NoLeader` responses, as during an election, after which another server is tried.
 const MAX_MISSES: usize = 4;
-/// After so many renewals by the same leader, and up to twice as many, hosts turn from it to other servers. They don't
-/// do so all at once, since each may have to connect for that.
+/// Hosts move their renewals off the leader after between one and two times this many renewals by the same leader. The
+/// move is staggered, because each host may have to open a connection.
 const TURNING: usize = 120;
 
-/// The outcomes of the renewals of this node's lease.
+/// Recent results of this node's lease renewals.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Renewed {
-    /// The node that leads, if it has renewed it just now.
+    /// The leader, if the last renewal succeeded.
     pub leader: Option<NodeId>,
-    /// The server by way of which it was renewed last.
+    /// Server that relayed the last successful renewal.
     pub helped: Option<NodeId>,
-    /// The weight of the failures since the last renewal; with enough of it, another server is asked.
+    /// Weighted failures since the last renewal. Every [`MAX_MISSES`] of them select the next server.
     pub misses: usize,
-    /// The node that led at the last renewals, and at how many in a row.
+    /// Leader of the last renewals, and the number of consecutive renewals by it.
     pub led: Option<(NodeId, usize)>,
 }
 
-/// The server to ask next.
+/// Server to use for the next renewal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Choice {
     server: NodeId,
-    /// Whether it is asked to relieve the leader, which also has to answer the renewals that other servers pass on.
+    /// Whether the server was chosen to offload the leader, which also handles the renewals relayed by other servers.
     relieves: bool,
 }
 
 impl Renewed {
-    /// The server that `own` asks next. First comes the one that it follows, then the one that helped last, then the
-    /// others: the followed one may be cut off from the leader, or from this node.
+    /// Chooses the server for the next renewal of `own`: first the followed server, then the last successful relay,
+    /// then the others. The followed server may be partitioned from the leader or from this node.
     fn whom(self, own: NodeId, followed: Option<NodeId>, servers: &[NodeId]) -> Option<Choice> {
         let preferred = [followed, self.helped].into_iter().flatten().filter(|server| servers.contains(server));
         let mut order: Vec<NodeId> = Vec::new();
@@ -54,7 +54,7 @@ impl Renewed {
         let usual = *order.get((self.misses / MAX_MISSES).checked_rem(order.len())?)?;
         let own = usize::try_from(own.0).unwrap_or_default();
         let has_led = self.led.is_some_and(|(leader, times)| leader == usual && times >= TURNING + own % TURNING);
-        // Nodes that follow the leader spread over all other servers.
+        // Nodes that follow the leader spread across all other servers.
         let mut others: Vec<NodeId> = servers.iter().copied().filter(|server| has_led && *server != usual).collect();
         others.sort_unstable();
         let other = (own / servers.len()).checked_rem(others.len()).map(|at| others[at]);
@@ -68,7 +68,7 @@ impl Renewed {
                 let led = Some((*leader, times.saturating_add(1)));
                 return Self { leader: Some(*leader), helped: Some(server), misses: 0, led };
             }
-            // After a failed try to relieve it, the leader is asked again at once.
+            // After a failed attempt to offload the leader, go straight back to the leader.
             Err(_) if relieves => 0,
             Err(LeaseError::Denied(_)) => 0,
             Err(LeaseError::NoLeader) => self.misses + 1,
@@ -79,10 +79,10 @@ impl Renewed {
 }
 
 impl Handle {
-    /// Has the leader renew this node's lease, which counts from before this call.
+    /// Renews this node's lease with the leader. The lease period counts from before this call.
     ///
     /// # Errors
-    /// Within a few seconds.
+    /// Fails within a few seconds.
     pub async fn renew_lease(&self, epoch: NodeEpoch) -> Result<(), LeaseError> {
         if self.serving.is_some() {
             return self
@@ -91,7 +91,7 @@ impl Handle {
                 .map(drop);
         }
         let (last, followed, mut servers) = (*self.renewed.borrow(), *self.followed.borrow(), self.servers());
-        // The nodes begin with different servers.
+        // Different nodes start with different servers.
         let own = usize::try_from(self.node().0).unwrap_or_default();
         let first = own.checked_rem(servers.len()).unwrap_or_default();
         servers.rotate_left(first);
@@ -101,10 +101,10 @@ impl Handle {
         renewed.map(drop)
     }
 
-    /// Takes the heartbeats that other nodes have sent to this one or to another server, if this node leads.
+    /// On the leader, handles heartbeats that nodes sent to this server or to another.
     ///
     /// # Errors
-    /// `NoLeader`: it doesn't, or no quorum confirms it within a second.
+    /// `NoLeader` if this node is not the leader, or no quorum confirms its leadership within a second.
     pub async fn take_heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError> {
         let (answer, answered) = oneshot::channel();
         let waiting = Waiting { deadline: (Instant::now() + PATIENCE).into_std(), answer };
@@ -118,8 +118,8 @@ impl Handle {
 }
 
 impl Node {
-    /// Has the automatic instances of a node whose lease is over start elsewhere. Where many nodes are silent at once,
-    /// the network is more likely lost than the nodes, and takeover waits.
+    /// Fails over the automatic instances of nodes whose leases have expired. If many nodes are unreachable at once, a
+    /// network failure is more likely than node failures, and failover is deferred.
     pub(super) fn end_leases(&mut self) {
         let is_silent = |node| node != self.own && self.liveness.is_silent_for(node, self.ticks, SILENT_TICKS);
         let decisions = self.grants.decide(&self.known.look().state, is_silent, boot_time::now());
@@ -129,7 +129,7 @@ impl Node {
         }
     }
 
-    /// Answers heartbeats, once a quorum has confirmed that this node still led after they had come.
+    /// Responds to heartbeats after a quorum has confirmed that this node was still the leader after they arrived.
     pub(super) fn grant(&mut self, Heartbeats { heartbeats, waiting }: Heartbeats) {
         if !self.may_decide() {
             return waiting.fail(Attempt::NotLeader(self.driver.soft().leader));
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_server_is_asked_once_one_cannot_be_reached_or_has_known_of_no_leader_for_long() {
+    fn the_next_server_is_tried_when_one_is_unreachable_or_repeatedly_has_no_leader() {
         let answer = |word| match word {
             'g' => Ok(NodeId(9)),
             'd' => Err(LeaseError::Denied(String::new())),
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_led_for_long_is_relieved_by_other_servers_as_long_as_they_help() {
+    fn renewals_move_off_a_stable_leader_while_other_servers_can_relay_them() {
         let (leads, servers) = (NodeId(1), [1, 2, 3].map(NodeId));
         for (own, turns_at, to) in [(240, 120, 2), (241, 121, 2), (359, 239, 3)] {
             let next = |last: Renewed| last.whom(NodeId(own), Some(leads), &servers).unwrap();

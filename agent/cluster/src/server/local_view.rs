@@ -1,6 +1,6 @@
-//! The state and the standing of this node, readable from any thread. So a question doesn't wake the event loop, and an
-//! answer that takes long is no work for it. The loop applies nothing while somebody reads. Only the loop changes the
-//! state.
+//! This node's state and Raft status, readable from any thread. A read neither wakes the event loop nor runs on it.
+//!
+//! Only the loop changes the state, and it applies nothing while a reader holds the lock.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -10,20 +10,20 @@ use blixard_core::driver::{Driver, Membership};
 use blixard_core::state::State;
 use blixard_core::types::{NodeId, RaftId, Term};
 
-/// The place of this node among the servers.
+/// This node's view of the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standing {
     pub node: NodeId,
-    /// Nothing where it is no server.
+    /// `None` on a worker.
     pub raft: Option<RaftId>,
-    /// Nothing where no leader is known.
+    /// `None` if no leader is known.
     pub leader: Option<RaftId>,
-    /// The time since when no leader is known; a start counts as the loss of one.
+    /// Since when no leader has been known. Startup counts as losing the leader.
     pub leaderless_since: Option<Instant>,
     pub term: Term,
     pub voters: BTreeSet<RaftId>,
     pub learners: BTreeSet<RaftId>,
-    /// Index of the last entry that the state holds.
+    /// Index of the last applied entry.
     pub applied: u64,
 }
 
@@ -36,7 +36,7 @@ impl Standing {
         Self { node, raft: Some(raft), leader, leaderless_since, term, voters, learners, applied: status.applied }
     }
 
-    /// The standing of a node that is no server, before it has heard anything.
+    /// Returns the initial status of a worker.
     pub(crate) fn outside(node: NodeId) -> Self {
         let (voters, learners, leaderless_since) = (BTreeSet::new(), BTreeSet::new(), Some(Instant::now()));
         Self { node, raft: None, leader: None, leaderless_since, term: Term(0), voters, learners, applied: 0 }
@@ -52,21 +52,21 @@ impl Standing {
         (self.voters, self.learners) = (servers.voters, servers.learners);
     }
 
-    /// A leader steps down without a quorum, and a follower forgets one that it doesn't hear.
+    /// Returns whether a leader is known. A leader steps down without a quorum; followers forget an unreachable one.
     pub fn has_quorum(&self) -> bool {
         self.leader.is_some()
     }
 }
 
-/// The state, and this node's standing at the same time.
+/// The state and the Raft status at the same point in time.
 pub(crate) struct Known {
     pub state: State,
     pub standing: Standing,
-    /// The loop has ended, perhaps because of this very state: nobody may act on it.
+    /// The loop has exited, possibly because of this state, so nothing may act on it.
     pub has_ended: bool,
 }
 
-/// All clones are the same.
+/// Shared reference to the [`LocalView`].
 #[derive(Clone)]
 pub(crate) struct Shared(Arc<RwLock<Known>>);
 
@@ -75,7 +75,7 @@ impl Shared {
         Self(Arc::new(RwLock::new(Known { state, standing, has_ended: false })))
     }
 
-    /// While the guard is held, the loop applies nothing. Its holder must neither look again nor wait for the loop.
+    /// Takes the read lock, which blocks applying. The holder must not lock again or wait for the event loop.
     pub fn look(&self) -> RwLockReadGuard<'_, Known> {
         self.0.read().expect(NO_PANIC)
     }

@@ -1,4 +1,4 @@
-//! The news of a node's loop.
+//! Watch channels of a node's event loop.
 
 use blixard_core::types::{NodeId, RaftId};
 use blixard_core::upgrade::{Agent, Outlook};
@@ -6,22 +6,22 @@ use tokio::sync::watch;
 
 use super::Renewed;
 
-/// The news of the loop for all that watch it.
+/// Values that the event loop publishes to watchers.
 #[derive(Default)]
 pub(crate) struct News {
-    /// Grows with every change of the state, the leader or the servers.
+    /// Increases on every change of the state, the leader or the servers.
     pub revision: watch::Sender<u64>,
-    /// Grows with every change of what is placed on this node.
+    /// Increases on every change of this node's placements.
     pub assignment: watch::Sender<u64>,
     pub leader: watch::Sender<Option<RaftId>>,
-    /// The server that this node follows, if it is none itself.
+    /// Server that this node follows. Workers only.
     pub followed: watch::Sender<Option<NodeId>>,
-    /// The outcomes of the renewals of this node's lease, if it is no server.
+    /// Recent results of this node's lease renewals. Workers only.
     pub renewed: watch::Sender<Renewed>,
-    /// This node's agent, as it describes itself to the leader.
+    /// Description of this agent that is reported to the leader.
     pub agent: watch::Sender<Agent>,
-    /// The later level that the cluster comes to, as its leader has said last.
+    /// Upcoming feature level last reported by the leader.
     pub outlook: watch::Sender<Option<Outlook>>,
-    /// The servers that don't follow the leader, as it has said last.
+    /// Lagging servers last reported by the leader.
     pub straying: watch::Sender<Vec<NodeId>>,
 }

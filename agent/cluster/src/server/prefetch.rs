@@ -1,10 +1,10 @@
-//! Runners that are brought ahead: an instance that runs isn't stopped to go elsewhere before the next node has its runner.
+//! Runner prefetch: a running instance is not stopped for a move until the target node has its runner.
 //!
 //! ```text
-//!  a decision to stop it ──▶ its next node brings the runner; the instance runs on ──▶ the same decision, which is proposed
+//!  decision to stop ──▶ target node fetches the runner; instance keeps running ──▶ same decision, now proposed
 //! ```
-//! Only the leader knows of it. Another leader begins anew. A node that can't bring the runner, or is too old to be asked,
-//! keeps nobody waiting: the instance is stopped as if the runner were there.
+//! Prefetch state exists only in the leader's memory, so a new leader starts over. A node that cannot fetch the runner,
+//! or whose agent is too old for the request, does not block the move: the instance is stopped anyway.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,20 +19,20 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::Node;
 
-/// The way to have a host bring a runner into its store.
+/// Fetches a runner into a host's Nix store.
 pub trait Bring: Send + Sync {
-    /// Returns once the runner is there, or won't be.
+    /// Completes when the fetch has succeeded or failed.
     fn bring(&self, host: &NodeName, runner: &StorePath) -> BoxFuture<'static, ()>;
 }
 
-/// Runners that are brought at the same time. Others wait for their turn.
+/// Maximum number of concurrent prefetches. Further ones wait.
 const MAX_BEGUN: usize = 16;
-/// Longest that an instance waits, though its next node may still be at it.
+/// Maximum time that a move waits for a prefetch, even if the fetch is still running.
 const MAX_WAIT: Duration = Duration::from_secs(600);
-/// Nodes that are tried, where another one has become the next home meanwhile.
+/// Maximum number of target nodes tried when the target changes during a prefetch.
 const MAX_TRIES: u8 = 3;
 
-/// The runners that are brought to the next nodes of their instances, or have been.
+/// Running and completed prefetches, by instance.
 pub struct Ahead {
     way: Arc<dyn Bring>,
     homes: BTreeMap<InstanceId, Home>,
@@ -42,7 +42,7 @@ struct Home {
     generation: Generation,
     at: (NodeId, StorePath),
     tries: u8,
-    /// Nothing once the runner is there.
+    /// `None` once the prefetch has finished.
     done: Option<oneshot::Receiver<()>>,
 }
 
@@ -53,7 +53,7 @@ impl Ahead {
 }
 
 impl Node {
-    /// Whether a decision waits for a runner. If so, the scheduler makes it again once that is there.
+    /// Returns whether a decision must wait for a prefetch. If so, the scheduler repeats the decision afterwards.
     pub(super) fn waits_for_runner(&mut self, decision: &Command) -> bool {
         let Command::Unplace { instance, generation } = decision else { return false };
         let before = self.ahead.homes.get(instance).filter(|home| home.generation == *generation);
@@ -86,13 +86,13 @@ impl Node {
                 tracing::warn!(%host, "a runner isn't brought ahead of its instance in time");
             }
             let _ = tell.send(());
-            // The loop looks at its instances again.
+            // Wake the event loop so that the scheduler runs again.
             handle.responds().await;
         });
         true
     }
 
-    /// Whether a runner has come since this was last asked.
+    /// Returns whether a prefetch has finished since the last call.
     pub(super) fn has_brought_runner(&mut self) -> bool {
         let mut has_come = false;
         for home in self.ahead.homes.values_mut() {

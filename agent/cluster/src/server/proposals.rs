@@ -1,5 +1,4 @@
-//! Proposals on their way to the leader, wherever that is. Each has one outcome: a handle tries until there is one, or
-//! time is up.
+//! Routes proposals to the leader. The handle retries each proposal until it has an outcome or times out.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -16,10 +15,10 @@ use tokio::time::Instant;
 use super::{Attempt, BY_NO_ENTRY, Handle, Input, Proposal, Waiting, now};
 use crate::transport::ForwardError;
 
-/// How long a proposal or a read waits before it ends in an error.
+/// Timeout for a proposal or a linearizable read.
 pub const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Why a proposal or a read has no answer.
+/// Why a proposal or a read failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ProposeError {
     #[error(
@@ -53,17 +52,17 @@ fn behind(way_out: Option<&str>) -> String {
 }
 
 impl Handle {
-    /// Proposes on whichever node leads, and answers with what `apply` answered there.
+    /// Proposes `command` on the leader and returns the result of applying it.
     ///
-    /// It is carried out once at most, however often it is sent on the way.
+    /// The command is applied at most once, however often it is retried.
     ///
     /// # Errors
-    /// Within [`PATIENCE`], always. Only `OutcomeUnknown` leaves open whether the command took effect.
+    /// Always fails within [`PROPOSAL_TIMEOUT`]. Only `OutcomeUnknown` leaves open whether the command took effect.
     pub async fn propose(&self, command: Command) -> Result<Answer, ProposeError> {
         self.propose_for(command, None, None).await
     }
 
-    /// The same for a person, whose deed is in the events if the command is carried out.
+    /// Like [`Self::propose`], on behalf of a user. The action is recorded in the events if the command is applied.
     ///
     /// # Errors
     /// As [`Self::propose`].
@@ -88,7 +87,7 @@ impl Handle {
             let attempt = match self.propose_here(command.clone(), Some(asked.request.clone()), deadline).await {
                 Ok(Err(Attempt::NotLeader(Some(leader)))) => self.forward(leader, &encoded, deadline).await,
                 Ok(attempt) => attempt,
-                // That nothing comes of this attempt says nothing of those before it.
+                // This attempt had no effect, but an earlier one may have.
                 Err(_) if may_be_done => return Err(ProposeError::OutcomeUnknown { seconds }),
                 Err(error) => return Err(error),
             };
@@ -109,14 +108,14 @@ impl Handle {
                     ProposeError::NoLeader { seconds, way_out: self.way_out() }
                 });
             }
-            // Until another leader is known, or the same one has had time to find out that it leads.
+            // Wait for a new leader, or give the same one time to learn that it was elected.
             let pause = deadline.min(Instant::now() + Duration::from_millis(50));
             let news = leaders.wait_for(|known| known.is_some() && *known != leader);
             let _ = tokio::time::timeout_at(pause, news).await;
         }
     }
 
-    /// One attempt on this node; only a leader makes it.
+    /// Makes a single attempt on this node, which fails unless the node is the leader.
     pub async fn propose_on_leader(
         &self,
         command: Command,
@@ -129,7 +128,7 @@ impl Handle {
             Ok(Err(Attempt::NotLeader(_) | Attempt::Lost)) => {
                 Err(ForwardError::NotLeader { to: self.node(), leader: None })
             }
-            // Another will lead.
+            // Another server will become the leader.
             Err(ProposeError::Stopped) => Err(ForwardError::NotLeader { to: self.node(), leader: None }),
             Err(error) => Err(ForwardError::Refused { to: self.node(), reason: error.to_string() }),
         }
@@ -143,11 +142,11 @@ impl Handle {
     ) -> Result<Result<Answer, Attempt>, ProposeError> {
         let (answer, answered) = oneshot::channel();
         let waiting = Waiting { deadline: deadline.into_std(), answer };
-        // Decisions are the leader's own: without a term, `apply` refuses one that comes from anywhere else.
+        // Only the leader makes decisions: `apply` rejects a decision that has no term.
         let entry = Entry { at: now(), decided_in: None, request, command };
         let (encoded, command) = (entry.encode(), Arc::new(entry.command));
         self.send(Input::Propose(Box::new(Proposal { command: command.clone(), entry: encoded, waiting })))?;
-        // The loop answers at the deadline at the latest; if it is gone, nobody knows how far it got.
+        // The loop responds by the deadline. If it has exited, the outcome is unknown.
         let answer = answered.await.unwrap_or(Err(Attempt::Unknown));
         drop(command);
         Ok(answer)
@@ -168,7 +167,7 @@ impl Handle {
         }
     }
 
-    /// Returns once nobody waits for the answer to a proposal any more, or for as long as one waits.
+    /// Waits until no proposal is in flight, for at most [`PROPOSAL_TIMEOUT`].
     pub async fn settled(&self) {
         let settled = async {
             loop {
@@ -179,32 +178,32 @@ impl Handle {
                 answered.await;
             }
         };
-        // Each has its own deadline.
+        // Each proposal has its own deadline.
         let _ = tokio::time::timeout(PATIENCE, settled).await;
     }
 }
 
-/// A command on its way to the leader, who stamps it.
+/// Encodes a command for forwarding. The leader sets the timestamp.
 fn encode(command: &Command, request: Request) -> Vec<u8> {
     Entry { at: Timestamp(0), decided_in: None, request: Some(request), command: command.clone() }.encode()
 }
 
-/// The numbers of this agent's requests.
+/// Assigns sequence numbers to this agent's requests.
 pub(super) struct Client {
     id: ClientId,
     open: Mutex<Open>,
-    /// Somebody has an answer.
+    /// Notified when a request completes.
     answered: Notify,
 }
 
 #[derive(Default)]
 struct Open {
     last: u64,
-    /// Requests whose answers are waited for.
+    /// Sequence numbers of the requests in flight.
     waiting: BTreeSet<u64>,
 }
 
-/// A request whose answer is waited for, until this is dropped.
+/// Marks a request as in flight until dropped.
 struct Asked<'a> {
     client: &'a Client,
     request: Request,

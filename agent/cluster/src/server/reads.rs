@@ -1,10 +1,10 @@
-//! Linearizable reads: each waits until a quorum has confirmed who leads, and until this node has applied enough. One
-//! read index at a time serves all reads that were asked for before it. Heartbeats are such reads. `--stale` does
-//! without.
+//! Linearizable reads. Each read waits until a quorum has confirmed the leader and this node has applied the read
+//! index. One `ReadIndex` round runs at a time and serves all reads that arrived before it. Heartbeats are handled as
+//! such reads. `--stale` bypasses this module.
 //!
 //! ```text
-//!   barrier ──────────────────▶ unasked ── one read index at a time ──▶ asked ── confirmed at an index ──▶ unserved
-//!   heartbeats ── every 20 ms ─────┘                                        unserved ── applied ──▶ served
+//!   barrier ──────────────────▶ queued ── one round at a time ──▶ in_flight ── confirmed ──▶ awaiting_apply
+//!   heartbeats ── every 20 ms ─────┘                                   awaiting_apply ── applied ──▶ served
 //! ```
 
 use std::collections::BTreeMap;
@@ -15,20 +15,19 @@ use blixard_core::driver::ReadId;
 use super::{Attempt, Waiting};
 use crate::transport::{Denials, Heartbeat};
 
-/// Heartbeats wait for a tick that is a multiple of this: each round costs a leader as much as ten hosts do. The wait
-/// adds to the time until a lost host's instances start elsewhere.
+/// Heartbeats are batched until a tick that is a multiple of this, because a round costs the leader as much as ten
+/// hosts do. The delay adds to the failover time.
 const HEARTBEAT_TICKS: u64 = 2;
-/// Ticks after which a read index that isn't confirmed is asked for again.
+/// Ticks after which an unconfirmed read index is requested again.
 const LOST_TICKS: u64 = 20;
 
-/// Callers that wait until all that was applied on the leader when they asked is applied here.
+/// A caller waiting until this node has applied everything that the leader had applied at the time of the call.
 pub(super) enum Read {
     Barrier(Waiting<()>),
     Heartbeats(Heartbeats),
 }
 
-/// Heartbeats of nodes, some of which want their leases renewed. Only a leader that a quorum has confirmed since may do
-/// that.
+/// Heartbeats of nodes, some with lease renewals. Only a leader confirmed by a quorum after their arrival may renew.
 pub(crate) struct Heartbeats {
     pub heartbeats: Vec<Heartbeat>,
     pub waiting: Waiting<Denials>,
@@ -50,16 +49,16 @@ impl Read {
     }
 }
 
-/// All reads that wait.
+/// All pending reads.
 #[derive(Default)]
 pub(super) struct Reads {
-    /// Reads that wait for their index, and the tick at which it was asked for.
+    /// The current round: its id, the tick at which it started, and its reads.
     asked: Option<(ReadId, u64, Vec<Read>)>,
-    /// Reads that came while an index was asked for, which may be too old for them.
+    /// Reads waiting for the next round. The current round's index may be too old for them.
     unasked: Vec<Read>,
-    /// Reads that wait until an index is applied.
+    /// Reads waiting until their index is applied.
     unserved: BTreeMap<u64, Vec<Read>>,
-    /// Heartbeats that wait for others, so that one round serves many.
+    /// Heartbeats being batched, so that one round serves many.
     heartbeats: Vec<Read>,
 }
 
@@ -72,7 +71,7 @@ impl Reads {
         self.heartbeats.push(Read::Heartbeats(heartbeats));
     }
 
-    /// Whether any is asked for at one of the next ticks.
+    /// Returns whether any read is waiting for a round to start on an upcoming tick.
     pub fn wait_for_a_tick(&self) -> bool {
         !self.unasked.is_empty() || !self.heartbeats.is_empty()
     }
@@ -83,10 +82,10 @@ impl Reads {
         }
     }
 
-    /// Asks for a read index for all that wait for one, unless one is under way.
+    /// Requests a read index for all queued reads, unless a round is in flight.
     pub fn ask<E>(&mut self, now_tick: u64, read_index: impl FnOnce() -> Result<ReadId, E>) {
         if let Some((_, asked_at, _)) = &self.asked {
-            // The question may have got lost on its way.
+            // The request may have been lost.
             if now_tick.saturating_sub(*asked_at) < LOST_TICKS {
                 return;
             }
@@ -101,20 +100,20 @@ impl Reads {
         }
     }
 
-    /// Notes that a quorum has confirmed this read at this index.
+    /// Records that a quorum has confirmed round `read` at `index`.
     pub fn confirmed(&mut self, read: ReadId, index: u64) {
         if let Some((_, _, waiting)) = self.asked.take_if(|(asked, ..)| *asked == read) {
             self.unserved.entry(index).or_default().extend(waiting);
         }
     }
 
-    /// The reads whose index is applied.
+    /// Removes and returns the reads whose index has been applied.
     pub fn served(&mut self, applied: u64) -> impl Iterator<Item = Read> {
         let later = self.unserved.split_off(&(applied + 1));
         std::mem::replace(&mut self.unserved, later).into_values().flatten()
     }
 
-    /// Answers the reads that have waited for too long.
+    /// Fails the reads whose deadline has passed.
     pub fn expire(&mut self, now: Instant) {
         let asked = self.asked.as_mut().map(|(_, _, waiting)| waiting);
         let queues = self.unserved.values_mut().chain(asked).chain([&mut self.unasked, &mut self.heartbeats]);
@@ -138,7 +137,7 @@ mod tests {
         Heartbeats { heartbeats: vec![Heartbeat { node: NodeId(node), epoch: None, agent: Agent::default() }], waiting }
     }
 
-    /// The nodes whose heartbeats are served when all is applied.
+    /// Returns the nodes whose heartbeats are served once everything is applied.
     fn served(reads: &mut Reads) -> Vec<u64> {
         let node = |read| match read {
             Read::Heartbeats(heartbeats) => heartbeats.heartbeats[0].node.0,
@@ -147,7 +146,7 @@ mod tests {
         reads.served(u64::MAX - 1).map(node).collect()
     }
 
-    /// The round of reads that begins now, if one does.
+    /// Returns the round that starts now, if any.
     fn ask(reads: &mut Reads, tick: u64, driver: &mut u64) -> Option<ReadId> {
         let before = *driver;
         let read_index = || {
@@ -159,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_are_served_by_a_round_that_began_after_they_came_and_by_no_earlier_one() {
+    fn heartbeats_are_served_only_by_a_round_that_started_after_they_arrived() {
         let (mut reads, mut driver) = (Reads::default(), 0);
         reads.heartbeats(heartbeats(1));
         reads.tick(1);
@@ -179,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_that_got_lost_is_begun_anew_for_all_that_wait() {
+    fn a_lost_round_is_retried_for_all_waiting_reads() {
         let (mut reads, mut driver) = (Reads::default(), 0);
         reads.heartbeats(heartbeats(1));
         reads.tick(2);

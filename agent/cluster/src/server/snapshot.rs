@@ -1,17 +1,16 @@
-//! Snapshots: a follower that lacks entries from before the start of the log fetches the rows of the leader's last
-//! checkpoint.
+//! Snapshot transfer. A follower that needs entries from before the start of the leader's log fetches the rows of the
+//! leader's last checkpoint.
 //!
 //! ```text
-//!  leader   raft wants one sent ─▶ announce (MsgSnapshot) ─▶ serve the rows to whom it was announced ─▶ report to raft
-//!  follower announced ─▶ fetch, again from where it broke off ─▶ step ─▶ install: store, state, log
+//!  leader   Raft requests a snapshot ─▶ announce (MsgSnapshot) ─▶ serve the rows to that follower ─▶ report to Raft
+//!  follower announced ─▶ fetch, resuming after interruptions ─▶ step ─▶ install: store, state, WAL
 //! ```
 //!
-//! The follower keeps the chunks in a file beside its store, and goes on from where a stream broke off. Meanwhile it
-//! makes the state of them. Once the file is whole and on disk, it gets the name by which it is the content of the
-//! store. Only then the log begins anew behind it, with the same term and vote; a start between the two steps finishes
-//! the second. The next checkpoint, due at once, puts the rows into the tables of a new store, which takes too long to
-//! wait for. The follower itself tells the leader that it has the snapshot. The leader gives up on it when it asks for
-//! no chunk any more.
+//! The follower spools the chunks to a file next to its store and builds the state from them as they arrive. Once the
+//! file is complete and durable, a rename makes it the store's content. Only then is the WAL restarted after the
+//! snapshot, with the same term and vote; after a crash between the two steps, startup completes the second. Loading
+//! the rows into the tables of a new store is too slow to wait for, so the next checkpoint, due immediately, does that.
+//! The follower itself reports success to the leader. The leader abandons the transfer when chunk requests stop.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,29 +29,29 @@ use super::{Attempt, Input, Node, NodeError};
 use crate::store::{ChunkError, Incoming, Reader, rows_of};
 use crate::transport::{SnapshotError, SnapshotRows, Transport};
 
-/// Bytes of rows in one chunk.
+/// Size of the rows in one chunk.
 const CHUNK_BYTES: usize = 256 << 10;
-/// A follower that asks for no chunk for this long doesn't want the snapshot any more, or can't be reached.
+/// A follower that requests no chunk for this long is unreachable or no longer needs the snapshot.
 const IDLE_TICKS: u64 = 300;
-/// Chunks that are in the file and not in the state yet.
+/// Maximum number of chunks that are spooled but not yet loaded into the state.
 const CHUNKS_AHEAD: usize = 2;
-/// How often a fetch that broke off is continued.
+/// Maximum number of consecutive failed attempts to fetch or resume.
 const FETCH_ATTEMPTS: u32 = 10;
 const FETCH_PAUSE: Duration = Duration::from_millis(100);
 
-/// Snapshots on their way.
+/// Snapshot transfers in progress.
 #[derive(Default)]
 pub(super) struct Snapshots {
-    /// The store's last checkpoint since the start.
+    /// The store's latest checkpoint since startup.
     pub latest: Option<Arc<Reader>>,
     offers: BTreeMap<RaftId, Offer>,
-    /// The snapshot that is being fetched, and the task that fetches it.
+    /// Position of the snapshot being fetched, and the task that fetches it.
     fetching: Option<(Position, AbortHandle)>,
-    /// The snapshot that was fetched, until raft says what to do with it.
+    /// A fetched snapshot, kept until Raft requests its installation.
     fetched: Option<(Position, Fetched)>,
 }
 
-/// A whole snapshot, and the state that its rows are.
+/// A complete snapshot and the state built from its rows.
 pub(crate) struct Fetched {
     incoming: Incoming,
     state: State,
@@ -61,7 +60,7 @@ pub(crate) struct Fetched {
 /// A snapshot that was announced to a follower.
 struct Offer {
     source: Arc<Source>,
-    /// The number of chunks that it had asked for at the last check, and the tick at which that number changed.
+    /// Number of chunks requested as of the last check, and the tick at which that number changed.
     seen: (u64, u64),
 }
 
@@ -79,13 +78,13 @@ impl SnapshotRows for Source {
 }
 
 impl Node {
-    /// Notes the snapshots that raft announces to followers, which then ask for them.
+    /// Records the snapshots that Raft announces, so that the followers can fetch them.
     pub(super) fn offer_snapshots(&mut self, messages: &[Message]) {
         for message in messages {
             let Some(Checkpoint { position, .. }) = announced(message) else { continue };
             let peer = RaftId(message.to);
             let latest = self.snapshots.latest.clone().filter(|reader| reader.checkpoint().position == position);
-            // Raft announces the content of the store's last checkpoint, which is kept here.
+            // Raft announces the store's latest checkpoint, which is kept in `latest`.
             let Some(reader) = latest else { continue };
             tracing::info!(%peer, index = position.index, "a snapshot is offered");
             let source = Arc::new(Source { reader, chunks: AtomicU64::new(0) });
@@ -99,8 +98,8 @@ impl Node {
         Some(source.clone())
     }
 
-    /// Forgets offers to followers that have their snapshot, and gives up on followers that ask for no more chunks:
-    /// raft would wait for them for ever.
+    /// Removes completed offers, and fails those whose follower has stopped requesting chunks. Raft would otherwise
+    /// wait for that follower forever.
     pub(super) fn expire_offers(&mut self) {
         let driver = &self.driver;
         self.snapshots.offers.retain(|peer, _| driver.awaits_snapshot(*peer));
@@ -121,10 +120,10 @@ impl Node {
         }
     }
 
-    /// Begins to fetch the snapshot that the leader has announced. Raft hears of it once it is here and whole.
+    /// Starts fetching the snapshot that the leader announced. Raft sees the message only once the fetch is complete.
     ///
     /// # Errors
-    /// As [`Self::fetched_snapshot`].
+    /// As [`Self::on_snapshot_fetched`].
     pub(super) fn fetch_snapshot(&mut self, message: Message) -> Result<(), NodeError> {
         let Some(checkpoint) = announced(&message) else { return Ok(()) };
         if let Err(error) = self.driver.check_snapshot(&message) {
@@ -134,7 +133,7 @@ impl Node {
         let position = checkpoint.position;
         let fetching = self.snapshots.fetching.as_ref();
         let is_fetching = fetching.is_some_and(|(at, _)| *at == position);
-        // Snapshots are fetched one after the other: the leader announces a later one again if it is still needed.
+        // Snapshots are fetched one at a time. The leader announces a later one again if it is still needed.
         if is_fetching || self.installing.is_some() || position.index <= self.applied {
             return Ok(());
         }
@@ -145,12 +144,12 @@ impl Node {
             earlier.abort();
         }
         self.snapshots.fetched = None;
-        // Made here and not in the task: a fetch that was given up must not take its successor's file for its own.
+        // Create the file here rather than in the task, so that an aborted fetch cannot take over its successor's file.
         let incoming = Incoming::begin(self.home.clone(), checkpoint).map_err(NodeError::KeepSnapshot)?;
         let (transport, inbox) = (self.transport.clone(), self.inbox.clone());
         let fetch = tokio::spawn(async move {
             let incoming = fetch(incoming, &transport, from, position).await;
-            // The node may have ended.
+            // The loop may have exited.
             let _ = inbox.send(Input::Fetched(Box::new((message, incoming)))).await;
         });
         self.snapshots.fetching = Some((position, fetch.abort_handle()));
@@ -158,7 +157,8 @@ impl Node {
     }
 
     /// # Errors
-    /// When this disk can't take it: raft would only announce it again, and meanwhile this node would seem well.
+    /// Fails if the snapshot cannot be stored or loaded. Otherwise Raft would keep announcing it while the node
+    /// appears healthy.
     pub(super) fn fetched_snapshot(
         &mut self,
         message: Message,
@@ -173,7 +173,7 @@ impl Node {
             Ok(fetched) => match self.driver.step_snapshot(message) {
                 Ok(true) => self.snapshots.fetched = Some((position, fetched)),
                 Ok(false) => tracing::debug!(index = position.index, "a snapshot is not needed any more"),
-                // An earlier snapshot that raft has accepted stays.
+                // Keep any earlier snapshot that Raft has accepted.
                 Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "a snapshot was refused"),
             },
             Err(FetchError::Put(ChunkError::Write(error))) => return Err(NodeError::KeepSnapshot(error)),
@@ -183,7 +183,7 @@ impl Node {
         Ok(())
     }
 
-    /// Puts the fetched snapshot in the place of store, state and log; both files have to be here.
+    /// Replaces the store, the state and the WAL with the fetched snapshot. The WAL and the store must be idle.
     pub(super) fn install(&mut self, install: Install) -> Result<(), NodeError> {
         let position = install.checkpoint.position;
         let fetched = self.snapshots.fetched.take().filter(|(at, _)| *at == position);
@@ -191,7 +191,7 @@ impl Node {
         let store = self.keeper.store().expect("no checkpoint is under way");
         store.install(incoming).map_err(NodeError::WriteStore)?;
         let checkpoint = store.checkpoint().clone();
-        // The rows can be read once they are in their tables. The next checkpoint, due now, puts them there.
+        // The rows are not readable until the next checkpoint, due now, has put them into their tables.
         self.snapshots.latest = None;
         self.checkpointed_at = None;
         let before = {
@@ -216,7 +216,7 @@ impl Node {
     }
 }
 
-/// The reason why a snapshot isn't here.
+/// Why a snapshot could not be fetched.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
     #[error("the leader's stream broke off too often")]
@@ -227,7 +227,7 @@ pub enum FetchError {
     Rows(#[source] RowError),
 }
 
-/// All rows of a snapshot, in a file beside the store and as a state.
+/// Fetches all rows of a snapshot into a spool file and builds the state from them.
 async fn fetch(
     mut incoming: Incoming,
     transport: &Transport,
@@ -246,7 +246,7 @@ async fn fetch(
                         let pass = passed.clone();
                         let put = blocking(move || {
                             let is_last = incoming.put(&chunk)?;
-                            // The reading side ends at rows that it can't read, and says why.
+                            // The loader stops at rows that it cannot decode, and reports the error itself.
                             let _ = pass.send(chunk);
                             Ok((incoming, is_last))
                         });
@@ -270,7 +270,7 @@ async fn fetch(
     }
 }
 
-/// Makes a state of the chunks that come in.
+/// Builds a state from the incoming chunks.
 fn load(chunks: &Receiver<Vec<u8>>) -> Result<State, FetchError> {
     let mut loading = Loading::default();
     for chunk in chunks {
@@ -285,7 +285,7 @@ pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     tokio::task::spawn_blocking(work).await.expect(ENDS)
 }
 
-/// Frees something large on another thread: that may take long, and is no work for the loop.
+/// Drops a large value on another thread, so that freeing it does not block the event loop.
 pub(super) fn free<T: Send + 'static>(large: T) {
     tokio::task::spawn_blocking(move || {
         drop(large);
@@ -293,7 +293,7 @@ pub(super) fn free<T: Send + 'static>(large: T) {
     });
 }
 
-/// Serves the rows of a snapshot that this node has announced.
+/// A request for the rows of a snapshot that this node has announced.
 pub(crate) struct Serve {
     pub peer: RaftId,
     pub position: Position,
@@ -313,7 +313,7 @@ mod tests {
     use crate::store::Store;
     use crate::transport::tests::rig::{Cluster, node};
 
-    /// A source whose rows can't be read when they are asked for the third time.
+    /// A source that fails the third chunk request.
     struct Stumbling {
         reader: Reader,
         asked: Mutex<Vec<Vec<u8>>>,
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_fetch_whose_stream_breaks_off_goes_on_behind_the_last_chunk() {
+    async fn an_interrupted_fetch_resumes_after_the_last_chunk() {
         let first = NewNode {
             name: "alpha".parse().unwrap(),
             address: "127.0.0.1:1".parse().unwrap(),

@@ -1,8 +1,7 @@
-//! The pulse of the event loop: inputs and raft's clock wake it. Neither keeps the other waiting, however much comes
-//! in.
+//! Wakes the event loop for inputs and Raft ticks. Neither starves the other, whatever the load.
 //!
-//! The clock wakes the loop only for a tick at which something is to be done. Those before are made up for then, or when an
-//! input comes: a server without work wakes for heartbeats alone.
+//! The timer fires only for a tick that has work to do. Earlier ticks are delivered with it, or when an input arrives,
+//! so an idle server wakes only for heartbeats.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,27 +12,27 @@ use tokio::time::Instant;
 
 use super::{Node, TICK};
 
-/// Raft's clock, as the loop sees it.
+/// Source of Raft ticks.
 pub(super) struct Pulse {
-    /// The last tick that was told.
+    /// Time of the last delivered tick.
     last: Instant,
-    /// The processor time of this thread at that tick.
+    /// CPU time of this thread at that tick.
     worked: Duration,
-    /// Most ticks that come at once, after a pause or where there is nothing to do.
+    /// Maximum number of ticks delivered at once, after a stall or when idle.
     most: u32,
 }
 
-/// Ticks that have passed.
+/// Ticks that have elapsed.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Due {
-    /// Those at which nothing was to be done. They come before what was heard now.
+    /// Ticks without work. They are delivered before the new inputs.
     pub idle: u32,
-    /// All others, and those of a pause. They come after it: a leader that was heard meanwhile isn't silent.
+    /// All other ticks, including those of a stall. Delivered after the inputs, so that a live leader is not timed out.
     pub others: u32,
 }
 
 impl Node {
-    /// The number of ticks until there is something to do, if nothing comes in.
+    /// Returns the number of ticks until there is work to do, assuming that no input arrives.
     pub(super) fn ticks_to_act(&self) -> usize {
         if self.reads.wait_for_a_tick() { 1 } else { self.driver.ticks_to_act() }
     }
@@ -44,13 +43,13 @@ impl Pulse {
         Self { last: Instant::now(), worked: processor_time(), most: most.into() }
     }
 
-    /// The next input, if one has come, and the ticks that are due. Waits for neither if the loop `has_more` to do, and for
-    /// no tick before the one that is so many `ahead`.
+    /// Returns the next input, if any, and the ticks that are due. Waits for an input or for `ahead` ticks, unless
+    /// `has_more` says that the loop has pending work.
     pub async fn next<T>(&mut self, inputs: &mut Receiver<T>, has_more: bool, ahead: usize) -> (Option<T>, Due) {
         let ahead = u32::try_from(ahead).unwrap_or(u32::MAX).min(self.most);
         let input = tokio::select! {
             biased;
-            // The inbox doesn't end: the loop has a sender, too.
+            // The inbox never closes, because the loop holds a sender.
             Some(input) = inputs.recv() => Some(input),
             () = tokio::time::sleep_until(self.last + TICK * ahead) => None,
             () = tokio::task::yield_now(), if has_more => None,
@@ -76,7 +75,7 @@ impl Pulse {
     }
 }
 
-/// The wall clock, as a leader stamps it into an entry.
+/// Returns the wall-clock time that a leader stamps on an entry.
 pub fn now() -> Timestamp {
     let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     Timestamp(u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX))
@@ -90,11 +89,11 @@ mod tests {
 
     use super::*;
 
-    /// Only a clock that stands still takes that long.
+    /// Reached only if the ticker is stuck.
     const MAX_WAIT: Duration = Duration::from_secs(60);
 
     #[tokio::test]
-    async fn time_goes_on_while_something_always_comes_in() {
+    async fn ticks_advance_under_continuous_input() {
         let (sender, mut inputs) = channel(4);
         let (mut pulse, begun) = (Pulse::start(6), Instant::now());
         let mut ticks = 0;
@@ -108,7 +107,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_clock_ticks_where_nothing_comes_in_and_wakes_nobody_before_there_is_something_to_do() {
+    async fn an_idle_ticker_wakes_only_when_there_is_work() {
         let (_sender, mut inputs) = channel::<()>(1);
         let (mut pulse, begun) = (Pulse::start(6), Instant::now());
         for ahead in [1, 5] {
@@ -119,7 +118,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pause_is_made_up_for_by_so_many_ticks_at_most() {
+    async fn catch_up_after_a_stall_is_bounded() {
         let (mut pulse, begun) = (Pulse::start(6), Instant::now());
         pulse.last = begun;
         let mut due = |ticks, ahead| {

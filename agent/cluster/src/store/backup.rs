@@ -1,7 +1,7 @@
-//! A backup: the rows of one checkpoint in a file, which is whole or worth nothing.
+//! The backup file format: the rows of one checkpoint. An incomplete file is unusable.
 //!
-//! The file begins with [`MAGIC`] and the format. Records follow: the source of the backup, the chunks as a snapshot
-//! has them, and a SHA-256 over the records before it. The last chunk says how many rows there are. Nothing follows.
+//! The file starts with [`MAGIC`] and the format version. Records follow: the header, the chunks in snapshot encoding,
+//! and finally a SHA-256 over the preceding records. The last chunk contains the total number of rows.
 
 use std::io::{self, Read};
 use std::ops::ControlFlow;
@@ -17,22 +17,22 @@ use super::snapshot::{Chunk, Reader};
 use super::{FORMAT, StoreError};
 
 const MAGIC: &[u8] = b"blixard backup\n";
-/// Bytes of rows in one chunk.
+/// Size of the rows in one chunk.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// The description of a backup, at its beginning.
+/// Metadata at the start of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BackupHead {
-    /// The level that an agent has to understand to restore it.
+    /// Feature level that an agent must support to restore the backup.
     pub level: Level,
-    /// The last log entry that is in it.
+    /// Last log entry included in the backup.
     pub position: Position,
-    /// The time by the clock of the node that made it.
+    /// Creation time, by the clock of the node that made the backup.
     pub taken_at: Timestamp,
     pub by: NodeName,
 }
 
-/// Why a file can't be restored.
+/// Why a backup file cannot be restored.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("cannot read it")]
@@ -49,10 +49,10 @@ pub enum BackupError {
     Newer { offset: u64 },
 }
 
-/// Makes a backup of these rows, and gives it to `put` piece by piece until that wants no more.
+/// Encodes a backup of the rows in `reader` and passes it to `put` in chunks, until `put` returns `Break`.
 ///
 /// # Errors
-/// When the store can't be read.
+/// Fails if the store cannot be read.
 pub fn write(
     reader: &Reader,
     head: &BackupHead,
@@ -82,10 +82,10 @@ pub fn write(
     Ok(())
 }
 
-/// Reads all of a backup, and returns its description. If that fails, the rows must not be used.
+/// Reads an entire backup and returns its header. On failure, the rows already delivered must be discarded.
 ///
 /// # Errors
-/// The first thing that isn't as it was written.
+/// Returns the first read, format or integrity error.
 pub fn read(
     file: impl Read,
     begin: impl FnOnce(&BackupHead),
@@ -127,7 +127,7 @@ pub fn read(
     Ok(head)
 }
 
-/// The hash of all records so far, made of their own hashes.
+/// Hash over the hashes of all records so far.
 #[derive(Default)]
 struct Digest(String);
 
@@ -156,7 +156,7 @@ struct Records<F> {
 }
 
 impl<F: Read> Records<F> {
-    /// The next `bytes` bytes, unless the file has fewer.
+    /// Reads the next `bytes` bytes, or returns `None` if the file is shorter.
     fn bytes(&mut self, bytes: usize) -> Result<Option<Vec<u8>>, BackupError> {
         let mut taken = Vec::new();
         let read = (&mut self.file).take(bytes as u64).read_to_end(&mut taken).map_err(BackupError::Read)?;
@@ -164,7 +164,7 @@ impl<F: Read> Records<F> {
         Ok((read == bytes).then_some(taken))
     }
 
-    /// The next record, and its position.
+    /// Reads the next record and returns it with its offset.
     fn record(&mut self) -> Result<(u64, Vec<u8>), BackupError> {
         let offset = self.offset;
         let head = self.bytes(record::HEAD_BYTES)?.ok_or(BackupError::CutShort)?;

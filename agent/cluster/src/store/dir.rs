@@ -1,4 +1,4 @@
-//! The place of a store's files. Tests have one that can lose what wasn't synced.
+//! File system abstraction for the store. Tests use an implementation that can lose unsynced data.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -8,53 +8,52 @@ use redb::StorageBackend;
 use redb::backends::FileBackend;
 use rustix::fs::Advice;
 
-/// The files in a home, one of each at most.
+/// The files in a [`StoreDir`]. At most one of each exists.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Name {
     Store,
-    /// A store that isn't whole yet.
+    /// A store that is still being built.
     Unfinished,
-    /// A snapshot that isn't whole yet.
+    /// A snapshot that is still being received.
     Incoming,
-    /// A snapshot that has overtaken the store.
+    /// An installed snapshot that is newer than the store.
     Snapshot,
 }
 
-/// The place of one store and of the files beside it.
+/// Location of one store and its auxiliary files.
 pub trait Home: Clone + Send + 'static {
     type File: StorageBackend;
 
-    /// Opens a file, if it is there; its bytes are read from the disk and not from a cache.
+    /// Opens a file if it exists. Its contents come from the disk, not from the page cache.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Returns the I/O error.
     fn open(&self, name: Name) -> io::Result<Option<Self::File>>;
-    /// Makes an empty file; the name must be free.
+    /// Creates an empty file, which must not exist.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Returns the I/O error.
     fn create(&self, name: Name) -> io::Result<Self::File>;
-    /// Renames a file durably, in the place of any that has the name.
+    /// Renames a file durably, replacing any existing target.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Returns the I/O error.
     fn rename(&self, from: Name, to: Name) -> io::Result<()>;
-    /// Removes a file, if it is there.
+    /// Removes a file if it exists.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Returns the I/O error.
     fn remove(&self, name: Name) -> io::Result<()>;
-    /// Makes names durable: those created, renamed and removed.
+    /// Syncs the directory, making creations, renames and removals durable.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Returns the I/O error.
     fn sync(&self) -> io::Result<()>;
-    /// The file's path, for messages.
+    /// Returns the file's path, for error messages.
     fn path(&self, name: Name) -> PathBuf;
 }
 
-/// A directory of the file system. The store has the given path, and the files beside it have the same path with
-/// endings.
+/// A [`StoreDir`] on the file system. Auxiliary files use the store's path plus a suffix.
 #[derive(Clone, Debug)]
 pub struct Beside(PathBuf);
 
@@ -72,9 +71,9 @@ impl Home for Beside {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             opened => opened?,
         };
-        // After a failed sync the system's cache may show what the disk doesn't hold.
+        // After a failed sync, the page cache may contain data that is not on disk.
         rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
-        // The file is read as a whole: better at once than page by page.
+        // The whole file will be read, so read ahead rather than page by page.
         rustix::fs::fadvise(&file, 0, None, Advice::WillNeed)?;
         backend(file).map(Some)
     }

@@ -1,27 +1,27 @@
-//! The beginning of a redb file: whether it is one at all, and whether a newer redb has written it.
+//! Inspects a redb file's header to detect foreign files and files written by a newer redb.
 //!
-//! redb reports a newer file in the same way as a damaged one, and only the damaged one is to be given up.
+//! redb reports a newer file in the same way as a corrupt one, but only a corrupt file should be discarded.
 
 use std::io;
 
 use redb::StorageBackend;
 
 const MAGIC: &[u8] = b"redb\x1a\x0a\xa9\x0d\x0a";
-/// The newest version of the layout that this redb reads; the file names one in each of its two places for a commit.
+/// Newest file format version that this redb reads. Each of the file's two commit slots stores a version.
 const NEWEST: u8 = 3;
 const VERSIONS_AT: [u64; 2] = [64, 192];
 
-/// The kind of layout of a file.
+/// Classification of a file by its header.
 pub enum Layout {
     Known,
     Newer,
-    /// It is no redb file, or damaged at its very beginning.
+    /// Not a redb file, or the header is corrupt.
     Foreign,
 }
 
 impl Layout {
     /// # Errors
-    /// The operating system's.
+    /// Returns the I/O error.
     pub fn of(file: &impl StorageBackend) -> io::Result<Self> {
         let length = file.len()?;
         let mut magic = [0; MAGIC.len()];
@@ -37,7 +37,7 @@ impl Layout {
                 file.read(at, version)?;
             }
         }
-        // A single newer version is a damaged byte.
+        // A newer version in only one slot is a corrupt byte.
         Ok(if versions.iter().all(|[version]| *version > NEWEST) { Self::Newer } else { Self::Known })
     }
 }

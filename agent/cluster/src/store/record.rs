@@ -1,11 +1,11 @@
-//! The records of a file: a length and a CRC-32C (four bytes each, little-endian), then the bytes.
+//! Record framing: a length and a CRC-32C (four bytes each, little-endian), followed by the payload.
 
-/// Bytes of a length and a checksum.
+/// Size of the length and the checksum.
 pub const HEAD_BYTES: usize = 8;
-/// More bytes than any record has: a longer one is damaged.
+/// Maximum record size. A larger length indicates corruption.
 const MAX_BYTES: u32 = 64 << 20;
 
-/// The bytes to write before this record; nothing where it is too long.
+/// Returns the header to write before `record`, or `None` if the record is too long.
 pub fn head(record: &[u8]) -> Option<[u8; HEAD_BYTES]> {
     let bytes = u32::try_from(record.len()).ok().filter(|bytes| *bytes <= MAX_BYTES)?;
     let mut head = [0; HEAD_BYTES];
@@ -21,13 +21,13 @@ pub struct Head {
 }
 
 impl Head {
-    /// Nothing where no record is that long.
+    /// Decodes a header, or returns `None` if its length exceeds the maximum.
     pub fn read(head: [u8; HEAD_BYTES]) -> Option<Self> {
         let [bytes, checksum] = [0, 4].map(|at| u32::from_le_bytes(std::array::from_fn(|byte| head[at + byte])));
         (bytes <= MAX_BYTES).then_some(Self { bytes: bytes as usize, checksum })
     }
 
-    /// Whether the record is what was written.
+    /// Returns whether `record` has this header's length and checksum.
     pub fn is_of(&self, record: &[u8]) -> bool {
         record.len() == self.bytes && crc32c::crc32c(record) == self.checksum
     }

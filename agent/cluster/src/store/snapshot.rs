@@ -1,7 +1,7 @@
-//! The rows of one checkpoint on their way from one server's store into another's, in chunks.
+//! Transfers the rows of one checkpoint between the stores of two servers, in chunks.
 //!
-//! The sender reads from one read transaction, so the store goes on meanwhile. The receiver keeps the chunks in a file of
-//! their own; once that is whole it is what the store holds, by its name, at once or not at all.
+//! The sender uses a single read transaction, so its store stays writable. The receiver spools the chunks to a separate
+//! file. Once that is complete, an atomic rename makes it the store's content.
 
 use std::ops::{Bound, Range};
 use std::path::PathBuf;
@@ -17,29 +17,29 @@ use super::dir::{Beside, Home};
 use super::spool::Writer;
 use super::{Store, StoreError, rows};
 
-/// The store as it was at one checkpoint.
+/// Read-only view of the store at one checkpoint.
 pub struct Reader {
     transaction: ReadTransaction,
     checkpoint: Checkpoint,
     path: PathBuf,
 }
 
-/// Rows that are hashed at once, in bytes. The hash depends on this number.
+/// Chunk size for hashing. Changing it changes the hash.
 const HASHED_BYTES: usize = 256 << 10;
 
-/// A row's place: its table's in [`Table::ALL`], and its key.
+/// Position of a row: the index of its table in [`Table::ALL`], and its key.
 type Place = (u8, Vec<u8>);
 
-/// A chunk, as it is read; [`Rows`] writes one.
+/// A decoded chunk. [`ChunkBuilder`] encodes one.
 #[derive(Deserialize)]
 pub(super) struct Chunk<'a> {
     #[serde(borrow)]
     pub rows: Vec<Row<'a>>,
-    /// How many rows there are in all; only in the last chunk.
+    /// Total number of rows. Set only in the last chunk.
     pub total: Option<u64>,
 }
 
-/// A row's place in two parts, and its value.
+/// Table index, key and value of a row.
 type Row<'a> = (u8, &'a [u8], &'a [u8]);
 
 impl<'a> Chunk<'a> {
@@ -64,14 +64,14 @@ impl<'a> Chunk<'a> {
     }
 }
 
-/// A chunk that is being made: its rows, encoded.
+/// Encodes rows into a chunk.
 #[derive(Default)]
 struct Rows {
     count: u64,
-    /// Bytes of keys and values.
+    /// Total size of the keys and values.
     size: usize,
     bytes: Vec<u8>,
-    /// Table of the last row, and where its key is in `bytes`.
+    /// Table of the last row, and the range of its key in `bytes`.
     last: Option<(u8, Range<usize>)>,
 }
 
@@ -88,12 +88,12 @@ impl Rows {
         self.bytes.extend_from_slice(value);
     }
 
-    /// The token for the chunk after this one.
+    /// Returns the resume token for the next chunk.
     fn next(&self) -> Option<Vec<u8>> {
         self.last.clone().map(|(table, key)| token(&(table, self.bytes[key].to_vec())))
     }
 
-    /// The whole chunk; `total` says that it is the last one.
+    /// Returns the encoded chunk. `total` marks it as the last.
     fn chunk(&self, total: Option<u64>) -> Vec<u8> {
         let mut chunk = Vec::with_capacity(self.bytes.len() + 24);
         append(&mut chunk, &self.count);
@@ -108,15 +108,15 @@ fn append(bytes: &mut Vec<u8>, value: &impl Serialize) {
     bytes.extend_from_slice(postcard::to_slice(value, &mut encoded).expect("a number has eleven bytes at most"));
 }
 
-/// The rows of one chunk.
+/// Returns the rows of one chunk.
 ///
 /// # Errors
-/// When the chunk can't be read.
+/// Fails if the chunk cannot be decoded.
 pub fn rows_of(chunk: &[u8]) -> Result<impl Iterator<Item = (Table, &[u8], &[u8])>, ChunkError> {
     Chunk::read(chunk).map(Chunk::rows)
 }
 
-/// Why a chunk can't be put into the incoming store.
+/// Why a chunk cannot be added to an incoming snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum ChunkError {
     #[error("the snapshot has a part that this agent cannot read: it was {NEWER}")]
@@ -136,21 +136,22 @@ impl Reader {
         &self.checkpoint
     }
 
-    /// The rows behind `after` (a token of [`Incoming::resume`], empty for the beginning), about `bytes` of them; and the
-    /// token to go on with, or nothing when that was the last chunk.
+    /// Returns about `bytes` of rows after the token `after`, and the next token, or `None` for the last chunk.
+    ///
+    /// `after` is empty for the first chunk, or comes from an earlier call or from [`IncomingSnapshot::resume_token`].
     ///
     /// # Errors
-    /// When the file can't be read.
+    /// Fails if the file cannot be read.
     pub fn chunk(&self, after: &[u8], bytes: usize) -> Result<(Vec<u8>, Option<Vec<u8>>), StoreError> {
         let after: Option<Place> = postcard::from_bytes(after).ok();
         self.read(after.as_ref(), bytes)
             .map_err(|source| StoreError::Read { path: self.path.clone(), source: Box::new(source) })
     }
 
-    /// A SHA-256 of all rows. Equal rows have equal hashes, in any store.
+    /// Returns a SHA-256 of all rows. Equal rows have equal hashes in any store.
     ///
     /// # Errors
-    /// When the file can't be read.
+    /// Fails if the file cannot be read.
     pub fn hash(&self) -> Result<Hash, StoreError> {
         let (mut hashes, mut after) = (String::new(), Vec::new());
         loop {
@@ -166,7 +167,7 @@ impl Reader {
     fn read(&self, after: Option<&Place>, bytes: usize) -> Result<(Vec<u8>, Option<Vec<u8>>), redb::Error> {
         let (mut chunk, mut total) = (Rows::default(), 0);
         for (number, table) in (0_u8..).zip(Table::ALL) {
-            // An older agent of the same format may not have had the table.
+            // An older agent with the same format may not have created this table.
             let opened = match self.transaction.open_table(rows(table)) {
                 Err(redb::TableError::TableDoesNotExist(_)) => continue,
                 opened => opened?,
@@ -189,7 +190,7 @@ impl Reader {
     }
 }
 
-/// A snapshot on its way in, beside the store that it is for.
+/// A snapshot being received, spooled next to its target store.
 pub struct Incoming<H: Home = Beside> {
     checkpoint: Checkpoint,
     spool: Writer<H>,
@@ -198,23 +199,23 @@ pub struct Incoming<H: Home = Beside> {
 }
 
 impl<H: Home> Incoming<H> {
-    /// An empty snapshot, in the place of any that an earlier fetch has left.
+    /// Starts an empty snapshot, replacing any file left by an earlier fetch.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on a disk error.
     pub fn begin(home: H, checkpoint: Checkpoint) -> Result<Self, StoreError> {
         Ok(Self { spool: Writer::begin(home, &checkpoint)?, checkpoint, last: None, rows: 0 })
     }
 
-    /// The position to ask for next, if the stream ends before its last chunk.
+    /// Returns the token from which to resume an interrupted stream.
     pub fn resume(&self) -> Vec<u8> {
         self.last.as_ref().map_or(Vec::new(), token)
     }
 
-    /// Adds the next chunk. Returns whether it was the last one, and all is on disk.
+    /// Adds the next chunk. Returns `true` if it was the last, in which case the snapshot is durable.
     ///
     /// # Errors
-    /// When the chunk can't be read, rows are missing, or the disk fails.
+    /// Fails if the chunk cannot be decoded, rows are missing, or the disk fails.
     pub fn put(&mut self, bytes: &[u8]) -> Result<bool, ChunkError> {
         let Chunk { rows, total } = Chunk::read(bytes)?;
         self.rows += rows.len() as u64;
@@ -231,11 +232,11 @@ impl<H: Home> Incoming<H> {
 }
 
 impl<H: Home> Store<H> {
-    /// Puts a whole snapshot in the place of this store's content, durably. The next [`Store::commit`] puts its rows
-    /// into their tables.
+    /// Durably replaces this store's content with a complete snapshot. The next [`Store::commit`] loads its rows into
+    /// the tables.
     ///
     /// # Errors
-    /// When the disk fails, the store must not be used any more.
+    /// After a disk error, the store must not be used again.
     pub fn install(&mut self, incoming: Incoming<H>) -> Result<(), StoreError> {
         self.overtaken = Some(incoming.spool.install(incoming.checkpoint)?);
         Ok(())

@@ -1,14 +1,14 @@
-//! A snapshot as it came in: a file of chunks beside the store.
+//! The spool file of a received snapshot: its chunks, stored next to the store.
 //!
 //! ```text
-//!  .incoming ── whole, on disk, and raft wants it ──▶ .snapshot ── the next checkpoint ──▶ the store
+//!  .incoming ── complete, durable, accepted by Raft ──▶ .snapshot ── next checkpoint ──▶ store
 //! ```
 //!
-//! A server needs the rows to be safe before it goes on, and not yet in their tables: filling those takes several times
-//! as long as the rows take to arrive. One that isn't newer than the store is of no use any more.
+//! A server needs the rows to be durable before it continues, but not to be in the tables: loading them takes several
+//! times as long as receiving them. A spool file that is not newer than the store is obsolete.
 //!
-//! The file: [`MAGIC`], the format, then records. The first is the checkpoint, the others are the chunks; the last of them
-//! says how many rows there are.
+//! The file contains [`MAGIC`], the format version, then records. The first record is the checkpoint and the others are
+//! the chunks. The last chunk contains the total number of rows.
 
 use std::io;
 
@@ -21,10 +21,10 @@ use super::snapshot::Chunk;
 use super::{FORMAT, StoreError, encoded};
 
 const MAGIC: &[u8] = b"blixard snapshot\n";
-/// Bytes that may wait for the disk: at the end only the last of them are left to be synced.
+/// Maximum number of unsynced bytes, which keeps the final sync short.
 const UNSYNCED_BYTES: usize = 4 << 20;
 
-/// A file that is being written.
+/// A spool file being written.
 pub(super) struct Writer<H: Home> {
     home: H,
     file: H::File,
@@ -32,14 +32,14 @@ pub(super) struct Writer<H: Home> {
     unsynced: usize,
 }
 
-/// A whole file, on disk.
+/// A complete, durable spool file.
 pub(super) struct Spool<H> {
     home: H,
     pub checkpoint: Checkpoint,
 }
 
 impl<H: Home> Writer<H> {
-    /// A file without chunks, in the place of any that an earlier snapshot has left.
+    /// Creates a file without chunks, replacing any file left by an earlier snapshot.
     pub fn begin(home: H, checkpoint: &Checkpoint) -> Result<Self, StoreError> {
         let created = home.remove(Name::Incoming).and_then(|()| home.create(Name::Incoming));
         let file = created.map_err(|source| StoreError::Create { path: home.path(Name::Incoming), source })?;
@@ -58,7 +58,7 @@ impl<H: Home> Writer<H> {
         })
     }
 
-    /// Ends the file, which is on disk when this returns.
+    /// Finishes the file and makes it durable.
     pub fn end(&mut self) -> Result<(), StoreError> {
         self.attempt(Self::sync)
     }
@@ -100,7 +100,7 @@ impl<H: Home> Writer<H> {
 }
 
 impl<H: Home> Spool<H> {
-    /// The snapshot that is newer than a store with the checkpoint `held`, if there is one.
+    /// Returns the installed snapshot if it is newer than the store's checkpoint. Removes an obsolete one.
     pub fn find(home: &H, held: &Checkpoint) -> Result<Option<Self>, StoreError> {
         let Some(mut records) = Records::open(home)? else { return Ok(None) };
         let first = records.next().unwrap_or_else(|| Err(damaged(home)))?;
@@ -113,7 +113,7 @@ impl<H: Home> Spool<H> {
         Ok(None)
     }
 
-    /// Gives every chunk, in order, to `take`.
+    /// Passes every chunk to `take`, in order.
     pub fn read(&self, mut take: impl FnMut(Chunk) -> Result<(), StoreError>) -> Result<(), StoreError> {
         let (mut rows, mut total) = (0, None);
         for record in Records::open(&self.home)?.ok_or_else(|| damaged(&self.home))?.skip(1) {
@@ -126,7 +126,7 @@ impl<H: Home> Spool<H> {
         if total == Some(rows) { Ok(()) } else { Err(damaged(&self.home)) }
     }
 
-    /// Removes the file, once the store has its rows.
+    /// Removes the file after its rows have been loaded into the store.
     pub fn remove(self) -> Result<(), StoreError> {
         let path = self.home.path(Name::Snapshot);
         self.home.remove(Name::Snapshot).map_err(|source| StoreError::Remove { path, source })
@@ -156,7 +156,7 @@ impl<H: Home> Records<H> {
         }
     }
 
-    /// The next `bytes` bytes, unless the file has fewer.
+    /// Reads the next `bytes` bytes, or returns `None` if the file is shorter.
     fn bytes(&mut self, bytes: usize) -> io::Result<Option<Vec<u8>>> {
         let end = self.at + bytes as u64;
         if end > self.length {
@@ -168,7 +168,7 @@ impl<H: Home> Records<H> {
         Ok(Some(taken))
     }
 
-    /// The next record, if its bytes are the ones that were written.
+    /// Reads the next record, or returns `None` if it is truncated or corrupt.
     fn record(&mut self) -> io::Result<Option<Vec<u8>>> {
         let head = self.bytes(record::HEAD_BYTES)?;
         let head = head.and_then(|head| Head::read(head.try_into().expect("it has so many")));
@@ -198,7 +198,7 @@ fn damaged(home: &impl Home) -> StoreError {
     StoreError::Damaged { path: home.path(Name::Snapshot), source: Box::new(source) }
 }
 
-/// The file's checksums are right, so these are the bytes that an agent has written.
+/// Returns the error for a record with a valid checksum that cannot be decoded: a newer agent wrote it.
 fn unreadable(home: &impl Home) -> StoreError {
     StoreError::Newer { path: home.path(Name::Snapshot) }
 }

@@ -1,4 +1,4 @@
-//! The directory of a log, as the log uses it. Tests have one that can lose what wasn't synced.
+//! File system abstraction for the WAL. Tests use an implementation that can lose unsynced data.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -14,48 +14,48 @@ pub trait Disk {
     type File: DiskFile;
 
     /// # Errors
-    /// The operating system's.
+    /// Returns the I/O error.
     fn names(&self) -> io::Result<Vec<String>>;
-    /// The whole file.
+    /// Reads an entire file.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Returns the I/O error.
     fn read(&self, name: &str) -> io::Result<Vec<u8>>;
-    /// Makes an empty file in the place of any that has the name.
+    /// Creates an empty file, replacing any existing one.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Returns the I/O error.
     fn create(&self, name: &str) -> io::Result<Self::File>;
     /// # Errors
-    /// The operating system's.
+    /// Returns the I/O error.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// # Errors
-    /// The operating system's.
+    /// Returns the I/O error.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Makes names durable: those created, renamed and removed.
+    /// Syncs the directory, making creations, renames and removals durable.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Returns the I/O error.
     fn sync(&self) -> io::Result<()>;
-    /// The file's path, for messages.
+    /// Returns the file's path, for error messages.
     fn path(&self, name: &str) -> PathBuf;
-    /// A number that no other segment has, so that the bytes of an old segment are never taken for those of another.
+    /// Returns a value unique to one segment, so that stale bytes from an old segment never pass as valid frames.
     fn salt(&self) -> u64;
 }
 
-/// A file that only grows.
+/// An append-only file.
 pub trait DiskFile {
     /// # Errors
-    /// The operating system's; part of the bytes may be written then.
+    /// Returns the I/O error. Some of the bytes may have been written.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
     /// Makes all bytes durable.
     ///
     /// # Errors
-    /// The operating system's; it is unknown then what the disk holds, and a second try would not tell.
+    /// Returns the I/O error. The disk's contents are then unknown, and a retry would prove nothing.
     fn sync(&mut self) -> io::Result<()>;
 }
 
-/// A directory of the file system, locked against other agents.
+/// A directory on the file system, locked against other agents.
 #[derive(Debug)]
 pub struct Directory {
     path: PathBuf,
@@ -65,7 +65,7 @@ pub struct Directory {
 
 impl Directory {
     /// # Errors
-    /// When it can't be made or read, or another process has it locked.
+    /// Fails if the directory cannot be created or read, or another process has locked it.
     pub fn open(path: &Path) -> Result<Self, LogError> {
         let path = path.to_owned();
         let open = || {
@@ -88,10 +88,10 @@ impl Directory {
 }
 
 impl Directory {
-    /// Removes the log for good.
+    /// Deletes the WAL permanently.
     ///
     /// # Errors
-    /// When the directory can't be changed.
+    /// Fails if the directory cannot be removed.
     pub fn remove(self) -> Result<(), LogError> {
         let parent = self.path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let removed = fs::remove_dir_all(&self.path).and_then(|()| File::open(parent)?.sync_all());

@@ -1,14 +1,14 @@
-//! The bytes of a segment.
+//! The on-disk format of a WAL segment.
 //!
 //! ```text
 //! header  magic[8] format:u32 sequence:u64 salt:u64 base_index:u64 base_term:u64 crc:u32          48 bytes
-//! frame   length:u32 body_crc:u32 head_crc:u32 items[length]                                      one a batch
+//! frame   length:u32 body_crc:u32 head_crc:u32 items[length]                                      one per batch
 //! item    kind:u8 length:u32 bytes[length]                                      1 entry, 2 hard state
 //! ```
 //!
-//! Numbers are little-endian. Both checksums of a frame are CRC-32C over the segment's salt, the frame's offset, and what they
-//! cover, so a frame is valid only where it was written. The head has one of its own, so that looking for a valid frame
-//! behind a damaged one is cheap at every offset.
+//! Integers are little-endian. Both frame checksums are CRC-32C over the segment's salt, the frame's offset and the
+//! covered bytes, so a frame is valid only where it was written. The frame header has its own checksum, which makes it
+//! cheap to scan every offset for a valid frame after a corrupt one.
 
 use blixard_core::driver::Position;
 use blixard_core::driver::wire::{self, DecodeError};
@@ -17,7 +17,7 @@ use raft::eraftpb::{Entry, HardState};
 pub(super) const FORMAT: u32 = 1;
 pub(super) const HEADER_BYTES: usize = 48;
 pub(super) const SUFFIX: &str = ".log";
-/// The name of a segment that isn't whole yet.
+/// File name of a segment that is still being created.
 pub(super) const UNFINISHED: &str = "unfinished";
 const MAGIC: [u8; 8] = *b"BLXDLOG\n";
 const FRAME_HEAD: usize = 12;
@@ -37,11 +37,11 @@ pub(super) fn sequence_of(file: &str) -> Option<u64> {
 pub(super) struct Header {
     pub(super) sequence: u64,
     pub(super) salt: u64,
-    /// The entry before the segment's first: at that time the log's last one, or the last one in a snapshot.
+    /// The entry before the segment's first: the last entry of the log or of a snapshot when the segment was created.
     pub(super) base: Position,
 }
 
-/// A fault of a segment.
+/// Why a segment is invalid.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Defect {
     Foreign,
@@ -89,12 +89,12 @@ impl Header {
         checked().ok_or(damaged)
     }
 
-    /// Adds a frame at the end of a segment that is all in `bytes`.
+    /// Appends a frame to `bytes`, which holds the entire segment.
     pub(super) fn append_frame(&self, bytes: &mut Vec<u8>, entries: &[Entry], hard_state: Option<&HardState>) {
         self.append_frame_at(bytes.len() as u64, bytes, entries, hard_state);
     }
 
-    /// Adds a frame that will stand at `offset` in its segment.
+    /// Encodes a frame that will be written at `offset` in its segment.
     pub(super) fn append_frame_at(
         &self,
         offset: u64,
@@ -117,7 +117,7 @@ impl Header {
         bytes[head..head + FRAME_HEAD].copy_from_slice(&[length, body_crc, head_crc].concat());
     }
 
-    /// The items of a valid frame at `offset`, and where the next one begins.
+    /// Returns the body of the valid frame at `offset`, and the offset of the next frame.
     pub(super) fn frame_at<'a>(&self, bytes: &'a [u8], offset: usize) -> Option<(&'a [u8], usize)> {
         let head = bytes.get(offset..offset.checked_add(FRAME_HEAD)?)?;
         if u32_at(head, 8)? != self.crc(offset as u64, &head[..8]) {
@@ -129,7 +129,7 @@ impl Header {
         (u32_at(head, 4)? == self.crc(offset as u64, body)).then_some((body, end))
     }
 
-    /// Whether any valid frame begins behind `offset`: then the bytes there are damaged, and no torn end.
+    /// Returns whether a valid frame starts after `offset`, which indicates corruption rather than a torn tail.
     pub(super) fn has_frame_behind(&self, bytes: &[u8], offset: usize) -> bool {
         (offset + 1..bytes.len()).any(|offset| self.frame_at(bytes, offset).is_some())
     }
@@ -140,7 +140,7 @@ impl Header {
     }
 }
 
-/// The items in a frame's body.
+/// Decodes the items in a frame's body.
 pub(super) fn items(mut body: &[u8]) -> Result<Vec<Item>, DecodeError> {
     let mut items = Vec::new();
     while !body.is_empty() {
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_those_that_the_log_gives() {
+    fn only_canonical_segment_names_are_parsed() {
         assert_eq!(sequence_of(&name(26)), Some(26));
         for file in ["1a.log", "000000000000001A.log", "notes.log", "+00000000000001a.log"] {
             assert_eq!(sequence_of(file), None, "{file}");

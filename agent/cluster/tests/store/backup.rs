@@ -1,4 +1,4 @@
-//! A backup is the rows of one checkpoint, or it is refused.
+//! Tests that a backup either yields exactly the rows of one checkpoint or is rejected.
 
 use std::ops::ControlFlow;
 
@@ -12,7 +12,7 @@ fn head() -> BackupHead {
     BackupHead { level: Level(1), position, taken_at: Timestamp(7), by: "alpha".parse().unwrap() }
 }
 
-/// A store with more rows than fit in one chunk, and its backup, piece by piece.
+/// Returns the rows of a store that spans several chunks, and the chunks of its backup.
 fn backed_up() -> (Rows, Vec<Vec<u8>>) {
     let place = Place::new();
     let mut store = place.create();
@@ -36,14 +36,14 @@ fn read(bytes: &[u8]) -> Result<Rows, BackupError> {
 }
 
 #[test]
-fn what_was_backed_up_comes_back() {
+fn a_backup_round_trips() {
     let (rows, pieces) = backed_up();
     assert!(pieces.len() > 4, "it has several chunks");
     assert_eq!(read(&pieces.concat()).unwrap(), rows);
 }
 
 #[test]
-fn a_backup_that_was_cut_short_is_refused_wherever_it_ends() {
+fn a_truncated_backup_is_rejected_at_any_length() {
     let (_, pieces) = backed_up();
     let whole = pieces.concat();
     let mut ends: Vec<usize> = (0..200).chain(whole.len() - 100..whole.len()).collect();
@@ -59,7 +59,7 @@ fn a_backup_that_was_cut_short_is_refused_wherever_it_ends() {
 }
 
 #[test]
-fn a_backup_of_which_a_byte_a_piece_or_the_end_is_another_is_refused() {
+fn a_corrupt_reordered_or_extended_backup_is_rejected() {
     let (_, pieces) = backed_up();
     let whole = pieces.concat();
     for at in (0..400).chain((400..whole.len()).step_by(4_999)).chain(whole.len() - 50..whole.len()) {
@@ -82,7 +82,7 @@ fn a_backup_of_which_a_byte_a_piece_or_the_end_is_another_is_refused() {
 }
 
 #[test]
-fn a_backup_of_a_newer_agent_and_any_other_file_are_told_apart() {
+fn a_newer_backup_is_distinguished_from_a_foreign_file() {
     let (_, pieces) = backed_up();
     let mut newer = pieces.concat();
     newer[15] = 2;

@@ -1,5 +1,5 @@
-//! A server's log and store on a disk that fails at any one write. The server says so, loses nothing, and works again
-//! once the disk does.
+//! Injects a disk error at each write of a server's WAL and store. The server must report the error, lose nothing, and
+//! recover once the disk works again.
 
 use std::ops::RangeInclusive;
 
@@ -8,9 +8,9 @@ use blixard_testkit::random::Random;
 
 use super::together::{Acknowledged, Machine, STATES, Server, founded, rows};
 
-/// The errors of a disk that is full, has an unreadable sector, is read-only, or is beyond a quota or a limit.
+/// Errors for a full disk, an I/O failure, a read-only file system, an exceeded quota and an oversized file.
 const ERRORS: [i32; 5] = [libc::ENOSPC, libc::EIO, libc::EROFS, libc::EDQUOT, libc::EFBIG];
-/// Words for a person who has to see to the disk, and those for one who has lost data.
+/// Text expected in a disk error (`FIX`), and text that would wrongly suggest data loss (`LOSS`).
 const FIX: &str = "has room";
 const LOSS: [&str; 3] = ["damaged", "restore", "not a"];
 
@@ -23,14 +23,14 @@ struct Counts {
     kept_more_than_acknowledged: u32,
 }
 
-/// Names the file and the fix, and doesn't take a disk that can't be written for one whose data is lost.
+/// Asserts that the message names the file and the fix, and does not report a write failure as data loss.
 fn says_what_to_do(told: &str, at: &str) {
     assert!(told.contains("/power/") || told.contains("state.redb"), "{at}: {told}");
     assert!(told.contains(FIX) && told.contains("os error"), "{at}: {told}");
     assert!(!LOSS.iter().any(|word| told.contains(word)), "{at}: {told}");
 }
 
-/// Starts a server, which then has the state after one of these numbers of commands; which number that is.
+/// Starts a server and returns the number of commands that its state reflects, which must be in `expected`.
 fn start(machine: &Machine, expected: RangeInclusive<u64>, at: &str) -> (Server, u64) {
     let server = machine.start().unwrap_or_else(|error| panic!("{at}: {error}"));
     let found = expected.clone().find(|number| rows(&server.state) == STATES[usize::try_from(*number).unwrap()]);
@@ -55,10 +55,10 @@ fn fail(fault: fn(i32) -> Fault, counts: &mut Counts) {
         counts.failures += 1;
         counts.of_log += u32::from(told.contains("/power/"));
         counts.of_store += u32::from(told.contains("state.redb"));
-        // It ends, and what it does then is on the same disk.
+        // The server exits. Any writes during shutdown go to the same faulty disk.
         drop(server);
         let mut random = Random::new(failing as u64);
-        // It may be started before anybody has seen to the disk.
+        // The server may be restarted before the disk is fixed.
         machine.power.fail_after(random.index(12), fault);
         if let Err(told) = machine.start() {
             says_what_to_do(&told, &at);
@@ -67,7 +67,7 @@ fn fail(fault: fn(i32) -> Fault, counts: &mut Counts) {
         machine.power.cut_after(usize::MAX);
         let (server, found) = start(&machine, acknowledged.0..=acknowledged.0 + 1, &at);
         counts.kept_more_than_acknowledged += u32::from(found > acknowledged.0);
-        // The state that the server showed is on the disk by then, not only in the system's cache.
+        // The state that the server exposed must be durable, not only in the page cache.
         drop(server);
         let machine = machine.back(&mut random);
         let (mut server, again) = start(&machine, found..=found, &at);
@@ -84,7 +84,7 @@ fn a_failing_disk_loses_nothing(fault: fn(i32) -> Fault) {
 }
 
 #[test]
-fn a_disk_that_fails_for_good_stops_the_server_and_loses_nothing() {
+fn a_permanent_disk_failure_stops_the_server_and_loses_nothing() {
     a_failing_disk_loses_nothing(Fault::Lasting);
 }
 

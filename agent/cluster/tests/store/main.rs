@@ -1,4 +1,4 @@
-//! The store on a real file, beside the log that it must not get ahead of.
+//! Tests of the store on a real file, including that it never gets ahead of the WAL.
 
 mod backup;
 mod failing;
@@ -21,12 +21,12 @@ use blixard_core::types::RaftId;
 use raft::eraftpb::HardState;
 use redb::TableDefinition;
 
-/// Histories that a test tries, each with every write that may fail: `BLIXARD_SEEDS`, or the usual number.
+/// Returns the number of seeds to run: `BLIXARD_SEEDS`, or the default. Each seed injects a fault at every write.
 fn seeds(usual: u32) -> u32 {
     std::env::var("BLIXARD_SEEDS").map_or(usual, |text| text.parse().expect("it is a number"))
 }
 
-/// The content of a store, row by row.
+/// Contents of a store as a set of rows.
 type Loaded = blixard_cluster::store::Loaded<Rows>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -55,7 +55,7 @@ impl Place {
         Store::create(&self.path()).unwrap()
     }
 
-    /// A whole store with rows, closed.
+    /// Creates, fills and closes a store, and returns its contents.
     fn fill(&self) -> Loaded {
         let mut store = self.create();
         store.set_identity(b"alpha").unwrap();
@@ -63,7 +63,7 @@ impl Place {
         store.load().unwrap()
     }
 
-    /// The store that a process leaves behind if it is killed now.
+    /// Opens a copy of the store as it would be found if the process were killed now.
     fn killed(&self) -> Store {
         let copy = self.directory.path().join("copy.redb");
         fs::copy(self.path(), &copy).unwrap();
@@ -75,14 +75,14 @@ impl Place {
     }
 }
 
-/// Where a snapshot lies that has overtaken a store.
+/// Returns the path of a store's installed snapshot.
 fn snapshot_of(store: &Path) -> PathBuf {
     let mut name = store.as_os_str().to_owned();
     name.push(".snapshot");
     PathBuf::from(name)
 }
 
-/// As a log says it that holds such a commit index.
+/// Returns the proof that a WAL with this commit index would give.
 fn committed(index: u64) -> CommitOnDisk {
     let hard_state = HardState { term: 1, vote: 1, commit: index };
     Recovered { hard_state, ..Recovered::default() }.commit()
@@ -104,7 +104,7 @@ fn row(table: Table, key: u8) -> (Table, Vec<u8>, Vec<u8>) {
     (table, vec![key], vec![key; 3])
 }
 
-/// A record of a snapshot or a backup, with the checksum that belongs to it.
+/// Frames `bytes` as a snapshot or backup record with a valid checksum.
 fn record(bytes: &[u8]) -> Vec<u8> {
     let length = u32::try_from(bytes.len()).unwrap().to_le_bytes();
     [&length[..], &crc32c::crc32c(bytes).to_le_bytes(), bytes].concat()
@@ -115,7 +115,7 @@ fn refusal(path: &Path) -> StoreError {
 }
 
 #[test]
-fn rows_the_checkpoint_and_the_identity_come_back() {
+fn rows_checkpoint_and_identity_round_trip() {
     let place = Place::new();
     let mut store = place.create();
     assert_eq!(store.load().unwrap(), Loaded::default());
@@ -137,7 +137,7 @@ fn rows_the_checkpoint_and_the_identity_come_back() {
 }
 
 #[test]
-fn a_missing_store_is_none_and_an_existing_one_is_never_created_over() {
+fn a_missing_store_is_none_and_an_existing_one_is_never_overwritten() {
     let place = Place::new();
     assert!(Store::open(&place.path()).unwrap().is_none());
     drop(place.create());
@@ -147,7 +147,7 @@ fn a_missing_store_is_none_and_an_existing_one_is_never_created_over() {
 }
 
 #[test]
-fn what_an_interrupted_creation_left_is_made_anew() {
+fn an_interrupted_creation_is_redone() {
     let place = Place::new();
     fs::write(place.directory.path().join("state.redb.unfinished"), "half of it").unwrap();
     assert!(Store::open(&place.path()).unwrap().is_none());
@@ -165,7 +165,7 @@ fn a_checkpoint_ahead_of_the_log_is_refused_and_writes_nothing() {
     assert_eq!(place.killed().checkpoint(), &at(5));
 }
 
-/// Copies what `from` holds into a new store beside the one at `path`, in chunks of `bytes`; also what passed by.
+/// Transfers `from` to an incoming snapshot at `path`, in chunks of `bytes`. Also returns the transferred rows.
 fn copied(from: &Store, path: &Path, bytes: usize) -> (Incoming, Rows) {
     let reader = from.reader().unwrap().unwrap();
     let (mut incoming, mut passed) =
@@ -182,7 +182,7 @@ fn copied(from: &Store, path: &Path, bytes: usize) -> (Incoming, Rows) {
 }
 
 #[test]
-fn a_snapshot_takes_the_stores_place_whole_and_leaves_who_the_node_is() {
+fn a_snapshot_replaces_the_store_atomically_and_keeps_the_identity() {
     let (from, to) = (Place::new(), Place::new());
     let expected = from.fill();
     let source = Store::open(&from.path()).unwrap().unwrap();
@@ -210,7 +210,7 @@ fn a_snapshot_takes_the_stores_place_whole_and_leaves_who_the_node_is() {
 }
 
 #[test]
-fn a_reader_sees_its_own_checkpoint_while_the_store_goes_on() {
+fn a_reader_is_isolated_from_later_commits() {
     let (from, to) = (Place::new(), Place::new());
     let expected = from.fill();
     let mut source = Store::open(&from.path()).unwrap().unwrap();
@@ -230,7 +230,7 @@ fn a_reader_sees_its_own_checkpoint_while_the_store_goes_on() {
 }
 
 #[test]
-fn the_hash_of_the_same_rows_is_what_every_agent_has_made_of_them() {
+fn the_row_hash_is_stable_across_releases() {
     let place = Place::new();
     let mut store = place.create();
     let rows: Vec<Change> = (0..250).map(|key| put(Table::Vms, key, 4_000)).collect();
@@ -240,7 +240,7 @@ fn the_hash_of_the_same_rows_is_what_every_agent_has_made_of_them() {
 }
 
 #[test]
-fn a_snapshot_that_lost_a_part_or_cannot_be_read_is_refused() {
+fn an_incomplete_or_undecodable_snapshot_is_rejected() {
     let (from, to) = (Place::new(), Place::new());
     from.fill();
     let source = Store::open(&from.path()).unwrap().unwrap();
@@ -294,7 +294,7 @@ fn a_store_of_another_format_is_refused_with_its_number() {
 }
 
 #[test]
-fn a_file_cut_short_is_refused_at_any_length() {
+fn a_truncated_file_is_rejected_at_any_length() {
     let place = Place::new();
     place.fill();
     let whole = fs::read(place.path()).unwrap();
@@ -306,7 +306,7 @@ fn a_file_cut_short_is_refused_at_any_length() {
 }
 
 #[test]
-fn a_flipped_byte_is_refused_or_was_in_no_use() {
+fn a_flipped_byte_is_detected_or_harmless() {
     let place = Place::new();
     let expected = place.fill();
     let whole = fs::read(place.path()).unwrap();
@@ -341,7 +341,7 @@ fn a_directory_that_cannot_be_written_is_an_error_that_names_the_store() {
 
 const ALONE: RaftId = RaftId(1);
 
-/// Applies all that the driver commits, each command as a row of its own; the rows.
+/// Applies everything that the driver commits, one row per command, and returns the rows.
 fn turns(driver: &mut Driver, log: &mut Log) -> Vec<Change> {
     let mut rows = Vec::new();
     while let Some(turn) = driver.turn() {
@@ -359,7 +359,7 @@ fn turns(driver: &mut Driver, log: &mut Log) -> Vec<Change> {
 }
 
 #[test]
-fn a_server_that_is_killed_again_and_again_goes_on_with_all_it_acknowledged() {
+fn a_repeatedly_killed_server_keeps_all_acknowledged_entries() {
     let directory = tempfile::tempdir().unwrap();
     let (logs, path) = (directory.path().join("log"), directory.path().join("state.redb"));
     drop(Store::create(&path).unwrap());

@@ -1,5 +1,5 @@
-//! A store that a snapshot has overtaken: its content at every moment from the snapshot's first byte until the rows are
-//! in their tables, also if the power goes or the disk fails.
+//! Tests of snapshot installation: the store's contents at every point from the snapshot's first byte until its rows
+//! are in the tables, including power cuts and disk errors.
 
 use std::fs;
 
@@ -16,7 +16,7 @@ use raft::eraftpb::{Entry, HardState};
 use super::pages::Place as Home;
 use super::{Loaded, Place, Rows, at, committed, copied, put, record, row, seeds, snapshot_of};
 
-/// A store that a snapshot has overtaken, closed, and what it holds by that.
+/// Returns a closed store with an installed snapshot, and its expected contents.
 fn overtaken() -> (Place, Loaded) {
     let (from, to) = (Place::new(), Place::new());
     let expected = Loaded { installed: true, identity: Some(b"beta".to_vec()), ..from.fill() };
@@ -30,7 +30,7 @@ fn overtaken() -> (Place, Loaded) {
 }
 
 #[test]
-fn a_snapshot_that_was_not_whole_counts_for_nothing_and_goes_at_the_next_start() {
+fn an_incomplete_snapshot_is_ignored_and_removed_at_startup() {
     let (place, expected) = overtaken();
     let names = ["state.redb.incoming", "state.redb.unfinished"].map(|name| place.directory.path().join(name));
     for name in &names {
@@ -42,14 +42,14 @@ fn a_snapshot_that_was_not_whole_counts_for_nothing_and_goes_at_the_next_start()
 }
 
 #[test]
-fn a_snapshot_whose_rows_are_in_their_tables_counts_for_nothing() {
+fn a_snapshot_already_loaded_into_the_tables_is_ignored() {
     let (place, _) = overtaken();
     let snapshot = fs::read(snapshot_of(&place.path())).unwrap();
     let mut store = Store::open(&place.path()).unwrap().unwrap();
     for index in [50, 51] {
         store.commit(&[], &at(index), committed(index)).unwrap();
         let expected = store.load::<Rows>().unwrap();
-        // The power went before it was removed.
+        // Simulate a power cut before the snapshot was removed.
         fs::write(snapshot_of(&place.path()), &snapshot).unwrap();
         drop(store);
         store = Store::open(&place.path()).unwrap().unwrap();
@@ -59,7 +59,7 @@ fn a_snapshot_whose_rows_are_in_their_tables_counts_for_nothing() {
 }
 
 #[test]
-fn a_snapshot_stays_where_its_rows_do_not_come_into_their_tables() {
+fn a_snapshot_is_kept_if_loading_it_into_the_tables_fails() {
     let (place, expected) = overtaken();
     let in_the_way = place.directory.path().join("state.redb.unfinished");
     fs::create_dir(&in_the_way).unwrap();
@@ -75,7 +75,7 @@ fn a_snapshot_stays_where_its_rows_do_not_come_into_their_tables() {
 }
 
 #[test]
-fn a_later_snapshot_takes_the_place_of_one_whose_rows_were_not_in_their_tables() {
+fn a_later_snapshot_replaces_one_not_yet_loaded_into_the_tables() {
     let (place, expected) = overtaken();
     let source = Place::new();
     let mut later = source.create();
@@ -88,7 +88,7 @@ fn a_later_snapshot_takes_the_place_of_one_whose_rows_were_not_in_their_tables()
 }
 
 #[test]
-fn a_snapshot_that_is_cut_short_or_altered_anywhere_is_refused() {
+fn a_truncated_or_corrupt_snapshot_is_rejected() {
     let (place, _) = overtaken();
     let snapshot = snapshot_of(&place.path());
     let whole = fs::read(&snapshot).unwrap();
@@ -110,7 +110,7 @@ fn a_snapshot_that_is_cut_short_or_altered_anywhere_is_refused() {
 }
 
 #[test]
-fn a_snapshot_of_a_newer_agent_is_refused_as_one_and_not_as_damaged() {
+fn a_snapshot_from_a_newer_agent_is_reported_as_newer_not_corrupt() {
     let (place, _) = overtaken();
     let snapshot = snapshot_of(&place.path());
     let whole = fs::read(&snapshot).unwrap();
@@ -130,7 +130,7 @@ fn a_snapshot_of_a_newer_agent_is_refused_as_one_and_not_as_damaged() {
 }
 
 #[test]
-fn a_snapshot_without_the_store_that_it_belongs_to_is_refused() {
+fn a_snapshot_without_its_store_is_rejected() {
     let (place, expected) = overtaken();
     let away = place.directory.path().join("away");
     fs::rename(place.path(), &away).unwrap();
@@ -150,7 +150,7 @@ struct Machine {
     home: Home,
 }
 
-/// A follower whose log and store are open.
+/// A follower with an open WAL and store.
 struct Follower {
     log: Log<Power>,
     store: Store<Home>,
@@ -158,15 +158,15 @@ struct Follower {
     loaded: Loaded,
 }
 
-/// How far a follower has come, each on its disk.
+/// Durable progress of a follower.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Step {
     Behind,
-    /// The snapshot is what its store holds.
+    /// The snapshot is installed in the store.
     Overtaken,
-    /// The log goes on behind it.
+    /// The WAL has entries after the snapshot.
     Acknowledged,
-    /// The rows are in their tables, with what was applied since.
+    /// The snapshot's rows and the later changes are in the tables.
     InTables,
 }
 
@@ -186,13 +186,13 @@ fn hard_state(commit: u64) -> HardState {
     HardState { term: 1, vote: 1, commit }
 }
 
-/// The rows that were applied behind the snapshot.
+/// Returns the changes applied after the snapshot.
 fn applied_since() -> Vec<Change> {
     vec![put(Table::Held, 254, 3)]
 }
 
 impl Machine {
-    /// One whose store and log end before the snapshot.
+    /// Returns a machine whose store and WAL end before the snapshot.
     fn behind() -> Self {
         let power = Power::default();
         let home = Home::new(&power);
@@ -210,7 +210,7 @@ impl Machine {
         Self { power, home }
     }
 
-    /// Opens both, as the agent does; raft takes what they hold.
+    /// Opens the WAL and the store as the agent does, and checks that Raft accepts their contents.
     fn start(&self) -> Result<Follower, String> {
         let told = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
         Store::remove_unfinished(&self.home).map_err(|error| told(&error))?;
@@ -233,7 +233,7 @@ impl Machine {
 }
 
 impl Follower {
-    /// How far it has come; all that belongs to it is there.
+    /// Returns the step that the follower has reached, and asserts that its data matches that step.
     fn step(&self, source: &Loaded, at: &str) -> Step {
         let Loaded { rows, checkpoint: held, installed, identity } = &self.loaded;
         assert_eq!(identity.as_deref(), Some(b"beta".as_slice()), "{at}");
@@ -258,7 +258,7 @@ impl Follower {
         }
     }
 
-    /// Goes on from that step to the end; `reached` is told of each that is on disk.
+    /// Runs the steps after `from`, calling `reached` as each becomes durable.
     fn go_on(&mut self, from: Step, source: &Store, mut reached: impl FnMut(Step)) -> Result<(), String> {
         let told = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
         if from < Step::Overtaken {
@@ -285,8 +285,8 @@ impl Follower {
     }
 }
 
-/// Has every write fail like that, in turn, with what `random` leaves of the disk; how often each step was found then.
-/// Every other seed has the server start before the power goes, on what the system shows.
+/// Injects `fault` at each write in turn, simulates a power cut, and counts the steps found after recovery.
+/// With odd seeds, the server also restarts before the power cut and so sees unsynced data.
 fn every_write(fault: fn(usize) -> Fault, seed: u64, found: &mut [u32; 4], failures_of_starts: &mut u32) {
     let place = Place::new();
     let expected = place.fill();
@@ -308,12 +308,12 @@ fn every_write(fault: fn(usize) -> Fault, seed: u64, found: &mut [u32; 4], failu
             machine.power.fail_after(usize::MAX, Fault::PowerCut);
             let shown = machine.start().unwrap_or_else(|error| panic!("{at}: {error}")).step(&expected, &at);
             assert!(shown >= reached, "{at}: {reached:?} was on disk, and the system shows {shown:?}");
-            // The leader may be told of it, and the log be cut behind it.
+            // The follower may report this step to the leader, which may then truncate its log.
             reached = shown;
         }
         let mut random = Random::new(seed << 20 ^ failing as u64);
         let mut machine = machine.back(&mut random);
-        // It may happen again while it starts.
+        // The fault may recur during startup.
         machine.power.fail_after(random.index(8), fault(failing));
         if machine.start().is_err() {
             *failures_of_starts += 1;
@@ -324,7 +324,7 @@ fn every_write(fault: fn(usize) -> Fault, seed: u64, found: &mut [u32; 4], failu
         let step = follower.step(&expected, &at);
         assert!(step >= reached, "{at}: {reached:?} was on disk, and it is {step:?}");
         found[step as usize] += 1;
-        // It is as good as it was.
+        // The recovered follower must work normally.
         follower.go_on(step, &source, |_| {}).unwrap_or_else(|error| panic!("{at}: {error}"));
         drop(follower);
         let end = machine.back(&mut random).start().unwrap().step(&expected, &at);
@@ -343,17 +343,17 @@ fn no_failure_loses_a_snapshot(fault: fn(usize) -> Fault) {
 }
 
 #[test]
-fn no_power_cut_loses_a_snapshot_or_what_was_acknowledged_behind_it() {
+fn no_power_cut_loses_a_snapshot_or_later_acknowledged_entries() {
     no_failure_loses_a_snapshot(|_| Fault::PowerCut);
 }
 
 #[test]
-fn no_failing_disk_loses_a_snapshot_or_what_was_acknowledged_behind_it() {
+fn no_disk_error_loses_a_snapshot_or_later_acknowledged_entries() {
     no_failure_loses_a_snapshot(|failing| Fault::Lasting([libc::ENOSPC, libc::EIO, libc::EROFS][failing % 3]));
 }
 
 #[test]
-fn a_store_that_a_start_has_found_is_there_after_a_power_cut() {
+fn a_store_found_at_startup_survives_a_power_cut() {
     let (mut failing, mut created) = (0, false);
     while !created {
         let power = Power::default();

@@ -1,4 +1,4 @@
-//! The store's files on a disk that can lose its power, together with the log's disk: they count their writes as one.
+//! Simulated store files that can lose power. They share the write counter and faults of the WAL's simulated disk.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +14,7 @@ use redb::StorageBackend;
 struct Image {
     live: Vec<u8>,
     durable: Vec<u8>,
-    /// Changes in `live` that aren't in `durable` yet, in order.
+    /// Changes in `live` that are not in `durable` yet, in order.
     unsynced: Vec<Change>,
 }
 
@@ -24,7 +24,7 @@ enum Change {
     Bytes(usize, Vec<u8>),
 }
 
-/// All clones are the same place.
+/// A simulated store directory. Clones share its files.
 #[derive(Clone)]
 pub struct Place {
     names: Arc<Mutex<Names>>,
@@ -35,7 +35,7 @@ pub struct Place {
 struct Names {
     live: BTreeMap<Name, Pages>,
     durable: BTreeMap<Name, Pages>,
-    /// Changes in `live` that aren't in `durable` yet, in order.
+    /// Changes in `live` that are not in `durable` yet, in order.
     unsynced: Vec<Naming>,
 }
 
@@ -62,8 +62,8 @@ impl Place {
         Self { names: Arc::default(), power: power.clone() }
     }
 
-    /// The files when power is back: all names that were synced and some of the others, in order; and the same of their
-    /// bytes.
+    /// Returns the directory after a power cut: all synced directory operations and a random prefix of the rest. Each
+    /// file is recovered likewise.
     pub fn back(&self, power: &Power, random: &mut Random) -> Self {
         let names = self.names.lock().unwrap();
         let mut live = names.durable.clone();
@@ -122,7 +122,7 @@ impl Home for Place {
     }
 }
 
-/// All clones are the same file.
+/// A simulated file. Clones share its contents.
 #[derive(Clone)]
 pub struct Pages {
     image: Arc<Mutex<Image>>,
@@ -138,7 +138,7 @@ impl Pages {
         self.image.lock().unwrap()
     }
 
-    /// The file when power is back: all that was synced, and of the rest any sectors in any order.
+    /// Returns the file after a power cut: all synced data, plus an arbitrary subset of the unsynced sectors.
     pub fn back(&self, power: &Power, random: &mut Random) -> Self {
         let image = self.image();
         let mut bytes = image.durable.clone();
@@ -187,7 +187,7 @@ impl StorageBackend for Pages {
         let mut image = self.image();
         let len = usize::try_from(len).unwrap();
         let spent = self.power.spend();
-        // A system that goes on says what it hasn't done, and hasn't done it.
+        // An operation that fails with an OS error, unlike one hit by a power cut, has no effect.
         if !spent.as_ref().is_err_and(|error| error.raw_os_error().is_some()) {
             image.unsynced.push(Change::Length(len));
             image.live.resize(len, 0);
@@ -207,7 +207,7 @@ impl StorageBackend for Pages {
         let mut image = self.image();
         let from = usize::try_from(offset).unwrap();
         let spent = self.power.spend();
-        // When the power goes here, what it leaves of the bytes is for `back` to say; a full disk takes a part.
+        // After a power cut here, recovery decides which bytes survive. A full disk writes only part of the data.
         let is_full = spent.as_ref().is_err_and(|error| error.raw_os_error().is_some());
         let data = if is_full { &data[..data.len() / 2] } else { data };
         image.unsynced.push(Change::Bytes(from, data.to_vec()));

@@ -1,5 +1,5 @@
-//! A server's log and store that lose their power together, at any moment: acknowledged entries are there, and the two
-//! files fit each other.
+//! Cuts power to a server's WAL and store at every write. Acknowledged entries must survive, and the WAL and the store
+//! must stay consistent with each other.
 
 use std::sync::LazyLock;
 
@@ -17,9 +17,9 @@ use super::pages::Place;
 use super::seeds;
 
 const SERVER: RaftId = RaftId(1);
-/// Small, so that segments come and go.
+/// Segment size, small enough that segments are created and removed during a test.
 const SEGMENT: u64 = 1_500;
-/// Commands that each history has, apart from the first.
+/// Number of commands in each run, excluding the bootstrap command.
 const COMMANDS: u64 = 40;
 const CHECKPOINT_EVERY: u64 = 5;
 
@@ -29,7 +29,7 @@ pub struct Machine {
     place: Place,
 }
 
-/// One run of a server that is a cluster by itself, without its threads.
+/// A single-server cluster, driven synchronously without threads.
 pub struct Server {
     driver: Driver,
     log: Log<Power>,
@@ -40,7 +40,7 @@ pub struct Server {
     checkpointed: u64,
 }
 
-/// The clients' knowledge: how many commands were answered.
+/// Number of commands acknowledged to clients.
 #[derive(Default, Clone, Copy, Debug)]
 pub struct Acknowledged(pub u64);
 
@@ -58,7 +58,7 @@ impl Machine {
         Self { power, place }
     }
 
-    /// Starts the server, as the agent does.
+    /// Starts the server as the agent does.
     pub fn start(&self) -> Result<Server, String> {
         let (mut log, mut replay) = Log::open_on(self.power.clone(), SEGMENT).map_err(told)?;
         let store = Store::open_in(self.place.clone()).map_err(told)?.expect("it was created");
@@ -113,7 +113,7 @@ impl Server {
         }
     }
 
-    /// Returns once the command is applied.
+    /// Proposes a command and waits until it is applied.
     fn propose(&mut self, number: u64) -> Result<(), String> {
         let at = self.driver.propose(command(number).encode()).map_err(told)?;
         self.turns()?;
@@ -129,7 +129,7 @@ impl Server {
         let _ = self.driver.persisted(durable);
         let mut changes = std::mem::take(&mut self.pending);
         changes.push(self.state.sessions_row());
-        // The last change of a row is the one that counts.
+        // Keep only the last change of each row.
         changes.reverse();
         changes.sort_by(|one, other| (one.table, &one.key).cmp(&(other.table, &other.key)));
         changes.dedup_by(|later, first| (later.table, &later.key) == (first.table, &first.key));
@@ -139,7 +139,7 @@ impl Server {
         self.log.release_before(needed).map_err(told)
     }
 
-    /// Goes on with the history from this command until the power goes.
+    /// Runs the commands from number `from` to the end, or until a write fails.
     pub fn work(&mut self, from: u64, acknowledged: &mut Acknowledged) -> Result<(), String> {
         for number in from..=COMMANDS {
             self.propose(number)?;
@@ -153,7 +153,7 @@ fn told(error: impl std::error::Error + 'static) -> String {
     blixard_sys::error_chain(&error)
 }
 
-/// The commands of every history, in order; the first founds the cluster.
+/// Returns the command with this number. Command 0 bootstraps the cluster.
 fn command(number: u64) -> Entry {
     let command = match number {
         0 => Command::Found {
@@ -190,13 +190,13 @@ fn command(number: u64) -> Entry {
     Entry { at: Timestamp(number), decided_in, request: None, command }
 }
 
-/// A state's rows. Of what has happened only how much: which entry did it depends on how often a leader has begun.
+/// Returns a state's rows without the event values, whose log indexes depend on the number of elections.
 pub fn rows(state: &State) -> Vec<Change> {
     let row = |row: Change| if row.table == Table::Events { Change { value: None, ..row } } else { row };
     state.all_rows().into_iter().map(row).collect()
 }
 
-/// The state after each command, as its rows.
+/// Rows of the state after each command.
 pub static STATES: LazyLock<Vec<Vec<Change>>> = LazyLock::new(|| {
     let mut state = State::default();
     let after = |number| {
@@ -206,7 +206,7 @@ pub static STATES: LazyLock<Vec<Vec<Change>>> = LazyLock::new(|| {
     (0..=COMMANDS).map(after).collect()
 });
 
-/// A server that was founded, and how many writes that took.
+/// Returns a bootstrapped server and its machine.
 pub fn founded() -> (Machine, Server) {
     let machine = Machine::new();
     let mut server = machine.start().unwrap();
@@ -222,7 +222,7 @@ struct Counts {
     tried_from_a_checkpoint: u32,
 }
 
-/// Cuts the power at every `step`-th write of the history, beginning with `first`.
+/// Cuts the power at every `step`-th write, starting with `first`.
 fn cut(first: usize, step: usize, seed: u64, counts: &mut Counts) {
     let (machine, mut server) = founded();
     let before = machine.power.writes();
@@ -238,7 +238,7 @@ fn cut(first: usize, step: usize, seed: u64, counts: &mut Counts) {
         drop(server);
         let mut random = Random::new(seed ^ (cut as u64) << 20);
         let mut machine = machine.back(&mut random);
-        // The power may go again while it starts.
+        // The power may fail again during startup.
         machine.power.cut_after(random.index(40));
         let again = machine.start().err();
         counts.cuts_while_it_starts += u32::from(again.is_some());
@@ -250,7 +250,7 @@ fn cut(first: usize, step: usize, seed: u64, counts: &mut Counts) {
         counts.cuts += 1;
         counts.kept_more_than_acknowledged += u32::from(found > acknowledged.0);
         counts.tried_from_a_checkpoint += u32::from(server.checkpointed > 0);
-        // It is as good as it was.
+        // The recovered server must work normally.
         server.work(found + 1, &mut acknowledged).unwrap_or_else(|error| panic!("{at}: {error}"));
         assert_eq!(Some(&rows(&server.state)), STATES.last(), "{at}");
     }
@@ -268,7 +268,7 @@ fn no_cut_loses_what_was_acknowledged(first: usize) {
     assert!(counts.tried_from_a_checkpoint > 50 * seeds, "{counts:?}");
 }
 
-/// Tests that share the cuts, so that they run side by side.
+/// Number of tests that share the cuts, so that they run in parallel.
 const PARTS: usize = 2;
 
 #[test]

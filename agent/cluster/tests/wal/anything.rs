@@ -1,4 +1,4 @@
-//! Segments with any content at all: one that opens is a log, and the rest is refused.
+//! Randomised tests with arbitrary segment contents: the WAL either opens as a valid log or is rejected.
 
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
@@ -29,7 +29,7 @@ fn put(disk: &Power, sequence: u64, bytes: &[u8]) {
     disk.create(&format!("{sequence:016x}.log")).unwrap().append(bytes).unwrap();
 }
 
-/// Opens what is there; what opens can be opened again, and is the same then.
+/// Opens the WAL. If that succeeds, asserts that it has no gaps and that reopening gives the same contents.
 fn opened(disk: &Power) -> Option<(Log<Power>, Replay)> {
     let (log, replay) = Log::open_on(disk.clone(), SEGMENT_BYTES).ok()?;
     let mut before = replay.base;
@@ -44,7 +44,7 @@ fn opened(disk: &Power) -> Option<(Log<Power>, Replay)> {
 }
 
 #[test]
-fn a_log_that_is_damaged_anywhere_gives_what_was_written_or_nothing() {
+fn a_corrupt_wal_yields_only_written_entries_or_is_rejected() {
     try_all(|random| {
         let disk = Power::default();
         let (mut log, _) = Log::open_on(disk.clone(), SEGMENT_BYTES).unwrap();
@@ -84,7 +84,7 @@ fn a_log_that_is_damaged_anywhere_gives_what_was_written_or_nothing() {
     });
 }
 
-/// A segment whose checksums are right, whatever is in its frames.
+/// Builds a segment with valid checksums around arbitrary frames.
 fn sealed(sequence: u64, base: Position, frames: &[Vec<u8>]) -> Vec<u8> {
     const SALT: u64 = 7;
     let mut bytes = b"BLXDLOG\n\x01\0\0\0".to_vec();
@@ -102,7 +102,7 @@ fn sealed(sequence: u64, base: Position, frames: &[Vec<u8>]) -> Vec<u8> {
     bytes
 }
 
-/// A number that is near another one, or at an end of what there is.
+/// Returns a number close to `near`, or a boundary value.
 fn number(random: &mut Random, near: u64) -> u64 {
     match random.index(8) {
         0..=3 => near.saturating_add(random.index(3) as u64),
@@ -139,7 +139,7 @@ fn item(random: &mut Random, last: &mut u64) -> Vec<u8> {
 }
 
 #[test]
-fn whatever_a_log_says_under_right_checksums_stops_nothing() {
+fn arbitrary_contents_with_valid_checksums_never_panic() {
     let (mut opens, mut starts) = (0, 0);
     for case in 0..CASES {
         let mut random = Random::new(case);

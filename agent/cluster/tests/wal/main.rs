@@ -1,4 +1,4 @@
-//! The raft log on a real directory, and on a disk that loses its power.
+//! Tests of the WAL on a real directory and on a simulated disk that loses power.
 
 mod anything;
 
@@ -36,7 +36,7 @@ fn segment(dir: &Path, sequence: u64) -> PathBuf {
     dir.join(format!("{sequence:016x}.log"))
 }
 
-/// A log of three segments with entries 1 to 30, in batches of one.
+/// Writes entries 1 to 30, one per batch, which fill three segments.
 fn three_segments(dir: &Path) {
     let (mut log, _) = Log::open_on(Directory::open(dir).unwrap(), 2_000).unwrap();
     for index in 1..=30 {
@@ -48,7 +48,7 @@ fn three_segments(dir: &Path) {
 }
 
 #[test]
-fn what_was_written_is_there_when_the_log_opens_again() {
+fn written_entries_survive_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("raft/log");
     let (mut log, replay) = Log::open(&path).unwrap();
@@ -69,7 +69,7 @@ fn a_restart_forgets_all_entries_and_keeps_the_hard_state() {
     let dir = tempfile::tempdir().unwrap();
     three_segments(dir.path());
     let (mut log, _) = Log::open(dir.path()).unwrap();
-    // Behind the log's end, and within it: there its entries are of a leader that lost.
+    // One base past the end of the log, and one inside it, where the entries are from a deposed leader.
     for base in [Position { index: 900, term: 4 }, Position { index: 700, term: 5 }] {
         log.restart(base, &hard_state(6, base.index)).unwrap();
         log.write(&entries(base.index + 1..=base.index + 2, 6), None).unwrap();
@@ -83,7 +83,7 @@ fn a_restart_forgets_all_entries_and_keeps_the_hard_state() {
 }
 
 #[test]
-fn a_log_catches_up_with_the_snapshot_that_the_store_holds() {
+fn the_wal_restarts_after_a_snapshot_installed_in_the_store() {
     let dir = tempfile::tempdir().unwrap();
     three_segments(dir.path());
     let (mut log, mut replay) = Log::open(dir.path()).unwrap();
@@ -102,7 +102,7 @@ fn a_log_catches_up_with_the_snapshot_that_the_store_holds() {
 }
 
 #[test]
-fn released_segments_go_and_the_rest_keeps_its_place_and_hard_state() {
+fn releasing_segments_keeps_later_entries_and_the_hard_state() {
     let dir = tempfile::tempdir().unwrap();
     three_segments(dir.path());
     let (mut log, _) = Log::open(dir.path()).unwrap();
@@ -118,7 +118,7 @@ fn released_segments_go_and_the_rest_keeps_its_place_and_hard_state() {
 }
 
 #[test]
-fn a_torn_end_is_cut_and_written_over() {
+fn a_torn_tail_is_truncated_and_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     three_segments(dir.path());
     let last = segment(dir.path(), 3);
@@ -137,7 +137,7 @@ fn a_torn_end_is_cut_and_written_over() {
 }
 
 #[test]
-fn damage_before_valid_records_is_refused_with_file_and_offset() {
+fn corruption_before_valid_records_is_reported_with_file_and_offset() {
     for sequence in 1..=3 {
         let dir = tempfile::tempdir().unwrap();
         three_segments(dir.path());
@@ -155,7 +155,7 @@ fn damage_before_valid_records_is_refused_with_file_and_offset() {
 }
 
 #[test]
-fn a_torn_end_of_a_segment_that_is_not_the_last_is_damage() {
+fn a_torn_tail_in_an_earlier_segment_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
     three_segments(dir.path());
     let path = segment(dir.path(), 2);
@@ -167,7 +167,7 @@ fn a_torn_end_of_a_segment_that_is_not_the_last_is_damage() {
 }
 
 #[test]
-fn foreign_newer_and_headless_files_are_told_apart() {
+fn foreign_newer_and_headerless_files_are_distinguished() {
     let dir = tempfile::tempdir().unwrap();
     three_segments(dir.path());
     let path = segment(dir.path(), 3);
@@ -188,7 +188,7 @@ fn foreign_newer_and_headless_files_are_told_apart() {
 }
 
 #[test]
-fn a_segment_under_another_ones_name_is_damage() {
+fn a_segment_with_the_wrong_file_name_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
     three_segments(dir.path());
     fs::copy(segment(dir.path(), 2), segment(dir.path(), 3)).unwrap();
@@ -214,7 +214,7 @@ fn a_file_where_the_directory_should_be_is_an_error_that_names_it() {
 }
 
 #[test]
-fn after_a_failed_write_nothing_is_written_any_more() {
+fn all_writes_are_rejected_after_a_failed_write() {
     let power = Power::default();
     let (mut log, _) = Log::open_on(power.clone(), 1_000).unwrap();
     log.write(&entries(1..=1, 1), Some(&hard_state(1, 0))).unwrap();
@@ -225,7 +225,7 @@ fn after_a_failed_write_nothing_is_written_any_more() {
 }
 
 #[test]
-fn a_full_disk_is_named_wherever_a_segment_meets_it_and_nothing_is_lost_by_it() {
+fn a_full_disk_at_any_write_is_reported_and_loses_nothing() {
     let mut met = 0;
     for failing in 0.. {
         let power = Power::default();
@@ -235,7 +235,7 @@ fn a_full_disk_is_named_wherever_a_segment_meets_it_and_nothing_is_lost_by_it() 
         let Some((refused, error)) = refused else { break };
         let told = blixard_sys::error_chain(&error);
         assert!(told.contains("/power/") && told.contains("has room") && told.contains("No space left"), "{told}");
-        // It can't be opened either before there is room, since it is written anew.
+        // Opening also fails until there is free space, because it rewrites the last segment.
         drop(log);
         let error = Log::open_on(power.clone(), 500).err().expect("the disk is still full");
         assert!(matches!(error, LogError::WriteSegment { .. }), "{error}");
@@ -249,7 +249,7 @@ fn a_full_disk_is_named_wherever_a_segment_meets_it_and_nothing_is_lost_by_it() 
     assert!(met > 50, "{met}");
 }
 
-/// The expected content of a log, up to the last acknowledged write or up to the last one asked for.
+/// Expected contents of the WAL, up to the last acknowledged or the last attempted write.
 #[derive(Clone, Default, Debug, PartialEq)]
 struct Model {
     entries: Vec<Entry>,
@@ -279,7 +279,8 @@ impl Model {
     }
 }
 
-/// Writes, overwrites, commits and releases as the seed has it, until the power goes; what was acknowledged, what was asked.
+/// Randomly appends, overwrites, commits and releases until a write fails. `model` tracks the acknowledged writes; the
+/// error also includes the attempted write.
 fn work(log: &mut Log<Power>, model: &mut Model, random: &mut Random, steps: usize) -> Result<(), Model> {
     for _ in 0..steps {
         let last = model.entries.len() as u64;
@@ -296,7 +297,7 @@ fn work(log: &mut Log<Power>, model: &mut Model, random: &mut Random, steps: usi
                 log.release_before(commit.max(1))
             }
             2 => {
-                // A new term, whose leader overwrites some of what isn't committed.
+                // A new term, whose leader overwrites some uncommitted entries.
                 let first = commit + 1 + random.index(usize::try_from(last - commit).unwrap() + 1) as u64;
                 let batch = entries(first..=first + random.index(4) as u64, term + 1);
                 asked.write(&batch, Some(&hard_state(term + 1, commit)));
@@ -334,7 +335,7 @@ fn no_power_cut_loses_what_was_acknowledged() {
             let asked = work(&mut log, &mut model, &mut Random::new(seed), 120).unwrap_err();
             let mut random = Random::new(seed ^ (cut as u64) << 20);
             let mut disk = power.back(&mut random);
-            // The power may go again while the log opens.
+            // The power may fail again while the WAL is being opened.
             disk.cut_after(random.index(8));
             if Log::open_on(disk.clone(), 1_500).is_err() {
                 disk = disk.back(&mut random);
