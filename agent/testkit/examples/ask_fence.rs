@@ -1,6 +1,6 @@
-//! Asks a host's fence as the agent does, in JSON: `ask_fence /run/blixard/fence.sock '"Status"'`.
+//! Sends a JSON request to a host's fence, as the agent does: `ask_fence /run/blixard/fence.sock '"Status"'`.
 //!
-//! `tests/scenarios/failover/the_fence_needs_nobody` uses it in the place of an agent.
+//! `tests/scenarios/failover/the_fence_needs_nobody` uses it in place of an agent.
 
 use std::error::Error;
 use std::path::Path;

@@ -1,10 +1,10 @@
-//! Has a VM of this host started again and again, and prints how long each start took, in milliseconds, from before the cluster
-//! was asked until systemd called the unit active:
+//! Starts a VM on this host repeatedly and prints each start's latency in milliseconds, from the request to the
+//! cluster until systemd reports the unit as active:
 //!
-//! * `ask_start blixard INSTANCE TIMES`: the agent of this host is told that the VM is to run, by one call.
-//! * `ask_start etcd INSTANCE TIMES ENDPOINT`: a put to that member of etcd, then `systemctl start` of the same unit.
+//! * `ask_start blixard INSTANCE TIMES`: starts the VM with one call to this host's agent.
+//! * `ask_start etcd INSTANCE TIMES ENDPOINT`: a put to that etcd member, then `systemctl start` of the same unit.
 //!
-//! For a host that runs a manual VM: see `tests/measure/asked.py`.
+//! Requires a host that runs a VM with manual failover. See `tests/measure/asked.py`.
 
 use std::error::Error;
 use std::path::Path;
@@ -31,7 +31,7 @@ const INTERFACE: &str = "org.freedesktop.systemd1.Manager";
 
 type Done<T = ()> = Result<T, Box<dyn Error>>;
 
-/// Whom to ask, by a connection that is open.
+/// An open connection to the system under test.
 enum Asked {
     Blixard(Client),
     Etcd(Channel),
@@ -74,11 +74,11 @@ impl Asked {
         }
     }
 
-    /// Until nothing is left of it that the next start would wait for.
+    /// Stops the VM and waits until nothing remains that would delay the next start.
     async fn stop(&mut self, instance: &InstanceId, unit: &str) -> Done {
         match self {
             Self::Blixard(client) => {
-                // Before the cluster has heard of the last start, what it says is of the stop before that.
+                // Until the cluster has learned of the last start, its status still reflects the previous stop.
                 await_state(client, instance, "running").await?;
                 set_running(client, instance, false).await?;
                 await_state(client, instance, "stopped").await
@@ -104,8 +104,8 @@ async fn await_state(client: &mut Client, instance: &InstanceId, state: &str) ->
     Err("the agent has ended".into())
 }
 
-/// The unit's jobs that end from now on. On both sides it is systemd that tells: a stream of statuses would keep the agent busy
-/// while the unit starts.
+/// Subscribes to the unit's completed jobs. Both variants use systemd's signal, because a status stream would keep the
+/// agent busy while the unit starts.
 async fn ended_jobs(bus: &Connection, unit: &str) -> Done<MessageStream> {
     let rule = MatchRule::builder().msg_type(Type::Signal).sender(SYSTEMD).path(PATH).interface(INTERFACE);
     let rule = rule.member("JobRemoved").arg(2, unit).build()?.into_owned();
@@ -132,7 +132,7 @@ fn systemctl(verb: &str, unit: &str) -> Done {
     if ended.success() { Ok(()) } else { Err(format!("{unit} does not {verb}").into()) }
 }
 
-/// On the monotonic clock.
+/// Returns the monotonic time at which the unit became active.
 fn active_since(unit: &str) -> Done<Duration> {
     let show = ["show", "--property=ActiveEnterTimestampMonotonic", "--value", unit];
     let output = Command::new("systemctl").args(show).output()?;

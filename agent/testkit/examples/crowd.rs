@@ -1,6 +1,6 @@
-//! Whole agents in one process, with units that are made up: a cluster of hundreds of hosts on one machine.
+//! Runs complete agents with fake units in one process, for scale tests with hundreds of hosts on one machine.
 //!
-//! Each line of standard input names the configuration of one more agent. All end with the input.
+//! Each line of standard input is the path of one agent's configuration. All agents exit at the end of the input.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let (config, units) = (Config::load(Path::new(&line?))?, FakeUnits::default());
         runtime.spawn(async move {
             let (_tell, mut told) = mpsc::channel(1);
-            // The servers share their processors with all other hosts.
+            // Use a long election timeout, because the servers share their CPUs with all other hosts.
             let traits = Traits { election_ticks: 200, ..Traits::default() };
             let connect = move |_| std::future::ready(Ok(units.clone()));
             if let Err(error) = agent::serve(config, traits, connect, &mut told).await {

@@ -1,7 +1,7 @@
-//! Starts and stops a VM as the agent does, and by `systemctl`, in turn; prints how long each start took until systemd called the
-//! unit active, in milliseconds: `start_vm CONFIG INSTANCE RUNNER TIMES`.
+//! Starts and stops a VM, alternately as the agent does and with `systemctl`, and prints the milliseconds until systemd
+//! reports the unit as active: `start_vm CONFIG INSTANCE RUNNER TIMES`.
 //!
-//! For a host whose agent is stopped, and whose fence waits to be armed: see `tests/measure/start.py`.
+//! Requires a host whose agent is stopped and whose fence is waiting to be armed. See `tests/measure/start.py`.
 
 use std::error::Error;
 use std::path::Path;
@@ -36,7 +36,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     for _ in 0..times.parse()? {
         for side in ["agent", "systemctl"] {
             tell(&run_dir, Request::Renewed { epoch: EPOCH, sent: boot_time::now() }).await?;
-            // A VM that was stopped never starts again under the same generation.
+            // A stopped VM never restarts with the same generation.
             vm.generation = Generation(vm.generation.0 + 1);
             let begun = if side == "agent" {
                 let begun = clock_gettime(ClockId::Monotonic);
@@ -58,14 +58,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// On the monotonic clock.
+/// Returns the monotonic time at which the unit became active.
 fn active_since(unit: &str) -> Result<Duration, Box<dyn Error>> {
     let show = ["show", "--property=ActiveEnterTimestampMonotonic", "--value", unit];
     let output = Command::new("systemctl").args(show).output()?;
     Ok(Duration::from_micros(String::from_utf8(output.stdout)?.trim().parse()?))
 }
 
-/// Arms the fence of the host, for as long as the longest lease.
+/// Arms the host's fence with the longest lease.
 async fn arm(run_dir: &Path) -> Result<(), Box<dyn Error>> {
     match ask_fence(run_dir, Request::Status).await? {
         Reply::Status(Status { stage: Stage::Idle { nonce }, .. }) => {

@@ -1,12 +1,12 @@
-//! Addresses for servers on this machine.
+//! Loopback addresses for test servers.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU16, Ordering};
 
-/// A port on the loopback address of this process, which no other test has, and which no client is given while its server
-/// is away.
+/// Returns a free port on this process's own loopback address. No other test uses it, and the kernel does not assign it
+/// to a client while the server is down.
 pub fn free_address() -> SocketAddr {
-    // Below 32768, where Linux takes the ports of clients from.
+    // Below 32768, where Linux's ephemeral port range starts.
     static NEXT: AtomicU16 = AtomicU16::new(20_000);
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     loop {

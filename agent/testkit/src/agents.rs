@@ -1,4 +1,4 @@
-//! Whole agents in one process: real log, store, TLS and API socket; only the units are made up.
+//! Complete in-process agents with a real WAL, store, TLS and API socket. Only the units are fake.
 
 use std::fs::{File, TryLockError};
 use std::net::SocketAddr;
@@ -18,11 +18,11 @@ pub use crate::address::free_address;
 use crate::client::Client;
 pub use crate::fake_units::FakeUnits;
 
-/// Longest that anything is waited for: far more than it takes, for a machine with much else to do.
+/// Timeout for every wait. Generous, to allow for a heavily loaded machine.
 const MAX_WAIT: Duration = Duration::from_secs(90);
 const POLL: Duration = Duration::from_millis(20);
 
-/// Looks until it sees what it looks for; panics with the last thing seen when that takes too long.
+/// Polls until the closure succeeds. On timeout, panics with the last value seen.
 pub async fn wait_for<T>(what: &str, mut look: impl AsyncFnMut() -> Result<T, String>) -> T {
     let begin = Instant::now();
     let mut polls = tokio::time::interval(POLL);
@@ -35,7 +35,7 @@ pub async fn wait_for<T>(what: &str, mut look: impl AsyncFnMut() -> Result<T, St
     }
 }
 
-/// One host: what its agent is configured with, its disk, and its units, which outlive the agent.
+/// A test host: its agent's configuration, its disk, and its units, which outlive the agent.
 pub struct Host {
     pub name: &'static str,
     pub dir: tempfile::TempDir,
@@ -44,9 +44,9 @@ pub struct Host {
     pub servers: Vec<String>,
     pub secret: &'static str,
     pub next_secret: Option<&'static str>,
-    /// The join token of a host without the secret.
+    /// Join token, for a host without the cluster secret.
     pub token: Option<String>,
-    /// The same: a private key of its own, and by what it knows the cluster.
+    /// Private host key and `cluster.authority`, for a host that joins with a declared key.
     pub key: Option<(String, String)>,
     pub zone: &'static str,
     pub role: &'static str,
@@ -54,14 +54,14 @@ pub struct Host {
     pub authority: bool,
     /// `cluster.raise_level_after_seconds`
     pub level_after: u32,
-    /// Further tables of the configuration.
+    /// Additional TOML tables for the configuration.
     pub tables: String,
     pub traits: Traits,
     pub units: FakeUnits,
 }
 
 impl Host {
-    /// Hosts that list each other, in this order; nothing is on their disks.
+    /// Returns uninitialised hosts that list each other as servers, in this order.
     pub fn blank<const N: usize>(names: [&'static str; N]) -> [Self; N] {
         let addresses = names.map(|_| free_address());
         let servers: Vec<String> = names.iter().zip(addresses).map(|(name, at)| format!("{name}@{at}")).collect();
@@ -86,7 +86,7 @@ impl Host {
         })
     }
 
-    /// The file that this host carries; one that isn't there isn't configured.
+    /// Returns the path of this host's manifest. It is configured only if the file exists.
     pub fn manifest(&self) -> PathBuf {
         self.dir.path().join("manifest.json")
     }
@@ -95,7 +95,7 @@ impl Host {
         Api { socket: self.dir.path().join("run/api.sock") }
     }
 
-    /// Written to its place, too.
+    /// Writes the configuration file and loads it.
     pub fn config(&self) -> Config {
         let dir = self.dir.path().display();
         let Self { name, address, servers, zone, role, cpus, authority, level_after, tables, .. } = self;
@@ -143,16 +143,16 @@ impl Host {
     }
 }
 
-/// An agent that runs until it is told to stop, or the test ends.
+/// An agent that runs until it is stopped or the test ends.
 pub struct Agent {
     tell: mpsc::Sender<Told>,
     running: JoinHandle<Result<(), AgentError>>,
     api: Api,
-    /// Where its log and store are.
+    /// Directory of the WAL and the store.
     data: PathBuf,
 }
 
-/// The socket of an agent's API.
+/// An agent's API socket.
 pub struct Api {
     socket: PathBuf,
 }
@@ -162,7 +162,7 @@ impl Agent {
         self.tell.send(told).await.expect("the agent runs");
     }
 
-    /// Returns once it has ended, and with what; another one can have its files by then.
+    /// Waits until the agent has exited and released its files, and returns its result.
     pub async fn ended(self) -> Result<(), String> {
         let Self { running, data, .. } = self;
         let ended = tokio::time::timeout(MAX_WAIT, running).await.expect("the agent ends in time");
@@ -172,14 +172,14 @@ impl Agent {
             Err(AgentError::OpenLog(LogError::Locked { .. }) | AgentError::OpenStore(StoreError::Locked { .. }))
         );
         if has_files {
-            // Where it couldn't go on, a thread may still write: a process would end with it.
+            // After a fatal error, a thread may still be writing. A real process exit would stop it.
             let are_free = || ["log/lock", "state.redb"].iter().try_for_each(|name| is_free(&data.join(name)));
             wait_for("its files to be free", async || are_free()).await;
         }
         ended.map_err(|error| blixard_sys::error_chain(&error))
     }
 
-    /// Has it end, unless it has by itself, and returns how it did.
+    /// Stops the agent, unless it has already exited, and returns its result.
     pub async fn end(self) -> Result<(), String> {
         let _ = self.tell.send(Told::Stop).await;
         self.ended().await
@@ -190,7 +190,7 @@ impl Agent {
     }
 }
 
-/// Whether nobody has a lock on this file, if there is one.
+/// Fails if the file exists and is locked.
 fn is_free(path: &Path) -> Result<(), String> {
     match File::open(path).map(|file| file.try_lock()) {
         Ok(Err(TryLockError::WouldBlock)) => Err(format!("{} is locked", path.display())),
@@ -207,7 +207,7 @@ impl Deref for Agent {
 }
 
 impl Api {
-    /// A client of its API socket, as soon as that is there.
+    /// Waits for the API socket and returns a client.
     pub async fn client(&self) -> Client {
         wait_for("the API socket", async || {
             crate::client::connect(&self.socket).await.map_err(|error| blixard_sys::error_chain(&error))
@@ -215,7 +215,7 @@ impl Api {
         .await
     }
 
-    /// The agent's status, once `wanted` finds in it what it looks for.
+    /// Waits until the agent's status satisfies `wanted`, and returns that status.
     pub async fn sees(&self, what: &str, wanted: impl Fn(&proto::StatusReply) -> bool) -> proto::StatusReply {
         let mut client = self.client().await;
         wait_for(what, async || match client.status(proto::StatusRequest::default()).await {
@@ -231,17 +231,17 @@ impl Api {
     }
 }
 
-/// A runner's path; nothing is there.
+/// Returns the path of a runner that does not exist.
 pub fn runner(name: &str) -> String {
     format!("/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-microvm-qemu-{name}")
 }
 
-/// A manifest of VMs with one replica each that every host could run, given as name and further fields.
+/// Returns a manifest of single-replica VMs that fit on any host. Each is given as a name and extra JSON fields.
 pub fn manifest(vms: &[(&str, &str)]) -> Vec<u8> {
     manifest_of("", vms)
 }
 
-/// The same, with what it says of the cluster.
+/// Like [`manifest`], with cluster settings.
 pub fn manifest_of(cluster: &str, vms: &[(&str, &str)]) -> Vec<u8> {
     let vm = |(name, more): &(&str, &str)| {
         let (system, runner) = (blixard_host::inventory::system(), runner(&format!("{name}-0")));

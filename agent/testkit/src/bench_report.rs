@@ -1,11 +1,11 @@
-//! The results of a bench, and whether they are good enough.
+//! Benchmark results and their thresholds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::machine_load::Conditions;
 
-/// The numbers of one round, by what they measure.
+/// Measurements of one round, by metric name.
 #[derive(Clone, Default, Debug)]
 pub struct Samples(BTreeMap<String, Vec<f64>>);
 
@@ -14,13 +14,13 @@ impl Samples {
         self.0.entry(what.into()).or_default().push(number);
     }
 
-    /// In the order in which they were added; nothing where it wasn't measured.
+    /// Returns the samples in insertion order, or `None` if the metric was not measured.
     pub fn of(&self, what: &str) -> Option<&Vec<f64>> {
         self.0.get(what)
     }
 }
 
-/// The gate that a number has to hold, and the goal.
+/// The threshold that a result must meet, and the goal.
 #[derive(Clone, Copy, Debug)]
 pub enum Target {
     AtMost { gate: f64, goal: f64 },
@@ -28,7 +28,7 @@ pub enum Target {
 }
 
 impl Target {
-    /// Whether the gate holds, and what is said of it.
+    /// Returns whether `number` meets the threshold, and a description of the result.
     pub fn verdict(self, number: f64) -> (bool, String) {
         let (sign, gate, goal, holds, reaches) = match self {
             Self::AtMost { gate, goal } => ("≤", gate, goal, number <= gate, number <= goal),
@@ -43,13 +43,13 @@ impl Target {
     }
 }
 
-/// Prints what these numbers come to.
+/// Prints the median, range and count of `numbers`.
 pub fn print_numbers(shown: &str, numbers: &[f64]) {
     let (low, high) = bounds(numbers);
     println!("    {shown:<10} {:>10} [{} to {}] of {}", show(median(numbers)), show(low), show(high), numbers.len());
 }
 
-/// Prints under which conditions all of it was measured.
+/// Prints the machine conditions during the measurements.
 pub fn print_conditions<'a>(all: impl Iterator<Item = &'a Conditions> + Clone) {
     let fdatasync: Vec<_> = all.clone().map(|conditions| micros(conditions.fdatasync)).collect();
     let foreign = all.map(|conditions| conditions.foreign).fold(0.0, f64::max);
@@ -70,7 +70,7 @@ pub fn bounds(values: &[f64]) -> (f64, f64) {
     values.iter().fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), value| (low.min(*value), high.max(*value)))
 }
 
-/// With as many digits as mean something.
+/// Formats `value` with one decimal below 100, and none otherwise.
 pub fn show(value: f64) -> String {
     if value.abs() < 100.0 { format!("{value:.1}") } else { format!("{value:.0}") }
 }

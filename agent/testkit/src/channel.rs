@@ -1,4 +1,4 @@
-//! One HTTP/2 connection over TLS.
+//! A gRPC channel: one HTTP/2 connection over TLS.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -14,15 +14,15 @@ use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 
-/// As members have it: how long a connection may say nothing before it is asked whether it lives, and has to answer.
+/// Keepalive interval and timeout, the same as between members.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(3));
 
-/// A connection that is made when it is first used, and again after it broke.
+/// Returns a channel that connects on first use and reconnects after a failure.
 pub fn connect(address: SocketAddr, config: Arc<ClientConfig>) -> Channel {
     connect_from(Ipv4Addr::UNSPECIFIED, address, config)
 }
 
-/// The same from an address of this machine.
+/// Like [`connect`], from the given local address.
 pub fn connect_from(own: Ipv4Addr, address: SocketAddr, config: Arc<ClientConfig>) -> Channel {
     let connect = tower::service_fn(move |_| {
         let tls = TlsConnector::from(config.clone());
@@ -42,7 +42,7 @@ pub fn connect_from(own: Ipv4Addr, address: SocketAddr, config: Arc<ClientConfig
         .connect_with_connector_lazy(connect)
 }
 
-/// One call.
+/// Makes a unary call.
 pub async fn call<Q, R>(channel: &Channel, path: &'static str, request: Q) -> Result<R, String>
 where
     Q: Message + 'static,
@@ -54,7 +54,7 @@ where
     reply.map(tonic::Response::into_inner).map_err(|status| status.to_string())
 }
 
-/// The client of a connection that takes a call.
+/// Waits until the channel can accept a call, and returns a client.
 pub async fn ready(channel: &Channel) -> Result<Grpc<Channel>, String> {
     let mut client = Grpc::new(channel.clone());
     client.ready().await.map_err(|error| blixard_sys::error_chain(&error))?;

@@ -1,4 +1,4 @@
-//! Units that exist only in memory: the requests to a host, and the units that run on it.
+//! In-memory units that record the requested changes and simulate what runs on a host.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -10,24 +10,24 @@ use tokio::sync::watch;
 
 use crate::agents::wait_for;
 
-/// One host's units; all clones are of the same host.
+/// One host's fake units. Clones share the state.
 #[derive(Clone, Default)]
 pub struct FakeUnits {
     held: Arc<Mutex<HeldUnits>>,
     changes: Arc<watch::Sender<u64>>,
 }
 
-/// The units of a host, and what was asked of them.
+/// State of a host's fake units.
 #[derive(Default)]
 pub struct HeldUnits {
     pub observed: Observed,
-    /// Every change that was asked for, such as `start web-0`.
+    /// Every requested change, such as `start web-0`.
     pub asked: Vec<String>,
-    /// Why starts fail, while they do.
+    /// If set, starts fail with this result.
     pub broken: Option<String>,
-    /// Resources that each unit uses which runs.
+    /// Resource usage reported for each running unit.
     pub usage: Usage,
-    /// Whether nobody answers how much that is.
+    /// Whether usage queries hang.
     pub is_silent: bool,
 }
 
@@ -36,7 +36,7 @@ impl FakeUnits {
         self.held.lock().unwrap()
     }
 
-    /// Changes something by itself, which the agent then hears of.
+    /// Changes the state from outside and notifies the agent.
     pub fn change(&self, change: impl FnOnce(&mut HeldUnits)) {
         change(&mut self.held());
         self.changes.send_modify(|count| *count += 1);
@@ -103,7 +103,7 @@ impl Units for FakeUnits {
 }
 
 impl FakeUnits {
-    /// A VM's process ends, and systemd doesn't start it again.
+    /// Simulates a VM process that exits and is not restarted by systemd.
     pub fn end_vm(&self, name: &str, exit: Exit) {
         self.change(|held| {
             let vm = held.observed.vms.get_mut(&name.parse().unwrap()).expect("it runs");
@@ -113,7 +113,7 @@ impl FakeUnits {
         });
     }
 
-    /// A task is said to run before it does.
+    /// Simulates a task's exit. Waits for the unit first, because a task is reported as running before the unit exists.
     pub async fn end_task(&self, name: &str, exit: Exit) {
         let id = name.parse().unwrap();
         wait_for("the task's unit", async || {

@@ -1,4 +1,4 @@
-//! A disk that can lose its power, or fail: it keeps a live and a durable image, and counts every operation that writes.
+//! A simulated disk that can lose power or fail. It keeps a live and a durable image and counts every write operation.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,27 +29,27 @@ struct Image {
     contents: Vec<Content>,
     live: BTreeMap<String, usize>,
     durable: BTreeMap<String, usize>,
-    /// Changes in `live` that aren't in `durable` yet, in order.
+    /// Changes in `live` that are not in `durable` yet, in order.
     unsynced: Vec<Naming>,
-    /// How many more writes succeed, and what comes then.
+    /// Number of writes that still succeed, and the fault that follows.
     ahead: Option<(usize, Fault)>,
     writes: usize,
     salt: u64,
 }
 
-/// The fate of a write.
+/// An injected disk fault.
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
-    /// It and all after it fail, with the power.
+    /// The power fails: this write and all later ones fail.
     PowerCut,
-    /// It and all after it fail, with this error of the operating system.
+    /// This write and all later ones fail with the given `errno`.
     Lasting(i32),
-    /// It fails, with this error, and none after it.
+    /// Only this write fails, with the given `errno`.
     Once(i32),
 }
 
 impl Image {
-    /// Counts one write, or fails it.
+    /// Counts one write, and fails if a fault is due.
     fn spend(&mut self) -> io::Result<()> {
         self.writes += 1;
         match &mut self.ahead {
@@ -103,17 +103,17 @@ impl Power {
         self.0.lock().unwrap()
     }
 
-    /// After so many more writes, the power is gone.
+    /// Cuts the power after `writes` more writes.
     pub fn cut_after(&self, writes: usize) {
         self.fail_after(writes, Fault::PowerCut);
     }
 
-    /// After so many more writes, one fails.
+    /// Injects `fault` after `writes` more writes.
     pub fn fail_after(&self, writes: usize, fault: Fault) {
         self.image().ahead = Some((writes, fault));
     }
 
-    /// Counts one write of something else that is on this power, or fails it.
+    /// Counts a write to another simulated file on this disk, and fails if a fault is due.
     pub fn spend(&self) -> io::Result<()> {
         self.image().spend()
     }
@@ -122,7 +122,7 @@ impl Power {
         self.image().writes
     }
 
-    /// The disk when power is back: all that was synced, and as much of the rest as `random` leaves.
+    /// Returns the disk after a power cut: all synced data and a random part of the rest.
     #[must_use]
     pub fn back(&self, random: &mut Random) -> Self {
         let image = self.image();
@@ -137,7 +137,7 @@ impl Power {
     }
 }
 
-/// Synced bytes, and each sector behind them written, zero, or cut off.
+/// Returns the synced bytes, with each later sector either written, zeroed or truncated.
 fn survivor(content: &Content, random: &mut Random) -> Content {
     let mut bytes = content.durable.clone();
     let unsynced = &content.live[bytes.len()..];
@@ -205,11 +205,11 @@ impl Disk for Power {
 impl DiskFile for PowerFile {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let mut image = self.disk.image();
-        // When the power goes here, what it leaves of the bytes is for `survivor` to say.
+        // After a power cut here, `survivor` decides which bytes remain.
         image.contents[self.content].live.extend(bytes);
         let spent = image.spend();
         if spent.as_ref().is_err_and(|error| error.raw_os_error().is_some()) {
-            // A full disk takes a part.
+            // A full disk writes only part of the data.
             let live = &mut image.contents[self.content].live;
             live.truncate(live.len() - bytes.len().div_ceil(2));
         }

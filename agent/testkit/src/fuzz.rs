@@ -1,4 +1,4 @@
-//! The tests of each case. They panic when a rule is broken.
+//! Fuzz harnesses. Each runs one case and panics if an invariant is violated.
 
 mod bytes;
 pub mod decode;

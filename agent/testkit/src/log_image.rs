@@ -1,9 +1,9 @@
-//! A log as it lies on a disk that never fails.
+//! An in-memory model of a WAL on a disk that never fails.
 
 use blixard_core::driver::Position;
 use raft::eraftpb::{Entry, HardState};
 
-/// The log: entries behind a base, and the hard state.
+/// The entries after `base`, and the hard state.
 #[derive(Clone, Default, Debug)]
 pub struct Image {
     pub base: Position,
@@ -24,7 +24,7 @@ impl Image {
         }
     }
 
-    /// Forgets what is before `index`.
+    /// Drops the entries before `index`.
     pub fn release_before(&mut self, index: u64) {
         let gone = self.entries.iter().take_while(|entry| entry.index < index).count();
         if let Some(last) = self.entries.drain(..gone).next_back() {

@@ -1,5 +1,5 @@
-//! The resources that a process takes, and two things on which the numbers depend: the present speed of the disk, and
-//! other users of the processor.
+//! Measures a process's resource usage and two conditions that affect benchmarks: current disk latency and CPU load
+//! from other processes.
 
 #![allow(clippy::cast_precision_loss, reason = "measurements are far less precise than 52 bits")]
 
@@ -12,16 +12,16 @@ use rustix::process::{Pid, getpid};
 
 const WRITES: usize = 200;
 
-/// The load of the machine while something was measured.
+/// Machine conditions during a measurement.
 #[derive(Clone, Debug)]
 pub struct Conditions {
-    /// The faster of the probes before and after.
+    /// The lower of the latencies probed before and after the measurement.
     pub fdatasync: Duration,
-    /// Processors that something else kept busy.
+    /// Average number of CPUs kept busy by other processes.
     pub foreign: f64,
 }
 
-/// Looks at the conditions from its beginning to its end.
+/// Monitors the conditions for the duration of a measurement.
 pub struct Watch {
     begun: Instant,
     fdatasync: Duration,
@@ -33,7 +33,7 @@ impl Watch {
         Self { fdatasync: fdatasync(&std::env::temp_dir()), begun: Instant::now(), foreign: foreign_cpu() }
     }
 
-    /// All processes that the bench has started have ended.
+    /// Finishes monitoring. All processes started by the benchmark must have exited.
     pub fn end(self) -> Conditions {
         let (foreign, took) = (foreign_cpu().saturating_sub(self.foreign), self.begun.elapsed());
         Conditions {
@@ -43,7 +43,7 @@ impl Watch {
     }
 }
 
-/// Median time of appending 4 KiB and syncing it.
+/// Returns the median time to append and sync 4 KiB.
 fn fdatasync(dir: &Path) -> Duration {
     let path = dir.join(format!("probe-{}", std::process::id()));
     let mut file = File::create(&path).expect("the bench's folder can be written");
@@ -59,13 +59,13 @@ fn fdatasync(dir: &Path) -> Duration {
     percentile(&times, 50)
 }
 
-/// Processor time of the whole machine so far, without what it was idle, and without the bench and its ended children.
+/// Returns the machine's total busy CPU time, excluding the benchmark and its exited children.
 fn foreign_cpu() -> Duration {
     let stat = std::fs::read_to_string("/proc/stat").expect("this is Linux");
     let line = stat.lines().next().expect("the first line is about all processors");
     let ticks: Vec<u64> = line.split_whitespace().skip(1).map(|ticks| ticks.parse().expect("ticks")).collect();
     let (idle, waiting) = (3, 4);
-    // Guests are counted under user, too.
+    // Skip the guest fields, which are already included in user time.
     let busy: u64 = ticks
         .iter()
         .take(8)
@@ -77,13 +77,13 @@ fn foreign_cpu() -> Duration {
     in_time(busy.saturating_sub(ticks_of(getpid(), own)))
 }
 
-/// Processor time of a process so far, user and system.
+/// Returns a process's user and system CPU time.
 pub fn cpu_of(process: Pid) -> Duration {
     let own = 2;
     in_time(ticks_of(process, own))
 }
 
-/// The sum of so many of the fields user, system, user of ended children, system of ended children.
+/// Sums the first `fields` of `utime`, `stime`, `cutime` and `cstime`.
 fn ticks_of(process: Pid, fields: usize) -> u64 {
     let stat = read(process, "stat");
     let all: Vec<&str> = stat.rsplit_once(')').expect("its name is in brackets").1.split_whitespace().collect();
@@ -94,18 +94,18 @@ fn in_time(ticks: u64) -> Duration {
     Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
-/// A file of `/proc/PID`.
+/// Reads a file in `/proc/PID`.
 pub fn read(process: Pid, file: &str) -> String {
     let text = std::fs::read_to_string(format!("/proc/{process}/{file}"));
     text.unwrap_or_else(|error| panic!("process {process} has ended: {error}"))
 }
 
-/// Of a sorted list that isn't empty.
+/// Returns a percentile of a sorted, non-empty list.
 pub fn percentile(sorted: &[Duration], percent: usize) -> Duration {
     sorted[(sorted.len() - 1) * percent / 100]
 }
 
-/// Lets what is measured go on for so long.
+/// Lets the measured workload run for `duration`.
 pub async fn pause(duration: Duration) {
     tokio::time::sleep(duration).await;
 }

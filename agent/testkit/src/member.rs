@@ -1,4 +1,4 @@
-//! Servers as processes of their own, with everything but units. Each runs the same program that has started it.
+//! Servers that run as separate processes, complete except for units. Each re-executes the program that started it.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -28,15 +28,15 @@ use crate::process::Process;
 
 /// Makes a test program run only the test that calls [`be_member`]. Benchmarks call it before they parse arguments.
 const MEMBER_ARGUMENTS: [&str; 3] = ["--exact", "the_server_that_other_tests_start", "--nocapture"];
-/// Names the configuration in a process that is to be a server.
+/// Environment variable with the configuration path. Its presence makes a process run as a server.
 const CONFIG: &str = "BLIXARD_MEMBER_CONFIG";
-/// How many ticks an election takes there to be due, and a heartbeat.
+/// Environment variables with the election timeout and the heartbeat interval, in ticks.
 const TICKS: [&str; 2] = ["BLIXARD_MEMBER_ELECTION_TICKS", "BLIXARD_MEMBER_HEARTBEAT_TICKS"];
-/// How long a server may take to show what it is to show, and how often that is looked at.
+/// Timeout for a server to reach an expected status. `POLL` is the polling interval.
 pub const MAX_WAIT: Duration = Duration::from_secs(90);
 pub const POLL: Duration = Duration::from_millis(20);
 
-/// A server: its place, which stays, and its process, if it runs.
+/// A server: its address and directory, which persist, and its process while it runs.
 pub struct Member {
     pub name: &'static str,
     pub address: SocketAddr,
@@ -45,7 +45,7 @@ pub struct Member {
     pub process: Option<Process>,
 }
 
-/// The units of a server: none.
+/// A `Units` implementation that does nothing.
 #[derive(Default)]
 struct NoUnits(watch::Sender<u64>);
 
@@ -75,7 +75,7 @@ impl Units for NoUnits {
     }
 }
 
-/// In a process that [`Member::command`] has started: an agent until it ends, and its exit status; nothing elsewhere.
+/// In a process started by [`Member::command`], runs an agent and returns its exit status. Otherwise returns `None`.
 pub fn be_member() -> Option<ExitCode> {
     let config = std::env::var_os(CONFIG)?;
     let [election_ticks, heartbeat_ticks] = TICKS.map(|variable| {
@@ -87,7 +87,7 @@ pub fn be_member() -> Option<ExitCode> {
 }
 
 impl Member {
-    /// Servers that list each other, in this order; none runs yet.
+    /// Configures servers that list each other, in this order, without starting them.
     pub fn write<const N: usize>(dir: &Path, names: [&'static str; N]) -> [Self; N] {
         let members = names.map(|name| Self::new(dir, name));
         for member in &members {
@@ -100,7 +100,7 @@ impl Member {
         Self { name, address: free_address(), dir: dir.join(name), traits: Traits::default(), process: None }
     }
 
-    /// Makes its folder, with a configuration that lists these servers.
+    /// Creates the member's directory with a configuration that lists `servers`.
     pub fn write_config(&self, servers: &[Self]) {
         let servers: Vec<_> = servers.iter().map(|server| format!("{}@{}", server.name, server.address)).collect();
         let (Self { name, address, dir, .. }, at) = (self, self.dir.display());
@@ -115,10 +115,10 @@ impl Member {
         written.expect("the folder can be written");
     }
 
-    /// Founds the cluster of these servers with `start`; an identity for its clients.
+    /// Bootstraps a cluster of `members` using `start`, and returns an identity for its clients.
     pub async fn found(members: &mut [Self], start: impl Fn(&mut Self)) -> NodeIdentity {
         let servers = members.len();
-        // One that still learns is no server: without it the others may be too few to lose one.
+        // Wait until all are voters: with a learner among them, losing one server could cost the quorum.
         let is_whole = |status: &StatusReply| {
             let voters = status.cluster.as_ref().map_or(0, |cluster| cluster.servers as usize);
             status.problems.is_empty() && status.nodes.len() == servers && voters == servers
@@ -127,7 +127,7 @@ impl Member {
         for member in &*members {
             member.sees("all servers", is_whole).await;
         }
-        // Clients call as this one does: its store is read while it isn't in use.
+        // Clients use the last member's identity. Stop that member so that its store can be read.
         let last = members.last_mut().expect("a cluster has servers");
         let ended = last.process.take().expect("it was started just now").stop();
         assert!(ended.success(), "{}: {ended}", last.name);
@@ -139,13 +139,13 @@ impl Member {
         identity
     }
 
-    /// The program that runs, as this server.
+    /// Returns a command that runs the current program as this server.
     pub fn command(&self) -> Command {
         let mut command = Command::new(std::env::current_exe().expect("a program knows its own path"));
         command.args(MEMBER_ARGUMENTS).env(CONFIG, self.dir.join("config.toml"));
         let Traits { election_ticks, heartbeat_ticks, .. } = self.traits;
         command.envs(TICKS.into_iter().zip([election_ticks, heartbeat_ticks].map(|ticks| ticks.to_string())));
-        // Its messages go to its own log.
+        // The server logs to its own file, not to the journal.
         command.env_remove("JOURNAL_STREAM").env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
         command
     }
@@ -154,7 +154,7 @@ impl Member {
         self.dir.join("log")
     }
 
-    /// Its status, once it shows what is wanted.
+    /// Waits until the server's status satisfies `wanted`, and returns that status.
     pub async fn sees(&self, what: &str, wanted: impl Fn(&StatusReply) -> bool) -> StatusReply {
         let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
         loop {
@@ -166,7 +166,7 @@ impl Member {
         }
     }
 
-    /// The server's status, or why it doesn't answer.
+    /// Returns the server's status, or the error message.
     pub async fn status(&self) -> Result<StatusReply, String> {
         let client = client::connect(&self.dir.join("run/api.sock")).await;
         let mut client = client.map_err(|error| blixard_sys::error_chain(&error))?;
@@ -181,18 +181,18 @@ impl Member {
     }
 }
 
-/// With which a client calls as a member does.
+/// Returns the TLS configuration with which a client authenticates as a member.
 pub fn credentials(identity: &NodeIdentity) -> Arc<ClientConfig> {
     Arc::new(member_client(identity, Expected::AnyMember).expect("an identity is one"))
 }
 
-/// A command as it is forwarded.
+/// Encodes a command for forwarding.
 pub fn encode(request: Request, command: Change) -> Vec<u8> {
     Entry { at: Timestamp(0), decided_in: None, request: Some(request), command }.encode()
 }
 
-/// The answer to a command, or why the command never took effect and never will; an error if this server doesn't lead
-/// or answer.
+/// Forwards a command. The inner error means that it was rejected and will never take effect. The outer error means
+/// that the server is not the leader or gave no definite response.
 pub async fn forward(channel: &Channel, command: Vec<u8>) -> Result<Result<Answer, String>, String> {
     let request = proto::ForwardRequest { command, timeout_ms: 5000 };
     let reply: proto::ForwardReply = call(channel, "/blixard.peer.v1.Peer/Forward", request).await?;

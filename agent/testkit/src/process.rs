@@ -1,4 +1,4 @@
-//! A program as a process of its own: started, and ended one way or the other.
+//! Starts and stops child processes.
 
 use std::fs::File;
 use std::path::Path;
@@ -6,13 +6,13 @@ use std::process::{Child, Command, ExitStatus};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Killed when it is dropped, and gone then.
+/// A child process that is killed and reaped on drop.
 pub struct Process {
     child: Child,
 }
 
 impl Process {
-    /// Starts a program whose output is added to `log`.
+    /// Starts a program and appends its output to `log`.
     pub fn start(mut command: Command, log: &Path) -> Self {
         let name = format!("{} ({})", command.get_program().display(), log.display());
         let out = File::options().create(true).append(true).open(log).expect("the log's folder can be written");
@@ -25,7 +25,7 @@ impl Process {
         Pid::from_child(&self.child)
     }
 
-    /// Asks it to end, and waits until it has.
+    /// Sends `SIGTERM` and waits for the process to exit.
     pub fn stop(mut self) -> ExitStatus {
         kill_process(self.pid(), Signal::TERM).expect("a child can be signalled");
         self.child.wait().expect("a child can be waited for")
@@ -34,7 +34,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,6 +1,6 @@
-//! Random numbers that follow from a seed.
+//! Seeded, deterministic random numbers.
 
-/// A small generator of our own, so that no update of a crate changes what a seed means.
+/// A small local generator, so that no dependency update changes the sequence of a seed.
 pub struct Random(u64);
 
 impl Random {

@@ -1,4 +1,4 @@
-//! An entry of each kind, as it may lie in a log.
+//! Sample log entries of each kind.
 
 use blixard_core::command::{
     Command, Entry, InstancePhase, NewNode, Origin, Presence, Request, Resealed, TaskPhase, TaskReport, TaskSpec,
@@ -37,7 +37,7 @@ fn joiner(id: u64) -> NewNode {
     NewNode { name, address, key: Hash::of(&[7]), understands: Level::OLDEST, role: NodeRole::Auto }
 }
 
-/// The commands about members: hosts that come and go, and their roles.
+/// Returns the membership commands: joining, removal and roles.
 fn of_members() -> Vec<Command> {
     let node = NodeId(2);
     vec![
@@ -67,7 +67,7 @@ fn of_members() -> Vec<Command> {
     ]
 }
 
-/// The commands about failover: where instances may run, and whether a node is dead.
+/// Returns the failover commands: where instances may run, and whether a node is dead.
 fn of_failover() -> Vec<Command> {
     let node = NodeId(1);
     vec![
@@ -81,14 +81,14 @@ fn of_failover() -> Vec<Command> {
     ]
 }
 
-/// A person changes what a host declares, which is held when the host comes with it again.
+/// Returns a user's change to a host's manifest, then the host's repeated offer, which becomes a pending manifest.
 fn of_two_manifests() -> Vec<Command> {
     let parse = |json: &str| Manifest::parse(json.as_bytes()).expect("it is valid");
     let (changed, from) = (MANIFEST.replace("\"vcpus\": 1", "\"vcpus\": 3"), Origin::Person("me".to_owned()));
     vec![Command::OfferManifest { manifest: parse(&changed), from }, offer(parse(MANIFEST))]
 }
 
-/// One entry of each kind; the first ones found a cluster with a worker, which has something to run.
+/// Returns one entry of each kind. The first entries bootstrap a cluster with one registered node and work to run.
 pub fn samples() -> Vec<Entry> {
     let node = NodeId(1);
     let generation = Generation(1);

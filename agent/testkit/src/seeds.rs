@@ -1,4 +1,4 @@
-//! The division of histories: the seeds are split among tests that run at the same time.
+//! Splits the seeds of a simulation among tests that run in parallel.
 
 use std::panic::AssertUnwindSafe;
 
@@ -9,8 +9,10 @@ fn number_in(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().map(|text| text.parse().expect("it is a number"))
 }
 
-/// Runs one part of the histories, and counts each. `default` is the number of histories in all parts together. Returns
-/// the number of this part; nothing if only one seed was asked for, which then proves nothing about how much happens.
+/// Runs one share of the seeds and passes each result to `count`. `default` is the total across all shares.
+///
+/// Returns the number of seeds run, or `None` if `BLIXARD_SEED` selects a single seed, which says nothing about
+/// coverage.
 pub fn live_through<W>(part: u64, default: u64, live: impl Fn(u64) -> W, mut count: impl FnMut(W)) -> Option<u64> {
     if let Some(seed) = number_in("BLIXARD_SEED") {
         if part == 0 {

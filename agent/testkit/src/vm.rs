@@ -1,15 +1,15 @@
-//! VMs that are written, and that nobody runs.
+//! VMs that are declared but never run.
 
 use blixard_core::command::{Command, Presence};
 use blixard_core::manifest::VmSpec;
 use blixard_core::types::{Hypervisor, Labels};
 
-/// A VM that is written, and not run.
+/// Returns a command that declares a stopped VM.
 pub fn put(name: &str, must: Option<Presence>) -> Command {
     Command::PutVm { name: name.parse().expect("a label"), spec: spec(name), running: false, must }
 }
 
-/// A VM that no server of a test would run, with the runner of that name.
+/// Returns the spec of a VM that no test server can run.
 pub fn spec(name: &str) -> VmSpec {
     VmSpec {
         requires: Labels::from_iter([("payload".to_owned(), "x".repeat(120))]),
@@ -17,7 +17,7 @@ pub fn spec(name: &str) -> VmSpec {
     }
 }
 
-/// The runner of that VM.
+/// Returns the runner path of the VM `name`.
 pub fn runner(name: &str) -> String {
     format!("/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-microvm-qemu-{name}-0")
 }

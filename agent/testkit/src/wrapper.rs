@@ -1,8 +1,8 @@
-//! A program that has another one run.
+//! Runs a command under a wrapper program.
 
 use std::process::Command;
 
-/// The command that has `wrapper` run `command`, which becomes its last arguments, in the environment of `command`.
+/// Appends `command` to the arguments of `wrapper`, and copies the environment of `command`.
 pub fn wrap(mut wrapper: Command, command: &Command) -> Command {
     wrapper.arg(command.get_program()).args(command.get_args());
     for (name, value) in command.get_envs() {

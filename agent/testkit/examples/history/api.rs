@@ -1,4 +1,4 @@
-//! A client of an agent's socket, as the command line is one.
+//! A client that uses an agent's API socket, as the CLI does.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 
 use crate::vm;
 
-/// A connection, made anew after each failure.
+/// Reconnects after each failure.
 pub struct Client {
     socket: PathBuf,
     connection: Option<blixard_testkit::client::Client>,
@@ -20,7 +20,7 @@ impl Client {
         Self { socket: socket.to_owned(), connection: None }
     }
 
-    /// Whether there is an agent to ask: a question that can't leave isn't one.
+    /// Connects if necessary and returns whether that succeeded. A request that cannot be sent is not recorded.
     pub async fn is_connected(&mut self) -> bool {
         if self.connection.is_none() {
             self.connection = client::connect(&self.socket).await.ok();
@@ -28,14 +28,14 @@ impl Client {
         self.connection.is_some()
     }
 
-    /// The agent's answer; nothing where the outcome is unknown.
+    /// Sends a request and returns the response, or `None` if the outcome is unknown.
     pub async fn ask(&mut self, ask: &Ask) -> Option<Answer> {
-        // Nobody waits for the answer of a call that is under way when this is dropped, so its connection goes, too.
+        // Take the connection, so that cancelling this call also closes it.
         let mut connection = self.connection.take()?;
         let answer = match ask {
             Ask::Change { register, change } => change_vm(&mut connection, register, *change).await,
             Ask::Read { registers } => match &registers[..] {
-                // Half of those that look at one register ask why it is as it is.
+                // Single-register reads, which are half of all reads, use `Explain`.
                 [register] => explain(&mut connection, register).await,
                 _ => read(&mut connection, registers).await,
             },
@@ -96,13 +96,13 @@ async fn explain(client: &mut blixard_testkit::client::Client, register: &str) -
     Ok(Answer::Cells { index: None, cells: vec![cell(instance)] })
 }
 
-/// An instance as a register; one that is being removed is none.
+/// Converts an instance to a register value. An instance that is being removed counts as absent.
 fn cell(instance: Option<&proto::Instance>) -> Cell {
     let instance = instance.filter(|instance| !instance.owner.is_empty())?;
     Some(Value { content: instance.disk_mib, running: instance.state != "stopped" })
 }
 
-/// The outcome of a change that ended with an error, by the words of the API: nothing where it is unknown.
+/// Classifies a failed change by the API's status code and message. Returns `None` if the outcome is unknown.
 fn outcome(ask: &Ask, status: &Status) -> Option<Answer> {
     let Ask::Change { change, .. } = ask else { return None };
     let by_the_agent = std::error::Error::source(status).is_none();

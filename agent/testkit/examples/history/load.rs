@@ -1,4 +1,4 @@
-//! Clients that change and read registers, one thing at a time each, and write down their requests and the answers.
+//! The load generator. Each client changes or reads registers, one operation at a time, and records the history.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,19 +13,19 @@ use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
 use crate::{api, member, vm};
 
-/// Registers that are in use at a time.
+/// Number of registers in use at a time.
 const REGISTERS: u64 = 6;
-/// A register's life, for the search's sake; then others take its place.
+/// Lifetime of a register before new ones replace it. Keeps the linearizability search tractable.
 const LIFE_SECS: u64 = 1;
-/// How often a client asks something, at most.
+/// Minimum interval between the requests of one client.
 const PACE: Duration = Duration::from_millis(12);
-/// Ticks that it waits after an outcome that it doesn't know: each of them doubles the work of a search.
+/// Ticks that a client waits after an unknown outcome. Each unknown outcome doubles the cost of the search.
 const CALM_TICKS: usize = 25;
-/// How long a client waits for an answer, in milliseconds; the agents themselves give up after five seconds.
+/// Request timeouts to choose from, in milliseconds. The agents themselves time out after five seconds.
 const PATIENCE_MS: [u64; 3] = [300, 1500, 6000];
-/// How long clients wait for their last answers when their time is over.
+/// How long clients wait for their last responses after the run ends.
 const LAST_PATIENCE: Duration = Duration::from_secs(1);
-/// Longest that what is asked at the end is waited for.
+/// Timeout for each request of the final phase.
 const MAX_WAIT: Duration = Duration::from_secs(120);
 
 #[derive(clap::Args)]
@@ -59,7 +59,7 @@ pub struct Options {
 }
 
 /// # Errors
-/// A file or an agent that the clients need and that isn't there.
+/// Fails if a required file or agent is missing.
 pub async fn run(options: &Options) -> Result<(), String> {
     let file = |error: std::io::Error| format!("{}: {error}", options.history.display());
     let recorder = Arc::new(Recorder::append(&options.history, 1).map_err(file)?);
@@ -152,7 +152,7 @@ impl Client {
         }
     }
 
-    /// How long it may still wait for an answer.
+    /// Returns the time remaining to wait for a response.
     fn left(&self) -> Duration {
         (self.end + LAST_PATIENCE).saturating_duration_since(Instant::now())
     }
@@ -163,7 +163,7 @@ impl Client {
         }
     }
 
-    /// One that is in use now, or was just before.
+    /// Picks a register that is in use, or was just before.
     fn choose_register(&mut self) -> String {
         let life = self.begun.elapsed().as_secs() / LIFE_SECS;
         let life = life.saturating_sub(u64::from(self.rng.u8(..5) == 0));
@@ -209,10 +209,10 @@ pub struct CloseOptions {
     history: PathBuf,
 }
 
-/// Reads every register by every agent, for the history, and removes them all, which isn't part of it.
+/// Records a read of every register through every agent, then removes all registers without recording that.
 ///
 /// # Errors
-/// An agent that didn't answer.
+/// Fails if an agent does not respond.
 pub async fn close(options: &CloseOptions) -> Result<(), String> {
     let operations = read(&options.history)?;
     let names = operations.iter().flat_map(|operation| operation.registers().iter().cloned());
@@ -232,7 +232,7 @@ pub async fn close(options: &CloseOptions) -> Result<(), String> {
     Ok(())
 }
 
-/// Asks until there is an answer.
+/// Retries a request until it gets a definite response.
 async fn insist(agent: &mut api::Client, ask: &Ask) -> Result<Answer, String> {
     let (begun, mut pace) = (Instant::now(), pace());
     loop {

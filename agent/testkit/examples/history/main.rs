@@ -1,4 +1,4 @@
-//! A test of linearizability: clients write down the answers of a cluster, and `history-checker` judges them.
+//! Linearizability test: clients record a cluster's responses, and `history-checker` checks them.
 //!
 //! ```text
 //! history load --agent /run/blixard/api.sock --prefix try --history try.history --seconds 10
@@ -6,8 +6,7 @@
 //! history-checker try.history
 //! ```
 //!
-//! `tests/scenarios/cluster/what_was_answered_is_linearizable` runs it against three hosts while these have every
-//! possible misfortune.
+//! `tests/scenarios/cluster/what_was_answered_is_linearizable` runs it against three hosts while injecting faults.
 
 use std::process::ExitCode;
 

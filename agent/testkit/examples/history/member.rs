@@ -1,5 +1,5 @@
-//! A client that speaks to the agents as they speak to each other. It numbers its requests, and sends each again, to
-//! any agent, until it has an answer; and after that as well when it is told to.
+//! A client that uses the peer protocol. It numbers its requests and retries each on random agents until it gets a
+//! response. On request, it also resends a request that already has a response.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -28,17 +28,17 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::vm;
 
-/// How often a request is sent before its outcome is left unknown.
+/// Maximum number of attempts per request.
 const ATTEMPTS: usize = 60;
-/// How long one attempt waits, in milliseconds: often too short, so that the next one finds it under way.
+/// Timeout of one attempt, in milliseconds. Often too short on purpose, so that a retry overlaps the earlier attempt.
 const ATTEMPT_MS: std::ops::Range<u64> = 20..700;
-/// Between two attempts that nobody took.
+/// Delay after a rejected attempt.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The identity that the clients show: that of a member, from a copy of its store.
+/// Reads the member identity that the clients present from a copy of that member's store.
 ///
 /// # Errors
-/// The fault of the copy.
+/// Fails if the copy is missing, unreadable or has no valid identity.
 pub fn identity(store: &Path) -> Result<NodeIdentity, String> {
     let failed = |error: &dyn std::error::Error| format!("{}: {}", store.display(), blixard_sys::error_chain(error));
     let opened = Store::open(store).map_err(|error| failed(&error))?;
@@ -60,7 +60,7 @@ pub struct Client {
 /// The outcome of one attempt.
 enum Attempt {
     Answered(command::Answer),
-    /// It was not taken, and that is certain.
+    /// The request was definitely not accepted.
     Refused,
     Unknown,
 }
@@ -75,7 +75,7 @@ impl Client {
         Self { addresses: addresses.to_vec(), tls, channels: BTreeMap::new(), request, pauses, rng }
     }
 
-    /// The answer to one change; nothing where the outcome is unknown.
+    /// Submits a change and returns the response, or `None` if the outcome is unknown.
     pub async fn ask(&mut self, register: &str, change: Change) -> Option<Answer> {
         self.request.sequence += 1;
         self.request.answered = self.request.sequence;
@@ -93,7 +93,7 @@ impl Client {
         certain.then_some(Answer::Nothing)
     }
 
-    /// Sends the last request once more, as if its answer had been lost; what is answered, if anything.
+    /// Resends the last request as if its response had been lost, and returns the response, if any.
     pub async fn ask_again(&mut self, register: &str, change: Change) -> Option<Answer> {
         match self.attempt(register, change).await {
             Attempt::Answered(answer) => understand(&answer),
@@ -169,7 +169,7 @@ fn command_of(register: &str, change: Change) -> Command {
     }
 }
 
-/// Nothing where the state itself doesn't know any more what came of it.
+/// Converts a response. Returns `None` if the state no longer remembers the request's outcome.
 fn understand(answer: &command::Answer) -> Option<Answer> {
     match &answer.reply {
         Reply::Done => Some(Answer::Done { index: answer.index }),

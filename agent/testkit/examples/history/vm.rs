@@ -1,10 +1,10 @@
-//! A register, which is a VM.
+//! Represents a register as a VM.
 
 use blixard_core::manifest::VmSpec;
 use blixard_core::types::Hypervisor;
 use blixard_history::{Change, Presence};
 
-/// A VM that says by the size of its volumes what was written, and that no host has room for, whether it is to run or not.
+/// Returns a VM whose disk size is the written value. It fits on no host, so it never runs.
 pub fn spec(register: &str, content: u64) -> VmSpec {
     let runner = format!("/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-microvm-qemu-{register}-0");
     VmSpec {
@@ -14,10 +14,10 @@ pub fn spec(register: &str, content: u64) -> VmSpec {
     }
 }
 
-/// The least that is written: more than any host has.
+/// Smallest value written. Larger than the disk of any host.
 pub const LEAST_CONTENT: u64 = 1 << 40;
 
-/// The text by which the state refuses this change because of the register's value.
+/// Returns the text with which the state rejects this change because of the register's value.
 pub fn refusal(change: Change) -> &'static str {
     match change {
         Change::Put { must: Some(Presence::Absent), .. } => "there is a VM",
@@ -25,7 +25,7 @@ pub fn refusal(change: Change) -> &'static str {
     }
 }
 
-/// Whether an agent that couldn't take a change says so for certain.
+/// Returns whether an error message guarantees that the change was not applied.
 pub fn says_nothing_was_changed(message: &str) -> bool {
     ["no leader took it", "this agent is stopping", "this host is not a member yet"]
         .iter()

@@ -1,6 +1,6 @@
-//! The bytes of a case, drawn by a seed or found by a fuzzer.
+//! The input bytes of a case, generated from a seed or by a fuzzer.
 
-/// Numbers that are read from bytes; zeros once these are used up.
+/// Reads values from the input. Yields zeros once the input is exhausted.
 pub struct Bytes<'a>(&'a [u8]);
 
 impl<'a> Bytes<'a> {
@@ -18,7 +18,7 @@ impl<'a> Bytes<'a> {
         *byte
     }
 
-    /// Less than `bound`, which is at most 256.
+    /// Returns a number less than `bound`, which must be at most 256.
     pub fn below(&mut self, bound: usize) -> usize {
         usize::from(self.byte()) % bound
     }
@@ -27,7 +27,7 @@ impl<'a> Bytes<'a> {
         (0..8).fold(0, |word, _| word << 8 | u64::from(self.byte()))
     }
 
-    /// Whether an event happens that does so in `of_256` of 256 cases; never once no bytes are left.
+    /// Returns `true` with probability `of_256` / 256, and always `false` once the input is exhausted.
     pub fn happens(&mut self, of_256: u8) -> bool {
         u16::from(self.byte()) + u16::from(of_256) >= 256
     }
@@ -36,7 +36,7 @@ impl<'a> Bytes<'a> {
         all[self.below(all.len())].clone()
     }
 
-    /// The next bytes, at most so many.
+    /// Takes up to `most` bytes.
     pub fn take(&mut self, most: usize) -> &'a [u8] {
         let count = self.below(most + 1).min(self.0.len());
         let (taken, rest) = self.0.split_at(count);
@@ -44,7 +44,7 @@ impl<'a> Bytes<'a> {
         taken
     }
 
-    /// Damages bytes: flips bits, loses some, repeats some or adds foreign ones.
+    /// Corrupts `what` by flipping bits and by dropping, repeating or inserting bytes.
     pub fn damage(&mut self, what: &mut Vec<u8>) {
         for _ in 0..=self.below(4) {
             let at = usize::try_from(self.word() >> 32).expect("half a word") % (what.len() + 1);

@@ -1,5 +1,4 @@
-//! Bytes that are read as entries, rows and manifests; and the effect on a state of an entry that nobody meant to
-//! write.
+//! Fuzzes the decoding of entries, rows and manifests, and the effect of corrupt entries on the state.
 
 use std::collections::BTreeMap;
 
@@ -13,17 +12,17 @@ use crate::samples::{MANIFEST, TERM, entry, offer, samples};
 
 const MOST_ENTRIES: u64 = 100;
 
-/// Applies a log whose entries were damaged on their way: those that can still be read do no harm.
+/// Applies a log of corrupted entries and checks that those that still decode do no harm.
 ///
 /// # Panics
-/// When a rule is broken.
+/// Panics if an invariant is violated.
 pub fn entries(bytes: &[u8]) {
     let mut bytes = Bytes::new(bytes);
     let mut state = State::default();
     let mut rows = BTreeMap::new();
     let samples = samples();
     for index in 1..=MOST_ENTRIES {
-        // The entries that make a cluster come first, so that there is something to harm.
+        // Apply the bootstrap entries intact first, so that there is a state to corrupt.
         let founding = usize::try_from(index - 1).ok().filter(|place| *place < 5);
         let sample = founding.map_or_else(|| bytes.one_of(&samples), |place| samples[place].clone());
         let mut encoded = sample.encode();
@@ -49,7 +48,7 @@ pub fn entries(bytes: &[u8]) {
     rows_are_the_state_or_are_refused(&state, rows, &mut bytes);
 }
 
-/// Loads rows as a snapshot brings them, whole or damaged.
+/// Loads the rows as from a snapshot, first intact and then corrupted.
 fn rows_are_the_state_or_are_refused(state: &State, rows: BTreeMap<(Table, Vec<u8>), Vec<u8>>, bytes: &mut Bytes) {
     let Change { table, key, value } = state.sessions_row();
     let sessions = value.map(|value| (table, key, value.to_vec()));
@@ -68,17 +67,17 @@ fn rows_are_the_state_or_are_refused(state: &State, rows: BTreeMap<(Table, Vec<u
 fn what_is_refused_leaves_the_state_as_it_was(state: &mut State, index: u64, entry: &Entry) -> Vec<Change> {
     let before = state.clone();
     let outcome = state.apply(index, TERM, entry);
-    // A refusal is kept for a client that asks again.
+    // A rejection of a client request is stored for retries.
     if entry.request.is_none() && matches!(outcome.answer.reply, Reply::Refused(_)) {
         assert!(*state == before && outcome.changes.is_empty(), "{entry:?}");
     }
     outcome.changes
 }
 
-/// Reads a manifest that is damaged, or made of random bytes.
+/// Parses a corrupted manifest and one made of random bytes.
 ///
 /// # Panics
-/// When a rule is broken.
+/// Panics if an invariant is violated.
 pub fn manifest(bytes: &[u8]) {
     let mut damaged = MANIFEST.as_bytes().to_vec();
     Bytes::new(bytes).damage(&mut damaged);

@@ -1,4 +1,4 @@
-//! The disks of the server: a log that never fails, and the last checkpoint.
+//! The fuzzed server's storage: a WAL that never fails, and the last checkpoint.
 
 use std::convert::Infallible;
 
@@ -11,13 +11,13 @@ use crate::log_image::Image;
 pub struct Disk {
     pub log: Image,
     pub checkpoint: Checkpoint,
-    /// A snapshot has overtaken the store. Nothing can be read from it before the next checkpoint.
+    /// A snapshot is installed, so the store is not readable until the next checkpoint.
     pub installed: bool,
 }
 
 impl Disk {
-    /// The disk of a server of this group, in term 5. Of entries 1 to 12 the first five are gone, and seven are
-    /// committed.
+    /// Returns the disk of a server in term 5 with this membership. Of entries 1 to 12, the first five are compacted
+    /// and the first seven are committed.
     pub fn of(membership: Membership) -> Self {
         let terms = [(6, 3), (7, 4), (8, 4), (9, 5), (10, 5), (11, 5), (12, 5)];
         let entries = terms.map(|(index, term)| Entry { index, term, data: vec![1; 20], ..Entry::default() });
@@ -27,12 +27,12 @@ impl Disk {
         Self { log, checkpoint: Checkpoint { position: base, membership }, installed: false }
     }
 
-    /// The disk of a server that knows nothing yet.
+    /// Returns the disk of an uninitialised server.
     pub fn blank(membership: Membership) -> Self {
         Self { checkpoint: Checkpoint { membership, ..Checkpoint::default() }, ..Self::default() }
     }
 
-    /// The data from which the server starts.
+    /// Returns the data that the server recovers at startup.
     pub fn recovered(&mut self) -> Recovered {
         let at = self.checkpoint.position;
         let behind = behind_snapshot(at, self.log.term_at(at.index), &self.log.hard_state);

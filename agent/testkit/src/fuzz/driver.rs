@@ -1,5 +1,4 @@
-//! One server, to which others send whatever the bytes say. The code around its driver does the work of the agent's
-//! event loop.
+//! Fuzzes one server's Raft driver with arbitrary peer messages. The harness stands in for the agent's event loop.
 
 use std::collections::BTreeSet;
 
@@ -15,10 +14,10 @@ use super::disk::Disk;
 use super::invariants::Facts;
 use super::malformed::{self, OWN, View};
 
-/// Most steps of one case: longer ones find no more, and take longer.
+/// Maximum number of steps per case. Longer cases are slower and find nothing more.
 const MOST_STEPS: usize = 300;
 
-/// Counts of events, which show whether enough happened in a case.
+/// Event counts, which show whether a case exercised enough behaviour.
 #[derive(Default, Debug)]
 pub struct Counts {
     pub taken: u64,
@@ -26,7 +25,7 @@ pub struct Counts {
     pub terms_led: u64,
     pub committed: u64,
     pub installed: u64,
-    /// Cases in which the server took its disk for one that was replaced, and stopped.
+    /// Times that the server concluded that its disk had been replaced, and stopped.
     pub lost: u64,
 }
 
@@ -35,11 +34,10 @@ struct Server {
     disk: Disk,
     facts: Facts,
     waiting: Vec<Write>,
-    /// A checkpoint for the store, and whether the log knows on disk that it is committed. The store takes it only
-    /// then.
+    /// A pending checkpoint. The store accepts it only once its commit index is durable in the WAL (`recorded`).
     recording: Option<Checkpoint>,
     recorded: bool,
-    /// A snapshot that is being fetched, and one that was fetched.
+    /// The snapshot being fetched. `incoming` is the one already fetched.
     fetching: Option<Message>,
     incoming: Option<Checkpoint>,
     installing: Option<Install>,
@@ -52,7 +50,7 @@ struct Server {
 /// Runs one case.
 ///
 /// # Panics
-/// When a rule is broken.
+/// Panics if an invariant is violated.
 pub fn run(bytes: &[u8]) -> Counts {
     let mut bytes = Bytes::new(bytes);
     let mut server = Server::begin(&mut bytes);
@@ -62,7 +60,7 @@ pub fn run(bytes: &[u8]) -> Counts {
         }
         server.live(&mut bytes);
     }
-    // The server can start from what it wrote, whatever it was told.
+    // Whatever it received, the server must be able to restart from what it wrote.
     server.restart();
     server.turns();
     server.counts.terms_led += server.facts.terms_led();
@@ -73,7 +71,7 @@ fn settings(boots: u64) -> Settings {
     Settings {
         election_ticks: 5,
         heartbeat_ticks: 1,
-        // Small, so that a few entries reach every limit.
+        // Small limits, so that a few entries reach all of them.
         max_message_bytes: 150,
         max_inflight_messages: 4,
         max_uncommitted_bytes: 1_000,
@@ -85,7 +83,7 @@ fn settings(boots: u64) -> Settings {
 }
 
 impl Server {
-    /// Starts a server in one of its possible roles.
+    /// Starts a server in a role chosen by the input.
     fn begin(bytes: &mut Bytes) -> Self {
         let of = |voters: &[u64], learners: &[u64]| {
             let ids = |ids: &[u64]| ids.iter().copied().map(RaftId).collect::<BTreeSet<_>>();
@@ -132,15 +130,14 @@ impl Server {
         }
     }
 
-    /// Makes the server a candidate or a leader, as far as the role wants that. Roles from 3 on are followers with a
-    /// vote.
+    /// Makes the server a candidate or a leader if `role` requires it. Roles from 3 up start as voting followers.
     fn stand(&mut self, role: usize) {
         let kinds = [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse];
         if role > 3 {
             (0..10).for_each(|_| self.driver.tick());
             self.settle();
         }
-        // The last role leads. Role 2 leads because nobody else votes.
+        // The last role wins the election. Role 2 becomes the leader because it is the only voter.
         for kind in &kinds[..role.saturating_sub(4)] {
             let granted = Message { msg_type: (*kind).into(), from: 2, to: OWN, term: 6, ..Message::default() };
             self.step(granted);
@@ -168,7 +165,7 @@ impl Server {
         *self = Self { counts, ..Self::start(disk, facts, boots + 1) };
     }
 
-    /// Lets one thing happen.
+    /// Performs one step chosen by the input.
     fn live(&mut self, bytes: &mut Bytes) {
         if self.fetching.is_some() && bytes.happens(96) {
             self.fetched();
@@ -199,7 +196,7 @@ impl Server {
             _ if bytes.happens(64) => self.restart(),
             _ => self.driver.campaign_if_alone(),
         }
-        // Several messages may come in before raft's turn does.
+        // Several messages may arrive before the next ready batch is processed.
         if !bytes.happens(64) {
             self.turns();
         }
@@ -230,7 +227,7 @@ impl Server {
         }
     }
 
-    /// Takes the announced snapshot, which is here and whole.
+    /// Completes the fetch of the announced snapshot.
     fn fetched(&mut self) {
         let Some(message) = self.fetching.take() else { return };
         if self.installing.is_some() {
@@ -267,7 +264,7 @@ impl Server {
                 let index = entry.position.index;
                 assert_eq!(index, self.applied.index + 1, "an entry was skipped, or came twice");
                 if let Content::Membership { change, .. } = entry.content {
-                    // All servers refuse a change that doesn't fit.
+                    // Every server rejects an invalid membership change.
                     drop(self.driver.apply_membership(index, change));
                 }
                 self.applied = entry.position;
@@ -287,7 +284,7 @@ impl Server {
         self.contexts.extend(contexts.cloned());
     }
 
-    /// Writes to disk what waited.
+    /// Writes the queued writes to disk.
     fn persist(&mut self) {
         let written = Write::write_all(std::mem::take(&mut self.waiting), &mut self.disk);
         let Ok(Some(durable)) = written else { return };
@@ -305,7 +302,7 @@ impl Server {
         }
     }
 
-    /// Gives the store the checkpoint that the log knows of.
+    /// Writes the pending checkpoint to the store if its commit index is durable.
     fn keep(&mut self) {
         if let Some(checkpoint) = self.recording.take_if(|_| self.recorded) {
             (self.disk.checkpoint, self.disk.installed) = (checkpoint.clone(), false);

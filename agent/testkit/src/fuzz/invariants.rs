@@ -1,4 +1,4 @@
-//! The rules that hold whatever a server is told, each as a function.
+//! Invariants that must hold whatever messages a server receives, one function each.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use super::malformed::OWN;
 pub struct Facts {
     /// The servers that voted for this one, by term.
     granted: BTreeMap<u64, BTreeSet<RaftId>>,
-    /// The server for which this one voted, by term.
+    /// The server that this one voted for, by term.
     votes: BTreeMap<u64, u64>,
     term: u64,
     commit: u64,
@@ -23,14 +23,14 @@ pub struct Facts {
     terms_led: u64,
     /// A snapshot may have replaced the log up to this index.
     replaced: u64,
-    /// The term on disk at the start; a later term, and the index up to which this server may have acknowledged the log
-    /// in it.
+    /// The term on disk at startup. `acknowledged` is a later term and the highest index that this server may have
+    /// acknowledged in it.
     known_term: u64,
     acknowledged: (u64, u64),
 }
 
 impl Facts {
-    /// Notes a server that starts from this disk.
+    /// Records that the server starts from `disk`.
     pub fn started(&mut self, disk: &Disk) {
         (self.term, self.commit, self.soft) = (disk.log.hard_state.term, 0, None);
         (self.known_term, self.acknowledged) = (self.term, (0, 0));
@@ -40,12 +40,12 @@ impl Facts {
         self.terms_led
     }
 
-    /// Notes a snapshot that is to replace all that is committed by then.
+    /// Records a snapshot that will replace everything committed so far.
     pub fn replaced(&mut self, status: &Status) {
         self.replaced = status.commit;
     }
 
-    /// Notes a snapshot that was fetched whole, and is answered.
+    /// Records a snapshot that was fetched completely and will be acknowledged.
     pub fn fetched(&mut self, status: &Status) {
         self.acknowledges(status.term, status.commit);
     }
@@ -55,7 +55,7 @@ impl Facts {
         self.acknowledged = (term, before.max(index));
     }
 
-    /// Notes a message that was let through to raft, and the server's state before it.
+    /// Records and checks a message that was passed to Raft. `before` is the status before the message.
     pub fn heard(&mut self, before: &Status, disk: &Disk, message: &Message) {
         assert_eq!(message.to, OWN, "{message:?}");
         Self::only_a_leader_is_obeyed(before, message);
@@ -77,7 +77,7 @@ impl Facts {
         if message.term < before.term || message.msg_type != i32::from(MessageType::MsgAppend) {
             return;
         }
-        // Raft ignores entries from before the log in memory: they are committed.
+        // Raft ignores entries before its in-memory log, because they are committed.
         let known = before.first_index.max(self.replaced + 1)..=before.applied;
         for entry in message.entries.iter().filter(|entry| known.contains(&entry.index)) {
             let known = disk.log.term_at(entry.index).unwrap_or(entry.term);
@@ -98,7 +98,7 @@ impl Facts {
         }
     }
 
-    /// Checks all rules after something has happened.
+    /// Checks the status invariants after a step.
     pub fn check(&mut self, status: &Status) {
         Self::what_is_applied_is_committed_and_what_is_committed_is_there(status);
         self.nobody_takes_the_place_of_a_leader_within_its_term(status);
@@ -190,7 +190,7 @@ impl Facts {
             Some(_) => receiver.check_snapshot(&message),
             None => receiver.step(message.clone()),
         };
-        // The receiver is blank: it lacks what another server has acknowledged.
+        // The receiver is uninitialised, so it lacks entries that the real peer has acknowledged.
         let is_taken = matches!(
             taken,
             Ok(()) | Err(RefusedMessage::Unfit { .. } | RefusedMessage::Step { .. } | RefusedMessage::LostLog(_))

@@ -1,4 +1,4 @@
-//! Messages of a member that is damaged, or means harm: nearly right, and wrong somewhere.
+//! Generates malformed messages from a faulty or malicious member: nearly valid, but wrong in some detail.
 
 use blixard_core::driver::{Message, Status, wire};
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, Entry, EntryType, MessageType, Snapshot, SnapshotMetadata};
@@ -8,7 +8,7 @@ use super::bytes::Bytes;
 use super::disk::Disk;
 
 pub const OWN: u64 = 1;
-/// The servers of the group, and one that nobody knows.
+/// Senders to choose from: the members of the group, and one unknown id.
 const SERVERS: [u64; 6] = [2, 3, 2, 3, 4, 9];
 const KINDS: [MessageType; 17] = [
     MessageType::MsgSnapshot,
@@ -30,15 +30,15 @@ const KINDS: [MessageType; 17] = [
     MessageType::MsgTransferLeader,
 ];
 
-/// A liar's knowledge of the server to which it lies.
+/// What the faulty sender knows about the server under test.
 pub struct View<'a> {
     pub status: &'a Status,
     pub disk: &'a Disk,
-    /// The contexts of reads that the server has sent to others.
+    /// Read contexts that the server has sent to its peers.
     pub contexts: &'a [Vec<u8>],
 }
 
-/// A message that arrives, if its bytes are still one.
+/// Generates a message, or returns `None` if the corrupted bytes no longer decode.
 pub fn message(bytes: &mut Bytes, view: &View) -> Option<Message> {
     if bytes.happens(8) {
         return wire::decode_message(bytes.take(255)).ok();
@@ -56,7 +56,7 @@ pub fn message(bytes: &mut Bytes, view: &View) -> Option<Message> {
     wire::decode_message(&encoded).ok()
 }
 
-/// A message as an honest server might send it.
+/// Generates a message that a correct server might send.
 fn likely(bytes: &mut Bytes, view: &View) -> Message {
     let Status { term, commit, last_index, .. } = *view.status;
     let kind = bytes.one_of(&KINDS);
@@ -78,7 +78,7 @@ fn likely(bytes: &mut Bytes, view: &View) -> Message {
             message.entries =
                 (message.index + 1..).take(count).map(|index| entry(bytes, index, message.term)).collect();
         }
-        // The last value is a lie about what this server has acknowledged.
+        // The last value misstates what this server has acknowledged.
         MessageType::MsgHeartbeat => message.commit = bytes.one_of(&[0, commit, last_index, last_index + 1]),
         MessageType::MsgHeartbeatResponse => {
             message.context = view.contexts.last().cloned().unwrap_or_default();
@@ -136,7 +136,7 @@ fn snapshot(bytes: &mut Bytes, status: &Status) -> Snapshot {
     Snapshot { data: Vec::new(), metadata: Some(SnapshotMetadata { conf_state, index, term: status.term }) }
 }
 
-/// Changes one thing in the message.
+/// Mutates one field of the message.
 fn twist(message: &mut Message, bytes: &mut Bytes, view: &View) {
     let number = strange(bytes, view.status);
     match bytes.below(16) {
@@ -171,7 +171,7 @@ fn twist(message: &mut Message, bytes: &mut Bytes, view: &View) {
     }
 }
 
-/// A number at some limit.
+/// Returns a boundary value.
 fn strange(bytes: &mut Bytes, status: &Status) -> u64 {
     let near = bytes.one_of(&[0, status.term, status.commit, status.applied, status.last_index, 1 << 35, u64::MAX / 2]);
     match bytes.below(6) {
