@@ -1,4 +1,4 @@
-//! The record of requests and answers: a file of lines, in the order of one clock.
+//! Histories of requests and responses for linearizability checking: JSON lines, timestamped by a single clock.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,16 +11,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-/// A register: a VM of the command line's that no host has room for, so nothing but clients changes it.
+/// Value of a register. A register is a CLI-created VM that fits on no host, so only the clients change it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Value {
-    /// A number that no other write writes.
+    /// A number unique to one write.
     pub content: u64,
-    /// Whether it is to run.
+    /// Whether the VM's desired state is running.
     pub running: bool,
 }
 
-/// The value of a register; nothing where there is no VM of its name.
+/// Contents of a register. `None` if no VM has the register's name.
 pub type Cell = Option<Value>;
 
 /// The precondition of a put: whether the register must already exist.
@@ -30,7 +30,7 @@ pub enum Presence {
     Present,
 }
 
-/// A change of a register.
+/// A change to a register.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Change {
     Put { value: Value, must: Option<Presence> },
@@ -38,53 +38,53 @@ pub enum Change {
     Remove,
 }
 
-/// The request of a client.
+/// A client request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Ask {
     Change {
         register: String,
         change: Change,
     },
-    /// All of them at once.
+    /// Reads all listed registers atomically.
     Read {
         registers: Vec<String>,
     },
 }
 
-/// The answer to a client. Without one, a change may have been carried out, or may yet be, or never.
+/// A response to a client. Without one, a change may have been applied, may still be, or may never be.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Answer {
-    /// Carried out, as this log entry.
+    /// Applied at this log index.
     Done { index: u64 },
-    /// Refused for what the register held; as this log entry, where the answer names one.
+    /// Rejected because of the register's value, with the log index if the response includes one.
     Refused { index: Option<u64> },
-    /// The registers' values, and the last log entry that was in the state then, where the answer names it.
+    /// The registers' values, with the applied index at the time of the read if the response includes one.
     Cells { index: Option<u64>, cells: Vec<Cell> },
-    /// It was not carried out and never will be.
+    /// The change was not applied and never will be.
     Nothing,
 }
 
-/// A line of the file; times are nanoseconds of `CLOCK_MONOTONIC`.
+/// A line of the history file. Times are `CLOCK_MONOTONIC` nanoseconds.
 #[derive(Serialize, Deserialize)]
 enum Line {
     Asked { id: u64, client: u32, at: u64, ask: Ask },
     Answered { id: u64, at: u64, answer: Answer },
 }
 
-/// A client's question with its answers, of which there is more than one where it was asked again.
+/// A request and its responses. A retried request can have several responses.
 #[derive(Clone, Debug)]
 pub struct Operation {
     pub id: u64,
     pub client: u32,
     pub called: u64,
-    /// When the first answer came.
+    /// Time of the first response.
     pub returned: Option<u64>,
     pub ask: Ask,
     pub answers: Vec<Answer>,
 }
 
 impl Change {
-    /// The register's value afterwards; nothing where the change is refused.
+    /// Returns the register's value after this change, or `None` if the change is rejected.
     pub fn carry_out(self, before: Cell) -> Option<Cell> {
         match self {
             Self::Put { must: Some(Presence::Absent), .. } if before.is_some() => None,
@@ -101,7 +101,7 @@ impl Operation {
         self.answers.first()
     }
 
-    /// The log entry that the answer names.
+    /// Returns the log index in the response.
     pub fn index(&self) -> Option<u64> {
         match self.answer()? {
             Answer::Done { index } => Some(*index),
@@ -110,7 +110,7 @@ impl Operation {
         }
     }
 
-    /// The registers that it is about.
+    /// Returns the registers that the operation accesses.
     pub fn registers(&self) -> &[String] {
         match &self.ask {
             Ask::Change { register, .. } => std::slice::from_ref(register),
@@ -118,7 +118,7 @@ impl Operation {
         }
     }
 
-    /// The same, but of a read only what is about this register.
+    /// Returns a copy in which a read is restricted to `register`.
     #[must_use]
     pub fn narrowed(&self, register: &str) -> Self {
         let mut narrow = self.clone();
@@ -134,7 +134,7 @@ impl Operation {
         narrow
     }
 
-    /// The effect on this register, or the value that was read from it.
+    /// Returns the operation's effect on `register`, or the value read from it.
     pub fn in_register(&self, register: &str) -> Option<Seen> {
         let at = self.registers().iter().position(|own| own == register)?;
         match (&self.ask, self.answer()) {
@@ -147,12 +147,12 @@ impl Operation {
     }
 }
 
-/// The knowledge of one register that one operation gives.
+/// What one operation reveals about one register.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Seen {
     Changed(Change),
     Refused(Change),
-    /// It was changed, or not, or not yet.
+    /// The outcome of the change is unknown.
     Perhaps(Change),
     Held(Cell),
 }
@@ -183,7 +183,7 @@ impl fmt::Display for Operation {
     }
 }
 
-/// A cell, for people.
+/// Formats a [`Cell`] for display.
 pub struct Shown(pub Cell);
 
 impl fmt::Display for Shown {
@@ -210,14 +210,14 @@ impl fmt::Display for Doing {
     }
 }
 
-/// A history that is being written.
+/// Appends to a history file.
 pub struct Recorder {
     file: Mutex<File>,
     next: AtomicU64,
 }
 
 impl Recorder {
-    /// Goes on with the file, whose operations have ids below `next`.
+    /// Opens the file for appending. Its existing operations must have ids below `next`.
     ///
     /// # Errors
     /// The file cannot be opened.
@@ -226,17 +226,17 @@ impl Recorder {
         Ok(Self { file: Mutex::new(file), next: AtomicU64::new(next) })
     }
 
-    /// An id that no other operation has.
+    /// Returns a new, unique operation id.
     pub fn draw(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// To be called before the question leaves.
+    /// Records a request. Call this before sending it.
     pub fn asked(&self, id: u64, client: u32, ask: &Ask) {
         self.write(&Line::Asked { id, client, at: now(), ask: ask.clone() });
     }
 
-    /// To be called once the answer is here.
+    /// Records a response. Call this after receiving it.
     pub fn answered(&self, id: u64, answer: Answer) {
         self.write(&Line::Answered { id, at: now(), answer });
     }
@@ -255,10 +255,10 @@ fn now() -> u64 {
     seconds.expect("it began at 0") * 1_000_000_000 + nanos.expect("it is below a second")
 }
 
-/// The operations of a history, as they were called.
+/// Reads the operations of a history, sorted by call time.
 ///
 /// # Errors
-/// The fault in the file, for people.
+/// Returns a message for the user if the file is unreadable or malformed.
 pub fn read(path: &Path) -> Result<Vec<Operation>, String> {
     let failed = |what: String| format!("cannot read the history {}: {what}", path.display());
     let file = File::open(path).map_err(|error| failed(error.to_string()))?;

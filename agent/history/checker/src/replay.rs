@@ -1,24 +1,24 @@
-//! Our own checker: it replays a history in the order of the log entries that its answers name.
+//! The replay checker, which replays a history in the order of the log indexes in its responses.
 //!
-//! So it need not search for an order, and can take all of a long history. It demands more than linearizability:
-//! answers have to name entries in the order in which they were given. Only changes of unknown outcome leave a choice.
-//! They are few, and the checker follows every way in which they may have gone. An answer without an entry (a refusal,
-//! an explanation) has to fit a value that its register can have held at the time.
+//! It does not search for an order, so it can check a long history in full. It requires more than linearizability: the
+//! log indexes must agree with the real-time order of the operations. Only changes with an unknown outcome cause
+//! branching. They are rare, and the checker follows every branch. A response without an index (a rejection or an
+//! explanation) must match a value that its register could have had at the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_history::{Answer, Ask, Cell, Change, Operation, Seen, Shown};
 
-/// Most ways that are followed for one register.
+/// Maximum number of branches followed for one register.
 const MAX_WAYS: usize = 2000;
-/// Most operations that are shown with what is wrong.
+/// Maximum number of operations shown with a violation.
 const MAX_SHOWN: usize = 12;
 
-/// Why a history isn't linearizable.
+/// Why a history is not linearizable.
 #[derive(Debug)]
 pub struct Violation {
     pub what: String,
-    /// Enough of the history to see it, as it was called.
+    /// The operations that demonstrate the violation, in call order.
     pub operations: Vec<Operation>,
 }
 
@@ -26,11 +26,11 @@ pub struct Violation {
 pub struct Verdict {
     pub violations: Vec<Violation>,
     pub registers: usize,
-    /// Registers with so many changes of unknown outcome that they weren't followed to the end.
+    /// Registers abandoned because they had too many changes with an unknown outcome.
     pub given_up: usize,
 }
 
-/// Checks a history that is sorted by when its operations were called.
+/// Checks a history that is sorted by call time.
 pub fn check(operations: &[Operation]) -> Verdict {
     let times = Times::of(operations);
     let mut verdict = Verdict::default();
@@ -70,14 +70,13 @@ fn entries_named_twice(operations: &[Operation]) -> Vec<Violation> {
     twice.collect()
 }
 
-/// The order of the entries by the clock: an answer is newer than the entries that were there before its question.
+/// Real-time bounds on log indexes: a response is at least as recent as every entry reported before its request.
 struct Times {
-    /// For each operation, the highest entry that an answer had named before it was called, and the position of whoever
-    /// had that answer.
+    /// For each operation, the highest index reported before its call, and the position of the reporting operation.
     before: Vec<(u64, Option<usize>)>,
-    /// For each operation, the highest entry after which it can have been carried out, by what was called later.
+    /// For each operation, the highest index after which it can have taken effect, according to later calls.
     latest: Vec<u64>,
-    /// Calls and answers, by time: whether it is an answer, and the operation's position.
+    /// Calls and responses in time order: whether the event is a response, and the operation's position.
     events: Vec<(bool, usize)>,
 }
 
@@ -110,7 +109,7 @@ impl Times {
     fn out_of_order<'a>(&'a self, operations: &'a [Operation]) -> impl Iterator<Item = Violation> + 'a {
         self.before.iter().zip(operations).filter_map(move |((highest, by), operation)| {
             let (index, other) = (operation.index()?, &operations[(*by)?]);
-            // A change is an entry of its own; what is read may be as it was.
+            // A change needs a new entry, while a read may see the same index.
             if index >= highest + u64::from(is_change(operation)) {
                 return None;
             }
@@ -125,12 +124,12 @@ fn is_change(operation: &Operation) -> bool {
     matches!(operation.ask, Ask::Change { .. })
 }
 
-/// All that is known of one register.
+/// All observations of one register.
 struct Register<'a> {
     name: &'a str,
-    /// Operations whose log entry is known, in the order of the entries; a change comes before its readers.
+    /// Operations with a known log index, in index order. A change precedes the reads at its index.
     facts: Vec<(u64, Seen, &'a Operation)>,
-    /// Changes of unknown outcome, each with the highest entry that it must come after.
+    /// Changes with an unknown outcome, each with the highest index that it must follow.
     perhaps: Vec<(u64, Change, &'a Operation)>,
 }
 
@@ -152,14 +151,14 @@ fn registers<'a>(operations: &'a [Operation], times: &Times) -> BTreeMap<&'a str
     registers
 }
 
-/// One way in which it may have gone: what a register holds, and which changes of unknown outcome that took.
+/// One possible execution: the register's value, and the unknown-outcome changes that were applied to reach it.
 #[derive(Clone)]
 struct Way {
     cell: Cell,
     taken: BTreeSet<usize>,
 }
 
-/// The values that a register can have had from one of these entries to the other.
+/// Possible values of a register over a range of log indexes.
 struct Stretch {
     from: u64,
     to: u64,
@@ -167,7 +166,7 @@ struct Stretch {
 }
 
 impl Register<'_> {
-    /// The values that it can have had at each time; nothing if there are too many ways.
+    /// Returns the register's possible values over time, or `None` if there are too many branches.
     fn replay(&self) -> Result<Option<Vec<Stretch>>, Violation> {
         let mut ways = vec![Way { cell: None, taken: BTreeSet::new() }];
         let (mut life, mut from) = (Vec::new(), 0);
@@ -191,7 +190,7 @@ impl Register<'_> {
         Ok(Some(life))
     }
 
-    /// Adds the ways on which changes of unknown outcome were carried out by entry `to`; whether that could be done.
+    /// Adds the branches in which unknown-outcome changes were applied by index `to`. Returns `false` on overflow.
     fn spread(&self, ways: &mut Vec<Way>, to: u64) -> bool {
         let mut at = 0;
         while at < ways.len() {
@@ -227,7 +226,7 @@ impl Register<'_> {
     }
 }
 
-/// The register's value after this was seen; nothing if it can't have been seen.
+/// Returns the register's value after the observation, or `None` if the observation is impossible.
 fn settle(seen: Seen, cell: Cell) -> Option<Cell> {
     match seen {
         Seen::Changed(change) => change.carry_out(cell),
@@ -237,7 +236,7 @@ fn settle(seen: Seen, cell: Cell) -> Option<Cell> {
     }
 }
 
-/// A way is only worth following if none leads to the same with fewer of the changes: what wasn't taken may come yet.
+/// Adds a branch unless another reaches the same value with a subset of its changes. Unused changes can apply later.
 fn add(ways: &mut Vec<Way>, way: Way) {
     if !ways.iter().any(|other| other.cell == way.cell && other.taken.is_subset(&way.taken)) {
         ways.push(way);
@@ -263,9 +262,9 @@ impl Stretch {
     }
 }
 
-/// Operations whose answers name no entry and that fit nowhere.
+/// Returns violations for operations without a log index that fit nowhere in the history.
 ///
-/// Each is given the earliest place that it fits in: no other choice leaves more room to those that come later.
+/// Each operation is placed at the earliest index that fits, which leaves the most freedom for later operations.
 fn unfitting(operations: &[Operation], times: &Times, lives: &BTreeMap<&str, Vec<Stretch>>) -> Vec<Violation> {
     let mut violations = Vec::new();
     let (mut placed, mut earliest) = (vec![0; operations.len()], 0);

@@ -1,4 +1,4 @@
-//! The verdicts of both checkers, in numbers and for people.
+//! Summarises and prints the verdicts of both checkers.
 
 use std::fmt;
 use std::path::Path;
@@ -8,13 +8,13 @@ use blixard_history::{Answer, Ask, Operation};
 use crate::replay::{self, Violation};
 use crate::search;
 
-/// How many of a history's violations are shown.
+/// Maximum number of violations shown per checker and history.
 const MAX_VIOLATIONS: usize = 3;
 
 #[derive(Default)]
 pub struct Report {
     operations: usize,
-    /// Changes that were carried out, and reads.
+    /// Successful changes and reads.
     pub answered: usize,
     refused: usize,
     not_done: usize,
@@ -49,7 +49,7 @@ impl Report {
         self.replay.violations.len() + self.search.violations.len()
     }
 
-    /// Whether more than one in a hundred has no verdict, of registers or of windows.
+    /// Returns whether more than 1% of the registers or of the windows have no verdict.
     pub fn is_undecided(&self) -> bool {
         let is_many = |without: usize, all: usize| without * 100 > all;
         is_many(self.replay.given_up, self.replay.registers) || is_many(self.search.unknown, self.search.windows)

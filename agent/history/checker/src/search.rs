@@ -1,5 +1,5 @@
-//! The published checker, porcupine: it searches for an order, knows nothing of log entries, and takes one register at a
-//! time. A history is linearizable if, and only if, each of its registers is.
+//! The third-party checker, Porcupine. It searches for a linearization, one register at a time, without using log
+//! indexes. A history is linearizable if and only if the history of each register is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,17 +9,17 @@ use porcupine_rs::{CheckResult, Model, Operation as Event, check_operations_time
 
 use crate::replay::Violation;
 
-/// How long a register is searched before it is given up.
+/// Timeout for the search of one register.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Most operations that are shown with what is wrong.
+/// Maximum number of operations shown with a violation.
 const MAX_SHOWN: usize = 12;
 
 #[derive(Debug, Default)]
 pub struct Verdict {
     pub violations: Vec<Violation>,
-    /// Registers that were searched, each over its whole life.
+    /// Registers searched, each over its entire lifetime.
     pub windows: usize,
-    /// Those of them that took too long.
+    /// Searches that timed out.
     pub unknown: usize,
 }
 
@@ -39,14 +39,14 @@ impl Model for Register {
         match seen {
             Seen::Changed(change) => change.carry_out(*cell).map_or((false, *cell), |after| (true, after)),
             Seen::Refused(change) => (change.carry_out(*cell).is_none(), *cell),
-            // A change that was never carried out has its place at the end, after all reads.
+            // A change that was never applied can be linearized at the end, after all reads.
             Seen::Perhaps(change) => (true, change.carry_out(*cell).unwrap_or(*cell)),
             Seen::Held(held) => (held == cell, *cell),
         }
     }
 }
 
-/// Checks a history that is sorted by when its operations were called.
+/// Checks a history that is sorted by call time.
 pub fn check(operations: &[Operation]) -> Verdict {
     let mut by_register: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
     for operation in operations {
@@ -65,7 +65,7 @@ pub fn check(operations: &[Operation]) -> Verdict {
     verdict
 }
 
-/// Searches what is known of a register by time `end`: what was answered later has no answer yet.
+/// Checks a register's history up to time `end`. Operations that return later count as pending.
 fn search(register: &str, operations: &[&Operation], end: u64) -> CheckResult {
     let events: Vec<_> = operations.iter().filter_map(|operation| event(register, operation, end)).collect();
     check_operations_timeout::<Register>(&events, PATIENCE)
@@ -85,7 +85,7 @@ fn event(register: &str, operation: &Operation, end: u64) -> Option<Event<Regist
     Some(Event { client_id: None, call_time: time(operation.called), return_time, op, metadata: None })
 }
 
-/// The answer with which it can't be in order any more, and what came before.
+/// Finds the first response that makes the history non-linearizable, and the operations before it.
 fn explain(register: &str, operations: &[&Operation]) -> Violation {
     let mut ends: Vec<_> = operations.iter().filter_map(|operation| operation.returned).collect();
     ends.sort_unstable();

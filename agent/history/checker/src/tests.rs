@@ -1,10 +1,10 @@
-//! Tests of both checkers, with histories that are linearizable and histories that aren't.
+//! Tests of both checkers, with linearizable and non-linearizable histories.
 
 use blixard_history::{Answer, Ask, Cell, Change, Operation, Presence, Value};
 
 use super::{replay, search};
 
-/// A history, written by hand: `(called, returned)` and what was asked and answered.
+/// Builder for a hand-written history. Each operation has a call time, a return time, a request and responses.
 #[derive(Default)]
 struct History(Vec<Operation>);
 
@@ -52,7 +52,7 @@ impl History {
         self.ask(called, returned, Ask::Read { registers: vec![R.to_owned()] }, &[answer])
     }
 
-    /// How many violations the replay and the search find.
+    /// Returns the number of violations found by the replay and by the search.
     fn check(&self) -> (usize, usize) {
         let (replay, search) = (replay::check(&self.0), search::check(&self.0));
         assert_eq!((replay.given_up, search.unknown), (0, 0));
@@ -73,7 +73,7 @@ impl History {
 }
 
 #[test]
-fn one_after_the_other_and_at_the_same_time_are_both_fine() {
+fn sequential_and_concurrent_operations_are_linearizable() {
     History::default()
         .read(1, 2, None, 4)
         .done(3, 6, make(1), 5)
@@ -90,7 +90,7 @@ fn one_after_the_other_and_at_the_same_time_are_both_fine() {
 }
 
 #[test]
-fn a_change_of_unknown_outcome_may_come_at_any_time_once_or_never() {
+fn a_change_of_unknown_outcome_applies_at_most_once_after_its_call() {
     let begin = || History::default().done(1, 2, make(1), 5).unknown(3, put(2));
     begin().read(4, 5, Some(value(1)), 6).read(6, 7, Some(value(1)), 9).is_linearizable();
     begin().read(4, 5, Some(value(2)), 6).read(6, 7, Some(value(2)), 9).is_linearizable();
@@ -102,7 +102,7 @@ fn a_change_of_unknown_outcome_may_come_at_any_time_once_or_never() {
 }
 
 #[test]
-fn changes_of_unknown_outcome_explain_each_other() {
+fn several_changes_of_unknown_outcome_can_combine() {
     History::default()
         .done(1, 2, make(1), 5)
         .unknown(3, Change::Remove)
@@ -115,7 +115,7 @@ fn changes_of_unknown_outcome_explain_each_other() {
 }
 
 #[test]
-fn what_was_surely_not_done_must_not_be_seen() {
+fn a_definitely_failed_change_must_not_be_visible() {
     let not_done = || History::default().done(1, 2, make(1), 5).change(3, 4, put(2), &[Answer::Nothing]);
     not_done().read(5, 6, Some(value(1)), 6).is_linearizable();
     not_done().read(5, 6, Some(value(2)), 6).is_caught_by_both();
@@ -147,9 +147,9 @@ fn a_lost_write_is_caught() {
 }
 
 #[test]
-fn two_winners_of_a_conditional_make_are_caught() {
+fn two_successful_conditional_creates_are_caught() {
     History::default().done(1, 4, make(1), 5).done(2, 3, make(2), 6).is_caught_by_both();
-    // Also where both are told the same entry.
+    // Also if both responses report the same index.
     History::default().done(1, 4, make(1), 5).done(2, 3, make(2), 5).is_caught_by_both();
 }
 
@@ -170,7 +170,7 @@ fn a_read_from_the_future_is_caught() {
 }
 
 #[test]
-fn one_look_at_two_registers_sees_them_at_one_time() {
+fn a_read_of_two_registers_must_be_atomic() {
     let both = |called, returned, index, cells: [Cell; 2]| {
         let answer = Answer::Cells { index: Some(index), cells: cells.to_vec() };
         let registers = vec![R.to_owned(), "s".to_owned()];
@@ -179,18 +179,18 @@ fn one_look_at_two_registers_sees_them_at_one_time() {
     let second = Ask::Change { register: "s".to_owned(), change: put(2) };
     let begin = || History::default().done(1, 9, put(1), 5).ask(2, 8, second.clone(), &[Answer::Done { index: 6 }]);
     both(3, 4, 5, [Some(value(1)), None])(begin()).is_linearizable();
-    // Each register by itself could be so: that entries have an order is what the replay alone knows.
+    // Each register is linearizable by itself. Only the replay knows the order of the entries.
     assert_eq!(both(3, 4, 6, [None, Some(value(2))])(begin()).check(), (1, 0));
 }
 
 #[test]
-fn answers_that_name_entries_out_of_order_are_caught_by_the_replay() {
+fn out_of_order_log_indexes_are_caught_by_the_replay() {
     assert_eq!(History::default().done(1, 2, put(1), 7).done(3, 4, put(2), 6).check(), (1, 0));
     assert_eq!(History::default().done(1, 2, put(1), 7).read(3, 4, None, 6).check(), (1, 1));
 }
 
 #[test]
-fn a_request_that_is_sent_again_has_the_answer_that_it_had() {
+fn a_retried_request_must_get_the_same_response() {
     let answers = |second| [Answer::Done { index: 5 }, Answer::Done { index: second }];
     History::default().change(1, 2, make(1), &answers(5)).is_linearizable();
     assert_eq!(History::default().change(1, 2, make(1), &answers(6)).check().0, 1);
