@@ -1,4 +1,4 @@
-//! The verbs that ask an agent.
+//! Commands that call the agent.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -10,7 +10,7 @@ use blixard_testkit::agents::{Agent, Host, manifest, runner, wait_for};
 
 use super::{blixard, refusal, run, told, write};
 
-/// A cluster of one, in this process; the program is another.
+/// An in-process single-node cluster. The CLI runs as a separate process.
 pub struct Asked {
     pub host: Host,
     pub agent: Agent,
@@ -26,7 +26,7 @@ impl Asked {
         Self { host, agent, socket }
     }
 
-    /// The agent is another one, after this was done to the host.
+    /// Restarts the agent, calling `while_stopped` in between.
     pub async fn restart(self, meanwhile: impl FnOnce(&Host)) -> Self {
         let Self { host, agent, socket } = self;
         agent.stop().await;
@@ -47,7 +47,7 @@ impl Asked {
         command
     }
 
-    /// The output of a command that succeeds.
+    /// Runs a command, asserts that it succeeds and returns standard output.
     pub fn ok(&self, arguments: &[&str]) -> String {
         let (code, out, err) = self.run(arguments);
         assert_eq!((code, &*err), (0, ""), "{arguments:?}: {out}");
@@ -68,14 +68,14 @@ impl Asked {
     }
 }
 
-/// The words of the line that starts with this one.
+/// Returns the words of the first line whose first word is `first`.
 pub fn row<'a>(text: &'a str, first: &str) -> Vec<&'a str> {
     let line = text.lines().find(|line| line.split_whitespace().next() == Some(first));
     line.unwrap_or_else(|| panic!("no {first} in {text}")).split_whitespace().collect()
 }
 
 #[test]
-fn without_an_agent_every_verb_ends_with_2_and_one_line_that_says_what_to_do() {
+fn without_an_agent_every_command_exits_with_2_and_a_one_line_hint() {
     let dir = tempfile::tempdir().unwrap();
     let file = write(dir.path(), "manifest.json", manifest(&[]));
     let stale = dir.path().join("stale.sock");
@@ -115,12 +115,12 @@ fn without_an_agent_every_verb_ends_with_2_and_one_line_that_says_what_to_do() {
 }
 
 #[test]
-fn of_an_agent_that_ends_before_it_answers_the_outcome_is_said_to_be_unknown() {
+fn the_outcome_is_reported_as_unknown_if_the_agent_exits_before_responding() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("api.sock");
     let listener = UnixListener::bind(&socket).unwrap();
     let ends = std::thread::spawn(move || {
-        // The first connection only shows that somebody listens.
+        // The first connection only checks that the socket has a listener.
         let asks = |mut asked: UnixStream| asked.read_exact(&mut [0; 24]).is_ok();
         assert!(listener.incoming().take(2).any(|asked| asks(asked.unwrap())));
     });
@@ -131,7 +131,7 @@ fn of_an_agent_that_ends_before_it_answers_the_outcome_is_said_to_be_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_that_is_no_member_yet_is_unreachable_and_says_for_what_it_waits() {
+async fn an_agent_that_has_not_joined_reports_what_it_is_waiting_for() {
     let [_alpha, beta] = Host::blank(["alpha", "beta"]);
     let agent = beta.start();
     let _ = agent.client().await;
@@ -144,11 +144,11 @@ async fn an_agent_that_is_no_member_yet_is_unreachable_and_says_for_what_it_wait
 }
 
 #[test]
-fn a_socket_that_one_may_not_open_says_who_may() {
+fn permission_denied_on_the_socket_names_the_required_group() {
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("blixard");
-    // Not by this process: while it writes, a test beside this one may start a program, which has the file open for writing
-    // too until it runs, and what is open for writing can't be run ("Text file busy").
+    // Copy in a child process. If this process wrote the file, a concurrent test could fork and hold the writable
+    // descriptor until its exec, and running the copy would fail with "Text file busy".
     let copied = std::process::Command::new("cp").arg(env!("CARGO_BIN_EXE_blixard")).arg(&program).status();
     assert!(copied.unwrap().success());
     let socket = dir.path().join("api.sock");
@@ -162,7 +162,7 @@ fn a_socket_that_one_may_not_open_says_who_may() {
     open(&socket, 0);
     let mut command = std::process::Command::new(&program);
     if rustix::process::geteuid().is_root() {
-        // Root may open everything, so it is asked as somebody else.
+        // Root bypasses file permissions, so run as an unprivileged user.
         use std::os::unix::process::CommandExt as _;
         command.uid(65534).gid(65534);
     }
@@ -173,7 +173,7 @@ fn a_socket_that_one_may_not_open_says_who_may() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn status_is_0_while_all_is_well_and_1_with_the_problem_when_it_is_not() {
+async fn status_exits_with_0_when_healthy_and_with_1_and_the_problem_otherwise() {
     let asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
     asked.agent.is_healthy().await;
@@ -228,7 +228,7 @@ async fn the_only_server_is_neither_removed_nor_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whatever_reads_may_be_asked_for_what_the_host_knows_without_the_others() {
+async fn read_commands_accept_the_stale_flag() {
     let asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
     asked.agent.is_healthy().await;
@@ -252,7 +252,7 @@ async fn whatever_reads_may_be_asked_for_what_the_host_knows_without_the_others(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plan_is_what_apply_then_does_and_explain_says_why() {
+async fn plan_predicts_apply_and_explain_gives_the_reasons() {
     let asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", ""), ("db", "")])]);
     asked.agent.is_healthy().await;
@@ -299,7 +299,7 @@ async fn manifests_are_listed_accepted_and_rolled_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_task_is_submitted_as_it_is_and_its_exit_status_listed() {
+async fn a_task_is_submitted_verbatim_and_its_exit_status_is_listed() {
     let asked = Asked::start().await;
     let name = asked.ok(&["task", "run", "--cpu", "2", "--memory", "64", "--", "sh", "-c", "exit 7"]);
     let name = name.trim();
@@ -330,7 +330,7 @@ async fn a_task_is_submitted_as_it_is_and_its_exit_status_listed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_manifest_that_is_wrong_or_of_fifty_megabytes_is_refused_before_anything_is_done() {
+async fn an_invalid_or_oversized_manifest_is_rejected_without_side_effects() {
     let asked = Asked::start().await;
     let large = asked.host.dir.path().join("large.json");
     std::fs::File::create(&large).unwrap().set_len(50 << 20).unwrap();
@@ -344,7 +344,7 @@ async fn a_manifest_that_is_wrong_or_of_fifty_megabytes_is_refused_before_anythi
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_that_has_seen_enough_ends_it_quietly() {
+async fn a_closed_pipe_causes_a_silent_exit() {
     let asked = Asked::start().await;
     for verb in [&["status"] as &[_], &["node", "ls"]] {
         let mut child = asked.command(verb).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -352,7 +352,7 @@ async fn a_reader_that_has_seen_enough_ends_it_quietly() {
         let (_, _, err) = told(&child.wait_with_output().unwrap());
         assert_eq!(err, "");
     }
-    // One that watches ends as well, at the first thing that it can't print.
+    // `status --watch` also exits, at the latest on its first failed write.
     let mut child =
         asked.command(&["status", "--watch"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut out = child.stdout.take().unwrap();
@@ -369,7 +369,7 @@ async fn a_reader_that_has_seen_enough_ends_it_quietly() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_prints_each_change_and_ends_with_the_agent() {
+async fn watch_prints_each_change_and_exits_when_the_agent_stops() {
     let asked = Asked::start().await;
     let mut watch = asked.command(&["status", "--watch", "--json"]);
     let mut child = watch.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();

@@ -1,4 +1,4 @@
-//! check-config and check-manifest: a right file passes, and a fault is named with its place.
+//! `check-config` and `check-manifest`: valid files pass, and errors include their location.
 
 use std::fs::File;
 
@@ -7,7 +7,7 @@ use blixard_testkit::agents::{Host, manifest, runner};
 use super::{refusal, run, write};
 
 #[tokio::test]
-async fn a_good_configuration_passes_and_says_what_it_configures() {
+async fn a_valid_config_passes_with_a_summary() {
     let [alpha, _beta] = Host::blank(["alpha", "beta"]);
     alpha.config();
     let path = alpha.dir.path().join("config.toml").display().to_string();
@@ -17,7 +17,7 @@ async fn a_good_configuration_passes_and_says_what_it_configures() {
 }
 
 #[test]
-fn a_wrong_configuration_is_refused_with_its_line_and_key() {
+fn an_invalid_config_is_rejected_with_its_line_and_key() {
     let good = "[node]\nname = \"alpha\"\n[cluster]\nservers = [\"alpha@10.0.0.1:1\"]\nsecret_file = \"/secret\"\n";
     let dir = tempfile::tempdir().unwrap();
     for (from, to, words) in [
@@ -48,7 +48,7 @@ fn a_wrong_configuration_is_refused_with_its_line_and_key() {
 }
 
 #[test]
-fn an_agent_with_a_wrong_configuration_does_not_start_and_leaves_nothing() {
+fn an_agent_with_an_invalid_config_exits_without_creating_its_data_directory() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let text =
@@ -61,7 +61,7 @@ fn an_agent_with_a_wrong_configuration_does_not_start_and_leaves_nothing() {
 }
 
 #[test]
-fn a_good_manifest_passes_and_says_what_it_declares() {
+fn a_valid_manifest_passes_with_a_summary() {
     let dir = tempfile::tempdir().unwrap();
     let path = write(dir.path(), "manifest.json", manifest(&[("db", ""), ("web", "")]));
     let (code, out, err) = run(&["check-manifest", &path]);
@@ -70,7 +70,7 @@ fn a_good_manifest_passes_and_says_what_it_declares() {
 }
 
 #[test]
-fn a_wrong_manifest_is_refused_with_its_json_path() {
+fn an_invalid_manifest_is_rejected_with_its_json_path() {
     let web = |more: &str| manifest(&[("web", more)]);
     let text = |json: Vec<u8>| String::from_utf8(json).unwrap();
     let replaced = |from: &str, to: &str| {
@@ -122,7 +122,7 @@ fn a_wrong_manifest_is_refused_with_its_json_path() {
 }
 
 #[test]
-fn a_manifest_of_a_hundred_megabytes_is_refused_unread() {
+fn an_oversized_manifest_is_rejected_without_being_read() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("manifest.json");
     File::create(&path).unwrap().set_len(100 << 20).unwrap();

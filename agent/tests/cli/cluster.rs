@@ -1,4 +1,4 @@
-//! The verbs about the cluster as a whole, most of which are for hosts on which no agent runs.
+//! Cluster-wide commands, most of which run on a host whose agent is stopped.
 
 use std::io::Write as _;
 use std::process::Stdio;
@@ -10,7 +10,7 @@ use super::ask::Asked;
 use super::{blixard, refusal, run, told};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_prints_by_what_a_host_with_a_key_knows_the_cluster_and_nothing_else() {
+async fn cluster_authority_prints_only_the_trust_anchor() {
     let asked = Asked::start().await;
     let cluster = asked.agent.is_healthy().await.cluster.unwrap();
     let printed = asked.ok(&["cluster", "authority"]);
@@ -19,7 +19,7 @@ async fn a_member_prints_by_what_a_host_with_a_key_knows_the_cluster_and_nothing
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recovery_says_what_it_does_and_is_done_only_where_the_cluster_is_named() {
+async fn recover_describes_its_effect_and_requires_the_cluster_id() {
     let Asked { host, agent, .. } = Asked::start().await;
     let status = agent.is_healthy().await;
     let cluster = &status.cluster.unwrap().id[..8];
@@ -62,7 +62,7 @@ async fn a_recovery_says_what_it_does_and_is_done_only_where_the_cluster_is_name
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_is_written_whole_over_nothing_and_restored_where_the_cluster_is_named() {
+async fn backup_never_overwrites_or_leaves_partial_files_and_restore_requires_the_cluster_id() {
     let asked = Asked::start().await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("backup").display().to_string();

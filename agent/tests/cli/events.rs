@@ -1,4 +1,4 @@
-//! The events, as a person and a program read them.
+//! Text and JSON output of `blixard events`.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
@@ -17,7 +17,7 @@ fn words<'a>(event: &'a Value, fields: [&str; 3]) -> [&'a str; 3] {
     fields.map(|field| event[field].as_str().unwrap_or("-"))
 }
 
-/// Until the last start of one VM is told, too.
+/// Waits until the first instance of the VM `name` is reported as running, so that its start event exists.
 async fn runs(asked: &Asked, name: &str) {
     let instance = format!("{name}-0");
     let runs = |status: &StatusReply| status.instances.iter().any(|vm| vm.name == instance && vm.state == "running");
@@ -25,7 +25,7 @@ async fn runs(asked: &Asked, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_are_listed_oldest_first_all_of_them_or_those_of_a_vm_or_a_node() {
+async fn events_are_listed_oldest_first_and_filtered_by_vm_or_node() {
     let asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", ""), ("db", "")])]);
     for name in ["web", "db"] {
@@ -62,7 +62,7 @@ async fn events_are_listed_oldest_first_all_of_them_or_those_of_a_vm_or_a_node()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_follows_misses_nothing_and_hears_nothing_twice_though_the_agent_is_restarted() {
+async fn follow_delivers_each_event_exactly_once_across_an_agent_restart() {
     let mut asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
     runs(&asked, "web").await;
@@ -92,7 +92,7 @@ async fn who_follows_misses_nothing_and_hears_nothing_twice_though_the_agent_is_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_follows_through_a_pipe_that_is_closed_ends() {
+async fn follow_exits_when_its_pipe_is_closed() {
     let asked = Asked::start().await;
     let mut follow = asked.command(&["events", "--follow"]);
     let mut child = follow.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();

@@ -1,21 +1,21 @@
 //! Every `blixard` command in the README and the docs is accepted by the real argument parser.
 //!
-//! The scenario `the_docs_examples_run` runs those of the code blocks against a cluster.
+//! The scenario `the_docs_examples_run` runs the commands in code blocks against a cluster.
 
 use std::path::Path;
 
 use clap::error::ErrorKind;
 
-/// A store path, in place of an abbreviated one or of a command's output.
+/// The store path substituted for an abbreviated path or a command substitution.
 const STORE_PATH: &str = "/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x";
 /// The options of `ssh` that take a value.
 const SSH_VALUE_OPTIONS: [&str; 7] = ["-i", "-J", "-l", "-L", "-o", "-p", "-R"];
 
-/// Shell text in a page.
+/// A shell snippet from a docs page.
 struct Example {
     line: usize,
     text: String,
-    /// Whether it stands in a sentence, where it may name a command without its arguments.
+    /// Whether the snippet is inline code, which may name a command without its arguments.
     is_inline: bool,
 }
 
@@ -41,7 +41,7 @@ fn every_command_in_the_docs_parses() {
 }
 
 #[test]
-fn a_wrong_example_is_found_wherever_it_stands() {
+fn an_invalid_example_is_detected_in_every_context() {
     let results = |page: &str| parse_page(page).into_iter().map(|(_, result)| result.is_ok()).collect::<Vec<_>>();
     for (page, expected) in [
         ("```sh\nblixard task run --memory 1G -- \"$(readlink result)\" # a comment\n```", &[true][..]),
@@ -60,7 +60,7 @@ fn a_wrong_example_is_found_wherever_it_stands() {
     }
 }
 
-/// Parses each `blixard` command of a page. Returns its line and the parser's verdict.
+/// Parses each `blixard` command in `page` and returns its line number and parse result.
 fn parse_page(page: &str) -> Vec<(usize, Result<(), String>)> {
     let mut results = Vec::new();
     for example in examples(page).into_iter().filter(|example| !is_synopsis(&example.text)) {
@@ -87,20 +87,20 @@ fn parse(words: &[String], is_inline: bool) -> Result<(), String> {
     }
 }
 
-/// Whether the words only name a command, and perhaps some of its options.
+/// Returns whether `words` consists only of a command name and options without values.
 fn has_no_values(words: &[String]) -> bool {
     let root = blixard::cli::command();
     let mut names = words[1..].iter().filter(|word| !word.starts_with('-'));
     names.try_fold(&root, |command, name| command.find_subcommand(name)).is_some()
 }
 
-/// Whether the text describes the syntax of commands instead of being one.
+/// Returns whether `text` is a syntax synopsis rather than a runnable command.
 fn is_synopsis(text: &str) -> bool {
     let is_syntax = |word: &str| word.starts_with("[-") || word.starts_with('<') && word.contains('>');
     text.split(' ').any(|word| is_syntax(word) || ["[OPTIONS]", "COMMAND", "…"].contains(&word))
 }
 
-/// Replaces a placeholder with a value of its kind.
+/// Replaces a placeholder with a sample value.
 fn fill_in(word: &str) -> String {
     match word {
         "ID" => "3f9a1c2e7b40d865".to_owned(),
@@ -167,7 +167,7 @@ fn blixard_commands(line: &str) -> Vec<Vec<String>> {
     found
 }
 
-/// Splits a line of shell into simple commands, and these into words. The target of a redirection counts as a command.
+/// Splits a shell line into simple commands, each a list of words. A redirection target counts as a command.
 fn split(line: &str) -> Vec<Vec<String>> {
     let mut commands = vec![Vec::new()];
     let (mut word, mut closing) = (None::<String>, None);

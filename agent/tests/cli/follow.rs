@@ -1,4 +1,4 @@
-//! Commands that follow output end when their reader or their VM is gone.
+//! Commands that follow output exit when the reader closes the pipe or the VM is removed.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -12,7 +12,7 @@ pub fn spawn(mut command: Command) -> Child {
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
-/// Returns the exit status and standard error.
+/// Waits for `child` to exit and returns its exit status and standard error.
 pub async fn exit_of(mut child: Child) -> (i32, String) {
     wait_for("the command to exit", async || child.try_wait().unwrap().ok_or("it is running".to_owned())).await;
     let (code, _, err) = told(&child.wait_with_output().unwrap());
@@ -27,7 +27,7 @@ async fn with_vm() -> Asked {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_ends_with_its_reader_although_it_writes_nothing_more() {
+async fn an_idle_command_exits_when_its_reader_closes_the_pipe() {
     let asked = with_vm().await;
     let task = asked.ok(&["task", "run", "--memory", "16", "--", "true"]);
     for (arguments, has_output, expected) in [
@@ -45,7 +45,7 @@ async fn a_command_ends_with_its_reader_although_it_writes_nothing_more() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn logs_and_events_of_a_vm_end_with_its_removal() {
+async fn following_logs_or_events_stops_when_the_vm_is_removed() {
     let asked = with_vm().await;
     let logs = spawn(asked.command(&["logs", "web", "--follow"]));
     let mut events = spawn(asked.command(&["events", "--vm", "web-0", "--follow"]));

@@ -1,4 +1,4 @@
-//! The drain of a host before its system goes down.
+//! Draining a host before it shuts down.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -7,7 +7,7 @@ use blixard_proto::api::StatusReply;
 use super::ask::{Asked, row};
 use super::{blixard, told, write};
 
-/// The verb, where systemd says this of the system, and has this job.
+/// Runs `blixard going-down` with a fake `systemctl` that reports the state `system` and the queued `job`.
 fn go_down(asked: &Asked, system: &str, job: &str) -> (i32, String, String) {
     let dir = asked.host.dir.path();
     let script = format!(
@@ -21,7 +21,7 @@ fn go_down(asked: &Asked, system: &str, job: &str) -> (i32, String, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_goes_down_is_emptied_and_one_that_does_not_is_left_alone() {
+async fn a_host_is_drained_only_when_it_shuts_down() {
     let asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
     asked.agent.sees("a VM", |status| status.instances.iter().all(|vm| vm.state == "running")).await;

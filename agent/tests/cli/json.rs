@@ -1,4 +1,4 @@
-//! The shape of `status --json`: a committed example and the program's output have the same.
+//! JSON output: `status --json` has the shape of a committed example, and other commands have the documented fields.
 
 use blixard_testkit::agents::{Host, manifest, runner};
 use serde_json::Value;
@@ -7,7 +7,7 @@ use super::{run, write};
 
 const EXAMPLE: &str = include_str!("status.json");
 
-/// The value with every number, truth and text replaced by its type's name; what an element or a label is called stays.
+/// Replaces every scalar in `value` with the name of its type. Object keys are kept.
 fn shape(value: &Value) -> Value {
     match value {
         Value::Null => "null".into(),
@@ -43,7 +43,7 @@ async fn status_as_json_has_the_shape_of_the_committed_example() {
     let printed: Value = serde_json::from_str(&out).unwrap();
     let example: Value = serde_json::from_str(EXAMPLE).unwrap();
     assert_eq!(shape(&printed), shape(&example), "{printed:#}");
-    // Values on which a program would branch.
+    // Compare the values that a script would branch on.
     let owners = ["/vms/0/owner", "/vms/1/owner", "/vms/2/owner"];
     for pointer in [
         "/healthy",
@@ -62,7 +62,7 @@ async fn status_as_json_has_the_shape_of_the_committed_example() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_other_verbs_answer_with_the_fields_that_are_documented() {
+async fn other_commands_print_the_documented_fields() {
     let [alpha] = Host::blank(["alpha"]);
     std::fs::write(alpha.manifest(), manifest(&[("web", "")])).unwrap();
     let agent = alpha.start();

@@ -1,4 +1,4 @@
-//! The program as a person meets it: its output, the stream of that, and its exit status.
+//! End-to-end tests of the `blixard` binary: standard output, standard error and exit status.
 
 mod ask;
 mod check;
@@ -27,7 +27,7 @@ fn blixard() -> Command {
     command
 }
 
-/// Exit status, standard output and standard error.
+/// Runs `blixard` and returns its exit status, standard output and standard error.
 fn run(arguments: &[&str]) -> (i32, String, String) {
     told(&blixard().args(arguments).output().expect("the program can be started"))
 }
@@ -37,7 +37,7 @@ fn told(output: &Output) -> (i32, String, String) {
     (output.status.code().expect("no signal ends it"), text(&output.stdout), text(&output.stderr))
 }
 
-/// The one line of an error with this exit status; nothing else is printed.
+/// Asserts that the command exits with `status` and prints only an error. Returns standard error.
 fn refusal(arguments: &[&str], status: i32) -> String {
     let (code, out, err) = run(arguments);
     assert_eq!((code, &*out), (status, ""), "{arguments:?}: {err}");

@@ -6,7 +6,7 @@ use std::process::Command;
 use super::{refusal, run, write};
 
 #[test]
-fn each_command_for_people_has_a_man_page_and_is_completed() {
+fn each_visible_command_has_a_man_page_and_completions() {
     let dir = tempfile::tempdir().unwrap();
     let pages = dir.path().join("pages");
     assert_eq!(run(&["manual", &pages.display().to_string()]), (0, String::new(), String::new()));
@@ -28,7 +28,7 @@ fn each_command_for_people_has_a_man_page_and_is_completed() {
     assert!(!pages.join("blixard-gate.1").exists(), "people don't run it");
 }
 
-/// The words that bash offers for the last one behind `blixard`.
+/// Returns bash's completions for the last word of `typed`, which is the text after `blixard`.
 fn completions(pages: &Path, typed: &str) -> String {
     let script = "source \"$1/blixard.bash\"; shift; COMP_WORDS=(blixard \"$@\"); COMP_CWORD=$#
         _blixard blixard \"${COMP_WORDS[-1]}\" \"${COMP_WORDS[-2]}\"; echo \"${COMPREPLY[*]}\"";
@@ -38,7 +38,7 @@ fn completions(pages: &Path, typed: &str) -> String {
 }
 
 #[test]
-fn a_place_that_cannot_be_written_is_named() {
+fn the_error_for_an_unwritable_directory_names_the_path() {
     let dir = tempfile::tempdir().unwrap();
     let file = write(dir.path(), "file", "");
     assert!(

@@ -1,4 +1,4 @@
-//! `docs/command-line.md` says what the program takes: all below its mark is written by this test.
+//! Generates and checks the CLI reference: everything below the marker in `docs/command-line.md`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,11 +9,11 @@ use clap::{Arg, ArgAction, Command};
 
 const MARK: &str =
     "<!-- Written by `BLIXARD_WRITE=1 cargo test -p blixard --test cli page`: change agent/src/cli instead. -->\n";
-/// An option of so many commands is explained once.
+/// An option shared by at least this many commands is documented once, under "Common options".
 const COMMON: usize = 10;
 
 #[test]
-fn the_page_about_the_command_line_is_as_the_program_is() {
+fn the_cli_reference_is_up_to_date() {
     let path: PathBuf = [env!("CARGO_MANIFEST_DIR"), "../docs/command-line.md"].iter().collect();
     let page = std::fs::read_to_string(&path).expect("the page is there");
     let (head, written) = page.split_once(MARK).expect("the mark is in the page");
@@ -27,7 +27,7 @@ fn the_page_about_the_command_line_is_as_the_program_is() {
     assert!(today == written, "{told}\n{differs:#?}");
 }
 
-/// All commands with their arguments, in Markdown.
+/// Renders all commands and their arguments as Markdown.
 fn reference() -> String {
     let mut root = blixard::cli::command().disable_help_subcommand(true);
     root.build();
@@ -75,7 +75,7 @@ fn section(command: &mut Command, is_common: &impl Fn(&Arg) -> bool, text: &mut 
     }
 }
 
-/// The commands for people below this one, each before its own.
+/// Returns the visible subcommands of `command` recursively, parents first.
 fn all(command: &Command) -> Vec<Command> {
     let shown = command.get_subcommands().filter(|verb| !verb.is_hide_set());
     shown.flat_map(|verb| [vec![verb.clone()], all(verb)].concat()).collect()
@@ -99,13 +99,13 @@ fn paragraphs(command: &Command) -> String {
     linked(&rest.map_or_else(|| format!("{summary}."), |(_, rest)| format!("{summary}.\n\n{rest}")))
 }
 
-/// Other pages are links here, and paths in a terminal.
+/// Converts the paths of other docs pages in help text to Markdown links.
 fn linked(text: &str) -> String {
     let link = |text: String, page| text.replace(&format!("docs/{page}.md"), &format!("[{page}]({page}.md)"));
     ["formats", "recovery"].into_iter().fold(text.to_owned(), link)
 }
 
-/// `--follow`, `-f`, or `NAME` where it has no name.
+/// Returns the long form of an option, such as `--follow`, or the value name of a positional argument.
 fn spelling(argument: &Arg) -> String {
     let values = argument.get_value_names().unwrap_or_default().join(" ");
     let long = argument.get_long().map(|long| format!("--{long}"));
@@ -120,7 +120,7 @@ fn row(argument: &Arg) -> String {
     let takes_values = argument.get_action().takes_values();
     let short = argument.get_short().map(|short| format!(", `-{short}`")).unwrap_or_default();
     let help = argument.get_long_help().or_else(|| argument.get_help()).expect("each has one").to_string();
-    // clap can't tell a default that depends on other arguments, so their help does.
+    // clap cannot express a default that depends on other arguments, so the help text states it.
     let (help, told) = help.strip_suffix(']').and_then(|help| help.split_once(" [default: ")).unwrap_or((&help, ""));
     let mut help = linked(&help.replace("\n\n", ". "));
     let values: Vec<_> = argument.get_possible_values().iter().map(|value| format!("`{}`", value.get_name())).collect();

@@ -1,8 +1,8 @@
-//! The promise of a release: all that it offers is there in every later one, and asks for no more than it did.
+//! Backward compatibility: later versions keep every released interface and add no requirements to it.
 //!
-//! `released/` has a line for each promised thing, and each line has to be true of today's tree. With `BLIXARD_RELEASE`
-//! set, lines for additions are written. A line is changed by hand only if a range or a pattern has grown: no test can
-//! tell that a wider one takes all that the narrower one did.
+//! `released/` has one line per interface item, and each line must be true of the current tree. With `BLIXARD_RELEASE`
+//! set, the tests write the lines for new items. Edit a line by hand only when a range or pattern has been widened:
+//! the tests cannot verify that the wider one accepts everything the narrower one did.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,13 +15,13 @@ mod protocols;
 mod rendered;
 mod routes;
 
-/// Things by the names that a person uses, each with the facts that are true of it.
+/// Maps the user-visible name of each interface item to the facts about the item.
 type Offer = BTreeMap<String, Vec<String>>;
 
-/// The fact about an argument or an option that can't be left out.
+/// The fact that marks an argument or option as required.
 const GIVEN: &str = "must be given";
 
-/// Whether a fact asks something of whoever uses the thing: it may be dropped later, and not be added.
+/// Returns whether `fact` constrains the user. Later versions may drop a constraint but must not add one.
 fn is_demand(fact: &str) -> bool {
     fact.starts_with("must ") || fact.starts_with("may ")
 }
@@ -38,7 +38,7 @@ fn is_release() -> bool {
     std::env::var_os("BLIXARD_RELEASE").is_some()
 }
 
-/// Fails where today's tree breaks a promise of this file.
+/// Panics if the current interface is incompatible with the one recorded in `file`. Updates `file` for a release.
 fn keep(file: &str, today: &Offer) {
     let lines = released(file);
     let facts = |facts: &str| facts.split(", ").map(str::to_owned).collect();
@@ -67,7 +67,7 @@ fn broken(released: &Offer, today: &Offer) -> Vec<String> {
         found.extend(demands.map(|demand| format!("{name} {demand}, and in a release it was not so")));
     }
     let is_asked = |(name, facts): &(&String, &Vec<String>)| {
-        // A new argument of a new command breaks nothing.
+        // A required argument of a new command is not a breaking change.
         let above = std::iter::successors(Some(name.as_str()), |name| Some(name.rsplit_once([' ', '.'])?.0));
         let owner = above.skip(1).find(|name| today.contains_key(*name));
         let is_new = !released.contains_key(*name) && facts.iter().any(|fact| fact == GIVEN);
@@ -78,7 +78,7 @@ fn broken(released: &Offer, today: &Offer) -> Vec<String> {
 }
 
 #[test]
-fn a_promise_may_grow_and_nothing_else() {
+fn only_compatible_additions_are_accepted() {
     let offer = |lines: &[(&str, &[&str])]| -> Offer {
         lines
             .iter()

@@ -1,4 +1,4 @@
-//! The word of a switch that changes nothing in the cluster.
+//! The warning printed during activation when this host's manifest will not be applied.
 
 use blixard_core::manifest::Manifest;
 
@@ -6,7 +6,7 @@ use super::ask::Asked;
 use super::{blixard, told};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_switch_to_an_earlier_manifest_says_so_unless_it_takes_the_head_back() {
+async fn switching_to_an_earlier_manifest_warns_unless_it_rolls_the_cluster_back() {
     let asked = Asked::start().await;
     let config = asked.host.dir.path().join("config.toml");
     let switch = || {

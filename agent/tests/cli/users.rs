@@ -1,4 +1,4 @@
-//! Users, who ask over the network: what each role may, and when that ends.
+//! Remote users: the permissions of each role, revocation and expiry.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
@@ -27,7 +27,7 @@ use tower::ServiceExt as _;
 use super::follow::{exit_of, spawn};
 use super::{blixard, refusal, run, told};
 
-/// A host with a port for users.
+/// A host with the user port enabled.
 struct Open {
     host: Host,
     port: SocketAddr,
@@ -47,7 +47,7 @@ async fn start<const N: usize>(hosts: [Host; N]) -> [Open; N] {
 }
 
 impl Open {
-    /// The output of a command on the host itself, which has to succeed.
+    /// Runs a command over the local socket, asserts that it succeeds and returns standard output.
     fn here(&self, command: &str) -> String {
         let socket = self.host.dir.path().join("run/api.sock");
         let output =
@@ -57,13 +57,13 @@ impl Open {
         out
     }
 
-    /// The file of a new user, who is named after the role.
+    /// Adds a user named after `role` and returns the path of the identity file.
     fn add(&self, role: &str) -> String {
         self.here(&format!("user add {role} --role {role}"));
         format!("{}/{role}.pem", self.host.dir.path().display())
     }
 
-    /// The exit status of a user's command, and all that it prints.
+    /// Runs a command as a remote user. Returns the exit status and standard output followed by standard error.
     fn ask(&self, identity: &str, command: &str) -> (i32, String) {
         let port = self.port.to_string();
         let (code, out, err) =
@@ -98,7 +98,7 @@ fn channel(port: SocketAddr, tls: ClientConfig) -> Channel {
     }))
 }
 
-/// The code of the answer to a call without a message, which changes nothing.
+/// Calls an RPC with an empty body, which has no side effects, and returns the status code.
 async fn knock(channel: &Channel, call: &str) -> Code {
     let request = http::Request::post(format!("/blixard.api.v1.Api/{call}")).body(tonic::body::Body::empty());
     let answer = channel.clone().oneshot(request.unwrap()).await.unwrap();
@@ -106,7 +106,7 @@ async fn knock(channel: &Channel, call: &str) -> Code {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_call_is_refused_to_each_role_below_that_of_the_table_and_to_strangers() {
+async fn each_rpc_is_denied_to_insufficient_roles_and_unauthenticated_clients() {
     let [alpha] = start(Host::blank(["alpha"])).await;
     let proto = include_str!("../../proto/api.proto").lines();
     let calls: Vec<_> =
@@ -127,7 +127,7 @@ async fn each_call_is_refused_to_each_role_below_that_of_the_table_and_to_strang
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_passes_an_order_on_in_the_users_name_and_with_the_users_role() {
+async fn a_worker_forwards_a_request_with_the_users_name_and_role() {
     let mut hosts = Host::blank(["alpha", "beta"]);
     hosts[1].role = "worker";
     for host in &mut hosts {
@@ -164,7 +164,7 @@ async fn a_worker_passes_an_order_on_in_the_users_name_and_with_the_users_role()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_ends_with_its_user_and_a_user_expires() {
+async fn removing_a_user_closes_their_stream_and_an_expired_user_is_rejected() {
     let [alpha] = start(Host::blank(["alpha"])).await;
     let viewer = alpha.add("viewer");
     let mut command = blixard();
@@ -192,7 +192,7 @@ async fn a_followed_log_ends_with_an_error_when_its_user_is_removed() {
     command.env("BLIXARD_HOST", alpha.port.to_string()).env("BLIXARD_IDENTITY", alpha.add("viewer"));
     command.args(["logs", "web", "--follow"]);
     let following = spawn(command);
-    // Gives the command the time of another whole one to begin following.
+    // Running another command to completion gives the first one time to start following.
     assert_eq!(alpha.ask(&alpha.add("admin"), "explain web").0, 0);
     alpha.here("user rm viewer");
     let (code, err) = exit_of(following).await;
@@ -234,7 +234,7 @@ async fn a_host_without_the_secret_serves_stock_clients_and_released_command_lin
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_a_user_may_look_and_do_nothing_else() {
+async fn without_a_quorum_a_user_is_limited_to_stale_viewer_reads() {
     let [alpha, beta, gamma] = start(Host::blank(["alpha", "beta", "gamma"])).await;
     alpha
         .agent
@@ -271,7 +271,7 @@ async fn a_users_certificate_opens_no_other_port_and_trusts_no_other_authority()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_file_is_overwritten_and_none_is_left_of_a_user_who_was_refused() {
+async fn user_add_never_overwrites_a_file_and_leaves_none_on_failure() {
     let [alpha] = start(Host::blank(["alpha"])).await;
     let admin = alpha.add("admin");
     alpha.refuses(&admin, &format!("user add second --role viewer --out {admin}"), "so no user was added");
@@ -287,7 +287,7 @@ async fn no_file_is_overwritten_and_none_is_left_of_a_user_who_was_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_order_does_not_raise_the_level_and_the_first_user_does() {
+async fn the_first_user_raises_the_feature_level_but_an_audited_action_does_not() {
     let [mut host] = Host::blank(["alpha"]);
     (host.traits.understands, host.level_after) = (Level(5), 3600);
     let [Open { mut host, agent, .. }] = start([host]).await;
@@ -303,7 +303,7 @@ async fn an_order_does_not_raise_the_level_and_the_first_user_does() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_that_is_finished_after_its_users_removal_is_not_carried_out() {
+async fn a_request_completed_after_its_users_removal_is_rejected() {
     let [alpha] = start(Host::blank(["alpha"])).await;
     let channel = channel(alpha.port, user::client(Path::new(&alpha.add("admin"))).unwrap());
     let message = proto::CreateTokenRequest { ttl_ms: 600_000, role: String::new() }.encode_to_vec();
@@ -315,7 +315,7 @@ async fn a_call_that_is_finished_after_its_users_removal_is_not_carried_out() {
         channel.clone().oneshot(http::Request::post("/blixard.api.v1.Api/CreateToken").body(body).unwrap()),
     );
     drop(unfinished.reserve().await);
-    // It has come behind the other call, on the same connection.
+    // This call follows the unfinished one on the same connection, so the server has received both.
     ApiClient::new(channel).list_users(proto::ListUsersRequest::default()).await.unwrap();
     alpha.here("user rm admin");
     drop(unfinished);
@@ -325,7 +325,7 @@ async fn a_call_that_is_finished_after_its_users_removal_is_not_carried_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_user_with_many_open_calls_keeps_nobody_else_out() {
+async fn the_limit_on_open_calls_is_per_user() {
     let [alpha] = start(Host::blank(["alpha"])).await;
     let (viewer, operator) = (alpha.add("viewer"), alpha.add("operator"));
     let (mut client, mut open) =

@@ -1,4 +1,4 @@
-//! VMs that are made, stopped, started and removed by hand.
+//! Creating, stopping, starting and removing VMs from the CLI.
 
 use blixard_core::types::RestartPolicy;
 use blixard_core::unit::Usage;
@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 use super::ask::{Asked, row};
 use super::run;
 
-/// A command line that makes this VM, and more of it.
+/// Returns the arguments of `vm create` for `name`, followed by `more`.
 fn create<'a>(name: &'a str, runner: &'a str, more: &[&'a str]) -> Vec<&'a str> {
     let all = ["vm", "create", name, "--runner", runner, "--vcpus", "1", "--memory", "100", "--no-kvm"];
     [&all, more].concat()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vm_is_made_stopped_started_and_removed_and_each_list_says_whose_it_is() {
+async fn a_vm_is_created_stopped_started_and_removed_and_listed_with_its_owner() {
     let asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
     assert_eq!(asked.ok(&create("scratch", &runner("scratch-0"), &[])), "scratch is created\n");
@@ -85,7 +85,7 @@ async fn every_flag_of_create_reaches_the_unit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vm_is_shown_with_how_much_it_uses_or_why_that_is_not_known() {
+async fn vm_show_prints_resource_usage_or_why_it_is_unknown() {
     let [mut alpha, mut beta] = Host::blank(["alpha", "beta"]);
     (beta.role, beta.zone) = ("worker", "b");
     beta.units.held().usage =
@@ -128,7 +128,7 @@ async fn a_vm_is_shown_with_how_much_it_uses_or_why_that_is_not_known() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_label_that_no_host_has_keeps_it_waiting() {
+async fn a_vm_stays_pending_if_no_host_has_its_label() {
     let asked = Asked::start().await;
     asked.ok(&create("far", &runner("far-0"), &["--label", "zone=b", "--label", "rack=1"]));
     let (code, out, _) = asked.run(&["status"]);
@@ -138,7 +138,7 @@ async fn a_label_that_no_host_has_keeps_it_waiting() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_the_command_lines_or_not_there_is_refused_with_what_to_do() {
+async fn invalid_operations_on_declared_or_unknown_vms_fail_with_a_hint() {
     let asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
     asked.ok(&create("scratch", &runner("scratch-0"), &[]));
@@ -172,7 +172,7 @@ async fn what_is_not_the_command_lines_or_not_there_is_refused_with_what_to_do()
 }
 
 #[test]
-fn what_is_no_vm_is_refused_by_the_command_line_itself() {
+fn invalid_vm_arguments_are_usage_errors() {
     let good = create("web", "/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-web", &[]);
     for (wrong, told) in [
         (&["--hypervisor", "xen"] as &[_], "cloud-hypervisor"),
@@ -191,7 +191,7 @@ fn what_is_no_vm_is_refused_by_the_command_line_itself() {
 }
 
 #[test]
-fn a_size_or_a_time_that_is_none_is_refused_with_its_value_and_an_example() {
+fn an_invalid_size_or_duration_is_rejected_with_its_value_and_an_example() {
     let vm = ["vm", "create", "web", "--runner", "/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-web", "--vcpus", "1"];
     let task = ["task", "run", "--memory"];
     for size in ["64MB", "0.5M", "1.0001G", "-5", "-5G", "99999999999999T", "1K", "much"] {
@@ -218,7 +218,7 @@ fn is_refused(arguments: &[&str], value: &str, example: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_is_closed_emptied_and_opened_and_each_verb_says_what_is_so_then() {
+async fn cordon_drain_and_uncordon_report_the_resulting_state() {
     let asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", ""), ("db", r#", "diskMiB": 1"#)])]);
     asked.agent.sees("two VMs", |status| status.instances.iter().all(|vm| vm.state == "running")).await;
@@ -238,7 +238,7 @@ async fn a_node_is_closed_emptied_and_opened_and_each_verb_says_what_is_so_then(
     assert_eq!(asked.ok(&["node", "uncordon", "alpha"]), "alpha is used again\n");
     asked.agent.is_healthy().await;
 
-    // A task is waited for, and the waiting has an end.
+    // A drain waits for running tasks, up to its timeout.
     asked.ok(&["task", "run", "--cpu", "1", "--memory", "1", "--", "/bin/endless"]);
     let is_held = |status: &StatusReply| status.nodes.iter().all(|node| node.held == 3);
     asked.agent.sees("a task", is_held).await;

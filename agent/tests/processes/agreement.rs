@@ -1,4 +1,4 @@
-//! Servers that all show the same state.
+//! Waits for servers to converge on the same state.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -8,7 +8,7 @@ use blixard_testkit::member::{MAX_WAIT, Member, POLL};
 
 use crate::writer::names;
 
-/// The status that all servers show, once they show the same, at the same entry; it must have these VMs.
+/// Waits until all servers report the same healthy status and returns it. Asserts that its VMs are `expected`.
 pub async fn agree(members: &[Member], expected: &BTreeSet<String>) -> StatusReply {
     let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
     loop {

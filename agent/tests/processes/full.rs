@@ -1,5 +1,5 @@
-//! A disk without room, or with damaged data, under real agents. The agent on it says so and stops, and comes back with
-//! all that it acknowledged.
+//! Full disks and corrupt data under real agents. The affected agent reports the error and stops, and later recovers
+//! with every write that it acknowledged.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -18,13 +18,13 @@ use crate::agreement::agree;
 use crate::start;
 use crate::writer::Writers;
 
-/// The exit status of an agent that can't go on from its disk.
+/// The exit status of an agent that stopped because of a disk error.
 const DISK: i32 = 74;
-/// How long an agent says why it has stopped, where nothing changes.
+/// How long a degraded agent keeps reporting its error before it exits, if the cause persists.
 const PAUSE: Duration = Duration::from_secs(30);
 const CLIENTS: u32 = 4;
 
-/// Starts a server that isn't killed by writing beyond a limit, but told; after doing this in a shell.
+/// Starts a server after running `script` in its shell. `SIGXFSZ` is ignored, so a write past the size limit fails.
 fn start_after(member: &mut Member, script: &str) {
     let mut shell = Command::new("sh");
     shell.arg("-c").arg(format!("trap '' XFSZ; {script}; exec \"$@\"")).arg("sh");
@@ -35,14 +35,14 @@ fn start_limitable(member: &mut Member) {
     start_after(member, "true");
 }
 
-/// From now on no file of this server can grow beyond so many bytes.
+/// Limits the size of the files that the running server writes to `bytes`.
 fn limit(member: &Member, bytes: u64) {
     let pid = member.process.as_ref().expect("it runs").pid();
     let limit = Rlimit { current: Some(bytes), maximum: None };
     prlimit(Some(pid), Resource::Fsize, limit).expect("a child may be limited");
 }
 
-/// The newest segment of a server's log.
+/// Returns the path of the newest segment of the server's WAL.
 fn newest_segment(member: &Member) -> PathBuf {
     let files = fs::read_dir(member.dir.join("data/raft/log")).expect("it has a log");
     let segments = files.map(|file| file.expect("it is there").path());
@@ -50,7 +50,7 @@ fn newest_segment(member: &Member) -> PathBuf {
     newest.expect("the log has a segment")
 }
 
-/// Waits until the server's agent has stopped; why, as it tells whoever asks for its status.
+/// Waits until the agent is degraded and returns the error from its status RPC.
 async fn told(member: &Member) -> String {
     let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
     loop {
@@ -67,7 +67,7 @@ async fn told(member: &Member) -> String {
     }
 }
 
-/// Waits until the server's agent has stopped for its disk, and says why; to the program, too, and in its journal.
+/// Waits until the agent is degraded by a disk error. Asserts that the RPC, the CLI and the log all report `why`.
 async fn stopped(member: &Member, why: &str) -> String {
     let told = told(member).await;
     let data = member.dir.join("data");
@@ -88,7 +88,7 @@ async fn stopped(member: &Member, why: &str) -> String {
     told
 }
 
-/// Waits until the server has ended with nobody's help, long before it does where nothing changes.
+/// Waits until the agent exits on its own, well before `DEGRADED_TIMEOUT`.
 async fn ends(member: &mut Member) {
     let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
     let pid = member.process.as_ref().expect("it says why it has stopped").pid();
@@ -100,14 +100,14 @@ async fn ends(member: &mut Member) {
     end(member);
 }
 
-/// Asks an agent that has stopped to end, too.
+/// Terminates a degraded agent and asserts that it exits with `EXIT_DISK`.
 fn end(member: &mut Member) {
     let ended = member.process.take().expect("it says why it has stopped").stop();
     assert_eq!(ended.code(), Some(DISK), "{}: {ended}", member.name);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_cannot_write_says_so_and_stops_while_the_others_go_on() {
+async fn a_leader_that_cannot_write_reports_it_and_stops_while_the_others_continue() {
     let place = tempfile::tempdir().unwrap();
     let mut members = Member::write(place.path(), ["alpha", "beta", "gamma"]);
     let identity = Member::found(&mut members, start_limitable).await;
@@ -122,7 +122,7 @@ async fn a_leader_that_cannot_write_says_so_and_stops_while_the_others_go_on() {
     stopped(&members[full], "File too large").await;
     writers.acknowledge(100).await;
 
-    // Nobody has seen to it yet: it says so again, and what it has stays as it is.
+    // The cause is not fixed yet: after a restart the agent reports the same error and keeps its data.
     end(&mut members[full]);
     start_after(&mut members[full], "ulimit -S -f 16");
     stopped(&members[full], "File too large").await;
@@ -135,7 +135,7 @@ async fn a_leader_that_cannot_write_says_so_and_stops_while_the_others_go_on() {
     agree(&members, &expected).await;
 }
 
-/// A file system of its own in memory, until it is dropped.
+/// A small tmpfs, unmounted on drop.
 struct Small(PathBuf);
 
 impl Small {
@@ -149,7 +149,7 @@ impl Small {
         mount(&["-o", &format!("remount,{how}")], &self.0);
     }
 
-    /// Takes all the room that is left.
+    /// Uses up all free space.
     fn fill(&self) {
         let mut file = File::create(self.0.join("filler")).unwrap();
         for bytes in [64 << 10, 1] {
@@ -174,7 +174,7 @@ fn mount(arguments: &[&str], path: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_or_read_only_disk_stops_an_agent_until_there_is_room_and_it_is_started_again() {
+async fn a_full_or_read_only_disk_stops_an_agent_until_it_is_fixed_and_the_agent_restarts() {
     if !geteuid().is_root() {
         eprintln!("not run: only root can mount a small file system");
         return;
@@ -216,7 +216,7 @@ async fn a_full_or_read_only_disk_stops_an_agent_until_there_is_room_and_it_is_s
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_that_a_full_disk_has_stopped_ends_as_soon_as_there_is_room_again() {
+async fn an_agent_stopped_by_a_full_disk_exits_as_soon_as_space_is_free() {
     if !geteuid().is_root() {
         eprintln!("not run: only root can mount a small file system");
         return;
@@ -241,14 +241,14 @@ async fn an_agent_that_a_full_disk_has_stopped_ends_as_soon_as_there_is_room_aga
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_without_room_for_a_snapshot_says_so_and_stops_and_gets_it_once_there_is_room() {
+async fn a_host_without_space_for_a_snapshot_stops_and_installs_it_once_space_is_free() {
     let place = tempfile::tempdir().unwrap();
     let mut members = Member::write(place.path(), ["alpha", "beta", "gamma"]);
     Member::found(&mut members, start_limitable).await;
     members[2].process = None;
     let first = |member: &Member| member.dir.join("data/raft/log/0000000000000001.log");
     let mut client = client::connect(&members[0].dir.join("run/api.sock")).await.unwrap();
-    // Tasks that no host has room for, each almost as large as one may be.
+    // Submit unschedulable tasks of nearly the maximum size until the WAL is compacted.
     let mut tasks = 0;
     while first(&members[0]).exists() || first(&members[1]).exists() {
         let command = vec!["x".repeat(60_000)];
@@ -269,7 +269,7 @@ async fn a_host_without_room_for_a_snapshot_says_so_and_stops_and_gets_it_once_t
         assert!(incoming.exists(), "there is what it could keep of it");
         end(&mut members[2]);
     }
-    // Then it comes in, and its rows find no room in their tables.
+    // With a higher limit the snapshot is received, but writing its rows to the tables fails.
     let snapshot = members[2].dir.join("data/raft/state.redb.snapshot");
     for _ in 0..2 {
         start_limitable(&mut members[2]);
@@ -287,7 +287,7 @@ async fn a_host_without_room_for_a_snapshot_says_so_and_stops_and_gets_it_once_t
     members[2].process.take().expect("it runs").stop();
     assert!(!snapshot.exists(), "an agent that ends well leaves one store");
 
-    // A file that another agent has left is gone as soon as this one has opened its data.
+    // The agent removes a leftover partial snapshot when it opens its data.
     fs::write(&incoming, "half of a snapshot").unwrap();
     start(&mut members[2]);
     members[2].sees("a node", |_| true).await;
@@ -295,7 +295,7 @@ async fn a_host_without_room_for_a_snapshot_says_so_and_stops_and_gets_it_once_t
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_with_a_damaged_log_or_store_says_which_and_uses_neither() {
+async fn an_agent_with_a_corrupt_wal_or_store_names_the_file_and_leaves_it_unchanged() {
     let place = tempfile::tempdir().unwrap();
     let mut members = Member::write(place.path(), ["alpha"]);
     Member::found(&mut members, start).await;

@@ -1,5 +1,4 @@
-//! Servers that are killed again and again while clients write to them: acknowledged commands are there, and were
-//! carried out once.
+//! Kills servers repeatedly while clients write. Every acknowledged command must survive and be applied exactly once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -14,32 +13,32 @@ use crate::agreement::agree;
 use crate::start;
 use crate::writer::Writers;
 
-/// Clients that write meanwhile.
+/// Number of concurrent writers.
 const CLIENTS: u32 = 6;
-/// Kills where `BLIXARD_KILLS` doesn't say how many.
+/// Number of kills if `BLIXARD_KILLS` is unset.
 const KILLS: u64 = 20;
-/// Most writes that are waited for between two kills.
+/// Upper bound on the writes awaited in one step between kills.
 const WRITES: usize = 150;
 
-/// When the next kill comes.
+/// When to kill next.
 enum Moment {
-    /// The server that was started last hasn't come far.
+    /// Immediately, early in the startup of the most recently started server.
     AtOnce,
-    /// The server that was started last has opened its log and its store.
+    /// Once the most recently started server has opened its WAL and store.
     Opened,
-    /// So many more writes are acknowledged: a server that starts meanwhile is anywhere on its way.
+    /// After this many more acknowledged writes. A restarting server may be at any stage by then.
     After(u64),
 }
 
 struct Cluster {
     members: [Member; 3],
     random: Random,
-    /// The server that was started last.
+    /// Index of the most recently started server.
     latest: usize,
 }
 
 impl Cluster {
-    /// Which servers are next.
+    /// Chooses the servers to kill next.
     async fn victims(&mut self) -> Vec<usize> {
         match self.random.index(10) {
             0 => vec![0, 1, 2],
@@ -49,7 +48,7 @@ impl Cluster {
         }
     }
 
-    /// Where the leader is, as far as one of them says.
+    /// Returns the index of the leader, according to the first server that reports one.
     async fn leader(&self) -> Option<usize> {
         for member in &self.members {
             let Ok(StatusReply { cluster: Some(cluster), .. }) = member.status().await else { continue };
@@ -83,7 +82,7 @@ impl Cluster {
     }
 }
 
-/// Returns once this server has opened its log and its store: then there is its socket.
+/// Waits until the server's API socket accepts connections, which means that it has opened its WAL and store.
 async fn opened(member: &Member) {
     let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
     while let Err(seen) = client::connect(&member.dir.join("run/api.sock")).await {
@@ -92,7 +91,7 @@ async fn opened(member: &Member) {
     }
 }
 
-/// Of the cluster and its nodes.
+/// Returns the cluster id and the node ids by name.
 fn ids(status: &StatusReply) -> (&str, BTreeMap<&str, u64>) {
     let cluster = status.cluster.as_ref().expect("a status is of a cluster");
     (&cluster.id, status.nodes.iter().map(|node| (node.name.as_str(), node.id)).collect())
@@ -106,7 +105,7 @@ fn from_environment(variable: &str, otherwise: impl FnOnce() -> u64) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn servers_that_are_killed_again_and_again_lose_nothing_and_do_nothing_twice() {
+async fn repeatedly_killed_servers_apply_every_acknowledged_write_exactly_once() {
     let kills = from_environment("BLIXARD_KILLS", || KILLS);
     let seed = from_environment("BLIXARD_SEED", || u64::from_be_bytes(blixard_cluster::pki::random()));
     println!("{kills} kills, seed {seed}");
@@ -135,7 +134,7 @@ async fn kill(place: &Path, kills: u64, seed: u64) {
             }
         }
         if victims.len() == 1 && cluster.random.index(2) == 0 {
-            // The others go on without it.
+            // Let the other two servers make progress before the restart.
             let more = cluster.random.index(WRITES) as u64;
             writers.acknowledge(more).await;
         }

@@ -1,5 +1,5 @@
-//! Agents in processes of their own, since a test can't give its own process the signals and the full disk that an
-//! agent is to meet.
+//! Tests that run agents as separate processes, because signals and file size limits cannot be applied to the test's
+//! own process.
 
 mod agreement;
 mod full;
@@ -16,7 +16,7 @@ fn start(member: &mut Member) {
     member.process = Some(Process::start(member.command(), &member.log()));
 }
 
-/// No claim of its own: what the other tests start.
+/// Not a test: the entry point of the server processes that the other tests spawn.
 #[test]
 fn the_server_that_other_tests_start() {
     let Some(ended) = blixard_testkit::member::be_member() else { return };

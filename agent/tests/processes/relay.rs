@@ -1,4 +1,4 @@
-//! The word of a VM's runner that it has booted.
+//! Relaying a runner's readiness notification to systemd.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 #[test]
-fn a_runner_that_says_that_it_is_ready_is_heard_from_a_process_that_lives_on() {
+fn the_relay_forwards_only_readiness_and_keeps_running() {
     let dir = tempfile::tempdir().unwrap();
     let systemd = UnixDatagram::bind(dir.path().join("systemd")).unwrap();
     systemd.set_read_timeout(Some(Duration::from_secs(30))).unwrap();

@@ -1,4 +1,4 @@
-//! Clients that write all the time, ask again until they have an answer, and know what must be there.
+//! Clients that write continuously, retry until they get a response, and track the expected state.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -18,53 +18,53 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-/// VMs that a client keeps: beyond that it removes its oldest, and each removal is a write like any other.
+/// Maximum number of VMs per client. At the limit, the client's next write removes its oldest VM.
 const KEPT: usize = 24;
-/// Writes after which a client reads what is there.
+/// Number of writes between a client's verification reads.
 const READ_EVERY: u64 = 20;
 
-/// Clients at work, until they are told to end.
+/// A group of clients that write until they are stopped.
 pub struct Writers {
     tasks: JoinSet<Writer>,
     ending: watch::Sender<bool>,
     shared: Arc<Shared>,
 }
 
-/// The notes that all clients write.
+/// State shared by all clients.
 #[derive(Default)]
 struct Shared {
     acknowledged: watch::Sender<u64>,
-    /// Which write each log entry was: one entry is one write.
+    /// The client number and sequence number of the write at each log index. No two writes may share an index.
     entries: Mutex<BTreeMap<u64, (u32, u64)>>,
     counts: Mutex<Counts>,
 }
 
-/// The counts of all clients together.
+/// Totals across all clients.
 #[derive(Default, Clone, Copy, Debug)]
 pub struct Counts {
-    /// Attempts that came to nothing, or to nobody knows what; the same request was sent again.
+    /// Attempts that failed or had an unknown outcome, after which the same request was sent again.
     pub asked_again: u64,
-    /// Linearizable reads that showed exactly what was acknowledged.
+    /// Linearizable reads that returned exactly the acknowledged writes.
     pub reads: u64,
 }
 
-/// One client: one write at a time.
+/// A client with at most one write in flight.
 struct Writer {
     number: u32,
     channels: Vec<Channel>,
     sockets: Vec<PathBuf>,
-    /// The server that is asked first.
+    /// Index of the server to try first.
     at: usize,
     request: Request,
-    /// Index of the entry that its last write was.
+    /// Log index of the client's last write.
     last: u64,
-    /// Its VMs that are there, the oldest first, by when they were written.
+    /// Sequence numbers of the writes that created the client's existing VMs, oldest first.
     there: VecDeque<u64>,
     shared: Arc<Shared>,
 }
 
 impl Writers {
-    /// So many clients, each of which asks whichever server answers.
+    /// Starts `clients` writers, each of which uses whichever server responds.
     pub fn start(clients: u32, members: &[Member], identity: &NodeIdentity) -> Self {
         let (ending, is_ending) = watch::channel(false);
         let shared = Arc::<Shared>::default();
@@ -91,7 +91,7 @@ impl Writers {
         *self.shared.acknowledged.borrow()
     }
 
-    /// Returns once so many more writes are acknowledged.
+    /// Waits until `more` additional writes are acknowledged.
     pub async fn acknowledge(&mut self, more: u64) {
         let wanted = self.acknowledged() + more;
         let mut acknowledged = self.shared.acknowledged.subscribe();
@@ -105,7 +105,7 @@ impl Writers {
         }
     }
 
-    /// Lets each end the write that it is at; what must be there then, and what was done.
+    /// Stops each client after its current write. Returns the names of the VMs that must exist, and the totals.
     pub async fn end(mut self) -> (BTreeSet<String>, Counts) {
         self.ending.send_replace(true);
         let mut there = BTreeSet::new();
@@ -142,12 +142,12 @@ impl Writer {
         self
     }
 
-    /// Sends one request until it is answered, to one server after the other.
+    /// Sends the same request to each server in turn until one responds.
     async fn write(&mut self, command: &Command) -> Answer {
         let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
         loop {
             let seen = match forward(&self.channels[self.at], encode(self.request.clone(), command.clone())).await {
-                // These clients give no reason for that.
+                // These clients send only valid requests.
                 Ok(answer) => return answer.unwrap_or_else(|why| panic!("a write was refused: {why}")),
                 Err(seen) => seen,
             };
@@ -160,7 +160,7 @@ impl Writer {
         }
     }
 
-    /// A second time, each of the commands would be refused; and a client's writes are carried out in its order.
+    /// Asserts that the write was applied once and in order. A command applied twice would be rejected.
     fn check(&mut self, command: &Command, answer: &Answer) {
         let own = (self.number, self.request.sequence);
         assert_eq!(answer.reply, Reply::Done, "{own:?} at {}: {command:?}", answer.index);
@@ -171,7 +171,7 @@ impl Writer {
         assert_eq!(other, None, "{own:?} and another write have the same log entry {}", answer.index);
     }
 
-    /// Reads by way of whichever server can; what is there must be what was acknowledged.
+    /// Performs a linearizable read on any available server and asserts that it matches the acknowledged writes.
     async fn read(&mut self) {
         let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
         let status = loop {
@@ -198,7 +198,7 @@ impl Writer {
     }
 }
 
-/// The status as of all that was acknowledged before, or why there is none.
+/// Returns the status from a linearizable read, or the reason the read failed.
 async fn confirmed(socket: &Path) -> Result<StatusReply, String> {
     let mut client = client::connect(socket).await.map_err(|error| blixard_sys::error_chain(&error))?;
     let request = StatusRequest { freshness: Freshness::Linearizable.into() };
@@ -207,7 +207,7 @@ async fn confirmed(socket: &Path) -> Result<StatusReply, String> {
     if is_confirmed { Ok(status) } else { Err("no quorum confirms it".to_owned()) }
 }
 
-/// The VMs that it shows, which are what they were written as.
+/// Returns the names of the VMs in `status`, asserting that each has the runner it was created with.
 pub fn names(status: &StatusReply) -> impl Iterator<Item = &str> {
     status.instances.iter().map(|instance| {
         assert_eq!(instance.runner, runner(&instance.vm), "{instance:?}");

@@ -1,5 +1,5 @@
-//! Commands, arguments and flags, by each of their names. Hidden commands are no promise: only units run them, which come with
-//! the program.
+//! Compatibility of commands, arguments and flags, including aliases. Hidden commands are exempt here: only the
+//! systemd units that ship with the binary run them.
 
 use blixard::cli::Cli;
 use blixard_host::inventory::system;
@@ -8,7 +8,7 @@ use clap::{Arg, ArgAction, Command, CommandFactory as _};
 use super::{GIVEN, Offer, is_demand, keep};
 
 #[test]
-fn a_command_line_of_a_release_is_still_one() {
+fn released_command_lines_are_still_valid() {
     let mut command = Cli::command();
     command.build();
     let mut offer = Offer::new();
@@ -21,7 +21,7 @@ fn add(command: &Command, name: &str, offer: &mut Offer) {
     for argument in command.get_arguments().filter(|argument| argument.get_id() != "help") {
         let facts = facts(command, argument);
         for (position, spelling) in spellings(argument).iter().enumerate() {
-            // Of one argument with two names, only one has to be given.
+            // Constraints apply to the first spelling only: an alias is not required separately.
             let own = facts.iter().filter(|fact| position == 0 || !is_demand(fact));
             offer.insert(format!("{name} {spelling}"), own.cloned().collect());
         }
@@ -33,7 +33,7 @@ fn add(command: &Command, name: &str, offer: &mut Offer) {
     }
 }
 
-/// As it is typed: `--follow`, `-f`; `$1` is the first that has no name.
+/// Returns the spellings of `argument`, such as `--follow` and `-f`. `$1` is the first positional argument.
 fn spellings(argument: &Arg) -> Vec<String> {
     let long = argument.get_long().into_iter().chain(argument.get_all_aliases().unwrap_or_default());
     let short = argument.get_short().into_iter().chain(argument.get_all_short_aliases().unwrap_or_default());
@@ -50,7 +50,7 @@ fn facts(command: &Command, argument: &Arg) -> Vec<String> {
         facts.push("repeated".to_owned());
     }
     facts.extend(argument.get_possible_values().iter().map(|value| format!("or {:?}", value.get_name())));
-    // Of this machine, where it is that.
+    // Replace this machine's system with a placeholder, so that the facts are the same on every platform.
     let defaults =
         argument.get_default_values().iter().map(|value| value.to_string_lossy().replace(&system(), "SYSTEM"));
     facts.extend(defaults.map(|value| format!("default {value}")));

@@ -1,7 +1,7 @@
-//! The files that a person or the module writes: config.toml and manifest.json.
+//! Compatibility of the files that an operator or the NixOS module writes: config.toml and manifest.json.
 //!
-//! Here a line of `released/` is a key with a value that it can have, in TOML. Each is read together with the lines that end with
-//! `# always`, and has to be taken. A line that ends with `# default` has to make no difference.
+//! Each line of their files in `released/` is a TOML key with a valid value. It must parse together with the lines
+//! marked `# always`. A line marked `# default` must not change the result.
 
 use std::path::Path;
 
@@ -12,16 +12,16 @@ use serde_json::Value;
 use super::super::write;
 use super::{fail, is_release, released};
 
-/// Reads a text, and returns all that it says; an error where a key or a value is refused.
+/// Parses a file's text and returns the `Debug` form of the result, or the error for a rejected key or value.
 type Read = fn(&str) -> Result<String, String>;
 
 #[test]
-fn a_configuration_of_a_release_is_still_read_as_it_was() {
+fn released_config_keys_keep_their_meaning() {
     keep_reading("config.txt", "", |text| {
         let dir = tempfile::tempdir().unwrap();
         match Config::load(Path::new(&write(dir.path(), "config.toml", text))) {
             Ok(config) => Ok(format!("{config:#?}")),
-            // A host joins by one key or by two, and each is tried alone.
+            // Some join methods need two keys, but each key is tested alone.
             Err(ConfigError::Invalid { key: "cluster", .. }) => Ok(String::new()),
             Err(error) => Err(error.to_string()),
         }
@@ -29,7 +29,7 @@ fn a_configuration_of_a_release_is_still_read_as_it_was() {
 }
 
 #[test]
-fn a_manifest_of_a_release_is_still_read_as_it_was() {
+fn released_manifest_keys_keep_their_meaning() {
     keep_reading("manifest.txt", "version = 1", |text| {
         let json: Value = toml::from_str(text).map_err(|error| error.to_string())?;
         let manifest = Manifest::parse(json.to_string().as_bytes());
@@ -43,7 +43,7 @@ fn keep_reading(file: &str, first: &str, read: Read) {
     let with = |line: &str| {
         let always = lines.lines().filter(|other| other.ends_with("# always") && key(other) != key(line));
         let read = read(&always.chain([line]).collect::<Vec<_>>().join("\n"))?;
-        // Where in the file a value was makes no difference.
+        // Ignore source positions.
         Ok::<_, String>(read.lines().filter(|line| !line.trim_start().starts_with("span: ")).collect::<String>())
     };
     let without = with("").unwrap_or_else(|error| panic!("{file}: a release took the lines with `# always`: {error}"));
@@ -65,7 +65,7 @@ fn keep_reading(file: &str, first: &str, read: Read) {
     assert!(fresh.is_empty() || !is_release(), "{file} wants a line for each of these:\n  {}\n", fresh.join("\n  "));
 }
 
-/// Each value with its whole key: `vms.web.vcpus = 1`.
+/// Appends a line with the full key for each leaf value, such as `vms.web.vcpus = 1`.
 fn flatten(name: &str, value: &Value, lines: &mut Vec<String>) {
     match value {
         Value::Object(fields) if !fields.is_empty() => {
@@ -75,14 +75,14 @@ fn flatten(name: &str, value: &Value, lines: &mut Vec<String>) {
     }
 }
 
-/// Adds all keys below this one, and each value of those that have a choice: the refusal of a wrong one names the right ones.
+/// Collects all keys under `below`, and each value of enum keys, from the "expected …" lists in parse errors.
 fn find(refusal: &dyn Fn(&str) -> String, below: &str, known: &mut Vec<String>) {
     let named = |line: String, what: &str| -> Vec<String> {
         let refusal = refusal(&line);
         let names = refusal.split_once(&format!("unknown {what} `wrong`, expected ")).map_or("", |(_, names)| names);
         names.lines().next().unwrap_or_default().split('`').skip(1).step_by(2).map(str::to_owned).collect()
     };
-    // Below a map is any name, and the keys are below that.
+    // A map accepts any name, so also look for keys under a sample entry.
     let maybe = [below.to_owned(), format!("{below}web.")];
     let keys = maybe
         .map(|below| named(format!("{below}wrong = 1"), "field").into_iter().map(|key| below.clone() + &key).collect());

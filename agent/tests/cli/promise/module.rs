@@ -1,4 +1,4 @@
-//! The options of the NixOS module, and the outputs of the flake.
+//! Compatibility of the NixOS module's options and the flake's outputs.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -14,9 +14,9 @@ struct Thing {
     facts: Vec<String>,
 }
 
-/// Nix only evaluates: it needs no store, no network and no nixpkgs.
+/// This test only evaluates Nix code, so it needs no store, network or nixpkgs.
 #[test]
-fn a_host_that_is_declared_as_for_a_release_still_is() {
+fn released_module_options_and_flake_outputs_are_compatible() {
     let agent = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut nix = Command::new("nix-instantiate");
     nix.args(["--eval", "--strict", "--json", "--readonly-mode", "--store", "dummy://"]);

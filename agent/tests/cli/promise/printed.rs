@@ -1,4 +1,4 @@
-//! The JSON that `blixard` prints for other programs, and its exit status.
+//! Compatibility of the JSON output and exit statuses of `blixard`.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -18,10 +18,10 @@ use super::super::{blixard, run, told, write};
 use super::protocols::protocols;
 use super::{Offer, fail, keep};
 
-/// The words for each kind of event are in here, and nowhere else.
+/// The only source file that defines the names of the event kinds.
 const HAPPENING: &str = include_str!("../../../core/src/state/events/kind.rs");
 
-/// Commands that print JSON, with their arguments. `vm stop` stands for all that print only a message.
+/// Commands that print JSON, with their arguments. `vm stop` represents those that print only a message.
 const JSON: &[(&str, &[&str])] = &[
     ("apply", &["MANIFEST"]),
     ("cluster transfer-leader", &[]),
@@ -46,11 +46,11 @@ const JSON: &[(&str, &[&str])] = &[
 ];
 /// The commands in `json.txt`: the tidy test checks that docs/formats.md has a row for each of their fields.
 const BY_FIELD: [&str; 4] = ["events", "status", "task ls", "vm show"];
-/// Commands that print JSON only if the agent's reply has content.
+/// Commands that print JSON only if the agent's response is not empty.
 const JSON_OF_ONE: &[(&str, &[&str])] = &[("cluster authority", &[]), ("top", &[])];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_program_that_reads_what_a_release_printed_still_can() {
+async fn released_json_output_is_compatible() {
     let dir = tempfile::tempdir().unwrap();
     let (mut fields, mut failed) = (Offer::new(), Vec::new());
     let manifest = write(dir.path(), "manifest.json", r#"{ "version": 1, "vms": {} }"#);
@@ -81,7 +81,7 @@ async fn a_program_that_reads_what_a_release_printed_still_can() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_exit_status_of_a_release_still_means_the_same() {
+async fn released_exit_statuses_keep_their_meaning() {
     let dir = tempfile::tempdir().unwrap();
     let [troubled, well] = stand_ins(dir.path());
     let wrong = write(dir.path(), "config.toml", "");
@@ -102,7 +102,7 @@ async fn an_exit_status_of_a_release_still_means_the_same() {
     keep("exit-status.txt", &ends.map(|(when, status)| (when.to_owned(), vec![status.to_string()])).into());
 }
 
-/// The sockets of two stand-ins for an agent: one answers with every field that a message can have, one with as few as it can.
+/// Starts two mock agents and returns their sockets. The first sets every response field, the second a minimum.
 fn stand_ins(dir: &Path) -> [String; 2] {
     [true, false].map(|is_full| {
         let path = dir.join(format!("{is_full}.sock"));
@@ -111,7 +111,7 @@ fn stand_ins(dir: &Path) -> [String; 2] {
     })
 }
 
-/// Adds the kind of a value, and those of all values in it.
+/// Records the JSON type of `value` and of every nested value.
 fn add(name: &str, value: &Value, offer: &mut Offer) {
     let kind = match value {
         Value::Null => "may be null",
@@ -137,7 +137,7 @@ fn add(name: &str, value: &Value, offer: &mut Offer) {
     }
 }
 
-/// Answers every call of the protocol with a sample.
+/// Responds to every RPC with a sample message.
 async fn answer(listener: UnixListener, is_full: bool) {
     while let Ok((stream, _)) = listener.accept().await {
         let service = service_fn(move |request: http::Request<Incoming>| async move {
@@ -146,7 +146,7 @@ async fn answer(listener: UnixListener, is_full: bool) {
             let mut methods = protocols.services().flat_map(|service| service.methods().collect::<Vec<_>>());
             let method = methods.find(|method| method.full_name() == asked).expect("it is in api.proto");
             let message = sample(&method.output(), is_full).encode_to_vec();
-            // In front of a message: that it isn't compressed, and its length.
+            // A gRPC message is prefixed with a compression flag and its length.
             let length = u32::try_from(message.len()).expect("it is short").to_be_bytes();
             let trailers =
                 http::HeaderMap::from_iter([(HeaderName::from_static("grpc-status"), HeaderValue::from_static("0"))]);
@@ -161,7 +161,7 @@ async fn answer(listener: UnixListener, is_full: bool) {
     }
 }
 
-/// A message in which every field is set, or only those that are messages themselves.
+/// Returns a message with every field set if `is_full`, otherwise with only the message-typed fields set.
 fn sample(of: &MessageDescriptor, is_full: bool) -> DynamicMessage {
     let mut message = DynamicMessage::new(of.clone());
     for field in of.fields() {

@@ -1,4 +1,4 @@
-//! The messages between hosts, and on the local socket: `proto/*.proto`.
+//! Compatibility of the messages between hosts and on the local socket (`proto/*.proto`).
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ pub fn protocols() -> DescriptorPool {
 }
 
 #[test]
-fn a_message_of_a_release_is_still_understood() {
+fn released_protobuf_definitions_are_compatible() {
     let pool = protocols();
     let mut offer = Offer::new();
     for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {

@@ -32,7 +32,7 @@ fn the_files_of_a_released_module_are_accepted_and_keep_their_hash() {
     }
 }
 
-/// A manifest with another hash replaces the current one, and one of a later level waits until all hosts are upgraded.
+/// A different hash replaces the current manifest, and a higher feature level waits until all hosts are upgraded.
 #[test]
 fn an_unchanged_declaration_keeps_its_manifest() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/rendered/scenarios/released.json");
@@ -46,7 +46,7 @@ fn an_unchanged_declaration_keeps_its_manifest() {
     }
 }
 
-/// These include hidden commands: a unit can be older than the agent that `services.blixard.package` names.
+/// Includes hidden commands, because a unit can be older than the agent in `services.blixard.package`.
 #[test]
 fn the_command_lines_of_a_released_module_are_accepted() {
     let lines = std::fs::read_to_string(released("commands.jsonl")).unwrap();

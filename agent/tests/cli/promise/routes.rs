@@ -17,11 +17,11 @@ use super::super::{blixard, told};
 use super::{Offer, keep, released};
 
 const FILE: &str = "routes.txt";
-/// One call stands for the gRPC service, whose methods are in `protocols.txt`.
+/// One RPC represents the gRPC service, whose methods are listed in `protocols.txt`.
 const CALL: &str = "/blixard.api.v1.Api/Status";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_route_of_a_release_is_still_served() {
+async fn released_routes_are_still_served() {
     let [mut host] = Host::blank(["alpha"]);
     let (web, metrics) = (free_address(), free_address());
     host.tables = format!("[web]\nlisten = \"{web}\"\n[metrics]\nlisten = \"{metrics}\"\n");
@@ -44,7 +44,7 @@ async fn a_route_of_a_release_is_still_served() {
     keep(FILE, &offer);
 }
 
-/// Returns the routes that a listener serves. A route answers a method that it lacks with a list of those that it has.
+/// Returns the routes that a listener serves, with the methods from the `Allow` header of each 405 response.
 async fn served(listener: &str, stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Offer {
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
     let (mut client, connection) = handshake.await.unwrap();
@@ -62,7 +62,7 @@ async fn served(listener: &str, stream: impl AsyncRead + AsyncWrite + Send + Unp
     offer
 }
 
-/// Returns the paths to try: the released ones, and those in the source, since a router cannot list its routes.
+/// Returns the paths to probe: the released paths and those in the source, because a router cannot list its routes.
 fn paths() -> BTreeSet<String> {
     let mut paths = BTreeSet::from([CALL.to_owned()]);
     paths
