@@ -2,5 +2,5 @@
 
 pub mod kernel_messages;
 pub mod monitor;
-mod serial;
+pub(crate) mod serial;
 pub mod service;
