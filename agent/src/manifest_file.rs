@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use blixard_core::manifest::{MAX_BYTES, Manifest, ManifestError, unmarked};
+use blixard_core::manifest::{MAX_BYTES, Manifest, ManifestError, strip_bom};
 
 use crate::error::AskError;
 
@@ -18,6 +18,6 @@ pub fn read_manifest(path: &Path) -> Result<(Vec<u8>, Manifest), AskError> {
     let json = std::fs::read(path).map_err(failed)?;
     let manifest = Manifest::parse(&json).map_err(wrong)?;
     // The agent may be from an older release.
-    let unmarked = unmarked(&json).expect("it was parsed").to_vec();
+    let unmarked = strip_bom(&json).expect("it was parsed").to_vec();
     Ok((unmarked, manifest))
 }

@@ -8,7 +8,7 @@ use blixard_cluster::pki::NodeIdentity;
 use blixard_cluster::server::TICK;
 use blixard_core::command::{Reply, Request};
 use blixard_core::manifest::Manifest;
-use blixard_core::state::WINDOW;
+use blixard_core::state::SESSION_WINDOW;
 use blixard_core::types::{ClientId, VmName};
 use blixard_daemon::agent::Traits;
 use blixard_proto::api::api_client::ApiClient;
@@ -78,7 +78,7 @@ impl Cluster for Blixard {
         let client = |number: usize| Client {
             channel: channels[number % connections].clone(),
             local: to_socket(member.dir.join("run/api.sock")),
-            request: Request::new(ClientId(u128::from_be_bytes(blixard_cluster::pki::random())), 0, 0, WINDOW),
+            request: Request::new(ClientId(u128::from_be_bytes(blixard_cluster::pki::random())), 0, 0, SESSION_WINDOW),
         };
         (0..clients).map(client).collect()
     }
@@ -136,11 +136,11 @@ pub struct Client {
 impl cluster::Client for Client {
     async fn write(&mut self, key: u32) -> Result<(), String> {
         self.request.sequence += 1;
-        self.request.answered = self.request.sequence;
+        self.request.acknowledged = self.request.sequence;
         let command = encode(self.request.clone(), put(&vm(key), None));
         assert!(command.len() >= BYTES, "{} bytes", command.len());
         let answer = forward(&self.channel, command).await??;
-        self.request.until = answer.index + WINDOW;
+        self.request.until = answer.index + SESSION_WINDOW;
         if answer.reply == Reply::Done { Ok(()) } else { Err(format!("{:?}", answer.reply)) }
     }
 

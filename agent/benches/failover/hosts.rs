@@ -7,7 +7,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use blixard_core::fence::{Reply, Request, Stage};
+use blixard_core::fence::{FenceReply, FenceRequest, Stage};
 use blixard_core::reconcile::UnitChange;
 use blixard_core::types::{BootTime, LeaseTerms, NodeEpoch};
 use blixard_core::unit::{Observed, ObservedVm, UnitPhase, Usage, VmUnit};
@@ -99,8 +99,8 @@ impl Host {
 
     /// Returns the time until which the fence allows VMs to run.
     pub fn deadline(&self) -> Option<BootTime> {
-        match fence::ask(&fence::socket_in(&self.dir.join("run")), &Request::Status) {
-            Ok(Reply::Status(status)) => match status.stage {
+        match fence::ask(&fence::socket_in(&self.dir.join("run")), &FenceRequest::Status) {
+            Ok(FenceReply::Status(status)) => match status.stage {
                 Stage::Armed { deadline, .. } => deadline,
                 Stage::Clearing | Stage::Unable(_) | Stage::Idle { .. } => None,
             },
@@ -141,8 +141,8 @@ struct NotedUnits {
 impl NotedUnits {
     async fn allow(&self, vm: &VmUnit, epoch: NodeEpoch) {
         let (instance, generation) = (vm.instance.clone(), vm.generation);
-        let allowed = ask_fence(&self.dir.join("run"), Request::Allow { epoch, instance, generation }).await;
-        assert!(matches!(allowed, Ok(Reply::Done)), "the fence doesn't let {} start: {allowed:?}", vm.instance);
+        let allowed = ask_fence(&self.dir.join("run"), FenceRequest::Allow { epoch, instance, generation }).await;
+        assert!(matches!(allowed, Ok(FenceReply::Done)), "the fence doesn't let {} start: {allowed:?}", vm.instance);
     }
 
     fn note(&self, vm: &VmUnit) {

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use blixard_cluster::pki::{Authority, NodeIdentity, NodeKey, random};
-use blixard_core::command::{Answer, Command, NewNode, Reply, Request, Worker as Offered};
-use blixard_core::state::WINDOW;
+use blixard_core::command::{Command, CommandResponse, NewNode, NodeInfo as Offered, Reply, Request};
+use blixard_core::state::SESSION_WINDOW;
 use blixard_core::types::{Address, ClientId, Hash, Hypervisor, Level, NodeEpoch, NodeId, NodeRole, Nonce, Resources};
 use blixard_proto::peer::{
     FollowReply, FollowRequest, LeaseReply, LeaseRequest, RenewReply, RenewRequest, lease_reply, renew_reply,
@@ -220,13 +220,15 @@ impl Commands<'_> {
     async fn forward(&mut self, link: &mut Link, command: Command) -> Reply {
         self.sequence += 1;
         let (client, sequence) = (self.client, self.sequence);
-        let until = self.applied.load(Ordering::Relaxed) + WINDOW;
+        let until = self.applied.load(Ordering::Relaxed) + SESSION_WINDOW;
         let request = Request::new(client, sequence, sequence, until);
         let (begun, command) = (Instant::now(), encode(request, command));
         loop {
             match forward(link.asked(), command.clone()).await {
-                Ok(Ok(Answer { reply: Reply::Refused(why), .. }) | Err(why)) => panic!("a host is refused: {why}"),
-                Ok(Ok(Answer { index, reply })) => {
+                Ok(Ok(CommandResponse { reply: Reply::Refused(why), .. }) | Err(why)) => {
+                    panic!("a host is refused: {why}")
+                }
+                Ok(Ok(CommandResponse { index, reply })) => {
                     self.applied.fetch_max(index, Ordering::Relaxed);
                     return reply;
                 }
@@ -254,7 +256,7 @@ fn register(node: NodeId, address: Address) -> Command {
     let worker = Offered { kvm: true, hypervisors: vec![Hypervisor::Qemu], ..Offered::new(resources, "x86_64-linux") };
     let boot = Hash::of(&random::<16>());
     let (role, understands) = (NodeRole::Worker, Level::NEWEST);
-    Command::RegisterWorker { node, address, understands, role, worker, secrets: None, boot }
+    Command::RegisterNode { node, address, understands, role, worker, secrets: None, boot }
 }
 
 /// Returns a distinct source address per worker, to stay within the per-address rate limit.

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{Answer, Command, Reply};
-use blixard_core::driver::{self, Driver, Install, Message, Proposals, RefusedMessage, Role, Soft};
+use blixard_core::command::{Command, CommandResponse, Reply};
+use blixard_core::driver::{self, Driver, Install, Message, Proposals, RefusedMessage, Role, SoftState};
 use blixard_core::format;
 use blixard_core::lease::{Grants, Liveness};
 use blixard_core::state::State;
@@ -160,7 +160,7 @@ pub fn directory_of(state: &State) -> Directory {
         raft: node.raft,
     };
     let mut directory = Directory::of(state.nodes().iter().map(|(id, node)| (*id, member(node))));
-    (directory.newest, directory.newest_raft) = (state.newest_node(), state.newest_raft());
+    (directory.newest, directory.newest_raft) = (state.newest_node(), state.newest_raft_id());
     directory
 }
 
@@ -195,7 +195,7 @@ struct Node {
     published: Arc<AtomicU64>,
     /// Term of the last applied entry. A leader makes no decisions until it has applied an entry of its own term.
     applied_term: Term,
-    proposals: Proposals<Waiting<Answer>>,
+    proposals: Proposals<Waiting<CommandResponse>>,
     reads: reads::Reads,
     lead: leader::Lead,
     ahead: Ahead,
@@ -279,9 +279,9 @@ impl Node {
 
     async fn run(mut self, inputs: &mut Receiver<Input>) -> Result<End, NodeError> {
         self.begin()?;
-        self.driver.campaign_if_alone();
+        self.driver.campaign_if_sole_voter();
         self.turns().await?;
-        let mut pulse = ticker::Pulse::start(self.driver.most_ticks_at_once());
+        let mut pulse = ticker::Pulse::start(self.driver.max_tick_burst());
         loop {
             let (input, due) = pulse.next(inputs, self.behind.goes_on(), self.ticks_to_act()).await;
             (0..due.idle).for_each(|_| self.tick());
@@ -314,7 +314,7 @@ impl Node {
             Input::Propose(proposal) if self.closing => proposal.waiting.fail(Attempt::NotLeader(None)),
             Input::Step(messages) => messages.into_iter().try_for_each(|message| self.step(message))?,
             Input::Unreachable(peer) => self.driver.report_unreachable(peer),
-            Input::Called => self.driver.call(),
+            Input::Called => self.driver.send_heartbeats(),
             Input::Introduced(introduced) => self.introduced(*introduced),
             Input::Removed { by } => return Err(NodeError::Removed { own: self.own, by }),
             Input::Superseded { by } => return Err(NodeError::Superseded { own: self.own, by }),
@@ -324,7 +324,7 @@ impl Node {
             Input::Propose(proposal) => self.propose(*proposal),
             Input::Barrier(waiting) => self.reads.barrier(waiting),
             Input::Heartbeats(heartbeats) if self.leads() => self.reads.heartbeats(heartbeats),
-            Input::Heartbeats(beats) => beats.waiting.fail(Attempt::NotLeader(self.driver.soft().leader)),
+            Input::Heartbeats(beats) => beats.waiting.fail(Attempt::NotLeader(self.driver.soft_state().leader)),
             Input::Checkpoint(answer) => self.await_checkpoint(answer),
             // The caller may have dropped the receiver.
             Input::Respond(answer) => _ = answer.send(()),
@@ -346,15 +346,15 @@ impl Node {
 
     fn step(&mut self, message: Message) -> Result<(), NodeError> {
         let from = RaftId(message.from);
-        let follows = driver::is_answer_to_leader(&message);
-        if driver::announced(&message).is_some() {
+        let follows = driver::is_follower_response(&message);
+        if driver::announced_snapshot(&message).is_some() {
             return self.fetch_snapshot(message);
         }
         if let Err(error) = self.driver.step(message) {
             if let RefusedMessage::LostLog(lost) = error {
                 return Err(NodeError::LostLog(lost));
             }
-            let (late, error) = (error.may_be_late(), blixard_sys::error_chain(&error));
+            let (late, error) = (error.may_be_stale(), blixard_sys::error_chain(&error));
             if late {
                 tracing::debug!(peer = %from, error, "a message came too late");
             } else {
@@ -366,7 +366,7 @@ impl Node {
             self.followers.heard(from, self.ticks);
         }
         if let Some((node, _)) = self.known.look().state.node_of_raft(from) {
-            self.liveness.heard(node, self.ticks);
+            self.liveness.record_contact(node, self.ticks);
         }
         Ok(())
     }
@@ -404,7 +404,7 @@ impl Node {
             return waiting.fail(Attempt::NotLeader(None));
         }
         if let Some(why) = self.objection(&command) {
-            return waiting.answer(Answer { index: BY_NO_ENTRY, reply: Reply::Refused(why) });
+            return waiting.answer(CommandResponse { index: BY_NO_ENTRY, reply: Reply::Refused(why) });
         }
         if let Err(instead) = self.reach(format::level_of_entry(&entry)) {
             // The caller may have dropped the receiver.
@@ -420,8 +420,8 @@ impl Node {
     fn append(
         &mut self,
         entry: Vec<u8>,
-        waiting: Waiting<Answer>,
-    ) -> Result<(), (Waiting<Answer>, driver::ProposeError)> {
+        waiting: Waiting<CommandResponse>,
+    ) -> Result<(), (Waiting<CommandResponse>, driver::ProposeError)> {
         match self.driver.propose(entry) {
             Ok(position) => {
                 self.proposals.track(position, waiting);
@@ -440,7 +440,7 @@ impl Node {
 
     /// Returns whether this node believes that it is the leader.
     fn leads(&self) -> bool {
-        self.driver.soft().role == Role::Leader
+        self.driver.soft_state().role == Role::Leader
     }
 
     /// Returns whether this node is the leader and has applied an entry of its own term, and so all earlier entries.
@@ -450,7 +450,7 @@ impl Node {
 
     /// Publishes the current leader and term to the local view.
     fn note_leader(&mut self) {
-        let (leader, term) = (self.driver.soft().leader, Term(self.driver.term()));
+        let (leader, term) = (self.driver.soft_state().leader, Term(self.driver.term()));
         let told = {
             let standing = &self.known.look().standing;
             (standing.leader, standing.term)
@@ -460,7 +460,7 @@ impl Node {
         }
     }
 
-    fn note_soft(&mut self, soft: Soft) {
+    fn note_soft(&mut self, soft: SoftState) {
         let term = self.driver.term();
         if *self.news.leader.borrow() != soft.leader {
             tracing::info!(term, leader = soft.leader.map_or(0, |leader| leader.0), "the leader has changed");

@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 
 pub use backup::{BackupError, BackupHead, read as read_backup, write as write_backup};
 use blixard_core::driver::{Checkpoint, CommitOnDisk};
-use blixard_core::state::{Change, Table};
-use blixard_core::{ANEW, NEWER};
+use blixard_core::state::{RowChange, Table};
+use blixard_core::{NEWER_AGENT_HINT, REPLACE_NODE_HINT};
 pub use dir::{Beside, Home, Name};
 use layout::Layout;
 use redb::{
@@ -80,14 +80,14 @@ pub enum StoreError {
     Locked { path: PathBuf },
     #[error(
         "{} is no store of blixard, or is damaged at its beginning: see whether node.data_dir is right; if it is, \
-         {anew}", path.display(), anew = ANEW
+         {anew}", path.display(), anew = REPLACE_NODE_HINT
     )]
     ForeignFile { path: PathBuf },
-    #[error("{} has store format {version}, and this agent reads only {FORMAT}: it was {NEWER}", path.display())]
+    #[error("{} has store format {version}, and this agent reads only {FORMAT}: it was {NEWER_AGENT_HINT}", path.display())]
     OtherFormat { path: PathBuf, version: u32 },
     #[error(
         "the store {} is damaged: {anew}; don't put an old copy in its place, since it lacks promises that this host \
-         has made to the others", path.display(), anew = ANEW
+         has made to the others", path.display(), anew = REPLACE_NODE_HINT
     )]
     Damaged {
         path: PathBuf,
@@ -95,7 +95,7 @@ pub enum StoreError {
         source: Box<redb::Error>,
     },
     #[error(
-        "the store {} is damaged: its row {row:?} is missing; {anew}", path.display(), anew = ANEW
+        "the store {} is damaged: its row {row:?} is missing; {anew}", path.display(), anew = REPLACE_NODE_HINT
     )]
     DamagedRow { path: PathBuf, row: &'static str },
     #[error("cannot read the store {}", path.display())]
@@ -116,11 +116,11 @@ pub enum StoreError {
         #[source]
         source: io::Error,
     },
-    #[error("cannot read {}: it was {NEWER}", path.display())]
+    #[error("cannot read {}: it was {NEWER_AGENT_HINT}", path.display())]
     Newer { path: PathBuf },
     #[error(
         "the snapshot {} is there, but the store that it belongs to is missing: put the store back if it was moved, or \
-         {anew}", path.display(), anew = ANEW
+         {anew}", path.display(), anew = REPLACE_NODE_HINT
     )]
     SnapshotAlone { path: PathBuf },
     #[error(
@@ -314,7 +314,7 @@ impl<H: Home> Store<H> {
     /// After a disk error, the store must not be used again. [`StoreError::AheadOfLog`] means that nothing was written.
     pub fn commit(
         &mut self,
-        changes: &[Change],
+        changes: &[RowChange],
         checkpoint: &Checkpoint,
         commit: CommitOnDisk,
     ) -> Result<(), StoreError> {
@@ -330,7 +330,12 @@ impl<H: Home> Store<H> {
     }
 
     /// Replaces this store with one that contains the snapshot's rows, `changes` and this node's identity.
-    fn take_in(&mut self, snapshot: Spool<H>, changes: &[Change], checkpoint: &Checkpoint) -> Result<(), StoreError> {
+    fn take_in(
+        &mut self,
+        snapshot: Spool<H>,
+        changes: &[RowChange],
+        checkpoint: &Checkpoint,
+    ) -> Result<(), StoreError> {
         let identity = self.identity()?;
         let fill = || {
             let next = Self::unfinished(self.home.clone())?;
@@ -436,11 +441,11 @@ impl<H: Home> Store<H> {
 }
 
 /// Writes `changes` and `checkpoint` in `transaction`.
-fn put(transaction: &WriteTransaction, changes: &[Change], checkpoint: &Checkpoint) -> Result<(), redb::Error> {
+fn put(transaction: &WriteTransaction, changes: &[RowChange], checkpoint: &Checkpoint) -> Result<(), redb::Error> {
     transaction.open_table(META)?.insert(META_CHECKPOINT, encoded(checkpoint).as_slice())?;
     for group in changes.chunk_by(|one, other| one.table == other.table) {
         let mut table = transaction.open_table(rows(group[0].table))?;
-        for Change { key, value, .. } in group {
+        for RowChange { key, value, .. } in group {
             match value {
                 Some(value) => table.insert(key.as_slice(), &**value)?,
                 None => table.remove(key.as_slice())?,

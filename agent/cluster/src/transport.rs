@@ -47,7 +47,7 @@ use blixard_core::types::{
     Address, ClusterEpoch, ClusterId, Hash, Level, NodeId, NodeName, NodeRole, PublicKey, RaftId, SecretId, Server,
     Timestamp, TokenId,
 };
-use blixard_core::upgrade::{Agent, Outlook};
+use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
 pub use bootstrap::{Decision, TwoClusters, decide};
 pub use connect::ConnectError;
 pub use directory::{Directory, Member};
@@ -110,13 +110,13 @@ pub trait Inbound: Send + Sync + 'static {
     /// The text of a refusal goes to the journal of `from`.
     async fn follow(&self, from: NodeId) -> Result<Told, RefusedPeer>;
     /// Records a beat from a worker, to be relayed to the leader.
-    fn beat(&self, from: NodeId, agent: Agent) -> Beat;
+    fn beat(&self, from: NodeId, agent: AgentInfo) -> Beat;
     /// Handles a member's heartbeat and renews its lease. Returns the leader. Only servers respond.
     async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<NodeId, LeaseError>;
     /// Handles heartbeats relayed by another server, if this node is the leader.
     async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError>;
     /// Returns the pending feature level upgrade, as far as this node knows.
-    fn outlook(&self) -> Option<Outlook>;
+    fn outlook(&self) -> Option<PendingUpgrade>;
     /// Returns the lagging servers (those that the leader has not heard from recently), as far as this node knows.
     fn straying(&self) -> Vec<NodeId>;
     /// Serves an API request that another member has proxied for its client.

@@ -15,8 +15,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use blixard_core::driver::wire::DecodeError;
-use blixard_core::driver::{LogStore, Position, behind_snapshot};
-use blixard_core::{ANEW, NEWER};
+use blixard_core::driver::{LogStore, Position, hard_state_after_snapshot};
+use blixard_core::{NEWER_AGENT_HINT, REPLACE_NODE_HINT};
 pub use disk::{Directory, Disk, DiskFile};
 use raft::eraftpb::{Entry, HardState};
 use segment::{Defect, Header, Item};
@@ -86,22 +86,22 @@ pub enum LogError {
     WriteAfterFailure,
     #[error(
         "{} is no raft log file of blixard, or is damaged at its beginning: see whether node.data_dir is right; if it is, \
-         {anew}", path.display(), anew = ANEW
+         {anew}", path.display(), anew = REPLACE_NODE_HINT
     )]
     ForeignFile { path: PathBuf },
-    #[error("{} has log format {version}, and this agent reads up to {}: it was {NEWER}", path.display(), segment::FORMAT)]
+    #[error("{} has log format {version}, and this agent reads up to {}: it was {NEWER_AGENT_HINT}", path.display(), segment::FORMAT)]
     NewerFormat { path: PathBuf, version: u32 },
     #[error(
         "the raft log file {} is damaged at byte {offset}, and not by a last write that was cut short: {anew}; don't \
-         put an old copy in its place, since it lacks promises that this host has made to the others", path.display(), anew = ANEW
+         put an old copy in its place, since it lacks promises that this host has made to the others", path.display(), anew = REPLACE_NODE_HINT
     )]
     Damaged { path: PathBuf, offset: u64 },
     #[error(
         "the raft log file {} is missing, and later ones are there: put it back if it was moved, or \
-         {anew}", path.display(), anew = ANEW
+         {anew}", path.display(), anew = REPLACE_NODE_HINT
     )]
     MissingSegment { path: PathBuf },
-    #[error("cannot read the record at byte {offset} of {}: it was {NEWER}", path.display())]
+    #[error("cannot read the record at byte {offset} of {}: it was {NEWER_AGENT_HINT}", path.display())]
     DecodeRecord {
         path: PathBuf,
         offset: u64,
@@ -161,7 +161,7 @@ impl<D: Disk> Log<D> {
     /// As [`LogStore::write`].
     pub fn catch_up(&mut self, replay: &mut Replay, installed: Position) -> Result<(), LogError> {
         let held = replay.term_at(installed.index);
-        let Some(hard_state) = behind_snapshot(installed, held, &replay.hard_state) else { return Ok(()) };
+        let Some(hard_state) = hard_state_after_snapshot(installed, held, &replay.hard_state) else { return Ok(()) };
         self.restart(installed, &hard_state)?;
         *replay = Replay { base: installed, entries: Vec::new(), hard_state };
         Ok(())

@@ -127,7 +127,7 @@ impl Worker {
             if state.is_removed(self.own) {
                 return Err(NodeError::Removed { own: self.own, by: server });
             }
-            if let Some(raft) = state.is_enlisted(self.own, self.spent) {
+            if let Some(raft) = state.new_raft_id_of(self.own, self.spent) {
                 return Ok(Listened::End(End::Enlisted(raft)));
             }
             self.take(applied, state);
@@ -303,7 +303,7 @@ mod tests {
     fn assignment() -> Vec<u8> {
         let (cluster, first) = (ClusterId::from_bytes([7; 16]), host("alpha", NodeRole::Auto));
         let found =
-            Command::Found { cluster, ca_certificate: vec![1], sealed_ca_key: vec![2], first, listed_servers: 1 };
+            Command::Bootstrap { cluster, ca_certificate: vec![1], sealed_ca_key: vec![2], first, listed_servers: 1 };
         let mut state = State::default();
         let commands = [(Some(Term(1)), found), (None, Command::Admit(host("beta", NodeRole::Worker)))];
         for (index, (decided_in, command)) in (1..).zip(commands) {

@@ -5,9 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{Command, Entry, NewNode, Origin, Reply, Worker};
+use blixard_core::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo, Reply};
 use blixard_core::manifest::{Manifest, VmSpec};
-use blixard_core::schedule::{Pass, SLICE};
+use blixard_core::schedule::{Pass, SLICE_BUDGET};
 use blixard_core::state::State;
 use blixard_core::types::{
     ClusterId, Hash, Hypervisor, Level, NodeEpoch, NodeId, NodeRole, Nonce, Resources, Term, Timestamp,
@@ -45,13 +45,13 @@ impl Log {
             log.apply(if id == 1 {
                 let cluster = ClusterId::from_bytes([7; 16]);
                 let (ca_certificate, sealed_ca_key) = (vec![1], vec![2]);
-                Command::Found { cluster, ca_certificate, sealed_ca_key, first: node.clone(), listed_servers: 3 }
+                Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first: node.clone(), listed_servers: 3 }
             } else {
                 Command::Admit(node.clone())
             });
             let resources = Resources { cpus: 64, memory_mib: 256 << 10, disk_mib: 1 << 20 };
-            let worker = Worker { hypervisors: Hypervisor::ALL.to_vec(), ..Worker::new(resources, "x86_64-linux") };
-            log.apply(Command::RegisterWorker {
+            let worker = NodeInfo { hypervisors: Hypervisor::ALL.to_vec(), ..NodeInfo::new(resources, "x86_64-linux") };
+            log.apply(Command::RegisterNode {
                 node: NodeId(id),
                 address: node.address,
                 understands: Level::NEWEST,
@@ -80,7 +80,7 @@ impl Log {
         };
         let manifest = Manifest::new((0..vms).map(spec).collect()).expect("it is valid");
         let begun = Instant::now();
-        self.apply(Command::OfferManifest { manifest, from: Origin::Person("bench".to_owned()) });
+        self.apply(Command::OfferManifest { manifest, from: ManifestOrigin::User("bench".to_owned()) });
         begun.elapsed()
     }
 
@@ -89,9 +89,9 @@ impl Log {
     fn place(&mut self) -> (u64, Duration, Duration) {
         let (mut pass, mut placed) = (Pass::at(Timestamp(0)), 0);
         let (mut all, mut longest) = (Duration::ZERO, Duration::ZERO);
-        while !pass.is_over() {
+        while !pass.is_finished() {
             let begun = Instant::now();
-            let decisions = pass.decide(&self.state, SLICE);
+            let decisions = pass.decide(&self.state, SLICE_BUDGET);
             let took = begun.elapsed();
             (all, longest) = (all + took, longest.max(took));
             placed += decisions.len() as u64;

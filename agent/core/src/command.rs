@@ -25,13 +25,13 @@ mod saved_files;
 mod task;
 mod user;
 
-pub use host::{MAX_HOST_ADDRESSES, NewNode, Worker};
-pub use reply::{Answer, ManifestReply, Reply};
-pub use report::{Directory, InstancePhase, TaskPhase, TaskReport, VmReport};
-pub use request::{Deed, Request, TraceParent};
+pub use host::{MAX_HOST_ADDRESSES, NewNode, NodeInfo};
+pub use reply::{CommandResponse, ManifestReply, Reply};
+pub use report::{InstancePhase, TaskPhase, TaskReport, VmReport, VolumeDirectory};
+pub use request::{AuditAction, Request, TraceParent};
 pub use rollout::RolloutStep;
 pub use saved_files::{MAX_SAVED_BYTES, SavedFiles};
-pub use task::{Due, TaskSpec, TaskTerms};
+pub use task::{ScheduledRun, TaskOptions, TaskSpec};
 pub use user::User;
 
 /// Maximum length of a report's message, in characters. Longer messages are truncated.
@@ -55,7 +55,7 @@ pub struct Entry {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
     /// The first entry of every cluster.
-    Found {
+    Bootstrap {
         cluster: ClusterId,
         ca_certificate: Vec<u8>,
         sealed_ca_key: Vec<u8>,
@@ -66,13 +66,13 @@ pub enum Command {
     /// Admits an uninitialised host as a member. Repeating it with the same name and key returns the same IDs.
     Admit(NewNode),
     /// Registers a node's address and resources. The agent sends this at every start.
-    RegisterWorker {
+    RegisterNode {
         node: NodeId,
         address: Address,
         /// The newest feature level that the agent supports.
         understands: Level,
         role: NodeRole,
-        worker: Worker,
+        worker: NodeInfo,
         /// The cluster secrets that the node has; `None` if it joined with a token or a declared key.
         secrets: Option<SecretIds>,
         /// Identifies the current boot of the host.
@@ -81,7 +81,7 @@ pub enum Command {
     /// Submits a manifest, from a host that declares it or from a user.
     OfferManifest {
         manifest: Manifest,
-        from: Origin,
+        from: ManifestOrigin,
     },
     /// Makes the manifest that this host declares the current manifest, at a user's request.
     AcceptManifest {
@@ -99,7 +99,7 @@ pub enum Command {
     },
     RunTask(TaskSpec),
     /// Decision: marks a node as reachable or unreachable.
-    SetWorkerAlive {
+    SetNodeAlive {
         node: NodeId,
         alive: bool,
     },
@@ -181,7 +181,7 @@ pub enum Command {
         token: TokenId,
     },
     /// [`Command::Admit`] or [`Command::Rejoin`] for a host that presented a token. The same entry consumes the token.
-    Redeem {
+    RedeemToken {
         token: TokenId,
         /// SHA-256 of the secret that the host presented.
         secret: Hash,
@@ -192,7 +192,7 @@ pub enum Command {
         was_in: Option<ClusterEpoch>,
     },
     /// Decision: makes a node a server, with a new Raft ID.
-    Enlist {
+    AddServer {
         node: NodeId,
     },
     /// [`Command::Admit`] or [`Command::Rejoin`] for a host that proved possession of this key's private key.
@@ -208,13 +208,13 @@ pub enum Command {
         sealed_key: Vec<u8>,
     },
     /// Reports that a node has completed and persisted this step of a CA rotation.
-    Rotated {
+    ReportRotation {
         node: NodeId,
         step: RotationStep,
     },
     /// Replaces the current cluster secret with the next one. All sealed keys change atomically.
     Reseal {
-        keys: Vec<Resealed>,
+        keys: Vec<ResealedKey>,
     },
     /// Cordons, drains or uncordons a node.
     SetAvailability {
@@ -251,15 +251,15 @@ pub enum Command {
         abandon_volumes: bool,
     },
     /// Decision: freezes failover because too many nodes are unreachable at once, or unfreezes it.
-    SetTakeover {
+    SetFailoverFrozen {
         is_frozen: bool,
     },
     /// Allows failover although many nodes are unreachable, at an operator's request.
-    ResumeTakeover,
+    ResumeFailover,
     /// Reports a node's volume directories.
     ReportVolumes {
         node: NodeId,
-        directories: Vec<Directory>,
+        directories: Vec<VolumeDirectory>,
     },
     /// Decision: advances the VM's rollout that started at `began`.
     StepRollout {
@@ -268,7 +268,7 @@ pub enum Command {
         step: RolloutStep,
     },
     /// Rolls a VM `back` to its previous declaration, or starts a rollout that is on hold.
-    SteerRollout {
+    ControlRollout {
         vm: VmName,
         back: bool,
     },
@@ -314,10 +314,10 @@ pub enum Command {
         name: UserName,
     },
     /// Changes nothing. Its request holds an audit action that no other command records, such as opening a console.
-    Note,
+    RecordAction,
     /// Test-only: shows that a node's agent supports the next, unreleased feature level.
     #[cfg(feature = "next-level")]
-    Greet {
+    UpgradeProbe {
         node: NodeId,
         words: String,
     },
@@ -325,7 +325,7 @@ pub enum Command {
 
 /// A key that was sealed again with a different secret.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Resealed {
+pub struct ResealedKey {
     /// SHA-256 of the sealed key that it replaces.
     pub was: Hash,
     pub sealed: Vec<u8>,
@@ -340,7 +340,7 @@ pub enum Presence {
 
 /// The source of a manifest: a host or a user.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Origin {
+pub enum ManifestOrigin {
     /// A host that declares the manifest. It may restore an earlier manifest if its system was just `activated` rather
     /// than booted: always with `authority`, and otherwise only if it is withdrawing the current manifest.
     Host {
@@ -353,18 +353,18 @@ pub enum Origin {
         carried: u64,
     },
     /// A user who applied the manifest. The text names the user and the host.
-    Person(String),
+    User(String),
 }
 
 impl Entry {
     pub fn encode(&self) -> Vec<u8> {
-        format::entry(self, self.command.since())
+        format::encode_entry(self, self.command.since())
     }
 
     /// # Errors
     /// Fails if this agent cannot decode the entry. The caller must stop the node: entries are never skipped.
     pub fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
-        let entry: Self = format::read_entry(bytes)?;
+        let entry: Self = format::decode_entry(bytes)?;
         // An entry that raises the level requires the target level, regardless of its level marker.
         match entry.command.since() {
             later if later > Level::NEWEST => Err(Unreadable::Newer(later)),
@@ -377,15 +377,15 @@ impl Command {
     /// Returns the feature level that introduced this command. Individual fields may require a later level.
     pub fn since(&self) -> Level {
         match self {
-            Self::Found { .. }
+            Self::Bootstrap { .. }
             | Self::Admit(_)
-            | Self::RegisterWorker { .. }
+            | Self::RegisterNode { .. }
             | Self::OfferManifest { .. }
             | Self::AcceptManifest { .. }
             | Self::RollBackManifest { .. }
             | Self::Report { .. }
             | Self::RunTask(_)
-            | Self::SetWorkerAlive { .. }
+            | Self::SetNodeAlive { .. }
             | Self::Place { .. }
             | Self::Unplace { .. }
             | Self::PlaceTask { .. }
@@ -400,52 +400,52 @@ impl Command {
             | Self::ReturnNode { .. }
             | Self::CreateToken { .. }
             | Self::RevokeToken { .. }
-            | Self::Redeem { .. }
-            | Self::Enlist { .. }
+            | Self::RedeemToken { .. }
+            | Self::AddServer { .. }
             | Self::AdmitDeclared { .. }
             | Self::RotateAuthority { .. }
-            | Self::Rotated { .. }
+            | Self::ReportRotation { .. }
             | Self::Reseal { .. }
             | Self::SetAvailability { .. }
             | Self::Move { .. }
             | Self::Arm { .. }
             | Self::Fence { .. }
             | Self::ConfirmDead { .. }
-            | Self::SetTakeover { .. }
-            | Self::ResumeTakeover => Level::OLDEST,
+            | Self::SetFailoverFrozen { .. }
+            | Self::ResumeFailover => Level::OLDEST,
             Self::ReportVolumes { .. } => Level(2),
             Self::BeginReboots { .. }
             | Self::HaltReboots { .. }
             | Self::RebootNode { .. }
             | Self::StepRollout { .. }
-            | Self::SteerRollout { .. }
+            | Self::ControlRollout { .. }
             | Self::CancelTask { .. }
             | Self::RemoveTask { .. }
             | Self::Restart { .. } => Level(3),
             Self::ExpireTask { .. } => Level(4),
             Self::SaveFiles { .. } => Level(5),
-            Self::AddUser { .. } | Self::RemoveUser { .. } | Self::Note => Level(6),
+            Self::AddUser { .. } | Self::RemoveUser { .. } | Self::RecordAction => Level(6),
             // An older agent must stop at this entry.
             Self::RaiseLevel { level } => *level,
             #[cfg(feature = "next-level")]
-            Self::Greet { .. } => Level(8),
+            Self::UpgradeProbe { .. } => Level(8),
         }
     }
 
     /// Returns the only node that may send this command, if the command is a node's report about itself.
-    pub fn speaker(&self) -> Option<NodeId> {
+    pub fn required_sender(&self) -> Option<NodeId> {
         match self {
             #[cfg(feature = "next-level")]
-            Self::Greet { node, .. } => Some(*node),
-            Self::RegisterWorker { node, .. }
+            Self::UpgradeProbe { node, .. } => Some(*node),
+            Self::RegisterNode { node, .. }
             | Self::Report { node, .. }
             | Self::ReportVolumes { node, .. }
             | Self::SaveFiles { node, .. }
             | Self::StateHash { node, .. }
             | Self::ReturnNode { node }
-            | Self::Rotated { node, .. }
+            | Self::ReportRotation { node, .. }
             | Self::Arm { node, .. }
-            | Self::OfferManifest { from: Origin::Host { node, .. }, .. } => Some(*node),
+            | Self::OfferManifest { from: ManifestOrigin::Host { node, .. }, .. } => Some(*node),
             _ => None,
         }
     }
@@ -460,20 +460,20 @@ impl Command {
     pub fn is_decision(&self) -> bool {
         matches!(
             self,
-            Self::SetWorkerAlive { .. }
+            Self::SetNodeAlive { .. }
                 | Self::Place { .. }
                 | Self::Unplace { .. }
                 | Self::PlaceTask { .. }
                 | Self::RaiseLevel { .. }
                 | Self::CheckState
                 | Self::ForgetNode { .. }
-                | Self::Enlist { .. }
+                | Self::AddServer { .. }
                 | Self::Fence { .. }
-                | Self::SetTakeover { .. }
+                | Self::SetFailoverFrozen { .. }
                 | Self::StepRollout { .. }
                 | Self::RebootNode { .. }
                 | Self::ExpireTask { .. }
-                | Self::Found { .. }
+                | Self::Bootstrap { .. }
         )
     }
 }

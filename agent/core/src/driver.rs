@@ -34,27 +34,28 @@ pub mod wire;
 
 use std::collections::VecDeque;
 
-use entry_cache::Mirror;
+use entry_cache::EntryCache;
 pub use lost_log::LostLog;
 pub use membership::{Membership, MembershipChange, RefusedChange};
 pub use message::RefusedMessage;
-pub use proposals::{Fate, Proposals, ProposeError};
+pub use proposals::{ProposalOutcome, Proposals, ProposeError};
 use raft::RawNode;
 use raft::eraftpb::HardState;
 pub use raft::eraftpb::Message;
 pub use ready_batch::{
-    CommitOnDisk, Committed, Content, Durable, Install, LogStore, Turn, Write, announced, is_answer_to_leader,
+    CommitOnDisk, Committed, Content, Durable, Install, LogStore, ReadyBatch, Write, announced_snapshot,
+    is_follower_response,
 };
-pub use recovered::{Position, Recovered, StartError, behind_snapshot};
+pub use recovered::{Position, Recovered, StartError, hard_state_after_snapshot};
 pub use settings::{ELECTION_TICKS, HEARTBEAT_TICKS, Settings};
 pub use snapshot::Checkpoint;
-pub use status::{CAUGHT_UP_ENTRIES, Peer, Role, Soft, Status};
+pub use status::{CAUGHT_UP_ENTRIES, Peer, Role, SoftState, Status};
 
 use crate::types::RaftId;
 
 /// One server's Raft instance: takes ticks, messages and proposals, and produces [`ReadyBatch`]es.
 pub struct Driver {
-    raw: RawNode<Mirror>,
+    raw: RawNode<EntryCache>,
     settings: Settings,
     /// The hard state that the WAL will hold once all in-flight writes complete.
     written: HardState,
@@ -62,7 +63,7 @@ pub struct Driver {
     /// term or vote.
     in_flight: Option<u64>,
     persisted: u64,
-    promised: u64,
+    last_term_or_vote_change: u64,
     /// Sequence numbers of the latest write issued, and of the latest write on disk.
     last_write: u64,
     written_up_to: u64,
@@ -73,7 +74,7 @@ pub struct Driver {
     /// before then would make raft look for entries that the snapshot replaces.
     installing: Option<u64>,
     last_read: u64,
-    heard: peer_activity::Heard,
+    peer_activity: peer_activity::PeerActivity,
     /// Indexes of the membership changes that were returned as committed but are not applied yet.
     unapplied_changes: VecDeque<u64>,
 }
@@ -102,7 +103,7 @@ impl Driver {
         let acknowledged = lost_log::Acknowledged::recovered(&written);
         let config = settings.raft_config(recovered.applied);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let raw = RawNode::new(&config, Mirror::new(recovered), &logger)
+        let raw = RawNode::new(&config, EntryCache::new(recovered), &logger)
             .map_err(|source| StartError::StartRaft { id: settings.id, source })?;
         let mut driver = Self {
             raw,
@@ -110,34 +111,34 @@ impl Driver {
             written,
             in_flight: None,
             persisted: 0,
-            promised: 0,
+            last_term_or_vote_change: 0,
             last_write: 0,
             written_up_to: 0,
             commit_on_disk,
             acknowledged,
             installing: None,
             last_read: 0,
-            heard: peer_activity::Heard::default(),
+            peer_activity: peer_activity::PeerActivity::default(),
             unapplied_changes: VecDeque::new(),
         };
-        driver.raw.raft.election_elapsed = driver.settings.head_start();
+        driver.raw.raft.election_elapsed = driver.settings.initial_elapsed_ticks();
         driver.pin_election_timeout();
         Ok(driver)
     }
 
     /// Advances the logical clock by one tick.
     pub fn tick(&mut self) {
-        self.heard.tick();
+        self.peer_activity.tick();
         // A single voter becomes leader immediately, and raft requires all earlier writes to be on disk by then. A
         // candidate requests votes only once its own vote is on disk: a slow disk must not make it start another
         // election before its requests have been sent.
-        let is_early = self.is_writing()
-            && match self.soft().role {
-                Role::Follower => self.is_alone(),
+        let must_wait_for_disk = self.is_writing()
+            && match self.soft_state().role {
+                Role::Follower => self.is_sole_voter(),
                 Role::Candidate => true,
                 Role::Leader => false,
             };
-        if is_early || self.installing.is_some() {
+        if must_wait_for_disk || self.installing.is_some() {
             return;
         }
         self.raw.tick();
@@ -149,17 +150,17 @@ impl Driver {
     /// # Errors
     /// Fails, without changing any state, if the message could crash raft or corrupt its state.
     pub fn step(&mut self, message: Message) -> Result<(), RefusedMessage> {
-        message::admit(&message, &self.raw.raft)?;
+        message::validate(&message, &self.raw.raft)?;
         if message.term >= self.term() {
             self.acknowledged.check(&message, self.raw.raft.raft_log.last_index())?;
         }
-        self.admitted(message)
+        self.step_validated(message)
     }
 
-    fn admitted(&mut self, message: Message) -> Result<(), RefusedMessage> {
+    fn step_validated(&mut self, message: Message) -> Result<(), RefusedMessage> {
         let from = message.from;
         let stepped = self.raw.step(message);
-        self.hear(from);
+        self.record_activity(from);
         self.pin_election_timeout();
         stepped.map_err(|source| RefusedMessage::Step { from, source })
     }
@@ -169,7 +170,7 @@ impl Driver {
     /// # Errors
     /// Fails, without appending, unless this server is a leader that can accept the command.
     pub fn propose(&mut self, command: Vec<u8>) -> Result<Position, ProposeError> {
-        self.assert_leader()?;
+        self.ensure_leader()?;
         if command.is_empty() {
             return Err(ProposeError::Empty);
         }
@@ -186,7 +187,7 @@ impl Driver {
     /// # Errors
     /// Fails, without appending, if the change is currently unsafe for raft or for the group.
     pub fn propose_membership(&mut self, change: MembershipChange, context: Vec<u8>) -> Result<Position, ProposeError> {
-        self.assert_leader()?;
+        self.ensure_leader()?;
         // Raft would silently replace the change with an empty entry.
         if self.raw.raft.has_pending_conf() {
             return Err(ProposeError::ChangePending);
@@ -210,10 +211,10 @@ impl Driver {
     /// # Errors
     /// Fails if raft would drop the request immediately.
     pub fn read_index(&mut self) -> Result<ReadId, ReadError> {
-        if self.soft().leader.is_none() {
+        if self.soft_state().leader.is_none() {
             return Err(ReadError::NoLeader);
         }
-        if self.soft().role == Role::Leader && !self.raw.raft.commit_to_current_term() {
+        if self.soft_state().role == Role::Leader && !self.raw.raft.commit_to_current_term() {
             return Err(ReadError::LeaderNotReady);
         }
         self.last_read += 1;
@@ -226,7 +227,7 @@ impl Driver {
     /// # Errors
     /// Fails if this server is not the leader. A target that is not a voter is ignored.
     pub fn transfer_leader(&mut self, to: RaftId) -> Result<(), ProposeError> {
-        self.assert_leader()?;
+        self.ensure_leader()?;
         if self.membership().voters.contains(&to) {
             self.raw.transfer_leader(to.0);
         }
@@ -239,13 +240,13 @@ impl Driver {
     }
 
     /// Sends heartbeats now if this server is the leader, so that a reconnected follower catches up sooner.
-    pub fn call(&mut self) {
+    pub fn send_heartbeats(&mut self) {
         self.raw.ping();
     }
 
     /// Becomes leader without waiting for the election timeout if this server is the only voter and its log is on disk.
-    pub fn campaign_if_alone(&mut self) {
-        if self.is_alone() && !self.is_writing() {
+    pub fn campaign_if_sole_voter(&mut self) {
+        if self.is_sole_voter() && !self.is_writing() {
             self.raw.campaign().expect("a local message is always taken");
             self.pin_election_timeout();
         }
@@ -260,7 +261,7 @@ impl Driver {
         let pending = self.unapplied_changes.front();
         assert!(pending.is_none_or(|change| *change > index), "a membership change up to {index} was skipped");
         self.raw.advance_apply_to(index);
-        self.forget_applied();
+        self.compact_cache();
         self.pin_election_timeout();
     }
 
@@ -276,7 +277,7 @@ impl Driver {
         let next = self.unapplied_changes.pop_front();
         assert_eq!(next, Some(index), "membership changes are applied in the order in which they were handed out");
         // Raft panics or stalls the group if the leader is not a member. An earlier leader may have proposed the entry.
-        if change == MembershipChange::Remove(self.settings.id) && self.soft().role == Role::Leader {
+        if change == MembershipChange::Remove(self.settings.id) && self.soft_state().role == Role::Leader {
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -290,15 +291,15 @@ impl Driver {
 
     /// Returns the maximum number of ticks to process in one burst after a pause. Messages that arrived during the
     /// pause must be processed before an election is due.
-    pub fn most_ticks_at_once(&self) -> u16 {
+    pub fn max_tick_burst(&self) -> u16 {
         (self.settings.election_ticks / 3).max(1)
     }
 
     /// Returns the number of ticks until raft's next timer fires: a heartbeat on a leader, an election on other
     /// servers. Earlier ticks only advance counters.
-    pub fn ticks_to_act(&self) -> usize {
+    pub fn ticks_until_timer(&self) -> usize {
         let raft = &self.raw.raft;
-        let left = match self.soft().role {
+        let left = match self.soft_state().role {
             Role::Leader => {
                 let heartbeat = usize::from(self.settings.heartbeat_ticks).saturating_sub(raft.heartbeat_elapsed());
                 heartbeat.min(usize::from(self.settings.election_ticks).saturating_sub(raft.election_elapsed))
@@ -310,7 +311,7 @@ impl Driver {
         left.max(1)
     }
 
-    fn is_alone(&self) -> bool {
+    fn is_sole_voter(&self) -> bool {
         self.membership().voters.iter().eq([&self.settings.id])
     }
 
@@ -328,10 +329,10 @@ impl Driver {
         [self.settings.id.0, self.settings.seed, number].map(u64::to_be_bytes).concat()
     }
 
-    fn assert_leader(&self) -> Result<(), ProposeError> {
-        match self.soft() {
-            Soft { role: Role::Leader, .. } => Ok(()),
-            Soft { leader, .. } => Err(ProposeError::NotLeader { leader }),
+    fn ensure_leader(&self) -> Result<(), ProposeError> {
+        match self.soft_state() {
+            SoftState { role: Role::Leader, .. } => Ok(()),
+            SoftState { leader, .. } => Err(ProposeError::NotLeader { leader }),
         }
     }
 

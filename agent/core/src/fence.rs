@@ -38,16 +38,16 @@ pub const MAX_INSTANCES: usize = 16_384;
 /// A start requires more than this much remaining lease time.
 const START_MARGIN: Duration = Duration::from_secs(1);
 /// Interval between checks that all killed processes are gone.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const CLEARING_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Watchdog keepalive interval of a fence that was never armed. Short enough for any device timeout that an earlier
 /// fence has set.
-const PERIOD_UNARMED: Duration = Duration::from_millis(200);
+const UNARMED_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A request to the fence. Only root can open the fence's socket.
 ///
 /// A fence outlives upgrades of its clients, so existing variants never change and new ones are appended.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Request {
+pub enum FenceRequest {
     Status,
     /// The cluster has raised the node's epoch for this nonce.
     Arm {
@@ -85,9 +85,9 @@ pub enum Request {
 
 /// The fence's reply to a [`FenceRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Reply {
+pub enum FenceReply {
     Done,
-    Status(Status),
+    Status(FenceStatus),
     Refused(FenceRefusal),
     Level(Level),
 }
@@ -145,7 +145,7 @@ pub enum Unable {
 
 /// The state that a fence reports.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Status {
+pub struct FenceStatus {
     pub stage: Stage,
     /// The only generation of each instance that may start.
     pub allowed: BTreeMap<InstanceId, Generation>,
@@ -178,17 +178,17 @@ impl fmt::Display for Stage {
 
 /// The processes in the cgroup of an instance's unit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Group {
+pub enum CgroupState {
     Empty,
     /// The cgroup has processes, but the caller is not among them.
     Populated,
     /// The cgroup contains the caller.
-    Asking,
+    ContainsCaller,
 }
 
 /// What the fence process must do next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Turn {
+pub struct FenceStep {
     pub action: Action,
     /// Whether to send a keepalive to the watchdog device. If false, a process that should be dead still runs, and only
     /// a host reset can stop it in time.
@@ -204,9 +204,9 @@ pub enum Action {
     /// Kill all processes in the slice.
     Kill,
     /// Nothing runs: generate a nonce and pass it to [`Fence::ready`].
-    Draw,
+    GenerateNonce,
     /// Nothing runs or will start: close the watchdog device and exit.
-    End,
+    Exit,
 }
 
 /// The state of one fence process. The caller supplies the time, which must be monotonic.
@@ -217,7 +217,7 @@ pub struct Fence {
     stopped: BTreeMap<InstanceId, Generation>,
     /// The terms of the last arming. The watchdogs still use them.
     terms: Option<LeaseTerms>,
-    is_ending: bool,
+    is_exiting: bool,
 }
 
 #[derive(Debug)]
@@ -240,7 +240,7 @@ struct Armed {
 impl Armed {
     /// Returns the lease's expiry or, before the first renewal, the deadline for that renewal. The epoch cannot be
     /// renewed after this time.
-    fn end(&self) -> BootTime {
+    fn expiry(&self) -> BootTime {
         self.deadline.unwrap_or_else(|| self.since.after(self.terms.lease()))
     }
 }
@@ -255,65 +255,70 @@ impl Default for Phase {
 
 impl Fence {
     /// Handles one request. `group` inspects the cgroup of the instance that the request names.
-    pub fn handle(&mut self, now: BootTime, request: &Request, group: impl FnOnce(&InstanceId) -> Group) -> Reply {
+    pub fn handle(
+        &mut self,
+        now: BootTime,
+        request: &FenceRequest,
+        group: impl FnOnce(&InstanceId) -> CgroupState,
+    ) -> FenceReply {
         self.expire(now);
         let done = match request {
-            Request::Status => return Reply::Status(self.status()),
-            Request::Level => return Reply::Level(Level::NEWEST),
-            Request::Arm { nonce, epoch, terms } => self.arm(now, *nonce, *epoch, *terms),
-            Request::Renewed { epoch, sent } => self.renew(now, *epoch, *sent),
-            Request::Allow { epoch, instance, generation } => self.allow(*epoch, instance, *generation),
-            Request::Start { instance, generation } => self.may_start(now, instance, *generation, group(instance)),
-            Request::Stop { instance, generation } => self.stop(instance, *generation, group(instance)),
-            Request::End => {
+            FenceRequest::Status => return FenceReply::Status(self.status()),
+            FenceRequest::Level => return FenceReply::Level(Level::NEWEST),
+            FenceRequest::Arm { nonce, epoch, terms } => self.arm(now, *nonce, *epoch, *terms),
+            FenceRequest::Renewed { epoch, sent } => self.renew(now, *epoch, *sent),
+            FenceRequest::Allow { epoch, instance, generation } => self.allow(*epoch, instance, *generation),
+            FenceRequest::Start { instance, generation } => self.may_start(now, instance, *generation, group(instance)),
+            FenceRequest::Stop { instance, generation } => self.stop(instance, *generation, group(instance)),
+            FenceRequest::End => {
                 self.end(now);
                 Ok(())
             }
         };
-        done.map_or_else(Reply::Refused, |()| Reply::Done)
+        done.map_or_else(FenceReply::Refused, |()| FenceReply::Done)
     }
 
     /// Returns the next step. Call this after every request and at the previous step's `wake` time.
     ///
     /// `is_empty` is whether the slice has no processes.
-    pub fn tick(&mut self, now: BootTime, is_empty: bool) -> Turn {
+    pub fn tick(&mut self, now: BootTime, is_empty: bool) -> FenceStep {
         self.expire(now);
-        let period = now.after(self.period());
+        let period = now.after(self.keepalive_interval());
         match &mut self.phase {
             Phase::Clearing { seen_empty, pet_until } => {
                 let action = match (is_empty, *seen_empty) {
                     (false, _) => Action::Kill,
                     (true, false) => Action::Wait,
-                    (true, true) if self.is_ending => Action::End,
-                    (true, true) => Action::Draw,
+                    (true, true) if self.is_exiting => Action::Exit,
+                    (true, true) => Action::GenerateNonce,
                 };
                 *seen_empty = is_empty;
-                let pet = now < *pet_until || matches!(action, Action::Draw | Action::End);
-                Turn { action, pet, wake: now.after(LOOK_AGAIN) }
+                let pet = now < *pet_until || matches!(action, Action::GenerateNonce | Action::Exit);
+                FenceStep { action, pet, wake: now.after(CLEARING_POLL_INTERVAL) }
             }
-            Phase::Unable(_) if is_empty => Turn { action: Action::Draw, pet: true, wake: period },
-            Phase::Armed(armed) => Turn { action: Action::Wait, pet: true, wake: period.min(armed.end()) },
-            Phase::Unable(_) | Phase::Idle { .. } => Turn { action: Action::Wait, pet: true, wake: period },
+            Phase::Unable(_) if is_empty => FenceStep { action: Action::GenerateNonce, pet: true, wake: period },
+            Phase::Armed(armed) => FenceStep { action: Action::Wait, pet: true, wake: period.min(armed.expiry()) },
+            Phase::Unable(_) | Phase::Idle { .. } => FenceStep { action: Action::Wait, pet: true, wake: period },
         }
     }
 
     /// Sets the new nonce, or the reason why the fence cannot be armed. Call this after [`Action::GenerateNonce`], or
     /// when the watchdogs reject the terms that the fence was armed with.
-    pub fn ready(&mut self, drawn: Result<Nonce, Unable>) {
+    pub fn ready(&mut self, generated: Result<Nonce, Unable>) {
         let has_run = matches!(&self.phase, Phase::Armed(armed) if armed.deadline.is_some());
         assert!(!has_run, "a fence that may have let something start clears first");
-        self.phase = match drawn {
+        self.phase = match generated {
             Ok(nonce) => Phase::Idle { nonce },
             Err(unable) => Phase::Unable(unable),
         };
     }
 
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> FenceStatus {
         let allowed = match &self.phase {
             Phase::Armed(armed) => armed.allowed.clone(),
             Phase::Clearing { .. } | Phase::Unable(_) | Phase::Idle { .. } => BTreeMap::new(),
         };
-        Status { stage: self.stage(), allowed }
+        FenceStatus { stage: self.stage(), allowed }
     }
 
     pub fn stage(&self) -> Stage {
@@ -342,7 +347,7 @@ impl Fence {
 
     fn arm(&mut self, now: BootTime, nonce: Nonce, epoch: NodeEpoch, terms: LeaseTerms) -> Result<(), FenceRefusal> {
         match &self.phase {
-            Phase::Idle { nonce: drawn } if *drawn == nonce => {
+            Phase::Idle { nonce: generated } if *generated == nonce => {
                 let allowed = BTreeMap::new();
                 self.phase = Phase::Armed(Armed { epoch, terms, since: now, deadline: None, allowed });
                 self.terms = Some(terms);
@@ -368,7 +373,7 @@ impl Fence {
 
     fn allow(&mut self, epoch: NodeEpoch, instance: &InstanceId, generation: Generation) -> Result<(), FenceRefusal> {
         let tombstone = self.stopped.get(instance).copied();
-        let remembered = self.remembered();
+        let tracked = self.tracked_count();
         let armed = self.armed_with(epoch)?;
         if let Some(stopped) = tombstone.filter(|stopped| generation <= *stopped) {
             return Err(FenceRefusal::IsStopped { stopped });
@@ -378,8 +383,8 @@ impl Fence {
             return Err(FenceRefusal::NotAllowed { asked: generation, allowed });
         }
         // Allow an instance only if its tombstone will fit.
-        let has_room = tombstone.is_some() || remembered < MAX_INSTANCES;
-        if allowed.is_none() && !(has_room && armed.allowed.len() < MAX_ALLOWED) {
+        let has_capacity = tombstone.is_some() || tracked < MAX_INSTANCES;
+        if allowed.is_none() && !(has_capacity && armed.allowed.len() < MAX_ALLOWED) {
             return Err(FenceRefusal::Full);
         }
         armed.allowed.insert(instance.clone(), generation);
@@ -391,7 +396,7 @@ impl Fence {
         now: BootTime,
         instance: &InstanceId,
         generation: Generation,
-        group: Group,
+        group: CgroupState,
     ) -> Result<(), FenceRefusal> {
         let tombstone = self.stopped.get(instance).copied();
         let armed = self.armed()?;
@@ -405,27 +410,27 @@ impl Fence {
         if armed.deadline.is_none_or(|deadline| deadline <= now.after(START_MARGIN)) {
             return Err(FenceRefusal::Ending);
         }
-        if group != Group::Asking {
+        if group != CgroupState::ContainsCaller {
             return Err(FenceRefusal::Outside);
         }
         Ok(())
     }
 
-    fn stop(&mut self, instance: &InstanceId, generation: Generation, group: Group) -> Result<(), FenceRefusal> {
+    fn stop(&mut self, instance: &InstanceId, generation: Generation, group: CgroupState) -> Result<(), FenceRefusal> {
         if let Phase::Armed(Armed { allowed, .. }) = &mut self.phase {
             allowed.retain(|other, allowed| other != instance || *allowed > generation);
         }
-        let remembered = self.remembered();
+        let tracked = self.tracked_count();
         match self.stopped.get_mut(instance) {
             Some(stopped) => *stopped = generation.max(*stopped),
-            None if remembered >= MAX_INSTANCES => return Err(FenceRefusal::Full),
+            None if tracked >= MAX_INSTANCES => return Err(FenceRefusal::Full),
             None => _ = self.stopped.insert(instance.clone(), generation),
         }
-        if group == Group::Empty { Ok(()) } else { Err(FenceRefusal::Runs) }
+        if group == CgroupState::Empty { Ok(()) } else { Err(FenceRefusal::Runs) }
     }
 
     /// Returns the number of instances that have, or will need, a tombstone.
-    fn remembered(&self) -> usize {
+    fn tracked_count(&self) -> usize {
         let allowed = match &self.phase {
             Phase::Armed(armed) => armed.allowed.keys().filter(|allowed| !self.stopped.contains_key(allowed)).count(),
             Phase::Clearing { .. } | Phase::Unable(_) | Phase::Idle { .. } => 0,
@@ -434,7 +439,7 @@ impl Fence {
     }
 
     fn end(&mut self, now: BootTime) {
-        self.is_ending = true;
+        self.is_exiting = true;
         if !matches!(self.phase, Phase::Clearing { .. }) {
             self.clear(now);
         }
@@ -443,24 +448,24 @@ impl Fence {
     /// Ends the epoch if its lease has expired. The fence must then be armed with a new epoch.
     fn expire(&mut self, now: BootTime) {
         if let Phase::Armed(armed) = &self.phase
-            && armed.end() <= now
+            && armed.expiry() <= now
         {
-            self.clear(armed.end());
+            self.clear(armed.expiry());
         }
     }
 
     /// Starts killing all instances; the kill timeout counts from `since`. Watchdog keepalives continue for half of the
     /// kill timeout that remains after the device timeout, so the host is reset in time if a process does not die.
     fn clear(&mut self, since: BootTime) {
-        let patience = self.terms.map_or(Duration::ZERO, |terms| {
+        let keepalive_window = self.terms.map_or(Duration::ZERO, |terms| {
             let device = Duration::from_secs(terms.device_timeout_seconds().into());
             terms.kill().saturating_sub(device) / 2
         });
-        self.phase = Phase::Clearing { seen_empty: false, pet_until: since.after(patience) };
+        self.phase = Phase::Clearing { seen_empty: false, pet_until: since.after(keepalive_window) };
     }
 
     /// Returns the keepalive interval: a third of the fence's watchdog timeout.
-    fn period(&self) -> Duration {
-        self.terms.map_or(PERIOD_UNARMED, |terms| terms.fence_watchdog() / 3)
+    fn keepalive_interval(&self) -> Duration {
+        self.terms.map_or(UNARMED_KEEPALIVE_INTERVAL, |terms| terms.fence_watchdog() / 3)
     }
 }

@@ -36,24 +36,24 @@ use std::collections::BTreeSet;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::NEWER;
-use crate::types::{Check, Level, Need};
+use crate::NEWER_AGENT_HINT;
+use crate::types::{HealthCheck, Level, Need};
 
 /// Set in the first byte of a row above level 1.
-const LATER: u8 = 0x80;
-const _: () = assert!(Level::NEWEST.0 < LATER as u64, "a level has seven bits");
+const LEVEL_MARKER: u8 = 0x80;
+const _: () = assert!(Level::NEWEST.0 < LEVEL_MARKER as u64, "a level has seven bits");
 
 /// Why bytes cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Unreadable {
-    #[error("it is of feature level {0}, and this agent understands {newest} at most: {NEWER}", newest = Level::NEWEST)]
+    #[error("it is of feature level {0}, and this agent understands {newest} at most: {NEWER_AGENT_HINT}", newest = Level::NEWEST)]
     Newer(Level),
-    #[error("no feature level that this agent understands can read it: it is damaged, or was {NEWER}")]
+    #[error("no feature level that this agent understands can read it: it is damaged, or was {NEWER_AGENT_HINT}")]
     Damaged,
 }
 
 /// Encodes a log entry. `since` is the level that introduced the command; a field may require a later one.
-pub fn entry<T: Serialize>(value: &T, since: Level) -> Vec<u8> {
+pub fn encode_entry<T: Serialize>(value: &T, since: Level) -> Vec<u8> {
     encode(value, since.max(Level::OLDEST), |level| vec![byte(level)])
 }
 
@@ -61,7 +61,7 @@ pub fn entry<T: Serialize>(value: &T, since: Level) -> Vec<u8> {
 ///
 /// # Errors
 /// See [`Unreadable`].
-pub fn read_entry<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Unreadable> {
+pub fn decode_entry<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Unreadable> {
     let (&level, body) = bytes.split_first().ok_or(Unreadable::Damaged)?;
     decode(Level(level.into()), body)
 }
@@ -72,15 +72,19 @@ pub fn level_of_entry(bytes: &[u8]) -> Level {
 }
 
 /// Encodes a row, or any other value that is compared, stored or sent on its own.
-pub fn row<T: Serialize>(value: &T) -> Vec<u8> {
-    encode(value, Level::OLDEST, |level| if level == Level::OLDEST { Vec::new() } else { vec![LATER | byte(level), 0] })
+pub fn encode_row<T: Serialize>(value: &T) -> Vec<u8> {
+    encode(
+        value,
+        Level::OLDEST,
+        |level| if level == Level::OLDEST { Vec::new() } else { vec![LEVEL_MARKER | byte(level), 0] },
+    )
 }
 
 /// Decodes a row.
 ///
 /// # Errors
 /// See [`Unreadable`].
-pub fn read_row<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Unreadable> {
+pub fn decode_row<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Unreadable> {
     let (level, body) = split(bytes);
     decode(level, body)
 }
@@ -92,7 +96,7 @@ pub fn first_fields<'a, T: Deserialize<'a>>(row: &'a [u8]) -> Option<T> {
 
 /// Returns the oldest level that can express `value`.
 pub fn level_of<T: Serialize>(value: &T) -> Level {
-    level_of_row(&row(value))
+    level_of_row(&encode_row(value))
 }
 
 /// Returns the level of an encoded row.
@@ -102,7 +106,9 @@ pub fn level_of_row(row: &[u8]) -> Level {
 
 fn split(row: &[u8]) -> (Level, &[u8]) {
     match row {
-        [mark, 0, body @ ..] if *mark > LATER | byte(Level::OLDEST) => (Level((mark & !LATER).into()), body),
+        [mark, 0, body @ ..] if *mark > LEVEL_MARKER | byte(Level::OLDEST) => {
+            (Level((mark & !LEVEL_MARKER).into()), body)
+        }
         _ => (Level::OLDEST, row),
     }
 }
@@ -113,7 +119,7 @@ fn byte(level: Level) -> u8 {
 
 fn encode<T: Serialize>(value: &T, since: Level, mark: impl Fn(Level) -> Vec<u8>) -> Vec<u8> {
     let write = |level| {
-        let (bytes, needs) = at(level, || postcard::to_extend(value, mark(level)));
+        let (bytes, needs) = with_level(level, || postcard::to_extend(value, mark(level)));
         (bytes.expect("nothing that is kept has a part that postcard refuses"), needs)
     };
     let (bytes, needs) = write(since);
@@ -127,7 +133,7 @@ fn decode<T: DeserializeOwned>(level: Level, body: &[u8]) -> Result<T, Unreadabl
     if level < Level::OLDEST {
         return Err(Unreadable::Damaged);
     }
-    match at(level, || postcard::take_from_bytes(body)).0 {
+    match with_level(level, || postcard::take_from_bytes(body)).0 {
         Ok((value, [])) => Ok(value),
         _ => Err(Unreadable::Damaged),
     }
@@ -135,7 +141,7 @@ fn decode<T: DeserializeOwned>(level: Level, body: &[u8]) -> Result<T, Unreadabl
 
 /// The context of one encode or decode call.
 #[derive(Clone, Copy)]
-struct Pass {
+struct CodecContext {
     level: Level,
     /// The oldest level that can express all fields visited so far.
     needs: Level,
@@ -144,13 +150,13 @@ struct Pass {
 thread_local! {
     /// The context of this thread's current encode or decode call. Serde passes no context to a field's `with`
     /// functions, so the level is kept here for the duration of the call.
-    static PASS: Cell<Option<Pass>> = const { Cell::new(None) };
+    static CONTEXT: Cell<Option<CodecContext>> = const { Cell::new(None) };
 }
 
-fn at<T>(level: Level, call: impl FnOnce() -> T) -> (T, Level) {
-    let outer = PASS.replace(Some(Pass { level, needs: Level::OLDEST }));
+fn with_level<T>(level: Level, call: impl FnOnce() -> T) -> (T, Level) {
+    let outer = CONTEXT.replace(Some(CodecContext { level, needs: Level::OLDEST }));
     let result = call();
-    let pass = PASS.replace(outer).expect("it was put there, and nobody takes it away");
+    let pass = CONTEXT.replace(outer).expect("it was put there, and nobody takes it away");
     (result, pass.needs)
 }
 
@@ -162,12 +168,12 @@ fn serialize_since<T: Serialize + Default + PartialEq, S: Serializer>(
     if to.is_human_readable() {
         return value.serialize(to);
     }
-    let pass = PASS.get().ok_or_else(|| serde::ser::Error::custom("only `format` writes what has a level"))?;
+    let pass = CONTEXT.get().ok_or_else(|| serde::ser::Error::custom("only `format` writes what has a level"))?;
     if pass.level >= since {
         return value.serialize(to);
     }
     if *value != T::default() {
-        PASS.set(Some(Pass { needs: pass.needs.max(since), ..pass }));
+        CONTEXT.set(Some(CodecContext { needs: pass.needs.max(since), ..pass }));
     }
     // A unit encodes to zero bytes.
     to.serialize_unit()
@@ -180,7 +186,7 @@ fn deserialize_since<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
     if from.is_human_readable() {
         return T::deserialize(from);
     }
-    let pass = PASS.get().ok_or_else(|| serde::de::Error::custom("only `format` reads what has a level"))?;
+    let pass = CONTEXT.get().ok_or_else(|| serde::de::Error::custom("only `format` reads what has a level"))?;
     if pass.level >= since { T::deserialize(from) } else { Ok(T::default()) }
 }
 
@@ -223,12 +229,12 @@ since!(since_7, 7);
 since!(since_8, 8);
 
 /// A field value whose required level depends on the value, because later levels extended the field's range.
-pub trait Grown {
+pub trait MinLevel {
     /// Returns the oldest level that can express this value.
     fn since(&self) -> Level;
 }
 
-impl Grown for Option<Check> {
+impl MinLevel for Option<HealthCheck> {
     /// Level 3 supports only checks that name the guest's address.
     fn since(&self) -> Level {
         Level(if self.as_ref().is_none_or(|check| check.ip.is_some()) { 3 } else { 4 })
@@ -240,13 +246,13 @@ fn level_of_needs<'a>(needs: impl IntoIterator<Item = &'a Need>) -> Level {
     Level(if needs.into_iter().any(|need| matches!(need, Need::Link(_))) { 7 } else { 5 })
 }
 
-impl Grown for Vec<Need> {
+impl MinLevel for Vec<Need> {
     fn since(&self) -> Level {
         level_of_needs(self)
     }
 }
 
-impl Grown for BTreeSet<Need> {
+impl MinLevel for BTreeSet<Need> {
     fn since(&self) -> Level {
         level_of_needs(self)
     }
@@ -257,13 +263,13 @@ macro_rules! grown_since {
     ($name:ident, $since:ident) => {
         pub mod $name {
             pub use super::$since::deserialize;
-            use super::{Grown, Serialize, Serializer};
+            use super::{MinLevel, Serialize, Serializer};
 
             /// # Errors
             /// Returns the serializer's error.
             pub fn serialize<T, S>(value: &T, to: S) -> Result<S::Ok, S::Error>
             where
-                T: Grown + Serialize + Default + PartialEq,
+                T: MinLevel + Serialize + Default + PartialEq,
                 S: Serializer,
             {
                 super::serialize_since(value.since(), value, to)

@@ -40,5 +40,5 @@ mod liveness;
 pub mod margin;
 pub mod renewal;
 
-pub use grants::{Denial, Grants};
+pub use grants::{Grants, RenewalError};
 pub use liveness::Liveness;

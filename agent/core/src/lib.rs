@@ -17,8 +17,8 @@ pub mod upgrade;
 
 /// Hint for a server whose data is unusable. Restoring an old copy is unsafe, because the copy lacks what this host has
 /// acknowledged to its peers since.
-pub const ANEW: &str = "move raft/ in the data directory away, start the agent, and give it the old one's place with `blixard node replace \
+pub const REPLACE_NODE_HINT: &str = "move raft/ in the data directory away, start the agent, and give it the old one's place with `blixard node replace \
                         NAME` on another host: it joins as a new node";
 
 /// Hint for intact data that this agent cannot read because a newer agent wrote it.
-pub const NEWER: &str = "written by a newer agent; upgrade this one, and keep the data";
+pub const NEWER_AGENT_HINT: &str = "written by a newer agent; upgrade this one, and keep the data";

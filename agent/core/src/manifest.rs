@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::format;
 use crate::types::{
-    Check, Failover, Generation, Hash, Hypervisor, InstanceId, Labels, Level, Need, NodeName, Priority, Resources,
-    RestartPolicy, StorePath, VmName,
+    Failover, Generation, Hash, HealthCheck, Hypervisor, InstanceId, Labels, Level, Need, NodeName, Priority,
+    Resources, RestartPolicy, StorePath, VmName,
 };
 use crate::unit::{MAX_STOP_TIMEOUT_SECONDS, VmUnit};
 
@@ -19,10 +19,10 @@ mod json;
 pub mod networks;
 pub mod nodes;
 
-pub use cluster::{Adopt, ClusterSettings, MAX_SERVERS, UpdatePolicy, UpdatesPerHost};
-pub use encoding::unmarked;
-pub use json::of_later_release;
-use json::{TOP, from_json, unique_keys};
+pub use cluster::{AdoptionPolicy, ClusterSettings, MAX_SERVERS, UpdatePolicy, UpdatesPerHost};
+pub use encoding::strip_bom;
+pub use json::with_upgrade_hint;
+use json::{ROOT_PATH, from_json, unique_keys};
 pub use networks::Networks;
 pub use nodes::DeclaredNode;
 
@@ -81,7 +81,7 @@ pub struct VmSpec {
     #[serde(default, rename = "diskMiB")]
     pub disk_mib: u64,
     /// Whether the VM needs a node with `/dev/kvm`.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub kvm: bool,
     /// Labels that a node must have, with these values.
     #[serde(default, deserialize_with = "unique_keys")]
@@ -104,7 +104,7 @@ pub struct VmSpec {
     pub hotplug_mib: u64,
     /// The readiness check of replica 0. Each further replica uses the next IP address.
     #[serde(default, with = "format::grown_since_3")]
-    pub ready: Option<Check>,
+    pub ready: Option<HealthCheck>,
     /// How long an instance must run to count as ready. Default: 30 s, or 0 if it `notifies` or has a readiness check.
     #[serde(default, with = "format::since_3")]
     pub min_healthy_seconds: Option<u16>,
@@ -113,7 +113,7 @@ pub struct VmSpec {
     pub update_policy: Option<UpdatePolicy>,
     /// The liveness check of replica 0. A guest that stops passing it is restarted.
     #[serde(default, with = "format::since_4")]
-    pub live: Option<Check>,
+    pub live: Option<HealthCheck>,
     /// The node that the VM is pinned to, because it uses resources of that host.
     #[serde(default, with = "format::since_5")]
     pub host: Option<NodeName>,
@@ -170,7 +170,7 @@ pub enum ManifestError {
 
 impl ManifestError {
     /// Returns the error message for a single VM that was submitted without a manifest.
-    pub fn of_one_vm(&self) -> String {
+    pub fn single_vm_message(&self) -> String {
         match self {
             Self::Invalid { path, reason } => format!("the VM is wrong at {path}: {reason}"),
             _ => self.to_string(),
@@ -191,7 +191,7 @@ impl Manifest {
         if json.len() > MAX_BYTES {
             return Err(ManifestError::TooLarge { bytes: json.len() });
         }
-        let json = unmarked(json).map_err(|utf16| invalid(TOP, utf16.to_string()))?;
+        let json = strip_bom(json).map_err(|utf16| invalid(ROOT_PATH, utf16.to_string()))?;
         let version: Version = from_json(json)?;
         if version.version != u64::from(VERSION) {
             return Err(ManifestError::Version { found: version.version });
@@ -213,7 +213,7 @@ impl Manifest {
 
     /// Returns the content hash. It does not depend on the file's key order or white space, or on the agent's release.
     pub fn hash(&self) -> Hash {
-        Hash::of(&format::row(self))
+        Hash::of(&format::encode_row(self))
     }
 
     pub fn instances(&self) -> impl Iterator<Item = InstanceId> {
@@ -262,7 +262,7 @@ impl VmSpec {
             memory_mib,
             memory_overhead_mib: None,
             disk_mib: 0,
-            kvm: yes(),
+            kvm: default_true(),
             requires: Labels::new(),
             restart: RestartPolicy::default(),
             notifies: false,
@@ -314,7 +314,7 @@ impl VmSpec {
     }
 
     /// Returns how many replicas may be unavailable at once during drains and rollouts; at least one.
-    pub fn may_be_away(&self) -> usize {
+    pub fn max_unavailable(&self) -> usize {
         self.min_available.map_or(1, |least| self.runners.len().saturating_sub(least.into()).max(1))
     }
 
@@ -352,8 +352,8 @@ impl VmSpec {
             notifies: self.notifies,
             cpus: self.vcpus,
             memory_max_mib: self.request(by).memory_mib.saturating_add(slack),
-            ready: self.ready.as_ref().map(|check| check.of_replica(instance.replica)),
-            live: self.live.as_ref().map(|check| check.of_replica(instance.replica)),
+            ready: self.ready.as_ref().map(|check| check.for_replica(instance.replica)),
+            live: self.live.as_ref().map(|check| check.for_replica(instance.replica)),
             addresses: None,
             start_timeout_seconds: self.start_timeout_seconds,
             stop_timeout_seconds: self.stop_timeout_seconds,
@@ -403,7 +403,7 @@ impl VmSpec {
             parts.push("another way to update".to_owned());
         }
         if self.min_available != after.min_available {
-            let least = |spec: &Self| spec.runners.len() - spec.may_be_away();
+            let least = |spec: &Self| spec.runners.len() - spec.max_unavailable();
             parts.push(format!("minimum available {} → {}", least(self), least(after)));
         }
         let timeouts = |spec: &Self| (spec.start_timeout_seconds, spec.stop_timeout_seconds);
@@ -472,7 +472,7 @@ pub fn differences(
     added.chain(removed).chain(changed)
 }
 
-fn yes() -> bool {
+fn default_true() -> bool {
     true
 }
 

@@ -20,19 +20,19 @@ use crate::types::{NodeId, NodeRole, RaftId};
 
 /// The leader's next step towards the desired set of servers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Step {
+pub enum MembershipStep {
     Change(MembershipChange),
     /// The leader itself must be removed, so it first transfers leadership to this server.
-    HandOver(RaftId),
+    TransferLeadership(RaftId),
     /// Make this node a server, with a new Raft ID.
-    Enlist(NodeId),
+    AddServer(NodeId),
 }
 
 /// The nodes that should be servers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Wanted {
+pub struct DesiredServers {
     /// The nodes that replicate the log. Those that do not vote are spares.
-    pub enlisted: BTreeSet<NodeId>,
+    pub servers: BTreeSet<NodeId>,
     /// The voters: an odd number, or the two that remain of three, because a single voter would hold the only copy.
     pub voting: BTreeSet<NodeId>,
 }
@@ -44,38 +44,39 @@ pub struct Wanted {
 /// was already added as its replacement, an earlier leader has waited out the timeout, so this leader also counts the
 /// voter as lost.
 #[must_use]
-pub fn wanted(state: &State, servers: &Membership, is_lost: impl Fn(NodeId) -> bool) -> Wanted {
+pub fn desired_servers(state: &State, servers: &Membership, is_lost: impl Fn(NodeId) -> bool) -> DesiredServers {
     let wanted = choose(state, servers, &is_lost);
     let is_voter = |node: &Node| node.raft.is_some_and(|raft| servers.voters.contains(&raft));
     let (voters, learners): (Vec<_>, Vec<_>) = state.servers().partition(|(_, node)| is_voter(node));
-    let spare = learners.iter().filter(|(id, _)| !wanted.enlisted.contains(id)).count();
-    let silent_since = |id| state.worker_status(id).filter(|status| !status.alive).map(|status| (status.since, id));
-    let mut silent: Vec<_> = voters.iter().filter_map(|(id, _)| silent_since(**id)).collect();
-    silent.sort_unstable();
-    let replaced: Vec<_> = silent.iter().take(spare).map(|(_, id)| *id).collect();
+    let spare = learners.iter().filter(|(id, _)| !wanted.servers.contains(id)).count();
+    let unreachable_since =
+        |id| state.node_liveness(id).filter(|status| !status.alive).map(|status| (status.since, id));
+    let mut unreachable: Vec<_> = voters.iter().filter_map(|(id, _)| unreachable_since(**id)).collect();
+    unreachable.sort_unstable();
+    let replaced: Vec<_> = unreachable.iter().take(spare).map(|(_, id)| *id).collect();
     if replaced.is_empty() { wanted } else { choose(state, servers, |id| is_lost(id) || replaced.contains(&id)) }
 }
 
 /// Returns the nodes that should be servers, given the lost nodes.
-fn choose(state: &State, servers: &Membership, is_lost: impl Fn(NodeId) -> bool) -> Wanted {
+fn choose(state: &State, servers: &Membership, is_lost: impl Fn(NodeId) -> bool) -> DesiredServers {
     let nodes =
         state.nodes().iter().filter(|(id, node)| node.role != NodeRole::Worker && !is_emptied(state, **id, node));
     let candidates = nodes.map(|(id, node)| Candidate::of(*id, node, state, servers, is_lost(*id)));
     // An unreachable node is not made a server, but it may remain one.
-    let mut candidates: Vec<_> = candidates.filter(|of| !(of.is_poor && of.is_no_server)).collect();
+    let mut candidates: Vec<_> = candidates.filter(|of| !(of.is_unfit && of.is_non_server)).collect();
     candidates.sort_unstable();
 
     let most = state.settings().servers;
-    let is_spare = |of: &Candidate| !of.is_undeclared && !of.is_poor && of.is_no_voter;
+    let is_spare = |of: &Candidate| !of.is_undeclared && !of.is_unfit && of.is_non_voter;
     let ranked = candidates.iter().enumerate();
-    let is_enlisted = |(at, of): &(usize, &Candidate)| *at < most || (*at < MAX_SERVERS && is_spare(of));
-    let enlisted: Vec<_> = ranked.filter(is_enlisted).map(|(_, of)| of).collect();
-    let odd = (enlisted.len().clamp(1, most) - 1) / 2 * 2 + 1;
-    let voters = enlisted.iter().filter(|of| !of.is_no_voter).count();
+    let is_selected = |(at, of): &(usize, &Candidate)| *at < most || (*at < MAX_SERVERS && is_spare(of));
+    let selected: Vec<_> = ranked.filter(is_selected).map(|(_, of)| of).collect();
+    let odd = (selected.len().clamp(1, most) - 1) / 2 * 2 + 1;
+    let voters = selected.iter().filter(|of| !of.is_non_voter).count();
     let voting = if odd == 1 && most > 1 { voters.clamp(1, 2) } else { odd };
-    Wanted {
-        voting: enlisted.iter().take(voting).map(|of| of.id).collect(),
-        enlisted: enlisted.into_iter().map(|of| of.id).collect(),
+    DesiredServers {
+        voting: selected.iter().take(voting).map(|of| of.id).collect(),
+        servers: selected.into_iter().map(|of| of.id).collect(),
     }
 }
 
@@ -84,21 +85,21 @@ fn choose(state: &State, servers: &Membership, is_lost: impl Fn(NodeId) -> bool)
 #[allow(clippy::struct_excessive_bools, reason = "each is a step of the order")]
 struct Candidate {
     /// The node is lost, is leaving, or is unreachable and not yet a server.
-    is_poor: bool,
-    is_no_voter: bool,
+    is_unfit: bool,
+    is_non_voter: bool,
     is_undeclared: bool,
-    is_no_server: bool,
+    is_non_server: bool,
     id: NodeId,
 }
 
 impl Candidate {
     fn of(id: NodeId, node: &Node, state: &State, servers: &Membership, is_lost: bool) -> Self {
-        let is_away = !state.is_alive(id);
+        let is_down = !state.is_alive(id);
         Self {
-            is_poor: is_lost || node.leaving || (node.raft.is_none() && is_away),
-            is_no_voter: node.raft.is_none_or(|raft| !servers.voters.contains(&raft)),
+            is_unfit: is_lost || node.leaving || (node.raft.is_none() && is_down),
+            is_non_voter: node.raft.is_none_or(|raft| !servers.voters.contains(&raft)),
             is_undeclared: node.role != NodeRole::Server,
-            is_no_server: node.raft.is_none(),
+            is_non_server: node.raft.is_none(),
             id,
         }
     }
@@ -110,33 +111,38 @@ impl Candidate {
 /// duration of a change. An outgoing voter stays until its replacement is ready. It is removed first if it is
 /// unreachable and last otherwise, and only if the remaining reachable voters form a quorum.
 #[must_use]
-pub fn next_step(state: &State, own: RaftId, status: &Status, is_lost: impl Fn(NodeId) -> bool) -> Option<Step> {
+pub fn next_step(
+    state: &State,
+    own: RaftId,
+    status: &Status,
+    is_lost: impl Fn(NodeId) -> bool,
+) -> Option<MembershipStep> {
     let servers = &status.membership;
-    let wanted = wanted(state, servers, is_lost);
+    let wanted = desired_servers(state, servers, is_lost);
     let rafts = |nodes: &BTreeSet<NodeId>| -> BTreeSet<RaftId> {
         nodes.iter().filter_map(|id| state.nodes().get(id)?.raft).collect()
     };
-    let (enlisted, voting) = (rafts(&wanted.enlisted), rafts(&wanted.voting));
+    let (selected, voting) = (rafts(&wanted.servers), rafts(&wanted.voting));
     let is_in = |raft: &RaftId| servers.voters.contains(raft) || servers.learners.contains(raft);
 
-    if let Some(learner) = servers.learners.difference(&enlisted).next() {
-        return Some(Step::Change(MembershipChange::Remove(*learner)));
+    if let Some(learner) = servers.learners.difference(&selected).next() {
+        return Some(MembershipStep::Change(MembershipChange::Remove(*learner)));
     }
     let mut missing = voting.difference(&servers.voters).peekable();
     let has_caught_up = |raft: &RaftId| status.peers.iter().any(|peer| peer.id == *raft && peer.caught_up);
     let is_ready = voting.len() == wanted.voting.len() && voting.difference(&servers.voters).all(has_caught_up);
     if is_ready {
-        let going = || servers.voters.difference(&voting);
-        let is_silent = |raft: &&RaftId| **raft != own && !answers(status, own, **raft);
-        if let Some(step) = going().filter(is_silent).find_map(|raft| removal(*raft, own, &voting, status)) {
+        let outgoing = || servers.voters.difference(&voting);
+        let is_unreachable = |raft: &&RaftId| **raft != own && !is_reachable(status, own, **raft);
+        if let Some(step) = outgoing().filter(is_unreachable).find_map(|raft| removal(*raft, own, &voting, status)) {
             return Some(step);
         }
         // With several outgoing voters, removals and promotions alternate.
         let is_full = servers.voters.len() > voting.len();
         if let Some(raft) = missing.peek().filter(|_| !is_full) {
-            return Some(Step::Change(MembershipChange::Promote(**raft)));
+            return Some(MembershipStep::Change(MembershipChange::Promote(**raft)));
         }
-        if let Some(step) = going().find_map(|raft| removal(*raft, own, &voting, status)) {
+        if let Some(step) = outgoing().find_map(|raft| removal(*raft, own, &voting, status)) {
             return Some(step);
         }
     }
@@ -145,10 +151,10 @@ pub fn next_step(state: &State, own: RaftId, status: &Status, is_lost: impl Fn(N
     let mut named =
         state.servers().filter(|(id, node)| !is_emptied(state, **id, node)).filter_map(|(_, node)| node.raft);
     if let Some(raft) = named.find(|raft| !is_in(raft)) {
-        return Some(Step::Change(MembershipChange::AddLearner(raft)));
+        return Some(MembershipStep::Change(MembershipChange::AddLearner(raft)));
     }
     let lacks_id = |id: &&NodeId| state.nodes()[*id].raft.is_none();
-    wanted.enlisted.iter().find(lacks_id).map(|node| Step::Enlist(*node))
+    wanted.servers.iter().find(lacks_id).map(|node| MembershipStep::AddServer(*node))
 }
 
 /// Returns whether a node is being removed and no longer runs anything.
@@ -156,19 +162,19 @@ fn is_emptied(state: &State, id: NodeId, node: &Node) -> bool {
     node.leaving && state.is_empty(id)
 }
 
-fn answers(status: &Status, own: RaftId, raft: RaftId) -> bool {
+fn is_reachable(status: &Status, own: RaftId, raft: RaftId) -> bool {
     raft == own || status.peers.iter().any(|peer| peer.id == raft && peer.recently_active)
 }
 
-fn removal(id: RaftId, own: RaftId, staying: &BTreeSet<RaftId>, status: &Status) -> Option<Step> {
+fn removal(id: RaftId, own: RaftId, staying: &BTreeSet<RaftId>, status: &Status) -> Option<MembershipStep> {
     let voters = &status.membership.voters;
     if id == own {
-        let heirs = status.peers.iter().filter(|peer| voters.contains(&peer.id) && staying.contains(&peer.id));
-        return successor(heirs).map(Step::HandOver);
+        let targets = status.peers.iter().filter(|peer| voters.contains(&peer.id) && staying.contains(&peer.id));
+        return successor(targets).map(MembershipStep::TransferLeadership);
     }
     let left = || voters.iter().filter(|voter| **voter != id);
-    let is_safe = left().filter(|voter| answers(status, own, **voter)).count() > left().count() / 2;
-    is_safe.then_some(Step::Change(MembershipChange::Remove(id)))
+    let is_safe = left().filter(|voter| is_reachable(status, own, **voter)).count() > left().count() / 2;
+    is_safe.then_some(MembershipStep::Change(MembershipChange::Remove(id)))
 }
 
 /// Returns the best leadership transfer target: the reachable voter with the most complete log.
@@ -181,7 +187,7 @@ pub fn successor<'a>(voters: impl Iterator<Item = &'a Peer>) -> Option<RaftId> {
 ///
 /// # Errors
 /// Returns a user-facing message if the transfer is not possible.
-pub fn heir(state: &State, to: Option<NodeId>, status: &Status) -> Result<RaftId, String> {
+pub fn transfer_target(state: &State, to: Option<NodeId>, status: &Status) -> Result<RaftId, String> {
     let voters = || status.peers.iter().filter(|peer| status.membership.voters.contains(&peer.id));
     let Some(node) = to else {
         return successor(voters())
@@ -201,7 +207,7 @@ pub fn heir(state: &State, to: Option<NodeId>, status: &Status) -> Result<RaftId
 
 /// Returns why `node` must not be removed, if the remaining reachable servers would not form a quorum.
 #[must_use]
-pub fn objection(
+pub fn check_removal(
     state: &State,
     node: NodeId,
     voters: &BTreeSet<RaftId>,
@@ -210,27 +216,27 @@ pub fn objection(
     let is_voter = |node: &Node| node.raft.is_some_and(|raft| voters.contains(&raft));
     let name = &state.nodes().get(&node).filter(|member| is_voter(member))?.name;
     let left = state.nodes().iter().filter(|(id, other)| **id != node && is_voter(other));
-    let (heard, silent): (Vec<_>, Vec<_>) = left.partition(|(id, _)| answers(**id));
+    let (reachable, unreachable): (Vec<_>, Vec<_>) = left.partition(|(id, _)| answers(**id));
     let all = voters.len() - 1;
     if all == 0 {
         let mut others = state.nodes().iter().filter(|(id, other)| **id != node && other.role != NodeRole::Worker);
         let why = format!("{name} is the only server, and no other host that answers may become one: add a host first");
         return others.all(|(id, _)| !answers(*id)).then_some(why);
     }
-    let silent: Vec<_> = silent.into_iter().map(|(_, other)| other.name.as_str()).collect();
-    (heard.len() <= all / 2).then(|| {
+    let unreachable: Vec<_> = unreachable.into_iter().map(|(_, other)| other.name.as_str()).collect();
+    (reachable.len() <= all / 2).then(|| {
         format!(
             "without {name} only {} of {all} servers would answer, which is no quorum: bring {} back first",
-            heard.len(),
-            silent.join(", ")
+            reachable.len(),
+            unreachable.join(", ")
         )
     })
 }
 
 /// Returns the nodes that are being removed, no longer run anything, and are not servers.
-pub fn gone<'a>(state: &'a State, servers: &'a Membership) -> impl Iterator<Item = NodeId> + 'a {
+pub fn removable_nodes<'a>(state: &'a State, servers: &'a Membership) -> impl Iterator<Item = NodeId> + 'a {
     let is_server = |raft: &RaftId| servers.voters.contains(raft) || servers.learners.contains(raft);
-    state.emptied_nodes().filter(move |id| state.nodes()[id].raft.is_none_or(|raft| !is_server(&raft)))
+    state.removable_nodes().filter(move |id| state.nodes()[id].raft.is_none_or(|raft| !is_server(&raft)))
 }
 
 #[cfg(test)]

@@ -4,13 +4,13 @@ use std::fmt;
 
 use crate::command::InstancePhase;
 use crate::manifest::{Manifest, Networks, UpdatePolicy, VmSpec};
-use crate::schedule::{Capacity, Change};
+use crate::schedule::{Capacity, PlacementChange};
 use crate::state::{Conflict, Owner, Placement, State};
 use crate::types::{InstanceId, NodeId, StorePath};
 
 /// The planned change of one instance.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Planned {
+pub struct PlannedChange {
     pub instance: InstanceId,
     pub action: PlannedAction,
     pub why: String,
@@ -45,7 +45,7 @@ impl PlannedAction {
     }
 }
 
-impl fmt::Display for Planned {
+impl fmt::Display for PlannedChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let live = if self.live.is_some() { "; live update if only the guest's system has changed" } else { "" };
         write!(f, "{} {}: {}{live}", self.action.as_str(), self.instance, self.why)
@@ -57,20 +57,20 @@ impl fmt::Display for Planned {
 ///
 /// # Errors
 /// Returns why the manifest would be rejected.
-pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<Planned>, Conflict> {
+pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Conflict> {
     state.check_owners(manifest)?;
     let capacity = Capacity::new(state);
     let mut planned = Vec::new();
     let mut add = |instance: &InstanceId, action, why: String| {
         let live = if action == PlannedAction::Restart { live_runners(state, manifest, instance) } else { None };
-        planned.push(Planned { instance: instance.clone(), action, why, live });
+        planned.push(PlannedChange { instance: instance.clone(), action, why, live });
     };
     for id in manifest.instances() {
         let spec = &manifest.vms[&id.vm];
         let placement = state.instances().get(&id).and_then(|instance| instance.placement.as_ref());
         let Some(placement) = placement else {
-            match state.desired(&id) {
-                None if state.declared(&id).is_some() => {}
+            match state.desired_spec(&id) {
+                None if state.declaring_vm(&id).is_some() => {}
                 None => add(&id, PlannedAction::Start, "it is new".to_owned()),
                 Some(before) if before == *spec => {}
                 Some(_) => {
@@ -80,43 +80,45 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<Planned>, Conflict
             continue;
         };
         if placement.stopping {
-            if state.desired(&id).is_none() {
+            if state.desired_spec(&id).is_none() {
                 add(&id, PlannedAction::Start, "it is being stopped, and is declared again".to_owned());
             }
             continue;
         }
-        let differences = || match state.desired(&id).map(|before| before.differences(spec, Some(id.replica))) {
+        let differences = || match state.desired_spec(&id).map(|before| before.differences(spec, Some(id.replica))) {
             None => "it is declared again".to_owned(),
             Some(parts) if parts.is_empty() => "its node doesn't run it as declared yet".to_owned(),
             Some(parts) => parts.join(", "),
         };
         match capacity.change(state, &id, placement, spec) {
             None => {}
-            Some(Change::InPlace) => add(&id, PlannedAction::Update, differences()),
-            Some(Change::Restart) => add(&id, PlannedAction::Restart, differences()),
-            Some(Change::Move(obstacle)) if !obstacle.empties() && capacity.kept_by_all(state, &id, spec).is_some() => {
+            Some(PlacementChange::InPlace) => add(&id, PlannedAction::Update, differences()),
+            Some(PlacementChange::Restart) => add(&id, PlannedAction::Restart, differences()),
+            Some(PlacementChange::Move(unfit))
+                if !unfit.evicts() && capacity.explain_if_infeasible(state, &id, spec).is_some() =>
+            {
                 let node = name_of(state, placement.node);
                 let why =
-                    format!("{}; no node will do for that, so it runs on as it is; {node}: {obstacle}", differences());
+                    format!("{}; no node will do for that, so it runs on as it is; {node}: {unfit}", differences());
                 add(&id, PlannedAction::Hold, why);
             }
-            Some(Change::Move(obstacle)) => {
+            Some(PlacementChange::Move(unfit)) => {
                 add(
                     &id,
                     PlannedAction::Move,
-                    format!("{}; {}: {obstacle}", differences(), name_of(state, placement.node)),
+                    format!("{}; {}: {unfit}", differences(), name_of(state, placement.node)),
                 );
             }
-            Some(Change::Held(obstacle)) => {
+            Some(PlacementChange::Blocked(unfit)) => {
                 let node = name_of(state, placement.node);
-                let why = format!("{}; {node}, where its volumes are: {obstacle}", differences());
+                let why = format!("{}; {node}, where its volumes are: {unfit}", differences());
                 add(&id, PlannedAction::Hold, why);
             }
         }
     }
     for id in state.instances().keys() {
         let declared = manifest.vms.get(&id.vm).is_some_and(|spec| usize::from(id.replica) < spec.runners.len());
-        if !declared && state.declared(id).is_some_and(|vm| vm.owner == Owner::Manifest) {
+        if !declared && state.declaring_vm(id).is_some_and(|vm| vm.owner == Owner::Manifest) {
             add(id, PlannedAction::Stop, "it is no longer declared".to_owned());
         }
     }
@@ -129,11 +131,11 @@ fn live_runners(state: &State, manifest: &Manifest, id: &InstanceId) -> Option<(
     let (spec, placement) = (manifest.vms.get(&id.vm)?, state.instances().get(id)?.placement.as_ref()?);
     let is_live = spec.update_policy.unwrap_or(manifest.cluster.update_policy) == UpdatePolicy::Live;
     let next = spec.runners.get(usize::from(id.replica))?;
-    (is_live && is_awake(placement) && keeps_addresses(state, manifest, id, spec))
+    (is_live && is_active(placement) && keeps_addresses(state, manifest, id, spec))
         .then(|| (placement.unit.runner.clone(), next.clone()))
 }
 
-fn is_awake(placement: &Placement) -> bool {
+fn is_active(placement: &Placement) -> bool {
     matches!(placement.phase, InstancePhase::Starting | InstancePhase::Running | InstancePhase::Unready)
 }
 
@@ -142,7 +144,7 @@ fn keeps_addresses(state: &State, manifest: &Manifest, id: &InstanceId, spec: &V
     let prefixes = |networks: &Networks, name: &String| -> Vec<_> {
         networks.get(name).into_iter().flatten().map(|range| range.prefix).collect()
     };
-    state.desired(id).is_none_or(|before| before.addresses == spec.addresses)
+    state.desired_spec(id).is_none_or(|before| before.addresses == spec.addresses)
         && spec.addresses.iter().all(|name| prefixes(state.networks(), name) == prefixes(&manifest.networks, name))
 }
 
@@ -150,7 +152,7 @@ fn keeps_addresses(state: &State, manifest: &Manifest, id: &InstanceId, spec: &V
 pub fn lines(state: &State, manifest: &Manifest) -> Vec<String> {
     match plan(state, manifest) {
         Ok(planned) => {
-            let settings = state.other_settings(manifest).into_iter();
+            let settings = state.settings_diff(manifest).into_iter();
             settings.chain(planned.iter().map(ToString::to_string)).collect()
         }
         Err(conflict) => vec![conflict.to_string()],

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::command::{Command, Directory, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport};
+use crate::command::{Command, InstancePhase, MAX_MESSAGE_CHARS, TaskPhase, TaskReport, VmReport, VolumeDirectory};
 use crate::state::{Absence, MAX_DIRECTORIES, Placement, State, Task, Volumes};
-use crate::types::{Check, Exit, Failover, Generation, InstanceId, Level, NodeEpoch, NodeId, TaskId, Timestamp};
+use crate::types::{Exit, Failover, Generation, HealthCheck, InstanceId, Level, NodeEpoch, NodeId, TaskId, Timestamp};
 use crate::unit::{Observed, ObservedTask, ObservedVm, TaskUnit, UnitPhase, Unready, VmUnit};
 
 mod exits;
@@ -20,25 +20,25 @@ pub use starts::starting;
 #[must_use]
 pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &KnownAttempts) -> Vec<UnitAction> {
     let (mut stops, mut starts) = (Vec::new(), Vec::new());
-    let may_start = |placement: &Placement| state.absent().is_empty() && is_within(placement, observed);
+    let may_start = |placement: &Placement| state.absent().is_empty() && is_in_armed_epoch(placement, observed);
     let stop = |change, reason| UnitAction { change, reason };
     for (id, vm) in &observed.vms {
         match placement_here(node, state, id) {
             None => stops.push(stop(UnitChange::StopVm(id.clone()), Reason::NotPlacedHere)),
-            Some(placement) if is_of_other_template(placement, vm) => {
+            Some(placement) if has_other_failover(placement, vm) => {
                 stops.push(stop(UnitChange::StopVm(id.clone()), Reason::FailoverChanged));
             }
             Some(placement) => {
                 let other = vm.installed.as_ref().is_none_or(|unit| unit.runner != placement.unit.runner);
-                let stays = takes_over(id, placement, vm, observed, attempts);
-                if other && may_start(placement) && vm.phase != UnitPhase::Inactive && !stays {
+                let is_live_update = updates_live(id, placement, vm, observed, attempts);
+                if other && may_start(placement) && vm.phase != UnitPhase::Inactive && !is_live_update {
                     stops.push(stop(UnitChange::StopVm(id.clone()), Reason::RunnerChanged));
                 }
             }
         }
     }
     for (id, task) in &observed.tasks {
-        let placed = state.tasks().get(id).is_some_and(|task| task.node == Some(node) && !task.is_over());
+        let placed = state.tasks().get(id).is_some_and(|task| task.node == Some(node) && !task.is_finished());
         if !placed && (task.phase != UnitPhase::Inactive || task.installed.is_some() || task.last_exit.is_some()) {
             stops.push(stop(UnitChange::StopTask(*id), Reason::TaskOver));
         }
@@ -48,17 +48,19 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
         let installed = vm.and_then(|vm| vm.installed.as_ref());
         let live = vm.is_some_and(|vm| vm.phase != UnitPhase::Inactive);
         let wanted = &placement.unit;
-        let goes_on = installed.is_some_and(|unit| (&unit.runner, unit.failover) == (&wanted.runner, wanted.failover));
-        let stays = vm.is_some_and(|vm| may_start(placement) && takes_over(id, placement, vm, observed, attempts));
-        if live && (goes_on || stays) {
+        let keeps_runner =
+            installed.is_some_and(|unit| (&unit.runner, unit.failover) == (&wanted.runner, wanted.failover));
+        let is_live_update =
+            vm.is_some_and(|vm| may_start(placement) && updates_live(id, placement, vm, observed, attempts));
+        if live && (keeps_runner || is_live_update) {
             if installed != Some(wanted) {
                 let change = UnitChange::UpdateVm(placement.unit.clone(), placement.epoch);
-                let reason = if goes_on { Reason::LimitsChanged } else { Reason::RunnerChanged };
+                let reason = if keeps_runner { Reason::LimitsChanged } else { Reason::RunnerChanged };
                 starts.push(UnitAction { change, reason });
             }
         } else if may_start(placement)
-            && ended(placement, vm).is_none()
-            && observed.failing.get(id).is_none_or(|failing| failing.waits_seconds == 0)
+            && final_exit(placement, vm).is_none()
+            && observed.crash_loops.get(id).is_none_or(|failing| failing.backoff_seconds == 0)
         {
             let change = UnitChange::StartVm(placement.unit.clone(), placement.epoch, state.volumes_of(id));
             starts.push(UnitAction { change, reason: Reason::PlacedHere });
@@ -85,7 +87,7 @@ pub fn reconcile(node: NodeId, state: &State, observed: &Observed, attempts: &Kn
 }
 
 /// Returns whether the guest should switch to another runner's system by live update, and has not failed to do so.
-fn takes_over(
+fn updates_live(
     id: &InstanceId,
     placement: &Placement,
     vm: &ObservedVm,
@@ -101,10 +103,10 @@ fn takes_over(
 /// Returns the actions that set aside abandoned volumes among the directories `found` on this node. Volumes of
 /// instances that still run here are skipped.
 #[must_use]
-pub fn set_aside(node: NodeId, state: &State, observed: &Observed, found: &[Directory]) -> Vec<UnitAction> {
-    let given_up = state.directories_on(node).iter().filter(|directory| directory.given_up);
-    let still_there = given_up
-        .filter(|given_up| found.iter().any(|found| (&found.name, found.since) == (&given_up.name, given_up.since)));
+pub fn set_aside(node: NodeId, state: &State, observed: &Observed, found: &[VolumeDirectory]) -> Vec<UnitAction> {
+    let abandoned = state.directories_on(node).iter().filter(|directory| directory.abandoned);
+    let still_there = abandoned
+        .filter(|abandoned| found.iter().any(|found| (&found.name, found.since) == (&abandoned.name, abandoned.since)));
     let changes = still_there.filter_map(|directory| {
         let id: InstanceId = directory.name.parse().ok()?;
         let is_idle = observed.vms.get(&id).is_none_or(|vm| vm.phase == UnitPhase::Inactive);
@@ -118,28 +120,32 @@ const BACKUPS_SINCE: Level = Level(5);
 
 /// Returns a report of the volume directories, if the cluster's record differs and the cluster tracks volumes.
 #[must_use]
-pub fn report_volumes(node: NodeId, state: &State, found: &[Directory]) -> Option<Command> {
+pub fn report_volumes(node: NodeId, state: &State, found: &[VolumeDirectory]) -> Option<Command> {
     // The cluster stores at most `MAX_DIRECTORIES`. Without this limit, the report would be repeated forever.
     let (known, found) = (state.directories_on(node), &found[..found.len().min(MAX_DIRECTORIES)]);
     let knows_backups = state.level() >= Some(BACKUPS_SINCE);
     // `abandoned` is set by the cluster, so it is not compared.
-    let is_same = |(known, found): (&Directory, &Directory)| {
+    let is_same = |(known, found): (&VolumeDirectory, &VolumeDirectory)| {
         (&known.name, known.since, known.written) == (&found.name, found.since, found.written)
             && (!knows_backups || (known.backed_up, known.backup_due) == (found.backed_up, found.backup_due))
     };
     let is_known = known.len() == found.len() && known.iter().zip(found).all(is_same);
-    let told = |found: &Directory| {
-        let told = found.clone();
-        if knows_backups { told } else { Directory { backed_up: Timestamp(0), backup_due: Timestamp(0), ..told } }
+    let reported = |found: &VolumeDirectory| {
+        let reported = found.clone();
+        if knows_backups {
+            reported
+        } else {
+            VolumeDirectory { backed_up: Timestamp(0), backup_due: Timestamp(0), ..reported }
+        }
     };
-    let report = || Command::ReportVolumes { node, directories: found.iter().map(told).collect() };
-    (state.records_volumes() && !is_known).then(report)
+    let report = || Command::ReportVolumes { node, directories: found.iter().map(reported).collect() };
+    (state.tracks_volumes() && !is_known).then(report)
 }
 
 /// Returns whether this rejoined node should report its return: it has nothing left to stop, so it runs only what is
 /// placed on it.
 #[must_use]
-pub fn returns(node: NodeId, state: &State, actions: &[UnitAction]) -> bool {
+pub fn should_report_return(node: NodeId, state: &State, actions: &[UnitAction]) -> bool {
     state.absent().get(&node) == Some(&Absence::Rejoined) && !actions.iter().any(|action| action.change.is_stop())
 }
 
@@ -147,9 +153,9 @@ pub fn returns(node: NodeId, state: &State, actions: &[UnitAction]) -> bool {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KnownAttempts {
     /// Instances and tasks with a change in progress. One that is about to start may not be observable yet.
-    pub under_way: BTreeSet<String>,
+    pub in_progress: BTreeSet<String>,
     /// The subset whose runners are being fetched into the Nix store.
-    pub lacking: BTreeSet<String>,
+    pub fetching: BTreeSet<String>,
     /// The error of each last attempt that failed.
     pub failures: BTreeMap<String, String>,
     /// Tasks that this agent has reported as running since it started.
@@ -170,7 +176,7 @@ impl KnownAttempts {
 }
 
 /// The feature level from which a node reports pauses and consecutive exits.
-const SINCE: Level = Level(4);
+const PAUSE_REPORTS_SINCE: Level = Level(4);
 
 /// Returns reports for this node's instances and tasks whose state differs from the cluster's record.
 #[must_use]
@@ -180,16 +186,16 @@ pub fn report(
     observed: &Observed,
     attempts: &KnownAttempts,
 ) -> (Vec<VmReport>, Vec<TaskReport>) {
-    let knows_more = state.level() >= Some(SINCE);
+    let reports_pauses = state.level() >= Some(PAUSE_REPORTS_SINCE);
     let all = state.placed_on(node).filter_map(|id| Some((id, state.instances().get(id)?.placement.as_ref()?)));
     let vms = all.filter_map(|(id, placement)| {
         let vm = observed.vms.get(id);
         let name = id.to_string();
         let message = attempts.failure(&name);
-        if placement.stopping && attempts.under_way.contains(&name) {
+        if placement.stopping && attempts.in_progress.contains(&name) {
             return None;
         }
-        if placement.stopping && !is_within(placement, observed) {
+        if placement.stopping && !is_in_armed_epoch(placement, observed) {
             // The end of its epoch releases the instance. A host that is unarmed or armed at another epoch may be a
             // disk clone, with the instance still running on the original machine.
             return None;
@@ -198,7 +204,7 @@ pub fn report(
             InstancePhase::Running => match observed.unready.get(id) {
                 Some(Unready { was_ready: true, .. }) => InstancePhase::Unready,
                 Some(_) => InstancePhase::Starting,
-                None if knows_more && observed.paused.contains(id) => InstancePhase::Paused,
+                None if reports_pauses && observed.paused.contains(id) => InstancePhase::Paused,
                 None => InstancePhase::Running,
             },
             phase => phase,
@@ -216,7 +222,7 @@ pub fn report(
         // The restarts of an old runner that is still installed do not count for this placement.
         let own = vm.filter(|vm| vm.installed.as_ref().is_none_or(|unit| unit.runner == placement.unit.runner));
         let restarts = own.map_or(0, |vm| vm.restarts);
-        let ends = observed.failing.get(id).filter(|_| knows_more).map_or(0, |failing| failing.ends);
+        let ends = observed.crash_loops.get(id).filter(|_| reports_pauses).map_or(0, |failing| failing.exits);
         let generation = placement.unit.generation;
         let phase = if let InstancePhase::Ended(exit) = phase {
             InstancePhase::Ended(exits::at_level(state, exit))
@@ -226,7 +232,7 @@ pub fn report(
         let last_exit = exits::last(state, id, placement, observed, phase);
         let is_new_exit = last_exit.is_some() && last_exit != state.instances().get(id)?.last_exit();
         let now = VmReport { instance: id.clone(), generation, phase, restarts, message, ends, last_exit };
-        let known = (placement.phase, placement.restarts, &placement.message, placement.ends);
+        let known = (placement.phase, placement.restarts, &placement.message, placement.consecutive_exits);
         (is_new_exit || known != (now.phase, now.restarts, &now.message, now.ends)).then_some(now)
     });
     let tasks = tasks_here(node, state).filter_map(|(id, task)| {
@@ -254,7 +260,7 @@ fn phase_of(placement: &Placement, vm: Option<&ObservedVm>, failed: bool) -> Ins
         Some(vm) if current && vm.phase == UnitPhase::Running => InstancePhase::Running,
         // This includes a unit that still runs with its previous definition.
         Some(vm) if vm.phase != UnitPhase::Inactive => InstancePhase::Starting,
-        _ => match ended(placement, vm) {
+        _ => match final_exit(placement, vm) {
             Some(exit) => InstancePhase::Ended(exit),
             None if failed => InstancePhase::Ended(Exit::NotStarted),
             None => InstancePhase::Starting,
@@ -265,7 +271,7 @@ fn phase_of(placement: &Placement, vm: Option<&ObservedVm>, failed: bool) -> Ins
 /// Returns the exit of this generation, if the restart policy does not restart it.
 ///
 /// The unit's own exit record is lost on reboot. The exit that was reported to the cluster is used then.
-fn ended(placement: &Placement, vm: Option<&ObservedVm>) -> Option<Exit> {
+fn final_exit(placement: &Placement, vm: Option<&ObservedVm>) -> Option<Exit> {
     if vm.is_some_and(|vm| vm.phase != UnitPhase::Inactive) {
         return None;
     }
@@ -292,41 +298,45 @@ fn task_phase(observed: Option<&ObservedTask>, ours: bool, failed: bool) -> Task
 
 /// Returns whether this host is authoritative for a placement. An automatic placement requires a fence that is armed
 /// with the placement's epoch.
-fn is_within(placement: &Placement, observed: &Observed) -> bool {
+fn is_in_armed_epoch(placement: &Placement, observed: &Observed) -> bool {
     placement.unit.failover == Failover::Manual || observed.armed == Some(placement.epoch)
 }
 
 /// Returns whether the installed unit and the placement differ in failover policy. This happens if the first placement
 /// was released during this host's absence, or in a new cluster epoch. One unit's exit proves nothing about the other.
-fn is_of_other_template(placement: &Placement, vm: &ObservedVm) -> bool {
+fn has_other_failover(placement: &Placement, vm: &ObservedVm) -> bool {
     vm.installed.as_ref().is_some_and(|unit| unit.failover != placement.unit.failover)
 }
 
 /// Returns whether this node should reboot its host now: the leader has ordered it, and the node is empty.
 #[must_use]
-pub fn reboots(node: NodeId, state: &State, observed: &Observed) -> bool {
+pub fn should_reboot(node: NodeId, state: &State, observed: &Observed) -> bool {
     let is_idle = observed.vms.values().all(|vm| vm.phase == UnitPhase::Inactive);
-    state.reboots_itself(node) && state.held_by(node) == 0 && is_idle
+    state.is_reboot_requested(node) && state.workload_count(node) == 0 && is_idle
 }
 
 /// Returns the readiness checks of the guests that run here as placed, each with the phase that the cluster knows.
 #[must_use]
-pub fn checks(node: NodeId, state: &State, observed: &Observed) -> BTreeMap<InstanceId, (Check, InstancePhase)> {
+pub fn readiness_checks(
+    node: NodeId,
+    state: &State,
+    observed: &Observed,
+) -> BTreeMap<InstanceId, (HealthCheck, InstancePhase)> {
     let check = |(id, placement): (&InstanceId, &Placement)| {
         Some((id.clone(), (placement.unit.ready.clone()?, placement.phase)))
     };
-    awake_here(node, state, observed).filter_map(check).chain(starts::checks(node, state, observed)).collect()
+    running_here(node, state, observed).filter_map(check).chain(starts::checks(node, state, observed)).collect()
 }
 
 /// Returns the liveness checks of the guests that run here as placed.
 #[must_use]
-pub fn lives(node: NodeId, state: &State, observed: &Observed) -> BTreeMap<InstanceId, Check> {
+pub fn liveness_checks(node: NodeId, state: &State, observed: &Observed) -> BTreeMap<InstanceId, HealthCheck> {
     let check = |(id, placement): (&InstanceId, &Placement)| Some((id.clone(), placement.unit.live.clone()?));
-    awake_here(node, state, observed).filter_map(check).collect()
+    running_here(node, state, observed).filter_map(check).collect()
 }
 
 /// Returns the instances that run here as placed and are not paused.
-fn awake_here<'a>(
+fn running_here<'a>(
     node: NodeId,
     state: &'a State,
     observed: &'a Observed,

@@ -27,15 +27,15 @@ mod rollouts;
 mod search;
 mod unfit;
 
-pub use capacity::{Capacity, Change};
-pub use loss::{Loss, Losses};
+pub use capacity::{Capacity, PlacementChange};
+pub use loss::{LossEstimate, LossEstimator};
 use rollouts::Rollouts;
-use search::{Hopeless, Search};
-pub use unfit::Obstacle;
-use unfit::closed;
+use search::{InfeasibleCache, Search};
+pub use unfit::UnfitReason;
+use unfit::unschedulable_reason;
 
 /// The work budget of one slice, in instances and nodes examined. A slice takes a few milliseconds.
-pub const SLICE: usize = 500;
+pub const SLICE_BUDGET: usize = 500;
 
 /// Returns the decisions that bring the placements closer to the declarations at time `now`.
 #[must_use]
@@ -46,101 +46,102 @@ pub fn schedule(state: &State, now: Timestamp) -> Vec<Command> {
 /// One pass over all unsettled items. The caller requests the next decisions once the previous ones are applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Pass {
-    next: Next,
+    next: Cursor,
     /// The leader's clock at the start of the pass.
     now: Timestamp,
     /// Requests that no node can satisfy.
-    hopeless: Hopeless,
+    infeasible: InfeasibleCache,
 }
 
 /// The position of a pass: its stage, and the last item that it has examined in that stage.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Next {
+enum Cursor {
     Rollouts(Option<VmName>),
     Changed(Option<InstanceId>),
-    Nowhere(Option<(Reverse<Priority>, InstanceId)>),
+    Unplaced(Option<(Reverse<Priority>, InstanceId)>),
     /// Tasks that have timed out or are due for removal.
     Due,
     Tasks(Option<TaskId>),
     /// The pass is complete.
-    Over,
+    Done,
 }
 
 impl Pass {
     /// Creates a pass that starts at `now`.
     pub const fn at(now: Timestamp) -> Self {
-        Self { next: Next::Rollouts(None), now, hopeless: Hopeless::new() }
+        Self { next: Cursor::Rollouts(None), now, infeasible: InfeasibleCache::new() }
     }
 
     /// Creates a completed pass.
-    pub const fn over() -> Self {
-        Self { next: Next::Over, now: Timestamp(0), hopeless: Hopeless::new() }
+    pub const fn finished() -> Self {
+        Self { next: Cursor::Done, now: Timestamp(0), infeasible: InfeasibleCache::new() }
     }
 
-    pub fn is_over(&self) -> bool {
-        self.next == Next::Over
+    pub fn is_finished(&self) -> bool {
+        self.next == Cursor::Done
     }
 
     /// Returns the next decisions, examining about `budget` instances and nodes. Returns nothing while absent members
     /// may be running instances, because a stopped instance could not be started elsewhere.
     #[must_use]
-    pub fn decide(&mut self, state: &State, looks: usize) -> Vec<Command> {
+    pub fn decide(&mut self, state: &State, budget: usize) -> Vec<Command> {
         let mut decisions = Vec::new();
-        if !state.absent().is_empty() || (state.is_settled() && !state.awaits_tasks(self.now)) {
-            *self = Self::over();
+        if !state.absent().is_empty() || (state.is_settled() && !state.has_due_tasks(self.now)) {
+            *self = Self::finished();
             return decisions;
         }
         let (mut search, mut evictions) =
-            (Search::new(state, std::mem::take(&mut self.hopeless)), Evictions::default());
+            (Search::new(state, std::mem::take(&mut self.infeasible)), Evictions::default());
         let mut rollouts = Rollouts::new(state, self.now);
-        while !self.is_over() && search.looks < looks {
-            search.looks += 1;
+        while !self.is_finished() && search.examined < budget {
+            search.examined += 1;
             self.next = match &self.next {
-                Next::Rollouts(after) => match state.next_rollout(after.as_ref()) {
+                Cursor::Rollouts(after) => match state.next_rollout(after.as_ref()) {
                     Some((vm, rollout)) => {
                         decisions.extend(rollouts.step(&search.capacity, vm, rollout));
-                        Next::Rollouts(Some(vm.clone()))
+                        Cursor::Rollouts(Some(vm.clone()))
                     }
                     // End the slice, so that the next one sees the new declarations of the replicas just selected.
                     None if !decisions.is_empty() => {
-                        self.next = Next::Changed(None);
+                        self.next = Cursor::Changed(None);
                         break;
                     }
-                    None => Next::Changed(None),
+                    None => Cursor::Changed(None),
                 },
-                Next::Changed(after) => match state.changed(after.as_ref()).next() {
+                Cursor::Changed(after) => match state.outdated_instances(after.as_ref()).next() {
                     Some(id) => {
                         decisions.extend(change(&mut search, &mut evictions, id));
-                        Next::Changed(Some(id.clone()))
+                        Cursor::Changed(Some(id.clone()))
                     }
-                    None => Next::Nowhere(None),
+                    None => Cursor::Unplaced(None),
                 },
-                Next::Nowhere(after) => match state.nowhere(after.as_ref()).next() {
+                Cursor::Unplaced(after) => match state.unplaced_instances(after.as_ref()).next() {
                     Some((priority, id)) => {
                         decisions.extend(place(&mut search, id));
-                        Next::Nowhere(Some((priority, id.clone())))
+                        Cursor::Unplaced(Some((priority, id.clone())))
                     }
-                    None => Next::Due,
+                    None => Cursor::Due,
                 },
-                Next::Due => {
-                    let overdue = state.overdue_tasks(self.now).map(|task| Command::ExpireTask { task });
-                    let outdated = state.outdated_tasks(self.now).map(|task| Command::RemoveTask { task });
-                    decisions.extend(overdue.chain(outdated).take(SLICE));
-                    Next::Tasks(None)
+                Cursor::Due => {
+                    let overdue = state.timed_out_tasks(self.now).map(|task| Command::ExpireTask { task });
+                    let outdated = state.prunable_tasks(self.now).map(|task| Command::RemoveTask { task });
+                    decisions.extend(overdue.chain(outdated).take(SLICE_BUDGET));
+                    Cursor::Tasks(None)
                 }
-                Next::Tasks(after) => match state.waiting_tasks(*after).next() {
+                Cursor::Tasks(after) => match state.pending_tasks(*after).next() {
                     Some(task) => {
                         let known = state.tasks().get(&task).expect("a task that waits is there");
-                        let node = state.has_turn(known, self.now).then(|| search.for_task(&known.spec)).flatten();
+                        let node =
+                            state.is_task_eligible(known, self.now).then(|| search.for_task(&known.spec)).flatten();
                         decisions.extend(node.map(|node| Command::PlaceTask { task, node }));
-                        Next::Tasks(Some(task))
+                        Cursor::Tasks(Some(task))
                     }
-                    None => Next::Over,
+                    None => Cursor::Done,
                 },
-                Next::Over => Next::Over,
+                Cursor::Done => Cursor::Done,
             };
         }
-        self.hopeless = search.hopeless;
+        self.infeasible = search.infeasible;
         decisions
     }
 }
@@ -148,25 +149,25 @@ impl Pass {
 /// Returns the decision for a placed instance that differs from its declaration.
 fn change(search: &mut Search<'_>, evictions: &mut Evictions, id: &InstanceId) -> Option<Command> {
     let state = search.state;
-    let (spec, instance) = (state.desired(id)?, state.instances().get(id)?);
+    let (spec, instance) = (state.desired_spec(id)?, state.instances().get(id)?);
     let placement = instance.placement.as_ref()?;
     let unplace = Command::Unplace { instance: id.clone(), generation: placement.unit.generation };
-    if instance.fails() && state.is_alive(placement.node) && search.for_leaving(id).is_some() {
+    if instance.should_move_for_crash_loop() && state.is_alive(placement.node) && search.for_leaving(id).is_some() {
         return Some(unplace);
     }
     match search.capacity.change(state, id, placement, &spec)? {
-        Change::Held(_) => None,
-        Change::Restart | Change::InPlace if state.awaits_turn(id) => None,
-        Change::Move(obstacle) if state.awaits_turn(id) && !obstacle.empties() => None,
+        PlacementChange::Blocked(_) => None,
+        PlacementChange::Restart | PlacementChange::InPlace if state.awaits_update(id) => None,
+        PlacementChange::Move(unfit) if state.awaits_update(id) && !unfit.evicts() => None,
         _ if state.has_outlived_its_epoch(placement) => Some(unplace),
         _ if !state.is_alive(placement.node) => None,
-        Change::Move(obstacle) if obstacle.empties() && !evictions.begin(state, id, placement.node, &spec) => None,
+        PlacementChange::Move(unfit) if unfit.evicts() && !evictions.begin(state, id, placement.node, &spec) => None,
         // Do not stop an instance for a change that no node has capacity for.
-        Change::Move(obstacle) if !obstacle.empties() && search.for_leaving(id).is_none() => None,
-        Change::Move(_) => Some(unplace),
-        Change::Restart | Change::InPlace if !may_change(state, placement) => None,
-        Change::Restart | Change::InPlace => {
-            let request = spec.request(placement.sized);
+        PlacementChange::Move(unfit) if !unfit.evicts() && search.for_leaving(id).is_none() => None,
+        PlacementChange::Move(_) => Some(unplace),
+        PlacementChange::Restart | PlacementChange::InPlace if !may_change(state, placement) => None,
+        PlacementChange::Restart | PlacementChange::InPlace => {
+            let request = spec.request(placement.sizing_level);
             search.take(placement.node, placement.reserved.max(request).saturating_sub(placement.reserved));
             let generation = next(instance.generation);
             Some(Command::Place { instance: id.clone(), node: placement.node, generation })
@@ -176,15 +177,15 @@ fn change(search: &mut Search<'_>, evictions: &mut Evictions, id: &InstanceId) -
 
 /// Returns the node on which a running instance would start if it were stopped now, and the runner it would use.
 #[must_use]
-pub fn next_home(state: &State, id: &InstanceId) -> Option<(NodeId, StorePath)> {
+pub fn failover_target(state: &State, id: &InstanceId) -> Option<(NodeId, StorePath)> {
     let placement = state.instances().get(id)?.placement.as_ref()?;
     let runs = matches!(placement.phase, InstancePhase::Running | InstancePhase::Unready | InstancePhase::Paused);
     let is_over = placement.stopping || state.has_outlived_its_epoch(placement);
     if !runs || is_over || !state.is_alive(placement.node) {
         return None;
     }
-    let runner = state.desired(id)?.runners.get(usize::from(id.replica))?.clone();
-    let node = Search::new(state, Hopeless::new()).for_leaving(id)?;
+    let runner = state.desired_spec(id)?.runners.get(usize::from(id.replica))?.clone();
+    let node = Search::new(state, InfeasibleCache::new()).for_leaving(id)?;
     (node != placement.node).then_some((node, runner))
 }
 
@@ -216,7 +217,7 @@ impl Evictions {
             return false;
         }
         let of_vm = self.vms.entry(id.vm.clone()).or_default();
-        *of_node = away(state, id, node).count() + *of_vm < spec.may_be_away();
+        *of_node = unavailable_replicas(state, id, node).count() + *of_vm < spec.max_unavailable();
         *of_vm += usize::from(*of_node);
         *of_node
     }
@@ -224,27 +225,30 @@ impl Evictions {
 
 /// Returns the unavailable replica that blocks the eviction of `id`, if the VM's unavailability budget is exhausted.
 #[must_use]
-pub fn keeps<'a>(state: &'a State, id: &InstanceId) -> Option<&'a InstanceId> {
+pub fn eviction_blocker<'a>(state: &'a State, id: &InstanceId) -> Option<&'a InstanceId> {
     let here = state.instances().get(id)?.placement.as_ref()?.node;
-    away(state, id, here).nth(state.desired(id)?.may_be_away() - 1)
+    unavailable_replicas(state, id, here).nth(state.desired_spec(id)?.max_unavailable() - 1)
 }
 
 /// Returns the VM's other replicas that should run but are down, or are not ready after an update. Replicas that can
 /// only run on `here` do not count, and none counts while no node is schedulable: they could stall the drain.
-fn away<'a>(state: &'a State, id: &InstanceId, here: NodeId) -> impl Iterator<Item = &'a InstanceId> {
-    let is_any_open = state.nodes().values().any(|node| closed(node).is_none());
-    let comes =
-        move |other| is_any_open && state.desired(other).is_some_and(|spec| state.tied_to(other, &spec) != Some(here));
+fn unavailable_replicas<'a>(state: &'a State, id: &InstanceId, here: NodeId) -> impl Iterator<Item = &'a InstanceId> {
+    let is_any_open = state.nodes().values().any(|node| unschedulable_reason(node).is_none());
+    let can_return = move |other| {
+        is_any_open && state.desired_spec(other).is_some_and(|spec| state.required_node(other, &spec) != Some(here))
+    };
     let others = state.instances_of(&id.vm).filter(move |(other, _)| *other != id);
-    others.filter(move |(other, instance)| is_away(state, other, instance) && comes(other)).map(|(other, _)| other)
+    others
+        .filter(move |(other, instance)| is_unavailable(state, other, instance) && can_return(other))
+        .map(|(other, _)| other)
 }
 
 /// Returns whether a replica that should run is down or not ready.
-fn is_away(state: &State, id: &InstanceId, instance: &Instance) -> bool {
+fn is_unavailable(state: &State, id: &InstanceId, instance: &Instance) -> bool {
     instance.placement.as_ref().is_none_or(|placement| {
-        let is_up = placement.is_over()
+        let is_up = placement.is_finished()
             || (!matches!(placement.phase, InstancePhase::Starting | InstancePhase::Unready | InstancePhase::Paused)
-                && !state.is_taking(id, instance));
+                && !state.is_updating(id, instance));
         placement.stopping || !is_up || !state.is_alive(placement.node)
     })
 }

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use packed::Packed;
 use serde::{Deserialize, Serialize};
-use sessions::Known;
+use sessions::SessionLookup;
 
-use crate::command::{Answer, Command, Directory, Entry, NewNode, Reply, SavedFiles, User, Worker};
+use crate::command::{Command, CommandResponse, Entry, NewNode, NodeInfo, Reply, SavedFiles, User, VolumeDirectory};
 use crate::format;
 use crate::manifest::{ClusterSettings, DeclaredNode, VmSpec};
 use crate::types::{
@@ -31,26 +31,27 @@ mod traces;
 mod workload;
 
 pub use assignment::{Assignment, AssignmentError};
-pub use cluster::authority::{Other, Rotation};
-pub use cluster::consistency::{Check, Diverged};
-pub use cluster::epoch::{Absence, BeginError, Beginner, Renewal};
-pub use cluster::lease::{Arming, EpochPhase, Lease, ManualBecause, Takeover};
-pub use cluster::reboots::Reboots;
+pub use cluster::authority::{CaRotation, OtherCa};
+pub use cluster::consistency::{ConsistencyCheck, Divergence};
+pub use cluster::epoch::{Absence, BeginEpochError, EpochOrigin, InitialNode};
+pub use cluster::lease::{Arming, EpochPhase, FailoverState, Lease, ManualFailoverReason};
+pub use cluster::reboots::RollingReboot;
 pub use cluster::tokens::{MAX_TOKENS, MAX_TTL_MS, MIN_TTL_MS, Token, TokenUse};
-pub use cluster::users::{MAX_USERS, Proof};
+pub use cluster::users::{CredentialHash, MAX_USERS};
 pub use events::{
-    Event, Happening, LostBecause, MAX_EVENTS, OfCluster, OfInstance, OfNode, OfRollout, PlacedBecause, StopBecause,
+    ClusterEvent, Event, EventKind, InstanceEvent, LostReason, MAX_EVENTS, NodeEvent, PlacementReason, RolloutEvent,
+    StopReason,
 };
-pub use rows::{Change, Loading, RowError};
-pub use sessions::WINDOW;
-pub use storage::volumes::{Home, MAX_DIRECTORIES, Volumes};
+pub use rows::{RowChange, RowError, StateLoader};
+pub use sessions::SESSION_WINDOW;
+pub use storage::volumes::{MAX_DIRECTORIES, VolumeLocation, Volumes};
 pub use table::Table;
 pub use workload::addresses::{Reservation, ReservedAddresses};
-pub use workload::instance::{End, Failed, Instance, Past};
-pub use workload::manifests::{HeadRecord, HeldManifest};
+pub use workload::instance::{CrashLoopRecord, FinalExit, Instance, InstanceHistory};
+pub use workload::manifests::{ManifestRecord, PendingManifest};
 pub use workload::placement::Placement;
-pub use workload::rollouts::{Rollout, RolloutPhase, Take, Turn};
-pub use workload::tasks::{MAX_TASKS, Task, TaskTurn};
+pub use workload::rollouts::{ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
+pub use workload::tasks::{MAX_TASKS, Task, TaskOrdering};
 pub use workload::vms::{Conflict, MAX_VMS};
 
 /// The cluster state, identical on all servers.
@@ -59,40 +60,40 @@ pub struct State {
     cluster: Option<Cluster>,
     counters: Counters,
     nodes: BTreeMap<NodeId, Node>,
-    worker_status: BTreeMap<NodeId, WorkerStatus>,
+    node_liveness: BTreeMap<NodeId, NodeLiveness>,
     vms: BTreeMap<VmName, Packed<Vm>>,
     /// The VM that owns each runner. Derived from `vms`.
     runners: BTreeMap<workload::vms::RunnerKey, VmName>,
     instances: BTreeMap<InstanceId, Instance>,
     tasks: BTreeMap<TaskId, Task>,
     /// The scheduled time of the last submitted run of each scheduled task.
-    occasions: BTreeMap<TaskName, Timestamp>,
+    last_scheduled: BTreeMap<TaskName, Timestamp>,
     /// The manifest history, keyed by the index of the log entry that made each manifest current.
-    manifests: BTreeMap<u64, HeadRecord>,
-    held: BTreeMap<NodeId, HeldManifest>,
+    manifests: BTreeMap<u64, ManifestRecord>,
+    pending_manifests: BTreeMap<NodeId, PendingManifest>,
     tokens: BTreeMap<TokenId, Token>,
     /// The retained volumes of instances that are no longer declared, or are now declared without volumes.
-    kept: BTreeMap<InstanceId, Home>,
+    retained_volumes: BTreeMap<InstanceId, VolumeLocation>,
     /// The volume directories that each node has reported.
-    directories: BTreeMap<NodeId, Vec<Directory>>,
+    directories: BTreeMap<NodeId, Vec<VolumeDirectory>>,
     /// The unfinished rollouts.
     rollouts: BTreeMap<VmName, Rollout>,
     /// The spec that each VM ran before its last rollout.
-    earlier: BTreeMap<VmName, Packed<VmSpec>>,
+    previous_specs: BTreeMap<VmName, Packed<VmSpec>>,
     /// The rolling reboot in progress.
-    reboots: Option<Reboots>,
+    rolling_reboot: Option<RollingReboot>,
     /// The last consistency check.
-    check: Option<Check>,
+    consistency_check: Option<ConsistencyCheck>,
     #[cfg(feature = "next-level")]
-    greetings: cluster::upgrade_probe::Greetings,
+    upgrade_probes: cluster::upgrade_probe::UpgradeProbes,
     /// The files that guests have saved.
-    files: BTreeMap<InstanceId, SavedFiles>,
+    saved_files: BTreeMap<InstanceId, SavedFiles>,
     users: BTreeMap<UserName, User>,
     /// The traces of user actions that have yet to take effect on each instance.
-    traces: BTreeMap<InstanceId, traces::Traced>,
-    events: events::Events,
+    traces: BTreeMap<InstanceId, traces::ActiveTrace>,
+    events: events::EventLog,
     sessions: sessions::Sessions,
-    index: index::Index,
+    index: index::Indexes,
     needs: workload::needs::Needs,
     /// The rows that the current entry has written or removed.
     dirty: rows::Dirty,
@@ -106,17 +107,17 @@ pub struct Cluster {
     /// The CA key, sealed with the cluster secret and prefixed with that secret's id.
     pub sealed_ca_key: Vec<u8>,
     /// The CA rotation in progress.
-    pub rotation: Option<Rotation>,
-    pub founded_at: Timestamp,
+    pub rotation: Option<CaRotation>,
+    pub bootstrapped_at: Timestamp,
     /// The feature level at which `apply` executes commands.
     pub level: Level,
     /// The current cluster epoch. Member certificates are issued for this epoch.
     pub epoch: ClusterEpoch,
     /// How and when this epoch began; `None` in the first epoch.
-    pub renewal: Option<(Renewal, Timestamp)>,
+    pub epoch_origin: Option<(EpochOrigin, Timestamp)>,
     /// The members of an earlier epoch that have not yet returned.
     pub absent: BTreeMap<NodeId, Absence>,
-    pub takeover: Takeover,
+    pub failover_state: FailoverState,
     /// The number of servers listed in the bootstrap host's configuration, and so expected to join.
     pub listed_servers: usize,
 }
@@ -140,12 +141,12 @@ pub struct Node {
     pub raft: Option<RaftId>,
     pub role: NodeRole,
     /// The role fixed by the node's join token, which overrides its configuration.
-    pub bound: Option<NodeRole>,
+    pub token_role: Option<NodeRole>,
     pub joined_at: Timestamp,
     /// The newest feature level that the node's agent supports, as last reported.
-    pub understands: Level,
+    pub supported_level: Level,
     /// The node's capacity and capabilities; `None` until it registers. Nothing is placed on it before then.
-    pub worker: Option<Worker>,
+    pub info: Option<NodeInfo>,
     /// Whether the node is being removed. Its workloads move away and it gets no new ones.
     pub leaving: bool,
     /// Set by an operator. Only `Rebooting` clears automatically, once the host has booted.
@@ -153,17 +154,17 @@ pub struct Node {
     /// The host boot in which the agent last registered.
     pub boot: Option<Hash>,
     /// The last CA rotation step that the node has acknowledged.
-    pub rotated: Option<RotationStep>,
+    pub rotation_step: Option<RotationStep>,
     /// The cluster secrets that the node last reported; `None` if it joined with a token or a declared key.
     pub secrets: Option<SecretIds>,
     pub lease: Lease,
     /// Whether the agent should reboot its host once the node is empty.
     #[serde(default, with = "format::since_3")]
-    pub reboots: bool,
+    pub reboot_requested: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct WorkerStatus {
+pub struct NodeLiveness {
     pub alive: bool,
     pub since: Timestamp,
 }
@@ -189,9 +190,9 @@ pub enum Owner {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Outcome {
     /// The response. For a duplicate request, its index is that of the entry that first executed the request.
-    pub answer: Answer,
+    pub answer: CommandResponse,
     /// The rows to write to the store; empty if nothing changed.
-    pub changes: Vec<Change>,
+    pub changes: Vec<RowChange>,
     /// The nodes that are affected by the entry and need to reconcile.
     pub nodes: BTreeSet<NodeId>,
 }
@@ -200,30 +201,30 @@ impl State {
     /// Applies an entry that was committed in `term`.
     pub fn apply(&mut self, index: u64, term: Term, entry: &Entry) -> Outcome {
         let Some(request) = &entry.request else {
-            let reply = self.carry_out(index, term, entry);
-            return self.outcome(Answer { index, reply });
+            let reply = self.execute(index, term, entry);
+            return self.take_outcome(CommandResponse { index, reply });
         };
         match self.sessions.look_up(index, request) {
-            Known::Nothing => {
-                let reply = self.carry_out(index, term, entry);
+            SessionLookup::New => {
+                let reply = self.execute(index, term, entry);
                 self.sessions.record(index, request, reply.clone());
-                self.outcome(Answer { index, reply })
+                self.take_outcome(CommandResponse { index, reply })
             }
-            Known::Outcome(answer) => self.outcome(answer),
-            Known::Expired => self.outcome(Answer { index, reply: Reply::Expired }),
+            SessionLookup::Duplicate(answer) => self.take_outcome(answer),
+            SessionLookup::Expired => self.take_outcome(CommandResponse { index, reply: Reply::Expired }),
         }
     }
 
     /// Applies a committed entry that removes a server from the Raft group. Its Raft id is never used again.
     pub fn apply_removal(&mut self, index: u64, raft: RaftId) -> Outcome {
-        self.dismiss(raft);
-        self.outcome(Answer { index, reply: Reply::Done })
+        self.demote(raft);
+        self.take_outcome(CommandResponse { index, reply: Reply::Done })
     }
 
     /// Updates the indexes and collects all changes since the last call.
-    fn outcome(&mut self, answer: Answer) -> Outcome {
+    fn take_outcome(&mut self, answer: CommandResponse) -> Outcome {
         let dirty = std::mem::take(&mut self.dirty);
-        let mut nodes = self.index(&dirty);
+        let mut nodes = self.update_indexes(&dirty);
         if dirty.cluster {
             // The cluster row determines whether anything may start at all, so every node needs it.
             nodes.extend(self.nodes.keys());
@@ -231,7 +232,7 @@ impl State {
         Outcome { answer, nodes, changes: self.rows(dirty) }
     }
 
-    fn carry_out(&mut self, index: u64, term: Term, entry: &Entry) -> Reply {
+    fn execute(&mut self, index: u64, term: Term, entry: &Entry) -> Reply {
         match entry.decided_in {
             Some(decided) if decided != term => {
                 Reply::Refused(format!("decided in term {decided}, committed in term {term}: its leader was deposed"))
@@ -240,33 +241,33 @@ impl State {
                 Reply::Refused("a decision without the term of the leader that made it".to_owned())
             }
             _ => {
-                let is_founded = self.cluster.is_some() || matches!(entry.command, Command::Found { .. });
-                let reply = if is_founded {
+                let is_bootstrapped = self.cluster.is_some() || matches!(entry.command, Command::Bootstrap { .. });
+                let reply = if is_bootstrapped {
                     self.dispatch(index, entry.at, &entry.command)
                 } else {
                     refuse("there is no cluster yet")
                 };
                 if reply.is_ok() {
-                    self.follow_traces(entry);
-                    self.note_deed(entry);
+                    self.update_traces(entry);
+                    self.record_audit_event(entry);
                 }
-                self.enter_events(index, entry.at);
-                reply.unwrap_or_else(|Refusal(why)| Reply::Refused(why))
+                self.commit_events(index, entry.at);
+                reply.unwrap_or_else(|Refusal(reason)| Reply::Refused(reason))
             }
         }
     }
 
     fn dispatch(&mut self, index: u64, at: Timestamp, command: &Command) -> Result<Reply, Refusal> {
         match command {
-            Command::Found { cluster, ca_certificate, sealed_ca_key, first, listed_servers } => {
-                self.found(*cluster, (ca_certificate, sealed_ca_key), first, *listed_servers, at)
+            Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first, listed_servers } => {
+                self.bootstrap(*cluster, (ca_certificate, sealed_ca_key), first, *listed_servers, at)
             }
             Command::Admit(host) => self.check_undeclared(&host.name).and_then(|()| self.admit(host, at)),
-            Command::RegisterWorker { node, address, understands, role, worker, secrets, boot } => {
-                let reply = self.register_worker(*node, address, *understands, *role, worker, at);
-                reply.inspect(|_| self.note_secrets(*node, *secrets)).inspect(|_| self.note_boot(*node, *boot, at))
+            Command::RegisterNode { node, address, understands, role, worker, secrets, boot } => {
+                let reply = self.register_node(*node, address, *understands, *role, worker, at);
+                reply.inspect(|_| self.record_secrets(*node, *secrets)).inspect(|_| self.record_boot(*node, *boot, at))
             }
-            Command::SetWorkerAlive { node, alive } => self.set_worker_alive(*node, *alive, at),
+            Command::SetNodeAlive { node, alive } => self.set_node_alive(*node, *alive, at),
             Command::OfferManifest { manifest, from } => self.offer_manifest(index, manifest, from, at),
             Command::AcceptManifest { node } => self.accept_manifest(index, *node, at),
             Command::RollBackManifest { from } => self.roll_back_manifest(index, from, at),
@@ -279,8 +280,8 @@ impl State {
             Command::SetVmRunning { name, running } => self.set_vm_running(name, *running, at),
             Command::RemoveVm { name } => self.remove_vm(name, at),
             Command::RaiseLevel { level } => self.raise_level(*level),
-            Command::CheckState => Ok(self.begin_check(index)),
-            Command::StateHash { node, at, hash } => self.enter_hash(*node, *at, *hash),
+            Command::CheckState => Ok(self.begin_consistency_check(index)),
+            Command::StateHash { node, at, hash } => self.record_state_hash(*node, *at, *hash),
             Command::RemoveNode { node, dead, abandon_volumes } => self.remove_node(*node, *dead, *abandon_volumes, at),
             Command::ForgetNode { node } => self.forget_node(*node),
             Command::Rejoin { host, was_in } => self.rejoin_by_secret(host, *was_in),
@@ -289,13 +290,13 @@ impl State {
                 self.create_token(*token, *secret, (*ttl_ms, *role), at)
             }
             Command::RevokeToken { token } => self.revoke_token(*token, at),
-            Command::Redeem { token, secret, expires, host, was_in } => {
+            Command::RedeemToken { token, secret, expires, host, was_in } => {
                 self.redeem(*token, (*secret, *expires), (host, *was_in), at)
             }
-            Command::Enlist { node } => self.enlist(*node),
+            Command::AddServer { node } => self.add_server(*node),
             Command::AdmitDeclared { key, host, was_in } => self.admit_declared(key, host, *was_in, at),
             Command::RotateAuthority { certificate, sealed_key: key } => self.rotate_authority(index, certificate, key),
-            Command::Rotated { node, step } => self.note_rotated(*node, *step),
+            Command::ReportRotation { node, step } => self.record_rotation_step(*node, *step),
             Command::Reseal { keys } => self.reseal(keys),
             Command::SetAvailability { node, availability, abandon_volumes } => {
                 self.set_availability(*node, *availability, *abandon_volumes)
@@ -304,14 +305,14 @@ impl State {
             Command::Arm { node, expected, nonce, machine } => self.arm(*node, *expected, *nonce, *machine),
             Command::Fence { node, epoch } => self.fence(*node, *epoch),
             Command::ConfirmDead { node, abandon_volumes } => self.confirm_dead(*node, *abandon_volumes, at),
-            Command::SetTakeover { is_frozen } => Ok(self.set_takeover(*is_frozen, at)),
-            Command::ResumeTakeover => self.resume_takeover(),
+            Command::SetFailoverFrozen { is_frozen } => Ok(self.set_failover_frozen(*is_frozen, at)),
+            Command::ResumeFailover => self.resume_failover(),
             Command::ReportVolumes { node, directories } => self.report_volumes(*node, directories),
             Command::StepRollout { vm, began, step } => self.step_rollout(vm, *began, step, at),
-            Command::SteerRollout { vm, back } => self.steer_rollout(vm, *back, at),
+            Command::ControlRollout { vm, back } => self.steer_rollout(vm, *back, at),
             Command::Restart { instance } => self.restart(instance, at),
             Command::BeginReboots { nodes } => self.begin_reboots(nodes, at),
-            Command::HaltReboots { why } => self.halt_reboots(why.as_deref()),
+            Command::HaltReboots { why: reason } => self.halt_reboots(reason.as_deref()),
             Command::RebootNode { node } => self.reboot_node(*node, at),
             Command::CancelTask { task } => self.cancel_task(*task, at),
             Command::RemoveTask { task } => self.remove_task(*task),
@@ -319,13 +320,13 @@ impl State {
             Command::SaveFiles { node, instance, saved } => self.save_files(*node, instance, saved),
             Command::AddUser { name, user } => self.add_user(name, user),
             Command::RemoveUser { name } => self.remove_user(name),
-            Command::Note => Ok(Reply::Done),
+            Command::RecordAction => Ok(Reply::Done),
             #[cfg(feature = "next-level")]
-            Command::Greet { node, words } => self.greet(*node, words),
+            Command::UpgradeProbe { node, words } => self.record_upgrade_probe(*node, words),
         }
     }
 
-    fn found(
+    fn bootstrap(
         &mut self,
         id: ClusterId,
         (ca_certificate, sealed_ca_key): (&[u8], &[u8]),
@@ -341,12 +342,12 @@ impl State {
             ca_certificate: ca_certificate.to_vec(),
             sealed_ca_key: sealed_ca_key.to_vec(),
             rotation: None,
-            founded_at: at,
+            bootstrapped_at: at,
             level: first.understands,
             epoch: ClusterEpoch::FIRST,
-            renewal: None,
+            epoch_origin: None,
             absent: BTreeMap::new(),
-            takeover: Takeover::Free,
+            failover_state: FailoverState::Enabled,
             listed_servers,
         });
         self.dirty.cluster = true;
@@ -362,12 +363,12 @@ impl State {
     pub fn node_named(&self, name: &NodeName) -> Option<(NodeId, &Node)> {
         self.nodes.iter().find(|(_, node)| node.name == *name).map(|(id, node)| (*id, node))
     }
-    pub fn worker_status(&self, node: NodeId) -> Option<WorkerStatus> {
-        self.worker_status.get(&node).copied()
+    pub fn node_liveness(&self, node: NodeId) -> Option<NodeLiveness> {
+        self.node_liveness.get(&node).copied()
     }
     /// Returns whether `node` is a member and reachable.
     pub fn is_alive(&self, node: NodeId) -> bool {
-        self.worker_status(node).is_some_and(|status| status.alive)
+        self.node_liveness(node).is_some_and(|status| status.alive)
     }
     pub fn vm(&self, name: &VmName) -> Option<Vm> {
         self.vms.get(name).map(Packed::value)
@@ -379,25 +380,25 @@ impl State {
         &self.tasks
     }
     /// Returns the manifest history, oldest first, keyed by the index of the entry that made each manifest current.
-    pub fn manifests(&self) -> &BTreeMap<u64, HeadRecord> {
+    pub fn manifests(&self) -> &BTreeMap<u64, ManifestRecord> {
         &self.manifests
     }
-    pub fn head(&self) -> Option<&HeadRecord> {
+    pub fn current_manifest(&self) -> Option<&ManifestRecord> {
         self.manifests.values().next_back()
     }
     /// Returns the cluster settings of the current manifest.
     pub fn settings(&self) -> ClusterSettings {
-        let manifest = self.head().and_then(|head| head.manifest.as_ref());
+        let manifest = self.current_manifest().and_then(|head| head.manifest.as_ref());
         manifest.map(|manifest| manifest.cluster).unwrap_or_default()
     }
     /// Returns the hosts that the current manifest declares.
     pub fn declared_nodes(&self) -> &BTreeMap<NodeName, DeclaredNode> {
         const NONE: &BTreeMap<NodeName, DeclaredNode> = &BTreeMap::new();
-        let manifest = self.head().and_then(|head| head.manifest.as_ref());
+        let manifest = self.current_manifest().and_then(|head| head.manifest.as_ref());
         manifest.map_or(NONE, |manifest| &manifest.nodes)
     }
-    pub fn held(&self) -> &BTreeMap<NodeId, HeldManifest> {
-        &self.held
+    pub fn pending_manifests(&self) -> &BTreeMap<NodeId, PendingManifest> {
+        &self.pending_manifests
     }
 
     /// Returns the join tokens, including used, revoked and expired ones that have not been pruned yet.
@@ -406,28 +407,28 @@ impl State {
     }
 
     /// Returns the VM that declares `instance`, running or stopped; `None` if the instance is being removed.
-    pub fn declared(&self, instance: &InstanceId) -> Option<Vm> {
+    pub fn declaring_vm(&self, instance: &InstanceId) -> Option<Vm> {
         self.vm(&instance.vm).filter(|vm| usize::from(instance.replica) < vm.spec.runners.len())
     }
 
     /// Returns the spec that `instance` should run, which may be the previous spec during a rollout.
     ///
     /// Returns `None` if the instance should be stopped or is being removed.
-    pub fn desired(&self, instance: &InstanceId) -> Option<VmSpec> {
-        let spec = self.declared(instance).filter(|vm| vm.running).map(|vm| vm.spec)?;
+    pub fn desired_spec(&self, instance: &InstanceId) -> Option<VmSpec> {
+        let spec = self.declaring_vm(instance).filter(|vm| vm.running).map(|vm| vm.spec)?;
         let Some(rollout) = self.rollouts.get(&instance.vm) else { return Some(spec) };
-        let turn = self.instances.get(instance).map(Instance::turn).unwrap_or_default();
-        Some(rollout.spec(&spec, instance.replica, turn).clone())
+        let replica_phase = self.instances.get(instance).map(Instance::replica_phase).unwrap_or_default();
+        Some(rollout.spec(&spec, instance.replica, replica_phase).clone())
     }
 
     /// Returns the resources that an instance of `spec` would reserve if placed now.
     pub fn request(&self, spec: &VmSpec) -> Resources {
-        spec.request(self.sizing())
+        spec.request(self.sizing_level())
     }
 
     /// Returns the feature level whose sizing rule applies to new placements. Level 1 rows cannot store it, so it
     /// maps to the default.
-    fn sizing(&self) -> Level {
+    fn sizing_level(&self) -> Level {
         self.level().filter(|level| *level > Level::OLDEST).unwrap_or_default()
     }
 }
@@ -435,8 +436,8 @@ impl State {
 /// The reason why a command was refused.
 struct Refusal(String);
 
-fn refuse<T>(why: impl Into<String>) -> Result<T, Refusal> {
-    Err(Refusal(why.into()))
+fn refuse<T>(reason: impl Into<String>) -> Result<T, Refusal> {
+    Err(Refusal(reason.into()))
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ pub use availability::Availability;
 pub use epoch::ClusterEpoch;
 pub use exit::{Exit, ExitCause, RestartPolicy};
 pub use hash::Hash;
-pub use health_check::{Check, Question};
+pub use health_check::{CheckMethod, HealthCheck};
 pub use lease::{BootTime, Failover, InvalidLease, LeaseTerms, NodeEpoch, Nonce};
 pub use need::Need;
 pub use priority::{InvalidPriority, Priority};

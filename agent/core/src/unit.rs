@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::format;
 use crate::types::{
-    AddressRange, Check, Exit, ExitCause, Failover, Generation, InstanceId, NodeEpoch, RestartPolicy, StorePath, TaskId,
+    AddressRange, Exit, ExitCause, Failover, Generation, HealthCheck, InstanceId, NodeEpoch, RestartPolicy, StorePath,
+    TaskId,
 };
 
 /// A start that takes longer is reported as slow.
@@ -37,10 +38,10 @@ pub struct VmUnit {
     pub memory_max_mib: u64,
     /// The guest's readiness check.
     #[serde(default, with = "format::grown_since_3")]
-    pub ready: Option<Check>,
+    pub ready: Option<HealthCheck>,
     /// The guest's liveness check.
     #[serde(default, with = "format::since_4")]
-    pub live: Option<Check>,
+    pub live: Option<HealthCheck>,
     /// `None` if the cluster assigns no addresses. Boxed, because every server keeps all units in memory.
     #[serde(default, with = "format::since_5")]
     pub addresses: Option<Box<UnitAddresses>>,
@@ -120,7 +121,7 @@ pub struct TaskUnit {
 
 /// What a host needs in order to reach a guest.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct GuestWays {
+pub struct GuestAccess {
     /// The guest's candidate addresses, most likely first, each with port 0.
     pub addresses: Vec<SocketAddr>,
     /// The path of the private key that the guest's SSH server accepts, if it is set up for that.
@@ -146,7 +147,7 @@ pub enum UnitPhase {
 pub struct Usage {
     pub memory_bytes: Option<u64>,
     /// CPU time since the last start.
-    pub processor_ns: Option<u64>,
+    pub cpu_ns: Option<u64>,
     /// Disk space used by the instance's volumes on the host.
     pub disk_bytes: Option<u64>,
     /// Network traffic of the guest since the last start.
@@ -232,7 +233,7 @@ pub struct Observed {
     /// The running instances whose guests fail their checks.
     pub unready: BTreeMap<InstanceId, Unready>,
     /// The instances that are in a crash loop.
-    pub failing: BTreeMap<InstanceId, Failing>,
+    pub crash_loops: BTreeMap<InstanceId, CrashLoop>,
     /// The instances that a user has paused.
     pub paused: BTreeSet<InstanceId>,
     /// The instances that were killed as no longer alive, each with the symptom, until they run again.
@@ -249,10 +250,10 @@ pub struct Observed {
 
 /// An instance whose consecutive runs each exit soon after starting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Failing {
-    pub ends: u32,
+pub struct CrashLoop {
+    pub exits: u32,
     /// The remaining restart backoff in seconds, if the instance is not running.
-    pub waits_seconds: u64,
+    pub backoff_seconds: u64,
 }
 
 /// A guest that fails its declared check.

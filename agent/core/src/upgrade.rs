@@ -22,23 +22,23 @@ use crate::types::{Level, NodeId};
 
 /// What an agent reports about itself to the leader. It must be sent again to every new leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Agent {
+pub struct AgentInfo {
     /// The newest level that the agent supports.
-    pub understands: Level,
+    pub supported_level: Level,
     /// The level that the host's manifest is waiting for, if any.
-    pub awaits: Option<Level>,
+    pub awaited_level: Option<Level>,
 }
 
 /// The values assumed for a level 1 agent, which reports nothing.
-impl Default for Agent {
+impl Default for AgentInfo {
     fn default() -> Self {
-        Self { understands: Level::OLDEST, awaits: None }
+        Self { supported_level: Level::OLDEST, awaited_level: None }
     }
 }
 
 /// A later level that the cluster may reach, and what the upgrade is waiting for.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Outlook {
+pub struct PendingUpgrade {
     pub level: Level,
     /// The nodes whose agents do not support the level, or have not reported to this leader.
     pub lacking: Vec<NodeId>,
@@ -51,7 +51,7 @@ pub struct Outlook {
 /// The leader's record of the cluster's agents.
 #[derive(Default)]
 pub struct Agents {
-    heard: BTreeMap<NodeId, Agent>,
+    reported: BTreeMap<NodeId, AgentInfo>,
     /// The newest level that any agent supports. Usually the cluster's level, in which case there is nothing to do.
     newest: Level,
     /// The newest level that all agents support, and the tick since which they have.
@@ -59,56 +59,57 @@ pub struct Agents {
 }
 
 impl Agents {
-    pub fn heard(&mut self, node: NodeId, agent: Agent) {
-        self.newest = self.newest.max(agent.understands);
-        self.heard.insert(node, agent);
+    pub fn reported(&mut self, node: NodeId, agent: AgentInfo) {
+        self.newest = self.newest.max(agent.supported_level);
+        self.reported.insert(node, agent);
     }
 
     /// Recomputes the level that all members support, at tick `now`.
-    pub fn look(&mut self, state: &State, now: u64) {
+    pub fn refresh(&mut self, state: &State, now: u64) {
         if Some(self.newest) <= state.level() {
             self.common = None;
             return;
         }
-        self.heard.retain(|node, _| state.nodes().contains_key(node));
-        let common = state.nodes().keys().map(|node| self.understood_by(*node)).min().unwrap_or(Level::OLDEST);
+        self.reported.retain(|node, _| state.nodes().contains_key(node));
+        let common = state.nodes().keys().map(|node| self.supported_by(*node)).min().unwrap_or(Level::OLDEST);
         if self.common.is_none_or(|(before, _)| before != common) {
             self.common = Some((common, now));
         }
     }
 
     /// Returns the newest level that a node's agent supports, or 0 if the node has not reported to this leader.
-    fn understood_by(&self, node: NodeId) -> Level {
-        self.heard.get(&node).map_or(Level(0), |agent| agent.understands)
+    fn supported_by(&self, node: NodeId) -> Level {
+        self.reported.get(&node).map_or(Level(0), |agent| agent.supported_level)
     }
 
     /// Returns the members whose agents are not known to support `level`.
     pub fn lacking(&self, state: &State, level: Level) -> Vec<NodeId> {
-        state.nodes().keys().copied().filter(|node| self.understood_by(*node) < level).collect()
+        state.nodes().keys().copied().filter(|node| self.supported_by(*node) < level).collect()
     }
 
     /// Returns the level to raise the cluster to, if one is due: the newest level that all agents have supported for
     /// `grace_ticks`, or a level that a host's manifest is waiting for.
-    pub fn next_level(&self, state: &State, patience: u64, now: u64) -> Option<Level> {
+    pub fn next_level(&self, state: &State, grace_ticks: u64, now: u64) -> Option<Level> {
         let (common, since) = self.common.filter(|(common, _)| Some(*common) > state.level())?;
-        let awaited = self.heard.values().filter_map(|agent| agent.awaits).filter(|level| *level <= common).max();
-        let due = (now.saturating_sub(since) >= patience).then_some(common);
+        let awaited =
+            self.reported.values().filter_map(|agent| agent.awaited_level).filter(|level| *level <= common).max();
+        let due = (now.saturating_sub(since) >= grace_ticks).then_some(common);
         due.or(awaited.filter(|level| Some(*level) > state.level()))
     }
 
     /// Returns the pending upgrade for display, or `None` if no agent supports a level above the cluster's.
-    pub fn outlook(&self, state: &State, patience: u64, now: u64) -> Option<Outlook> {
+    pub fn outlook(&self, state: &State, grace_ticks: u64, now: u64) -> Option<PendingUpgrade> {
         if Some(self.newest) <= state.level() {
             return None;
         }
-        let wanted = |agent: &Agent| agent.awaits.unwrap_or(agent.understands);
-        let level = self.heard.values().map(wanted).filter(|level| Some(*level) > state.level()).max()?;
+        let wanted = |agent: &AgentInfo| agent.awaited_level.unwrap_or(agent.supported_level);
+        let level = self.reported.values().map(wanted).filter(|level| Some(*level) > state.level()).max()?;
         let lacking = self.lacking(state, level);
-        let awaits = |agent: &Agent| agent.awaits.is_some_and(|awaited| Some(awaited) > state.level());
-        let awaited_by = self.heard.iter().filter(|(_, agent)| awaits(agent)).map(|(node, _)| *node).collect();
+        let awaits = |agent: &AgentInfo| agent.awaited_level.is_some_and(|awaited| Some(awaited) > state.level());
+        let awaited_by = self.reported.iter().filter(|(_, agent)| awaits(agent)).map(|(node, _)| *node).collect();
         let since = self.common.filter(|(common, _)| *common >= level).map(|(_, since)| since);
-        let rises_in = since.map(|since| patience.saturating_sub(now.saturating_sub(since)));
-        Some(Outlook { level, lacking, awaited_by, rises_in })
+        let rises_in = since.map(|since| grace_ticks.saturating_sub(now.saturating_sub(since)));
+        Some(PendingUpgrade { level, lacking, awaited_by, rises_in })
     }
 }
 
@@ -123,42 +124,42 @@ mod tests {
     const NEXT: Level = Level(NOW + 1);
 
     /// Returns an agent that supports `more` levels beyond the cluster's.
-    fn agent(more: u64, awaits: Option<Level>) -> Agent {
-        Agent { understands: Level(NOW + more), awaits }
+    fn agent(more: u64, awaits: Option<Level>) -> AgentInfo {
+        AgentInfo { supported_level: Level(NOW + more), awaited_level: awaits }
     }
 
     /// Returns a state of three nodes and the reports of their agents.
-    fn said(agents: [Option<Agent>; 3]) -> (State, Agents) {
+    fn with_agents(agents: [Option<AgentInfo>; 3]) -> (State, Agents) {
         let mut all = Agents::default();
         for (node, agent) in (1..).zip(agents) {
             if let Some(agent) = agent {
-                all.heard(NodeId(node), agent);
+                all.reported(NodeId(node), agent);
             }
         }
         let state = Fixture::of_nodes(3).state;
-        all.look(&state, 5);
+        all.refresh(&state, 5);
         (state, all)
     }
 
     #[test]
     fn the_level_rises_once_all_agents_have_supported_it_for_the_grace_period() {
-        let (state, mut agents) = said([Some(agent(1, None)), Some(agent(2, None)), Some(agent(1, None))]);
+        let (state, mut agents) = with_agents([Some(agent(1, None)), Some(agent(2, None)), Some(agent(1, None))]);
         assert_eq!(agents.next_level(&state, DAY, 5 + DAY - 1), None);
         assert_eq!(agents.next_level(&state, DAY, 5 + DAY), Some(NEXT));
         assert_eq!(agents.next_level(&state, 0, 5), Some(NEXT), "without patience, at once");
-        agents.heard(NodeId(3), Agent::default());
-        agents.look(&state, 9);
+        agents.reported(NodeId(3), AgentInfo::default());
+        agents.refresh(&state, 9);
         assert_eq!(agents.next_level(&state, DAY, 2 * DAY), None, "one went back");
-        agents.heard(NodeId(3), agent(1, None));
-        agents.look(&state, DAY);
+        agents.reported(NodeId(3), agent(1, None));
+        agents.refresh(&state, DAY);
         assert_eq!(agents.next_level(&state, DAY, DAY + 5), None, "and its time begins anew");
     }
 
     #[test]
     fn a_level_that_a_manifest_needs_is_raised_at_once_if_all_agents_support_it() {
-        let (state, agents) = said([Some(agent(2, Some(NEXT))), Some(agent(2, None)), Some(agent(2, None))]);
+        let (state, agents) = with_agents([Some(agent(2, Some(NEXT))), Some(agent(2, None)), Some(agent(2, None))]);
         assert_eq!(agents.next_level(&state, DAY, 6), Some(NEXT), "and no later one than it needs");
-        let (state, agents) = said([Some(agent(2, Some(NEXT))), None, Some(agent(2, None))]);
+        let (state, agents) = with_agents([Some(agent(2, Some(NEXT))), None, Some(agent(2, None))]);
         assert_eq!(agents.next_level(&state, DAY, 6), None);
         let outlook = agents.outlook(&state, DAY, 6).unwrap();
         assert_eq!((outlook.lacking, outlook.awaited_by, outlook.rises_in), (vec![NodeId(2)], vec![NodeId(1)], None));
@@ -166,10 +167,10 @@ mod tests {
 
     #[test]
     fn the_pending_upgrade_shows_the_time_left_to_downgrade() {
-        let (state, agents) = said([Some(agent(1, None)), Some(agent(1, None)), Some(agent(1, None))]);
+        let (state, agents) = with_agents([Some(agent(1, None)), Some(agent(1, None)), Some(agent(1, None))]);
         let outlook = agents.outlook(&state, DAY, 15).unwrap();
         assert_eq!((outlook.level, outlook.rises_in), (NEXT, Some(DAY - 10)));
-        let (state, agents) = said([Some(agent(0, None)), None, Some(agent(0, None))]);
+        let (state, agents) = with_agents([Some(agent(0, None)), None, Some(agent(0, None))]);
         assert_eq!(agents.outlook(&state, DAY, 15), None, "there is nothing to wait for");
     }
 }

@@ -11,7 +11,7 @@ use blixard_testkit::fuzz::driver::{self, Counts};
 /// Default number of cases per test.
 const CASES: u64 = 3_000;
 /// Maximum size of a case.
-const MOST_BYTES: u64 = 1_000;
+const MAX_BYTES: u64 = 1_000;
 
 #[expect(clippy::disallowed_methods, reason = "how long a test takes is for whoever runs it to say")]
 fn number_in(variable: &str) -> Option<u64> {
@@ -19,14 +19,14 @@ fn number_in(variable: &str) -> Option<u64> {
 }
 
 /// Returns the input for `case`. Uses a local generator, so that no crate update changes the input of a case number.
-fn drawn(case: u64) -> Vec<u8> {
+fn generate_input(case: u64) -> Vec<u8> {
     let mut state = case ^ 0x9e37_79b9_7f4a_7c15;
     let mut draw = || {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         state >> 33
     };
     draw();
-    let length = draw() % MOST_BYTES;
+    let length = draw() % MAX_BYTES;
     (0..length).map(|_| draw().to_le_bytes()[1]).collect()
 }
 
@@ -34,7 +34,7 @@ fn drawn(case: u64) -> Vec<u8> {
 fn try_all(mut run: impl FnMut(&[u8])) {
     let only = number_in("BLIXARD_CASE").map(|case| case..case + 1);
     for case in only.unwrap_or(0..number_in("BLIXARD_CASES").unwrap_or(CASES)) {
-        let tried = std::panic::catch_unwind(AssertUnwindSafe(|| run(&drawn(case))));
+        let tried = std::panic::catch_unwind(AssertUnwindSafe(|| run(&generate_input(case))));
         tried.unwrap_or_else(|cause| {
             eprintln!("BLIXARD_CASE={case} tries it again");
             std::panic::resume_unwind(cause)

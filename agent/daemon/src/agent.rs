@@ -19,7 +19,7 @@ use blixard_cluster::server::{self, End, Handle, NodeError};
 use blixard_cluster::store::StoreError;
 use blixard_cluster::transport::TransportError;
 use blixard_cluster::wal::LogError;
-use blixard_core::ANEW;
+use blixard_core::REPLACE_NODE_HINT;
 use blixard_core::driver::{ELECTION_TICKS, HEARTBEAT_TICKS, StartError};
 use blixard_core::state::RowError;
 use blixard_core::types::Level;
@@ -84,7 +84,7 @@ pub enum AgentError {
     Machine(#[source] MachineError),
     #[error(
         "the store {path} is missing, though the raft log beside it is there: put the store back if it was moved, or \
-         {anew}", anew = ANEW
+         {anew}", anew = REPLACE_NODE_HINT
     )]
     StoreMissing { path: PathBuf },
     #[error("cannot load the state from {path}")]

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use blixard_cluster::pki::Secrets;
 use blixard_cluster::server::{Handle, ProposeError, Standing};
 use blixard_cluster::transport::{ApiRequest, ApiResponse, HeldRequest, NOT_HERE, unmark_for_host};
-use blixard_core::command::{Answer, Command, Reply};
+use blixard_core::command::{Command, CommandResponse, Reply};
 use blixard_core::manifest;
 use blixard_core::state::State;
 use blixard_core::types::{InvalidValue, NodeId, NodeName};
@@ -267,7 +267,7 @@ impl Api {
     }
 
     async fn change(&self, command: Command) -> Result<u64, Status> {
-        let Answer { index, reply } = self.propose(command).await?;
+        let CommandResponse { index, reply } = self.propose(command).await?;
         match reply {
             Reply::Done => Ok(index),
             reply => Err(Status::internal(format!("unexpected answer: {reply:?}"))),

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use blixard_core::manifest::{of_later_release, unmarked};
+use blixard_core::manifest::{strip_bom, with_upgrade_hint};
 use blixard_core::types::{Address, Hypervisor, Labels, NodeName, NodeRole, Resources, Server, TrustAnchor};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
@@ -182,7 +182,7 @@ impl Config {
     fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
         let config: Self = toml::from_str(text).map_err(|error| ConfigError::Parse {
             path: path.to_owned(),
-            reason: of_later_release(error.to_string().trim_end().to_owned()),
+            reason: with_upgrade_hint(error.to_string().trim_end().to_owned()),
         })?;
         config.validate().map_err(|fault| located(path, text, fault))?;
         Ok(config)
@@ -244,7 +244,7 @@ fn read(path: &Path) -> Result<String, ConfigError> {
     let failed = |source| ConfigError::Read { path: path.to_owned(), source };
     let file = std::fs::read(path).map_err(failed)?;
     let text =
-        unmarked(&file).map_err(|utf16| ConfigError::Parse { path: path.to_owned(), reason: utf16.to_string() })?;
+        strip_bom(&file).map_err(|utf16| ConfigError::Parse { path: path.to_owned(), reason: utf16.to_string() })?;
     String::from_utf8(text.to_vec())
         .map_err(|error| failed(std::io::Error::new(std::io::ErrorKind::InvalidData, error)))
 }

@@ -12,7 +12,7 @@ use blixard_cluster::store::{Store, StoreError};
 use blixard_cluster::transport::{
     Answer, Asking, Decision, Directory, Joined, Member, TwoClusters, ask_all, decide, join, join_declared, redeem,
 };
-use blixard_core::NEWER;
+use blixard_core::NEWER_AGENT_HINT;
 use blixard_core::command::{Command, NewNode};
 use blixard_core::types::{ClusterEpoch, ClusterId, Level, NodeId, RaftId, TrustAnchor};
 use serde::{Deserialize, Serialize};
@@ -42,7 +42,7 @@ pub struct Seat {
 /// Why a host could not enrol or load its enrollment.
 #[derive(Debug, thiserror::Error)]
 pub enum SeatError {
-    #[error("cannot read this host's identity from {path}: it was {NEWER}")]
+    #[error("cannot read this host's identity from {path}: it was {NEWER_AGENT_HINT}")]
     Decode { path: PathBuf },
     #[error("cannot read this host's identity")]
     Identity(#[source] IdentityError),
@@ -295,7 +295,7 @@ impl Seat {
             raft,
             spent: FOUNDER,
             members: Directory::of([(node, member)]),
-            founding: Some(Command::Found {
+            founding: Some(Command::Bootstrap {
                 cluster,
                 ca_certificate: authority.certificate().to_vec(),
                 sealed_ca_key: authority.seal(secrets.current()),

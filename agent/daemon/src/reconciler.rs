@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, ProposeError, now};
-use blixard_core::command::{Command, Directory, InstancePhase, Reply, TraceParent, VmReport};
+use blixard_core::command::{Command, InstancePhase, Reply, TraceParent, VmReport, VolumeDirectory};
 use blixard_core::reconcile::{self, UnitChange};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
@@ -46,7 +46,7 @@ const LOOK_FOR_VOLUMES: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Registers this host with the cluster, retrying until it succeeds. `command` builds a current
-/// [`Command::RegisterWorker`] for each attempt.
+/// [`Command::RegisterNode`] for each attempt.
 ///
 /// Returns the accepted command, for detecting later changes to the host.
 pub async fn register(handle: &Handle, command: impl Fn() -> Command) -> Command {
@@ -177,7 +177,7 @@ struct Worker<U> {
     order: StartOrder,
     cleanup: Cleanup<U>,
     /// The volume directories from the last successful scan; `None` before the first.
-    volumes: Option<Vec<Directory>>,
+    volumes: Option<Vec<VolumeDirectory>>,
     /// The time of the next volume scan.
     look_at: Instant,
     /// The health checks of the guests that declare them.
@@ -207,7 +207,10 @@ impl<U: Units> Worker<U> {
                     self.answers.mark_unchanged();
                     let node = self.handle.node();
                     let checks = |state: &State| {
-                        (reconcile::checks(node, state, &observed), reconcile::lives(node, state, &observed))
+                        (
+                            reconcile::readiness_checks(node, state, &observed),
+                            reconcile::liveness_checks(node, state, &observed),
+                        )
                     };
                     let Ok((checks, lives)) = self.handle.read(|state, _| checks(state)) else {
                         // The agent is shutting down.
@@ -230,7 +233,8 @@ impl<U: Units> Worker<U> {
                     let is_changing = |phase| matches!(phase, UnitPhase::Stopping | UnitPhase::Starting);
                     let again = if phases.any(is_changing) { RESYNC_CHANGING } else { RESYNC };
                     let again = self.starts.next_deadline(Instant::now()).map_or(again, |left| again.min(left));
-                    let waits = observed.failing.values().map(|failing| failing.waits_seconds).filter(|left| *left > 0);
+                    let waits =
+                        observed.crash_loops.values().map(|failing| failing.backoff_seconds).filter(|left| *left > 0);
                     waits.min().map_or(again, |left| again.min(Duration::from_secs(left)))
                 }
                 Err(error) => {
@@ -312,7 +316,7 @@ impl<U: Units> Worker<U> {
         });
         let Ok(mut present) = present else { return };
         present.extend(observed.vms.keys().cloned());
-        present.extend(self.attempts.known().under_way.iter().filter_map(|name| name.parse().ok()));
+        present.extend(self.attempts.known().in_progress.iter().filter_map(|name| name.parse().ok()));
         self.cleanup.update(&present);
     }
 
@@ -323,9 +327,9 @@ impl<U: Units> Worker<U> {
         let read = self.handle.read(|state, _| {
             let mut actions = volumes.map_or_else(Vec::new, |found| reconcile::set_aside(node, state, observed, found));
             actions.append(&mut reconcile::reconcile(node, state, observed, &known));
-            let returns = reconcile::returns(node, state, &actions);
+            let returns = reconcile::should_report_return(node, state, &actions);
             let volumes = volumes.and_then(|found| reconcile::report_volumes(node, state, found));
-            let reboots = reconcile::reboots(node, state, observed);
+            let reboots = reconcile::should_reboot(node, state, observed);
             (actions, reconcile::report(node, state, observed, &known), returns, volumes, reboots)
         });
         // The read fails if the agent is shutting down.

@@ -10,7 +10,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Router};
 use blixard_cluster::pki::user::password_hash;
 use blixard_cluster::transport::API;
-use blixard_core::state::Proof;
+use blixard_core::state::CredentialHash;
 use blixard_core::types::NodeName;
 use blixard_proto::api::{Freshness, SUDO_USER};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -69,7 +69,7 @@ pub fn bearer(headers: &HeaderMap) -> Option<&str> {
 async fn admit(State((api, host)): State<(Service, NodeName)>, mut request: Request, next: Next) -> Response {
     let facts = request.extensions();
     let account = facts.get::<UdsConnectInfo>().and_then(|socket| socket.peer_cred);
-    let password = || Proof::Password(password_hash(bearer(request.headers()).unwrap_or_default()));
+    let password = || CredentialHash::Password(password_hash(bearer(request.headers()).unwrap_or_default()));
     let sudo_user = request.headers().get(SUDO_USER).and_then(|name| name.to_str().ok()).map(str::to_owned);
     let credential = match account {
         Some(account) => Credential::Local { uid: account.uid(), host, sudo_user },

@@ -38,7 +38,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use blixard_core::fence::{FenceRefusal, Reply, Request, Unable};
+use blixard_core::fence::{FenceRefusal, FenceReply, FenceRequest, Unable};
 use blixard_core::types::BootTime;
 use blixard_sys::boot_time::now;
 use process::Process;
@@ -116,16 +116,16 @@ fn serve(mut process: Process, listener: &Listener) -> io::Result<()> {
             match client.hear() {
                 Heard::Request(request) => {
                     let reply = process.answer(now(), &request, client.pid);
-                    if request == Request::End { told_to_end.push(client) } else { client.reply(&reply) }
+                    if request == FenceRequest::End { told_to_end.push(client) } else { client.reply(&reply) }
                 }
-                Heard::Unknown => client.reply(&Reply::Refused(FenceRefusal::Unknown)),
+                Heard::Unknown => client.reply(&FenceReply::Refused(FenceRefusal::Unknown)),
                 Heard::Nothing if now() < client.until => clients.push(client),
                 Heard::Nothing | Heard::Gone => {}
             }
         }
     }
     for client in told_to_end {
-        client.reply(&Reply::Done);
+        client.reply(&FenceReply::Done);
     }
     Ok(())
 }

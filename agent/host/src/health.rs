@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_core::command::InstancePhase;
-use blixard_core::types::{Check, InstanceId, Question};
-use blixard_core::unit::{GuestWays, Unready};
+use blixard_core::types::{CheckMethod, HealthCheck, InstanceId};
+use blixard_core::unit::{GuestAccess, Unready};
 use http_body_util::Empty;
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
@@ -38,17 +38,17 @@ const BROKEN: i32 = 78;
 #[derive(Debug, thiserror::Error)]
 enum CheckError {
     #[error("{0} doesn't answer: {1}")]
-    Silent(Check, #[source] io::Error),
+    Silent(HealthCheck, #[source] io::Error),
     #[error("{0} doesn't answer as HTTP does: {1}")]
-    NotHttp(Check, #[source] hyper::Error),
+    NotHttp(HealthCheck, #[source] hyper::Error),
     #[error("{0} answers with {1}")]
-    Refused(Check, hyper::StatusCode),
+    Refused(HealthCheck, hyper::StatusCode),
     #[error("{0} did not respond within {seconds} s", seconds = RESPONSE_TIMEOUT.as_secs())]
-    Slow(Check),
+    Slow(HealthCheck),
     #[error("{0} ends with {1}")]
-    Failed(Check, #[source] InsideError),
+    Failed(HealthCheck, #[source] InsideError),
     #[error("{0} failed: {1}")]
-    NotRun(Check, #[source] InsideError),
+    NotRun(HealthCheck, #[source] InsideError),
     #[error("{0}")]
     Starting(String),
     #[error("{0}")]
@@ -56,7 +56,7 @@ enum CheckError {
 }
 
 impl CheckError {
-    fn of_command(check: &Check, error: InsideError) -> Self {
+    fn of_command(check: &HealthCheck, error: InsideError) -> Self {
         match error {
             InsideError::Failed { status: STARTING, line } if !line.is_empty() => Self::Starting(line),
             InsideError::Failed { status: BROKEN, line } if !line.is_empty() => Self::Broken(line),
@@ -76,7 +76,7 @@ impl CheckError {
 }
 
 /// Looks up the current endpoints of a guest on this host.
-pub type FindGuest = Arc<dyn Fn(&InstanceId) -> GuestWays + Send + Sync>;
+pub type FindGuest = Arc<dyn Fn(&InstanceId) -> GuestAccess + Send + Sync>;
 
 /// The readiness and liveness checks of this host's guests.
 pub struct Checks {
@@ -88,7 +88,7 @@ pub struct Checks {
 
 /// A periodic check of one guest. Dropping it stops the check.
 struct Guest<T> {
-    check: Check,
+    check: HealthCheck,
     /// The current failure, or `None` while the guest is healthy.
     seen: watch::Receiver<Option<T>>,
     asking: AbortHandle,
@@ -108,7 +108,7 @@ impl Checks {
 
     /// Sets the guests whose readiness is checked. A guest that the cluster considers ready stays ready until it fails
     /// several checks.
-    pub fn follow(&mut self, wanted: BTreeMap<InstanceId, (Check, InstancePhase)>) {
+    pub fn follow(&mut self, wanted: BTreeMap<InstanceId, (HealthCheck, InstancePhase)>) {
         self.guests.retain(|id, guest| wanted.get(id).is_some_and(|(check, _)| *check == guest.check));
         for (id, (check, phase)) in wanted {
             self.guests.entry(id).or_insert_with_key(|id| {
@@ -136,7 +136,7 @@ impl Checks {
 
 /// Returns a function that looks up a guest's endpoints. A bridge ages out an idle guest, and a re-created bridge has
 /// no entries. The last known addresses are tried then, and the guest's response restores the entry.
-fn one(find: &FindGuest, id: &InstanceId) -> impl Fn() -> GuestWays + Send + 'static {
+fn one(find: &FindGuest, id: &InstanceId) -> impl Fn() -> GuestAccess + Send + 'static {
     let (find, id, last) = (Arc::clone(find), id.clone(), Mutex::new(Vec::new()));
     move || {
         let mut ways = find(&id);
@@ -152,8 +152,8 @@ fn one(find: &FindGuest, id: &InstanceId) -> impl Fn() -> GuestWays + Send + 'st
 
 /// Checks a guest until the task is aborted, never twice at a time.
 async fn watch_readiness(
-    check: Check,
-    find: impl Fn() -> GuestWays,
+    check: HealthCheck,
+    find: impl Fn() -> GuestAccess,
     mut readiness: Readiness,
     say: watch::Sender<Option<Unready>>,
     news: watch::Sender<u64>,
@@ -170,10 +170,14 @@ async fn watch_readiness(
     }
 }
 
-async fn ask(check: &Check, find: &impl Fn() -> GuestWays, command_timeout: Duration) -> Result<(), CheckError> {
-    let port = match &check.question {
-        Question::Connect(port) | Question::Get(port, _) => *port,
-        Question::Run(command) => {
+async fn ask(
+    check: &HealthCheck,
+    find: &impl Fn() -> GuestAccess,
+    command_timeout: Duration,
+) -> Result<(), CheckError> {
+    let port = match &check.method {
+        CheckMethod::Tcp(port) | CheckMethod::Http(port, _) => *port,
+        CheckMethod::Exec(command) => {
             let ran = exec::run(&find(), command, command_timeout, Connection::Shared).await;
             return ran.map_err(|error| CheckError::of_command(check, error));
         }
@@ -181,12 +185,12 @@ async fn ask(check: &Check, find: &impl Fn() -> GuestWays, command_timeout: Dura
     let addresses = check.ip.map_or_else(|| find().addresses, |ip| vec![SocketAddr::new(ip, port)]);
     let connected = exec::connect(&addresses, port, CONNECT_TIMEOUT).await;
     let (stream, at) = connected.map_err(|source| CheckError::Silent(check.clone(), source))?;
-    let Question::Get(_, path) = &check.question else { return Ok(()) };
+    let CheckMethod::Http(_, path) = &check.method else { return Ok(()) };
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, get(check, stream, at, path)).await;
     response.map_err(|_| CheckError::Slow(check.clone()))?
 }
 
-async fn get(check: &Check, stream: TcpStream, at: SocketAddr, path: &str) -> Result<(), CheckError> {
+async fn get(check: &HealthCheck, stream: TcpStream, at: SocketAddr, path: &str) -> Result<(), CheckError> {
     let not_http = |source| CheckError::NotHttp(check.clone(), source);
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(not_http)?;
     let request = hyper::Request::get(path)
@@ -235,7 +239,7 @@ mod tests {
     }
 
     async fn outcome(check: &str) -> String {
-        match ask(&check.parse().unwrap(), &GuestWays::default, RESPONSE_TIMEOUT).await {
+        match ask(&check.parse().unwrap(), &GuestAccess::default, RESPONSE_TIMEOUT).await {
             Ok(()) => "ready".to_owned(),
             Err(error) => error.to_string(),
         }
@@ -259,9 +263,9 @@ mod tests {
         let listener = TcpListener::bind(OWN_ADDRESS).await.unwrap();
         let at = listener.local_addr().unwrap();
         assert_eq!(outcome(&format!("tcp://{at}")).await, "ready", "a connection is enough");
-        let found = || GuestWays {
+        let found = || GuestAccess {
             addresses: vec!["127.0.0.9:0".parse().unwrap(), OWN_ADDRESS.parse().unwrap()],
-            ..GuestWays::default()
+            ..GuestAccess::default()
         };
         ask(&format!("tcp://:{}", at.port()).parse().unwrap(), &found, RESPONSE_TIMEOUT).await.unwrap();
         // Bound but not listening, so no other test can listen there.
@@ -271,7 +275,7 @@ mod tests {
         assert!(outcome(&format!("tcp://{at}")).await.contains("doesn't answer: "));
         let known = Mutex::new(vec![vec!["10.0.0.9:0".parse().unwrap()], Vec::new()]);
         let find: FindGuest =
-            Arc::new(move |_| GuestWays { addresses: known.lock().unwrap().remove(0), ..GuestWays::default() });
+            Arc::new(move |_| GuestAccess { addresses: known.lock().unwrap().remove(0), ..GuestAccess::default() });
         let find = one(&find, &"web-0".parse().unwrap());
         assert_eq!(find(), find(), "the bridge has forgotten it");
         for check in ["tcp://:80", "exec:true"] {
@@ -296,10 +300,10 @@ mod tests {
     #[tokio::test]
     async fn a_starting_guest_is_ready_after_a_passed_check_and_a_running_guest_immediately() {
         let listener = TcpListener::bind(OWN_ADDRESS).await.unwrap();
-        let check: Check = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let check: HealthCheck = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
         let id: InstanceId = "web-0".parse().unwrap();
         let wanted = |phase| BTreeMap::from([(id.clone(), (check.clone(), phase))]);
-        let mut checks = Checks::new(Arc::new(|_| GuestWays::default()));
+        let mut checks = Checks::new(Arc::new(|_| GuestAccess::default()));
         let mut changes = checks.changes();
         checks.follow(wanted(InstancePhase::Starting));
         assert!(!checks.unready()[&id].was_ready);

@@ -39,7 +39,7 @@ use std::{fs, io};
 
 use account::Ids;
 use backoff::Ends;
-use blixard_core::fence::{self, Reply, Request};
+use blixard_core::fence::{self, FenceReply, FenceRequest};
 use blixard_core::types::{Exit, Failover, Generation, InstanceId, InvalidValue, RestartPolicy, TaskId};
 use blixard_core::unit::ExitRecord;
 use error::{GateError, RefusedStart};
@@ -227,10 +227,10 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
 /// Requests permission to start. The fence approves every start, because it must stop the VM when the lease expires.
 fn ask_fence(run_dir: &RunDir, id: &InstanceId, generation: Generation) -> Result<(), RefusedStart> {
     let name = || id.to_string();
-    match ask(&run_dir.fence(), &Request::Start { instance: id.clone(), generation }) {
-        Ok(Reply::Done) => Ok(()),
-        Ok(Reply::Refused(source)) => Err(RefusedStart::Fenced { name: name(), source }),
-        Ok(Reply::Status(_) | Reply::Level(_)) => {
+    match ask(&run_dir.fence(), &FenceRequest::Start { instance: id.clone(), generation }) {
+        Ok(FenceReply::Done) => Ok(()),
+        Ok(FenceReply::Refused(source)) => Err(RefusedStart::Fenced { name: name(), source }),
+        Ok(FenceReply::Status(_) | FenceReply::Level(_)) => {
             Err(RefusedStart::Fenced { name: name(), source: fence::FenceRefusal::Unknown })
         }
         Err(source) => Err(RefusedStart::NoFence { name: name(), source }),

@@ -22,12 +22,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use blixard_core::command::{Directory, SavedFiles};
-use blixard_core::fence::{FenceRefusal, Reply, Request};
+use blixard_core::command::{SavedFiles, VolumeDirectory};
+use blixard_core::fence::{FenceRefusal, FenceReply, FenceRequest};
 use blixard_core::reconcile::UnitChange;
 use blixard_core::state::Volumes;
 use blixard_core::types::{ExitCause, Failover, InstanceId, NodeEpoch, StorePath, TaskId};
-use blixard_core::unit::{ExitRecord, GuestWays, Observed, TaskUnit, UnitPhase, Usage, VmUnit};
+use blixard_core::unit::{ExitRecord, GuestAccess, Observed, TaskUnit, UnitPhase, Usage, VmUnit};
 use bus::Bus;
 pub use bus::BusError;
 pub use error::UnitsError;
@@ -154,7 +154,7 @@ impl<N: NixStore> Systemd<N> {
         if vm.failover == Failover::Automatic {
             let (instance, generation) = (vm.instance.clone(), vm.generation);
             // Get the fence's permission before writing the file, because the launcher may start any installed unit.
-            self.ask_fence(&unit, Request::Allow { epoch, instance, generation }).await?;
+            self.ask_fence(&unit, FenceRequest::Allow { epoch, instance, generation }).await?;
         }
         let installed = Installed {
             unit: vm.clone(),
@@ -170,7 +170,7 @@ impl<N: NixStore> Systemd<N> {
         match installed {
             Some(VmUnit { failover: Failover::Manual, .. }) => self.stop_manual(instance).await?,
             Some(VmUnit { generation, .. }) => {
-                let stop = Request::Stop { instance: instance.clone(), generation };
+                let stop = FenceRequest::Stop { instance: instance.clone(), generation };
                 self.stop_automatic(instance, Some(stop)).await?;
             }
             // Without the file, the failover policy is unknown.
@@ -202,7 +202,7 @@ impl<N: NixStore> Systemd<N> {
         self.stop_unit_of(instance, &unit, None).await
     }
 
-    async fn stop_automatic(&self, instance: &InstanceId, stop: Option<Request>) -> Result<(), UnitsError> {
+    async fn stop_automatic(&self, instance: &InstanceId, stop: Option<FenceRequest>) -> Result<(), UnitsError> {
         let unit = vm_unit(instance, Failover::Automatic);
         if let Some(stop) = stop.clone() {
             // Notify the fence before the guest shuts down. Otherwise the unit would restart the guest, even if the
@@ -216,16 +216,21 @@ impl<N: NixStore> Systemd<N> {
         self.stop_unit_of(instance, &unit, stop).await
     }
 
-    async fn stop_unit_of(&self, instance: &InstanceId, unit: &str, stop: Option<Request>) -> Result<(), UnitsError> {
+    async fn stop_unit_of(
+        &self,
+        instance: &InstanceId,
+        unit: &str,
+        stop: Option<FenceRequest>,
+    ) -> Result<(), UnitsError> {
         if let Some(last) = self.stop(unit, &self.run_dir.vm(instance), &self.run_dir.vm_exit(instance), stop).await? {
             self.stopped.note(instance, last);
         }
         Ok(())
     }
 
-    async fn ask_fence(&self, unit: &str, request: Request) -> Result<(), UnitsError> {
+    async fn ask_fence(&self, unit: &str, request: FenceRequest) -> Result<(), UnitsError> {
         match ask_fence(&self.settings.run_dir, request).await {
-            Ok(Reply::Refused(refusal)) => Err(UnitsError::Refused { unit: unit.to_owned(), refusal }),
+            Ok(FenceReply::Refused(refusal)) => Err(UnitsError::Refused { unit: unit.to_owned(), refusal }),
             Ok(_) => Ok(()),
             Err(source) => Err(UnitsError::AskFence { unit: unit.to_owned(), source }),
         }
@@ -263,7 +268,7 @@ impl<N: NixStore> Systemd<N> {
         unit: &str,
         file: &Path,
         exit: &Path,
-        stop: Option<Request>,
+        stop: Option<FenceRequest>,
     ) -> Result<Option<ExitRecord>, UnitsError> {
         let barred = async {
             if let Some(stop) = stop {
@@ -345,7 +350,7 @@ impl<N: NixStore> Units for Systemd<N> {
         }
     }
 
-    fn ways(&self, instance: &InstanceId) -> GuestWays {
+    fn ways(&self, instance: &InstanceId) -> GuestAccess {
         network::ways(&self.run_dir, instance)
     }
 
@@ -393,7 +398,7 @@ impl<N: NixStore> Units for Systemd<N> {
         self.kill(vm).await.inspect_err(|_| drop(run_dir::remove(&path))).and(written)
     }
 
-    async fn directories(&self) -> Result<Vec<Directory>, UnitsError> {
+    async fn directories(&self) -> Result<Vec<VolumeDirectory>, UnitsError> {
         let volumes = self.volumes.clone();
         let found = tokio::task::spawn_blocking(move || volumes.find()).await;
         found.expect("looking doesn't panic").map_err(UnitsError::Volumes)
@@ -429,7 +434,7 @@ impl<N: NixStore> Units for Systemd<N> {
 ///
 /// # Errors
 /// See [`fence::send_request`].
-pub async fn ask_fence(run_dir: &Path, request: Request) -> Result<Reply, fence::AskError> {
+pub async fn ask_fence(run_dir: &Path, request: FenceRequest) -> Result<FenceReply, fence::AskError> {
     let socket = fence::socket_in(run_dir);
     let asked = tokio::task::spawn_blocking(move || fence::ask(&socket, &request)).await;
     asked.expect("asking doesn't panic")

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
-use blixard_core::command::Directory;
+use blixard_core::command::VolumeDirectory;
 use blixard_core::types::{Generation, InstanceId, StorePath, Timestamp};
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags, open, renameat_with};
 use serde::{Deserialize, Serialize};
@@ -177,7 +177,7 @@ impl VolumeDir {
     ///
     /// # Errors
     /// `Read`, `Note`.
-    pub fn find(&self) -> Result<Vec<Directory>, VolumesError> {
+    pub fn find(&self) -> Result<Vec<VolumeDirectory>, VolumesError> {
         let read = |source| VolumesError::Read { path: self.0.clone(), source };
         let entries = match fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -202,7 +202,7 @@ impl VolumeDir {
                 self.write_note(&name, &note)?;
             }
             let Note { since, written, backed_up, backup_due, .. } = note;
-            found.push(Directory { name, since, written, given_up: false, backed_up, backup_due });
+            found.push(VolumeDirectory { name, since, written, abandoned: false, backed_up, backup_due });
         }
         found.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(found)

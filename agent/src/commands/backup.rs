@@ -6,7 +6,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use blixard_core::state::BeginError;
+use blixard_core::state::BeginEpochError;
 use blixard_core::types::Level;
 use blixard_daemon::agent::recovery::{self, RecoveryError, Restorable};
 use blixard_proto::api as proto;
@@ -103,7 +103,7 @@ pub fn restore(args: &RestoreArgs) -> Asked {
     let restorable = recovery::examine_backup(&args.file, config, Level::NEWEST).map_err(AskError::Recovery)?;
     if let Some((_, member)) = restorable.state().node_named(restorable.name()).filter(|_| !args.replace) {
         let (name, address) = (member.name.clone(), member.address.clone());
-        return Err(AskError::Recovery(RecoveryError::Begin(BeginError::NameTaken { name, address })));
+        return Err(AskError::Recovery(RecoveryError::Begin(BeginEpochError::NameTaken { name, address })));
     }
     let cluster = restorable.cluster();
     let answer = args.offline.answer;

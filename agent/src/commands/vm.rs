@@ -7,7 +7,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use blixard_core::manifest::VmSpec;
-use blixard_core::types::{Check, Failover, Hypervisor, Labels, NodeName, Priority, RestartPolicy, StorePath, VmName};
+use blixard_core::types::{
+    Failover, HealthCheck, Hypervisor, Labels, NodeName, Priority, RestartPolicy, StorePath, VmName,
+};
 use blixard_proto::api as proto;
 use clap::{Args, Subcommand};
 use migrate::{MoveArgs, move_one};
@@ -229,10 +231,10 @@ pub struct CreateArgs {
     notifies: bool,
     /// Address at which it answers once it is ready, such as `tcp://192.168.1.21:5432` or `http://192.168.1.21/health`
     #[arg(long, value_name = "CHECK")]
-    ready: Option<Check>,
+    ready: Option<HealthCheck>,
     /// Address at which it answers for as long as it lives, such as `tcp://192.168.1.21:22`: else it is restarted
     #[arg(long, value_name = "CHECK")]
-    live: Option<Check>,
+    live: Option<HealthCheck>,
     /// Kill a guest that is not ready after this time [default: 15m for --notifies, unlimited for --ready]
     #[arg(long, value_name = "TIME", value_parser = timeout_seconds)]
     start_timeout: Option<NonZeroU16>,

@@ -86,12 +86,12 @@ impl Key {
     /// Returns whether a browser's key is valid. It becomes valid when it is the first one presented with the link key.
     fn admits(&mut self, own: Hash, link: Option<Hash>, now: Instant) -> bool {
         if let (Self::Link { hash, until }, Some(link)) = (*self, link)
-            && hash.equals_secretly(&link)
+            && hash.constant_time_eq(&link)
             && now < until
         {
             *self = Self::Browser(own);
         }
-        matches!(self, Self::Browser(hash) if hash.equals_secretly(&own))
+        matches!(self, Self::Browser(hash) if hash.constant_time_eq(&own))
     }
 }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use blixard_core::fence::Request;
+use blixard_core::fence::FenceRequest;
 use blixard_daemon::config::Config;
 use blixard_host::fence::{self, Settings};
 use blixard_host::inventory;
@@ -43,7 +43,7 @@ pub fn run(verb: &FenceVerb) -> Result<ExitCode, AskError> {
         }
         FenceVerb::End { config } => {
             let config = Config::load(config).map_err(AskError::Config)?;
-            fence::ask(&fence::socket_in(&config.node.run_dir), &Request::End).map_err(AskError::EndFence)?;
+            fence::ask(&fence::socket_in(&config.node.run_dir), &FenceRequest::End).map_err(AskError::EndFence)?;
         }
     }
     Ok(ExitCode::SUCCESS)

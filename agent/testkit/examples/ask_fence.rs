@@ -5,12 +5,12 @@
 use std::error::Error;
 use std::path::Path;
 
-use blixard_core::fence::Request;
+use blixard_core::fence::FenceRequest;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [socket, request] = &arguments[..] else { return Err("usage: ask_fence SOCKET REQUEST".into()) };
-    let request: Request = serde_json::from_str(request)?;
+    let request: FenceRequest = serde_json::from_str(request)?;
     let reply = blixard_host::fence::ask(Path::new(socket), &request)?;
     println!("{}", serde_json::to_string(&reply)?);
     Ok(())

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use blixard_cluster::pki::{Authority, Expected, Issued, NodeIdentity, NodeKey, member_client};
 use blixard_cluster::store::Store;
-use blixard_core::command::{Answer, Command, Entry, InstancePhase, NewNode, Reply, VmReport, Worker};
+use blixard_core::command::{Command, CommandResponse, Entry, InstancePhase, NewNode, NodeInfo, Reply, VmReport};
 use blixard_core::types::{Generation, Hash, Hypervisor, Labels, Level, NodeId, NodeRole, Resources, Timestamp};
 use blixard_daemon::enrollment::Seat;
 use blixard_proto::api::{Freshness, Instance, StatusRequest};
@@ -135,13 +135,13 @@ impl Host {
 
     fn registration(&self, spec: &HostSpec) -> Command {
         let resources = Resources { cpus: spec.cpus, memory_mib: spec.memory_mib, disk_mib: spec.disk_mib };
-        let worker = Worker {
+        let worker = NodeInfo {
             hypervisors: vec![Hypervisor::Qemu],
             labels: spec.labels.clone(),
             no_fence: Some("it is simulated".to_owned()),
-            ..Worker::new(resources, &blixard_host::inventory::system())
+            ..NodeInfo::new(resources, &blixard_host::inventory::system())
         };
-        Command::RegisterWorker {
+        Command::RegisterNode {
             node: self.node,
             address: format!("{}:7420", self.address).parse().expect("this is an address"),
             understands: Level::NEWEST,
@@ -163,7 +163,7 @@ impl Servers {
             _ => None,
         };
         let outcome = self.call("/blixard.peer.v1.Peer/Forward", request, outcome).await;
-        match postcard::from_bytes::<Answer>(&outcome).expect("the server is of this build").reply {
+        match postcard::from_bytes::<CommandResponse>(&outcome).expect("the server is of this build").reply {
             Reply::Refused(why) => panic!("{:?} was refused: {why}", entry.command),
             reply => reply,
         }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use blixard_core::fence::{Reply, Request, Stage, Status};
+use blixard_core::fence::{FenceReply, FenceRequest, FenceStatus, Stage};
 use blixard_core::reconcile::UnitChange;
 use blixard_core::types::{Failover, Generation, LeaseTerms, NodeEpoch};
 use blixard_core::unit::VmUnit;
@@ -35,7 +35,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     arm(&run_dir).await?;
     for _ in 0..times.parse()? {
         for side in ["agent", "systemctl"] {
-            tell(&run_dir, Request::Renewed { epoch: EPOCH, sent: boot_time::now() }).await?;
+            tell(&run_dir, FenceRequest::Renewed { epoch: EPOCH, sent: boot_time::now() }).await?;
             // A stopped VM never restarts with the same generation.
             vm.generation = Generation(vm.generation.0 + 1);
             let begun = if side == "agent" {
@@ -67,17 +67,17 @@ fn active_since(unit: &str) -> Result<Duration, Box<dyn Error>> {
 
 /// Arms the host's fence with the longest lease.
 async fn arm(run_dir: &Path) -> Result<(), Box<dyn Error>> {
-    match ask_fence(run_dir, Request::Status).await? {
-        Reply::Status(Status { stage: Stage::Idle { nonce }, .. }) => {
-            tell(run_dir, Request::Arm { nonce, epoch: EPOCH, terms: LeaseTerms::RELAXED }).await
+    match ask_fence(run_dir, FenceRequest::Status).await? {
+        FenceReply::Status(FenceStatus { stage: Stage::Idle { nonce }, .. }) => {
+            tell(run_dir, FenceRequest::Arm { nonce, epoch: EPOCH, terms: LeaseTerms::RELAXED }).await
         }
         other => Err(format!("the fence does not wait to be armed: {other:?}").into()),
     }
 }
 
-async fn tell(run_dir: &Path, request: Request) -> Result<(), Box<dyn Error>> {
+async fn tell(run_dir: &Path, request: FenceRequest) -> Result<(), Box<dyn Error>> {
     match ask_fence(run_dir, request).await? {
-        Reply::Done => Ok(()),
+        FenceReply::Done => Ok(()),
         other => Err(format!("the fence refuses: {other:?}").into()),
     }
 }

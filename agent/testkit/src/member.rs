@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use blixard_cluster::pki::{Expected, NodeIdentity, member_client};
 use blixard_cluster::store::Store;
-use blixard_core::command::{Answer, Command as Change, Entry, Request};
+use blixard_core::command::{Command as Change, CommandResponse, Entry, Request};
 use blixard_core::reconcile::UnitChange;
 use blixard_core::types::Timestamp;
 use blixard_core::unit::{Observed, Usage, VmUnit};
@@ -193,7 +193,7 @@ pub fn encode(request: Request, command: Change) -> Vec<u8> {
 
 /// Forwards a command. The inner error means that it was rejected and will never take effect. The outer error means
 /// that the server is not the leader or gave no definite response.
-pub async fn forward(channel: &Channel, command: Vec<u8>) -> Result<Result<Answer, String>, String> {
+pub async fn forward(channel: &Channel, command: Vec<u8>) -> Result<Result<CommandResponse, String>, String> {
     let request = proto::ForwardRequest { command, timeout_ms: 5000 };
     let reply: proto::ForwardReply = call(channel, "/blixard.peer.v1.Peer/Forward", request).await?;
     match reply.result {

@@ -1,8 +1,8 @@
 //! Sample log entries of each kind.
 
 use blixard_core::command::{
-    Command, Entry, InstancePhase, NewNode, Origin, Presence, Request, Resealed, TaskPhase, TaskReport, TaskSpec,
-    VmReport, Worker,
+    Command, Entry, InstancePhase, ManifestOrigin, NewNode, NodeInfo, Presence, Request, ResealedKey, TaskPhase,
+    TaskReport, TaskSpec, VmReport,
 };
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{
@@ -22,7 +22,7 @@ pub const MANIFEST: &str = r#"{ "version": 1, "vms": {
 pub fn offer(manifest: Manifest) -> Command {
     Command::OfferManifest {
         manifest,
-        from: Origin::Host { node: NodeId(1), activated: true, authority: false, carried: 0 },
+        from: ManifestOrigin::Host { node: NodeId(1), activated: true, authority: false, carried: 0 },
     }
 }
 
@@ -47,7 +47,7 @@ fn of_members() -> Vec<Command> {
             ttl_ms: 3_600_000,
             role: Some(NodeRole::Worker),
         },
-        Command::Redeem {
+        Command::RedeemToken {
             token: TokenId(1),
             secret: Hash::of(&[8]),
             expires: Timestamp(1),
@@ -57,13 +57,13 @@ fn of_members() -> Vec<Command> {
         Command::RevokeToken { token: TokenId(1) },
         Command::Rejoin { host: joiner(2), was_in: ClusterEpoch::FIRST },
         Command::ReturnNode { node },
-        Command::Enlist { node },
+        Command::AddServer { node },
         Command::AdmitDeclared { key: PublicKey::from_bytes([3; 32]), host: joiner(3), was_in: None },
-        Command::Reseal { keys: vec![Resealed { was: Hash::of(&[2; 9]), sealed: vec![3; 9] }] },
+        Command::Reseal { keys: vec![ResealedKey { was: Hash::of(&[2; 9]), sealed: vec![3; 9] }] },
         Command::RemoveNode { node, dead: false, abandon_volumes: true },
         Command::ForgetNode { node },
         Command::RotateAuthority { certificate: vec![4], sealed_key: vec![5; 9] },
-        Command::Rotated { node: NodeId(1), step: RotationStep { began: 33, is_reissued: true } },
+        Command::ReportRotation { node: NodeId(1), step: RotationStep { began: 33, is_reissued: true } },
     ]
 }
 
@@ -74,8 +74,8 @@ fn of_failover() -> Vec<Command> {
         Command::Arm { node, expected: NodeEpoch(0), nonce: Nonce([6; 16]), machine: Some(Hash::of(b"a machine")) },
         Command::SetAvailability { node, availability: Availability::Draining, abandon_volumes: false },
         Command::Move { instance: "db-0".parse().expect("an instance"), to: node, abandon_volumes: true },
-        Command::SetTakeover { is_frozen: true },
-        Command::ResumeTakeover,
+        Command::SetFailoverFrozen { is_frozen: true },
+        Command::ResumeFailover,
         Command::Fence { node, epoch: NodeEpoch(1) },
         Command::ConfirmDead { node, abandon_volumes: true },
     ]
@@ -84,7 +84,7 @@ fn of_failover() -> Vec<Command> {
 /// Returns a user's change to a host's manifest, then the host's repeated offer, which becomes a pending manifest.
 fn of_two_manifests() -> Vec<Command> {
     let parse = |json: &str| Manifest::parse(json.as_bytes()).expect("it is valid");
-    let (changed, from) = (MANIFEST.replace("\"vcpus\": 1", "\"vcpus\": 3"), Origin::Person("me".to_owned()));
+    let (changed, from) = (MANIFEST.replace("\"vcpus\": 1", "\"vcpus\": 3"), ManifestOrigin::User("me".to_owned()));
     vec![Command::OfferManifest { manifest: parse(&changed), from }, offer(parse(MANIFEST))]
 }
 
@@ -99,21 +99,21 @@ pub fn samples() -> Vec<Entry> {
     let resources = Resources { cpus: 4, memory_mib: 4096, disk_mib: 4096 };
     let (kvm, no_fence) = (true, Some("it has none".to_owned()));
     let worker =
-        Worker { kvm, no_fence, hypervisors: Hypervisor::ALL.to_vec(), ..Worker::new(resources, "x86_64-linux") };
+        NodeInfo { kvm, no_fence, hypervisors: Hypervisor::ALL.to_vec(), ..NodeInfo::new(resources, "x86_64-linux") };
     let report = |phase| {
         let (instance, message) = (instance(), "so".to_owned());
         VmReport { instance, generation, phase, restarts: 1, message, ends: 0, last_exit: None }
     };
     let task = TaskId(1);
     let commands = [
-        Command::Found {
+        Command::Bootstrap {
             cluster: ClusterId::from_bytes([7; 16]),
             ca_certificate: vec![1],
             sealed_ca_key: vec![2; 9],
             first: joiner(1),
             listed_servers: 3,
         },
-        Command::RegisterWorker {
+        Command::RegisterNode {
             node,
             address: joiner(1).address,
             understands: Level::OLDEST,
@@ -135,7 +135,7 @@ pub fn samples() -> Vec<Entry> {
             vms: vec![report(InstancePhase::Stopped)],
             tasks: vec![TaskReport { task, phase: TaskPhase::Running, message: String::new() }],
         },
-        Command::SetWorkerAlive { node, alive: true },
+        Command::SetNodeAlive { node, alive: true },
         Command::Unplace { instance: instance(), generation },
         Command::PlaceTask { task, node },
         Command::PutVm { name: name(), spec, running: true, must: Some(Presence::Absent) },

@@ -88,8 +88,7 @@ async fn every_flag_of_create_reaches_the_unit() {
 async fn vm_show_prints_resource_usage_or_why_it_is_unknown() {
     let [mut alpha, mut beta] = Host::blank(["alpha", "beta"]);
     (beta.role, beta.zone) = ("worker", "b");
-    beta.units.held().usage =
-        Usage { memory_bytes: Some(300 << 20), processor_ns: Some(61_000_000_000), ..Usage::default() };
+    beta.units.held().usage = Usage { memory_bytes: Some(300 << 20), cpu_ns: Some(61_000_000_000), ..Usage::default() };
     alpha.servers.truncate(1);
     beta.servers.truncate(1);
     let (agent, other) = (alpha.start(), beta.start());

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use blixard_cluster::pki::NodeIdentity;
-use blixard_core::command::{Answer, Command, Presence, Reply, Request};
-use blixard_core::state::WINDOW;
+use blixard_core::command::{Command, CommandResponse, Presence, Reply, Request};
+use blixard_core::state::SESSION_WINDOW;
 use blixard_core::types::ClientId;
 use blixard_proto::api::{Freshness, StatusReply, StatusRequest};
 use blixard_testkit::channel::connect;
@@ -77,7 +77,7 @@ impl Writers {
                 channels: members.iter().map(|member| connect(member.address, tls.clone())).collect(),
                 sockets: members.iter().map(|member| member.dir.join("run/api.sock")).collect(),
                 at: 0,
-                request: Request::new(client, 0, 1, WINDOW),
+                request: Request::new(client, 0, 1, SESSION_WINDOW),
                 last: 0,
                 there: VecDeque::new(),
                 shared: shared.clone(),
@@ -133,7 +133,7 @@ impl Writer {
                 Some(_) => drop(self.there.pop_front()),
                 None => self.there.push_back(sequence),
             }
-            self.request.answered = sequence + 1;
+            self.request.acknowledged = sequence + 1;
             self.shared.acknowledged.send_modify(|count| *count += 1);
             if sequence.is_multiple_of(READ_EVERY) {
                 self.read().await;
@@ -143,7 +143,7 @@ impl Writer {
     }
 
     /// Sends the same request to each server in turn until one responds.
-    async fn write(&mut self, command: &Command) -> Answer {
+    async fn write(&mut self, command: &Command) -> CommandResponse {
         let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
         loop {
             let seen = match forward(&self.channels[self.at], encode(self.request.clone(), command.clone())).await {
@@ -161,12 +161,12 @@ impl Writer {
     }
 
     /// Asserts that the write was applied once and in order. A command applied twice would be rejected.
-    fn check(&mut self, command: &Command, answer: &Answer) {
+    fn check(&mut self, command: &Command, answer: &CommandResponse) {
         let own = (self.number, self.request.sequence);
         assert_eq!(answer.reply, Reply::Done, "{own:?} at {}: {command:?}", answer.index);
         assert!(answer.index > self.last, "{own:?} at {}, after a write at {}", answer.index, self.last);
         self.last = answer.index;
-        self.request.until = answer.index + WINDOW;
+        self.request.until = answer.index + SESSION_WINDOW;
         let other = self.shared.entries.lock().unwrap().insert(answer.index, own);
         assert_eq!(other, None, "{own:?} and another write have the same log entry {}", answer.index);
     }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::manifest::unmarked;
+use blixard_core::manifest::strip_bom;
 use blixard_core::types::{Hash, TrustAnchor, UserName};
 use data_encoding::BASE32_NOPAD;
 use rcgen::{ExtendedKeyUsagePurpose, KeyPair};
@@ -87,7 +87,7 @@ pub fn client(path: &Path) -> Result<ClientConfig, UserError> {
 }
 
 fn client_of(bytes: &[u8]) -> Result<ClientConfig, &'static str> {
-    let text = String::from_utf8_lossy(unmarked(bytes).map_err(|_| "it is saved as UTF-16, and not as UTF-8")?);
+    let text = String::from_utf8_lossy(strip_bom(bytes).map_err(|_| "it is saved as UTF-16, and not as UTF-8")?);
     // Mail clients and password managers may indent lines and change line endings.
     let lines: Vec<_> = text.split(['\r', '\n']).map(str::trim).collect();
     let cluster = lines.iter().find_map(|line| line.strip_prefix(CLUSTER)?.trim().parse().ok());

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, RwLockWriteGuard};
 
-use blixard_core::NEWER;
-use blixard_core::command::{Answer, Reply};
+use blixard_core::NEWER_AGENT_HINT;
+use blixard_core::command::{CommandResponse, Reply};
 use blixard_core::driver::{
-    Checkpoint, Committed, Content, Durable, Fate, LostLog, Membership, MembershipChange, Message, Position,
+    Checkpoint, Committed, Content, Durable, LostLog, Membership, MembershipChange, Message, Position, ProposalOutcome,
     ProposeError,
 };
 use blixard_core::format::Unreadable;
-use blixard_core::state::{Change, Diverged, Outcome, RowError, State, Table};
+use blixard_core::state::{Divergence, Outcome, RowChange, RowError, State, Table};
 use blixard_core::types::{Level, NodeId, Term};
 use blixard_sys::memory;
 
@@ -40,11 +40,11 @@ pub enum NodeError {
     Rows(#[source] RowError),
     #[error(
         "cannot go on: the cluster is at feature level {level}, and this agent understands {understands} at most: its \
-         data was {NEWER}"
+         data was {NEWER_AGENT_HINT}"
     )]
     TooOld { level: Level, understands: Level },
     #[error("cannot go on")]
-    Diverged(#[source] Diverged),
+    Diverged(#[source] Divergence),
     #[error("cannot go on")]
     LostLog(#[source] LostLog),
     #[error(
@@ -64,7 +64,7 @@ pub enum NodeError {
 #[derive(Default)]
 pub(super) struct Changed {
     /// Rows not yet passed to the checkpointer.
-    pub rows: Vec<Change>,
+    pub rows: Vec<RowChange>,
     anything: bool,
     /// Whether a member or its address changed.
     members: bool,
@@ -80,14 +80,14 @@ pub(super) struct Changed {
 }
 
 impl Changed {
-    fn take(&mut self, rows: Vec<Change>) {
+    fn take(&mut self, rows: Vec<RowChange>) {
         self.members |= rows.iter().any(|change| change.table == Table::Nodes);
         self.anything |= !rows.is_empty();
         self.rows.extend(rows);
     }
 
     /// Records the changes of one command, as seen by node `own`, and returns the command's response.
-    pub(super) fn take_outcome(&mut self, outcome: Outcome, own: NodeId) -> Answer {
+    pub(super) fn take_outcome(&mut self, outcome: Outcome, own: NodeId) -> CommandResponse {
         self.take(outcome.changes);
         self.assignment |= outcome.nodes.contains(&own);
         self.nodes.extend(outcome.nodes);
@@ -96,7 +96,7 @@ impl Changed {
 }
 
 /// A proposal's waiter, outcome and response.
-type Decided = (Waiting<Answer>, Fate, Answer);
+type Decided = (Waiting<CommandResponse>, ProposalOutcome, CommandResponse);
 
 impl Node {
     /// Processes all pending Raft work in the required order: an entry is written before it is acknowledged, and
@@ -114,7 +114,7 @@ impl Node {
                 }
                 self.install(install)?;
             }
-            while let Some(turn) = self.driver.turn() {
+            while let Some(turn) = self.driver.next_batch() {
                 self.send(turn.send);
                 self.note_leader();
                 if let Some(soft) = turn.soft {
@@ -230,8 +230,8 @@ impl Node {
         self.keeper.add(changed.rows);
         for (waiting, fate, answer) in changed.decided {
             match fate {
-                Fate::Applied => waiting.answer(answer),
-                Fate::Superseded | Fate::Emptied => waiting.fail(Attempt::Lost),
+                ProposalOutcome::Applied => waiting.answer(answer),
+                ProposalOutcome::Superseded | ProposalOutcome::Emptied => waiting.fail(Attempt::Lost),
             }
         }
     }
@@ -244,9 +244,9 @@ impl Node {
         changed: &mut Changed,
     ) -> Result<Option<Committed>, NodeError> {
         let index = entry.position.index;
-        let done = Answer { index, reply: Reply::Done };
+        let done = CommandResponse { index, reply: Reply::Done };
         let answer = match &entry.content {
-            Content::Nothing => done,
+            Content::Empty => done,
             Content::Command(bytes) => {
                 let Some(command) = background_apply::short(&known.state, entry.position, bytes)? else {
                     return Ok(Some(entry));
@@ -259,7 +259,7 @@ impl Node {
                 if is_judged {
                     self.judge(&known.state)?;
                 }
-                if is_checked && known.state.check().is_some_and(|check| check.at == index) {
+                if is_checked && known.state.consistency_check().is_some_and(|check| check.at == index) {
                     self.keeper.add(std::mem::take(&mut changed.rows));
                     self.mark(&known.state, entry.position);
                 }
@@ -274,17 +274,17 @@ impl Node {
                     }
                     done
                 }
-                Err(error) => Answer { index, reply: Reply::Refused(blixard_sys::error_chain(&error)) },
+                Err(error) => CommandResponse { index, reply: Reply::Refused(blixard_sys::error_chain(&error)) },
             },
         };
         self.settle(&entry, &answer, changed);
         Ok(None)
     }
 
-    pub(super) fn settle(&mut self, entry: &Committed, answer: &Answer, changed: &mut Changed) {
+    pub(super) fn settle(&mut self, entry: &Committed, answer: &CommandResponse, changed: &mut Changed) {
         self.applied_bytes += entry.bytes();
         changed.last = Some(entry.position);
-        let settled = self.proposals.settle(entry).into_iter();
+        let settled = self.proposals.resolve(entry).into_iter();
         changed.decided.extend(settled.map(|(waiting, fate)| (waiting, fate, answer.clone())));
     }
 
@@ -340,7 +340,7 @@ impl Node {
         let needed = self.driver.checkpointed(reader.checkpoint().clone());
         if is_awaited {
             // Raft retries the snapshot when the follower responds.
-            self.driver.call();
+            self.driver.send_heartbeats();
         }
         self.writer.release_before(needed);
         let reader = Arc::new(reader);

@@ -65,7 +65,7 @@ impl Handle {
             loop {
                 changes.mark_unchanged();
                 let now = handle.read(|state, standing| state.assignment(node, standing.applied)).ok()?;
-                if last.as_ref().is_none_or(|last: &Assignment| !last.is_same(&now)) {
+                if last.as_ref().is_none_or(|last: &Assignment| !last.has_same_content(&now)) {
                     return Some((now.encode(), (handle, changes, Some(now))));
                 }
                 tokio::select! {

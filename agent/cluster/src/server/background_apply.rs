@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{Answer, Command, Entry};
+use blixard_core::command::{Command, CommandResponse, Entry};
 use blixard_core::driver::{Committed, Content, Position};
 use blixard_core::state::{Outcome, State};
 use blixard_core::types::Term;
@@ -67,7 +67,7 @@ struct Done {
     state: State,
     changed: Changed,
     rows: Rows,
-    answer: Answer,
+    answer: CommandResponse,
 }
 
 /// Decodes the entry, or returns `None` if it is too expensive to apply on the event loop.
@@ -138,7 +138,7 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::command::{NewNode, Origin, Reply};
+    use blixard_core::command::{ManifestOrigin, NewNode, Reply};
     use blixard_core::driver::{Driver, Recovered, Settings};
     use blixard_core::manifest::{Manifest, VmSpec};
     use blixard_core::types::{Address, ClusterId, Hash, Hypervisor, Level, NodeRole, RaftId};
@@ -156,7 +156,7 @@ mod tests {
             (format!("vm{id}").parse().unwrap(), spec)
         };
         let manifest = Manifest::new((0..vms).map(spec).collect()).unwrap();
-        Command::OfferManifest { manifest, from: Origin::Person("a test".to_owned()) }
+        Command::OfferManifest { manifest, from: ManifestOrigin::User("a test".to_owned()) }
     }
 
     fn found() -> Command {
@@ -164,7 +164,7 @@ mod tests {
         let (name, key, role) = ("alpha".parse().unwrap(), Hash::of(b"its key"), NodeRole::Auto);
         let first = NewNode { name, address, key, understands: Level::NEWEST, role };
         let (cluster, ca_certificate, sealed_ca_key) = (ClusterId::from_bytes([7; 16]), vec![1], vec![2]);
-        Command::Found { cluster, ca_certificate, sealed_ca_key, first, listed_servers: 1 }
+        Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first, listed_servers: 1 }
     }
 
     #[test]
@@ -176,7 +176,7 @@ mod tests {
             let (handle, _ended) = start(Parts {
                 common: Common::of(crate::transport::tests::rig::node(0), &nodes[0]),
                 raft: RaftId(1),
-                driver: Driver::new(Settings::new(RaftId(1), 7), Recovered::blank(RaftId(1))).unwrap(),
+                driver: Driver::new(Settings::new(RaftId(1), 7), Recovered::uninitialised(RaftId(1))).unwrap(),
                 log: Log::open(&dir.path().join("log")).unwrap().0,
                 store: Store::create(&dir.path().join("store")).unwrap(),
                 state: State::default(),

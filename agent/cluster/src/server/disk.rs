@@ -22,7 +22,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
 use blixard_core::driver::{Checkpoint, CommitOnDisk, Durable, Write};
-use blixard_core::state::{Change, Table};
+use blixard_core::state::{RowChange, Table};
 use blixard_sys::background;
 
 use super::snapshot::free;
@@ -138,8 +138,8 @@ pub(super) type Rows = BTreeMap<Key, Value>;
 type Key = (Table, Vec<u8>);
 type Value = Option<Arc<[u8]>>;
 
-pub(super) fn by_key(changes: Vec<Change>) -> impl Iterator<Item = (Key, Value)> {
-    changes.into_iter().map(|Change { table, key, value }| ((table, key), value))
+pub(super) fn by_key(changes: Vec<RowChange>) -> impl Iterator<Item = (Key, Value)> {
+    changes.into_iter().map(|RowChange { table, key, value }| ((table, key), value))
 }
 
 /// The store and the rows not yet written to it.
@@ -164,7 +164,7 @@ struct StoreJob {
 pub(crate) struct Kept {
     store: Store,
     /// Input rows of the write.
-    changes: Vec<Change>,
+    changes: Vec<RowChange>,
     result: Result<Option<Reader>, StoreError>,
 }
 
@@ -173,8 +173,8 @@ impl Keeper {
         let (thread, jobs) = channel::<StoreJob>();
         let work = move || {
             for StoreJob { mut store, rows, checkpoint, commit } in jobs {
-                let changes: Vec<Change> =
-                    rows.into_iter().map(|((table, key), value)| Change { table, key, value }).collect();
+                let changes: Vec<RowChange> =
+                    rows.into_iter().map(|((table, key), value)| RowChange { table, key, value }).collect();
                 let result = store.commit(&changes, &checkpoint, commit).and_then(|()| store.reader());
                 if inbox.blocking_send(Input::Kept(Box::new(Kept { store, changes, result }))).is_err() {
                     return;
@@ -186,7 +186,7 @@ impl Keeper {
     }
 
     /// Queues changed rows. A later change replaces an earlier one with the same key.
-    pub(super) fn add(&mut self, changes: Vec<Change>) {
+    pub(super) fn add(&mut self, changes: Vec<RowChange>) {
         self.pending.extend(by_key(changes));
     }
 

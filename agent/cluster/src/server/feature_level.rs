@@ -1,10 +1,10 @@
 //! Raises the cluster's feature level on the leader, and exposes the upcoming level on every server.
 
-use blixard_core::command::{Answer, Command, Reply};
+use blixard_core::command::{Command, CommandResponse, Reply};
 use blixard_core::format;
 use blixard_core::state::State;
 use blixard_core::types::{Level, NodeId};
-use blixard_core::upgrade::{Agent, Agents, Outlook};
+use blixard_core::upgrade::{AgentInfo, Agents, PendingUpgrade};
 
 use super::{Attempt, BY_NO_ENTRY, Handle, Node};
 
@@ -27,8 +27,8 @@ impl Levels {
         Self { agents: Agents::default(), led_since: ticks, look_at: 0, raised: Level::OLDEST }
     }
 
-    pub fn heard(&mut self, node: NodeId, agent: Agent) {
-        self.agents.heard(node, agent);
+    pub fn heard(&mut self, node: NodeId, agent: AgentInfo) {
+        self.agents.reported(node, agent);
     }
 }
 
@@ -43,7 +43,7 @@ impl Node {
         let (next, outlook) = {
             let state = &self.known.look().state;
             let agents = &mut self.levels.agents;
-            agents.look(state, self.ticks);
+            agents.refresh(state, self.ticks);
             (
                 agents.next_level(state, self.level_ticks, self.ticks),
                 agents.outlook(state, self.level_ticks, self.ticks),
@@ -70,7 +70,7 @@ impl Node {
     ///
     /// # Errors
     /// Returns the response to send instead. `NotLeader` causes a retry, because some agents may not have reported yet.
-    pub(super) fn reach(&mut self, level: Level) -> Result<(), Result<Answer, Attempt>> {
+    pub(super) fn reach(&mut self, level: Level) -> Result<(), Result<CommandResponse, Attempt>> {
         if level <= self.levels.raised || !self.leads() {
             return Ok(());
         }
@@ -84,7 +84,7 @@ impl Node {
         };
         match lacking {
             Some(why) if self.ticks >= self.levels.led_since + HEARD_TICKS => {
-                Err(Ok(Answer { index: BY_NO_ENTRY, reply: Reply::Refused(why) }))
+                Err(Ok(CommandResponse { index: BY_NO_ENTRY, reply: Reply::Refused(why) }))
             }
             None if self.raise(level) => Ok(()),
             Some(_) | None => Err(Err(Attempt::NotLeader(None))),
@@ -103,12 +103,12 @@ fn lacks(state: &State, level: Level, lacking: &[NodeId]) -> String {
 
 impl Handle {
     /// Returns the description of this agent that is reported to the leader.
-    pub fn agent(&self) -> Agent {
+    pub fn agent(&self) -> AgentInfo {
         *self.agent.borrow()
     }
 
     /// Returns the upcoming feature level last reported by the leader, if any.
-    pub fn outlook(&self) -> Option<Outlook> {
+    pub fn outlook(&self) -> Option<PendingUpgrade> {
         self.outlook.borrow().clone()
     }
 
@@ -127,7 +127,7 @@ impl Handle {
 
     /// Sets the feature level that this host's manifest is waiting for, which is reported to the leader.
     pub fn set_awaited(&self, level: Option<Level>) {
-        self.agent.send_modify(|agent| agent.awaits = level);
+        self.agent.send_modify(|agent| agent.awaited_level = level);
     }
 
     /// Explains why an older leader cannot decode an entry. Such a leader reports only that decoding failed.

@@ -8,7 +8,7 @@ use blixard_core::driver::{Message, Position};
 use blixard_core::lease::margin::Margins;
 use blixard_core::state::State;
 use blixard_core::types::{Level, NodeId, RaftId};
-use blixard_core::upgrade::{Agent, Outlook};
+use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
 use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{oneshot, watch};
@@ -34,8 +34,8 @@ pub struct Handle {
     pub(super) leaders: watch::Receiver<Option<RaftId>>,
     pub(super) followed: watch::Receiver<Option<NodeId>>,
     pub(crate) renewed: watch::Sender<Renewed>,
-    pub(super) agent: watch::Sender<Agent>,
-    pub(super) outlook: watch::Sender<Option<Outlook>>,
+    pub(super) agent: watch::Sender<AgentInfo>,
+    pub(super) outlook: watch::Sender<Option<PendingUpgrade>>,
     pub(super) straying: watch::Sender<Vec<NodeId>>,
     margins: watch::Sender<Margins>,
     pub(super) transport: Arc<Transport>,
@@ -54,7 +54,7 @@ impl Handle {
         news: &News,
         serving: Option<Serving>,
     ) -> Self {
-        news.agent.send_replace(Agent { understands: common.understands, awaits: None });
+        news.agent.send_replace(AgentInfo { supported_level: common.understands, awaited_level: None });
         Self {
             node: common.node,
             understands: common.understands,

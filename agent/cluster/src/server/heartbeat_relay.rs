@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use blixard_core::types::NodeId;
-use blixard_core::upgrade::Agent;
+use blixard_core::upgrade::AgentInfo;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -100,7 +100,7 @@ impl Handle {
     }
 
     /// Queues a worker's heartbeat for the leader. Returns the current leader and servers.
-    pub fn heard(&self, node: NodeId, agent: Agent) -> Beat {
+    pub fn heard(&self, node: NodeId, agent: AgentInfo) -> Beat {
         // The worker sends another heartbeat.
         let _ = self.queue(Passing { heartbeat: Heartbeat { node, epoch: None, agent }, answer: None });
         // Report the leader only if the last batch reached it: an unreachable leader is of no use to the worker.
@@ -160,7 +160,7 @@ mod tests {
     use crate::transport::tests::rig::{Cluster, UNANSWERED, node, raft, wait_for};
 
     fn renewal(of: u64, epoch: NodeEpoch) -> Heartbeat {
-        Heartbeat { node: NodeId(of), epoch: Some(epoch), agent: Agent::default() }
+        Heartbeat { node: NodeId(of), epoch: Some(epoch), agent: AgentInfo::default() }
     }
 
     #[tokio::test]
@@ -189,12 +189,12 @@ mod tests {
         });
         assert_eq!(unanswered, Err(LeaseError::NoLeader));
         news.leader.send_replace(Some(raft(0)));
-        assert_eq!(handle.heard(NodeId(8), Agent::default()).leader, None, "nothing has come to it yet");
+        assert_eq!(handle.heard(NodeId(8), AgentInfo::default()).leader, None, "nothing has come to it yet");
         assert_eq!(
-            handle.relay(Heartbeat { node: NodeId(7), epoch: None, agent: Agent::default() }).await,
+            handle.relay(Heartbeat { node: NodeId(7), epoch: None, agent: AgentInfo::default() }).await,
             Ok(node(0))
         );
-        assert_eq!(handle.heard(NodeId(8), Agent::default()).leader, Some(node(0)));
+        assert_eq!(handle.heard(NodeId(8), AgentInfo::default()).leader, Some(node(0)));
         relaying.abort();
     }
 }

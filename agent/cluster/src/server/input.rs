@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use blixard_core::command::{Answer, Command};
+use blixard_core::command::{Command, CommandResponse};
 use blixard_core::driver::Message;
 use blixard_core::types::{NodeId, RaftId};
 use tokio::sync::mpsc::Receiver;
@@ -72,7 +72,7 @@ pub(crate) struct Proposal {
     pub command: Arc<Command>,
     /// Encoded log entry that contains the command.
     pub entry: Vec<u8>,
-    pub waiting: Waiting<Answer>,
+    pub waiting: Waiting<CommandResponse>,
 }
 
 /// A caller that waits for a response until its deadline.

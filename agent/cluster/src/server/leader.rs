@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{Answer, Command, Entry};
+use blixard_core::command::{Command, CommandResponse, Entry};
 use blixard_core::driver::{Role, Status};
-use blixard_core::schedule::{Pass, SLICE, reboots};
+use blixard_core::schedule::{Pass, SLICE_BUDGET, reboots};
 use blixard_core::types::{NodeId, RaftId, Term};
 use blixard_core::{membership, state};
 use blixard_sys::boot_time;
@@ -61,7 +61,7 @@ pub(super) struct Lead {
     pass: Pass,
     pub handing_over: bool,
     /// Decisions that are not applied yet. Later decisions must see their effects.
-    undecided: Vec<oneshot::Receiver<Result<Answer, super::Attempt>>>,
+    undecided: Vec<oneshot::Receiver<Result<CommandResponse, super::Attempt>>>,
     /// Tick of the next check for unreachable nodes.
     listen_at: u64,
     /// Tick of the next check of the set of servers.
@@ -75,7 +75,7 @@ pub(super) struct Lead {
 impl Lead {
     /// Returns the state of a newly elected leader. It rechecks everything, because its predecessor may not have.
     pub fn new(check_at: u64) -> Self {
-        let pass = Pass::over();
+        let pass = Pass::finished();
         let (listen_at, look_at, roll_at) = (0, 0, 0);
         Self { dirty: true, pass, handing_over: false, undecided: Vec::new(), listen_at, look_at, roll_at, check_at }
     }
@@ -127,19 +127,19 @@ impl Node {
 
     /// Runs the scheduler in slices, so that this node stays responsive.
     fn schedule(&mut self) {
-        if self.lead.pass.is_over() && self.ticks >= self.lead.roll_at {
+        if self.lead.pass.is_finished() && self.ticks >= self.lead.roll_at {
             self.lead.roll_at = self.ticks + ROLLOUT_TICKS;
             self.reboot_next();
             let known = self.known.look();
-            self.lead.dirty |= known.state.rolls_out() || known.state.awaits_tasks(now());
+            self.lead.dirty |= known.state.has_active_rollout() || known.state.has_due_tasks(now());
         }
         self.lead.dirty |= self.has_brought_runner();
-        if self.lead.pass.is_over() && std::mem::take(&mut self.lead.dirty) {
+        if self.lead.pass.is_finished() && std::mem::take(&mut self.lead.dirty) {
             self.lead.pass = Pass::at(now());
         }
         let (begun, mut decisions) = (Instant::now(), Vec::new());
-        while decisions.is_empty() && !self.lead.pass.is_over() && begun.elapsed() < MAX_LOOK {
-            decisions = self.lead.pass.decide(&self.known.look().state, SLICE);
+        while decisions.is_empty() && !self.lead.pass.is_finished() && begun.elapsed() < MAX_LOOK {
+            decisions = self.lead.pass.decide(&self.known.look().state, SLICE_BUDGET);
         }
         for decision in decisions {
             if !self.waits_for_runner(&decision) {
@@ -154,27 +154,27 @@ impl Node {
         let status = self.driver.status();
         let (step, gone) = {
             let known = self.known.look();
-            let gone: Vec<_> = membership::gone(&known.state, &status.membership).collect();
+            let gone: Vec<_> = membership::removable_nodes(&known.state, &status.membership).collect();
             let seconds = known.state.settings().replace_servers_after_seconds;
-            let is_lost = |node| self.liveness.is_silent_for(node, self.ticks, ticks_of(seconds));
+            let is_lost = |node| self.liveness.is_unreachable_for(node, self.ticks, ticks_of(seconds));
             let is_lost = |node| node != self.own && is_lost(node);
             let own = known.standing.raft.expect("who leads is a server");
             (membership::next_step(&known.state, own, &status, is_lost), gone)
         };
         match step {
             // Raft rejects a change while another is in progress or the learner is lagging. It is retried.
-            Some(membership::Step::Change(change)) => {
+            Some(membership::MembershipStep::Change(change)) => {
                 if let Err(error) = self.driver.propose_membership(change, Vec::new()) {
                     tracing::debug!(%change, %error, "a change of the servers waits");
                 }
             }
-            Some(membership::Step::HandOver(peer)) => {
+            Some(membership::MembershipStep::TransferLeadership(peer)) => {
                 let handed = self.driver.transfer_leader(peer);
                 tracing::info!(%peer, ok = handed.is_ok(), "this node is to go: leadership is handed over");
             }
-            Some(membership::Step::Enlist(node)) => {
+            Some(membership::MembershipStep::AddServer(node)) => {
                 tracing::info!(%node, "a node is to be a server");
-                self.decide(Command::Enlist { node });
+                self.decide(Command::AddServer { node });
             }
             None => {}
         }
@@ -188,7 +188,7 @@ impl Node {
     fn reboot_next(&mut self) {
         let decision = {
             let known = self.known.look();
-            if known.state.reboots().is_none() {
+            if known.state.rolling_reboot().is_none() {
                 return;
             }
             let status = self.driver.status();
@@ -211,7 +211,7 @@ impl Node {
         if status.soft.role != Role::Leader {
             return Err("this node leads no more: try again".to_owned());
         }
-        let peer = membership::heir(&self.known.look().state, to, &status)?;
+        let peer = membership::transfer_target(&self.known.look().state, to, &status)?;
         let handed = self.driver.transfer_leader(peer);
         handed.map_err(|error| blixard_sys::error_chain(&error))?;
         tracing::info!(%peer, "leadership is handed over, as a person wants it");
@@ -225,25 +225,25 @@ impl Node {
             return None;
         }
         let known = self.known.look();
-        let is_heard = |node| node == self.own || self.liveness.answers(node, self.ticks, SILENT_TICKS);
+        let is_heard = |node| node == self.own || self.liveness.is_reachable(node, self.ticks, SILENT_TICKS);
         // The replicated state learns of reachability slightly later.
-        let lives = |node| is_heard(node).then(|| known.state.why_not_dead(node));
+        let lives = |node| is_heard(node).then(|| known.state.not_dead_message(node));
         let objection = match *command {
             Command::ConfirmDead { node, .. } => lives(node),
             Command::RemoveNode { node, dead, .. } => {
-                let of_servers = membership::objection(&known.state, node, &known.standing.voters, is_heard);
+                let of_servers = membership::check_removal(&known.state, node, &known.standing.voters, is_heard);
                 of_servers.or_else(|| lives(node).filter(|_| dead))
             }
             _ => None,
         };
         // This check must be last: once it passes, the node's lease is no longer renewed.
-        objection.or_else(|| self.grants.objection(&known.state, command, boot_time::now()))
+        objection.or_else(|| self.grants.rejection_reason(&known.state, command, boot_time::now()))
     }
 
     /// Returns whether entries were applied since the last consistency check, other than the check's own.
     fn has_changed_since_check(&self) -> bool {
         let known = self.known.look();
-        let check = known.state.check();
+        let check = known.state.consistency_check();
         self.applied > check.map_or(0, |check| check.at + check.hashes.len() as u64)
     }
 
@@ -254,7 +254,7 @@ impl Node {
             return false;
         }
         let is_ready = |node: &&state::Node| {
-            let worker = node.worker.as_ref();
+            let worker = node.info.as_ref();
             worker.is_some_and(|worker| worker.no_fence.is_some() || node.lease.arming().is_some())
         };
         let lacks_some = {
@@ -301,7 +301,7 @@ pub fn ticks_of(seconds: u32) -> u64 {
 mod tests {
     use std::collections::BTreeSet;
 
-    use blixard_core::driver::{Membership, Peer, Soft};
+    use blixard_core::driver::{Membership, Peer, SoftState};
 
     use super::*;
 
@@ -310,7 +310,7 @@ mod tests {
     fn status(active: [bool; 2]) -> Status {
         let peer = |id, matched, recently_active| Peer { id: RaftId(id), matched, recently_active, caught_up: true };
         Status {
-            soft: Soft { role: Role::Leader, leader: Some(RaftId(1)) },
+            soft: SoftState { role: Role::Leader, leader: Some(RaftId(1)) },
             term: 1,
             commit: 9,
             applied: 9,

@@ -121,7 +121,7 @@ impl Node {
     /// Fails over the automatic instances of nodes whose leases have expired. If many nodes are unreachable at once, a
     /// network failure is more likely than node failures, and failover is deferred.
     pub(super) fn end_leases(&mut self) {
-        let is_silent = |node| node != self.own && self.liveness.is_silent_for(node, self.ticks, SILENT_TICKS);
+        let is_silent = |node| node != self.own && self.liveness.is_unreachable_for(node, self.ticks, SILENT_TICKS);
         let decisions = self.grants.decide(&self.known.look().state, is_silent, boot_time::now());
         for decision in decisions {
             tracing::warn!(?decision, "the leader decides on a takeover");
@@ -132,11 +132,11 @@ impl Node {
     /// Responds to heartbeats after a quorum has confirmed that this node was still the leader after they arrived.
     pub(super) fn grant(&mut self, Heartbeats { heartbeats, waiting }: Heartbeats) {
         if !self.may_decide() {
-            return waiting.fail(Attempt::NotLeader(self.driver.soft().leader));
+            return waiting.fail(Attempt::NotLeader(self.driver.soft_state().leader));
         }
         let (known, now) = (self.known.look(), boot_time::now());
         let denial = |Heartbeat { node, epoch, agent }| {
-            self.liveness.heard(node, self.ticks);
+            self.liveness.record_contact(node, self.ticks);
             self.levels.heard(node, agent);
             let denial = self.grants.grant(&known.state, node, epoch?, now).err()?;
             Some(denial.to_string())

@@ -1,7 +1,7 @@
 //! Watch channels of a node's event loop.
 
 use blixard_core::types::{NodeId, RaftId};
-use blixard_core::upgrade::{Agent, Outlook};
+use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
 use tokio::sync::watch;
 
 use super::Renewed;
@@ -19,9 +19,9 @@ pub(crate) struct News {
     /// Recent results of this node's lease renewals. Workers only.
     pub renewed: watch::Sender<Renewed>,
     /// Description of this agent that is reported to the leader.
-    pub agent: watch::Sender<Agent>,
+    pub agent: watch::Sender<AgentInfo>,
     /// Upcoming feature level last reported by the leader.
-    pub outlook: watch::Sender<Option<Outlook>>,
+    pub outlook: watch::Sender<Option<PendingUpgrade>>,
     /// Lagging servers last reported by the leader.
     pub straying: watch::Sender<Vec<NodeId>>,
 }

@@ -62,7 +62,7 @@ impl Node {
         }
         let known = self.known.look();
         let state = &known.state;
-        let Some(at) = schedule::next_home(state, instance) else { return false };
+        let Some(at) = schedule::failover_target(state, instance) else { return false };
         let tries = before.map_or(0, |home| home.tries);
         if before.is_some_and(|home| home.at == at) || tries >= MAX_TRIES {
             self.ahead.homes.remove(instance);

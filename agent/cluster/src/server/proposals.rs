@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use blixard_core::command::{self, Answer, Command, Deed, Entry, Reply, Request, TraceParent};
+use blixard_core::command::{self, AuditAction, Command, CommandResponse, Entry, Reply, Request, TraceParent};
 use blixard_core::format;
-use blixard_core::state::WINDOW;
+use blixard_core::state::SESSION_WINDOW;
 use blixard_core::types::{ClientId, RaftId, Timestamp};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
@@ -58,7 +58,7 @@ impl Handle {
     ///
     /// # Errors
     /// Always fails within [`PROPOSAL_TIMEOUT`]. Only `OutcomeUnknown` leaves open whether the command took effect.
-    pub async fn propose(&self, command: Command) -> Result<Answer, ProposeError> {
+    pub async fn propose(&self, command: Command) -> Result<CommandResponse, ProposeError> {
         self.propose_for(command, None, None).await
     }
 
@@ -69,12 +69,12 @@ impl Handle {
     pub async fn propose_for(
         &self,
         command: Command,
-        deed: Option<Deed>,
+        deed: Option<AuditAction>,
         trace: Option<TraceParent>,
-    ) -> Result<Answer, ProposeError> {
+    ) -> Result<CommandResponse, ProposeError> {
         let deadline = Instant::now() + PATIENCE;
         let mut asked = self.client.ask(self.applied.load(Ordering::Relaxed));
-        (asked.request.deed, asked.request.trace) = (deed.map(Box::new), trace);
+        (asked.request.action, asked.request.trace) = (deed.map(Box::new), trace);
         let encoded = encode(&command, asked.request.clone());
         if encoded.len() > command::MAX_BYTES {
             return Err(ProposeError::TooLarge { bytes: encoded.len() });
@@ -92,10 +92,12 @@ impl Handle {
                 Err(error) => return Err(error),
             };
             match attempt {
-                Ok(Answer { index: BY_NO_ENTRY, .. }) if may_be_done => {
+                Ok(CommandResponse { index: BY_NO_ENTRY, .. }) if may_be_done => {
                     return Err(ProposeError::OutcomeUnknown { seconds });
                 }
-                Ok(Answer { reply: Reply::Expired, .. }) => return Err(ProposeError::OutcomeUnknown { seconds }),
+                Ok(CommandResponse { reply: Reply::Expired, .. }) => {
+                    return Err(ProposeError::OutcomeUnknown { seconds });
+                }
                 Ok(answer) => return Ok(answer),
                 Err(Attempt::Unknown) => may_be_done = true,
                 Err(Attempt::NotLeader(_) | Attempt::Lost) => {}
@@ -121,7 +123,7 @@ impl Handle {
         command: Command,
         request: Option<Request>,
         deadline: Instant,
-    ) -> Result<Answer, ForwardError> {
+    ) -> Result<CommandResponse, ForwardError> {
         match self.propose_here(command, request, deadline).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(Attempt::Unknown)) => Err(ForwardError::OutcomeUnknown { to: self.node() }),
@@ -139,7 +141,7 @@ impl Handle {
         command: Command,
         request: Option<Request>,
         deadline: Instant,
-    ) -> Result<Result<Answer, Attempt>, ProposeError> {
+    ) -> Result<Result<CommandResponse, Attempt>, ProposeError> {
         let (answer, answered) = oneshot::channel();
         let waiting = Waiting { deadline: deadline.into_std(), answer };
         // Only the leader makes decisions: `apply` rejects a decision that has no term.
@@ -152,17 +154,17 @@ impl Handle {
         Ok(answer)
     }
 
-    async fn forward(&self, leader: RaftId, encoded: &[u8], deadline: Instant) -> Result<Answer, Attempt> {
+    async fn forward(&self, leader: RaftId, encoded: &[u8], deadline: Instant) -> Result<CommandResponse, Attempt> {
         let directory = self.directory.borrow().clone();
         let to = directory.node_of(leader);
         let Some(to) = to else { return Err(Attempt::NotLeader(None)) };
         match self.transport.forward(to, encoded.to_vec(), deadline).await {
-            Ok(answer) => format::read_row(&answer).map_err(|_| Attempt::Unknown),
+            Ok(answer) => format::decode_row(&answer).map_err(|_| Attempt::Unknown),
             Err(ForwardError::OutcomeUnknown { .. }) => Err(Attempt::Unknown),
             Err(ForwardError::NotLeader { .. } | ForwardError::Unreachable { .. }) => Err(Attempt::NotLeader(None)),
             Err(ForwardError::Refused { reason, .. }) => {
                 let reason = self.too_new(encoded, to).unwrap_or(reason);
-                Ok(Answer { index: BY_NO_ENTRY, reply: Reply::Refused(reason) })
+                Ok(CommandResponse { index: BY_NO_ENTRY, reply: Reply::Refused(reason) })
             }
         }
     }
@@ -220,7 +222,10 @@ impl Client {
         let sequence = open.last;
         open.waiting.insert(sequence);
         let answered = *open.waiting.first().expect("it was put there just now");
-        Asked { client: self, request: Request::new(self.id, sequence, answered, applied.saturating_add(WINDOW)) }
+        Asked {
+            client: self,
+            request: Request::new(self.id, sequence, answered, applied.saturating_add(SESSION_WINDOW)),
+        }
     }
 }
 

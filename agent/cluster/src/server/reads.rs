@@ -127,14 +127,17 @@ impl Reads {
 #[cfg(test)]
 mod tests {
     use blixard_core::types::NodeId;
-    use blixard_core::upgrade::Agent;
+    use blixard_core::upgrade::AgentInfo;
     use tokio::sync::oneshot;
 
     use super::*;
 
     fn heartbeats(node: u64) -> Heartbeats {
         let waiting = Waiting { deadline: Instant::now(), answer: oneshot::channel().0 };
-        Heartbeats { heartbeats: vec![Heartbeat { node: NodeId(node), epoch: None, agent: Agent::default() }], waiting }
+        Heartbeats {
+            heartbeats: vec![Heartbeat { node: NodeId(node), epoch: None, agent: AgentInfo::default() }],
+            waiting,
+        }
     }
 
     /// Returns the nodes whose heartbeats are served once everything is applied.

@@ -18,8 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::Duration;
 
-use blixard_core::driver::{Checkpoint, Install, Message, Position, announced};
-use blixard_core::state::{Loading, RowError, State};
+use blixard_core::driver::{Checkpoint, Install, Message, Position, announced_snapshot};
+use blixard_core::state::{RowError, State, StateLoader};
 use blixard_core::types::{NodeId, RaftId};
 use blixard_sys::memory;
 use tokio::sync::oneshot;
@@ -81,7 +81,7 @@ impl Node {
     /// Records the snapshots that Raft announces, so that the followers can fetch them.
     pub(super) fn offer_snapshots(&mut self, messages: &[Message]) {
         for message in messages {
-            let Some(Checkpoint { position, .. }) = announced(message) else { continue };
+            let Some(Checkpoint { position, .. }) = announced_snapshot(message) else { continue };
             let peer = RaftId(message.to);
             let latest = self.snapshots.latest.clone().filter(|reader| reader.checkpoint().position == position);
             // Raft announces the store's latest checkpoint, which is kept in `latest`.
@@ -125,7 +125,7 @@ impl Node {
     /// # Errors
     /// As [`Self::on_snapshot_fetched`].
     pub(super) fn fetch_snapshot(&mut self, message: Message) -> Result<(), NodeError> {
-        let Some(checkpoint) = announced(&message) else { return Ok(()) };
+        let Some(checkpoint) = announced_snapshot(&message) else { return Ok(()) };
         if let Err(error) = self.driver.check_snapshot(&message) {
             tracing::warn!(error = blixard_sys::error_chain(&error), "a snapshot was refused");
             return Ok(());
@@ -164,7 +164,7 @@ impl Node {
         message: Message,
         fetched: Result<Fetched, FetchError>,
     ) -> Result<(), NodeError> {
-        let Some(Checkpoint { position, .. }) = announced(&message) else { return Ok(()) };
+        let Some(Checkpoint { position, .. }) = announced_snapshot(&message) else { return Ok(()) };
         if self.snapshots.fetching.take_if(|(at, _)| *at == position).is_none() {
             return Ok(());
         }
@@ -203,7 +203,7 @@ impl Node {
         free(before);
         self.keeper.forget_pending();
         self.set_applied(position);
-        for waiting in self.proposals.pass_over(position.index) {
+        for waiting in self.proposals.abandon_up_to(position.index) {
             waiting.fail(Attempt::Unknown);
         }
         self.writer.add(install.installed(&checkpoint));
@@ -272,7 +272,7 @@ async fn fetch(
 
 /// Builds a state from the incoming chunks.
 fn load(chunks: &Receiver<Vec<u8>>) -> Result<State, FetchError> {
-    let mut loading = Loading::default();
+    let mut loading = StateLoader::default();
     for chunk in chunks {
         loading.extend(rows_of(&chunk).map_err(FetchError::Put)?);
     }
@@ -339,7 +339,7 @@ mod tests {
             understands: Level::NEWEST,
             role: blixard_core::types::NodeRole::Auto,
         };
-        let command = Command::Found {
+        let command = Command::Bootstrap {
             cluster: ClusterId::from_bytes([7; 16]),
             ca_certificate: vec![1],
             sealed_ca_key: vec![2],
@@ -354,7 +354,7 @@ mod tests {
         let create = |name| Store::create(&directory.path().join(name)).unwrap();
         let (mut source, target) = (create("source"), create("target"));
         let position = Position { index: 1, term: 1 };
-        let checkpoint = Checkpoint { position, membership: Membership::founded_by(RaftId(1)) };
+        let checkpoint = Checkpoint { position, membership: Membership::bootstrapped_by(RaftId(1)) };
         let hard_state = HardState { term: 1, vote: 1, commit: 1 };
         let commit = Recovered { hard_state, ..Recovered::default() }.commit();
         source.commit(&changes, &checkpoint, commit).unwrap();

@@ -34,7 +34,7 @@ pub(super) struct Due {
 impl Node {
     /// Returns the number of ticks until there is work to do, assuming that no input arrives.
     pub(super) fn ticks_to_act(&self) -> usize {
-        if self.reads.wait_for_a_tick() { 1 } else { self.driver.ticks_to_act() }
+        if self.reads.wait_for_a_tick() { 1 } else { self.driver.ticks_until_timer() }
     }
 }
 

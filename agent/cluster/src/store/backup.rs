@@ -6,7 +6,7 @@
 use std::io::{self, Read};
 use std::ops::ControlFlow;
 
-use blixard_core::NEWER;
+use blixard_core::NEWER_AGENT_HINT;
 use blixard_core::driver::Position;
 use blixard_core::state::Table;
 use blixard_core::types::{Hash, Level, NodeName, Timestamp};
@@ -39,13 +39,13 @@ pub enum BackupError {
     Read(#[source] io::Error),
     #[error("it is no backup of blixard")]
     Foreign,
-    #[error("it has format {version}, and this agent reads only {FORMAT}: it was {NEWER}")]
+    #[error("it has format {version}, and this agent reads only {FORMAT}: it was {NEWER_AGENT_HINT}")]
     OtherFormat { version: u32 },
     #[error("it is not whole: it was cut short")]
     CutShort,
     #[error("it is damaged: the record at byte {offset} is not what was written")]
     Damaged { offset: u64 },
-    #[error("the record at byte {offset} cannot be read: it was {NEWER}")]
+    #[error("the record at byte {offset} cannot be read: it was {NEWER_AGENT_HINT}")]
     Newer { offset: u64 },
 }
 

@@ -6,7 +6,7 @@
 use std::ops::{Bound, Range};
 use std::path::PathBuf;
 
-use blixard_core::NEWER;
+use blixard_core::NEWER_AGENT_HINT;
 use blixard_core::driver::Checkpoint;
 use blixard_core::state::Table;
 use blixard_core::types::Hash;
@@ -119,7 +119,7 @@ pub fn rows_of(chunk: &[u8]) -> Result<impl Iterator<Item = (Table, &[u8], &[u8]
 /// Why a chunk cannot be added to an incoming snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum ChunkError {
-    #[error("the snapshot has a part that this agent cannot read: it was {NEWER}")]
+    #[error("the snapshot has a part that this agent cannot read: it was {NEWER_AGENT_HINT}")]
     Unreadable,
     #[error("the snapshot has {found} rows where it says {total}: a part was lost on its way")]
     Incomplete { found: u64, total: u64 },

@@ -1,28 +1,28 @@
 //! Wire encoding of an agent's feature level information and of the cluster's pending upgrade.
 
 use blixard_core::types::{Level, NodeId};
-use blixard_core::upgrade::{Agent, Outlook};
+use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
 use blixard_proto::peer as proto;
 
 /// Maximum number of nodes listed: more than an operator reads, and few enough to send repeatedly.
 const MOST_NAMED: usize = 100;
 
 /// Encodes an agent's information. Returns `None` for the default value, as first-level agents send nothing.
-pub fn encode(agent: Agent) -> Option<proto::Agent> {
-    let Agent { understands, awaits } = agent;
+pub fn encode(agent: AgentInfo) -> Option<proto::Agent> {
+    let AgentInfo { supported_level: understands, awaited_level: awaits } = agent;
     let said = proto::Agent { understands: understands.0, awaits: awaits.unwrap_or_default().0 };
-    (agent != Agent::default()).then_some(said)
+    (agent != AgentInfo::default()).then_some(said)
 }
 
-pub fn decode(agent: Option<proto::Agent>) -> Agent {
-    let decode = |proto::Agent { understands, awaits }| Agent {
-        understands: Level(understands),
-        awaits: (awaits > 0).then_some(Level(awaits)),
+pub fn decode(agent: Option<proto::Agent>) -> AgentInfo {
+    let decode = |proto::Agent { understands, awaits }| AgentInfo {
+        supported_level: Level(understands),
+        awaited_level: (awaits > 0).then_some(Level(awaits)),
     };
     agent.map(decode).unwrap_or_default()
 }
 
-pub fn encode_outlook(Outlook { level, lacking, awaited_by, rises_in }: Outlook) -> proto::Outlook {
+pub fn encode_outlook(PendingUpgrade { level, lacking, awaited_by, rises_in }: PendingUpgrade) -> proto::Outlook {
     let numbers = |nodes: Vec<NodeId>| nodes.into_iter().take(MOST_NAMED).map(|node| node.0).collect();
     proto::Outlook {
         level: level.0,
@@ -32,7 +32,12 @@ pub fn encode_outlook(Outlook { level, lacking, awaited_by, rises_in }: Outlook)
     }
 }
 
-pub fn decode_outlook(proto::Outlook { level, lacking, awaited_by, rises_in_ticks }: proto::Outlook) -> Outlook {
+pub fn decode_outlook(proto::Outlook { level, lacking, awaited_by, rises_in_ticks }: proto::Outlook) -> PendingUpgrade {
     let nodes = |numbers: Vec<u64>| numbers.into_iter().map(NodeId).collect();
-    Outlook { level: Level(level), lacking: nodes(lacking), awaited_by: nodes(awaited_by), rises_in: rises_in_ticks }
+    PendingUpgrade {
+        level: Level(level),
+        lacking: nodes(lacking),
+        awaited_by: nodes(awaited_by),
+        rises_in: rises_in_ticks,
+    }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::types::{Address, InvalidValue, NodeId};
-use blixard_core::upgrade::Agent;
+use blixard_core::upgrade::AgentInfo;
 use blixard_proto::peer::follow_reply::Told as Reply;
 use blixard_proto::peer::peer_client::PeerClient;
 use blixard_proto::peer::{BeatReply, BeatRequest, FollowReply, FollowRequest};
@@ -83,7 +83,7 @@ impl Transport {
     ///
     /// # Errors
     /// `Unreachable` or `Refused`, within a second.
-    pub async fn beat(&self, to: NodeId, agent: Agent) -> Result<Beat, FollowError> {
+    pub async fn beat(&self, to: NodeId, agent: AgentInfo) -> Result<Beat, FollowError> {
         call_beat(self.shared.links.channel(to), to, agent).await
     }
 
@@ -99,7 +99,7 @@ impl Transport {
     }
 }
 
-async fn call_beat(channel: Option<Channel>, to: NodeId, agent: Agent) -> Result<Beat, FollowError> {
+async fn call_beat(channel: Option<Channel>, to: NodeId, agent: AgentInfo) -> Result<Beat, FollowError> {
     let mut client = client(channel, to)?;
     let request = BeatRequest { agent: agent_info::encode(agent) };
     let reply = match tokio::time::timeout(BEAT_TIMEOUT, client.beat(request)).await {

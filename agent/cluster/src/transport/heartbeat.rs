@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use blixard_core::types::{NodeEpoch, NodeId};
-use blixard_core::upgrade::{Agent, Outlook};
+use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
 use blixard_proto::peer::peer_client::PeerClient;
 use blixard_proto::peer::{
     self as proto, Granted, HeartbeatsReply, HeartbeatsRequest, LeaseReply, LeaseRequest, NotLeader, lease_reply,
@@ -32,7 +32,7 @@ pub struct Heartbeat {
     pub node: NodeId,
     /// The node epoch for which to renew the lease, or `None` if no renewal is requested.
     pub epoch: Option<NodeEpoch>,
-    pub agent: Agent,
+    pub agent: AgentInfo,
 }
 
 /// The reason why a lease was not renewed.
@@ -50,7 +50,7 @@ pub enum LeaseError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Passed {
     pub denials: Denials,
-    pub outlook: Option<Outlook>,
+    pub outlook: Option<PendingUpgrade>,
     /// The lagging servers: those that the leader has not heard from recently.
     pub straying: Vec<NodeId>,
 }
@@ -96,7 +96,7 @@ impl Transport {
     ///
     /// # Errors
     /// Any error is returned within half a second.
-    pub async fn renew_lease(&self, by: NodeId, epoch: NodeEpoch, agent: Agent) -> Result<NodeId, LeaseError> {
+    pub async fn renew_lease(&self, by: NodeId, epoch: NodeEpoch, agent: AgentInfo) -> Result<NodeId, LeaseError> {
         let request = LeaseRequest { epoch: epoch.0, agent: agent_info::encode(agent) };
         // The stream is put back only after its response arrives, so that a late response is never matched to another
         // request.

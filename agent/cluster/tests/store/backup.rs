@@ -16,7 +16,7 @@ fn head() -> BackupHead {
 fn backed_up() -> (Rows, Vec<Vec<u8>>) {
     let place = Place::new();
     let mut store = place.create();
-    let rows: Vec<Change> = (0..200_u8).map(|key| put(Table::ALL[usize::from(key) % 12], key, 5000)).collect();
+    let rows: Vec<RowChange> = (0..200_u8).map(|key| put(Table::ALL[usize::from(key) % 12], key, 5000)).collect();
     store.commit(&rows, &at(50), committed(50)).unwrap();
     let reader = store.reader().unwrap().unwrap();
     let mut pieces = Vec::new();
@@ -88,10 +88,13 @@ fn a_newer_backup_is_distinguished_from_a_foreign_file() {
     newer[15] = 2;
     let refused = read(&newer).unwrap_err();
     assert!(matches!(refused, BackupError::OtherFormat { version: 2 }), "{refused}");
-    assert!(refused.to_string().contains(NEWER), "{refused}");
+    assert!(refused.to_string().contains(NEWER_AGENT_HINT), "{refused}");
     let unknown_table = postcard::to_stdvec(&(vec![(99_u8, vec![1_u8], vec![1_u8])], Some(1_u64))).unwrap();
     let refused = read(&[&pieces[0][..], &record(&unknown_table)].concat()).unwrap_err();
-    assert!(matches!(refused, BackupError::Newer { .. }) && refused.to_string().contains(NEWER), "{refused}");
+    assert!(
+        matches!(refused, BackupError::Newer { .. }) && refused.to_string().contains(NEWER_AGENT_HINT),
+        "{refused}"
+    );
     for other in [&b"redb\x1a\x0a\xa9\x0d\x0a"[..], b"", b"blixard snapshot\n"] {
         assert!(matches!(read(other), Err(BackupError::Foreign)));
     }

@@ -12,11 +12,11 @@ use std::{fs, io};
 
 use blixard_cluster::store::{Beside, ChunkError, Incoming, Store, StoreError, rows_of};
 use blixard_cluster::wal::{Log, Replay};
-use blixard_core::NEWER;
+use blixard_core::NEWER_AGENT_HINT;
 use blixard_core::driver::{
     Checkpoint, CommitOnDisk, Content, Driver, Membership, Position, Recovered, Settings, Write,
 };
-use blixard_core::state::{Change, Table};
+use blixard_core::state::{RowChange, Table};
 use blixard_core::types::RaftId;
 use raft::eraftpb::HardState;
 use redb::TableDefinition;
@@ -89,15 +89,15 @@ fn committed(index: u64) -> CommitOnDisk {
 }
 
 fn at(index: u64) -> Checkpoint {
-    Checkpoint { position: Position { index, term: 1 }, membership: Membership::founded_by(RaftId(1)) }
+    Checkpoint { position: Position { index, term: 1 }, membership: Membership::bootstrapped_by(RaftId(1)) }
 }
 
-fn many_rows() -> Vec<Change> {
+fn many_rows() -> Vec<RowChange> {
     (0..200_u8).map(|key| put(Table::ALL[usize::from(key) % Table::ALL.len()], key, 100)).collect()
 }
 
-fn put(table: Table, key: u8, size: usize) -> Change {
-    Change { table, key: vec![key], value: Some(vec![key; size].into()) }
+fn put(table: Table, key: u8, size: usize) -> RowChange {
+    RowChange { table, key: vec![key], value: Some(vec![key; size].into()) }
 }
 
 fn row(table: Table, key: u8) -> (Table, Vec<u8>, Vec<u8>) {
@@ -122,7 +122,7 @@ fn rows_checkpoint_and_identity_round_trip() {
     store.set_identity(b"alpha").unwrap();
     let changes = [put(Table::Vms, 1, 3), put(Table::Nodes, 2, 3), put(Table::Vms, 3, 3), put(Table::Vms, 1, 3)];
     store.commit(&changes, &at(7), committed(7)).unwrap();
-    let removal = Change { table: Table::Vms, key: vec![3], value: None };
+    let removal = RowChange { table: Table::Vms, key: vec![3], value: None };
     store.commit(&[removal], &at(8), committed(8)).unwrap();
     let expected = Loaded {
         rows: Rows([row(Table::Nodes, 2), row(Table::Vms, 1)].into()),
@@ -219,7 +219,7 @@ fn a_reader_is_isolated_from_later_commits() {
     let mut incoming = Incoming::begin(Beside::path_of(&to.path()), reader.checkpoint().clone()).unwrap();
     while !incoming.put(&reader.chunk(&incoming.resume(), 500).unwrap().0).unwrap() {
         let index = source.checkpoint().position.index + 1;
-        let changes: Vec<_> = many_rows().into_iter().map(|change| Change { value: None, ..change }).collect();
+        let changes: Vec<_> = many_rows().into_iter().map(|change| RowChange { value: None, ..change }).collect();
         source.commit(&changes, &at(index), committed(index)).unwrap();
     }
     store.install(incoming).unwrap();
@@ -233,7 +233,7 @@ fn a_reader_is_isolated_from_later_commits() {
 fn the_row_hash_is_stable_across_releases() {
     let place = Place::new();
     let mut store = place.create();
-    let rows: Vec<Change> = (0..250).map(|key| put(Table::Vms, key, 4_000)).collect();
+    let rows: Vec<RowChange> = (0..250).map(|key| put(Table::Vms, key, 4_000)).collect();
     store.commit(&rows, &at(7), committed(7)).unwrap();
     let hash = store.reader().unwrap().unwrap().hash().unwrap();
     assert_eq!(hash.to_string(), "211ea7aa6129618a875568453123b51afa5a44f42d2ba20a43262e8db838074f");
@@ -253,7 +253,7 @@ fn an_incomplete_or_undecodable_snapshot_is_rejected() {
     assert!(matches!(incoming.put(b"\xff\xff"), Err(ChunkError::Unreadable)));
     let unknown_table = postcard::to_stdvec(&(vec![(99_u8, vec![1_u8], vec![1_u8])], None::<u64>)).unwrap();
     let newer = incoming.put(&unknown_table).unwrap_err();
-    assert!(matches!(newer, ChunkError::Unreadable) && newer.to_string().contains(NEWER), "{newer}");
+    assert!(matches!(newer, ChunkError::Unreadable) && newer.to_string().contains(NEWER_AGENT_HINT), "{newer}");
 }
 
 #[test]
@@ -342,16 +342,16 @@ fn a_directory_that_cannot_be_written_is_an_error_that_names_the_store() {
 const ALONE: RaftId = RaftId(1);
 
 /// Applies everything that the driver commits, one row per command, and returns the rows.
-fn turns(driver: &mut Driver, log: &mut Log) -> Vec<Change> {
+fn turns(driver: &mut Driver, log: &mut Log) -> Vec<RowChange> {
     let mut rows = Vec::new();
-    while let Some(turn) = driver.turn() {
+    while let Some(turn) = driver.next_batch() {
         if let Some(durable) = Write::write_all(turn.write.into_iter().collect(), log).unwrap() {
             assert!(driver.persisted(durable).is_empty(), "there is nobody to send to");
         }
         for entry in turn.committed {
             driver.applied(entry.position.index);
             if let Content::Command(key) = entry.content {
-                rows.push(Change { table: Table::Tasks, key, value: Some([].into()) });
+                rows.push(RowChange { table: Table::Tasks, key, value: Some([].into()) });
             }
         }
     }
@@ -369,9 +369,10 @@ fn a_repeatedly_killed_server_keeps_all_acknowledged_entries() {
         let mut store = Store::open(&path).unwrap().unwrap();
         let Loaded { checkpoint, rows, .. } = store.load().unwrap();
         let applied = checkpoint.position.index;
-        let recovered = Recovered { base, entries, hard_state, membership: Membership::founded_by(ALONE), applied };
-        let mut driver = Driver::new(Settings { keep_bytes: 0, ..Settings::new(ALONE, boot) }, recovered).unwrap();
-        driver.campaign_if_alone();
+        let recovered =
+            Recovered { base, entries, hard_state, membership: Membership::bootstrapped_by(ALONE), applied };
+        let mut driver = Driver::new(Settings { cache_bytes: 0, ..Settings::new(ALONE, boot) }, recovered).unwrap();
+        driver.campaign_if_sole_voter();
         let mut changes = turns(&mut driver, &mut log);
         let replayed = changes.iter().map(|change| &change.key);
         let held: Vec<_> = rows.0.iter().map(|(_, key, _)| key).chain(replayed).cloned().collect();

@@ -5,9 +5,9 @@ use std::fs;
 
 use blixard_cluster::store::{Beside, Incoming, Store, StoreError};
 use blixard_cluster::wal::{Log, Replay};
-use blixard_core::NEWER;
+use blixard_core::NEWER_AGENT_HINT;
 use blixard_core::driver::{Checkpoint, Driver, LogStore as _, Membership, Position, Recovered, Settings};
-use blixard_core::state::{Change, Table};
+use blixard_core::state::{RowChange, Table};
 use blixard_core::types::RaftId;
 use blixard_testkit::faulty_disk::{Fault, Power};
 use blixard_testkit::random::Random;
@@ -123,10 +123,10 @@ fn a_snapshot_from_a_newer_agent_is_reported_as_newer_not_corrupt() {
     let version = "blixard snapshot\n".len();
     other_format[version] += 1;
     let told = refusal(&other_format);
-    assert!(told.contains("format 2") && told.contains(NEWER), "{told}");
+    assert!(told.contains("format 2") && told.contains(NEWER_AGENT_HINT), "{told}");
     let unknown_table = postcard::to_stdvec(&(vec![(99_u8, vec![1_u8], vec![1_u8])], Some(1_u64))).unwrap();
     let told = refusal(&[whole, record(&unknown_table)].concat());
-    assert!(told.contains(NEWER), "{told}");
+    assert!(told.contains(NEWER_AGENT_HINT), "{told}");
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn hard_state(commit: u64) -> HardState {
 }
 
 /// Returns the changes applied after the snapshot.
-fn applied_since() -> Vec<Change> {
+fn applied_since() -> Vec<RowChange> {
     vec![put(Table::Held, 254, 3)]
 }
 

@@ -8,7 +8,7 @@ use blixard_cluster::wal::Log;
 use blixard_core::command::{Command, Entry, NewNode, Reply};
 use blixard_core::driver::{Checkpoint, Content, Driver, Membership, Position, Recovered, Settings, Write};
 use blixard_core::manifest::VmSpec;
-use blixard_core::state::{Change, Loading, State, Table};
+use blixard_core::state::{RowChange, State, StateLoader, Table};
 use blixard_core::types::{ClusterId, Hash, Hypervisor, Level, RaftId, Term, Timestamp};
 use blixard_testkit::faulty_disk::Power;
 use blixard_testkit::random::Random;
@@ -36,7 +36,7 @@ pub struct Server {
     store: Store<Place>,
     pub state: State,
     applied: Position,
-    pending: Vec<Change>,
+    pending: Vec<RowChange>,
     checkpointed: u64,
 }
 
@@ -62,7 +62,7 @@ impl Machine {
     pub fn start(&self) -> Result<Server, String> {
         let (mut log, mut replay) = Log::open_on(self.power.clone(), SEGMENT).map_err(told)?;
         let store = Store::open_in(self.place.clone()).map_err(told)?.expect("it was created");
-        let loaded = store.load::<Loading>().map_err(told)?;
+        let loaded = store.load::<StateLoader>().map_err(told)?;
         if loaded.installed {
             log.catch_up(&mut replay, loaded.checkpoint.position).map_err(told)?;
         }
@@ -72,10 +72,10 @@ impl Machine {
             base: replay.base,
             entries: replay.entries,
             hard_state: replay.hard_state,
-            membership: if founded { Membership::founded_by(SERVER) } else { loaded.checkpoint.membership },
+            membership: if founded { Membership::bootstrapped_by(SERVER) } else { loaded.checkpoint.membership },
             applied: applied.index,
         };
-        let settings = Settings { keep_bytes: 500, keep_for_laggards_bytes: 500, ..Settings::new(SERVER, 7) };
+        let settings = Settings { cache_bytes: 500, max_cache_bytes: 500, ..Settings::new(SERVER, 7) };
         let mut server = Server {
             driver: Driver::new(settings, recovered).map_err(told)?,
             log,
@@ -85,7 +85,7 @@ impl Machine {
             pending: Vec::new(),
             checkpointed: applied.index,
         };
-        server.driver.campaign_if_alone();
+        server.driver.campaign_if_sole_voter();
         server.turns()?;
         Ok(server)
     }
@@ -95,7 +95,7 @@ impl Server {
     fn turns(&mut self) -> Result<(), String> {
         loop {
             let mut writes = Vec::new();
-            while let Some(turn) = self.driver.turn() {
+            while let Some(turn) = self.driver.next_batch() {
                 writes.extend(turn.write);
                 for entry in turn.committed {
                     if let Content::Command(bytes) = &entry.content {
@@ -156,7 +156,7 @@ fn told(error: impl std::error::Error + 'static) -> String {
 /// Returns the command with this number. Command 0 bootstraps the cluster.
 fn command(number: u64) -> Entry {
     let command = match number {
-        0 => Command::Found {
+        0 => Command::Bootstrap {
             cluster: ClusterId::from_bytes([7; 16]),
             ca_certificate: vec![1],
             sealed_ca_key: vec![2],
@@ -191,13 +191,13 @@ fn command(number: u64) -> Entry {
 }
 
 /// Returns a state's rows without the event values, whose log indexes depend on the number of elections.
-pub fn rows(state: &State) -> Vec<Change> {
-    let row = |row: Change| if row.table == Table::Events { Change { value: None, ..row } } else { row };
+pub fn rows(state: &State) -> Vec<RowChange> {
+    let row = |row: RowChange| if row.table == Table::Events { RowChange { value: None, ..row } } else { row };
     state.all_rows().into_iter().map(row).collect()
 }
 
 /// Rows of the state after each command.
-pub static STATES: LazyLock<Vec<Vec<Change>>> = LazyLock::new(|| {
+pub static STATES: LazyLock<Vec<Vec<RowChange>>> = LazyLock::new(|| {
     let mut state = State::default();
     let after = |number| {
         state.apply(number + 1, Term(1), &command(number));

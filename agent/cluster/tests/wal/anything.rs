@@ -158,7 +158,7 @@ fn arbitrary_contents_with_valid_checksums_never_panic() {
             let Replay { base, entries, hard_state } = replay;
             let membership = Membership { voters: [1, 2].map(RaftId).into(), ..Membership::default() };
             let recovered = Recovered { applied: base.index, base, entries, hard_state, membership };
-            Some(Driver::new(Settings::new(RaftId(1), 0), recovered).ok().map(|mut driver| drop(driver.turn())))
+            Some(Driver::new(Settings::new(RaftId(1), 0), recovered).ok().map(|mut driver| drop(driver.next_batch())))
         }));
         let opened = tried.unwrap_or_else(|cause| {
             eprintln!("it was case {case}");

@@ -26,7 +26,7 @@ pub struct NewNode {
 
 /// The capacity and capabilities that a node offers to instances: those of the machine, minus the host's reserve.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Worker {
+pub struct NodeInfo {
     pub resources: Resources,
     /// The Nix system type, such as `x86_64-linux`.
     pub system: String,
@@ -40,7 +40,7 @@ pub struct Worker {
     pub fence: Level,
     /// The VM needs that the node can satisfy: its bridges, network interfaces and files.
     #[serde(default, with = "format::grown_since_5")]
-    pub has: BTreeSet<Need>,
+    pub capabilities: BTreeSet<Need>,
     /// Errors of the node's user and metrics ports, one status line each.
     #[serde(default, with = "format::since_6")]
     pub port_faults: Vec<String>,
@@ -52,7 +52,7 @@ pub struct Worker {
     pub addresses: BTreeSet<IpAddr>,
 }
 
-impl Worker {
+impl NodeInfo {
     /// Creates a description with these resources, this system type, and defaults for all other fields.
     pub fn new(resources: Resources, system: &str) -> Self {
         Self {
@@ -63,7 +63,7 @@ impl Worker {
             labels: Labels::new(),
             no_fence: None,
             fence: Level::default(),
-            has: BTreeSet::new(),
+            capabilities: BTreeSet::new(),
             port_faults: Vec::new(),
             max_vcpus: None,
             addresses: BTreeSet::new(),

@@ -30,7 +30,7 @@ pub enum Reply {
 
 /// The reply to a command, with the index of its log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Answer {
+pub struct CommandResponse {
     pub index: u64,
     pub reply: Reply,
 }

@@ -7,7 +7,7 @@ use crate::types::{Exit, Generation, InstanceId, TaskId, Timestamp};
 
 /// A directory on a node that contains volumes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Directory {
+pub struct VolumeDirectory {
     /// The instance's name, or a longer name if the volumes were set aside.
     pub name: String,
     /// The generation that created the volumes; 0 for volumes that predate this record.
@@ -15,7 +15,7 @@ pub struct Directory {
     /// The node's clock when it found the volumes without a record. Shows which of two copies is newer.
     pub written: Timestamp,
     /// An operator has abandoned the volumes, so the node sets them aside. Set by the cluster, not by the node.
-    pub given_up: bool,
+    pub abandoned: bool,
     /// The node's clock at the last backup; 0 before the first one.
     #[serde(default, with = "format::since_5")]
     pub backed_up: Timestamp,

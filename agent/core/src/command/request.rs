@@ -12,12 +12,12 @@ pub struct Request {
     /// The client's sequence number for this request.
     pub sequence: u64,
     /// The client no longer waits for responses to requests below this sequence number.
-    pub answered: u64,
+    pub acknowledged: u64,
     /// The last log index at which the request may be applied.
     pub until: u64,
     /// The user action to audit; `None` if a host sends the request on its own.
     #[serde(default, with = "format::since_6")]
-    pub deed: Option<Box<Deed>>,
+    pub action: Option<Box<AuditAction>>,
     /// The trace that the resulting unit changes belong to.
     #[serde(default, with = "format::since_6")]
     pub trace: Option<TraceParent>,
@@ -26,23 +26,23 @@ pub struct Request {
 impl Request {
     /// Creates a request without an audit action or a trace.
     pub const fn new(client: ClientId, sequence: u64, answered: u64, until: u64) -> Self {
-        Self { client, sequence, answered, until, deed: None, trace: None }
+        Self { client, sequence, acknowledged: answered, until, action: None, trace: None }
     }
 }
 
 /// A user action, as recorded in events. The receiving host writes the text, because text from `apply` is frozen.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Deed {
+pub struct AuditAction {
     /// A user name or a host account, such as `root@alpha`.
-    pub person: String,
+    pub user: String,
     /// The action, such as `drain alpha`.
-    pub words: String,
+    pub description: String,
     pub instance: Option<InstanceId>,
     pub vm: Option<VmName>,
     pub node: Option<NodeName>,
 }
 
-impl Deed {
+impl AuditAction {
     /// The feature level from which a request may have an audit action or a trace.
     pub const SINCE: Level = Level(6);
 }

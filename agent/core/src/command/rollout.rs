@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RolloutStep {
     /// The replica switches to the rollout's target declaration.
-    Turn(u16),
+    Update(u16),
     /// The replica has become ready.
     Ready(u16),
     /// The replica has failed to become ready.

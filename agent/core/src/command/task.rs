@@ -11,20 +11,20 @@ pub struct TaskSpec {
     pub command: Vec<String>,
     pub request: Resources,
     #[serde(default, with = "format::since_4")]
-    pub terms: TaskTerms,
+    pub terms: TaskOptions,
 }
 
 impl TaskSpec {
     /// Creates a task specification with default options.
     #[must_use]
     pub fn new(command: Vec<String>, request: Resources) -> Self {
-        Self { command, request, terms: TaskTerms::default() }
+        Self { command, request, terms: TaskOptions::default() }
     }
 }
 
 /// The options of a task. Each has a default.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct TaskTerms {
+pub struct TaskOptions {
     pub name: Option<TaskName>,
     /// The labels that the host must have.
     pub requires: Labels,
@@ -35,12 +35,12 @@ pub struct TaskTerms {
     /// The number of failed attempts.
     pub failed: u32,
     /// The scheduled run, if a schedule submitted the task.
-    pub due: Option<Due>,
+    pub due: Option<ScheduledRun>,
 }
 
 /// One run of a schedule. Every host may submit the task that is due, and only one submission takes effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Due {
+pub struct ScheduledRun {
     pub at: Timestamp,
     /// The last run that the submitting host knew of. The submission is stale if there has been another run since.
     pub last: Timestamp,

@@ -18,7 +18,7 @@ use crate::types::RaftId;
 const ENTRY_OVERHEAD: u64 = size_of::<Entry>() as u64;
 
 /// The log as raft's `Storage`. May be ahead of the disk.
-pub(super) struct Mirror {
+pub(super) struct EntryCache {
     /// The position of the entry before the first cached entry.
     base: Position,
     entries: VecDeque<Entry>,
@@ -32,7 +32,7 @@ pub(super) struct Mirror {
     initial: RaftState,
 }
 
-impl Mirror {
+impl EntryCache {
     pub(super) fn new(recovered: Recovered) -> Self {
         let initial = RaftState::new(recovered.hard_state, recovered.membership.to_raft());
         let entries = VecDeque::from(recovered.entries);
@@ -103,7 +103,7 @@ fn size_of_entry(entry: &Entry) -> u64 {
     (entry.data.len() + entry.context.len()) as u64 + ENTRY_OVERHEAD
 }
 
-impl Storage for Mirror {
+impl Storage for EntryCache {
     fn initial_state(&self) -> Result<RaftState> {
         Ok(self.initial.clone())
     }
@@ -153,13 +153,13 @@ impl Storage for Mirror {
     /// Returns the metadata of the store's last checkpoint. The rows are transferred separately.
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot> {
         // Raft on the follower refuses a snapshot whose membership does not include that follower.
-        let knows = |members: &Checkpoint| {
+        let is_member = |members: &Checkpoint| {
             let membership = &members.membership;
             membership.voters.contains(&RaftId(to)) || membership.learners.contains(&RaftId(to))
         };
         let fits = |checkpoint: &&Checkpoint| {
             let index = checkpoint.position.index;
-            index >= request_index && index >= self.base.index && index > 0 && knows(checkpoint)
+            index >= request_index && index >= self.base.index && index > 0 && is_member(checkpoint)
         };
         let Some(Checkpoint { position, membership }) = self.checkpoint.as_ref().filter(fits) else {
             self.wants_checkpoint.set(true);
@@ -182,92 +182,92 @@ mod tests {
         Entry { index, term, data: vec![0; 100], ..Entry::default() }
     }
 
-    fn mirror() -> Mirror {
-        let mut mirror = Mirror::new(Recovered {
+    fn sample_cache() -> EntryCache {
+        let mut cache = EntryCache::new(Recovered {
             base: Position { index: 4, term: 2 },
             entries: vec![entry(5, 2), entry(6, 3)],
             hard_state: HardState::default(),
             membership: Membership::default(),
             applied: 4,
         });
-        mirror.append(vec![entry(7, 3), entry(8, 3)]);
-        mirror
+        cache.append(vec![entry(7, 3), entry(8, 3)]);
+        cache
     }
 
     fn checkpoint(index: u64) -> Checkpoint {
-        Checkpoint { position: Position { index, term: 3 }, membership: Membership::founded_by(RaftId(1)) }
+        Checkpoint { position: Position { index, term: 3 }, membership: Membership::bootstrapped_by(RaftId(1)) }
     }
 
-    fn read(mirror: &Mirror, low: u64, high: u64, max: u64) -> Result<Vec<u64>> {
-        let entries = mirror.entries(low, high, max, GetEntriesContext::empty(false))?;
+    fn read(cache: &EntryCache, low: u64, high: u64, max: u64) -> Result<Vec<u64>> {
+        let entries = cache.entries(low, high, max, GetEntriesContext::empty(false))?;
         Ok(entries.iter().map(|entry| entry.index).collect())
     }
 
     #[test]
     fn read_returns_at_least_one_entry_and_respects_max_size() {
-        assert_eq!(read(&mirror(), 5, 9, u64::MAX).unwrap(), [5, 6, 7, 8]);
-        assert_eq!(read(&mirror(), 6, 9, 0).unwrap(), [6]);
-        assert_eq!(read(&mirror(), 5, 9, 250).unwrap(), [5, 6]);
+        assert_eq!(read(&sample_cache(), 5, 9, u64::MAX).unwrap(), [5, 6, 7, 8]);
+        assert_eq!(read(&sample_cache(), 6, 9, 0).unwrap(), [6]);
+        assert_eq!(read(&sample_cache(), 5, 9, 250).unwrap(), [5, 6]);
     }
 
     #[test]
     fn compacted_and_unavailable_entries_are_distinct_errors() {
-        assert_eq!(read(&mirror(), 4, 6, 0), Err(Error::Store(StorageError::Compacted)));
-        assert_eq!(read(&mirror(), 5, 10, 0), Err(Error::Store(StorageError::Unavailable)));
-        assert_eq!(mirror().term(3), Err(Error::Store(StorageError::Compacted)));
-        assert_eq!(mirror().term(4), Ok(2));
-        assert_eq!(mirror().term(9), Err(Error::Store(StorageError::Unavailable)));
+        assert_eq!(read(&sample_cache(), 4, 6, 0), Err(Error::Store(StorageError::Compacted)));
+        assert_eq!(read(&sample_cache(), 5, 10, 0), Err(Error::Store(StorageError::Unavailable)));
+        assert_eq!(sample_cache().term(3), Err(Error::Store(StorageError::Compacted)));
+        assert_eq!(sample_cache().term(4), Ok(2));
+        assert_eq!(sample_cache().term(9), Err(Error::Store(StorageError::Unavailable)));
     }
 
     #[test]
     fn overlapping_append_truncates_later_entries() {
-        let mut mirror = mirror();
-        let bytes = mirror.bytes();
-        mirror.append(vec![entry(6, 4)]);
-        assert_eq!((mirror.last_index(), mirror.term(6)), (Ok(6), Ok(4)));
-        assert_eq!(mirror.bytes(), bytes / 2);
+        let mut cache = sample_cache();
+        let bytes = cache.bytes();
+        cache.append(vec![entry(6, 4)]);
+        assert_eq!((cache.last_index(), cache.term(6)), (Ok(6), Ok(4)));
+        assert_eq!(cache.bytes(), bytes / 2);
     }
 
     #[test]
     fn compaction_respects_size_and_index_limits() {
-        let mut mirror = mirror();
-        mirror.compact(mirror.bytes(), 8);
-        assert_eq!(mirror.first_index(), Ok(5), "it is small enough");
-        mirror.compact(0, 6);
-        assert_eq!((mirror.first_index(), mirror.term(6)), (Ok(7), Ok(3)), "the seventh is behind the limit");
-        mirror.compact(0, 8);
-        assert_eq!((mirror.first_index(), mirror.last_index(), mirror.term(8)), (Ok(9), Ok(8), Ok(3)));
+        let mut cache = sample_cache();
+        cache.compact(cache.bytes(), 8);
+        assert_eq!(cache.first_index(), Ok(5), "it is small enough");
+        cache.compact(0, 6);
+        assert_eq!((cache.first_index(), cache.term(6)), (Ok(7), Ok(3)), "the seventh is behind the limit");
+        cache.compact(0, 8);
+        assert_eq!((cache.first_index(), cache.last_index(), cache.term(8)), (Ok(9), Ok(8), Ok(3)));
     }
 
     #[test]
     fn checkpoint_before_the_cached_log_is_not_offered_as_snapshot() {
-        let mut mirror = mirror();
-        mirror.checkpointed(checkpoint(6));
-        mirror.compact(0, 6);
-        assert!(mirror.snapshot(0, 1).is_ok(), "the log goes on right behind it");
-        mirror.compact(0, 7);
-        assert!(mirror.snapshot(0, 1).is_err() && mirror.wants_checkpoint(), "the seventh would be lacking");
+        let mut cache = sample_cache();
+        cache.checkpointed(checkpoint(6));
+        cache.compact(0, 6);
+        assert!(cache.snapshot(0, 1).is_ok(), "the log goes on right behind it");
+        cache.compact(0, 7);
+        assert!(cache.snapshot(0, 1).is_err() && cache.wants_checkpoint(), "the seventh would be lacking");
     }
 
     #[test]
     fn compaction_releases_capacity() {
-        let mut mirror = mirror();
-        mirror.append((9..10_000).map(|index| entry(index, 3)).collect());
-        mirror.compact(1_000, u64::MAX);
-        assert!(mirror.entries.len() > 1 && mirror.entries.capacity() < 100, "{}", mirror.entries.capacity());
+        let mut cache = sample_cache();
+        cache.append((9..10_000).map(|index| entry(index, 3)).collect());
+        cache.compact(1_000, u64::MAX);
+        assert!(cache.entries.len() > 1 && cache.entries.capacity() < 100, "{}", cache.entries.capacity());
     }
 
     #[test]
     fn snapshot_is_offered_only_to_its_members() {
-        let mut mirror = mirror();
-        assert!(mirror.snapshot(0, 1).is_err() && mirror.wants_checkpoint());
-        mirror.checkpointed(checkpoint(7));
-        assert!(!mirror.wants_checkpoint());
-        let snapshot = mirror.snapshot(0, 1).unwrap().metadata.unwrap();
+        let mut cache = sample_cache();
+        assert!(cache.snapshot(0, 1).is_err() && cache.wants_checkpoint());
+        cache.checkpointed(checkpoint(7));
+        assert!(!cache.wants_checkpoint());
+        let snapshot = cache.snapshot(0, 1).unwrap().metadata.unwrap();
         assert_eq!((snapshot.index, snapshot.term, snapshot.conf_state.unwrap().voters), (7, 3, vec![1]));
-        assert!(!mirror.wants_checkpoint());
+        assert!(!cache.wants_checkpoint());
         for (request, to) in [(0, 2), (8, 1)] {
-            assert!(mirror.snapshot(request, to).is_err() && mirror.wants_checkpoint());
+            assert!(cache.snapshot(request, to).is_err() && cache.wants_checkpoint());
         }
     }
 }

@@ -13,7 +13,7 @@
 use raft::eraftpb::{HardState, Message, MessageType};
 
 use super::Position;
-use crate::ANEW;
+use crate::REPLACE_NODE_HINT;
 
 /// This server's log lacks entries that it has acknowledged. It has lost its votes too, and must not vote.
 ///
@@ -23,7 +23,7 @@ use crate::ANEW;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this server has acknowledged its log up to {acknowledged} to server {leader}, and the log here ends at {last}: \
-     its disk was replaced, or put back to an earlier time, and the promises to the other servers are lost; {anew}", anew = ANEW
+     its disk was replaced, or put back to an earlier time, and the promises to the other servers are lost; {anew}", anew = REPLACE_NODE_HINT
 )]
 pub struct LostLog {
     pub leader: u64,
@@ -44,9 +44,9 @@ impl Acknowledged {
     }
 
     /// Records the acknowledgements in outgoing messages.
-    pub fn note(&mut self, messages: &[Message]) {
-        let is_one = |message: &&Message| message.msg_type() == MessageType::MsgAppendResponse && !message.reject;
-        for Message { term, index, .. } in messages.iter().filter(is_one) {
+    pub fn record(&mut self, messages: &[Message]) {
+        let is_ack = |message: &&Message| message.msg_type() == MessageType::MsgAppendResponse && !message.reject;
+        for Message { term, index, .. } in messages.iter().filter(is_ack) {
             let before = if *term == self.since.term { self.since.index } else { 0 };
             self.since = Position { term: *term, index: before.max(*index) };
         }

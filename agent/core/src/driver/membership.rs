@@ -19,7 +19,7 @@ pub struct Membership {
 
 impl Membership {
     /// Returns the membership at bootstrap. Every uninitialised server starts from it and learns changes from the log.
-    pub fn founded_by(founder: RaftId) -> Self {
+    pub fn bootstrapped_by(founder: RaftId) -> Self {
         Self { voters: BTreeSet::from([founder]), learners: BTreeSet::new() }
     }
 
@@ -80,7 +80,7 @@ pub struct UnreadableEntry {
 }
 
 /// Returns the membership change in `entry` and its context, or `None` for a normal entry.
-pub(super) fn of_entry(entry: &Entry) -> Result<Option<(MembershipChange, Vec<u8>)>, UnreadableEntry> {
+pub(super) fn decode_change(entry: &Entry) -> Result<Option<(MembershipChange, Vec<u8>)>, UnreadableEntry> {
     let unreadable = UnreadableEntry { index: entry.index };
     match EntryType::from_i32(entry.entry_type) {
         Some(EntryType::EntryNormal) => Ok(None),
@@ -113,7 +113,7 @@ mod tests {
                 data: change.to_raft(b"why".to_vec()).encode_to_vec(),
                 ..Entry::default()
             };
-            assert_eq!(of_entry(&entry), Ok(Some((change, b"why".to_vec()))));
+            assert_eq!(decode_change(&entry), Ok(Some((change, b"why".to_vec()))));
         }
     }
 
@@ -121,9 +121,9 @@ mod tests {
     fn an_entry_of_an_unknown_kind_is_unreadable() {
         for entry_type in [EntryType::EntryConfChangeV2.into(), 3, -1] {
             let entry = Entry { entry_type, index: 4, ..Entry::default() };
-            assert_eq!(of_entry(&entry), Err(UnreadableEntry { index: 4 }));
+            assert_eq!(decode_change(&entry), Err(UnreadableEntry { index: 4 }));
         }
         let empty = Entry { entry_type: EntryType::EntryConfChange.into(), ..Entry::default() };
-        assert!(of_entry(&empty).is_err(), "it names no server");
+        assert!(decode_change(&empty).is_err(), "it names no server");
     }
 }

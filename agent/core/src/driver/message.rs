@@ -14,13 +14,13 @@ use super::membership::{self, UnreadableEntry};
 /// Maximum accepted term or index. A higher value can only be an attempt to cause an overflow.
 pub(super) const MAX_NUMBER: u64 = u64::MAX / 2;
 /// Maximum increase of the term in one message: one election per millisecond for a year.
-const MAX_TERM_LEAP: u64 = 1 << 35;
+const MAX_TERM_INCREASE: u64 = 1 << 35;
 /// Maximum number of entries in a message: more than the largest message can hold with entries of minimal size.
 const MAX_ENTRIES: usize = 131_072;
 /// Maximum number of servers in a snapshot's membership.
 const MAX_SERVERS: usize = 4096;
 /// Maximum context length. Raft's own contexts and read contexts are at most a few tens of bytes.
-const MAX_CONTEXT: usize = 1024;
+const MAX_CONTEXT_BYTES: usize = 1024;
 
 /// Why a message from another server was dropped.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +30,7 @@ pub enum RefusedMessage {
     #[error("dropped a {kind:?} from server {from}: {reason}")]
     Malformed { from: u64, kind: MessageType, reason: &'static str },
     #[error("dropped a {kind:?} from server {from}: {reason}")]
-    Unfit { from: u64, kind: MessageType, reason: &'static str },
+    Inconsistent { from: u64, kind: MessageType, reason: &'static str },
     #[error(transparent)]
     LostLog(#[from] LostLog),
     #[error("dropped a message from server {from}: it carries an entry that this agent cannot read")]
@@ -50,11 +50,11 @@ pub enum RefusedMessage {
 impl RefusedMessage {
     /// Returns whether the message may be a stale one from a correct server, sent before this server restarted, lost
     /// leadership, received more entries or followed another leader. The sender retries or has given up.
-    pub fn may_be_late(&self) -> bool {
+    pub fn may_be_stale(&self) -> bool {
         use MessageType as T;
         match self {
             Self::Step { .. } => true,
-            Self::Unfit { kind, .. } => matches!(
+            Self::Inconsistent { kind, .. } => matches!(
                 kind,
                 T::MsgAppendResponse
                     | T::MsgReadIndex
@@ -69,32 +69,32 @@ impl RefusedMessage {
 }
 
 /// The result of a check. The error is the reason for refusing the message.
-type Verdict = Result<(), &'static str>;
+type CheckResult = Result<(), &'static str>;
 
 /// Checks that raft can safely process the message.
-pub(super) fn admit<S: Storage>(message: &Message, raft: &Raft<S>) -> Result<(), RefusedMessage> {
+pub(super) fn validate<S: Storage>(message: &Message, raft: &Raft<S>) -> Result<(), RefusedMessage> {
     let (from, kind) = (message.from, kind(message)?);
-    shape(kind, message).map_err(|reason| RefusedMessage::Malformed { from, kind, reason })?;
+    check_format(kind, message).map_err(|reason| RefusedMessage::Malformed { from, kind, reason })?;
     let fetched = check(kind != MessageType::MsgSnapshot, "its snapshot was not fetched");
-    let fits = fetched.and_then(|()| fit(kind, message, raft));
-    fits.map_err(|reason| RefusedMessage::Unfit { from, kind, reason })?;
+    let fits = fetched.and_then(|()| check_consistency(kind, message, raft));
+    fits.map_err(|reason| RefusedMessage::Inconsistent { from, kind, reason })?;
     for entry in &message.entries {
-        membership::of_entry(entry).map_err(|source| RefusedMessage::Entry { from, source })?;
+        membership::decode_change(entry).map_err(|source| RefusedMessage::Entry { from, source })?;
     }
     Ok(())
 }
 
 /// Checks that raft can safely process a snapshot announcement.
-pub(super) fn admit_snapshot<S: Storage>(message: &Message, raft: &Raft<S>) -> Result<(), RefusedMessage> {
+pub(super) fn validate_snapshot<S: Storage>(message: &Message, raft: &Raft<S>) -> Result<(), RefusedMessage> {
     let (from, kind) = (message.from, kind(message)?);
     let announces = check(kind == MessageType::MsgSnapshot, "it announces no snapshot");
-    let shaped = announces.and_then(|()| shape(kind, message));
+    let shaped = announces.and_then(|()| check_format(kind, message));
     shaped.map_err(|reason| RefusedMessage::Malformed { from, kind, reason })?;
-    fit(kind, message, raft).map_err(|reason| RefusedMessage::Unfit { from, kind, reason })
+    check_consistency(kind, message, raft).map_err(|reason| RefusedMessage::Inconsistent { from, kind, reason })
 }
 
-fn check(holds: bool, reason: &'static str) -> Verdict {
-    if holds { Ok(()) } else { Err(reason) }
+fn check(condition: bool, reason: &'static str) -> CheckResult {
+    if condition { Ok(()) } else { Err(reason) }
 }
 
 /// Returns the message's type, if it is a type that servers send to each other.
@@ -117,11 +117,11 @@ fn kind(message: &Message) -> Result<MessageType, RefusedMessage> {
 }
 
 /// Checks that raft can produce such a message, regardless of the receiver.
-fn shape(kind: MessageType, message: &Message) -> Verdict {
+fn check_format(kind: MessageType, message: &Message) -> CheckResult {
     let Message { term, log_term, index, commit, commit_term, reject_hint, .. } = *message;
     let numbers = [term, log_term, index, commit, commit_term, reject_hint];
     check(numbers.iter().all(|number| *number <= MAX_NUMBER), "a term or an index is impossibly high")?;
-    check(message.context.len() <= MAX_CONTEXT, "its context is too long")?;
+    check(message.context.len() <= MAX_CONTEXT_BYTES, "its context is too long")?;
     check(message.request_snapshot == INVALID_INDEX, "servers do not ask each other for snapshots by raft")?;
     let announces = message.snapshot.is_some() == (kind == MessageType::MsgSnapshot);
     check(announces, "a snapshot is announced by a message of its own")?;
@@ -129,10 +129,10 @@ fn shape(kind: MessageType, message: &Message) -> Verdict {
     check(term > 0 || kind == MessageType::MsgReadIndex, "it has no term")?;
     check(term == 0 || kind != MessageType::MsgReadIndex, "it has a term")?;
     match kind {
-        MessageType::MsgAppend => shape_of_append(message),
-        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => shape_of_read(message),
+        MessageType::MsgAppend => check_append_format(message),
+        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => check_read_format(message),
         MessageType::MsgSnapshot => {
-            check(message.entries.is_empty(), "it carries entries").and(shape_of_snapshot(message))
+            check(message.entries.is_empty(), "it carries entries").and(check_snapshot_format(message))
         }
         _ => check(message.entries.is_empty(), "it carries entries"),
     }
@@ -140,7 +140,7 @@ fn shape(kind: MessageType, message: &Message) -> Verdict {
 
 /// Checks that an append's entries are contiguous from its index, and that their terms neither decrease nor exceed the
 /// message's term.
-fn shape_of_append(message: &Message) -> Verdict {
+fn check_append_format(message: &Message) -> CheckResult {
     check(message.entries.len() <= MAX_ENTRIES, "it has too many entries")?;
     check(message.log_term <= message.term, "its log term is above its term")?;
     // Raft reports term 0 before the first entry of the log, but also past its end.
@@ -155,14 +155,14 @@ fn shape_of_append(message: &Message) -> Verdict {
 }
 
 /// Checks that a read carries exactly one entry, whose data is the read's context.
-fn shape_of_read(message: &Message) -> Verdict {
+fn check_read_format(message: &Message) -> CheckResult {
     let [read] = message.entries.as_slice() else { return Err("it does not carry one read") };
     check(!read.data.is_empty(), "its read has no context")?;
-    check(read.data.len() <= MAX_CONTEXT, "its read's context is too long")
+    check(read.data.len() <= MAX_CONTEXT_BYTES, "its read's context is too long")
 }
 
 /// Checks a snapshot announcement, which holds the position and membership. The rows are transferred separately.
-fn shape_of_snapshot(message: &Message) -> Verdict {
+fn check_snapshot_format(message: &Message) -> CheckResult {
     let snapshot = message.snapshot.as_ref().ok_or("it has no snapshot")?;
     let metadata = snapshot.metadata.as_ref().ok_or("its snapshot does not say what it is")?;
     check(snapshot.data.is_empty(), "it carries rows")?;
@@ -182,11 +182,11 @@ fn shape_of_snapshot(message: &Message) -> Verdict {
 }
 
 /// Checks that a correct sender could have sent the message to this server in its current state.
-fn fit<S: Storage>(kind: MessageType, message: &Message, raft: &Raft<S>) -> Verdict {
+fn check_consistency<S: Storage>(kind: MessageType, message: &Message, raft: &Raft<S>) -> CheckResult {
     use MessageType as T;
     check(message.to == raft.id, "it is meant for another server")?;
     check(message.from != INVALID_ID && message.from != raft.id, "it says that it comes from this server")?;
-    check(message.term <= raft.term.saturating_add(MAX_TERM_LEAP), "its term is out of all bounds")?;
+    check(message.term <= raft.term.saturating_add(MAX_TERM_INCREASE), "its term is out of all bounds")?;
     let is_old = message.term < raft.term;
     let follows = |leader: u64| message.term == raft.term && raft.leader_id == leader;
     match kind {
@@ -207,7 +207,7 @@ fn fit<S: Storage>(kind: MessageType, message: &Message, raft: &Raft<S>) -> Verd
         T::MsgAppend | T::MsgHeartbeat | T::MsgSnapshot => {
             let may_lead = message.term > raft.term || follows(INVALID_ID) || follows(message.from);
             check(may_lead, "another server leads its term")?;
-            fits_log(kind, message, raft)
+            check_against_log(kind, message, raft)
         }
         T::MsgReadIndexResp => check(follows(message.from), "its sender does not lead"),
         T::MsgTimeoutNow => {
@@ -229,7 +229,7 @@ fn fit<S: Storage>(kind: MessageType, message: &Message, raft: &Raft<S>) -> Verd
 }
 
 /// Checks that a leader's message agrees with the local log. Raft panics otherwise.
-fn fits_log<S: Storage>(kind: MessageType, message: &Message, raft: &Raft<S>) -> Verdict {
+fn check_against_log<S: Storage>(kind: MessageType, message: &Message, raft: &Raft<S>) -> CheckResult {
     let log = &raft.raft_log;
     // Entries before the first cached entry are committed, and only the store knows their terms.
     let known = log.first_index().saturating_sub(1)..=log.committed;
@@ -237,16 +237,16 @@ fn fits_log<S: Storage>(kind: MessageType, message: &Message, raft: &Raft<S>) ->
     match kind {
         MessageType::MsgAppend => {
             let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
-            let mut told = entries.chain([(message.index, message.log_term)]);
-            check(told.all(|(index, term)| agrees(index, term)), "it contradicts what is committed here")
+            let mut positions = entries.chain([(message.index, message.log_term)]);
+            check(positions.all(|(index, term)| agrees(index, term)), "it contradicts what is committed here")
         }
         MessageType::MsgHeartbeat => Ok(()),
         _ => {
             let metadata = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
             let metadata = metadata.expect("its shape was checked");
             let servers = metadata.conf_state.as_ref().expect("its shape was checked");
-            let names_own = servers.voters.contains(&raft.id) || servers.learners.contains(&raft.id);
-            check(names_own, "its snapshot does not know this server")?;
+            let includes_self = servers.voters.contains(&raft.id) || servers.learners.contains(&raft.id);
+            check(includes_self, "its snapshot does not know this server")?;
             check(agrees(metadata.index, metadata.term), "it contradicts what is committed here")
         }
     }

@@ -9,12 +9,12 @@ use super::{Driver, Role};
 
 /// The current tick, and the tick of each peer's last message while this server was the leader.
 #[derive(Default)]
-pub(super) struct Heard {
+pub(super) struct PeerActivity {
     ticks: u64,
     last: BTreeMap<u64, u64>,
 }
 
-impl Heard {
+impl PeerActivity {
     pub fn tick(&mut self) {
         self.ticks += 1;
     }
@@ -22,15 +22,16 @@ impl Heard {
 
 impl Driver {
     /// Records that a message from server `id` was processed.
-    pub(super) fn hear(&mut self, id: u64) {
-        if self.soft().role == Role::Leader && self.raw.raft.prs().get(id).is_some_and(|peer| peer.recent_active) {
-            self.heard.last.insert(id, self.heard.ticks);
+    pub(super) fn record_activity(&mut self, id: u64) {
+        if self.soft_state().role == Role::Leader && self.raw.raft.prs().get(id).is_some_and(|peer| peer.recent_active)
+        {
+            self.peer_activity.last.insert(id, self.peer_activity.ticks);
         }
     }
 
     /// Returns whether server `id` was active within the last election timeout.
-    pub(super) fn hears(&self, id: u64) -> bool {
+    pub(super) fn is_recently_active(&self, id: u64) -> bool {
         let timeout = u64::from(self.settings.election_ticks);
-        self.heard.last.get(&id).is_some_and(|heard| self.heard.ticks - heard <= timeout)
+        self.peer_activity.last.get(&id).is_some_and(|last_seen| self.peer_activity.ticks - last_seen <= timeout)
     }
 }

@@ -35,7 +35,7 @@ pub enum ProposeError {
 
 /// The outcome of a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum ProposalOutcome {
     /// The proposal is the entry that is being applied.
     Applied,
     /// Another leader's entry overwrote the proposal. It did not take effect and never will.
@@ -59,21 +59,21 @@ impl<T> Proposals<T> {
 
     /// Removes the proposals that applying `committed` decides, and returns their outcomes. Call for each index in
     /// order.
-    pub fn settle(&mut self, committed: &Committed) -> Vec<(T, Fate)> {
-        let behind = Position { index: committed.position.index + 1, term: 0 };
-        let rest = self.waiting.split_off(&behind);
-        let settled = std::mem::replace(&mut self.waiting, rest);
-        let fate = |position| match (position == committed.position, &committed.content) {
-            (false, _) => Fate::Superseded,
-            (true, Content::Nothing) => Fate::Emptied,
-            (true, _) => Fate::Applied,
+    pub fn resolve(&mut self, committed: &Committed) -> Vec<(T, ProposalOutcome)> {
+        let next = Position { index: committed.position.index + 1, term: 0 };
+        let rest = self.waiting.split_off(&next);
+        let resolved = std::mem::replace(&mut self.waiting, rest);
+        let outcome = |position| match (position == committed.position, &committed.content) {
+            (false, _) => ProposalOutcome::Superseded,
+            (true, Content::Empty) => ProposalOutcome::Emptied,
+            (true, _) => ProposalOutcome::Applied,
         };
-        settled.into_iter().map(|(position, waiting)| (waiting, fate(position))).collect()
+        resolved.into_iter().map(|(position, waiting)| (waiting, outcome(position))).collect()
     }
 
     /// Removes and returns the waiters for entries up to `index`, which a snapshot has replaced. Their outcome is
     /// unknown.
-    pub fn pass_over(&mut self, index: u64) -> Vec<T> {
+    pub fn abandon_up_to(&mut self, index: u64) -> Vec<T> {
         let rest = self.waiting.split_off(&Position { index: index + 1, term: 0 });
         std::mem::replace(&mut self.waiting, rest).into_values().collect()
     }
@@ -113,9 +113,12 @@ mod tests {
         proposals.track(at(5, 2), "first");
         proposals.track(at(6, 2), "second");
         proposals.track(at(5, 4), "third");
-        assert_eq!(proposals.settle(&command(4, 2)), []);
-        assert_eq!(proposals.settle(&command(5, 4)), [("first", Fate::Superseded), ("third", Fate::Applied)]);
-        assert_eq!(proposals.settle(&command(6, 3)), [("second", Fate::Superseded)]);
+        assert_eq!(proposals.resolve(&command(4, 2)), []);
+        assert_eq!(
+            proposals.resolve(&command(5, 4)),
+            [("first", ProposalOutcome::Superseded), ("third", ProposalOutcome::Applied)]
+        );
+        assert_eq!(proposals.resolve(&command(6, 3)), [("second", ProposalOutcome::Superseded)]);
         assert!(proposals.is_empty());
     }
 
@@ -123,8 +126,8 @@ mod tests {
     fn membership_change_replaced_by_an_empty_entry_has_no_effect() {
         let mut proposals = Proposals::default();
         proposals.track(at(5, 2), ());
-        let emptied = Committed { position: at(5, 2), content: Content::Nothing };
-        assert_eq!(proposals.settle(&emptied), [((), Fate::Emptied)]);
+        let emptied = Committed { position: at(5, 2), content: Content::Empty };
+        assert_eq!(proposals.resolve(&emptied), [((), ProposalOutcome::Emptied)]);
     }
 
     #[test]
@@ -133,7 +136,7 @@ mod tests {
         proposals.track(at(5, 2), 10);
         proposals.track(at(6, 2), 20);
         assert_eq!(proposals.expire(|deadline| *deadline <= 10), [10]);
-        assert_eq!(proposals.settle(&command(5, 2)), []);
+        assert_eq!(proposals.resolve(&command(5, 2)), []);
         assert_eq!(proposals.len(), 1);
     }
 }

@@ -4,14 +4,14 @@ use raft::Ready;
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
 
 use super::membership::{self, Membership, MembershipChange};
-use super::{Checkpoint, Driver, Position, ReadId, Recovered, Soft};
+use super::{Checkpoint, Driver, Position, ReadId, Recovered, SoftState};
 
 /// One batch of work from raft.
 #[derive(Debug, Default)]
 #[must_use = "it is handed out once"]
-pub struct Turn {
+pub struct ReadyBatch {
     /// The role and the leader, if either has changed.
-    pub soft: Option<Soft>,
+    pub soft: Option<SoftState>,
     /// Messages that can be sent immediately, because they depend on no pending write.
     pub send: Vec<Message>,
     /// A snapshot that replaces all applied state. It must be installed before anything else is applied.
@@ -36,7 +36,7 @@ pub struct Write {
     entries: Vec<Entry>,
     hard_state: Option<HardState>,
     /// Messages that depend on this write or an earlier one.
-    after: Vec<Message>,
+    deferred_messages: Vec<Message>,
     /// The commit index in the WAL after this write.
     commit: u64,
 }
@@ -50,7 +50,7 @@ pub struct Durable {
     ready: u64,
     /// The index after which the WAL continues, if it was reset.
     restarted: Option<u64>,
-    after: Vec<Message>,
+    deferred_messages: Vec<Message>,
     commit: u64,
 }
 
@@ -64,7 +64,7 @@ pub struct Install {
 
 /// Returns the position and membership of the snapshot that `message` announces, if any. The rows are transferred
 /// separately.
-pub fn announced(message: &Message) -> Option<Checkpoint> {
+pub fn announced_snapshot(message: &Message) -> Option<Checkpoint> {
     let metadata = message.snapshot.as_ref()?.metadata.as_ref()?;
     let position = Position { index: metadata.index, term: metadata.term };
     let membership = metadata.conf_state.as_ref().map(Membership::from_raft).unwrap_or_default();
@@ -72,7 +72,7 @@ pub fn announced(message: &Message) -> Option<Checkpoint> {
 }
 
 /// Returns whether `message` is a follower's response to an append or a heartbeat.
-pub fn is_answer_to_leader(message: &Message) -> bool {
+pub fn is_follower_response(message: &Message) -> bool {
     matches!(message.msg_type(), MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse)
 }
 
@@ -82,8 +82,8 @@ impl Install {
     ///
     /// # Panics
     /// Panics if `persisted` is not the snapshot's checkpoint.
-    pub fn installed(self, held: &Checkpoint) -> Write {
-        assert_eq!(*held, self.checkpoint, "the store holds another state than the snapshot's");
+    pub fn installed(self, persisted: &Checkpoint) -> Write {
+        assert_eq!(*persisted, self.checkpoint, "the store holds another state than the snapshot's");
         self.write
     }
 }
@@ -101,7 +101,7 @@ impl Write {
     pub fn write_all<L: LogStore>(writes: Vec<Self>, log: &mut L) -> Result<Option<Durable>, L::Error> {
         let (Some(first), Some(last)) = (writes.first(), writes.last()) else { return Ok(None) };
         let (first, last, ready, commit) = (first.sequence, last.sequence, last.ready, last.commit);
-        let (mut after, mut restarted) = (Vec::new(), None);
+        let (mut deferred_messages, mut restarted) = (Vec::new(), None);
         let mut writes = writes.into_iter().peekable();
         while writes.peek().is_some() {
             let (mut entries, mut hard_state) = (Vec::new(), None);
@@ -115,7 +115,7 @@ impl Write {
             let mut is_first = true;
             while let Some(mut write) = writes.next_if(|next| next.restart.is_none() || is_first) {
                 is_first = false;
-                after.append(&mut write.after);
+                deferred_messages.append(&mut write.deferred_messages);
                 if let Some(first) = write.entries.first() {
                     // A later leader's entries overwrite pending entries at the same indexes.
                     entries.truncate(entries.partition_point(|entry: &Entry| entry.index < first.index));
@@ -127,7 +127,7 @@ impl Write {
                 log.write(&entries, hard_state.as_ref())?;
             }
         }
-        Ok(Some(Durable { first, last, ready, restarted, after, commit }))
+        Ok(Some(Durable { first, last, ready, restarted, deferred_messages, commit }))
     }
 }
 
@@ -156,13 +156,13 @@ impl Recovered {
 
 impl Driver {
     /// Returns the next batch of messages, writes and committed entries. Call until it returns `None`.
-    pub fn turn(&mut self) -> Option<Turn> {
+    pub fn next_batch(&mut self) -> Option<ReadyBatch> {
         if !self.raw.has_ready() {
             return None;
         }
         let mut ready = self.raw.ready();
-        let soft = ready.ss().map(|soft| Soft::of(soft.raft_state, soft.leader_id));
-        let answered = ready.take_read_states();
+        let soft = ready.ss().map(|soft| SoftState::of(soft.raft_state, soft.leader_id));
+        let read_states = ready.take_read_states();
         let committed: Vec<_> = ready.take_committed_entries().into_iter().map(Committed::of).collect();
         let changes = committed.iter().filter(|entry| matches!(entry.content, Content::Membership { .. }));
         self.unapplied_changes.extend(changes.map(|entry| entry.position.index));
@@ -178,8 +178,8 @@ impl Driver {
             (Some(checkpoint), Some(write)) => (Some(Install { checkpoint, write }), None),
             (_, write) => (None, write),
         };
-        let own = answered.into_iter().filter_map(|read| self.own_read(&read));
-        Some(Turn { soft, send, install, write, committed, reads: own.collect() })
+        let own = read_states.into_iter().filter_map(|read| self.own_read(&read));
+        Some(ReadyBatch { soft, send, install, write, committed, reads: own.collect() })
     }
 
     /// Reports that writes are on disk, and returns the messages that were waiting for them.
@@ -201,7 +201,7 @@ impl Driver {
             self.installing.take_if(|newest| *newest <= index);
         }
         self.pin_election_timeout();
-        durable.after
+        durable.deferred_messages
     }
 
     /// Returns the commit index that this server would know after a restart. A removed server may be notified, and may
@@ -216,13 +216,13 @@ impl Driver {
     /// WAL's commit index.
     pub fn record_commit(&mut self) -> Write {
         let applied = self.raw.raft.raft_log.applied;
-        let behind = applied > self.written.commit;
+        let commit_lags = applied > self.written.commit;
         self.written.commit = self.written.commit.max(applied);
-        let hard_state = behind.then(|| self.written.clone());
-        self.number_write(Write { ready: self.in_flight.unwrap_or(self.persisted), hard_state, ..Write::default() })
+        let hard_state = commit_lags.then(|| self.written.clone());
+        self.assign_sequence(Write { ready: self.in_flight.unwrap_or(self.persisted), hard_state, ..Write::default() })
     }
 
-    fn number_write(&mut self, write: Write) -> Write {
+    fn assign_sequence(&mut self, write: Write) -> Write {
         self.last_write += 1;
         Write { sequence: self.last_write, commit: self.written.commit, ..write }
     }
@@ -243,31 +243,33 @@ impl Driver {
     fn write(&mut self, ready: &mut Ready, restart: Option<Position>) -> (Vec<Message>, Option<Write>) {
         let number = ready.number();
         let hard_state = self.raw.raft.hard_state();
-        let promises = (hard_state.term, hard_state.vote) != (self.written.term, self.written.vote);
-        let (leading, held) = (ready.take_messages(), ready.take_persisted_messages());
-        self.acknowledged.note(&held);
+        let term_or_vote_changed = (hard_state.term, hard_state.vote) != (self.written.term, self.written.vote);
+        let (leading, persisted) = (ready.take_messages(), ready.take_persisted_messages());
+        self.acknowledged.record(&persisted);
         let must_sync = ready.must_sync();
-        if promises {
+        if term_or_vote_changed {
             assert!(must_sync, "raft syncs a new term or vote");
-            self.promised = number;
+            self.last_term_or_vote_change = number;
         }
         // A leader may send appends before its own disk has them, but only in a term that is on disk. A sole voter with
         // learners has requested no votes, so after a crash it could otherwise reuse the same term number.
-        let (mut send, mut after) = (leading, held);
-        if self.promised > self.persisted {
-            after.append(&mut send);
+        let (mut send, mut deferred_messages) = (leading, persisted);
+        if self.last_term_or_vote_change > self.persisted {
+            deferred_messages.append(&mut send);
         } else {
             // A heartbeat response depends only on the term, which is on disk. It must not wait for writes: the leader
             // treats followers that do not respond as lost, and their disks may be slower than its timeout.
-            send.extend(after.extract_if(.., |message| message.msg_type() == MessageType::MsgHeartbeatResponse));
+            send.extend(
+                deferred_messages.extract_if(.., |message| message.msg_type() == MessageType::MsgHeartbeatResponse),
+            );
         }
         if self.in_flight.is_none() && !must_sync {
-            send.append(&mut after);
+            send.append(&mut deferred_messages);
             return (send, None);
         }
         let entries = ready.take_entries();
         self.raw.mut_store().append(entries.clone());
-        if !must_sync && after.is_empty() {
+        if !must_sync && deferred_messages.is_empty() {
             return (send, None);
         }
         let changed = must_sync && hard_state != self.written;
@@ -276,8 +278,8 @@ impl Driver {
         }
         self.in_flight = Some(number);
         let hard_state = (changed || restart.is_some()).then_some(hard_state);
-        let write = Write { ready: number, restart, entries, hard_state, after, ..Write::default() };
-        (send, Some(self.number_write(write)))
+        let write = Write { ready: number, restart, entries, hard_state, deferred_messages, ..Write::default() };
+        (send, Some(self.assign_sequence(write)))
     }
 
     /// Returns the id and index of a read, if this process requested it.
@@ -299,7 +301,7 @@ pub struct Committed {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Content {
     /// A new leader's first entry, or the empty entry that replaces a membership change refused by raft.
-    Nothing,
+    Empty,
     Command(Vec<u8>),
     /// A membership change, to be passed to [`Driver::apply_membership`].
     Membership {
@@ -313,18 +315,19 @@ impl Committed {
     pub fn bytes(&self) -> usize {
         match &self.content {
             Content::Command(command) => command.len() + size_of::<Self>(),
-            Content::Nothing | Content::Membership { .. } => size_of::<Self>(),
+            Content::Empty | Content::Membership { .. } => size_of::<Self>(),
         }
     }
 
     fn of(entry: Entry) -> Self {
         let position = Position::of(&entry);
         // Check the type first: an encoded membership change may be zero bytes long.
-        let content = match membership::of_entry(&entry).expect("every entry was checked as it came, or at the start") {
-            Some((change, context)) => Content::Membership { change, context },
-            None if entry.data.is_empty() => Content::Nothing,
-            None => Content::Command(entry.data),
-        };
+        let content =
+            match membership::decode_change(&entry).expect("every entry was checked as it came, or at the start") {
+                Some((change, context)) => Content::Membership { change, context },
+                None if entry.data.is_empty() => Content::Empty,
+                None => Content::Command(entry.data),
+            };
         Self { position, content }
     }
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::membership::{self, Membership, UnreadableEntry};
 use super::{Checkpoint, Settings, message};
-use crate::ANEW;
+use crate::REPLACE_NODE_HINT;
 use crate::types::RaftId;
 
 /// The index and term of a log entry. Entries with equal positions are identical.
@@ -37,8 +37,12 @@ pub struct Recovered {
 /// resetting the WAL. Returns `None` if the WAL already matches the store. `wal_term` is the term of the WAL's entry at
 /// the snapshot's index, if there is one.
 #[must_use]
-pub fn behind_snapshot(installed: Position, held: Option<u64>, hard_state: &HardState) -> Option<HardState> {
-    if held == Some(installed.term) && hard_state.commit >= installed.index {
+pub fn hard_state_after_snapshot(
+    installed: Position,
+    wal_term: Option<u64>,
+    hard_state: &HardState,
+) -> Option<HardState> {
+    if wal_term == Some(installed.term) && hard_state.commit >= installed.index {
         return None;
     }
     let HardState { term, vote, .. } = *hard_state;
@@ -54,14 +58,14 @@ pub enum StartError {
     NoMembership { id: RaftId },
     #[error(
         "cannot start server {id}: its store has applied up to {applied}, but its log knows of commits only up to {commit}; \
-         one of the two is from another time: put back the one that was moved, or {anew}", anew = ANEW
+         one of the two is from another time: put back the one that was moved, or {anew}", anew = REPLACE_NODE_HINT
     )]
     AppliedAheadOfLog { id: RaftId, applied: u64, commit: u64 },
     #[error(
         "cannot start server {id}: its log begins behind {base}, but its store has applied only up to {applied}; \
-         one of the two is from another time: put back the one that was moved, or {anew}", anew = ANEW
+         one of the two is from another time: put back the one that was moved, or {anew}", anew = REPLACE_NODE_HINT
     )]
-    LogBeginsBehindApplied { id: RaftId, base: u64, applied: u64 },
+    LogStartsAfterApplied { id: RaftId, base: u64, applied: u64 },
     #[error(
         "cannot start server {id}: commit index {commit} is not in its log, which ends at {last}: the log is damaged"
     )]
@@ -88,8 +92,8 @@ pub enum StartError {
 
 impl Recovered {
     /// Returns the state of an uninitialised server in a group that `founder` bootstrapped.
-    pub fn blank(founder: RaftId) -> Self {
-        Self { membership: Membership::founded_by(founder), ..Self::default() }
+    pub fn uninitialised(founder: RaftId) -> Self {
+        Self { membership: Membership::bootstrapped_by(founder), ..Self::default() }
     }
 
     /// Returns the commands after the last applied entry, in order. The last of them may not have reached a quorum.
@@ -108,11 +112,11 @@ impl Recovered {
     /// Returns the state of a new group with `server` as its only member. Its log continues after all local entries, in
     /// a term higher than any known locally.
     #[must_use]
-    pub fn anew(&self, server: RaftId) -> Self {
+    pub fn force_new_group(&self, server: RaftId) -> Self {
         let last = self.last();
         let position = Position { index: last.index + 1, term: self.hard_state.term.max(last.term) + 1 };
         let hard_state = HardState { term: position.term, vote: 0, commit: position.index };
-        Self { base: position, hard_state, applied: position.index, ..Self::blank(server) }
+        Self { base: position, hard_state, applied: position.index, ..Self::uninitialised(server) }
     }
 
     /// Returns the store checkpoint that corresponds to `base`.
@@ -140,14 +144,14 @@ impl Recovered {
             if next.index != last.index + 1 || next.term < last.term || next.term > self.hard_state.term {
                 return Err(StartError::BrokenSequence { id, index: next.index, term: next.term });
             }
-            membership::of_entry(entry).map_err(|source| StartError::ReadEntry { id, source })?;
+            membership::decode_change(entry).map_err(|source| StartError::ReadEntry { id, source })?;
             last = next;
         }
         if applied > commit {
             return Err(StartError::AppliedAheadOfLog { id, applied, commit });
         }
         if applied < base {
-            return Err(StartError::LogBeginsBehindApplied { id, base, applied });
+            return Err(StartError::LogStartsAfterApplied { id, base, applied });
         }
         if commit > last.index {
             return Err(StartError::CommitBeyondLog { id, commit, last: last.index });
@@ -168,7 +172,7 @@ mod tests {
     fn recovered(applied: u64, commit: u64, base: u64, entries: Vec<Entry>) -> Recovered {
         let hard_state = HardState { term: 3, vote: 0, commit };
         let base = Position { index: base, term: u64::from(base > 0) };
-        Recovered { base, entries, hard_state, applied, ..Recovered::blank(RaftId(1)) }
+        Recovered { base, entries, hard_state, applied, ..Recovered::uninitialised(RaftId(1)) }
     }
 
     fn start(recovered: Recovered) -> Result<Driver, StartError> {
@@ -184,7 +188,7 @@ mod tests {
     #[test]
     fn log_with_missing_entries_is_refused() {
         let error = start(recovered(3, 5, 4, vec![entry(5, 1)])).err().unwrap();
-        assert!(matches!(error, StartError::LogBeginsBehindApplied { base: 4, applied: 3, .. }), "{error}");
+        assert!(matches!(error, StartError::LogStartsAfterApplied { base: 4, applied: 3, .. }), "{error}");
         let error = start(recovered(1, 3, 0, vec![entry(1, 1)])).err().unwrap();
         assert!(matches!(error, StartError::CommitBeyondLog { commit: 3, last: 1, .. }), "{error}");
     }
@@ -219,14 +223,14 @@ mod tests {
         let unapplied: Vec<_> = before.unapplied().collect();
         assert_eq!(unapplied, [7, 8].map(|index| (Position { index, term: 2 }, [7].as_slice())));
         assert_eq!(before.uncommitted(), 3);
-        let anew = before.anew(RaftId(9));
-        let checkpoint = anew.checkpoint();
+        let new_group = before.force_new_group(RaftId(9));
+        let checkpoint = new_group.checkpoint();
         assert_eq!(checkpoint.position, Position { index: 9, term: 4 });
-        assert_eq!(checkpoint.membership, Membership::founded_by(RaftId(9)));
-        assert_eq!((anew.commit().index(), anew.unapplied().count(), anew.uncommitted()), (9, 0, 0));
-        let mut driver = Driver::new(Settings::new(RaftId(9), 0), anew).unwrap();
-        driver.campaign_if_alone();
-        while driver.turn().is_some() {}
+        assert_eq!(checkpoint.membership, Membership::bootstrapped_by(RaftId(9)));
+        assert_eq!((new_group.commit().index(), new_group.unapplied().count(), new_group.uncommitted()), (9, 0, 0));
+        let mut driver = Driver::new(Settings::new(RaftId(9), 0), new_group).unwrap();
+        driver.campaign_if_sole_voter();
+        while driver.next_batch().is_some() {}
         assert_eq!(driver.status().term, 5, "nobody has heard of it before");
     }
 

@@ -6,7 +6,7 @@ use crate::types::RaftId;
 pub const ELECTION_TICKS: u16 = 20;
 /// The range of the random part of the election timeout; long timeouts use half their length instead. To avoid a split
 /// vote, two timeouts need only differ by the duration of a vote, which grows more slowly than the timeout.
-const SPREAD_TICKS: u16 = 20;
+const ELECTION_JITTER_TICKS: u16 = 20;
 /// Default heartbeat interval.
 pub const HEARTBEAT_TICKS: u16 = 5;
 
@@ -31,8 +31,8 @@ pub struct Settings {
     /// Maximum size of the committed entries in one batch.
     pub max_committed_bytes: u64,
     /// The normal size of the entry cache, and its maximum size while an active follower is lagging.
-    pub keep_bytes: u64,
-    pub keep_for_laggards_bytes: u64,
+    pub cache_bytes: u64,
+    pub max_cache_bytes: u64,
 }
 
 impl Settings {
@@ -48,8 +48,8 @@ impl Settings {
             max_inflight_messages: 256,
             max_uncommitted_bytes: 16 << 20,
             max_committed_bytes: 4 << 20,
-            keep_bytes: 4 << 20,
-            keep_for_laggards_bytes: 32 << 20,
+            cache_bytes: 4 << 20,
+            max_cache_bytes: 32 << 20,
         }
     }
 
@@ -74,14 +74,14 @@ impl Settings {
     /// The server has no leader yet. If a leader can reach it, a heartbeat arrives within one heartbeat interval.
     /// Otherwise the server may campaign before its connections are up. That is harmless: pre-votes do not raise the
     /// term, and servers with an active leader reject them.
-    pub(super) fn head_start(&self) -> usize {
+    pub(super) fn initial_elapsed_ticks(&self) -> usize {
         usize::from(self.election_ticks - self.heartbeat_ticks)
     }
 
     /// Returns this server's election timeout in `term`, in ticks. Raft would use a thread-local random generator.
     pub(super) fn election_timeout(&self, term: u64) -> usize {
         let mixed = mix(mix(self.seed ^ mix(self.id.0)) ^ term);
-        let spread = u64::from((self.election_ticks / 2).max(SPREAD_TICKS).min(self.election_ticks));
+        let spread = u64::from((self.election_ticks / 2).max(ELECTION_JITTER_TICKS).min(self.election_ticks));
         usize::from(self.election_ticks) + usize::try_from(mixed % spread).expect("less than a u16")
     }
 }
@@ -104,15 +104,15 @@ mod tests {
     /// Returns one of three voters, just started.
     fn started(seed: u64) -> Driver {
         let membership = Membership { voters: [1, 2, 3].map(RaftId).into(), ..Membership::default() };
-        let recovered = Recovered { membership, ..Recovered::blank(RaftId(1)) };
+        let recovered = Recovered { membership, ..Recovered::uninitialised(RaftId(1)) };
         Driver::new(Settings::new(RaftId(1), seed), recovered).unwrap()
     }
 
     /// Ticks the driver until it campaigns, and returns the number of ticks.
-    fn waits(driver: &mut Driver) -> u16 {
+    fn ticks_until_campaign(driver: &mut Driver) -> u16 {
         let ticks = (1..1000).find(|_| {
             driver.tick();
-            driver.soft().role == Role::Candidate
+            driver.soft_state().role == Role::Candidate
         });
         ticks.expect("it hears nobody")
     }
@@ -120,10 +120,10 @@ mod tests {
     #[test]
     fn new_server_waits_one_heartbeat_then_campaigns_within_one_timeout() {
         let Settings { election_ticks, heartbeat_ticks, .. } = Settings::new(RaftId(1), 0);
-        let waited: Vec<u16> = (0..1000).map(|seed| waits(&mut started(seed))).collect();
+        let waited: Vec<u16> = (0..1000).map(|seed| ticks_until_campaign(&mut started(seed))).collect();
         assert_eq!(waited.iter().min(), Some(&heartbeat_ticks));
         assert_eq!(waited.iter().max(), Some(&(heartbeat_ticks + election_ticks - 1)));
-        assert_eq!(waited[7], waits(&mut started(7)), "a seed is one history");
+        assert_eq!(waited[7], ticks_until_campaign(&mut started(7)), "a seed is one history");
     }
 
     #[test]
@@ -151,7 +151,7 @@ mod tests {
                     ..Message::default()
                 };
                 driver.step(heartbeat).unwrap();
-                waits(&mut driver)
+                ticks_until_campaign(&mut driver)
             })
             .collect();
         assert_eq!(waited.iter().min(), Some(&ELECTION_TICKS));

@@ -20,7 +20,7 @@ impl Driver {
     /// # Errors
     /// Fails if [`Self::step_snapshot`] would currently refuse the announcement.
     pub fn check_snapshot(&self, announcement: &Message) -> Result<(), RefusedMessage> {
-        message::admit_snapshot(announcement, &self.raw.raft)
+        message::validate_snapshot(announcement, &self.raw.raft)
     }
 
     /// Processes the leader's announcement of a snapshot whose rows are already spooled and verified.
@@ -31,8 +31,8 @@ impl Driver {
     /// # Errors
     /// Same as [`Self::step`].
     pub fn step_snapshot(&mut self, message: Message) -> Result<bool, RefusedMessage> {
-        message::admit_snapshot(&message, &self.raw.raft)?;
-        self.admitted(message)?;
+        message::validate_snapshot(&message, &self.raw.raft)?;
+        self.step_validated(message)?;
         Ok(self.raw.raft.raft_log.unstable.snapshot.is_some())
     }
 
@@ -52,30 +52,30 @@ impl Driver {
     ///
     /// Returns the first index that is still needed. The WAL may drop earlier entries.
     pub fn checkpointed(&mut self, checkpoint: Checkpoint) -> u64 {
-        let behind = checkpoint.position.index + 1;
-        let mirror = self.raw.mut_store();
-        mirror.checkpointed(checkpoint);
+        let next_index = checkpoint.position.index + 1;
+        let cache = self.raw.mut_store();
+        cache.checkpointed(checkpoint);
         // The cache may start after the store's checkpoint, or be empty while a snapshot waits to be installed.
-        mirror.first().min(behind)
+        cache.first().min(next_index)
     }
 
     /// Evicts the oldest cached entries that are applied locally and that no active follower needs.
-    pub(super) fn forget_applied(&mut self) {
-        let Settings { id, keep_bytes, keep_for_laggards_bytes, .. } = self.settings;
+    pub(super) fn compact_cache(&mut self) {
+        let Settings { id, cache_bytes: keep_bytes, max_cache_bytes: keep_for_laggards_bytes, .. } = self.settings;
         if self.raw.store().bytes() <= keep_bytes {
             return;
         }
         let applied = self.raw.raft.raft_log.applied;
-        let laggard = match self.soft().role {
+        let min_matched = match self.soft_state().role {
             Role::Leader => {
-                let answer = |(peer, progress): &(&u64, &Progress)| **peer != id.0 && progress.recent_active;
-                self.raw.raft.prs().iter().filter(answer).map(|(_, progress)| progress.matched).min()
+                let is_active_peer = |(peer, progress): &(&u64, &Progress)| **peer != id.0 && progress.recent_active;
+                self.raw.raft.prs().iter().filter(is_active_peer).map(|(_, progress)| progress.matched).min()
             }
             Role::Follower | Role::Candidate => None,
         };
-        let mirror = self.raw.mut_store();
-        mirror.compact(keep_bytes, applied.min(laggard.unwrap_or(applied)));
-        mirror.compact(keep_for_laggards_bytes, applied);
+        let cache = self.raw.mut_store();
+        cache.compact(keep_bytes, applied.min(min_matched.unwrap_or(applied)));
+        cache.compact(keep_for_laggards_bytes, applied);
     }
 
     /// Returns whether a follower needs a snapshot newer than the last checkpoint.

@@ -17,7 +17,7 @@ pub enum Role {
 
 /// This server's current role and the leader that it knows of.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Soft {
+pub struct SoftState {
     pub role: Role,
     pub leader: Option<RaftId>,
 }
@@ -25,7 +25,7 @@ pub struct Soft {
 /// The driver's state, for status output and metrics.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Status {
-    pub soft: Soft,
+    pub soft: SoftState,
     pub term: u64,
     pub commit: u64,
     pub applied: u64,
@@ -51,8 +51,8 @@ pub struct Peer {
 
 impl Driver {
     /// Returns this server's role and the leader that it knows of.
-    pub fn soft(&self) -> Soft {
-        Soft::of(self.raw.raft.state, self.raw.raft.leader_id)
+    pub fn soft_state(&self) -> SoftState {
+        SoftState::of(self.raw.raft.state, self.raw.raft.leader_id)
     }
 
     pub fn membership(&self) -> Membership {
@@ -65,13 +65,13 @@ impl Driver {
 
     pub fn status(&self) -> Status {
         let raft = &self.raw.raft;
-        let mut peers: Vec<Peer> = match self.soft().role {
+        let mut peers: Vec<Peer> = match self.soft_state().role {
             Role::Leader => raft.prs().iter().filter(|(id, _)| **id != raft.id).map(|(id, _)| self.peer(*id)).collect(),
             Role::Follower | Role::Candidate => Vec::new(),
         };
         peers.sort_by_key(|peer| peer.id);
         Status {
-            soft: self.soft(),
+            soft: self.soft_state(),
             term: raft.term,
             commit: raft.raft_log.committed,
             applied: raft.raft_log.applied,
@@ -85,7 +85,7 @@ impl Driver {
     fn peer(&self, id: u64) -> Peer {
         let progress = self.raw.raft.prs().get(id).expect("it was listed");
         let lag = self.raw.raft.raft_log.last_index().saturating_sub(progress.matched);
-        let recently_active = self.hears(id);
+        let recently_active = self.is_recently_active(id);
         Peer {
             id: RaftId(id),
             matched: progress.matched,
@@ -99,7 +99,7 @@ impl Driver {
     }
 }
 
-impl Soft {
+impl SoftState {
     pub(super) fn of(state: StateRole, leader: u64) -> Self {
         let role = match state {
             StateRole::Follower => Role::Follower,

@@ -21,13 +21,13 @@ fn instance(number: usize) -> InstanceId {
 /// A fence under test. By default its slice is empty, and requests come from inside the unit that is starting.
 struct Host {
     fence: Fence,
-    group: Group,
+    group: CgroupState,
 }
 
 impl Host {
     /// Returns a host whose fence has twice observed an empty slice and has generated a nonce.
     fn idle() -> Self {
-        let mut host = Self { fence: Fence::default(), group: Group::Empty };
+        let mut host = Self { fence: Fence::default(), group: CgroupState::Empty };
         host.clear(0, FIRST);
         host
     }
@@ -35,54 +35,54 @@ impl Host {
     /// Returns a host whose fence is armed with epoch 1 and holds a lease that expires at 5 s.
     fn leased() -> Self {
         let mut host = Self::idle();
-        assert_eq!(host.arm(0, FIRST, 1), Reply::Done);
-        assert_eq!(host.renewed(0, 1, 0), Reply::Done);
+        assert_eq!(host.arm(0, FIRST, 1), FenceReply::Done);
+        assert_eq!(host.renewed(0, 1, 0), FenceReply::Done);
         host
     }
 
     /// Returns a host on which generation 3 of web-0 may start.
     fn placed() -> Self {
         let mut host = Self::leased();
-        assert_eq!(host.allow(0, 1, 3), Reply::Done);
+        assert_eq!(host.allow(0, 1, 3), FenceReply::Done);
         host
     }
 
     fn clear(&mut self, ms: u64, nonce: Nonce) {
-        assert_eq!(self.turn(ms, true), Action::Wait, "it looks twice");
-        assert_eq!(self.turn(ms, true), Action::Draw);
+        assert_eq!(self.tick(ms, true), Action::Wait, "it looks twice");
+        assert_eq!(self.tick(ms, true), Action::GenerateNonce);
         self.fence.ready(Ok(nonce));
     }
 
-    fn turn(&mut self, ms: u64, is_empty: bool) -> Action {
+    fn tick(&mut self, ms: u64, is_empty: bool) -> Action {
         self.fence.tick(at(ms), is_empty).action
     }
 
-    fn ask(&mut self, ms: u64, request: &Request) -> Reply {
+    fn call(&mut self, ms: u64, request: &FenceRequest) -> FenceReply {
         let group = self.group;
         self.fence.handle(at(ms), request, |_| group)
     }
 
-    fn arm(&mut self, ms: u64, nonce: Nonce, epoch: u64) -> Reply {
-        self.ask(ms, &Request::Arm { nonce, epoch: NodeEpoch(epoch), terms: FAST })
+    fn arm(&mut self, ms: u64, nonce: Nonce, epoch: u64) -> FenceReply {
+        self.call(ms, &FenceRequest::Arm { nonce, epoch: NodeEpoch(epoch), terms: FAST })
     }
 
-    fn renewed(&mut self, ms: u64, epoch: u64, sent: u64) -> Reply {
-        self.ask(ms, &Request::Renewed { epoch: NodeEpoch(epoch), sent: at(sent) })
+    fn renewed(&mut self, ms: u64, epoch: u64, sent: u64) -> FenceReply {
+        self.call(ms, &FenceRequest::Renewed { epoch: NodeEpoch(epoch), sent: at(sent) })
     }
 
-    fn allow(&mut self, ms: u64, epoch: u64, generation: u64) -> Reply {
+    fn allow(&mut self, ms: u64, epoch: u64, generation: u64) -> FenceReply {
         let (epoch, generation) = (NodeEpoch(epoch), Generation(generation));
-        self.ask(ms, &Request::Allow { epoch, instance: web(), generation })
+        self.call(ms, &FenceRequest::Allow { epoch, instance: web(), generation })
     }
 
-    fn start(&mut self, ms: u64, generation: u64) -> Reply {
-        self.group = Group::Asking;
-        self.ask(ms, &Request::Start { instance: web(), generation: Generation(generation) })
+    fn start(&mut self, ms: u64, generation: u64) -> FenceReply {
+        self.group = CgroupState::ContainsCaller;
+        self.call(ms, &FenceRequest::Start { instance: web(), generation: Generation(generation) })
     }
 
-    fn stop(&mut self, ms: u64, generation: u64, group: Group) -> Reply {
+    fn stop(&mut self, ms: u64, generation: u64, group: CgroupState) -> FenceReply {
         self.group = group;
-        self.ask(ms, &Request::Stop { instance: web(), generation: Generation(generation) })
+        self.call(ms, &FenceRequest::Stop { instance: web(), generation: Generation(generation) })
     }
 
     fn stage(&self) -> Stage {
@@ -97,41 +97,41 @@ impl Host {
     }
 }
 
-fn refused(refusal: FenceRefusal) -> Reply {
-    Reply::Refused(refusal)
+fn refused(refusal: FenceRefusal) -> FenceReply {
+    FenceReply::Refused(refusal)
 }
 
 // Rule 1: arm.
 
 #[test]
 fn the_fence_kills_until_it_has_seen_an_empty_slice_twice() {
-    let mut host = Host { fence: Fence::default(), group: Group::Empty };
-    assert_eq!(host.turn(0, false), Action::Kill);
-    assert_eq!(host.turn(10, false), Action::Kill);
-    assert_eq!(host.turn(20, true), Action::Wait);
-    assert_eq!(host.turn(30, false), Action::Kill, "something came after the first look");
-    assert_eq!(host.turn(40, true), Action::Wait);
+    let mut host = Host { fence: Fence::default(), group: CgroupState::Empty };
+    assert_eq!(host.tick(0, false), Action::Kill);
+    assert_eq!(host.tick(10, false), Action::Kill);
+    assert_eq!(host.tick(20, true), Action::Wait);
+    assert_eq!(host.tick(30, false), Action::Kill, "something came after the first look");
+    assert_eq!(host.tick(40, true), Action::Wait);
     assert_eq!(host.stage(), Stage::Clearing);
-    assert_eq!(host.turn(50, true), Action::Draw);
+    assert_eq!(host.tick(50, true), Action::GenerateNonce);
     host.fence.ready(Ok(FIRST));
     assert_eq!(host.stage(), Stage::Idle { nonce: FIRST });
 }
 
 #[test]
 fn only_the_latest_nonce_arms_the_fence_and_only_once() {
-    let mut host = Host { fence: Fence::default(), group: Group::Empty };
+    let mut host = Host { fence: Fence::default(), group: CgroupState::Empty };
     assert_eq!(host.arm(0, FIRST, 1), refused(FenceRefusal::Nonce), "nothing was drawn yet");
     host.clear(0, FIRST);
     assert_eq!(host.arm(0, SECOND, 1), refused(FenceRefusal::Nonce));
-    assert_eq!(host.arm(0, FIRST, 1), Reply::Done);
+    assert_eq!(host.arm(0, FIRST, 1), FenceReply::Done);
     assert_eq!(host.arm(0, FIRST, 2), refused(FenceRefusal::Nonce), "a repeated arm");
 }
 
 #[test]
 fn a_delayed_arm_with_the_nonce_of_an_ended_epoch_is_refused() {
     let mut host = Host::leased();
-    assert_eq!(host.turn(5_000, true), Action::Wait);
-    assert_eq!(host.turn(5_010, true), Action::Draw);
+    assert_eq!(host.tick(5_000, true), Action::Wait);
+    assert_eq!(host.tick(5_010, true), Action::GenerateNonce);
     host.fence.ready(Ok(SECOND));
     assert_eq!(host.arm(5_020, FIRST, 2), refused(FenceRefusal::Nonce));
     assert_eq!(host.stage(), Stage::Idle { nonce: SECOND });
@@ -141,8 +141,8 @@ fn a_delayed_arm_with_the_nonce_of_an_ended_epoch_is_refused() {
 fn allowed_instances_are_cleared_when_their_epoch_ends() {
     let mut host = Host::placed();
     host.clear(5_000, SECOND);
-    assert_eq!(host.arm(5_000, SECOND, 2), Reply::Done);
-    assert_eq!(host.renewed(5_000, 2, 5_000), Reply::Done);
+    assert_eq!(host.arm(5_000, SECOND, 2), FenceReply::Done);
+    assert_eq!(host.renewed(5_000, 2, 5_000), FenceReply::Done);
     assert_eq!(host.fence.status().allowed, BTreeMap::new());
     let not_allowed = FenceRefusal::NotAllowed { asked: Generation(3), allowed: None };
     assert_eq!(host.start(5_000, 3), refused(not_allowed));
@@ -150,24 +150,24 @@ fn allowed_instances_are_cleared_when_their_epoch_ends() {
 
 #[test]
 fn the_fence_cannot_be_armed_while_a_prerequisite_is_missing() {
-    let mut host = Host { fence: Fence::default(), group: Group::Empty };
-    host.turn(0, true);
-    assert_eq!(host.turn(0, true), Action::Draw);
+    let mut host = Host { fence: Fence::default(), group: CgroupState::Empty };
+    host.tick(0, true);
+    assert_eq!(host.tick(0, true), Action::GenerateNonce);
     let unable = Unable::Watchdog { device: "/dev/watchdog".into(), reason: "it isn't there".into() };
     host.fence.ready(Err(unable.clone()));
     assert_eq!(host.arm(0, FIRST, 1), refused(unable.clone().into()));
     assert_eq!(host.start(0, 3), refused(unable.clone().into()));
     assert_eq!(host.stage(), Stage::Unable(unable));
-    assert_eq!(host.turn(1_000, false), Action::Wait, "a nonce says that nothing runs");
-    assert_eq!(host.turn(2_000, true), Action::Draw);
+    assert_eq!(host.tick(1_000, false), Action::Wait, "a nonce says that nothing runs");
+    assert_eq!(host.tick(2_000, true), Action::GenerateNonce);
     host.fence.ready(Ok(FIRST));
-    assert_eq!(host.arm(2_000, FIRST, 1), Reply::Done);
+    assert_eq!(host.arm(2_000, FIRST, 1), FenceReply::Done);
 }
 
 #[test]
 fn watchdogs_that_reject_the_terms_undo_the_arming() {
     let mut host = Host::idle();
-    assert_eq!(host.arm(0, FIRST, 1), Reply::Done);
+    assert_eq!(host.arm(0, FIRST, 1), FenceReply::Done);
     let unable = Unable::Watchdog { device: "/dev/watchdog".into(), reason: "not in 2 s".into() };
     host.fence.ready(Err(unable.clone()));
     assert_eq!(host.renewed(0, 1, 0), refused(unable.clone().into()));
@@ -187,10 +187,10 @@ fn a_lease_counts_from_when_its_renewal_was_sent_and_never_shrinks() {
     let mut host = Host::idle();
     host.arm(0, FIRST, 1);
     assert_eq!(host.deadline(), None);
-    assert_eq!(host.renewed(900, 1, 100), Reply::Done);
+    assert_eq!(host.renewed(900, 1, 100), FenceReply::Done);
     assert_eq!(host.deadline(), Some(at(5_100)));
-    assert_eq!(host.renewed(2_500, 1, 2_000), Reply::Done);
-    assert_eq!(host.renewed(2_600, 1, 1_000), Reply::Done, "overtaken by a later one");
+    assert_eq!(host.renewed(2_500, 1, 2_000), FenceReply::Done);
+    assert_eq!(host.renewed(2_600, 1, 1_000), FenceReply::Done, "overtaken by a later one");
     assert_eq!(host.deadline(), Some(at(7_000)));
 }
 
@@ -204,7 +204,7 @@ fn a_renewal_that_was_sent_in_the_future_is_refused() {
 #[test]
 fn a_renewal_that_arrives_after_expiry_is_ignored() {
     let mut host = Host::leased();
-    assert_eq!(host.renewed(4_999, 1, 2_000), Reply::Done);
+    assert_eq!(host.renewed(4_999, 1, 2_000), FenceReply::Done);
     assert_eq!(host.renewed(7_000, 1, 6_500), refused(FenceRefusal::NotArmed));
     assert_eq!(host.stage(), Stage::Clearing);
     host.clear(8_000, SECOND);
@@ -226,13 +226,13 @@ fn a_renewal_of_another_epoch_is_refused() {
 #[test]
 fn a_fence_that_is_never_renewed_must_be_armed_again() {
     let mut host = Host::idle();
-    assert_eq!(host.arm(1_000, FIRST, 1), Reply::Done);
-    assert_eq!(host.turn(5_999, true), Action::Wait);
+    assert_eq!(host.arm(1_000, FIRST, 1), FenceReply::Done);
+    assert_eq!(host.tick(5_999, true), Action::Wait);
     assert_eq!(host.fence.tick(at(5_900), true).wake, at(6_000));
     assert_eq!(host.renewed(6_000, 1, 5_900), refused(FenceRefusal::NotArmed));
     assert_eq!(host.stage(), Stage::Clearing);
     host.clear(6_000, SECOND);
-    assert_eq!(host.arm(6_000, SECOND, 2), Reply::Done);
+    assert_eq!(host.arm(6_000, SECOND, 2), FenceReply::Done);
 }
 
 // Rule 3: start.
@@ -240,8 +240,8 @@ fn a_fence_that_is_never_renewed_must_be_armed_again() {
 #[test]
 fn a_placed_instance_can_start_and_restart_while_the_lease_is_valid() {
     let mut host = Host::placed();
-    assert_eq!(host.start(0, 3), Reply::Done);
-    assert_eq!(host.start(3_999, 3), Reply::Done);
+    assert_eq!(host.start(0, 3), FenceReply::Done);
+    assert_eq!(host.start(3_999, 3), FenceReply::Done);
 }
 
 #[test]
@@ -249,18 +249,18 @@ fn nothing_starts_within_the_last_second_of_a_lease() {
     let mut host = Host::placed();
     assert_eq!(host.start(4_000, 3), refused(FenceRefusal::Ending));
     assert_eq!(host.start(4_999, 3), refused(FenceRefusal::Ending));
-    assert_eq!(host.renewed(4_999, 1, 4_500), Reply::Done);
-    assert_eq!(host.start(4_999, 3), Reply::Done);
+    assert_eq!(host.renewed(4_999, 1, 4_500), FenceReply::Done);
+    assert_eq!(host.start(4_999, 3), FenceReply::Done);
 }
 
 #[test]
 fn nothing_starts_without_a_lease() {
-    let mut host = Host { fence: Fence::default(), group: Group::Empty };
+    let mut host = Host { fence: Fence::default(), group: CgroupState::Empty };
     assert_eq!(host.start(0, 3), refused(FenceRefusal::NotArmed), "while it clears");
     host.clear(0, FIRST);
     assert_eq!(host.start(0, 3), refused(FenceRefusal::NotArmed), "before it is armed");
     host.arm(0, FIRST, 1);
-    assert_eq!(host.allow(0, 1, 3), Reply::Done);
+    assert_eq!(host.allow(0, 1, 3), FenceReply::Done);
     assert_eq!(host.start(0, 3), refused(FenceRefusal::Ending), "before it is renewed");
 }
 
@@ -271,10 +271,10 @@ fn only_the_generation_that_is_placed_starts() {
         let refusal = FenceRefusal::NotAllowed { asked: Generation(generation), allowed: Some(Generation(3)) };
         assert_eq!(host.start(0, generation), refused(refusal));
     }
-    assert_eq!(host.allow(0, 1, 4), Reply::Done);
-    assert!(matches!(host.start(0, 3), Reply::Refused(FenceRefusal::NotAllowed { .. })), "it was placed anew");
-    assert!(matches!(host.allow(0, 1, 3), Reply::Refused(FenceRefusal::NotAllowed { .. })), "an older placement");
-    assert_eq!(host.start(0, 4), Reply::Done);
+    assert_eq!(host.allow(0, 1, 4), FenceReply::Done);
+    assert!(matches!(host.start(0, 3), FenceReply::Refused(FenceRefusal::NotAllowed { .. })), "it was placed anew");
+    assert!(matches!(host.allow(0, 1, 3), FenceReply::Refused(FenceRefusal::NotAllowed { .. })), "an older placement");
+    assert_eq!(host.start(0, 4), FenceReply::Done);
 }
 
 #[test]
@@ -285,16 +285,16 @@ fn an_allow_of_another_epoch_is_refused() {
     host.arm(5_000, SECOND, 2);
     let refusal = FenceRefusal::Epoch { armed: NodeEpoch(2), asked: NodeEpoch(1) };
     assert_eq!(host.allow(5_000, 1, 3), refused(refusal));
-    assert_eq!(host.allow(5_000, 2, 3), Reply::Done);
+    assert_eq!(host.allow(5_000, 2, 3), FenceReply::Done);
 }
 
 #[test]
 fn a_start_from_outside_the_instances_cgroup_is_refused() {
     let mut host = Host::placed();
-    for group in [Group::Empty, Group::Populated] {
+    for group in [CgroupState::Empty, CgroupState::Populated] {
         host.group = group;
-        let start = Request::Start { instance: web(), generation: Generation(3) };
-        assert_eq!(host.ask(0, &start), refused(FenceRefusal::Outside));
+        let start = FenceRequest::Start { instance: web(), generation: Generation(3) };
+        assert_eq!(host.call(0, &start), refused(FenceRefusal::Outside));
     }
 }
 
@@ -303,7 +303,7 @@ fn a_start_from_outside_the_instances_cgroup_is_refused() {
 #[test]
 fn a_permanently_stopped_generation_never_starts_again() {
     let mut host = Host::placed();
-    assert_eq!(host.stop(100, 3, Group::Empty), Reply::Done);
+    assert_eq!(host.stop(100, 3, CgroupState::Empty), FenceReply::Done);
     let is_stopped = || refused(FenceRefusal::IsStopped { stopped: Generation(3) });
     assert_eq!(host.start(100, 3), is_stopped(), "a start that was on its way");
     for generation in [2, 3] {
@@ -313,36 +313,36 @@ fn a_permanently_stopped_generation_never_starts_again() {
     host.arm(5_000, SECOND, 2);
     host.renewed(5_000, 2, 5_000);
     assert_eq!(host.allow(5_000, 2, 3), is_stopped(), "nor under another epoch");
-    assert_eq!(host.allow(5_000, 2, 4), Reply::Done, "it was placed here again");
-    assert_eq!(host.start(5_000, 4), Reply::Done);
+    assert_eq!(host.allow(5_000, 2, 4), FenceReply::Done, "it was placed here again");
+    assert_eq!(host.start(5_000, 4), FenceReply::Done);
 }
 
 #[test]
 fn a_stop_is_confirmed_only_when_no_process_remains() {
     let mut host = Host::placed();
-    for group in [Group::Populated, Group::Asking] {
+    for group in [CgroupState::Populated, CgroupState::ContainsCaller] {
         assert_eq!(host.stop(100, 3, group), refused(FenceRefusal::Runs));
     }
     let is_stopped = refused(FenceRefusal::IsStopped { stopped: Generation(3) });
     assert_eq!(host.start(100, 3), is_stopped, "its unit may start it again as soon as its guest is off");
-    assert_eq!(host.stop(100, 3, Group::Empty), Reply::Done);
-    assert_eq!(host.stop(100, 3, Group::Empty), Reply::Done, "asked again");
+    assert_eq!(host.stop(100, 3, CgroupState::Empty), FenceReply::Done);
+    assert_eq!(host.stop(100, 3, CgroupState::Empty), FenceReply::Done, "asked again");
 }
 
 #[test]
 fn a_late_stop_of_an_older_generation_leaves_the_newer_one_alone() {
     let mut host = Host::placed();
-    assert_eq!(host.stop(0, 2, Group::Empty), Reply::Done);
-    assert_eq!(host.start(0, 3), Reply::Done);
-    assert_eq!(host.stop(0, 3, Group::Empty), Reply::Done);
-    assert_eq!(host.stop(0, 2, Group::Empty), Reply::Done);
+    assert_eq!(host.stop(0, 2, CgroupState::Empty), FenceReply::Done);
+    assert_eq!(host.start(0, 3), FenceReply::Done);
+    assert_eq!(host.stop(0, 3, CgroupState::Empty), FenceReply::Done);
+    assert_eq!(host.stop(0, 2, CgroupState::Empty), FenceReply::Done);
     assert_eq!(host.start(0, 3), refused(FenceRefusal::IsStopped { stopped: Generation(3) }));
 }
 
 #[test]
 fn a_stop_is_confirmed_without_a_lease_too() {
     let mut host = Host::placed();
-    assert_eq!(host.stop(5_000, 3, Group::Empty), Reply::Done);
+    assert_eq!(host.stop(5_000, 3, CgroupState::Empty), FenceReply::Done);
     assert_eq!(host.stage(), Stage::Clearing);
 }
 
@@ -351,10 +351,10 @@ fn a_stop_is_confirmed_without_a_lease_too() {
 #[test]
 fn at_the_deadline_everything_is_refused_and_killed() {
     let mut host = Host::placed();
-    assert_eq!(host.turn(4_999, false), Action::Wait);
+    assert_eq!(host.tick(4_999, false), Action::Wait);
     assert_eq!(host.fence.tick(at(4_900), false).wake, at(5_000), "it wakes at the deadline, not after");
     assert_eq!(host.start(5_000, 3), refused(FenceRefusal::NotArmed), "before anything was killed");
-    assert_eq!(host.turn(5_000, false), Action::Kill);
+    assert_eq!(host.tick(5_000, false), Action::Kill);
     assert_eq!(host.fence.tick(at(5_010), false).wake, at(5_020), "it looks again soon");
 }
 
@@ -376,8 +376,8 @@ fn the_host_is_reset_in_time_if_something_does_not_die() {
         fence.tick(at(0), true);
         fence.ready(Ok(FIRST));
         let epoch = NodeEpoch(1);
-        fence.handle(at(0), &Request::Arm { nonce: FIRST, epoch, terms }, |_| Group::Empty);
-        fence.handle(at(0), &Request::Renewed { epoch, sent: at(0) }, |_| Group::Empty);
+        fence.handle(at(0), &FenceRequest::Arm { nonce: FIRST, epoch, terms }, |_| CgroupState::Empty);
+        fence.handle(at(0), &FenceRequest::Renewed { epoch, sent: at(0) }, |_| CgroupState::Empty);
         let deadline = at(0).after(terms.lease());
         let mut now = deadline;
         let mut last_pet = None;
@@ -397,7 +397,7 @@ fn the_host_is_reset_in_time_if_something_does_not_die() {
 
 #[test]
 fn a_new_fence_sends_no_keepalive_until_its_slice_is_empty() {
-    let mut host = Host { fence: Fence::default(), group: Group::Empty };
+    let mut host = Host { fence: Fence::default(), group: CgroupState::Empty };
     assert!(!host.fence.tick(at(0), false).pet);
     assert!(!host.fence.tick(at(10), true).pet);
     assert!(host.fence.tick(at(20), true).pet);
@@ -418,17 +418,17 @@ fn keepalives_are_sent_three_times_per_watchdog_timeout() {
 #[test]
 fn an_end_request_exits_the_fence_once_nothing_runs() {
     let mut host = Host::placed();
-    assert_eq!(host.ask(100, &Request::End), Reply::Done);
+    assert_eq!(host.call(100, &FenceRequest::End), FenceReply::Done);
     assert_eq!(host.start(100, 3), refused(FenceRefusal::NotArmed));
-    assert_eq!(host.turn(100, false), Action::Kill);
-    assert_eq!(host.ask(105, &Request::End), Reply::Done, "asked again");
-    assert_eq!(host.turn(110, true), Action::Wait);
-    assert_eq!(host.turn(120, true), Action::End);
-    for mut host in [Host::idle(), Host { fence: Fence::default(), group: Group::Empty }] {
-        host.ask(0, &Request::End);
+    assert_eq!(host.tick(100, false), Action::Kill);
+    assert_eq!(host.call(105, &FenceRequest::End), FenceReply::Done, "asked again");
+    assert_eq!(host.tick(110, true), Action::Wait);
+    assert_eq!(host.tick(120, true), Action::Exit);
+    for mut host in [Host::idle(), Host { fence: Fence::default(), group: CgroupState::Empty }] {
+        host.call(0, &FenceRequest::End);
         assert_eq!(host.arm(0, FIRST, 1), refused(FenceRefusal::Nonce));
-        assert_eq!(host.turn(0, true), Action::Wait);
-        assert_eq!(host.turn(0, true), Action::End);
+        assert_eq!(host.tick(0, true), Action::Wait);
+        assert_eq!(host.tick(0, true), Action::Exit);
     }
 }
 
@@ -437,21 +437,21 @@ fn an_end_request_exits_the_fence_once_nothing_runs() {
 #[test]
 fn an_instance_is_allowed_only_if_its_tombstone_fits() {
     let mut host = Host::leased();
-    let ask = |host: &mut Host, request| host.fence.handle(at(0), &request, |_| Group::Empty);
+    let ask = |host: &mut Host, request| host.fence.handle(at(0), &request, |_| CgroupState::Empty);
     let generation = Generation(1);
-    let allow = |number| Request::Allow { epoch: NodeEpoch(1), instance: instance(number), generation };
-    let stop = |number| Request::Stop { instance: instance(number), generation };
+    let allow = |number| FenceRequest::Allow { epoch: NodeEpoch(1), instance: instance(number), generation };
+    let stop = |number| FenceRequest::Stop { instance: instance(number), generation };
     for number in 0..MAX_INSTANCES - 2 {
-        assert_eq!(ask(&mut host, stop(number)), Reply::Done);
+        assert_eq!(ask(&mut host, stop(number)), FenceReply::Done);
     }
-    assert_eq!(ask(&mut host, allow(MAX_INSTANCES)), Reply::Done);
-    assert_eq!(ask(&mut host, allow(MAX_INSTANCES + 1)), Reply::Done);
+    assert_eq!(ask(&mut host, allow(MAX_INSTANCES)), FenceReply::Done);
+    assert_eq!(ask(&mut host, allow(MAX_INSTANCES + 1)), FenceReply::Done);
     assert_eq!(ask(&mut host, allow(MAX_INSTANCES + 2)), refused(FenceRefusal::Full));
     assert_eq!(ask(&mut host, stop(MAX_INSTANCES + 2)), refused(FenceRefusal::Full), "their places are kept");
-    let again = Request::Allow { epoch: NodeEpoch(1), instance: instance(0), generation: Generation(2) };
-    assert_eq!(ask(&mut host, again), Reply::Done, "it is remembered already");
+    let again = FenceRequest::Allow { epoch: NodeEpoch(1), instance: instance(0), generation: Generation(2) };
+    assert_eq!(ask(&mut host, again), FenceReply::Done, "it is remembered already");
     for number in [MAX_INSTANCES, MAX_INSTANCES + 1, 0] {
-        assert_eq!(ask(&mut host, stop(number)), Reply::Done);
+        assert_eq!(ask(&mut host, stop(number)), FenceReply::Done);
     }
 }
 
@@ -459,13 +459,16 @@ fn an_instance_is_allowed_only_if_its_tombstone_fits() {
 fn a_status_with_the_maximum_of_instances_fits_in_a_packet() {
     let mut host = Host::leased();
     let longest = |number: usize| format!("{}{number:05}-65535", "a".repeat(52)).parse::<InstanceId>().unwrap();
-    let allow =
-        |number| Request::Allow { epoch: NodeEpoch(1), instance: longest(number), generation: Generation(u64::MAX) };
+    let allow = |number| FenceRequest::Allow {
+        epoch: NodeEpoch(1),
+        instance: longest(number),
+        generation: Generation(u64::MAX),
+    };
     for number in 0..MAX_ALLOWED {
-        assert_eq!(host.ask(0, &allow(number)), Reply::Done);
+        assert_eq!(host.call(0, &allow(number)), FenceReply::Done);
     }
-    assert_eq!(host.ask(0, &allow(MAX_ALLOWED)), refused(FenceRefusal::Full));
-    let packet = postcard::to_stdvec(&host.ask(0, &Request::Status)).unwrap();
+    assert_eq!(host.call(0, &allow(MAX_ALLOWED)), refused(FenceRefusal::Full));
+    let packet = postcard::to_stdvec(&host.call(0, &FenceRequest::Status)).unwrap();
     assert!(packet.len() < 128 * 1024, "{}", packet.len());
 }
 
@@ -474,21 +477,21 @@ fn a_status_with_the_maximum_of_instances_fits_in_a_packet() {
 fn the_encoding_of_requests_and_replies_is_stable() {
     let epoch = NodeEpoch(2);
     let (instance, generation) = (web(), Generation(3));
-    let bytes = |request: &Request| postcard::to_stdvec(request).unwrap();
-    assert_eq!(bytes(&Request::Status), [0]);
-    let arm = bytes(&Request::Arm { nonce: FIRST, epoch, terms: FAST });
+    let bytes = |request: &FenceRequest| postcard::to_stdvec(request).unwrap();
+    assert_eq!(bytes(&FenceRequest::Status), [0]);
+    let arm = bytes(&FenceRequest::Arm { nonce: FIRST, epoch, terms: FAST });
     assert_eq!(arm, [&[1][..], &[1; 16], &[2, 0x88, 0x27, 0xe8, 0x07, 0xb8, 0x17, 0xa8, 0x46]].concat());
-    assert_eq!(bytes(&Request::Renewed { epoch, sent: BootTime(5) }), [2, 2, 5]);
+    assert_eq!(bytes(&FenceRequest::Renewed { epoch, sent: BootTime(5) }), [2, 2, 5]);
     let named = |tag: &[u8]| [tag, &[5], b"web-0", &[3]].concat();
-    assert_eq!(bytes(&Request::Allow { epoch, instance: instance.clone(), generation }), named(&[3, 2]));
-    assert_eq!(bytes(&Request::Start { instance: instance.clone(), generation }), named(&[4]));
-    assert_eq!(bytes(&Request::Stop { instance, generation }), named(&[5]));
-    assert_eq!(bytes(&Request::End), [6]);
-    assert_eq!(bytes(&Request::Level), [7]);
-    let reply = |reply: &Reply| postcard::to_stdvec(reply).unwrap();
-    assert_eq!(reply(&Reply::Done), [0]);
-    assert_eq!(reply(&Host::placed().ask(0, &Request::Status))[..7], [1, 3, 1, 0x88, 0x27, 0xe8, 0x07]);
+    assert_eq!(bytes(&FenceRequest::Allow { epoch, instance: instance.clone(), generation }), named(&[3, 2]));
+    assert_eq!(bytes(&FenceRequest::Start { instance: instance.clone(), generation }), named(&[4]));
+    assert_eq!(bytes(&FenceRequest::Stop { instance, generation }), named(&[5]));
+    assert_eq!(bytes(&FenceRequest::End), [6]);
+    assert_eq!(bytes(&FenceRequest::Level), [7]);
+    let reply = |reply: &FenceReply| postcard::to_stdvec(reply).unwrap();
+    assert_eq!(reply(&FenceReply::Done), [0]);
+    assert_eq!(reply(&Host::placed().call(0, &FenceRequest::Status))[..7], [1, 3, 1, 0x88, 0x27, 0xe8, 0x07]);
     assert_eq!(reply(&refused(FenceRefusal::NotArmed)), [2, 0]);
     assert_eq!(reply(&refused(FenceRefusal::Unknown)), [2, 11]);
-    assert_eq!(reply(&Reply::Level(Level(1))), [3, 1]);
+    assert_eq!(reply(&FenceReply::Level(Level(1))), [3, 1]);
 }

@@ -10,21 +10,21 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::command::Command;
-use crate::state::{Arming, State, Takeover};
+use crate::state::{Arming, FailoverState, State};
 use crate::types::{BootTime, NodeEpoch, NodeId};
 
 /// Maximum interval between two checks of all leases. It bounds the delay until a new lease is tracked, and until a
 /// decision is made or repeated.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The renewals that a leader has granted in its term.
 #[derive(Clone, Debug, Default)]
 pub struct Grants {
-    known: BTreeMap<NodeId, Grant>,
+    by_node: BTreeMap<NodeId, Grant>,
     /// The start of this leader's term.
     since: BootTime,
     /// The time of the next check. No lease's wait ends before then, and later grants only postpone the ends.
-    look_at: BootTime,
+    next_check: BootTime,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -38,7 +38,7 @@ struct Grant {
 
 /// Why a lease is not renewed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Denial {
+pub enum RenewalError {
     #[error("node {0} is not a member of this cluster")]
     NotAMember(NodeId),
     #[error("node {node} is at epoch {current}, and not at {epoch} any more")]
@@ -52,7 +52,7 @@ pub enum Denial {
 impl Grants {
     /// Starts a new term. Earlier leaders may have granted any lease until `now`.
     pub fn restart(&mut self, now: BootTime) {
-        *self = Self { since: now, look_at: now, ..Self::default() };
+        *self = Self { since: now, next_check: now, ..Self::default() };
     }
 
     /// Renews the lease of a node.
@@ -62,19 +62,19 @@ impl Grants {
     ///
     /// # Errors
     /// Returns why the renewal is denied. The node must arm again.
-    pub fn grant(&mut self, state: &State, node: NodeId, epoch: NodeEpoch, now: BootTime) -> Result<(), Denial> {
-        let lease = state.nodes().get(&node).ok_or(Denial::NotAMember(node))?.lease;
+    pub fn grant(&mut self, state: &State, node: NodeId, epoch: NodeEpoch, now: BootTime) -> Result<(), RenewalError> {
+        let lease = state.nodes().get(&node).ok_or(RenewalError::NotAMember(node))?.lease;
         if lease.epoch != epoch {
-            return Err(Denial::OtherEpoch { node, epoch, current: lease.epoch });
+            return Err(RenewalError::OtherEpoch { node, epoch, current: lease.epoch });
         }
         if lease.arming().is_none() {
-            return Err(Denial::Ended { node, epoch });
+            return Err(RenewalError::Ended { node, epoch });
         }
-        let known = self.known.get(&node).filter(|known| known.epoch == epoch);
+        let known = self.by_node.get(&node).filter(|known| known.epoch == epoch);
         if known.is_some_and(|known| known.marked) {
-            return Err(Denial::Expiring { node, epoch });
+            return Err(RenewalError::Expiring { node, epoch });
         }
-        self.known.insert(node, Grant { epoch, at: now, marked: false });
+        self.by_node.insert(node, Grant { epoch, at: now, marked: false });
         Ok(())
     }
 
@@ -83,36 +83,36 @@ impl Grants {
     ///
     /// `is_unreachable` returns whether a node is unreachable. A node without a grant for one lease duration also
     /// counts as unreachable. A lease is shorter than its wait, so the freeze check covers every epoch before it ends.
-    pub fn decide(&mut self, state: &State, is_silent: impl Fn(NodeId) -> bool, now: BootTime) -> Vec<Command> {
-        if now < self.look_at {
+    pub fn decide(&mut self, state: &State, is_unreachable: impl Fn(NodeId) -> bool, now: BootTime) -> Vec<Command> {
+        if now < self.next_check {
             return Vec::new();
         }
-        match takeover(state, |node| is_silent(node) || self.is_over(state, node, now)) {
-            Some(brake) => vec![brake],
+        match freeze_decision(state, |node| is_unreachable(node) || self.has_expired(state, node, now)) {
+            Some(freeze) => vec![freeze],
             None => self.expired(state, now),
         }
     }
 
     /// Returns whether a node's lease has expired, according to this leader's clock and records.
-    fn is_over(&self, state: &State, node: NodeId, now: BootTime) -> bool {
+    fn has_expired(&self, state: &State, node: NodeId, now: BootTime) -> bool {
         let lease = state.nodes().get(&node).map(|member| member.lease);
-        let (Some(lease), Some(grant)) = (lease, self.known.get(&node)) else { return false };
+        let (Some(lease), Some(grant)) = (lease, self.by_node.get(&node)) else { return false };
         let is_over = |arming: &Arming| now >= grant.at.after(arming.terms.lease());
-        grant.epoch == lease.epoch && lease.unended().is_some_and(is_over)
+        grant.epoch == lease.epoch && lease.live_arming().is_some_and(is_over)
     }
 
     /// Marks the nodes whose wait has elapsed, and returns the decisions that end their epochs. A decision is repeated
     /// until it is applied. Returns nothing while failover is frozen.
     fn expired(&mut self, state: &State, now: BootTime) -> Vec<Command> {
         let mut decisions = Vec::new();
-        self.look_at = now.after(LOOK);
-        if matches!(state.takeover(), Takeover::Frozen { .. }) {
+        self.next_check = now.after(CHECK_INTERVAL);
+        if matches!(state.failover_state(), FailoverState::Frozen { .. }) {
             return decisions;
         }
-        self.known.retain(|node, _| state.nodes().contains_key(node));
-        for (node, epoch, arming) in unended(state) {
+        self.by_node.retain(|node, _| state.nodes().contains_key(node));
+        for (node, epoch, arming) in open_epochs(state) {
             let fresh = Grant { epoch, at: now, marked: false };
-            let grant = self.known.entry(node).or_insert(fresh);
+            let grant = self.by_node.entry(node).or_insert(fresh);
             if grant.epoch != epoch {
                 *grant = fresh;
             }
@@ -121,7 +121,7 @@ impl Grants {
             if grant.marked {
                 decisions.push(Command::Fence { node, epoch });
             } else {
-                self.look_at = self.look_at.min(ends);
+                self.next_check = self.next_check.min(ends);
             }
         }
         decisions
@@ -131,15 +131,15 @@ impl Grants {
     /// `None`, the caller must propose the command immediately, because the node gets no further renewals.
     ///
     /// The caller must have applied an entry of its own term; otherwise it may not know the current epoch.
-    pub fn objection(&mut self, state: &State, command: &Command, now: BootTime) -> Option<String> {
-        let (node, shown) = match *command {
+    pub fn rejection_reason(&mut self, state: &State, command: &Command, now: BootTime) -> Option<String> {
+        let (node, presented) = match *command {
             Command::Arm { node, expected, nonce, machine } => (node, Some((expected, nonce, machine))),
             Command::ConfirmDead { node, .. } | Command::RemoveNode { node, dead: true, .. } => (node, None),
             _ => return None,
         };
         let member = state.nodes().get(&node)?;
-        let (name, epoch, arming) = (&member.name, member.lease.epoch, member.lease.unended()?);
-        if let Some((expected, nonce, machine)) = shown {
+        let (name, epoch, arming) = (&member.name, member.lease.epoch, member.lease.live_arming()?);
+        if let Some((expected, nonce, machine)) = presented {
             if member.lease.is_armed_by(expected, nonce) {
                 return None;
             }
@@ -152,7 +152,7 @@ impl Grants {
                 return None;
             }
         }
-        let known = self.known.get(&node).filter(|known| known.epoch == epoch);
+        let known = self.by_node.get(&node).filter(|known| known.epoch == epoch);
         let at = known.map_or(self.since, |known| known.at);
         let left = now.until(at.after(arming.terms.wait()));
         if left > Duration::ZERO {
@@ -161,34 +161,34 @@ impl Grants {
                 "{name} may still have a lease, and run what is placed on it: try again in {seconds} s"
             ));
         }
-        self.known.insert(node, Grant { epoch, at, marked: true });
+        self.by_node.insert(node, Grant { epoch, at, marked: true });
         None
     }
 }
 
 /// Returns the decision to freeze or unfreeze failover, if due. Failover is frozen while more than a third of the nodes
 /// that are reachable or hold a lease are unreachable, which suggests a network failure. Drained nodes do not count.
-fn takeover(state: &State, is_silent: impl Fn(NodeId) -> bool) -> Option<Command> {
-    let is_missed = |node| is_silent(node) && !(state.is_emptied(node) && state.held_by(node) == 0);
-    let silent = unended(state).filter(|(node, ..)| is_missed(*node)).count();
-    let workers = state.nodes().iter().filter(|(_, member)| member.worker.is_some());
-    let answering = workers.filter(|(node, _)| !is_silent(**node)).count();
-    let is_frozen = silent * 3 > silent + answering;
-    let is_news = match state.takeover() {
-        Takeover::Free => is_frozen,
-        Takeover::Frozen { .. } | Takeover::Resumed => !is_frozen,
+fn freeze_decision(state: &State, is_unreachable: impl Fn(NodeId) -> bool) -> Option<Command> {
+    let is_missed = |node| is_unreachable(node) && !(state.is_evacuating(node) && state.workload_count(node) == 0);
+    let unreachable = open_epochs(state).filter(|(node, ..)| is_missed(*node)).count();
+    let workers = state.nodes().iter().filter(|(_, member)| member.info.is_some());
+    let reachable = workers.filter(|(node, _)| !is_unreachable(**node)).count();
+    let is_frozen = unreachable * 3 > unreachable + reachable;
+    let has_changed = match state.failover_state() {
+        FailoverState::Enabled => is_frozen,
+        FailoverState::Frozen { .. } | FailoverState::Resumed => !is_frozen,
     };
-    is_news.then_some(Command::SetTakeover { is_frozen })
+    has_changed.then_some(Command::SetFailoverFrozen { is_frozen })
 }
 
-fn unended(state: &State) -> impl Iterator<Item = (NodeId, NodeEpoch, &Arming)> {
-    state.nodes().iter().filter_map(|(id, member)| Some((*id, member.lease.epoch, member.lease.unended()?)))
+fn open_epochs(state: &State) -> impl Iterator<Item = (NodeId, NodeEpoch, &Arming)> {
+    state.nodes().iter().filter_map(|(id, member)| Some((*id, member.lease.epoch, member.lease.live_arming()?)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{InstancePhase, Origin};
+    use crate::command::{InstancePhase, ManifestOrigin};
     use crate::manifest::Manifest;
     use crate::state::tests::{Fixture, NEXT_BOOT, vm};
     use crate::types::{Availability, Hash, LeaseTerms, Nonce};
@@ -218,7 +218,7 @@ mod tests {
         (fixture, grants)
     }
 
-    fn grant(grants: &mut Grants, fixture: &Fixture, node: u64, seconds: u64) -> Result<(), Denial> {
+    fn grant(grants: &mut Grants, fixture: &Fixture, node: u64, seconds: u64) -> Result<(), RenewalError> {
         grants.grant(&fixture.state, NodeId(node), NodeEpoch(1), at(seconds))
     }
 
@@ -226,17 +226,17 @@ mod tests {
     fn only_a_node_armed_with_the_epoch_is_granted_a_lease() {
         let (mut fixture, mut grants) = armed_nodes(2);
         assert_eq!(grant(&mut grants, &fixture, 2, 11), Ok(()));
-        assert_eq!(grant(&mut grants, &fixture, 3, 11), Err(Denial::NotAMember(NodeId(3))));
+        assert_eq!(grant(&mut grants, &fixture, 3, 11), Err(RenewalError::NotAMember(NodeId(3))));
         fixture.arm(2);
         let (node, epoch) = (NodeId(2), NodeEpoch(1));
         assert_eq!(
             grant(&mut grants, &fixture, 2, 12),
-            Err(Denial::OtherEpoch { node, epoch, current: NodeEpoch(2) }),
+            Err(RenewalError::OtherEpoch { node, epoch, current: NodeEpoch(2) }),
             "an old epoch"
         );
         assert_eq!(grants.grant(&fixture.state, node, NodeEpoch(2), at(12)), Ok(()));
         fixture.decide(fence(1, 1));
-        assert_eq!(grant(&mut grants, &fixture, 1, 13), Err(Denial::Ended { node: NodeId(1), epoch }));
+        assert_eq!(grant(&mut grants, &fixture, 1, 13), Err(RenewalError::Ended { node: NodeId(1), epoch }));
     }
 
     #[test]
@@ -257,7 +257,7 @@ mod tests {
         let (fixture, mut grants) = armed_nodes(1);
         grant(&mut grants, &fixture, 1, 10).unwrap();
         assert_eq!(grants.expired(&fixture.state, at(10 + WAIT)), [fence(1, 1)]);
-        let denial = Denial::Expiring { node: NodeId(1), epoch: NodeEpoch(1) };
+        let denial = RenewalError::Expiring { node: NodeId(1), epoch: NodeEpoch(1) };
         assert_eq!(grant(&mut grants, &fixture, 1, 11 + WAIT), Err(denial));
         assert_eq!(grants.expired(&fixture.state, at(12 + WAIT)), [fence(1, 1)], "until it is carried out");
         grants.restart(at(13 + WAIT));
@@ -288,10 +288,10 @@ mod tests {
     #[test]
     fn no_epoch_ends_until_frozen_failover_is_resumed() {
         let (mut fixture, mut grants) = armed_nodes(1);
-        fixture.decide(Command::SetTakeover { is_frozen: true });
+        fixture.decide(Command::SetFailoverFrozen { is_frozen: true });
         assert_eq!(grants.expired(&fixture.state, at(90)), []);
         assert_eq!(grant(&mut grants, &fixture, 1, 90), Ok(()), "who returns goes on");
-        fixture.say(Command::ResumeTakeover);
+        fixture.propose(Command::ResumeFailover);
         assert_eq!(grants.expired(&fixture.state, at(90)), []);
         assert_eq!(grants.expired(&fixture.state, at(90 + WAIT)), [fence(1, 1)]);
     }
@@ -299,9 +299,10 @@ mod tests {
     #[test]
     fn a_different_machine_must_wait_to_arm_but_the_same_machine_need_not() {
         let (mut fixture, mut grants) = armed_nodes(1);
-        fixture.say(arm(1, Some("its machine")));
+        fixture.propose(arm(1, Some("its machine")));
         grants.grant(&fixture.state, NodeId(1), NodeEpoch(2), at(11)).unwrap();
-        let mut objection = |machine, second| grants.objection(&fixture.state, &arm(2, Some(machine)), at(second));
+        let mut objection =
+            |machine, second| grants.rejection_reason(&fixture.state, &arm(2, Some(machine)), at(second));
         assert_eq!(objection("its machine", 12), None);
         let why = objection("a clone", 12).expect("it waits");
         assert!(why.contains("node1") && why.contains("in 15 s"), "{why}");
@@ -312,14 +313,14 @@ mod tests {
     #[test]
     fn a_rebooted_host_gets_no_grant_and_its_epoch_expires_normally() {
         let (mut fixture, mut grants) = armed_nodes(2);
-        fixture.say(arm(1, Some("its machine")));
+        fixture.propose(arm(1, Some("its machine")));
         grants.grant(&fixture.state, NodeId(1), NodeEpoch(2), at(12)).unwrap();
         fixture.start_agent(1, NEXT_BOOT);
-        let denial = Denial::Ended { node: NodeId(1), epoch: NodeEpoch(2) };
+        let denial = RenewalError::Ended { node: NodeId(1), epoch: NodeEpoch(2) };
         assert_eq!(grants.grant(&fixture.state, NodeId(1), NodeEpoch(2), at(13)), Err(denial));
-        let mut objection = |machine| grants.objection(&fixture.state, &arm(2, Some(machine)), at(14)).is_some();
+        let mut objection = |machine| grants.rejection_reason(&fixture.state, &arm(2, Some(machine)), at(14)).is_some();
         assert_eq!(["its machine", "a clone"].map(&mut objection), [false, true]);
-        assert!(takeover(&fixture.state, |node| node == NodeId(1)).is_some(), "while it is silent it counts");
+        assert!(freeze_decision(&fixture.state, |node| node == NodeId(1)).is_some(), "while it is silent it counts");
         grant(&mut grants, &fixture, 2, 11 + WAIT).unwrap();
         assert_eq!(grants.expired(&fixture.state, at(11 + WAIT)), []);
         assert_eq!(grants.expired(&fixture.state, at(12 + WAIT)), [fence(1, 2)]);
@@ -328,55 +329,60 @@ mod tests {
     #[test]
     fn machines_without_an_id_count_as_different() {
         let (mut fixture, mut grants) = armed_nodes(1);
-        fixture.say(arm(1, None));
-        assert!(grants.objection(&fixture.state, &arm(2, None), at(11)).is_some());
-        assert_eq!(grants.objection(&fixture.state, &arm(2, None), at(10 + WAIT)), None);
+        fixture.propose(arm(1, None));
+        assert!(grants.rejection_reason(&fixture.state, &arm(2, None), at(11)).is_some());
+        assert_eq!(grants.rejection_reason(&fixture.state, &arm(2, None), at(10 + WAIT)), None);
     }
 
     #[test]
     fn the_previous_machine_gets_no_grant_once_another_may_arm() {
         let (fixture, mut grants) = armed_nodes(1);
-        assert!(grants.objection(&fixture.state, &arm(0, Some("a clone")), at(90)).is_some(), "it is late");
+        assert!(grants.rejection_reason(&fixture.state, &arm(0, Some("a clone")), at(90)).is_some(), "it is late");
         assert_eq!(grant(&mut grants, &fixture, 1, 10), Ok(()));
-        assert_eq!(grants.objection(&fixture.state, &arm(1, Some("a clone")), at(90)), None);
-        assert!(matches!(grant(&mut grants, &fixture, 1, 91), Err(Denial::Expiring { .. })));
+        assert_eq!(grants.rejection_reason(&fixture.state, &arm(1, Some("a clone")), at(90)), None);
+        assert!(matches!(grant(&mut grants, &fixture, 1, 91), Err(RenewalError::Expiring { .. })));
     }
 
     #[test]
     fn a_node_that_may_hold_a_lease_cannot_be_confirmed_dead() {
         let (mut fixture, mut grants) = armed_nodes(3);
         let confirm = |node| Command::ConfirmDead { node: NodeId(node), abandon_volumes: false };
-        let bury = |node| Command::RemoveNode { node: NodeId(node), dead: true, abandon_volumes: false };
+        let remove_dead = |node| Command::RemoveNode { node: NodeId(node), dead: true, abandon_volumes: false };
         let leave = Command::RemoveNode { node: NodeId(2), dead: false, abandon_volumes: false };
         grant(&mut grants, &fixture, 2, 20).unwrap();
-        assert_eq!(grants.objection(&fixture.state, &leave, at(21)), None);
-        for command in [confirm(2), bury(2), confirm(3)] {
-            let objection = grants.objection(&fixture.state, &command, at(21));
+        assert_eq!(grants.rejection_reason(&fixture.state, &leave, at(21)), None);
+        for command in [confirm(2), remove_dead(2), confirm(3)] {
+            let objection = grants.rejection_reason(&fixture.state, &command, at(21));
             assert!(objection.is_some_and(|why| why.contains("may still")), "{command:?}");
         }
         fixture.decide(fence(3, 1));
-        assert_eq!(grants.objection(&fixture.state, &confirm(3), at(21)), None, "its fence has acted");
+        assert_eq!(grants.rejection_reason(&fixture.state, &confirm(3), at(21)), None, "its fence has acted");
         assert_eq!(grant(&mut grants, &fixture, 2, 21), Ok(()), "an objection changes nothing");
-        assert_eq!(grants.objection(&fixture.state, &confirm(2), at(21 + WAIT)), None);
-        assert!(matches!(grant(&mut grants, &fixture, 2, 22 + WAIT), Err(Denial::Expiring { .. })));
+        assert_eq!(grants.rejection_reason(&fixture.state, &confirm(2), at(21 + WAIT)), None);
+        assert!(matches!(grant(&mut grants, &fixture, 2, 22 + WAIT), Err(RenewalError::Expiring { .. })));
     }
 
     #[test]
     fn failover_is_frozen_while_more_than_a_third_is_unreachable() {
         let (mut fixture, _) = armed_nodes(6);
-        let decided = |fixture: &Fixture, silent: u64| takeover(&fixture.state, |node| node.0 <= silent);
+        let decided =
+            |fixture: &Fixture, unreachable: u64| freeze_decision(&fixture.state, |node| node.0 <= unreachable);
         assert_eq!(decided(&fixture, 2), None);
         let frozen = decided(&fixture, 3).expect("a decision");
-        assert_eq!(frozen, Command::SetTakeover { is_frozen: true });
+        assert_eq!(frozen, Command::SetFailoverFrozen { is_frozen: true });
         fixture.decide(frozen);
         assert_eq!(decided(&fixture, 4), None, "it is frozen already");
-        assert_eq!(decided(&fixture, 2), Some(Command::SetTakeover { is_frozen: false }));
-        fixture.say(Command::ResumeTakeover);
+        assert_eq!(decided(&fixture, 2), Some(Command::SetFailoverFrozen { is_frozen: false }));
+        fixture.propose(Command::ResumeFailover);
         assert_eq!(decided(&fixture, 3), None, "a person has decided otherwise");
         for node in 2..=3 {
             fixture.decide(fence(node, 1));
         }
-        assert_eq!(decided(&fixture, 3), Some(Command::SetTakeover { is_frozen: false }), "who is fenced is no news");
+        assert_eq!(
+            decided(&fixture, 3),
+            Some(Command::SetFailoverFrozen { is_frozen: false }),
+            "who is fenced is no news"
+        );
     }
 
     #[test]
@@ -384,9 +390,9 @@ mod tests {
         let (mut fixture, _) = armed_nodes(5);
         fixture.declare(&[("web", vm("web", 5))]);
         fixture.run();
-        let decided = |fixture: &Fixture| takeover(&fixture.state, |node| node.0 <= 2);
+        let decided = |fixture: &Fixture| freeze_decision(&fixture.state, |node| node.0 <= 2);
         let (node, abandon_volumes) = (NodeId(1), false);
-        fixture.say(Command::SetAvailability { node, availability: Availability::Draining, abandon_volumes });
+        fixture.propose(Command::SetAvailability { node, availability: Availability::Draining, abandon_volumes });
         fixture.run();
         assert!(decided(&fixture).is_some(), "it isn't empty yet");
         let [held] = fixture.state.placed_on(node).map(ToString::to_string).collect::<Vec<_>>().try_into().unwrap();
@@ -401,7 +407,10 @@ mod tests {
             let (mut fixture, mut grants) = armed_nodes(6);
             let mut declared = Manifest::new(BTreeMap::new()).unwrap();
             declared.cluster.lease = terms;
-            fixture.say(Command::OfferManifest { manifest: declared, from: Origin::Person("a person".to_owned()) });
+            fixture.propose(Command::OfferManifest {
+                manifest: declared,
+                from: ManifestOrigin::User("a person".to_owned()),
+            });
             (1..=6).for_each(|node| _ = fixture.arm(node));
             let mut now = at(10);
             let decided = loop {
@@ -415,7 +424,7 @@ mod tests {
                 }
                 now = now.after(Duration::from_millis(10));
             };
-            assert_eq!(decided, [Command::SetTakeover { is_frozen: true }], "{terms}");
+            assert_eq!(decided, [Command::SetFailoverFrozen { is_frozen: true }], "{terms}");
             assert!(now < at(10).after(terms.wait()), "{terms}");
             fixture.decide(decided[0].clone());
             for node in 1..=3 {
@@ -425,19 +434,24 @@ mod tests {
                     "who returns goes on"
                 );
             }
-            let later = now.after(LOOK);
-            assert_eq!(grants.decide(&fixture.state, |_| false, later), [Command::SetTakeover { is_frozen: false }]);
+            let later = now.after(CHECK_INTERVAL);
+            assert_eq!(
+                grants.decide(&fixture.state, |_| false, later),
+                [Command::SetFailoverFrozen { is_frozen: false }]
+            );
         }
     }
 
     #[test]
     fn a_repeated_arm_command_is_accepted() {
         let (mut fixture, mut grants) = armed_nodes(2);
-        fixture.say(arm(1, None));
-        assert_eq!(grants.objection(&fixture.state, &arm(1, None), at(11)), None, "it was carried out");
+        fixture.propose(arm(1, None));
+        assert_eq!(grants.rejection_reason(&fixture.state, &arm(1, None), at(11)), None, "it was carried out");
         assert_eq!(grants.grant(&fixture.state, NodeId(1), NodeEpoch(2), at(11)), Ok(()), "and it marks nobody");
         fixture.arm(1);
-        assert!(grants.objection(&fixture.state, &arm(1, None), at(11)).is_some_and(|why| why.contains("stale")));
+        assert!(
+            grants.rejection_reason(&fixture.state, &arm(1, None), at(11)).is_some_and(|why| why.contains("stale"))
+        );
     }
 
     #[test]
@@ -446,15 +460,15 @@ mod tests {
         for node in 3..=4 {
             fixture.decide(fence(node, 1));
         }
-        assert_eq!(takeover(&fixture.state, |node| node.0 == 1), None, "one of four");
-        assert!(takeover(&fixture.state, |node| node.0 != 2).is_some(), "one of two: nobody knows since when");
+        assert_eq!(freeze_decision(&fixture.state, |node| node.0 == 1), None, "one of four");
+        assert!(freeze_decision(&fixture.state, |node| node.0 != 2).is_some(), "one of two: nobody knows since when");
     }
 
     #[test]
     fn leases_are_not_checked_before_the_next_check_is_due() {
         let (fixture, mut grants) = armed_nodes(1);
         grants.expired(&fixture.state, at(10));
-        let looks = |grants: &Grants| grants.look_at;
+        let looks = |grants: &Grants| grants.next_check;
         assert_eq!(looks(&grants), at(11));
         grants.decide(&fixture.state, |_| false, BootTime(10_500_000_000));
         assert_eq!(looks(&grants), at(11), "it is too early");

@@ -21,7 +21,7 @@ pub struct Margins([Option<(u64, Margin)>; 2]);
 
 impl Margins {
     /// Records that a lease expiring at `deadline` was not renewed until `now`.
-    pub fn note(&mut self, now: BootTime, deadline: BootTime, terms: LeaseTerms) {
+    pub fn record(&mut self, now: BootTime, deadline: BootTime, terms: LeaseTerms) {
         let margin = Margin { left: now.until(deadline), usual: terms.lease().saturating_sub(terms.renew()) };
         let period = now.0 / PERIOD_NS;
         let slot = &mut self.0[usize::from(period % 2 == 1)];
@@ -30,7 +30,7 @@ impl Margins {
     }
 
     /// Returns the minimum margin of the last one to two hours, or `None` if there was no lease in that time.
-    pub fn least(&self, now: BootTime) -> Option<Margin> {
+    pub fn minimum(&self, now: BootTime) -> Option<Margin> {
         self.0.iter().flatten().filter(|(of, _)| of + 1 >= now.0 / PERIOD_NS).map(|(_, margin)| *margin).min()
     }
 }
@@ -44,10 +44,10 @@ mod tests {
         let at = |seconds: u64| BootTime(seconds * 1_000_000_000);
         let mut margins = Margins::default();
         let mut renew = |now, left| {
-            margins.note(at(now), at(now + left), LeaseTerms::DEFAULT);
-            margins.least(at(now)).unwrap().left.as_secs()
+            margins.record(at(now), at(now + left), LeaseTerms::DEFAULT);
+            margins.minimum(at(now)).unwrap().left.as_secs()
         };
         assert_eq!([renew(10, 8), renew(3590, 1), renew(3599, 8), renew(7199, 7), renew(7200, 8)], [8, 1, 1, 1, 7]);
-        assert_eq!(margins.least(at(14_400)), None);
+        assert_eq!(margins.minimum(at(14_400)), None);
     }
 }

@@ -3,13 +3,13 @@
 use serde::{Deserialize, Serialize};
 
 use super::{ManifestError, invalid};
-use crate::format::{self, Grown};
+use crate::format::{self, MinLevel};
 use crate::types::{LeaseTerms, Level};
 
 /// Maximum number of voters. Each voter adds cost to every write, and five survive the loss of two.
 pub const MAX_SERVERS: usize = 5;
 /// Lower bound of `replace_servers_after_seconds`. Restarting or upgrading a server takes less than this.
-const SHORTEST_SECONDS: u32 = 10;
+const MIN_REPLACE_AFTER_SECONDS: u32 = 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
@@ -22,14 +22,14 @@ pub struct ClusterSettings {
     pub lease: LeaseTerms,
     /// Which hosts must declare a new manifest before it becomes current.
     #[serde(with = "format::since_2")]
-    pub adopt: Adopt,
+    pub adopt: AdoptionPolicy,
     /// The update policy of VMs that do not set their own.
     #[serde(with = "format::grown_since_3")]
     pub update_policy: UpdatePolicy,
     #[serde(with = "format::since_3")]
     pub updates_per_host: UpdatesPerHost,
     #[serde(with = "format::since_4")]
-    pub keep_tasks_seconds: KeepTasks,
+    pub keep_tasks_seconds: TaskRetention,
 }
 
 /// How a change that requires a restart is applied to a VM's running instances.
@@ -47,13 +47,13 @@ pub enum UpdatePolicy {
     Live,
 }
 
-impl Grown for UpdatePolicy {
+impl MinLevel for UpdatePolicy {
     fn since(&self) -> Level {
         Level(if *self == Self::Live { 5 } else { 3 })
     }
 }
 
-impl Grown for Option<UpdatePolicy> {
+impl MinLevel for Option<UpdatePolicy> {
     fn since(&self) -> Level {
         self.map_or(Level(3), |policy| policy.since())
     }
@@ -71,9 +71,9 @@ impl Default for UpdatesPerHost {
 
 /// How long a finished task is retained, in seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct KeepTasks(pub u32);
+pub struct TaskRetention(pub u32);
 
-impl Default for KeepTasks {
+impl Default for TaskRetention {
     fn default() -> Self {
         Self(7 * 24 * 60 * 60)
     }
@@ -82,7 +82,7 @@ impl Default for KeepTasks {
 /// Which hosts must declare a new manifest before it becomes current.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Adopt {
+pub enum AdoptionPolicy {
     #[default]
     FirstHost,
     /// More than half of all members.
@@ -95,10 +95,10 @@ impl Default for ClusterSettings {
             servers: 3,
             replace_servers_after_seconds: 300,
             lease: LeaseTerms::DEFAULT,
-            adopt: Adopt::FirstHost,
+            adopt: AdoptionPolicy::FirstHost,
             update_policy: UpdatePolicy::Rolling,
             updates_per_host: UpdatesPerHost::default(),
-            keep_tasks_seconds: KeepTasks::default(),
+            keep_tasks_seconds: TaskRetention::default(),
         }
     }
 }
@@ -116,10 +116,10 @@ impl ClusterSettings {
                 "0: nothing would ever be updated; set updatePolicy to manual",
             ));
         }
-        if seconds < SHORTEST_SECONDS {
+        if seconds < MIN_REPLACE_AFTER_SECONDS {
             return Err(invalid(
                 "cluster.replaceServersAfterSeconds",
-                format!("{seconds} s: a restart may take that long; at least {SHORTEST_SECONDS}"),
+                format!("{seconds} s: a restart may take that long; at least {MIN_REPLACE_AFTER_SECONDS}"),
             ));
         }
         Ok(())
@@ -140,10 +140,10 @@ impl ClusterSettings {
         }
         if self.adopt != after.adopt {
             lines.push(match after.adopt {
-                Adopt::FirstHost => {
+                AdoptionPolicy::FirstHost => {
                     "change the cluster: the first host that carries a new manifest brings it".to_owned()
                 }
-                Adopt::MostHosts => "change the cluster: most hosts have to carry a new manifest".to_owned(),
+                AdoptionPolicy::MostHosts => "change the cluster: most hosts have to carry a new manifest".to_owned(),
             });
         }
         if self.update_policy != after.update_policy {
@@ -188,10 +188,10 @@ mod tests {
                 servers: 3,
                 replace_servers_after_seconds: 300,
                 lease: LeaseTerms::DEFAULT,
-                adopt: Adopt::FirstHost,
+                adopt: AdoptionPolicy::FirstHost,
                 update_policy: UpdatePolicy::Rolling,
                 updates_per_host: UpdatesPerHost(4),
-                keep_tasks_seconds: KeepTasks(604_800),
+                keep_tasks_seconds: TaskRetention(604_800),
             }
         );
         assert_eq!(parse("{}").unwrap(), without.cluster);

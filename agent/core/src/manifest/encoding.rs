@@ -9,7 +9,7 @@ pub struct Utf16;
 ///
 /// # Errors
 /// [`Utf16`] if the file has a UTF-16 byte-order mark, or if its first or second byte is zero.
-pub fn unmarked(file: &[u8]) -> Result<&[u8], Utf16> {
+pub fn strip_bom(file: &[u8]) -> Result<&[u8], Utf16> {
     match file {
         [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] | [0, _, ..] | [_, 0, ..] => Err(Utf16),
         _ => Ok(file.strip_prefix("\u{feff}".as_bytes()).unwrap_or(file)),
@@ -22,15 +22,15 @@ mod tests {
 
     #[test]
     fn a_bom_is_stripped_and_utf_16_is_rejected() {
-        assert_eq!(unmarked("\u{feff}{ }".as_bytes()), Ok(b"{ }".as_slice()));
+        assert_eq!(strip_bom("\u{feff}{ }".as_bytes()), Ok(b"{ }".as_slice()));
         for plain in ["", "{", "é", "[node]\n"] {
-            assert_eq!(unmarked(plain.as_bytes()), Ok(plain.as_bytes()));
+            assert_eq!(strip_bom(plain.as_bytes()), Ok(plain.as_bytes()));
         }
         let little = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
         let big = |text: &str| text.encode_utf16().flat_map(u16::to_be_bytes).collect::<Vec<_>>();
         for text in ["\u{feff}{}", "{}"] {
-            assert_eq!(unmarked(&little(text)), Err(Utf16));
-            assert_eq!(unmarked(&big(text)), Err(Utf16));
+            assert_eq!(strip_bom(&little(text)), Err(Utf16));
+            assert_eq!(strip_bom(&big(text)), Err(Utf16));
         }
     }
 }

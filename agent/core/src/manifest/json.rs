@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer};
 use super::{ManifestError, invalid};
 
 /// Adds an upgrade hint to serde's "unknown field" errors, because a newer NixOS module may have written the file.
-pub fn of_later_release(error: String) -> String {
+pub fn with_upgrade_hint(error: String) -> String {
     if error.contains("unknown field") {
         return format!("{}: correct it, or, if a later release has it, upgrade this agent", error.trim_end());
     }
@@ -18,18 +18,18 @@ pub fn of_later_release(error: String) -> String {
 }
 
 /// The path of the manifest's outermost object.
-pub(super) const TOP: &str = "its top level";
+pub(super) const ROOT_PATH: &str = "its top level";
 
 pub(super) fn from_json<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, ManifestError> {
     let mut deserializer = serde_json::Deserializer::from_slice(json);
     let value = serde_path_to_error::deserialize(&mut deserializer).map_err(|error| {
-        let reason = of_later_release(error.inner().to_string());
+        let reason = with_upgrade_hint(error.inner().to_string());
         match error.path().to_string().as_str() {
-            "." => invalid(TOP, reason),
+            "." => invalid(ROOT_PATH, reason),
             path => invalid(path, reason),
         }
     })?;
-    deserializer.end().map_err(|error| invalid(TOP, error.to_string()))?;
+    deserializer.end().map_err(|error| invalid(ROOT_PATH, error.to_string()))?;
     Ok(value)
 }
 

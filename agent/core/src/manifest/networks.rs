@@ -10,7 +10,7 @@ use crate::types::{AddressRange, VmName};
 pub type Networks = BTreeMap<String, Vec<AddressRange>>;
 
 /// The network of the hosts' own bridges.
-pub const OWN: &str = "default";
+pub const DEFAULT_NETWORK: &str = "default";
 
 /// Maximum number of interfaces per VM that get addresses from the cluster.
 const MAX_INTERFACES: usize = 16;
@@ -18,8 +18,8 @@ const MAX_INTERFACES: usize = 16;
 pub(super) fn validate(networks: &Networks, vms: &BTreeMap<VmName, VmSpec>) -> Result<(), ManifestError> {
     for (name, ranges) in networks {
         let wrong = |reason: &str| Err(invalid(&format!("networks.{name}"), reason));
-        let four = ranges.iter().filter(|range| range.first.is_ipv4()).count();
-        if ranges.is_empty() || four > 1 || ranges.len() - four > 1 {
+        let ipv4_count = ranges.iter().filter(|range| range.first.is_ipv4()).count();
+        if ranges.is_empty() || ipv4_count > 1 || ranges.len() - ipv4_count > 1 {
             return wrong("it needs one range of IPv4 addresses, one of IPv6, or one of each");
         }
     }

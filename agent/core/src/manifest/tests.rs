@@ -15,7 +15,7 @@ fn omitted_fields_have_their_documented_defaults() {
     assert_eq!(spec.request(Level::OLDEST), Resources { cpus: 1, memory_mib: 96 + 128, disk_mib: 0 });
     assert!(spec.kvm && !spec.notifies && spec.restart == RestartPolicy::Always);
     assert_eq!((spec.failover, spec.priority), (Failover::Automatic, Priority::try_from(500).unwrap()));
-    assert_eq!(spec.may_be_away(), 1);
+    assert_eq!(spec.max_unavailable(), 1);
     assert_eq!(manifest.instances().map(|id| id.to_string()).collect::<Vec<_>>(), ["web-0", "web-1"]);
 }
 

@@ -1,10 +1,10 @@
 //! Tests of individual membership steps.
 
 use super::*;
-use crate::command::{Command, InstancePhase, Origin, Reply};
-use crate::driver::{Role, Soft};
-use crate::state::Beginner;
-use crate::state::tests::{Fixture, joiner, manifest, vm};
+use crate::command::{Command, InstancePhase, ManifestOrigin, Reply};
+use crate::driver::{Role, SoftState};
+use crate::state::InitialNode;
+use crate::state::tests::{Fixture, manifest, new_node, vm};
 use crate::types::ClusterEpoch;
 
 mod model;
@@ -14,7 +14,7 @@ fn status(voters: &[u64], learners: &[u64], caught_up: &[u64]) -> Status {
     let peer = |id: &RaftId| Peer { id: *id, matched: 9, recently_active: true, caught_up: caught_up.contains(&id.0) };
     let peers = ids(voters).union(&ids(learners)).filter(|id| id.0 != 1).map(peer).collect();
     Status {
-        soft: Soft { role: Role::Leader, leader: Some(RaftId(1)) },
+        soft: SoftState { role: Role::Leader, leader: Some(RaftId(1)) },
         term: 1,
         commit: 9,
         applied: 9,
@@ -25,7 +25,7 @@ fn status(voters: &[u64], learners: &[u64], caught_up: &[u64]) -> Status {
     }
 }
 
-fn next(state: &State, status: &Status) -> Option<Step> {
+fn next(state: &State, status: &Status) -> Option<MembershipStep> {
     next_step(state, RaftId(1), status, |_| false)
 }
 
@@ -33,7 +33,7 @@ fn next(state: &State, status: &Status) -> Option<Step> {
 fn without(node: u64) -> State {
     let mut fixture = Fixture::of_nodes(3);
     let command = Command::RemoveNode { node: NodeId(node), dead: false, abandon_volumes: false };
-    assert_eq!(fixture.say(command), Reply::Done);
+    assert_eq!(fixture.propose(command), Reply::Done);
     fixture.state
 }
 
@@ -42,16 +42,16 @@ fn silent(status: Status, silent: &[u64]) -> Status {
     Status { peers: status.peers.into_iter().map(quiet).collect(), ..status }
 }
 
-fn added(raft: u64) -> Step {
-    Step::Change(MembershipChange::AddLearner(RaftId(raft)))
+fn added(raft: u64) -> MembershipStep {
+    MembershipStep::Change(MembershipChange::AddLearner(RaftId(raft)))
 }
 
-fn promoted(raft: u64) -> Step {
-    Step::Change(MembershipChange::Promote(RaftId(raft)))
+fn promoted(raft: u64) -> MembershipStep {
+    MembershipStep::Change(MembershipChange::Promote(RaftId(raft)))
 }
 
-fn removed(raft: u64) -> Step {
-    Step::Change(MembershipChange::Remove(RaftId(raft)))
+fn removed(raft: u64) -> MembershipStep {
+    MembershipStep::Change(MembershipChange::Remove(RaftId(raft)))
 }
 
 /// Returns a cluster in which no node is declared a server.
@@ -62,7 +62,7 @@ fn auto(count: u64) -> Fixture {
 fn set_servers(fixture: &mut Fixture, servers: usize) {
     let mut manifest = manifest(&[]);
     manifest.cluster.servers = servers;
-    fixture.say(Command::OfferManifest { manifest, from: Origin::Person("test".to_owned()) });
+    fixture.propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("test".to_owned()) });
 }
 
 #[test]
@@ -83,10 +83,10 @@ fn learners_are_promoted_once_enough_have_caught_up_for_an_odd_count() {
 #[test]
 fn a_node_from_an_earlier_epoch_is_no_server_until_it_rejoins() {
     let mut fixture = Fixture::of_nodes(2);
-    let (_, own) = fixture.begin_epoch(Beginner::Survivor(NodeId(1))).unwrap();
-    let alone = Status { membership: Membership::founded_by(own), ..status(&[], &[], &[]) };
+    let (_, own) = fixture.begin_epoch(InitialNode::Survivor(NodeId(1))).unwrap();
+    let alone = Status { membership: Membership::bootstrapped_by(own), ..status(&[], &[], &[]) };
     assert_eq!(next_step(&fixture.state, own, &alone, |_| false), None);
-    fixture.say(Command::Rejoin { host: joiner(2), was_in: ClusterEpoch::FIRST });
+    fixture.propose(Command::Rejoin { host: new_node(2), was_in: ClusterEpoch::FIRST });
     assert_eq!(next_step(&fixture.state, own, &alone, |_| false), Some(added(4)));
 }
 
@@ -108,8 +108,8 @@ fn a_fourth_host_is_a_worker_until_a_server_is_lost_and_then_takes_its_place() {
     let step = |fixture: &Fixture, status: &Status| next_step(&fixture.state, RaftId(1), status, lost);
     let all = silent(status(&[1, 2, 3], &[], &[]), &[3]);
     assert_eq!(next(&fixture.state, &all), None, "it may come back");
-    assert_eq!(step(&fixture, &all), Some(Step::Enlist(NodeId(4))));
-    fixture.decide(Command::Enlist { node: NodeId(4) });
+    assert_eq!(step(&fixture, &all), Some(MembershipStep::AddServer(NodeId(4))));
+    fixture.decide(Command::AddServer { node: NodeId(4) });
     assert_eq!(step(&fixture, &all), Some(added(4)));
     let learning = |caught_up: &[u64]| silent(status(&[1, 2, 3], &[4], caught_up), &[3]);
     assert_eq!(step(&fixture, &learning(&[])), None, "the lost one's vote is not missed yet");
@@ -124,21 +124,21 @@ fn a_replacement_in_progress_continues_under_a_new_leader() {
     let mut fixture = auto(7);
     set_servers(&mut fixture, 5);
     for node in [4, 5].map(NodeId) {
-        fixture.decide(Command::Enlist { node });
+        fixture.decide(Command::AddServer { node });
     }
     // Of the two unreachable nodes, the replacement is for the one that has been unreachable longer.
     for node in [5, 4].map(NodeId) {
-        fixture.decide(Command::SetWorkerAlive { node, alive: false });
+        fixture.decide(Command::SetNodeAlive { node, alive: false });
     }
     let all = silent(status(&[1, 2, 3, 4, 5], &[], &[]), &[4, 5]);
     assert_eq!(next(&fixture.state, &all), None, "neither is lost yet");
-    fixture.decide(Command::Enlist { node: NodeId(6) });
+    fixture.decide(Command::AddServer { node: NodeId(6) });
     assert_eq!(next(&fixture.state, &all), Some(added(6)));
     let learning = |caught_up: &[u64]| silent(status(&[1, 2, 3, 4, 5], &[6], caught_up), &[4, 5]);
     assert_eq!(next(&fixture.state, &learning(&[])), None);
     assert_eq!(next(&fixture.state, &learning(&[6])), Some(removed(5)));
-    fixture.decide(Command::SetWorkerAlive { node: NodeId(4), alive: true });
-    fixture.decide(Command::SetWorkerAlive { node: NodeId(5), alive: true });
+    fixture.decide(Command::SetNodeAlive { node: NodeId(4), alive: true });
+    fixture.decide(Command::SetNodeAlive { node: NodeId(5), alive: true });
     assert_eq!(next(&fixture.state, &learning(&[6])), Some(removed(6)), "they are back before it votes");
 }
 
@@ -148,7 +148,7 @@ fn without_another_host_a_lost_server_keeps_its_vote() {
     let all = silent(status(&[1, 2, 3], &[], &[]), &[3]);
     assert_eq!(next_step(&state, RaftId(1), &all, |id| id == NodeId(3)), None);
     let mut fixture = auto(4);
-    fixture.decide(Command::SetWorkerAlive { node: NodeId(4), alive: false });
+    fixture.decide(Command::SetNodeAlive { node: NodeId(4), alive: false });
     assert_eq!(next_step(&fixture.state, RaftId(1), &all, |id| id == NodeId(3)), None, "the other one is away");
 }
 
@@ -157,8 +157,8 @@ fn two_extra_servers_are_promoted_together_and_removed_one_by_one() {
     let mut fixture = auto(4);
     let three = status(&[1, 2, 3], &[], &[]);
     set_servers(&mut fixture, 5);
-    assert_eq!(next(&fixture.state, &three), Some(Step::Enlist(NodeId(4))));
-    fixture.decide(Command::Enlist { node: NodeId(4) });
+    assert_eq!(next(&fixture.state, &three), Some(MembershipStep::AddServer(NodeId(4))));
+    fixture.decide(Command::AddServer { node: NodeId(4) });
     assert_eq!(next(&fixture.state, &status(&[1, 2, 3], &[4], &[4])), None, "four vote no better than three");
     fixture.join(5, NodeRole::Auto);
     assert_eq!(next(&fixture.state, &status(&[1, 2, 3], &[4, 5], &[4, 5])), Some(promoted(4)));
@@ -176,8 +176,8 @@ fn two_extra_servers_are_promoted_together_and_removed_one_by_one() {
 fn a_server_that_is_declared_a_worker_gives_its_vote_to_another_host_first() {
     let mut fixture = auto(4);
     fixture.register(2, NodeRole::Worker);
-    assert_eq!(next(&fixture.state, &status(&[1, 2, 3], &[], &[])), Some(Step::Enlist(NodeId(4))));
-    fixture.decide(Command::Enlist { node: NodeId(4) });
+    assert_eq!(next(&fixture.state, &status(&[1, 2, 3], &[], &[])), Some(MembershipStep::AddServer(NodeId(4))));
+    fixture.decide(Command::AddServer { node: NodeId(4) });
     assert_eq!(next(&fixture.state, &status(&[1, 2, 3], &[4], &[4])), Some(promoted(4)));
     assert_eq!(next(&fixture.state, &status(&[1, 2, 3, 4], &[], &[])), Some(removed(2)));
     fixture.remove_server(RaftId(2));
@@ -212,7 +212,7 @@ fn a_leaving_node_votes_until_it_is_empty_or_replaced() {
         fixture.report(web, InstancePhase::Running);
     }
     let command = Command::RemoveNode { node: NodeId(3), dead: false, abandon_volumes: false };
-    assert_eq!(fixture.say(command), Reply::Done);
+    assert_eq!(fixture.propose(command), Reply::Done);
     let all = status(&[1, 2, 3], &[], &[]);
     assert_eq!(next(&fixture.state, &all), None);
     fixture.settle();
@@ -221,7 +221,7 @@ fn a_leaving_node_votes_until_it_is_empty_or_replaced() {
     assert_eq!(next(&fixture.state, &all), None);
     let mut other = fixture.clone();
     other.join(4, NodeRole::Auto);
-    assert_eq!(next(&other.state, &all), Some(Step::Enlist(NodeId(4))));
+    assert_eq!(next(&other.state, &all), Some(MembershipStep::AddServer(NodeId(4))));
     fixture.report(&there[0], InstancePhase::Stopped);
     assert_eq!(next(&fixture.state, &all), Some(removed(3)));
 }
@@ -236,7 +236,7 @@ fn a_voter_is_removed_only_if_the_remaining_reachable_voters_are_a_quorum() {
 #[test]
 fn a_leaving_leader_transfers_leadership_to_a_remaining_voter() {
     let (state, all) = (without(1), status(&[1, 2, 3], &[], &[]));
-    assert_eq!(next(&state, &silent(all.clone(), &[2])), Some(Step::HandOver(RaftId(3))));
+    assert_eq!(next(&state, &silent(all.clone(), &[2])), Some(MembershipStep::TransferLeadership(RaftId(3))));
     assert_eq!(next(&state, &silent(all, &[2, 3])), None);
 }
 
@@ -244,22 +244,23 @@ fn a_leaving_leader_transfers_leadership_to_a_remaining_voter() {
 fn a_requested_transfer_targets_only_a_reachable_voter() {
     let state = auto(4).state;
     let all = silent(status(&[1, 2, 3], &[], &[]), &[2]);
-    let given = |node: u64| heir(&state, Some(NodeId(node)), &all);
+    let given = |node: u64| transfer_target(&state, Some(NodeId(node)), &all);
     assert_eq!(given(3), Ok(RaftId(3)));
-    assert_eq!(heir(&state, None, &all), Ok(RaftId(3)));
+    assert_eq!(transfer_target(&state, None, &all), Ok(RaftId(3)));
     for (node, why) in
         [(1, "node1 leads already"), (2, "node2 does not answer"), (4, "node4 has no vote"), (9, "node 9")]
     {
         assert!(given(node).unwrap_err().contains(why), "{node}: {:?}", given(node));
     }
-    assert!(heir(&state, None, &silent(all, &[2, 3])).unwrap_err().contains("none can take the lead"));
+    assert!(transfer_target(&state, None, &silent(all, &[2, 3])).unwrap_err().contains("none can take the lead"));
 }
 
 #[test]
 fn a_node_is_forgotten_once_it_runs_nothing_and_is_no_server() {
     let state = without(3);
-    let gone_of =
-        |voters: &[u64], learners: &[u64]| gone(&state, &status(voters, learners, &[]).membership).collect::<Vec<_>>();
+    let gone_of = |voters: &[u64], learners: &[u64]| {
+        removable_nodes(&state, &status(voters, learners, &[]).membership).collect::<Vec<_>>()
+    };
     assert_eq!(gone_of(&[1, 2], &[]), [NodeId(3)]);
     assert_eq!(gone_of(&[1, 2, 3], &[]), []);
     assert_eq!(gone_of(&[1, 2], &[3]), []);
@@ -269,14 +270,14 @@ fn a_node_is_forgotten_once_it_runs_nothing_and_is_no_server() {
 fn a_removal_that_would_lose_quorum_is_rejected_and_names_the_hosts() {
     let state = Fixture::of_nodes(3).state;
     let voters = BTreeSet::from([1, 2, 3].map(RaftId));
-    let objection_with = |node, silent: u64| objection(&state, NodeId(node), &voters, |id| id != NodeId(silent));
+    let objection_with = |node, silent: u64| check_removal(&state, NodeId(node), &voters, |id| id != NodeId(silent));
     assert_eq!(objection_with(3, 3), None);
     assert_eq!(objection_with(3, 9), None);
     let why = objection_with(3, 2).unwrap();
     assert!(why.contains("without node3 only 1 of 2") && why.contains("bring node2 back"), "{why}");
-    assert_eq!(objection(&state, NodeId(3), &BTreeSet::from([1, 2].map(RaftId)), |_| false), None, "no voter");
+    assert_eq!(check_removal(&state, NodeId(3), &BTreeSet::from([1, 2].map(RaftId)), |_| false), None, "no voter");
     let sole = BTreeSet::from([RaftId(1)]);
-    assert_eq!(objection(&state, NodeId(1), &sole, |id| id == NodeId(2)), None, "another one can take its place");
-    let alone = objection(&state, NodeId(1), &sole, |id| id == NodeId(1)).unwrap();
+    assert_eq!(check_removal(&state, NodeId(1), &sole, |id| id == NodeId(2)), None, "another one can take its place");
+    let alone = check_removal(&state, NodeId(1), &sole, |id| id == NodeId(1)).unwrap();
     assert!(alone.contains("the only server"), "{alone}");
 }

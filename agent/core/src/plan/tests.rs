@@ -32,7 +32,7 @@ fn a_plan_ignores_cli_managed_vms_and_is_rejected_when_applying_would_be() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", vm("web", 1))]);
     let put = Command::PutVm { name: "db".parse().unwrap(), spec: vm("db", 1), running: true, must: None };
-    assert_eq!(fixture.say(put), Reply::Done);
+    assert_eq!(fixture.propose(put), Reply::Done);
     fixture.settle();
     let lines = plan(&fixture.state, &manifest(&[])).unwrap();
     assert_eq!(lines.iter().map(ToString::to_string).collect::<Vec<_>>(), ["stop web-0: it is no longer declared"]);
@@ -49,7 +49,7 @@ fn a_change_that_fits_on_no_node_leaves_the_instance_unchanged() {
     fixture.settle();
     let large = VmSpec { memory_mib: 100_000, ..vm("web", 1) };
     let planned = plan(&fixture.state, &manifest(&[("web", large)])).unwrap();
-    let [Planned { action: PlannedAction::Hold, why, .. }] = &planned[..] else { panic!("{planned:?}") };
+    let [PlannedChange { action: PlannedAction::Hold, why, .. }] = &planned[..] else { panic!("{planned:?}") };
     assert!(why.contains("no node will do for that, so it runs on as it is"), "{why}");
 }
 

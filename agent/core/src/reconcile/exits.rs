@@ -26,7 +26,7 @@ pub(super) fn lost_cause(state: &State, exit: Exit) -> Option<String> {
 ///
 /// After a reboot of the host the exit comes from the placement, whose message is then the only record of the cause.
 pub(super) fn message(state: &State, placement: &Placement, exit: Exit) -> Option<String> {
-    let is_reported = placement.is_over() && placement.phase == InstancePhase::Ended(exit);
+    let is_reported = placement.is_finished() && placement.phase == InstancePhase::Ended(exit);
     lost_cause(state, exit).or_else(|| is_reported.then(|| placement.message.clone()))
 }
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{KnownAttempts, placements_here, takes_over};
+use super::{KnownAttempts, placements_here, updates_live};
 use crate::command::{InstancePhase, MAX_MESSAGE_CHARS};
 use crate::state::{Placement, State};
-use crate::types::{Check, Exit, InstanceId, NodeId};
-use crate::unit::{ExitRecord, Failing, Observed, ObservedVm, SLOW_START, UnitPhase, VmUnit};
+use crate::types::{Exit, HealthCheck, InstanceId, NodeId};
+use crate::unit::{CrashLoop, ExitRecord, Observed, ObservedVm, SLOW_START, UnitPhase, VmUnit};
 
 /// Returns the instances whose guests run as placed and are not ready yet, each with the time after which it is killed.
 /// A guest that has passed its check has none, and paused guests are left out.
@@ -25,7 +25,7 @@ pub(super) fn checks<'a>(
     node: NodeId,
     state: &'a State,
     observed: &'a Observed,
-) -> impl Iterator<Item = (InstanceId, (Check, InstancePhase))> {
+) -> impl Iterator<Item = (InstanceId, (HealthCheck, InstancePhase))> {
     let booting = placements_here(node, state).filter(|(id, placement)| is_booting(id, placement, observed));
     booting.filter_map(|(id, placement)| {
         Some((id.clone(), (boot_check(&placement.unit)?.clone(), InstancePhase::Starting)))
@@ -41,7 +41,7 @@ fn has_never_passed(id: &InstanceId, observed: &Observed) -> bool {
     observed.unready.get(id).is_some_and(|unready| !unready.was_ready)
 }
 
-fn boot_check(unit: &VmUnit) -> Option<&Check> {
+fn boot_check(unit: &VmUnit) -> Option<&HealthCheck> {
     unit.ready.as_ref().or(unit.live.as_ref())
 }
 
@@ -55,9 +55,9 @@ pub(super) fn reason(id: &InstanceId, placement: &Placement, observed: &Observed
     let vm = observed.vms.get(id);
     let unready = observed.unready.get(id).map(|unready| unready.why.clone());
     let updated = || {
-        if vm.is_some_and(|vm| takes_over(id, placement, vm, observed, attempts)) {
+        if vm.is_some_and(|vm| updates_live(id, placement, vm, observed, attempts)) {
             Some("its guest takes the new system while it runs".to_owned())
-        } else if attempts.lacking.contains(&id.to_string()) {
+        } else if attempts.fetching.contains(&id.to_string()) {
             Some("its runner is being brought to this host".to_owned())
         } else {
             let why = attempts.restarts(id, placement.unit.generation);
@@ -67,7 +67,7 @@ pub(super) fn reason(id: &InstanceId, placement: &Placement, observed: &Observed
     let reason = if observed.slow.contains(id) {
         slow_start(timeout(id, &placement.unit, observed), unready.as_deref())
     } else {
-        let last_end = vm.and_then(|vm| last_end(id, placement, vm, observed.failing.get(id)));
+        let last_end = vm.and_then(|vm| last_exit_message(id, placement, vm, observed.crash_loops.get(id)));
         observed.killed.get(id).cloned().or(last_end).or_else(updated).or(unready).unwrap_or_default()
     };
     reason.chars().take(MAX_MESSAGE_CHARS).collect()
@@ -85,13 +85,18 @@ fn slow_start(timeout: Option<Duration>, unready: Option<&str>) -> String {
 }
 
 /// Returns how the last run of a restarting instance exited, and where to find the cause.
-fn last_end(id: &InstanceId, placement: &Placement, vm: &ObservedVm, failing: Option<&Failing>) -> Option<String> {
+fn last_exit_message(
+    id: &InstanceId,
+    placement: &Placement,
+    vm: &ObservedVm,
+    failing: Option<&CrashLoop>,
+) -> Option<String> {
     let is_current = |last: &ExitRecord| last.generation == placement.unit.generation;
-    let waits = failing.filter(|failing| failing.waits_seconds > 0);
+    let waits = failing.filter(|failing| failing.backoff_seconds > 0);
     let last = vm.last_exit.filter(|last| (vm.phase == UnitPhase::Starting || waits.is_some()) && is_current(last))?;
     let ended = match last.exit {
         exit if waits.is_some() => {
-            let times = waits.map_or(0, |failing| failing.ends);
+            let times = waits.map_or(0, |failing| failing.exits);
             format!("it has ended {times} times in a row, at last with {exit}, and waits longer each time")
         }
         Exit::NotStarted => "its last start failed".to_owned(),

@@ -1,7 +1,7 @@
 use super::*;
 use crate::command::Command;
 use crate::manifest::{UpdatePolicy, VmSpec};
-use crate::state::Beginner;
+use crate::state::InitialNode;
 use crate::state::tests::{Fixture, id, vm};
 use crate::types::{Generation, NodeEpoch, RestartPolicy};
 use crate::unit::ExitRecord;
@@ -131,7 +131,7 @@ fn a_unit_with_the_wrong_failover_policy_is_stopped_even_if_nothing_may_start() 
     let unit = fixture.placement("web-0").unwrap().unit;
     let stop = UnitChange::StopVm(id("web-0"));
     assert_eq!(changes(&fixture, &units), [stop.clone(), UnitChange::StartVm(unit, NodeEpoch(1), None)]);
-    fixture.begin_epoch(Beginner::Survivor(NodeId(2))).unwrap();
+    fixture.begin_epoch(InitialNode::Survivor(NodeId(2))).unwrap();
     assert_eq!(changes(&fixture, &units), [stop]);
 }
 
@@ -206,7 +206,7 @@ fn a_stop_is_not_confirmed_while_a_start_is_in_progress() {
     let mut fixture = fixture();
     fixture.declare(&[]);
     let under_way = BTreeSet::from(["web-0".to_owned()]);
-    let attempts = KnownAttempts { under_way, ..KnownAttempts::default() };
+    let attempts = KnownAttempts { in_progress: under_way, ..KnownAttempts::default() };
     let (vms, _) = report(HERE, &fixture.state, &Observed::default(), &attempts);
     assert_eq!(vms, []);
     assert_eq!(phases(&fixture, &Observed::default()), [InstancePhase::Stopped]);
@@ -216,7 +216,7 @@ fn a_stop_is_not_confirmed_while_a_start_is_in_progress() {
 fn a_start_reports_that_it_is_waiting_for_its_runner() {
     let names = || BTreeSet::from(["web-0".to_owned()]);
     let told = |lacking| {
-        let attempts = KnownAttempts { under_way: names(), lacking, ..KnownAttempts::default() };
+        let attempts = KnownAttempts { in_progress: names(), fetching: lacking, ..KnownAttempts::default() };
         let (vms, _) = report(HERE, &fixture().state, &Observed::default(), &attempts);
         vms.into_iter().map(|vm| vm.message).collect::<String>()
     };
@@ -231,7 +231,7 @@ fn a_long_error_message_is_reported_once() {
     let attempts = KnownAttempts { failures, ..KnownAttempts::default() };
     let (vms, tasks) = report(HERE, &fixture.state, &Observed::default(), &attempts);
     assert_eq!(vms.len(), 1);
-    fixture.say(Command::Report { node: HERE, vms, tasks });
+    fixture.propose(Command::Report { node: HERE, vms, tasks });
     let (vms, _) = report(HERE, &fixture.state, &Observed::default(), &attempts);
     assert_eq!(vms, []);
 }
@@ -272,16 +272,16 @@ fn unchanged_state_is_not_reported_again() {
 fn placed_task() -> Fixture {
     let mut fixture = Fixture::of_nodes(1);
     let request = crate::types::Resources { cpus: 1, memory_mib: 64, disk_mib: 0 };
-    fixture.say(Command::RunTask(crate::command::TaskSpec::new(vec!["true".to_owned()], request)));
+    fixture.propose(Command::RunTask(crate::command::TaskSpec::new(vec!["true".to_owned()], request)));
     fixture.settle();
     fixture
 }
 
 /// Reports this node's tasks to the cluster, and returns the phases that it reported.
-fn tell(fixture: &mut Fixture, observed: &Observed, attempts: &KnownAttempts) -> Vec<TaskPhase> {
+fn report_tasks(fixture: &mut Fixture, observed: &Observed, attempts: &KnownAttempts) -> Vec<TaskPhase> {
     let (_, tasks) = report(HERE, &fixture.state, observed, attempts);
     let phases = tasks.iter().map(|report| report.phase).collect();
-    fixture.say(Command::Report { node: HERE, vms: vec![], tasks });
+    fixture.propose(Command::Report { node: HERE, vms: vec![], tasks });
     phases
 }
 
@@ -304,7 +304,7 @@ fn observed_task(phase: UnitPhase, exit: Option<Exit>) -> Observed {
 fn a_task_is_started_only_after_it_is_reported_as_running() {
     let mut fixture = placed_task();
     assert!(!starts(&fixture, &Observed::default(), &claim()));
-    assert_eq!(tell(&mut fixture, &Observed::default(), &KnownAttempts::default()), [TaskPhase::Running]);
+    assert_eq!(report_tasks(&mut fixture, &Observed::default(), &KnownAttempts::default()), [TaskPhase::Running]);
     assert!(starts(&fixture, &Observed::default(), &claim()));
     assert!(starts(&fixture, &observed_task(UnitPhase::Inactive, None), &claim()), "a start that didn't get far");
 }
@@ -312,19 +312,19 @@ fn a_task_is_started_only_after_it_is_reported_as_running() {
 #[test]
 fn a_task_that_an_earlier_agent_may_have_started_is_not_started_again() {
     let mut fixture = placed_task();
-    tell(&mut fixture, &Observed::default(), &KnownAttempts::default());
+    report_tasks(&mut fixture, &Observed::default(), &KnownAttempts::default());
     assert!(!starts(&fixture, &Observed::default(), &KnownAttempts::default()));
-    let told = tell(&mut fixture, &Observed::default(), &KnownAttempts::default());
+    let told = report_tasks(&mut fixture, &Observed::default(), &KnownAttempts::default());
     assert_eq!(told, [TaskPhase::Ended(Exit::HostRestarted)]);
 }
 
 #[test]
 fn a_task_is_cleaned_up_once_the_cluster_has_recorded_its_exit() {
     let mut fixture = placed_task();
-    tell(&mut fixture, &Observed::default(), &KnownAttempts::default());
+    report_tasks(&mut fixture, &Observed::default(), &KnownAttempts::default());
     let over = observed_task(UnitPhase::Inactive, Some(Exit::Exited(3)));
     assert_eq!(changes(&fixture, &over), [], "not before its end is known");
-    assert_eq!(tell(&mut fixture, &over, &KnownAttempts::default()), [TaskPhase::Ended(Exit::Exited(3))]);
+    assert_eq!(report_tasks(&mut fixture, &over, &KnownAttempts::default()), [TaskPhase::Ended(Exit::Exited(3))]);
     assert_eq!(changes(&fixture, &over), [UnitChange::StopTask(TaskId(1))]);
     assert!(!starts(&fixture, &Observed::default(), &claim()), "it ran once");
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::unfit::{Obstacle, closed, has_labels, has_room, suits};
+use super::unfit::{UnfitReason, check_capacity, check_constraints, check_labels, unschedulable_reason};
 use crate::command::TaskSpec;
 use crate::manifest::{Constraints, VmSpec};
 use crate::state::{Node, Placement, State};
@@ -10,15 +10,15 @@ use crate::types::{Failover, InstanceId, Labels, NodeId, Resources};
 
 /// The least disruptive change that brings a placement in line with a new declaration.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Change {
+pub enum PlacementChange {
     /// Only limits or policy change; the instance keeps running.
     InPlace,
     /// The instance restarts with a different runner on the same node.
     Restart,
     /// The node no longer fits.
-    Move(Obstacle),
+    Move(UnfitReason),
     /// The node no longer fits, but it has the volumes, or only its fence is too old. The instance runs unchanged.
-    Held(Obstacle),
+    Blocked(UnfitReason),
 }
 
 /// The properties that a node must have, apart from capacity.
@@ -37,7 +37,7 @@ impl Capacity {
     #[must_use]
     pub fn new(state: &State) -> Self {
         let free = state.nodes().iter().filter_map(|(id, node)| {
-            let worker = node.worker.as_ref()?;
+            let worker = node.info.as_ref()?;
             Some((*id, worker.resources.saturating_sub(state.used(*id))))
         });
         Self { free: free.collect() }
@@ -49,7 +49,7 @@ impl Capacity {
         }
     }
 
-    pub(super) fn give_back(&mut self, node: NodeId, taken: Resources) {
+    pub(super) fn release(&mut self, node: NodeId, taken: Resources) {
         if let Some(free) = self.free.get_mut(&node) {
             *free = free.checked_add(taken).expect("it was taken from there");
         }
@@ -57,44 +57,50 @@ impl Capacity {
 
     /// Returns the change that `spec` requires of a placement, or `None` if the placement is as declared.
     #[must_use]
-    pub fn change(&self, state: &State, id: &InstanceId, placement: &Placement, spec: &VmSpec) -> Option<Change> {
+    pub fn change(
+        &self,
+        state: &State,
+        id: &InstanceId,
+        placement: &Placement,
+        spec: &VmSpec,
+    ) -> Option<PlacementChange> {
         let node = state.nodes().get(&placement.node)?;
-        if let Some(obstacle) = closed(node).filter(Obstacle::empties) {
-            return Some(Change::Move(obstacle));
+        if let Some(unfit) = unschedulable_reason(node).filter(UnfitReason::evicts) {
+            return Some(PlacementChange::Move(unfit));
         }
-        if placement.is_as_declared(id, spec) {
+        if placement.matches_spec(id, spec) {
             return None;
         }
-        let unit = spec.unit(id, placement.unit.generation, placement.unit.failover, placement.sized)?;
-        let (request, constraints) = (spec.request(placement.sized), spec.constraints());
-        let worker = node.worker.as_ref()?;
+        let unit = spec.unit(id, placement.unit.generation, placement.unit.failover, placement.sizing_level)?;
+        let (request, constraints) = (spec.request(placement.sizing_level), spec.constraints());
+        let worker = node.info.as_ref()?;
         let growth = placement.reserved.max(request).saturating_sub(placement.reserved);
         if unit.failover == Failover::Automatic && worker.fence < constraints.fence {
-            return Some(Change::Held(Obstacle::OldFence));
+            return Some(PlacementChange::Blocked(UnfitReason::OldFence));
         }
-        let suits = if constraints == placement.constraints { Ok(()) } else { suits(node, &constraints) };
+        let suits = if constraints == placement.constraints { Ok(()) } else { check_constraints(node, &constraints) };
         let free = self.free.get(&placement.node).copied().unwrap_or_default();
-        Some(match suits.and_then(|()| has_room(worker, request.cpus, growth, free)) {
-            Err(obstacle) if placement.request.disk_mib > 0 => Change::Held(obstacle),
-            Err(obstacle) => Change::Move(obstacle),
-            Ok(()) if unit.runner != placement.unit.runner => Change::Restart,
-            Ok(()) => Change::InPlace,
+        Some(match suits.and_then(|()| check_capacity(worker, request.cpus, growth, free)) {
+            Err(unfit) if placement.request.disk_mib > 0 => PlacementChange::Blocked(unfit),
+            Err(unfit) => PlacementChange::Move(unfit),
+            Ok(()) if unit.runner != placement.unit.runner => PlacementChange::Restart,
+            Ok(()) => PlacementChange::InPlace,
         })
     }
 
     /// Returns every node with the reason why the instance cannot be placed there now, or `None` if it can.
     #[must_use]
-    pub fn explain(&self, state: &State, id: &InstanceId, spec: &VmSpec) -> Vec<(NodeId, Option<Obstacle>)> {
+    pub fn explain(&self, state: &State, id: &InstanceId, spec: &VmSpec) -> Vec<(NodeId, Option<UnfitReason>)> {
         let mut verdicts =
-            self.verdicts(state, Needs::OfInstance(&spec.constraints(), state.failover(spec)), state.request(spec));
+            self.check_all(state, Needs::OfInstance(&spec.constraints(), state.failover(spec)), state.request(spec));
         if let Some((home, member)) = state.volumes_on(id).and_then(|home| Some((home, state.nodes().get(&home)?))) {
-            for (_, obstacle) in verdicts.iter_mut().filter(|(node, _)| *node != home) {
-                *obstacle = Some(Obstacle::Volumes { on: member.name.clone() });
+            for (_, unfit) in verdicts.iter_mut().filter(|(node, _)| *node != home) {
+                *unfit = Some(UnfitReason::Volumes { on: member.name.clone() });
             }
         }
         if let Err(network) = state.addresses_for(id, spec) {
-            for (_, obstacle) in verdicts.iter_mut().filter(|(_, obstacle)| obstacle.is_none()) {
-                *obstacle = Some(Obstacle::NoAddress { network: network.to_owned() });
+            for (_, unfit) in verdicts.iter_mut().filter(|(_, unfit)| unfit.is_none()) {
+                *unfit = Some(UnfitReason::NoAddress { network: network.to_owned() });
             }
         }
         verdicts
@@ -103,40 +109,40 @@ impl Capacity {
     /// Returns each node's unfit reason for an instance that should move, or `None` if some node fits. The instance
     /// keeps running until one does.
     #[must_use]
-    pub fn kept_by_all(
+    pub fn explain_if_infeasible(
         &self,
         state: &State,
         id: &InstanceId,
         spec: &VmSpec,
-    ) -> Option<Vec<(NodeId, Option<Obstacle>)>> {
+    ) -> Option<Vec<(NodeId, Option<UnfitReason>)>> {
         let verdicts = self.explain(state, id, spec);
-        verdicts.iter().all(|(_, obstacle)| obstacle.is_some()).then_some(verdicts)
+        verdicts.iter().all(|(_, unfit)| unfit.is_some()).then_some(verdicts)
     }
 
     /// Like [`Self::explain`], for a task.
     #[must_use]
-    pub fn explain_task(&self, state: &State, spec: &TaskSpec) -> Vec<(NodeId, Option<Obstacle>)> {
-        self.verdicts(state, Needs::OfTask(&spec.terms.requires), spec.request)
+    pub fn explain_task(&self, state: &State, spec: &TaskSpec) -> Vec<(NodeId, Option<UnfitReason>)> {
+        self.check_all(state, Needs::OfTask(&spec.terms.requires), spec.request)
     }
 
     /// Returns why an instance of `spec` cannot be placed on `node` now, ignoring the location of its volumes. Returns
     /// `None` if it can.
     #[must_use]
-    pub fn obstacle(&self, state: &State, node: NodeId, spec: &VmSpec) -> Option<Obstacle> {
+    pub fn unfit_reason(&self, state: &State, node: NodeId, spec: &VmSpec) -> Option<UnfitReason> {
         let member = state.nodes().get(&node)?;
         let constraints = spec.constraints();
         let needs = Needs::OfInstance(&constraints, state.failover(spec));
-        self.verdict(state, node, member, needs, state.request(spec)).err()
+        self.check_fit(state, node, member, needs, state.request(spec)).err()
     }
 
-    fn verdicts(&self, state: &State, needs: Needs<'_>, request: Resources) -> Vec<(NodeId, Option<Obstacle>)> {
-        let verdict = |(id, node): (&NodeId, &Node)| (*id, self.verdict(state, *id, node, needs, request).err());
+    fn check_all(&self, state: &State, needs: Needs<'_>, request: Resources) -> Vec<(NodeId, Option<UnfitReason>)> {
+        let verdict = |(id, node): (&NodeId, &Node)| (*id, self.check_fit(state, *id, node, needs, request).err());
         state.nodes().iter().map(verdict).collect()
     }
 
     /// Returns the utilisation of the node's scarcest resource, in thousandths.
-    pub(super) fn fullness(&self, state: &State, node: NodeId) -> u64 {
-        let total = state.nodes().get(&node).and_then(|node| node.worker.as_ref()).map(|worker| worker.resources);
+    pub(super) fn utilisation(&self, state: &State, node: NodeId) -> u64 {
+        let total = state.nodes().get(&node).and_then(|node| node.info.as_ref()).map(|worker| worker.resources);
         let (Some(total), Some(free)) = (total, self.free.get(&node)) else { return 1000 };
         let part = |free: u64, total: u64| {
             let taken = u128::from(total.saturating_sub(free)) * 1000 / u128::from(total.max(1));
@@ -147,36 +153,36 @@ impl Capacity {
             .max(part(free.disk_mib, total.disk_mib))
     }
 
-    pub(super) fn verdict(
+    pub(super) fn check_fit(
         &self,
         state: &State,
         id: NodeId,
         node: &Node,
         needs: Needs<'_>,
         request: Resources,
-    ) -> Result<(), Obstacle> {
-        let worker = node.worker.as_ref().ok_or(Obstacle::NotRegistered)?;
-        if let Some(obstacle) = closed(node) {
-            return Err(obstacle);
+    ) -> Result<(), UnfitReason> {
+        let worker = node.info.as_ref().ok_or(UnfitReason::NotRegistered)?;
+        if let Some(unfit) = unschedulable_reason(node) {
+            return Err(unfit);
         }
-        match state.worker_status(id) {
+        match state.node_liveness(id) {
             Some(status) if status.alive => {}
-            Some(status) => return Err(Obstacle::NotAlive { since: status.since }),
-            None => return Err(Obstacle::NotRegistered),
+            Some(status) => return Err(UnfitReason::NotAlive { since: status.since }),
+            None => return Err(UnfitReason::NotRegistered),
         }
         match needs {
-            Needs::OfTask(labels) => has_labels(worker, labels)?,
+            Needs::OfTask(labels) => check_labels(worker, labels)?,
             Needs::OfInstance(constraints, failover) => {
-                suits(node, constraints)?;
+                check_constraints(node, constraints)?;
                 if failover == Failover::Automatic && node.lease.arming().is_none() {
-                    let no_fence = worker.no_fence.clone().map(|why| Obstacle::NoFence { why });
-                    return Err(no_fence.unwrap_or(Obstacle::NotArmed));
+                    let no_fence = worker.no_fence.clone().map(|why| UnfitReason::NoFence { why });
+                    return Err(no_fence.unwrap_or(UnfitReason::NotArmed));
                 }
                 if failover == Failover::Automatic && worker.fence < constraints.fence {
-                    return Err(Obstacle::OldFence);
+                    return Err(UnfitReason::OldFence);
                 }
             }
         }
-        has_room(worker, request.cpus, request, self.free.get(&id).copied().unwrap_or_default())
+        check_capacity(worker, request.cpus, request, self.free.get(&id).copied().unwrap_or_default())
     }
 }

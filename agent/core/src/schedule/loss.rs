@@ -8,7 +8,7 @@ use crate::types::{Failover, InstanceId, NodeId};
 
 /// The instances of one node, grouped by what would happen to them if the node failed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Loss {
+pub struct LossEstimate {
     /// Instances that would start on another node.
     pub moved: Vec<InstanceId>,
     /// Instances that could fail over, but fit on no other node.
@@ -21,28 +21,29 @@ pub struct Loss {
 ///
 /// The scheduler searches for the least utilised node for each instance. The estimate instead goes round-robin through
 /// the nodes, least utilised first, so all estimates together cost about one fit check per instance.
-pub struct Losses {
+pub struct LossEstimator {
     capacity: Capacity,
     emptiest_first: Vec<NodeId>,
 }
 
-impl Losses {
+impl LossEstimator {
     pub fn new(state: &State) -> Self {
         let capacity = Capacity::new(state);
         let mut emptiest_first: Vec<_> = state.nodes().keys().copied().collect();
-        emptiest_first.sort_by_cached_key(|node| capacity.fullness(state, *node));
+        emptiest_first.sort_by_cached_key(|node| capacity.utilisation(state, *node));
         Self { capacity, emptiest_first }
     }
 
     /// Estimates the loss of the node `gone` alone.
-    pub fn of(&mut self, state: &State, gone: NodeId) -> Loss {
+    pub fn estimate(&mut self, state: &State, gone: NodeId) -> LossEstimate {
         let placed = state.placed_on(gone).filter_map(|id| {
-            let placement = state.instances().get(id)?.placement.as_ref().filter(|placement| !placement.is_over())?;
-            Some((id, placement.unit.failover, state.desired(id)?))
+            let placement =
+                state.instances().get(id)?.placement.as_ref().filter(|placement| !placement.is_finished())?;
+            Some((id, placement.unit.failover, state.desired_spec(id)?))
         });
         let mut placed: Vec<_> = placed.collect();
         placed.sort_by_key(|(_, _, spec)| Reverse(spec.priority));
-        let (mut loss, mut taken, mut next) = (Loss::default(), Vec::new(), 0);
+        let (mut loss, mut taken, mut next) = (LossEstimate::default(), Vec::new(), 0);
         for (id, failover, spec) in placed {
             if failover == Failover::Manual || state.volumes_on(id).is_some() {
                 loss.waiting.push(id.clone());
@@ -50,12 +51,12 @@ impl Losses {
             }
             let (constraints, request) = (spec.constraints(), state.request(&spec));
             let needs = Needs::OfInstance(&constraints, state.failover(&spec));
-            let will_do = |node: NodeId| {
+            let fits = |node: NodeId| {
                 let member = state.nodes().get(&node).filter(|_| node != gone);
-                member.is_some_and(|member| self.capacity.verdict(state, node, member, needs, request).is_ok())
+                member.is_some_and(|member| self.capacity.check_fit(state, node, member, needs, request).is_ok())
             };
             let mut in_turn = (next..self.emptiest_first.len()).chain(0..next);
-            if let Some(place) = in_turn.find(|place| will_do(self.emptiest_first[*place])) {
+            if let Some(place) = in_turn.find(|place| fits(self.emptiest_first[*place])) {
                 self.capacity.take(self.emptiest_first[place], request);
                 taken.push((self.emptiest_first[place], request));
                 next = place + 1;
@@ -65,7 +66,7 @@ impl Losses {
             }
         }
         for (node, request) in taken {
-            self.capacity.give_back(node, request);
+            self.capacity.release(node, request);
         }
         loss
     }
@@ -85,14 +86,14 @@ mod tests {
             let mut fixture = Fixture::of_nodes(3);
             fixture.declare(&[("web", vm("web", replicas))]);
             fixture.run();
-            let mut losses = Losses::new(&fixture.state);
+            let mut losses = LossEstimator::new(&fixture.state);
             for node in [1, 2, 3].map(NodeId) {
-                let foreseen = losses.of(&fixture.state, node).stranded.len();
+                let foreseen = losses.estimate(&fixture.state, node).stranded.len();
                 let mut after = fixture.clone();
-                after.decide(Command::SetWorkerAlive { node, alive: false });
+                after.decide(Command::SetNodeAlive { node, alive: false });
                 after.decide(Command::Fence { node, epoch: fixture.state.nodes()[&node].lease.epoch });
                 after.settle();
-                assert_eq!(foreseen, after.state.nowhere(None).count(), "{replicas} replicas, node {node}");
+                assert_eq!(foreseen, after.state.unplaced_instances(None).count(), "{replicas} replicas, node {node}");
                 seen.push(foreseen);
             }
         }
@@ -104,7 +105,8 @@ mod tests {
         let mut fixture = Fixture::of_nodes(3);
         fixture.declare(&[("db", VmSpec { disk_mib: 10, ..vm("db", 1) })]);
         fixture.run();
-        let loss = Losses::new(&fixture.state).of(&fixture.state, NodeId(fixture.node_of("db-0").unwrap()));
-        assert_eq!(loss, Loss { waiting: vec![id("db-0")], ..Loss::default() });
+        let loss =
+            LossEstimator::new(&fixture.state).estimate(&fixture.state, NodeId(fixture.node_of("db-0").unwrap()));
+        assert_eq!(loss, LossEstimate { waiting: vec![id("db-0")], ..LossEstimate::default() });
     }
 }

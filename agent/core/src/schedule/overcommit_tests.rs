@@ -1,7 +1,7 @@
 //! Placement on hosts that offer more vCPUs than they have CPUs.
 
-use super::{Capacity, Change, Obstacle};
-use crate::command::{Command, InstancePhase, Reply, TaskSpec, Worker};
+use super::{Capacity, PlacementChange, UnfitReason};
+use crate::command::{Command, InstancePhase, NodeInfo, Reply, TaskSpec};
 use crate::manifest::VmSpec;
 use crate::state::tests::{Fixture, register, vm, worker};
 use crate::types::{Generation, NodeId, Resources};
@@ -11,7 +11,7 @@ fn cluster(cpus: &[u32]) -> Fixture {
     let mut fixture = Fixture::of_nodes(cpus.len() as u64);
     for (node, cpus) in (1..).zip(cpus) {
         let resources = Resources { cpus: cpus * 4, memory_mib: 1 << 20, disk_mib: 0 };
-        fixture.say(register(node, Worker { resources, max_vcpus: Some(*cpus), ..worker() }));
+        fixture.propose(register(node, NodeInfo { resources, max_vcpus: Some(*cpus), ..worker() }));
     }
     fixture
 }
@@ -22,7 +22,7 @@ fn sized(name: &str, replicas: usize, vcpus: u32) -> (&str, VmSpec) {
 
 fn reasons(fixture: &Fixture, id: &str) -> Vec<String> {
     let (state, id) = (&fixture.state, id.parse().unwrap());
-    let verdicts = Capacity::new(state).explain(state, &id, &state.desired(&id).unwrap());
+    let verdicts = Capacity::new(state).explain(state, &id, &state.desired_spec(&id).unwrap());
     verdicts.into_iter().filter_map(|(_, obstacle)| Some(obstacle?.to_string())).collect()
 }
 
@@ -48,7 +48,7 @@ fn nothing_is_placed_with_more_vcpus_than_the_host_has_cpus() {
     let mut fixture = cluster(&[2]);
     fixture.declare(&[sized("large", 1, 3), sized("small", 1, 2)]);
     let request = Resources { cpus: 3, memory_mib: 1, disk_mib: 0 };
-    fixture.say(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
+    fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
     fixture.settle();
     assert_eq!((fixture.node_of("small-0"), fixture.state.used(NodeId(1)).cpus), (Some(1), 2));
     assert_eq!(reasons(&fixture, "large-0"), ["has only 2 CPUs, needs 3 for one instance"]);
@@ -65,12 +65,16 @@ fn a_vm_neither_grows_nor_moves_beyond_the_cpus_of_a_host() {
     let (id, (_, grown)) = ("web-0".parse().unwrap(), sized("web", 1, 3));
     let change =
         Capacity::new(&fixture.state).change(&fixture.state, &id, &fixture.placement("web-0").unwrap(), &grown);
-    assert_eq!(change, Some(Change::Move(Obstacle::TooManyVcpus { needs: 3, cpus: 2 })));
+    assert_eq!(change, Some(PlacementChange::Move(UnfitReason::TooManyVcpus { needs: 3, cpus: 2 })));
     fixture.declare(&[("web", grown)]);
     fixture.settle();
     fixture.report("web-0", InstancePhase::Stopped);
     fixture.settle();
     assert_eq!(fixture.node_of("web-0"), Some(2));
     fixture.report("web-0", InstancePhase::Running);
-    assert!(is_refused_for_vcpus(&fixture.say(Command::Move { instance: id, to: NodeId(1), abandon_volumes: false })));
+    assert!(is_refused_for_vcpus(&fixture.propose(Command::Move {
+        instance: id,
+        to: NodeId(1),
+        abandon_volumes: false
+    })));
 }

@@ -4,36 +4,36 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::capacity::{Capacity, Needs};
-use super::unfit::closed;
+use super::unfit::unschedulable_reason;
 use crate::command::TaskSpec;
 use crate::manifest::{Constraints, VmSpec};
 use crate::state::{Instance, State};
 use crate::types::{Failover, InstanceId, Labels, NodeId, Resources, VmName};
 
 /// Requests that no node can satisfy. Larger requests also fail until capacity is freed, which the next pass sees.
-pub(super) type Hopeless = Vec<(Constraints, Failover, Resources)>;
+pub(super) type InfeasibleCache = Vec<(Constraints, Failover, Resources)>;
 
 /// Maximum number of cached infeasible requests.
-const MAX_HOPELESS: usize = 32;
+const MAX_INFEASIBLE: usize = 32;
 
 /// The searches of one slice. Each search sees the results of the previous ones.
 pub(super) struct Search<'a> {
     pub state: &'a State,
     pub capacity: Capacity,
     /// The number of instances and nodes examined so far.
-    pub looks: usize,
+    pub examined: usize,
     /// The schedulable nodes, ordered by utilisation.
-    open: BTreeSet<(u64, NodeId)>,
+    schedulable: BTreeSet<(u64, NodeId)>,
     /// The VM of the previous search, cached because its replicas are placed consecutively.
-    last: Option<Last>,
-    pub hopeless: Hopeless,
+    last: Option<LastVm>,
+    pub infeasible: InfeasibleCache,
     /// Infeasible task requests, cached for this slice only.
-    hopeless_tasks: Vec<(Labels, Resources)>,
+    infeasible_tasks: Vec<(Labels, Resources)>,
     /// Whether capacity has been reserved for the instances that are stopping in order to move.
     has_reserved: bool,
 }
 
-struct Last {
+struct LastVm {
     vm: VmName,
     /// The declaration used for the previous replica. `is_behind` is whether it is the VM's previous declaration.
     spec: VmSpec,
@@ -49,33 +49,45 @@ struct Spread {
 }
 
 impl<'a> Search<'a> {
-    pub fn new(state: &'a State, hopeless: Hopeless) -> Self {
+    pub fn new(state: &'a State, infeasible: InfeasibleCache) -> Self {
         let capacity = Capacity::new(state);
-        let open = state.nodes().iter().filter(|(id, node)| closed(node).is_none() && state.is_alive(**id));
-        let open = open.map(|(id, _)| (capacity.fullness(state, *id), *id)).collect();
-        Self { state, capacity, looks: 0, open, last: None, hopeless, hopeless_tasks: Vec::new(), has_reserved: false }
+        let open =
+            state.nodes().iter().filter(|(id, node)| unschedulable_reason(node).is_none() && state.is_alive(**id));
+        let open = open.map(|(id, _)| (capacity.utilisation(state, *id), *id)).collect();
+        Self {
+            state,
+            capacity,
+            examined: 0,
+            schedulable: open,
+            last: None,
+            infeasible,
+            infeasible_tasks: Vec::new(),
+            has_reserved: false,
+        }
     }
 
     /// Reserves capacity on a node.
     pub fn take(&mut self, node: NodeId, request: Resources) {
-        let was_open = self.open.remove(&(self.capacity.fullness(self.state, node), node));
+        let was_open = self.schedulable.remove(&(self.capacity.utilisation(self.state, node), node));
         self.capacity.take(node, request);
         if was_open {
-            self.open.insert((self.capacity.fullness(self.state, node), node));
+            self.schedulable.insert((self.capacity.utilisation(self.state, node), node));
         }
     }
 
     /// Selects a node for a task and reserves its capacity.
     pub fn for_task(&mut self, spec: &TaskSpec) -> Option<NodeId> {
         let (request, requires) = (spec.request, &spec.terms.requires);
-        if self.hopeless_tasks.iter().any(|(other, least)| least.fits_in(request) && other == requires) {
+        if self.infeasible_tasks.iter().any(|(other, least)| least.fits_in(request) && other == requires) {
             return None;
         }
-        let (found, looks) = self.first(Needs::OfTask(requires), request, |_| 0, 0);
-        self.looks += looks;
+        let (found, examined) = self.first(Needs::OfTask(requires), request, |_| 0, 0);
+        self.examined += examined;
         match found {
             Some(node) => self.take(node, request),
-            None if self.hopeless_tasks.len() < MAX_HOPELESS => self.hopeless_tasks.push((requires.clone(), request)),
+            None if self.infeasible_tasks.len() < MAX_INFEASIBLE => {
+                self.infeasible_tasks.push((requires.clone(), request))
+            }
             None => {}
         }
         found
@@ -87,7 +99,7 @@ impl<'a> Search<'a> {
         if !std::mem::replace(&mut self.has_reserved, true) {
             let leaves = |(id, instance): &(&InstanceId, &Instance)| {
                 let stops = instance.placement.as_ref().is_some_and(|placement| placement.stopping);
-                stops && self.state.desired(id).is_some()
+                stops && self.state.desired_spec(id).is_some()
             };
             let leaving: Vec<_> = self.state.instances().iter().filter(leaves).map(|(id, _)| id).collect();
             for other in leaving {
@@ -99,12 +111,12 @@ impl<'a> Search<'a> {
 
     /// Selects a node for an unplaced instance and reserves its capacity.
     pub fn for_instance(&mut self, id: &InstanceId) -> Option<NodeId> {
-        let is_behind = self.state.is_behind(id);
+        let is_behind = self.state.uses_previous_spec(id);
         let mut last = match self.last.take() {
             Some(last) if last.vm == id.vm && last.is_behind == is_behind => last,
-            other => Last {
+            other => LastVm {
                 vm: id.vm.clone(),
-                spec: self.state.desired(id)?,
+                spec: self.state.desired_spec(id)?,
                 is_behind,
                 spread: match other {
                     Some(last) if last.vm == id.vm => last.spread,
@@ -126,36 +138,39 @@ impl<'a> Search<'a> {
         let state = self.state;
         state.addresses_for(id, spec).ok()?;
         let (constraints, failover) = (spec.constraints(), state.failover(spec));
-        let avoided = state.instances().get(id).and_then(|one| one.avoids(spec.runners.get(usize::from(id.replica))));
-        let will_do = |node: &NodeId| {
+        let avoided =
+            state.instances().get(id).and_then(|one| one.avoided_node(spec.runners.get(usize::from(id.replica))));
+        let fits = |node: &NodeId| {
             let member = state.nodes().get(node);
             member.is_some_and(|member| {
-                self.capacity.verdict(state, *node, member, Needs::OfInstance(&constraints, failover), request).is_ok()
+                self.capacity
+                    .check_fit(state, *node, member, Needs::OfInstance(&constraints, failover), request)
+                    .is_ok()
             })
         };
-        if let Some(home) = state.tied_to(id, spec) {
-            return Some(home).filter(will_do);
+        if let Some(home) = state.required_node(id, spec) {
+            return Some(home).filter(fits);
         }
-        let bound_for = state.instances().get(id).and_then(Instance::bound_for);
-        if let Some(node) = bound_for.filter(will_do) {
+        let bound_for = state.instances().get(id).and_then(Instance::target_node);
+        if let Some(node) = bound_for.filter(fits) {
             return Some(node);
         }
-        let is_hopeless = |(other, of, least): &(Constraints, Failover, Resources)| {
+        let is_infeasible = |(other, of, least): &(Constraints, Failover, Resources)| {
             *of == failover && least.fits_in(request) && *other == constraints
         };
-        if self.hopeless.iter().any(is_hopeless) {
+        if self.infeasible.iter().any(is_infeasible) {
             return None;
         }
         let least = spread.nodes.keys().next().copied().unwrap_or_default();
         // The node on which the instance has failed is the last resort.
         let replicas = |node| if Some(node) == avoided { u32::MAX } else { spread.on(node) };
-        let (found, looks) = self.first(Needs::OfInstance(&constraints, failover), request, replicas, least);
-        if found == avoided && state.instances().get(id).is_some_and(Instance::fails) {
+        let (found, examined) = self.first(Needs::OfInstance(&constraints, failover), request, replicas, least);
+        if found == avoided && state.instances().get(id).is_some_and(Instance::should_move_for_crash_loop) {
             return None;
         }
-        self.looks += looks;
-        if found.is_none() && self.hopeless.len() < MAX_HOPELESS {
-            self.hopeless.push((constraints, failover, request));
+        self.examined += examined;
+        if found.is_none() && self.infeasible.len() < MAX_INFEASIBLE {
+            self.infeasible.push((constraints, failover, request));
         }
         found
     }
@@ -169,32 +184,32 @@ impl<'a> Search<'a> {
         replicas: impl Fn(NodeId) -> u32,
         least: u32,
     ) -> (Option<NodeId>, usize) {
-        let (mut best, mut looks) = (None, 0);
-        for (_, node) in &self.open {
-            looks += 1;
+        let (mut best, mut examined) = (None, 0);
+        for (_, node) in &self.schedulable {
+            examined += 1;
             let count = replicas(*node);
             if best.is_some_and(|(fewest, _)| fewest <= count) {
                 continue;
             }
             let member = self.state.nodes().get(node).expect("an open node is there");
-            if self.capacity.verdict(self.state, *node, member, needs, request).is_ok() {
+            if self.capacity.check_fit(self.state, *node, member, needs, request).is_ok() {
                 best = Some((count, *node));
                 if count <= least {
                     break;
                 }
             }
         }
-        (best.map(|(_, node)| node), looks)
+        (best.map(|(_, node)| node), examined)
     }
 }
 
 impl Spread {
     fn of(search: &Search<'_>, vm: &VmName) -> Self {
-        let mut spread = Self { on: BTreeMap::new(), nodes: BTreeMap::from([(0, search.open.len())]) };
+        let mut spread = Self { on: BTreeMap::new(), nodes: BTreeMap::from([(0, search.schedulable.len())]) };
         let placed = search.state.instances_of(vm).filter_map(|(_, instance)| instance.placement.as_ref());
         for placement in placed {
             let node = placement.node;
-            if search.open.contains(&(search.capacity.fullness(search.state, node), node)) {
+            if search.schedulable.contains(&(search.capacity.utilisation(search.state, node), node)) {
                 spread.add(node);
             }
         }

@@ -1,18 +1,18 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::command::{TaskSpec, Worker};
+use crate::command::{NodeInfo, TaskSpec};
 use crate::state::tests::{Fixture, id, register, vm, worker};
 use crate::types::{Availability, Failover, Labels, Priority, Resources, TaskId};
 
-fn give(fixture: &mut Fixture, node: u64, change: impl FnOnce(&mut Worker)) {
+fn update_node_info(fixture: &mut Fixture, node: u64, change: impl FnOnce(&mut NodeInfo)) {
     let mut offered = worker();
     change(&mut offered);
-    fixture.say(register(node, offered));
+    fixture.propose(register(node, offered));
 }
 
-fn obstacles(fixture: &Fixture, instance: &str) -> Vec<String> {
-    let spec = fixture.state.desired(&id(instance)).expect("it is declared");
+fn unfit_reasons(fixture: &Fixture, instance: &str) -> Vec<String> {
+    let spec = fixture.state.desired_spec(&id(instance)).expect("it is declared");
     let texts = Capacity::new(&fixture.state).explain(&fixture.state, &id(instance), &spec).into_iter().map(
         |(node, obstacle)| match obstacle {
             Some(obstacle) => format!("{node}: {obstacle}"),
@@ -38,7 +38,7 @@ fn placements_do_not_exceed_a_nodes_capacity() {
     fixture.declare(&[("web", vm("web", 5))]);
     fixture.settle();
     assert_eq!((0..5).filter(|replica| fixture.node_of(&format!("web-{replica}")).is_some()).count(), 4);
-    assert_eq!(obstacles(&fixture, "web-4"), ["1: 0 of 4096 MiB memory free, needs 1024 MiB"]);
+    assert_eq!(unfit_reasons(&fixture, "web-4"), ["1: 0 of 4096 MiB memory free, needs 1024 MiB"]);
 }
 
 #[test]
@@ -46,11 +46,11 @@ fn a_pending_instance_is_placed_once_there_is_capacity() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 5))]);
     fixture.settle();
-    give(&mut fixture, 1, |worker| worker.resources.memory_mib = 8192);
+    update_node_info(&mut fixture, 1, |worker| worker.resources.memory_mib = 8192);
     fixture.settle();
     assert_eq!(fixture.node_of("web-4"), None);
-    assert_eq!(obstacles(&fixture, "web-4"), ["1: 0 of 4 CPUs free, needs 1"]);
-    give(&mut fixture, 1, |worker| worker.resources = Resources { cpus: 5, memory_mib: 8192, disk_mib: 0 });
+    assert_eq!(unfit_reasons(&fixture, "web-4"), ["1: 0 of 4 CPUs free, needs 1"]);
+    update_node_info(&mut fixture, 1, |worker| worker.resources = Resources { cpus: 5, memory_mib: 8192, disk_mib: 0 });
     fixture.settle();
     assert_eq!(fixture.node_of("web-4"), Some(1));
 }
@@ -81,14 +81,14 @@ fn changing_priority_or_failover_leaves_running_instances_unchanged() {
 #[test]
 fn each_unfit_reason_names_what_is_available_and_what_is_needed() {
     let mut fixture = Fixture::of_nodes(7);
-    give(&mut fixture, 1, |worker| worker.system = "aarch64-linux".to_owned());
-    give(&mut fixture, 2, |worker| worker.kvm = false);
-    give(&mut fixture, 3, |worker| {
+    update_node_info(&mut fixture, 1, |worker| worker.system = "aarch64-linux".to_owned());
+    update_node_info(&mut fixture, 2, |worker| worker.kvm = false);
+    update_node_info(&mut fixture, 3, |worker| {
         worker.kvm = true;
         worker.hypervisors.clear();
     });
     for node in 4..=7 {
-        give(&mut fixture, node, |worker| {
+        update_node_info(&mut fixture, node, |worker| {
             worker.kvm = true;
             let zone = if node == 4 { "b" } else { "a" };
             if node != 5 {
@@ -99,7 +99,7 @@ fn each_unfit_reason_names_what_is_available_and_what_is_needed() {
             }
         });
     }
-    fixture.decide(Command::SetWorkerAlive { node: NodeId(6), alive: false });
+    fixture.decide(Command::SetNodeAlive { node: NodeId(6), alive: false });
     let picky = VmSpec {
         kvm: true,
         disk_mib: 10,
@@ -109,7 +109,7 @@ fn each_unfit_reason_names_what_is_available_and_what_is_needed() {
     fixture.declare(&[("web", picky)]);
     fixture.settle();
     assert_eq!(
-        obstacles(&fixture, "web-0"),
+        unfit_reasons(&fixture, "web-0"),
         [
             "1: is aarch64-linux, needs x86_64-linux",
             "2: has no /dev/kvm, needed unless kvm = false",
@@ -127,7 +127,7 @@ fn instances_on_an_unreachable_node_stay_placed() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", vm("web", 2))]);
     fixture.settle();
-    fixture.decide(Command::SetWorkerAlive { node: NodeId(2), alive: false });
+    fixture.decide(Command::SetNodeAlive { node: NodeId(2), alive: false });
     fixture.declare(&[("web", VmSpec { vcpus: 2, ..vm("web", 2) })]);
     fixture.settle();
     assert_eq!((fixture.node_of("web-0"), fixture.node_of("web-1")), (Some(1), Some(2)));
@@ -138,17 +138,17 @@ fn the_failover_target_of_a_running_instance_is_known_before_it_stops() {
     let mut fixture = Fixture::of_nodes(2);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
-    let next = |fixture: &Fixture| next_home(&fixture.state, &id("web-0"));
+    let next = |fixture: &Fixture| failover_target(&fixture.state, &id("web-0"));
     assert_eq!(next(&fixture), None, "it doesn't run yet");
     fixture.report("web-0", InstancePhase::Running);
-    fixture.say(Command::SetAvailability {
+    fixture.propose(Command::SetAvailability {
         node: NodeId(1),
         availability: Availability::Draining,
         abandon_volumes: false,
     });
-    let runner = fixture.state.desired(&id("web-0")).unwrap().runners[0].clone();
+    let runner = fixture.state.desired_spec(&id("web-0")).unwrap().runners[0].clone();
     assert_eq!(next(&fixture), Some((NodeId(2), runner)));
-    fixture.decide(Command::SetWorkerAlive { node: NodeId(2), alive: false });
+    fixture.decide(Command::SetNodeAlive { node: NodeId(2), alive: false });
     assert_eq!(next(&fixture), None, "no other node is there");
 }
 
@@ -160,10 +160,13 @@ fn a_new_runner_restarts_and_new_limits_do_not() {
     let placement = fixture.placement("web-0").unwrap();
     let changed = |spec: &VmSpec| Capacity::new(&fixture.state).change(&fixture.state, &id("web-0"), &placement, spec);
     assert_eq!(changed(&vm("web", 1)), None);
-    assert_eq!(changed(&vm("other", 1)), Some(Change::Restart));
-    assert_eq!(changed(&VmSpec { vcpus: 2, ..vm("web", 1) }), Some(Change::InPlace));
-    assert!(matches!(changed(&VmSpec { vcpus: 5, ..vm("web", 1) }), Some(Change::Move(Obstacle::Cpus { .. }))));
-    assert!(matches!(changed(&VmSpec { kvm: true, ..vm("web", 1) }), Some(Change::Move(Obstacle::NoKvm))));
+    assert_eq!(changed(&vm("other", 1)), Some(PlacementChange::Restart));
+    assert_eq!(changed(&VmSpec { vcpus: 2, ..vm("web", 1) }), Some(PlacementChange::InPlace));
+    assert!(matches!(
+        changed(&VmSpec { vcpus: 5, ..vm("web", 1) }),
+        Some(PlacementChange::Move(UnfitReason::Cpus { .. }))
+    ));
+    assert!(matches!(changed(&VmSpec { kvm: true, ..vm("web", 1) }), Some(PlacementChange::Move(UnfitReason::NoKvm))));
 }
 
 #[test]
@@ -181,8 +184,8 @@ fn a_changed_vm_leaves_the_others_alone() {
 #[test]
 fn a_vm_that_outgrows_its_node_moves_after_it_has_stopped() {
     let mut fixture = Fixture::of_nodes(2);
-    give(&mut fixture, 2, |worker| worker.resources.cpus = 8);
-    give(&mut fixture, 1, |worker| worker.resources.memory_mib = 65536);
+    update_node_info(&mut fixture, 2, |worker| worker.resources.cpus = 8);
+    update_node_info(&mut fixture, 1, |worker| worker.resources.memory_mib = 65536);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
     assert_eq!(fixture.node_of("web-0"), Some(1));
@@ -198,8 +201,8 @@ fn a_vm_that_outgrows_its_node_moves_after_it_has_stopped() {
 #[test]
 fn a_vm_with_a_volume_stays_where_its_volume_is() {
     let mut fixture = Fixture::of_nodes(2);
-    give(&mut fixture, 2, |worker| worker.resources.cpus = 8);
-    give(&mut fixture, 1, |worker| worker.resources.memory_mib = 65536);
+    update_node_info(&mut fixture, 2, |worker| worker.resources.cpus = 8);
+    update_node_info(&mut fixture, 1, |worker| worker.resources.memory_mib = 65536);
     let with_volume = VmSpec { disk_mib: 10, ..vm("web", 1) };
     fixture.declare(&[("web", with_volume.clone())]);
     fixture.settle();
@@ -208,7 +211,7 @@ fn a_vm_with_a_volume_stays_where_its_volume_is() {
     let before = fixture.placement("web-0").unwrap();
     assert!(matches!(
         Capacity::new(&fixture.state).change(&fixture.state, &id("web-0"), &before, &grown),
-        Some(Change::Held(Obstacle::Cpus { .. }))
+        Some(PlacementChange::Blocked(UnfitReason::Cpus { .. }))
     ));
     fixture.declare(&[("web", grown)]);
     fixture.settle();
@@ -221,18 +224,18 @@ fn a_vm_with_a_volume_that_was_stopped_starts_where_its_volume_is_or_waits() {
     let name = || "web".parse().unwrap();
     let spec = VmSpec { vcpus: 3, disk_mib: 10, ..vm("web", 1) };
     let run = |running| Command::SetVmRunning { name: name(), running };
-    fixture.say(Command::PutVm { name: name(), spec: spec.clone(), running: true, must: None });
+    fixture.propose(Command::PutVm { name: name(), spec: spec.clone(), running: true, must: None });
     fixture.settle();
     assert_eq!(fixture.node_of("web-0"), Some(1));
-    fixture.say(run(false));
+    fixture.propose(run(false));
     fixture.report("web-0", crate::command::InstancePhase::Stopped);
     fixture.declare(&[("db", VmSpec { vcpus: 2, ..vm("db", 1) })]);
     fixture.settle();
     assert_eq!(fixture.node_of("db-0"), Some(1));
-    fixture.say(run(true));
+    fixture.propose(run(true));
     fixture.settle();
     assert_eq!(fixture.node_of("web-0"), None);
-    assert_eq!(obstacles(&fixture, "web-0"), ["1: 2 of 4 CPUs free, needs 3", "2: its volumes are on node1"]);
+    assert_eq!(unfit_reasons(&fixture, "web-0"), ["1: 2 of 4 CPUs free, needs 3", "2: its volumes are on node1"]);
     let elsewhere = Command::Place { instance: id("web-0"), node: NodeId(2), generation: Generation(2) };
     assert!(matches!(fixture.decide(elsewhere), crate::command::Reply::Refused(why) if why.contains("volumes")));
     fixture.declare(&[]);
@@ -258,7 +261,7 @@ fn a_pinned_instance_runs_only_on_its_node() {
     fixture.declare(&[("web", on(4))]);
     fixture.settle();
     assert!(!fixture.placement("web-0").unwrap().stopping, "there is no such node yet, so it runs on");
-    assert_eq!(obstacles(&fixture, "web-0")[0], "1: isn't node4, where alone it is to run");
+    assert_eq!(unfit_reasons(&fixture, "web-0")[0], "1: isn't node4, where alone it is to run");
 }
 
 #[test]
@@ -278,7 +281,7 @@ fn a_change_without_growth_applies_even_on_a_node_that_has_shrunk() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 2))]);
     fixture.settle();
-    give(&mut fixture, 1, |worker| worker.resources.cpus = 1);
+    update_node_info(&mut fixture, 1, |worker| worker.resources.cpus = 1);
     fixture.declare(&[("web", vm("other", 2))]);
     fixture.run();
     fixture.settle();
@@ -289,9 +292,9 @@ fn a_change_without_growth_applies_even_on_a_node_that_has_shrunk() {
 #[test]
 fn a_task_is_placed_on_a_node_with_capacity() {
     let mut fixture = Fixture::of_nodes(2);
-    give(&mut fixture, 2, |worker| worker.resources.cpus = 8);
+    update_node_info(&mut fixture, 2, |worker| worker.resources.cpus = 8);
     let request = Resources { cpus: 6, memory_mib: 64, disk_mib: 0 };
-    fixture.say(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
+    fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
     fixture.settle();
     assert_eq!(fixture.state.tasks()[&TaskId(1)].node, Some(NodeId(2)));
 }
@@ -330,7 +333,7 @@ fn a_sliced_pass_gives_the_same_result_as_a_full_pass() {
     [&mut whole, &mut sliced].into_iter().for_each(declared);
     whole.settle();
     let mut pass = Pass::at(Timestamp(0));
-    while !pass.is_over() {
+    while !pass.is_finished() {
         for decision in pass.decide(&sliced.state, 1) {
             assert_eq!(sliced.decide(decision), crate::command::Reply::Done);
         }
@@ -344,7 +347,7 @@ fn a_crash_looping_instance_is_tried_on_one_other_node() {
     fixture.declare(&[("web", vm("web", 1)), ("db", VmSpec { disk_mib: 10, ..vm("db", 1) })]);
     fixture.settle();
     let ends = |fixture: &mut Fixture, instance: &str, ends| {
-        fixture.report_ends(instance, ends);
+        fixture.report_exits(instance, ends);
         fixture.settle();
         fixture.placement(instance).unwrap().stopping
     };
@@ -368,7 +371,7 @@ fn no_instance_is_stopped_for_capacity_that_a_moving_instance_needs() {
     let taken = ["a-0", "b-0"].map(|id| fixture.node_of(id).unwrap());
     let free = (1..=3).find(|node| !taken.contains(node)).unwrap();
     let zone = ("zone".to_owned(), "c".to_owned());
-    give(&mut fixture, free, |worker| _ = worker.labels.insert(zone.0.clone(), zone.1.clone()));
+    update_node_info(&mut fixture, free, |worker| _ = worker.labels.insert(zone.0.clone(), zone.1.clone()));
     let there = |name: &str| VmSpec { requires: [zone.clone()].into_iter().collect(), ..large(name) };
     fixture.declare(&[("a", there("a")), ("b", there("b"))]);
     fixture.settle();

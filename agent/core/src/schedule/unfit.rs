@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-use crate::command::Worker;
+use crate::command::NodeInfo;
 use crate::manifest::Constraints;
 use crate::state::Node;
 use crate::types::{Availability, Hypervisor, Labels, Need, NodeName, Resources, Timestamp};
 
 /// Why an instance or task cannot be placed on a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Obstacle {
+pub enum UnfitReason {
     NotRegistered,
     /// The node cannot stop an automatic instance in time.
     NoFence {
@@ -33,7 +33,7 @@ pub enum Obstacle {
     },
     NoKvm,
     /// The instance is pinned to another node.
-    Elsewhere {
+    Pinned {
         on: NodeName,
     },
     Hypervisor {
@@ -82,14 +82,14 @@ pub enum Obstacle {
     },
 }
 
-impl Obstacle {
+impl UnfitReason {
     /// Returns whether this reason also evicts the instances that already run on the node.
-    pub fn empties(&self) -> bool {
+    pub fn evicts(&self) -> bool {
         matches!(self, Self::Leaving | Self::Draining | Self::Rebooting)
     }
 }
 
-impl fmt::Display for Obstacle {
+impl fmt::Display for UnfitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotRegistered => write!(f, "has not registered yet"),
@@ -102,7 +102,7 @@ impl fmt::Display for Obstacle {
             Self::Rebooting => write!(f, "is drained until its host has booted"),
             Self::NotAlive { .. } => write!(f, "does not answer"),
             Self::System { has, needs } => write!(f, "is {has}, needs {needs}"),
-            Self::Elsewhere { on } => write!(f, "isn't {on}, where alone it is to run"),
+            Self::Pinned { on } => write!(f, "isn't {on}, where alone it is to run"),
             Self::NoKvm => write!(f, "has no /dev/kvm, needed unless kvm = false"),
             Self::Hypervisor { needs } => write!(f, "does not run {needs}"),
             Self::Label { key, has: Some(has), needs } => write!(f, "label {key} is {has:?}, needs {needs:?}"),
@@ -124,64 +124,69 @@ impl fmt::Display for Obstacle {
 }
 
 /// Returns why an operator's action has made the node unschedulable, if one has.
-pub(super) fn closed(node: &Node) -> Option<Obstacle> {
+pub(super) fn unschedulable_reason(node: &Node) -> Option<UnfitReason> {
     match node.availability {
-        _ if node.leaving => Some(Obstacle::Leaving),
+        _ if node.leaving => Some(UnfitReason::Leaving),
         Availability::Active => None,
-        Availability::Cordoned => Some(Obstacle::Cordoned),
-        Availability::Draining => Some(Obstacle::Draining),
-        Availability::Rebooting => Some(Obstacle::Rebooting),
+        Availability::Cordoned => Some(UnfitReason::Cordoned),
+        Availability::Draining => Some(UnfitReason::Draining),
+        Availability::Rebooting => Some(UnfitReason::Rebooting),
     }
 }
 
-pub(super) fn suits(node: &Node, constraints: &Constraints) -> Result<(), Obstacle> {
+pub(super) fn check_constraints(node: &Node, constraints: &Constraints) -> Result<(), UnfitReason> {
     if let Some(on) = constraints.host.as_ref().filter(|host| **host != node.name) {
-        return Err(Obstacle::Elsewhere { on: on.clone() });
+        return Err(UnfitReason::Pinned { on: on.clone() });
     }
-    let worker = node.worker.as_ref().ok_or(Obstacle::NotRegistered)?;
+    let worker = node.info.as_ref().ok_or(UnfitReason::NotRegistered)?;
     if worker.system != constraints.system {
-        return Err(Obstacle::System { has: worker.system.clone(), needs: constraints.system.clone() });
+        return Err(UnfitReason::System { has: worker.system.clone(), needs: constraints.system.clone() });
     }
     if constraints.kvm && !worker.kvm {
-        return Err(Obstacle::NoKvm);
+        return Err(UnfitReason::NoKvm);
     }
     if !worker.hypervisors.contains(&constraints.hypervisor) {
-        return Err(Obstacle::Hypervisor { needs: constraints.hypervisor });
+        return Err(UnfitReason::Hypervisor { needs: constraints.hypervisor });
     }
-    if let Some(need) = constraints.needs.iter().find(|need| !worker.has.contains(*need)) {
-        return Err(Obstacle::Lacks(need.clone()));
+    if let Some(need) = constraints.needs.iter().find(|need| !worker.capabilities.contains(*need)) {
+        return Err(UnfitReason::Lacks(need.clone()));
     }
-    has_labels(worker, &constraints.requires)
+    check_labels(worker, &constraints.requires)
 }
 
-pub(super) fn has_labels(worker: &Worker, requires: &Labels) -> Result<(), Obstacle> {
+pub(super) fn check_labels(worker: &NodeInfo, requires: &Labels) -> Result<(), UnfitReason> {
     for (key, needs) in requires.iter() {
         let has = worker.labels.get(key);
         if has != Some(needs) {
-            return Err(Obstacle::Label { key: key.clone(), has: has.cloned(), needs: needs.clone() });
+            return Err(UnfitReason::Label { key: key.clone(), has: has.cloned(), needs: needs.clone() });
         }
     }
     Ok(())
 }
 
 /// Checks that `needs` fits into `free`, and that the node can run an instance with `vcpus` in total.
-pub(super) fn has_room(worker: &Worker, vcpus: u32, needs: Resources, free: Resources) -> Result<(), Obstacle> {
+pub(super) fn check_capacity(
+    worker: &NodeInfo,
+    vcpus: u32,
+    needs: Resources,
+    free: Resources,
+) -> Result<(), UnfitReason> {
     if let Some(cpus) = worker.exceeded_cpus(vcpus) {
-        return Err(Obstacle::TooManyVcpus { needs: vcpus, cpus });
+        return Err(UnfitReason::TooManyVcpus { needs: vcpus, cpus });
     }
     let total = worker.resources;
     if needs.memory_mib > free.memory_mib {
-        return Err(Obstacle::Memory { needs: needs.memory_mib, free: free.memory_mib, total: total.memory_mib });
+        return Err(UnfitReason::Memory { needs: needs.memory_mib, free: free.memory_mib, total: total.memory_mib });
     }
     if needs.cpus > free.cpus {
         let (needs, free, total) = (needs.cpus, free.cpus, total.cpus);
         return Err(match worker.max_vcpus {
-            Some(cpus) => Obstacle::OvercommittedCpus { needs, free, total, cpus },
-            None => Obstacle::Cpus { needs, free, total },
+            Some(cpus) => UnfitReason::OvercommittedCpus { needs, free, total, cpus },
+            None => UnfitReason::Cpus { needs, free, total },
         });
     }
     if needs.disk_mib > free.disk_mib {
-        return Err(Obstacle::Disk { needs: needs.disk_mib, free: free.disk_mib, total: total.disk_mib });
+        return Err(UnfitReason::Disk { needs: needs.disk_mib, free: free.disk_mib, total: total.disk_mib });
     }
     Ok(())
 }

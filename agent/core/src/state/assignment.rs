@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::rows::{Dirty, RowError};
-use super::{Change, Counters, State, Table};
+use super::{Counters, RowChange, State, Table};
 use crate::format::{self, Unreadable};
 use crate::types::{Need, NodeId, Priority, RaftId, VmName};
 
@@ -52,7 +52,7 @@ impl State {
             cluster: true,
             nodes: self.servers().map(|(id, _)| *id).chain([node]).collect(),
             instances: self.placed_on(node).cloned().collect(),
-            files: self.placed_on(node).filter(|id| self.files.contains_key(*id)).cloned().collect(),
+            saved_files: self.placed_on(node).filter(|id| self.saved_files.contains_key(*id)).cloned().collect(),
             traces: self.placed_on(node).filter(|id| self.traces.contains_key(*id)).cloned().collect(),
             tasks: self.tasks_on(node).collect(),
             leases: BTreeSet::from([node]),
@@ -61,16 +61,17 @@ impl State {
         });
         // Send only these counters: the others change with activity on unrelated nodes.
         let counters = Counters { node: self.counters.node, raft: self.counters.raft, ..Counters::default() };
-        let counters = Change { table: Table::Counters, key: Vec::new(), value: Some(format::row(&counters).into()) };
+        let counters =
+            RowChange { table: Table::Counters, key: Vec::new(), value: Some(format::encode_row(&counters).into()) };
         let rows = rows.into_iter().chain([counters]);
-        let rows = rows.filter_map(|Change { table, key, value }| Some((table, key, value?.to_vec())));
+        let rows = rows.filter_map(|RowChange { table, key, value }| Some((table, key, value?.to_vec())));
         Assignment { applied, rows: rows.collect(), needs: self.needs().clone() }
     }
 }
 
 impl Assignment {
     pub fn encode(&self) -> Vec<u8> {
-        format::row(self)
+        format::encode_row(self)
     }
 
     /// Decodes an assignment that must be at least as recent as the entry `known`.
@@ -78,7 +79,7 @@ impl Assignment {
     /// # Errors
     /// Fails if the assignment is unreadable or stale. The caller should then stop following the sender.
     pub fn decode(bytes: &[u8], known: u64) -> Result<Self, AssignmentError> {
-        let assignment: Self = format::read_row(bytes).map_err(AssignmentError::Unreadable)?;
+        let assignment: Self = format::decode_row(bytes).map_err(AssignmentError::Unreadable)?;
         let found = assignment.applied;
         if found < known { Err(AssignmentError::Stale { found, known }) } else { Ok(assignment) }
     }
@@ -95,7 +96,7 @@ impl Assignment {
     }
 
     /// Returns whether both assignments have the same content, ignoring the applied index.
-    pub fn is_same(&self, other: &Self) -> bool {
+    pub fn has_same_content(&self, other: &Self) -> bool {
         (&self.rows, &self.needs) == (&other.rows, &other.needs)
     }
 }
@@ -103,8 +104,8 @@ impl Assignment {
 impl State {
     /// Returns the Raft id under which `node` should become a server, if it is newer than the last id that the node
     /// has used.
-    pub fn is_enlisted(&self, node: NodeId, spent: RaftId) -> Option<RaftId> {
-        self.nodes.get(&node)?.raft.filter(|raft| *raft > spent)
+    pub fn new_raft_id_of(&self, node: NodeId, last_used: RaftId) -> Option<RaftId> {
+        self.nodes.get(&node)?.raft.filter(|raft| *raft > last_used)
     }
 }
 
@@ -124,7 +125,7 @@ mod tests {
         fixture.declare(&[("web", vm("web", 9)), ("db", vm("db", 2))]);
         let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
         for _ in 0..9 {
-            fixture.say(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
+            fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
         }
         fixture.settle();
         fixture
@@ -133,23 +134,26 @@ mod tests {
     #[test]
     fn a_node_reconciles_the_same_from_its_assignment_as_from_the_full_state() {
         let mut fixture = fixture();
-        fixture.say(Command::RemoveNode { node: NodeId(7), dead: false, abandon_volumes: false });
+        fixture.propose(Command::RemoveNode { node: NodeId(7), dead: false, abandon_volumes: false });
         fixture.settle();
-        let whole = &fixture.state;
+        let full_state = &fixture.state;
         let stray = ObservedVm { phase: UnitPhase::Running, installed: None, restarts: 0, last_exit: None };
         let vms = BTreeMap::from([("stray-0".parse().unwrap(), stray)]);
         let observed = Observed { armed: Some(NodeEpoch(1)), vms, ..Observed::default() };
-        for node in whole.nodes().keys().copied() {
-            let own = Assignment::decode(&whole.assignment(node, 9).encode(), 9).unwrap().state().unwrap();
+        for node in full_state.nodes().keys().copied() {
+            let own = Assignment::decode(&full_state.assignment(node, 9).encode(), 9).unwrap().state().unwrap();
             let attempts = KnownAttempts::default();
             let actions = reconcile(node, &own, &observed, &attempts);
             assert!(actions.len() > 1 || node == NodeId(7), "{node} has something to do");
-            assert_eq!(actions, reconcile(node, whole, &observed, &attempts));
-            assert_eq!(report(node, &own, &observed, &attempts), report(node, whole, &observed, &attempts));
-            assert_eq!(own.nodes()[&node].leaving, whole.nodes()[&node].leaving);
+            assert_eq!(actions, reconcile(node, full_state, &observed, &attempts));
+            assert_eq!(report(node, &own, &observed, &attempts), report(node, full_state, &observed, &attempts));
+            assert_eq!(own.nodes()[&node].leaving, full_state.nodes()[&node].leaving);
             let servers = |state: &State| state.servers().map(|(id, node)| (*id, node.raft)).collect::<Vec<_>>();
-            assert_eq!(servers(&own), servers(whole));
-            assert_eq!((own.newest_node(), own.newest_raft()), (whole.newest_node(), whole.newest_raft()));
+            assert_eq!(servers(&own), servers(full_state));
+            assert_eq!(
+                (own.newest_node(), own.newest_raft_id()),
+                (full_state.newest_node(), full_state.newest_raft_id())
+            );
         }
     }
 
@@ -173,7 +177,7 @@ mod tests {
         let before = [6, 7].map(|node| of(&fixture, node));
         let placed = fixture.state.placed_on(NodeId(7)).next().unwrap().to_string();
         fixture.report(&placed, crate::command::InstancePhase::Running);
-        assert!(of(&fixture, 6).is_same(&before[0]) && !of(&fixture, 7).is_same(&before[1]));
+        assert!(of(&fixture, 6).has_same_content(&before[0]) && !of(&fixture, 7).has_same_content(&before[1]));
     }
 
     #[test]
@@ -188,8 +192,8 @@ mod tests {
     #[test]
     fn a_removed_node_sees_its_removal_in_its_assignment() {
         let mut fixture = fixture();
-        fixture.decide(Command::SetWorkerAlive { node: NodeId(7), alive: false });
-        fixture.say(Command::RemoveNode { node: NodeId(7), dead: true, abandon_volumes: false });
+        fixture.decide(Command::SetNodeAlive { node: NodeId(7), alive: false });
+        fixture.propose(Command::RemoveNode { node: NodeId(7), dead: true, abandon_volumes: false });
         let own = fixture.state.assignment(NodeId(7), 9).state().unwrap();
         assert!(own.is_removed(NodeId(7)));
     }
@@ -198,12 +202,12 @@ mod tests {
     fn a_node_becomes_a_server_only_with_an_unused_raft_id() {
         let mut fixture = Fixture::of_nodes(2);
         let node = NodeId(2);
-        let enlisted = |fixture: &Fixture, spent| fixture.state.is_enlisted(node, RaftId(spent));
+        let enlisted = |fixture: &Fixture, last_used| fixture.state.new_raft_id_of(node, RaftId(last_used));
         assert_eq!(enlisted(&fixture, 0), Some(RaftId(2)));
         assert_eq!(enlisted(&fixture, 2), None, "as told by a server that lags");
         fixture.remove_server(RaftId(2));
         assert_eq!(enlisted(&fixture, 2), None);
-        fixture.decide(Command::Enlist { node });
+        fixture.decide(Command::AddServer { node });
         assert_eq!(enlisted(&fixture, 2), Some(RaftId(3)));
     }
 }

@@ -15,7 +15,9 @@ use crate::types::{InstanceId, NodeId, Timestamp};
 
 mod kind;
 
-pub use kind::{Happening, LostBecause, OfCluster, OfInstance, OfNode, OfRollout, PlacedBecause, StopBecause};
+pub use kind::{
+    ClusterEvent, EventKind, InstanceEvent, LostReason, NodeEvent, PlacementReason, RolloutEvent, StopReason,
+};
 
 /// Maximum number of retained events. The oldest is evicted first.
 pub const MAX_EVENTS: usize = 10_000;
@@ -26,44 +28,44 @@ pub struct Event {
     /// The log entry that caused the event; 0 for the start of a new cluster epoch, which has no entry.
     pub index: u64,
     pub at: Timestamp,
-    pub what: Happening,
+    pub what: EventKind,
 }
 
 /// The retained events, keyed by consecutive numbers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Events {
-    kept: BTreeMap<u64, Packed<Event>>,
+pub(super) struct EventLog {
+    retained: BTreeMap<u64, Packed<Event>>,
     /// The newest event in which each instance left its node. Derived from `retained`.
     departures: BTreeMap<InstanceId, u64>,
 }
 
-impl Events {
+impl EventLog {
     /// Builds the history from rows in any order.
-    pub(super) fn of(rows: Vec<(u64, Packed<Event>)>) -> Self {
-        let mut events = Self { kept: rows.into_iter().collect(), departures: BTreeMap::new() };
-        for (number, event) in &events.kept {
-            follow(&mut events.departures, *number, &event.value().what);
+    pub(super) fn from_rows(rows: Vec<(u64, Packed<Event>)>) -> Self {
+        let mut events = Self { retained: rows.into_iter().collect(), departures: BTreeMap::new() };
+        for (number, event) in &events.retained {
+            track_departure(&mut events.departures, *number, &event.value().what);
         }
         events
     }
 
     /// Returns the row of an event, or `None` if it has been evicted.
     pub(super) fn row(&self, number: u64) -> Option<&Packed<Event>> {
-        self.kept.get(&number)
+        self.retained.get(&number)
     }
 
     pub(super) fn numbers(&self) -> impl Iterator<Item = u64> {
-        self.kept.keys().copied()
+        self.retained.keys().copied()
     }
 
     /// Adds an event and returns the numbers of the rows evicted and added.
     fn add(&mut self, event: &Event) -> impl Iterator<Item = u64> + use<> {
-        let number = self.kept.last_key_value().map_or(0, |(last, _)| *last).saturating_add(1);
-        follow(&mut self.departures, number, &event.what);
-        self.kept.insert(number, Packed::of(event));
-        let oldest = (self.kept.len() > MAX_EVENTS).then(|| self.kept.pop_first().expect("there are many"));
+        let number = self.retained.last_key_value().map_or(0, |(last, _)| *last).saturating_add(1);
+        track_departure(&mut self.departures, number, &event.what);
+        self.retained.insert(number, Packed::of(event));
+        let oldest = (self.retained.len() > MAX_EVENTS).then(|| self.retained.pop_first().expect("there are many"));
         let dropped = oldest.map(|(oldest, event)| {
-            if let Happening::Instance { instance, .. } = event.value().what
+            if let EventKind::Instance { instance, .. } = event.value().what
                 && self.departures.get(&instance) == Some(&oldest)
             {
                 self.departures.remove(&instance);
@@ -74,8 +76,8 @@ impl Events {
     }
 }
 
-fn follow(departures: &mut BTreeMap<InstanceId, u64>, number: u64, what: &Happening) {
-    if let Happening::Instance { instance, what, .. } = what
+fn track_departure(departures: &mut BTreeMap<InstanceId, u64>, number: u64, what: &EventKind) {
+    if let EventKind::Instance { instance, what, .. } = what
         && what.is_departure()
     {
         departures.insert(instance.clone(), number);
@@ -85,57 +87,59 @@ fn follow(departures: &mut BTreeMap<InstanceId, u64>, number: u64, what: &Happen
 impl State {
     /// Returns the events after `number`, oldest first, with their numbers.
     pub fn events_after(&self, number: u64) -> impl Iterator<Item = (u64, Event)> {
-        let behind = (Bound::Excluded(number), Bound::Unbounded);
-        self.events.kept.range::<u64, _>(behind).map(|(number, event)| (*number, event.value()))
+        let range = (Bound::Excluded(number), Bound::Unbounded);
+        self.events.retained.range::<u64, _>(range).map(|(number, event)| (*number, event.value()))
     }
 
     /// Returns the number of the oldest retained event.
     pub fn oldest_event(&self) -> Option<u64> {
-        self.events.kept.keys().next().copied()
+        self.events.retained.keys().next().copied()
     }
 
     /// Returns the number of the newest event, or 0 if there is none.
     pub fn newest_event(&self) -> u64 {
-        self.events.kept.keys().next_back().copied().unwrap_or_default()
+        self.events.retained.keys().next_back().copied().unwrap_or_default()
     }
 
     /// Derives the reason for a new placement from how the instance left its previous node.
-    pub(super) fn placed_because(&self, id: &InstanceId) -> PlacedBecause {
+    pub(super) fn placement_reason(&self, id: &InstanceId) -> PlacementReason {
         let departure = self.events.departures.get(id).and_then(|number| self.events.row(*number));
         match departure.map(|event| event.value().what) {
-            Some(Happening::Instance { node, what: OfInstance::Lost(_), .. }) => PlacedBecause::Lost { from: node },
-            Some(Happening::Instance { node, .. }) => PlacedBecause::Stopped { on: node },
-            _ => PlacedBecause::Waited,
+            Some(EventKind::Instance { node, what: InstanceEvent::Lost(_), .. }) => {
+                PlacementReason::Lost { from: node }
+            }
+            Some(EventKind::Instance { node, .. }) => PlacementReason::Stopped { on: node },
+            _ => PlacementReason::Unplaced,
         }
     }
 
     /// Records an event for an instance on its current or former node.
-    pub(super) fn happened_to(&mut self, id: &InstanceId, node: NodeId, what: OfInstance) {
+    pub(super) fn record_instance_event(&mut self, id: &InstanceId, node: NodeId, what: InstanceEvent) {
         let Some(member) = self.nodes.get(&node) else { return };
         let (instance, node) = (id.clone(), member.name.clone());
-        self.dirty.happened.push(Happening::Instance { instance, node, what });
+        self.dirty.new_events.push(EventKind::Instance { instance, node, what });
     }
 
     /// Records an event for a member node.
-    pub(super) fn happened_on(&mut self, node: NodeId, what: OfNode) {
+    pub(super) fn record_node_event(&mut self, node: NodeId, what: NodeEvent) {
         let Some(member) = self.nodes.get(&node) else { return };
-        self.dirty.happened.push(Happening::Node { node: member.name.clone(), what });
+        self.dirty.new_events.push(EventKind::Node { node: member.name.clone(), what });
     }
 
-    pub(super) fn happened(&mut self, what: OfCluster) {
-        self.dirty.happened.push(Happening::Cluster(what));
+    pub(super) fn record_cluster_event(&mut self, what: ClusterEvent) {
+        self.dirty.new_events.push(EventKind::Cluster(what));
     }
 
     /// Records the entry's audit event, if any, before the events that the entry caused.
-    pub(super) fn note_deed(&mut self, entry: &Entry) {
-        if let Some(deed) = entry.request.as_ref().and_then(|request| request.deed.clone()) {
-            self.dirty.happened.insert(0, Happening::Asked(deed));
+    pub(super) fn record_audit_event(&mut self, entry: &Entry) {
+        if let Some(action) = entry.request.as_ref().and_then(|request| request.action.clone()) {
+            self.dirty.new_events.insert(0, EventKind::Audit(action));
         }
     }
 
     /// Numbers and stores the events recorded since the last call.
-    pub(super) fn enter_events(&mut self, index: u64, at: Timestamp) {
-        for what in std::mem::take(&mut self.dirty.happened) {
+    pub(super) fn commit_events(&mut self, index: u64, at: Timestamp) {
+        for what in std::mem::take(&mut self.dirty.new_events) {
             let touched = self.events.add(&Event { index, at, what });
             self.dirty.events.extend(touched);
         }

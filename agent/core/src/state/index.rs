@@ -11,31 +11,31 @@ use crate::types::{InstanceId, NodeId, Priority, Resources, TaskId, Timestamp, V
 
 /// Indexes derived from nodes, VMs, instances and tasks, updated after every entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Index {
-    instances: Ledger<InstanceId>,
-    tasks: Ledger<TaskId>,
+pub(super) struct Indexes {
+    instances: ResourceLedger<InstanceId>,
+    tasks: ResourceLedger<TaskId>,
     /// The placed instances that need updating or moving.
-    changed: BTreeSet<InstanceId>,
-    nowhere: Queue,
-    waiting: BTreeSet<TaskId>,
+    outdated: BTreeSet<InstanceId>,
+    unplaced: PlacementQueue,
+    pending_tasks: BTreeSet<TaskId>,
     /// Tasks with a deadline: a delayed retry or a timeout.
-    due: Schedule,
+    task_deadlines: TaskTimeIndex,
     /// Finished tasks, by finish time.
-    over: Schedule,
+    finished_tasks: TaskTimeIndex,
     /// The size of each task's command line and labels, and the total.
     task_bytes: (BTreeMap<TaskId, usize>, usize),
     pub servers: BTreeSet<NodeId>,
     /// The nodes that have a fence.
     fenced: BTreeSet<NodeId>,
     /// The VMs with an active rollout.
-    rolling: BTreeSet<VmName>,
+    active_rollouts: BTreeSet<VmName>,
 }
 
 /// The unplaced instances that should run, in scheduling order.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct Queue(BTreeMap<Reverse<Priority>, BTreeSet<InstanceId>>);
+struct PlacementQueue(BTreeMap<Reverse<Priority>, BTreeSet<InstanceId>>);
 
-impl Queue {
+impl PlacementQueue {
     /// Inserts an instance with `priority`, or removes it. Few priorities are in use, so all of them are searched
     /// for its old position.
     fn set(&mut self, id: &InstanceId, priority: Option<Priority>) {
@@ -58,24 +58,24 @@ impl Queue {
         let from = after.map_or(Bound::Unbounded, |(priority, _)| Bound::Included(*priority));
         self.0.range((from, Bound::Unbounded)).flat_map(move |(priority, ids)| {
             let same = after.filter(|(known, _)| known == priority);
-            let behind = same.map_or(Bound::Unbounded, |(_, id)| Bound::Excluded(id));
-            ids.range::<InstanceId, _>((behind, Bound::Unbounded)).map(move |id| (*priority, id))
+            let start = same.map_or(Bound::Unbounded, |(_, id)| Bound::Excluded(id));
+            ids.range::<InstanceId, _>((start, Bound::Unbounded)).map(move |id| (*priority, id))
         })
     }
 
-    fn full(self) -> Self {
+    fn compact(self) -> Self {
         Self(self.0.into_iter().map(|(priority, ids)| (priority, ids.into_iter().collect())).collect())
     }
 }
 
 /// Tasks ordered by a timestamp.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct Schedule {
+struct TaskTimeIndex {
     times: BTreeMap<TaskId, Timestamp>,
     tasks: BTreeSet<(Timestamp, TaskId)>,
 }
 
-impl Schedule {
+impl TaskTimeIndex {
     fn set(&mut self, id: TaskId, at: Option<Timestamp>) {
         if let Some(before) = self.times.remove(&id) {
             self.tasks.remove(&(before, id));
@@ -90,34 +90,34 @@ impl Schedule {
         self.tasks.range(..=(now, TaskId(u64::MAX))).map(|(_, id)| *id)
     }
 
-    fn full(self) -> Self {
+    fn compact(self) -> Self {
         Self { times: self.times.into_iter().collect(), tasks: self.tasks.into_iter().collect() }
     }
 }
 
 /// The resources that each instance or task reserves on its node.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Ledger<K> {
+struct ResourceLedger<K> {
     holders: BTreeMap<K, (NodeId, Resources)>,
-    nodes: BTreeMap<NodeId, Account<K>>,
+    nodes: BTreeMap<NodeId, NodeAccount<K>>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Account<K> {
+struct NodeAccount<K> {
     holders: BTreeSet<K>,
     used: Resources,
 }
 
-impl<K> Default for Ledger<K> {
+impl<K> Default for ResourceLedger<K> {
     fn default() -> Self {
         Self { holders: BTreeMap::new(), nodes: BTreeMap::new() }
     }
 }
 
-impl<K: Ord + Clone> Ledger<K> {
-    fn full(self) -> Self {
-        let account = |(node, account): (NodeId, Account<K>)| {
-            (node, Account { holders: account.holders.into_iter().collect(), ..account })
+impl<K: Ord + Clone> ResourceLedger<K> {
+    fn compact(self) -> Self {
+        let account = |(node, account): (NodeId, NodeAccount<K>)| {
+            (node, NodeAccount { holders: account.holders.into_iter().collect(), ..account })
         };
         let (holders, nodes) = (self.holders.into_iter(), self.nodes.into_iter());
         Self { holders: holders.collect(), nodes: nodes.map(account).collect() }
@@ -131,18 +131,18 @@ impl<K: Ord + Clone> Ledger<K> {
         if before == holds {
             return;
         }
-        if let Some((node, held)) = before {
+        if let Some((node, reserved)) = before {
             let account = self.nodes.get_mut(&node).expect("it was entered there");
-            account.used = account.used.saturating_sub(held);
+            account.used = account.used.saturating_sub(reserved);
             account.holders.remove(holder);
             if account.holders.is_empty() {
                 self.nodes.remove(&node);
             }
         }
-        if let Some((node, held)) = holds {
-            let empty = || Account { holders: BTreeSet::new(), used: Resources::default() };
+        if let Some((node, reserved)) = holds {
+            let empty = || NodeAccount { holders: BTreeSet::new(), used: Resources::default() };
             let account = self.nodes.entry(node).or_insert_with(empty);
-            account.used = account.used.checked_add(held).expect("placements fit in a node");
+            account.used = account.used.checked_add(reserved).expect("placements fit in a node");
             account.holders.insert(holder.clone());
         }
     }
@@ -178,29 +178,29 @@ impl State {
     }
 
     /// Returns the placed instances that need updating or moving, starting after the cursor `after`.
-    pub fn changed(&self, after: Option<&InstanceId>) -> impl Iterator<Item = &InstanceId> {
-        self.index.changed.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+    pub fn outdated_instances(&self, after: Option<&InstanceId>) -> impl Iterator<Item = &InstanceId> {
+        self.index.outdated.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
     }
 
     /// Returns the unplaced instances that should run, in scheduling order, starting after the cursor `after`.
-    pub fn nowhere<'a>(
+    pub fn unplaced_instances<'a>(
         &'a self,
         after: Option<&'a (Reverse<Priority>, InstanceId)>,
     ) -> impl Iterator<Item = (Reverse<Priority>, &'a InstanceId)> {
-        self.index.nowhere.after(after)
+        self.index.unplaced.after(after)
     }
 
     /// Returns whether a placed instance needs updating or moving.
-    pub fn is_changed(&self, id: &InstanceId) -> bool {
-        self.index.changed.contains(id)
+    pub fn is_outdated(&self, id: &InstanceId) -> bool {
+        self.index.outdated.contains(id)
     }
 
     /// Returns whether everything that should run is placed as declared and no rollout is active.
     pub fn is_settled(&self) -> bool {
-        self.index.changed.is_empty()
-            && self.index.nowhere.0.is_empty()
-            && self.index.waiting.is_empty()
-            && !self.rolls_out()
+        self.index.outdated.is_empty()
+            && self.index.unplaced.0.is_empty()
+            && self.index.pending_tasks.is_empty()
+            && !self.has_active_rollout()
     }
 
     /// Returns whether any node has a fence.
@@ -209,8 +209,8 @@ impl State {
     }
 
     /// Returns the unplaced tasks, starting after the cursor `after`.
-    pub fn waiting_tasks(&self, after: Option<TaskId>) -> impl Iterator<Item = TaskId> {
-        self.index.waiting.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)).copied()
+    pub fn pending_tasks(&self, after: Option<TaskId>) -> impl Iterator<Item = TaskId> {
+        self.index.pending_tasks.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)).copied()
     }
 
     /// Returns the total size of all tasks' command lines and labels, as of the previous entry.
@@ -220,25 +220,25 @@ impl State {
 
     /// Returns the tasks that have exceeded their timeout. Tasks on unreachable nodes cannot be stopped and are
     /// skipped.
-    pub fn overdue_tasks(&self, now: Timestamp) -> impl Iterator<Item = TaskId> {
+    pub fn timed_out_tasks(&self, now: Timestamp) -> impl Iterator<Item = TaskId> {
         let is_alive = |node| self.is_alive(node);
         let is_running = move |id: &TaskId| self.tasks.get(id).and_then(|task| task.node).is_some_and(is_alive);
-        self.index.due.until(now).filter(is_running)
+        self.index.task_deadlines.until(now).filter(is_running)
     }
 
     /// Returns the finished tasks whose retention period has expired.
-    pub fn outdated_tasks(&self, now: Timestamp) -> impl Iterator<Item = TaskId> {
+    pub fn prunable_tasks(&self, now: Timestamp) -> impl Iterator<Item = TaskId> {
         let keep = u64::from(self.settings().keep_tasks_seconds.0) * 1000;
         let from = if self.level() >= Some(super::workload::tasks::SINCE) { now.0.checked_sub(keep) } else { None };
-        from.into_iter().flat_map(|from| self.index.over.until(Timestamp(from)))
+        from.into_iter().flat_map(|from| self.index.finished_tasks.until(Timestamp(from)))
     }
 
     /// Returns whether any task is due for a timeout, a retry or pruning at `now`.
-    pub fn awaits_tasks(&self, now: Timestamp) -> bool {
+    pub fn has_due_tasks(&self, now: Timestamp) -> bool {
         let waits = |id| self.tasks.get(&id).is_some_and(|task| task.node.is_none());
-        self.overdue_tasks(now).next().is_some()
-            || self.index.due.until(now).any(waits)
-            || self.outdated_tasks(now).next().is_some()
+        self.timed_out_tasks(now).next().is_some()
+            || self.index.task_deadlines.until(now).any(waits)
+            || self.prunable_tasks(now).next().is_some()
     }
 
     /// Returns the instances of `vm`, including those being removed.
@@ -248,45 +248,45 @@ impl State {
     }
 
     /// Returns the VMs with an active rollout, starting after the cursor `after`.
-    pub(super) fn rolling(&self, after: Option<&VmName>) -> impl Iterator<Item = &VmName> {
-        self.index.rolling.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+    pub(super) fn active_rollouts(&self, after: Option<&VmName>) -> impl Iterator<Item = &VmName> {
+        self.index.active_rollouts.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
     }
 
-    pub(super) fn index_all(&mut self) {
-        let (mut index, mut last) = (Index::default(), None);
+    pub(super) fn rebuild_indexes(&mut self) {
+        let (mut index, mut last) = (Indexes::default(), None);
         for (id, instance) in &self.instances {
-            let vm = read_once(&mut last, &self.vms, &id.vm);
+            let vm = decode_cached(&mut last, &self.vms, &id.vm);
             let rollout = self.rollouts.get(&id.vm);
-            index.set_instance(id, Some(instance), vm.map(|vm| (vm, rollout)), self.has_to_go(instance));
+            index.set_instance(id, Some(instance), vm.map(|vm| (vm, rollout)), self.must_evacuate(instance));
         }
-        let rolling = self.rollouts.iter().filter(|(_, rollout)| !rollout.rests());
-        index.rolling = rolling.map(|(name, _)| name.clone()).collect();
+        let rolling = self.rollouts.iter().filter(|(_, rollout)| !rollout.is_idle());
+        index.active_rollouts = rolling.map(|(name, _)| name.clone()).collect();
         self.tasks.iter().for_each(|(id, task)| index.set_task(*id, Some(task)));
         self.nodes.iter().for_each(|(id, node)| index.set_node(*id, Some(node)));
-        self.index = index.full();
+        self.index = index.compact();
         let declared: Vec<VmName> = self.vms.keys().cloned().collect();
         self.index_needs(&declared);
     }
 
     /// Updates the indexes for an entry's changes and returns the affected nodes.
-    pub(super) fn index(&mut self, dirty: &Dirty) -> BTreeSet<NodeId> {
+    pub(super) fn update_indexes(&mut self, dirty: &Dirty) -> BTreeSet<NodeId> {
         let before = self.nodes_of(dirty);
         let of_vms = dirty.vms.iter().chain(&dirty.rollouts).flat_map(|name| self.instances_of(name)).map(|(id, _)| id);
         let of_nodes = dirty.nodes.iter().flat_map(|node| self.placed_on(*node));
         let mut last = None;
         for id in dirty.instances.iter().chain(of_vms).chain(of_nodes).cloned().collect::<BTreeSet<_>>() {
             let instance = self.instances.get(&id);
-            let has_to_go = instance.is_some_and(|instance| self.has_to_go(instance));
-            let vm = read_once(&mut last, &self.vms, &id.vm).map(|vm| (vm, self.rollouts.get(&id.vm)));
-            self.index.set_instance(&id, instance, vm, has_to_go);
+            let must_evacuate = instance.is_some_and(|instance| self.must_evacuate(instance));
+            let vm = decode_cached(&mut last, &self.vms, &id.vm).map(|vm| (vm, self.rollouts.get(&id.vm)));
+            self.index.set_instance(&id, instance, vm, must_evacuate);
         }
         for name in &dirty.rollouts {
-            let is_rolling = self.rollouts.get(name).is_some_and(|rollout| !rollout.rests());
-            set(&mut self.index.rolling, name, is_rolling);
+            let is_rolling = self.rollouts.get(name).is_some_and(|rollout| !rollout.is_idle());
+            set(&mut self.index.active_rollouts, name, is_rolling);
         }
-        self.index_needs(dirty.vms.iter().chain(&dirty.rollouts).chain(&dirty.earlier));
+        self.index_needs(dirty.vms.iter().chain(&dirty.rollouts).chain(&dirty.previous_specs));
         dirty.tasks.iter().for_each(|id| self.index.set_task(*id, self.tasks.get(id)));
-        dirty.nodes.iter().chain(&dirty.workers).for_each(|id| self.index.set_node(*id, self.nodes.get(id)));
+        dirty.nodes.iter().chain(&dirty.node_infos).for_each(|id| self.index.set_node(*id, self.nodes.get(id)));
         before.into_iter().chain(self.nodes_of(dirty)).chain(dirty.leases.iter().copied()).collect()
     }
 
@@ -297,28 +297,39 @@ impl State {
     }
 
     /// Returns whether the instance is on a node that is being evacuated.
-    fn has_to_go(&self, instance: &Instance) -> bool {
-        instance.placement.as_ref().is_some_and(|placement| self.is_emptied(placement.node))
+    fn must_evacuate(&self, instance: &Instance) -> bool {
+        instance.placement.as_ref().is_some_and(|placement| self.is_evacuating(placement.node))
     }
 }
 
-impl Index {
+impl Indexes {
     /// Rebuilds the trees in bulk to save memory: a B-tree built key by key is half empty.
-    fn full(self) -> Self {
-        let Self { instances, tasks, changed, nowhere, waiting, due, over, task_bytes, servers, fenced, rolling } =
-            self;
+    fn compact(self) -> Self {
+        let Self {
+            instances,
+            tasks,
+            outdated: changed,
+            unplaced,
+            pending_tasks: waiting,
+            task_deadlines: due,
+            finished_tasks,
+            task_bytes,
+            servers,
+            fenced,
+            active_rollouts: rolling,
+        } = self;
         Self {
-            instances: instances.full(),
-            tasks: tasks.full(),
-            changed: changed.into_iter().collect(),
-            nowhere: nowhere.full(),
-            waiting: waiting.into_iter().collect(),
-            due: due.full(),
-            over: over.full(),
+            instances: instances.compact(),
+            tasks: tasks.compact(),
+            outdated: changed.into_iter().collect(),
+            unplaced: unplaced.compact(),
+            pending_tasks: waiting.into_iter().collect(),
+            task_deadlines: due.compact(),
+            finished_tasks: finished_tasks.compact(),
             task_bytes: (task_bytes.0.into_iter().collect(), task_bytes.1),
             servers,
             fenced,
-            rolling,
+            active_rollouts: rolling,
         }
     }
 
@@ -328,55 +339,55 @@ impl Index {
         id: &InstanceId,
         instance: Option<&Instance>,
         vm: Option<(&Vm, Option<&Rollout>)>,
-        has_to_go: bool,
+        must_evacuate: bool,
     ) {
         let placement = instance.and_then(|instance| instance.placement.as_deref());
-        let turn = instance.map(Instance::turn).unwrap_or_default();
+        let replica_phase = instance.map(Instance::replica_phase).unwrap_or_default();
         let runs = vm.filter(|(vm, _)| vm.running && usize::from(id.replica) < vm.spec.runners.len());
         let spec = runs.map(|(vm, rollout)| match rollout {
-            Some(rollout) => rollout.spec(&vm.spec, id.replica, turn),
+            Some(rollout) => rollout.spec(&vm.spec, id.replica, replica_phase),
             None => &vm.spec,
         });
         let waits = spec.filter(|_| placement.is_none());
-        let waits = waits.filter(|spec| instance.is_none_or(|instance| instance.ended(id, spec).is_none()));
-        let awaits_turn = vm.is_some_and(|(_, rollout)| rollout.is_some()) && !turn.is_taken();
-        let is_changed = spec.zip(placement).is_some_and(|(spec, placement)| {
+        let waits = waits.filter(|spec| instance.is_none_or(|instance| instance.final_exit(id, spec).is_none()));
+        let awaits_update = vm.is_some_and(|(_, rollout)| rollout.is_some()) && !replica_phase.has_started();
+        let is_outdated = spec.zip(placement).is_some_and(|(spec, placement)| {
             !placement.stopping
-                && (has_to_go
-                    || instance.is_some_and(Instance::fails)
-                    || (!awaits_turn && !placement.is_as_declared(id, spec)))
+                && (must_evacuate
+                    || instance.is_some_and(Instance::should_move_for_crash_loop)
+                    || (!awaits_update && !placement.matches_spec(id, spec)))
         });
         // An instance that a user moved or restarted is scheduled first, so it keeps the capacity it just released.
-        let is_bound = instance.is_some_and(|instance| instance.bound_for().is_some());
+        let has_target = instance.is_some_and(|instance| instance.target_node().is_some());
         self.instances.set(id, placement.map(|placement| (placement.node, placement.reserved)));
-        self.nowhere.set(id, waits.map(|spec| if is_bound { Priority::MAX } else { spec.priority }));
-        set(&mut self.changed, id, is_changed);
+        self.unplaced.set(id, waits.map(|spec| if has_target { Priority::MAX } else { spec.priority }));
+        set(&mut self.outdated, id, is_outdated);
     }
 
     fn set_task(&mut self, id: TaskId, task: Option<&Task>) {
-        let open = task.filter(|task| !task.is_over());
-        let held = open.and_then(|task| Some((task.node?, task.spec.request)));
-        set(&mut self.waiting, &id, open.is_some() && held.is_none());
-        self.tasks.set(&id, held);
+        let open = task.filter(|task| !task.is_finished());
+        let reserved = open.and_then(|task| Some((task.node?, task.spec.request)));
+        set(&mut self.pending_tasks, &id, open.is_some() && reserved.is_none());
+        self.tasks.set(&id, reserved);
         let (bytes, sum) = &mut self.task_bytes;
         *sum -= bytes.remove(&id).unwrap_or_default();
         if let Some(task) = task {
             bytes.insert(id, task.bytes());
             *sum += task.bytes();
         }
-        self.due.set(id, task.and_then(Task::due_at));
-        self.over.set(id, task.filter(|task| task.is_over()).map(|task| task.phase_since));
+        self.task_deadlines.set(id, task.and_then(Task::due_at));
+        self.finished_tasks.set(id, task.filter(|task| task.is_finished()).map(|task| task.phase_since));
     }
 
     fn set_node(&mut self, id: NodeId, node: Option<&super::Node>) {
         set(&mut self.servers, &id, node.is_some_and(|node| node.raft.is_some()));
-        let worker = node.and_then(|node| node.worker.as_ref());
+        let worker = node.and_then(|node| node.info.as_ref());
         set(&mut self.fenced, &id, worker.is_some_and(|worker| worker.no_fence.is_none()));
     }
 }
 
 /// Returns the VM called `name`. Its instances are consecutive, so caching the last VM decodes each only once.
-fn read_once<'a>(
+fn decode_cached<'a>(
     last: &'a mut Option<(VmName, Option<Vm>)>,
     vms: &BTreeMap<VmName, Packed<Vm>>,
     name: &VmName,

@@ -22,20 +22,20 @@ pub(super) struct Packed<T> {
 
 impl<T: Serialize + DeserializeOwned> Packed<T> {
     pub(super) fn of(value: &T) -> Self {
-        Self { bytes: format::row(value).into(), of: PhantomData }
+        Self { bytes: format::encode_row(value).into(), of: PhantomData }
     }
 
     /// Wraps an encoded row after checking that it decodes.
-    pub(super) fn read(bytes: &[u8]) -> Result<Self, Unreadable> {
-        format::read_row::<T>(bytes).map(|_| Self { bytes: bytes.into(), of: PhantomData })
+    pub(super) fn from_row(bytes: &[u8]) -> Result<Self, Unreadable> {
+        format::decode_row::<T>(bytes).map(|_| Self { bytes: bytes.into(), of: PhantomData })
     }
 
     pub(super) fn value(&self) -> T {
-        format::read_row(&self.bytes).expect("it was read or written as one")
+        format::decode_row(&self.bytes).expect("it was read or written as one")
     }
 
     /// Decodes only the leading fields of the value.
-    pub(super) fn head<'a, H: Deserialize<'a>>(&'a self) -> H {
+    pub(super) fn header<'a, H: Deserialize<'a>>(&'a self) -> H {
         format::first_fields(&self.bytes).expect("a value has its first fields")
     }
 

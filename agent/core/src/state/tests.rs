@@ -2,7 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::command::{
-    InstancePhase, MAX_MESSAGE_CHARS, ManifestReply, Origin, Presence, TaskPhase, TaskSpec, VmReport,
+    InstancePhase, MAX_MESSAGE_CHARS, ManifestOrigin, ManifestReply, Presence, TaskPhase, TaskSpec, VmReport,
 };
 use crate::schedule::schedule;
 use crate::types::{Exit, StorePath};
@@ -69,11 +69,11 @@ fn a_stale_report_changes_nothing() {
         }],
         tasks: vec![],
     };
-    fixture.say(report(1, 0, InstancePhase::Running));
-    fixture.say(report(2, 1, InstancePhase::Running));
-    fixture.say(report(1, 1, InstancePhase::Stopped));
+    fixture.propose(report(1, 0, InstancePhase::Running));
+    fixture.propose(report(2, 1, InstancePhase::Running));
+    fixture.propose(report(1, 1, InstancePhase::Stopped));
     assert_eq!(fixture.state, before);
-    fixture.say(report(1, 1, InstancePhase::Ended(Exit::Exited(3))));
+    fixture.propose(report(1, 1, InstancePhase::Ended(Exit::Exited(3))));
     assert_eq!(fixture.placement("web-0").unwrap().phase, InstancePhase::Ended(Exit::Exited(3)));
 }
 
@@ -92,7 +92,7 @@ fn a_repeated_report_changes_no_row() {
         last_exit: None,
     };
     let command = Command::Report { node: NodeId(1), vms: vec![report], tasks: vec![] };
-    fixture.say(command.clone());
+    fixture.propose(command.clone());
     assert_eq!(fixture.placement("web-0").unwrap().message.chars().count(), MAX_MESSAGE_CHARS);
     let entry = Entry { at: Timestamp(99), decided_in: None, request: None, command };
     assert_eq!(fixture.state.apply(fixture.index + 1, TERM, &entry).changes, []);
@@ -139,8 +139,8 @@ fn a_redeclared_vm_never_reuses_a_generation() {
 }
 
 fn offer(fixture: &mut Fixture, vms: &[(&str, VmSpec)], activated: bool, authority: bool) -> Option<ManifestReply> {
-    let from = Origin::Host { node: NodeId(1), activated, authority, carried: 0 };
-    result_of(&fixture.say(Command::OfferManifest { manifest: manifest(vms), from }))
+    let from = ManifestOrigin::Host { node: NodeId(1), activated, authority, carried: 0 };
+    result_of(&fixture.propose(Command::OfferManifest { manifest: manifest(vms), from }))
 }
 
 fn result_of(reply: &Reply) -> Option<ManifestReply> {
@@ -151,19 +151,19 @@ fn result_of(reply: &Reply) -> Option<ManifestReply> {
 fn a_rollback_by_three_hosts_is_applied_once_and_a_late_offer_stays_pending() {
     let mut fixture = Fixture::of_nodes(3);
     let [old, new, newest] = [1, 2, 3].map(|replicas| [("web", vm("web", replicas))]);
-    let mut switch = |node, vms: &[(&str, VmSpec)], carried| {
-        let from = Origin::Host { node: NodeId(node), activated: true, authority: false, carried };
-        let reply = fixture.say(Command::OfferManifest { manifest: manifest(vms), from });
+    let mut switch = |node, vms: &[(&str, VmSpec)], declared_at| {
+        let from = ManifestOrigin::Host { node: NodeId(node), activated: true, authority: false, carried: declared_at };
+        let reply = fixture.propose(Command::OfferManifest { manifest: manifest(vms), from });
         (result_of(&reply).unwrap(), fixture.index)
     };
     switch(1, &old, 0);
-    let carried = [1, 2, 3].map(|node| switch(node, &new, 0).1);
-    assert_eq!(switch(2, &old, carried[1]).0, ManifestReply::Applied, "it is taken back");
+    let declared_at = [1, 2, 3].map(|node| switch(node, &new, 0).1);
+    assert_eq!(switch(2, &old, declared_at[1]).0, ManifestReply::Applied, "it is taken back");
     for node in [1, 3] {
-        assert_eq!(switch(node, &old, carried[usize::try_from(node - 1).unwrap()]).0, ManifestReply::Equal);
+        assert_eq!(switch(node, &old, declared_at[usize::try_from(node - 1).unwrap()]).0, ManifestReply::Equal);
     }
     switch(1, &newest, 0);
-    assert_eq!(switch(3, &new, carried[2]).0, ManifestReply::Held, "it carried an earlier head");
+    assert_eq!(switch(3, &new, declared_at[2]).0, ManifestReply::Held, "it carried an earlier head");
 }
 
 #[test]
@@ -171,20 +171,20 @@ fn with_most_hosts_adoption_a_new_manifest_waits_for_a_majority_or_an_operator()
     let mut fixture = Fixture::of_nodes(4);
     let with = |replicas| {
         let mut manifest = manifest(&[("web", vm("web", replicas))]);
-        manifest.cluster.adopt = crate::manifest::Adopt::MostHosts;
+        manifest.cluster.adopt = crate::manifest::AdoptionPolicy::MostHosts;
         manifest
     };
     let mut offer = |node, replicas| {
-        let from = Origin::Host { node: NodeId(node), activated: true, authority: false, carried: 0 };
-        result_of(&fixture.say(Command::OfferManifest { manifest: with(replicas), from })).unwrap()
+        let from = ManifestOrigin::Host { node: NodeId(node), activated: true, authority: false, carried: 0 };
+        result_of(&fixture.propose(Command::OfferManifest { manifest: with(replicas), from })).unwrap()
     };
     assert_eq!(offer(1, 1), ManifestReply::Applied, "it is the first of all");
     let offered = [(1, 2), (1, 2), (2, 2), (3, 3), (3, 2), (4, 2)].map(|(node, replicas)| offer(node, replicas));
     let [held, applied, equal] = [ManifestReply::Held, ManifestReply::Applied, ManifestReply::Equal];
     assert_eq!(offered, [held, held, held, held, applied, equal]);
     assert_eq!(offer(2, 4), held);
-    assert_eq!(result_of(&fixture.say(Command::AcceptManifest { node: NodeId(2) })), Some(applied));
-    assert!(fixture.state.held().is_empty());
+    assert_eq!(result_of(&fixture.propose(Command::AcceptManifest { node: NodeId(2) })), Some(applied));
+    assert!(fixture.state.pending_manifests().is_empty());
 }
 
 #[test]
@@ -197,9 +197,9 @@ fn a_previously_applied_manifest_stays_pending_and_a_new_one_is_applied() {
     assert_eq!(offer(&mut fixture, &old, true, false), Some(ManifestReply::Held));
     assert_eq!(offer(&mut fixture, &old, false, true), Some(ManifestReply::Held), "never at boot");
     assert_eq!(fixture.state.instances().len(), 2);
-    assert_eq!(result_of(&fixture.say(Command::AcceptManifest { node: NodeId(1) })), Some(ManifestReply::Applied));
+    assert_eq!(result_of(&fixture.propose(Command::AcceptManifest { node: NodeId(1) })), Some(ManifestReply::Applied));
     assert_eq!(fixture.state.instances().len(), 1);
-    assert!(fixture.state.held().is_empty());
+    assert!(fixture.state.pending_manifests().is_empty());
     assert_eq!(offer(&mut fixture, &new, true, true), Some(ManifestReply::Applied), "an authority");
 }
 
@@ -210,19 +210,19 @@ fn a_pending_manifest_is_cleared_when_the_host_offers_the_current_one() {
     offer(&mut fixture, &old, true, false);
     offer(&mut fixture, &new, true, false);
     offer(&mut fixture, &old, true, false);
-    assert_eq!(fixture.state.held().len(), 1);
+    assert_eq!(fixture.state.pending_manifests().len(), 1);
     offer(&mut fixture, &new, true, false);
-    assert!(fixture.state.held().is_empty());
+    assert!(fixture.state.pending_manifests().is_empty());
 }
 
 #[test]
 fn a_rollback_restores_the_previous_manifest() {
     let mut fixture = Fixture::of_nodes(1);
     let back = Command::RollBackManifest { from: "test".to_owned() };
-    assert!(matches!(fixture.say(back.clone()), Reply::Refused(_)));
+    assert!(matches!(fixture.propose(back.clone()), Reply::Refused(_)));
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.declare(&[("web", vm("web", 2))]);
-    assert_eq!(result_of(&fixture.say(back)), Some(ManifestReply::Applied));
+    assert_eq!(result_of(&fixture.propose(back)), Some(ManifestReply::Applied));
     assert_eq!(fixture.state.instances().len(), 1);
 }
 
@@ -231,12 +231,12 @@ fn a_task_runs_once_and_its_exit_is_kept() {
     let mut fixture = Fixture::of_nodes(1);
     let request = Resources { cpus: 1, memory_mib: 64, disk_mib: 0 };
     let spec = TaskSpec::new(vec!["true".to_owned()], request);
-    assert_eq!(fixture.say(Command::RunTask(spec)), Reply::Task(TaskId(1)));
+    assert_eq!(fixture.propose(Command::RunTask(spec)), Reply::Task(TaskId(1)));
     fixture.settle();
     let report = |phase| crate::command::TaskReport { task: TaskId(1), phase, message: String::new() };
     let over = TaskPhase::Ended(Exit::Exited(3));
     for phase in [TaskPhase::Running, over, TaskPhase::Running] {
-        fixture.say(Command::Report { node: NodeId(1), vms: vec![], tasks: vec![report(phase)] });
+        fixture.propose(Command::Report { node: NodeId(1), vms: vec![], tasks: vec![report(phase)] });
     }
     assert_eq!(fixture.state.tasks()[&TaskId(1)].phase, Some(over), "what is over stays over");
     assert_eq!(fixture.state.used(NodeId(1)), Resources::default());
@@ -289,15 +289,15 @@ fn perform(fixture: &mut Fixture, step: &Step) {
             fixture.report(&name, phases[usize::from(*phase)]);
         }
         Step::Alive { node, alive } => {
-            fixture.decide(Command::SetWorkerAlive { node: NodeId(*node), alive: *alive });
+            fixture.decide(Command::SetNodeAlive { node: NodeId(*node), alive: *alive });
         }
         Step::Capacity { node, cpus } => {
-            let worker = Worker { resources: Resources { cpus: *cpus, ..worker().resources }, ..worker() };
-            fixture.say(register(*node, worker));
+            let worker = NodeInfo { resources: Resources { cpus: *cpus, ..worker().resources }, ..worker() };
+            fixture.propose(register(*node, worker));
         }
         Step::Task { cpus } => {
             let request = Resources { cpus: *cpus, memory_mib: 64, disk_mib: 0 };
-            fixture.say(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
+            fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
         }
         Step::Put { .. } | Step::Run { .. } | Step::Remove { .. } => vms::perform(fixture, step),
     }

@@ -19,7 +19,7 @@ pub enum Availability {
 
 impl Availability {
     /// Returns whether the node's instances must move to other nodes.
-    pub fn is_emptied(self) -> bool {
+    pub fn is_draining(self) -> bool {
         matches!(self, Self::Draining | Self::Rebooting)
     }
 }

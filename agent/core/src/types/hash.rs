@@ -24,7 +24,7 @@ impl Hash {
         Self(sha2::Sha256::digest(bytes).into())
     }
     /// Compares two hashes in constant time, so that timing does not reveal where they differ.
-    pub fn equals_secretly(&self, other: &Self) -> bool {
+    pub fn constant_time_eq(&self, other: &Self) -> bool {
         self.0.iter().zip(other.0).fold(0, |differing, (one, other)| differing | (one ^ other)) == 0
     }
     /// Returns the first 128 bits, which are still enough to avoid collisions.

@@ -14,31 +14,31 @@ const MAX_COMMAND: usize = 1000;
 /// A health check: `tcp://10.0.0.21:5432`, `http://10.0.0.21/health`, or `exec:pg_isready`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Check {
+pub struct HealthCheck {
     /// The guest's address. If `None`, the host discovers it.
     pub ip: Option<IpAddr>,
-    pub question: Question,
+    pub method: CheckMethod,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Question {
+pub enum CheckMethod {
     /// Passes if this TCP port accepts connections.
-    Connect(u16),
+    Tcp(u16),
     /// Passes if an HTTP GET of this path on this port succeeds.
-    Get(u16, String),
+    Http(u16, String),
     /// Passes if this shell command exits with status 0 in the guest.
-    Run(String),
+    Exec(String),
 }
 
-impl Check {
+impl HealthCheck {
     /// Returns the check for a replica: the IP address is offset by the replica's index.
     #[must_use]
-    pub fn of_replica(&self, replica: u16) -> Self {
+    pub fn for_replica(&self, replica: u16) -> Self {
         let ip = self.ip.map(|ip| match ip {
             IpAddr::V4(ip) => IpAddr::V4((u32::from(ip).wrapping_add(replica.into())).into()),
             IpAddr::V6(ip) => IpAddr::V6((u128::from(ip).wrapping_add(replica.into())).into()),
         });
-        Self { ip, question: self.question.clone() }
+        Self { ip, method: self.method.clone() }
     }
 }
 
@@ -49,22 +49,22 @@ fn parse_at(at: &str, port: Option<u16>) -> Option<(Option<IpAddr>, u16)> {
         let ip = at.strip_prefix('[').and_then(|at| at.strip_suffix(']')).unwrap_or(at);
         Some((Some(ip.parse().ok()?), port?))
     };
-    let whole = at.parse::<SocketAddr>().ok().map(|at| (Some(at.ip()), at.port()));
-    let parsed = whole.or_else(with_port).or_else(alone);
+    let socket = at.parse::<SocketAddr>().ok().map(|at| (Some(at.ip()), at.port()));
+    let parsed = socket.or_else(with_port).or_else(alone);
     parsed.filter(|(ip, port)| *port != 0 && !ip.is_some_and(|ip| ip.is_unspecified()))
 }
 
-impl FromStr for Check {
+impl FromStr for HealthCheck {
     type Err = InvalidValue;
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let parsed = || {
             if let Some(command) = text.strip_prefix("exec:").map(str::trim) {
-                let is_one =
+                let is_valid =
                     (1..=MAX_COMMAND).contains(&command.chars().count()) && !command.contains(char::is_control);
-                return is_one.then(|| Self { ip: None, question: Question::Run(command.to_owned()) });
+                return is_valid.then(|| Self { ip: None, method: CheckMethod::Exec(command.to_owned()) });
             }
             if let Some(at) = text.strip_prefix("tcp://") {
-                return parse_at(at, None).map(|(ip, port)| Self { ip, question: Question::Connect(port) });
+                return parse_at(at, None).map(|(ip, port)| Self { ip, method: CheckMethod::Tcp(port) });
             }
             let rest = text.strip_prefix("http://")?;
             let (at, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
@@ -72,24 +72,24 @@ impl FromStr for Check {
             let is_plain = path.bytes().all(|byte| byte.is_ascii_graphic()) && !path.contains('#');
             let path = if path.is_empty() { "/" } else { path };
             let (ip, port) = parse_at(at, Some(80)).filter(|_| is_plain)?;
-            Some(Self { ip, question: Question::Get(port, path.to_owned()) })
+            Some(Self { ip, method: CheckMethod::Http(port, path.to_owned()) })
         };
         parsed().ok_or_else(|| InvalidValue::Check { text: excerpt(text) })
     }
 }
 
-impl fmt::Display for Check {
+impl fmt::Display for HealthCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let at = |port: u16| self.ip.map_or_else(|| format!(":{port}"), |ip| SocketAddr::new(ip, port).to_string());
-        match &self.question {
-            Question::Connect(port) => write!(f, "tcp://{}", at(*port)),
-            Question::Get(port, path) => write!(f, "http://{}{path}", at(*port)),
-            Question::Run(command) => write!(f, "exec:{command}"),
+        match &self.method {
+            CheckMethod::Tcp(port) => write!(f, "tcp://{}", at(*port)),
+            CheckMethod::Http(port, path) => write!(f, "http://{}{path}", at(*port)),
+            CheckMethod::Exec(command) => write!(f, "exec:{command}"),
         }
     }
 }
 
-text_newtype!(Check);
+text_newtype!(HealthCheck);
 
 #[cfg(test)]
 mod tests {
@@ -108,7 +108,7 @@ mod tests {
             ("exec:pg_isready -q && test -e '/run/a b'", "exec:pg_isready -q && test -e '/run/a b'"),
             ("exec: true ", "exec:true"),
         ] {
-            let check: Check = text.parse().unwrap();
+            let check: HealthCheck = text.parse().unwrap();
             assert_eq!(check.to_string(), shown);
             assert_eq!(shown.parse(), Ok(check));
         }
@@ -131,13 +131,13 @@ mod tests {
             "http://10.0.0.21/a\r\nb",
             "http://10.0.0.21/ä",
         ] {
-            assert!(text.parse::<Check>().is_err(), "{text}");
+            assert!(text.parse::<HealthCheck>().is_err(), "{text}");
         }
     }
 
     #[test]
     fn each_replica_has_the_next_address() {
-        let of = |text: &str, replica| text.parse::<Check>().unwrap().of_replica(replica).to_string();
+        let of = |text: &str, replica| text.parse::<HealthCheck>().unwrap().for_replica(replica).to_string();
         assert_eq!(of("tcp://10.0.0.254:22", 3), "tcp://10.0.1.1:22");
         assert_eq!(of("http://[fd00::ffff]/", 1), "http://[fd00::1:0]:80/");
         assert_eq!(of("tcp://:22", 3), "tcp://:22");

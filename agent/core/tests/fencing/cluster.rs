@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::command::{Command, Entry, NewNode, Origin, Worker};
+use blixard_core::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo};
 use blixard_core::manifest::{Manifest, VmSpec};
 use blixard_core::state::State;
 use blixard_core::types::{
@@ -44,7 +44,7 @@ impl Declared {
         manifest.cluster.servers = self.servers;
         manifest.cluster.lease = self.lease;
         manifest.cluster.replace_servers_after_seconds = 20_000 + self.edition;
-        Command::OfferManifest { manifest, from: Origin::Person("a person".to_owned()) }
+        Command::OfferManifest { manifest, from: ManifestOrigin::User("a person".to_owned()) }
     }
 }
 
@@ -65,9 +65,9 @@ fn spec(name: &str, vm: Vm) -> VmSpec {
 }
 
 /// Returns the state of a cluster of `hosts` hosts, the first of which are the servers.
-pub fn founded(hosts: u64, declared: &mut Declared) -> State {
+pub fn bootstrapped(hosts: u64, declared: &mut Declared) -> State {
     let role = |number| if number <= declared.servers as u64 { NodeRole::Server } else { NodeRole::Worker };
-    let mut commands = vec![Command::Found {
+    let mut commands = vec![Command::Bootstrap {
         cluster: ClusterId::from_bytes([7; 16]),
         ca_certificate: vec![1],
         sealed_ca_key: vec![2],
@@ -100,8 +100,8 @@ pub fn host(number: u64, role: NodeRole) -> NewNode {
 /// Returns the command that registers a host for `boot`.
 pub fn registration(number: u64, role: NodeRole, boot: Hash) -> Command {
     let resources = Resources { cpus: 16, memory_mib: 64, disk_mib: 0 };
-    let worker = Worker { hypervisors: Hypervisor::ALL.to_vec(), ..Worker::new(resources, "x86_64-linux") };
+    let worker = NodeInfo { hypervisors: Hypervisor::ALL.to_vec(), ..NodeInfo::new(resources, "x86_64-linux") };
     let NewNode { address, understands, .. } = host(number, role);
     let node = NodeId(number);
-    Command::RegisterWorker { node, address, understands, role, worker, secrets: None, boot }
+    Command::RegisterNode { node, address, understands, role, worker, secrets: None, boot }
 }

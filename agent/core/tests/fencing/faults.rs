@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use blixard_core::command::Command;
-use blixard_core::state::Takeover;
+use blixard_core::state::FailoverState;
 use blixard_core::types::{Availability, Failover, InstanceId, LeaseTerms, NodeId, NodeRole};
 
 use super::cluster::{self, Declared};
@@ -12,9 +12,9 @@ use super::mutations::Mutation;
 use super::world::{Backup, HostId, MILLISECOND, Network, SECOND, World};
 
 /// Duration of the fault phase.
-const TROUBLE: u64 = 70 * SECOND;
+const FAULT_DURATION: u64 = 70 * SECOND;
 /// Timeout for all declared VMs to run once the faults are healed.
-const RECOVERY: u64 = 60 * SECOND;
+const RECOVERY_TIMEOUT: u64 = 60 * SECOND;
 /// Initial number of hosts.
 const HOSTS: u64 = 5;
 
@@ -22,7 +22,7 @@ const HOSTS: u64 = 5;
 ///
 /// # Panics
 /// Panics if an invariant is violated.
-pub fn live(seed: u64, mutation: Mutation) -> World {
+pub fn simulate(seed: u64, mutation: Mutation) -> World {
     let servers = if seed.is_multiple_of(7) && !has_copies(seed) { 1 } else { 3 };
     let mut declared = Declared::new(servers);
     declared.vm("web", 3, Failover::Automatic);
@@ -31,21 +31,21 @@ pub fn live(seed: u64, mutation: Mutation) -> World {
     let mut world = World::new(seed, HOSTS, declared, mutation);
     world.run_for(6 * SECOND);
     world.network.latency = world.random.between(MILLISECOND, 100 * MILLISECOND);
-    let (mut backups, end) = (Vec::new(), world.now + TROUBLE);
+    let (mut backups, end) = (Vec::new(), world.now + FAULT_DURATION);
     while world.now < end {
         let pause = world.random.between(10 * MILLISECOND, 1200 * MILLISECOND);
         world.run_for(pause);
         match world.random.below(10) {
-            0..6 => trouble(&mut world),
-            6..8 => persons(&mut world),
+            0..6 => inject_fault(&mut world),
+            6..8 => operator_action(&mut world),
             _ => units(&mut world),
         }
-        if begins_anew(seed) {
-            anew(&mut world, &mut backups);
+        if has_recovery(seed) {
+            recovery_action(&mut world, &mut backups);
         }
         repair(&mut world);
     }
-    all_is_well_again(&mut world);
+    heal_and_converge(&mut world);
     world
 }
 
@@ -58,18 +58,18 @@ fn has_copies(seed: u64) -> bool {
 
 /// Returns whether operators recover or restore the cluster in the run. No node joins or leaves in such runs: the
 /// cluster does not wait for a node that the earlier state does not know, or considers a returned member.
-fn begins_anew(seed: u64) -> bool {
+fn has_recovery(seed: u64) -> bool {
     seed % 5 >= 3 && !has_copies(seed)
 }
 
 /// Returns whether the run removes nodes.
-fn come_and_go(seed: u64) -> bool {
-    !has_copies(seed) && !begins_anew(seed)
+fn removes_nodes(seed: u64) -> bool {
+    !has_copies(seed) && !has_recovery(seed)
 }
 
 /// Returns whether the run injects all faults into one host at a time, so that a host stays unreachable long enough for
 /// a failover.
-fn hits_one(seed: u64) -> bool {
+fn targets_one_host(seed: u64) -> bool {
     (seed / 4).is_multiple_of(2)
 }
 
@@ -79,11 +79,11 @@ fn victim(world: &World, ids: &[HostId]) -> HostId {
 }
 
 /// Injects a host or network fault.
-fn trouble(world: &mut World) {
+fn inject_fault(world: &mut World) {
     let ids: Vec<HostId> = world.hosts.keys().copied().collect();
     let leader = world.leader().filter(|_| world.random.percent(25));
     let any = leader.or_else(|| world.random.one_of(&ids)).expect("there are hosts");
-    let id = if hits_one(world.seed) { victim(world, &ids) } else { any };
+    let id = if targets_one_host(world.seed) { victim(world, &ids) } else { any };
     let (now, is_on) = (world.now, world.hosts[&id].is_on);
     let short = world.random.between(10 * MILLISECOND, 4 * SECOND);
     let long = world.random.between(SECOND, 15 * SECOND);
@@ -98,7 +98,8 @@ fn trouble(world: &mut World) {
         22..32 => world.network.cut.retain(|(from, to)| *from != id && *to != id),
         32..36 => world.network.cut.clear(),
         36..42 => {
-            let Network { drop_percent, twice_percent, latency, late, .. } = &mut world.network;
+            let Network { drop_percent, duplicate_percent: twice_percent, latency, duplicate_latency: late, .. } =
+                &mut world.network;
             *drop_percent = world.random.below(25);
             *twice_percent = world.random.below(25);
             *latency = world.random.between(MILLISECOND, 300 * MILLISECOND);
@@ -151,12 +152,12 @@ fn units(world: &mut World) {
         let failover = if world.random.percent(50) { Failover::Automatic } else { Failover::Manual };
         let ids: Vec<HostId> = world.hosts.keys().copied().collect();
         let at = world.random.one_of(&ids).filter(|_| world.random.percent(50)).unwrap_or(id);
-        world.type_start(at, name.0, failover);
+        world.start_by_hand(at, name.0, failover);
     }
 }
 
 /// Submits a random operator command: declare, move, drain, remove or confirm dead.
-fn persons(world: &mut World) {
+fn operator_action(world: &mut World) {
     let Some(leader) = world.leader() else { return };
     let nodes: Vec<NodeId> = world.truth.nodes().keys().copied().collect();
     let instances: Vec<InstanceId> = world.truth.instances().keys().cloned().collect();
@@ -181,15 +182,15 @@ fn persons(world: &mut World) {
             Some(node) => Command::ConfirmDead { node, abandon_volumes: false },
             None => return,
         },
-        16 => Command::ResumeTakeover,
-        17 => match confirmed(world).filter(|_| nodes.len() > 4 && come_and_go(world.seed)) {
+        16 => Command::ResumeFailover,
+        17 => match confirmed(world).filter(|_| nodes.len() > 4 && removes_nodes(world.seed)) {
             Some(node) => Command::RemoveNode { node, dead: true, abandon_volumes: false },
             None => return,
         },
-        18 if nodes.len() > 4 && come_and_go(world.seed) => {
+        18 if nodes.len() > 4 && removes_nodes(world.seed) => {
             Command::RemoveNode { node, dead: false, abandon_volumes: false }
         }
-        _ if begins_anew(world.seed) => return,
+        _ if has_recovery(world.seed) => return,
         _ => return join(world, leader),
     };
     world.propose(leader, command);
@@ -213,8 +214,8 @@ fn confirmed(world: &mut World) -> Option<NodeId> {
         });
         is_off || (!is_manual(*node) && !runs)
     };
-    let is_silent = |node: &NodeId| world.truth.worker_status(*node).is_some_and(|status| !status.alive);
-    let nodes = world.truth.nodes().keys().copied().filter(is_silent);
+    let is_unreachable = |node: &NodeId| world.truth.node_liveness(*node).is_some_and(|status| !status.alive);
+    let nodes = world.truth.nodes().keys().copied().filter(is_unreachable);
     let nodes: Vec<NodeId> = nodes.filter(is_bare).collect();
     world.random.one_of(&nodes)
 }
@@ -245,7 +246,7 @@ fn declare(world: &mut World) {
 }
 
 /// Randomly recovers the cluster from a server of any epoch, restores a backup, or rejoins a former member.
-fn anew(world: &mut World, backups: &mut Vec<Backup>) {
+fn recovery_action(world: &mut World, backups: &mut Vec<Backup>) {
     let is_up = |host: &&Host| host.is_on && host.paused_until <= world.now;
     let is_server = |host: &&Host| host.agent.as_ref().is_some_and(|agent| agent.server.is_some());
     let servers: Vec<HostId> = world.hosts.values().filter(is_up).filter(is_server).map(|host| host.id).collect();
@@ -318,7 +319,7 @@ pub fn repair(world: &mut World) {
 }
 
 /// Heals all faults, undoes all operator actions that keep instances from running, and waits for recovery.
-fn all_is_well_again(world: &mut World) {
+fn heal_and_converge(world: &mut World) {
     world.network = Network::default();
     let ids: Vec<HostId> = world.hosts.keys().copied().collect();
     for id in ids {
@@ -328,9 +329,9 @@ fn all_is_well_again(world: &mut World) {
         }
         world.wake(id);
     }
-    let end = world.now + RECOVERY;
+    let end = world.now + RECOVERY_TIMEOUT;
     while !(world.is_settled() && world.all_are_armed()) {
-        assert!(world.now < end, "seed {}: not everything runs that is declared: {}", world.seed, world.shown());
+        assert!(world.now < end, "seed {}: not everything runs that is declared: {}", world.seed, world.describe());
         if let Some(leader) = world.leader() {
             let closed: Vec<NodeId> = world
                 .truth
@@ -344,8 +345,8 @@ fn all_is_well_again(world: &mut World) {
                     Command::SetAvailability { node, availability: Availability::Active, abandon_volumes: false };
                 world.propose(leader, command);
             }
-            if matches!(world.truth.takeover(), Takeover::Frozen { .. }) {
-                world.propose(leader, Command::ResumeTakeover);
+            if matches!(world.truth.failover_state(), FailoverState::Frozen { .. }) {
+                world.propose(leader, Command::ResumeFailover);
             }
         }
         let is_outside = |host: &&Host| host.is_on && !host.disk.rejoins && !world.is_member(host);

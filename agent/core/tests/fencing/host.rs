@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-use blixard_core::fence::{Fence, Group, Stage};
+use blixard_core::fence::{CgroupState, Fence, Stage};
 use blixard_core::reconcile::UnitChange;
 use blixard_core::state::State;
 use blixard_core::types::{BootTime, ClusterEpoch, Failover, Generation, Hash, InstanceId, NodeEpoch, NodeId, RaftId};
 use blixard_core::unit::{Observed, ObservedVm, UnitPhase, VmUnit};
 
-use super::server::{Beginning, Log, Server};
+use super::server::{EpochStart, Server, Wal};
 use super::world::{HostId, Time};
 
 /// A unit's name: the instance, and the failover policy that selects the unit template.
@@ -37,7 +37,7 @@ pub struct Host {
     pub units: BTreeMap<UnitName, Unit>,
     /// A process that is killed earlier does not exit before this time.
     pub stuck_until: Time,
-    pub device: Device,
+    pub watchdog: HardwareWatchdog,
     pub disk: Disk,
 }
 
@@ -45,28 +45,34 @@ pub struct Host {
 #[derive(Clone)]
 pub struct Disk {
     /// The initial state of the host's cluster epoch.
-    pub beginning: Rc<Beginning>,
+    pub epoch_start: Rc<EpochStart>,
     /// The cluster data was set aside, and the host is rejoining.
     pub rejoins: bool,
     /// The server's log lacks acknowledged entries, so no agent may start from this disk.
     pub is_forbidden: bool,
-    pub log: Option<(RaftId, Log)>,
+    pub log: Option<(RaftId, Wal)>,
     /// The last Raft id that the host used as a server.
-    pub spent: RaftId,
+    pub last_raft_id: RaftId,
 }
 
 impl Disk {
     /// Returns the disk of a member that has never been a server.
-    pub fn of(beginning: &Rc<Beginning>) -> Self {
-        Self { beginning: beginning.clone(), rejoins: false, is_forbidden: false, log: None, spent: RaftId::default() }
+    pub fn of(beginning: &Rc<EpochStart>) -> Self {
+        Self {
+            epoch_start: beginning.clone(),
+            rejoins: false,
+            is_forbidden: false,
+            log: None,
+            last_raft_id: RaftId::default(),
+        }
     }
 }
 
 /// The hardware watchdog, which resets the host unless it receives a keepalive in time.
 #[derive(Default)]
-pub struct Device {
+pub struct HardwareWatchdog {
     pub timeout: Option<Time>,
-    pub bites_at: Option<Time>,
+    pub fires_at: Option<Time>,
 }
 
 /// A host's `CLOCK_BOOTTIME`, with drift.
@@ -123,7 +129,7 @@ pub struct Unit {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RunPhase {
     /// The launcher is running in the unit.
-    Gate,
+    Launcher,
     Running,
     /// The instance may still be running.
     Stopping,
@@ -134,7 +140,7 @@ pub struct Agent {
     pub boot: u64,
     pub server: Option<Server>,
     /// The last assignment received as a worker, with its log index.
-    pub told: (u64, State),
+    pub assignment: (u64, State),
     /// Whether the cluster has recorded this boot of the host.
     pub is_registered: bool,
     /// The id of the agent's read barrier request, and the index that the agent must reach before it acts.
@@ -142,7 +148,7 @@ pub struct Agent {
     pub needs: Option<u64>,
     /// The epoch of each pending renewal, and its send time on the host's clock.
     pub renewals: BTreeMap<u64, (NodeEpoch, BootTime)>,
-    pub beats_at: BootTime,
+    pub next_heartbeat: BootTime,
     pub proposes_at: BootTime,
     pub jobs: BTreeMap<InstanceId, Job>,
 }
@@ -159,12 +165,12 @@ impl Agent {
         Self {
             boot,
             server: None,
-            told: (0, State::default()),
+            assignment: (0, State::default()),
             is_registered: false,
             barrier: None,
             needs: None,
             renewals: BTreeMap::new(),
-            beats_at: BootTime(0),
+            next_heartbeat: BootTime(0),
             proposes_at: BootTime(0),
             jobs: BTreeMap::new(),
         }
@@ -173,8 +179,8 @@ impl Agent {
     /// Returns the latest cluster state that the agent knows, with its log index.
     pub fn known(&self) -> (u64, &State) {
         match &self.server {
-            Some(server) if server.applied.index >= self.told.0 => (server.applied.index, &server.state),
-            _ => (self.told.0, &self.told.1),
+            Some(server) if server.applied.index >= self.assignment.0 => (server.applied.index, &server.state),
+            _ => (self.assignment.0, &self.assignment.1),
         }
     }
 
@@ -202,26 +208,26 @@ impl Host {
             installed: BTreeMap::new(),
             units: BTreeMap::new(),
             stuck_until: 0,
-            device: Device::default(),
+            watchdog: HardwareWatchdog::default(),
             disk,
         }
     }
 
     /// Returns the host's cluster epoch.
     pub fn epoch(&self) -> ClusterEpoch {
-        self.disk.beginning.epoch()
+        self.disk.epoch_start.epoch()
     }
 
     /// Returns whether the host has never been a server.
     pub fn is_worker(&self) -> bool {
         let serves = self.agent.as_ref().is_some_and(|agent| agent.server.is_some());
-        !serves && self.disk.spent == RaftId::default()
+        !serves && self.disk.last_raft_id == RaftId::default()
     }
 
     /// Returns whether the unit may be running: its launcher was allowed to start it, and it has neither exited nor
     /// been confirmed dead.
-    pub fn lives(&self, name: &UnitName) -> bool {
-        self.units.get(name).is_some_and(|unit| unit.phase != RunPhase::Gate && !unit.is_denied)
+    pub fn may_be_running(&self, name: &UnitName) -> bool {
+        self.units.get(name).is_some_and(|unit| unit.phase != RunPhase::Launcher && !unit.is_denied)
     }
 
     /// Returns whether nothing runs in the slice that the fence kills.
@@ -230,11 +236,11 @@ impl Host {
     }
 
     /// Returns the state of an instance's cgroup as the fence sees it. `run` is the requesting invocation, if any.
-    pub fn group(&self, instance: &InstanceId, run: Option<u64>) -> Group {
+    pub fn group(&self, instance: &InstanceId, run: Option<u64>) -> CgroupState {
         match self.units.get(&(instance.clone(), Failover::Automatic)) {
-            None => Group::Empty,
-            Some(unit) if Some(unit.run) == run => Group::Asking,
-            Some(_) => Group::Populated,
+            None => CgroupState::Empty,
+            Some(unit) if Some(unit.run) == run => CgroupState::ContainsCaller,
+            Some(_) => CgroupState::Populated,
         }
     }
 
@@ -249,7 +255,7 @@ impl Host {
                 .map(|failover| self.units.get(&(instance.clone(), failover)).map(|unit| unit.phase));
             let phase = match phases.into_iter().flatten().next() {
                 None => UnitPhase::Inactive,
-                Some(RunPhase::Gate) => UnitPhase::Starting,
+                Some(RunPhase::Launcher) => UnitPhase::Starting,
                 Some(RunPhase::Running) => UnitPhase::Running,
                 Some(RunPhase::Stopping) => UnitPhase::Stopping,
             };

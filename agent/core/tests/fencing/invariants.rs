@@ -10,7 +10,7 @@ use super::world::{HostId, SECOND, Time};
 
 /// Coverage counters for events that the runs must contain.
 #[derive(Default, Debug)]
-pub struct Facts {
+pub struct Checker {
     seed: u64,
     pub boots: u64,
     pub starts: u64,
@@ -33,7 +33,7 @@ pub struct Facts {
     pub lost_logs: u64,
 }
 
-impl Facts {
+impl Checker {
     pub fn new(seed: u64) -> Self {
         Self { seed, ..Self::default() }
     }
@@ -81,12 +81,12 @@ impl Facts {
             self.armed += u64::from(matches!(command, Command::Arm { .. }));
             self.fenced += u64::from(matches!(command, Command::Fence { .. }));
             self.confirmed += u64::from(matches!(command, Command::ConfirmDead { .. }));
-            self.frozen += u64::from(matches!(command, Command::SetTakeover { is_frozen: true }));
+            self.frozen += u64::from(matches!(command, Command::SetFailoverFrozen { is_frozen: true }));
         }
     }
 
     /// Records a graceful shutdown with `units` units left.
-    pub fn goes_down(&mut self, units: usize) {
+    pub fn record_shutdown(&mut self, units: usize) {
         self.emptied += u64::from(units == 0);
         self.stopped += u64::from(units > 0);
     }
@@ -105,7 +105,7 @@ impl Facts {
     }
 
     /// Checks that enough of the lease remains when the fence allows a start. `at` is the time on the host's clock.
-    pub fn let_through(&self, host: &Host, name: &UnitName, at: BootTime) {
+    pub fn check_start_allowed(&self, host: &Host, name: &UnitName, at: BootTime) {
         let seed = self.seed;
         // The fence may have been killed since.
         let Some(process) = &host.fence else { return };

@@ -3,7 +3,7 @@
 use blixard_core::command::{Command, Entry, Reply};
 use blixard_core::driver::Position;
 use blixard_core::format;
-use blixard_core::lease::renewal::Step;
+use blixard_core::lease::renewal::RenewalStep;
 use blixard_core::reconcile::{UnitAction, UnitChange};
 use blixard_core::state::{Cluster, Instance, Lease, State, Table};
 use blixard_core::types::{Availability, Failover, InstanceId, NodeId, Term};
@@ -25,13 +25,13 @@ pub enum Mutation {
     /// A leader grants renewals without a quorum.
     GrantsWithoutQuorum,
     /// A leader renews an epoch that it is about to end.
-    GrantsAfterItsMark,
+    GrantsWhileFencing,
     /// A leader grants renewals before it has applied its predecessors' decisions.
-    GrantsBeforeItKnowsAll,
+    GrantsBeforeCatchingUp,
     /// A leader does not check which epoch a renewal is for.
     GrantsAnyEpoch,
     /// An `Arm` command is applied regardless of the epoch that it expects.
-    TakesAnyArming,
+    IgnoresExpectedEpoch,
     /// A cloned machine arms without waiting.
     LetsClonesArm,
     /// A leader's decision is forwarded to its successor.
@@ -41,7 +41,7 @@ pub enum Mutation {
     /// A fence allows starts until the last moment.
     StartsAtTheEnd,
     /// The launcher does not consult the fence.
-    StartsUnasked,
+    BypassesFence,
     /// A fence assumes that its slice is empty.
     ArmsBeforeItIsEmpty,
     /// Lease expiry releases the instances that are currently declared automatic, whatever they were placed as.
@@ -51,49 +51,49 @@ pub enum Mutation {
     /// A host's boot releases the instances placed on it.
     FreesAtBoot,
     /// A leader never fences a lease from before the host's reboot.
-    SparesWhoHasBooted,
+    SkipsFencingAfterBoot,
     /// An instance is reported as stopped while it is still running.
     AcknowledgesTooEarly,
     /// A node is dead as soon as an operator confirms it.
-    ConfirmsWhoIsGranted,
+    ConfirmsDeadDespiteLease,
     /// An agent acts before it has seen everything that was acknowledged before it started.
-    ActsOnWhatIsOld,
+    ActsOnStaleState,
     /// An agent acts before the cluster knows that its host has booted.
     ActsUnregistered,
     /// An agent reports on instances of an epoch other than its fence's.
-    SpeaksUnarmed,
+    ReportsUnarmed,
     /// No hardware watchdog resets a host whose fence stops responding.
-    LacksItsDevice,
+    LacksWatchdog,
     /// An agent arms its fence with the node's current epoch, even if that epoch was issued to another fence.
     ResumesEpochs,
     /// Neither systemd nor the next fence stops the processes that a fence leaves running.
-    SparesWhatRuns,
+    LeavesProcessesRunning,
     /// A fence that is asked to exit does so before its instances have stopped.
-    EndsBeforeItIsEmpty,
+    ExitsBeforeEmpty,
     /// An instance is placed with its declared failover policy, even with too few servers.
     PlacesAsDeclared,
     /// A host suspends without stopping its fence first.
-    SleepsAsItIs,
+    SuspendsWithFenceRunning,
     /// A recovered or restored cluster forgets that absent hosts may be running instances.
     ForgetsTheAbsent,
     /// A recovered or restored cluster relies on earlier leases.
-    ArmsNobodyAnew,
+    KeepsLeasesAfterRecovery,
     /// A host's instances are released as soon as it announces its shutdown.
-    FreesWhatIsToGoDown,
+    FreesAtShutdownRequest,
     /// A server whose log lacks acknowledged entries is restarted from that log.
-    ForgetsThatItsLogIsLost,
+    IgnoresLostLog,
     /// An agent does not stop instances that are not placed on its node.
-    SparesStrays,
+    KeepsUnplacedInstances,
     /// An agent treats a unit running as manual as satisfying an automatic placement, or vice versa.
-    TakesEitherTemplate,
+    IgnoresUnitTemplate,
 }
 
 impl Mutation {
     /// Mutates the initial state of a new cluster epoch.
-    pub fn begins(self, before: &State, begun: State) -> State {
+    pub fn initial_state(self, before: &State, begun: State) -> State {
         let phase = |node| before.nodes().get(&node).map(|member| member.lease.phase).unwrap_or_default();
         match self {
-            Self::ArmsNobodyAnew => edited(&begun, Table::Leases, |key, lease: &mut Lease| {
+            Self::KeepsLeasesAfterRecovery => edited(&begun, Table::Leases, |key, lease: &mut Lease| {
                 lease.phase = phase(NodeId(u64::from_be_bytes(key.try_into().expect("it is a node's"))));
             }),
             Self::ForgetsTheAbsent => edited(&begun, Table::Cluster, |_, cluster: &mut Cluster| cluster.absent.clear()),
@@ -103,7 +103,7 @@ impl Mutation {
 
     /// Mutates an agent's unit actions.
     pub fn actions(self, mut actions: Vec<UnitAction>, node: NodeId, state: &State) -> Vec<UnitAction> {
-        if self == Self::SparesStrays {
+        if self == Self::KeepsUnplacedInstances {
             let is_placed = |id: &InstanceId| state.placed_on(node).any(|placed| placed == id);
             actions.retain(|action| !matches!(&action.change, UnitChange::StopVm(id) if !is_placed(id)));
         }
@@ -111,10 +111,10 @@ impl Mutation {
     }
 
     /// Mutates an agent's next lease step.
-    pub fn step(self, step: Step, lease: Option<&Lease>) -> Step {
+    pub fn step(self, step: RenewalStep, lease: Option<&Lease>) -> RenewalStep {
         match (self, step, lease.and_then(|lease| Some((lease.epoch, lease.arming()?.terms)))) {
-            (Self::ResumesEpochs, Step::Arm { nonce, .. }, Some((epoch, terms))) => {
-                Step::TellFence { nonce, epoch, terms }
+            (Self::ResumesEpochs, RenewalStep::Arm { nonce, .. }, Some((epoch, terms))) => {
+                RenewalStep::ArmFence { nonce, epoch, terms }
             }
             _ => step,
         }
@@ -123,8 +123,8 @@ impl Mutation {
     /// Mutates the units that an agent observes.
     pub fn observed(self, mut observed: Observed, node: NodeId, state: &State) -> Observed {
         match self {
-            Self::SpeaksUnarmed => observed.armed = state.nodes().get(&node).map(|member| member.lease.epoch),
-            Self::TakesEitherTemplate => {
+            Self::ReportsUnarmed => observed.armed = state.nodes().get(&node).map(|member| member.lease.epoch),
+            Self::IgnoresUnitTemplate => {
                 let placed = |id| state.instances().get(id).and_then(|instance| instance.placement.as_ref());
                 for (id, vm) in &mut observed.vms {
                     if let (Some(unit), Some(placement)) = (&mut vm.installed, placed(id)) {
@@ -146,7 +146,7 @@ impl Mutation {
         }
         let reply = state.apply(index, Term(term), &last).answer.reply;
         if let (Command::Place { instance, .. }, Self::PlacesAsDeclared) = (&entry.command, self) {
-            let declared = state.declared(instance).map(|vm| vm.spec.failover).unwrap_or_default();
+            let declared = state.declaring_vm(instance).map(|vm| vm.spec.failover).unwrap_or_default();
             *state = edited(state, Table::Placements, |key, of: &mut Instance| {
                 if let Some(placement) = of.placement.as_mut().filter(|_| key == instance.to_string().as_bytes()) {
                     placement.unit.failover = declared;
@@ -162,9 +162,9 @@ impl Mutation {
             (Command::Arm { node, .. }, Self::FreesManualOnArm)
             | (
                 Command::SetAvailability { node, availability: Availability::Rebooting, .. },
-                Self::FreesWhatIsToGoDown,
+                Self::FreesAtShutdownRequest,
             ) => entries = free(*node, term, &entry),
-            (Command::RegisterWorker { node, boot, .. }, Self::FreesAtBoot)
+            (Command::RegisterNode { node, boot, .. }, Self::FreesAtBoot)
                 if state.nodes().get(node).is_some_and(|member| member.boot != Some(*boot)) =>
             {
                 entries = free(*node, term, &entry);
@@ -172,7 +172,7 @@ impl Mutation {
             (Command::Fence { node, .. }, Self::FreesByDeclaration) if has_flipped(state, *node) => {
                 entries = free(*node, term, &entry);
             }
-            (Command::Arm { node, nonce, machine, .. }, Self::TakesAnyArming) => {
+            (Command::Arm { node, nonce, machine, .. }, Self::IgnoresExpectedEpoch) => {
                 if let Some(member) = state.nodes().get(node) {
                     let (node, nonce, machine) = (*node, *nonce, *machine);
                     let command = Command::Arm { node, expected: member.lease.epoch, nonce, machine };
@@ -196,21 +196,21 @@ fn edited<T: Serialize + DeserializeOwned>(state: &State, table: Table, edit: im
         if row.table != table {
             return (row.table, row.key, value.to_vec());
         }
-        let mut edited = format::read_row(&value).expect("it is a row");
+        let mut edited = format::decode_row(&value).expect("it is a row");
         edit(&row.key, &mut edited);
-        (row.table, row.key, format::row(&edited))
+        (row.table, row.key, format::encode_row(&edited))
     });
     State::from_rows(rows).expect("they are rows")
 }
 
 /// Returns the entries that release all placements on `node`.
 fn free(node: NodeId, term: Term, entry: &Entry) -> Vec<Entry> {
-    let silent = Command::SetWorkerAlive { node, alive: false };
-    let silent = Entry { decided_in: Some(term), command: silent, ..entry.clone() };
+    let unreachable = Command::SetNodeAlive { node, alive: false };
+    let unreachable = Entry { decided_in: Some(term), command: unreachable, ..entry.clone() };
     let dead =
         Entry { command: Command::ConfirmDead { node, abandon_volumes: false }, decided_in: None, ..entry.clone() };
-    let back = Entry { command: Command::SetWorkerAlive { node, alive: true }, ..silent.clone() };
-    vec![silent, dead, back]
+    let back = Entry { command: Command::SetNodeAlive { node, alive: true }, ..unreachable.clone() };
+    vec![unreachable, dead, back]
 }
 
 /// Returns whether an instance on `node` is placed as manual but now declared automatic.
@@ -218,6 +218,6 @@ fn has_flipped(state: &State, node: NodeId) -> bool {
     state.placed_on(node).any(|id| {
         let placement = state.instances().get(id).and_then(|instance| instance.placement.as_ref());
         let is_manual = placement.is_some_and(|placement| placement.unit.failover == Failover::Manual);
-        is_manual && state.declared(id).is_some_and(|vm| vm.spec.failover == Failover::Automatic)
+        is_manual && state.declaring_vm(id).is_some_and(|vm| vm.spec.failover == Failover::Automatic)
     })
 }

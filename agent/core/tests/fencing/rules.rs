@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use blixard_core::command::Command;
-use blixard_core::state::Takeover;
+use blixard_core::state::FailoverState;
 use blixard_core::types::{Availability, Failover, InstanceId, LeaseTerms, NodeEpoch, NodeId};
 
 use super::cluster::Declared;
@@ -23,14 +23,14 @@ const THERE: HostId = HostId(5);
 const SEEDS: u64 = 6;
 const SEEDS_TO_CATCH: u64 = 100;
 
-type History = fn(u64, Mutation);
+type Scenario = fn(u64, Mutation);
 
 /// Runs `scenario` without a mutation, then with `mutation` until it fails. The failure message must contain one of the
 /// `expected` strings.
 #[track_caller]
-fn is_kept(history: History, mutation: Mutation, expected: &[&str]) {
-    (0..SEEDS).for_each(|seed| history(seed, Mutation::None));
-    let caught = (0..SEEDS_TO_CATCH).find_map(|seed| catch_unwind(AssertUnwindSafe(|| history(seed, mutation))).err());
+fn assert_rule(scenario: Scenario, mutation: Mutation, expected: &[&str]) {
+    (0..SEEDS).for_each(|seed| scenario(seed, Mutation::None));
+    let caught = (0..SEEDS_TO_CATCH).find_map(|seed| catch_unwind(AssertUnwindSafe(|| scenario(seed, mutation))).err());
     let cause = caught.unwrap_or_else(|| panic!("{mutation:?} was not seen in {SEEDS_TO_CATCH} histories"));
     let text = cause.downcast_ref::<String>().map(String::as_str).unwrap_or_default();
     assert!(expected.iter().any(|expected| text.contains(expected)), "{mutation:?} was seen as: {text}");
@@ -65,7 +65,7 @@ fn running_on(servers: usize, seed: u64, failover: Failover, mutation: Mutation)
 }
 
 /// Submits an operator's command to the leader.
-fn say(world: &mut World, command: Command) {
+fn submit(world: &mut World, command: Command) {
     world.until("leader", |world| world.leader().is_some());
     let leader = world.leader().expect("as just seen");
     world.propose(leader, command);
@@ -75,13 +75,13 @@ fn say(world: &mut World, command: Command) {
 fn move_to(world: &mut World, id: HostId) {
     let (to, end) = (world.hosts[&id].node, world.now + 90 * SECOND);
     while world.alive(&web()) != [id] {
-        assert!(world.now < end, "it doesn't move to {id:?}: {}", world.shown());
-        say(world, Command::Move { instance: web(), to, abandon_volumes: false });
+        assert!(world.now < end, "it doesn't move to {id:?}: {}", world.describe());
+        submit(world, Command::Move { instance: web(), to, abandon_volumes: false });
         world.run_for(SECOND);
     }
 }
 
-fn takes_over(world: &mut World) {
+fn wait_for_failover(world: &mut World) {
     world.until("takeover", |world| world.alive(&web()) == [THERE]);
 }
 
@@ -93,18 +93,18 @@ fn followers(world: &World) -> [HostId; 2] {
 }
 
 /// Delays all messages from the servers to [`HERE`] by `time`.
-fn hears_late(world: &mut World, time: Time) {
+fn delay_messages(world: &mut World, time: Time) {
     world.network.slow.extend((1..=3).map(|server| ((HostId(server), HERE), time)));
 }
 
 fn cordon(world: &mut World, id: HostId) {
     let (node, availability) = (world.hosts[&id].node, Availability::Cordoned);
-    say(world, Command::SetAvailability { node, availability, abandon_volumes: false });
+    submit(world, Command::SetAvailability { node, availability, abandon_volumes: false });
 }
 
-fn open(world: &mut World, id: HostId) {
+fn uncordon(world: &mut World, id: HostId) {
     let (node, availability) = (world.hosts[&id].node, Availability::Active);
-    say(world, Command::SetAvailability { node, availability, abandon_volumes: false });
+    submit(world, Command::SetAvailability { node, availability, abandon_volumes: false });
 }
 
 /// Transfers leadership to `to`.
@@ -122,7 +122,7 @@ fn transfer(world: &mut World, to: HostId) {
 
 /// Pauses the worker's agent for `time` after the cluster has armed its node but before the agent has armed the fence.
 /// The instance is placed there, in an epoch that is not renewed.
-fn armed_and_silent(seed: u64, mutation: Mutation, time: Time) -> World {
+fn armed_and_paused(seed: u64, mutation: Mutation, time: Time) -> World {
     let mut world = running(seed, Failover::Automatic, mutation);
     let (node, elsewhere) = (NodeId(HERE.0), NodeId(THERE.0));
     let epoch = world.truth.nodes()[&node].lease.epoch;
@@ -139,27 +139,27 @@ fn armed_and_silent(seed: u64, mutation: Mutation, time: Time) -> World {
     let end = world.now + time;
     world.host(HERE).agent_paused_until = end;
     let availability = Availability::Active;
-    say(&mut world, Command::SetAvailability { node: elsewhere, availability, abandon_volumes: false });
+    submit(&mut world, Command::SetAvailability { node: elsewhere, availability, abandon_volumes: false });
     world
 }
 
 #[test]
 fn a_deadline_counts_from_when_the_renewal_was_sent() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         for slow in [2_500, 5_000] {
-            hears_late(&mut world, slow * MILLISECOND);
+            delay_messages(&mut world, slow * MILLISECOND);
             world.run_for(6 * SECOND);
         }
         world.isolate(HERE);
-        takes_over(&mut world);
+        wait_for_failover(&mut world);
     };
-    is_kept(history, Mutation::CountsFromReceipt, &[TWICE]);
+    assert_rule(scenario, Mutation::CountsFromReceipt, &[TWICE]);
 }
 
 #[test]
 fn new_leader_assumes_that_all_leases_were_just_renewed() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let (first, [second, _]) = (world.leader().expect("somebody leads"), followers(&world));
         world.run_for(2 * SECOND);
@@ -167,27 +167,27 @@ fn new_leader_assumes_that_all_leases_were_just_renewed() {
         world.run_for(10 * SECOND);
         world.isolate(HERE);
         transfer(&mut world, first);
-        takes_over(&mut world);
+        wait_for_failover(&mut world);
     };
-    is_kept(history, Mutation::KeepsGrants, &[TWICE]);
+    assert_rule(scenario, Mutation::KeepsGrants, &[TWICE]);
 }
 
 #[test]
 fn leader_waits_until_the_fence_has_stopped_an_unkillable_instance() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.isolate(HERE);
         let now = world.now;
         world.host(HERE).stuck_until = now + 60 * SECOND;
-        takes_over(&mut world);
+        wait_for_failover(&mut world);
         assert!(world.facts.resets > 0, "its watchdog has reset the host");
     };
-    is_kept(history, Mutation::WaitsForTheLeaseOnly, &[TWICE]);
+    assert_rule(scenario, Mutation::WaitsForTheLeaseOnly, &[TWICE]);
 }
 
 #[test]
 fn leader_grants_no_renewal_without_a_quorum() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let (first, others) = (world.leader().expect("somebody leads"), followers(&world));
         for other in others {
@@ -199,16 +199,16 @@ fn leader_grants_no_renewal_without_a_quorum() {
             world.host(first).agent_paused_until = now + 4_300 * MILLISECOND;
             world.run_for(4_400 * MILLISECOND);
         }
-        takes_over(&mut world);
+        wait_for_failover(&mut world);
     };
-    is_kept(history, Mutation::GrantsWithoutQuorum, &[TWICE]);
+    assert_rule(scenario, Mutation::GrantsWithoutQuorum, &[TWICE]);
 }
 
 #[test]
 fn lease_that_is_being_fenced_is_not_renewed() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         // The renewal request arrives at about the time of the decision to fence.
-        let mut world = armed_and_silent(seed, mutation, 8_300 * MILLISECOND + seed * 50 * MILLISECOND);
+        let mut world = armed_and_paused(seed, mutation, 8_300 * MILLISECOND + seed * 50 * MILLISECOND);
         for server in 1..=3 {
             let others = (1..=3).filter(|other| *other != server);
             let ways = others.map(|other| ((HostId(server), HostId(other)), 120 * MILLISECOND));
@@ -217,44 +217,44 @@ fn lease_that_is_being_fenced_is_not_renewed() {
         world.until("another start", |world| !world.alive(&web()).is_empty());
         world.network.slow.clear();
         world.isolate(HERE);
-        takes_over(&mut world);
+        wait_for_failover(&mut world);
     };
-    is_kept(history, Mutation::GrantsAfterItsMark, &[TWICE]);
+    assert_rule(scenario, Mutation::GrantsWhileFencing, &[TWICE]);
 }
 
 #[test]
 fn new_leader_grants_nothing_before_applying_earlier_decisions() {
-    let history = |seed, mutation| {
-        let mut world = armed_and_silent(seed, mutation, 14 * SECOND);
+    let scenario = |seed, mutation| {
+        let mut world = armed_and_paused(seed, mutation, 14 * SECOND);
         for follower in followers(&world) {
             world.server(follower).expect("it follows").is_behind = true;
         }
-        takes_over(&mut world);
+        wait_for_failover(&mut world);
         let leader = world.leader().expect("it has decided that");
         world.power_off(leader, None);
         world.run_for(8 * SECOND);
     };
-    is_kept(history, Mutation::GrantsBeforeItKnowsAll, &[TWICE]);
+    assert_rule(scenario, Mutation::GrantsBeforeCatchingUp, &[TWICE]);
 }
 
 #[test]
 fn stale_epoch_is_not_renewed_under_the_nodes_current_epoch() {
-    let history = |seed, mutation| {
-        let mut world = armed_and_silent(seed, mutation, 16 * SECOND);
-        takes_over(&mut world);
+    let scenario = |seed, mutation| {
+        let mut world = armed_and_paused(seed, mutation, 16 * SECOND);
+        wait_for_failover(&mut world);
         let disk = world.hosts[&HERE].disk.clone();
         world.install(HostId(104), NodeId(HERE.0), disk);
         let epoch = world.truth.nodes()[&NodeId(HERE.0)].lease.epoch;
         world.until("arming of the copy", |world| world.truth.nodes()[&NodeId(HERE.0)].lease.epoch > epoch);
-        world.network.deaf.insert(HERE);
+        world.network.drops_assignments.insert(HERE);
         world.run_for(8 * SECOND);
     };
-    is_kept(history, Mutation::GrantsAnyEpoch, &[TWICE]);
+    assert_rule(scenario, Mutation::GrantsAnyEpoch, &[TWICE]);
 }
 
 #[test]
 fn delayed_arm_command_ends_no_epoch() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let lease = world.truth.nodes()[&NodeId(HERE.0)].lease;
         let (node, arming) = (NodeId(HERE.0), lease.arming().expect("it is armed"));
@@ -263,12 +263,12 @@ fn delayed_arm_command_ends_no_epoch() {
         world.run_for(3 * SECOND);
         assert_eq!(world.alive(&web()), [HERE], "it is to run on");
     };
-    is_kept(history, Mutation::TakesAnyArming, &[TWICE, "it is to run on"]);
+    assert_rule(scenario, Mutation::IgnoresExpectedEpoch, &[TWICE, "it is to run on"]);
 }
 
 #[test]
 fn cloned_disk_waits_until_the_original_is_fenced() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let disk = world.hosts[&HERE].disk.clone();
         world.install(HostId(104), NodeId(HERE.0), disk);
@@ -279,19 +279,19 @@ fn cloned_disk_waits_until_the_original_is_fenced() {
         world.isolate(alive[0]);
         world.until("takeover", |world| !world.alive(&web()).is_empty() && world.alive(&web()) != alive);
     };
-    is_kept(history, Mutation::LetsClonesArm, &[TWICE]);
+    assert_rule(scenario, Mutation::LetsClonesArm, &[TWICE]);
 }
 
 #[test]
 fn leader_decisions_expire_with_their_term() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let (first, [other, _]) = (world.leader().expect("somebody leads"), followers(&world));
-        open(&mut world, other);
+        uncordon(&mut world, other);
         // Without this the leader would wait, because it has not renewed any lease for a long time.
         (5..=7).for_each(|host| world.isolate(HostId(host)));
-        world.until("brake", |world| matches!(world.truth.takeover(), Takeover::Frozen { .. }));
-        say(&mut world, Command::ResumeTakeover);
+        world.until("brake", |world| matches!(world.truth.failover_state(), FailoverState::Frozen { .. }));
+        submit(&mut world, Command::ResumeFailover);
         // Vary what the leader does first when it resumes.
         world.run_for(20 * MILLISECOND * (seed % 5));
         let now = world.now;
@@ -301,55 +301,55 @@ fn leader_decisions_expire_with_their_term() {
         assert_eq!(world.alive(&web()), [HERE], "it is to run on");
     };
     // The failure depends on whether the instance's host learns of the decision in time.
-    is_kept(history, Mutation::ForwardsDecisions, &[TWICE, "it is to run on"]);
+    assert_rule(scenario, Mutation::ForwardsDecisions, &[TWICE, "it is to run on"]);
 }
 
 #[test]
 fn stopped_instance_does_not_start_again() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let file = world.hosts[&HERE].installed[&web()].clone();
         move_to(&mut world, THERE);
         // An operator restores the unit's file and starts the unit.
         world.host(HERE).installed.insert(web(), file);
-        world.type_start(HERE, web(), Failover::Automatic);
+        world.start_by_hand(HERE, web(), Failover::Automatic);
         world.run_for(SECOND);
         assert_eq!(world.alive(&web()), [THERE]);
     };
-    is_kept(history, Mutation::ForgetsTombstones, &[TWICE]);
+    assert_rule(scenario, Mutation::ForgetsTombstones, &[TWICE]);
 }
 
 #[test]
 fn nothing_starts_in_the_last_second_of_a_lease() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.isolate(HERE);
         for _ in 0..12 {
             world.run_for(500 * MILLISECOND);
             world.crash_unit(HERE, &unit());
         }
-        takes_over(&mut world);
+        wait_for_failover(&mut world);
     };
-    is_kept(history, Mutation::StartsAtTheEnd, &["before its lease ends"]);
+    assert_rule(scenario, Mutation::StartsAtTheEnd, &["before its lease ends"]);
 }
 
 #[test]
 fn manual_start_without_a_lease_is_refused() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.isolate(HERE);
-        takes_over(&mut world);
+        wait_for_failover(&mut world);
         assert!(world.hosts[&HERE].installed.contains_key(&web()), "it is installed there still");
-        world.type_start(HERE, web(), Failover::Automatic);
+        world.start_by_hand(HERE, web(), Failover::Automatic);
         world.run_for(SECOND);
         assert_eq!(world.alive(&web()), [THERE]);
     };
-    is_kept(history, Mutation::StartsUnasked, &[TWICE]);
+    assert_rule(scenario, Mutation::BypassesFence, &[TWICE]);
 }
 
 #[test]
 fn a_fence_is_armed_only_once_nothing_runs() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         cordon(&mut world, HERE);
         let now = world.now;
@@ -357,98 +357,98 @@ fn a_fence_is_armed_only_once_nothing_runs() {
         world.kill_fence(HERE);
         world.run_for(9 * SECOND);
     };
-    is_kept(history, Mutation::ArmsBeforeItIsEmpty, &[TWICE]);
+    assert_rule(scenario, Mutation::ArmsBeforeItIsEmpty, &[TWICE]);
 }
 
 #[test]
 fn watchdog_resets_the_host_if_neither_fence_nor_systemd_stops_an_instance() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let now = world.now;
         world.host(HERE).systemd_paused_until = now + 60 * SECOND;
         world.kill_fence(HERE);
         world.isolate(HERE);
-        takes_over(&mut world);
+        wait_for_failover(&mut world);
         assert!(world.facts.resets > 0, "its watchdog has reset the host");
     };
-    is_kept(history, Mutation::LacksItsDevice, &[TWICE]);
+    assert_rule(scenario, Mutation::LacksWatchdog, &[TWICE]);
 }
 
 #[test]
 fn placed_failover_policy_applies_despite_later_declarations() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         for failover in [Failover::Manual, Failover::Automatic] {
             let mut world = running(seed, failover, mutation);
             world.isolate(HERE);
             let other = if failover == Failover::Manual { Failover::Automatic } else { Failover::Manual };
             world.declared.vm("web", 1, other);
             let declared = world.declared.command();
-            say(&mut world, declared);
+            submit(&mut world, declared);
             world.run_for(14 * SECOND);
             let stays = if failover == Failover::Manual { HERE } else { THERE };
             assert_eq!(world.alive(&web()), [stays]);
         }
     };
-    is_kept(history, Mutation::FreesByDeclaration, &[TWICE]);
+    assert_rule(scenario, Mutation::FreesByDeclaration, &[TWICE]);
 }
 
 #[test]
 fn arming_releases_no_manual_instance() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Manual, mutation);
         cordon(&mut world, HERE);
-        hears_late(&mut world, 2 * SECOND);
+        delay_messages(&mut world, 2 * SECOND);
         world.kill_fence(HERE);
         world.run_for(5 * SECOND);
         assert_eq!(world.alive(&web()), [HERE]);
     };
-    is_kept(history, Mutation::FreesManualOnArm, &[TWICE]);
+    assert_rule(scenario, Mutation::FreesManualOnArm, &[TWICE]);
 }
 
 #[test]
 fn instance_is_reported_stopped_only_after_it_has_stopped() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         move_to(&mut world, THERE);
         move_to(&mut world, HERE);
     };
-    is_kept(history, Mutation::AcknowledgesTooEarly, &[TWICE]);
+    assert_rule(scenario, Mutation::AcknowledgesTooEarly, &[TWICE]);
 }
 
 #[test]
 fn node_that_may_hold_a_lease_is_not_confirmed_dead() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.isolate(HERE);
-        world.until("silence", |world| !world.truth.worker_status(NodeId(HERE.0)).expect("a member").alive);
-        say(&mut world, Command::ConfirmDead { node: NodeId(HERE.0), abandon_volumes: false });
-        takes_over(&mut world);
+        world.until("silence", |world| !world.truth.node_liveness(NodeId(HERE.0)).expect("a member").alive);
+        submit(&mut world, Command::ConfirmDead { node: NodeId(HERE.0), abandon_volumes: false });
+        wait_for_failover(&mut world);
     };
-    is_kept(history, Mutation::ConfirmsWhoIsGranted, &[TWICE]);
+    assert_rule(scenario, Mutation::ConfirmsDeadDespiteLease, &[TWICE]);
 }
 
 #[test]
 fn cloned_disk_does_not_report_for_the_originals_instances() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let disk = world.hosts[&HERE].disk.clone();
         world.install(HostId(104), NodeId(HERE.0), disk);
         world.run_for(3 * SECOND);
         move_to(&mut world, THERE);
     };
-    is_kept(history, Mutation::SpeaksUnarmed, &[TWICE]);
+    assert_rule(scenario, Mutation::ReportsUnarmed, &[TWICE]);
 }
 
 #[test]
 fn host_stops_automatic_instances_before_it_suspends() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.suspend(HERE, 30 * SECOND);
-        takes_over(&mut world);
+        wait_for_failover(&mut world);
         world.run_for(20 * SECOND);
         assert_eq!(world.alive(&web()), [THERE]);
     };
-    is_kept(history, Mutation::SleepsAsItIs, &[TWICE]);
+    assert_rule(scenario, Mutation::SuspendsWithFenceRunning, &[TWICE]);
 }
 
 #[test]
@@ -457,7 +457,7 @@ fn failover_freezes_when_many_hosts_become_unreachable_even_with_short_leases() 
         let mut world = running(seed, Failover::Automatic, Mutation::None);
         world.declared.lease = LeaseTerms::new(1003, 1, 2000, 3024).expect("they fit");
         let declared = world.declared.command();
-        say(&mut world, declared);
+        submit(&mut world, declared);
         (1..=7).for_each(|host| world.kill_fence(HostId(host)));
         world.run_for(3 * SECOND);
         world.until("leases", World::all_are_armed);
@@ -466,13 +466,13 @@ fn failover_freezes_when_many_hosts_become_unreachable_even_with_short_leases() 
         world.run_for(20 * SECOND);
         assert_eq!((world.facts.fenced, world.facts.frozen), (fenced, frozen + 1), "seed {seed}");
         world.network.cut.clear();
-        world.until("return", |world| world.truth.takeover() == Takeover::Free && world.all_are_armed());
+        world.until("return", |world| world.truth.failover_state() == FailoverState::Enabled && world.all_are_armed());
     }
 }
 
 #[test]
 fn with_fewer_than_three_servers_the_loss_of_one_stops_nothing() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running_on(1, seed, Failover::Automatic, mutation);
         world.power_off(HostId(1), None);
         for _ in 0..20 {
@@ -486,5 +486,5 @@ fn with_fewer_than_three_servers_the_loss_of_one_stops_nothing() {
             assert_eq!(world.alive(&web()), [HERE], "it is to run on");
         }
     };
-    is_kept(history, Mutation::PlacesAsDeclared, &["it is to run on"]);
+    assert_rule(scenario, Mutation::PlacesAsDeclared, &["it is to run on"]);
 }

@@ -2,20 +2,20 @@
 
 use blixard_testkit::seeds::live_through;
 
-use super::faults::live;
-use super::invariants::Facts;
+use super::faults::simulate;
+use super::invariants::Checker;
 use super::mutations::Mutation;
 
 /// Default number of seeds, across all shards.
 const SEEDS: u64 = 100;
 
 #[expect(clippy::disallowed_macros, reason = "a seed that failed is of no use where nobody sees it")]
-fn part(part: u64) {
-    let mut all = Facts::new(part);
-    let lived = live_through(part, SEEDS, |seed| live(seed, Mutation::None), |world| all.add(&world.facts));
+fn run_shard(part: u64) {
+    let mut all = Checker::new(part);
+    let lived = live_through(part, SEEDS, |seed| simulate(seed, Mutation::None), |world| all.add(&world.facts));
     let Some(seeds) = lived else { return };
     eprintln!("{seeds} histories: {all:?}");
-    let Facts { starts, refused, stops, armed, fenced, .. } = all;
+    let Checker { starts, refused, stops, armed, fenced, .. } = all;
     let each = [(starts, 20), (refused, 10), (stops, 2), (armed, 10), (fenced, 1)];
     assert!(each.iter().all(|(count, least)| count / seeds >= *least), "too little happened: {all:?}");
     let some = [all.resets, all.hung, all.frozen, all.confirmed, all.emptied, all.stopped, all.recovered, all.restored];
@@ -24,27 +24,27 @@ fn part(part: u64) {
 
 #[test]
 fn invariants_hold_for_seed_shard_0() {
-    part(0);
+    run_shard(0);
 }
 
 #[test]
 fn invariants_hold_for_seed_shard_1() {
-    part(1);
+    run_shard(1);
 }
 
 #[test]
 fn invariants_hold_for_seed_shard_2() {
-    part(2);
+    run_shard(2);
 }
 
 #[test]
 fn invariants_hold_for_seed_shard_3() {
-    part(3);
+    run_shard(3);
 }
 
 #[test]
 fn same_seed_gives_the_same_trace() {
-    let traces = [11, 11, 12].map(|seed| live(seed, Mutation::None).trace);
+    let traces = [11, 11, 12].map(|seed| simulate(seed, Mutation::None).trace);
     assert!(traces[0].len() > 100);
     assert_eq!(traces[0], traces[1]);
     assert_ne!(traces[0], traces[2]);

@@ -8,7 +8,7 @@ use blixard_core::driver::{
     Committed, Content, Driver, LogStore, MembershipChange, Message, Position, ReadId, Recovered, Role, Settings, Write,
 };
 use blixard_core::lease::{Grants, Liveness};
-use blixard_core::membership::{self, Step};
+use blixard_core::membership::{self, MembershipStep};
 use blixard_core::schedule::schedule;
 use blixard_core::state::{Arming, State};
 use blixard_core::types::{BootTime, ClusterEpoch, NodeEpoch, NodeId, RaftId, Term, Timestamp};
@@ -19,16 +19,16 @@ use super::world::{HostId, TICK};
 
 /// In ticks: the interval of the leader's checks, and the time until a node is unreachable. The latter is longer than
 /// the shortest failover wait.
-const LOOK_TICKS: u64 = 5;
-const SILENT_TICKS: u64 = 200;
+const CHECK_INTERVAL_TICKS: u64 = 5;
+const UNREACHABLE_TIMEOUT_TICKS: u64 = 200;
 
 /// The start of a cluster epoch: the initial log position, membership and state.
-pub struct Beginning {
+pub struct EpochStart {
     pub start: Recovered,
     pub state: State,
 }
 
-impl Beginning {
+impl EpochStart {
     pub fn epoch(&self) -> ClusterEpoch {
         self.state.cluster().expect("there is one").epoch
     }
@@ -36,12 +36,12 @@ impl Beginning {
 
 /// A request that waits for a read index.
 pub enum Waiting {
-    Beat { from: HostId, request: u64, node: NodeId, epoch: NodeEpoch },
+    Heartbeat { from: HostId, request: u64, node: NodeId, epoch: NodeEpoch },
     Barrier { from: HostId, request: u64 },
 }
 
 /// A server's response to an agent.
-pub enum Answer {
+pub enum Response {
     Granted {
         to: HostId,
         request: u64,
@@ -56,9 +56,9 @@ pub enum Answer {
 
 /// The output from processing a server's batches.
 #[derive(Default)]
-pub struct Told {
+pub struct Output {
     pub messages: Vec<Message>,
-    pub answers: Vec<Answer>,
+    pub responses: Vec<Response>,
     pub applied: Vec<(Position, Entry)>,
     /// Servers that the group has removed.
     pub removed: Vec<(u64, RaftId)>,
@@ -71,7 +71,7 @@ pub struct Server {
     pub driver: Driver,
     pub state: State,
     pub applied: Position,
-    log: Log,
+    log: Wal,
     reads: BTreeMap<ReadId, Waiting>,
     pub grants: Grants,
     liveness: Liveness,
@@ -89,24 +89,24 @@ pub struct Server {
 
 /// A WAL that never fails and has no latency. The Raft simulation covers disk faults.
 #[derive(Clone)]
-pub struct Log {
+pub struct Wal {
     entries: Vec<RaftEntry>,
     hard_state: HardState,
 }
 
-impl Log {
-    pub fn blank(beginning: &Beginning) -> Self {
-        Self { entries: Vec::new(), hard_state: beginning.start.hard_state.clone() }
+impl Wal {
+    pub fn uninitialised(epoch_start: &EpochStart) -> Self {
+        Self { entries: Vec::new(), hard_state: epoch_start.start.hard_state.clone() }
     }
 
     /// Returns the data that the server starts from. All entries are replayed, because the log is never compacted.
-    pub fn recovered(&self, beginning: &Beginning) -> Recovered {
+    pub fn recovered(&self, epoch_start: &EpochStart) -> Recovered {
         let (entries, hard_state) = (self.entries.clone(), self.hard_state.clone());
-        Recovered { entries, hard_state, ..beginning.start.clone() }
+        Recovered { entries, hard_state, ..epoch_start.start.clone() }
     }
 }
 
-impl LogStore for Log {
+impl LogStore for Wal {
     type Error = Infallible;
 
     fn write(&mut self, entries: &[RaftEntry], hard_state: Option<&HardState>) -> Result<(), Infallible> {
@@ -130,17 +130,17 @@ impl Server {
     pub fn start(
         (id, node): (RaftId, NodeId),
         (seed, mutation): (u64, Mutation),
-        log: Log,
-        beginning: &Beginning,
+        log: Wal,
+        epoch_start: &EpochStart,
     ) -> Self {
-        let driver = Driver::new(Settings::new(id, seed), log.recovered(beginning)).expect("its log is whole");
+        let driver = Driver::new(Settings::new(id, seed), log.recovered(epoch_start)).expect("its log is whole");
         Self {
             id,
             node,
             mutation,
             driver,
-            state: beginning.state.clone(),
-            applied: beginning.start.base,
+            state: epoch_start.state.clone(),
+            applied: epoch_start.start.base,
             log,
             reads: BTreeMap::new(),
             grants: Grants::default(),
@@ -155,20 +155,20 @@ impl Server {
     }
 
     /// Returns the server's WAL.
-    pub fn log(&self) -> &Log {
+    pub fn log(&self) -> &Wal {
         &self.log
     }
 
-    pub fn into_log(self) -> Log {
+    pub fn into_log(self) -> Wal {
         self.log
     }
 
     pub fn leads(&self) -> bool {
-        self.driver.soft().role == Role::Leader
+        self.driver.soft_state().role == Role::Leader
     }
 
     /// Returns whether this server is the leader and has applied all entries of earlier terms.
-    fn knows_all(&self) -> bool {
+    fn is_caught_up_leader(&self) -> bool {
         self.leads() && self.applied.term == self.driver.term()
     }
 
@@ -176,7 +176,7 @@ impl Server {
         self.ticks += 1;
         self.driver.tick();
         self.begin_to_lead(now);
-        if self.knows_all() && self.ticks.is_multiple_of(LOOK_TICKS) {
+        if self.is_caught_up_leader() && self.ticks.is_multiple_of(CHECK_INTERVAL_TICKS) {
             self.lead(now);
         }
     }
@@ -197,17 +197,18 @@ impl Server {
             return;
         }
         let Self { state, liveness, ticks, node, driver, .. } = self;
-        let mut decisions = liveness.decide(state, *node, *ticks, SILENT_TICKS);
+        let mut decisions = liveness.decide(state, *node, *ticks, UNREACHABLE_TIMEOUT_TICKS);
         let (status, own) = (driver.status(), self.id);
         match membership::next_step(state, own, &status, |_| false) {
             // The change is refused while another is pending, and is retried later.
-            Some(Step::Change(change)) => drop(driver.propose_membership(change, Vec::new())),
-            Some(Step::HandOver(peer)) => drop(driver.transfer_leader(peer)),
-            Some(Step::Enlist(node)) => decisions.push(Command::Enlist { node }),
+            Some(MembershipStep::Change(change)) => drop(driver.propose_membership(change, Vec::new())),
+            Some(MembershipStep::TransferLeadership(peer)) => drop(driver.transfer_leader(peer)),
+            Some(MembershipStep::AddServer(node)) => decisions.push(Command::AddServer { node }),
             None => {}
         }
-        decisions.extend(membership::gone(state, &status.membership).map(|node| Command::ForgetNode { node }));
-        decisions.append(&mut self.over(now));
+        decisions
+            .extend(membership::removable_nodes(state, &status.membership).map(|node| Command::ForgetNode { node }));
+        decisions.append(&mut self.lease_decisions(now));
         decisions.extend(schedule(&self.state, Timestamp(now.0 / 1_000_000)));
         for decision in decisions {
             self.decide(decision, now);
@@ -215,22 +216,23 @@ impl Server {
     }
 
     /// Returns the leader's decisions about leases.
-    fn over(&mut self, now: BootTime) -> Vec<Command> {
+    fn lease_decisions(&mut self, now: BootTime) -> Vec<Command> {
         let Self { state, liveness, ticks, grants, .. } = self;
-        let mut decisions = grants.decide(state, |node| liveness.is_silent_for(node, *ticks, SILENT_TICKS), now);
+        let mut decisions =
+            grants.decide(state, |node| liveness.is_unreachable_for(node, *ticks, UNREACHABLE_TIMEOUT_TICKS), now);
         match self.mutation {
             Mutation::WaitsForTheLeaseOnly => {
                 let unended = state
                     .nodes()
                     .iter()
-                    .filter_map(|(id, member)| Some((*id, member.lease.epoch, member.lease.unended()?)));
+                    .filter_map(|(id, member)| Some((*id, member.lease.epoch, member.lease.live_arming()?)));
                 let is_over = |(node, _, arming): &(NodeId, NodeEpoch, &Arming)| {
                     let lease = u64::try_from(arming.terms.lease().as_micros()).expect("it is short");
-                    liveness.is_silent_for(*node, *ticks, lease / TICK)
+                    liveness.is_unreachable_for(*node, *ticks, lease / TICK)
                 };
                 decisions.extend(unended.filter(is_over).map(|(node, epoch, _)| Command::Fence { node, epoch }));
             }
-            Mutation::SparesWhoHasBooted => {
+            Mutation::SkipsFencingAfterBoot => {
                 let is_armed = |node: &NodeId| state.nodes()[node].lease.arming().is_some();
                 decisions.retain(|decision| !matches!(decision, Command::Fence { node, .. } if !is_armed(node)));
             }
@@ -262,11 +264,13 @@ impl Server {
             return self.append(command, now);
         }
         let is_waived = match command {
-            Command::Arm { .. } => matches!(self.mutation, Mutation::LetsClonesArm | Mutation::TakesAnyArming),
-            Command::ConfirmDead { .. } => self.mutation == Mutation::ConfirmsWhoIsGranted,
+            Command::Arm { .. } => matches!(self.mutation, Mutation::LetsClonesArm | Mutation::IgnoresExpectedEpoch),
+            Command::ConfirmDead { .. } => self.mutation == Mutation::ConfirmsDeadDespiteLease,
             _ => false,
         };
-        if !self.knows_all() || (!is_waived && self.grants.objection(&self.state, &command, now).is_some()) {
+        if !self.is_caught_up_leader()
+            || (!is_waived && self.grants.rejection_reason(&self.state, &command, now).is_some())
+        {
             return;
         }
         let entry = Entry { at: Timestamp(now.0 / 1_000_000), decided_in: None, request: None, command };
@@ -275,40 +279,47 @@ impl Server {
     }
 
     /// Handles a node's heartbeat, which may request a lease renewal.
-    pub fn beat(
+    pub fn heartbeat(
         &mut self,
         (from, request): (HostId, u64),
         node: NodeId,
         epoch: Option<NodeEpoch>,
         now: BootTime,
-    ) -> Option<Answer> {
+    ) -> Option<Response> {
         if !self.leads() {
             return None;
         }
         self.begin_to_lead(now);
-        self.liveness.heard(node, self.ticks);
+        self.liveness.record_contact(node, self.ticks);
         let epoch = epoch?;
         if self.mutation == Mutation::GrantsWithoutQuorum {
             return self.grant((from, request), node, epoch, now);
         }
         // If the driver cannot read yet, the request is dropped and the node retries.
         let read = self.driver.read_index().ok()?;
-        self.reads.insert(read, Waiting::Beat { from, request, node, epoch });
+        self.reads.insert(read, Waiting::Heartbeat { from, request, node, epoch });
         None
     }
 
-    fn grant(&mut self, (to, request): (HostId, u64), node: NodeId, epoch: NodeEpoch, now: BootTime) -> Option<Answer> {
+    fn grant(
+        &mut self,
+        (to, request): (HostId, u64),
+        node: NodeId,
+        epoch: NodeEpoch,
+        now: BootTime,
+    ) -> Option<Response> {
         self.begin_to_lead(now);
-        let is_ready = self.knows_all() || (self.leads() && self.mutation == Mutation::GrantsBeforeItKnowsAll);
+        let is_ready =
+            self.is_caught_up_leader() || (self.leads() && self.mutation == Mutation::GrantsBeforeCatchingUp);
         let epoch = match self.state.nodes().get(&node) {
             Some(member) if self.mutation == Mutation::GrantsAnyEpoch => member.lease.epoch,
             _ => epoch,
         };
         let mut granted = is_ready && self.grants.grant(&self.state, node, epoch, now).is_ok();
-        if self.mutation == Mutation::GrantsAfterItsMark {
+        if self.mutation == Mutation::GrantsWhileFencing {
             granted = is_ready && Grants::default().grant(&self.state, node, epoch, now).is_ok();
         }
-        granted.then_some(Answer::Granted { to, request })
+        granted.then_some(Response::Granted { to, request })
     }
 
     /// Handles an agent's request for the index that it must reach before it acts.
@@ -319,37 +330,37 @@ impl Server {
     }
 
     /// Processes all pending batches.
-    pub fn turns(&mut self, now: BootTime) -> Told {
-        let mut told = Told::default();
-        while let Some(turn) = self.driver.turn() {
-            assert!(turn.install.is_none(), "no log is ever cut");
-            told.messages.extend(turn.send);
-            let mut writes: Vec<Write> = turn.write.into_iter().collect();
-            self.committed.extend(turn.committed);
-            if self.apply(&mut told) {
+    pub fn process_batches(&mut self, now: BootTime) -> Output {
+        let mut output = Output::default();
+        while let Some(batch) = self.driver.next_batch() {
+            assert!(batch.install.is_none(), "no log is ever cut");
+            output.messages.extend(batch.send);
+            let mut writes: Vec<Write> = batch.write.into_iter().collect();
+            self.committed.extend(batch.committed);
+            if self.apply(&mut output) {
                 // Without this write, the server would use the earlier voters after a crash.
                 writes.push(self.driver.record_commit());
             }
             if let Ok(Some(durable)) = Write::write_all(writes, &mut self.log) {
-                told.messages.extend(self.driver.persisted(durable));
+                output.messages.extend(self.driver.persisted(durable));
             }
-            for (read, index) in turn.reads {
+            for (read, index) in batch.reads {
                 match self.reads.remove(&read) {
-                    Some(Waiting::Beat { from, request, node, epoch }) => {
-                        told.answers.extend(self.grant((from, request), node, epoch, now));
+                    Some(Waiting::Heartbeat { from, request, node, epoch }) => {
+                        output.responses.extend(self.grant((from, request), node, epoch, now));
                     }
                     Some(Waiting::Barrier { from, request }) => {
-                        told.answers.push(Answer::Index { to: from, request, index });
+                        output.responses.push(Response::Index { to: from, request, index });
                     }
                     None => {}
                 }
             }
         }
-        told
+        output
     }
 
     /// Applies committed entries, and returns whether the membership changed.
-    fn apply(&mut self, told: &mut Told) -> bool {
+    fn apply(&mut self, output: &mut Output) -> bool {
         let mut has_changed = false;
         let committed = if self.is_behind { Vec::new() } else { std::mem::take(&mut self.committed) };
         for committed in committed {
@@ -362,15 +373,15 @@ impl Server {
                         && is_done
                     {
                         self.state.apply_removal(index, raft);
-                        told.removed.push((index, raft));
+                        output.removed.push((index, raft));
                     }
                 }
                 Content::Command(bytes) => {
                     let entry = Entry::decode(&bytes).expect("it was encoded here");
                     self.mutation.apply(&mut self.state, committed.position, &entry);
-                    told.applied.push((committed.position, entry));
+                    output.applied.push((committed.position, entry));
                 }
-                Content::Nothing => {}
+                Content::Empty => {}
             }
             self.applied = committed.position;
             self.driver.applied(index);

@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use blixard_core::driver::{Membership, Recovered};
-use blixard_core::fence::{Reply, Request, Stage};
+use blixard_core::fence::{FenceReply, FenceRequest, Stage};
 use blixard_core::state::State;
 use blixard_core::types::{ClusterEpoch, Failover, Hash, InstanceId, NodeId, RaftId};
 use blixard_testkit::random::Random;
 
 use super::cluster::{self, Declared};
 use super::host::{Agent, Disk, Host, UnitName};
-use super::invariants::Facts;
+use super::invariants::Checker;
 use super::mutations::Mutation;
-use super::server::{Beginning, Log, Server};
+use super::server::{EpochStart, Server, Wal};
 
 mod agent;
 mod network;
@@ -39,7 +39,7 @@ enum Event {
         boot: u64,
     },
     /// An agent polls for work.
-    Look {
+    Poll {
         boot: u64,
     },
     Deliver(Box<Sent>),
@@ -50,15 +50,15 @@ enum Event {
         job: u64,
     },
     /// A request reaches the fence. The next variant delivers the response to the caller.
-    Asked {
+    FenceRequest {
         life: u64,
-        asker: Asker,
-        request: Request,
+        asker: Caller,
+        request: FenceRequest,
     },
-    Answered {
-        asker: Asker,
-        request: Request,
-        reply: Reply,
+    FenceResponse {
+        asker: Caller,
+        request: FenceRequest,
+        reply: FenceReply,
     },
     FenceWakes {
         life: u64,
@@ -69,12 +69,12 @@ enum Event {
     },
     /// systemd kills the units bound to a fence that has exited.
     FenceIsLost,
-    DeviceBites,
+    WatchdogFires,
     /// systemd starts a unit.
     Start {
         name: UnitName,
     },
-    GateReads {
+    LauncherReads {
         name: UnitName,
         run: u64,
     },
@@ -84,7 +84,7 @@ enum Event {
         run: u64,
     },
     /// The launcher's request to the fence times out.
-    GateGivesUp {
+    LauncherTimesOut {
         name: UnitName,
         run: u64,
     },
@@ -96,17 +96,17 @@ enum Event {
     StartAgent,
     Boot,
     /// A host that is shutting down checks whether it is drained.
-    Empties(power::Emptying),
+    CheckDrain(power::Drain),
     /// A host powers off once nothing runs on it.
-    GoesDown,
+    PowerOffWhenEmpty,
 }
 
 /// The process that waits for the fence's response.
 #[derive(Clone)]
-enum Asker {
+enum Caller {
     Agent { boot: u64 },
     Job { boot: u64, instance: InstanceId, job: u64 },
-    Gate { name: UnitName, run: u64 },
+    Launcher { name: UnitName, run: u64 },
     Nobody,
 }
 
@@ -126,19 +126,19 @@ impl Event {
     fn actor(&self) -> Actor {
         match self {
             Self::Tick { .. }
-            | Self::Look { .. }
+            | Self::Poll { .. }
             | Self::Deliver(_)
             | Self::Work { .. }
-            | Self::Answered { asker: Asker::Agent { .. } | Asker::Job { .. }, .. } => Actor::Agent,
-            Self::Asked { .. } | Self::FenceWakes { .. } => Actor::Fence,
-            Self::DeviceBites | Self::Boot => Actor::Hardware,
+            | Self::FenceResponse { asker: Caller::Agent { .. } | Caller::Job { .. }, .. } => Actor::Agent,
+            Self::FenceRequest { .. } | Self::FenceWakes { .. } => Actor::Fence,
+            Self::WatchdogFires | Self::Boot => Actor::Hardware,
             Self::FenceHangs { .. }
             | Self::FenceIsLost
             | Self::Start { .. }
             | Self::StartFence
             | Self::StartAgent
-            | Self::Empties(_)
-            | Self::GoesDown => Actor::Systemd,
+            | Self::CheckDrain(_)
+            | Self::PowerOffWhenEmpty => Actor::Systemd,
             _ => Actor::Host,
         }
     }
@@ -156,13 +156,13 @@ pub struct World {
     /// The host of each server, by cluster epoch tag and Raft id.
     rafts: BTreeMap<(u32, RaftId), HostId>,
     /// The initial state of the latest cluster epoch. Members of earlier epochs may not know of it.
-    beginning: Rc<Beginning>,
+    epoch_start: Rc<EpochStart>,
     pub network: Network,
     pub declared: Declared,
     /// The state as of the latest entry that any server has applied.
     pub truth: State,
     truth_at: u64,
-    pub facts: Facts,
+    pub facts: Checker,
     /// The events so far, in order, for failure messages.
     pub trace: Vec<String>,
 }
@@ -170,12 +170,12 @@ pub struct World {
 impl World {
     /// Returns a world whose hosts were just powered on. The first hosts are the servers.
     pub fn new(seed: u64, hosts: u64, mut declared: Declared, mutation: Mutation) -> Self {
-        let state = cluster::founded(hosts, &mut declared);
+        let state = cluster::bootstrapped(hosts, &mut declared);
         let servers: Vec<(RaftId, NodeId)> = state.servers().filter_map(|(id, node)| Some((node.raft?, *id))).collect();
         let voters = servers.iter().map(|(raft, _)| *raft).collect();
         let membership = Membership { voters, learners: BTreeSet::new() };
         let start = Recovered { membership, ..Recovered::default() };
-        let beginning = Rc::new(Beginning { start, state: state.clone() });
+        let epoch_start = Rc::new(EpochStart { start, state: state.clone() });
         let mut world = Self {
             seed,
             mutation,
@@ -185,19 +185,19 @@ impl World {
             numbers: 0,
             hosts: BTreeMap::new(),
             rafts: BTreeMap::new(),
-            beginning: beginning.clone(),
+            epoch_start: epoch_start.clone(),
             truth: state,
             network: Network::default(),
             declared,
             truth_at: 0,
-            facts: Facts::new(seed),
+            facts: Checker::new(seed),
             trace: Vec::new(),
         };
         for number in 1..=hosts {
             let node = NodeId(number);
             let raft = servers.iter().find(|(_, id)| *id == node).map(|(raft, _)| *raft);
-            let log = raft.map(|raft| (raft, Log::blank(&beginning)));
-            let disk = Disk { log, spent: raft.unwrap_or_default(), ..Disk::of(&beginning) };
+            let log = raft.map(|raft| (raft, Wal::uninitialised(&epoch_start)));
+            let disk = Disk { log, last_raft_id: raft.unwrap_or_default(), ..Disk::of(&epoch_start) };
             world.install(HostId(number), node, disk);
         }
         world
@@ -208,7 +208,7 @@ impl World {
         // Some firmware reports no machine id.
         let machine = (self.seed % 5 != 2).then(|| Hash::of(&id.0.to_be_bytes()));
         self.hosts.insert(id, Host::new(id, node, machine, disk));
-        self.after(0, id, Event::Boot);
+        self.schedule(0, id, Event::Boot);
     }
 
     pub fn note(&mut self, what: impl FnOnce() -> String) {
@@ -221,7 +221,7 @@ impl World {
         self.numbers
     }
 
-    fn after(&mut self, time: Time, host: HostId, event: Event) {
+    fn schedule(&mut self, time: Time, host: HostId, event: Event) {
         let number = self.number();
         self.queue.insert((self.now + time, number), (host, event));
     }
@@ -244,7 +244,7 @@ impl World {
             host.disk.log = Some((server.id, server.into_log()));
         }
         if let Some(time) = starts_after {
-            self.after(time, id, Event::StartAgent);
+            self.schedule(time, id, Event::StartAgent);
         }
     }
 
@@ -259,24 +259,24 @@ impl World {
         if let Some((raft, log)) = host.disk.log.take() {
             self.start_server(id, raft, log);
         }
-        self.after(0, id, Event::Look { boot });
-        self.after(TICK, id, Event::Tick { boot });
+        self.schedule(0, id, Event::Poll { boot });
+        self.schedule(TICK, id, Event::Tick { boot });
     }
 
-    fn start_server(&mut self, id: HostId, raft: RaftId, log: Log) {
+    fn start_server(&mut self, id: HostId, raft: RaftId, log: Wal) {
         let (seed, mutation) = (self.seed ^ (self.number() << 32), self.mutation);
         let host = &self.hosts[&id];
-        let server = Server::start((raft, host.node), (seed, mutation), log, &host.disk.beginning);
+        let server = Server::start((raft, host.node), (seed, mutation), log, &host.disk.epoch_start);
         self.rafts.insert((host.epoch().tag, raft), id);
         let host = self.host(id);
-        host.disk.spent = raft;
+        host.disk.last_raft_id = raft;
         host.agent.as_mut().expect("it is started by its agent").server = Some(server);
-        self.turns(id);
+        self.process_batches(id);
     }
 
     /// Returns the latest cluster epoch.
     fn epoch(&self) -> ClusterEpoch {
-        self.beginning.epoch()
+        self.epoch_start.epoch()
     }
 
     /// Returns the host of the leader with the highest term.
@@ -299,12 +299,12 @@ impl World {
     }
 
     /// Applies newly applied entries to `truth`, each only once.
-    fn note_applied(&mut self, of: ClusterEpoch, told: &super::server::Told) {
+    fn note_applied(&mut self, of: ClusterEpoch, output: &super::server::Output) {
         if of != self.epoch() {
             return;
         }
-        let applied = told.applied.iter().map(|(position, entry)| (position.index, Some((*position, entry)), None));
-        let removed = told.removed.iter().map(|(index, raft)| (*index, None, Some(*raft)));
+        let applied = output.applied.iter().map(|(position, entry)| (position.index, Some((*position, entry)), None));
+        let removed = output.removed.iter().map(|(index, raft)| (*index, None, Some(*raft)));
         let mut all: Vec<_> = applied.chain(removed).collect();
         all.sort_by_key(|(index, ..)| *index);
         for (index, entry, removed) in all {
@@ -341,18 +341,22 @@ impl World {
             Actor::Hardware => 0,
         };
         if paused_until > time {
-            return self.after(paused_until - time, id, event);
+            return self.schedule(paused_until - time, id, event);
         }
         match event {
             Event::Boot => self.boot(id),
-            Event::Empties(emptying) => self.empties(id, emptying),
-            Event::GoesDown => self.go_down(id),
+            Event::CheckDrain(emptying) => self.check_drain(id, emptying),
+            Event::PowerOffWhenEmpty => self.power_off_when_empty(id),
             Event::StartAgent => self.start_agent(id),
-            Event::Tick { .. } | Event::Look { .. } | Event::Deliver(_) | Event::Work { .. } => {
+            Event::Tick { .. } | Event::Poll { .. } | Event::Deliver(_) | Event::Work { .. } => {
                 self.agent_event(id, event);
             }
-            Event::Answered { asker: Asker::Gate { name, run }, reply, .. } => self.gate_hears(id, &name, run, &reply),
-            Event::Answered { asker, request, reply } => self.agent_hears(id, &asker, &request, &reply),
+            Event::FenceResponse { asker: Caller::Launcher { name, run }, reply, .. } => {
+                self.handle_launcher_response(id, &name, run, &reply)
+            }
+            Event::FenceResponse { asker: caller, request, reply } => {
+                self.handle_agent_response(id, &caller, &request, &reply)
+            }
             _ => self.unit_event(id, event),
         }
     }
@@ -369,7 +373,7 @@ impl World {
     pub fn until(&mut self, what: &str, mut found: impl FnMut(&Self) -> bool) {
         let end = self.now + 90 * SECOND;
         while !found(self) {
-            assert!(self.now < end, "seed {}: no {what} within 90 s: {}", self.seed, self.shown());
+            assert!(self.now < end, "seed {}: no {what} within 90 s: {}", self.seed, self.describe());
             self.run_for(10 * MILLISECOND);
         }
     }
@@ -377,7 +381,7 @@ impl World {
     /// Returns the hosts on which `instance` may currently be running.
     pub fn alive(&self, instance: &InstanceId) -> Vec<HostId> {
         let names = [Failover::Automatic, Failover::Manual].map(|failover| (instance.clone(), failover));
-        let on = |host: &Host| names.iter().filter(|name| host.lives(name)).count();
+        let on = |host: &Host| names.iter().filter(|name| host.may_be_running(name)).count();
         self.hosts.values().flat_map(|host| std::iter::repeat_n(host.id, on(host))).collect()
     }
 
@@ -407,14 +411,14 @@ impl World {
     }
 
     /// Formats the state of all hosts for a failure message.
-    pub fn shown(&self) -> String {
+    pub fn describe(&self) -> String {
         let trace = self.trace[self.trace.len().saturating_sub(200)..].join("\n");
         let nodes: Vec<_> = self
             .truth
             .nodes()
             .iter()
             .map(|(id, node)| {
-                (id, node.lease, node.raft, node.leaving, self.truth.worker_status(*id).map(|status| status.alive))
+                (id, node.lease, node.raft, node.leaving, self.truth.node_liveness(*id).map(|status| status.alive))
             })
             .collect();
         let placed: Vec<_> = self
@@ -441,7 +445,7 @@ impl World {
             "{trace}\nat {} s: leader {:?}, takeover {:?}\n{nodes:#?}\n{placed:#?}\n{hosts:#?}",
             self.now / SECOND,
             self.leader(),
-            self.truth.takeover()
+            self.truth.failover_state()
         )
     }
 }

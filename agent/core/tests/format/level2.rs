@@ -1,11 +1,11 @@
 //! Golden encoding of level 2: entries that use its features, and the resulting rows.
 
-use blixard_core::command::{Command, Directory, Entry, InstancePhase, Origin, VmReport};
+use blixard_core::command::{Command, Entry, InstancePhase, ManifestOrigin, VmReport, VolumeDirectory};
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{Exit, Generation, Level, NodeId, Timestamp};
 use blixard_testkit::samples::{MANIFEST, entry, samples};
 
-use super::keeps_its_bytes;
+use super::assert_golden_encoding;
 
 const SECOND: &str = include_str!("golden/2.txt");
 
@@ -30,17 +30,20 @@ fn log() -> Vec<Entry> {
         };
         Command::Report { node, vms: vec![report], tasks: vec![] }
     };
-    let directory = |name: &str, since| Directory {
+    let directory = |name: &str, since| VolumeDirectory {
         name: name.to_owned(),
         since: Generation(since),
         written: Timestamp(7),
-        given_up: false,
-        ..Directory::default()
+        abandoned: false,
+        ..VolumeDirectory::default()
     };
     let directories = vec![directory("db-0", 1), directory("old-0", 0)];
     let new = [
         Command::RaiseLevel { level: Level(2) },
-        Command::OfferManifest { manifest, from: Origin::Host { node, activated: true, authority: false, carried: 3 } },
+        Command::OfferManifest {
+            manifest,
+            from: ManifestOrigin::Host { node, activated: true, authority: false, carried: 3 },
+        },
         Command::Place { instance: instance("db-0"), node, generation },
         Command::Place { instance: instance("web-0"), node, generation },
         Command::ReportVolumes { node, directories },
@@ -53,5 +56,5 @@ fn log() -> Vec<Entry> {
 
 #[test]
 fn level_2_encoding_is_stable() {
-    keeps_its_bytes(SECOND, Level(2), 2, &log());
+    assert_golden_encoding(SECOND, Level(2), 2, &log());
 }

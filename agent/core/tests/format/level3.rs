@@ -8,7 +8,7 @@ use blixard_core::manifest::Manifest;
 use blixard_core::types::{Generation, Level, NodeId, Resources, TaskId, Timestamp};
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
-use super::keeps_its_bytes;
+use super::assert_golden_encoding;
 
 const THIRD: &str = include_str!("golden/3.txt");
 
@@ -33,7 +33,7 @@ fn log() -> Vec<Entry> {
     };
     let step =
         |step| Command::StepRollout { vm: "web".parse().expect("a name"), began: Timestamp(1_700_000_000_000), step };
-    let steer = |back| Command::SteerRollout { vm: "web".parse().expect("a name"), back };
+    let steer = |back| Command::ControlRollout { vm: "web".parse().expect("a name"), back };
     let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
     let run = Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request));
     let new = [
@@ -44,7 +44,7 @@ fn log() -> Vec<Entry> {
         report(1, InstancePhase::Unready),
         report(1, InstancePhase::Running),
         manifest("b"),
-        step(RolloutStep::Turn(0)),
+        step(RolloutStep::Update(0)),
         place(0, 2),
         report(2, InstancePhase::Running),
         step(RolloutStep::Ready(0)),
@@ -52,10 +52,10 @@ fn log() -> Vec<Entry> {
         steer(true),
         step(RolloutStep::End),
         steer(false),
-        step(RolloutStep::Turn(0)),
+        step(RolloutStep::Update(0)),
         step(RolloutStep::Fail { replica: 0, why: "has ended 3 times".to_owned() }),
         manifest("c"),
-        step(RolloutStep::Turn(0)),
+        step(RolloutStep::Update(0)),
         Command::Restart { instance: web(0) },
         run.clone(),
         run,
@@ -71,5 +71,5 @@ fn log() -> Vec<Entry> {
 
 #[test]
 fn level_3_encoding_is_stable() {
-    keeps_its_bytes(THIRD, Level(3), 3, &log());
+    assert_golden_encoding(THIRD, Level(3), 3, &log());
 }

@@ -1,13 +1,15 @@
 //! Golden encoding of level 4: tasks with terms, scheduled tasks, and an instance that is paused and then leaves a node
 //! because of a crash loop.
 
-use blixard_core::command::{Command, Due, Entry, InstancePhase, TaskPhase, TaskReport, TaskSpec, TaskTerms, VmReport};
+use blixard_core::command::{
+    Command, Entry, InstancePhase, ScheduledRun, TaskOptions, TaskPhase, TaskReport, TaskSpec, VmReport,
+};
 use blixard_core::format::level_of;
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{Exit, Generation, Level, NodeId, Resources, TaskId, Timestamp};
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
-use super::keeps_its_bytes;
+use super::assert_golden_encoding;
 
 const FOURTH: &str = include_str!("golden/4.txt");
 
@@ -25,13 +27,13 @@ fn log() -> Vec<Entry> {
         Command::Report { node, vms: vec![report], tasks: vec![] }
     };
     let run = |at, waits| {
-        let terms = TaskTerms {
+        let terms = TaskOptions {
             name: Some("backup".parse().expect("a name")),
             requires: [("zone".to_owned(), "a".to_owned())].into_iter().collect(),
             timeout_seconds: 1,
             retries: 2,
             failed: 0,
-            due: Some(Due { at: Timestamp(at), last: Timestamp(at - 1), waits }),
+            due: Some(ScheduledRun { at: Timestamp(at), last: Timestamp(at - 1), waits }),
         };
         let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
         Command::RunTask(TaskSpec { terms, ..TaskSpec::new(vec!["true".to_owned()], request) })
@@ -63,7 +65,7 @@ fn log() -> Vec<Entry> {
 
 #[test]
 fn level_4_encoding_is_stable() {
-    keeps_its_bytes(FOURTH, Level(4), 1, &log());
+    assert_golden_encoding(FOURTH, Level(4), 1, &log());
 }
 
 #[test]

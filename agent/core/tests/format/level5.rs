@@ -1,12 +1,12 @@
 //! Golden encoding of level 5: live updates, set per VM and per cluster; a pinned VM with host requirements and an
 //! address; backup times; and a guest's saved files.
 
-use blixard_core::command::{Command, Directory, Entry, SavedFiles};
+use blixard_core::command::{Command, Entry, SavedFiles, VolumeDirectory};
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{Generation, Level, NodeId, Timestamp};
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
-use super::keeps_its_bytes;
+use super::assert_golden_encoding;
 
 const NETWORKS: &str = r#"{ "default": ["10.0.0.1-10.0.0.9/24"] }"#;
 const FIFTH: &str = include_str!("golden/5.txt");
@@ -21,17 +21,17 @@ fn log() -> Vec<Entry> {
             .replace(r#""restart": "always""#, &format!(r#""kvm": false{vm}"#));
         offer(Manifest::parse(json.as_bytes()).expect("it is valid"))
     };
-    let directory = Directory {
+    let directory = VolumeDirectory {
         name: "db-0".to_owned(),
         backed_up: Timestamp(5),
         backup_due: Timestamp(9),
-        ..Directory::default()
+        ..VolumeDirectory::default()
     };
     let saved = SavedFiles { number: 2, archive: vec![1, 2, 3], refused_bytes: 0 };
     let mut registering = samples().remove(1).command;
-    if let Command::RegisterWorker { worker, understands, .. } = &mut registering {
+    if let Command::RegisterNode { worker, understands, .. } = &mut registering {
         *understands = Level(5);
-        worker.has = ["bridge:br0".parse().expect("a need")].into();
+        worker.capabilities = ["bridge:br0".parse().expect("a need")].into();
     }
     let new = [
         Command::RaiseLevel { level: Level(5) },
@@ -50,5 +50,5 @@ fn log() -> Vec<Entry> {
 
 #[test]
 fn level_5_encoding_is_stable() {
-    keeps_its_bytes(FIFTH, Level(5), 1, &log());
+    assert_golden_encoding(FIFTH, Level(5), 1, &log());
 }

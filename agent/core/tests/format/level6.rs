@@ -1,11 +1,11 @@
 //! Golden encoding of level 6: users, a request's audit record and trace, and port faults.
 
-use blixard_core::command::{Command, Deed, Entry, Request, TraceParent, User};
+use blixard_core::command::{AuditAction, Command, Entry, Request, TraceParent, User};
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{ClientId, Hash, Level, Timestamp, UserRole};
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
-use super::keeps_its_bytes;
+use super::assert_golden_encoding;
 
 const SIXTH: &str = include_str!("golden/6.txt");
 
@@ -15,18 +15,18 @@ fn log() -> Vec<Entry> {
         let user = User { role, certificate, password, expires: Timestamp(9) };
         Command::AddUser { name: role.as_str().parse().expect("a name"), user }
     };
-    let deed = Deed {
-        person: "root@node1".to_owned(),
-        words: "do it".to_owned(),
+    let deed = AuditAction {
+        user: "root@node1".to_owned(),
+        description: "do it".to_owned(),
         instance: "web-0".parse().ok(),
         vm: "web".parse().ok(),
         node: "node1".parse().ok(),
     };
     let trace = Some(TraceParent { trace: [1; 16], span: [2; 8] });
-    let request = Some(Request { deed: Some(Box::new(deed)), trace, ..Request::new(ClientId(3), 1, 1, 40) });
+    let request = Some(Request { action: Some(Box::new(deed)), trace, ..Request::new(ClientId(3), 1, 1, 40) });
     let ordered = Entry { request, ..entry(offer(Manifest::parse(MANIFEST.as_bytes()).expect("it is valid"))) };
     let mut faulty = samples().swap_remove(1);
-    let Command::RegisterWorker { understands, worker, .. } = &mut faulty.command else { panic!("{faulty:?}") };
+    let Command::RegisterNode { understands, worker, .. } = &mut faulty.command else { panic!("{faulty:?}") };
     (*understands, worker.port_faults) = (Level(6), vec!["it is taken".to_owned()]);
     let new = [
         Command::RaiseLevel { level: Level(6) },
@@ -34,12 +34,12 @@ fn log() -> Vec<Entry> {
         add(UserRole::Operator),
         add(UserRole::Admin),
         Command::RemoveUser { name: "viewer".parse().expect("a name") },
-        Command::Note,
+        Command::RecordAction,
     ];
     samples().into_iter().take(2).chain(new.map(entry)).chain([ordered, faulty]).collect()
 }
 
 #[test]
 fn level_6_encoding_is_stable() {
-    keeps_its_bytes(SIXTH, Level(6), 2, &log());
+    assert_golden_encoding(SIXTH, Level(6), 2, &log());
 }

@@ -5,7 +5,7 @@ use blixard_core::manifest::Manifest;
 use blixard_core::types::{Generation, Level, NodeId};
 use blixard_testkit::samples::{TERM, entry, offer, samples};
 
-use super::keeps_its_bytes;
+use super::assert_golden_encoding;
 
 const SEVENTH: &str = include_str!("golden/7.txt");
 
@@ -16,7 +16,7 @@ const MANIFEST: &str = r#"{ "version": 1, "networks": { "default": ["10.0.0.0-10
 
 fn log() -> Vec<Entry> {
     let mut registration = samples().swap_remove(1);
-    let Command::RegisterWorker { understands, worker, .. } = &mut registration.command else { unreachable!() };
+    let Command::RegisterNode { understands, worker, .. } = &mut registration.command else { unreachable!() };
     (*understands, worker.resources.cpus, worker.max_vcpus) = (Level(7), 16, Some(4));
     worker.addresses = ["10.0.0.2", "fd00::1"].map(|ip| ip.parse().expect("an address")).into();
     let place =
@@ -32,5 +32,5 @@ fn log() -> Vec<Entry> {
 
 #[test]
 fn level_7_encoding_is_stable() {
-    keeps_its_bytes(SEVENTH, Level(7), 0, &log());
+    assert_golden_encoding(SEVENTH, Level(7), 0, &log());
 }

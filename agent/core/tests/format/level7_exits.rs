@@ -5,9 +5,9 @@ use blixard_core::manifest::Manifest;
 use blixard_core::types::{Exit, ExitCause, Generation, Level, NodeId};
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
-use super::keeps_its_bytes;
+use super::assert_golden_encoding;
 
-const HELD: &str = include_str!("golden/7-exits.txt");
+const GOLDEN: &str = include_str!("golden/7-exits.txt");
 
 fn log() -> Vec<Entry> {
     use ExitCause as Cause;
@@ -49,5 +49,5 @@ fn log() -> Vec<Entry> {
 
 #[test]
 fn exit_cause_and_timeout_encoding_is_stable() {
-    keeps_its_bytes(HELD, Level(7), 0, &log());
+    assert_golden_encoding(GOLDEN, Level(7), 0, &log());
 }

@@ -6,9 +6,9 @@ use blixard_core::manifest::Manifest;
 use blixard_core::types::Level;
 use blixard_testkit::samples::{MANIFEST, entry, offer, samples};
 
-use super::keeps_its_bytes;
+use super::assert_golden_encoding;
 
-const HELD: &str = include_str!("golden/7-needs.txt");
+const GOLDEN: &str = include_str!("golden/7-needs.txt");
 
 fn manifest(field: &str) -> Manifest {
     Manifest::parse(MANIFEST.replace(r#""restart": "always""#, field).as_bytes()).expect("it is valid")
@@ -16,8 +16,8 @@ fn manifest(field: &str) -> Manifest {
 
 fn registration(need: &str) -> Entry {
     let mut registration = samples().swap_remove(1);
-    let Command::RegisterWorker { understands, worker, .. } = &mut registration.command else { unreachable!() };
-    (*understands, worker.has) = (Level(7), [need.parse().expect("a need")].into());
+    let Command::RegisterNode { understands, worker, .. } = &mut registration.command else { unreachable!() };
+    (*understands, worker.capabilities) = (Level(7), [need.parse().expect("a need")].into());
     registration
 }
 
@@ -28,7 +28,7 @@ fn link_and_store_share_encoding_is_stable() {
         registration("link:eno1"),
         entry(offer(manifest(r#""sharesStore": true, "needs": ["link:eno1"]"#))),
     ];
-    keeps_its_bytes(HELD, Level(7), 0, &samples().into_iter().take(2).chain(new).collect::<Vec<_>>());
+    assert_golden_encoding(GOLDEN, Level(7), 0, &samples().into_iter().take(2).chain(new).collect::<Vec<_>>());
 }
 
 #[test]

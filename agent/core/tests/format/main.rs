@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use blixard_core::command::{Command, Entry};
-use blixard_core::state::{Change, State, Table};
+use blixard_core::state::{RowChange, State, Table};
 use blixard_core::types::Level;
 use blixard_testkit::samples::{TERM, samples};
 
@@ -24,7 +24,7 @@ mod next_level;
 const FIRST: &str = include_str!("golden/1.txt");
 
 /// Returns the remaining fields of each line that starts with `word`. The last field is a name.
-fn held<'a>(file: &'a str, word: &str) -> Vec<Vec<&'a str>> {
+fn golden_fields<'a>(file: &'a str, word: &str) -> Vec<Vec<&'a str>> {
     let lines = file.lines().map(|line| line.split(' ').collect::<Vec<_>>());
     lines.filter(|fields| fields[0] == word).map(|fields| fields[1..].to_vec()).collect()
 }
@@ -43,7 +43,7 @@ fn name(command: &Command) -> String {
 
 /// Asserts that `entries` and the resulting rows match the golden `file`, and that the level adds `tables` tables, each
 /// with a row.
-fn keeps_its_bytes(file: &str, level: Level, tables: usize, entries: &[Entry]) {
+fn assert_golden_encoding(file: &str, level: Level, tables: usize, entries: &[Entry]) {
     let mut state = State::default();
     for (index, entry) in (1..).zip(entries) {
         let reply = state.apply(index, TERM, entry).answer.reply;
@@ -56,10 +56,10 @@ fn keeps_its_bytes(file: &str, level: Level, tables: usize, entries: &[Entry]) {
     };
     let actual = [lines("entry", &now), lines("row", &rows)].concat().join("\n");
     assert!(
-        now == held(file, "entry") && rows == held(file, "row"),
+        now == golden_fields(file, "entry") && rows == golden_fields(file, "row"),
         "the bytes of level {level} have changed, which is allowed only until it is released. They are now:\n{actual}\n"
     );
-    for fields in held(file, "entry") {
+    for fields in golden_fields(file, "entry") {
         assert_eq!(hex(&Entry::decode(&bytes(fields[0])).expect(fields[1]).encode()), fields[0], "{}", fields[1]);
     }
     let has_rows = |table: &&Table| rows.iter().any(|row| row[2] == table.name());
@@ -70,8 +70,8 @@ fn keeps_its_bytes(file: &str, level: Level, tables: usize, entries: &[Entry]) {
 #[test]
 fn level_1_entry_encoding_is_stable() {
     let now: Vec<_> = samples().iter().map(|entry| vec![hex(&entry.encode()), name(&entry.command)]).collect();
-    assert_eq!(now, held(FIRST, "entry"));
-    for fields in held(FIRST, "entry") {
+    assert_eq!(now, golden_fields(FIRST, "entry"));
+    for fields in golden_fields(FIRST, "entry") {
         let entry = Entry::decode(&bytes(fields[0])).expect(fields[1]);
         assert_eq!(hex(&entry.encode()), fields[0], "{}", fields[1]);
     }
@@ -81,7 +81,7 @@ fn level_1_entry_encoding_is_stable() {
 #[test]
 fn golden_file_covers_every_level_1_command() {
     let of_first = |entry: &&Entry| entry.command.since() == Level::OLDEST && entry.request.is_none();
-    let held: BTreeSet<u8> = samples().iter().filter(of_first).map(place).collect();
+    let held: BTreeSet<u8> = samples().iter().filter(of_first).map(variant_index).collect();
     let last = *held.last().expect("there are some");
     assert_eq!(held.len(), usize::from(last) + 1, "one before the last is missing: {held:?}");
     // If this agent supports a later level, the next variant may belong to that level.
@@ -91,13 +91,13 @@ fn golden_file_covers_every_level_1_command() {
     }
 }
 
-fn place(entry: &Entry) -> u8 {
+fn variant_index(entry: &Entry) -> u8 {
     let bare = Entry { at: blixard_core::types::Timestamp(0), decided_in: None, request: None, ..entry.clone() };
     bare.encode()[4]
 }
 
 fn rows_of(state: &State) -> Vec<Vec<String>> {
-    let row = |Change { table, key, value }| {
+    let row = |RowChange { table, key, value }| {
         vec![hex(&key), hex(&value.expect("all rows have one")), table.name().to_owned()]
     };
     state.all_rows().into_iter().map(row).collect()
@@ -106,11 +106,11 @@ fn rows_of(state: &State) -> Vec<Vec<String>> {
 #[test]
 fn level_1_row_encoding_is_stable() {
     let mut state = State::default();
-    for (index, fields) in (1..).zip(held(FIRST, "entry")) {
+    for (index, fields) in (1..).zip(golden_fields(FIRST, "entry")) {
         state.apply(index, TERM, &Entry::decode(&bytes(fields[0])).expect(fields[1]));
     }
     let rows = rows_of(&state);
-    assert_eq!(rows, held(FIRST, "row"));
+    assert_eq!(rows, golden_fields(FIRST, "row"));
     let missing = Table::ALL.iter().filter(|table| table.since() == Level::OLDEST);
     let missing: Vec<_> = missing.filter(|table| rows.iter().all(|row| row[2] != table.name())).collect();
     assert!(missing.is_empty(), "no row of {missing:?} is held");

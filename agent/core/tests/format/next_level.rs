@@ -17,7 +17,7 @@ fn only_data_of_the_new_level_has_its_marker() {
     spec.runners = vec!["/nix/store/cccccccccccccccccccccccccccccccc-new".parse().unwrap()];
     spec.motto = Some("onwards".to_owned());
     let put = |name: &str, spec| Command::PutVm { name: name.parse().unwrap(), spec, running: false, must: None };
-    let greet = Command::Greet { node: NodeId(1), words: "hello".to_owned() };
+    let greet = Command::UpgradeProbe { node: NodeId(1), words: "hello".to_owned() };
     let new = [greet, put("new", spec)].map(entry);
     for (index, entry) in (1..).zip(samples().iter().take(6).chain(&new)) {
         state.apply(index, TERM, &Entry::decode(&entry.encode()).unwrap());

@@ -5,19 +5,19 @@ use std::collections::BTreeSet;
 use blixard_core::driver::MembershipChange;
 use blixard_core::types::{NodeId, RaftId};
 
-use super::scripts::{acknowledged, applied_everywhere, is_as_kept, other_than, three};
+use super::scripts::{acknowledged, applied_everywhere, assert_golden_trace, other_than, three};
 use super::world::{FOUNDER, MILLISECOND, SECOND, World};
 
 /// Returns a world with a bootstrap server and a learner that has caught up.
-fn with_a_learner(kept: &str) -> (World, RaftId) {
-    let mut world = World::founded(6);
+fn with_a_learner(golden: &str) -> (World, RaftId) {
+    let mut world = World::bootstrapped(6);
     applied_everywhere(&mut world, FOUNDER);
     let (from, learner) = (world.trace.len(), RaftId(2));
     world.change(FOUNDER, MembershipChange::AddLearner(learner)).unwrap();
     world.install(learner);
     let keeps_up = |world: &World| world.status(FOUNDER).peers.iter().all(|peer| peer.caught_up);
     world.until("a learner that keeps up", |world| !world.status(FOUNDER).peers.is_empty() && keeps_up(world));
-    is_as_kept(&world, from, kept);
+    assert_golden_trace(&world, from, golden);
     (world, learner)
 }
 
@@ -32,12 +32,12 @@ fn learner_is_added_promoted_and_removed_with_one_entry_each() {
     let from = world.trace.len();
     world.change(FOUNDER, MembershipChange::Promote(learner)).unwrap();
     until_voters(&mut world, &[FOUNDER, learner]);
-    is_as_kept(&world, from, include_str!("traces/learner_promoted.txt"));
+    assert_golden_trace(&world, from, include_str!("traces/learner_promoted.txt"));
     world.run_for(SECOND);
     let from = world.trace.len();
     world.change(FOUNDER, MembershipChange::Remove(learner)).unwrap();
     until_voters(&mut world, &[FOUNDER]);
-    is_as_kept(&world, from, include_str!("traces/server_removed.txt"));
+    assert_golden_trace(&world, from, include_str!("traces/server_removed.txt"));
 }
 
 #[test]
@@ -51,9 +51,9 @@ fn leader_is_removed_by_its_transfer_target() {
     world.change(new, MembershipChange::Remove(old)).unwrap();
     let third = other_than(&world, &[old, new]);
     until_voters(&mut world, &[new, third]);
-    is_as_kept(&world, from, include_str!("traces/leader_removed.txt"));
-    let goes = |world: &World| world.servers[&new].dismisses(NodeId(old.0), old);
-    world.until("that it may go", goes);
+    assert_golden_trace(&world, from, include_str!("traces/leader_removed.txt"));
+    let may_leave = |world: &World| world.servers[&new].notifies_removal(NodeId(old.0), old);
+    world.until("that it may go", may_leave);
 }
 
 #[test]
@@ -67,8 +67,8 @@ fn responsive_peers_are_always_active_and_unreachable_peers_become_inactive() {
         world.run_for(MILLISECOND);
         assert_eq!(active(&world), 2, "at {}", world.now);
     }
-    let silent = other_than(&world, &[leader]);
-    world.isolate(silent);
+    let unreachable = other_than(&world, &[leader]);
+    world.isolate(unreachable);
     world.run_for(SECOND / 2);
     assert_eq!(active(&world), 1);
 }
@@ -99,7 +99,7 @@ fn replicated_change_is_applied_by_the_crashed_leaders_successor() {
     world.until("the change", |world| {
         world.running().iter().all(|id| world.status(*id).membership.learners == learners)
     });
-    is_as_kept(&world, from, include_str!("traces/change_survives.txt"));
+    assert_golden_trace(&world, from, include_str!("traces/change_survives.txt"));
     world.start(old);
     world.until("the change there", |world| world.status(old).membership.learners == learners);
 }
@@ -111,7 +111,7 @@ fn unreplicated_change_is_superseded_and_does_not_block_the_next() {
     world.until("a successor", |world| world.leader().is_some());
     let (new, at) = (world.elect(), world.servers[&old].log.durable.last());
     world.until("another entry in its place", |world| world.running().iter().all(|id| world.status(*id).applied >= at));
-    is_as_kept(&world, from, include_str!("traces/change_superseded.txt"));
+    assert_golden_trace(&world, from, include_str!("traces/change_superseded.txt"));
     world.start(old);
     world.change(new, MembershipChange::AddLearner(RaftId(8))).unwrap();
     let learners = BTreeSet::from([RaftId(8)]);

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::command::{Command, Entry, NewNode, Origin, Worker};
+use blixard_core::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo};
 use blixard_core::driver::{ELECTION_TICKS, MembershipChange, Position, Status};
 use blixard_core::lease::Liveness;
 use blixard_core::manifest::Manifest;
-use blixard_core::membership::{self, Step};
+use blixard_core::membership::{self, MembershipStep};
 use blixard_core::state::State;
 use blixard_core::types::{ClusterId, Hash, Level, NodeId, NodeRole, RaftId, Resources, Term, Timestamp};
 
@@ -16,18 +16,18 @@ use super::server::Server;
 /// First byte of a client command. No encoded cluster command starts with it.
 pub const CLIENT: u8 = 0;
 /// In ticks: the interval of the leader's checks, the time until a server is unreachable, and until it is replaced.
-const LOOK_TICKS: u64 = 10;
-const SILENT_TICKS: u64 = 100;
-const LOST_TICKS: u64 = 300;
+const CHECK_INTERVAL_TICKS: u64 = 10;
+const UNREACHABLE_TIMEOUT_TICKS: u64 = 100;
+const REPLACE_TIMEOUT_TICKS: u64 = 300;
 
 /// Returns a cluster with nodes 1 to `size`, some of which are declared as servers.
-pub fn founded(size: u64, seed: u64) -> State {
+pub fn bootstrapped(size: u64, seed: u64) -> State {
     let first_host = |number: u64| {
         let is_declared = (seed / 5 + number).is_multiple_of(4);
         host(number, if is_declared { NodeRole::Server } else { NodeRole::Auto })
     };
     let mut state = State::default();
-    let found = Command::Found {
+    let bootstrap = Command::Bootstrap {
         cluster: ClusterId::from_bytes([7; 16]),
         ca_certificate: vec![1],
         sealed_ca_key: vec![2],
@@ -36,7 +36,7 @@ pub fn founded(size: u64, seed: u64) -> State {
     };
     let servers = if size > 3 { 5 } else { 3 };
     let admitted = (2..=size).map(|number| Command::Admit(first_host(number)));
-    for command in [found, of_servers(servers)].into_iter().chain(admitted) {
+    for command in [bootstrap, set_server_count(servers)].into_iter().chain(admitted) {
         state.apply(0, Term(0), &entry(Position::default(), command));
     }
     state
@@ -53,11 +53,11 @@ pub fn host(number: u64, role: NodeRole) -> NewNode {
 }
 
 /// Returns the command with which a host registers with a different role.
-pub fn declared(node: NodeId, state: &State, role: NodeRole) -> Command {
+pub fn register_with_role(node: NodeId, state: &State, role: NodeRole) -> Command {
     let address = state.nodes()[&node].address.clone();
     let resources = Resources { cpus: 1, memory_mib: 1, disk_mib: 1 };
-    let worker = Worker { no_fence: Some("it has none".to_owned()), ..Worker::new(resources, "") };
-    Command::RegisterWorker {
+    let worker = NodeInfo { no_fence: Some("it has none".to_owned()), ..NodeInfo::new(resources, "") };
+    Command::RegisterNode {
         node,
         address,
         understands: Level::NEWEST,
@@ -69,10 +69,10 @@ pub fn declared(node: NodeId, state: &State, role: NodeRole) -> Command {
 }
 
 /// Returns the command that sets the desired number of servers.
-pub fn of_servers(servers: usize) -> Command {
+pub fn set_server_count(servers: usize) -> Command {
     let json = format!(r#"{{"version": 1, "cluster": {{"servers": {servers}}}, "vms": {{}}}}"#);
     let manifest = Manifest::parse(json.as_bytes()).expect("it is a manifest");
-    Command::OfferManifest { manifest, from: Origin::Person("a person".to_owned()) }
+    Command::OfferManifest { manifest, from: ManifestOrigin::User("a person".to_owned()) }
 }
 
 fn entry(at: Position, command: Command) -> Entry {
@@ -99,7 +99,7 @@ pub fn apply(state: &mut State, at: Position, command: &[u8]) -> bool {
 
 /// A leader's record of when it last heard from each server, and the timer for its checks.
 #[derive(Default)]
-pub struct Watch {
+pub struct FailureDetector {
     ticks: u64,
     leads: bool,
     liveness: Liveness,
@@ -107,11 +107,11 @@ pub struct Watch {
     heard: BTreeMap<RaftId, u64>,
 }
 
-impl Watch {
+impl FailureDetector {
     pub fn heard(&mut self, id: RaftId, state: &State) {
         self.heard.insert(id, self.ticks);
         if let Some((node, _)) = state.node_of_raft(id) {
-            self.liveness.heard(node, self.ticks);
+            self.liveness.record_contact(node, self.ticks);
         }
     }
 
@@ -122,30 +122,30 @@ impl Watch {
             self.liveness.restart(self.ticks);
         }
         self.leads = leads;
-        leads && self.ticks.is_multiple_of(LOOK_TICKS)
+        leads && self.ticks.is_multiple_of(CHECK_INTERVAL_TICKS)
     }
 
     /// Returns the leader's liveness decisions. All workers are reachable except the `dead`.
     fn decide(&mut self, state: &State, own: NodeId, dead: &BTreeSet<NodeId>) -> Vec<Command> {
         let workers = state.nodes().iter().filter(|(id, node)| node.raft.is_none() && !dead.contains(id));
-        workers.for_each(|(id, _)| self.liveness.heard(*id, self.ticks));
-        self.liveness.decide(state, own, self.ticks, SILENT_TICKS)
+        workers.for_each(|(id, _)| self.liveness.record_contact(*id, self.ticks));
+        self.liveness.decide(state, own, self.ticks, UNREACHABLE_TIMEOUT_TICKS)
     }
 
     /// Returns whether a server was active recently. Raft resets its own flags once per election timeout.
-    fn hears(&self, id: RaftId) -> bool {
+    fn is_recently_active(&self, id: RaftId) -> bool {
         self.heard.get(&id).is_some_and(|heard| self.ticks - heard <= 2 * u64::from(ELECTION_TICKS))
     }
 
     fn is_lost(&self, node: NodeId) -> bool {
-        self.liveness.is_silent_for(node, self.ticks, LOST_TICKS)
+        self.liveness.is_unreachable_for(node, self.ticks, REPLACE_TIMEOUT_TICKS)
     }
 }
 
 /// The removal of a voter: the remaining voters, and those of them that were recently active.
 pub struct Removal {
-    pub left: BTreeSet<RaftId>,
-    pub heard: BTreeSet<RaftId>,
+    pub remaining: BTreeSet<RaftId>,
+    pub active: BTreeSet<RaftId>,
 }
 
 /// Runs the leader's periodic work as the agent's event loop does: the next step towards the desired membership.
@@ -158,21 +158,21 @@ pub fn lead(server: &mut Server, dead: &BTreeSet<NodeId>) -> Option<Removal> {
     let (cluster, watch) = server.watched();
     let mut decisions = watch.decide(cluster, member, dead);
     let step = membership::next_step(cluster, own, &status, |node| node != member && watch.is_lost(node));
-    decisions.extend(membership::gone(cluster, &status.membership).map(|node| Command::ForgetNode { node }));
+    decisions.extend(membership::removable_nodes(cluster, &status.membership).map(|node| Command::ForgetNode { node }));
     let removed = |change| matches!(change, MembershipChange::Remove(id) if status.membership.voters.contains(&id));
     let mut removal = None;
     match step {
-        Some(Step::Change(change)) => {
+        Some(MembershipStep::Change(change)) => {
             let mut left = status.membership.voters.clone();
             left.retain(|id| change != MembershipChange::Remove(*id));
-            let is_heard = |id: &&RaftId| **id == own || watch.hears(**id);
-            let heard = left.iter().filter(is_heard).copied().collect();
+            let is_active = |id: &&RaftId| **id == own || watch.is_recently_active(**id);
+            let heard = left.iter().filter(is_active).copied().collect();
             // The change is refused while another is pending, and is retried later.
-            let is_taken = server.driver().propose_membership(change, Vec::new()).is_ok();
-            removal = (is_taken && removed(change)).then_some(Removal { left, heard });
+            let is_accepted = server.driver().propose_membership(change, Vec::new()).is_ok();
+            removal = (is_accepted && removed(change)).then_some(Removal { remaining: left, active: heard });
         }
-        Some(Step::HandOver(peer)) => _ = server.driver().transfer_leader(peer),
-        Some(Step::Enlist(node)) => decisions.push(Command::Enlist { node }),
+        Some(MembershipStep::TransferLeadership(peer)) => _ = server.driver().transfer_leader(peer),
+        Some(MembershipStep::AddServer(node)) => decisions.push(Command::AddServer { node }),
         None => {}
     }
     for decision in decisions {

@@ -19,7 +19,7 @@ pub enum Failed {
 
 /// An injected disk fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Flaw {
+pub enum DiskFault {
     #[default]
     None,
     /// Reports a sync without performing it.
@@ -45,7 +45,7 @@ fn spend(writes_left: &mut Option<u32>, write: Failed) -> Result<(), Failed> {
 /// The WAL's disk.
 #[derive(Default)]
 pub struct LogDisk {
-    pub flaw: Flaw,
+    pub fault: DiskFault,
     /// The content that reads return, including unsynced writes.
     pub live: Image,
     /// The content that survives a crash.
@@ -61,7 +61,7 @@ impl LogDisk {
     }
 
     pub fn sync(&mut self) {
-        if self.flaw != Flaw::ForgetsSyncs {
+        if self.fault != DiskFault::ForgetsSyncs {
             self.durable = self.live.clone();
         }
     }
@@ -73,7 +73,7 @@ impl LogStore for LogDisk {
     fn write(&mut self, entries: &[Entry], hard_state: Option<&HardState>) -> Result<(), Failed> {
         spend(&mut self.writes_left, Failed::Log)?;
         let mut hard_state = hard_state.cloned();
-        if self.flaw == Flaw::ForgetsVotes {
+        if self.fault == DiskFault::ForgetsVotes {
             // Keep the term and the commit index, which the server needs to restart.
             hard_state = hard_state.map(|state| HardState { vote: 0, ..state });
         }
@@ -84,7 +84,7 @@ impl LogStore for LogDisk {
 
     fn restart(&mut self, base: Position, hard_state: &HardState) -> Result<(), Failed> {
         spend(&mut self.writes_left, Failed::Log)?;
-        if self.flaw != Flaw::ForgetsRestarts {
+        if self.fault != DiskFault::ForgetsRestarts {
             self.live.restart(base, hard_state);
         }
         self.sync();
@@ -121,7 +121,7 @@ impl StoreDisk {
     }
 
     /// Returns a store that holds only the bootstrap state.
-    pub fn founded(cluster: &state::State) -> Self {
+    pub fn bootstrapped(cluster: &state::State) -> Self {
         let state = State { applied: BTreeMap::new(), cluster: cluster.clone() };
         Self { state, ..Self::default() }
     }
@@ -149,22 +149,22 @@ impl StoreDisk {
 }
 
 /// A write that was reported as done but has not reached the WAL yet.
-pub enum Late {
+pub enum DeferredWrite {
     Write(Vec<Entry>, Option<HardState>),
     Restart(Position, HardState),
 }
 
 /// A log that reports success immediately and queues the writes for the real WAL.
-pub struct Promise<'a>(pub &'a mut Vec<Late>);
+pub struct DeferringLog<'a>(pub &'a mut Vec<DeferredWrite>);
 
-impl LogStore for Promise<'_> {
+impl LogStore for DeferringLog<'_> {
     type Error = Failed;
     fn write(&mut self, entries: &[Entry], hard_state: Option<&HardState>) -> Result<(), Failed> {
-        self.0.push(Late::Write(entries.to_vec(), hard_state.cloned()));
+        self.0.push(DeferredWrite::Write(entries.to_vec(), hard_state.cloned()));
         Ok(())
     }
     fn restart(&mut self, base: Position, hard_state: &HardState) -> Result<(), Failed> {
-        self.0.push(Late::Restart(base, hard_state.clone()));
+        self.0.push(DeferredWrite::Restart(base, hard_state.clone()));
         Ok(())
     }
 }

@@ -10,15 +10,15 @@ use super::mutations::Mutation;
 use super::world::{MILLISECOND, SECOND, TICK, World};
 
 /// Duration of the fault phase.
-const TROUBLE: u64 = 12 * SECOND;
+const FAULT_DURATION: u64 = 12 * SECOND;
 /// Timeout for all servers to catch up once the faults are healed.
-const RECOVERY: u64 = 30 * SECOND;
+const RECOVERY_TIMEOUT: u64 = 30 * SECOND;
 
 /// Runs the simulation for `seed`.
 ///
 /// # Panics
 /// Panics if an invariant is violated.
-pub fn live(seed: u64, mutation: Mutation) -> World {
+pub fn simulate(seed: u64, mutation: Mutation) -> World {
     let size = [1, 3, 3, 3, 5][usize::try_from(seed % 5).unwrap()];
     let mut world = World::of_voters(seed, size, mutation);
     // Some clocks drift from the start.
@@ -26,13 +26,13 @@ pub fn live(seed: u64, mutation: Mutation) -> World {
         server.clock_percent = 90 + (seed / 7 + server.id.0 * 3) % 21;
     }
     world.is_managed = true;
-    let mut end = world.now + TROUBLE;
+    let mut end = world.now + FAULT_DURATION;
     while world.now < end {
         let pause = world.random.between(MILLISECOND, 40 * MILLISECOND);
         world.run_for(pause);
         clients(&mut world);
         if world.random.percent(12) {
-            trouble(&mut world);
+            inject_fault(&mut world);
         }
         if world.random.percent(4) {
             members::change(&mut world);
@@ -50,10 +50,10 @@ pub fn live(seed: u64, mutation: Mutation) -> World {
         }
         let overtaken = world.running().into_iter().find(|id| world.servers[id].store.installed);
         if let Some(id) = overtaken.filter(|_| world.random.percent(30)) {
-            ask_too_early(&mut world, id);
+            request_snapshot_early(&mut world, id);
         }
     }
-    all_is_well_again(&mut world);
+    heal_and_converge(&mut world);
     world
 }
 
@@ -70,7 +70,7 @@ fn clients(world: &mut World) {
     }
 }
 
-fn trouble(world: &mut World) {
+fn inject_fault(world: &mut World) {
     let ids = world.ids();
     let id = world.random.one_of(&ids).expect("there are servers");
     let is_up = world.servers[&id].is_up();
@@ -86,7 +86,7 @@ fn trouble(world: &mut World) {
         28..40 => world.network.cut.clear(),
         40..46 => {
             world.network.drop_percent = world.random.below(20);
-            world.network.twice_percent = world.random.below(20);
+            world.network.duplicate_percent = world.random.below(20);
             world.network.latency = world.random.between(MILLISECOND, 120 * MILLISECOND);
         }
         46..56 => {
@@ -127,7 +127,7 @@ fn trouble(world: &mut World) {
 
 /// Tries to make a server with a newly installed snapshot the leader, while others need a snapshot that it cannot
 /// offer.
-fn ask_too_early(world: &mut World, id: RaftId) {
+fn request_snapshot_early(world: &mut World, id: RaftId) {
     match world.leader() {
         Some(leader) if leader == id => {
             world.network.cut.clear();
@@ -141,43 +141,43 @@ fn ask_too_early(world: &mut World, id: RaftId) {
     }
 }
 
-fn all_is_well_again(world: &mut World) {
+fn heal_and_converge(world: &mut World) {
     world.heal();
-    let end = world.now + RECOVERY;
+    let end = world.now + RECOVERY_TIMEOUT;
     let mut last = None;
     loop {
         world.start_all();
         world.run_for(50 * MILLISECOND);
         if let Some(leader) = world.leader() {
-            members::bury(world, leader);
+            members::replace_dead_nodes(world, leader);
             let is_applied = |command: &Vec<u8>| world.facts.acknowledged.contains_key(command);
-            if last.as_ref().is_some_and(is_applied) && everybody_is_up_to_date(world, leader) {
+            if last.as_ref().is_some_and(is_applied) && has_converged(world, leader) {
                 return;
             }
             if last.is_none() || !last.as_ref().is_some_and(is_applied) {
                 last = world.propose(leader);
             }
         }
-        assert!(world.now < end, "seed {}: the group doesn't recover: {}", world.seed, shown(world));
+        assert!(world.now < end, "seed {}: the group doesn't recover: {}", world.seed, describe(world));
     }
 }
 
 /// Returns whether the membership is the desired one and all servers have applied everything.
-fn everybody_is_up_to_date(world: &World, leader: RaftId) -> bool {
+fn has_converged(world: &World, leader: RaftId) -> bool {
     let servers = world.status(leader).membership;
     let cluster = world.servers[&leader].cluster();
     let rafts = |nodes: BTreeSet<NodeId>| -> BTreeSet<RaftId> {
         nodes.iter().filter_map(|node| cluster.nodes()[node].raft).collect()
     };
-    let wanted = membership::wanted(cluster, &servers, |node| world.dead.contains(&node));
+    let wanted = membership::desired_servers(cluster, &servers, |node| world.dead.contains(&node));
     let all: BTreeSet<RaftId> = servers.voters.union(&servers.learners).copied().collect();
     let is_current = |id: &RaftId| {
         let server = world.servers.get(id).filter(|server| server.is_up());
         server.is_some_and(|server| server.status().applied == world.facts.last_committed())
     };
     // If no node may be a server, the current servers stay.
-    let is_any = wanted.enlisted.is_empty();
-    let are_wanted = is_any || (servers.voters == rafts(wanted.voting) && all == rafts(wanted.enlisted));
+    let is_any = wanted.servers.is_empty();
+    let are_wanted = is_any || (servers.voters == rafts(wanted.voting) && all == rafts(wanted.servers));
     if !are_wanted || !all.iter().all(is_current) {
         return false;
     }
@@ -188,7 +188,7 @@ fn everybody_is_up_to_date(world: &World, leader: RaftId) -> bool {
 }
 
 /// Formats the state of all servers for a failure message.
-fn shown(world: &World) -> String {
+fn describe(world: &World) -> String {
     let status = world.running().into_iter().map(|id| (id, world.status(id))).collect::<Vec<_>>();
     let nodes = world.leader().map(|leader| world.servers[&leader].cluster().nodes());
     let World { retired, dead, .. } = world;

@@ -10,7 +10,7 @@ use super::world::Time;
 /// How the receiver handles a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    Taken,
+    Accepted,
     /// The sender may be a process that has exited.
     Dropped,
     /// The sender is still running alongside its successor, and is notified.
@@ -19,29 +19,29 @@ pub enum Verdict {
 
 /// The incarnations that one process has seen since it started.
 #[derive(Default)]
-pub struct Speakers(BTreeMap<RaftId, Speaker>);
+pub struct Incarnations(BTreeMap<RaftId, Incarnation>);
 
-struct Speaker {
+struct Incarnation {
     boot: u64,
     since: Time,
     superseded: BTreeSet<u64>,
 }
 
-impl Speakers {
+impl Incarnations {
     /// Classifies a message. If it was sent after a newer incarnation appeared, its sender is still running.
-    pub fn judge(&mut self, id: RaftId, boot: u64, sent: Time, now: Time) -> Verdict {
-        let fresh = || Speaker { boot, since: now, superseded: BTreeSet::new() };
-        let speaker = self.0.entry(id).or_insert_with(fresh);
-        if speaker.boot == boot {
-            Verdict::Taken
-        } else if sent <= speaker.since {
+    pub fn classify(&mut self, id: RaftId, boot: u64, sent: Time, now: Time) -> Verdict {
+        let fresh = || Incarnation { boot, since: now, superseded: BTreeSet::new() };
+        let incarnation = self.0.entry(id).or_insert_with(fresh);
+        if incarnation.boot == boot {
+            Verdict::Accepted
+        } else if sent <= incarnation.since {
             Verdict::Dropped
-        } else if speaker.superseded.contains(&boot) {
+        } else if incarnation.superseded.contains(&boot) {
             Verdict::Refused
         } else {
-            speaker.superseded.insert(speaker.boot);
-            (speaker.boot, speaker.since) = (boot, now);
-            Verdict::Taken
+            incarnation.superseded.insert(incarnation.boot);
+            (incarnation.boot, incarnation.since) = (boot, now);
+            Verdict::Accepted
         }
     }
 }

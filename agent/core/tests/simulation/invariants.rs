@@ -9,12 +9,12 @@ use raft::eraftpb::{Entry, MessageType};
 
 use super::cluster::Removal;
 use super::disk::Failed;
-use super::members::Deed;
-use super::output::Told;
+use super::members::Action;
+use super::output::Output;
 use super::server::Server;
 
 /// The observations so far, and coverage counters for events that the runs must contain.
-pub struct Facts {
+pub struct Checker {
     seed: u64,
     /// The leader of each term, and its log when it was elected.
     leaders: BTreeMap<u64, (RaftId, Image)>,
@@ -36,25 +36,25 @@ pub struct Facts {
     pub elections: u64,
     pub snapshots: u64,
     pub changes: u64,
-    pub deeds: BTreeMap<Deed, u64>,
+    pub actions: BTreeMap<Action, u64>,
     pub reads: u64,
     /// Processes that were notified of a newer incarnation of their server.
     pub superseded: u64,
-    pub overtaken: Overtaken,
+    pub after_install: AfterInstall,
     /// Servers that were asked for a snapshot before they could offer it, with the snapshot's index.
-    asked: BTreeSet<(RaftId, u64)>,
+    early_snapshot_requests: BTreeSet<(RaftId, u64)>,
 }
 
 /// Counters for events on servers with a newly installed snapshot that was not readable yet.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Overtaken {
+pub struct AfterInstall {
     pub elections: u64,
     /// The server was the leader, and a follower needed a snapshot.
     pub asked: u64,
     pub crashes: u64,
 }
 
-impl Facts {
+impl Checker {
     pub fn new(seed: u64) -> Self {
         Self {
             seed,
@@ -72,20 +72,20 @@ impl Facts {
             elections: 0,
             snapshots: 0,
             changes: 0,
-            deeds: BTreeMap::new(),
+            actions: BTreeMap::new(),
             reads: 0,
             superseded: 0,
-            overtaken: Overtaken::default(),
-            asked: BTreeSet::new(),
+            after_install: AfterInstall::default(),
+            early_snapshot_requests: BTreeSet::new(),
         }
     }
 
-    pub fn founded(&mut self, membership: &Membership) {
+    pub fn record_bootstrap(&mut self, membership: &Membership) {
         self.memberships.insert(0, membership.clone());
     }
 
-    pub fn count(&mut self, deed: Deed) {
-        *self.deeds.entry(deed).or_default() += 1;
+    pub fn count(&mut self, action: Action) {
+        *self.actions.entry(action).or_default() += 1;
     }
 
     pub fn last_acknowledged(&self) -> u64 {
@@ -98,20 +98,20 @@ impl Facts {
     }
 
     /// Checks all invariants after an event on `server`.
-    pub fn check(&mut self, server: &Server, told: &Told, servers: &[&Server]) {
-        self.what_is_committed_is_on_the_disks_of_a_quorum(&told.committed, servers);
-        self.all_servers_apply_the_same(server, told);
-        self.what_is_acknowledged_is_committed(told);
-        self.a_read_sees_what_was_acknowledged_before_it(told);
-        self.nothing_is_promised_before_it_is_on_disk(server, &told.messages);
-        self.no_server_votes_twice_in_a_term(server.id, &told.messages);
+    pub fn check(&mut self, server: &Server, output: &Output, servers: &[&Server]) {
+        self.committed_entries_are_durable_on_a_quorum(&output.committed, servers);
+        self.all_servers_apply_the_same(server, output);
+        self.acknowledged_commands_are_committed(output);
+        self.reads_are_linearizable(output);
+        self.messages_wait_for_their_writes(server, &output.messages);
+        self.no_server_votes_twice_in_a_term(server.id, &output.messages);
         self.logs_agree_wherever_they_have_the_same_term(server);
         self.check_disks(server);
         if server.is_up() {
             self.at_most_one_server_leads_a_term(server);
             self.terms_and_commits_never_go_back(server);
-            self.each_index_has_its_servers(server);
-            self.count_who_is_asked(server);
+            self.membership_matches_applied_index(server);
+            self.count_early_snapshot_requests(server);
         }
     }
 
@@ -121,11 +121,11 @@ impl Facts {
         self.no_store_is_ahead_of_its_log(server);
     }
 
-    fn count_who_is_asked(&mut self, server: &Server) {
+    fn count_early_snapshot_requests(&mut self, server: &Server) {
         let leads = server.status().soft.role == Role::Leader;
         if leads && server.store.installed && server.wants_checkpoint() {
-            let is_new = self.asked.insert((server.id, server.store.checkpoint.position.index));
-            self.overtaken.asked += u64::from(is_new);
+            let is_new = self.early_snapshot_requests.insert((server.id, server.store.checkpoint.position.index));
+            self.after_install.asked += u64::from(is_new);
         }
     }
 
@@ -135,7 +135,7 @@ impl Facts {
         if status.soft.role == Role::Leader && image.hard_state.term >= status.term {
             let (leader, _) = self.leaders.entry(status.term).or_insert_with(|| {
                 self.elections += 1;
-                self.overtaken.elections += u64::from(server.store.installed);
+                self.after_install.elections += u64::from(server.store.installed);
                 (server.id, image.clone())
             });
             assert_eq!(*leader, server.id, "seed {}: two servers lead term {}", self.seed, status.term);
@@ -176,7 +176,7 @@ impl Facts {
         assert!(fits, "seed {}: the store of server {} is at {held}, its log at {commit}", self.seed, server.id);
     }
 
-    fn what_is_committed_is_on_the_disks_of_a_quorum(&mut self, committed: &[Committed], servers: &[&Server]) {
+    fn committed_entries_are_durable_on_a_quorum(&mut self, committed: &[Committed], servers: &[&Server]) {
         for entry in committed {
             let Position { index, term } = entry.position;
             if self.committed.contains_key(&index) {
@@ -215,7 +215,7 @@ impl Facts {
 
     /// Checks that each membership derives from its predecessor and is the same on all servers. Quorums of consecutive
     /// memberships overlap, so there is only one cluster.
-    fn each_index_has_its_servers(&self, server: &Server) {
+    fn membership_matches_applied_index(&self, server: &Server) {
         let Some((applied, membership)) = server.servers() else { return };
         let known = self.memberships.range(..=applied).next_back().map(|(_, membership)| membership);
         assert_eq!(Some(&membership), known, "seed {}: the servers as of {applied} on {}", self.seed, server.id);
@@ -223,27 +223,27 @@ impl Facts {
 
     /// Checks that a leader that removes a voter can reach a quorum of the remaining voters.
     pub fn no_removal_loses_the_quorum(&self, leader: RaftId, removal: &Removal) {
-        let Removal { left, heard } = removal;
+        let Removal { remaining: left, active: heard } = removal;
         let is_quorum = heard.len() * 2 > left.len();
         assert!(is_quorum, "seed {}: {leader} leaves {left:?}, of which it hears only {heard:?}", self.seed);
     }
 
     /// Checks that a server that notifies another of its removal would still know of the removal after a crash.
-    pub fn who_goes_is_needed_by_nobody(&self, teller: &Server, gone: RaftId) {
+    pub fn removal_is_durable_before_notification(&self, notifier: &Server, gone: RaftId) {
         let is_in = |servers: &Membership| servers.voters.contains(&gone) || servers.learners.contains(&gone);
         let since = self.memberships.iter().rev().take_while(|(_, servers)| !is_in(servers)).last();
         // A server that was never a member has no removal to check.
         let Some((index, _)) = since.filter(|_| self.memberships.values().any(is_in)) else { return };
-        let held = teller.log.durable.hard_state.commit.max(teller.store.checkpoint.position.index);
+        let held = notifier.log.durable.hard_state.commit.max(notifier.store.checkpoint.position.index);
         assert!(held >= *index, "seed {}: {gone} is told to go, and would be needed once more", self.seed);
     }
 
-    fn all_servers_apply_the_same(&mut self, server: &Server, told: &Told) {
-        for entry in &told.committed {
+    fn all_servers_apply_the_same(&mut self, server: &Server, output: &Output) {
+        for entry in &output.committed {
             let known = self.committed.entry(entry.position.index).or_insert_with(|| entry.clone());
             assert_eq!(known, entry, "seed {}: two entries committed at one index", self.seed);
         }
-        let Some(state) = &told.installed else { return };
+        let Some(state) = &output.installed else { return };
         self.snapshots += 1;
         for (index, command) in &state.applied {
             let known = self.committed.get(index).map(|entry| &entry.content);
@@ -252,8 +252,8 @@ impl Facts {
         }
     }
 
-    fn what_is_acknowledged_is_committed(&mut self, told: &Told) {
-        for (command, position) in &told.acknowledged {
+    fn acknowledged_commands_are_committed(&mut self, output: &Output) {
+        for (command, position) in &output.acknowledged {
             let known = self.committed.get(&position.index).map(|entry| &entry.content);
             let is_known = known == Some(&Content::Command(command.clone()));
             assert!(is_known, "seed {}: acknowledged at {position:?}, where {known:?} stands", self.seed);
@@ -261,14 +261,14 @@ impl Facts {
         }
     }
 
-    fn a_read_sees_what_was_acknowledged_before_it(&mut self, told: &Told) {
-        for (index, known) in &told.reads {
+    fn reads_are_linearizable(&mut self, output: &Output) {
+        for (index, known) in &output.reads {
             assert!(index >= known, "seed {}: read at {index} what was acknowledged up to {known}", self.seed);
             self.reads += 1;
         }
     }
 
-    fn nothing_is_promised_before_it_is_on_disk(&self, server: &Server, messages: &[Message]) {
+    fn messages_wait_for_their_writes(&self, server: &Server, messages: &[Message]) {
         let image = &server.log.durable;
         for message in messages {
             let (term, vote) = (image.hard_state.term, image.hard_state.vote);
@@ -277,13 +277,13 @@ impl Facts {
                 MessageType::MsgRequestVoteResponse if !message.reject => {
                     term > message.term || (term == message.term && vote == message.to)
                 }
-                MessageType::MsgAppendResponse if !message.reject => self.is_answered_for(server, message),
+                MessageType::MsgAppendResponse if !message.reject => self.is_acknowledgement_durable(server, message),
                 MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => {
                     term >= message.term
                 }
                 _ => true,
             };
-            let shown = super::world::shown(message);
+            let shown = super::world::format_message(message);
             assert!(is_written, "seed {}: {shown} leaves before it is on disk: {:?}", self.seed, image.hard_state);
         }
     }
@@ -294,20 +294,20 @@ impl Facts {
     /// differs from that leader's at an earlier index. Such a response is no worse than a long-delayed one: the entry
     /// was in the in-memory log at each of this server's votes since. A leader elected without the entry proves that no
     /// quorum acknowledged it.
-    fn is_answered_for(&self, server: &Server, answer: &Message) -> bool {
-        let (image, term) = (&server.log.durable, answer.term);
-        if server.store.checkpoint.position.index >= answer.index {
+    fn is_acknowledgement_durable(&self, server: &Server, response: &Message) -> bool {
+        let (image, term) = (&server.log.durable, response.term);
+        if server.store.checkpoint.position.index >= response.index {
             return true;
         }
         let Some((_, began)) = self.leaders.get(&term) else { return false };
-        let last = image.last().min(answer.index);
+        let last = image.last().min(response.index);
         let of_leader = match (last > began.last(), began.term_at(last)) {
             (true, _) => Some(term),
             (false, None) => self.committed.get(&last).map(|entry| entry.position.term),
             (false, known) => known,
         };
         let is_replaced = image.hard_state.term > term;
-        if image.term_at(last) == of_leader { last == answer.index } else { is_replaced }
+        if image.term_at(last) == of_leader { last == response.index } else { is_replaced }
     }
 
     fn no_server_votes_twice_in_a_term(&mut self, id: RaftId, messages: &[Message]) {

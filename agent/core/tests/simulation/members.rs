@@ -22,7 +22,7 @@ const ROLES: [NodeRole; 4] = [NodeRole::Auto, NodeRole::Auto, NodeRole::Server, 
 
 /// An action of an operator or a host. It is counted when it is requested.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Deed {
+pub enum Action {
     Join,
     Remove,
     /// The leader's node is removed.
@@ -41,7 +41,7 @@ pub enum Deed {
     Clone,
 }
 
-impl Deed {
+impl Action {
     pub const ALL: [Self; 9] = [
         Self::Join,
         Self::Remove,
@@ -60,7 +60,7 @@ pub fn change(world: &mut World) {
     let Some(leader) = world.leader() else { return };
     if nodes(world, leader).iter().any(|node| world.dead.contains(node)) {
         // One change at a time: neither of the two remaining servers may leave.
-        return bury(world, leader);
+        return replace_dead_nodes(world, leader);
     }
     match world.random.below(12) {
         0..3 => {
@@ -71,19 +71,19 @@ pub fn change(world: &mut World) {
             let others: Vec<NodeId> =
                 nodes(world, leader).into_iter().filter(|id| *id != world.servers[&leader].member).collect();
             if let Some(node) = world.random.one_of(&others) {
-                remove(world, leader, node, Deed::Remove);
+                remove(world, leader, node, Action::Remove);
             }
         }
         5 => {
             let node = world.servers[&leader].member;
-            remove(world, leader, node, Deed::RemoveLeader);
+            remove(world, leader, node, Action::RemoveLeader);
         }
         6..9 => replace(world, leader),
         9..11 => declare(world, leader),
         _ => {
             let servers = world.random.one_of(&[1, 3, 5, 5]).expect("they are some");
-            if world.say(leader, cluster::of_servers(servers)) {
-                world.facts.count(Deed::Resize);
+            if world.propose_cluster_command(leader, cluster::set_server_count(servers)) {
+                world.facts.count(Action::Resize);
             }
         }
     }
@@ -98,8 +98,8 @@ pub fn join(world: &mut World, leader: RaftId, role: NodeRole) {
     if nodes(world, leader).len() < MAX_MEMBERS {
         world.hosts += 1;
         let host = cluster::host(world.hosts, role);
-        if world.say(leader, Command::Admit(host)) {
-            world.facts.count(Deed::Join);
+        if world.propose_cluster_command(leader, Command::Admit(host)) {
+            world.facts.count(Action::Join);
         }
     }
 }
@@ -117,30 +117,30 @@ fn declare(world: &mut World, leader: RaftId) {
     if cluster.nodes()[&node].role == role || (role == NodeRole::Worker && !all.iter().any(may_serve)) {
         return;
     }
-    let command = cluster::declared(node, cluster, role);
-    if world.say(leader, command) {
-        world.facts.count(Deed::Declare);
+    let command = cluster::register_with_role(node, cluster, role);
+    if world.propose_cluster_command(leader, command) {
+        world.facts.count(Action::Declare);
     }
 }
 
 /// Returns whether the leader allows the removal of `node`, given the servers that it can reach.
-fn may_go(world: &World, leader: RaftId, node: NodeId) -> bool {
+fn may_remove(world: &World, leader: RaftId, node: NodeId) -> bool {
     let server = &world.servers[&leader];
     let status = server.status();
     let is_of =
         |raft: RaftId, node: NodeId| server.cluster().nodes().get(&node).is_some_and(|of| of.raft == Some(raft));
-    let answers = |other: NodeId| {
+    let is_reachable = |other: NodeId| {
         let is_active = || status.peers.iter().any(|peer| peer.recently_active && is_of(peer.id, other));
         other == server.member || is_active()
     };
     let voters = &status.membership.voters;
-    voters.len() > 2 && membership::objection(server.cluster(), node, voters, answers).is_none()
+    voters.len() > 2 && membership::check_removal(server.cluster(), node, voters, is_reachable).is_none()
 }
 
-fn remove(world: &mut World, leader: RaftId, node: NodeId, deed: Deed) {
+fn remove(world: &mut World, leader: RaftId, node: NodeId, action: Action) {
     let remove = Command::RemoveNode { node, dead: false, abandon_volumes: false };
-    if may_go(world, leader, node) && world.say(leader, remove) {
-        world.facts.count(deed);
+    if may_remove(world, leader, node) && world.propose_cluster_command(leader, remove) {
+        world.facts.count(action);
     }
 }
 
@@ -154,11 +154,11 @@ fn replace(world: &mut World, leader: RaftId) {
     }
     let Some(id) = world.random.one_of(&others) else { return };
     let node = world.servers[&id].member;
-    if may_go(world, leader, node) {
+    if may_remove(world, leader, node) {
         world.retire(id);
         world.dead.insert(node);
-        bury(world, leader);
-        world.facts.count(Deed::Replace);
+        replace_dead_nodes(world, leader);
+        world.facts.count(Action::Replace);
     }
 }
 
@@ -166,10 +166,10 @@ fn replace(world: &mut World, leader: RaftId) {
 /// counts as the loss of one server. The server must either stop or catch up, and one of two clones must stop. Images
 /// in which the server was the only voter are excluded: it would contact no peer, and continue as the old cluster.
 pub fn change_disks(world: &mut World) {
-    if [Deed::RollBack, Deed::Wipe, Deed::Clone].iter().any(|deed| world.facts.deeds.contains_key(deed)) {
+    if [Action::RollBack, Action::Wipe, Action::Clone].iter().any(|action| world.facts.actions.contains_key(action)) {
         return;
     }
-    let Some(leader) = calm(world) else { return };
+    let Some(leader) = stabilise(world) else { return };
     let voters = world.status(leader).membership.voters;
     let others: Vec<RaftId> = voters.into_iter().filter(|id| *id != leader).collect();
     let Some(id) = world.random.one_of(&others) else { return };
@@ -179,25 +179,25 @@ pub fn change_disks(world: &mut World) {
     match (world.random.below(4), image) {
         (0, image) => {
             let disks = image.unwrap_or_else(|| world.servers[&id].disks());
-            world.facts.count(Deed::Clone);
+            world.facts.count(Action::Clone);
             world.start_twin(id, disks);
             world.until("end of one of two that run from one disk", |world| world.twin.is_none());
         }
         (1..3, Some(image)) => {
-            world.facts.count(Deed::RollBack);
+            world.facts.count(Action::RollBack);
             world.change_disk(id, image);
         }
         _ => {
-            let blank = world.blank();
-            world.facts.count(Deed::Wipe);
-            world.change_disk(id, blank);
+            let empty_disks = world.uninitialised_disks();
+            world.facts.count(Action::Wipe);
+            world.change_disk(id, empty_disks);
         }
     }
-    is_stopped_or_told_all(world, id);
+    wait_until_stopped_or_caught_up(world, id);
 }
 
 /// Waits until the server has caught up with the leader, or no longer runs from that disk.
-fn is_stopped_or_told_all(world: &mut World, id: RaftId) {
+fn wait_until_stopped_or_caught_up(world: &mut World, id: RaftId) {
     while !world.retired.contains(&id) {
         if !world.servers[&id].is_up() {
             world.start(id);
@@ -217,7 +217,7 @@ fn is_stopped_or_told_all(world: &mut World, id: RaftId) {
 
 /// Heals all faults, then waits until all servers follow one leader with no membership change pending. The condition
 /// must hold twice in a row, so that no election is in progress either.
-fn calm(world: &mut World) -> Option<RaftId> {
+fn stabilise(world: &mut World) -> Option<RaftId> {
     world.heal();
     world.start_all();
     let mut before = None;
@@ -238,8 +238,8 @@ fn all_follow(world: &World) -> Option<(RaftId, u64)> {
     let Status { membership, term, peers, .. } = world.status(leader);
     let follows = |id: &RaftId| {
         let status = world.servers.get(id).filter(|server| server.is_up()).map(Server::status);
-        let answers = *id == leader || peers.iter().any(|peer| peer.id == *id && peer.recently_active);
-        answers && status.is_some_and(|status| status.term == term && status.soft.leader == Some(leader))
+        let is_reachable = *id == leader || peers.iter().any(|peer| peer.id == *id && peer.recently_active);
+        is_reachable && status.is_some_and(|status| status.term == term && status.soft.leader == Some(leader))
     };
     let all_follow = membership.voters.len() >= 3 && membership.voters.iter().all(follows);
     (all_follow && is_settled(world, leader)).then_some((leader, term))
@@ -260,21 +260,21 @@ fn is_settled(world: &World, leader: RaftId) -> bool {
     let is_done = |server: &Server| server.log.live.entries.iter().all(is_old);
     let step = membership::next_step(server.cluster(), leader, &status, |_| false);
     let is_quiet = status.last_index == written && status.applied == written && step.is_none();
-    is_quiet && server.cluster().emptied_nodes().next().is_none() && world.servers.values().all(is_done)
+    is_quiet && server.cluster().removable_nodes().next().is_none() && world.servers.values().all(is_done)
 }
 
 /// Removes every dead host that is still a member, and admits a reinitialised host under its name.
-pub fn bury(world: &mut World, leader: RaftId) {
+pub fn replace_dead_nodes(world: &mut World, leader: RaftId) {
     let members: BTreeSet<NodeId> = nodes(world, leader).into_iter().collect();
     let dead: Vec<NodeId> = world.dead.intersection(&members).copied().collect();
     for node in dead {
         let Node { name, role, .. } = world.servers[&leader].cluster().nodes()[&node].clone();
         // By now the leader has marked the host unreachable.
-        world.say(leader, Command::SetWorkerAlive { node, alive: false });
-        if world.say(leader, Command::RemoveNode { node, dead: true, abandon_volumes: false }) {
+        world.propose_cluster_command(leader, Command::SetNodeAlive { node, alive: false });
+        if world.propose_cluster_command(leader, Command::RemoveNode { node, dead: true, abandon_volumes: false }) {
             world.hosts += 1;
-            let anew = blixard_core::command::NewNode { name, ..cluster::host(world.hosts, role) };
-            world.say(leader, Command::Admit(anew));
+            let replacement = blixard_core::command::NewNode { name, ..cluster::host(world.hosts, role) };
+            world.propose_cluster_command(leader, Command::Admit(replacement));
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use blixard_core::driver::{
-    Driver, ELECTION_TICKS, Fate, Membership, MembershipChange, Message, Peer, ProposeError, ReadError, Recovered,
-    RefusedMessage, Role, Settings, Write,
+    Driver, ELECTION_TICKS, Membership, MembershipChange, Message, Peer, ProposalOutcome, ProposeError, ReadError,
+    Recovered, RefusedMessage, Role, Settings, Write,
 };
 use blixard_core::types::{NodeId, RaftId};
 use raft::eraftpb::{Entry, HardState, MessageType};
@@ -37,19 +37,19 @@ pub fn acknowledged(world: &mut World, command: &[u8]) -> u64 {
 
 /// Asserts that the events since `from` match the golden trace.
 #[track_caller]
-pub fn is_as_kept(world: &World, from: usize, kept: &str) {
+pub fn assert_golden_trace(world: &World, from: usize, golden: &str) {
     let trace = world.trace[from..].join("\n") + "\n";
-    assert_eq!(trace, kept, "the trace is now:\n{trace}");
+    assert_eq!(trace, golden, "the trace is now:\n{trace}");
 }
 
 #[test]
 fn single_voter_commits_its_writes_and_continues_after_a_restart() {
-    let mut world = World::founded(1);
+    let mut world = World::bootstrapped(1);
     world.run_for(SECOND);
     let from = world.trace.len();
     let first = world.propose(FOUNDER).unwrap();
     assert_eq!(acknowledged(&mut world, &first), 2);
-    is_as_kept(&world, from, include_str!("traces/one_voter.txt"));
+    assert_golden_trace(&world, from, include_str!("traces/one_voter.txt"));
     world.crash(FOUNDER);
     world.start(FOUNDER);
     let leader = world.elect();
@@ -61,7 +61,7 @@ fn single_voter_commits_its_writes_and_continues_after_a_restart() {
 fn an_election_goes_through_pre_votes_votes_and_an_empty_entry() {
     let mut world = three(13);
     world.elect();
-    is_as_kept(&world, 0, include_str!("traces/election.txt"));
+    assert_golden_trace(&world, 0, include_str!("traces/election.txt"));
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn leadership_transfer_reaches_its_target_and_blocks_proposals() {
     assert_eq!(world.with(old, |server| server.driver().propose(vec![1])), Err(ProposeError::Busy));
     world.until("the new leader", |world| world.status(new).soft.role == Role::Leader);
     assert_eq!((world.elect(), world.status(old).soft.role), (new, Role::Follower));
-    is_as_kept(&world, from, include_str!("traces/transfer.txt"));
+    assert_golden_trace(&world, from, include_str!("traces/transfer.txt"));
 }
 
 /// Returns a world, its leader, and a server that has been down since before the leader's first retained entry.
@@ -97,7 +97,7 @@ fn lagging_follower_gets_a_snapshot_and_later_entries_after_compaction() {
     world.start(laggard);
     world.until("a snapshot", |world| world.facts.snapshots > 0);
     world.until("that it is up to date", |world| world.status(laggard).applied == world.facts.last_committed());
-    is_as_kept(&world, from, include_str!("traces/laggard.txt"));
+    assert_golden_trace(&world, from, include_str!("traces/laggard.txt"));
     applied_everywhere(&mut world, leader);
     world.facts.nothing_acknowledged_is_lost(&world.servers[&laggard]);
 }
@@ -155,17 +155,17 @@ fn only_the_leader_accepts_proposals_and_followers_name_it() {
 #[test]
 fn leader_is_busy_at_the_uncommitted_size_limit() {
     let settings = Settings { max_message_bytes: 100, max_uncommitted_bytes: 100, ..Settings::new(FOUNDER, 0) };
-    let mut driver = Driver::new(settings, Recovered::blank(FOUNDER)).unwrap();
+    let mut driver = Driver::new(settings, Recovered::uninitialised(FOUNDER)).unwrap();
     let mut log = LogDisk::default();
-    driver.campaign_if_alone();
+    driver.campaign_if_sole_voter();
     for _ in 0..2 {
         driver.propose(vec![1; 60]).unwrap();
         assert_eq!(driver.propose(vec![1; 60]), Err(ProposeError::Busy));
         // The server's own disk is the quorum.
-        let write = driver.turn().unwrap().write;
+        let write = driver.next_batch().unwrap().write;
         let durable = Write::write_all(write.into_iter().collect(), &mut log).unwrap().unwrap();
         driver.persisted(durable);
-        assert!(!driver.turn().unwrap().committed.is_empty());
+        assert!(!driver.next_batch().unwrap().committed.is_empty());
     }
 }
 
@@ -181,7 +181,9 @@ fn isolated_leaders_proposal_is_superseded_by_its_successor() {
     let new = world.leader().unwrap();
     let taken = world.propose(new).unwrap();
     world.heal();
-    world.until("an outcome", |world| world.servers[&old].fates.contains(&(lost.clone(), Fate::Superseded)));
+    world.until("an outcome", |world| {
+        world.servers[&old].outcomes.contains(&(lost.clone(), ProposalOutcome::Superseded))
+    });
     acknowledged(&mut world, &taken);
     assert!(!world.facts.acknowledged.contains_key(&lost));
 }
@@ -267,23 +269,23 @@ fn leader_keeps_followers_whose_disks_are_slower_than_the_election_timeout() {
 #[test]
 fn heartbeat_response_waits_for_its_term_but_not_for_other_writes() {
     let membership = Membership { voters: [1, 2, 3].map(RaftId).into(), ..Membership::default() };
-    let recovered = Recovered { membership, ..Recovered::blank(FOUNDER) };
+    let recovered = Recovered { membership, ..Recovered::uninitialised(FOUNDER) };
     let (mut driver, mut log) = (Driver::new(Settings::new(FOUNDER, 0), recovered).unwrap(), LogDisk::default());
     let from_leader =
         |kind: MessageType| Message { msg_type: kind.into(), from: 2, to: 1, term: 1, ..Message::default() };
     let kinds = |messages: &[Message]| messages.iter().map(Message::msg_type).collect::<Vec<_>>();
 
     driver.step(from_leader(MessageType::MsgHeartbeat)).unwrap();
-    let turn = driver.turn().unwrap();
-    assert_eq!(kinds(&turn.send), []);
-    let durable = Write::write_all(turn.write.into_iter().collect(), &mut log).unwrap().unwrap();
+    let batch = driver.next_batch().unwrap();
+    assert_eq!(kinds(&batch.send), []);
+    let durable = Write::write_all(batch.write.into_iter().collect(), &mut log).unwrap().unwrap();
     assert_eq!(kinds(&driver.persisted(durable)), [MessageType::MsgHeartbeatResponse]);
 
     let entries = vec![Entry { index: 1, term: 1, ..Entry::default() }];
     driver.step(Message { entries, ..from_leader(MessageType::MsgAppend) }).unwrap();
-    let write = driver.turn().unwrap().write;
+    let write = driver.next_batch().unwrap().write;
     driver.step(from_leader(MessageType::MsgHeartbeat)).unwrap();
-    assert_eq!(kinds(&driver.turn().unwrap().send), [MessageType::MsgHeartbeatResponse]);
+    assert_eq!(kinds(&driver.next_batch().unwrap().send), [MessageType::MsgHeartbeatResponse]);
     let durable = Write::write_all(write.into_iter().collect(), &mut log).unwrap().unwrap();
     assert_eq!(kinds(&driver.persisted(durable)), [MessageType::MsgAppendResponse]);
 }
@@ -294,34 +296,34 @@ fn rolled_back_disk_is_detected_despite_a_longer_log_and_earlier_appends() {
     let entry = |index, term| Entry { index, term, ..Entry::default() };
     let entries = (1..10).map(|index| entry(index, 1)).collect();
     let hard_state = HardState { term: 1, ..HardState::default() };
-    let recovered = Recovered { membership, entries, hard_state, ..Recovered::blank(FOUNDER) };
+    let recovered = Recovered { membership, entries, hard_state, ..Recovered::uninitialised(FOUNDER) };
     let (mut driver, mut log) = (Driver::new(Settings::new(FOUNDER, 0), recovered).unwrap(), LogDisk::default());
-    let mut hears = |kind: MessageType, at: (u64, u64), entries, commit| {
+    let mut receive = |kind: MessageType, at: (u64, u64), entries, commit| {
         let (index, log_term) = at;
         let from_leader = Message { msg_type: kind.into(), from: 2, to: 1, term: 2, ..Message::default() };
-        let heard = driver.step(Message { index, log_term, entries, commit, ..from_leader });
-        let turns = std::iter::from_fn(|| driver.turn());
-        let durable = Write::write_all(turns.filter_map(|turn| turn.write).collect(), &mut log).unwrap();
+        let result = driver.step(Message { index, log_term, entries, commit, ..from_leader });
+        let turns = std::iter::from_fn(|| driver.next_batch());
+        let durable = Write::write_all(turns.filter_map(|batch| batch.write).collect(), &mut log).unwrap();
         if let Some(durable) = durable {
             driver.persisted(durable);
         }
-        heard
+        result
     };
-    let is_lost = |heard| matches!(heard, Err(RefusedMessage::LostLog(_)));
+    let is_lost = |result| matches!(result, Err(RefusedMessage::LostLog(_)));
     // The leader holds an acknowledgement from this server for more than this probe would match.
-    hears(MessageType::MsgAppend, (8, 2), vec![], 8).unwrap();
-    assert!(is_lost(hears(MessageType::MsgHeartbeat, (0, 0), vec![], 8)));
+    receive(MessageType::MsgAppend, (8, 2), vec![], 8).unwrap();
+    assert!(is_lost(receive(MessageType::MsgHeartbeat, (0, 0), vec![], 8)));
     // The server has acknowledged only up to index 5 since it started.
-    hears(MessageType::MsgAppend, (5, 1), vec![], 5).unwrap();
-    hears(MessageType::MsgHeartbeat, (0, 0), vec![], 5).unwrap();
-    assert!(is_lost(hears(MessageType::MsgHeartbeat, (0, 0), vec![], 6)));
-    hears(MessageType::MsgAppend, (5, 1), vec![entry(6, 2)], 5).unwrap();
-    hears(MessageType::MsgHeartbeat, (0, 0), vec![], 6).unwrap();
+    receive(MessageType::MsgAppend, (5, 1), vec![], 5).unwrap();
+    receive(MessageType::MsgHeartbeat, (0, 0), vec![], 5).unwrap();
+    assert!(is_lost(receive(MessageType::MsgHeartbeat, (0, 0), vec![], 6)));
+    receive(MessageType::MsgAppend, (5, 1), vec![entry(6, 2)], 5).unwrap();
+    receive(MessageType::MsgHeartbeat, (0, 0), vec![], 6).unwrap();
 }
 
 #[test]
 fn learner_replicates_the_log_and_is_promoted_only_once_caught_up() {
-    let mut world = World::founded(6);
+    let mut world = World::bootstrapped(6);
     for _ in 0..40 {
         applied_everywhere(&mut world, FOUNDER);
     }
@@ -361,7 +363,7 @@ fn removed_server_leaves_only_once_its_removal_is_durable() {
     let removed = other_than(&world, &[leader]);
     world.change(leader, MembershipChange::Remove(removed)).unwrap();
     world.until("the removal", |world| world.status(leader).membership.voters.len() == 1);
-    let may_go = |world: &World| world.servers[&leader].dismisses(NodeId(removed.0), removed);
+    let may_go = |world: &World| world.servers[&leader].notifies_removal(NodeId(removed.0), removed);
     assert!(!may_go(&world), "a crash would take back that the removal is committed, and need it for that");
     world.until("that it may go", may_go);
     world.crash(leader);
@@ -411,11 +413,11 @@ fn reads_are_answered_on_the_leader_and_on_a_follower() {
 #[test]
 #[should_panic(expected = "the node must stop")]
 fn failed_write_is_never_skipped() {
-    let mut driver = Driver::new(Settings::new(FOUNDER, 0), Recovered::blank(FOUNDER)).unwrap();
-    driver.campaign_if_alone();
-    drop(driver.turn().unwrap().write.unwrap());
+    let mut driver = Driver::new(Settings::new(FOUNDER, 0), Recovered::uninitialised(FOUNDER)).unwrap();
+    driver.campaign_if_sole_voter();
+    drop(driver.next_batch().unwrap().write.unwrap());
     driver.propose(vec![1]).unwrap();
-    let write = driver.turn().unwrap().write.unwrap();
+    let write = driver.next_batch().unwrap().write.unwrap();
     let durable = Write::write_all(vec![write], &mut LogDisk::default()).unwrap().unwrap();
     let _ = driver.persisted(durable);
 }

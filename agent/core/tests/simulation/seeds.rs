@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use blixard_testkit::seeds::live_through;
 
 use super::disk::Failed;
-use super::faults::live;
-use super::invariants::Overtaken;
-use super::members::Deed;
+use super::faults::simulate;
+use super::invariants::AfterInstall;
+use super::members::Action;
 use super::mutations::Mutation;
 use super::world::World;
 
@@ -24,14 +24,14 @@ struct Counts {
     jumps: u64,
     snapshots: u64,
     changes: u64,
-    deeds: BTreeMap<Deed, u64>,
+    actions: BTreeMap<Action, u64>,
     reads: u64,
     superseded: u64,
-    overtaken: Overtaken,
+    overtaken: AfterInstall,
 }
 
 #[expect(clippy::disallowed_macros, reason = "a seed that failed is of no use where nobody sees it")]
-fn part(part: u64) {
+fn run_shard(part: u64) {
     let mut counts = Counts::default();
     let count = |world: World| {
         counts.acknowledged += world.facts.acknowledged.len() as u64;
@@ -43,17 +43,17 @@ fn part(part: u64) {
         counts.jumps += world.facts.jumps;
         counts.snapshots += world.facts.snapshots;
         counts.changes += world.facts.changes;
-        for (deed, count) in world.facts.deeds {
-            *counts.deeds.entry(deed).or_default() += count;
+        for (deed, count) in world.facts.actions {
+            *counts.actions.entry(deed).or_default() += count;
         }
         counts.reads += world.facts.reads;
         counts.superseded += world.facts.superseded;
-        let Overtaken { elections, asked, crashes } = world.facts.overtaken;
+        let AfterInstall { elections, asked, crashes } = world.facts.after_install;
         counts.overtaken.elections += elections;
         counts.overtaken.asked += asked;
         counts.overtaken.crashes += crashes;
     };
-    let lived = live_through(part, SEEDS, |seed| live(seed, Mutation::None), count);
+    let lived = live_through(part, SEEDS, |seed| simulate(seed, Mutation::None), count);
     let Some(seeds) = lived else { return };
     eprintln!("{seeds} histories: {counts:?}");
     let Counts { acknowledged, elections, crashes, jumps, snapshots, changes, reads, overtaken, .. } = counts;
@@ -64,41 +64,41 @@ fn part(part: u64) {
         .map(|failed| counts.failed.get(&failed).copied().unwrap_or_default());
     let enough = log >= seeds / 4 && checkpoint >= seeds / 2 && install >= seeds / 50;
     assert!(enough, "too little failed: {counts:?}");
-    for deed in Deed::ALL {
-        let count = counts.deeds.get(&deed).copied().unwrap_or_default();
+    for deed in Action::ALL {
+        let count = counts.actions.get(&deed).copied().unwrap_or_default();
         assert!(count >= seeds / 20, "too little {deed:?}: {counts:?}");
     }
     assert!(counts.superseded >= seeds / 40, "too few were superseded: {counts:?}");
     let lost = counts.failed.get(&Failed::LostLog).copied().unwrap_or_default();
     assert!(lost >= seeds / 20, "too few lost their log: {counts:?}");
-    let Overtaken { elections, asked, crashes } = overtaken;
+    let AfterInstall { elections, asked, crashes } = overtaken;
     let enough = elections >= seeds / 10 && asked >= seeds / 100 && crashes >= seeds / 10;
     assert!(enough, "too little happened: {counts:?}");
 }
 
 #[test]
 fn invariants_hold_for_seed_shard_0() {
-    part(0);
+    run_shard(0);
 }
 
 #[test]
 fn invariants_hold_for_seed_shard_1() {
-    part(1);
+    run_shard(1);
 }
 
 #[test]
 fn invariants_hold_for_seed_shard_2() {
-    part(2);
+    run_shard(2);
 }
 
 #[test]
 fn invariants_hold_for_seed_shard_3() {
-    part(3);
+    run_shard(3);
 }
 
 #[test]
 fn same_seed_gives_the_same_trace() {
-    let traces = [11, 11, 12].map(|seed| live(seed, Mutation::None).trace);
+    let traces = [11, 11, 12].map(|seed| simulate(seed, Mutation::None).trace);
     assert!(traces[0].len() > 100);
     assert_eq!(traces[0], traces[1]);
     assert_ne!(traces[0], traces[2]);

@@ -3,31 +3,32 @@
 use std::collections::BTreeMap;
 
 use blixard_core::driver::{
-    Checkpoint, Committed, Content, Driver, Fate, Install, LogStore, Membership, MembershipChange, Message, Position,
-    Proposals, ReadId, Recovered, RefusedMessage, Role, Settings, Status, Write, behind_snapshot,
+    Checkpoint, Committed, Content, Driver, Install, LogStore, Membership, MembershipChange, Message, Position,
+    ProposalOutcome, Proposals, ReadId, Recovered, RefusedMessage, Role, Settings, Status, Write,
+    hard_state_after_snapshot,
 };
 use blixard_core::state;
 use blixard_core::types::{NodeId, RaftId};
 use blixard_testkit::log_image::Image;
 
-use super::cluster::{self, Watch};
-use super::disk::{Failed, Flaw, Late, LogDisk, Promise, State, StoreDisk};
-use super::incarnations::{Speakers, Verdict};
+use super::cluster::{self, FailureDetector};
+use super::disk::{DeferredWrite, DeferringLog, DiskFault, Failed, LogDisk, State, StoreDisk};
+use super::incarnations::{Incarnations, Verdict};
 use super::mutations::Mutation;
-use super::output::Told;
+use super::output::Output;
 use super::world::{MILLISECOND, TICK, Time};
 
 /// Entries between two checkpoints.
-const CHECKPOINT_EVERY: u64 = 8;
+const CHECKPOINT_INTERVAL_ENTRIES: u64 = 8;
 /// Extra duration of a checkpoint that loads a snapshot's rows into their tables.
-const FILLING: Time = 400 * MILLISECOND;
+const SNAPSHOT_LOAD_TIME: Time = 400 * MILLISECOND;
 
 pub struct Server {
     pub id: RaftId,
     /// The node that this server runs on.
     pub member: NodeId,
     pub mutation: Mutation,
-    founding: Membership,
+    bootstrap_membership: Membership,
     /// Unique id of this process.
     pub boot: u64,
     /// Unique id of this server's disk.
@@ -40,7 +41,7 @@ pub struct Server {
     pub clock_percent: u64,
     pub paused_until: Time,
     /// The outcomes of the proposals made on this server.
-    pub fates: Vec<(Vec<u8>, Fate)>,
+    pub outcomes: Vec<(Vec<u8>, ProposalOutcome)>,
 }
 
 /// A server's in-memory state, which a crash loses.
@@ -51,7 +52,7 @@ struct Node {
     waiting: Vec<Write>,
     writing: Option<Vec<Write>>,
     /// With [`Mutation::SendsBeforeWriting`], the writes that have not reached the WAL yet.
-    late: Vec<Late>,
+    deferred_writes: Vec<DeferredWrite>,
     /// The failure that requires the server to stop.
     failed: Option<Failed>,
     checkpointing: Option<(Checkpoint, State)>,
@@ -61,13 +62,13 @@ struct Node {
     proposals: Proposals<Vec<u8>>,
     /// For each read, the last index that any server had acknowledged when the read was requested.
     reads: BTreeMap<ReadId, u64>,
-    told: Told,
-    watch: Watch,
-    speakers: Speakers,
+    output: Output,
+    failure_detector: FailureDetector,
+    incarnations: Incarnations,
     /// Index of the last change to the members.
     members_at: u64,
     /// Index of the last checkpoint that can be sent as a snapshot. `None` after a snapshot was installed.
-    held: Option<u64>,
+    last_checkpoint: Option<u64>,
 }
 
 /// The progress of a checkpoint.
@@ -81,32 +82,32 @@ enum Stage {
 
 impl Server {
     /// Returns an uninitialised server of a group with the given bootstrap membership and state.
-    pub fn blank(
+    pub fn uninitialised(
         (id, member): (RaftId, NodeId),
-        founding: &Membership,
+        bootstrap_membership: &Membership,
         cluster: &state::State,
         mutation: Mutation,
     ) -> Self {
         let flaw = match mutation {
-            Mutation::ForgetsSyncs => Flaw::ForgetsSyncs,
-            Mutation::ForgetsVotes => Flaw::ForgetsVotes,
-            Mutation::ForgetsRestarts => Flaw::ForgetsRestarts,
-            _ => Flaw::None,
+            Mutation::ForgetsSyncs => DiskFault::ForgetsSyncs,
+            Mutation::ForgetsVotes => DiskFault::ForgetsVotes,
+            Mutation::ForgetsRestarts => DiskFault::ForgetsRestarts,
+            _ => DiskFault::None,
         };
         Self {
             id,
             member,
             mutation,
-            founding: founding.clone(),
+            bootstrap_membership: bootstrap_membership.clone(),
             boot: 0,
             disk: 0,
-            log: LogDisk { flaw, ..LogDisk::default() },
-            store: StoreDisk::founded(cluster),
+            log: LogDisk { fault: flaw, ..LogDisk::default() },
+            store: StoreDisk::bootstrapped(cluster),
             node: None,
             sync_time: 0,
             clock_percent: 100,
             paused_until: 0,
-            fates: Vec::new(),
+            outcomes: Vec::new(),
         }
     }
 
@@ -115,13 +116,13 @@ impl Server {
         let StoreDisk { checkpoint, state, installed, .. } = self.store.clone();
         let at = checkpoint.position;
         let image = &self.log.durable;
-        let behind = behind_snapshot(at, image.term_at(at.index), &image.hard_state);
+        let behind = hard_state_after_snapshot(at, image.term_at(at.index), &image.hard_state);
         if let Some(hard_state) = behind.filter(|_| installed) {
             self.log.restart(at, &hard_state).expect("a disk that fails is a later one's");
         }
         let image = self.log.durable.clone();
         let forgets = at.index == 0 || self.mutation == Mutation::ForgetsChanges;
-        let membership = if forgets { self.founding.clone() } else { checkpoint.membership.clone() };
+        let membership = if forgets { self.bootstrap_membership.clone() } else { checkpoint.membership.clone() };
         let recovered = Recovered {
             base: image.base,
             entries: image.entries,
@@ -130,7 +131,7 @@ impl Server {
             applied: at.index,
         };
         // Small limits force log compaction and snapshots.
-        let keep = Settings { keep_bytes: 1_500, keep_for_laggards_bytes: 6_000, ..Settings::new(self.id, 0) };
+        let keep = Settings { cache_bytes: 1_500, max_cache_bytes: 6_000, ..Settings::new(self.id, 0) };
         let settings = Settings { seed: seed ^ (self.boot << 32), max_committed_bytes: 600, ..keep };
         let mut driver = Driver::new(settings, recovered).expect("its own log and store fit each other");
         if at.index > 0 && !installed {
@@ -142,7 +143,7 @@ impl Server {
             applied: at,
             waiting: Vec::new(),
             writing: None,
-            late: Vec::new(),
+            deferred_writes: Vec::new(),
             failed: None,
             checkpointing: None,
             stage: Stage::Recording,
@@ -150,11 +151,11 @@ impl Server {
             installing: None,
             proposals: Proposals::default(),
             reads: BTreeMap::new(),
-            told: Told::default(),
-            watch: Watch::default(),
-            speakers: Speakers::default(),
+            output: Output::default(),
+            failure_detector: FailureDetector::default(),
+            incarnations: Incarnations::default(),
             members_at: at.index,
-            held: (!installed).then_some(at.index),
+            last_checkpoint: (!installed).then_some(at.index),
         });
     }
 
@@ -206,23 +207,23 @@ impl Server {
     }
 
     /// Returns the cluster state and the server's failure detector.
-    pub fn watched(&mut self) -> (&state::State, &mut Watch) {
+    pub fn watched(&mut self) -> (&state::State, &mut FailureDetector) {
         let node = self.node();
-        (&node.state.cluster, &mut node.watch)
+        (&node.state.cluster, &mut node.failure_detector)
     }
 
     /// Returns whether this server would notify server `id` of its removal.
-    pub fn dismisses(&self, member: NodeId, id: RaftId) -> bool {
+    pub fn notifies_removal(&self, member: NodeId, id: RaftId) -> bool {
         let node = self.node.as_ref().expect("it runs");
         let is_on_disk = node.driver.commit_on_disk().index() >= node.members_at;
-        let is_sure = is_on_disk || self.mutation == Mutation::DismissesEarly;
-        is_sure && node.state.cluster.is_dismissed(member, id)
+        let is_sure = is_on_disk || self.mutation == Mutation::NotifiesRemovalEarly;
+        is_sure && node.state.cluster.is_demoted(member, id)
     }
 
     /// Returns whether this server is the leader, has applied all entries of earlier terms, and is due for a check.
     pub fn decides(&mut self) -> bool {
         self.node.as_mut().is_some_and(|node| {
-            let is_due = node.watch.tick(node.driver.soft().role == Role::Leader);
+            let is_due = node.failure_detector.tick(node.driver.soft_state().role == Role::Leader);
             is_due && node.applied.term == node.driver.term()
         })
     }
@@ -243,27 +244,27 @@ impl Server {
     /// Ticks the clock, several times if the tick is `late`, as the agent does after a pause. Returns the tick count.
     pub fn tick(&mut self, late: Time) -> u64 {
         let driver = self.driver();
-        let ticks = (1 + late / TICK).min(driver.most_ticks_at_once().into());
+        let ticks = (1 + late / TICK).min(driver.max_tick_burst().into());
         (0..ticks).for_each(|_| driver.tick());
         ticks
     }
 
     /// Classifies a message that process `boot` of server `from` sent at time `sent`.
-    pub fn judge(&mut self, from: RaftId, boot: u64, sent: Time, now: Time) -> Verdict {
-        let hears_both = self.mutation == Mutation::HearsBoth;
-        if hears_both { Verdict::Taken } else { self.node().speakers.judge(from, boot, sent, now) }
+    pub fn classify(&mut self, from: RaftId, boot: u64, sent: Time, now: Time) -> Verdict {
+        let hears_both = self.mutation == Mutation::AcceptsStaleIncarnation;
+        if hears_both { Verdict::Accepted } else { self.node().incarnations.classify(from, boot, sent, now) }
     }
 
     pub fn step(&mut self, message: Message) {
         let mutation = self.mutation;
         let node = self.node();
-        node.watch.heard(RaftId(message.from), &node.state.cluster);
+        node.failure_detector.heard(RaftId(message.from), &node.state.cluster);
         let stepped = node.driver.step(message);
         if matches!(stepped, Err(RefusedMessage::LostLog(_))) {
-            node.failed = (mutation != Mutation::GoesOnWithoutItsLog).then_some(Failed::LostLog);
+            node.failed = (mutation != Mutation::IgnoresLostLog).then_some(Failed::LostLog);
         } else if let Err(error) = stepped {
             assert!(
-                mutation != Mutation::None || error.may_be_late(),
+                mutation != Mutation::None || error.may_be_stale(),
                 "what an honest server sent was not taken: {error}"
             );
         }
@@ -275,7 +276,7 @@ impl Server {
         let Ok(position) = node.driver.propose(command.to_vec()) else { return false };
         node.proposals.track(position, command.to_vec());
         if mutation == Mutation::AcknowledgesAtAppend {
-            node.told.acknowledged.push((command.to_vec(), position));
+            node.output.acknowledged.push((command.to_vec(), position));
         }
         true
     }
@@ -284,8 +285,8 @@ impl Server {
         let mutation = self.mutation;
         let node = self.node();
         if mutation == Mutation::ReadsWithoutQuorum {
-            if node.driver.soft().role == Role::Leader {
-                node.told.reads.push((node.driver.status().commit, known));
+            if node.driver.soft_state().role == Role::Leader {
+                node.output.reads.push((node.driver.status().commit, known));
             }
         } else if let Ok(read) = node.driver.read_index() {
             node.reads.insert(read, known);
@@ -301,10 +302,10 @@ impl Server {
     fn write_log(&mut self) -> Result<(), Failed> {
         let Self { log, node, .. } = self;
         let node = node.as_mut().expect("it runs");
-        for late in std::mem::take(&mut node.late) {
+        for late in std::mem::take(&mut node.deferred_writes) {
             match late {
-                Late::Write(entries, hard_state) => log.write(&entries, hard_state.as_ref())?,
-                Late::Restart(base, hard_state) => log.restart(base, &hard_state)?,
+                DeferredWrite::Write(entries, hard_state) => log.write(&entries, hard_state.as_ref())?,
+                DeferredWrite::Restart(base, hard_state) => log.restart(base, &hard_state)?,
             }
         }
         let writes = node.writing.take().unwrap_or_default();
@@ -320,13 +321,13 @@ impl Server {
         let node = node.as_mut().expect("it runs");
         let (checkpoint, state) = node.checkpointing.take().expect("one was under way");
         let failed = store.checkpoint(checkpoint.clone(), state).err();
-        if failed.is_some() && self.mutation != Mutation::PassesOverFailures {
+        if failed.is_some() && self.mutation != Mutation::IgnoresCheckpointFailure {
             node.failed = failed;
             return;
         }
-        node.held = Some(checkpoint.position.index);
+        node.last_checkpoint = Some(checkpoint.position.index);
         let needed = node.driver.checkpointed(checkpoint);
-        let cuts_too_much = self.mutation == Mutation::CutsTooMuch;
+        let cuts_too_much = self.mutation == Mutation::CompactsTooFar;
         log.live.release_before(if cuts_too_much { node.applied.index + 1 } else { needed });
         log.sync();
     }
@@ -346,10 +347,10 @@ impl Server {
     ///
     /// # Errors
     /// Fails if a disk has failed. The server must then stop, and does no further work.
-    pub fn turns(&mut self) -> Result<Told, Failed> {
+    pub fn process_batches(&mut self) -> Result<Output, Failed> {
         let mutation = self.mutation;
-        let Self { store, node, fates, .. } = self;
-        let Some(node) = node.as_mut() else { return Ok(Told::default()) };
+        let Self { store, node, outcomes: fates, .. } = self;
+        let Some(node) = node.as_mut() else { return Ok(Output::default()) };
         if let Some(failed) = node.failed {
             return Err(failed);
         }
@@ -361,44 +362,45 @@ impl Server {
                 }
                 node.install(install, store, mutation)?;
             }
-            let Some(turn) = node.driver.turn() else { break };
-            node.told.messages.extend(turn.send);
-            node.told.soft = turn.soft.or(node.told.soft);
-            node.waiting.extend(turn.write);
-            for (read, index) in turn.reads {
+            let Some(batch) = node.driver.next_batch() else { break };
+            node.output.messages.extend(batch.send);
+            node.output.soft = batch.soft.or(node.output.soft);
+            node.waiting.extend(batch.write);
+            for (read, index) in batch.reads {
                 if let Some(known) = node.reads.remove(&read) {
-                    node.told.reads.push((index, known));
+                    node.output.reads.push((index, known));
                 }
             }
-            node.apply(turn.committed, mutation);
-            node.installing = turn.install;
+            node.apply(batch.committed, mutation);
+            node.installing = batch.install;
         }
         node.begin_checkpoint(mutation);
-        let mut told = std::mem::take(&mut node.told);
-        fates.append(&mut told.fates);
+        let mut output = std::mem::take(&mut node.output);
+        fates.append(&mut output.outcomes);
         if node.writing.is_none() && !node.waiting.is_empty() {
             let mut writes = std::mem::take(&mut node.waiting);
-            if mutation == Mutation::SpeaksBeforeItWrites {
-                let durable = Write::write_all(std::mem::take(&mut writes), &mut Promise(&mut node.late));
+            if mutation == Mutation::SendsBeforeWriting {
+                let durable =
+                    Write::write_all(std::mem::take(&mut writes), &mut DeferringLog(&mut node.deferred_writes));
                 node.persisted(durable.expect("a promise is always given").expect("there were writes"));
-                told.messages.append(&mut node.told.messages);
+                output.messages.append(&mut node.output.messages);
             }
             node.writing = Some(writes);
-            told.log_takes = Some(100 + self.sync_time);
+            output.log_latency = Some(100 + self.sync_time);
         }
         if node.checkpointing.is_some() && node.stage == Stage::Recorded {
             node.stage = Stage::Storing;
-            let filling = if store.installed { FILLING } else { 0 };
-            told.store_takes = Some(MILLISECOND + self.sync_time * 2 + filling);
+            let filling = if store.installed { SNAPSHOT_LOAD_TIME } else { 0 };
+            output.store_latency = Some(MILLISECOND + self.sync_time * 2 + filling);
         }
-        Ok(told)
+        Ok(output)
     }
 }
 
 impl Node {
     fn persisted(&mut self, durable: blixard_core::driver::Durable) {
         let commit = durable.commit().index();
-        self.told.messages.extend(self.driver.persisted(durable));
+        self.output.messages.extend(self.driver.persisted(durable));
         let is_recorded = |(checkpoint, _): &(Checkpoint, State)| checkpoint.position.index <= commit;
         if self.stage == Stage::Recording && self.checkpointing.as_ref().is_some_and(is_recorded) {
             self.stage = Stage::Recorded;
@@ -425,26 +427,26 @@ impl Node {
                     if cluster::apply(&mut self.state.cluster, entry.position, command) {
                         self.members_at = index;
                         let servers = self.state.cluster.servers();
-                        self.told.enlisted = servers.filter_map(|(id, node)| Some((*id, node.raft?))).collect();
+                        self.output.added_servers = servers.filter_map(|(id, node)| Some((*id, node.raft?))).collect();
                     }
                     self.state.applied.insert(index, command.clone());
                 }
-                Content::Nothing => {}
+                Content::Empty => {}
             }
-            for (command, fate) in self.proposals.settle(&entry) {
-                self.told.fates.push((command.clone(), fate));
-                let is_done = match fate {
-                    Fate::Applied => mutation != Mutation::AcknowledgesAtAppend,
-                    Fate::Superseded => mutation == Mutation::SkipsTheTerm,
-                    Fate::Emptied => false,
+            for (command, outcome) in self.proposals.resolve(&entry) {
+                self.output.outcomes.push((command.clone(), outcome));
+                let is_done = match outcome {
+                    ProposalOutcome::Applied => mutation != Mutation::AcknowledgesAtAppend,
+                    ProposalOutcome::Superseded => mutation == Mutation::IgnoresProposalTerm,
+                    ProposalOutcome::Emptied => false,
                 };
                 if is_done {
-                    self.told.acknowledged.push((command, entry.position));
+                    self.output.acknowledged.push((command, entry.position));
                 }
             }
             self.applied = entry.position;
             self.driver.applied(index);
-            self.told.committed.push(entry);
+            self.output.committed.push(entry);
             if is_recorded || self.members_at == index {
                 self.waiting.push(self.driver.record_commit());
             }
@@ -453,14 +455,15 @@ impl Node {
 
     fn begin_checkpoint(&mut self, mutation: Mutation) {
         let applied = self.applied.index;
-        let is_behind = self.held.is_none_or(|held| held < applied);
-        let is_due = self.held.is_none_or(|held| applied >= held + CHECKPOINT_EVERY) || self.driver.wants_checkpoint();
+        let is_behind = self.last_checkpoint.is_none_or(|held| held < applied);
+        let is_due = self.last_checkpoint.is_none_or(|held| applied >= held + CHECKPOINT_INTERVAL_ENTRIES)
+            || self.driver.wants_checkpoint();
         if !is_behind || !is_due || self.checkpointing.is_some() || self.installing.is_some() {
             return;
         }
         let checkpoint = Checkpoint { position: self.applied, membership: self.driver.membership() };
         self.checkpointing = Some((checkpoint, self.state.clone()));
-        if mutation == Mutation::StoresBeforeItLogs {
+        if mutation == Mutation::CheckpointsBeforeCommitIsDurable {
             self.stage = Stage::Recorded;
         } else {
             self.stage = Stage::Recording;
@@ -474,12 +477,12 @@ impl Node {
         store.install(checkpoint.clone(), state.clone(), mutation == Mutation::ForgetsSnapshots)?;
         self.waiting.push(install.installed(&checkpoint));
         self.applied = checkpoint.position;
-        self.held = None;
-        self.proposals.pass_over(checkpoint.position.index);
-        if mutation == Mutation::OffersBeforeItCanRead {
+        self.last_checkpoint = None;
+        self.proposals.abandon_up_to(checkpoint.position.index);
+        if mutation == Mutation::OffersUnreadableSnapshot {
             self.driver.checkpointed(checkpoint);
         }
-        self.told.installed = Some(state.clone());
+        self.output.installed = Some(state.clone());
         self.state = state;
         Ok(())
     }

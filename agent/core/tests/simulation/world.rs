@@ -11,14 +11,14 @@ use blixard_testkit::random::Random;
 
 use super::cluster;
 use super::disk::{Failed, State, StoreDisk};
-use super::invariants::Facts;
+use super::invariants::Checker;
 use super::mutations::Mutation;
-use super::output::Told;
+use super::output::Output;
 use super::server::Server;
 
 mod network;
 
-pub use network::shown;
+pub use network::format_message;
 use network::{Network, Sent};
 
 pub const FOUNDER: RaftId = RaftId(1);
@@ -96,9 +96,9 @@ pub struct World {
     pub hosts: u64,
     /// Whether leaders change the membership towards the desired servers.
     pub is_managed: bool,
-    founding: (Membership, state::State),
+    bootstrap: (Membership, state::State),
     pub network: Network,
-    pub facts: Facts,
+    pub facts: Checker,
     /// The events so far, in order: messages delivered, writes started and entries applied.
     pub trace: Vec<String>,
     commands: u64,
@@ -106,10 +106,10 @@ pub struct World {
 
 impl World {
     /// Returns a world with a single bootstrap server, which is the leader.
-    pub fn founded(seed: u64) -> Self {
+    pub fn bootstrapped(seed: u64) -> Self {
         let mut world = Self::empty(seed, 1, Mutation::None);
         world.install(FOUNDER);
-        world.with(FOUNDER, |server| server.driver().campaign_if_alone());
+        world.with(FOUNDER, |server| server.driver().campaign_if_sole_voter());
         world.until("leader", |world| world.leader().is_some());
         world
     }
@@ -125,8 +125,8 @@ impl World {
     fn empty(seed: u64, size: u64, mutation: Mutation) -> Self {
         let voters = (1..=size).map(RaftId).collect();
         let membership = Membership { voters, learners: BTreeSet::new() };
-        let mut facts = Facts::new(seed);
-        facts.founded(&membership);
+        let mut facts = Checker::new(seed);
+        facts.record_bootstrap(&membership);
         Self {
             seed,
             mutation,
@@ -144,7 +144,7 @@ impl World {
             images: BTreeMap::new(),
             hosts: size,
             is_managed: false,
-            founding: (membership, cluster::founded(size, seed)),
+            bootstrap: (membership, cluster::bootstrapped(size, seed)),
             network: Network { latency: 2 * MILLISECOND, ..Network::default() },
             facts,
             trace: Vec::new(),
@@ -158,17 +158,17 @@ impl World {
     }
 
     fn install_on(&mut self, node: NodeId, id: RaftId) {
-        let blank = self.blank();
-        let server = self.made((id, node), blank);
+        let disks = self.uninitialised_disks();
+        let server = self.new_server((id, node), disks);
         self.servers.insert(id, server);
         self.start(id);
     }
 
     /// Returns a server with the given disk contents, not yet started.
-    fn made(&mut self, of: (RaftId, NodeId), disks: (Image, StoreDisk)) -> Server {
-        let (membership, cluster) = &self.founding;
+    fn new_server(&mut self, of: (RaftId, NodeId), disks: (Image, StoreDisk)) -> Server {
+        let (membership, cluster) = &self.bootstrap;
         self.disks += 1;
-        Server::blank(of, membership, cluster, self.mutation).on_disk(self.disks, disks)
+        Server::uninitialised(of, membership, cluster, self.mutation).on_disk(self.disks, disks)
     }
 
     /// Stops a server permanently.
@@ -195,7 +195,7 @@ impl World {
 
     /// Starts a second process of a running server from the given disk contents.
     pub fn start_twin(&mut self, id: RaftId, disks: (Image, StoreDisk)) {
-        let mut twin = self.made((id, self.servers[&id].member), disks);
+        let mut twin = self.new_server((id, self.servers[&id].member), disks);
         self.boots += 1;
         let boot = self.boots;
         twin.start(self.seed, boot);
@@ -206,7 +206,7 @@ impl World {
     /// Restarts a server with different disks.
     pub fn change_disk(&mut self, id: RaftId, disks: (Image, StoreDisk)) {
         self.crash(id);
-        let server = self.made((id, self.servers[&id].member), disks);
+        let server = self.new_server((id, self.servers[&id].member), disks);
         self.servers.insert(id, server);
         self.start(id);
     }
@@ -217,7 +217,7 @@ impl World {
     }
 
     fn tick_after(&mut self, time: Time, server: RaftId, boot: u64) {
-        self.after(time, Event::Tick { server, boot, due: self.now + time });
+        self.schedule(time, Event::Tick { server, boot, due: self.now + time });
     }
 
     /// Ticks a server's clock. A `late` tick makes the clock jump.
@@ -235,7 +235,7 @@ impl World {
         let keeps = self.random.percent(50);
         let server = self.servers.get_mut(&id).unwrap();
         self.facts.crashes += 1;
-        self.facts.overtaken.crashes += u64::from(server.is_up() && server.store.installed);
+        self.facts.after_install.crashes += u64::from(server.is_up() && server.store.installed);
         server.crash(keeps);
         self.facts.check_disks(server);
     }
@@ -275,14 +275,14 @@ impl World {
     }
 
     /// Returns disks that hold only the bootstrap state.
-    pub fn blank(&self) -> (Image, StoreDisk) {
-        (Image::default(), StoreDisk::founded(&self.founding.1))
+    pub fn uninitialised_disks(&self) -> (Image, StoreDisk) {
+        (Image::default(), StoreDisk::bootstrapped(&self.bootstrap.1))
     }
 
     /// Returns the voters as of a store's checkpoint.
     pub fn voters_on<'a>(&'a self, store: &'a StoreDisk) -> &'a BTreeSet<RaftId> {
         let Checkpoint { position, membership } = &store.checkpoint;
-        if position.index == 0 { &self.founding.0.voters } else { &membership.voters }
+        if position.index == 0 { &self.bootstrap.0.voters } else { &membership.voters }
     }
 
     /// Proposes a unique client command.
@@ -294,7 +294,7 @@ impl World {
     }
 
     /// Proposes a cluster command.
-    pub fn say(&mut self, id: RaftId, command: Command) -> bool {
+    pub fn propose_cluster_command(&mut self, id: RaftId, command: Command) -> bool {
         self.with(id, |server| cluster::propose(server, command))
     }
 
@@ -316,13 +316,13 @@ impl World {
     fn act<T>(&mut self, id: RaftId, boot: u64, act: impl FnOnce(&mut Server) -> T) -> T {
         let server = self.processes_mut(id).find(|server| server.boot == boot).expect("it was started");
         let done = act(server);
-        match server.turns() {
-            Ok(told) => self.follow_up(id, boot, told),
+        match server.process_batches() {
+            Ok(output) => self.handle_output(id, boot, output),
             Err(failed) => {
                 *self.facts.failed.entry(failed).or_default() += 1;
                 if failed != Failed::LostLog {
                     self.crash(id);
-                } else if self.end(id, boot) {
+                } else if self.stop_process(id, boot) {
                     // An operator replaces it with a reinitialised host.
                     self.retired.insert(id);
                     self.dead.insert(self.servers[&id].member);
@@ -339,7 +339,7 @@ impl World {
     }
 
     /// Stops a process without restarting it, and returns whether it was the server's last process.
-    fn end(&mut self, id: RaftId, boot: u64) -> bool {
+    fn stop_process(&mut self, id: RaftId, boot: u64) -> bool {
         if self.twin.take_if(|twin| twin.boot == boot).is_some() {
             return false;
         }
@@ -351,49 +351,49 @@ impl World {
     }
 
     /// Checks the invariants, then sends the messages and schedules the writes in a server's output.
-    fn follow_up(&mut self, id: RaftId, boot: u64, told: Told) {
+    fn handle_output(&mut self, id: RaftId, boot: u64, output: Output) {
         let all: Vec<&Server> = self.servers.values().chain(&self.twin).collect();
         let server = *all.iter().find(|server| server.id == id && server.boot == boot).expect("it has acted");
-        self.facts.check(server, &told, &all);
-        let snapshot = told.installed.as_ref().map(|_| server.store.checkpoint.position.index);
-        self.note(id, &told, snapshot);
-        if let Some(time) = told.log_takes {
-            self.after(time, Event::LogDone { server: id, boot });
+        self.facts.check(server, &output, &all);
+        let snapshot = output.installed.as_ref().map(|_| server.store.checkpoint.position.index);
+        self.record_trace(id, &output, snapshot);
+        if let Some(time) = output.log_latency {
+            self.schedule(time, Event::LogDone { server: id, boot });
         }
-        if let Some(time) = told.store_takes {
-            self.after(time, Event::StoreDone { server: id, boot });
+        if let Some(time) = output.store_latency {
+            self.schedule(time, Event::StoreDone { server: id, boot });
         }
-        for message in told.messages {
+        for message in output.messages {
             self.send(Sent { message, boot, at: self.now });
         }
-        for (node, raft) in told.enlisted {
+        for (node, raft) in output.added_servers {
             if !self.servers.contains_key(&raft) && !self.dead.contains(&node) {
                 self.install_on(node, raft);
             }
         }
     }
 
-    fn note(&mut self, id: RaftId, told: &Told, snapshot: Option<u64>) {
-        if let Some(soft) = told.soft {
+    fn record_trace(&mut self, id: RaftId, output: &Output, snapshot: Option<u64>) {
+        if let Some(soft) = output.soft {
             self.trace.push(format!("{id} is a {:?}", soft.role).to_lowercase());
         }
-        if told.log_takes.is_some() {
+        if output.log_latency.is_some() {
             self.trace.push(format!("{id} writes"));
         }
         if let Some(index) = snapshot {
             self.trace.push(format!("{id} installs a snapshot up to {index}"));
         }
-        if let (Some(first), Some(last)) = (told.committed.first(), told.committed.last()) {
+        if let (Some(first), Some(last)) = (output.committed.first(), output.committed.last()) {
             self.trace.push(format!("{id} applies {} to {}", first.position.index, last.position.index));
         }
-        for entry in &told.committed {
+        for entry in &output.committed {
             if let Content::Membership { change, .. } = &entry.content {
                 self.trace.push(format!("{id} applies {}: {change}", entry.position.index));
             }
         }
     }
 
-    fn after(&mut self, time: Time, event: Event) {
+    fn schedule(&mut self, time: Time, event: Event) {
         self.queued += 1;
         self.queue.insert((self.now + time, self.queued), event);
     }
@@ -410,7 +410,7 @@ impl World {
         if server.paused_until > time {
             // All events of the pause are processed together when the server resumes.
             let pause = server.paused_until - time;
-            return self.after(pause, event);
+            return self.schedule(pause, event);
         }
         let (boot, clock_percent) = (server.boot, server.clock_percent);
         match event {
@@ -426,15 +426,15 @@ impl World {
                 self.tick_after(TICK * 100 / clock_percent, id, boot);
             }
             Event::Deliver(sent) => {
-                if self.takes(id, boot, &sent) {
-                    self.trace.push(shown(&sent.message));
+                if self.accepts(id, boot, &sent) {
+                    self.trace.push(format_message(&sent.message));
                     self.act(id, boot, |server| server.step(sent.message));
                 }
             }
             Event::LogDone { .. } => self.act(id, boot, Server::log_done),
             Event::StoreDone { .. } => self.act(id, boot, Server::store_done),
             Event::Fetched { sent, state, arrived } => {
-                if arrived && self.takes(id, boot, &sent) {
+                if arrived && self.accepts(id, boot, &sent) {
                     self.fetched((id, boot), sent.message, *state);
                 }
             }

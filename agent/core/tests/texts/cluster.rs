@@ -3,9 +3,9 @@
 use std::fmt::Debug;
 use std::str::FromStr;
 
-use blixard_core::command::{Command, Entry, NewNode, Origin, Reply, Request, Worker};
+use blixard_core::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo, Reply, Request};
 use blixard_core::manifest::VmSpec;
-use blixard_core::state::{Beginner, Change, Renewal, State, Table};
+use blixard_core::state::{EpochOrigin, InitialNode, RowChange, State, Table};
 use blixard_core::types::{
     ClientId, ClusterId, Generation, Hash, Level, NodeId, NodeRole, Nonce, Resources, SecretId, SecretIds, Term,
     Timestamp,
@@ -33,7 +33,7 @@ impl Cluster {
     pub fn new(level: Level) -> Self {
         let mut cluster =
             Self { state: State::default(), now: Timestamp(1_700_000_000_000), level, index: 0, texts: Vec::new() };
-        cluster.apply(cluster.founding());
+        cluster.apply(cluster.bootstrap_command());
         cluster.apply(Command::Admit(cluster.host("beta")));
         cluster.apply(Command::Admit(cluster.host("gamma")));
         for node in [ALPHA, BETA, GAMMA] {
@@ -78,7 +78,7 @@ impl Cluster {
         self.record(case, text, &self.state.all_rows());
     }
 
-    fn record(&mut self, case: &str, text: &str, rows: &[Change]) {
+    fn record(&mut self, case: &str, text: &str, rows: &[RowChange]) {
         let mut values = rows.iter().filter_map(|row| row.value.as_deref());
         let is_stored = values.any(|value| value.windows(text.len()).any(|bytes| bytes == text.as_bytes()));
         assert!(is_stored, "{case}: no row has {text:?}");
@@ -93,13 +93,13 @@ impl Cluster {
     pub fn fill(&mut self, table: Table, keys: impl Iterator<Item = Vec<u8>>) {
         let mut rows = self.state.all_rows();
         let model = rows.iter().rfind(|row| row.table == table).expect("the table has a row").clone();
-        rows.extend(keys.map(|key| Change { key, ..model.clone() }));
+        rows.extend(keys.map(|key| RowChange { key, ..model.clone() }));
         let rows = rows.into_iter().filter_map(|row| Some((row.table, row.key, row.value?)));
         self.state = State::from_rows(rows).expect("the rows come from a state");
     }
 
-    pub fn founding(&self) -> Command {
-        Command::Found {
+    pub fn bootstrap_command(&self) -> Command {
+        Command::Bootstrap {
             cluster: ClusterId::from_bytes([7; 16]),
             ca_certificate: vec![1],
             sealed_ca_key: SEALED_KEY.to_vec(),
@@ -124,13 +124,13 @@ impl Cluster {
 
     /// Registers a host that allows one instance at most `max_vcpus` of its 16 vCPUs.
     pub fn register_with(&mut self, node: NodeId, max_vcpus: Option<u32>) {
-        let worker = Worker::new(Resources { cpus: 16, memory_mib: 16_384, disk_mib: 16_384 }, "x86_64-linux");
-        self.apply(Command::RegisterWorker {
+        let worker = NodeInfo::new(Resources { cpus: 16, memory_mib: 16_384, disk_mib: 16_384 }, "x86_64-linux");
+        self.apply(Command::RegisterNode {
             node,
             address: self.state.nodes()[&node].address.clone(),
             understands: self.level,
             role: NodeRole::Server,
-            worker: Worker { max_vcpus, ..worker },
+            worker: NodeInfo { max_vcpus, ..worker },
             secrets: Some(SecretIds { current: SecretId([2; 8]), next: None }),
             boot: Hash::of(b"boot"),
         });
@@ -143,7 +143,9 @@ impl Cluster {
 
     /// Recovers the cluster from alpha's data, which leaves the other hosts absent.
     pub fn recover(&mut self) {
-        self.state.begin_epoch(Renewal::Recovered, Beginner::Survivor(ALPHA), 9, self.now).expect("alpha is a member");
+        self.state
+            .begin_epoch(EpochOrigin::Recovered, InitialNode::Survivor(ALPHA), 9, self.now)
+            .expect("alpha is a member");
     }
 
     /// Returns the command that places an instance as its next generation.
@@ -185,7 +187,7 @@ pub fn vm(name: &str, fields: Value) -> Value {
 pub fn offer(fields: Value) -> Command {
     let manifest = merged(json!({ "version": 1, "vms": {} }), fields);
     let manifest = serde_json::from_value(manifest).expect("it has the form of a manifest");
-    Command::OfferManifest { manifest, from: Origin::Person("root@alpha".to_owned()) }
+    Command::OfferManifest { manifest, from: ManifestOrigin::User("root@alpha".to_owned()) }
 }
 
 pub fn spec(name: &str, fields: Value) -> VmSpec {

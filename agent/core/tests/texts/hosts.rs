@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use blixard_core::command::{Command, Directory, Entry, NewNode, Resealed, User};
+use blixard_core::command::{Command, Entry, NewNode, ResealedKey, User, VolumeDirectory};
 use blixard_core::state::{State, Table};
 use blixard_core::types::{
     Availability, ClusterEpoch, Hash, Level, NodeEpoch, NodeId, NodeRole, Nonce, PublicKey, Term, Timestamp, TokenId,
@@ -19,17 +19,17 @@ pub fn entries(cluster: &mut Cluster) {
     let decision = cluster.entry(Command::CheckState);
     cluster.refusal_of_entry("decision of another term", Entry { decided_in: Some(Term(7)), ..decision.clone() });
     cluster.refusal_of_entry("decision without a term", Entry { decided_in: None, ..decision });
-    cluster.refusal("found twice", cluster.founding());
+    cluster.refusal("found twice", cluster.bootstrap_command());
     cluster.refusal("lower the level", Command::RaiseLevel { level: Level(2) });
     cluster.refusal("late state hash", Command::StateHash { node: ALPHA, at: 5, hash: Hash::of(b"state") });
-    cluster.refusal("unknown host", Command::Enlist { node: NodeId(9) });
-    let directories = vec![Directory::default(); 20_001];
+    cluster.refusal("unknown host", Command::AddServer { node: NodeId(9) });
+    let directories = vec![VolumeDirectory::default(); 20_001];
     cluster.refusal("report too many volumes", Command::ReportVolumes { node: ALPHA, directories });
     cluster.refusal("halt no reboots", Command::HaltReboots { why: None });
     cluster.apply(Command::BeginReboots { nodes: BTreeSet::from([BETA]) });
     cluster.refusal("reboot out of turn", Command::RebootNode { node: ALPHA });
     cluster.state = State::default();
-    cluster.refusal("no cluster", Command::ResumeTakeover);
+    cluster.refusal("no cluster", Command::ResumeFailover);
 }
 
 pub fn joining(cluster: &mut Cluster) {
@@ -44,8 +44,8 @@ pub fn joining(cluster: &mut Cluster) {
     cluster.refusal("join without the declared key", Command::Admit(delta.clone()));
 
     cluster.apply(Command::Admit(NewNode { role: NodeRole::Worker, ..cluster.host("epsilon") }));
-    cluster.refusal("promote a server", Command::Enlist { node: BETA });
-    cluster.refusal("promote a worker", Command::Enlist { node: NodeId(4) });
+    cluster.refusal("promote a server", Command::AddServer { node: BETA });
+    cluster.refusal("promote a worker", Command::AddServer { node: NodeId(4) });
     cluster.fill(Table::Nodes, (5..=10_000_u64).map(|id| id.to_be_bytes().to_vec()));
     cluster.refusal("join a full cluster", Command::Admit(cluster.host("zeta")));
 
@@ -59,7 +59,7 @@ pub fn tokens(cluster: &mut Cluster) {
     let (delta, epsilon) = (cluster.host("delta"), cluster.host("epsilon"));
     let create = |id, ttl_ms| Command::CreateToken { token: TokenId(id), secret, ttl_ms, role: None };
     let revoke = |id| Command::RevokeToken { token: TokenId(id) };
-    let redeem = |id, secret, host: &NewNode| Command::Redeem {
+    let redeem = |id, secret, host: &NewNode| Command::RedeemToken {
         token: TokenId(id),
         secret,
         expires,
@@ -115,13 +115,13 @@ pub fn removal(cluster: &mut Cluster) {
     }
     run_on(cluster, GAMMA);
     for node in [BETA, GAMMA] {
-        cluster.apply(Command::SetWorkerAlive { node, alive: false });
+        cluster.apply(Command::SetNodeAlive { node, alive: false });
     }
     cluster.refusal("remove an unreachable host with VMs", remove(BETA, false));
     cluster.refusal("remove an unreachable host with a task", remove(GAMMA, false));
     cluster.apply(remove(GAMMA, true));
 
-    cluster.apply(Command::SetWorkerAlive { node: BETA, alive: true });
+    cluster.apply(Command::SetNodeAlive { node: BETA, alive: true });
     cluster.apply(Command::RemoveNode { node: BETA, dead: false, abandon_volumes: true });
     cluster.refusal("remove two hosts", remove(ALPHA, false));
     cluster.refusal("remove the last host", remove(ALPHA, true));
@@ -135,13 +135,13 @@ pub fn leases(cluster: &mut Cluster) {
     cluster.refusal("arm a stale epoch", arm);
     cluster.refusal("fence a stale epoch", Command::Fence { node: BETA, epoch: NodeEpoch(7) });
     cluster.refusal("confirm a live host dead", Command::ConfirmDead { node: BETA, abandon_volumes: false });
-    cluster.refusal("resume failover that is not frozen", Command::ResumeTakeover);
-    cluster.apply(Command::SetTakeover { is_frozen: true });
+    cluster.refusal("resume failover that is not frozen", Command::ResumeFailover);
+    cluster.apply(Command::SetFailoverFrozen { is_frozen: true });
     cluster.refusal("fence while frozen", Command::Fence { node: BETA, epoch: NodeEpoch(1) });
 }
 
 pub fn authority(cluster: &mut Cluster) {
-    let reseal = |was: &[u8], sealed| Command::Reseal { keys: vec![Resealed { was: Hash::of(was), sealed }] };
+    let reseal = |was: &[u8], sealed| Command::Reseal { keys: vec![ResealedKey { was: Hash::of(was), sealed }] };
     cluster.refusal("reseal another key", reseal(b"other", vec![3; 9]));
     cluster.refusal("reseal without a secret", reseal(&SEALED_KEY, Vec::new()));
     cluster.refusal("reseal before servers have the secret", reseal(&SEALED_KEY, vec![3; 9]));

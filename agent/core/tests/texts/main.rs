@@ -23,7 +23,7 @@ use cluster::Cluster;
 /// The first level with a golden file. Cases for text that only older levels store set their own level.
 const FIRST: Level = Level(6);
 /// The golden file of each level.
-const HELD: &[(Level, &str)] = &[(Level(6), include_str!("golden/6.txt")), (Level(7), include_str!("golden/7.txt"))];
+const GOLDEN: &[(Level, &str)] = &[(Level(6), include_str!("golden/6.txt")), (Level(7), include_str!("golden/7.txt"))];
 
 /// Each function gets a new cluster, and records the text of its cases there.
 const CASES: &[fn(&mut Cluster)] = &[
@@ -61,8 +61,8 @@ If the level is not released: add the `now` lines to its golden file.";
 /// Text by the name of its case.
 type Texts = BTreeMap<String, String>;
 
-fn held(level: Level) -> Texts {
-    let lines = HELD.iter().filter(|(since, _)| *since <= level).flat_map(|(_, file)| file.lines());
+fn golden(level: Level) -> Texts {
+    let lines = GOLDEN.iter().filter(|(since, _)| *since <= level).flat_map(|(_, file)| file.lines());
     let cases = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
     let cases = cases.map(|line| line.split_once(": ").expect("a line is `CASE: TEXT`"));
     cases.map(|(case, text)| (case.to_owned(), text.to_owned())).collect()
@@ -89,7 +89,7 @@ fn missing_from(others: &Texts, texts: &Texts, prefix: &str) -> Vec<String> {
 #[test]
 fn apply_stores_the_golden_text_of_each_feature_level() {
     for level in (FIRST.0..=Level::NEWEST.0).map(Level) {
-        let (held, stored) = (held(level), stored(level));
+        let (held, stored) = (golden(level), stored(level));
         let lines = [missing_from(&stored, &held, "was"), missing_from(&held, &stored, "now")].concat();
         assert!(lines.is_empty(), "stored text differs from golden/{level}.txt:\n\n{}\n\n{FROZEN}\n", lines.join("\n"));
     }

@@ -1,6 +1,6 @@
 //! Refusals of manifests, and the differences that the history of manifests stores.
 
-use blixard_core::command::{Command, Origin};
+use blixard_core::command::{Command, ManifestOrigin};
 use blixard_core::types::{Level, PublicKey};
 use serde_json::{Value, json};
 
@@ -57,8 +57,8 @@ pub fn history(cluster: &mut Cluster) {
     cluster.refusal("accept no pending manifest", Command::AcceptManifest { node: BETA });
     cluster.refusal("roll back the first manifest", Command::RollBackManifest { from: "root@alpha".to_owned() });
     let Command::OfferManifest { manifest, .. } = offer(json!({})) else { unreachable!("it is an offer") };
-    let from = Origin::Host { node: BETA, activated: false, authority: false, carried: 0 };
-    let who = cluster.state.who_offered(&from);
+    let from = ManifestOrigin::Host { node: BETA, activated: false, authority: false, carried: 0 };
+    let who = cluster.state.describe_origin(&from);
     cluster.apply(Command::OfferManifest { manifest, from });
     cluster.text("origin of a manifest", &who);
 }
@@ -67,7 +67,7 @@ pub fn history(cluster: &mut Cluster) {
 fn difference(cluster: &mut Cluster, case: &str, before: Value, after: Value) {
     cluster.apply(offer(before));
     cluster.apply(offer(after));
-    let lines = cluster.state.head().expect("a manifest was applied").diff.clone();
+    let lines = cluster.state.current_manifest().expect("a manifest was applied").diff.clone();
     for (number, line) in (1..).zip(lines) {
         cluster.text(&format!("difference, {case}, line {number}"), &line);
     }

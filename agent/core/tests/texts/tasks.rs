@@ -1,6 +1,6 @@
 //! Refusals about tasks, and the reasons for which `apply` ends a task.
 
-use blixard_core::command::{Command, Due, TaskPhase, TaskReport, TaskSpec, TaskTerms};
+use blixard_core::command::{Command, ScheduledRun, TaskOptions, TaskPhase, TaskReport, TaskSpec};
 use blixard_core::format;
 use blixard_core::state::Table;
 use blixard_core::types::{Exit, Level, NodeId, Resources, TaskId, Timestamp};
@@ -14,13 +14,13 @@ fn command(argument: &str) -> TaskSpec {
     TaskSpec::new(vec![argument.to_owned()], Resources { cpus: 1, memory_mib: 32, disk_mib: 0 })
 }
 
-fn with(terms: TaskTerms) -> Command {
+fn with(terms: TaskOptions) -> Command {
     Command::RunTask(TaskSpec { terms, ..command("true") })
 }
 
 /// Submits a task with a timeout of one minute, and places it.
 pub fn run_on(cluster: &mut Cluster, node: NodeId) -> TaskId {
-    cluster.apply(with(TaskTerms { timeout_seconds: 60, ..TaskTerms::default() }));
+    cluster.apply(with(TaskOptions { timeout_seconds: 60, ..TaskOptions::default() }));
     let task = *cluster.state.tasks().keys().next_back().expect("one was submitted");
     cluster.apply(Command::PlaceTask { task, node });
     task
@@ -42,13 +42,13 @@ pub fn submission(cluster: &mut Cluster) {
     cluster.refusal("task with a zero byte", Command::RunTask(command("\0")));
     let request = Resources::default();
     cluster.refusal("task without resources", Command::RunTask(TaskSpec { request, ..command("true") }));
-    cluster.refusal("task with many retries", with(TaskTerms { retries: 101, ..TaskTerms::default() }));
+    cluster.refusal("task with many retries", with(TaskOptions { retries: 101, ..TaskOptions::default() }));
     let requires = [("zone".to_owned(), "x".repeat(131_072))].into_iter().collect();
-    cluster.refusal("task with long labels", with(TaskTerms { requires, ..TaskTerms::default() }));
+    cluster.refusal("task with long labels", with(TaskOptions { requires, ..TaskOptions::default() }));
 
     let due = |at| {
-        let due = Some(Due { at, last: Timestamp(0), waits: false });
-        with(TaskTerms { name: Some(parse("nightly")), due, ..TaskTerms::default() })
+        let due = Some(ScheduledRun { at, last: Timestamp(0), waits: false });
+        with(TaskOptions { name: Some(parse("nightly")), due, ..TaskOptions::default() })
     };
     cluster.refusal("task submitted early", due(Timestamp(cluster.now.0 + 60_001)));
     cluster.apply(due(cluster.now));
@@ -69,7 +69,7 @@ pub fn ends(cluster: &mut Cluster) {
 
     let [on_beta, on_gamma] = [BETA, GAMMA].map(|node| {
         let task = run_on(cluster, node);
-        cluster.apply(Command::SetWorkerAlive { node, alive: false });
+        cluster.apply(Command::SetNodeAlive { node, alive: false });
         task
     });
     cluster.apply(Command::ConfirmDead { node: BETA, abandon_volumes: false });
@@ -79,14 +79,14 @@ pub fn ends(cluster: &mut Cluster) {
 
     // Decoding finds every variant, so that a new one needs a golden line, too.
     for variant in 0..if cluster.level() == Level(6) { EXITS_OF_LEVEL_6 } else { u8::MAX } {
-        let decoded = format::read_row::<Exit>(&[variant]).or_else(|_| format::read_row(&[variant, 18]));
+        let decoded = format::decode_row::<Exit>(&[variant]).or_else(|_| format::decode_row(&[variant, 18]));
         let Ok(exit) = decoded else { break };
         let task = run_on(cluster, ALPHA);
         report(cluster, task, TaskPhase::Ended(exit));
         cluster.refusal(&format!("task cancelled after exit {variant}"), Command::CancelTask { task });
     }
     for variant in 0..if cluster.level() == Level(6) { 0 } else { u8::MAX } {
-        let Ok(cause) = format::read_row(&[variant]) else { break };
+        let Ok(cause) = format::decode_row(&[variant]) else { break };
         let task = run_on(cluster, ALPHA);
         report(cluster, task, TaskPhase::Ended(Exit::Cause(cause)));
         cluster.refusal(&format!("task cancelled after cause {variant}"), Command::CancelTask { task });

@@ -74,7 +74,7 @@ pub fn unavailable_hosts(cluster: &mut Cluster) {
     }
     cluster.apply(Command::Fence { node: BETA, epoch: NodeEpoch(1) });
     cluster.refusal("place on a fenced host", cluster.placing("web-0", BETA));
-    cluster.apply(Command::SetWorkerAlive { node: BETA, alive: false });
+    cluster.apply(Command::SetNodeAlive { node: BETA, alive: false });
     cluster.refusal("place on an unreachable host", cluster.placing("manual-0", BETA));
     cluster.apply(Command::Admit(cluster.host("delta")));
     cluster.refusal("place on an unregistered host", cluster.placing("manual-0", NodeId(4)));
@@ -100,7 +100,7 @@ pub fn moves(cluster: &mut Cluster) {
 }
 
 pub fn rollouts(cluster: &mut Cluster) {
-    let steer = |back| Command::SteerRollout { vm: parse("web"), back };
+    let steer = |back| Command::ControlRollout { vm: parse("web"), back };
     let step = |began, step| Command::StepRollout { vm: parse("web"), began, step };
     cluster.apply(put("web", json!({})));
     cluster.place("web-0", ALPHA);
@@ -109,7 +109,7 @@ pub fn rollouts(cluster: &mut Cluster) {
     cluster.refusal("rollback without an earlier declaration", steer(true));
     cluster.apply(put("web", json!({ "runners": [runner("next")] })));
     cluster.apply(step(cluster.now, RolloutStep::Fail { replica: 0, why: "REASON".to_owned() }));
-    let why = cluster.state.rollouts().next().expect("it is rolled back").1.why.clone();
+    let why = cluster.state.rollouts().next().expect("it is rolled back").1.reason.clone();
     cluster.text("rollout reason", &why);
     cluster.refusal("rollback twice", steer(true));
 }

@@ -134,7 +134,7 @@ impl Renewer {
         let node = self.handle.node();
         self.handle.read(|state, _| {
             let cluster = state.cluster()?;
-            let said = state.nodes().get(&node)?.rotated;
+            let said = state.nodes().get(&node)?.rotation_step;
             Some(Wanted {
                 authorities: cluster.authorities().into_iter().map(<[u8]>::to_vec).collect(),
                 step: cluster.rotation_step().filter(|step| said < Some(*step)),
@@ -173,7 +173,7 @@ impl Renewer {
     }
 
     async fn say(&self, step: RotationStep) -> Result<(), String> {
-        let answer = self.handle.propose(Command::Rotated { node: self.handle.node(), step }).await;
+        let answer = self.handle.propose(Command::ReportRotation { node: self.handle.node(), step }).await;
         match answer.map_err(|error| blixard_sys::error_chain(&error))?.reply {
             Reply::Refused(reason) => Err(reason),
             _ => Ok(()),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use blixard_cluster::store::{Beside, Loaded, Store, StoreError};
 use blixard_cluster::wal::{self, Log, Replay};
 use blixard_core::driver::{Membership, Recovered};
-use blixard_core::state::{Loading, State};
+use blixard_core::state::{State, StateLoader};
 
 use super::AgentError;
 use crate::enrollment::{FOUNDER, Seat};
@@ -87,7 +87,7 @@ impl Data {
         locked: wal::Directory,
     ) -> Result<Self, AgentError> {
         let read = |store: Store| {
-            let loaded = store.load::<Loading>()?;
+            let loaded = store.load::<StateLoader>()?;
             Ok((store, loaded))
         };
         // Both are slow with large data, so they run in parallel.
@@ -114,7 +114,7 @@ impl Data {
             base: replay.base,
             entries: replay.entries,
             hard_state: replay.hard_state,
-            membership: membership.unwrap_or_else(|| Membership::founded_by(FOUNDER)),
+            membership: membership.unwrap_or_else(|| Membership::bootstrapped_by(FOUNDER)),
             applied: checkpoint.position.index,
         };
         Ok(Self { dir, store, kept: identity, replica: Some(Replica { log, recovered, state }) })

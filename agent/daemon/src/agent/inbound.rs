@@ -13,7 +13,7 @@ use blixard_core::driver::{Message, Position};
 use blixard_core::format;
 use blixard_core::state::Cluster;
 use blixard_core::types::{ClusterId, Hash, NodeId, RaftId, SecretId};
-use blixard_core::upgrade::{Agent, Outlook};
+use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
 use tokio::time::Instant;
 
 use crate::api;
@@ -114,7 +114,7 @@ impl Inward {
             (Credential::Secret(_), Some(was_in)) => Command::Rejoin { host: new, was_in },
             (Credential::Key(key), was_in) => Command::AdmitDeclared { key, host: new, was_in },
             (Credential::Token { id, secret, expires }, was_in) => {
-                Command::Redeem { token: id, secret, expires, host: new, was_in }
+                Command::RedeemToken { token: id, secret, expires, host: new, was_in }
             }
         };
         let answer = handle.propose(command).await.map_err(|error| text(&error))?;
@@ -187,7 +187,7 @@ impl Inbound for Inward {
         told.map_err(|error| RefusedPeer(blixard_sys::error_chain(&error)))
     }
 
-    fn beat(&self, from: NodeId, agent: Agent) -> Beat {
+    fn beat(&self, from: NodeId, agent: AgentInfo) -> Beat {
         match self.node.get() {
             Some((handle, _)) => handle.heard(from, agent),
             None => Beat { leader: None, servers: Directory::default(), applied: 0 },
@@ -204,7 +204,7 @@ impl Inbound for Inward {
         handle.take_heartbeats(heartbeats).await
     }
 
-    fn outlook(&self) -> Option<Outlook> {
+    fn outlook(&self) -> Option<PendingUpgrade> {
         self.node.get()?.0.outlook()
     }
 
@@ -256,9 +256,9 @@ async fn propose(handle: &Handle, from: NodeId, entry: &[u8], deadline: Instant)
     if entry.command.is_decision() {
         return Err(refused("a leader's decision is never forwarded".to_owned()));
     }
-    if entry.command.speaker().is_some_and(|speaker| speaker != from) {
+    if entry.command.required_sender().is_some_and(|speaker| speaker != from) {
         return Err(refused(format!("node {from} speaks for another node")));
     }
     let answer = handle.propose_on_leader(entry.command, entry.request, deadline).await?;
-    Ok(format::row(&answer))
+    Ok(format::encode_row(&answer))
 }

@@ -9,7 +9,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use blixard_core::{ANEW, NEWER};
+use blixard_core::{NEWER_AGENT_HINT, REPLACE_NODE_HINT};
 use blixard_host::inventory::MachineId;
 
 use super::data;
@@ -47,10 +47,12 @@ pub enum MachineError {
     Copied { dir: PathBuf, file: PathBuf },
     #[error(
         "the data in {dir} is older than what this server has acknowledged: its disk was replaced, or put back to an earlier \
-         time; {ANEW}"
+         time; {REPLACE_NODE_HINT}"
     )]
     Outdated { dir: PathBuf },
-    #[error("{file} forbids the use of the data beside it, for a reason that this agent doesn't know: it was {NEWER}")]
+    #[error(
+        "{file} forbids the use of the data beside it, for a reason that this agent doesn't know: it was {NEWER_AGENT_HINT}"
+    )]
     Unknown { file: PathBuf },
     #[error("cannot read {path}, which names the machine that the data beside it belongs to: see that its disk works")]
     Read { path: PathBuf, source: io::Error },

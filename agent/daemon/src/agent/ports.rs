@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::Router;
 use blixard_cluster::pki::user_port::{self, API_NAME};
 use blixard_cluster::transport;
-use blixard_core::state::Proof;
+use blixard_core::state::CredentialHash;
 use blixard_core::types::{Hash, NodeName};
 use http::StatusCode;
 use rustls::ServerConfig;
@@ -124,7 +124,7 @@ impl Ports {
         let Ok(Some(stream)) = timeout_at(deadline, handshake).await else { return };
         let mut facts = http::Extensions::new();
         if let Some([certificate, ..]) = stream.get_ref().1.peer_certificates() {
-            facts.insert(Proof::Certificate(Hash::of(certificate)));
+            facts.insert(CredentialHash::Certificate(Hash::of(certificate)));
         }
         http_listener::answer(stream, routes, facts).await;
     }

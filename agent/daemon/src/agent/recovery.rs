@@ -19,7 +19,7 @@ use blixard_cluster::wal::{Log, LogError};
 use blixard_core::command::{Entry, NewNode};
 use blixard_core::driver::{LogStore as _, Position, Recovered};
 use blixard_core::format::Unreadable;
-use blixard_core::state::{BeginError, Beginner, Loading, Renewal, RowError, State};
+use blixard_core::state::{BeginEpochError, EpochOrigin, InitialNode, RowError, State, StateLoader};
 use blixard_core::types::{ClusterEpoch, ClusterId, Level, NodeId, NodeName, NodeRole, RaftId, Term};
 use rustix::fs::{CWD, RenameFlags};
 
@@ -66,7 +66,7 @@ pub enum RecoveryError {
     #[error(transparent)]
     Unfit(NodeError),
     #[error(transparent)]
-    Begin(BeginError),
+    Begin(BeginEpochError),
     #[error(
         "{path} is there already: it has this host's data of an earlier epoch, or was left by a try that was cut \
          short; move it away"
@@ -135,7 +135,7 @@ impl Survivor {
 
     /// Returns the index of the last log entry and the number of entries not known to be committed.
     pub fn entries(&self) -> (u64, u64) {
-        let anew = self.recovered.anew(self.raft);
+        let anew = self.recovered.force_new_group(self.raft);
         (anew.applied - 1, self.recovered.uncommitted())
     }
 
@@ -150,12 +150,13 @@ impl Survivor {
     /// On failure, this host's data is unchanged.
     pub fn recover(mut self) -> Result<ClusterEpoch, RecoveryError> {
         let kept = self.kept();
-        let begun = self.state.begin_epoch(Renewal::Recovered, Beginner::Survivor(self.node()), draw_tag(), now());
+        let begun =
+            self.state.begin_epoch(EpochOrigin::Recovered, InitialNode::Survivor(self.node()), draw_tag(), now());
         let ids = begun.map_err(RecoveryError::Begin)?;
         let key = self.seat.identity.key().map_err(RecoveryError::Identity)?;
         let Self { config, dir, recovered, state, authority, .. } = &self;
         let seat = seat_of(state, authority, &key, ids)?;
-        let begun = Begun { state, seat: &seat, recovered: recovered.anew(ids.1) };
+        let begun = Begun { state, seat: &seat, recovered: recovered.force_new_group(ids.1) };
         take_place(config, dir, &kept, |log, store| begun.write(config, log, store))?;
         Ok(seat.identity.epoch)
     }
@@ -188,7 +189,7 @@ pub fn examine_backup(file: &Path, config: Config, understands: Level) -> Result
         return Err(RecoveryError::NotBlank { path: data.dir });
     }
     let failed = |source| RecoveryError::Backup { path: file.to_owned(), source };
-    let (mut loading, mut level) = (Loading::default(), Level(0));
+    let (mut loading, mut level) = (StateLoader::default(), Level(0));
     let read = read_backup(open_backup(file)?, |head| level = head.level, |row| loading.extend([row]));
     if level > understands {
         return Err(RecoveryError::Unfit(NodeError::TooOld { level, understands }));
@@ -196,7 +197,7 @@ pub fn examine_backup(file: &Path, config: Config, understands: Level) -> Result
     let head = read.map_err(failed)?;
     let rows = |source| RecoveryError::Rows { path: file.to_owned(), source };
     let state = loading.finish().map_err(rows)?;
-    let cluster = state.cluster().ok_or(RecoveryError::Begin(BeginError::NoCluster))?;
+    let cluster = state.cluster().ok_or(RecoveryError::Begin(BeginEpochError::NoCluster))?;
     let authority = Authority::unseal(&cluster.sealed_ca_key, &secrets).map_err(RecoveryError::Issue)?;
     Ok(Restorable { config, data, head, state, authority })
 }
@@ -249,12 +250,12 @@ impl Restorable {
             understands: Level::NEWEST,
             role: self.config.role(),
         };
-        let beginner = Beginner::Newcomer { host: &host, replaces };
+        let beginner = InitialNode::Newcomer { host: &host, replaces };
         let ids =
-            self.state.begin_epoch(Renewal::Restored, beginner, draw_tag(), now()).map_err(RecoveryError::Begin)?;
+            self.state.begin_epoch(EpochOrigin::Restored, beginner, draw_tag(), now()).map_err(RecoveryError::Begin)?;
         let Self { config, data, head, state, authority } = &self;
         let seat = seat_of(state, authority, &key, ids)?;
-        let recovered = Recovered { base: head.position, ..Recovered::default() }.anew(ids.1);
+        let recovered = Recovered { base: head.position, ..Recovered::default() }.force_new_group(ids.1);
         let blank = data.dir.with_extension("blank");
         let begun = Begun { state, seat: &seat, recovered };
         take_place(config, &data.dir, &blank, |log, store| begun.write(config, log, store))?;

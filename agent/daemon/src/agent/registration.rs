@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use blixard_cluster::pki::Secrets;
 use blixard_cluster::server::Handle;
-use blixard_core::command::{Command, Worker};
+use blixard_core::command::{Command, NodeInfo};
 use blixard_host::inventory;
 use blixard_host::net::host_addresses;
 use blixard_host::run_dir::RunDir;
@@ -35,11 +35,11 @@ pub fn start_worker<U: Units, F>(
     tasks: &mut JoinSet<()>,
 ) -> Result<(), AgentError> {
     let machine = inventory::machine(&config.node.data_dir).map_err(AgentError::Probe)?;
-    let offered = Worker {
+    let offered = NodeInfo {
         kvm: machine.kvm,
         hypervisors: config.resources.hypervisors.clone().unwrap_or_else(|| machine.hypervisors.into_iter().collect()),
         labels: config.node.labels.clone(),
-        ..Worker::new(config.offered(machine.resources), &machine.system)
+        ..NodeInfo::new(config.offered(machine.resources), &machine.system)
     };
     let (own, address, role, secrets) =
         (handle.clone(), config.own().address, config.role(), secrets.as_ref().map(Secrets::ids));
@@ -57,12 +57,12 @@ pub fn start_worker<U: Units, F>(
         let HeldLease { no_fence, fence, .. } = fences.borrow().clone();
         let understands = own.registered_level();
         let has = file_access::met(&own, &checked.borrow());
-        let fence = Worker::fence_at(understands, fence);
-        let port_faults = Worker::port_faults_at(understands, served.borrow().faults.values().cloned().collect());
-        let addresses = Worker::addresses_at(understands, host_addresses::read(&run_dir));
-        let worker = Worker { no_fence, fence, has, port_faults, addresses, ..offered.clone() };
+        let fence = NodeInfo::fence_at(understands, fence);
+        let port_faults = NodeInfo::port_faults_at(understands, served.borrow().faults.values().cloned().collect());
+        let addresses = NodeInfo::addresses_at(understands, host_addresses::read(&run_dir));
+        let worker = NodeInfo { no_fence, fence, capabilities: has, port_faults, addresses, ..offered.clone() };
         let worker = overcommit.apply(understands, worker);
-        Command::RegisterWorker { node, address: address.clone(), understands, role, worker, secrets, boot }
+        Command::RegisterNode { node, address: address.clone(), understands, role, worker, secrets, boot }
     };
     let (own, holds) = (handle.clone(), held.clone());
     tasks.spawn(async move {

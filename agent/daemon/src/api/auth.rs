@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use blixard_cluster::transport::{API, ApiRequest, ApiResponse};
-use blixard_core::state::Proof;
+use blixard_core::state::CredentialHash;
 use blixard_core::types::{NodeName, UserRole};
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::{Freshness, IdentifyRequest, MAX_REPLY_BYTES};
@@ -43,7 +43,7 @@ pub enum Credential {
         host: NodeName,
         sudo_user: Option<String>,
     },
-    User(Proof),
+    User(CredentialHash),
 }
 
 /// The API as seen by one caller, with authentication and authorisation.
@@ -72,8 +72,8 @@ impl Door {
             Credential::Local { uid, host, sudo_user } => {
                 return Ok(Caller::of_account(*uid, host, sudo_user.as_deref()));
             }
-            Credential::User(Proof::Certificate(hash)) => (hash, false),
-            Credential::User(Proof::Password(hash)) => (hash, true),
+            Credential::User(CredentialHash::Certificate(hash)) => (hash, false),
+            Credential::User(CredentialHash::Password(hash)) => (hash, true),
         };
         let request = IdentifyRequest { freshness: freshness.into(), hash: hash.to_string(), is_password };
         let user = timeout(UNSURE, ApiClient::new(self.front.clone()).identify(request)).await;

@@ -2,7 +2,7 @@
 
 use blixard_cluster::pki::{self, Authority, ClusterSecret, JoinToken, Secrets, TokenSecret, anchor_of};
 use blixard_cluster::transport::Certificate;
-use blixard_core::command::{Answer, Command, Reply, Resealed};
+use blixard_core::command::{Command, CommandResponse, Reply, ResealedKey};
 use blixard_core::state::State;
 use blixard_core::types::{Hash, NodeRole, TokenId};
 use blixard_proto::api as proto;
@@ -35,7 +35,7 @@ impl Api {
         let proto::CreateTokenRequest { ttl_ms, role } = request;
         let role = Some(role).filter(|role| !role.is_empty()).map(|role| role.parse::<NodeRole>());
         let role = role.transpose().map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let Answer { index, reply } =
+        let CommandResponse { index, reply } =
             self.propose(Command::CreateToken { token: id, secret: secret.hash(), ttl_ms, role }).await?;
         let Reply::Token { expires } = reply else {
             return Err(Status::internal(format!("unexpected answer: {reply:?}")));
@@ -98,7 +98,7 @@ impl Api {
         let key = |sealed: &[u8]| {
             let resealed = Authority::reseal(sealed, secrets.current(), next);
             let failed = |error| Status::failed_precondition(format!("{own}: {}", blixard_sys::error_chain(&error)));
-            Ok(Resealed { was: Hash::of(sealed), sealed: resealed.map_err(failed)? })
+            Ok(ResealedKey { was: Hash::of(sealed), sealed: resealed.map_err(failed)? })
         };
         let keys = cluster.sealed_keys().into_iter().map(key).collect::<Result<_, Status>>()?;
         Ok(Command::Reseal { keys })

@@ -1,7 +1,7 @@
 //! Cordons, drains and uncordons nodes; moves and restarts instances.
 
 use blixard_core::command::Command;
-use blixard_core::schedule::{Capacity, Obstacle};
+use blixard_core::schedule::{Capacity, UnfitReason};
 use blixard_core::types::{Availability, InstanceId};
 use blixard_proto::api as proto;
 use tonic::Status;
@@ -40,14 +40,15 @@ impl Api {
             let known = state.instances().get(&instance);
             // Skip the check on the instance's current node, where it already consumes capacity.
             let is_there = known.and_then(|known| known.placement.as_ref()).is_some_and(|placed| placed.node == to);
-            let spec = state.desired(&instance).filter(|_| !is_there);
-            let obstacle = spec.and_then(|spec| Capacity::new(state).obstacle(state, to, &spec));
+            let spec = state.desired_spec(&instance).filter(|_| !is_there);
+            let obstacle = spec.and_then(|spec| Capacity::new(state).unfit_reason(state, to, &spec));
             (known.map(|known| known.generation), obstacle)
         })?;
         let generation = generation.ok_or_else(|| unknown(&instance))?;
         // The command checks the node's availability when it is applied.
-        let suits =
-            |obstacle: &Obstacle| matches!(obstacle, Obstacle::Cordoned | Obstacle::Draining | Obstacle::Rebooting);
+        let suits = |obstacle: &UnfitReason| {
+            matches!(obstacle, UnfitReason::Cordoned | UnfitReason::Draining | UnfitReason::Rebooting)
+        };
         if let Some(obstacle) = obstacle.filter(|obstacle| !suits(obstacle)) {
             return Err(Status::failed_precondition(format!("{} can't run {instance}: {obstacle}", request.to)));
         }

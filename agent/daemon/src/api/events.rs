@@ -111,7 +111,7 @@ fn page(state: &State, after: u64, about: &About) -> Result<proto::EventsReply, 
                 node: event.node().map(ToString::to_string).unwrap_or_default(),
                 reason: event.reason(),
                 vm: event.vm().map(ToString::to_string).unwrap_or_default(),
-                person: event.person().unwrap_or_default().to_owned(),
+                person: event.user().unwrap_or_default().to_owned(),
             });
         }
     }
@@ -139,8 +139,8 @@ mod tests {
         };
         let cluster = ClusterId::from_bytes([7; 16]);
         let found =
-            Command::Found { cluster, ca_certificate: vec![1], sealed_ca_key: vec![2], first, listed_servers: 1 };
-        let turns = [false, true].map(|alive| Command::SetWorkerAlive { node: NodeId(1), alive });
+            Command::Bootstrap { cluster, ca_certificate: vec![1], sealed_ca_key: vec![2], first, listed_servers: 1 };
+        let turns = [false, true].map(|alive| Command::SetNodeAlive { node: NodeId(1), alive });
         let mut state = State::default();
         for (index, command) in (1..=events).zip(std::iter::once(&found).chain(turns.iter().cycle())) {
             let (term, command) = (Term(1), command.clone());

@@ -1,7 +1,7 @@
 //! Predicts the impact of losing a node.
 
 use blixard_cluster::server::Standing;
-use blixard_core::schedule::{Loss, Losses};
+use blixard_core::schedule::{LossEstimate, LossEstimator};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
 use blixard_proto::api as proto;
@@ -14,12 +14,12 @@ impl Api {
     pub(super) async fn losses(&self, name: &str) -> Result<proto::ForeseeLossReply, Status> {
         let (mut foresight, nodes) = self.read(|state, _| {
             let named = state.nodes().iter().filter(|(_, node)| name.is_empty() || node.name.as_str() == name);
-            (Losses::new(state), named.map(|(id, node)| (*id, node.name.to_string())).collect::<Vec<_>>())
+            (LossEstimator::new(state), named.map(|(id, node)| (*id, node.name.to_string())).collect::<Vec<_>>())
         })?;
         let names = |instances: Vec<InstanceId>| instances.iter().map(ToString::to_string).collect();
         let mut losses = Vec::new();
         for (id, node) in nodes {
-            let Loss { moved, stranded, waiting } = self.read(|state, _| foresight.of(state, id))?;
+            let LossEstimate { moved, stranded, waiting } = self.read(|state, _| foresight.estimate(state, id))?;
             let ends_quorum = self.read(|state, standing| ends_quorum(state, standing, id))?;
             losses.push(proto::Loss {
                 node,

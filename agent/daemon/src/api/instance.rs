@@ -181,29 +181,28 @@ impl Api {
         let instances = self.instances()?;
         let names: Vec<_> = units.iter().map(|unit| unit.instance.to_string()).collect();
         let usages = futures_util::future::join_all(units.into_iter().map(|unit| instances.measure(unit))).await;
-        let uses =
-            names.into_iter().zip(usages).map(|(instance, usage)| {
-                // An instance that has disappeared meanwhile reports no usage.
-                let Usage {
-                    memory_bytes,
-                    processor_ns,
-                    disk_bytes,
-                    received_bytes,
-                    sent_bytes,
-                    read_bytes,
-                    written_bytes,
-                } = usage.unwrap_or_default();
-                proto::InstanceUse {
-                    instance,
-                    memory_bytes,
-                    processor_ns,
-                    received_bytes,
-                    sent_bytes,
-                    disk_bytes,
-                    read_bytes,
-                    written_bytes,
-                }
-            });
+        let uses = names.into_iter().zip(usages).map(|(instance, usage)| {
+            // An instance that has disappeared meanwhile reports no usage.
+            let Usage {
+                memory_bytes,
+                cpu_ns: processor_ns,
+                disk_bytes,
+                received_bytes,
+                sent_bytes,
+                read_bytes,
+                written_bytes,
+            } = usage.unwrap_or_default();
+            proto::InstanceUse {
+                instance,
+                memory_bytes,
+                processor_ns,
+                received_bytes,
+                sent_bytes,
+                disk_bytes,
+                read_bytes,
+                written_bytes,
+            }
+        });
         let host = instances.host().await.map_err(Status::unavailable)?;
         Ok(proto::MeasureHostReply {
             at_ns: host.at_ns,

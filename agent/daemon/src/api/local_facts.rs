@@ -110,7 +110,7 @@ impl Api {
 }
 
 fn margin(handle: &Handle) -> Option<Margin> {
-    handle.margins().borrow().least(boot_time::now())
+    handle.margins().borrow().minimum(boot_time::now())
 }
 
 fn placed_here(state: &State, standing: &Standing) -> Vec<InstanceId> {

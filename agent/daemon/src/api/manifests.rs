@@ -1,6 +1,6 @@
 //! Applies manifests and selects a pending manifest to accept.
 
-use blixard_core::command::{Answer, Command, ManifestReply, Reply};
+use blixard_core::command::{Command, CommandResponse, ManifestReply, Reply};
 use blixard_core::types::NodeId;
 use blixard_proto::api as proto;
 use tonic::{Response, Status};
@@ -9,7 +9,7 @@ use super::Api;
 
 impl Api {
     pub(super) async fn change_manifest(&self, command: Command) -> Result<Response<proto::ApplyReply>, Status> {
-        let Answer { index, reply } = self.propose(command).await?;
+        let CommandResponse { index, reply } = self.propose(command).await?;
         let (result, hash) = match reply {
             Reply::Manifest { result, hash } => (result, hash.to_string()),
             reply => return Err(Status::internal(format!("unexpected answer: {reply:?}"))),
@@ -27,7 +27,7 @@ impl Api {
         self.await_fresh(proto::Freshness::Linearizable).await?;
         let mut held: Vec<(NodeId, String)> = self.read(|state, _| {
             let name_of = |node: &NodeId| state.nodes().get(node).map(|member| member.name.to_string());
-            state.held().keys().map(|node| (*node, name_of(node).unwrap_or_default())).collect()
+            state.pending_manifests().keys().map(|node| (*node, name_of(node).unwrap_or_default())).collect()
         })?;
         held.sort_by(|(_, one), (_, other)| one.cmp(other));
         let wanted = |(_, held): &&(NodeId, String)| name.is_empty() || *held == name;

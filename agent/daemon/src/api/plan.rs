@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use blixard_core::manifest::Manifest;
-use blixard_core::plan::{self, Planned, PlannedAction};
+use blixard_core::plan::{self, PlannedAction, PlannedChange};
 use blixard_host::guest::live_update;
 use blixard_proto::api as proto;
 use tonic::Status;
@@ -13,8 +13,7 @@ use super::Api;
 impl Api {
     pub(super) async fn plan_manifest(&self, manifest: &Manifest) -> Result<proto::PlanReply, Status> {
         self.await_fresh(proto::Freshness::Linearizable).await?;
-        let (planned, settings) =
-            self.read(|state, _| (plan::plan(state, manifest), state.other_settings(manifest)))?;
+        let (planned, settings) = self.read(|state, _| (plan::plan(state, manifest), state.settings_diff(manifest)))?;
         let planned = planned.map_err(|conflict| Status::failed_precondition(conflict.to_string()))?;
         let stopped = planned.iter().filter(|planned| planned.action == PlannedAction::Stop).count();
         let unchanged = u32::try_from(manifest.instances().count() + stopped - planned.len()).unwrap_or(u32::MAX);
@@ -23,7 +22,7 @@ impl Api {
     }
 }
 
-fn resolve(Planned { instance, action, why, live }: Planned) -> proto::Planned {
+fn resolve(PlannedChange { instance, action, why, live }: PlannedChange) -> proto::Planned {
     let verdict = live.map(|(current, next)| verdict(Path::new(current.as_str()), Path::new(next.as_str())));
     let (action, why) = match verdict {
         Some((action, reason)) => (action, format!("{why}; {reason}")),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::pin::Pin;
 
-use blixard_core::command::{Answer, Command, Origin, Presence, Reply};
+use blixard_core::command::{Command, CommandResponse, ManifestOrigin, Presence, Reply};
 use blixard_core::manifest::{Manifest, VmSpec};
 use blixard_core::types::{InstanceId, VmName};
 use blixard_core::unit::Usage;
@@ -47,7 +47,7 @@ impl proto::api_server::Api for Api {
     async fn apply(&self, request: Request<proto::ManifestRequest>) -> Result<Response<proto::ApplyReply>, Status> {
         let request = request.into_inner();
         let manifest = parse_manifest(&request.json)?;
-        self.change_manifest(Command::OfferManifest { manifest, from: Origin::Person(request.from) }).await
+        self.change_manifest(Command::OfferManifest { manifest, from: ManifestOrigin::User(request.from) }).await
     }
 
     async fn list_manifests(
@@ -98,7 +98,7 @@ impl proto::api_server::Api for Api {
             proto::Presence::Present => Some(Presence::Present),
         };
         let name = parse(&request.name)?;
-        let spec = VmSpec::parse(&request.json).map_err(|error| Status::invalid_argument(error.of_one_vm()))?;
+        let spec = VmSpec::parse(&request.json).map_err(|error| Status::invalid_argument(error.single_vm_message()))?;
         let index = self.change(Command::PutVm { name, spec, running: request.running, must }).await?;
         Ok(Response::new(proto::PutVmReply { index }))
     }
@@ -146,7 +146,7 @@ impl proto::api_server::Api for Api {
     ) -> Result<Response<proto::SteerRolloutReply>, Status> {
         let proto::SteerRolloutRequest { vm, back } = request.into_inner();
         let vm = parse(&vm)?;
-        let index = self.change_vm(&vm, Command::SteerRollout { vm: vm.clone(), back }).await?;
+        let index = self.change_vm(&vm, Command::ControlRollout { vm: vm.clone(), back }).await?;
         Ok(Response::new(proto::SteerRolloutReply { index }))
     }
 
@@ -236,7 +236,7 @@ impl proto::api_server::Api for Api {
         &self,
         _request: Request<proto::ResumeTakeoverRequest>,
     ) -> Result<Response<proto::ResumeTakeoverReply>, Status> {
-        let index = self.change(Command::ResumeTakeover).await?;
+        let index = self.change(Command::ResumeFailover).await?;
         Ok(Response::new(proto::ResumeTakeoverReply { index }))
     }
 
@@ -285,7 +285,7 @@ impl proto::api_server::Api for Api {
 
     async fn run_task(&self, request: Request<proto::RunTaskRequest>) -> Result<Response<proto::RunTaskReply>, Status> {
         let spec = tasks::spec(request.into_inner())?;
-        let Answer { index, reply } = self.propose(Command::RunTask(spec)).await?;
+        let CommandResponse { index, reply } = self.propose(Command::RunTask(spec)).await?;
         match reply {
             Reply::Task(id) => Ok(Response::new(proto::RunTaskReply { task: id.to_string(), index })),
             reply => Err(Status::internal(format!("unexpected answer: {reply:?}"))),
@@ -389,7 +389,7 @@ impl proto::api_server::Api for Api {
     }
 
     async fn measure(&self, request: Request<proto::MeasureRequest>) -> Result<Response<proto::MeasureReply>, Status> {
-        let Usage { memory_bytes, processor_ns, .. } = self.usage(&request.into_inner().instance).await?;
+        let Usage { memory_bytes, cpu_ns: processor_ns, .. } = self.usage(&request.into_inner().instance).await?;
         Ok(Response::new(proto::MeasureReply { memory_bytes, processor_ns }))
     }
 

@@ -2,7 +2,7 @@
 
 use blixard_cluster::server::now;
 use blixard_core::command::{Command, User};
-use blixard_core::state::Proof;
+use blixard_core::state::CredentialHash;
 use blixard_core::types::{Timestamp, UserName};
 use blixard_proto::api as proto;
 use tonic::Status;
@@ -37,12 +37,12 @@ impl Api {
     pub(super) async fn find_user(&self, request: proto::IdentifyRequest) -> Result<proto::User, Status> {
         let hash = parse(&request.hash)?;
         let (proof, secret) = if request.is_password {
-            (Proof::Password(hash), "password")
+            (CredentialHash::Password(hash), "password")
         } else {
-            (Proof::Certificate(hash), "certificate")
+            (CredentialHash::Certificate(hash), "certificate")
         };
         self.await_fresh(request.freshness()).await?;
-        match self.read(|state, _| state.user_with(proof).map(shown))? {
+        match self.read(|state, _| state.user_by_credential(proof).map(shown))? {
             Some(user) if user.expires > now().0 => Ok(user),
             Some(proto::User { name, role, .. }) => Err(Status::unauthenticated(format!(
                 "the user {name} has expired: an admin runs `blixard user rm {name}`, and \

@@ -3,8 +3,8 @@
 use blixard_cluster::pki::anchor_of;
 use blixard_cluster::server::Standing;
 use blixard_core::plan;
-use blixard_core::schedule::Obstacle;
-use blixard_core::state::{Renewal, State, Token, TokenUse};
+use blixard_core::schedule::UnfitReason;
+use blixard_core::state::{EpochOrigin, State, Token, TokenUse};
 use blixard_core::types::{NodeId, TokenId};
 use blixard_proto::api as proto;
 
@@ -45,7 +45,7 @@ pub fn overview(state: &State, standing: &Standing) -> proto::StatusReply {
 
 fn cluster(state: &State, standing: &Standing) -> proto::Cluster {
     let leader = standing.leader.and_then(|raft| state.node_of_raft(raft));
-    let renewal = state.cluster().and_then(|cluster| cluster.renewal);
+    let renewal = state.cluster().and_then(|cluster| cluster.epoch_origin);
     proto::Cluster {
         id: state.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
         leader: leader.map(|(_, node)| node.name.to_string()).unwrap_or_default(),
@@ -56,8 +56,8 @@ fn cluster(state: &State, standing: &Standing) -> proto::Cluster {
         answered_by: state.name_of(standing.node),
         confirmed: false,
         feature_level: state.level().unwrap_or_default().0,
-        checked_at: state.check().map_or(0, |check| check.at),
-        checked_equal: state.check().map_or(0, |check| count(check.equal())),
+        checked_at: state.consistency_check().map_or(0, |check| check.at),
+        checked_equal: state.consistency_check().map_or(0, |check| count(check.agreeing_servers())),
         epoch: state.cluster().map_or(0, |cluster| cluster.epoch.number),
         renewal: renewal.map_or("", |(how, _)| renewal_word(how)).to_owned(),
         renewed_at: renewal.map_or(0, |(_, at)| at.0),
@@ -77,10 +77,10 @@ fn amount(free: u64, total: u64) -> Option<proto::Amount> {
     Some(proto::Amount { free, total })
 }
 
-fn renewal_word(how: Renewal) -> &'static str {
+fn renewal_word(how: EpochOrigin) -> &'static str {
     match how {
-        Renewal::Recovered => "recovered",
-        Renewal::Restored => "restored",
+        EpochOrigin::Recovered => "recovered",
+        EpochOrigin::Restored => "restored",
     }
 }
 
@@ -90,7 +90,7 @@ fn absent_names(state: &State) -> Option<String> {
 }
 
 /// Summarises why no node was chosen, with a short reason per node.
-fn pending_reason(state: &State, verdicts: &[(NodeId, Option<Obstacle>)]) -> String {
+fn pending_reason(state: &State, verdicts: &[(NodeId, Option<UnfitReason>)]) -> String {
     if let Some(names) = absent_names(state) {
         return format!("it may still run on {names}: `blixard status` says what to do about that");
     }
@@ -108,7 +108,7 @@ fn pending_reason(state: &State, verdicts: &[(NodeId, Option<Obstacle>)]) -> Str
 }
 
 pub fn held(state: &State) -> Vec<proto::Held> {
-    let held = state.held().iter().map(|(node, held)| proto::Held {
+    let held = state.pending_manifests().iter().map(|(node, held)| proto::Held {
         node: state.name_of(*node),
         hash: held.manifest.hash().to_string(),
         since: held.since.0,
@@ -121,7 +121,7 @@ pub fn heads(state: &State) -> Vec<proto::Head> {
     let heads = state.manifests().values().map(|record| proto::Head {
         hash: record.hash.to_string(),
         at: record.at.0,
-        from: state.who_offered(&record.from),
+        from: state.describe_origin(&record.from),
         diff: record.diff.clone(),
     });
     heads.collect()

@@ -1,6 +1,6 @@
 //! CPU overcommit: how many vCPUs a host offers for each of its CPUs.
 
-use blixard_core::command::Worker;
+use blixard_core::command::NodeInfo;
 use blixard_core::types::Level;
 use serde::Deserialize;
 
@@ -20,7 +20,7 @@ impl Overcommit {
     /// Applies the ratio to a registration that has one vCPU per CPU, for a cluster at the given feature level.
     ///
     /// An older cluster cannot limit a single instance to the host's CPUs, so it gets no overcommit.
-    pub fn apply(self, cluster: Level, mut worker: Worker) -> Worker {
+    pub fn apply(self, cluster: Level, mut worker: NodeInfo) -> NodeInfo {
         let cpus = worker.resources.cpus;
         let vcpus = u32::try_from(u64::from(cpus) * u64::from(self.percent) / 100).unwrap_or(u32::MAX);
         if cluster >= Level(7) && vcpus > cpus {
@@ -61,14 +61,14 @@ mod tests {
     use crate::config::{Config, ConfigError};
 
     /// Returns the registration of a machine with 6 CPUs.
-    fn registered(resources: &str, level: u64) -> Result<Worker, ConfigError> {
+    fn registered(resources: &str, level: u64) -> Result<NodeInfo, ConfigError> {
         let text = format!(
             "node.name = 'alpha'\ncluster.servers = ['alpha@10.0.0.1:7420']\ncluster.secret_file = '/run/secret'\n\
              [resources]\n{resources}"
         );
         let config = Config::parse(Path::new("config.toml"), &text)?;
         let offered = config.offered(Resources { cpus: 6, memory_mib: 4608, disk_mib: 2048 });
-        Ok(config.resources.overcommit().apply(Level(level), Worker::new(offered, "x86_64-linux")))
+        Ok(config.resources.overcommit().apply(Level(level), NodeInfo::new(offered, "x86_64-linux")))
     }
 
     #[test]

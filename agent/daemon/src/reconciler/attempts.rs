@@ -72,8 +72,8 @@ impl Attempts {
         let message = |(name, failure): (&String, &Failure)| (name.clone(), failure.message.clone());
         let lacks = |(_, under_way): &(&String, &UnderWay)| matches!(under_way, UnderWay::Preparation { .. });
         reconcile::KnownAttempts {
-            lacking: self.under_way.iter().filter(lacks).map(|(name, _)| name.clone()).collect(),
-            under_way: self.under_way.keys().cloned().collect(),
+            fetching: self.under_way.iter().filter(lacks).map(|(name, _)| name.clone()).collect(),
+            in_progress: self.under_way.keys().cloned().collect(),
             failures: self.failed.iter().map(message).collect(),
             claimed: self.claimed.clone(),
             restarts: self.restarts.clone(),
@@ -367,7 +367,7 @@ mod tests {
         let mut attempts = Attempts::default();
         let chosen = choose(&mut attempts, vec![stop("web-0"), start("new")]);
         let [Attempt { work: Work::Prepare(unit, ..), .. }] = &chosen[..] else { panic!("it is to be prepared first") };
-        assert_eq!(attempts.known().lacking, attempts.known().under_way);
+        assert_eq!(attempts.known().fetching, attempts.known().in_progress);
         attempts.note(("web-0".to_owned(), Outcome::Prepared(unit.runner.clone())));
         let chosen = choose(&mut attempts, vec![stop("web-0"), start("new")]);
         assert!(matches!(&chosen[..], [Attempt { work: Work::Change(actions, _), .. }] if actions.len() == 2));
@@ -392,7 +392,7 @@ mod tests {
         assert_eq!(choose(&mut attempts, vec![start("new")]).len(), 1);
         assert!(dropped.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Closed));
         attempts.note(("web-0".to_owned(), Outcome::GivenUp));
-        assert!(attempts.known().under_way.contains("web-0"), "the other one goes on");
+        assert!(attempts.known().in_progress.contains("web-0"), "the other one goes on");
     }
 
     #[test]

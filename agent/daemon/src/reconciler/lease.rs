@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use blixard_cluster::server::Handle;
 use blixard_core::command::{Command, Reply};
-use blixard_core::fence::{self, Request, Stage, Status};
-use blixard_core::lease::renewal::{Step, next_step};
+use blixard_core::fence::{self, FenceRequest, FenceStatus, Stage};
+use blixard_core::lease::renewal::{RenewalStep, next_step};
 use blixard_core::types::{BootTime, Hash, LeaseTerms, Level, NodeEpoch};
 use blixard_host::fence::AskError;
 use blixard_host::systemd::ask_fence;
@@ -113,9 +113,9 @@ impl Keeper {
             return Ok(PAUSE);
         }
         match next_step(&lease.unwrap_or_default(), &status) {
-            Step::Wait => Ok(PAUSE),
-            Step::Arm { .. } if !*self.is_registered.borrow() => Ok(PAUSE),
-            Step::Arm { expected, nonce } => {
+            RenewalStep::Wait => Ok(PAUSE),
+            RenewalStep::Arm { .. } if !*self.is_registered.borrow() => Ok(PAUSE),
+            RenewalStep::Arm { expected, nonce } => {
                 let mut changes = self.handle.changes();
                 changes.mark_unchanged();
                 let arm = Command::Arm { node: own, expected, nonce, machine: self.machine };
@@ -128,15 +128,15 @@ impl Keeper {
                 let _ = tokio::time::timeout(PAUSE, changes.changed()).await;
                 Ok(Duration::ZERO)
             }
-            Step::TellFence { nonce, epoch, terms } => {
-                self.tell(Request::Arm { nonce, epoch, terms }).await?;
+            RenewalStep::ArmFence { nonce, epoch, terms } => {
+                self.tell(FenceRequest::Arm { nonce, epoch, terms }).await?;
                 tracing::info!(%epoch, "this node's fence is armed");
                 Ok(Duration::ZERO)
             }
-            Step::Renew { epoch, terms } => {
+            RenewalStep::Renew { epoch, terms } => {
                 let renewed = self.renew(epoch, terms).await;
                 if let Stage::Armed { deadline: Some(deadline), .. } = status.stage {
-                    self.handle.margins().send_modify(|margins| margins.note(boot_time::now(), deadline, terms));
+                    self.handle.margins().send_modify(|margins| margins.record(boot_time::now(), deadline, terms));
                 }
                 renewed
             }
@@ -147,15 +147,15 @@ impl Keeper {
         // The lease counts from the send time, because the leader may have confirmed it at any later point.
         let sent = boot_time::now();
         self.handle.renew_lease(epoch).await.map_err(|error| StepError::Renew(error.to_string()))?;
-        self.tell(Request::Renewed { epoch, sent }).await?;
+        self.tell(FenceRequest::Renewed { epoch, sent }).await?;
         let fence = self.held.borrow().fence;
         self.hold(HeldLease { no_fence: None, epoch: Some(epoch), fence });
         Ok(terms.renew().saturating_sub(sent.until(boot_time::now())))
     }
 
-    async fn tell(&self, request: Request) -> Result<(), StepError> {
+    async fn tell(&self, request: FenceRequest) -> Result<(), StepError> {
         match ask_fence(&self.run_dir, request).await.map_err(StepError::Ask)? {
-            fence::Reply::Refused(refusal) => Err(StepError::Refused(refusal)),
+            fence::FenceReply::Refused(refusal) => Err(StepError::Refused(refusal)),
             _ => Ok(()),
         }
     }
@@ -204,11 +204,11 @@ impl Complaints {
     }
 }
 
-async fn status(run_dir: &Path) -> Result<Status, StepError> {
-    match ask_fence(run_dir, Request::Status).await.map_err(StepError::Ask)? {
-        fence::Reply::Status(status) => Ok(status),
-        fence::Reply::Refused(refusal) => Err(StepError::Refused(refusal)),
-        fence::Reply::Done | fence::Reply::Level(_) => {
+async fn status(run_dir: &Path) -> Result<FenceStatus, StepError> {
+    match ask_fence(run_dir, FenceRequest::Status).await.map_err(StepError::Ask)? {
+        fence::FenceReply::Status(status) => Ok(status),
+        fence::FenceReply::Refused(refusal) => Err(StepError::Refused(refusal)),
+        fence::FenceReply::Done | fence::FenceReply::Level(_) => {
             unreachable!("a fence that is asked for its status says it, or refuses")
         }
     }
@@ -216,15 +216,15 @@ async fn status(run_dir: &Path) -> Result<Status, StepError> {
 
 /// Returns the newest feature level that this host's fence supports.
 pub(crate) async fn level(run_dir: &Path) -> Result<Level, StepError> {
-    match ask_fence(run_dir, Request::Level).await.map_err(StepError::Ask)? {
-        fence::Reply::Level(level) => Ok(level),
+    match ask_fence(run_dir, FenceRequest::Level).await.map_err(StepError::Ask)? {
+        fence::FenceReply::Level(level) => Ok(level),
         _ => Ok(Level::OLDEST),
     }
 }
 
 /// Derives the published lease state. The lease counts as held while more than one renewal period remains; the next
 /// renewal is due well before that.
-fn held(status: &Status, fence: Level, now: BootTime) -> HeldLease {
+fn held(status: &FenceStatus, fence: Level, now: BootTime) -> HeldLease {
     let epoch = match &status.stage {
         Stage::Armed { epoch, terms, deadline: Some(deadline) } if now.after(terms.renew()) < *deadline => Some(*epoch),
         _ => None,
@@ -256,7 +256,7 @@ mod tests {
             let sent = BootTime(9_000_000_000);
             let armed = |deadline| Stage::Armed { epoch: NodeEpoch(3), terms, deadline };
             let epoch = |deadline, now| {
-                held(&Status { stage: armed(deadline), allowed: BTreeMap::new() }, Level::OLDEST, now).epoch
+                held(&FenceStatus { stage: armed(deadline), allowed: BTreeMap::new() }, Level::OLDEST, now).epoch
             };
             let (deadline, late) = (sent.after(terms.lease()), terms.lease().saturating_sub(terms.renew()));
             assert_eq!(

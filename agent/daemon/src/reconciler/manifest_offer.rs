@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use blixard_cluster::server::{Handle, ProposeError};
-use blixard_core::command::{Answer, Command, ManifestReply, Origin, Reply};
+use blixard_core::command::{Command, CommandResponse, ManifestOrigin, ManifestReply, Reply};
 use blixard_core::format;
 use blixard_core::manifest::{Manifest, ManifestError};
 use blixard_core::types::{Hash, Level};
@@ -55,15 +55,15 @@ pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, occasion
     handle.await_level(format::level_of(&carried.manifest)).await;
     let headed = loop {
         match propose(handle, file, &carried).await {
-            Ok(Answer { reply: Reply::Manifest { result: ManifestReply::Held, .. }, .. }) => {
+            Ok(CommandResponse { reply: Reply::Manifest { result: ManifestReply::Held, .. }, .. }) => {
                 tracing::warn!(manifest = hash.short(), "the manifest is held: see `blixard manifest ls`");
                 break 0;
             }
-            Ok(Answer { reply: Reply::Refused(why), .. }) => {
+            Ok(CommandResponse { reply: Reply::Refused(why), .. }) => {
                 tracing::error!(manifest = hash.short(), error = why, "the manifest was refused");
                 break 0;
             }
-            Ok(Answer { index, reply }) => {
+            Ok(CommandResponse { index, reply }) => {
                 tracing::info!(manifest = hash.short(), ?reply, "the manifest was offered");
                 break index;
             }
@@ -87,7 +87,7 @@ fn headed_beside(marker: &Path) -> PathBuf {
 
 /// Proposes the manifest once. Switching a host from the current manifest to an earlier one is a deliberate rollback;
 /// a host that declared some other manifest has merely missed an update.
-async fn propose(handle: &Handle, file: &ManifestFile, carried: &Carried) -> Result<Answer, ProposeError> {
+async fn propose(handle: &Handle, file: &ManifestFile, carried: &Carried) -> Result<CommandResponse, ProposeError> {
     let Carried { manifest, activated, before, headed, .. } = carried;
     let (mut authority, mut headed) = (file.authority.unwrap_or_default(), *headed);
     let known = before.as_deref().filter(|_| file.authority.is_none() && *activated && !upgrades_itself());
@@ -102,7 +102,7 @@ async fn propose(handle: &Handle, file: &ManifestFile, carried: &Carried) -> Res
         // An operator may have made it current again since the last offer. Only servers know that.
         Some(before) => headed = head_entry(handle, before)?.unwrap_or(headed),
     }
-    let from = Origin::Host { node: handle.node(), activated: *activated, authority, carried: headed };
+    let from = ManifestOrigin::Host { node: handle.node(), activated: *activated, authority, carried: headed };
     handle.propose(Command::OfferManifest { manifest: manifest.clone(), from }).await
 }
 

@@ -32,7 +32,7 @@ impl StartOrder {
     pub fn new(state: &State, node: NodeId) -> Self {
         let is_automatic = |id: &&InstanceId| {
             let placement = state.instances().get(*id).and_then(|instance| instance.placement.as_ref());
-            placement.is_some_and(|it| it.unit.failover == Failover::Automatic && !it.stopping && !it.is_over())
+            placement.is_some_and(|it| it.unit.failover == Failover::Automatic && !it.stopping && !it.is_finished())
         };
         let expected = state.placed_on(node).filter(is_automatic).map(|id| (id.clone(), state.priority_of(&id.vm)));
         Self { expected: expected.collect(), ..Self::default() }
@@ -54,7 +54,7 @@ impl StartOrder {
         }
         let is_launchable = |id: &&InstanceId| {
             let name = id.to_string();
-            is_inactive(id) && !attempts.failures.contains_key(&name) && !attempts.lacking.contains(&name)
+            is_inactive(id) && !attempts.failures.contains_key(&name) && !attempts.fetching.contains(&name)
         };
         let launchable = actions.iter().filter_map(started).filter(is_launchable);
         let mut waiting: BTreeMap<_, _> = launchable.map(|id| (id.clone(), priority_of(id))).collect();
@@ -63,7 +63,7 @@ impl StartOrder {
         let holding = waiting.iter().filter(|(id, _)| !is_overdue(id)).chain(&self.expected);
         let highest = holding.map(|(_, priority)| *priority).max();
         waiting.retain(|id, priority| {
-            let is_released = self.launching.contains_key(id) || attempts.under_way.contains(&id.to_string());
+            let is_released = self.launching.contains_key(id) || attempts.in_progress.contains(&id.to_string());
             let is_held = !is_released && Some(*priority) < highest;
             if !is_held {
                 self.launching.entry(id.clone()).or_insert(now + LAUNCH_TIMEOUT);
@@ -140,7 +140,7 @@ mod tests {
     fn a_vm_that_cannot_start_does_not_block_others() {
         let (wanted, none, now) = (["app-0", "router-9"], KnownAttempts::default(), Instant::now());
         let failed = KnownAttempts { failures: [("router-9".to_owned(), String::new())].into(), ..none.clone() };
-        let downloading = KnownAttempts { lacking: ["router-9".to_owned()].into(), ..none.clone() };
+        let downloading = KnownAttempts { fetching: ["router-9".to_owned()].into(), ..none.clone() };
         for attempts in [failed, downloading] {
             assert_eq!(released(&mut StartOrder::default(), &wanted, &attempts, now), wanted);
         }

@@ -13,8 +13,8 @@ pub async fn greet(handle: &Handle) {
             return;
         }
     }
-    let greetings = handle.read(|state, _| state.greetings().len()).unwrap_or_default();
-    let greeted = handle.propose(Command::Greet { node: handle.node(), words: "hello".to_owned() }).await;
+    let greetings = handle.read(|state, _| state.upgrade_probes().len()).unwrap_or_default();
+    let greeted = handle.propose(Command::UpgradeProbe { node: handle.node(), words: "hello".to_owned() }).await;
     let reply = greeted.map(|answer| answer.reply).map_err(|error| blixard_sys::error_chain(&error));
     tracing::info!(greetings, ?reply, "this agent has greeted the others");
 }

@@ -2,7 +2,7 @@
 
 use blixard_cluster::server::now;
 use blixard_cluster::wal::{Log, Replay};
-use blixard_core::command::{Command, Entry, Origin};
+use blixard_core::command::{Command, Entry, ManifestOrigin};
 use blixard_core::driver::LogStore as _;
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{Level, Timestamp};
@@ -146,7 +146,7 @@ async fn an_agent_exits_at_a_log_entry_of_a_newer_version_and_applies_nothing_af
     agent.is_healthy().await;
     agent.stop().await;
     let manifest = Manifest::parse(&manifest(&[("web", "")])).unwrap();
-    let command = Command::OfferManifest { manifest, from: Origin::Person("a test".to_owned()) };
+    let command = Command::OfferManifest { manifest, from: ManifestOrigin::User("a test".to_owned()) };
     let readable = Entry { at: Timestamp(0), decided_in: None, request: None, command }.encode();
     let mut newer = readable.clone();
     newer[0] = u8::try_from(NEWEST.0 + 1).unwrap();
@@ -155,7 +155,7 @@ async fn an_agent_exits_at_a_log_entry_of_a_newer_version_and_applies_nothing_af
     for _ in 0..2 {
         let stopped = alpha.start().ended().await.unwrap_err();
         assert!(stopped.contains(&format!("cannot go on at log entry {}", last + 1)), "{stopped}");
-        assert!(stopped.contains(blixard_core::NEWER), "{stopped}");
+        assert!(stopped.contains(blixard_core::NEWER_AGENT_HINT), "{stopped}");
     }
     assert_eq!(alpha.units.held().asked, Vec::<String>::new());
     // With the unreadable entry replaced by an empty one, the next entry is applied.

@@ -23,8 +23,7 @@ async fn an_instance_request_is_routed_to_its_host_or_fails_with_the_reason() {
         host.servers.truncate(1);
         host.zone = host.name;
         host.role = if host.name == "alpha" { "auto" } else { "worker" };
-        host.units.held().usage =
-            Usage { memory_bytes: Some(memory), processor_ns: Some(memory * 10), ..Usage::default() };
+        host.units.held().usage = Usage { memory_bytes: Some(memory), cpu_ns: Some(memory * 10), ..Usage::default() };
     }
     let [alpha, beta, gamma] = hosts.each_ref().map(Host::start);
     sees_servers(&alpha, 1, 3).await;

@@ -9,7 +9,7 @@ use blixard_cluster::wal::{Log, Replay};
 use blixard_core::command::{Command, Entry, TaskPhase};
 use blixard_core::driver::{Content, Driver, Message, Position, Recovered, Role, Settings, Write};
 use blixard_core::manifest::Manifest;
-use blixard_core::state::{Change, Loading, Owner, RolloutPhase, State, Table};
+use blixard_core::state::{Owner, RolloutPhase, RowChange, State, StateLoader, Table};
 use blixard_core::types::{Exit, Failover, Level, Priority, RaftId, Term, Timestamp, TokenId, UserRole, VmName};
 use blixard_daemon::agent::recovery;
 use blixard_daemon::enrollment::Seat;
@@ -76,7 +76,7 @@ impl<'a> Extend<(Table, &'a [u8], &'a [u8])> for Rows {
 
 impl Rows {
     fn of(state: &State) -> Self {
-        let row = |Change { table, key, value }| ((table, key), value.expect("it is a row that there is").to_vec());
+        let row = |RowChange { table, key, value }| ((table, key), value.expect("it is a row that there is").to_vec());
         Self(state.all_rows().into_iter().map(row).collect())
     }
 
@@ -149,11 +149,11 @@ fn is_whole(state: &State) {
     assert!(state.tokens().contains_key(&token), "{:?}", state.tokens());
 
     // The hash that the released agent computed.
-    let head = state.head().unwrap().hash;
+    let head = state.current_manifest().unwrap().hash;
     assert_eq!(head.to_string(), "580d64ced0e311b8987ae39f2ef77a379c53bd5a2f08e31657ae699449e25ceb");
     let manifest = Manifest::parse(&std::fs::read(first().join("manifest.json")).unwrap()).unwrap();
     assert_eq!(manifest.hash(), head);
-    assert_eq!(state.head().unwrap().manifest.as_ref(), Some(&manifest));
+    assert_eq!(state.current_manifest().unwrap().manifest.as_ref(), Some(&manifest));
 
     let events: Vec<_> = state.events_after(0).map(|(_, event)| (event.kind(), event.reason())).collect();
     assert_eq!(events.iter().filter(|(kind, _)| *kind == "joined").count(), 3, "{events:?}");
@@ -166,26 +166,26 @@ fn is_whole_at_level_6(state: &State) {
     assert_eq!(names, ["app-0", "db-0", "solo-0", "web-0", "web-1"]);
     let manifest = Manifest::parse(&std::fs::read(sixth().join("manifest.json")).unwrap()).unwrap();
     assert_eq!(manifest.hash().short(), "197cbeaa038e");
-    assert_eq!(state.head().unwrap().manifest.as_ref(), Some(&manifest));
-    assert_eq!(state.held().len(), 1);
+    assert_eq!(state.current_manifest().unwrap().manifest.as_ref(), Some(&manifest));
+    assert_eq!(state.pending_manifests().len(), 1);
 
     // The first IPv6 address is the network address. A running VM keeps it, whatever later levels would assign.
     let web = &state.instances()[&"web-0".parse().unwrap()];
-    let addresses: Vec<_> = web.given()[0].ips.iter().map(ToString::to_string).collect();
+    let addresses: Vec<_> = web.addresses()[0].ips.iter().map(ToString::to_string).collect();
     assert_eq!(addresses, ["192.168.1.200", "fd00::"]);
     let alpha = state.node_named(&"alpha".parse().unwrap()).unwrap().0;
     assert_eq!(state.volumes_on(&"db-0".parse().unwrap()), Some(alpha));
-    assert!(state.kept(&"old-0".parse().unwrap()).is_some());
+    assert!(state.retained_volumes(&"old-0".parse().unwrap()).is_some());
     let rollouts: Vec<_> = state.rollouts().map(|(vm, rollout)| (vm.as_str(), rollout.phase)).collect();
     assert_eq!(rollouts, [("app", RolloutPhase::Waiting)]);
 
     let tasks: Vec<_> = state.tasks().values().map(|task| task.phase).collect();
     assert_eq!(tasks, [Exit::Exited(0), Exit::TimedOut, Exit::Exited(0)].map(|exit| Some(TaskPhase::Ended(exit))));
-    assert_eq!(state.occasions().map(|(name, _)| name.to_string()).collect::<Vec<_>>(), ["tick"]);
+    assert_eq!(state.last_scheduled().map(|(name, _)| name.to_string()).collect::<Vec<_>>(), ["tick"]);
     assert_eq!(state.users()[&"oncall".parse().unwrap()].role, UserRole::Operator);
     assert!(state.tokens().contains_key(&"0ba49fb2d0d1593d".parse().unwrap()));
     assert!(state.events_after(0).any(|(_, event)| event.kind() == "cordoned"));
-    assert!(state.events_after(0).any(|(_, event)| event.person().is_some()));
+    assert!(state.events_after(0).any(|(_, event)| event.user().is_some()));
 }
 
 #[test]
@@ -244,7 +244,7 @@ struct Server {
 impl Server {
     fn start(host: Host) -> Self {
         let (log, Replay { base, entries, hard_state }) = open_log(&host);
-        let Loaded { rows, checkpoint, identity, .. } = open_store(&host).load::<Loading>().unwrap();
+        let Loaded { rows, checkpoint, identity, .. } = open_store(&host).load::<StateLoader>().unwrap();
         let id = Seat::of(&identity.unwrap()).and_then(|seat| seat.raft).expect("it was a server");
         let (membership, applied) = (checkpoint.membership, checkpoint.position.index);
         let recovered = Recovered { base, entries, hard_state, membership, applied };
@@ -255,12 +255,12 @@ impl Server {
     /// Processes all pending Raft work, and returns the outgoing messages.
     fn turns(&mut self) -> Vec<Message> {
         let mut messages = Vec::new();
-        while let Some(turn) = self.driver.turn() {
+        while let Some(turn) = self.driver.next_batch() {
             messages.extend(turn.send);
             for entry in turn.committed {
                 let Position { index, term } = entry.position;
                 match entry.content {
-                    Content::Nothing => {}
+                    Content::Empty => {}
                     Content::Command(command) => {
                         self.state.apply(index, Term(term), &Entry::decode(&command).unwrap());
                     }

@@ -1,6 +1,6 @@
 //! Applies the fence's decisions to the slice and the watchdogs, and handles requests.
 
-use blixard_core::fence::{Action, Fence, FenceRefusal, Reply, Request, Unable};
+use blixard_core::fence::{Action, Fence, FenceRefusal, FenceReply, FenceRequest, Unable};
 use blixard_core::types::{BootTime, LeaseTerms, Nonce};
 use rustix::process::Pid;
 use rustix::rand::{GetRandomFlags, getrandom};
@@ -25,15 +25,15 @@ impl Process {
     }
 
     /// Handles a request from the process `caller`.
-    pub fn answer(&mut self, now: BootTime, request: &Request, asking: Pid) -> Reply {
+    pub fn answer(&mut self, now: BootTime, request: &FenceRequest, asking: Pid) -> FenceReply {
         let reply = self.fence.handle(now, request, |instance| self.slice.group(instance, asking));
         match request {
-            Request::Arm { terms, .. } if reply == Reply::Done => match self.count_by(*terms) {
-                Ok(()) => Reply::Done,
+            FenceRequest::Arm { terms, .. } if reply == FenceReply::Done => match self.count_by(*terms) {
+                Ok(()) => FenceReply::Done,
                 Err(unable) => {
                     self.unable = Some(unable.clone());
                     self.fence.ready(Err(unable.clone()));
-                    Reply::Refused(FenceRefusal::Unable(unable))
+                    FenceReply::Refused(FenceRefusal::Unable(unable))
                 }
             },
             _ => reply,
@@ -50,12 +50,12 @@ impl Process {
                     self.systemd.complain(format!("cannot kill what is in {}: {error}", self.slice));
                 }
             }
-            Action::Draw => {
+            Action::GenerateNonce => {
                 let drawn = self.draw();
                 self.fence.ready(drawn);
                 self.systemd.ready();
             }
-            Action::End => {
+            Action::Exit => {
                 self.watchdog.disarm();
                 return None;
             }

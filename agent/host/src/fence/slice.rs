@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
-use blixard_core::fence::{Group, Unable};
+use blixard_core::fence::{CgroupState, Unable};
 use blixard_core::types::InstanceId;
 use rustix::process::Pid;
 
@@ -58,13 +58,13 @@ impl Slice {
     }
 
     /// Returns whether an instance's unit has processes, and whether `caller` is one of them.
-    pub fn group(&self, instance: &InstanceId, asking: Pid) -> Group {
+    pub fn group(&self, instance: &InstanceId, asking: Pid) -> CgroupState {
         if is_empty(&self.unit(instance)) {
-            Group::Empty
+            CgroupState::Empty
         } else if processes(&self.unit(instance)).contains(&asking) {
-            Group::Asking
+            CgroupState::ContainsCaller
         } else {
-            Group::Populated
+            CgroupState::Populated
         }
     }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use blixard_core::fence::{Reply, Request};
+use blixard_core::fence::{FenceReply, FenceRequest};
 use blixard_core::types::BootTime;
 use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
@@ -41,13 +41,13 @@ pub enum AskError {
 ///
 /// # Errors
 /// Fails if the fence is absent, does not reply, or sends an undecodable reply. Nothing may be started then.
-pub fn ask(path: &Path, request: &Request) -> Result<Reply, AskError> {
+pub fn ask(path: &Path, request: &FenceRequest) -> Result<FenceReply, AskError> {
     let unreachable = |source: Errno| AskError::Connect { path: path.to_owned(), source: source.into() };
     let silent = |source: Errno| AskError::Answer { source: source.into() };
     let packet = postcard::to_stdvec(request).map_err(|source| AskError::Decode { source })?;
     let socket = socket(SocketFlags::CLOEXEC).map_err(unreachable)?;
     set_socket_timeout(&socket, Timeout::Send, Some(MAX_ANSWER)).map_err(unreachable)?;
-    let patience = (*request != Request::End).then_some(MAX_ANSWER);
+    let patience = (*request != FenceRequest::End).then_some(MAX_ANSWER);
     set_socket_timeout(&socket, Timeout::Recv, patience).map_err(unreachable)?;
     connect(&socket, &SocketAddrUnix::new(path).map_err(unreachable)?).map_err(unreachable)?;
     send(&socket, &packet, SendFlags::NOSIGNAL).map_err(silent)?;
@@ -117,7 +117,7 @@ pub struct Client {
 /// The result of one non-blocking read from a client.
 #[derive(Debug)]
 pub enum Heard {
-    Request(Request),
+    Request(FenceRequest),
     /// A request that this fence is too old to decode.
     Unknown,
     Nothing,
@@ -137,7 +137,7 @@ impl Client {
     }
 
     /// Sends the reply, ignoring errors: a lost reply is the client's problem.
-    pub fn reply(self, reply: &Reply) {
+    pub fn reply(self, reply: &FenceReply) {
         let packet = postcard::to_stdvec(reply).expect("what a fence says can be encoded");
         let _ = send(&self.socket, &packet, SendFlags::NOSIGNAL);
     }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, spawn};
 use std::time::{Duration, Instant};
 
-use blixard_core::fence::{MAX_ALLOWED, Stage, Status};
+use blixard_core::fence::{FenceStatus, MAX_ALLOWED, Stage};
 use blixard_core::types::{Generation, InstanceId, LeaseTerms, NodeEpoch, Nonce};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketType, connect, recv, send, socket};
 use rustix::process::{Pid, getpid};
@@ -129,12 +129,12 @@ impl Host {
     fn running() -> Self {
         let mut host = Self::new();
         let nonce = host.clear(0);
-        assert_eq!(host.arm(0, nonce), Reply::Done);
-        assert_eq!(host.ask(0, &Request::Renewed { epoch: EPOCH, sent: at(0) }), Reply::Done);
-        let allow = Request::Allow { epoch: EPOCH, instance: web(), generation: GENERATION };
-        assert_eq!(host.ask(0, &allow), Reply::Done);
+        assert_eq!(host.arm(0, nonce), FenceReply::Done);
+        assert_eq!(host.ask(0, &FenceRequest::Renewed { epoch: EPOCH, sent: at(0) }), FenceReply::Done);
+        let allow = FenceRequest::Allow { epoch: EPOCH, instance: web(), generation: GENERATION };
+        assert_eq!(host.ask(0, &allow), FenceReply::Done);
         host.groups.run(&[getpid()]);
-        assert_eq!(host.start(0), Reply::Done);
+        assert_eq!(host.start(0), FenceReply::Done);
         host.told();
         host
     }
@@ -148,21 +148,21 @@ impl Host {
         }
     }
 
-    fn ask(&mut self, ms: u64, request: &Request) -> Reply {
+    fn ask(&mut self, ms: u64, request: &FenceRequest) -> FenceReply {
         self.process.answer(at(ms), request, getpid())
     }
 
-    fn arm(&mut self, ms: u64, nonce: Nonce) -> Reply {
-        self.ask(ms, &Request::Arm { nonce, epoch: EPOCH, terms: LeaseTerms::FAST })
+    fn arm(&mut self, ms: u64, nonce: Nonce) -> FenceReply {
+        self.ask(ms, &FenceRequest::Arm { nonce, epoch: EPOCH, terms: LeaseTerms::FAST })
     }
 
-    fn start(&mut self, ms: u64) -> Reply {
-        self.ask(ms, &Request::Start { instance: web(), generation: GENERATION })
+    fn start(&mut self, ms: u64) -> FenceReply {
+        self.ask(ms, &FenceRequest::Start { instance: web(), generation: GENERATION })
     }
 
     fn stage(&mut self, ms: u64) -> Stage {
-        match self.ask(ms, &Request::Status) {
-            Reply::Status(status) => status.stage,
+        match self.ask(ms, &FenceRequest::Status) {
+            FenceReply::Status(status) => status.stage,
             reply => panic!("{reply:?}"),
         }
     }
@@ -206,25 +206,25 @@ fn nonces_are_unique() {
 #[test]
 fn only_a_process_in_the_unit_may_request_its_start() {
     let mut host = Host::running();
-    let start = Request::Start { instance: web(), generation: GENERATION };
+    let start = FenceRequest::Start { instance: web(), generation: GENERATION };
     let stranger = Pid::from_raw(1).unwrap();
-    assert_eq!(host.process.answer(at(0), &start, stranger), Reply::Refused(FenceRefusal::Outside));
+    assert_eq!(host.process.answer(at(0), &start, stranger), FenceReply::Refused(FenceRefusal::Outside));
     host.groups.run(&[]);
-    assert_eq!(host.start(0), Reply::Refused(FenceRefusal::Outside));
+    assert_eq!(host.start(0), FenceReply::Refused(FenceRefusal::Outside));
 }
 
 #[test]
 fn a_stop_is_confirmed_once_the_unit_is_empty_or_gone() {
     let mut host = Host::running();
-    let stop = Request::Stop { instance: web(), generation: GENERATION };
-    assert_eq!(host.ask(0, &stop), Reply::Refused(FenceRefusal::Runs));
+    let stop = FenceRequest::Stop { instance: web(), generation: GENERATION };
+    assert_eq!(host.ask(0, &stop), FenceReply::Refused(FenceRefusal::Runs));
     let unit = host.groups.slice().join("blixard-auto@web-0.service");
     fs::write(unit.join("cgroup.events"), "").unwrap();
-    assert_eq!(host.ask(0, &stop), Reply::Refused(FenceRefusal::Runs), "what can't be read isn't empty");
+    assert_eq!(host.ask(0, &stop), FenceReply::Refused(FenceRefusal::Runs), "what can't be read isn't empty");
     fs::remove_file(unit.join("cgroup.events")).unwrap();
-    assert_eq!(host.ask(0, &stop), Reply::Refused(FenceRefusal::Runs));
+    assert_eq!(host.ask(0, &stop), FenceReply::Refused(FenceRefusal::Runs));
     fs::remove_dir_all(unit).unwrap();
-    assert_eq!(host.ask(0, &stop), Reply::Done);
+    assert_eq!(host.ask(0, &stop), FenceReply::Done);
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn at_the_deadline_the_whole_slice_is_killed() {
 #[test]
 fn a_host_that_resumes_after_the_deadline_refuses_starts_and_kills() {
     let mut host = Host::running();
-    assert_eq!(host.start(3_600_000), Reply::Refused(FenceRefusal::NotArmed));
+    assert_eq!(host.start(3_600_000), FenceReply::Refused(FenceRefusal::NotArmed));
     host.process.turn(at(3_600_000));
     assert!(host.groups.was_killed());
 }
@@ -269,7 +269,7 @@ fn both_watchdog_timeouts_follow_the_lease_terms() {
     let mut host = Host::new();
     let nonce = host.clear(0);
     assert_eq!(host.watchdog.0.lock().unwrap().timeout, None);
-    assert_eq!(host.arm(0, nonce), Reply::Done);
+    assert_eq!(host.arm(0, nonce), FenceReply::Done);
     assert_eq!(host.watchdog.0.lock().unwrap().timeout, Some(2));
     assert!(host.told().contains("WATCHDOG_USEC=1000000\n"));
     // PID 1 may have missed the message.
@@ -284,7 +284,7 @@ fn an_unsupported_watchdog_timeout_is_reported_and_arming_is_not_retried() {
     let nonce = host.clear(0);
     let reply = host.arm(0, nonce);
     assert!(
-        matches!(&reply, Reply::Refused(FenceRefusal::Unable(unable)) if unable.to_string().contains("2 s")),
+        matches!(&reply, FenceReply::Refused(FenceRefusal::Unable(unable)) if unable.to_string().contains("2 s")),
         "{reply:?}"
     );
     host.process.turn(at(1_000));
@@ -298,7 +298,7 @@ fn a_hung_pid_1_does_not_block_the_fence() {
     let mut host = Host::running();
     for second in 0..5_000 {
         let now = second * 1_000;
-        assert_eq!(host.ask(now, &Request::Renewed { epoch: EPOCH, sent: at(now) }), Reply::Done);
+        assert_eq!(host.ask(now, &FenceRequest::Renewed { epoch: EPOCH, sent: at(now) }), FenceReply::Done);
         host.process.turn(at(now));
     }
     let heard = host.told().matches("WATCHDOG=1").count();
@@ -351,7 +351,7 @@ impl Serving {
         socket_in(self.groups.0.path())
     }
 
-    fn ask(&self, request: &Request) -> Reply {
+    fn ask(&self, request: &FenceRequest) -> FenceReply {
         ask(&self.path(), request).unwrap()
     }
 
@@ -359,14 +359,14 @@ impl Serving {
     fn lease(&self) {
         let deadline = Instant::now() + MAX_WAIT;
         let nonce = loop {
-            match self.ask(&Request::Status) {
-                Reply::Status(Status { stage: Stage::Idle { nonce }, .. }) => break nonce,
+            match self.ask(&FenceRequest::Status) {
+                FenceReply::Status(FenceStatus { stage: Stage::Idle { nonce }, .. }) => break nonce,
                 reply => assert!(Instant::now() < deadline, "{reply:?}"),
             }
         };
         let terms = LeaseTerms::RELAXED;
-        assert_eq!(self.ask(&Request::Arm { nonce, epoch: EPOCH, terms }), Reply::Done);
-        assert_eq!(self.ask(&Request::Renewed { epoch: EPOCH, sent: now() }), Reply::Done);
+        assert_eq!(self.ask(&FenceRequest::Arm { nonce, epoch: EPOCH, terms }), FenceReply::Done);
+        assert_eq!(self.ask(&FenceRequest::Renewed { epoch: EPOCH, sent: now() }), FenceReply::Done);
     }
 }
 
@@ -380,7 +380,7 @@ impl Drop for Serving {
     fn drop(&mut self) {
         let Some(thread) = self.thread.take() else { return };
         self.groups.run(&[]);
-        ask(&self.path(), &Request::End).unwrap();
+        ask(&self.path(), &FenceRequest::End).unwrap();
         thread.join().unwrap();
     }
 }
@@ -389,11 +389,11 @@ impl Drop for Serving {
 fn a_launcher_in_its_unit_is_allowed_to_start() {
     let fence = Serving::start();
     fence.lease();
-    fence.ask(&Request::Allow { epoch: EPOCH, instance: web(), generation: GENERATION });
-    let start = Request::Start { instance: web(), generation: GENERATION };
-    assert_eq!(fence.ask(&start), Reply::Refused(FenceRefusal::Outside));
+    fence.ask(&FenceRequest::Allow { epoch: EPOCH, instance: web(), generation: GENERATION });
+    let start = FenceRequest::Start { instance: web(), generation: GENERATION };
+    assert_eq!(fence.ask(&start), FenceReply::Refused(FenceRefusal::Outside));
     fence.groups.run(&[getpid()]);
-    assert_eq!(fence.ask(&start), Reply::Done);
+    assert_eq!(fence.ask(&start), FenceReply::Done);
 }
 
 #[test]
@@ -407,7 +407,7 @@ fn the_socket_is_accessible_only_to_its_owner() {
 fn a_connection_serves_one_request() {
     let fence = Serving::start();
     let caller = call(&fence.path());
-    let status = postcard::to_stdvec(&Request::Status).unwrap();
+    let status = postcard::to_stdvec(&FenceRequest::Status).unwrap();
     send(&caller, &status, SendFlags::NOSIGNAL).unwrap();
     assert!(receive(&caller).is_ok_and(|packet| !packet.is_empty()));
     // Sending a second request may or may not succeed, but it gets no reply.
@@ -441,15 +441,15 @@ fn idle_clients_do_not_starve_others() {
     let fence = Serving::start();
     fence.lease();
     let silent: Vec<OwnedFd> = (0..2 * MAX_CLIENTS).map(|_| call(&fence.path())).collect();
-    assert!(matches!(ask_until_heard(&fence), Reply::Status(_)));
+    assert!(matches!(ask_until_heard(&fence), FenceReply::Status(_)));
     drop(silent);
 }
 
 /// Requests the status, retrying after timeouts.
-fn ask_until_heard(fence: &Serving) -> Reply {
+fn ask_until_heard(fence: &Serving) -> FenceReply {
     let deadline = Instant::now() + MAX_WAIT;
     loop {
-        match ask(&fence.path(), &Request::Status) {
+        match ask(&fence.path(), &FenceRequest::Status) {
             Ok(reply) => return reply,
             Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }
@@ -461,8 +461,8 @@ fn unknown_requests_are_refused() {
     let fence = Serving::start();
     let caller = call(&fence.path());
     send(&caller, &[200, 1, 2, 3], SendFlags::NOSIGNAL).unwrap();
-    let reply: Reply = postcard::from_bytes(&receive(&caller).unwrap()).unwrap();
-    assert_eq!(reply, Reply::Refused(FenceRefusal::Unknown));
+    let reply: FenceReply = postcard::from_bytes(&receive(&caller).unwrap()).unwrap();
+    assert_eq!(reply, FenceReply::Refused(FenceRefusal::Unknown));
 }
 
 #[test]
@@ -471,10 +471,10 @@ fn the_largest_status_fits_in_a_reply() {
     fence.lease();
     for number in 0..MAX_ALLOWED {
         let instance = format!("{}{number:05}-65535", "a".repeat(52)).parse().unwrap();
-        let allow = Request::Allow { epoch: EPOCH, instance, generation: Generation(u64::MAX) };
-        assert_eq!(fence.ask(&allow), Reply::Done);
+        let allow = FenceRequest::Allow { epoch: EPOCH, instance, generation: Generation(u64::MAX) };
+        assert_eq!(fence.ask(&allow), FenceReply::Done);
     }
-    let Reply::Status(status) = fence.ask(&Request::Status) else { panic!("no status") };
+    let FenceReply::Status(status) = fence.ask(&FenceRequest::Status) else { panic!("no status") };
     assert_eq!(status.allowed.len(), MAX_ALLOWED);
 }
 
@@ -484,17 +484,17 @@ fn shutdown_is_acknowledged_after_the_slice_is_empty_and_the_device_is_closed() 
     fence.lease();
     fence.groups.run(&[getpid()]);
     let (path, deadline) = (fence.path(), Instant::now() + MAX_WAIT);
-    let told = spawn(move || ask(&path, &Request::End).unwrap());
+    let told = spawn(move || ask(&path, &FenceRequest::End).unwrap());
     while !fence.groups.was_killed() {
         assert!(Instant::now() < deadline && !told.is_finished(), "it is told to end, and kills nothing");
     }
     assert!(fence.watchdog.0.lock().unwrap().is_open);
     fence.groups.run(&[]);
-    assert_eq!(told.join().unwrap(), Reply::Done);
+    assert_eq!(told.join().unwrap(), FenceReply::Done);
     assert!(!fence.watchdog.0.lock().unwrap().is_open);
     fence.thread.take().unwrap().join().unwrap();
     // A child that another test has just forked also holds the socket until it calls exec.
-    while !ask(&fence.path(), &Request::Status).unwrap_err().to_string().contains("blixard-fence.service") {
+    while !ask(&fence.path(), &FenceRequest::Status).unwrap_err().to_string().contains("blixard-fence.service") {
         assert!(Instant::now() < deadline, "its socket is still there");
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use blixard_core::types::Hash;
-use blixard_core::unit::GuestWays;
+use blixard_core::unit::GuestAccess;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::process::Command;
@@ -88,7 +88,7 @@ impl Connection {
 /// # Errors
 /// Any [`ExecError`].
 pub async fn run(
-    ways: &GuestWays,
+    ways: &GuestAccess,
     command: &str,
     timeout: Duration,
     connection: Connection,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use blixard_core::types::InstanceId;
-use blixard_core::unit::{GuestWays, VmUnit};
+use blixard_core::unit::{GuestAccess, VmUnit};
 use tokio::net::TcpStream;
 
 use crate::guest::exec::Way;
@@ -23,10 +23,10 @@ const ENTRY: usize = 16;
 type Mac = [u8; 6];
 
 /// Returns the addresses and files that are needed to reach a local guest.
-pub fn ways(run_dir: &RunDir, instance: &InstanceId) -> GuestWays {
+pub fn ways(run_dir: &RunDir, instance: &InstanceId) -> GuestAccess {
     let installed = run_dir::read::<Installed>(&run_dir.vm(instance)).ok().flatten();
     let addresses = installed.map_or_else(Vec::new, |installed| addresses(&installed.unit));
-    GuestWays { addresses, login: run_dir.vm_login(instance), alive: run_dir.vm_alive(instance) }
+    GuestAccess { addresses, login: run_dir.vm_login(instance), alive: run_dir.vm_alive(instance) }
 }
 
 /// Returns a guest's addresses, each with port 0: only the declared address if there is one, and otherwise the

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::{Duration, Instant};
 
-use blixard_core::types::{Check, InstanceId};
-use blixard_core::unit::GuestWays;
+use blixard_core::types::{HealthCheck, InstanceId};
+use blixard_core::unit::GuestAccess;
 use tokio::sync::watch;
 
 use super::{FindGuest, Guest, RESPONSE_TIMEOUT, ask, one};
@@ -34,7 +34,7 @@ impl Lives {
     }
 
     /// Sets the guests whose liveness is checked.
-    pub fn follow(&mut self, wanted: BTreeMap<InstanceId, Check>) {
+    pub fn follow(&mut self, wanted: BTreeMap<InstanceId, HealthCheck>) {
         self.guests.retain(|id, guest| wanted.get(id) == Some(&guest.check));
         for (id, check) in wanted {
             self.guests.entry(id).or_insert_with_key(|id| {
@@ -75,8 +75,8 @@ impl Lives {
 }
 
 async fn ask_while_it_lives(
-    check: Check,
-    find: impl Fn() -> GuestWays,
+    check: HealthCheck,
+    find: impl Fn() -> GuestAccess,
     say: watch::Sender<Option<Silence>>,
     news: watch::Sender<u64>,
 ) {
@@ -122,7 +122,7 @@ mod tests {
 
     /// Returns which guests are dead, given how many seconds each has been failing.
     fn dead(guests: &[Option<u64>]) -> Vec<String> {
-        let mut lives = Lives::new(Arc::new(|_| GuestWays::default()), watch::Sender::new(0));
+        let mut lives = Lives::new(Arc::new(|_| GuestAccess::default()), watch::Sender::new(0));
         for (number, silent) in guests.iter().enumerate() {
             let id = format!("web-{number}").parse().unwrap();
             lives.guests.insert(id, guest(silent.map(Duration::from_secs)));
@@ -140,7 +140,7 @@ mod tests {
 
     #[tokio::test]
     async fn no_guest_is_dead_right_after_the_network_recovers() {
-        let mut lives = Lives::new(Arc::new(|_| GuestWays::default()), watch::Sender::new(0));
+        let mut lives = Lives::new(Arc::new(|_| GuestAccess::default()), watch::Sender::new(0));
         let [web, db] = ["web-0", "db-0"].map(|id| id.parse::<InstanceId>().unwrap());
         for id in [&web, &db] {
             lives.guests.insert(id.clone(), guest(Some(Duration::from_secs(60))));
@@ -155,8 +155,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let alive = dir.path().join("web-0.alive");
         let listener = tokio::net::TcpListener::bind("127.0.0.78:0").await.unwrap();
-        let check: Check = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
-        let find: FindGuest = Arc::new(move |_| GuestWays { alive: alive.clone(), ..GuestWays::default() });
+        let check: HealthCheck = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let find: FindGuest = Arc::new(move |_| GuestAccess { alive: alive.clone(), ..GuestAccess::default() });
         let first_result = async || {
             let mut lives = Lives::new(Arc::clone(&find), watch::Sender::new(0));
             lives.follow([("web-0".parse().unwrap(), check.clone())].into());
@@ -171,7 +171,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_guest_that_never_passed_counts_as_booting() {
-        let mut lives = Lives::new(Arc::new(|_| GuestWays::default()), watch::Sender::new(0));
+        let mut lives = Lives::new(Arc::new(|_| GuestAccess::default()), watch::Sender::new(0));
         // Another test could take a port that was just free. Nothing listens on port 1.
         let wanted = [("web-0".parse().unwrap(), "tcp://127.0.0.1:1".parse().unwrap())];
         lives.follow(wanted.into());

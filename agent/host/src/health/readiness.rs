@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::types::Check;
+use blixard_core::types::HealthCheck;
 use blixard_core::unit::{SLOW_START, Unready};
 
 use super::CheckError;
@@ -30,7 +30,7 @@ pub(super) struct Readiness {
 
 impl Readiness {
     /// `has_started` is whether the guest has been ready, or broken, since it was started.
-    pub fn new(check: &Check, is_ready: bool, has_started: bool) -> Self {
+    pub fn new(check: &HealthCheck, is_ready: bool, has_started: bool) -> Self {
         let waiting = format!("waiting for the readiness check {check}");
         let unready = (!is_ready).then(|| Unready { why: waiting.clone(), was_ready: has_started });
         Self { unready, reported_at: None, failing: None, waiting }

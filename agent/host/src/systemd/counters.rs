@@ -31,7 +31,7 @@ fn read(cpu: &str, io: Option<&str>, is_stacked: impl Fn(&str) -> bool) -> Usage
         )
     };
     Usage {
-        processor_ns: micros.map(|micros| micros.saturating_mul(1000)),
+        cpu_ns: micros.map(|micros| micros.saturating_mul(1000)),
         read_bytes: sum("rbytes="),
         written_bytes: sum("wbytes="),
         ..Usage::default()
@@ -46,7 +46,7 @@ mod tests {
     fn the_traffic_of_all_physical_devices_is_added_up() {
         let io =
             "8:16 rbytes=100 wbytes=7 rios=1 wios=2 dbytes=9 dios=1\n7:0 \n8:0 rbytes=20 wbytes=0\n254:0 rbytes=20\n";
-        let Usage { processor_ns, read_bytes, written_bytes, .. } =
+        let Usage { cpu_ns: processor_ns, read_bytes, written_bytes, .. } =
             read("usage_usec 5\nuser_usec 3\n", Some(io), |device| device == "254:0");
         assert_eq!([processor_ns, read_bytes, written_bytes], [5000, 120, 7].map(Some));
         assert_eq!([read("", None, is_stacked), of("")], [Usage::default(); 2]);

@@ -6,10 +6,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use blixard_core::command::{Directory, SavedFiles};
+use blixard_core::command::{SavedFiles, VolumeDirectory};
 use blixard_core::reconcile::UnitChange;
 use blixard_core::types::{ExitCause, InstanceId, StorePath};
-use blixard_core::unit::{GuestWays, Observed, Usage, VmUnit};
+use blixard_core::unit::{GuestAccess, Observed, Usage, VmUnit};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 
@@ -65,8 +65,8 @@ pub trait Units: Send + Sync + 'static {
     }
 
     /// Returns the endpoints of a guest on this host.
-    fn ways(&self, _: &InstanceId) -> GuestWays {
-        GuestWays::default()
+    fn ways(&self, _: &InstanceId) -> GuestAccess {
+        GuestAccess::default()
     }
 
     /// Pauses or resumes a VM.
@@ -143,7 +143,7 @@ pub trait Units: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if they cannot be read.
-    fn directories(&self) -> impl Future<Output = Result<Vec<Directory>, UnitsError>> + Send {
+    fn directories(&self) -> impl Future<Output = Result<Vec<VolumeDirectory>, UnitsError>> + Send {
         async { Ok(Vec::new()) }
     }
 

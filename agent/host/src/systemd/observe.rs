@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use blixard_core::types::{InstanceId, TaskId};
-use blixard_core::unit::{ExitRecord, Failing, Observed, ObservedTask, ObservedVm, UnitPhase, Unready};
+use blixard_core::unit::{CrashLoop, ExitRecord, Observed, ObservedTask, ObservedVm, UnitPhase, Unready};
 use futures_util::future::try_join_all;
 use serde::de::DeserializeOwned;
 use zbus::OwnedObjectPath;
@@ -107,7 +107,9 @@ fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
         let now = backoff::now();
         if let Some(ends) = read::<Ends>(&run_dir.vm_ends(instance)).filter(|ends| !ends.are_over(now)) {
             let waits_seconds = if vm.phase == UnitPhase::Inactive { ends.left(now).as_secs() } else { 0 };
-            observed.failing.insert(instance.clone(), Failing { ends: ends.in_a_row, waits_seconds });
+            observed
+                .crash_loops
+                .insert(instance.clone(), CrashLoop { exits: ends.in_a_row, backoff_seconds: waits_seconds });
         }
     }
 }

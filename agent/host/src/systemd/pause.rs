@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use blixard_core::types::InstanceId;
-use blixard_core::unit::GuestWays;
+use blixard_core::unit::GuestAccess;
 
 use super::{Systemd, UnitsError, files_of};
 use crate::guest::exec::{self, Connection, InsideError};
@@ -46,7 +46,7 @@ impl<N: NixStore> Systemd<N> {
 }
 
 /// Sets the guest's wall clock to the host's. A hypervisor's pause may stop it, and nothing in the guest notices.
-async fn set_clock(ways: &GuestWays) -> Result<(), InsideError> {
+async fn set_clock(ways: &GuestAccess) -> Result<(), InsideError> {
     // The first login measures how late the second one's command will run.
     let began = Instant::now();
     exec::run(ways, "true", CLOCK_COMMAND_TIMEOUT, Connection::Dedicated).await?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use blixard_cluster::pki::{Expected, NodeIdentity, member_client};
 use blixard_cluster::store::Store;
 use blixard_core::command::{self, Command, Entry, Reply, Request};
-use blixard_core::state::WINDOW;
+use blixard_core::state::SESSION_WINDOW;
 use blixard_core::types::{ClientId, Timestamp};
 use blixard_daemon::enrollment::Seat;
 use blixard_history::{Answer, Change, Presence};
@@ -59,7 +59,7 @@ pub struct Client {
 
 /// The outcome of one attempt.
 enum Attempt {
-    Answered(command::Answer),
+    Answered(command::CommandResponse),
     /// The request was definitely not accepted.
     Refused,
     Unknown,
@@ -68,7 +68,7 @@ enum Attempt {
 impl Client {
     pub fn of(identity: &NodeIdentity, addresses: &[SocketAddr], mut rng: Rng) -> Self {
         let client = ClientId(rng.u128(..));
-        let request = Request::new(client, 0, 0, WINDOW);
+        let request = Request::new(client, 0, 0, SESSION_WINDOW);
         let tls = Arc::new(member_client(identity, Expected::AnyMember).expect("it was read from a member's store"));
         let mut pauses = interval(PAUSE);
         pauses.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -78,12 +78,12 @@ impl Client {
     /// Submits a change and returns the response, or `None` if the outcome is unknown.
     pub async fn ask(&mut self, register: &str, change: Change) -> Option<Answer> {
         self.request.sequence += 1;
-        self.request.answered = self.request.sequence;
+        self.request.acknowledged = self.request.sequence;
         let mut certain = true;
         for _ in 0..ATTEMPTS {
             match self.attempt(register, change).await {
                 Attempt::Answered(answer) => {
-                    self.request.until = answer.index + WINDOW;
+                    self.request.until = answer.index + SESSION_WINDOW;
                     return understand(&answer);
                 }
                 Attempt::Unknown => certain = false,
@@ -170,7 +170,7 @@ fn command_of(register: &str, change: Change) -> Command {
 }
 
 /// Converts a response. Returns `None` if the state no longer remembers the request's outcome.
-fn understand(answer: &command::Answer) -> Option<Answer> {
+fn understand(answer: &command::CommandResponse) -> Option<Answer> {
     match &answer.reply {
         Reply::Done => Some(Answer::Done { index: answer.index }),
         Reply::Refused(_) => Some(Answer::Refused { index: Some(answer.index) }),

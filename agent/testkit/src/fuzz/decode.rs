@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_core::command::{Command, Entry, Reply};
 use blixard_core::manifest::Manifest;
-use blixard_core::state::{Change, State, Table};
+use blixard_core::state::{RowChange, State, Table};
 use blixard_core::types::{Failover, Generation, Level, NodeId};
 
 use super::bytes::Bytes;
@@ -34,7 +34,8 @@ pub fn entries(bytes: &[u8]) {
         }
         if let Ok(entry) = Entry::decode(&encoded) {
             assert_eq!(Entry::decode(&entry.encode()).expect("it was encoded just now"), entry);
-            for Change { table, key, value } in what_is_refused_leaves_the_state_as_it_was(&mut state, index, &entry) {
+            for RowChange { table, key, value } in what_is_refused_leaves_the_state_as_it_was(&mut state, index, &entry)
+            {
                 match value {
                     Some(value) => rows.insert((table, key), value.to_vec()),
                     None => rows.remove(&(table, key)),
@@ -50,7 +51,7 @@ pub fn entries(bytes: &[u8]) {
 
 /// Loads the rows as from a snapshot, first intact and then corrupted.
 fn rows_are_the_state_or_are_refused(state: &State, rows: BTreeMap<(Table, Vec<u8>), Vec<u8>>, bytes: &mut Bytes) {
-    let Change { table, key, value } = state.sessions_row();
+    let RowChange { table, key, value } = state.sessions_row();
     let sessions = value.map(|value| (table, key, value.to_vec()));
     let mut rows: Vec<_> = rows.into_iter().map(|((table, key), value)| (table, key, value)).chain(sessions).collect();
     let read = State::from_rows(rows.clone()).expect("it was written just now");
@@ -64,7 +65,7 @@ fn rows_are_the_state_or_are_refused(state: &State, rows: BTreeMap<(Table, Vec<u
     }
 }
 
-fn what_is_refused_leaves_the_state_as_it_was(state: &mut State, index: u64, entry: &Entry) -> Vec<Change> {
+fn what_is_refused_leaves_the_state_as_it_was(state: &mut State, index: u64, entry: &Entry) -> Vec<RowChange> {
     let before = state.clone();
     let outcome = state.apply(index, TERM, entry);
     // A rejection of a client request is stored for retries.

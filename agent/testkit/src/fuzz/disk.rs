@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 
-use blixard_core::driver::{Checkpoint, LogStore, Membership, Position, Recovered, behind_snapshot};
+use blixard_core::driver::{Checkpoint, LogStore, Membership, Position, Recovered, hard_state_after_snapshot};
 use raft::eraftpb::{Entry, HardState};
 
 use crate::log_image::Image;
@@ -35,7 +35,7 @@ impl Disk {
     /// Returns the data that the server recovers at startup.
     pub fn recovered(&mut self) -> Recovered {
         let at = self.checkpoint.position;
-        let behind = behind_snapshot(at, self.log.term_at(at.index), &self.log.hard_state);
+        let behind = hard_state_after_snapshot(at, self.log.term_at(at.index), &self.log.hard_state);
         if let Some(hard_state) = behind.filter(|_| self.installed) {
             self.log.restart(at, &hard_state);
         }

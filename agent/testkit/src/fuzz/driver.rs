@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use blixard_core::driver::{
-    Checkpoint, Content, Driver, Install, Membership, MembershipChange, Message, Position, RefusedMessage, Role,
-    Settings, Turn, Write, announced,
+    Checkpoint, Content, Driver, Install, Membership, MembershipChange, Message, Position, ReadyBatch, RefusedMessage,
+    Role, Settings, Write, announced_snapshot,
 };
 use blixard_core::types::RaftId;
 use raft::eraftpb::MessageType;
@@ -76,8 +76,8 @@ fn settings(boots: u64) -> Settings {
         max_inflight_messages: 4,
         max_uncommitted_bytes: 1_000,
         max_committed_bytes: 200,
-        keep_bytes: 300,
-        keep_for_laggards_bytes: 900,
+        cache_bytes: 300,
+        max_cache_bytes: 900,
         ..Settings::new(RaftId(OWN), boots)
     }
 }
@@ -91,7 +91,7 @@ impl Server {
         };
         let role = bytes.below(7);
         let disk = match role {
-            0 => Disk::blank(Membership::founded_by(RaftId(2))),
+            0 => Disk::blank(Membership::bootstrapped_by(RaftId(2))),
             1 => Disk::of(of(&[2, 3], &[OWN])),
             2 => Disk::of(of(&[OWN], &[2, 3])),
             _ => Disk::of(of(&[OWN, 2, 3], &[4])),
@@ -144,10 +144,10 @@ impl Server {
             self.settle();
         }
         if role == 2 {
-            self.driver.campaign_if_alone();
+            self.driver.campaign_if_sole_voter();
             self.settle();
         }
-        let leads = self.driver.soft().role == Role::Leader;
+        let leads = self.driver.soft_state().role == Role::Leader;
         assert_eq!(leads, role == 2 || role == 6, "{:?} as {role}", self.driver.status());
     }
 
@@ -160,7 +160,7 @@ impl Server {
     }
 
     fn restart(&mut self) {
-        let blank = Self::start(Disk::blank(Membership::founded_by(RaftId(OWN))), Facts::default(), 0);
+        let blank = Self::start(Disk::blank(Membership::bootstrapped_by(RaftId(OWN))), Facts::default(), 0);
         let Self { disk, facts, boots, counts, .. } = std::mem::replace(self, blank);
         *self = Self { counts, ..Self::start(disk, facts, boots + 1) };
     }
@@ -194,7 +194,7 @@ impl Server {
             29 => self.driver.snapshot_failed(RaftId(bytes.one_of(&[2, 3, 4, 9]))),
             30 => self.driver.report_unreachable(RaftId(bytes.one_of(&[2, 3, 4, 9]))),
             _ if bytes.happens(64) => self.restart(),
-            _ => self.driver.campaign_if_alone(),
+            _ => self.driver.campaign_if_sole_voter(),
         }
         // Several messages may arrive before the next ready batch is processed.
         if !bytes.happens(64) {
@@ -205,7 +205,7 @@ impl Server {
 
     fn step(&mut self, message: Message) {
         let before = self.driver.status();
-        if announced(&message).is_some() {
+        if announced_snapshot(&message).is_some() {
             if self.driver.check_snapshot(&message).is_ok() {
                 self.fetching = Some(message);
             }
@@ -233,7 +233,7 @@ impl Server {
         if self.installing.is_some() {
             return;
         }
-        let (before, checkpoint) = (self.driver.status(), announced(&message));
+        let (before, checkpoint) = (self.driver.status(), announced_snapshot(&message));
         match self.driver.step_snapshot(message) {
             Ok(is_installed) => {
                 let status = self.driver.status();
@@ -256,7 +256,7 @@ impl Server {
                 }
                 self.install(install);
             }
-            let Some(Turn { send, install, write, committed, .. }) = self.driver.turn() else { break };
+            let Some(ReadyBatch { send, install, write, committed, .. }) = self.driver.next_batch() else { break };
             self.send(&send);
             self.waiting.extend(write);
             Facts::what_is_committed_is_on_disk(&committed, &self.disk);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::driver::{
-    Committed, Driver, Message, Recovered, RefusedMessage, Role, Settings, Soft, Status, announced, wire,
+    Committed, Driver, Message, Recovered, RefusedMessage, Role, Settings, SoftState, Status, announced_snapshot, wire,
 };
 use blixard_core::types::RaftId;
 use raft::eraftpb::MessageType;
@@ -19,7 +19,7 @@ pub struct Facts {
     votes: BTreeMap<u64, u64>,
     term: u64,
     commit: u64,
-    soft: Option<Soft>,
+    soft: Option<SoftState>,
     terms_led: u64,
     /// A snapshot may have replaced the log up to this index.
     replaced: u64,
@@ -174,7 +174,7 @@ impl Facts {
     }
 
     fn a_snapshot_is_announced_only_of_what_can_be_read(message: &Message, disk: &Disk) {
-        if let Some(checkpoint) = announced(message) {
+        if let Some(checkpoint) = announced_snapshot(message) {
             let known = &disk.checkpoint;
             assert!(!disk.installed && checkpoint == *known, "{message:?}, and there is {known:?}");
         }
@@ -185,15 +185,16 @@ impl Facts {
         assert_ne!(message.to, OWN, "{message:?}");
         let message = wire::decode_message(&wire::encode_message(message)).expect("it was encoded just now");
         let receiver = Settings::new(RaftId(message.to), 0);
-        let mut receiver = Driver::new(receiver, Recovered::blank(RaftId(OWN))).expect("it is blank");
-        let taken = match announced(&message) {
+        let mut receiver = Driver::new(receiver, Recovered::uninitialised(RaftId(OWN))).expect("it is blank");
+        let taken = match announced_snapshot(&message) {
             Some(_) => receiver.check_snapshot(&message),
             None => receiver.step(message.clone()),
         };
         // The receiver is uninitialised, so it lacks entries that the real peer has acknowledged.
         let is_taken = matches!(
             taken,
-            Ok(()) | Err(RefusedMessage::Unfit { .. } | RefusedMessage::Step { .. } | RefusedMessage::LostLog(_))
+            Ok(())
+                | Err(RefusedMessage::Inconsistent { .. } | RefusedMessage::Step { .. } | RefusedMessage::LostLog(_))
         );
         assert!(is_taken, "{taken:?}: {message:?}");
     }

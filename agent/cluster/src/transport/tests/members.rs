@@ -244,7 +244,7 @@ async fn a_worker_neither_accepts_nor_opens_raft_streams() {
         assert_eq!(client.raft(says(raft)).await.unwrap_err().code(), Code::Unavailable);
     }
     // The worker's link works, but it has opened no Raft stream.
-    assert_eq!(cluster.nodes[1].transport.beat(node(0), Agent::default()).await.unwrap().applied, 7);
+    assert_eq!(cluster.nodes[1].transport.beat(node(0), AgentInfo::default()).await.unwrap().applied, 7);
     assert_eq!(cluster.nodes[0].recorder.calls.load(Ordering::Relaxed), 0);
 }
 
@@ -258,7 +258,7 @@ async fn long_lived_proxied_streams_do_not_block_peer_calls() {
     for _ in 0..64 {
         open.push(asking.pass_on(node(0), question()).await.unwrap());
     }
-    assert!(asking.beat(node(0), Agent::default()).await.is_ok());
+    assert!(asking.beat(node(0), AgentInfo::default()).await.is_ok());
 }
 
 #[tokio::test]

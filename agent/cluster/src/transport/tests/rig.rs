@@ -168,7 +168,7 @@ impl Inbound for Recorder {
         let assignments = assignments.ok_or_else(|| RefusedPeer(format!("nothing for node {from}")))?;
         Ok(tokio_stream::iter(assignments).chain(tokio_stream::pending()).boxed())
     }
-    fn beat(&self, from: NodeId, _agent: Agent) -> Beat {
+    fn beat(&self, from: NodeId, _agent: AgentInfo) -> Beat {
         Beat { leader: Some(from), servers: self.servers.lock().unwrap().clone(), applied: 7 }
     }
     async fn heartbeat(&self, Heartbeat { node, epoch, .. }: Heartbeat) -> Result<NodeId, LeaseError> {
@@ -191,7 +191,7 @@ impl Inbound for Recorder {
         Vec::new()
     }
 
-    fn outlook(&self) -> Option<Outlook> {
+    fn outlook(&self) -> Option<PendingUpgrade> {
         None
     }
     async fn api(&self, question: ApiRequest) -> ApiResponse {

@@ -24,7 +24,11 @@ async fn a_worker_closes_an_unused_connection_once_its_streams_end() {
     drop(client);
     assert!(told.message().await.unwrap().is_some());
     close_unused();
-    assert_eq!(worker.beat(node(0), Agent::default()).await.unwrap().applied, 7, "there is another when it is needed");
+    assert_eq!(
+        worker.beat(node(0), AgentInfo::default()).await.unwrap().applied,
+        7,
+        "there is another when it is needed"
+    );
     assert!(told.message().now_or_never().is_none(), "a stream goes on");
     drop(told);
     close_unused();
@@ -34,7 +38,7 @@ async fn a_worker_closes_an_unused_connection_once_its_streams_end() {
     let assignments = worker.follow(node(0)).await.unwrap();
     let following = tasks();
     close_unused();
-    assert_eq!(worker.beat(node(0), Agent::default()).await.unwrap().applied, 7);
+    assert_eq!(worker.beat(node(0), AgentInfo::default()).await.unwrap().applied, 7);
     wait_for("no connection but that one", || (), || tasks() <= following).await;
     drop(assignments);
     close_unused();
@@ -72,7 +76,7 @@ async fn a_server_proxies_to_a_worker_and_closes_the_connection_when_unused() {
 async fn a_lease_renewal_is_granted_or_returns_the_reason() {
     let cluster = Cluster::pair().await;
     let asking = &cluster.nodes[1].transport;
-    let renew = async |to, epoch| asking.renew_lease(node(to), NodeEpoch(epoch), Agent::default()).await;
+    let renew = async |to, epoch| asking.renew_lease(node(to), NodeEpoch(epoch), AgentInfo::default()).await;
     assert_eq!(renew(0, 2).await, Ok(NodeId(9)));
     assert_eq!(renew(0, 1).await, Err(LeaseError::NoLeader));
     assert_eq!(renew(0, 0).await, Err(LeaseError::Denied("node 2 has no lease".to_owned())));
@@ -87,7 +91,7 @@ async fn only_servers_may_relay_heartbeats() {
     let cluster = Cluster::pair().await;
     let passing = &cluster.nodes[1].transport;
     let heartbeats =
-        [None, Some(NodeEpoch(3))].map(|epoch| Heartbeat { node: node(7), epoch, agent: Agent::default() });
+        [None, Some(NodeEpoch(3))].map(|epoch| Heartbeat { node: node(7), epoch, agent: AgentInfo::default() });
     let denials = passing.pass_heartbeats(node(0), &heartbeats).await.unwrap().denials;
     assert_eq!(denials, [None, Some("8 at 3".to_owned())]);
     assert_eq!(passing.pass_heartbeats(node(0), &[]).await, Err(LeaseError::NoLeader));
@@ -110,12 +114,12 @@ async fn a_follower_receives_its_assignments_and_the_server_list() {
     assert_eq!(assignments.next().await.unwrap(), [1]);
     assert_eq!(assignments.next().await.unwrap().len(), 1000);
     *server.servers.lock().unwrap() = cluster.directory();
-    let beat = worker.beat(node(0), Agent::default()).await.unwrap();
+    let beat = worker.beat(node(0), AgentInfo::default()).await.unwrap();
     assert_eq!((beat.leader, beat.applied), (Some(node(1)), 7));
     assert_eq!(beat.servers, cluster.directory().only_servers());
-    let unknown = worker.beat(node(5), Agent::default()).await.unwrap_err();
+    let unknown = worker.beat(node(5), AgentInfo::default()).await.unwrap_err();
     assert!(unknown.to_string().contains("not in the directory"), "{unknown}");
     cluster.nodes[0].transport.shutdown().await;
     assert!(matches!(assignments.next().await, Err(FollowError::Unreachable { .. })));
-    assert!(matches!(worker.beat(node(0), Agent::default()).await, Err(FollowError::Unreachable { .. })));
+    assert!(matches!(worker.beat(node(0), AgentInfo::default()).await, Err(FollowError::Unreachable { .. })));
 }

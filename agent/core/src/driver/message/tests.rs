@@ -7,7 +7,7 @@ use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot, SnapshotMe
 
 use super::super::{
     Driver, ELECTION_TICKS, LogStore, Membership, Position, Recovered, Role, Settings, Write,
-    announced as announced_checkpoint,
+    announced_snapshot as announced_checkpoint,
 };
 use super::*;
 use crate::types::RaftId;
@@ -36,11 +36,11 @@ fn follower() -> Driver {
 }
 
 /// Drains the driver's batches and returns their writes.
-fn turns(driver: &mut Driver) -> Vec<Write> {
+fn drain_writes(driver: &mut Driver) -> Vec<Write> {
     let mut writes = Vec::new();
-    while let Some(turn) = driver.turn() {
-        writes.extend(turn.write);
-        if let Some(last) = turn.committed.last() {
+    while let Some(batch) = driver.next_batch() {
+        writes.extend(batch.write);
+        if let Some(last) = batch.committed.last() {
             driver.applied(last.position.index);
         }
     }
@@ -48,7 +48,7 @@ fn turns(driver: &mut Driver) -> Vec<Write> {
 }
 
 fn persist(driver: &mut Driver) {
-    let durable = Write::write_all(turns(driver), &mut Disk).unwrap();
+    let durable = Write::write_all(drain_writes(driver), &mut Disk).unwrap();
     if let Some(durable) = durable {
         driver.persisted(durable);
     }
@@ -57,18 +57,18 @@ fn persist(driver: &mut Driver) {
 fn candidate() -> Driver {
     let mut driver = follower();
     (0..2 * ELECTION_TICKS).for_each(|_| driver.tick());
-    assert_eq!((driver.soft().role, driver.term()), (Role::Candidate, 5));
+    assert_eq!((driver.soft_state().role, driver.term()), (Role::Candidate, 5));
     persist(&mut driver);
     driver.step(Message { term: 6, from: 12, ..message(MessageType::MsgRequestPreVoteResponse) }).unwrap();
     persist(&mut driver);
-    assert_eq!((driver.soft().role, driver.term()), (Role::Candidate, 6));
+    assert_eq!((driver.soft_state().role, driver.term()), (Role::Candidate, 6));
     driver
 }
 
 fn leader() -> Driver {
     let mut driver = candidate();
     driver.step(Message { term: 6, from: 12, ..message(MessageType::MsgRequestVoteResponse) }).unwrap();
-    assert_eq!((driver.soft().role, driver.term()), (Role::Leader, 6));
+    assert_eq!((driver.soft_state().role, driver.term()), (Role::Leader, 6));
     persist(&mut driver);
     driver
 }
@@ -90,7 +90,7 @@ fn read() -> Message {
     Message { term: 0, entries: vec![entry(0, 0)], ..message(MessageType::MsgReadIndex) }
 }
 
-fn announced() -> Message {
+fn snapshot_announcement() -> Message {
     let conf_state = Some(ConfState { voters: vec![11, 12], learners: vec![13], ..ConfState::default() });
     let metadata = Some(SnapshotMetadata { conf_state, index: 20, term: 5 });
     let snapshot = Some(Snapshot { data: Vec::new(), metadata });
@@ -100,7 +100,7 @@ fn announced() -> Message {
 /// Asserts that every role refuses `message` as malformed, and returns the reason.
 fn malformed(message: &Message) -> &'static str {
     let kind = kind(message).unwrap();
-    let reason = shape(kind, message).expect_err("it is malformed");
+    let reason = check_format(kind, message).expect_err("it is malformed");
     for mut driver in [follower(), candidate(), leader()] {
         let before = driver.status();
         let refused = match kind {
@@ -114,13 +114,13 @@ fn malformed(message: &Message) -> &'static str {
 }
 
 /// Asserts that `driver` refuses a well-formed message without changing state, and returns the reason.
-fn unfit(driver: &mut Driver, message: Message) -> &'static str {
+fn inconsistent(driver: &mut Driver, message: Message) -> &'static str {
     let before = driver.status();
     let refused = match kind(&message).unwrap() {
         MessageType::MsgSnapshot => driver.step_snapshot(message).map(|_| ()),
         _ => driver.step(message),
     };
-    let Err(RefusedMessage::Unfit { reason, .. }) = refused else { panic!("{refused:?}") };
+    let Err(RefusedMessage::Inconsistent { reason, .. }) = refused else { panic!("{refused:?}") };
     assert_eq!(driver.status(), before);
     reason
 }
@@ -130,7 +130,7 @@ fn valid_messages_are_accepted() {
     follower().step(append()).unwrap();
     follower().step(Message { entries: vec![], ..append() }).unwrap();
     leader().step(read()).unwrap();
-    assert!(follower().step_snapshot(announced()).unwrap());
+    assert!(follower().step_snapshot(snapshot_announcement()).unwrap());
     let mut led = follower();
     led.step(message(MessageType::MsgHeartbeat)).unwrap();
     led.step(Message { term: 5, msg_type: MessageType::MsgReadIndexResp.into(), ..read() }).unwrap();
@@ -248,8 +248,8 @@ fn numbers_that_would_overflow_are_refused() {
             assert_eq!(malformed(&message), "a term or an index is impossibly high");
         }
     }
-    let leap = Message { term: 6 + MAX_TERM_LEAP, ..message(MessageType::MsgHeartbeat) };
-    assert_eq!(unfit(&mut follower(), leap), "its term is out of all bounds");
+    let leap = Message { term: 6 + MAX_TERM_INCREASE, ..message(MessageType::MsgHeartbeat) };
+    assert_eq!(inconsistent(&mut follower(), leap), "its term is out of all bounds");
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn a_read_carries_exactly_one_context() {
         assert_eq!(malformed(&with(vec![])), "it does not carry one read");
         assert_eq!(malformed(&with(vec![entry(0, 0), entry(0, 0)])), "it does not carry one read");
         assert_eq!(malformed(&with(vec![Entry::default()])), "its read has no context");
-        let long = Entry { data: vec![0; MAX_CONTEXT + 1], ..Entry::default() };
+        let long = Entry { data: vec![0; MAX_CONTEXT_BYTES + 1], ..Entry::default() };
         assert_eq!(malformed(&with(vec![long])), "its read's context is too long");
     }
 }
@@ -278,28 +278,28 @@ fn stray_snapshots_entries_and_long_contexts_are_refused() {
     let of_its_own = "a snapshot is announced by a message of its own";
     assert_eq!(malformed(&Message { snapshot: Some(Snapshot::default()), ..append() }), of_its_own);
     assert_eq!(malformed(&message(MessageType::MsgSnapshot)), of_its_own);
-    let asked = Message { request_snapshot: 1, ..message(MessageType::MsgAppendResponse) };
-    assert_eq!(malformed(&asked), "servers do not ask each other for snapshots by raft");
+    let request = Message { request_snapshot: 1, ..message(MessageType::MsgAppendResponse) };
+    assert_eq!(malformed(&request), "servers do not ask each other for snapshots by raft");
     for kind in [MessageType::MsgHeartbeat, MessageType::MsgRequestVote, MessageType::MsgAppendResponse] {
         let stray = Message { entries: vec![entry(1, 1)], ..message(kind) };
         assert_eq!(malformed(&stray), "it carries entries");
     }
-    assert_eq!(malformed(&Message { entries: vec![entry(1, 1)], ..announced() }), "it carries entries");
-    let long = Message { context: vec![0; MAX_CONTEXT + 1], ..message(MessageType::MsgHeartbeat) };
+    assert_eq!(malformed(&Message { entries: vec![entry(1, 1)], ..snapshot_announcement() }), "it carries entries");
+    let long = Message { context: vec![0; MAX_CONTEXT_BYTES + 1], ..message(MessageType::MsgHeartbeat) };
     assert_eq!(malformed(&long), "its context is too long");
 }
 
 #[test]
 fn a_malformed_announcement_of_a_snapshot_is_refused() {
     let snapshot = |change: fn(&mut Snapshot)| {
-        let mut message = announced();
+        let mut message = snapshot_announcement();
         change(message.snapshot.as_mut().unwrap());
         malformed(&message)
     };
     assert_eq!(snapshot(|snapshot| snapshot.data.push(1)), "it carries rows");
     assert_eq!(snapshot(|snapshot| snapshot.metadata = None), "its snapshot does not say what it is");
     let metadata = |change: fn(&mut SnapshotMetadata)| {
-        let mut message = announced();
+        let mut message = snapshot_announcement();
         change(message.snapshot.as_mut().unwrap().metadata.as_mut().unwrap());
         malformed(&message)
     };
@@ -310,7 +310,7 @@ fn a_malformed_announcement_of_a_snapshot_is_refused() {
     assert_eq!(metadata(|metadata| metadata.term = 6), bounds);
     assert_eq!(metadata(|metadata| metadata.conf_state = None), "its snapshot names no servers");
     let servers = |change: fn(&mut ConfState)| {
-        let mut message = announced();
+        let mut message = snapshot_announcement();
         let metadata = message.snapshot.as_mut().unwrap().metadata.as_mut().unwrap();
         change(metadata.conf_state.as_mut().unwrap());
         malformed(&message)
@@ -332,19 +332,19 @@ fn a_malformed_announcement_of_a_snapshot_is_refused() {
 #[test]
 fn inconsistent_snapshot_is_refused() {
     let with = |change: fn(&mut SnapshotMetadata)| {
-        let mut message = announced();
+        let mut message = snapshot_announcement();
         change(message.snapshot.as_mut().unwrap().metadata.as_mut().unwrap());
         message
     };
-    let stranger = with(|metadata| metadata.conf_state.as_mut().unwrap().voters = vec![12]);
-    assert_eq!(unfit(&mut follower(), stranger), "its snapshot does not know this server");
+    let without_self = with(|metadata| metadata.conf_state.as_mut().unwrap().voters = vec![12]);
+    assert_eq!(inconsistent(&mut follower(), without_self), "its snapshot does not know this server");
     let other = with(|metadata| (metadata.index, metadata.term) = (7, 5));
-    assert_eq!(unfit(&mut follower(), other), "it contradicts what is committed here");
-    assert_eq!(unfit(&mut leader(), announced()), "it is of an earlier term");
-    assert!(follower().check_snapshot(&announced()).is_ok());
-    assert!(leader().check_snapshot(&announced()).is_err());
+    assert_eq!(inconsistent(&mut follower(), other), "it contradicts what is committed here");
+    assert_eq!(inconsistent(&mut leader(), snapshot_announcement()), "it is of an earlier term");
+    assert!(follower().check_snapshot(&snapshot_announcement()).is_ok());
+    assert!(leader().check_snapshot(&snapshot_announcement()).is_err());
     let mut driver = follower();
-    let refused = driver.step(announced()).unwrap_err().to_string();
+    let refused = driver.step(snapshot_announcement()).unwrap_err().to_string();
     assert!(refused.contains("was not fetched"), "{refused}");
     assert!(matches!(driver.step_snapshot(append()), Err(RefusedMessage::Malformed { .. })));
 }
@@ -352,22 +352,22 @@ fn inconsistent_snapshot_is_refused() {
 #[test]
 fn first_of_two_concurrent_snapshots_is_installed() {
     let mut driver = follower();
-    driver.step_snapshot(announced()).unwrap();
-    let mut other = announced();
+    driver.step_snapshot(snapshot_announcement()).unwrap();
+    let mut other = snapshot_announcement();
     let metadata = other.snapshot.as_mut().unwrap().metadata.as_mut().unwrap();
     metadata.conf_state.as_mut().unwrap().learners.clear();
-    assert_eq!(unfit(&mut driver, other.clone()), "another snapshot is about to be installed");
-    let installed = driver.turn().unwrap().install.unwrap().checkpoint;
-    assert_eq!(Some(installed), announced_checkpoint(&announced()));
+    assert_eq!(inconsistent(&mut driver, other.clone()), "another snapshot is about to be installed");
+    let installed = driver.next_batch().unwrap().install.unwrap().checkpoint;
+    assert_eq!(Some(installed), announced_checkpoint(&snapshot_announcement()));
     driver.step_snapshot(other).unwrap();
 }
 
 #[test]
 fn wrong_sender_or_recipient_is_refused() {
     let own = "it says that it comes from this server";
-    assert_eq!(unfit(&mut follower(), Message { from: 11, ..append() }), own);
-    assert_eq!(unfit(&mut follower(), Message { from: 0, ..append() }), own);
-    assert_eq!(unfit(&mut follower(), Message { to: 13, ..append() }), "it is meant for another server");
+    assert_eq!(inconsistent(&mut follower(), Message { from: 11, ..append() }), own);
+    assert_eq!(inconsistent(&mut follower(), Message { from: 0, ..append() }), own);
+    assert_eq!(inconsistent(&mut follower(), Message { to: 13, ..append() }), "it is meant for another server");
 }
 
 #[test]
@@ -376,10 +376,10 @@ fn conflict_with_committed_entries_is_refused_in_current_and_later_terms() {
     let other = Message { index: 6, log_term: 3, entries: vec![entry(7, 5)], ..append() };
     for (index, log_term) in [(7, 3), (7, 5), (6, 2), (5, 2)] {
         let before = Message { index, log_term, entries: vec![], ..append() };
-        assert_eq!(unfit(&mut follower(), before), contradicts, "{index} {log_term}");
+        assert_eq!(inconsistent(&mut follower(), before), contradicts, "{index} {log_term}");
     }
-    assert_eq!(unfit(&mut follower(), other.clone()), contradicts);
-    assert_eq!(unfit(&mut follower(), Message { term: 6, ..other.clone() }), contradicts);
+    assert_eq!(inconsistent(&mut follower(), other.clone()), contradicts);
+    assert_eq!(inconsistent(&mut follower(), Message { term: 6, ..other.clone() }), contradicts);
     // Raft responds to an earlier term with its own term, whatever the message contains.
     leader().step(other).unwrap();
     // An uncommitted entry may be overwritten.
@@ -397,20 +397,20 @@ fn heartbeat_commit_beyond_the_disk_reports_a_lost_log() {
 
 #[test]
 fn only_a_leader_sends_heartbeats_on_request() {
-    let called = |mut driver: Driver| {
+    let heartbeat_targets = |mut driver: Driver| {
         persist(&mut driver);
-        driver.call();
-        let sent = driver.turn().map(|turn| turn.send).unwrap_or_default().into_iter();
+        driver.send_heartbeats();
+        let sent = driver.next_batch().map(|batch| batch.send).unwrap_or_default().into_iter();
         let heartbeats = sent.filter(|message| message.msg_type() == MessageType::MsgHeartbeat);
         heartbeats.map(|message| message.to).collect::<BTreeSet<_>>()
     };
-    assert_eq!((called(leader()), called(follower())), ([12, 13, 14].into(), BTreeSet::new()));
+    assert_eq!((heartbeat_targets(leader()), heartbeat_targets(follower())), ([12, 13, 14].into(), BTreeSet::new()));
 }
 
 #[test]
 fn leader_refuses_acknowledgement_beyond_its_log() {
     let beyond = Message { term: 6, index: 11, ..message(MessageType::MsgAppendResponse) };
-    assert_eq!(unfit(&mut leader(), beyond.clone()), "it acknowledges what was never sent");
+    assert_eq!(inconsistent(&mut leader(), beyond.clone()), "it acknowledges what was never sent");
     leader().step(Message { reject: true, ..beyond }).unwrap();
 }
 
@@ -419,23 +419,26 @@ fn second_leader_in_a_term_is_refused() {
     let mut driver = follower();
     driver.step(append()).unwrap();
     for other in [Message { from: 13, ..append() }, Message { from: 13, ..message(MessageType::MsgHeartbeat) }] {
-        assert_eq!(unfit(&mut driver, other), "another server leads its term");
+        assert_eq!(inconsistent(&mut driver, other), "another server leads its term");
     }
-    assert_eq!(unfit(&mut driver, Message { from: 13, ..announced() }), "another server leads its term");
-    assert_eq!(unfit(&mut leader(), Message { term: 6, ..append() }), "another server leads its term");
+    assert_eq!(
+        inconsistent(&mut driver, Message { from: 13, ..snapshot_announcement() }),
+        "another server leads its term"
+    );
+    assert_eq!(inconsistent(&mut leader(), Message { term: 6, ..append() }), "another server leads its term");
     driver.step(Message { from: 13, term: 6, ..append() }).unwrap();
-    assert_eq!(driver.soft().leader, Some(RaftId(13)));
+    assert_eq!(driver.soft_state().leader, Some(RaftId(13)));
 }
 
 #[test]
 fn only_the_leader_answers_reads_and_transfers_leadership() {
-    let answer = Message { term: 5, msg_type: MessageType::MsgReadIndexResp.into(), ..read() };
-    for message in [answer, message(MessageType::MsgTimeoutNow)] {
-        assert_eq!(unfit(&mut follower(), message.clone()), "its sender does not lead");
+    let response = Message { term: 5, msg_type: MessageType::MsgReadIndexResp.into(), ..read() };
+    for message in [response, message(MessageType::MsgTimeoutNow)] {
+        assert_eq!(inconsistent(&mut follower(), message.clone()), "its sender does not lead");
         let mut led = follower();
         led.step(append()).unwrap();
-        assert_eq!(unfit(&mut led, Message { from: 13, ..message.clone() }), "its sender does not lead");
-        assert_eq!(unfit(&mut led, Message { term: 6, ..message.clone() }), "its sender does not lead");
+        assert_eq!(inconsistent(&mut led, Message { from: 13, ..message.clone() }), "its sender does not lead");
+        assert_eq!(inconsistent(&mut led, Message { term: 6, ..message.clone() }), "its sender does not lead");
         led.step(message).unwrap();
     }
 }
@@ -444,8 +447,8 @@ fn only_the_leader_answers_reads_and_transfers_leadership() {
 fn follower_does_not_forward_reads_of_other_servers() {
     let mut led = follower();
     led.step(append()).unwrap();
-    assert_eq!(unfit(&mut led, Message { from: 13, ..read() }), "this server does not lead");
-    assert_eq!(unfit(&mut follower(), read()), "this server does not lead");
+    assert_eq!(inconsistent(&mut led, Message { from: 13, ..read() }), "this server does not lead");
+    assert_eq!(inconsistent(&mut follower(), read()), "this server does not lead");
 }
 
 #[test]
@@ -458,11 +461,11 @@ fn single_voter_does_not_campaign_before_its_log_is_persisted() {
     driver.step(first).unwrap();
     // No batch has returned the entry yet.
     (0..100).for_each(|_| driver.tick());
-    driver.campaign_if_alone();
-    assert_eq!(driver.soft().role, Role::Follower);
+    driver.campaign_if_sole_voter();
+    assert_eq!(driver.soft_state().role, Role::Follower);
     persist(&mut driver);
     (0..100).for_each(|_| driver.tick());
-    assert_eq!(driver.soft().role, Role::Leader);
+    assert_eq!(driver.soft_state().role, Role::Leader);
 }
 
 proptest! {

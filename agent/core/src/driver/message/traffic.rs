@@ -11,7 +11,7 @@ use crate::driver::wire;
 
 struct Group {
     nodes: Vec<RawNode<MemStorage>>,
-    away: Option<usize>,
+    isolated: Option<usize>,
     seen: BTreeSet<i32>,
     reads: usize,
 }
@@ -37,11 +37,11 @@ impl Group {
             let storage = MemStorage::new_with_conf_state((voters.clone(), vec![]));
             RawNode::new(&config, storage, &logger).unwrap()
         };
-        Self { nodes: (0..3).map(start).collect(), away: None, seen: BTreeSet::new(), reads: 0 }
+        Self { nodes: (0..3).map(start).collect(), isolated: None, seen: BTreeSet::new(), reads: 0 }
     }
 
     /// Writes and applies the `Ready` of node `at`, and returns its outgoing messages.
-    fn turn(&mut self, at: usize) -> Vec<Message> {
+    fn process_ready(&mut self, at: usize) -> Vec<Message> {
         let node = &mut self.nodes[at];
         if !node.has_ready() {
             return Vec::new();
@@ -67,8 +67,9 @@ impl Group {
     /// Validates and delivers messages until none are left.
     fn settle(&mut self) {
         loop {
-            let sent: Vec<(usize, Message)> =
-                (0..3).flat_map(|at| self.turn(at).into_iter().map(move |m| (at, m)).collect::<Vec<_>>()).collect();
+            let sent: Vec<(usize, Message)> = (0..3)
+                .flat_map(|at| self.process_ready(at).into_iter().map(move |m| (at, m)).collect::<Vec<_>>())
+                .collect();
             if sent.is_empty() {
                 return;
             }
@@ -76,8 +77,9 @@ impl Group {
                 let to = (0..3).find(|at| raft_id(*at) == message.to).unwrap();
                 let message = wire::decode_message(&wire::encode_message(&message)).unwrap();
                 self.seen.insert(message.msg_type);
-                if self.away.is_none_or(|away| away != from && away != to) {
-                    super::admit(&message, &self.nodes[to].raft).unwrap_or_else(|error| panic!("{error}: {message:?}"));
+                if self.isolated.is_none_or(|away| away != from && away != to) {
+                    super::validate(&message, &self.nodes[to].raft)
+                        .unwrap_or_else(|error| panic!("{error}: {message:?}"));
                     let _ = self.nodes[to].step(message);
                 }
             }
@@ -91,7 +93,7 @@ impl Group {
                 self.nodes[at].tick();
             }
             self.settle();
-            let leads = |at: &usize| self.nodes[*at].raft.state == StateRole::Leader && self.away != Some(*at);
+            let leads = |at: &usize| self.nodes[*at].raft.state == StateRole::Leader && self.isolated != Some(*at);
             if let Some(leader) = (0..3).find(leads) {
                 return leader;
             }
@@ -113,12 +115,12 @@ fn all_real_raft_traffic_passes_validation() {
         group.nodes[follower].read_index(round.to_be_bytes().to_vec());
         group.settle();
         // The isolated old leader appends entries that the next leader overwrites.
-        group.away = Some(leader);
+        group.isolated = Some(leader);
         let _ = group.nodes[leader].propose(vec![], b"lost".to_vec());
         let next = group.leader();
         group.nodes[next].propose(vec![], b"kept".to_vec()).unwrap();
         group.settle();
-        group.away = None;
+        group.isolated = None;
         let leader = group.leader();
         group.nodes[leader].transfer_leader(raft_id((leader + 1) % 3));
         group.settle();

@@ -6,7 +6,7 @@ use super::*;
 
 #[derive(Clone, Debug)]
 enum Event {
-    Ask(Request),
+    Ask(FenceRequest),
     Pass(u64),
     Look(bool),
 }
@@ -15,16 +15,16 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     let epoch = || (0..4_u64).prop_map(NodeEpoch);
     let generation = || (1..4_u64).prop_map(Generation);
     let event = prop_oneof![
-        (0..4_u8, epoch()).prop_map(|(n, epoch)| Event::Ask(Request::Arm {
+        (0..4_u8, epoch()).prop_map(|(n, epoch)| Event::Ask(FenceRequest::Arm {
             nonce: Nonce([n; 16]),
             epoch,
             terms: FAST
         })),
-        (epoch(), 0..20_000_u64).prop_map(|(epoch, ms)| Event::Ask(Request::Renewed { epoch, sent: at(ms) })),
+        (epoch(), 0..20_000_u64).prop_map(|(epoch, ms)| Event::Ask(FenceRequest::Renewed { epoch, sent: at(ms) })),
         (epoch(), generation())
-            .prop_map(|(epoch, generation)| { Event::Ask(Request::Allow { epoch, instance: web(), generation }) }),
-        generation().prop_map(|generation| Event::Ask(Request::Start { instance: web(), generation })),
-        generation().prop_map(|generation| Event::Ask(Request::Stop { instance: web(), generation })),
+            .prop_map(|(epoch, generation)| { Event::Ask(FenceRequest::Allow { epoch, instance: web(), generation }) }),
+        generation().prop_map(|generation| Event::Ask(FenceRequest::Start { instance: web(), generation })),
+        generation().prop_map(|generation| Event::Ask(FenceRequest::Stop { instance: web(), generation })),
         (0..2_000_u64).prop_map(Event::Pass),
         any::<bool>().prop_map(Event::Look),
     ];
@@ -44,47 +44,47 @@ proptest! {
                 Event::Pass(ms) => now += ms,
                 Event::Look(is_empty) => {
                     runs &= !is_empty;
-                    if fence.tick(at(now), !runs).action == Action::Draw {
+                    if fence.tick(at(now), !runs).action == Action::GenerateNonce {
                         prop_assert!(!runs, "a nonce says that nothing runs");
                         fence.ready(Ok(Nonce([draws; 16])));
                         draws += 1;
                     }
                 }
                 Event::Ask(request) => {
-                    let group = if runs { Group::Populated } else { Group::Empty };
-                    let starts = matches!(request, Request::Start { .. });
-                    let done = fence.handle(at(now), &request, |_| if starts { Group::Asking } else { group });
-                    if let (Request::Stop { generation, .. }, Reply::Refused(FenceRefusal::Runs)) = (&request, &done) {
+                    let group = if runs { CgroupState::Populated } else { CgroupState::Empty };
+                    let starts = matches!(request, FenceRequest::Start { .. });
+                    let done = fence.handle(at(now), &request, |_| if starts { CgroupState::ContainsCaller } else { group });
+                    if let (FenceRequest::Stop { generation, .. }, FenceReply::Refused(FenceRefusal::Runs)) = (&request, &done) {
                         prop_assert!(runs);
                         buried = buried.max(*generation);
                     }
-                    if done != Reply::Done {
+                    if done != FenceReply::Done {
                         continue;
                     }
                     match request {
-                        Request::Arm { .. } => {
+                        FenceRequest::Arm { .. } => {
                             prop_assert!(!runs, "armed with something of an epoch that is over");
                             (lease_until, placed) = (0, None);
                         }
-                        Request::Renewed { sent, .. } => {
+                        FenceRequest::Renewed { sent, .. } => {
                             prop_assert!(lease_until == 0 || now < lease_until, "renewed after its end");
                             prop_assert!(sent <= at(now));
                             lease_until = lease_until.max(sent.0 / 1_000_000 + 5_000);
                         }
-                        Request::Allow { generation, .. } => {
+                        FenceRequest::Allow { generation, .. } => {
                             prop_assert!(generation > buried);
                             placed = Some(generation);
                         }
-                        Request::Start { generation, .. } => {
+                        FenceRequest::Start { generation, .. } => {
                             prop_assert!(now + 1_000 < lease_until);
                             prop_assert!(Some(generation) == placed && generation > buried);
                             runs = true;
                         }
-                        Request::Stop { generation, .. } => {
+                        FenceRequest::Stop { generation, .. } => {
                             prop_assert!(!runs);
                             buried = buried.max(generation);
                         }
-                        Request::Status | Request::Level | Request::End => {}
+                        FenceRequest::Status | FenceRequest::Level | FenceRequest::End => {}
                     }
                 }
             }

@@ -6,15 +6,15 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::super::*;
-use crate::command::{Command, Origin, Reply};
-use crate::driver::{Role, Soft};
+use crate::command::{Command, ManifestOrigin, Reply};
+use crate::driver::{Role, SoftState};
 use crate::state::tests::{Fixture, manifest};
 
 /// Maximum number of nodes that join.
-const MOST: u64 = 9;
+const MAX_NODES: u64 = 9;
 /// Upper bound on the steps to converge: each node is removed, demoted, made a server, added as a learner and promoted
 /// at most once.
-const ENOUGH: usize = 100;
+const MAX_STEPS: usize = 100;
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
@@ -32,7 +32,7 @@ enum Event {
 
 fn event() -> impl Strategy<Value = Event> {
     let role = || prop::sample::select(vec![NodeRole::Auto, NodeRole::Auto, NodeRole::Server, NodeRole::Worker]);
-    let node = || 1..=MOST;
+    let node = || 1..=MAX_NODES;
     prop_oneof![
         3 => role().prop_map(Event::Join),
         1 => (node(), role()).prop_map(|(node, role)| Event::Declare(node, role)),
@@ -61,7 +61,7 @@ impl Model {
     fn new() -> Self {
         Self {
             fixture: Fixture::of(1, NodeRole::Auto),
-            servers: Membership::founded_by(RaftId(1)),
+            servers: Membership::bootstrapped_by(RaftId(1)),
             leader: RaftId(1),
             away: BTreeSet::new(),
             lost: BTreeSet::new(),
@@ -79,10 +79,10 @@ impl Model {
         voters.iter().filter(|voter| !self.is_away(**voter)).count() > voters.len() / 2
     }
 
-    fn happen(&mut self, event: Event) {
+    fn apply(&mut self, event: Event) {
         let is_member = |node: u64| self.fixture.state.nodes().contains_key(&NodeId(node));
         match event {
-            Event::Join(role) if self.fixture.state.newest_node().0 < MOST => {
+            Event::Join(role) if self.fixture.state.newest_node().0 < MAX_NODES => {
                 self.fixture.join(self.fixture.state.newest_node().0 + 1, role);
             }
             Event::Declare(node, role) if is_member(node) => self.fixture.register(node, role),
@@ -91,12 +91,13 @@ impl Model {
             Event::Return(node) if is_member(node) => self.come_back(NodeId(node)),
             Event::Leave(node) => {
                 // The command is rejected if the node is the last one, or if another node is leaving.
-                self.fixture.say(Command::RemoveNode { node: NodeId(node), dead: false, abandon_volumes: true });
+                self.fixture.propose(Command::RemoveNode { node: NodeId(node), dead: false, abandon_volumes: true });
             }
             Event::SetServers(servers) => {
                 let mut manifest = manifest(&[]);
                 manifest.cluster.servers = servers;
-                self.fixture.say(Command::OfferManifest { manifest, from: Origin::Person("a person".to_owned()) });
+                self.fixture
+                    .propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("a person".to_owned()) });
             }
             Event::CatchUp => self.caught_up = self.servers.learners.clone(),
             Event::Steps(count) => _ = (0..count).find(|_| !self.step()),
@@ -109,13 +110,13 @@ impl Model {
         if for_long {
             self.lost.insert(node);
         }
-        self.fixture.decide(Command::SetWorkerAlive { node, alive: false });
+        self.fixture.decide(Command::SetNodeAlive { node, alive: false });
     }
 
     fn come_back(&mut self, node: NodeId) {
         self.away.remove(&node);
         self.lost.remove(&node);
-        self.fixture.decide(Command::SetWorkerAlive { node, alive: true });
+        self.fixture.decide(Command::SetNodeAlive { node, alive: true });
     }
 
     /// Elects a leader if the last one is gone. Returns whether there is a leader with a quorum.
@@ -139,7 +140,7 @@ impl Model {
         };
         let peers = voters.union(learners).filter(|id| **id != self.leader).map(peer).collect();
         Status {
-            soft: Soft { role: Role::Leader, leader: Some(self.leader) },
+            soft: SoftState { role: Role::Leader, leader: Some(self.leader) },
             term: 1,
             commit: 9,
             applied: 9,
@@ -157,18 +158,20 @@ impl Model {
         }
         let status = self.status();
         let step = next_step(&self.fixture.state, self.leader, &status, |node| self.lost.contains(&node));
-        if let Some(Step::Change(change)) = step {
+        if let Some(MembershipStep::Change(change)) = step {
             self.change(change);
             assert!(self.has_quorum(), "{change} has cost the quorum: {:?}", self.servers);
         }
         match step {
             None => return self.forget(),
-            Some(Step::Change(_)) => {}
-            Some(Step::HandOver(heir)) => {
+            Some(MembershipStep::Change(_)) => {}
+            Some(MembershipStep::TransferLeadership(heir)) => {
                 assert!(self.servers.voters.contains(&heir) && !self.is_away(heir) && heir != self.leader);
                 self.leader = heir;
             }
-            Some(Step::Enlist(node)) => assert_eq!(self.fixture.decide(Command::Enlist { node }), Reply::Done),
+            Some(MembershipStep::AddServer(node)) => {
+                assert_eq!(self.fixture.decide(Command::AddServer { node }), Reply::Done)
+            }
         }
         true
     }
@@ -193,16 +196,16 @@ impl Model {
     }
 
     fn forget(&mut self) -> bool {
-        let gone = gone(&self.fixture.state, &self.servers).next();
+        let gone = removable_nodes(&self.fixture.state, &self.servers).next();
         gone.is_some_and(|node| self.fixture.decide(Command::ForgetNode { node }) == Reply::Done)
     }
 
     /// Recovers all nodes and lets them catch up. The steps must then converge.
-    fn come_to_rest(&mut self) {
+    fn converge(&mut self) {
         for node in self.fixture.state.nodes().keys().copied().collect::<Vec<_>>() {
             self.come_back(node);
         }
-        for _ in 0..ENOUGH {
+        for _ in 0..MAX_STEPS {
             self.caught_up = self.servers.learners.clone();
             if !self.step() {
                 return;
@@ -213,7 +216,7 @@ impl Model {
 
     fn is_as_wanted(&self) {
         let state = &self.fixture.state;
-        let Wanted { enlisted, voting } = wanted(state, &self.servers, |_| false);
+        let DesiredServers { servers: enlisted, voting } = desired_servers(state, &self.servers, |_| false);
         let rafts = |nodes: &BTreeSet<NodeId>| -> BTreeSet<RaftId> {
             nodes.iter().map(|node| state.nodes()[node].raft.expect("who is wanted has one")).collect()
         };
@@ -240,8 +243,8 @@ fn removals_and_promotions_alternate_when_several_voters_leave() {
     let mut model = Model::new();
     let first = [Join(Auto), Join(Auto), Join(Auto), Steps(2), CatchUp, Steps(1), Join(Auto), Declare(1, Worker)];
     let then = [Join(Auto), Join(Auto), SetServers(5), Leave(2), Join(Auto)];
-    first.into_iter().chain(then).for_each(|event| model.happen(event));
-    model.come_to_rest();
+    first.into_iter().chain(then).for_each(|event| model.apply(event));
+    model.converge();
     model.is_as_wanted();
 }
 
@@ -254,9 +257,9 @@ proptest! {
     ) {
         let mut model = Model::new();
         for event in events {
-            model.happen(event);
+            model.apply(event);
         }
-        model.come_to_rest();
+        model.converge();
         model.is_as_wanted();
     }
 }

@@ -1,11 +1,11 @@
 use std::num::NonZeroU16;
 use std::time::Duration;
 
-use super::super::{KnownAttempts, UnitChange, checks, reconcile, report, starting};
+use super::super::{KnownAttempts, UnitChange, readiness_checks, reconcile, report, starting};
 use super::*;
 use crate::command::{Command, NewNode};
 use crate::manifest::VmSpec;
-use crate::state::tests::{Fixture, id, joiner, vm};
+use crate::state::tests::{Fixture, id, new_node, vm};
 use crate::types::{ClusterId, ExitCause, NodeId, RestartPolicy};
 use crate::unit::{ExitRecord, ObservedVm, UnitPhase, Unready};
 
@@ -16,9 +16,9 @@ const STOP_TIMEOUT: Exit = Exit::Cause(ExitCause::StopTimeout);
 /// A cluster of one node at `level`, with `web-0` placed.
 fn cluster(level: u64, spec: VmSpec) -> Fixture {
     let mut fixture = Fixture::default();
-    let first = NewNode { understands: Level(level), ..joiner(1) };
+    let first = NewNode { understands: Level(level), ..new_node(1) };
     let (cluster, role) = (ClusterId::from_bytes([7; 16]), first.role);
-    fixture.decide(Command::Found {
+    fixture.decide(Command::Bootstrap {
         cluster,
         ca_certificate: vec![1],
         sealed_ca_key: vec![2],
@@ -44,7 +44,7 @@ fn events(fixture: &mut Fixture, observed: &Observed) -> Vec<String> {
     let before = fixture.state.newest_event();
     let news = |fixture: &Fixture| report(HERE, &fixture.state, observed, &KnownAttempts::default());
     let (vms, tasks) = news(fixture);
-    fixture.say(Command::Report { node: HERE, vms, tasks });
+    fixture.propose(Command::Report { node: HERE, vms, tasks });
     assert_eq!(news(fixture).0, []);
     fixture.state.events_after(before).map(|(_, event)| format!("{}: {}", event.kind(), event.reason())).collect()
 }
@@ -130,7 +130,7 @@ fn the_start_timeout_spares_a_guest_that_passes_its_check_or_is_paused() {
         units.booting.extend(booting.then(|| id("web-0")));
         units.paused.extend(paused.then(|| id("web-0")));
         units.unready.extend(fails.then(|| (id("web-0"), Unready { why: String::new(), was_ready: false })));
-        assert_eq!(checks(HERE, &fixture.state, &units).len(), usize::from(is_checked));
+        assert_eq!(readiness_checks(HERE, &fixture.state, &units).len(), usize::from(is_checked));
         starting(HERE, &fixture.state, &units).remove(&id("web-0")).map(|timeout| timeout.map(|time| time.as_secs()))
     };
     assert_eq!(timeout(notifies(), false, false), Some(Some(900)));

@@ -6,7 +6,7 @@
 //!                                                                                    ▼
 //!                                                                      the old CA is no longer trusted
 //! ```
-//! A node sends [`Command::Rotated`] once it has completed and persisted a step. The next step waits for all nodes. A
+//! A node sends [`Command::ReportRotation`] once it has completed and persisted a step. The next step waits for all nodes. A
 //! node that admits others or renews their certificates has acknowledged the previous step, so it lags by at most one
 //! step and the certificates it issues are trusted. At the end, nodes also close connections that were authenticated
 //! by the old CA.
@@ -14,7 +14,7 @@
 //! Both CAs certify the same name and key, so nothing else about a member changes. The old CA does not cross-sign the
 //! new one, so join tokens and the configuration of hosts that have yet to join must be regenerated.
 //!
-//! [`Command::Rotated`]: crate::command::Command::Rotated
+//! [`Command::ReportRotation`]: crate::command::Command::Rotated
 
 use serde::{Deserialize, Serialize};
 
@@ -25,26 +25,26 @@ use crate::types::{Hash, NodeId, RotationStep, SecretId};
 
 /// A CA rotation in progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Rotation {
+pub struct CaRotation {
     /// The index of the log entry that started the rotation.
     pub began: u64,
-    pub other: Other,
+    pub other: OtherCa,
 }
 
 /// The CA that is trusted but does not issue certificates. Certificates are in DER.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Other {
+pub enum OtherCa {
     /// The new CA, which will replace the issuing CA.
-    Coming { certificate: Vec<u8>, sealed_key: Vec<u8> },
+    Incoming { certificate: Vec<u8>, sealed_key: Vec<u8> },
     /// The old CA. Some members still have certificates from it.
-    Going { certificate: Vec<u8> },
+    Outgoing { certificate: Vec<u8> },
 }
 
 impl Cluster {
     /// Returns the trusted CA certificates in DER, the issuing CA's first.
     pub fn authorities(&self) -> Vec<&[u8]> {
         let other = self.rotation.as_ref().map(|rotation| match &rotation.other {
-            Other::Coming { certificate, .. } | Other::Going { certificate } => certificate,
+            OtherCa::Incoming { certificate, .. } | OtherCa::Outgoing { certificate } => certificate,
         });
         std::iter::once(&self.ca_certificate).chain(other).map(Vec::as_slice).collect()
     }
@@ -52,8 +52,8 @@ impl Cluster {
     /// Returns the sealed key of the CA whose certificate has this hash, if known.
     pub fn sealed_key_of(&self, authority: Hash) -> Option<&[u8]> {
         let other = self.rotation.as_ref().and_then(|rotation| match &rotation.other {
-            Other::Coming { certificate, sealed_key } => Some((certificate, sealed_key)),
-            Other::Going { .. } => None,
+            OtherCa::Incoming { certificate, sealed_key } => Some((certificate, sealed_key)),
+            OtherCa::Outgoing { .. } => None,
         });
         let known = std::iter::once((&self.ca_certificate, &self.sealed_ca_key)).chain(other);
         known.into_iter().find(|(certificate, _)| Hash::of(certificate) == authority).map(|(_, key)| key.as_slice())
@@ -61,16 +61,16 @@ impl Cluster {
 
     /// Returns the step that nodes should perform, if a rotation is in progress.
     pub fn rotation_step(&self) -> Option<RotationStep> {
-        let Rotation { began, other } = self.rotation.as_ref()?;
-        Some(RotationStep { began: *began, is_reissued: matches!(other, Other::Going { .. }) })
+        let CaRotation { began, other } = self.rotation.as_ref()?;
+        Some(RotationStep { began: *began, is_reissued: matches!(other, OtherCa::Outgoing { .. }) })
     }
 }
 
 impl State {
     /// Returns the nodes that have not acknowledged the current rotation step.
-    pub fn not_rotated(&self) -> impl Iterator<Item = NodeId> {
+    pub fn nodes_pending_rotation(&self) -> impl Iterator<Item = NodeId> {
         let wanted = self.cluster.as_ref().and_then(Cluster::rotation_step);
-        self.nodes.iter().filter(move |(_, node)| node.rotated < wanted).map(|(id, _)| *id)
+        self.nodes.iter().filter(move |(_, node)| node.rotation_step < wanted).map(|(id, _)| *id)
     }
 
     /// Starts a CA rotation at an operator's request.
@@ -91,33 +91,37 @@ impl State {
             return refuse("the cluster secret was rotated meanwhile: try again");
         }
         let (certificate, sealed_key) = (certificate.to_vec(), sealed_key.to_vec());
-        cluster.rotation = Some(Rotation { began: index, other: Other::Coming { certificate, sealed_key } });
+        cluster.rotation = Some(CaRotation { began: index, other: OtherCa::Incoming { certificate, sealed_key } });
         self.dirty.cluster = true;
         Ok(Reply::Done)
     }
 
     /// Records that `node` has completed and persisted `step`.
-    pub(in crate::state) fn note_rotated(&mut self, node: NodeId, step: RotationStep) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn record_rotation_step(
+        &mut self,
+        node: NodeId,
+        step: RotationStep,
+    ) -> Result<Reply, Refusal> {
         let member = self.nodes.get_mut(&node).ok_or_else(|| not_a_member(node))?;
-        if member.rotated < Some(step) {
-            member.rotated = Some(step);
+        if member.rotation_step < Some(step) {
+            member.rotation_step = Some(step);
             self.dirty.nodes.insert(node);
-            self.go_on_rotating();
+            self.advance_rotation();
         }
         Ok(Reply::Done)
     }
 
     /// Advances the rotation if all nodes have acknowledged the current step.
-    pub(in crate::state) fn go_on_rotating(&mut self) {
-        if self.not_rotated().next().is_some() {
+    pub(in crate::state) fn advance_rotation(&mut self) {
+        if self.nodes_pending_rotation().next().is_some() {
             return;
         }
         let cluster = self.cluster.as_mut().expect("nothing else is carried out before there is one");
-        let Some(Rotation { began, other }) = cluster.rotation.take() else { return };
-        if let Other::Coming { certificate, sealed_key } = other {
+        let Some(CaRotation { began, other }) = cluster.rotation.take() else { return };
+        if let OtherCa::Incoming { certificate, sealed_key } = other {
             let certificate = std::mem::replace(&mut cluster.ca_certificate, certificate);
             cluster.sealed_ca_key = sealed_key;
-            cluster.rotation = Some(Rotation { began, other: Other::Going { certificate } });
+            cluster.rotation = Some(CaRotation { began, other: OtherCa::Outgoing { certificate } });
         }
         self.dirty.cluster = true;
     }
@@ -127,8 +131,8 @@ impl State {
 mod tests {
     use super::*;
     use crate::command::Command;
-    use crate::state::tests::{Fixture, joiner};
-    use crate::state::{Beginner, Renewal};
+    use crate::state::tests::{Fixture, new_node};
+    use crate::state::{EpochOrigin, InitialNode};
     use crate::types::{NodeRole, Timestamp};
 
     const OLD: &[u8] = &[1];
@@ -136,11 +140,11 @@ mod tests {
     const SEALED: &[u8] = &[2; 10];
 
     fn rotate(fixture: &mut Fixture, to: &[u8]) -> Reply {
-        fixture.say(Command::RotateAuthority { certificate: to.to_vec(), sealed_key: SEALED.to_vec() })
+        fixture.propose(Command::RotateAuthority { certificate: to.to_vec(), sealed_key: SEALED.to_vec() })
     }
 
     fn report(fixture: &mut Fixture, node: u64, step: RotationStep) {
-        assert_eq!(fixture.say(Command::Rotated { node: NodeId(node), step }), Reply::Done);
+        assert_eq!(fixture.propose(Command::ReportRotation { node: NodeId(node), step }), Reply::Done);
     }
 
     fn cluster(fixture: &Fixture) -> &Cluster {
@@ -148,7 +152,7 @@ mod tests {
     }
 
     fn waits_for(fixture: &Fixture) -> Vec<u64> {
-        fixture.state.not_rotated().map(|node| node.0).collect()
+        fixture.state.nodes_pending_rotation().map(|node| node.0).collect()
     }
 
     /// Acknowledges the current step on every node but the last, in order, and returns the step.
@@ -211,16 +215,16 @@ mod tests {
 
     #[test]
     fn a_new_epoch_keeps_only_the_issuing_ca() {
-        for is_going in [false, true] {
+        for is_outgoing in [false, true] {
             let mut fixture = Fixture::of_nodes(2);
             rotate(&mut fixture, NEW);
             let step = cluster(&fixture).rotation_step().unwrap();
-            for node in (1..=2).filter(|_| is_going) {
+            for node in (1..=2).filter(|_| is_outgoing) {
                 report(&mut fixture, node, step);
             }
-            let first = Beginner::Survivor(NodeId(1));
-            fixture.state.begin_epoch(Renewal::Recovered, first, 7, Timestamp(1)).unwrap();
-            assert_eq!(cluster(&fixture).authorities(), [if is_going { NEW } else { OLD }]);
+            let first = InitialNode::Survivor(NodeId(1));
+            fixture.state.begin_epoch(EpochOrigin::Recovered, first, 7, Timestamp(1)).unwrap();
+            assert_eq!(cluster(&fixture).authorities(), [if is_outgoing { NEW } else { OLD }]);
         }
     }
 
@@ -233,12 +237,12 @@ mod tests {
         fixture.join(3, NodeRole::Worker);
         report(&mut fixture, 2, step);
         assert_eq!(waits_for(&fixture), [3]);
-        fixture.decide(Command::SetWorkerAlive { node: NodeId(3), alive: false });
-        fixture.say(Command::RemoveNode { node: NodeId(3), dead: true, abandon_volumes: false });
+        fixture.decide(Command::SetNodeAlive { node: NodeId(3), alive: false });
+        fixture.propose(Command::RemoveNode { node: NodeId(3), dead: true, abandon_volumes: false });
         assert_eq!((cluster(&fixture).authorities(), waits_for(&fixture)), (vec![NEW, OLD], vec![1, 2]));
-        let late = fixture.say(Command::Rotated { node: NodeId(3), step });
+        let late = fixture.propose(Command::ReportRotation { node: NodeId(3), step });
         assert!(matches!(late, Reply::Refused(why) if why.contains("not a member")));
-        fixture.say(Command::Admit(joiner(4)));
+        fixture.propose(Command::Admit(new_node(4)));
         assert_eq!(waits_for(&fixture), [1, 2, 4]);
     }
 }

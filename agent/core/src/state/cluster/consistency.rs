@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ANEW;
+use crate::REPLACE_NODE_HINT;
 use crate::command::Reply;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::{Refusal, State, refuse};
@@ -19,13 +19,13 @@ use crate::types::{Hash, NodeId};
 
 /// One round of comparing the servers' state hashes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Check {
+pub struct ConsistencyCheck {
     /// The index of the `CheckState` entry, at which the states are compared.
     pub at: u64,
     /// The hash that each server has reported so far.
     pub hashes: BTreeMap<NodeId, Hash>,
     /// The servers that differed from the majority, in this check or an earlier one.
-    pub diverged: BTreeMap<NodeId, Diverged>,
+    pub diverged: BTreeMap<NodeId, Divergence>,
 }
 
 /// A mismatch between a server's state hash and that of other servers.
@@ -34,11 +34,11 @@ pub struct Check {
     "after log entry {at} the state of this server was {own}, and that of {others} other server(s) was {other}: equal \
      logs make equal states, so a disk, a memory or the agent has a fault; keep a copy of the data directory for the \
      report; {anew}",
-    anew = ANEW,
+    anew = REPLACE_NODE_HINT,
     own = .own.short(),
     other = .other.short()
 )]
-pub struct Diverged {
+pub struct Divergence {
     pub at: u64,
     pub own: Hash,
     pub other: Hash,
@@ -46,9 +46,9 @@ pub struct Diverged {
     pub others: usize,
 }
 
-impl Check {
+impl ConsistencyCheck {
     /// Returns the number of servers that reported the most common hash, or 0 if none has reported.
-    pub fn equal(&self) -> usize {
+    pub fn agreeing_servers(&self) -> usize {
         self.counts().into_values().max().unwrap_or(0)
     }
 
@@ -59,44 +59,44 @@ impl Check {
     }
 
     /// Compares the hash of `node` with the most common different hash, if there is one.
-    fn difference(&self, node: NodeId) -> Option<Diverged> {
+    fn difference(&self, node: NodeId) -> Option<Divergence> {
         let own = *self.hashes.get(&node)?;
         let others = self.counts().into_iter().filter(|(hash, _)| *hash != own);
         let (other, others) = others.max_by_key(|(_, count)| *count)?;
-        Some(Diverged { at: self.at, own, other, others })
+        Some(Divergence { at: self.at, own, other, others })
     }
 }
 
 impl State {
-    pub fn check(&self) -> Option<&Check> {
-        self.check.as_ref()
+    pub fn consistency_check(&self) -> Option<&ConsistencyCheck> {
+        self.consistency_check.as_ref()
     }
 
     /// Returns the divergence that requires `node` to stop, based on the reports so far.
     ///
     /// The majority is assumed to be correct. If the hashes differ and none has a majority, the correct state is
     /// unknown, so every server stops once all reachable servers have reported.
-    pub fn divergence(&self, node: NodeId) -> Option<Diverged> {
-        let check = self.check.as_ref()?;
-        let nobody_is_right = || {
-            let all_have_spoken = self.servers().all(|(id, _)| !self.is_alive(*id) || check.hashes.contains_key(id));
-            all_have_spoken && check.equal() <= self.servers().count() / 2
+    pub fn divergence(&self, node: NodeId) -> Option<Divergence> {
+        let check = self.consistency_check.as_ref()?;
+        let has_no_majority = || {
+            let all_reported = self.servers().all(|(id, _)| !self.is_alive(*id) || check.hashes.contains_key(id));
+            all_reported && check.agreeing_servers() <= self.servers().count() / 2
         };
-        check.diverged.get(&node).copied().or_else(|| check.difference(node).filter(|_| nobody_is_right()))
+        check.diverged.get(&node).copied().or_else(|| check.difference(node).filter(|_| has_no_majority()))
     }
 
-    pub(in crate::state) fn begin_check(&mut self, index: u64) -> Reply {
-        let diverged = self.check.take().map(|check| check.diverged).unwrap_or_default();
-        self.check = Some(Check { at: index, hashes: BTreeMap::new(), diverged });
-        self.dirty.check = true;
+    pub(in crate::state) fn begin_consistency_check(&mut self, index: u64) -> Reply {
+        let diverged = self.consistency_check.take().map(|check| check.diverged).unwrap_or_default();
+        self.consistency_check = Some(ConsistencyCheck { at: index, hashes: BTreeMap::new(), diverged });
+        self.dirty.consistency_check = true;
         Reply::Done
     }
 
-    pub(in crate::state) fn enter_hash(&mut self, node: NodeId, at: u64, hash: Hash) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn record_state_hash(&mut self, node: NodeId, at: u64, hash: Hash) -> Result<Reply, Refusal> {
         if !self.nodes.contains_key(&node) {
             return Err(not_a_member(node));
         }
-        let Some(check) = self.check.as_mut().filter(|check| check.at == at) else {
+        let Some(check) = self.consistency_check.as_mut().filter(|check| check.at == at) else {
             return refuse(format!("the states after entry {at} are no longer compared"));
         };
         check.hashes.insert(node, hash);
@@ -105,7 +105,7 @@ impl State {
         let of_majority = differences.filter(|(_, difference)| difference.others > servers / 2);
         let diverged: Vec<_> = of_majority.collect();
         check.diverged.extend(diverged);
-        self.dirty.check = true;
+        self.dirty.consistency_check = true;
         Ok(Reply::Done)
     }
 }
@@ -119,16 +119,16 @@ mod tests {
     const NOBODY: [u64; 0] = [];
 
     /// Runs a check on `nodes` servers with the given reported states, and returns the nodes that must stop.
-    fn stopped(nodes: u64, silent: &[u64], found: &[(u64, &str)]) -> Vec<u64> {
+    fn stopped(nodes: u64, unreachable: &[u64], found: &[(u64, &str)]) -> Vec<u64> {
         let mut fixture = Fixture::of_nodes(nodes);
-        for node in silent {
-            fixture.decide(Command::SetWorkerAlive { node: NodeId(*node), alive: false });
+        for node in unreachable {
+            fixture.decide(Command::SetNodeAlive { node: NodeId(*node), alive: false });
         }
         assert_eq!(fixture.decide(Command::CheckState), Reply::Done);
         let at = fixture.index;
         for (node, state) in found {
             let hash = Hash::of(state.as_bytes());
-            assert_eq!(fixture.say(Command::StateHash { node: NodeId(*node), at, hash }), Reply::Done);
+            assert_eq!(fixture.propose(Command::StateHash { node: NodeId(*node), at, hash }), Reply::Done);
         }
         let stopped =
             |fixture: &Fixture| (1..=nodes).filter(|node| fixture.state.divergence(NodeId(*node)).is_some()).collect();
@@ -170,6 +170,6 @@ mod tests {
         let at = fixture.index;
         fixture.decide(Command::CheckState);
         let late = Command::StateHash { node: NodeId(1), at, hash: Hash::of(b"") };
-        assert!(matches!(fixture.say(late), Reply::Refused(_)));
+        assert!(matches!(fixture.propose(late), Reply::Refused(_)));
     }
 }

@@ -13,12 +13,12 @@ impl State {
         &mut self,
         key: &PublicKey,
         host: &NewNode,
-        was_in: Option<ClusterEpoch>,
+        previous_epoch: Option<ClusterEpoch>,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         self.check_key(&host.name, key).map_err(Refusal)?;
-        match was_in {
-            Some(was_in) => self.rejoin(host, was_in, |bound| bound),
+        match previous_epoch {
+            Some(previous_epoch) => self.rejoin(host, previous_epoch, |bound| bound),
             None => self.admit(host, at),
         }
     }
@@ -55,10 +55,10 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, Origin};
+    use crate::command::{Command, ManifestOrigin};
     use crate::manifest::DeclaredNode;
-    use crate::state::Beginner;
-    use crate::state::tests::{Fixture, joiner, manifest};
+    use crate::state::InitialNode;
+    use crate::state::tests::{Fixture, manifest, new_node};
     use crate::types::{Hash, NodeId, RaftId, TokenId};
 
     const KEY: PublicKey = PublicKey::from_bytes([1; 32]);
@@ -67,9 +67,9 @@ mod tests {
     /// Applies a manifest that declares these keys for the given node numbers.
     fn declare(fixture: &mut Fixture, keys: &[(u64, PublicKey)]) {
         let mut manifest = manifest(&[]);
-        let declared = |(node, key): &(u64, PublicKey)| (joiner(*node).name, DeclaredNode { public_key: *key });
+        let declared = |(node, key): &(u64, PublicKey)| (new_node(*node).name, DeclaredNode { public_key: *key });
         manifest.nodes = keys.iter().map(declared).collect();
-        fixture.say(Command::OfferManifest { manifest, from: Origin::Person("test".to_owned()) });
+        fixture.propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("test".to_owned()) });
     }
 
     fn by_key(key: PublicKey, host: NewNode) -> Command {
@@ -77,8 +77,8 @@ mod tests {
     }
 
     /// Returns the same host after it lost its disk.
-    fn made_anew(node: u64) -> NewNode {
-        NewNode { key: Hash::of(b"made anew"), ..joiner(node) }
+    fn reinstalled(node: u64) -> NewNode {
+        NewNode { key: Hash::of(b"made anew"), ..new_node(node) }
     }
 
     fn admitted(node: u64) -> Reply {
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn refused(reply: Reply, about: &[&str]) {
+    fn assert_refused(reply: Reply, about: &[&str]) {
         let Reply::Refused(why) = reply else { panic!("it was done: {reply:?}") };
         assert!(about.iter().all(|part| why.contains(part)), "{why}");
     }
@@ -95,18 +95,24 @@ mod tests {
     fn a_declared_host_is_admitted_by_its_key_idempotently() {
         let mut fixture = Fixture::of_nodes(1);
         declare(&mut fixture, &[(2, KEY)]);
-        assert_eq!(fixture.say(by_key(KEY, joiner(2))), admitted(2));
-        assert_eq!(fixture.say(by_key(KEY, joiner(2))), admitted(2), "its answer was lost");
-        assert_eq!(fixture.state.nodes()[&NodeId(2)].key, joiner(2).key);
+        assert_eq!(fixture.propose(by_key(KEY, new_node(2))), admitted(2));
+        assert_eq!(fixture.propose(by_key(KEY, new_node(2))), admitted(2), "its answer was lost");
+        assert_eq!(fixture.state.nodes()[&NodeId(2)].key, new_node(2).key);
     }
 
     #[test]
     fn a_host_with_a_key_that_is_not_declared_for_its_name_is_refused() {
         let mut fixture = Fixture::of_nodes(1);
-        refused(fixture.say(by_key(KEY, joiner(2))), &["no key for node2", &format!("publicKey to {KEY}")]);
+        assert_refused(
+            fixture.propose(by_key(KEY, new_node(2))),
+            &["no key for node2", &format!("publicKey to {KEY}")],
+        );
         declare(&mut fixture, &[(2, KEY), (3, OTHER)]);
-        refused(fixture.say(by_key(OTHER, joiner(2))), &["another key for node2", &OTHER.to_string(), "node.key_file"]);
-        refused(fixture.say(by_key(KEY, joiner(4))), &["no key for node4"]);
+        assert_refused(
+            fixture.propose(by_key(OTHER, new_node(2))),
+            &["another key for node2", &OTHER.to_string(), "node.key_file"],
+        );
+        assert_refused(fixture.propose(by_key(KEY, new_node(4))), &["no key for node4"]);
         assert_eq!(fixture.state.nodes().len(), 1);
     }
 
@@ -114,44 +120,48 @@ mod tests {
     fn a_declared_host_cannot_use_a_secret_or_token_even_as_a_member() {
         let mut fixture = Fixture::of_nodes(1);
         let (token, secret) = (TokenId(7), Hash::of(b"secret"));
-        fixture.say(Command::CreateToken { token, secret, ttl_ms: 3_600_000, role: None });
+        fixture.propose(Command::CreateToken { token, secret, ttl_ms: 3_600_000, role: None });
         let expires = fixture.state.tokens()[&token].expires;
-        let redeem = |host, was_in| Command::Redeem { token, secret, expires, host, was_in };
-        assert_eq!(fixture.say(Command::Admit(joiner(2))), admitted(2));
-        assert_eq!(fixture.say(redeem(joiner(3), None)), admitted(3));
+        let redeem =
+            |host, previous_epoch| Command::RedeemToken { token, secret, expires, host, was_in: previous_epoch };
+        assert_eq!(fixture.propose(Command::Admit(new_node(2))), admitted(2));
+        assert_eq!(fixture.propose(redeem(new_node(3), None)), admitted(3));
         declare(&mut fixture, &[(2, KEY), (3, OTHER), (4, PublicKey::from_bytes([3; 32]))]);
         for node in [2, 4] {
-            refused(fixture.say(Command::Admit(joiner(node))), &[&format!("node{node}"), "by that alone"]);
+            assert_refused(fixture.propose(Command::Admit(new_node(node))), &[&format!("node{node}"), "by that alone"]);
         }
-        refused(fixture.say(redeem(joiner(3), None)), &["node3", "by that alone"]);
-        assert_eq!(fixture.say(by_key(KEY, joiner(2))), admitted(2), "by its key it is the member that it was");
+        assert_refused(fixture.propose(redeem(new_node(3), None)), &["node3", "by that alone"]);
+        assert_eq!(fixture.propose(by_key(KEY, new_node(2))), admitted(2), "by its key it is the member that it was");
         let first = ClusterEpoch::FIRST;
-        fixture.begin_epoch(Beginner::Survivor(NodeId(1))).unwrap();
-        refused(fixture.say(Command::Rejoin { host: joiner(2), was_in: first }), &["node2", "by that alone"]);
-        refused(fixture.say(redeem(joiner(3), Some(first))), &["node3", "by that alone"]);
+        fixture.begin_epoch(InitialNode::Survivor(NodeId(1))).unwrap();
+        assert_refused(
+            fixture.propose(Command::Rejoin { host: new_node(2), was_in: first }),
+            &["node2", "by that alone"],
+        );
+        assert_refused(fixture.propose(redeem(new_node(3), Some(first))), &["node3", "by that alone"]);
     }
 
     #[test]
     fn a_host_refused_for_its_name_does_not_consume_its_token() {
         let mut fixture = Fixture::of_nodes(1);
         let (token, secret) = (TokenId(7), Hash::of(b"secret"));
-        fixture.say(Command::CreateToken { token, secret, ttl_ms: 3_600_000, role: None });
+        fixture.propose(Command::CreateToken { token, secret, ttl_ms: 3_600_000, role: None });
         declare(&mut fixture, &[(2, KEY)]);
         let expires = fixture.state.tokens()[&token].expires;
-        let redeem = |node| Command::Redeem { token, secret, expires, host: joiner(node), was_in: None };
-        refused(fixture.say(redeem(2)), &["node2", "by that alone"]);
-        assert!(matches!(fixture.say(redeem(3)), Reply::Admitted { node: NodeId(2), .. }));
+        let redeem = |node| Command::RedeemToken { token, secret, expires, host: new_node(node), was_in: None };
+        assert_refused(fixture.propose(redeem(2)), &["node2", "by that alone"]);
+        assert!(matches!(fixture.propose(redeem(3)), Reply::Admitted { node: NodeId(2), .. }));
     }
 
     #[test]
     fn a_reinstalled_declared_host_replaces_its_old_node_only_after_removal() {
         let mut fixture = Fixture::of_nodes(1);
         declare(&mut fixture, &[(2, KEY)]);
-        fixture.say(by_key(KEY, joiner(2)));
-        refused(fixture.say(by_key(KEY, made_anew(2))), &["node2 is taken", "blixard node replace node2"]);
-        fixture.decide(Command::SetWorkerAlive { node: NodeId(2), alive: false });
-        fixture.say(Command::RemoveNode { node: NodeId(2), dead: true, abandon_volumes: false });
-        let reply = fixture.say(by_key(KEY, made_anew(2)));
+        fixture.propose(by_key(KEY, new_node(2)));
+        assert_refused(fixture.propose(by_key(KEY, reinstalled(2))), &["node2 is taken", "blixard node replace node2"]);
+        fixture.decide(Command::SetNodeAlive { node: NodeId(2), alive: false });
+        fixture.propose(Command::RemoveNode { node: NodeId(2), dead: true, abandon_volumes: false });
+        let reply = fixture.propose(by_key(KEY, reinstalled(2)));
         assert!(matches!(reply, Reply::Admitted { node: NodeId(3), raft } if raft > Some(RaftId(2))), "{reply:?}");
     }
 
@@ -159,14 +169,14 @@ mod tests {
     fn only_the_currently_declared_key_is_accepted_and_members_stay() {
         let mut fixture = Fixture::of_nodes(1);
         declare(&mut fixture, &[(2, KEY)]);
-        fixture.say(by_key(KEY, joiner(2)));
+        fixture.propose(by_key(KEY, new_node(2)));
         declare(&mut fixture, &[(2, OTHER), (3, KEY)]);
         assert!(fixture.state.nodes().contains_key(&NodeId(2)));
-        refused(fixture.say(by_key(KEY, joiner(2))), &["another key for node2"]);
-        assert_eq!(fixture.say(by_key(KEY, joiner(3))), admitted(3));
-        fixture.say(Command::RollBackManifest { from: "test".to_owned() });
-        refused(fixture.say(by_key(OTHER, joiner(2))), &["another key for node2"]);
-        let head = fixture.state.head().unwrap();
+        assert_refused(fixture.propose(by_key(KEY, new_node(2))), &["another key for node2"]);
+        assert_eq!(fixture.propose(by_key(KEY, new_node(3))), admitted(3));
+        fixture.propose(Command::RollBackManifest { from: "test".to_owned() });
+        assert_refused(fixture.propose(by_key(OTHER, new_node(2))), &["another key for node2"]);
+        let head = fixture.state.current_manifest().unwrap();
         assert_eq!(head.diff, ["remove the key of node3", "change the key of node2"]);
     }
 
@@ -174,12 +184,12 @@ mod tests {
     fn a_declared_member_of_an_earlier_epoch_rejoins_by_its_key() {
         let mut fixture = Fixture::of_nodes(1);
         declare(&mut fixture, &[(2, KEY)]);
-        fixture.say(by_key(KEY, joiner(2)));
-        fixture.begin_epoch(Beginner::Survivor(NodeId(1))).unwrap();
+        fixture.propose(by_key(KEY, new_node(2)));
+        fixture.begin_epoch(InitialNode::Survivor(NodeId(1))).unwrap();
         let rejoin = |key, host| Command::AdmitDeclared { key, host, was_in: Some(ClusterEpoch::FIRST) };
-        refused(fixture.say(rejoin(OTHER, joiner(2))), &["another key for node2"]);
-        refused(fixture.say(rejoin(KEY, made_anew(2))), &["node2", "is no member"]);
-        let reply = fixture.say(rejoin(KEY, joiner(2)));
+        assert_refused(fixture.propose(rejoin(OTHER, new_node(2))), &["another key for node2"]);
+        assert_refused(fixture.propose(rejoin(KEY, reinstalled(2))), &["node2", "is no member"]);
+        let reply = fixture.propose(rejoin(KEY, new_node(2)));
         assert!(matches!(reply, Reply::Admitted { node: NodeId(2), raft } if raft > Some(RaftId(2))), "{reply:?}");
     }
 }

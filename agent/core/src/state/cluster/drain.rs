@@ -2,17 +2,17 @@
 
 use crate::command::Reply;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{EpochPhase, OfNode, Refusal, State, StopBecause, refuse};
+use crate::state::{EpochPhase, NodeEvent, Refusal, State, StopReason, refuse};
 use crate::types::{Availability, Failover, Hash, InstanceId, NodeId, Timestamp};
 
 impl State {
     /// Returns whether the instances on `node` must move elsewhere.
-    pub fn is_emptied(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_none_or(|node| node.leaving || node.availability.is_emptied())
+    pub fn is_evacuating(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_none_or(|node| node.leaving || node.availability.is_draining())
     }
 
     /// Returns the number of instances and tasks still placed on `node`.
-    pub fn held_by(&self, node: NodeId) -> usize {
+    pub fn workload_count(&self, node: NodeId) -> usize {
         self.placed_on(node).count() + self.tasks_on(node).count()
     }
 
@@ -34,7 +34,7 @@ impl State {
         if member.availability != availability {
             member.availability = availability;
             self.dirty.nodes.insert(node);
-            self.happened_on(node, OfNode::Availability(availability));
+            self.record_node_event(node, NodeEvent::Availability(availability));
         }
         if abandon_volumes {
             self.abandon_volumes(node);
@@ -44,7 +44,7 @@ impl State {
 
     /// Records the host boot in which a node's agent runs. After a new boot the node has no lease until it arms, and a
     /// node that was drained only for the reboot becomes active again.
-    pub(in crate::state) fn note_boot(&mut self, node: NodeId, boot: Hash, at: Timestamp) {
+    pub(in crate::state) fn record_boot(&mut self, node: NodeId, boot: Hash, at: Timestamp) {
         let Some(member) = self.nodes.get_mut(&node).filter(|member| member.boot != Some(boot)) else { return };
         let is_first = member.boot.replace(boot).is_none();
         self.dirty.nodes.insert(node);
@@ -52,15 +52,15 @@ impl State {
             member.lease.phase = EpochPhase::Rebooted(arming);
             self.dirty.leases.insert(node);
         }
-        let is_opened = member.availability == Availability::Rebooting;
-        if is_opened {
+        let is_uncordoned = member.availability == Availability::Rebooting;
+        if is_uncordoned {
             member.availability = Availability::Active;
         }
         if !is_first {
-            self.happened_on(node, OfNode::Booted);
+            self.record_node_event(node, NodeEvent::Booted);
         }
-        if is_opened {
-            self.happened_on(node, OfNode::Availability(Availability::Active));
+        if is_uncordoned {
+            self.record_node_event(node, NodeEvent::Availability(Availability::Active));
         }
         self.end_reboot(node, at);
     }
@@ -74,16 +74,16 @@ impl State {
         abandon_volumes: bool,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let Some(spec) = self.desired(id) else { return refuse(format!("{id} is not to run")) };
-        self.check_absent()?;
+        let Some(spec) = self.desired_spec(id) else { return refuse(format!("{id} is not to run")) };
+        self.check_none_absent()?;
         let instance = self.instances.get(id).expect("what is declared has an instance");
         let Some(placement) = &instance.placement else {
             return refuse(format!("{id} is nowhere, so it can't be moved: `blixard explain {}` says why", id.vm));
         };
         let from = placement.node;
         // Abandoning the volumes recreates the instance, which is useful even on the same node.
-        let begins_anew = abandon_volumes && self.records_volumes() && self.volumes_on(id).is_some();
-        if from == to && !begins_anew {
+        let recreates = abandon_volumes && self.tracks_volumes() && self.volumes_on(id).is_some();
+        if from == to && !recreates {
             return refuse(format!("{id} is on {} already", self.name_of(to)));
         }
         if self.volumes_on(id).is_some() && !abandon_volumes {
@@ -92,9 +92,9 @@ impl State {
                 self.name_of(from)
             ));
         }
-        self.check_open(to)?;
+        self.check_schedulable(to)?;
         if from != to {
-            self.check_room(to, self.request(&spec))?;
+            self.check_capacity(to, self.request(&spec))?;
         }
         if self.failover(&spec) == Failover::Automatic && self.nodes[&to].lease.arming().is_none() {
             let name = &self.nodes[&to].name;
@@ -102,21 +102,21 @@ impl State {
                 "node {name} has no lease now, and {id} needs one: `blixard status` says when it has"
             ));
         }
-        if abandon_volumes || !self.records_volumes() {
-            self.give_up_volumes(id);
+        if abandon_volumes || !self.tracks_volumes() {
+            self.abandon_instance_volumes(id);
         }
         let instance = self.instances.get_mut(id).expect("it was there just now");
-        instance.change(|rest| rest.bound_for = Some(to));
+        instance.update_extras(|extras| extras.target_node = Some(to));
         self.dirty.instances.insert(id.clone());
         let name = self.nodes[&to].name.clone();
-        self.begin_stop(id, StopBecause::Moved { to: name }, at);
+        self.begin_stop(id, StopReason::Moved { to: name }, at);
         Ok(Reply::Done)
     }
 
     /// Stops an instance and starts it again on the same node.
     pub(in crate::state) fn restart(&mut self, id: &InstanceId, at: Timestamp) -> Result<Reply, Refusal> {
-        self.check_absent()?;
-        if self.desired(id).is_none() {
+        self.check_none_absent()?;
+        if self.desired_spec(id).is_none() {
             return refuse(format!("{id} is not to run: see `blixard vm ls`"));
         }
         let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
@@ -124,16 +124,16 @@ impl State {
             return refuse(format!("{id} doesn't run, so it can't be restarted: `blixard explain {id}` says why"));
         };
         // The instance could not start again on an unschedulable node.
-        self.check_open(node)?;
+        self.check_schedulable(node)?;
         let instance = self.instances.get_mut(id).expect("it was there just now");
-        instance.change(|rest| rest.bound_for = Some(node));
+        instance.update_extras(|extras| extras.target_node = Some(node));
         self.dirty.instances.insert(id.clone());
-        self.begin_stop(id, StopBecause::Restart, at);
+        self.begin_stop(id, StopReason::Restart, at);
         Ok(Reply::Done)
     }
 
     /// Refuses a node that is cordoned, draining or rebooting.
-    pub(in crate::state) fn check_open(&self, node: NodeId) -> Result<(), Refusal> {
+    pub(in crate::state) fn check_schedulable(&self, node: NodeId) -> Result<(), Refusal> {
         match self.nodes.get(&node).ok_or_else(|| not_a_member(node))? {
             node if node.availability != Availability::Active => refuse(format!(
                 "node {} is {}: `blixard node uncordon {}` opens it",
@@ -149,17 +149,17 @@ mod tests {
     use super::*;
     use crate::command::{Command, InstancePhase, TaskSpec};
     use crate::manifest::VmSpec;
-    use crate::schedule::keeps;
-    use crate::state::Beginner;
-    use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, id, is_refused, vm};
+    use crate::schedule::eviction_blocker;
+    use crate::state::InitialNode;
+    use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, assert_refused, id, vm};
     use crate::types::{Resources, TaskId};
 
     fn set(fixture: &mut Fixture, node: u64, availability: Availability) -> Reply {
-        fixture.say(Command::SetAvailability { node: NodeId(node), availability, abandon_volumes: false })
+        fixture.propose(Command::SetAvailability { node: NodeId(node), availability, abandon_volumes: false })
     }
 
-    fn go(fixture: &mut Fixture, instance: &str, to: u64, abandon_volumes: bool) -> Reply {
-        fixture.say(Command::Move { instance: id(instance), to: NodeId(to), abandon_volumes })
+    fn move_to(fixture: &mut Fixture, instance: &str, to: u64, abandon_volumes: bool) -> Reply {
+        fixture.propose(Command::Move { instance: id(instance), to: NodeId(to), abandon_volumes })
     }
 
     /// Returns a two-node cluster running `vms`.
@@ -184,12 +184,15 @@ mod tests {
         fixture.declare(&[("web", VmSpec { vcpus: 2, ..vm("web", 2) }), ("db", vm("db", 2))]);
         (0..3).for_each(|_| fixture.run());
         let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
-        fixture.say(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
+        fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
         fixture.run();
         assert_eq!(["web-0", "web-1", "db-0", "db-1"].map(|id| fixture.node_of(id)), [1, 2, 2, 2].map(Some));
-        assert_eq!(fixture.state.held_by(NodeId(1)), 1, "nor is a task");
+        assert_eq!(fixture.state.workload_count(NodeId(1)), 1, "nor is a task");
         assert_eq!(fixture.placement("web-0").unwrap().request.cpus, 2, "what is there is changed in its place");
-        is_refused(&fixture.decide(Command::PlaceTask { task: TaskId(1), node: NodeId(1) }), &["cordoned", "uncordon"]);
+        assert_refused(
+            &fixture.decide(Command::PlaceTask { task: TaskId(1), node: NodeId(1) }),
+            &["cordoned", "uncordon"],
+        );
         assert_eq!(set(&mut fixture, 1, Availability::Active), Reply::Done);
         fixture.run();
         assert_eq!(fixture.state.tasks()[&TaskId(1)].node, Some(NodeId(1)));
@@ -208,10 +211,10 @@ mod tests {
             left.remove(0);
         }
         fixture.run();
-        assert_eq!((fixture.state.held_by(NodeId(1)), fixture.state.held_by(NodeId(2))), (0, 4));
+        assert_eq!((fixture.state.workload_count(NodeId(1)), fixture.state.workload_count(NodeId(2))), (0, 4));
         set(&mut fixture, 1, Availability::Active);
         fixture.run();
-        assert_eq!(fixture.state.held_by(NodeId(2)), 4, "nothing moves for nothing");
+        assert_eq!(fixture.state.workload_count(NodeId(2)), 4, "nothing moves for nothing");
     }
 
     #[test]
@@ -224,12 +227,15 @@ mod tests {
         fixture.start_agent(1, BOOT);
         fixture.run();
         assert_eq!(fixture.node_of("web-0"), Some(2), "its agent has started again, and not its host");
-        is_refused(&go(&mut fixture, "web-0", 1, false), &["node1 is rebooting", "blixard node uncordon node1"]);
+        assert_refused(
+            &move_to(&mut fixture, "web-0", 1, false),
+            &["node1 is rebooting", "blixard node uncordon node1"],
+        );
         fixture.start_agent(1, NEXT_BOOT);
-        assert_eq!(go(&mut fixture, "web-0", 1, false), Reply::Done);
+        assert_eq!(move_to(&mut fixture, "web-0", 1, false), Reply::Done);
         set(&mut fixture, 1, Availability::Rebooting);
         set(&mut fixture, 1, Availability::Active);
-        assert!(!fixture.state.is_emptied(NodeId(1)), "a person has said otherwise");
+        assert!(!fixture.state.is_evacuating(NodeId(1)), "a person has said otherwise");
     }
 
     #[test]
@@ -256,10 +262,10 @@ mod tests {
         assert_eq!(fixture.node_of(&first), Some(2));
         assert!(stopping(&fixture).is_empty(), "the first is only starting");
         let [other] = fixture.state.placed_on(NodeId(1)).cloned().collect::<Vec<_>>().try_into().unwrap();
-        assert_eq!(keeps(&fixture.state, &other), Some(&id(&first)));
+        assert_eq!(eviction_blocker(&fixture.state, &other), Some(&id(&first)));
         fixture.report(&first, InstancePhase::Running);
         let mut lost = fixture.clone();
-        lost.decide(Command::SetWorkerAlive { node: NodeId(2), alive: false });
+        lost.decide(Command::SetNodeAlive { node: NodeId(2), alive: false });
         lost.settle();
         assert!(stopping(&lost).is_empty(), "nobody knows whether those on the other node run");
         fixture.run();
@@ -291,7 +297,7 @@ mod tests {
                 let placement = fixture.placement(&id.to_string()).unwrap();
                 !placement.stopping && placement.node != NodeId(4)
             });
-            assert!(stay.clone().all(|id| keeps(&fixture.state, &id).is_some()), "{min_available:?}");
+            assert!(stay.clone().all(|id| eviction_blocker(&fixture.state, &id).is_some()), "{min_available:?}");
             assert_eq!(stay.count(), 3 - at_once);
         }
     }
@@ -310,7 +316,7 @@ mod tests {
         fixture.run();
         assert_eq!(fixture.node_of("db-0"), Some(home));
         let (node, availability) = (NodeId(home), Availability::Draining);
-        fixture.say(Command::SetAvailability { node, availability, abandon_volumes: true });
+        fixture.propose(Command::SetAvailability { node, availability, abandon_volumes: true });
         fixture.run();
         fixture.report("db-0", InstancePhase::Stopped);
         fixture.run();
@@ -326,12 +332,12 @@ mod tests {
         for gone in ["db-0", "db-1"] {
             fixture.run();
             assert_eq!(stopping(&fixture), [gone]);
-            assert_eq!(keeps(&fixture.state, &id("db-1")), None);
+            assert_eq!(eviction_blocker(&fixture.state, &id("db-1")), None);
             fixture.report(gone, InstancePhase::Stopped);
         }
         set(&mut fixture, 1, Availability::Active);
         fixture.run();
-        assert_eq!(fixture.state.held_by(NodeId(1)), 2);
+        assert_eq!(fixture.state.workload_count(NodeId(1)), 2);
     }
 
     #[test]
@@ -346,7 +352,7 @@ mod tests {
             fixture.report(gone, InstancePhase::Stopped);
         }
         fixture.run();
-        assert_eq!(fixture.state.held_by(NodeId(2)), 0);
+        assert_eq!(fixture.state.workload_count(NodeId(2)), 0);
     }
 
     #[test]
@@ -362,7 +368,7 @@ mod tests {
         }
         fixture.start_agent(1, NEXT_BOOT);
         fixture.run();
-        assert_eq!(fixture.state.held_by(NodeId(1)), 2);
+        assert_eq!(fixture.state.workload_count(NodeId(1)), 2);
     }
 
     #[test]
@@ -371,8 +377,8 @@ mod tests {
         fixture.declare(&[("web", vm("web", 1))]);
         fixture.run();
         let home = fixture.node_of("web-0").unwrap();
-        fixture.begin_epoch(Beginner::Survivor(NodeId(home))).unwrap();
-        is_refused(&go(&mut fixture, "web-0", 2, false), &["what node 2 runs is not known"]);
+        fixture.begin_epoch(InitialNode::Survivor(NodeId(home))).unwrap();
+        assert_refused(&move_to(&mut fixture, "web-0", 2, false), &["what node 2 runs is not known"]);
         assert_eq!(set(&mut fixture, home, Availability::Draining), Reply::Done);
         fixture.settle();
         assert_eq!(stopping(&fixture), [""; 0]);
@@ -381,31 +387,34 @@ mod tests {
     #[test]
     fn a_moved_instance_stops_before_it_starts_on_the_target() {
         let mut fixture = running(&[("web", vm("web", 2))]);
-        assert_eq!(go(&mut fixture, "web-0", 2, false), Reply::Done);
+        assert_eq!(move_to(&mut fixture, "web-0", 2, false), Reply::Done);
         fixture.run();
         assert_eq!((stopping(&fixture), fixture.node_of("web-0")), (vec!["web-0".to_owned()], Some(1)));
         fixture.report("web-0", InstancePhase::Stopped);
         fixture.run();
         assert_eq!(fixture.node_of("web-0"), Some(2), "though it would be spread");
-        assert_eq!(fixture.state.instances()[&id("web-0")].bound_for(), None, "it is a move and no rule");
+        assert_eq!(fixture.state.instances()[&id("web-0")].target_node(), None, "it is a move and no rule");
     }
 
     #[test]
     fn an_invalid_move_is_refused_and_changes_nothing() {
         let mut fixture = running(&[("db", VmSpec { disk_mib: 10, ..vm("db", 1) }), ("web", vm("web", 1))]);
         assert_eq!(["db-0", "web-0"].map(|id| fixture.node_of(id)), [1, 2].map(Some));
-        is_refused(&go(&mut fixture, "db-0", 1, false), &["db-0 is on node1 already"]);
-        is_refused(&go(&mut fixture, "db-0", 2, false), &["volumes of db-0", "--abandon-volumes"]);
-        is_refused(&go(&mut fixture, "web-0", 9, false), &["not a member"]);
-        is_refused(&go(&mut fixture, "web-9", 1, false), &["web-9 is not to run"]);
+        assert_refused(&move_to(&mut fixture, "db-0", 1, false), &["db-0 is on node1 already"]);
+        assert_refused(&move_to(&mut fixture, "db-0", 2, false), &["volumes of db-0", "--abandon-volumes"]);
+        assert_refused(&move_to(&mut fixture, "web-0", 9, false), &["not a member"]);
+        assert_refused(&move_to(&mut fixture, "web-9", 1, false), &["web-9 is not to run"]);
         set(&mut fixture, 1, Availability::Cordoned);
-        is_refused(&go(&mut fixture, "web-0", 1, false), &["node1 is cordoned", "blixard node uncordon node1"]);
+        assert_refused(
+            &move_to(&mut fixture, "web-0", 1, false),
+            &["node1 is cordoned", "blixard node uncordon node1"],
+        );
         set(&mut fixture, 1, Availability::Active);
-        fixture.decide(Command::SetWorkerAlive { node: NodeId(1), alive: false });
-        is_refused(&go(&mut fixture, "web-0", 1, false), &["does not answer"]);
-        fixture.decide(Command::SetWorkerAlive { node: NodeId(1), alive: true });
+        fixture.decide(Command::SetNodeAlive { node: NodeId(1), alive: false });
+        assert_refused(&move_to(&mut fixture, "web-0", 1, false), &["does not answer"]);
+        fixture.decide(Command::SetNodeAlive { node: NodeId(1), alive: true });
         let other = 2;
-        assert_eq!(go(&mut fixture, "db-0", other, true), Reply::Done);
+        assert_eq!(move_to(&mut fixture, "db-0", other, true), Reply::Done);
         fixture.report("db-0", InstancePhase::Stopped);
         fixture.run();
         assert_eq!(fixture.node_of("db-0"), Some(other));
@@ -414,7 +423,7 @@ mod tests {
     #[test]
     fn a_moved_instance_is_placed_elsewhere_if_its_target_becomes_unsuitable() {
         let mut fixture = running(&[("web", vm("web", 1))]);
-        go(&mut fixture, "web-0", 2, false);
+        move_to(&mut fixture, "web-0", 2, false);
         set(&mut fixture, 2, Availability::Cordoned);
         fixture.report("web-0", InstancePhase::Stopped);
         fixture.run();
@@ -424,8 +433,8 @@ mod tests {
     #[test]
     fn the_availability_of_a_leaving_node_cannot_be_changed() {
         let mut fixture = running(&[("web", vm("web", 2))]);
-        fixture.say(Command::RemoveNode { node: NodeId(1), dead: false, abandon_volumes: false });
-        is_refused(&set(&mut fixture, 1, Availability::Active), &["node1 is being removed"]);
-        is_refused(&set(&mut fixture, 9, Availability::Cordoned), &["not a member"]);
+        fixture.propose(Command::RemoveNode { node: NodeId(1), dead: false, abandon_volumes: false });
+        assert_refused(&set(&mut fixture, 1, Availability::Active), &["node1 is being removed"]);
+        assert_refused(&set(&mut fixture, 9, Availability::Cordoned), &["not a member"]);
     }
 }

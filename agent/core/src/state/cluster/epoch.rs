@@ -20,16 +20,16 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ANEW;
+use crate::REPLACE_NODE_HINT;
 use crate::command::{NewNode, Reply};
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::rows::Dirty;
-use crate::state::{EpochPhase, OfCluster, OfNode, Refusal, State, Takeover, WorkerStatus, refuse};
+use crate::state::{ClusterEvent, EpochPhase, FailoverState, NodeEvent, NodeLiveness, Refusal, State, refuse};
 use crate::types::{Address, ClusterEpoch, Generation, NodeId, NodeName, NodeRole, RaftId, Timestamp};
 
 /// How an epoch other than the first began.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Renewal {
+pub enum EpochOrigin {
     /// From a surviving node's data.
     Recovered,
     /// From a backup.
@@ -47,7 +47,7 @@ pub enum Absence {
 
 /// The first node of a new epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Beginner<'a> {
+pub enum InitialNode<'a> {
     /// The member that owns the data. Its instances stay placed on it.
     Survivor(NodeId),
     /// A host that was not a member. With `replaces`, it takes the name of a member that is dead and whose volumes are
@@ -57,7 +57,7 @@ pub enum Beginner<'a> {
 
 /// The reason why a new epoch cannot begin.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum BeginError {
+pub enum BeginEpochError {
     #[error("there is no cluster in this data")]
     NoCluster,
     #[error("node {node} is not a member of the cluster any more")]
@@ -80,41 +80,44 @@ impl State {
     /// Fails if there is no cluster, the survivor is not a member, or the newcomer cannot be admitted.
     pub fn begin_epoch(
         &mut self,
-        how: Renewal,
-        beginner: Beginner,
+        how: EpochOrigin,
+        initial_node: InitialNode,
         tag: u32,
         at: Timestamp,
-    ) -> Result<(NodeId, RaftId), BeginError> {
-        let cluster = self.cluster.as_mut().ok_or(BeginError::NoCluster)?;
+    ) -> Result<(NodeId, RaftId), BeginEpochError> {
+        let cluster = self.cluster.as_mut().ok_or(BeginEpochError::NoCluster)?;
         // All other members get a certificate from the issuing CA when they rejoin.
         cluster.rotation = None;
-        let first = match beginner {
-            Beginner::Survivor(node) => {
+        let first = match initial_node {
+            InitialNode::Survivor(node) => {
                 if !self.nodes.contains_key(&node) {
-                    return Err(BeginError::NotAMember { node });
+                    return Err(BeginEpochError::NotAMember { node });
                 }
                 node
             }
-            Beginner::Newcomer { host, replaces } => {
+            InitialNode::Newcomer { host, replaces } => {
                 if let Some((node, member)) = self.node_named(&host.name) {
                     if !replaces {
-                        return Err(BeginError::NameTaken { name: host.name.clone(), address: member.address.clone() });
+                        return Err(BeginEpochError::NameTaken {
+                            name: host.name.clone(),
+                            address: member.address.clone(),
+                        });
                     }
                     self.abandon_volumes(node);
-                    self.bury(node, at);
+                    self.release_dead_node(node, at);
                 }
                 match self.admit(host, at) {
                     Ok(Reply::Admitted { node, .. }) => node,
                     Ok(reply) => unreachable!("a newcomer is admitted or refused: {reply:?}"),
-                    Err(Refusal(why)) => return Err(BeginError::Refused(why)),
+                    Err(Refusal(why)) => return Err(BeginEpochError::Refused(why)),
                 }
             }
         };
         let absent: BTreeMap<_, _> =
             self.nodes.keys().filter(|node| **node != first).map(|node| (*node, Absence::Away)).collect();
         for node in absent.keys() {
-            if self.worker_status(*node).is_none_or(|status| status.alive) {
-                self.worker_status.insert(*node, WorkerStatus { alive: false, since: at });
+            if self.node_liveness(*node).is_none_or(|status| status.alive) {
+                self.node_liveness.insert(*node, NodeLiveness { alive: false, since: at });
             }
         }
         for node in self.nodes.values_mut() {
@@ -124,19 +127,19 @@ impl State {
             // Leases are void: every node must arm again before automatic instances are placed on it.
             node.lease.phase = EpochPhase::Unarmed;
         }
-        self.pass_generations(at);
-        let raft = self.draw_raft(first);
-        self.check = None;
+        self.advance_generations(at);
+        let raft = self.assign_raft_id(first);
+        self.consistency_check = None;
         let cluster = self.cluster.as_mut().expect("it was there just now");
         cluster.epoch = cluster.epoch.next(tag);
-        cluster.renewal = Some((how, at));
+        cluster.epoch_origin = Some((how, at));
         cluster.absent = absent;
-        cluster.takeover = Takeover::Free;
+        cluster.failover_state = FailoverState::Enabled;
         let epoch = cluster.epoch;
-        self.happened(OfCluster::Renewed { how, epoch });
-        self.enter_events(0, at);
+        self.record_cluster_event(ClusterEvent::EpochStarted { how, epoch });
+        self.commit_events(0, at);
         self.dirty = Dirty::default();
-        self.index_all();
+        self.rebuild_indexes();
         Ok((first, raft))
     }
 
@@ -150,10 +153,10 @@ impl State {
     pub(in crate::state) fn rejoin_by_secret(
         &mut self,
         host: &NewNode,
-        was_in: ClusterEpoch,
+        previous_epoch: ClusterEpoch,
     ) -> Result<Reply, Refusal> {
         self.check_undeclared(&host.name)?;
-        self.rejoin(host, was_in, |bound| bound)
+        self.rejoin(host, previous_epoch, |bound| bound)
     }
 
     /// Readmits a member of an earlier epoch that has discarded its data and presents the same key.
@@ -162,31 +165,35 @@ impl State {
     pub(in crate::state) fn rejoin(
         &mut self,
         host: &NewNode,
-        was_in: ClusterEpoch,
+        previous_epoch: ClusterEpoch,
         bound: impl FnOnce(Option<NodeRole>) -> Option<NodeRole>,
     ) -> Result<Reply, Refusal> {
         self.check_level(&host.name, host.understands)?;
         let cluster = self.cluster.as_ref().expect("nothing else is carried out before there is one");
         let name = &host.name;
         let Some((node, _)) = self.node_named(name).filter(|(_, known)| known.key == host.key) else {
-            return refuse(format!("{name}, with the key of this host, is no member of the cluster any more: {ANEW}"));
+            return refuse(format!(
+                "{name}, with the key of this host, is no member of the cluster any more: {REPLACE_NODE_HINT}"
+            ));
         };
         // The host may already have voted in this epoch, and has lost the record of its vote.
-        if was_in == cluster.epoch {
-            return refuse(format!("{name} gave up what it had of this very epoch of the cluster, {was_in}: {ANEW}"));
+        if previous_epoch == cluster.epoch {
+            return refuse(format!(
+                "{name} gave up what it had of this very epoch of the cluster, {previous_epoch}: {REPLACE_NODE_HINT}"
+            ));
         }
         let Some(absence) = cluster.absent.get(&node).copied() else {
-            return refuse(format!("{name} has rejoined the cluster already: {ANEW}"));
+            return refuse(format!("{name} has rejoined the cluster already: {REPLACE_NODE_HINT}"));
         };
         let member = self.node_mut(node)?;
         member.address.clone_from(&host.address);
-        member.bound = bound(member.bound);
-        let role = member.bound.unwrap_or(host.role);
-        (member.understands, member.role, member.raft) = (host.understands, role, None);
-        let raft = self.lacks_server(role).then(|| self.draw_raft(node));
+        member.token_role = bound(member.token_role);
+        let role = member.token_role.unwrap_or(host.role);
+        (member.supported_level, member.role, member.raft) = (host.understands, role, None);
+        let raft = self.needs_server(role).then(|| self.assign_raft_id(node));
         self.set_absence(node, Some(Absence::Rejoined));
         if absence == Absence::Away {
-            self.happened_on(node, OfNode::Rejoined);
+            self.record_node_event(node, NodeEvent::Rejoined);
         }
         Ok(Reply::Admitted { node, raft })
     }
@@ -213,7 +220,7 @@ impl State {
     }
 
     /// Refuses to start anything while an absent member may be running it.
-    pub(in crate::state) fn check_absent(&self) -> Result<(), Refusal> {
+    pub(in crate::state) fn check_none_absent(&self) -> Result<(), Refusal> {
         match self.absent().keys().next() {
             Some(node) => refuse(format!("what node {node} runs is not known since the cluster began anew")),
             None => Ok(()),
@@ -223,7 +230,7 @@ impl State {
     /// Raises all generations to the current time in seconds, so that later placements reuse no generation, not even
     /// one from a lost entry. Otherwise a host would apply its record of an earlier placement to the new one, in
     /// particular that the instance was permanently stopped.
-    fn pass_generations(&mut self, at: Timestamp) {
+    fn advance_generations(&mut self, at: Timestamp) {
         let floor = self.counters.generation_floor.max(Generation(at.0 / 1000));
         self.counters.generation_floor = floor;
         for instance in self.instances.values_mut() {
@@ -231,8 +238,8 @@ impl State {
         }
     }
 
-    fn draw_raft(&mut self, node: NodeId) -> RaftId {
-        let raft = self.next_raft();
+    fn assign_raft_id(&mut self, node: NodeId) -> RaftId {
+        let raft = self.allocate_raft_id();
         self.dirty.nodes.insert(node);
         self.nodes.get_mut(&node).expect("only a member is given one").raft = Some(raft);
         raft
@@ -246,7 +253,7 @@ mod tests {
     use crate::manifest::VmSpec;
     use crate::reconcile::{KnownAttempts, reconcile};
     use crate::schedule::schedule;
-    use crate::state::tests::{Fixture, TAG, id, is_refused, joiner, vm};
+    use crate::state::tests::{Fixture, TAG, assert_refused, id, new_node, vm};
     use crate::types::{Hash, Resources, TaskId, TokenId};
     use crate::unit::Observed;
 
@@ -254,11 +261,11 @@ mod tests {
 
     const FIRST: ClusterEpoch = ClusterEpoch::FIRST;
 
-    fn rejoin(node: u64, was_in: ClusterEpoch) -> Command {
-        Command::Rejoin { host: joiner(node), was_in }
+    fn rejoin(node: u64, previous_epoch: ClusterEpoch) -> Command {
+        Command::Rejoin { host: new_node(node), was_in: previous_epoch }
     }
 
-    fn bury(node: u64) -> Command {
+    fn remove_dead(node: u64) -> Command {
         Command::RemoveNode { node: NodeId(node), dead: true, abandon_volumes: false }
     }
 
@@ -271,8 +278,8 @@ mod tests {
         fixture.report("web-0", InstancePhase::Running);
         fixture.declare(&[("web", vm("web", 3))]);
         let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
-        fixture.say(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
-        assert_eq!(fixture.begin_epoch(Beginner::Survivor(HERE)), Ok((HERE, RaftId(4))));
+        fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
+        assert_eq!(fixture.begin_epoch(InitialNode::Survivor(HERE)), Ok((HERE, RaftId(4))));
         fixture
     }
 
@@ -285,9 +292,9 @@ mod tests {
     fn a_survivor_begins_the_next_epoch_alone_and_the_others_are_away() {
         let fixture = recovered();
         let cluster = fixture.state.cluster().unwrap();
-        assert_eq!((cluster.epoch, cluster.renewal.unwrap().0), (FIRST.next(TAG), Renewal::Recovered));
+        assert_eq!((cluster.epoch, cluster.epoch_origin.unwrap().0), (FIRST.next(TAG), EpochOrigin::Recovered));
         assert_eq!(*fixture.state.absent(), [(NodeId(2), Absence::Away), (NodeId(3), Absence::Away)].into());
-        let alive = |node| fixture.state.worker_status(NodeId(node)).unwrap().alive;
+        let alive = |node| fixture.state.node_liveness(NodeId(node)).unwrap().alive;
         assert_eq!([1, 2, 3].map(alive), [true, false, false]);
         assert_eq!(["web-0", "web-1", "web-2"].map(|id| fixture.node_of(id)), [Some(1), Some(2), None]);
     }
@@ -296,12 +303,12 @@ mod tests {
     fn nothing_starts_while_an_absent_member_may_run_it() {
         let mut fixture = recovered();
         let place = Command::Place { instance: id("web-2"), node: HERE, generation: Generation(1) };
-        is_refused(&fixture.decide(place), &["what node 2 runs is not known"]);
-        is_refused(&fixture.decide(Command::PlaceTask { task: TaskId(1), node: HERE }), &["what node 2 runs"]);
+        assert_refused(&fixture.decide(place), &["what node 2 runs is not known"]);
+        assert_refused(&fixture.decide(Command::PlaceTask { task: TaskId(1), node: HERE }), &["what node 2 runs"]);
         assert_eq!((schedule(&fixture.state, fixture.later()), starts(&fixture)), (vec![], 0));
-        assert_eq!(fixture.say(bury(2)), Reply::Done);
+        assert_eq!(fixture.propose(remove_dead(2)), Reply::Done);
         assert_eq!((schedule(&fixture.state, fixture.later()), starts(&fixture)), (vec![], 0), "the third may run it");
-        assert_eq!(fixture.say(bury(3)), Reply::Done);
+        assert_eq!(fixture.propose(remove_dead(3)), Reply::Done);
         assert_eq!(starts(&fixture), 1);
         fixture.settle();
         assert_eq!(["web-0", "web-1", "web-2"].map(|id| fixture.node_of(id)), [Some(1); 3]);
@@ -314,7 +321,7 @@ mod tests {
         fixture.declare(&[("web", vm("web", 1))]);
         fixture.settle();
         let began = fixture.index;
-        fixture.begin_epoch(Beginner::Survivor(HERE)).unwrap();
+        fixture.begin_epoch(InitialNode::Survivor(HERE)).unwrap();
         let generation = |fixture: &Fixture, id| fixture.placement(id).unwrap().unit.generation.0;
         assert_eq!(generation(&fixture, "web-0"), 1, "it runs on");
         fixture.declare(&[("web", vm("other", 1)), ("db", vm("db", 1))]);
@@ -334,58 +341,58 @@ mod tests {
     #[test]
     fn a_rejoining_node_keeps_its_id_gets_a_fresh_raft_id_and_returns_once_its_strays_stop() {
         let mut fixture = recovered();
-        is_refused(&fixture.say(Command::ReturnNode { node: NodeId(2) }), &["has not rejoined"]);
-        assert_eq!(fixture.say(rejoin(2, FIRST)), Reply::Admitted { node: NodeId(2), raft: Some(RaftId(5)) });
+        assert_refused(&fixture.propose(Command::ReturnNode { node: NodeId(2) }), &["has not rejoined"]);
+        assert_eq!(fixture.propose(rejoin(2, FIRST)), Reply::Admitted { node: NodeId(2), raft: Some(RaftId(5)) });
         assert_eq!(fixture.state.absent()[&NodeId(2)], Absence::Rejoined);
         assert_eq!(
-            fixture.say(rejoin(2, FIRST)),
+            fixture.propose(rejoin(2, FIRST)),
             Reply::Admitted { node: NodeId(2), raft: Some(RaftId(6)) },
             "asked for again"
         );
         assert_eq!(schedule(&fixture.state, fixture.later()), []);
-        assert_eq!(fixture.say(Command::ReturnNode { node: NodeId(2) }), Reply::Done);
+        assert_eq!(fixture.propose(Command::ReturnNode { node: NodeId(2) }), Reply::Done);
         assert_eq!(fixture.state.absent().keys().collect::<Vec<_>>(), [&NodeId(3)]);
         assert_eq!(fixture.node_of("web-1"), Some(2), "what is placed on it stays there");
-        assert_eq!(fixture.say(Command::ReturnNode { node: NodeId(2) }), Reply::Done, "it is said again");
-        is_refused(&fixture.say(rejoin(2, FIRST)), &["node2 has rejoined the cluster already"]);
+        assert_eq!(fixture.propose(Command::ReturnNode { node: NodeId(2) }), Reply::Done, "it is said again");
+        assert_refused(&fixture.propose(rejoin(2, FIRST)), &["node2 has rejoined the cluster already"]);
     }
 
     #[test]
     fn a_node_rejoins_with_the_role_fixed_by_its_token() {
         let mut fixture = Fixture::of_nodes(1);
         let (token, secret) = (TokenId(7), Hash::of(b"secret"));
-        fixture.say(Command::CreateToken { token, secret, ttl_ms: 3_600_000, role: Some(NodeRole::Worker) });
-        let (expires, host) = (fixture.state.tokens()[&token].expires, joiner(2));
-        fixture.say(Command::Redeem { token, secret, expires, host, was_in: None });
-        fixture.begin_epoch(Beginner::Survivor(HERE)).unwrap();
-        assert_eq!(fixture.say(rejoin(2, FIRST)), Reply::Admitted { node: NodeId(2), raft: None });
+        fixture.propose(Command::CreateToken { token, secret, ttl_ms: 3_600_000, role: Some(NodeRole::Worker) });
+        let (expires, host) = (fixture.state.tokens()[&token].expires, new_node(2));
+        fixture.propose(Command::RedeemToken { token, secret, expires, host, was_in: None });
+        fixture.begin_epoch(InitialNode::Survivor(HERE)).unwrap();
+        assert_eq!(fixture.propose(rejoin(2, FIRST)), Reply::Admitted { node: NodeId(2), raft: None });
     }
 
     #[test]
     fn rejoin_is_refused_for_the_current_epoch_another_key_or_a_non_member() {
         let mut fixture = recovered();
-        is_refused(&fixture.say(rejoin(2, FIRST.next(TAG))), &["this very epoch"]);
-        let elsewhere = fixture.clone().say(rejoin(2, FIRST.next(TAG + 1)));
+        assert_refused(&fixture.propose(rejoin(2, FIRST.next(TAG))), &["this very epoch"]);
+        let elsewhere = fixture.clone().propose(rejoin(2, FIRST.next(TAG + 1)));
         assert_eq!(
             elsewhere,
             Reply::Admitted { node: NodeId(2), raft: Some(RaftId(5)) },
             "it began anew on another host"
         );
-        let host = NewNode { key: Hash::of(b"another key"), ..joiner(2) };
-        is_refused(&fixture.say(Command::Rejoin { host, was_in: FIRST }), &["is no member"]);
-        fixture.say(bury(2));
-        is_refused(&fixture.say(rejoin(2, FIRST)), &["is no member"]);
+        let host = NewNode { key: Hash::of(b"another key"), ..new_node(2) };
+        assert_refused(&fixture.propose(Command::Rejoin { host, was_in: FIRST }), &["is no member"]);
+        fixture.propose(remove_dead(2));
+        assert_refused(&fixture.propose(rejoin(2, FIRST)), &["is no member"]);
     }
 
     #[test]
     fn an_absent_node_can_only_be_removed_as_dead() {
         let mut fixture = Fixture::of_nodes(2);
         let remove = Command::RemoveNode { node: NodeId(2), dead: false, abandon_volumes: false };
-        assert_eq!(fixture.say(remove.clone()), Reply::Done);
-        fixture.begin_epoch(Beginner::Survivor(HERE)).unwrap();
-        assert_eq!(fixture.state.emptied_nodes().next(), None, "it was being removed");
-        is_refused(&fixture.say(remove), &["node2", "rejoin", "--dead"]);
-        assert_eq!(fixture.say(bury(2)), Reply::Done);
+        assert_eq!(fixture.propose(remove.clone()), Reply::Done);
+        fixture.begin_epoch(InitialNode::Survivor(HERE)).unwrap();
+        assert_eq!(fixture.state.removable_nodes().next(), None, "it was being removed");
+        assert_refused(&fixture.propose(remove), &["node2", "rejoin", "--dead"]);
+        assert_eq!(fixture.propose(remove_dead(2)), Reply::Done);
         assert!(fixture.state.absent().is_empty());
     }
 
@@ -394,8 +401,8 @@ mod tests {
         let mut fixture = Fixture::of_nodes(2);
         fixture.declare(&[("web", VmSpec { disk_mib: 10, ..vm("web", 2) })]);
         fixture.settle();
-        let host = NewNode { key: Hash::of(b"another key"), ..joiner(2) };
-        let newcomer = |replaces| Beginner::Newcomer { host: &host, replaces };
+        let host = NewNode { key: Hash::of(b"another key"), ..new_node(2) };
+        let newcomer = |replaces| InitialNode::Newcomer { host: &host, replaces };
         let taken = fixture.begin_epoch(newcomer(false)).unwrap_err().to_string();
         assert!(taken.contains("node2 is taken by a member at 10.0.0.2"), "{taken}");
         assert_eq!(fixture.begin_epoch(newcomer(true)), Ok((NodeId(3), RaftId(4))));
@@ -407,12 +414,12 @@ mod tests {
     #[test]
     fn a_new_epoch_requires_a_cluster_and_a_valid_first_node() {
         let mut fixture = Fixture::default();
-        assert_eq!(fixture.begin_epoch(Beginner::Survivor(HERE)), Err(BeginError::NoCluster));
+        assert_eq!(fixture.begin_epoch(InitialNode::Survivor(HERE)), Err(BeginEpochError::NoCluster));
         let mut fixture = Fixture::of_nodes(1);
-        let nobody = fixture.begin_epoch(Beginner::Survivor(NodeId(2)));
-        assert_eq!(nobody, Err(BeginError::NotAMember { node: NodeId(2) }));
-        let host = NewNode { understands: crate::types::Level(0), ..joiner(3) };
-        let old = fixture.begin_epoch(Beginner::Newcomer { host: &host, replaces: false });
-        assert!(matches!(old, Err(BeginError::Refused(why)) if why.contains("too old")));
+        let nobody = fixture.begin_epoch(InitialNode::Survivor(NodeId(2)));
+        assert_eq!(nobody, Err(BeginEpochError::NotAMember { node: NodeId(2) }));
+        let host = NewNode { understands: crate::types::Level(0), ..new_node(3) };
+        let old = fixture.begin_epoch(InitialNode::Newcomer { host: &host, replaces: false });
+        assert!(matches!(old, Err(BeginEpochError::Refused(why)) if why.contains("too old")));
     }
 }

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::{InstancePhase, Reply};
 use crate::manifest::VmSpec;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{End, LostBecause, OfCluster, OfInstance, OfNode, Placement, Refusal, State, refuse};
+use crate::state::{ClusterEvent, FinalExit, InstanceEvent, LostReason, NodeEvent, Placement, Refusal, State, refuse};
 use crate::types::{Failover, Hash, InstanceId, LeaseTerms, NodeEpoch, NodeId, Nonce, Timestamp};
 
 #[cfg(test)]
@@ -56,7 +56,7 @@ pub enum EpochPhase {
     /// The lease has expired, so no automatic instance runs on the node.
     Fenced,
     /// An operator has confirmed that nothing runs on the node.
-    Gone,
+    ConfirmedDead,
     /// The host has reported a boot since the node armed, which proves nothing. The lease is not renewed and no
     /// automatic instance is placed there. Existing ones stay in the epoch until it ends.
     Rebooted(Arming),
@@ -73,9 +73,9 @@ pub struct Arming {
 
 /// Whether the instances of unreachable nodes fail over.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Takeover {
+pub enum FailoverState {
     #[default]
-    Free,
+    Enabled,
     /// Too many nodes became unreachable at once. Failover waits for an operator or for the nodes to return.
     Frozen { since: Timestamp },
     /// An operator has overridden the freeze. This lasts until fewer nodes are unreachable.
@@ -84,7 +84,7 @@ pub enum Takeover {
 
 /// The reason why an instance is placed with manual failover.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ManualBecause {
+pub enum ManualFailoverReason {
     Declared,
     /// The VM has volumes.
     LocalState,
@@ -113,28 +113,28 @@ impl Lease {
     }
 
     /// Returns the arming parameters while automatic instances of the epoch may still be running.
-    pub const fn unended(&self) -> Option<&Arming> {
+    pub const fn live_arming(&self) -> Option<&Arming> {
         match &self.phase {
             EpochPhase::Armed(arming) | EpochPhase::Rebooted(arming) => Some(arming),
-            EpochPhase::Unarmed | EpochPhase::Fenced | EpochPhase::Gone => None,
+            EpochPhase::Unarmed | EpochPhase::Fenced | EpochPhase::ConfirmedDead => None,
         }
     }
 }
 
 impl State {
     /// Returns why a new placement of `spec` would have manual failover, or `None` if it would be automatic.
-    pub fn manual_because(&self, spec: &VmSpec) -> Option<ManualBecause> {
+    pub fn manual_failover_reason(&self, spec: &VmSpec) -> Option<ManualFailoverReason> {
         let servers = self.configured_servers();
         if spec.host.is_some() {
-            Some(ManualBecause::Pinned)
+            Some(ManualFailoverReason::Pinned)
         } else if spec.failover == Failover::Manual {
-            Some(ManualBecause::Declared)
+            Some(ManualFailoverReason::Declared)
         } else if spec.disk_mib > 0 {
-            Some(ManualBecause::LocalState)
+            Some(ManualFailoverReason::LocalState)
         } else if servers < MIN_SERVERS {
-            Some(ManualBecause::FewServers { servers })
+            Some(ManualFailoverReason::FewServers { servers })
         } else if !self.has_fence() {
-            Some(ManualBecause::NoFence)
+            Some(ManualFailoverReason::NoFence)
         } else {
             None
         }
@@ -142,7 +142,7 @@ impl State {
 
     /// Returns the failover mode for a new placement of `spec`. An existing placement keeps its mode.
     pub fn failover(&self, spec: &VmSpec) -> Failover {
-        if self.manual_because(spec).is_some() { Failover::Manual } else { Failover::Automatic }
+        if self.manual_failover_reason(spec).is_some() { Failover::Manual } else { Failover::Automatic }
     }
 
     /// Begins a node's next epoch. Its fence has verified that no automatic instance runs there and generated `nonce`.
@@ -164,24 +164,24 @@ impl State {
         }
         member.lease = Lease { epoch: epoch.next(), phase: EpochPhase::Armed(Arming { nonce, machine, terms }) };
         self.dirty.leases.insert(node);
-        self.happened_on(node, OfNode::Armed { epoch: epoch.next() });
-        self.free_all(node, LostBecause::Armed, |failover| failover == Failover::Automatic);
+        self.record_node_event(node, NodeEvent::Armed { epoch: epoch.next() });
+        self.release_placements(node, LostReason::Armed, |failover| failover == Failover::Automatic);
         Ok(Reply::Done)
     }
 
     /// Ends a node's epoch. The leader has waited until the fence must have stopped all automatic instances.
     pub(in crate::state) fn fence(&mut self, node: NodeId, epoch: NodeEpoch) -> Result<Reply, Refusal> {
-        if let Takeover::Frozen { .. } = self.takeover() {
+        if let FailoverState::Frozen { .. } = self.failover_state() {
             return refuse("takeover is frozen: `blixard cluster resume` lets it go on");
         }
         let member = self.nodes.get_mut(&node).ok_or_else(|| not_a_member(node))?;
-        if member.lease.epoch != epoch || member.lease.unended().is_none() {
+        if member.lease.epoch != epoch || member.lease.live_arming().is_none() {
             return refuse(format!("{} is not armed at epoch {epoch} any more", member.name));
         }
         member.lease.phase = EpochPhase::Fenced;
         self.dirty.leases.insert(node);
-        self.happened_on(node, OfNode::Fenced { epoch });
-        self.free_all(node, LostBecause::Fenced, |failover| failover == Failover::Automatic);
+        self.record_node_event(node, NodeEvent::Fenced { epoch });
+        self.release_placements(node, LostReason::Fenced, |failover| failover == Failover::Automatic);
         Ok(Reply::Done)
     }
 
@@ -194,7 +194,7 @@ impl State {
     ) -> Result<Reply, Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
         if self.is_alive(node) {
-            return refuse(self.why_not_dead(node));
+            return refuse(self.not_dead_message(node));
         }
         if self.absent().contains_key(&node) {
             return refuse(format!(
@@ -204,73 +204,74 @@ impl State {
             ));
         }
         let lease = &mut self.nodes.get_mut(&node).expect("it was there just now").lease;
-        if lease.phase != EpochPhase::Gone {
-            lease.phase = EpochPhase::Gone;
+        if lease.phase != EpochPhase::ConfirmedDead {
+            lease.phase = EpochPhase::ConfirmedDead;
             self.dirty.leases.insert(node);
-            self.happened_on(node, OfNode::ConfirmedDead);
+            self.record_node_event(node, NodeEvent::ConfirmedDead);
         }
         if abandon_volumes {
             self.abandon_volumes(node);
         }
-        self.free_all(node, LostBecause::ConfirmedDead, |_| true);
+        self.release_placements(node, LostReason::ConfirmedDead, |_| true);
         self.end_tasks(node, "a person has said that its node is dead", at);
         Ok(Reply::Done)
     }
 
     /// Returns the refusal message for declaring a reachable node dead.
-    pub fn why_not_dead(&self, node: NodeId) -> String {
+    pub fn not_dead_message(&self, node: NodeId) -> String {
         format!("{} answers, so it isn't dead: shut it down first", self.name_of(node))
     }
 
-    pub fn takeover(&self) -> Takeover {
-        self.cluster.as_ref().map(|cluster| cluster.takeover).unwrap_or_default()
+    pub fn failover_state(&self) -> FailoverState {
+        self.cluster.as_ref().map(|cluster| cluster.failover_state).unwrap_or_default()
     }
 
     /// Freezes failover because the leader saw too many nodes become unreachable at once, or unfreezes it.
-    pub(in crate::state) fn set_takeover(&mut self, is_frozen: bool, at: Timestamp) -> Reply {
-        let takeover = match (is_frozen, self.takeover()) {
-            (true, Takeover::Free) => Takeover::Frozen { since: at },
+    pub(in crate::state) fn set_failover_frozen(&mut self, is_frozen: bool, at: Timestamp) -> Reply {
+        let failover_state = match (is_frozen, self.failover_state()) {
+            (true, FailoverState::Enabled) => FailoverState::Frozen { since: at },
             (true, kept) => kept,
-            (false, _) => Takeover::Free,
+            (false, _) => FailoverState::Enabled,
         };
-        self.change_takeover(takeover);
+        self.set_failover_state(failover_state);
         Reply::Done
     }
 
     /// Resumes failover at an operator's request, although many nodes are unreachable.
-    pub(in crate::state) fn resume_takeover(&mut self) -> Result<Reply, Refusal> {
-        match self.takeover() {
-            Takeover::Frozen { .. } => self.change_takeover(Takeover::Resumed),
-            Takeover::Resumed => {}
-            Takeover::Free => return refuse("takeover is not frozen: there is nothing to resume"),
+    pub(in crate::state) fn resume_failover(&mut self) -> Result<Reply, Refusal> {
+        match self.failover_state() {
+            FailoverState::Frozen { .. } => self.set_failover_state(FailoverState::Resumed),
+            FailoverState::Resumed => {}
+            FailoverState::Enabled => return refuse("takeover is not frozen: there is nothing to resume"),
         }
         Ok(Reply::Done)
     }
 
-    fn change_takeover(&mut self, takeover: Takeover) {
+    fn set_failover_state(&mut self, failover_state: FailoverState) {
         let cluster = self.cluster.as_mut().expect("nothing else is carried out before there is one");
-        if cluster.takeover != takeover {
-            cluster.takeover = takeover;
+        if cluster.failover_state != failover_state {
+            cluster.failover_state = failover_state;
             self.dirty.cluster = true;
-            self.happened(match takeover {
-                Takeover::Free => OfCluster::TakeoverFree,
-                Takeover::Frozen { .. } => OfCluster::TakeoverFrozen,
-                Takeover::Resumed => OfCluster::TakeoverResumed,
+            self.record_cluster_event(match failover_state {
+                FailoverState::Enabled => ClusterEvent::FailoverUnfrozen,
+                FailoverState::Frozen { .. } => ClusterEvent::FailoverFrozen,
+                FailoverState::Resumed => ClusterEvent::FailoverResumed,
             });
         }
     }
 
     /// Releases the matching placements on a node that is known not to run them. An instance that has exited and will
     /// not restart stays placed.
-    fn free_all(&mut self, node: NodeId, because: LostBecause, which: impl Fn(Failover) -> bool) {
-        let is_freed = |id: &&InstanceId| {
+    fn release_placements(&mut self, node: NodeId, reason: LostReason, which: impl Fn(Failover) -> bool) {
+        let is_released = |id: &&InstanceId| {
             let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
-            placement
-                .is_some_and(|placement| which(placement.unit.failover) && (placement.stopping || !placement.is_over()))
+            placement.is_some_and(|placement| {
+                which(placement.unit.failover) && (placement.stopping || !placement.is_finished())
+            })
         };
-        let freed: Vec<InstanceId> = self.placed_on(node).filter(is_freed).cloned().collect();
-        for id in &freed {
-            self.free(id, OfInstance::Lost(because));
+        let released: Vec<InstanceId> = self.placed_on(node).filter(is_released).cloned().collect();
+        for id in &released {
+            self.release_placement(id, InstanceEvent::Lost(reason));
         }
     }
 
@@ -280,25 +281,25 @@ impl State {
         let Some(lease) = self.nodes.get(&placement.node).map(|node| &node.lease) else { return false };
         match placement.unit.failover {
             Failover::Automatic => {
-                lease.epoch > placement.epoch || matches!(lease.phase, EpochPhase::Fenced | EpochPhase::Gone)
+                lease.epoch > placement.epoch || matches!(lease.phase, EpochPhase::Fenced | EpochPhase::ConfirmedDead)
             }
             // The placement may be newer than the confirmation, because a node without a fence never arms again.
-            Failover::Manual => lease.phase == EpochPhase::Gone && placement.is_over(),
+            Failover::Manual => lease.phase == EpochPhase::ConfirmedDead && placement.is_finished(),
         }
     }
 
     /// Releases the placement of an instance that is known to have stopped, and records the event `what`.
-    pub(in crate::state) fn free(&mut self, id: &InstanceId, what: OfInstance) {
-        let is_recorded = self.records_volumes() && self.is_desired(id);
+    pub(in crate::state) fn release_placement(&mut self, id: &InstanceId, what: InstanceEvent) {
+        let is_recorded = self.tracks_volumes() && self.is_desired(id);
         let instance = self.instances.get_mut(id).expect("what is placed is there");
         if let Some(placement) = instance.placement.take() {
             // An instance that a user moves should run again on the target.
-            let stays_over = is_recorded && instance.bound_for().is_none() && placement.is_over();
-            if let (InstancePhase::Ended(exit), true) = (placement.phase, stays_over) {
-                let end = End { exit, at: placement.phase_since, runner: placement.unit.runner.clone() };
-                instance.change(|rest| rest.past.end = Some(end));
+            let stays_finished = is_recorded && instance.target_node().is_none() && placement.is_finished();
+            if let (InstancePhase::Ended(exit), true) = (placement.phase, stays_finished) {
+                let end = FinalExit { exit, at: placement.phase_since, runner: placement.unit.runner.clone() };
+                instance.update_extras(|extras| extras.history.final_exit = Some(end));
             }
-            self.happened_to(id, placement.node, what);
+            self.record_instance_event(id, placement.node, what);
         }
         self.dirty.instances.insert(id.clone());
         self.drop_if_removed(id);

@@ -2,7 +2,7 @@
 //! [`upgrade`](crate::upgrade).
 
 use crate::command::Reply;
-use crate::state::{OfCluster, Refusal, State, refuse};
+use crate::state::{ClusterEvent, Refusal, State, refuse};
 use crate::types::{Level, NodeName};
 
 impl State {
@@ -17,16 +17,16 @@ impl State {
         };
         cluster.level = level;
         self.dirty.cluster = true;
-        self.happened(OfCluster::Level(level));
+        self.record_cluster_event(ClusterEvent::LevelRaised(level));
         Ok(Reply::Done)
     }
 
     /// Refuses a node whose agent is too old to apply entries at the current feature level.
-    pub(in crate::state) fn check_level(&self, name: &NodeName, understands: Level) -> Result<(), Refusal> {
+    pub(in crate::state) fn check_level(&self, name: &NodeName, supported_level: Level) -> Result<(), Refusal> {
         match self.level() {
-            Some(level) if understands < level => refuse(format!(
+            Some(level) if supported_level < level => refuse(format!(
                 "the agent of {name} is too old: the cluster is at feature level {level}, and it understands \
-                 {understands} at most: upgrade it"
+                 {supported_level} at most: upgrade it"
             )),
             _ => Ok(()),
         }
@@ -37,16 +37,16 @@ impl State {
 mod tests {
     use crate::command::{Command, NewNode, Reply};
     use crate::state::Table;
-    use crate::state::tests::{BOOT, Fixture, address, joiner, vm, worker};
+    use crate::state::tests::{BOOT, Fixture, address, new_node, vm, worker};
     use crate::types::{Level, NodeId, NodeRole};
 
     const NEXT: Level = Level(Level::NEWEST.0 + 1);
 
-    fn upgrade(fixture: &mut Fixture, node: u64, understands: Level) -> Reply {
-        fixture.say(Command::RegisterWorker {
+    fn upgrade(fixture: &mut Fixture, node: u64, supported_level: Level) -> Reply {
+        fixture.propose(Command::RegisterNode {
             node: NodeId(node),
             address: address(node),
-            understands,
+            understands: supported_level,
             role: NodeRole::Auto,
             worker: worker(),
             secrets: None,
@@ -76,10 +76,10 @@ mod tests {
     fn an_agent_older_than_the_feature_level_is_refused() {
         let mut fixture = Fixture::of_nodes(1);
         fixture.decide(Command::RaiseLevel { level: NEXT });
-        assert!(is_refused(&fixture.say(Command::Admit(joiner(2))), "the agent of node2 is too old"));
+        assert!(is_refused(&fixture.propose(Command::Admit(new_node(2))), "the agent of node2 is too old"));
         assert!(is_refused(&upgrade(&mut fixture, 1, Level::NEWEST), "the agent of node1 is too old"));
         assert_eq!(upgrade(&mut fixture, 1, NEXT), Reply::Done);
-        let newer = NewNode { understands: NEXT, ..joiner(2) };
-        assert!(matches!(fixture.say(Command::Admit(newer)), Reply::Admitted { .. }));
+        let newer = NewNode { understands: NEXT, ..new_node(2) };
+        assert!(matches!(fixture.propose(Command::Admit(newer)), Reply::Admitted { .. }));
     }
 }

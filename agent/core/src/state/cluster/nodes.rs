@@ -1,7 +1,7 @@
 //! Cluster members: admission, registration and reachability.
 
-use crate::command::{NewNode, Reply, Worker};
-use crate::state::{Lease, Node, OfNode, Refusal, State, WorkerStatus, refuse};
+use crate::command::{NewNode, NodeInfo, Reply};
+use crate::state::{Lease, Node, NodeEvent, NodeLiveness, Refusal, State, refuse};
 use crate::types::{Address, Availability, Level, NodeId, NodeRole, Timestamp};
 
 /// Maximum number of members, so that joining hosts cannot exhaust memory.
@@ -27,7 +27,7 @@ impl State {
         if self.nodes.len() >= MAX_NODES {
             return refuse(format!("the cluster has {MAX_NODES} nodes, which is the most"));
         }
-        let raft = self.lacks_server(new.role).then(|| self.next_raft());
+        let raft = self.needs_server(new.role).then(|| self.allocate_raft_id());
         self.counters.node.0 += 1;
         self.dirty.counters = true;
         let node = self.counters.node;
@@ -39,62 +39,62 @@ impl State {
                 key: new.key,
                 raft,
                 role: new.role,
-                bound: None,
+                token_role: None,
                 joined_at: at,
-                understands: new.understands,
-                worker: None,
+                supported_level: new.understands,
+                info: None,
                 leaving: false,
                 availability: Availability::Active,
                 boot: None,
-                rotated: None,
+                rotation_step: None,
                 secrets: None,
                 lease: Lease::default(),
-                reboots: false,
+                reboot_requested: false,
             },
         );
-        self.worker_status.insert(node, WorkerStatus { alive: true, since: at });
+        self.node_liveness.insert(node, NodeLiveness { alive: true, since: at });
         self.dirty.nodes.insert(node);
-        self.dirty.worker_status.insert(node);
-        self.happened_on(node, OfNode::Joined);
+        self.dirty.node_liveness.insert(node);
+        self.record_node_event(node, NodeEvent::Joined);
         Ok(Reply::Admitted { node, raft })
     }
 
-    pub(in crate::state) fn register_worker(
+    pub(in crate::state) fn register_node(
         &mut self,
         node: NodeId,
         address: &Address,
-        understands: Level,
+        supported_level: Level,
         role: NodeRole,
-        worker: &Worker,
+        worker: &NodeInfo,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
-        self.check_level(&member.name, understands)?;
+        self.check_level(&member.name, supported_level)?;
         let member = self.nodes.get_mut(&node).expect("it was there just now");
-        let role = member.bound.unwrap_or(role);
-        if (&member.address, member.understands, member.role) != (address, understands, role) {
+        let role = member.token_role.unwrap_or(role);
+        if (&member.address, member.supported_level, member.role) != (address, supported_level, role) {
             member.address.clone_from(address);
-            (member.understands, member.role) = (understands, role);
+            (member.supported_level, member.role) = (supported_level, role);
             self.dirty.nodes.insert(node);
         }
-        if member.worker.as_ref() != Some(worker) {
-            member.worker = Some(worker.clone());
-            self.dirty.workers.insert(node);
+        if member.info.as_ref() != Some(worker) {
+            member.info = Some(worker.clone());
+            self.dirty.node_infos.insert(node);
         }
-        self.set_worker_alive(node, true, at)
+        self.set_node_alive(node, true, at)
     }
 
-    pub(in crate::state) fn set_worker_alive(
+    pub(in crate::state) fn set_node_alive(
         &mut self,
         node: NodeId,
         alive: bool,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let status = self.worker_status.get_mut(&node).ok_or_else(|| not_a_member(node))?;
+        let status = self.node_liveness.get_mut(&node).ok_or_else(|| not_a_member(node))?;
         if status.alive != alive {
-            *status = WorkerStatus { alive, since: at };
-            self.dirty.worker_status.insert(node);
-            self.happened_on(node, if alive { OfNode::Back } else { OfNode::Silent });
+            *status = NodeLiveness { alive, since: at };
+            self.dirty.node_liveness.insert(node);
+            self.record_node_event(node, if alive { NodeEvent::Reachable } else { NodeEvent::Unreachable });
         }
         Ok(Reply::Done)
     }
@@ -128,37 +128,39 @@ pub(in crate::state) fn not_a_member(node: NodeId) -> Refusal {
 mod tests {
     use super::*;
     use crate::command::Command;
-    use crate::state::tests::{BOOT, Fixture, address, joiner, register, worker};
+    use crate::state::tests::{BOOT, Fixture, address, new_node, register, worker};
     use crate::types::{Hash, RaftId, Resources};
 
     #[test]
     fn a_name_that_is_taken_is_refused_to_another_host() {
         let mut fixture = Fixture::of_nodes(2);
-        let same = fixture.say(Command::Admit(joiner(2)));
+        let same = fixture.propose(Command::Admit(new_node(2)));
         assert_eq!(same, Reply::Admitted { node: NodeId(2), raft: Some(RaftId(2)) }, "the same host asks again");
-        let other = NewNode { key: Hash::of(b"another key"), ..joiner(2) };
-        let Reply::Refused(why) = fixture.say(Command::Admit(other)) else { panic!("it was admitted") };
+        let other = NewNode { key: Hash::of(b"another key"), ..new_node(2) };
+        let Reply::Refused(why) = fixture.propose(Command::Admit(other)) else { panic!("it was admitted") };
         assert!(why.contains("node2") && why.contains("taken"), "{why}");
     }
 
     #[test]
     fn registration_updates_capacity_address_and_role() {
         let mut fixture = Fixture::of_nodes(1);
-        let larger = Worker { resources: Resources { cpus: 8, ..worker().resources }, ..worker() };
-        let Command::RegisterWorker { node, understands, worker, .. } = register(1, larger) else { unreachable!() };
+        let larger = NodeInfo { resources: Resources { cpus: 8, ..worker().resources }, ..worker() };
+        let Command::RegisterNode { node, understands: supported_level, worker, .. } = register(1, larger) else {
+            unreachable!()
+        };
         let role = NodeRole::Worker;
         let (moved, capacity) = (address(9), worker.clone());
-        fixture.say(Command::RegisterWorker {
+        fixture.propose(Command::RegisterNode {
             node,
             address: moved,
-            understands,
+            understands: supported_level,
             role,
             worker: capacity,
             secrets: None,
             boot: BOOT,
         });
         let member = &fixture.state.nodes()[&node];
-        assert_eq!((&member.worker, &member.address), (&Some(worker), &address(9)), "a changed address, too");
+        assert_eq!((&member.info, &member.address), (&Some(worker), &address(9)), "a changed address, too");
         assert_eq!(member.role, role, "and a changed role");
     }
 }

@@ -19,15 +19,15 @@ use crate::state::{Refusal, State, refuse};
 use crate::types::{Availability, NodeId, Timestamp};
 
 /// Maximum length of the reason for a halt.
-const MAX_WHY_CHARS: usize = 500;
+const MAX_REASON_CHARS: usize = 500;
 
 /// The progress of a rolling reboot.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Reboots {
+pub struct RollingReboot {
     /// The nodes that have yet to reboot.
-    pub left: BTreeSet<NodeId>,
+    pub pending: BTreeSet<NodeId>,
     /// The node that is draining or rebooting, until its host has booted.
-    pub now: Option<NodeId>,
+    pub current: Option<NodeId>,
     /// The time at which the last node was selected or finished booting.
     pub since: Timestamp,
     /// The reason why the rolling reboot is halted, if it is.
@@ -36,13 +36,13 @@ pub struct Reboots {
 
 impl State {
     /// Returns the rolling reboot in progress, if any.
-    pub fn reboots(&self) -> Option<&Reboots> {
-        self.reboots.as_ref()
+    pub fn rolling_reboot(&self) -> Option<&RollingReboot> {
+        self.rolling_reboot.as_ref()
     }
 
     /// Returns whether `node` should drain and then reboot its host.
-    pub fn reboots_itself(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|node| node.reboots)
+    pub fn is_reboot_requested(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.reboot_requested)
     }
 
     /// Queues `nodes` for a reboot, or all nodes if the set is empty. Also resumes a halted rolling reboot.
@@ -51,52 +51,54 @@ impl State {
         nodes: &BTreeSet<NodeId>,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        if let Some(stranger) = nodes.iter().find(|node| !self.nodes.contains_key(node)) {
-            return Err(not_a_member(*stranger));
+        if let Some(unknown) = nodes.iter().find(|node| !self.nodes.contains_key(node)) {
+            return Err(not_a_member(*unknown));
         }
-        let mut reboots = self.reboots.take().unwrap_or(Reboots { since: at, ..Reboots::default() });
+        let mut reboots = self.rolling_reboot.take().unwrap_or(RollingReboot { since: at, ..RollingReboot::default() });
         let all = self.nodes.iter().filter(|(_, node)| !node.leaving).map(|(id, _)| *id);
         let wanted: Vec<_> = if nodes.is_empty() { all.collect() } else { nodes.iter().copied().collect() };
-        reboots.left.extend(wanted.into_iter().filter(|node| reboots.now != Some(*node)));
+        reboots.pending.extend(wanted.into_iter().filter(|node| reboots.current != Some(*node)));
         reboots.halted = None;
-        self.set_reboots(Some(reboots));
+        self.set_rolling_reboot(Some(reboots));
         Ok(Reply::Done)
     }
 
     /// Stops the rolling reboot. With a reason, the leader has halted it and an operator can resume it. Without one, it
     /// is cancelled.
-    pub(in crate::state) fn halt_reboots(&mut self, why: Option<&str>) -> Result<Reply, Refusal> {
-        let Some(reboots) = self.reboots.clone() else { return refuse("no host is to reboot") };
-        if let Some(why) = why {
-            let halted = Some(why.chars().take(MAX_WHY_CHARS).collect());
-            self.set_reboots(Some(Reboots { halted, ..reboots }));
+    pub(in crate::state) fn halt_reboots(&mut self, reason: Option<&str>) -> Result<Reply, Refusal> {
+        let Some(reboots) = self.rolling_reboot.clone() else { return refuse("no host is to reboot") };
+        if let Some(reason) = reason {
+            let halted = Some(reason.chars().take(MAX_REASON_CHARS).collect());
+            self.set_rolling_reboot(Some(RollingReboot { halted, ..reboots }));
             return Ok(Reply::Done);
         }
-        if let Some((now, member)) = reboots.now.and_then(|now| Some((now, self.nodes.get_mut(&now)?))) {
-            member.reboots = false;
-            let is_only_for_that = member.availability == Availability::Rebooting;
-            self.dirty.nodes.insert(now);
-            if is_only_for_that {
-                self.set_availability(now, Availability::Active, false)?;
+        if let Some((current, member)) =
+            reboots.current.and_then(|current| Some((current, self.nodes.get_mut(&current)?)))
+        {
+            member.reboot_requested = false;
+            let is_drained_for_reboot = member.availability == Availability::Rebooting;
+            self.dirty.nodes.insert(current);
+            if is_drained_for_reboot {
+                self.set_availability(current, Availability::Active, false)?;
             }
         }
-        self.set_reboots(None);
+        self.set_rolling_reboot(None);
         Ok(Reply::Done)
     }
 
     /// Starts draining `node` for its reboot.
     pub(in crate::state) fn reboot_node(&mut self, node: NodeId, at: Timestamp) -> Result<Reply, Refusal> {
-        let is_next = |reboots: &Reboots| reboots.now.is_none() && reboots.left.contains(&node);
-        if !self.reboots.as_ref().is_some_and(is_next) {
+        let is_next = |reboots: &RollingReboot| reboots.current.is_none() && reboots.pending.contains(&node);
+        if !self.rolling_reboot.as_ref().is_some_and(is_next) {
             return refuse(format!("node {node} isn't the next to reboot"));
         }
         self.set_availability(node, Availability::Rebooting, false)?;
-        let mut reboots = self.reboots.take().expect("it was there just now");
-        reboots.left.remove(&node);
-        (reboots.now, reboots.since) = (Some(node), at);
-        self.set_reboots(Some(reboots));
+        let mut reboots = self.rolling_reboot.take().expect("it was there just now");
+        reboots.pending.remove(&node);
+        (reboots.current, reboots.since) = (Some(node), at);
+        self.set_rolling_reboot(Some(reboots));
         if let Some(member) = self.nodes.get_mut(&node) {
-            member.reboots = true;
+            member.reboot_requested = true;
         }
         self.dirty.nodes.insert(node);
         Ok(Reply::Done)
@@ -104,24 +106,24 @@ impl State {
 
     /// Records that a node's host has booted, for whatever reason, or that the node was removed.
     pub(in crate::state) fn end_reboot(&mut self, node: NodeId, at: Timestamp) {
-        if let Some(member) = self.nodes.get_mut(&node).filter(|member| member.reboots) {
-            member.reboots = false;
+        if let Some(member) = self.nodes.get_mut(&node).filter(|member| member.reboot_requested) {
+            member.reboot_requested = false;
             self.dirty.nodes.insert(node);
         }
-        let Some(mut reboots) = self.reboots.clone() else { return };
-        let was_left = reboots.left.remove(&node);
-        if reboots.now == Some(node) {
-            (reboots.now, reboots.since) = (None, at);
-        } else if !was_left {
+        let Some(mut reboots) = self.rolling_reboot.clone() else { return };
+        let was_pending = reboots.pending.remove(&node);
+        if reboots.current == Some(node) {
+            (reboots.current, reboots.since) = (None, at);
+        } else if !was_pending {
             return;
         }
-        let is_over = reboots.left.is_empty() && reboots.now.is_none();
-        self.set_reboots((!is_over).then_some(reboots));
+        let is_finished = reboots.pending.is_empty() && reboots.current.is_none();
+        self.set_rolling_reboot((!is_finished).then_some(reboots));
     }
 
-    fn set_reboots(&mut self, reboots: Option<Reboots>) {
-        self.reboots = reboots;
-        self.dirty.reboots = true;
+    fn set_rolling_reboot(&mut self, reboots: Option<RollingReboot>) {
+        self.rolling_reboot = reboots;
+        self.dirty.rolling_reboot = true;
     }
 }
 
@@ -130,12 +132,12 @@ mod tests {
     use super::*;
     use crate::command::{Command, InstancePhase};
     use crate::schedule::reboots::next;
-    use crate::state::tests::{Fixture, NEXT_BOOT, id, is_refused, vm};
+    use crate::state::tests::{Fixture, NEXT_BOOT, assert_refused, id, vm};
 
     const LEADER: NodeId = NodeId(1);
 
     /// Applies the leader's next step, if one is due, and returns the node selected to reboot.
-    fn turn(fixture: &mut Fixture) -> Option<u64> {
+    fn reboot_next(fixture: &mut Fixture) -> Option<u64> {
         let decision = next(&fixture.state, LEADER, |_| true, fixture.later())?;
         assert_eq!(fixture.decide(decision.clone()), Reply::Done);
         let Command::RebootNode { node } = decision else { panic!("{decision:?}") };
@@ -152,45 +154,45 @@ mod tests {
         let mut fixture = Fixture::of_nodes(3);
         fixture.declare(&[("web", vm("web", 2))]);
         fixture.run();
-        assert_eq!(fixture.say(Command::BeginReboots { nodes: BTreeSet::new() }), Reply::Done);
+        assert_eq!(fixture.propose(Command::BeginReboots { nodes: BTreeSet::new() }), Reply::Done);
         for node in [2, 3, 1] {
-            assert_eq!(turn(&mut fixture), Some(node));
-            assert!(fixture.state.is_emptied(NodeId(node)) && fixture.state.reboots_itself(NodeId(node)));
-            assert_eq!(turn(&mut fixture), None, "one is on its way");
+            assert_eq!(reboot_next(&mut fixture), Some(node));
+            assert!(fixture.state.is_evacuating(NodeId(node)) && fixture.state.is_reboot_requested(NodeId(node)));
+            assert_eq!(reboot_next(&mut fixture), None, "one is on its way");
             fixture.run();
             for gone in fixture.state.placed_on(NodeId(node)).map(ToString::to_string).collect::<Vec<_>>() {
                 fixture.report(&gone, InstancePhase::Stopped);
             }
             fixture.settle();
             boots(&mut fixture, node, 9);
-            assert!(!fixture.state.is_emptied(NodeId(node)) && !fixture.state.reboots_itself(NodeId(node)));
+            assert!(!fixture.state.is_evacuating(NodeId(node)) && !fixture.state.is_reboot_requested(NodeId(node)));
             let starts = fixture.state.instances().values().filter_map(|instance| instance.placement.as_ref());
             if starts.clone().any(|placement| placement.phase == InstancePhase::Starting) {
-                assert_eq!(turn(&mut fixture), None, "a VM doesn't run yet");
+                assert_eq!(reboot_next(&mut fixture), None, "a VM doesn't run yet");
             }
             fixture.run();
         }
-        assert_eq!(fixture.state.reboots(), None);
+        assert_eq!(fixture.state.rolling_reboot(), None);
     }
 
     #[test]
     fn no_host_reboots_while_a_server_is_down_and_a_host_that_stays_down_halts_the_rest() {
         let mut fixture = Fixture::of_nodes(3);
-        fixture.say(Command::BeginReboots { nodes: BTreeSet::from([NodeId(2), NodeId(3)]) });
-        fixture.decide(Command::SetWorkerAlive { node: NodeId(1), alive: false });
-        assert_eq!(turn(&mut fixture), None);
-        fixture.decide(Command::SetWorkerAlive { node: NodeId(1), alive: true });
+        fixture.propose(Command::BeginReboots { nodes: BTreeSet::from([NodeId(2), NodeId(3)]) });
+        fixture.decide(Command::SetNodeAlive { node: NodeId(1), alive: false });
+        assert_eq!(reboot_next(&mut fixture), None);
+        fixture.decide(Command::SetNodeAlive { node: NodeId(1), alive: true });
         assert_eq!(next(&fixture.state, LEADER, |node| node != NodeId(3), fixture.later()), None, "it lags");
-        assert_eq!(turn(&mut fixture), Some(2));
+        assert_eq!(reboot_next(&mut fixture), Some(2));
         let later = Timestamp(fixture.later().0 + 3_600_000);
         let halt = next(&fixture.state, LEADER, |_| true, later).unwrap();
-        assert_eq!(fixture.say(halt), Reply::Done);
+        assert_eq!(fixture.propose(halt), Reply::Done);
         fixture.start_agent(2, NEXT_BOOT);
         fixture.arm(2);
-        assert_eq!(turn(&mut fixture), None);
-        assert!(fixture.state.reboots().unwrap().halted.as_ref().unwrap().contains("node2 hasn't booted"));
-        fixture.say(Command::BeginReboots { nodes: BTreeSet::from([NodeId(3)]) });
-        assert_eq!(turn(&mut fixture), Some(3));
+        assert_eq!(reboot_next(&mut fixture), None);
+        assert!(fixture.state.rolling_reboot().unwrap().halted.as_ref().unwrap().contains("node2 hasn't booted"));
+        fixture.propose(Command::BeginReboots { nodes: BTreeSet::from([NodeId(3)]) });
+        assert_eq!(reboot_next(&mut fixture), Some(3));
     }
 
     #[test]
@@ -199,13 +201,16 @@ mod tests {
         fixture.declare(&[("web", vm("web", 2))]);
         fixture.run();
         let halt = Command::HaltReboots { why: None };
-        is_refused(&fixture.say(halt.clone()), &["no host is to reboot"]);
-        fixture.say(Command::BeginReboots { nodes: BTreeSet::new() });
-        assert_eq!(turn(&mut fixture), Some(2));
-        assert_eq!(fixture.say(halt), Reply::Done);
+        assert_refused(&fixture.propose(halt.clone()), &["no host is to reboot"]);
+        fixture.propose(Command::BeginReboots { nodes: BTreeSet::new() });
+        assert_eq!(reboot_next(&mut fixture), Some(2));
+        assert_eq!(fixture.propose(halt), Reply::Done);
         fixture.run();
-        assert_eq!((fixture.state.reboots(), fixture.node_of("web-1")), (None, Some(2)), "{}", id("web-1"));
-        is_refused(&fixture.decide(Command::RebootNode { node: NodeId(2) }), &["isn't the next to reboot"]);
-        is_refused(&fixture.say(Command::BeginReboots { nodes: BTreeSet::from([NodeId(9)]) }), &["not a member"]);
+        assert_eq!((fixture.state.rolling_reboot(), fixture.node_of("web-1")), (None, Some(2)), "{}", id("web-1"));
+        assert_refused(&fixture.decide(Command::RebootNode { node: NodeId(2) }), &["isn't the next to reboot"]);
+        assert_refused(
+            &fixture.propose(Command::BeginReboots { nodes: BTreeSet::from([NodeId(9)]) }),
+            &["not a member"],
+        );
     }
 }

@@ -10,11 +10,11 @@ use std::collections::BTreeSet;
 
 use crate::command::Reply;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{LostBecause, OfInstance, OfNode, Refusal, State, refuse};
+use crate::state::{InstanceEvent, LostReason, NodeEvent, Refusal, State, refuse};
 use crate::types::{Exit, InstanceId, NodeId, Timestamp};
 
 /// Maximum number of instances named in a refusal.
-const NAMED: usize = 3;
+const MAX_LISTED_NAMES: usize = 3;
 
 impl State {
     /// Returns whether `node` is a former member.
@@ -28,7 +28,7 @@ impl State {
     }
 
     /// Returns the nodes that are being removed and have no workloads left.
-    pub fn emptied_nodes(&self) -> impl Iterator<Item = NodeId> {
+    pub fn removable_nodes(&self) -> impl Iterator<Item = NodeId> {
         let leaving = self.nodes.iter().filter(|(_, node)| node.leaving).map(|(id, _)| *id);
         leaving.filter(|node| self.is_empty(*node))
     }
@@ -73,40 +73,41 @@ impl State {
             return refuse(format!(
                 "{name} does not answer, and may still run {}: if it is gone for good, and nothing runs on it, say so \
                  with --dead",
-                listed(self.placed_on(node).map(InstanceId::to_string), "a task")
+                format_names(self.placed_on(node).map(InstanceId::to_string), "a task")
             ));
         }
-        let at_home: BTreeSet<_> = self.at_home(node).chain(self.kept_on(node).cloned()).collect();
-        if !at_home.is_empty() && !abandon_volumes {
+        let with_volumes: BTreeSet<_> =
+            self.instances_with_volumes_on(node).chain(self.retained_volumes_on(node).cloned()).collect();
+        if !with_volumes.is_empty() && !abandon_volumes {
             return refuse(format!(
                 "the volumes of {} are on {name}, and are lost with it: to give them up, say so with --abandon-volumes",
-                listed(at_home.iter().map(InstanceId::to_string), "")
+                format_names(with_volumes.iter().map(InstanceId::to_string), "")
             ));
         }
-        for id in &at_home {
-            self.give_up_volumes(id);
+        for id in &with_volumes {
+            self.abandon_instance_volumes(id);
         }
         if dead {
-            self.bury(node, at);
+            self.release_dead_node(node, at);
         } else {
             let member = self.nodes.get_mut(&node).expect("it was there just now");
             let was_leaving = std::mem::replace(&mut member.leaving, true);
             self.dirty.nodes.insert(node);
             if !was_leaving {
-                self.happened_on(node, OfNode::Leaving);
+                self.record_node_event(node, NodeEvent::Leaving);
             }
         }
         Ok(Reply::Done)
     }
 
     /// Returns the instances whose volumes are on `node`.
-    fn at_home(&self, node: NodeId) -> impl Iterator<Item = InstanceId> {
+    fn instances_with_volumes_on(&self, node: NodeId) -> impl Iterator<Item = InstanceId> {
         self.instances.keys().filter(move |id| self.volumes_on(id) == Some(node)).cloned()
     }
 
     pub(in crate::state) fn abandon_volumes(&mut self, node: NodeId) {
-        for id in self.at_home(node).collect::<Vec<_>>() {
-            self.give_up_volumes(&id);
+        for id in self.instances_with_volumes_on(node).collect::<Vec<_>>() {
+            self.abandon_instance_volumes(&id);
         }
     }
 
@@ -124,46 +125,46 @@ impl State {
     }
 
     /// Releases all placements of a node that an operator has confirmed dead, and deletes the node.
-    pub(in crate::state) fn bury(&mut self, node: NodeId, at: Timestamp) {
+    pub(in crate::state) fn release_dead_node(&mut self, node: NodeId, at: Timestamp) {
         let placed: Vec<InstanceId> = self.placed_on(node).cloned().collect();
         for id in &placed {
-            self.free(id, OfInstance::Lost(LostBecause::Removed));
+            self.release_placement(id, InstanceEvent::Lost(LostReason::Removed));
         }
         self.end_tasks(node, "its node was removed as dead", at);
         self.drop_node(node);
     }
 
     /// Ends all tasks placed on `node`.
-    pub(in crate::state) fn end_tasks(&mut self, node: NodeId, why: &str, at: Timestamp) {
+    pub(in crate::state) fn end_tasks(&mut self, node: NodeId, reason: &str, at: Timestamp) {
         let tasks: Vec<_> = self.tasks_on(node).collect();
         for id in tasks {
-            self.end_task(id, Exit::HostRestarted, why, at);
+            self.end_task(id, Exit::HostRestarted, reason, at);
         }
     }
 
     fn drop_node(&mut self, node: NodeId) {
-        self.happened_on(node, OfNode::Removed);
-        self.end_reboot(node, self.reboots().map(|reboots| reboots.since).unwrap_or_default());
+        self.record_node_event(node, NodeEvent::Removed);
+        self.end_reboot(node, self.rolling_reboot().map(|reboots| reboots.since).unwrap_or_default());
         self.nodes.remove(&node);
-        self.worker_status.remove(&node);
+        self.node_liveness.remove(&node);
         self.dirty.nodes.insert(node);
-        self.dirty.workers.insert(node);
-        self.dirty.worker_status.insert(node);
+        self.dirty.node_infos.insert(node);
+        self.dirty.node_liveness.insert(node);
         self.dirty.leases.insert(node);
-        if self.held.remove(&node).is_some() {
-            self.dirty.held.insert(node);
+        if self.pending_manifests.remove(&node).is_some() {
+            self.dirty.pending_manifests.insert(node);
         }
         self.forget_directories(node);
         self.set_absence(node, None);
-        self.go_on_rotating();
+        self.advance_rotation();
     }
 }
 
 /// Formats the first few names and a count of the rest, or returns `fallback` if there are none.
-fn listed(mut names: impl Iterator<Item = String>, nothing: &str) -> String {
-    let shown: Vec<String> = names.by_ref().take(NAMED).collect();
+fn format_names(mut names: impl Iterator<Item = String>, fallback: &str) -> String {
+    let shown: Vec<String> = names.by_ref().take(MAX_LISTED_NAMES).collect();
     match (shown.is_empty(), names.count()) {
-        (true, _) => nothing.to_owned(),
+        (true, _) => fallback.to_owned(),
         (false, 0) => shown.join(", "),
         (false, more) => format!("{} and {more} more", shown.join(", ")),
     }
@@ -174,19 +175,19 @@ mod tests {
     use super::*;
     use crate::command::{Command, InstancePhase, TaskSpec};
     use crate::manifest::VmSpec;
-    use crate::state::tests::{Fixture, id, is_refused, joiner, vm};
+    use crate::state::tests::{Fixture, assert_refused, id, new_node, vm};
     use crate::types::{RaftId, Resources, TaskId};
 
     fn remove(node: u64) -> Command {
         Command::RemoveNode { node: NodeId(node), dead: false, abandon_volumes: false }
     }
 
-    fn bury(node: u64) -> Command {
+    fn remove_dead(node: u64) -> Command {
         Command::RemoveNode { node: NodeId(node), dead: true, abandon_volumes: false }
     }
 
-    fn silence(fixture: &mut Fixture, node: u64) {
-        fixture.decide(Command::SetWorkerAlive { node: NodeId(node), alive: false });
+    fn mark_unreachable(fixture: &mut Fixture, node: u64) {
+        fixture.decide(Command::SetNodeAlive { node: NodeId(node), alive: false });
     }
 
     #[track_caller]
@@ -202,18 +203,18 @@ mod tests {
     #[test]
     fn a_leaving_node_is_deleted_after_its_instances_have_moved() {
         let mut fixture = placed(vm("web", 1));
-        assert_eq!(fixture.say(remove(1)), Reply::Done);
+        assert_eq!(fixture.propose(remove(1)), Reply::Done);
         fixture.settle();
         assert!(
             fixture.placement("web-0").unwrap().stopping,
             "it is confirmed to have stopped before it runs elsewhere"
         );
-        assert_eq!(fixture.state.emptied_nodes().next(), None);
-        is_refused(&fixture.decide(Command::ForgetNode { node: NodeId(1) }), &["node1", "still has something"]);
+        assert_eq!(fixture.state.removable_nodes().next(), None);
+        assert_refused(&fixture.decide(Command::ForgetNode { node: NodeId(1) }), &["node1", "still has something"]);
         fixture.report("web-0", InstancePhase::Stopped);
         fixture.settle();
         assert_eq!(fixture.node_of("web-0"), Some(2));
-        assert_eq!(fixture.state.emptied_nodes().collect::<Vec<_>>(), [NodeId(1)]);
+        assert_eq!(fixture.state.removable_nodes().collect::<Vec<_>>(), [NodeId(1)]);
         assert_eq!(fixture.decide(Command::ForgetNode { node: NodeId(1) }), Reply::Done);
         assert!(fixture.state.is_removed(NodeId(1)) && !fixture.state.is_removed(NodeId(2)));
         assert!(!fixture.state.is_removed(NodeId(3)), "it may come yet");
@@ -222,9 +223,9 @@ mod tests {
     #[test]
     fn a_name_is_free_once_its_node_is_gone_and_the_ids_are_fresh() {
         let mut fixture = Fixture::of_nodes(2);
-        silence(&mut fixture, 2);
-        assert_eq!(fixture.say(bury(2)), Reply::Done);
-        let again = fixture.say(Command::Admit(joiner(2)));
+        mark_unreachable(&mut fixture, 2);
+        assert_eq!(fixture.propose(remove_dead(2)), Reply::Done);
+        let again = fixture.propose(Command::Admit(new_node(2)));
         assert_eq!(again, Reply::Admitted { node: NodeId(3), raft: Some(RaftId(3)) });
         assert!(fixture.state.is_removed(NodeId(2)));
     }
@@ -233,27 +234,27 @@ mod tests {
     fn a_dead_nodes_instances_move_only_after_operator_confirmation() {
         let mut fixture = placed(vm("web", 1));
         let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
-        fixture.say(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
+        fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
         fixture.decide(Command::PlaceTask { task: TaskId(1), node: NodeId(1) });
-        is_refused(&fixture.say(bury(1)), &["node1 answers", "--dead"]);
-        silence(&mut fixture, 1);
-        is_refused(&fixture.say(remove(1)), &["node1 does not answer", "web-0", "--dead"]);
+        assert_refused(&fixture.propose(remove_dead(1)), &["node1 answers", "--dead"]);
+        mark_unreachable(&mut fixture, 1);
+        assert_refused(&fixture.propose(remove(1)), &["node1 does not answer", "web-0", "--dead"]);
         fixture.settle();
         assert_eq!(fixture.node_of("web-0"), Some(1), "nothing is placed elsewhere before");
-        assert_eq!(fixture.say(bury(1)), Reply::Done);
+        assert_eq!(fixture.propose(remove_dead(1)), Reply::Done);
         fixture.settle();
         let moved = fixture.placement("web-0").unwrap();
         assert_eq!((moved.node, moved.unit.generation.0), (NodeId(2), 2));
         let task = &fixture.state.tasks()[&TaskId(1)];
-        assert!(task.is_over() && task.message.contains("removed"), "{task:?}");
+        assert!(task.is_finished() && task.message.contains("removed"), "{task:?}");
     }
 
     #[test]
     fn volumes_are_abandoned_only_on_request() {
         let mut fixture = placed(VmSpec { disk_mib: 10, ..vm("web", 1) });
-        is_refused(&fixture.say(remove(1)), &["web-0", "node1", "--abandon-volumes"]);
+        assert_refused(&fixture.propose(remove(1)), &["web-0", "node1", "--abandon-volumes"]);
         let command = Command::RemoveNode { node: NodeId(1), dead: false, abandon_volumes: true };
-        assert_eq!(fixture.say(command), Reply::Done);
+        assert_eq!(fixture.propose(command), Reply::Done);
         fixture.settle();
         fixture.report("web-0", InstancePhase::Stopped);
         fixture.settle();
@@ -264,32 +265,36 @@ mod tests {
     #[test]
     fn a_dead_node_can_be_removed_during_another_removal() {
         let mut fixture = Fixture::of_nodes(3);
-        assert_eq!(fixture.say(remove(3)), Reply::Done);
-        silence(&mut fixture, 2);
-        assert_eq!(fixture.say(bury(2)), Reply::Done, "node3 may keep its vote until node2 has lost its own");
+        assert_eq!(fixture.propose(remove(3)), Reply::Done);
+        mark_unreachable(&mut fixture, 2);
+        assert_eq!(
+            fixture.propose(remove_dead(2)),
+            Reply::Done,
+            "node3 may keep its vote until node2 has lost its own"
+        );
         assert!(fixture.state.is_removed(NodeId(2)) && fixture.state.nodes()[&NodeId(3)].leaving);
-        silence(&mut fixture, 1);
-        is_refused(&fixture.say(bury(1)), &["node1 is the only node"]);
+        mark_unreachable(&mut fixture, 1);
+        assert_refused(&fixture.propose(remove_dead(1)), &["node1 is the only node"]);
     }
 
     #[test]
     fn nodes_are_removed_one_at_a_time_and_never_the_last() {
         let mut fixture = Fixture::of_nodes(3);
-        assert_eq!(fixture.say(remove(3)), Reply::Done);
-        is_refused(&fixture.say(remove(2)), &["node3 is being removed"]);
-        assert_eq!(fixture.say(remove(3)), Reply::Done, "it is asked for again");
+        assert_eq!(fixture.propose(remove(3)), Reply::Done);
+        assert_refused(&fixture.propose(remove(2)), &["node3 is being removed"]);
+        assert_eq!(fixture.propose(remove(3)), Reply::Done, "it is asked for again");
         fixture.decide(Command::ForgetNode { node: NodeId(3) });
-        is_refused(&fixture.say(remove(3)), &["not a member"]);
-        assert_eq!(fixture.say(remove(2)), Reply::Done);
+        assert_refused(&fixture.propose(remove(3)), &["not a member"]);
+        assert_eq!(fixture.propose(remove(2)), Reply::Done);
         fixture.decide(Command::ForgetNode { node: NodeId(2) });
-        is_refused(&fixture.say(remove(1)), &["the only node"]);
-        is_refused(&fixture.decide(Command::ForgetNode { node: NodeId(1) }), &["not being removed"]);
+        assert_refused(&fixture.propose(remove(1)), &["the only node"]);
+        assert_refused(&fixture.decide(Command::ForgetNode { node: NodeId(1) }), &["not being removed"]);
     }
 
     #[test]
     fn nothing_is_placed_on_a_node_that_leaves() {
         let mut fixture = Fixture::of_nodes(2);
-        fixture.say(remove(1));
+        fixture.propose(remove(1));
         fixture.declare(&[("web", vm("web", 2))]);
         fixture.settle();
         assert_eq!((fixture.node_of("web-0"), fixture.node_of("web-1")), (Some(2), Some(2)));

@@ -3,7 +3,7 @@
 use crate::command::Reply;
 use crate::manifest::MAX_SERVERS;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{Node, OfNode, Refusal, State, refuse};
+use crate::state::{Node, NodeEvent, Refusal, State, refuse};
 use crate::types::{NodeId, NodeRole, RaftId};
 
 impl State {
@@ -31,17 +31,17 @@ impl State {
     }
 
     /// Returns the last allocated Raft id.
-    pub fn newest_raft(&self) -> RaftId {
+    pub fn newest_raft_id(&self) -> RaftId {
         self.counters.raft
     }
 
     /// Returns whether `raft` has been allocated and does not, or no longer, belong to `node`.
-    pub fn is_dismissed(&self, node: NodeId, raft: RaftId) -> bool {
-        raft <= self.newest_raft() && self.nodes.get(&node).is_none_or(|node| node.raft != Some(raft))
+    pub fn is_demoted(&self, node: NodeId, raft: RaftId) -> bool {
+        raft <= self.newest_raft_id() && self.nodes.get(&node).is_none_or(|node| node.raft != Some(raft))
     }
 
     /// Returns whether a node with `role` should become a server as soon as it joins.
-    pub(in crate::state) fn lacks_server(&self, role: NodeRole) -> bool {
+    pub(in crate::state) fn needs_server(&self, role: NodeRole) -> bool {
         let wanted = match role {
             NodeRole::Auto => self.settings().servers,
             NodeRole::Server => MAX_SERVERS,
@@ -50,13 +50,13 @@ impl State {
         self.servers().count() < wanted
     }
 
-    pub(in crate::state) fn next_raft(&mut self) -> RaftId {
+    pub(in crate::state) fn allocate_raft_id(&mut self) -> RaftId {
         self.counters.raft.0 += 1;
         self.dirty.counters = true;
         self.counters.raft
     }
 
-    pub(in crate::state) fn enlist(&mut self, node: NodeId) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn add_server(&mut self, node: NodeId) -> Result<Reply, Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
         if member.raft.is_some() {
             return refuse(format!("{} is a server already", member.name));
@@ -64,14 +64,14 @@ impl State {
         if member.role == NodeRole::Worker {
             return refuse(format!("{} is declared a worker", member.name));
         }
-        let raft = self.next_raft();
+        let raft = self.allocate_raft_id();
         self.node_mut(node)?.raft = Some(raft);
-        self.happened_on(node, OfNode::Enlisted);
+        self.record_node_event(node, NodeEvent::ServerAdded);
         Ok(Reply::Done)
     }
 
     /// Clears a Raft id from the member that has it, if any, after the Raft group has removed that server.
-    pub(in crate::state) fn dismiss(&mut self, raft: RaftId) {
+    pub(in crate::state) fn demote(&mut self, raft: RaftId) {
         if let Some(node) = self.node_of_raft(raft).map(|(node, _)| node) {
             self.nodes.get_mut(&node).expect("it was found there").raft = None;
             self.dirty.nodes.insert(node);
@@ -82,7 +82,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, Origin};
+    use crate::command::{Command, ManifestOrigin};
     use crate::state::tests::{Fixture, manifest, vm};
     use crate::types::Failover;
 
@@ -101,16 +101,16 @@ mod tests {
     #[test]
     fn servers_that_have_yet_to_join_count_as_configured() {
         for (listed, wanted, expected) in [(3, 3, 3), (5, 5, 5), (1, 3, 1), (2, 3, 2), (3, 1, 1)] {
-            let mut fixture = Fixture::founded(listed, NodeRole::Auto);
+            let mut fixture = Fixture::bootstrapped(listed, NodeRole::Auto);
             let mut manifest = manifest(&[("a", vm("a", 1))]);
             manifest.cluster.servers = wanted;
-            fixture.say(Command::OfferManifest { manifest, from: Origin::Person("test".to_owned()) });
+            fixture.propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("test".to_owned()) });
             assert_eq!(fixture.state.configured_servers(), expected, "{listed} listed, {wanted} wanted");
             fixture.settle();
             let failover = if expected < 3 { Failover::Manual } else { Failover::Automatic };
             assert_eq!(fixture.placement("a-0").unwrap().unit.failover, failover, "{expected}");
         }
-        let mut fixture = Fixture::founded(3, NodeRole::Auto);
+        let mut fixture = Fixture::bootstrapped(3, NodeRole::Auto);
         for node in [2, 3] {
             fixture.join(node, NodeRole::Worker);
         }
@@ -121,20 +121,20 @@ mod tests {
     fn a_node_gets_a_fresh_raft_id_each_time_it_becomes_a_server() {
         let mut fixture = Fixture::of_nodes(2);
         let (node, first) = (NodeId(2), RaftId(2));
-        assert!(!fixture.state.is_dismissed(node, first));
+        assert!(!fixture.state.is_demoted(node, first));
         fixture.remove_server(first);
-        assert!(fixture.state.is_dismissed(node, first) && fixture.state.node_of_raft(first).is_none());
-        assert!(!fixture.state.is_dismissed(node, RaftId(3)), "one of which this state hasn't heard yet");
-        assert_eq!(fixture.decide(Command::Enlist { node }), Reply::Done);
+        assert!(fixture.state.is_demoted(node, first) && fixture.state.node_of_raft(first).is_none());
+        assert!(!fixture.state.is_demoted(node, RaftId(3)), "one of which this state hasn't heard yet");
+        assert_eq!(fixture.decide(Command::AddServer { node }), Reply::Done);
         assert_eq!(fixture.state.nodes()[&node].raft, Some(RaftId(3)));
-        assert!(matches!(fixture.decide(Command::Enlist { node }), Reply::Refused(_)));
-        assert!(fixture.state.is_dismissed(node, first), "the first never comes back");
+        assert!(matches!(fixture.decide(Command::AddServer { node }), Reply::Refused(_)));
+        assert!(fixture.state.is_demoted(node, first), "the first never comes back");
     }
 
     #[test]
     fn a_declared_worker_never_becomes_a_server() {
         let mut fixture = Fixture::of_nodes(1);
         fixture.join(2, NodeRole::Worker);
-        assert!(matches!(fixture.decide(Command::Enlist { node: NodeId(2) }), Reply::Refused(_)));
+        assert!(matches!(fixture.decide(Command::AddServer { node: NodeId(2) }), Reply::Refused(_)));
     }
 }

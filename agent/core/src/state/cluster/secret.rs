@@ -7,8 +7,8 @@
 //! prefixed with the id of its secret, and nodes report their secrets by these ids. `Reseal` replaces everything sealed
 //! with the current secret in a single entry, provided that every signing server has the next secret.
 
-use crate::command::{Reply, Resealed};
-use crate::state::{Cluster, Node, Other, Refusal, State, refuse};
+use crate::command::{Reply, ResealedKey};
+use crate::state::{Cluster, Node, OtherCa, Refusal, State, refuse};
 use crate::types::{Hash, NodeId, SecretId, SecretIds};
 
 impl Cluster {
@@ -20,23 +20,23 @@ impl Cluster {
     /// Returns the keys sealed with the cluster secret.
     pub fn sealed_keys(&self) -> Vec<&[u8]> {
         let other = self.rotation.as_ref().and_then(|rotation| match &rotation.other {
-            Other::Coming { sealed_key, .. } => Some(sealed_key),
-            Other::Going { .. } => None,
+            OtherCa::Incoming { sealed_key, .. } => Some(sealed_key),
+            OtherCa::Outgoing { .. } => None,
         });
         [&self.sealed_ca_key].into_iter().chain(other).map(Vec::as_slice).collect()
     }
 
     fn sealed_keys_mut(&mut self) -> impl Iterator<Item = &mut Vec<u8>> {
         let other = self.rotation.as_mut().and_then(|rotation| match &mut rotation.other {
-            Other::Coming { sealed_key, .. } => Some(sealed_key),
-            Other::Going { .. } => None,
+            OtherCa::Incoming { sealed_key, .. } => Some(sealed_key),
+            OtherCa::Outgoing { .. } => None,
         });
         [&mut self.sealed_ca_key].into_iter().chain(other)
     }
 }
 
 impl State {
-    pub(in crate::state) fn note_secrets(&mut self, node: NodeId, secrets: Option<SecretIds>) {
+    pub(in crate::state) fn record_secrets(&mut self, node: NodeId, secrets: Option<SecretIds>) {
         if let Some(member) = self.nodes.get_mut(&node).filter(|member| member.secrets != secrets) {
             member.secrets = secrets;
             self.dirty.nodes.insert(node);
@@ -44,7 +44,7 @@ impl State {
     }
 
     /// Replaces the sealed keys with the same keys sealed under another secret, at an operator's request.
-    pub(in crate::state) fn reseal(&mut self, keys: &[Resealed]) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn reseal(&mut self, keys: &[ResealedKey]) -> Result<Reply, Refusal> {
         let cluster = self.cluster.as_ref().expect("nothing else is carried out before there is one");
         let was: Vec<Hash> = cluster.sealed_keys().into_iter().map(Hash::of).collect();
         if !was.iter().eq(keys.iter().map(|key| &key.was)) {
@@ -59,7 +59,7 @@ impl State {
         let lacks = |member: &Node| match member.secrets {
             Some(secrets) => current.is_some_and(|current| secrets.contains(current)) && !secrets.contains(next),
             // A node that registered without a secret joined with another credential and signs nothing.
-            None => member.worker.is_none(),
+            None => member.info.is_none(),
         };
         let lacking: Vec<_> =
             self.servers().filter(|(_, member)| lacks(member)).map(|(_, member)| member.name.to_string()).collect();
@@ -72,7 +72,7 @@ impl State {
             ));
         }
         let cluster = self.cluster.as_mut().expect("it was there just now");
-        for (key, Resealed { sealed, .. }) in cluster.sealed_keys_mut().zip(keys) {
+        for (key, ResealedKey { sealed, .. }) in cluster.sealed_keys_mut().zip(keys) {
             key.clone_from(sealed);
         }
         self.dirty.cluster = true;
@@ -84,7 +84,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::command::Command;
-    use crate::state::tests::{BOOT, Fixture, address, joiner, worker};
+    use crate::state::tests::{BOOT, Fixture, address, new_node, worker};
     use crate::types::{Level, NodeRole, RaftId};
 
     const OLD: SecretId = SecretId([2; 8]);
@@ -97,17 +97,17 @@ mod tests {
 
     fn reseal(fixture: &mut Fixture, with: SecretId) -> Reply {
         let was = Hash::of(&fixture.state.cluster().unwrap().sealed_ca_key);
-        fixture.say(Command::Reseal { keys: vec![Resealed { was, sealed: sealed(with) }] })
+        fixture.propose(Command::Reseal { keys: vec![ResealedKey { was, sealed: sealed(with) }] })
     }
 
-    fn has(fixture: &mut Fixture, node: u64, secrets: Option<(SecretId, Option<SecretId>)>) {
+    fn report_secrets(fixture: &mut Fixture, node: u64, secrets: Option<(SecretId, Option<SecretId>)>) {
         let secrets = secrets.map(|(current, next)| SecretIds { current, next });
         let (node, address, worker) = (NodeId(node), address(node), worker());
         let (understands, role) = (Level::NEWEST, NodeRole::Server);
-        fixture.say(Command::RegisterWorker { node, address, understands, role, worker, secrets, boot: BOOT });
+        fixture.propose(Command::RegisterNode { node, address, understands, role, worker, secrets, boot: BOOT });
     }
 
-    fn refused(reply: Reply, about: &str) {
+    fn assert_refused(reply: Reply, about: &str) {
         let Reply::Refused(why) = reply else { panic!("it was done: {reply:?}") };
         assert!(why.contains(about), "{why}");
     }
@@ -116,7 +116,7 @@ mod tests {
     fn fixture(servers: u64) -> Fixture {
         let mut fixture = Fixture::of_nodes(servers);
         for node in 1..=servers {
-            has(&mut fixture, node, Some((OLD, None)));
+            report_secrets(&mut fixture, node, Some((OLD, None)));
         }
         fixture
     }
@@ -128,12 +128,12 @@ mod tests {
     #[test]
     fn reseal_succeeds_once_every_signing_server_has_the_next_secret() {
         let mut fixture = fixture(3);
-        has(&mut fixture, 1, Some((OLD, Some(NEW))));
-        refused(reseal(&mut fixture, NEW), "node2, node3. Set cluster.next_secret_file");
-        has(&mut fixture, 2, Some((OLD, Some(SecretId([4; 8])))));
-        has(&mut fixture, 3, Some((NEW, Some(OLD))));
-        refused(reseal(&mut fixture, NEW), ": node2. ");
-        has(&mut fixture, 2, Some((OLD, Some(NEW))));
+        report_secrets(&mut fixture, 1, Some((OLD, Some(NEW))));
+        assert_refused(reseal(&mut fixture, NEW), "node2, node3. Set cluster.next_secret_file");
+        report_secrets(&mut fixture, 2, Some((OLD, Some(SecretId([4; 8])))));
+        report_secrets(&mut fixture, 3, Some((NEW, Some(OLD))));
+        assert_refused(reseal(&mut fixture, NEW), ": node2. ");
+        report_secrets(&mut fixture, 2, Some((OLD, Some(NEW))));
         assert_eq!(secret(&fixture), OLD);
         assert_eq!(reseal(&mut fixture, NEW), Reply::Done);
         assert_eq!(secret(&fixture), NEW);
@@ -142,13 +142,13 @@ mod tests {
     #[test]
     fn reseal_does_not_wait_for_workers_or_non_signing_servers() {
         let mut fixture = fixture(3);
-        has(&mut fixture, 1, Some((OLD, Some(NEW))));
-        has(&mut fixture, 2, None);
+        report_secrets(&mut fixture, 1, Some((OLD, Some(NEW))));
+        report_secrets(&mut fixture, 2, None);
         // This server lacks the current secret, so it cannot sign either.
-        has(&mut fixture, 3, Some((SecretId([4; 8]), None)));
-        fixture.say(Command::Admit(joiner(4)));
-        refused(reseal(&mut fixture, NEW), ": node4. ");
-        has(&mut fixture, 4, Some((OLD, None)));
+        report_secrets(&mut fixture, 3, Some((SecretId([4; 8]), None)));
+        fixture.propose(Command::Admit(new_node(4)));
+        assert_refused(reseal(&mut fixture, NEW), ": node4. ");
+        report_secrets(&mut fixture, 4, Some((OLD, None)));
         fixture.remove_server(RaftId(4));
         assert_eq!(reseal(&mut fixture, NEW), Reply::Done);
     }
@@ -156,40 +156,43 @@ mod tests {
     #[test]
     fn reseal_of_a_stale_key_or_without_a_secret_is_refused() {
         let mut fixture = fixture(1);
-        has(&mut fixture, 1, Some((OLD, Some(NEW))));
+        report_secrets(&mut fixture, 1, Some((OLD, Some(NEW))));
         let was = Hash::of(&fixture.state.cluster().unwrap().sealed_ca_key);
         let reseal = |keys| Command::Reseal { keys };
         for keys in [
             vec![],
-            vec![Resealed { was: Hash::of(b"another"), sealed: sealed(NEW) }],
-            vec![Resealed { was, sealed: sealed(NEW) }, Resealed { was, sealed: sealed(NEW) }],
+            vec![ResealedKey { was: Hash::of(b"another"), sealed: sealed(NEW) }],
+            vec![ResealedKey { was, sealed: sealed(NEW) }, ResealedKey { was, sealed: sealed(NEW) }],
         ] {
-            refused(fixture.say(reseal(keys)), "has changed meanwhile: try again");
+            assert_refused(fixture.propose(reseal(keys)), "has changed meanwhile: try again");
         }
-        refused(fixture.say(reseal(vec![Resealed { was, sealed: vec![3] }])), "not sealed with one cluster secret");
+        assert_refused(
+            fixture.propose(reseal(vec![ResealedKey { was, sealed: vec![3] }])),
+            "not sealed with one cluster secret",
+        );
         assert_eq!(secret(&fixture), OLD);
         // Two operators reseal concurrently; the second is refused.
-        let key = || Resealed { was, sealed: sealed(NEW) };
-        assert_eq!(fixture.say(reseal(vec![key()])), Reply::Done);
-        refused(fixture.say(reseal(vec![key()])), "has changed meanwhile");
+        let key = || ResealedKey { was, sealed: sealed(NEW) };
+        assert_eq!(fixture.propose(reseal(vec![key()])), Reply::Done);
+        assert_refused(fixture.propose(reseal(vec![key()])), "has changed meanwhile");
     }
 
     #[test]
     fn during_a_ca_rotation_both_keys_are_resealed_with_the_same_secret() {
         let mut fixture = fixture(1);
-        has(&mut fixture, 1, Some((OLD, Some(NEW))));
+        report_secrets(&mut fixture, 1, Some((OLD, Some(NEW))));
         let rotate = |with: SecretId| Command::RotateAuthority {
             certificate: b"new".to_vec(),
             sealed_key: [&with.0[..], b"other"].concat(),
         };
-        refused(fixture.say(rotate(NEW)), "the cluster secret was rotated meanwhile");
-        assert_eq!(fixture.say(rotate(OLD)), Reply::Done);
-        refused(reseal(&mut fixture, NEW), "has changed meanwhile");
+        assert_refused(fixture.propose(rotate(NEW)), "the cluster secret was rotated meanwhile");
+        assert_eq!(fixture.propose(rotate(OLD)), Reply::Done);
+        assert_refused(reseal(&mut fixture, NEW), "has changed meanwhile");
         let keys = fixture.state.cluster().unwrap().sealed_keys().into_iter();
-        let keys: Vec<_> = keys.map(|key| Resealed { was: Hash::of(key), sealed: sealed(NEW) }).collect();
-        let mixed = vec![keys[0].clone(), Resealed { sealed: sealed(OLD), ..keys[1].clone() }];
-        refused(fixture.say(Command::Reseal { keys: mixed }), "not sealed with one cluster secret");
-        assert_eq!(fixture.say(Command::Reseal { keys }), Reply::Done);
+        let keys: Vec<_> = keys.map(|key| ResealedKey { was: Hash::of(key), sealed: sealed(NEW) }).collect();
+        let mixed = vec![keys[0].clone(), ResealedKey { sealed: sealed(OLD), ..keys[1].clone() }];
+        assert_refused(fixture.propose(Command::Reseal { keys: mixed }), "not sealed with one cluster secret");
+        assert_eq!(fixture.propose(Command::Reseal { keys }), Reply::Done);
         assert_eq!(fixture.state.cluster().unwrap().sealed_keys(), [sealed(NEW), sealed(NEW)]);
     }
 
@@ -197,7 +200,7 @@ mod tests {
     fn a_repeated_report_of_secrets_changes_no_row() {
         let mut fixture = fixture(1);
         let before = fixture.state.clone();
-        has(&mut fixture, 1, Some((OLD, None)));
+        report_secrets(&mut fixture, 1, Some((OLD, None)));
         assert_eq!(fixture.state, before);
     }
 }

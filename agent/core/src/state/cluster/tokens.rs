@@ -47,22 +47,22 @@ impl State {
         if !(MIN_TTL_MS..=MAX_TTL_MS).contains(&ttl_ms) {
             return refuse("a token is good for a minute at least, and for 30 days at most: choose another --ttl");
         }
-        let is_kept = |token: &Token| at < token.expires;
-        if self.tokens.get(&id).is_some_and(is_kept) {
+        let is_unexpired = |token: &Token| at < token.expires;
+        if self.tokens.get(&id).is_some_and(is_unexpired) {
             return refuse(format!("there is a token {id} already"));
         }
-        let is_over = |(id, token): (&TokenId, &Token)| (!is_kept(token)).then_some(*id);
-        let mut forgotten: Vec<TokenId> = self.tokens.iter().filter_map(is_over).collect();
-        if self.tokens.len() - forgotten.len() >= MAX_TOKENS {
-            let spent = self.tokens.iter().filter(|(_, token)| is_kept(token) && token.used != TokenUse::Unused);
+        let expired_id = |(id, token): (&TokenId, &Token)| (!is_unexpired(token)).then_some(*id);
+        let mut pruned: Vec<TokenId> = self.tokens.iter().filter_map(expired_id).collect();
+        if self.tokens.len() - pruned.len() >= MAX_TOKENS {
+            let spent = self.tokens.iter().filter(|(_, token)| is_unexpired(token) && token.used != TokenUse::Unused);
             let Some((first, _)) = spent.min_by_key(|(_, token)| token.expires) else {
                 return refuse(format!(
                     "there are {MAX_TOKENS} unused tokens, which is the most: revoke one with `blixard token revoke ID`"
                 ));
             };
-            forgotten.push(*first);
+            pruned.push(*first);
         }
-        for id in forgotten {
+        for id in pruned {
             self.tokens.remove(&id);
             self.dirty.tokens.insert(id);
         }
@@ -90,7 +90,7 @@ impl State {
         &mut self,
         id: TokenId,
         (secret, expires): (Hash, Timestamp),
-        (host, was_in): (&NewNode, Option<ClusterEpoch>),
+        (host, previous_epoch): (&NewNode, Option<ClusterEpoch>),
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let token = self.find_token(id, &secret, expires, at).map_err(Refusal)?;
@@ -98,28 +98,28 @@ impl State {
         let host = &NewNode { role: role.unwrap_or(host.role), ..host.clone() };
         let enter = |state: &mut Self| {
             state.check_undeclared(&host.name)?;
-            let reply = match was_in {
-                Some(was_in) => state.rejoin(host, was_in, |_| role)?,
+            let reply = match previous_epoch {
+                Some(previous_epoch) => state.rejoin(host, previous_epoch, |_| role)?,
                 None => state.admit(host, at)?,
             };
             if let Reply::Admitted { node, .. } = reply {
-                state.node_mut(node)?.bound = role;
+                state.node_mut(node)?.token_role = role;
             }
             Ok(reply)
         };
         match token.used {
             // The same host retries, for example because the response was lost.
-            TokenUse::By(node) if self.nodes.get(&node).is_some_and(|member| is_same(member, host)) => {
+            TokenUse::By(node) if self.nodes.get(&node).is_some_and(|member| is_same_host(member, host)) => {
                 return enter(self);
             }
             TokenUse::By(node) => {
                 let by = self.name_of(node);
                 return refuse(format!(
-                    "the token {id} was used already, by {by}, and each is good for once: {ANOTHER}"
+                    "the token {id} was used already, by {by}, and each is good for once: {NEW_TOKEN_HINT}"
                 ));
             }
-            TokenUse::Revoked => return refuse(format!("the token {id} was revoked: {ANOTHER}")),
-            TokenUse::Unused if token.expires <= at => return refuse(has_expired(id)),
+            TokenUse::Revoked => return refuse(format!("the token {id} was revoked: {NEW_TOKEN_HINT}")),
+            TokenUse::Unused if token.expires <= at => return refuse(expired_message(id)),
             TokenUse::Unused => {}
         }
         let reply = enter(self)?;
@@ -135,11 +135,13 @@ impl State {
     /// Fails if the token is unknown or the secret does not match.
     pub fn find_token(&self, id: TokenId, secret: &Hash, expires: Timestamp, at: Timestamp) -> Result<&Token, String> {
         match self.tokens.get(&id) {
-            Some(token) if token.secret.equals_secretly(secret) => Ok(token),
-            Some(_) => Err(format!("the secret in the token {id} is not the one that it was made with: {ANOTHER}")),
+            Some(token) if token.secret.constant_time_eq(secret) => Ok(token),
+            Some(_) => {
+                Err(format!("the secret in the token {id} is not the one that it was made with: {NEW_TOKEN_HINT}"))
+            }
             // The token may have been pruned, so rely on the expiry that the host presents.
-            None if expires <= at => Err(has_expired(id)),
-            None => Err(format!("this cluster knows no token {id}: {ANOTHER}")),
+            None if expires <= at => Err(expired_message(id)),
+            None => Err(format!("this cluster knows no token {id}: {NEW_TOKEN_HINT}")),
         }
     }
 
@@ -150,13 +152,13 @@ impl State {
 }
 
 /// The hint appended to errors about an unusable token.
-const ANOTHER: &str = "make another with `blixard token create`, and put it into cluster.token_file";
+const NEW_TOKEN_HINT: &str = "make another with `blixard token create`, and put it into cluster.token_file";
 
-fn has_expired(id: TokenId) -> String {
-    format!("the token {id} has expired: {ANOTHER}")
+fn expired_message(id: TokenId) -> String {
+    format!("the token {id} has expired: {NEW_TOKEN_HINT}")
 }
 
-fn is_same(member: &crate::state::Node, host: &NewNode) -> bool {
+fn is_same_host(member: &crate::state::Node, host: &NewNode) -> bool {
     member.key == host.key && member.name == host.name
 }
 
@@ -164,24 +166,24 @@ fn is_same(member: &crate::state::Node, host: &NewNode) -> bool {
 mod tests {
     use super::*;
     use crate::command::Command;
-    use crate::state::Beginner;
-    use crate::state::tests::{Fixture, TAG, joiner};
+    use crate::state::InitialNode;
+    use crate::state::tests::{Fixture, TAG, new_node};
     use crate::types::RaftId;
 
     const ID: TokenId = TokenId(7);
     const HOUR: u64 = 3600 * 1000;
 
     fn create(fixture: &mut Fixture, id: TokenId, ttl_ms: u64) -> Reply {
-        fixture.say(Command::CreateToken { token: id, secret: Hash::of(&id.0.to_be_bytes()), ttl_ms, role: None })
+        fixture.propose(Command::CreateToken { token: id, secret: Hash::of(&id.0.to_be_bytes()), ttl_ms, role: None })
     }
 
     fn redeem(fixture: &mut Fixture, id: TokenId, node: NewNode) -> Reply {
         let secret = Hash::of(&id.0.to_be_bytes());
         let expires = fixture.state.tokens().get(&id).map_or(Timestamp(u64::MAX), |token| token.expires);
-        fixture.say(Command::Redeem { token: id, secret, expires, host: node, was_in: None })
+        fixture.propose(Command::RedeemToken { token: id, secret, expires, host: node, was_in: None })
     }
 
-    fn refused(reply: Reply, about: &str) {
+    fn assert_refused(reply: Reply, about: &str) {
         let Reply::Refused(why) = reply else { panic!("it was done: {reply:?}") };
         assert!(why.contains(about), "{why}");
     }
@@ -191,49 +193,53 @@ mod tests {
         let mut fixture = Fixture::of_nodes(1);
         create(&mut fixture, ID, HOUR);
         let admitted = Reply::Admitted { node: NodeId(2), raft: Some(RaftId(2)) };
-        assert_eq!(redeem(&mut fixture, ID, joiner(2)), admitted);
-        assert_eq!(redeem(&mut fixture, ID, joiner(2)), admitted, "its answer was lost");
-        for other in
-            [joiner(3), NewNode { key: joiner(3).key, ..joiner(2) }, NewNode { key: joiner(2).key, ..joiner(3) }]
-        {
-            refused(redeem(&mut fixture, ID, other), "was used already, by node2");
+        assert_eq!(redeem(&mut fixture, ID, new_node(2)), admitted);
+        assert_eq!(redeem(&mut fixture, ID, new_node(2)), admitted, "its answer was lost");
+        for other in [
+            new_node(3),
+            NewNode { key: new_node(3).key, ..new_node(2) },
+            NewNode { key: new_node(2).key, ..new_node(3) },
+        ] {
+            assert_refused(redeem(&mut fixture, ID, other), "was used already, by node2");
         }
         assert_eq!(fixture.state.nodes().len(), 2);
-        refused(fixture.say(Command::RevokeToken { token: ID }), "node2 has joined with it");
+        assert_refused(fixture.propose(Command::RevokeToken { token: ID }), "node2 has joined with it");
     }
 
     #[test]
     fn a_used_token_does_not_readmit_a_removed_node() {
         let mut fixture = Fixture::of_nodes(1);
         create(&mut fixture, ID, HOUR);
-        redeem(&mut fixture, ID, joiner(2));
-        fixture.decide(Command::SetWorkerAlive { node: NodeId(2), alive: false });
-        fixture.say(Command::RemoveNode { node: NodeId(2), dead: true, abandon_volumes: false });
+        redeem(&mut fixture, ID, new_node(2));
+        fixture.decide(Command::SetNodeAlive { node: NodeId(2), alive: false });
+        fixture.propose(Command::RemoveNode { node: NodeId(2), dead: true, abandon_volumes: false });
         assert!(!fixture.state.nodes().contains_key(&NodeId(2)));
-        refused(redeem(&mut fixture, ID, joiner(2)), "was used already, by node 2");
+        assert_refused(redeem(&mut fixture, ID, new_node(2)), "was used already, by node 2");
     }
 
     #[test]
     fn a_refused_host_does_not_consume_its_token() {
         let mut fixture = Fixture::of_nodes(2);
         create(&mut fixture, ID, HOUR);
-        refused(redeem(&mut fixture, ID, NewNode { key: joiner(3).key, ..joiner(2) }), "node2 is taken");
-        assert_eq!(redeem(&mut fixture, ID, joiner(3)), Reply::Admitted { node: NodeId(3), raft: Some(RaftId(3)) });
+        assert_refused(redeem(&mut fixture, ID, NewNode { key: new_node(3).key, ..new_node(2) }), "node2 is taken");
+        assert_eq!(redeem(&mut fixture, ID, new_node(3)), Reply::Admitted { node: NodeId(3), raft: Some(RaftId(3)) });
     }
 
     #[test]
     fn a_member_of_an_earlier_epoch_rejoins_with_a_token() {
         let mut fixture = Fixture::of_nodes(2);
-        fixture.begin_epoch(Beginner::Survivor(NodeId(1))).unwrap();
+        fixture.begin_epoch(InitialNode::Survivor(NodeId(1))).unwrap();
         create(&mut fixture, ID, HOUR);
         let secret = Hash::of(&ID.0.to_be_bytes());
-        let rejoin = |was_in| {
-            let was_in = Some(was_in);
-            Command::Redeem { token: ID, secret, expires: Timestamp(0), host: joiner(2), was_in }
+        let rejoin = |previous_epoch| {
+            let previous_epoch = Some(previous_epoch);
+            Command::RedeemToken { token: ID, secret, expires: Timestamp(0), host: new_node(2), was_in: previous_epoch }
         };
-        refused(fixture.say(rejoin(ClusterEpoch::FIRST.next(TAG))), "this very epoch");
-        let was_in = ClusterEpoch::FIRST;
-        let Reply::Admitted { node: NodeId(2), raft } = fixture.say(rejoin(was_in)) else { panic!("it was refused") };
+        assert_refused(fixture.propose(rejoin(ClusterEpoch::FIRST.next(TAG))), "this very epoch");
+        let previous_epoch = ClusterEpoch::FIRST;
+        let Reply::Admitted { node: NodeId(2), raft } = fixture.propose(rejoin(previous_epoch)) else {
+            panic!("it was refused")
+        };
         assert!(raft > Some(RaftId(2)));
         assert_eq!(fixture.state.tokens()[&ID].used, TokenUse::By(NodeId(2)));
     }
@@ -244,22 +250,22 @@ mod tests {
         // The fixture's clock advances one second per entry.
         create(&mut fixture, ID, MIN_TTL_MS);
         let (secret, expires) = (Hash::of(b"guessed"), Timestamp(u64::MAX));
-        let guess = Command::Redeem { token: ID, secret, expires, host: joiner(2), was_in: None };
-        refused(fixture.say(guess), "is not the one that it was made with");
-        refused(redeem(&mut fixture, TokenId(8), joiner(2)), "knows no token 0000000000000008");
+        let guess = Command::RedeemToken { token: ID, secret, expires, host: new_node(2), was_in: None };
+        assert_refused(fixture.propose(guess), "is not the one that it was made with");
+        assert_refused(redeem(&mut fixture, TokenId(8), new_node(2)), "knows no token 0000000000000008");
         create(&mut fixture, TokenId(9), HOUR);
-        assert_eq!(fixture.say(Command::RevokeToken { token: TokenId(9) }), Reply::Done);
-        refused(redeem(&mut fixture, TokenId(9), joiner(2)), "was revoked");
+        assert_eq!(fixture.propose(Command::RevokeToken { token: TokenId(9) }), Reply::Done);
+        assert_refused(redeem(&mut fixture, TokenId(9), new_node(2)), "was revoked");
         fixture.index += MIN_TTL_MS / 1000;
-        refused(redeem(&mut fixture, ID, joiner(2)), "has expired");
+        assert_refused(redeem(&mut fixture, ID, new_node(2)), "has expired");
         let expires = fixture.state.tokens()[&ID].expires;
         create(&mut fixture, TokenId(10), HOUR);
         assert_eq!(fixture.state.tokens().len(), 2, "what has expired is forgotten");
-        refused(
-            fixture.say(Command::Redeem { token: ID, secret, expires, host: joiner(2), was_in: None }),
+        assert_refused(
+            fixture.propose(Command::RedeemToken { token: ID, secret, expires, host: new_node(2), was_in: None }),
             "has expired",
         );
-        refused(fixture.say(Command::RevokeToken { token: ID }), "no token");
+        assert_refused(fixture.propose(Command::RevokeToken { token: ID }), "no token");
         assert_eq!(fixture.state.nodes().len(), 1);
     }
 
@@ -267,32 +273,32 @@ mod tests {
     fn tokens_are_bounded_in_number_and_time() {
         let mut fixture = Fixture::of_nodes(1);
         for ttl_ms in [0, MIN_TTL_MS - 1, MAX_TTL_MS + 1, u64::MAX] {
-            refused(create(&mut fixture, ID, ttl_ms), "a minute at least");
+            assert_refused(create(&mut fixture, ID, ttl_ms), "a minute at least");
         }
         for id in 0..MAX_TOKENS as u64 {
             assert!(matches!(create(&mut fixture, TokenId(id), MAX_TTL_MS), Reply::Token { .. }));
         }
-        refused(create(&mut fixture, ID, HOUR), "there is a token");
-        refused(create(&mut fixture, TokenId(1000), HOUR), "100 unused tokens");
-        fixture.say(Command::RevokeToken { token: TokenId(50) });
+        assert_refused(create(&mut fixture, ID, HOUR), "there is a token");
+        assert_refused(create(&mut fixture, TokenId(1000), HOUR), "100 unused tokens");
+        fixture.propose(Command::RevokeToken { token: TokenId(50) });
         assert!(matches!(create(&mut fixture, TokenId(1000), HOUR), Reply::Token { .. }));
         assert_eq!(fixture.state.tokens().len(), MAX_TOKENS);
-        refused(redeem(&mut fixture, TokenId(50), joiner(2)), "knows no token");
+        assert_refused(redeem(&mut fixture, TokenId(50), new_node(2)), "knows no token");
     }
 
     #[test]
     fn a_tokens_role_overrides_the_hosts_configuration() {
         let mut fixture = Fixture::of_nodes(1);
         let secret = Hash::of(&ID.0.to_be_bytes());
-        fixture.say(Command::CreateToken { token: ID, secret, ttl_ms: HOUR, role: Some(NodeRole::Worker) });
-        let declared = NewNode { role: NodeRole::Server, ..joiner(2) };
+        fixture.propose(Command::CreateToken { token: ID, secret, ttl_ms: HOUR, role: Some(NodeRole::Worker) });
+        let declared = NewNode { role: NodeRole::Server, ..new_node(2) };
         let admitted = Reply::Admitted { node: NodeId(2), raft: None };
         assert_eq!(redeem(&mut fixture, ID, declared.clone()), admitted);
         assert_eq!(redeem(&mut fixture, ID, declared), admitted, "its answer was lost");
         fixture.register(2, NodeRole::Server);
         assert_eq!(fixture.state.nodes()[&NodeId(2)].role, NodeRole::Worker);
         create(&mut fixture, TokenId(8), HOUR);
-        redeem(&mut fixture, TokenId(8), NewNode { role: NodeRole::Worker, ..joiner(3) });
+        redeem(&mut fixture, TokenId(8), NewNode { role: NodeRole::Worker, ..new_node(3) });
         fixture.register(3, NodeRole::Server);
         assert_eq!(fixture.state.nodes()[&NodeId(3)].role, NodeRole::Server, "a token that says nothing binds nobody");
     }

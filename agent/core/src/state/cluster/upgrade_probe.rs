@@ -7,19 +7,19 @@ use crate::state::cluster::nodes::not_a_member;
 use crate::state::{Refusal, State};
 use crate::types::NodeId;
 
-pub(in crate::state) type Greetings = BTreeMap<NodeId, String>;
+pub(in crate::state) type UpgradeProbes = BTreeMap<NodeId, String>;
 
 impl State {
-    pub(in crate::state) fn greet(&mut self, node: NodeId, words: &str) -> Result<Reply, Refusal> {
+    pub(in crate::state) fn record_upgrade_probe(&mut self, node: NodeId, message: &str) -> Result<Reply, Refusal> {
         if !self.nodes.contains_key(&node) {
             return Err(not_a_member(node));
         }
-        self.greetings.insert(node, words.to_owned());
-        self.dirty.greetings.insert(node);
+        self.upgrade_probes.insert(node, message.to_owned());
+        self.dirty.upgrade_probes.insert(node);
         Ok(Reply::Done)
     }
 
-    pub fn greetings(&self) -> &BTreeMap<NodeId, String> {
-        &self.greetings
+    pub fn upgrade_probes(&self) -> &BTreeMap<NodeId, String> {
+        &self.upgrade_probes
     }
 }

@@ -11,7 +11,7 @@ pub const MAX_USERS: usize = 1000;
 
 /// The SHA-256 of a credential that a client presented.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Proof {
+pub enum CredentialHash {
     /// A certificate whose private key the client holds.
     Certificate(Hash),
     Password(Hash),
@@ -23,10 +23,10 @@ impl State {
     }
 
     /// Returns the user with this credential, even if it has expired.
-    pub fn user_with(&self, proof: Proof) -> Option<(&UserName, &User)> {
-        self.users.iter().find(|(_, user)| match proof {
-            Proof::Certificate(hash) => user.certificate.equals_secretly(&hash),
-            Proof::Password(hash) => user.password.equals_secretly(&hash),
+    pub fn user_by_credential(&self, credential: CredentialHash) -> Option<(&UserName, &User)> {
+        self.users.iter().find(|(_, user)| match credential {
+            CredentialHash::Certificate(hash) => user.certificate.constant_time_eq(&hash),
+            CredentialHash::Password(hash) => user.password.constant_time_eq(&hash),
         })
     }
 
@@ -39,8 +39,8 @@ impl State {
         if self.users.len() >= MAX_USERS {
             return refuse(format!("a cluster has {MAX_USERS} users at most: remove one by `blixard user rm`"));
         }
-        let proofs = [Proof::Certificate(user.certificate), Proof::Password(user.password)];
-        if let Some((other, _)) = proofs.into_iter().find_map(|proof| self.user_with(proof)) {
+        let credentials = [CredentialHash::Certificate(user.certificate), CredentialHash::Password(user.password)];
+        if let Some((other, _)) = credentials.into_iter().find_map(|credential| self.user_by_credential(credential)) {
             return refuse(format!("{other} has the same certificate or password"));
         }
         self.users.insert(name.clone(), user.clone());
@@ -61,7 +61,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::command::Command;
-    use crate::state::tests::{Fixture, is_refused};
+    use crate::state::tests::{Fixture, assert_refused};
     use crate::types::{Timestamp, UserRole};
 
     fn user(secret: &str) -> User {
@@ -70,23 +70,28 @@ mod tests {
     }
 
     fn add(fixture: &mut Fixture, name: &str, secret: &str) -> Reply {
-        fixture.say(Command::AddUser { name: name.parse().unwrap(), user: user(secret) })
+        fixture.propose(Command::AddUser { name: name.parse().unwrap(), user: user(secret) })
     }
 
     #[test]
     fn a_user_is_identified_by_either_credential_until_removed() {
         let mut fixture = Fixture::of_nodes(1);
         assert_eq!(add(&mut fixture, "oncall", "one"), Reply::Done);
-        is_refused(&add(&mut fixture, "oncall", "two"), &["blixard user rm oncall"]);
-        is_refused(&add(&mut fixture, "wall", "one"), &["oncall has the same"]);
+        assert_refused(&add(&mut fixture, "oncall", "two"), &["blixard user rm oncall"]);
+        assert_refused(&add(&mut fixture, "wall", "one"), &["oncall has the same"]);
         let User { certificate, password, .. } = user("one");
         // A certificate is public, so it must not be accepted as a password.
-        let proofs = [Proof::Certificate(certificate), Proof::Password(password), Proof::Password(certificate)];
-        let known = |fixture: &Fixture| proofs.map(|proof| fixture.state.user_with(proof).is_some());
+        let credentials = [
+            CredentialHash::Certificate(certificate),
+            CredentialHash::Password(password),
+            CredentialHash::Password(certificate),
+        ];
+        let known =
+            |fixture: &Fixture| credentials.map(|credential| fixture.state.user_by_credential(credential).is_some());
         assert_eq!(known(&fixture), [true, true, false]);
         let remove = Command::RemoveUser { name: "oncall".parse().unwrap() };
-        assert_eq!(fixture.say(remove.clone()), Reply::Done);
-        is_refused(&fixture.say(remove), &["there is no user oncall"]);
+        assert_eq!(fixture.propose(remove.clone()), Reply::Done);
+        assert_refused(&fixture.propose(remove), &["there is no user oncall"]);
         assert_eq!(add(&mut fixture, "oncall", "two"), Reply::Done);
         assert_eq!(known(&fixture), [false; 3], "the name has come back, and its old secrets haven't");
     }

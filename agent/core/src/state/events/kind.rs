@@ -5,8 +5,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::Event;
-use crate::command::Deed;
-use crate::state::Renewal;
+use crate::command::AuditAction;
+use crate::state::EpochOrigin;
 use crate::types::{
     Availability, ClusterEpoch, Exit, ExitCause, Failover, Generation, Hash, InstanceId, Level, NodeEpoch, NodeName,
     VmName,
@@ -14,32 +14,32 @@ use crate::types::{
 
 /// The content of an event. It refers to nodes by name instead of id, because an event may outlive its node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Happening {
-    Instance { instance: InstanceId, node: NodeName, what: OfInstance },
-    Node { node: NodeName, what: OfNode },
-    Cluster(OfCluster),
-    Rollout { vm: VmName, what: OfRollout },
-    Asked(Box<Deed>),
+pub enum EventKind {
+    Instance { instance: InstanceId, node: NodeName, what: InstanceEvent },
+    Node { node: NodeName, what: NodeEvent },
+    Cluster(ClusterEvent),
+    Rollout { vm: VmName, what: RolloutEvent },
+    Audit(Box<AuditAction>),
 }
 
 /// An event of an instance on a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum OfInstance {
+pub enum InstanceEvent {
     /// The instance was placed on the node.
-    Placed { generation: Generation, failover: Failover, because: PlacedBecause },
+    Placed { generation: Generation, failover: Failover, because: PlacementReason },
     /// The instance is running for the first time since it was placed.
     Started,
     /// The instance has restarted on the same node `times` times since it was placed. Recorded only when the count
     /// doubles: 1, 2, 4, 8, …
     Restarted { times: u32 },
     /// The instance exited and will not restart.
-    Ended(Exit),
+    Exited(Exit),
     /// A stop was requested.
-    Stopping(StopBecause),
+    Stopping(StopReason),
     /// The instance has stopped completely.
     Stopped,
     /// The instance is known to have stopped, although its node has not reported that.
-    Lost(LostBecause),
+    Lost(LostReason),
     /// The instance is running, but its readiness check or live update failed.
     Unready,
     /// The instance is ready again.
@@ -53,11 +53,11 @@ pub enum OfInstance {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum PlacedBecause {
+pub enum PlacementReason {
     /// First placement, or no earlier departure is on record.
-    Waited,
+    Unplaced,
     /// The instance is already on the node, and its spec has changed.
-    Changed,
+    SpecChanged,
     /// The instance stopped on this node, which may be the same node.
     Stopped { on: NodeName },
     /// The instance was lost with this node.
@@ -65,10 +65,10 @@ pub enum PlacedBecause {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum StopBecause {
+pub enum StopReason {
     Undeclared,
     /// A user stopped the VM.
-    Asked,
+    Requested,
     /// A user moved the instance.
     Moved {
         to: NodeName,
@@ -81,11 +81,11 @@ pub enum StopBecause {
     /// A user restarted the instance.
     Restart,
     /// The instance is in a crash loop and will be tried on another node.
-    Failing,
+    CrashLoop,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum LostBecause {
+pub enum LostReason {
     /// The node's lease expired.
     Fenced,
     /// The node began a new epoch, for example after a reboot.
@@ -98,14 +98,14 @@ pub enum LostBecause {
 
 /// An event of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum OfNode {
+pub enum NodeEvent {
     Joined,
     /// The node rejoined in a new cluster epoch.
     Rejoined,
     /// The node became unreachable.
-    Silent,
+    Unreachable,
     /// The node is reachable again.
-    Back,
+    Reachable,
     Armed {
         epoch: NodeEpoch,
     },
@@ -119,9 +119,9 @@ pub enum OfNode {
     /// The node is no longer a member.
     Removed,
     /// The node was selected to become a server.
-    Enlisted,
+    ServerAdded,
     /// The node offered a manifest that is now pending.
-    Held {
+    ManifestPending {
         manifest: Hash,
     },
     /// The node's host has booted.
@@ -130,99 +130,99 @@ pub enum OfNode {
 
 /// An event of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum OfCluster {
+pub enum ClusterEvent {
     /// A manifest became current.
-    Head {
+    ManifestApplied {
         manifest: Hash,
         from: String,
     },
     /// Too many nodes became unreachable at once.
-    TakeoverFrozen,
+    FailoverFrozen,
     /// An operator overrode the freeze.
-    TakeoverResumed,
+    FailoverResumed,
     /// Enough nodes are reachable again.
-    TakeoverFree,
-    Level(Level),
+    FailoverUnfrozen,
+    LevelRaised(Level),
     /// A new cluster epoch began.
-    Renewed {
-        how: Renewal,
+    EpochStarted {
+        how: EpochOrigin,
         epoch: ClusterEpoch,
     },
 }
 
 /// An event of a VM's rollout.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum OfRollout {
+pub enum RolloutEvent {
     /// The instances are being updated one after another.
-    Begun,
+    Started,
     /// All instances run the new spec.
-    Over,
+    Completed,
     /// An instance with volumes did not become ready.
     Halted { why: String },
     /// The instances are reverting to the previous spec.
-    Returning { why: String },
+    RollingBack { why: String },
     /// All instances run the previous spec.
-    Returned,
+    RolledBack,
 }
 
 impl Event {
     /// Returns the one-word name of the event's kind.
     pub fn kind(&self) -> &'static str {
         match &self.what {
-            Happening::Instance { what, .. } => match what {
-                OfInstance::Placed { .. } => "placed",
-                OfInstance::Started => "started",
-                OfInstance::Restarted { .. } | OfInstance::RestartedAfter { .. } => "restarted",
-                OfInstance::Ended(_) => "ended",
-                OfInstance::Stopping(_) => "stopping",
-                OfInstance::Stopped | OfInstance::StoppedAfter(_) => "stopped",
-                OfInstance::Killed(_) => "killed",
-                OfInstance::Lost(_) => "lost",
-                OfInstance::Unready => "unready",
-                OfInstance::Ready => "ready",
+            EventKind::Instance { what, .. } => match what {
+                InstanceEvent::Placed { .. } => "placed",
+                InstanceEvent::Started => "started",
+                InstanceEvent::Restarted { .. } | InstanceEvent::RestartedAfter { .. } => "restarted",
+                InstanceEvent::Exited(_) => "ended",
+                InstanceEvent::Stopping(_) => "stopping",
+                InstanceEvent::Stopped | InstanceEvent::StoppedAfter(_) => "stopped",
+                InstanceEvent::Killed(_) => "killed",
+                InstanceEvent::Lost(_) => "lost",
+                InstanceEvent::Unready => "unready",
+                InstanceEvent::Ready => "ready",
             },
-            Happening::Node { what, .. } => match what {
-                OfNode::Joined => "joined",
-                OfNode::Rejoined => "rejoined",
-                OfNode::Silent => "silent",
-                OfNode::Back => "back",
-                OfNode::Armed { .. } => "armed",
-                OfNode::Fenced { .. } => "fenced",
-                OfNode::ConfirmedDead => "dead",
-                OfNode::Availability(Availability::Active) => "uncordoned",
-                OfNode::Availability(Availability::Cordoned) => "cordoned",
-                OfNode::Availability(Availability::Draining) => "draining",
-                OfNode::Availability(Availability::Rebooting) => "rebooting",
-                OfNode::Leaving => "leaving",
-                OfNode::Removed => "removed",
-                OfNode::Enlisted => "enlisted",
-                OfNode::Held { .. } => "held",
-                OfNode::Booted => "booted",
+            EventKind::Node { what, .. } => match what {
+                NodeEvent::Joined => "joined",
+                NodeEvent::Rejoined => "rejoined",
+                NodeEvent::Unreachable => "silent",
+                NodeEvent::Reachable => "back",
+                NodeEvent::Armed { .. } => "armed",
+                NodeEvent::Fenced { .. } => "fenced",
+                NodeEvent::ConfirmedDead => "dead",
+                NodeEvent::Availability(Availability::Active) => "uncordoned",
+                NodeEvent::Availability(Availability::Cordoned) => "cordoned",
+                NodeEvent::Availability(Availability::Draining) => "draining",
+                NodeEvent::Availability(Availability::Rebooting) => "rebooting",
+                NodeEvent::Leaving => "leaving",
+                NodeEvent::Removed => "removed",
+                NodeEvent::ServerAdded => "enlisted",
+                NodeEvent::ManifestPending { .. } => "held",
+                NodeEvent::Booted => "booted",
             },
-            Happening::Cluster(what) => match what {
-                OfCluster::Head { .. } => "head",
-                OfCluster::TakeoverFrozen => "frozen",
-                OfCluster::TakeoverResumed => "resumed",
-                OfCluster::TakeoverFree => "free",
-                OfCluster::Level(_) => "level",
-                OfCluster::Renewed { .. } => "renewed",
+            EventKind::Cluster(what) => match what {
+                ClusterEvent::ManifestApplied { .. } => "head",
+                ClusterEvent::FailoverFrozen => "frozen",
+                ClusterEvent::FailoverResumed => "resumed",
+                ClusterEvent::FailoverUnfrozen => "free",
+                ClusterEvent::LevelRaised(_) => "level",
+                ClusterEvent::EpochStarted { .. } => "renewed",
             },
-            Happening::Rollout { what, .. } => match what {
-                OfRollout::Begun => "updating",
-                OfRollout::Over => "updated",
-                OfRollout::Halted { .. } => "halted",
-                OfRollout::Returning { .. } => "returning",
-                OfRollout::Returned => "returned",
+            EventKind::Rollout { what, .. } => match what {
+                RolloutEvent::Started => "updating",
+                RolloutEvent::Completed => "updated",
+                RolloutEvent::Halted { .. } => "halted",
+                RolloutEvent::RollingBack { .. } => "returning",
+                RolloutEvent::RolledBack => "returned",
             },
-            Happening::Asked(_) => "asked",
+            EventKind::Audit(_) => "asked",
         }
     }
 
     /// Returns the instance that the event concerns, if any.
     pub fn instance(&self) -> Option<&InstanceId> {
         match &self.what {
-            Happening::Instance { instance, .. } => Some(instance),
-            Happening::Asked(deed) => deed.instance.as_ref(),
+            EventKind::Instance { instance, .. } => Some(instance),
+            EventKind::Audit(action) => action.instance.as_ref(),
             _ => None,
         }
     }
@@ -230,8 +230,8 @@ impl Event {
     /// Returns the VM that the event concerns as a whole, if any.
     pub fn vm(&self) -> Option<&VmName> {
         match &self.what {
-            Happening::Rollout { vm, .. } => Some(vm),
-            Happening::Asked(deed) => deed.vm.as_ref(),
+            EventKind::Rollout { vm, .. } => Some(vm),
+            EventKind::Audit(action) => action.vm.as_ref(),
             _ => None,
         }
     }
@@ -239,16 +239,16 @@ impl Event {
     /// Returns the node that the event concerns, if any.
     pub fn node(&self) -> Option<&NodeName> {
         match &self.what {
-            Happening::Instance { node, .. } | Happening::Node { node, .. } => Some(node),
-            Happening::Asked(deed) => deed.node.as_ref(),
-            Happening::Cluster(_) | Happening::Rollout { .. } => None,
+            EventKind::Instance { node, .. } | EventKind::Node { node, .. } => Some(node),
+            EventKind::Audit(action) => action.node.as_ref(),
+            EventKind::Cluster(_) | EventKind::Rollout { .. } => None,
         }
     }
 
     /// Returns the user who performed the action, if this is an audit event.
-    pub fn person(&self) -> Option<&str> {
+    pub fn user(&self) -> Option<&str> {
         match &self.what {
-            Happening::Asked(deed) => Some(&deed.person),
+            EventKind::Audit(action) => Some(&action.user),
             _ => None,
         }
     }
@@ -256,16 +256,16 @@ impl Event {
     /// Returns the reason or details; empty if the kind needs no explanation.
     pub fn reason(&self) -> String {
         match &self.what {
-            Happening::Instance { what, .. } => what.reason(),
-            Happening::Node { what, .. } => what.reason(),
-            Happening::Cluster(what) => what.reason(),
-            Happening::Rollout { what, .. } => what.reason().to_owned(),
-            Happening::Asked(deed) => format!("{}: {}", deed.person, deed.words),
+            EventKind::Instance { what, .. } => what.reason(),
+            EventKind::Node { what, .. } => what.reason(),
+            EventKind::Cluster(what) => what.reason(),
+            EventKind::Rollout { what, .. } => what.reason().to_owned(),
+            EventKind::Audit(action) => format!("{}: {}", action.user, action.description),
         }
     }
 }
 
-impl OfInstance {
+impl InstanceEvent {
     /// Returns whether the instance's placement ends with this event.
     pub(super) const fn is_departure(&self) -> bool {
         matches!(self, Self::Stopped | Self::StoppedAfter(_) | Self::Lost(_))
@@ -279,7 +279,7 @@ impl OfInstance {
             Self::Restarted { times: 1 } => "it ended, and was started again".to_owned(),
             Self::Restarted { times } => format!("it ended, and was started again: {times} times by now"),
             Self::RestartedAfter { times, exit } => format!("{exit} (restart {times})"),
-            Self::Ended(exit) | Self::StoppedAfter(exit) => exit.to_string(),
+            Self::Exited(exit) | Self::StoppedAfter(exit) => exit.to_string(),
             Self::Killed(cause) => cause.to_string(),
             Self::Stopping(because) => because.to_string(),
             Self::Lost(because) => because.to_string(),
@@ -290,33 +290,33 @@ impl OfInstance {
     }
 }
 
-impl fmt::Display for PlacedBecause {
+impl fmt::Display for PlacementReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Waited => f.write_str("it was nowhere"),
-            Self::Changed => f.write_str("its declaration has changed"),
+            Self::Unplaced => f.write_str("it was nowhere"),
+            Self::SpecChanged => f.write_str("its declaration has changed"),
             Self::Stopped { on } => write!(f, "it has stopped on {on}"),
             Self::Lost { from } => write!(f, "it was lost on {from}"),
         }
     }
 }
 
-impl fmt::Display for StopBecause {
+impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Undeclared => f.write_str("it is no longer declared"),
-            Self::Asked => f.write_str("a person has stopped its VM"),
+            Self::Requested => f.write_str("a person has stopped its VM"),
             Self::Moved { to } => write!(f, "it is to move to {to}"),
             Self::Draining => f.write_str("its node is being drained"),
             Self::Leaving => f.write_str("its node is being removed"),
             Self::Unsuitable => f.write_str("its node can't run it as it is declared now"),
             Self::Restart => f.write_str("a person has it start again"),
-            Self::Failing => f.write_str("it ends again and again there, so another node is to try"),
+            Self::CrashLoop => f.write_str("it ends again and again there, so another node is to try"),
         }
     }
 }
 
-impl fmt::Display for LostBecause {
+impl fmt::Display for LostReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Fenced => "the lease of its node has ended",
@@ -327,16 +327,16 @@ impl fmt::Display for LostBecause {
     }
 }
 
-impl OfNode {
+impl NodeEvent {
     fn reason(&self) -> String {
         match self {
-            Self::Silent => "it does not answer".to_owned(),
-            Self::Back => "it answers again".to_owned(),
+            Self::Unreachable => "it does not answer".to_owned(),
+            Self::Reachable => "it answers again".to_owned(),
             Self::Armed { epoch } => format!("its lease is of epoch {epoch}"),
             Self::Fenced { epoch } => format!("its lease of epoch {epoch} has ended"),
             Self::ConfirmedDead => "a person has confirmed it".to_owned(),
-            Self::Enlisted => "it is to be a server".to_owned(),
-            Self::Held { manifest } => format!("it carries {}, an earlier manifest", manifest.short()),
+            Self::ServerAdded => "it is to be a server".to_owned(),
+            Self::ManifestPending { manifest } => format!("it carries {}, an earlier manifest", manifest.short()),
             Self::Joined | Self::Rejoined | Self::Availability(_) | Self::Leaving | Self::Removed | Self::Booted => {
                 String::new()
             }
@@ -344,28 +344,30 @@ impl OfNode {
     }
 }
 
-impl OfRollout {
+impl RolloutEvent {
     fn reason(&self) -> &str {
         match self {
-            Self::Begun => "its replicas take the new declaration one after the other",
-            Self::Over => "all replicas run by the new declaration",
-            Self::Returning { why } if why.is_empty() => "a person has taken the update back",
-            Self::Halted { why } | Self::Returning { why } => why,
-            Self::Returned => "all replicas run by the earlier declaration",
+            Self::Started => "its replicas take the new declaration one after the other",
+            Self::Completed => "all replicas run by the new declaration",
+            Self::RollingBack { why } if why.is_empty() => "a person has taken the update back",
+            Self::Halted { why } | Self::RollingBack { why } => why,
+            Self::RolledBack => "all replicas run by the earlier declaration",
         }
     }
 }
 
-impl OfCluster {
+impl ClusterEvent {
     fn reason(&self) -> String {
         match self {
-            Self::Head { manifest, from } => format!("manifest {} of {from}", manifest.short()),
-            Self::TakeoverFrozen => "many nodes fell silent at once: nothing starts elsewhere".to_owned(),
-            Self::TakeoverResumed => "a person lets instances start elsewhere".to_owned(),
-            Self::TakeoverFree => "enough nodes answer again".to_owned(),
-            Self::Level(level) => format!("the feature level is {level}"),
-            Self::Renewed { how: Renewal::Recovered, epoch } => format!("recovered: epoch {epoch} begins"),
-            Self::Renewed { how: Renewal::Restored, epoch } => format!("restored from a backup: epoch {epoch} begins"),
+            Self::ManifestApplied { manifest, from } => format!("manifest {} of {from}", manifest.short()),
+            Self::FailoverFrozen => "many nodes fell silent at once: nothing starts elsewhere".to_owned(),
+            Self::FailoverResumed => "a person lets instances start elsewhere".to_owned(),
+            Self::FailoverUnfrozen => "enough nodes answer again".to_owned(),
+            Self::LevelRaised(level) => format!("the feature level is {level}"),
+            Self::EpochStarted { how: EpochOrigin::Recovered, epoch } => format!("recovered: epoch {epoch} begins"),
+            Self::EpochStarted { how: EpochOrigin::Restored, epoch } => {
+                format!("restored from a backup: epoch {epoch} begins")
+            }
         }
     }
 }

@@ -1,23 +1,23 @@
 use proptest::prelude::*;
 
-use super::super::tests::{Fixture, id, joiner, manifest, register, vm, worker};
+use super::super::tests::{Fixture, id, manifest, new_node, register, vm, worker};
 use super::super::*;
 use super::*;
-use crate::command::{InstancePhase, VmReport, Worker};
+use crate::command::{InstancePhase, NodeInfo, VmReport};
 use crate::manifest::VmSpec;
 use crate::types::{Exit, Failover, Labels, NodeEpoch};
 
 /// Checks that every change to placements and nodes in an entry has exactly one event, in order, and that there are no
 /// spurious events.
-pub fn what_an_entry_changes_is_told(state: &State, before: &State, index: u64) {
-    let newest = before.events.kept.keys().next_back().copied().unwrap_or_default();
-    let told: Vec<_> = state.events_after(newest).collect();
-    for (place, (number, event)) in told.iter().enumerate() {
+pub fn every_change_has_an_event(state: &State, before: &State, index: u64) {
+    let newest = before.events.retained.keys().next_back().copied().unwrap_or_default();
+    let events: Vec<_> = state.events_after(newest).collect();
+    for (place, (number, event)) in events.iter().enumerate() {
         assert_eq!((*number, event.index), (newest + 1 + place as u64, index), "{event:?}");
     }
-    let is_told = |instance: &InstanceId, which: fn(&OfInstance) -> bool| {
-        let of = told.iter().filter(|(_, event)| event.instance() == Some(instance));
-        of.filter(|(_, event)| matches!(&event.what, Happening::Instance { what, .. } if which(what))).count()
+    let recorded = |instance: &InstanceId, which: fn(&InstanceEvent) -> bool| {
+        let of = events.iter().filter(|(_, event)| event.instance() == Some(instance));
+        of.filter(|(_, event)| matches!(&event.what, EventKind::Instance { what, .. } if which(what))).count()
     };
     let placement = |state: &State, id: &InstanceId| state.instances.get(id).and_then(|all| all.placement.clone());
     for id in state.instances.keys().chain(before.instances.keys()) {
@@ -25,26 +25,26 @@ pub fn what_an_entry_changes_is_told(state: &State, before: &State, index: u64) 
         let generation = |placement: &Option<Box<Placement>>| placement.as_ref().map(|at| at.unit.generation);
         let stops = |placement: &Option<Box<Placement>>| placement.as_ref().is_some_and(|at| at.stopping);
         let (begins, ends) = (is.is_some() && generation(&was) != generation(&is), was.is_some() && is.is_none());
-        assert_eq!(is_told(id, |what| matches!(what, OfInstance::Placed { .. })), usize::from(begins), "{id}");
-        assert_eq!(is_told(id, OfInstance::is_departure), usize::from(ends), "{id}");
-        let stopping = is_told(id, |what| matches!(what, OfInstance::Stopping(_)));
+        assert_eq!(recorded(id, |what| matches!(what, InstanceEvent::Placed { .. })), usize::from(begins), "{id}");
+        assert_eq!(recorded(id, InstanceEvent::is_departure), usize::from(ends), "{id}");
+        let stopping = recorded(id, |what| matches!(what, InstanceEvent::Stopping(_)));
         assert_eq!(stopping, usize::from(!stops(&was) && stops(&is)), "{id}");
     }
     let names = |state: &State| state.nodes.values().map(|node| node.name.clone()).collect::<BTreeSet<_>>();
     for name in names(state).union(&names(before)) {
         let of = |state: &State| {
             let (id, node) = state.node_named(name)?;
-            let alive = state.worker_status(id).is_some_and(|status| status.alive);
+            let alive = state.node_liveness(id).is_some_and(|status| status.alive);
             let is_away = state.absent().get(&id) == Some(&Absence::Away);
             // The first boot report causes no event.
             let boot = before.node_named(name).and_then(|(_, node)| node.boot).and(node.boot);
             Some((id, alive, is_away, node.availability, node.leaving, node.lease, node.raft.is_some(), boot))
         };
         let is_changed = of(state) != of(before);
-        let is_told = told.iter().any(|(_, event)| {
-            event.node() == Some(name) && matches!(event.what, Happening::Node { .. }) && event.kind() != "held"
+        let recorded = events.iter().any(|(_, event)| {
+            event.node() == Some(name) && matches!(event.what, EventKind::Node { .. }) && event.kind() != "held"
         });
-        assert_eq!(is_told, is_changed, "{name}: {:?} → {:?}, {told:?}", of(before), of(state));
+        assert_eq!(recorded, is_changed, "{name}: {:?} → {:?}, {events:?}", of(before), of(state));
     }
 }
 
@@ -63,14 +63,14 @@ fn newest(fixture: &Fixture) -> u64 {
 }
 
 /// Returns the events that the closure causes.
-fn told(fixture: &mut Fixture, done: impl FnOnce(&mut Fixture)) -> Vec<String> {
+fn events_from(fixture: &mut Fixture, action: impl FnOnce(&mut Fixture)) -> Vec<String> {
     let before = newest(fixture);
-    done(fixture);
+    action(fixture);
     lines(fixture, before)
 }
 
-fn silence(fixture: &mut Fixture, node: u64) {
-    fixture.decide(Command::SetWorkerAlive { node: NodeId(node), alive: false });
+fn mark_unreachable(fixture: &mut Fixture, node: u64) {
+    fixture.decide(Command::SetNodeAlive { node: NodeId(node), alive: false });
 }
 
 fn restarted(fixture: &mut Fixture, restarts: u32) {
@@ -86,14 +86,14 @@ fn restarted(fixture: &mut Fixture, restarts: u32) {
             ends: 0,
             last_exit: None,
         };
-        fixture.say(Command::Report { node, vms: vec![report], tasks: vec![] });
+        fixture.propose(Command::Report { node, vms: vec![report], tasks: vec![] });
     }
 }
 
 #[test]
 fn failover_events_name_the_lost_node_and_the_proof_of_loss() {
     let mut fixture = Fixture::of_nodes(3);
-    let started = told(&mut fixture, |fixture| {
+    let started = events_from(&mut fixture, |fixture| {
         fixture.declare(&[("web", vm("web", 1))]);
         fixture.settle();
         fixture.report("web-0", InstancePhase::Running);
@@ -107,15 +107,15 @@ fn failover_events_name_the_lost_node_and_the_proof_of_loss() {
             "started web-0 node1",
         ]
     );
-    let taken_over = told(&mut fixture, |fixture| {
-        silence(fixture, 1);
+    let failed_over = events_from(&mut fixture, |fixture| {
+        mark_unreachable(fixture, 1);
         fixture.decide(Command::Fence { node: NodeId(1), epoch: NodeEpoch(1) });
         fixture.settle();
         fixture.report("web-0", InstancePhase::Starting);
         fixture.report("web-0", InstancePhase::Running);
     });
     assert_eq!(
-        taken_over,
+        failed_over,
         [
             "silent node1 it does not answer",
             "fenced node1 its lease of epoch 1 has ended",
@@ -124,8 +124,8 @@ fn failover_events_name_the_lost_node_and_the_proof_of_loss() {
             "started web-0 node2",
         ]
     );
-    let back = told(&mut fixture, |fixture| {
-        fixture.decide(Command::SetWorkerAlive { node: NodeId(1), alive: true });
+    let back = events_from(&mut fixture, |fixture| {
+        fixture.decide(Command::SetNodeAlive { node: NodeId(1), alive: true });
         fixture.arm(1);
     });
     assert_eq!(back, ["back node1 it answers again", "armed node1 its lease is of epoch 2"]);
@@ -137,15 +137,15 @@ fn each_lost_instance_event_has_a_reason() {
     fixture.declare(&[("web", VmSpec { failover: Failover::Manual, ..vm("web", 1) }), ("x", vm("x", 1))]);
     fixture.settle();
     assert_eq!((fixture.node_of("web-0"), fixture.node_of("x-0")), (Some(1), Some(2)));
-    let armed = told(&mut fixture, |fixture| {
+    let armed = events_from(&mut fixture, |fixture| {
         fixture.arm(2);
     });
     let lost = "lost x-0 node2 its node's fence was armed anew, so the instance doesn't run there any more";
     assert_eq!(armed, ["armed node2 its lease is of epoch 2", lost]);
-    let dead = told(&mut fixture, |fixture| {
-        silence(fixture, 1);
+    let dead = events_from(&mut fixture, |fixture| {
+        mark_unreachable(fixture, 1);
         for _ in 0..2 {
-            fixture.say(Command::ConfirmDead { node: NodeId(1), abandon_volumes: false });
+            fixture.propose(Command::ConfirmDead { node: NodeId(1), abandon_volumes: false });
         }
     });
     assert_eq!(
@@ -153,9 +153,9 @@ fn each_lost_instance_event_has_a_reason() {
         ["dead node1 a person has confirmed it", "lost web-0 node1 a person has confirmed that its node is dead"]
     );
     fixture.settle();
-    let removed = told(&mut fixture, |fixture| {
-        silence(fixture, 2);
-        fixture.say(Command::RemoveNode { node: NodeId(2), dead: true, abandon_volumes: false });
+    let removed = events_from(&mut fixture, |fixture| {
+        mark_unreachable(fixture, 2);
+        fixture.propose(Command::RemoveNode { node: NodeId(2), dead: true, abandon_volumes: false });
     });
     assert!(removed.contains(&"lost web-0 node2 its node was removed as dead".to_owned()), "{removed:?}");
     assert_eq!(removed.last().unwrap(), "removed node2");
@@ -163,12 +163,12 @@ fn each_lost_instance_event_has_a_reason() {
 
 /// Runs the closure and returns the reason in the stopping event of `web-0`. Also checks the event of its next
 /// placement.
-fn stopped(fixture: &mut Fixture, done: impl FnOnce(&mut Fixture)) -> String {
-    let lines = told(fixture, |fixture| {
-        done(fixture);
+fn stopped(fixture: &mut Fixture, action: impl FnOnce(&mut Fixture)) -> String {
+    let lines = events_from(fixture, |fixture| {
+        action(fixture);
         fixture.settle();
         fixture.report("web-0", InstancePhase::Stopped);
-        fixture.say(Command::SetVmRunning { name: "web".parse().unwrap(), running: true });
+        fixture.propose(Command::SetVmRunning { name: "web".parse().unwrap(), running: true });
         fixture.settle();
     });
     let of_it = lines.iter().filter_map(|line| line.split_once(" web-0 "));
@@ -184,46 +184,46 @@ fn each_stop_records_its_reason_and_then_its_completion() {
     let mut fixture = Fixture::of_nodes(3);
     let name = || "web".parse().unwrap();
     let put = |spec| Command::PutVm { name: name(), spec, running: true, must: None };
-    fixture.say(put(vm("web", 1)));
+    fixture.propose(put(vm("web", 1)));
     fixture.settle();
     let asked = stopped(&mut fixture, |fixture| {
-        fixture.say(Command::SetVmRunning { name: name(), running: false });
+        fixture.propose(Command::SetVmRunning { name: name(), running: false });
     });
     assert_eq!(asked, "node1 a person has stopped its VM");
     let moved = stopped(&mut fixture, |fixture| {
         for _ in 0..2 {
-            fixture.say(Command::Move { instance: id("web-0"), to: NodeId(3), abandon_volumes: false });
+            fixture.propose(Command::Move { instance: id("web-0"), to: NodeId(3), abandon_volumes: false });
         }
     });
     assert_eq!(moved, "node1 it is to move to node3");
     let drained = stopped(&mut fixture, |fixture| {
         let (node, availability) = (NodeId(3), Availability::Draining);
-        fixture.say(Command::SetAvailability { node, availability, abandon_volumes: false });
+        fixture.propose(Command::SetAvailability { node, availability, abandon_volumes: false });
     });
     assert_eq!(drained, "node3 its node is being drained");
     let unsuitable = stopped(&mut fixture, |fixture| {
         let labels: Labels = [("zone".to_owned(), "a".to_owned())].into_iter().collect();
-        fixture.say(register(2, Worker { labels: labels.clone(), ..worker() }));
-        fixture.say(put(VmSpec { requires: labels, ..vm("web", 1) }));
+        fixture.propose(register(2, NodeInfo { labels: labels.clone(), ..worker() }));
+        fixture.propose(put(VmSpec { requires: labels, ..vm("web", 1) }));
     });
     assert_eq!(unsuitable, "node1 its node can't run it as it is declared now");
-    fixture.say(put(vm("web", 1)));
+    fixture.propose(put(vm("web", 1)));
     let leaving = stopped(&mut fixture, |fixture| {
-        fixture.say(Command::RemoveNode { node: NodeId(2), dead: false, abandon_volumes: false });
+        fixture.propose(Command::RemoveNode { node: NodeId(2), dead: false, abandon_volumes: false });
     });
     assert_eq!(leaving, "node2 its node is being removed");
     let goes_down = stopped(&mut fixture, |fixture| {
         let (node, availability) = (NodeId(1), Availability::Rebooting);
-        fixture.say(Command::SetAvailability {
+        fixture.propose(Command::SetAvailability {
             node: NodeId(3),
             availability: Availability::Active,
             abandon_volumes: false,
         });
-        fixture.say(Command::SetAvailability { node, availability, abandon_volumes: false });
+        fixture.propose(Command::SetAvailability { node, availability, abandon_volumes: false });
     });
     assert_eq!(goes_down, "node1 its node is being drained");
-    let removed = told(&mut fixture, |fixture| {
-        fixture.say(Command::RemoveVm { name: name() });
+    let removed = events_from(&mut fixture, |fixture| {
+        fixture.propose(Command::RemoveVm { name: name() });
         fixture.report("web-0", InstancePhase::Stopped);
     });
     assert_eq!(removed, ["stopping web-0 node3 it is no longer declared", "stopped web-0 node3"]);
@@ -234,7 +234,7 @@ fn a_changed_spec_records_a_new_placement_on_the_same_node() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
-    let changed = told(&mut fixture, |fixture| {
+    let changed = events_from(&mut fixture, |fixture| {
         fixture.declare(&[("web", vm("other", 1))]);
         fixture.settle();
     });
@@ -248,7 +248,7 @@ fn restart_events_of_a_crash_loop_become_exponentially_rarer() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.settle();
-    let lines = told(&mut fixture, |fixture| {
+    let lines = events_from(&mut fixture, |fixture| {
         for restarts in (0..=40).chain([200, 0, 1]) {
             restarted(fixture, restarts);
         }
@@ -265,25 +265,25 @@ fn restart_events_of_a_crash_loop_become_exponentially_rarer() {
 #[test]
 fn membership_and_availability_changes_are_recorded() {
     let mut fixture = Fixture::default();
-    let founded = told(&mut fixture, |fixture| *fixture = Fixture::of_nodes(2));
+    let bootstrapped = events_from(&mut fixture, |fixture| *fixture = Fixture::of_nodes(2));
     assert_eq!(
-        founded,
+        bootstrapped,
         ["joined node1", "armed node1 its lease is of epoch 1", "joined node2", "armed node2 its lease is of epoch 1"]
     );
     let set = |availability| Command::SetAvailability { node: NodeId(2), availability, abandon_volumes: false };
-    let used = told(&mut fixture, |fixture| {
+    let used = events_from(&mut fixture, |fixture| {
         for availability in [Availability::Cordoned, Availability::Draining, Availability::Active, Availability::Active]
         {
-            fixture.say(set(availability));
+            fixture.propose(set(availability));
         }
     });
     assert_eq!(used, ["cordoned node2", "draining node2", "uncordoned node2"]);
-    let gone = told(&mut fixture, |fixture| {
+    let gone = events_from(&mut fixture, |fixture| {
         for _ in 0..2 {
-            fixture.say(Command::RemoveNode { node: NodeId(2), dead: false, abandon_volumes: false });
+            fixture.propose(Command::RemoveNode { node: NodeId(2), dead: false, abandon_volumes: false });
         }
         fixture.decide(Command::ForgetNode { node: NodeId(2) });
-        fixture.say(Command::Admit(joiner(2)));
+        fixture.propose(Command::Admit(new_node(2)));
     });
     assert_eq!(gone, ["leaving node2", "removed node2", "joined node2"], "its name outlives it");
 }
@@ -291,13 +291,13 @@ fn membership_and_availability_changes_are_recorded() {
 #[test]
 fn freezing_and_resuming_failover_is_recorded() {
     let mut fixture = Fixture::of_nodes(1);
-    let lines = told(&mut fixture, |fixture| {
+    let lines = events_from(&mut fixture, |fixture| {
         for is_frozen in [true, true, false] {
-            fixture.decide(Command::SetTakeover { is_frozen });
+            fixture.decide(Command::SetFailoverFrozen { is_frozen });
         }
-        fixture.decide(Command::SetTakeover { is_frozen: true });
-        fixture.say(Command::ResumeTakeover);
-        fixture.say(Command::ResumeTakeover);
+        fixture.decide(Command::SetFailoverFrozen { is_frozen: true });
+        fixture.propose(Command::ResumeFailover);
+        fixture.propose(Command::ResumeFailover);
     });
     let kinds: Vec<_> = lines.iter().map(|line| line.split(' ').next().unwrap()).collect();
     assert_eq!(kinds, ["frozen", "free", "frozen", "resumed"]);
@@ -307,10 +307,10 @@ fn freezing_and_resuming_failover_is_recorded() {
 fn a_new_epoch_keeps_the_history_and_records_an_event() {
     let mut fixture = Fixture::of_nodes(2);
     let before = lines(&fixture, 0);
-    fixture.begin_epoch(Beginner::Survivor(NodeId(1))).unwrap();
-    let rejoin = Command::Rejoin { host: joiner(2), was_in: ClusterEpoch::FIRST };
-    fixture.say(rejoin.clone());
-    fixture.say(rejoin);
+    fixture.begin_epoch(InitialNode::Survivor(NodeId(1))).unwrap();
+    let rejoin = Command::Rejoin { host: new_node(2), was_in: ClusterEpoch::FIRST };
+    fixture.propose(rejoin.clone());
+    fixture.propose(rejoin);
     let after = lines(&fixture, 0);
     assert_eq!(after[..before.len()], before);
     let epoch = fixture.state.cluster().unwrap().epoch;
@@ -331,34 +331,34 @@ fn a_reader_gets_unread_events_and_can_detect_gaps() {
     let rest: Vec<_> = fixture.state.events_after(3).collect();
     assert_eq!(rest, all[3..]);
     assert_eq!(fixture.state.events_after(4).chain(fixture.state.events_after(u64::MAX)).count(), 0);
-    silence(&mut fixture, 2);
+    mark_unreachable(&mut fixture, 2);
     let [(number, event)] = fixture.state.events_after(4).collect::<Vec<_>>().try_into().unwrap();
     assert_eq!((number, event.index, event.at), (5, fixture.index, Timestamp(fixture.index * 1000)));
 }
 
-fn event(instance: u64, what: OfInstance) -> Event {
+fn event(instance: u64, what: InstanceEvent) -> Event {
     let (instance, node) = (id(&format!("web-{instance}")), "node1".parse().unwrap());
-    Event { index: 1, at: Timestamp(2), what: Happening::Instance { instance, node, what } }
+    Event { index: 1, at: Timestamp(2), what: EventKind::Instance { instance, node, what } }
 }
 
 #[test]
 fn the_oldest_events_and_their_rows_are_evicted() {
-    let mut events = Events::default();
+    let mut events = EventLog::default();
     let most = MAX_EVENTS as u64;
     for number in 1..=most {
-        assert_eq!(events.add(&event(0, OfInstance::Started)).collect::<Vec<_>>(), [number]);
+        assert_eq!(events.add(&event(0, InstanceEvent::Started)).collect::<Vec<_>>(), [number]);
     }
     for number in most + 1..most + 10 {
-        let touched: Vec<_> = events.add(&event(0, OfInstance::Started)).collect();
+        let touched: Vec<_> = events.add(&event(0, InstanceEvent::Started)).collect();
         assert_eq!(touched, [number - most, number]);
         assert!(events.row(number).is_some() && events.row(number - most).is_none());
-        assert_eq!(events.kept.len(), MAX_EVENTS);
+        assert_eq!(events.retained.len(), MAX_EVENTS);
     }
 }
 
 #[test]
 fn the_event_encoding_is_stable() {
-    let event = event(7, OfInstance::Lost(LostBecause::Fenced));
+    let event = event(7, InstanceEvent::Lost(LostReason::Fenced));
     assert_eq!(*Packed::of(&event).bytes(), [&[1, 2, 0, 5][..], b"web-7", &[5], b"node1", &[6, 0]].concat());
 }
 
@@ -368,18 +368,18 @@ proptest! {
     /// The round trip must hold however many events have been evicted.
     #[test]
     fn events_round_trip_through_their_rows(turns in prop::collection::vec((0..300_u64, 0..3_u8), 1..200)) {
-        let mut events = Events::default();
+        let mut events = EventLog::default();
         let others = std::iter::repeat_n(&(300, 0), MAX_EVENTS - turns.len() / 2);
         for (instance, what) in turns.iter().chain(others) {
             let what = match what {
-                0 => OfInstance::Started,
-                1 => OfInstance::Stopped,
-                _ => OfInstance::Lost(LostBecause::Armed),
+                0 => InstanceEvent::Started,
+                1 => InstanceEvent::Stopped,
+                _ => InstanceEvent::Lost(LostReason::Armed),
             };
             events.add(&event(*instance, what)).count();
         }
-        let mut rows: Vec<_> = events.kept.iter().map(|(number, event)| (*number, event.clone())).collect();
+        let mut rows: Vec<_> = events.retained.iter().map(|(number, event)| (*number, event.clone())).collect();
         rows.reverse();
-        prop_assert_eq!(Events::of(rows), events);
+        prop_assert_eq!(EventLog::from_rows(rows), events);
     }
 }

@@ -8,7 +8,7 @@ use crate::types::{InstanceId, NodeId};
 
 impl State {
     pub fn saved_files(&self) -> &BTreeMap<InstanceId, SavedFiles> {
-        &self.files
+        &self.saved_files
     }
 
     pub(in crate::state) fn save_files(
@@ -24,19 +24,19 @@ impl State {
         if new.archive.len() > MAX_SAVED_BYTES {
             return refuse(format!("{id} saves {} bytes, and may save {MAX_SAVED_BYTES}", new.archive.len()));
         }
-        let known = self.files.entry(id.clone()).or_default();
+        let known = self.saved_files.entry(id.clone()).or_default();
         if new.number <= known.number {
             return refuse(format!("{id} has saved newer files"));
         }
         let archive = if new.refused_bytes > 0 { std::mem::take(&mut known.archive) } else { new.archive.clone() };
         *known = SavedFiles { archive, ..*new };
-        self.dirty.files.insert(id.clone());
+        self.dirty.saved_files.insert(id.clone());
         Ok(Reply::Done)
     }
 
     pub(in crate::state) fn forget_files(&mut self, id: &InstanceId) {
-        if self.files.remove(id).is_some() {
-            self.dirty.files.insert(id.clone());
+        if self.saved_files.remove(id).is_some() {
+            self.dirty.saved_files.insert(id.clone());
         }
     }
 }
@@ -55,7 +55,7 @@ mod tests {
         let (id, node) = ("web-0".parse::<InstanceId>().unwrap(), fixture.node_of("web-0").unwrap());
         let save = |fixture: &mut Fixture, node, number, bytes: usize, refused_bytes| {
             let saved = SavedFiles { number, archive: vec![7; bytes], refused_bytes };
-            fixture.say(Command::SaveFiles { node: NodeId(node), instance: "web-0".parse().unwrap(), saved })
+            fixture.propose(Command::SaveFiles { node: NodeId(node), instance: "web-0".parse().unwrap(), saved })
                 == Reply::Done
         };
         assert!(!save(&mut fixture, 3 - node, 1, 9, 0), "it isn't there");

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::super::*;
 use super::{index, vms};
-use crate::command::{InstancePhase, Origin, VmReport};
+use crate::command::{InstancePhase, ManifestOrigin, VmReport};
 use crate::manifest::Manifest;
 use crate::schedule::schedule;
 use crate::types::{Failover, Hypervisor, NodeRole, Nonce, RaftId};
@@ -30,13 +30,13 @@ impl Fixture {
     }
 
     /// Returns a newly bootstrapped one-node cluster whose configuration lists `listed_servers` servers.
-    pub fn founded(listed_servers: usize, role: NodeRole) -> Self {
+    pub fn bootstrapped(listed_servers: usize, role: NodeRole) -> Self {
         let mut fixture = Self::default();
-        fixture.decide(Command::Found {
+        fixture.decide(Command::Bootstrap {
             cluster: ClusterId::from_bytes([7; 16]),
             ca_certificate: vec![1],
             sealed_ca_key: vec![2; 9],
-            first: NewNode { role, ..joiner(1) },
+            first: NewNode { role, ..new_node(1) },
             listed_servers,
         });
         fixture.register(1, role);
@@ -46,7 +46,7 @@ impl Fixture {
 
     /// Like [`Self::of_nodes`], with `role` for all nodes.
     pub fn of(count: u64, role: NodeRole) -> Self {
-        let mut fixture = Self::founded(1, role);
+        let mut fixture = Self::bootstrapped(1, role);
         for id in 2..=count {
             fixture.join(id, role);
         }
@@ -55,7 +55,7 @@ impl Fixture {
 
     /// Admits, registers and arms the next node. Returns its Raft id if it becomes a server immediately.
     pub fn join(&mut self, id: u64, role: NodeRole) -> Option<RaftId> {
-        let reply = self.say(Command::Admit(NewNode { role, ..joiner(id) }));
+        let reply = self.propose(Command::Admit(NewNode { role, ..new_node(id) }));
         let Reply::Admitted { node: NodeId(node), raft } = reply else { panic!("{reply:?}") };
         assert_eq!(node, id, "ids are counted");
         self.register(id, role);
@@ -67,28 +67,28 @@ impl Fixture {
     pub fn arm(&mut self, id: u64) -> Reply {
         let (node, nonce) = (NodeId(id), Nonce([9; 16]));
         let expected = self.state.nodes()[&node].lease.epoch;
-        self.say(Command::Arm { node, expected, nonce, machine: None })
+        self.propose(Command::Arm { node, expected, nonce, machine: None })
     }
 
     /// Registers a node with `role`.
     pub fn register(&mut self, id: u64, role: NodeRole) {
-        let Command::RegisterWorker { node, address, understands, worker, .. } = register(id, worker()) else {
+        let Command::RegisterNode { node, address, understands, worker, .. } = register(id, worker()) else {
             unreachable!()
         };
-        self.say(Command::RegisterWorker { node, address, understands, role, worker, secrets: None, boot: BOOT });
+        self.propose(Command::RegisterNode { node, address, understands, role, worker, secrets: None, boot: BOOT });
     }
 
     /// Simulates the start of a node's agent in the given host boot.
     pub fn start_agent(&mut self, id: u64, in_boot: Hash) {
         let mut registering = register(id, worker());
-        if let Command::RegisterWorker { boot, .. } = &mut registering {
+        if let Command::RegisterNode { boot, .. } = &mut registering {
             *boot = in_boot;
         }
-        self.say(registering);
+        self.propose(registering);
     }
 
     /// Applies a command that any node may propose.
-    pub fn say(&mut self, command: Command) -> Reply {
+    pub fn propose(&mut self, command: Command) -> Reply {
         self.apply(None, command)
     }
 
@@ -110,8 +110,8 @@ impl Fixture {
             assert_eq!(self.state, before, "what is refused leaves the state as it was: {entry:?}");
             assert!(outcome.changes.is_empty(), "{entry:?}");
         }
-        self.keep(outcome.changes);
-        check(self, &before, &entry.command);
+        self.store_changes(outcome.changes);
+        check_invariants(self, &before, &entry.command);
         self.log.push(entry);
         outcome.answer.reply
     }
@@ -120,11 +120,11 @@ impl Fixture {
     pub fn remove_server(&mut self, raft: RaftId) {
         self.index += 1;
         let outcome = self.state.apply_removal(self.index, raft);
-        self.keep(outcome.changes);
-        the_rows_are_the_state(self);
+        self.store_changes(outcome.changes);
+        rows_match_state(self);
     }
 
-    pub fn keep(&mut self, changes: Vec<Change>) {
+    pub fn store_changes(&mut self, changes: Vec<RowChange>) {
         for change in changes {
             let key = (change.table, change.key);
             match change.value {
@@ -138,22 +138,22 @@ impl Fixture {
     ///
     /// # Errors
     /// As [`State::begin_epoch`].
-    pub fn begin_epoch(&mut self, beginner: Beginner) -> Result<(NodeId, RaftId), BeginError> {
+    pub fn begin_epoch(&mut self, initial_node: InitialNode) -> Result<(NodeId, RaftId), BeginEpochError> {
         let before = self.state.clone();
-        let begun = self.state.begin_epoch(Renewal::Recovered, beginner, TAG, Timestamp(self.index * 1000));
+        let begun = self.state.begin_epoch(EpochOrigin::Recovered, initial_node, TAG, Timestamp(self.index * 1000));
         if begun.is_err() {
             assert_eq!(self.state, before, "what is refused leaves the state as it was");
         }
         let rows = self.state.all_rows().into_iter();
         self.rows = rows.map(|row| ((row.table, row.key), row.value.expect("it is there"))).collect();
-        the_rows_are_the_state(self);
+        rows_match_state(self);
         begun
     }
 
     /// Applies a manifest with `vms`, as a user.
     pub fn declare(&mut self, vms: &[(&str, VmSpec)]) -> Reply {
         let manifest = manifest(vms);
-        self.say(Command::OfferManifest { manifest, from: Origin::Person("test".to_owned()) })
+        self.propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("test".to_owned()) })
     }
 
     /// Runs the scheduler until it makes no more decisions.
@@ -205,7 +205,7 @@ impl Fixture {
     }
 
     /// Reports an instance as starting after this many consecutive exits.
-    pub fn report_ends(&mut self, instance: &str, ends: u32) {
+    pub fn report_exits(&mut self, instance: &str, ends: u32) {
         self.report_all(instance, InstancePhase::Starting, ends, ends);
     }
 
@@ -221,7 +221,7 @@ impl Fixture {
             last_exit: None,
         };
         let node = placement.node;
-        assert_eq!(self.say(Command::Report { node, vms: vec![report], tasks: vec![] }), Reply::Done);
+        assert_eq!(self.propose(Command::Report { node, vms: vec![report], tasks: vec![] }), Reply::Done);
     }
 
     pub fn placement(&self, instance: &str) -> Option<Box<Placement>> {
@@ -234,7 +234,7 @@ impl Fixture {
 }
 
 /// Asserts that `reply` is a refusal that contains all of `words`.
-pub fn is_refused(reply: &Reply, words: &[&str]) {
+pub fn assert_refused(reply: &Reply, words: &[&str]) {
     let Reply::Refused(why) = reply else { panic!("{reply:?}") };
     assert!(words.iter().all(|word| why.contains(word)), "{why}");
 }
@@ -259,9 +259,9 @@ pub fn vm(name: &str, replicas: usize) -> VmSpec {
     }
 }
 
-pub fn worker() -> Worker {
+pub fn worker() -> NodeInfo {
     let resources = Resources { cpus: 4, memory_mib: 4096, disk_mib: 4096 };
-    Worker { hypervisors: Hypervisor::ALL.to_vec(), ..Worker::new(resources, "x86_64-linux") }
+    NodeInfo { hypervisors: Hypervisor::ALL.to_vec(), ..NodeInfo::new(resources, "x86_64-linux") }
 }
 
 /// The default role, which makes up to five nodes servers.
@@ -270,12 +270,12 @@ const ROLE: NodeRole = NodeRole::Server;
 pub const BOOT: Hash = Hash::from_bytes([1; 32]);
 pub const NEXT_BOOT: Hash = Hash::from_bytes([2; 32]);
 
-pub fn register(id: u64, worker: Worker) -> Command {
+pub fn register(id: u64, worker: NodeInfo) -> Command {
     let (node, address, understands) = (NodeId(id), address(id), Level::NEWEST);
-    Command::RegisterWorker { node, address, understands, role: ROLE, worker, secrets: None, boot: BOOT }
+    Command::RegisterNode { node, address, understands, role: ROLE, worker, secrets: None, boot: BOOT }
 }
 
-pub fn joiner(id: u64) -> NewNode {
+pub fn new_node(id: u64) -> NewNode {
     NewNode {
         name: format!("node{id}").parse().expect("a label"),
         address: address(id),
@@ -290,54 +290,54 @@ pub fn address(id: u64) -> Address {
 }
 
 /// Checks the invariants that must hold after every entry.
-fn check(fixture: &Fixture, before: &State, command: &Command) {
-    no_entry_places_more_on_a_node_than_it_has(&fixture.state, before);
-    what_is_declared_has_an_instance_and_what_is_not_is_going(&fixture.state);
-    vms::what_is_not_to_run_is_nowhere_or_going(&fixture.state);
-    vms::the_manifest_has_the_vms_of_the_head_and_no_others(&fixture.state);
+fn check_invariants(fixture: &Fixture, before: &State, command: &Command) {
+    no_entry_exceeds_node_capacity(&fixture.state, before);
+    declared_instances_exist_and_others_are_stopping(&fixture.state);
+    vms::stopped_vms_are_unplaced_or_stopping(&fixture.state);
+    vms::manifest_vms_match_the_current_manifest(&fixture.state);
     vms::no_instance_is_placed_off_its_volumes(&fixture.state, before);
-    vms::only_the_command_line_changes_its_own(&fixture.state, before, command);
-    index::what_is_used_is_the_sum_of_what_is_placed(&fixture.state);
-    index::the_scheduler_sees_whatever_is_not_as_declared(&fixture.state);
+    vms::only_the_cli_changes_cli_owned_vms(&fixture.state, before, command);
+    index::usage_is_the_sum_of_placements(&fixture.state);
+    index::scheduler_indexes_match_a_full_scan(&fixture.state);
     index::the_servers_are_the_nodes_that_have_a_raft_id(&fixture.state);
-    what_is_automatic_is_of_an_epoch_that_holds(&fixture.state);
-    events::tests::what_an_entry_changes_is_told(&fixture.state, before, fixture.index);
-    the_rows_are_the_state(fixture);
+    automatic_instances_belong_to_a_live_epoch(&fixture.state);
+    events::tests::every_change_has_an_event(&fixture.state, before, fixture.index);
+    rows_match_state(fixture);
 }
 
 /// An automatic instance either belongs to a live epoch or has finished; the end of an epoch releases all others.
-fn what_is_automatic_is_of_an_epoch_that_holds(state: &State) {
+fn automatic_instances_belong_to_a_live_epoch(state: &State) {
     for (id, instance) in &state.instances {
         let Some(placement) = &instance.placement else { continue };
         let lease = &state.nodes[&placement.node].lease;
-        let ended = matches!(lease.phase, EpochPhase::Fenced | EpochPhase::Gone);
+        let ended = matches!(lease.phase, EpochPhase::Fenced | EpochPhase::ConfirmedDead);
         let holds = !ended && lease.epoch == placement.epoch;
-        let is_bound = placement.unit.failover == Failover::Automatic && !placement.is_over();
+        let is_bound = placement.unit.failover == Failover::Automatic && !placement.is_finished();
         assert!(!is_bound || holds, "{id} on {}, {lease:?}", placement.node);
     }
 }
 
 /// A node whose capacity has shrunk may already be over capacity.
-fn no_entry_places_more_on_a_node_than_it_has(state: &State, before: &State) {
+fn no_entry_exceeds_node_capacity(state: &State, before: &State) {
     for (node, member) in &state.nodes {
-        let has = member.worker.as_ref().map_or(Resources::default(), |worker| worker.resources);
+        let has = member.info.as_ref().map_or(Resources::default(), |worker| worker.resources);
         let (placed, had) = (state.used(*node), before.used(*node));
         assert!(placed.fits_in(has) || placed.fits_in(had), "{placed:?} on {node}, which has {has:?} and had {had:?}");
     }
 }
 
-fn what_is_declared_has_an_instance_and_what_is_not_is_going(state: &State) {
+fn declared_instances_exist_and_others_are_stopping(state: &State) {
     for (name, vm) in &state.vms {
         assert!(vm.value().spec.instances(name).all(|id| state.instances.contains_key(&id)), "{name}");
     }
     for (id, instance) in &state.instances {
-        if state.declared(id).is_none() {
+        if state.declaring_vm(id).is_none() {
             assert!(instance.placement.as_ref().is_some_and(|placement| placement.stopping), "{id}");
         }
     }
 }
 
-fn the_rows_are_the_state(fixture: &Fixture) {
+fn rows_match_state(fixture: &Fixture) {
     let rows = fixture.rows.iter().map(|((table, key), value)| (*table, key, value));
     assert_eq!(State::from_rows(rows).expect("rows read back"), fixture.state);
 }

@@ -6,37 +6,39 @@ use super::*;
 use crate::command::{InstancePhase, TaskPhase, TaskSpec};
 use crate::types::Priority;
 
-pub fn what_is_used_is_the_sum_of_what_is_placed(state: &State) {
+pub fn usage_is_the_sum_of_placements(state: &State) {
     for node in state.nodes.keys() {
         let placed = state.instances.values().filter_map(|instance| instance.placement.as_ref());
         let instances = placed.filter(|placement| placement.node == *node).map(|placement| placement.reserved);
-        let tasks = state.tasks.values().filter(|task| task.node == Some(*node) && !task.is_over());
+        let tasks = state.tasks.values().filter(|task| task.node == Some(*node) && !task.is_finished());
         let parts = instances.chain(tasks.map(|task| task.spec.request));
         let sum = parts.fold(Resources::default(), |sum, part| sum.checked_add(part).expect("it fits"));
         assert_eq!(state.used(*node), sum, "{node}");
     }
 }
 
-pub fn the_scheduler_sees_whatever_is_not_as_declared(state: &State) {
-    let is_seen = |(id, instance): &(&InstanceId, &Instance)| match (state.desired(id), &instance.placement) {
+pub fn scheduler_indexes_match_a_full_scan(state: &State) {
+    let is_seen = |(id, instance): &(&InstanceId, &Instance)| match (state.desired_spec(id), &instance.placement) {
         (None, _) => false,
-        (Some(spec), None) => instance.ended(id, &spec).is_none(),
+        (Some(spec), None) => instance.final_exit(id, &spec).is_none(),
         (Some(spec), Some(placement)) => {
-            let is_other = !state.awaits_turn(id) && !placement.is_as_declared(id, &spec);
-            !placement.stopping && (state.is_emptied(placement.node) || is_other || instance.fails())
+            let is_other = !state.awaits_update(id) && !placement.matches_spec(id, &spec);
+            !placement.stopping
+                && (state.is_evacuating(placement.node) || is_other || instance.should_move_for_crash_loop())
         }
     };
     let seen: Vec<_> = state.instances.iter().filter(is_seen).map(|(id, _)| id).collect();
     let priority = |id: &InstanceId| {
-        let is_bound = state.instances[id].bound_for().is_some();
-        Reverse(if is_bound { Priority::MAX } else { state.desired(id).expect("it is to run").priority })
+        let is_bound = state.instances[id].target_node().is_some();
+        Reverse(if is_bound { Priority::MAX } else { state.desired_spec(id).expect("it is to run").priority })
     };
-    assert!(state.nowhere(None).all(|(known, id)| known == priority(id)));
-    let known: BTreeSet<_> = state.changed(None).chain(state.nowhere(None).map(|(_, id)| id)).collect();
+    assert!(state.unplaced_instances(None).all(|(known, id)| known == priority(id)));
+    let known: BTreeSet<_> =
+        state.outdated_instances(None).chain(state.unplaced_instances(None).map(|(_, id)| id)).collect();
     assert_eq!(known.into_iter().collect::<Vec<_>>(), seen);
-    let waits = |task: &Task| task.node.is_none() && !task.is_over();
+    let waits = |task: &Task| task.node.is_none() && !task.is_finished();
     let waiting: Vec<_> = state.tasks.iter().filter(|(_, task)| waits(task)).map(|(id, _)| *id).collect();
-    assert_eq!(state.waiting_tasks(None).collect::<Vec<_>>(), waiting);
+    assert_eq!(state.pending_tasks(None).collect::<Vec<_>>(), waiting);
 }
 
 pub fn the_servers_are_the_nodes_that_have_a_raft_id(state: &State) {
@@ -83,5 +85,5 @@ fn the_outcome_lists_the_nodes_whose_placements_or_tasks_changed() {
         message: String::new(),
     };
     assert_eq!(nodes(&mut fixture, None, Command::Report { node: NodeId(1), vms: vec![], tasks: vec![over] }), [1]);
-    assert_eq!(nodes(&mut fixture, None, Command::SetWorkerAlive { node: NodeId(1), alive: false }), [0; 0]);
+    assert_eq!(nodes(&mut fixture, None, Command::SetNodeAlive { node: NodeId(1), alive: false }), [0; 0]);
 }

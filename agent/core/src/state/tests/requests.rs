@@ -11,7 +11,7 @@ fn a_duplicate_request_executes_once_and_gets_the_same_response() {
     let request = Request::new(ClientId(1), 1, 1, 1_000);
     let entry = Entry { at: Timestamp(1), decided_in: None, request: Some(request), command: Command::RunTask(spec) };
     let first = fixture.state.apply(100, TERM, &entry);
-    assert_eq!(first.answer, Answer { index: 100, reply: Reply::Task(TaskId(1)) });
+    assert_eq!(first.answer, CommandResponse { index: 100, reply: Reply::Task(TaskId(1)) });
     let again = fixture.state.apply(101, TERM, &entry);
     assert_eq!((again.answer, again.changes.len(), fixture.state.tasks().len()), (first.answer, 0, 1));
     // A snapshot includes the cached responses.

@@ -5,21 +5,21 @@ use proptest::prelude::*;
 use super::*;
 use crate::command::InstancePhase;
 
-pub fn what_is_not_to_run_is_nowhere_or_going(state: &State) {
+pub fn stopped_vms_are_unplaced_or_stopping(state: &State) {
     for (id, instance) in &state.instances {
-        if state.declared(id).is_some_and(|vm| !vm.running) {
+        if state.declaring_vm(id).is_some_and(|vm| !vm.running) {
             assert!(instance.placement.as_ref().is_none_or(|placement| placement.stopping), "{id}");
         }
     }
 }
 
-pub fn the_manifest_has_the_vms_of_the_head_and_no_others(state: &State) {
-    let owned: BTreeMap<_, _> = state.of_manifest().map(|(name, vm)| (name.clone(), vm.value().spec)).collect();
-    let head = state.head().map(|head| head.manifest.clone().expect("the head is kept whole").vms);
+pub fn manifest_vms_match_the_current_manifest(state: &State) {
+    let owned: BTreeMap<_, _> = state.manifest_vms().map(|(name, vm)| (name.clone(), vm.value().spec)).collect();
+    let head = state.current_manifest().map(|head| head.manifest.clone().expect("the head is kept whole").vms);
     assert_eq!(owned, head.unwrap_or_default());
 }
 
-pub fn only_the_command_line_changes_its_own(state: &State, before: &State, command: &Command) {
+pub fn only_the_cli_changes_cli_owned_vms(state: &State, before: &State, command: &Command) {
     let own = |state: &State| {
         let own = state.vms.iter().map(|(name, vm)| (name.clone(), vm.value()));
         own.filter(|(_, vm)| vm.owner == Owner::Cli).collect::<Vec<_>>()
@@ -54,7 +54,7 @@ pub fn step() -> impl Strategy<Value = Step> {
 
 pub fn perform(fixture: &mut Fixture, step: &Step) {
     let name = |vm: usize| NAMES[vm].parse().expect("a name");
-    fixture.say(match *step {
+    fixture.propose(match *step {
         Step::Put { vm, replicas, running, must } => {
             let disk_mib = if vm % 2 == 0 { 0 } else { 10 };
             let spec = VmSpec { disk_mib, ..super::vm(NAMES[vm], replicas) };
@@ -87,7 +87,7 @@ fn refusal(reply: &Reply) -> &str {
 #[test]
 fn a_cli_owned_vm_runs_and_is_unaffected_by_manifests() {
     let mut fixture = Fixture::of_nodes(2);
-    assert_eq!(fixture.say(put("web", vm("web", 2), Some(Presence::Absent))), Reply::Done);
+    assert_eq!(fixture.propose(put("web", vm("web", 2), Some(Presence::Absent))), Reply::Done);
     fixture.settle();
     let before = (fixture.placement("web-0").unwrap(), fixture.placement("web-1").unwrap());
     for vms in [&[("db", vm("db", 1))] as &[_], &[]] {
@@ -104,20 +104,20 @@ fn a_manifest_that_conflicts_with_a_cli_owned_vm_is_refused_with_a_hint() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("wiki", vm("wiki", 1))]);
     fixture.declare(&[]);
-    fixture.say(put("wiki", vm("wiki", 1), None));
+    fixture.propose(put("wiki", vm("wiki", 1), None));
     let refused = fixture.declare(&[("db", vm("db", 1)), ("wiki", vm("other", 1))]);
     assert!(refusal(&refused).contains("blixard vm rm wiki"), "{refused:?}");
     let refused = fixture.declare(&[("db", vm("wiki", 1))]);
     assert!(refusal(&refused).contains("wiki-0, which wiki has"), "{refused:?}");
-    let refused = fixture.say(Command::RollBackManifest { from: "test".to_owned() });
+    let refused = fixture.propose(Command::RollBackManifest { from: "test".to_owned() });
     assert!(refusal(&refused).contains("blixard vm rm wiki"), "{refused:?}");
     // A host may offer such a manifest. Accepting it is refused, and it stays pending.
     assert_eq!(offer(&mut fixture, &[("wiki", vm("wiki", 1))], true, false), Some(ManifestReply::Held));
-    let refused = fixture.say(Command::AcceptManifest { node: NodeId(1) });
+    let refused = fixture.propose(Command::AcceptManifest { node: NodeId(1) });
     assert!(refusal(&refused).contains("blixard vm rm wiki"), "{refused:?}");
-    assert_eq!(fixture.state.held().len(), 1);
-    fixture.say(remove("wiki"));
-    assert_eq!(result_of(&fixture.say(Command::AcceptManifest { node: NodeId(1) })), Some(ManifestReply::Applied));
+    assert_eq!(fixture.state.pending_manifests().len(), 1);
+    fixture.propose(remove("wiki"));
+    assert_eq!(result_of(&fixture.propose(Command::AcceptManifest { node: NodeId(1) })), Some(ManifestReply::Applied));
 }
 
 #[test]
@@ -125,12 +125,12 @@ fn the_cli_cannot_change_a_manifest_owned_vm() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 1))]);
     for command in [put("web", vm("web", 1), None), put("web", vm("x", 1), Some(Presence::Absent))] {
-        let refused = fixture.say(command);
+        let refused = fixture.propose(command);
         assert!(refusal(&refused).contains("the manifest declares web"), "{refused:?}");
     }
-    let refused = fixture.say(remove("web"));
+    let refused = fixture.propose(remove("web"));
     assert!(refusal(&refused).contains("the manifest declares web"), "{refused:?}");
-    let refused = fixture.say(put("db", vm("web", 1), None));
+    let refused = fixture.propose(put("db", vm("web", 1), None));
     assert!(refusal(&refused).contains("is the runner of web"), "{refused:?}");
 }
 
@@ -139,12 +139,12 @@ fn a_manifest_owned_vm_stays_stopped_until_a_user_starts_it() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.run();
-    assert_eq!(fixture.say(run("web", false)), Reply::Done);
+    assert_eq!(fixture.propose(run("web", false)), Reply::Done);
     fixture.report("web-0", InstancePhase::Stopped);
     fixture.declare(&[("web", vm("other", 1))]);
     fixture.run();
     assert_eq!(fixture.node_of("web-0"), None);
-    assert_eq!(fixture.say(run("web", true)), Reply::Done);
+    assert_eq!(fixture.propose(run("web", true)), Reply::Done);
     fixture.run();
     assert_eq!(fixture.placement("web-0").unwrap().unit.runner, vm("other", 1).runners[0]);
 }
@@ -153,28 +153,28 @@ fn a_manifest_owned_vm_stays_stopped_until_a_user_starts_it() {
 fn presence_preconditions_are_enforced() {
     let mut fixture = Fixture::of_nodes(1);
     for command in [put("web", vm("web", 1), Some(Presence::Present)), run("web", true), remove("web")] {
-        let refused = fixture.say(command);
+        let refused = fixture.propose(command);
         assert!(refusal(&refused).contains("there is no VM web"), "{refused:?}");
     }
-    assert_eq!(fixture.say(put("web", vm("web", 1), Some(Presence::Absent))), Reply::Done);
-    let refused = fixture.say(put("web", vm("other", 1), Some(Presence::Absent)));
+    assert_eq!(fixture.propose(put("web", vm("web", 1), Some(Presence::Absent))), Reply::Done);
+    let refused = fixture.propose(put("web", vm("other", 1), Some(Presence::Absent)));
     assert!(refusal(&refused).contains("there is a VM web already"), "{refused:?}");
-    assert_eq!(fixture.say(put("web", vm("other", 1), Some(Presence::Present))), Reply::Done);
-    assert_eq!(fixture.say(put("web", vm("web", 1), None)), Reply::Done);
+    assert_eq!(fixture.propose(put("web", vm("other", 1), Some(Presence::Present))), Reply::Done);
+    assert_eq!(fixture.propose(put("web", vm("web", 1), None)), Reply::Done);
 }
 
 #[test]
 fn an_invalid_spec_is_refused_with_the_field_name() {
     let mut fixture = Fixture::of_nodes(1);
     let twice = [vm("web", 1).runners, vm("web", 1).runners].concat();
-    for (spec, told) in [
+    for (spec, expected) in [
         (VmSpec { vcpus: 0, ..vm("web", 1) }, "wrong at vms.web.vcpus: 0 vCPUs"),
         (vm("web", 0), "wrong at vms.web.runners"),
         (VmSpec { runners: twice, ..vm("web", 1) }, "wrong at vms.web.runners[1]"),
         (VmSpec { memory_mib: u64::MAX, ..vm("web", 1) }, "wrong at vms.web.memoryMiB"),
     ] {
-        let refused = fixture.say(put("web", spec, None));
-        assert!(refusal(&refused).contains(told), "{refused:?}");
+        let refused = fixture.propose(put("web", spec, None));
+        assert!(refusal(&refused).contains(expected), "{refused:?}");
     }
 }
 
@@ -182,22 +182,22 @@ fn an_invalid_spec_is_refused_with_the_field_name() {
 fn a_stopped_vm_is_placed_nowhere_until_it_is_started_again() {
     let mut fixture = Fixture::of_nodes(1);
     let stopped = Command::PutVm { name: "db".parse().unwrap(), spec: vm("db", 1), running: false, must: None };
-    fixture.say(stopped);
-    fixture.say(put("web", vm("web", 1), None));
+    fixture.propose(stopped);
+    fixture.propose(put("web", vm("web", 1), None));
     fixture.settle();
     assert_eq!((fixture.node_of("db-0"), fixture.node_of("web-0")), (None, Some(1)));
-    fixture.say(run("web", false));
+    fixture.propose(run("web", false));
     assert!(fixture.placement("web-0").unwrap().stopping);
     assert_eq!(schedule(&fixture.state, fixture.later()), []);
-    fixture.say(run("web", true));
+    fixture.propose(run("web", true));
     assert_eq!(schedule(&fixture.state, fixture.later()), [], "it has to stop first");
-    fixture.say(run("web", false));
+    fixture.propose(run("web", false));
     fixture.report("web-0", InstancePhase::Stopped);
     assert_eq!((fixture.node_of("web-0"), fixture.state.used(NodeId(1)).cpus), (None, 0));
     assert_eq!(schedule(&fixture.state, fixture.later()), []);
     let place = Command::Place { instance: id("web-0"), node: NodeId(1), generation: Generation(2) };
     assert!(refusal(&fixture.decide(place)).contains("not to run"));
-    fixture.say(run("web", true));
+    fixture.propose(run("web", true));
     fixture.settle();
     assert_eq!(fixture.placement("web-0").unwrap().unit.generation, Generation(2));
 }
@@ -205,10 +205,10 @@ fn a_stopped_vm_is_placed_nowhere_until_it_is_started_again() {
 #[test]
 fn a_redundant_start_or_stop_changes_no_row() {
     let mut fixture = Fixture::of_nodes(1);
-    fixture.say(put("web", vm("web", 1), None));
+    fixture.propose(put("web", vm("web", 1), None));
     fixture.settle();
     for running in [true, false] {
-        fixture.say(run("web", running));
+        fixture.propose(run("web", running));
         let entry = Entry { at: Timestamp(99), decided_in: None, request: None, command: run("web", running) };
         assert_eq!(fixture.state.apply(fixture.index + 1, TERM, &entry).changes, []);
     }
@@ -217,19 +217,19 @@ fn a_redundant_start_or_stop_changes_no_row() {
 #[test]
 fn replacing_a_cli_owned_vm_updates_its_instances_in_place() {
     let mut fixture = Fixture::of_nodes(1);
-    fixture.say(put("web", vm("web", 2), None));
+    fixture.propose(put("web", vm("web", 2), None));
     fixture.settle();
     for instance in ["web-0", "web-1"] {
         fixture.report(instance, InstancePhase::Running);
     }
     let first = fixture.placement("web-0").unwrap();
-    fixture.say(put("web", VmSpec { vcpus: 2, ..vm("web", 1) }, Some(Presence::Present)));
+    fixture.propose(put("web", VmSpec { vcpus: 2, ..vm("web", 1) }, Some(Presence::Present)));
     assert!(fixture.placement("web-1").unwrap().stopping, "the replica that is no more");
     fixture.settle();
     let second = fixture.placement("web-0").unwrap();
     assert_eq!((second.unit.cpus, &second.unit.runner), (2, &first.unit.runner), "in place");
     fixture.report("web-1", InstancePhase::Stopped);
-    fixture.say(remove("web"));
+    fixture.propose(remove("web"));
     fixture.report("web-0", InstancePhase::Stopped);
     assert!(fixture.state.instances().is_empty() && fixture.state.vms.is_empty());
 }
@@ -238,7 +238,7 @@ fn replacing_a_cli_owned_vm_updates_its_instances_in_place() {
 fn removing_a_vm_does_not_affect_vms_that_share_its_name_prefix() {
     let mut fixture = Fixture::of_nodes(2);
     for name in ["we", "web", "web-0", "web-00", "weba"] {
-        fixture.say(put(name, VmSpec { vcpus: 1, memory_mib: 100, ..vm(name, 1) }, None));
+        fixture.propose(put(name, VmSpec { vcpus: 1, memory_mib: 100, ..vm(name, 1) }, None));
     }
     fixture.settle();
     let entry = Entry { at: Timestamp(99), decided_in: None, request: None, command: remove("web") };
@@ -251,17 +251,17 @@ fn removing_a_vm_does_not_affect_vms_that_share_its_name_prefix() {
 #[test]
 fn at_the_vm_limit_creation_is_refused_and_replacement_is_allowed() {
     let mut state = Fixture::of_nodes(1).state;
-    let mut say = |command| {
+    let mut propose = |command| {
         let entry = Entry { at: Timestamp(99), decided_in: None, request: None, command };
         state.apply(100, TERM, &entry).answer.reply
     };
     for number in 0..MAX_VMS {
         let name = format!("vm{number}");
-        assert_eq!(say(put(&name, vm(&name, 1), None)), Reply::Done);
+        assert_eq!(propose(put(&name, vm(&name, 1), None)), Reply::Done);
     }
-    let Reply::Refused(why) = say(put("more", vm("more", 1), None)) else { panic!("one more than the most") };
+    let Reply::Refused(why) = propose(put("more", vm("more", 1), None)) else { panic!("one more than the most") };
     assert!(why.contains("which is the most"), "{why}");
-    assert_eq!(say(put("vm7", VmSpec { vcpus: 3, ..vm("vm7", 1) }, None)), Reply::Done);
+    assert_eq!(propose(put("vm7", VmSpec { vcpus: 3, ..vm("vm7", 1) }, None)), Reply::Done);
 }
 
 #[test]
@@ -270,10 +270,10 @@ fn the_vm_header_matches_the_fully_decoded_vm() {
     fixture.declare(&[("web", vm("web", 2))]);
     let put = |running| Command::PutVm { name: "db".parse().unwrap(), spec: vm("db", 1), running, must: None };
     for running in [true, false] {
-        fixture.say(put(running));
+        fixture.propose(put(running));
         for name in ["web", "db"] {
             let name = name.parse().expect("a name");
-            let (head, vm) = (fixture.state.vm_head(&name).unwrap(), fixture.state.vm(&name).unwrap());
+            let (head, vm) = (fixture.state.vm_header(&name).unwrap(), fixture.state.vm(&name).unwrap());
             let runners: Vec<_> = vm.spec.runners.iter().map(StorePath::as_str).collect();
             assert_eq!((head.owner, head.running, head.runners), (vm.owner, vm.running, runners));
         }

@@ -12,7 +12,7 @@ use crate::unit::{UnitAddresses, VmUnit};
 
 /// The addresses of an instance in a network: at most one for IPv4 and one for IPv6.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Given {
+pub struct AssignedAddresses {
     pub network: String,
     pub ips: Vec<IpAddr>,
 }
@@ -50,7 +50,7 @@ impl State {
     /// Returns the reserved addresses. Those of a host stay reserved while it is unreachable, until it is removed.
     pub fn reserved_addresses(&self) -> ReservedAddresses<'_> {
         let hosts = self.nodes.iter().flat_map(|(id, node)| {
-            let registered = node.worker.iter().flat_map(|worker| &worker.addresses).copied();
+            let registered = node.info.iter().flat_map(|worker| &worker.addresses).copied();
             node.address.ip().into_iter().chain(registered).map(|ip| (ip, *id))
         });
         ReservedAddresses { networks: self.networks(), hosts: hosts.collect() }
@@ -64,7 +64,7 @@ impl State {
     /// Returns the networks in which the cluster assigns addresses.
     pub fn networks(&self) -> &Networks {
         const NONE: &Networks = &Networks::new();
-        let manifest = self.head().and_then(|head| head.manifest.as_ref());
+        let manifest = self.current_manifest().and_then(|head| head.manifest.as_ref());
         manifest.map_or(NONE, |manifest| &manifest.networks)
     }
 
@@ -75,11 +75,11 @@ impl State {
     ///
     /// # Errors
     /// Returns the name of a network that has no free address.
-    pub fn addresses_for<'a>(&self, id: &InstanceId, spec: &'a VmSpec) -> Result<Vec<Given>, &'a str> {
+    pub fn addresses_for<'a>(&self, id: &InstanceId, spec: &'a VmSpec) -> Result<Vec<AssignedAddresses>, &'a str> {
         let instance = self.instances.get(id);
-        let known = instance.map_or(&[][..], Instance::given);
+        let known = instance.map_or(&[][..], Instance::addresses);
         let stays = instance.is_some_and(|instance| instance.placement.is_some());
-        if stays && known.iter().map(|given| &given.network).eq(&spec.addresses) {
+        if stays && known.iter().map(|assigned| &assigned.network).eq(&spec.addresses) {
             return Ok(known.to_vec());
         }
         if spec.addresses.is_empty() {
@@ -88,9 +88,9 @@ impl State {
         let mut taken = self.ips_of_others(id);
         let reserved = self.skips_reserved_addresses().then(|| self.reserved_addresses());
         let mut known = known.to_vec();
-        let mut given = Vec::new();
+        let mut assigned = Vec::new();
         for network in &spec.addresses {
-            let before = known.iter().position(|given| given.network == *network).map(|at| known.remove(at).ips);
+            let before = known.iter().position(|assigned| assigned.network == *network).map(|at| known.remove(at).ips);
             let mut ips = Vec::new();
             for range in self.networks().get(network).into_iter().flatten() {
                 let is_reserved = |ip: &IpAddr| reserved.as_ref().is_some_and(|all| all.reason(network, ip).is_some());
@@ -100,14 +100,14 @@ impl State {
                 taken.insert(ip);
                 ips.push(ip);
             }
-            given.push(Given { network: network.clone(), ips });
+            assigned.push(AssignedAddresses { network: network.clone(), ips });
         }
-        Ok(given)
+        Ok(assigned)
     }
 
     fn ips_of_others(&self, id: &InstanceId) -> BTreeSet<IpAddr> {
         let others = self.instances.iter().filter(|(other, _)| *other != id);
-        others.flat_map(|(_, instance)| instance.given()).flat_map(|given| &given.ips).copied().collect()
+        others.flat_map(|(_, instance)| instance.addresses()).flat_map(|assigned| &assigned.ips).copied().collect()
     }
 
     /// Allocates addresses for a new placement and adds them to `unit`.
@@ -115,42 +115,42 @@ impl State {
         &self,
         spec: &VmSpec,
         unit: VmUnit,
-    ) -> Result<(Vec<Given>, VmUnit), Refusal> {
+    ) -> Result<(Vec<AssignedAddresses>, VmUnit), Refusal> {
         let id = &unit.instance;
         let none = |network| Refusal(format!("the network {network} has no address left for {id}"));
-        let given = self.addresses_for(id, spec).map_err(none)?;
-        let addresses = self.unit_addresses(&given);
-        Ok((given, VmUnit { addresses, ..unit }))
+        let assigned = self.addresses_for(id, spec).map_err(none)?;
+        let addresses = self.unit_addresses(&assigned);
+        Ok((assigned, VmUnit { addresses, ..unit }))
     }
 
-    fn unit_addresses(&self, given: &[Given]) -> Option<Box<UnitAddresses>> {
+    fn unit_addresses(&self, assigned: &[AssignedAddresses]) -> Option<Box<UnitAddresses>> {
         let guarded: Vec<_> = self.networks().values().flatten().copied().collect();
-        let text = |given: &Given| {
-            let ranges = self.networks().get(&given.network).into_iter().flatten();
+        let text = |assigned: &AssignedAddresses| {
+            let ranges = self.networks().get(&assigned.network).into_iter().flatten();
             let of_family = |ip: &IpAddr| ranges.clone().find(|range| range.first.is_ipv4() == ip.is_ipv4());
             let with_prefix = |ip: &IpAddr| Some(format!("{ip}/{}", of_family(ip)?.prefix));
-            given.ips.iter().filter_map(with_prefix).collect::<Vec<_>>().join(" ")
+            assigned.ips.iter().filter_map(with_prefix).collect::<Vec<_>>().join(" ")
         };
-        (!guarded.is_empty()).then(|| Box::new(UnitAddresses { own: given.iter().map(text).collect(), guarded }))
+        (!guarded.is_empty()).then(|| Box::new(UnitAddresses { own: assigned.iter().map(text).collect(), guarded }))
     }
 }
 
 impl Instance {
     /// Returns the addresses assigned to the instance.
-    pub fn given(&self) -> &[Given] {
-        self.rest.as_ref().map_or(&[], |rest| &rest.addresses)
+    pub fn addresses(&self) -> &[AssignedAddresses] {
+        self.extras.as_ref().map_or(&[], |rest| &rest.addresses)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, InstancePhase, NewNode, Origin, Worker};
+    use crate::command::{Command, InstancePhase, ManifestOrigin, NewNode, NodeInfo};
     use crate::manifest::Manifest;
-    use crate::state::tests::{Fixture, joiner, register, vm, worker};
+    use crate::state::tests::{Fixture, new_node, register, vm, worker};
     use crate::types::{Availability, ClusterId, NodeRole};
 
-    const OWN: &str = crate::manifest::networks::OWN;
+    const OWN: &str = crate::manifest::networks::DEFAULT_NETWORK;
 
     fn declare(fixture: &mut Fixture, range: &str, vms: &[(&str, usize)]) {
         let with_addresses = |(name, replicas): &(&str, usize)| {
@@ -161,7 +161,7 @@ mod tests {
         manifest.networks =
             [(OWN.to_owned(), vec![range.parse().unwrap(), "fd00::1-fd00::ff/64".parse().unwrap()])].into();
         manifest.vms = vms.iter().map(with_addresses).collect();
-        fixture.say(Command::OfferManifest { manifest, from: Origin::Person("a person".to_owned()) });
+        fixture.propose(Command::OfferManifest { manifest, from: ManifestOrigin::User("a person".to_owned()) });
         fixture.settle();
     }
 
@@ -179,7 +179,7 @@ mod tests {
         assert_eq!(before.iter().collect::<BTreeSet<_>>().len(), 3);
         assert!(before.contains(&"10.9.0.1 fd00::1".to_owned()), "{before:?}");
         let node = fixture.node_of("db-0").unwrap();
-        fixture.say(Command::SetAvailability {
+        fixture.propose(Command::SetAvailability {
             node: NodeId(node),
             availability: Availability::Draining,
             abandon_volumes: false,
@@ -211,7 +211,7 @@ mod tests {
 
     fn restart(fixture: &mut Fixture, id: &str) {
         fixture.report(id, InstancePhase::Running);
-        fixture.say(Command::Restart { instance: id.parse().unwrap() });
+        fixture.propose(Command::Restart { instance: id.parse().unwrap() });
         fixture.report(id, InstancePhase::Stopped);
         fixture.settle();
     }
@@ -220,12 +220,12 @@ mod tests {
     fn no_instance_gets_a_network_broadcast_or_host_address() {
         let mut fixture = Fixture::of_nodes(2);
         let of_host = ["10.0.0.4", "fd00::1"].map(|ip| ip.parse().unwrap()).into();
-        fixture.say(register(2, Worker { addresses: of_host, ..worker() }));
+        fixture.propose(register(2, NodeInfo { addresses: of_host, ..worker() }));
         for replicas in [3, 4] {
             declare(&mut fixture, "10.0.0.0-10.0.0.7/29", &[("web", replicas)]);
         }
-        let given = ["web-0", "web-1", "web-2", "web-3"].map(|id| addresses(&fixture, id));
-        assert_eq!(given, ["10.0.0.3 fd00::2", "10.0.0.5 fd00::3", "10.0.0.6 fd00::4", ""]);
+        let assigned = ["web-0", "web-1", "web-2", "web-3"].map(|id| addresses(&fixture, id));
+        assert_eq!(assigned, ["10.0.0.3 fd00::2", "10.0.0.5 fd00::3", "10.0.0.6 fd00::4", ""]);
     }
 
     #[test]
@@ -244,8 +244,8 @@ mod tests {
     #[test]
     fn level_6_assigns_reserved_addresses_and_raising_the_level_changes_no_placement() {
         let mut fixture = Fixture::default();
-        let (cluster, first) = (ClusterId::from_bytes([7; 16]), NewNode { understands: Level(6), ..joiner(1) });
-        fixture.decide(Command::Found {
+        let (cluster, first) = (ClusterId::from_bytes([7; 16]), NewNode { understands: Level(6), ..new_node(1) });
+        fixture.decide(Command::Bootstrap {
             cluster,
             ca_certificate: vec![1],
             sealed_ca_key: vec![2],

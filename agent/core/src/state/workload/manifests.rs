@@ -4,27 +4,27 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{ManifestReply, Origin, Reply};
-use crate::manifest::{Adopt, Manifest, differences, nodes};
+use crate::command::{ManifestOrigin, ManifestReply, Reply};
+use crate::manifest::{AdoptionPolicy, Manifest, differences, nodes};
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{OfCluster, OfNode, Owner, Refusal, State, Vm, refuse};
+use crate::state::{ClusterEvent, NodeEvent, Owner, Refusal, State, Vm, refuse};
 use crate::types::{Hash, NodeId, Timestamp};
 
 /// Maximum number of history records, which are used to recognise a manifest that a host offers again.
 const MAX_HISTORY: usize = 256;
 /// The number of recent manifests stored in full, for rollback.
-const MAX_WHOLE: usize = 8;
+const MAX_FULL_MANIFESTS: usize = 8;
 /// Maximum number of diff lines stored per record.
 const MAX_DIFF_LINES: usize = 100;
 /// Maximum length of the source of a manifest in an event. Longer text is truncated.
-const MAX_WHO_CHARS: usize = 100;
+const MAX_ORIGIN_CHARS: usize = 100;
 
 /// The record of a current or previously applied manifest.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct HeadRecord {
+pub struct ManifestRecord {
     pub hash: Hash,
     pub at: Timestamp,
-    pub from: Origin,
+    pub from: ManifestOrigin,
     /// The changes that the manifest made, one per line.
     pub diff: Vec<String>,
     /// The full manifest, kept only for the newest records, for rollback.
@@ -34,7 +34,7 @@ pub struct HeadRecord {
 /// A manifest that a host offered but that was not applied, because it was superseded earlier or too few hosts declare
 /// it. An operator can accept it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct HeldManifest {
+pub struct PendingManifest {
     pub manifest: Manifest,
     pub since: Timestamp,
 }
@@ -44,63 +44,65 @@ impl State {
         &mut self,
         index: u64,
         manifest: &Manifest,
-        from: &Origin,
+        from: &ManifestOrigin,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         manifest.validate().map_err(|error| Refusal(error.to_string()))?;
         let hash = manifest.hash();
-        let carrier = match from {
-            Origin::Host { node, .. } if !self.nodes.contains_key(node) => return Err(not_a_member(*node)),
-            Origin::Host { node, .. } => Some(*node),
-            Origin::Person(_) => None,
+        let host = match from {
+            ManifestOrigin::Host { node, .. } if !self.nodes.contains_key(node) => return Err(not_a_member(*node)),
+            ManifestOrigin::Host { node, .. } => Some(*node),
+            ManifestOrigin::User(_) => None,
         };
-        if self.head().is_some_and(|head| head.hash == hash) {
-            if let Some(node) = carrier {
-                self.unhold(node);
+        if self.current_manifest().is_some_and(|current| current.hash == hash) {
+            if let Some(node) = host {
+                self.clear_pending_manifest(node);
             }
             return Ok(Reply::Manifest { result: ManifestReply::Equal, hash });
         }
-        let seen = self.was_head(hash);
+        let seen = self.was_applied(hash);
         let explicit = match from {
-            Origin::Host { activated, authority, carried, .. } => {
-                *activated && (*authority || self.is_head_of(*carried))
+            ManifestOrigin::Host { activated, authority, carried, .. } => {
+                *activated && (*authority || self.is_current_since(*carried))
             }
-            Origin::Person(_) => true,
+            ManifestOrigin::User(_) => true,
         };
-        let waits = |node| if seen { !explicit } else { self.awaits_hosts(hash, node) };
-        if let Some(node) = carrier.filter(|node| waits(*node)) {
-            self.held.insert(node, HeldManifest { manifest: manifest.clone(), since: at });
-            self.dirty.held.insert(node);
-            self.happened_on(node, OfNode::Held { manifest: hash });
+        let waits = |node| if seen { !explicit } else { self.lacks_host_majority(hash, node) };
+        if let Some(node) = host.filter(|node| waits(*node)) {
+            self.pending_manifests.insert(node, PendingManifest { manifest: manifest.clone(), since: at });
+            self.dirty.pending_manifests.insert(node);
+            self.record_node_event(node, NodeEvent::ManifestPending { manifest: hash });
             return Ok(Reply::Manifest { result: ManifestReply::Held, hash });
         }
-        let reply = self.set_head(index, (manifest, hash), from.clone(), at)?;
-        if let Some(node) = carrier {
-            self.unhold(node);
+        let reply = self.set_current_manifest(index, (manifest, hash), from.clone(), at)?;
+        if let Some(node) = host {
+            self.clear_pending_manifest(node);
         }
         Ok(reply)
     }
 
     /// Returns whether a new manifest still lacks a majority of hosts, counting `node` and earlier offers.
-    fn awaits_hosts(&self, hash: Hash, node: NodeId) -> bool {
-        let others = self.carriers(hash).filter(|carrier| *carrier != node).count();
-        self.head().is_some() && self.settings().adopt == Adopt::MostHosts && 2 * (others + 1) <= self.nodes.len()
+    fn lacks_host_majority(&self, hash: Hash, node: NodeId) -> bool {
+        let others = self.hosts_offering(hash).filter(|host| *host != node).count();
+        self.current_manifest().is_some()
+            && self.settings().adopt == AdoptionPolicy::MostHosts
+            && 2 * (others + 1) <= self.nodes.len()
     }
 
     /// Returns the hosts whose pending manifest has this hash.
-    pub fn carriers(&self, hash: Hash) -> impl Iterator<Item = NodeId> {
-        let same = self.held.iter().filter(move |(_, held)| held.manifest.hash() == hash);
+    pub fn hosts_offering(&self, hash: Hash) -> impl Iterator<Item = NodeId> {
+        let same = self.pending_manifests.iter().filter(move |(_, pending)| pending.manifest.hash() == hash);
         same.map(|(node, _)| *node)
     }
 
     /// Returns whether the manifest with this hash is in the history.
-    pub fn was_head(&self, hash: Hash) -> bool {
+    pub fn was_applied(&self, hash: Hash) -> bool {
         self.manifests.values().any(|record| record.hash == hash)
     }
 
     /// Returns whether the manifest that was current at the log index `entry` is still current.
-    fn is_head_of(&self, entry: u64) -> bool {
-        self.manifests.keys().next_back().is_some_and(|head| *head <= entry)
+    fn is_current_since(&self, entry: u64) -> bool {
+        self.manifests.keys().next_back().is_some_and(|current| *current <= entry)
     }
 
     pub(in crate::state) fn accept_manifest(
@@ -109,11 +111,11 @@ impl State {
         node: NodeId,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let Some(held) = self.held.get(&node).cloned() else {
+        let Some(pending) = self.pending_manifests.get(&node).cloned() else {
             return refuse(format!("nothing is held for node {node}"));
         };
-        let from = Origin::Host { node, activated: true, authority: false, carried: 0 };
-        self.set_head(index, (&held.manifest, held.manifest.hash()), from, at)
+        let from = ManifestOrigin::Host { node, activated: true, authority: false, carried: 0 };
+        self.set_current_manifest(index, (&pending.manifest, pending.manifest.hash()), from, at)
     }
 
     pub(in crate::state) fn roll_back_manifest(
@@ -122,60 +124,60 @@ impl State {
         from: &str,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let head = self.head().map(|head| head.hash);
-        let earlier = self.manifests.values().rev().find(|record| Some(record.hash) != head);
+        let current = self.current_manifest().map(|current| current.hash);
+        let earlier = self.manifests.values().rev().find(|record| Some(record.hash) != current);
         let Some((manifest, hash)) = earlier.and_then(|record| Some((record.manifest.clone()?, record.hash))) else {
             return refuse("there is no earlier manifest to go back to");
         };
-        self.set_head(index, (&manifest, hash), Origin::Person(from.to_owned()), at)
+        self.set_current_manifest(index, (&manifest, hash), ManifestOrigin::User(from.to_owned()), at)
     }
 
     /// Returns the cluster and host settings in which `manifest` differs from the current manifest, one per line.
-    pub fn other_settings(&self, manifest: &Manifest) -> Vec<String> {
+    pub fn settings_diff(&self, manifest: &Manifest) -> Vec<String> {
         let mut lines = self.settings().differences(&manifest.cluster);
         lines.extend(nodes::differences(self.declared_nodes(), &manifest.nodes));
         lines
     }
 
     /// Returns the name of the user or host that offered a manifest, noting if the offer was made at boot.
-    pub fn who_offered(&self, from: &Origin) -> String {
+    pub fn describe_origin(&self, from: &ManifestOrigin) -> String {
         match from {
-            Origin::Host { node, activated: false, .. } => format!("{}, at boot", self.name_of(*node)),
-            Origin::Host { node, .. } => self.name_of(*node),
-            Origin::Person(who) => who.clone(),
+            ManifestOrigin::Host { node, activated: false, .. } => format!("{}, at boot", self.name_of(*node)),
+            ManifestOrigin::Host { node, .. } => self.name_of(*node),
+            ManifestOrigin::User(who) => who.clone(),
         }
     }
 
     /// Makes `manifest` current and clears all pending offers of it.
-    fn set_head(
+    fn set_current_manifest(
         &mut self,
         index: u64,
         (manifest, hash): (&Manifest, Hash),
-        from: Origin,
+        from: ManifestOrigin,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         self.check_owners(manifest).map_err(|conflict| Refusal(conflict.to_string()))?;
-        let before = self.of_manifest().map(|(name, vm)| (name.clone(), vm.value().spec)).collect();
-        let settings = self.other_settings(manifest).into_iter();
+        let before = self.manifest_vms().map(|(name, vm)| (name.clone(), vm.value().spec)).collect();
+        let settings = self.settings_diff(manifest).into_iter();
         let diff = settings.chain(differences(&before, &manifest.vms)).take(MAX_DIFF_LINES).collect();
-        let who = self.who_offered(&from).chars().take(MAX_WHO_CHARS).collect();
-        let record = HeadRecord { hash, at, from, diff, manifest: Some(manifest.clone()) };
+        let who = self.describe_origin(&from).chars().take(MAX_ORIGIN_CHARS).collect();
+        let record = ManifestRecord { hash, at, from, diff, manifest: Some(manifest.clone()) };
         // Insert the record first: its settings determine how the VMs are updated.
         self.manifests.insert(index, record);
         self.dirty.manifests.insert(index);
         self.replace_vms(manifest, at);
-        self.happened(OfCluster::Head { manifest: hash, from: who });
+        self.record_cluster_event(ClusterEvent::ManifestApplied { manifest: hash, from: who });
         self.trim_history();
-        for node in self.carriers(hash).collect::<Vec<_>>() {
-            self.unhold(node);
+        for node in self.hosts_offering(hash).collect::<Vec<_>>() {
+            self.clear_pending_manifest(node);
         }
         Ok(Reply::Manifest { result: ManifestReply::Applied, hash })
     }
 
     /// Replaces the manifest-owned VMs. The caller has checked that `manifest` conflicts with no CLI-owned VM.
     fn replace_vms(&mut self, manifest: &Manifest, at: Timestamp) {
-        let gone = self.of_manifest().map(|(name, _)| name).filter(|name| !manifest.vms.contains_key(name));
-        let mut changes: BTreeMap<_, _> = gone.map(|name| (name.clone(), None)).collect();
+        let removed = self.manifest_vms().map(|(name, _)| name).filter(|name| !manifest.vms.contains_key(name));
+        let mut changes: BTreeMap<_, _> = removed.map(|name| (name.clone(), None)).collect();
         for (name, spec) in &manifest.vms {
             let before = self.vm(name);
             if before.as_ref().is_none_or(|vm| vm.spec != *spec) {
@@ -194,16 +196,16 @@ impl State {
             let (oldest, _) = self.manifests.pop_first().expect("it is longer than that");
             self.dirty.manifests.insert(oldest);
         }
-        let whole = self.manifests.iter().rev().filter(|(_, record)| record.manifest.is_some());
-        for index in whole.skip(MAX_WHOLE).map(|(index, _)| *index).collect::<Vec<_>>() {
+        let full = self.manifests.iter().rev().filter(|(_, record)| record.manifest.is_some());
+        for index in full.skip(MAX_FULL_MANIFESTS).map(|(index, _)| *index).collect::<Vec<_>>() {
             self.manifests.get_mut(&index).expect("it was found there").manifest = None;
             self.dirty.manifests.insert(index);
         }
     }
 
-    fn unhold(&mut self, node: NodeId) {
-        if self.held.remove(&node).is_some() {
-            self.dirty.held.insert(node);
+    fn clear_pending_manifest(&mut self, node: NodeId) {
+        if self.pending_manifests.remove(&node).is_some() {
+            self.dirty.pending_manifests.insert(node);
         }
     }
 }

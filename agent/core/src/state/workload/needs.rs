@@ -16,7 +16,7 @@ const SINCE: Level = Level(5);
 /// The needs of each VM that has any, from its current spec and the specs that it may roll back to.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(in crate::state) struct Needs {
-    of: BTreeMap<VmName, BTreeSet<Need>>,
+    by_vm: BTreeMap<VmName, BTreeSet<Need>>,
     /// The union over all VMs. A worker knows only its own VMs, so it receives this set in its assignment.
     pub all: BTreeSet<Need>,
 }
@@ -31,18 +31,19 @@ impl State {
         let mut is_changed = false;
         for name in vms {
             let vm = self.vms.get(name).filter(|vm| vm.level() >= SINCE).map(Packed::<Vm>::value);
-            let earlier = self.earlier.get(name).filter(|spec| spec.level() >= SINCE).map(Packed::<VmSpec>::value);
-            let good = self.rollouts.get(name).map(|rollout| &rollout.good);
-            let specs = vm.as_ref().map(|vm| &vm.spec).into_iter().chain(&earlier).chain(good);
+            let previous =
+                self.previous_specs.get(name).filter(|spec| spec.level() >= SINCE).map(Packed::<VmSpec>::value);
+            let good = self.rollouts.get(name).map(|rollout| &rollout.last_good);
+            let specs = vm.as_ref().map(|vm| &vm.spec).into_iter().chain(&previous).chain(good);
             let needs: BTreeSet<Need> = specs.flat_map(|spec| &spec.needs).cloned().collect();
-            if self.needs.of.get(name).unwrap_or(&BTreeSet::new()) != &needs {
+            if self.needs.by_vm.get(name).unwrap_or(&BTreeSet::new()) != &needs {
                 is_changed = true;
-                self.needs.of.insert(name.clone(), needs);
+                self.needs.by_vm.insert(name.clone(), needs);
             }
         }
         if is_changed {
-            self.needs.of.retain(|_, needs| !needs.is_empty());
-            self.needs.all = self.needs.of.values().flatten().cloned().collect();
+            self.needs.by_vm.retain(|_, needs| !needs.is_empty());
+            self.needs.all = self.needs.by_vm.values().flatten().cloned().collect();
         }
     }
 }
@@ -50,7 +51,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Worker;
+    use crate::command::NodeInfo;
     use crate::state::tests::{Fixture, register, vm, worker};
 
     #[test]
@@ -67,7 +68,7 @@ mod tests {
         assert_eq!(place(&fixture), None, "no host has said that it has them");
         let (one, both): (BTreeSet<Need>, _) = (needs.iter().take(1).cloned().collect(), needs.clone());
         for (node, has) in [(1, one), (3, both)] {
-            fixture.say(register(node, Worker { has, ..worker() }));
+            fixture.propose(register(node, NodeInfo { capabilities: has, ..worker() }));
         }
         fixture.settle();
         assert_eq!(place(&fixture), Some(3));

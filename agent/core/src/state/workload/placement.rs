@@ -28,10 +28,10 @@ pub struct Placement {
     pub message: String,
     /// The feature level whose sizing rule produced `request`. A later rule neither moves nor stops the instance.
     #[serde(default, with = "format::since_2")]
-    pub sized: Level,
+    pub sizing_level: Level,
     /// The number of consecutive runs that exited soon after starting.
     #[serde(default, with = "format::since_4")]
-    pub ends: u32,
+    pub consecutive_exits: u32,
     /// Whether to update the running guest in place if only its system has changed.
     #[serde(default, with = "format::since_5")]
     pub in_place: bool,
@@ -39,15 +39,15 @@ pub struct Placement {
 
 impl Placement {
     /// Returns whether the placement matches `spec`. Addresses are ignored; they last as long as the placement.
-    pub fn is_as_declared(&self, id: &InstanceId, spec: &VmSpec) -> bool {
-        let unit = spec.unit(id, self.unit.generation, self.unit.failover, self.sized);
+    pub fn matches_spec(&self, id: &InstanceId, spec: &VmSpec) -> bool {
+        let unit = spec.unit(id, self.unit.generation, self.unit.failover, self.sizing_level);
         unit.is_none_or(|unit| VmUnit { addresses: self.unit.addresses.clone(), ..unit } == self.unit)
-            && spec.request(self.sized) == self.request
+            && spec.request(self.sizing_level) == self.request
             && spec.constraints() == self.constraints
     }
 
     /// Returns whether the instance has exited and its restart policy does not restart it.
-    pub fn is_over(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         matches!(&self.phase, InstancePhase::Ended(exit) if !self.unit.restart.restarts_after(exit))
     }
 }

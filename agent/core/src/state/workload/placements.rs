@@ -7,7 +7,9 @@
 use crate::command::{InstancePhase, MAX_MESSAGE_CHARS, Reply, TaskReport, VmReport};
 use crate::manifest::UpdatePolicy;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{Failed, Instance, OfInstance, PlacedBecause, Placement, Refusal, State, StopBecause, refuse};
+use crate::state::{
+    CrashLoopRecord, Instance, InstanceEvent, Placement, PlacementReason, Refusal, State, StopReason, refuse,
+};
 use crate::types::{Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
 
 impl State {
@@ -18,37 +20,38 @@ impl State {
         generation: Generation,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let Some(spec) = self.desired(id) else { return refuse(format!("{id} is not to run")) };
-        self.check_absent()?;
+        let Some(spec) = self.desired_spec(id) else { return refuse(format!("{id} is not to run")) };
+        self.check_none_absent()?;
         let instance = self.instances.get(id).cloned().expect("what is declared has an instance");
         if generation.0 != instance.generation.0 + 1 {
             return refuse(format!("{id} is at generation {}, so {generation} is stale", instance.generation));
         }
-        let (turn, failed, last_exit) = (instance.turn(), instance.failed().cloned(), kept_exit(&instance));
+        let (replica_phase, crash_loop, last_exit) =
+            (instance.replica_phase(), instance.crash_loop().cloned(), kept_exit(&instance));
         let before = instance.placement;
         if let Some(before) = before.as_ref().filter(|before| before.stopping || before.node != node) {
             return refuse(format!("{id} may still run on node {}: it has to stop there first", before.node));
         }
-        if let Some(home) = self.volumes_on(id).filter(|home| *home != node) {
-            return refuse(format!("the volumes of {id} are on node {home}"));
+        if let Some(location) = self.volumes_on(id).filter(|location| *location != node) {
+            return refuse(format!("the volumes of {id} are on node {location}"));
         }
         let failover = before.as_ref().map_or_else(|| self.failover(&spec), |before| before.unit.failover);
         let epoch = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?.lease.epoch;
         if failover == Failover::Automatic {
             self.check_armed(node, before.as_ref().map_or(epoch, |before| before.epoch))?;
         }
-        let sized = before.as_ref().map_or_else(|| self.sizing(), |before| before.sized);
-        let request = spec.request(sized);
+        let sizing_level = before.as_ref().map_or_else(|| self.sizing_level(), |before| before.sizing_level);
+        let request = spec.request(sizing_level);
         let reserved = before.as_ref().map_or(request, |before| before.reserved.max(request));
-        let held = before.as_ref().map_or(Resources::default(), |before| before.reserved);
+        let already_reserved = before.as_ref().map_or(Resources::default(), |before| before.reserved);
         if before.is_none() {
-            self.check_open(node)?;
+            self.check_schedulable(node)?;
         }
-        self.check_room(node, reserved.saturating_sub(held))?;
+        self.check_capacity(node, reserved.saturating_sub(already_reserved))?;
         self.check_vcpus(node, request.cpus)?;
-        let because = if before.is_some() { PlacedBecause::Changed } else { self.placed_because(id) };
-        let unit = spec.unit(id, generation, failover, sized).expect("it is declared, so it has a runner");
-        let (given, unit) = self.with_addresses(&spec, unit)?;
+        let reason = if before.is_some() { PlacementReason::SpecChanged } else { self.placement_reason(id) };
+        let unit = spec.unit(id, generation, failover, sizing_level).expect("it is declared, so it has a runner");
+        let (assigned, unit) = self.with_addresses(&spec, unit)?;
         let placement = Placement {
             node,
             unit,
@@ -62,22 +65,23 @@ impl State {
             phase_since: at,
             restarts: 0,
             message: String::new(),
-            sized,
-            ends: 0,
+            sizing_level,
+            consecutive_exits: 0,
             in_place: spec.update_policy.unwrap_or_else(|| self.settings().update_policy) == UpdatePolicy::Live,
         };
-        let home = self.settle_volumes(id, &placement, before.as_deref());
+        let location = self.assign_volumes(id, &placement, before.as_deref());
         let mut instance = Instance::new(generation, Some(placement));
-        instance.change(|rest| {
-            (rest.turn, rest.failed, rest.addresses, rest.last_exit) = (turn, failed, given, last_exit);
-            rest.volumes_on = home.map(|home| home.node);
-            rest.past.volumes = home.map(|home| home.volumes).unwrap_or_default();
+        instance.update_extras(|extras| {
+            (extras.replica_phase, extras.crash_loop, extras.addresses, extras.last_exit) =
+                (replica_phase, crash_loop, assigned, last_exit);
+            extras.volumes_on = location.map(|location| location.node);
+            extras.history.volumes = location.map(|location| location.volumes).unwrap_or_default();
         });
         self.instances.insert(id.clone(), instance);
         self.dirty.instances.insert(id.clone());
-        self.happened_to(id, node, OfInstance::Placed { generation, failover, because });
+        self.record_instance_event(id, node, InstanceEvent::Placed { generation, failover, because: reason });
         if before.is_none() {
-            self.note_restart(id);
+            self.record_rollout_restart(id);
         }
         Ok(Reply::Done)
     }
@@ -91,17 +95,17 @@ impl State {
         let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
         match placement {
             Some(placement) if placement.unit.generation == generation => {
-                let fails = self.instances.get(id).is_some_and(Instance::fails);
+                let is_crash_looping = self.instances.get(id).is_some_and(Instance::should_move_for_crash_loop);
                 let (node, runner) = (placement.node, placement.unit.runner.clone());
-                let because = match self.nodes.get(&placement.node) {
-                    Some(node) if node.leaving => StopBecause::Leaving,
-                    Some(node) if node.availability.is_emptied() => StopBecause::Draining,
-                    _ if fails => StopBecause::Failing,
-                    _ => StopBecause::Unsuitable,
+                let reason = match self.nodes.get(&placement.node) {
+                    Some(node) if node.leaving => StopReason::Leaving,
+                    Some(node) if node.availability.is_draining() => StopReason::Draining,
+                    _ if is_crash_looping => StopReason::CrashLoop,
+                    _ => StopReason::Unsuitable,
                 };
-                self.begin_stop(id, because, at);
-                if fails && let Some(instance) = self.instances.get_mut(id) {
-                    instance.change(|rest| rest.failed = Some(Failed { node, runner }));
+                self.begin_stop(id, reason, at);
+                if is_crash_looping && let Some(instance) = self.instances.get_mut(id) {
+                    instance.update_extras(|extras| extras.crash_loop = Some(CrashLoopRecord { node, runner }));
                 }
                 Ok(Reply::Done)
             }
@@ -134,7 +138,7 @@ impl State {
     /// Applies a node's report on one instance. A report for another generation or from another node is stale and
     /// is ignored.
     fn report_vm(&mut self, node: NodeId, report: &VmReport, at: Timestamp) {
-        let notes_restarts = self.level() >= Some(crate::state::workload::rollouts::SINCE);
+        let tracks_restarts = self.level() >= Some(crate::state::workload::rollouts::SINCE);
         let Some(instance) = self.instances.get_mut(&report.instance) else { return };
         let is_new_exit = report.last_exit.is_some() && report.last_exit != instance.last_exit();
         let Some(placement) = instance.placement.as_mut() else { return };
@@ -143,51 +147,54 @@ impl State {
         }
         if report.phase == InstancePhase::Stopped {
             if placement.stopping {
-                instance.change(|rest| rest.last_exit = report.last_exit);
-                self.free(&report.instance, report.last_exit.map_or(OfInstance::Stopped, OfInstance::StoppedAfter));
+                instance.update_extras(|extras| extras.last_exit = report.last_exit);
+                self.release_placement(
+                    &report.instance,
+                    report.last_exit.map_or(InstanceEvent::Stopped, InstanceEvent::StoppedAfter),
+                );
             }
             return;
         }
-        let told = told(placement, report);
+        let events = events_of_report(placement, report);
         let message: String = report.message.chars().take(MAX_MESSAGE_CHARS).collect();
-        let before = (placement.phase, placement.restarts, placement.ends, placement.reserved);
+        let before = (placement.phase, placement.restarts, placement.consecutive_exits, placement.reserved);
         // A restart resets the phase's start time even if the phase is unchanged.
-        if placement.phase != report.phase || (notes_restarts && report.restarts > placement.restarts) {
+        if placement.phase != report.phase || (tracks_restarts && report.restarts > placement.restarts) {
             placement.phase_since = at;
         }
         placement.phase = report.phase;
         placement.restarts = report.restarts;
-        placement.ends = report.ends;
+        placement.consecutive_exits = report.ends;
         // While the instance is starting, its previous run may still hold resources.
         if report.phase != InstancePhase::Starting {
             placement.reserved = placement.request;
         }
-        if before != (placement.phase, placement.restarts, placement.ends, placement.reserved)
+        if before != (placement.phase, placement.restarts, placement.consecutive_exits, placement.reserved)
             || placement.message != message
         {
             placement.message = message;
             self.dirty.instances.insert(report.instance.clone());
         }
         if is_new_exit {
-            instance.change(|rest| rest.last_exit = report.last_exit);
+            instance.update_extras(|extras| extras.last_exit = report.last_exit);
             self.dirty.instances.insert(report.instance.clone());
         }
         // Any other forced stop is included in the event that ends the run.
         let is_replaced = is_new_exit && report.restarts == 0 && !matches!(report.phase, InstancePhase::Ended(_));
         let killed = report.last_exit.and_then(Exit::cause).filter(|cause| is_replaced && cause.is_forced_stop());
         killed
-            .map(OfInstance::Killed)
+            .map(InstanceEvent::Killed)
             .into_iter()
-            .chain(told.into_iter().flatten())
-            .for_each(|what| self.happened_to(&report.instance, node, what));
+            .chain(events.into_iter().flatten())
+            .for_each(|what| self.record_instance_event(&report.instance, node, what));
     }
 
     /// Stops an instance, and removes it afterwards if it is no longer declared.
     pub(in crate::state) fn stop_instance(&mut self, id: &InstanceId, at: Timestamp) {
-        let because = if self.is_declared(id) { StopBecause::Asked } else { StopBecause::Undeclared };
-        self.begin_stop(id, because, at);
+        let reason = if self.is_declared(id) { StopReason::Requested } else { StopReason::Undeclared };
+        self.begin_stop(id, reason, at);
         // Clear the final exit, so that stopping and starting the VM runs it again.
-        let forgets = |instance: &mut Instance| instance.change(|rest| rest.past.end = None);
+        let forgets = |instance: &mut Instance| instance.update_extras(|extras| extras.history.final_exit = None);
         if self.instances.get_mut(id).is_some_and(forgets) {
             self.dirty.instances.insert(id.clone());
         }
@@ -195,11 +202,11 @@ impl State {
     }
 
     /// Marks an instance as stopping. One that has outlived its epoch is known to have stopped and is released at once.
-    pub(in crate::state) fn begin_stop(&mut self, id: &InstanceId, because: StopBecause, at: Timestamp) {
+    pub(in crate::state) fn begin_stop(&mut self, id: &InstanceId, reason: StopReason, at: Timestamp) {
         let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
         let Some(placement) = placement.filter(|placement| !placement.stopping) else { return };
         if self.has_outlived_its_epoch(placement) {
-            return self.free(id, OfInstance::Stopped);
+            return self.release_placement(id, InstanceEvent::Stopped);
         }
         let placement = self.instances.get_mut(id).and_then(|instance| instance.placement.as_mut());
         let placement = placement.expect("it was there just now");
@@ -207,7 +214,7 @@ impl State {
         placement.phase_since = at;
         let node = placement.node;
         self.dirty.instances.insert(id.clone());
-        self.happened_to(id, node, OfInstance::Stopping(because));
+        self.record_instance_event(id, node, InstanceEvent::Stopping(reason));
     }
 
     /// Deletes an instance that is neither declared nor placed.
@@ -218,7 +225,7 @@ impl State {
                 self.counters.generation_floor = instance.generation;
                 self.dirty.counters = true;
             }
-            self.keep_volumes(id);
+            self.retain_volumes(id);
             self.forget_files(id);
             self.instances.remove(id);
             self.dirty.instances.insert(id.clone());
@@ -236,9 +243,9 @@ impl State {
     }
 
     /// Refuses a node that is unknown, unregistered, leaving or unreachable, or has less than `growth` free.
-    pub(in crate::state) fn check_room(&self, node: NodeId, growth: Resources) -> Result<(), Refusal> {
+    pub(in crate::state) fn check_capacity(&self, node: NodeId, growth: Resources) -> Result<(), Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
-        let Some(worker) = &member.worker else { return refuse(format!("node {} has not registered", member.name)) };
+        let Some(worker) = &member.info else { return refuse(format!("node {} has not registered", member.name)) };
         if member.leaving {
             return refuse(format!("node {} is being removed", member.name));
         }
@@ -254,7 +261,7 @@ impl State {
     /// Refuses more vCPUs for one instance or task than an overcommitted node has CPUs. No node is overcommitted before
     /// level 7.
     fn check_vcpus(&self, node: NodeId, vcpus: u32) -> Result<(), Refusal> {
-        match self.nodes.get(&node).and_then(|member| member.worker.as_ref()?.exceeded_cpus(vcpus)) {
+        match self.nodes.get(&node).and_then(|member| member.info.as_ref()?.exceeded_cpus(vcpus)) {
             Some(cpus) => {
                 refuse(format!("cannot run {vcpus} vCPUs on {}: it has only {cpus} CPUs", self.name_of(node)))
             }
@@ -271,19 +278,20 @@ fn kept_exit(instance: &Instance) -> Option<Exit> {
 
 /// Returns the events that a report causes. Restarts are recorded only when their count doubles, so that a crash loop
 /// does not evict other events.
-fn told(before: &Placement, report: &VmReport) -> [Option<OfInstance>; 2] {
+fn events_of_report(before: &Placement, report: &VmReport) -> [Option<InstanceEvent>; 2] {
     let times = report.restarts;
     let is_first_run = before.phase == InstancePhase::Starting && before.phase_since == before.placed_at;
     let restarted = times.checked_ilog2() > before.restarts.checked_ilog2();
-    let turned = match report.phase {
+    let transition = match report.phase {
         phase if phase == before.phase => None,
-        InstancePhase::Running if before.phase == InstancePhase::Unready => Some(OfInstance::Ready),
-        InstancePhase::Running => is_first_run.then_some(OfInstance::Started),
-        InstancePhase::Unready => Some(OfInstance::Unready),
-        InstancePhase::Ended(exit) => Some(OfInstance::Ended(exit)),
+        InstancePhase::Running if before.phase == InstancePhase::Unready => Some(InstanceEvent::Ready),
+        InstancePhase::Running => is_first_run.then_some(InstanceEvent::Started),
+        InstancePhase::Unready => Some(InstanceEvent::Unready),
+        InstancePhase::Ended(exit) => Some(InstanceEvent::Exited(exit)),
         InstancePhase::Starting | InstancePhase::Stopped | InstancePhase::Paused => None,
     };
-    let restart =
-        report.last_exit.map_or(OfInstance::Restarted { times }, |exit| OfInstance::RestartedAfter { times, exit });
-    [restarted.then_some(restart), turned]
+    let restart = report
+        .last_exit
+        .map_or(InstanceEvent::Restarted { times }, |exit| InstanceEvent::RestartedAfter { times, exit });
+    [restarted.then_some(restart), transition]
 }

@@ -21,25 +21,25 @@ use crate::command::{Reply, RolloutStep};
 use crate::manifest::{UpdatePolicy, VmSpec};
 use crate::state::packed::Packed;
 use crate::state::workload::vms::unknown;
-use crate::state::{Happening, Instance, OfRollout, Placement, Refusal, State, Vm, refuse};
+use crate::state::{EventKind, Instance, Placement, Refusal, RolloutEvent, State, Vm, refuse};
 use crate::types::{InstanceId, Level, Timestamp, VmName};
 
 /// The feature level from which changes are rolled out and a restart resets `Placement::phase_since`.
 pub const SINCE: Level = Level(3);
 
 /// Maximum length of a rollout's failure reason.
-const MAX_WHY_CHARS: usize = 500;
+const MAX_REASON_CHARS: usize = 500;
 
 /// A change to a VM's spec that has not reached all of its instances.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Rollout {
     /// The last spec that all instances ran.
-    pub good: VmSpec,
+    pub last_good: VmSpec,
     /// The start time, which distinguishes this rollout from others of the same VM.
-    pub began: Timestamp,
+    pub started_at: Timestamp,
     pub phase: RolloutPhase,
     /// The reason for a halt or rollback; empty if nothing failed or a user requested the rollback.
-    pub why: String,
+    pub reason: String,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -48,55 +48,55 @@ pub enum RolloutPhase {
     Waiting,
     /// Each instance gets the new spec at its next placement.
     OnRestart,
-    Going,
+    Progressing,
     /// An instance with volumes did not become ready. All instances stay as they are.
     Halted,
     /// The instances are reverting to the good spec, one after another.
-    Returning,
+    RollingBack,
     /// All instances run the good spec.
-    Returned,
+    RolledBack,
 }
 
 /// An instance's phase in its VM's rollout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Turn {
+pub enum ReplicaPhase {
     /// Not updated yet.
     #[default]
-    Awaited,
+    Pending,
     /// Not updated yet. An earlier rollout may have changed its volumes, so it never reverts automatically.
-    Passed,
+    PendingNoRollback,
     /// The instance should run the rollout's target spec.
-    Taken(Take),
+    Updating(UpdateStart),
     /// The instance became ready after its update. The field is its restart count before the update.
-    Ready { ended: u32 },
+    Ready { prior_restarts: u32 },
 }
 
 /// The state of an instance when its update began.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Take {
+pub struct UpdateStart {
     pub at: Timestamp,
     /// The restart count, if the instance keeps the same runner; otherwise 0.
-    pub ended: u32,
+    pub prior_restarts: u32,
     /// Whether the instance was placed.
     pub was_placed: bool,
 }
 
-impl Turn {
-    pub const fn is_taken(self) -> bool {
-        matches!(self, Self::Taken(_) | Self::Ready { .. })
+impl ReplicaPhase {
+    pub const fn has_started(self) -> bool {
+        matches!(self, Self::Updating(_) | Self::Ready { .. })
     }
 }
 
 impl Rollout {
     /// Returns whether the rollout has no next step until a user acts or an instance is placed again.
-    pub const fn rests(&self) -> bool {
-        !matches!(self.phase, RolloutPhase::Going | RolloutPhase::Returning)
+    pub const fn is_idle(&self) -> bool {
+        !matches!(self.phase, RolloutPhase::Progressing | RolloutPhase::RollingBack)
     }
 
     /// Returns the spec that all instances converge to, unless a user intervenes.
     pub fn target<'a>(&'a self, declared: &'a VmSpec) -> &'a VmSpec {
         match self.phase {
-            RolloutPhase::Returning | RolloutPhase::Returned => &self.good,
+            RolloutPhase::RollingBack | RolloutPhase::RolledBack => &self.last_good,
             _ => declared,
         }
     }
@@ -108,18 +108,25 @@ impl Rollout {
     }
 
     /// Returns the spec for an instance's next placement.
-    pub(in crate::state) fn spec<'a>(&'a self, declared: &'a VmSpec, replica: u16, turn: Turn) -> &'a VmSpec {
-        if self.is_good_for(replica, turn) { &self.good } else { declared }
+    pub(in crate::state) fn spec<'a>(
+        &'a self,
+        declared: &'a VmSpec,
+        replica: u16,
+        replica_phase: ReplicaPhase,
+    ) -> &'a VmSpec {
+        if self.uses_last_good(replica, replica_phase) { &self.last_good } else { declared }
     }
 
     /// Returns whether the instance's next placement uses the good spec.
-    fn is_good_for(&self, replica: u16, turn: Turn) -> bool {
+    fn uses_last_good(&self, replica: u16, replica_phase: ReplicaPhase) -> bool {
         let is_new = match self.phase {
             RolloutPhase::OnRestart => true,
-            RolloutPhase::Waiting | RolloutPhase::Going | RolloutPhase::Halted => turn != Turn::Awaited,
-            RolloutPhase::Returning | RolloutPhase::Returned => false,
+            RolloutPhase::Waiting | RolloutPhase::Progressing | RolloutPhase::Halted => {
+                replica_phase != ReplicaPhase::Pending
+            }
+            RolloutPhase::RollingBack | RolloutPhase::RolledBack => false,
         };
-        !is_new && usize::from(replica) < self.good.runners.len()
+        !is_new && usize::from(replica) < self.last_good.runners.len()
     }
 }
 
@@ -131,28 +138,30 @@ impl State {
 
     /// Returns the first active rollout after the cursor `after`.
     pub fn next_rollout(&self, after: Option<&VmName>) -> Option<(&VmName, &Rollout)> {
-        self.rolling(after).next().and_then(|vm| self.rollouts.get_key_value(vm))
+        self.active_rollouts(after).next().and_then(|vm| self.rollouts.get_key_value(vm))
     }
 
     /// Returns whether any rollout is active.
-    pub fn rolls_out(&self) -> bool {
-        self.rolling(None).next().is_some()
+    pub fn has_active_rollout(&self) -> bool {
+        self.active_rollouts(None).next().is_some()
     }
 
     /// Returns whether an instance is being updated by an active rollout and is not ready yet.
-    pub fn is_taking(&self, id: &InstanceId, instance: &Instance) -> bool {
-        matches!(instance.turn(), Turn::Taken(_)) && self.rollouts.get(&id.vm).is_some_and(|rollout| !rollout.rests())
+    pub fn is_updating(&self, id: &InstanceId, instance: &Instance) -> bool {
+        matches!(instance.replica_phase(), ReplicaPhase::Updating(_))
+            && self.rollouts.get(&id.vm).is_some_and(|rollout| !rollout.is_idle())
     }
 
     /// Returns whether an instance's next placement uses the good spec instead of the newest.
-    pub fn is_behind(&self, id: &InstanceId) -> bool {
-        let turn = self.instances.get(id).map(Instance::turn).unwrap_or_default();
-        self.rollouts.get(&id.vm).is_some_and(|rollout| rollout.is_good_for(id.replica, turn))
+    pub fn uses_previous_spec(&self, id: &InstanceId) -> bool {
+        let replica_phase = self.instances.get(id).map(Instance::replica_phase).unwrap_or_default();
+        self.rollouts.get(&id.vm).is_some_and(|rollout| rollout.uses_last_good(id.replica, replica_phase))
     }
 
     /// Returns whether an instance stays unchanged until its VM's rollout reaches it.
-    pub fn awaits_turn(&self, id: &InstanceId) -> bool {
-        self.rollouts.contains_key(&id.vm) && self.instances.get(id).is_some_and(|one| !one.turn().is_taken())
+    pub fn awaits_update(&self, id: &InstanceId) -> bool {
+        self.rollouts.contains_key(&id.vm)
+            && self.instances.get(id).is_some_and(|one| !one.replica_phase().has_started())
     }
 
     /// Ends any rollout of a changed VM, and starts a new one if the change would restart an instance.
@@ -164,41 +173,41 @@ impl State {
         if known.is_some() {
             self.dirty.rollouts.insert(name.clone());
         }
-        if vm.is_none() && self.earlier.remove(name).is_some() {
-            self.dirty.earlier.insert(name.clone());
+        if vm.is_none() && self.previous_specs.remove(name).is_some() {
+            self.dirty.previous_specs.insert(name.clone());
         }
         let (Some(before), Some(vm)) = (before, vm) else { return };
         if self.level() < Some(SINCE) {
             return;
         }
         let has_volumes = before.spec.disk_mib > 0 || vm.spec.disk_mib > 0;
-        let all_are_back = known.as_ref().is_some_and(|known| known.phase == RolloutPhase::Returned);
-        self.await_turns(name, has_volumes && !all_are_back);
-        let good = known.map_or_else(|| before.spec.clone(), |known| known.good);
+        let is_rolled_back = known.as_ref().is_some_and(|known| known.phase == RolloutPhase::RolledBack);
+        self.reset_replica_phases(name, has_volumes && !is_rolled_back);
+        let last_good = known.map_or_else(|| before.spec.clone(), |known| known.last_good);
         let is_restarted = |(id, instance): (&InstanceId, &Instance)| {
             let runner = vm.spec.runners.get(usize::from(id.replica));
             let placement = instance.placement.as_ref().filter(|placement| !placement.stopping);
             placement.is_some_and(|placement| {
                 // An instance that grows may have to move.
-                let grows = !vm.spec.request(placement.sized).fits_in(placement.reserved);
+                let grows = !vm.spec.request(placement.sizing_level).fits_in(placement.reserved);
                 let is_same = runner == Some(&placement.unit.runner) && vm.spec.constraints() == placement.constraints;
                 runner.is_some() && (grows || !is_same)
             })
         };
         if !vm.running || !self.instances_of(name).any(is_restarted) {
-            if good.runners != vm.spec.runners {
-                self.set_earlier(name, &good);
+            if last_good.runners != vm.spec.runners {
+                self.set_previous_spec(name, &last_good);
             }
             return;
         }
         let phase = match vm.spec.update_policy.unwrap_or_else(|| self.settings().update_policy) {
-            UpdatePolicy::Rolling | UpdatePolicy::Live => RolloutPhase::Going,
+            UpdatePolicy::Rolling | UpdatePolicy::Live => RolloutPhase::Progressing,
             UpdatePolicy::OnRestart => RolloutPhase::OnRestart,
             UpdatePolicy::Manual => RolloutPhase::Waiting,
         };
-        self.set_rollout(name, Rollout { good, began: at, phase, why: String::new() });
-        if phase == RolloutPhase::Going {
-            self.happened_in(name, OfRollout::Begun);
+        self.set_rollout(name, Rollout { last_good, started_at: at, phase, reason: String::new() });
+        if phase == RolloutPhase::Progressing {
+            self.record_rollout_event(name, RolloutEvent::Started);
         }
     }
 
@@ -210,34 +219,38 @@ impl State {
         step: &RolloutStep,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let Some(rollout) = self.rollouts.get(name).filter(|known| known.began == began && !known.rests()).cloned()
+        let Some(rollout) =
+            self.rollouts.get(name).filter(|known| known.started_at == began && !known.is_idle()).cloned()
         else {
             return refuse(format!("this rollout of {name} is over"));
         };
         match step {
-            RolloutStep::Turn(replica) => self.take_turn(&instance(name, *replica), at),
+            RolloutStep::Update(replica) => self.begin_replica_update(&instance(name, *replica), at),
             RolloutStep::Ready(replica) => {
                 let id = instance(name, *replica);
-                if let Some(Turn::Taken(Take { ended, .. })) = self.instances.get(&id).map(Instance::turn) {
-                    self.set_turn(&id, Turn::Ready { ended });
+                if let Some(ReplicaPhase::Updating(UpdateStart { prior_restarts, .. })) =
+                    self.instances.get(&id).map(Instance::replica_phase)
+                {
+                    self.set_replica_phase(&id, ReplicaPhase::Ready { prior_restarts });
                 }
             }
             RolloutStep::Fail { replica, why } => {
                 let failed = instance(name, *replica);
-                let why: String = format!("{failed} {why}").chars().take(MAX_WHY_CHARS).collect();
-                let has_volumes = self.vm(name).is_some_and(|vm| vm.spec.disk_mib > 0) || rollout.good.disk_mib > 0;
+                let why: String = format!("{failed} {why}").chars().take(MAX_REASON_CHARS).collect();
+                let has_volumes =
+                    self.vm(name).is_some_and(|vm| vm.spec.disk_mib > 0) || rollout.last_good.disk_mib > 0;
                 if has_volumes {
-                    self.happened_in(name, OfRollout::Halted { why: why.clone() });
-                    self.set_rollout(name, Rollout { phase: RolloutPhase::Halted, why, ..rollout });
+                    self.record_rollout_event(name, RolloutEvent::Halted { why: why.clone() });
+                    self.set_rollout(name, Rollout { phase: RolloutPhase::Halted, reason: why, ..rollout });
                 } else {
-                    self.go_back(name, Rollout { why, ..rollout }, at);
+                    self.begin_rollback(name, Rollout { reason: why, ..rollout }, at);
                     // The failed instance is not running, so it can be rolled back immediately.
-                    self.take_turn(&failed, at);
+                    self.begin_replica_update(&failed, at);
                 }
             }
-            RolloutStep::End if rollout.phase == RolloutPhase::Returning => {
-                self.happened_in(name, OfRollout::Returned);
-                self.set_rollout(name, Rollout { phase: RolloutPhase::Returned, ..rollout });
+            RolloutStep::End if rollout.phase == RolloutPhase::RollingBack => {
+                self.record_rollout_event(name, RolloutEvent::RolledBack);
+                self.set_rollout(name, Rollout { phase: RolloutPhase::RolledBack, ..rollout });
             }
             RolloutStep::End => self.finish_rollout(name),
         }
@@ -256,19 +269,22 @@ impl State {
     /// Starts or resumes an idle rollout at a user's request.
     fn resume_rollout(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
         let vm = self.vm(name).ok_or_else(|| unknown(name))?;
-        let Some(known) = self.rollouts.get(name).filter(|known| known.rests()).cloned() else {
+        let Some(known) = self.rollouts.get(name).filter(|known| known.is_idle()).cloned() else {
             return refuse(format!("{name} has no update that waits: `blixard explain {name}` shows how it runs"));
         };
         if known.phase != RolloutPhase::Halted {
-            let has_volumes = vm.spec.disk_mib > 0 || known.good.disk_mib > 0;
-            self.await_turns(name, has_volumes && known.phase != RolloutPhase::Returned);
+            let has_volumes = vm.spec.disk_mib > 0 || known.last_good.disk_mib > 0;
+            self.reset_replica_phases(name, has_volumes && known.phase != RolloutPhase::RolledBack);
         }
-        self.happened_in(name, OfRollout::Begun);
-        self.set_rollout(name, Rollout { began: at, phase: RolloutPhase::Going, why: String::new(), ..known });
+        self.record_rollout_event(name, RolloutEvent::Started);
+        self.set_rollout(
+            name,
+            Rollout { started_at: at, phase: RolloutPhase::Progressing, reason: String::new(), ..known },
+        );
         // Reset the baseline, so that earlier exits do not count against this attempt.
-        let tried = self.instances_of(name).filter(|(_, instance)| instance.turn().is_taken());
+        let tried = self.instances_of(name).filter(|(_, instance)| instance.replica_phase().has_started());
         for id in tried.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
-            self.take_turn(&id, at);
+            self.begin_replica_update(&id, at);
         }
         Ok(Reply::Done)
     }
@@ -277,37 +293,41 @@ impl State {
     fn roll_back(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
         let vm = self.vm(name).ok_or_else(|| unknown(name))?;
         let known = self.rollouts.get(name).cloned();
-        if known.as_ref().is_some_and(|known| known.target(&vm.spec) == &known.good) {
+        if known.as_ref().is_some_and(|known| known.target(&vm.spec) == &known.last_good) {
             return refuse(format!("{name} goes back already, or has: see `blixard status`"));
         }
-        let good = known.map(|known| known.good).or_else(|| self.earlier.get(name).map(Packed::value));
-        let Some(good) = good.filter(|_| vm.running) else {
+        let last_good = known.map(|known| known.last_good).or_else(|| self.previous_specs.get(name).map(Packed::value));
+        let Some(last_good) = last_good.filter(|_| vm.running) else {
             return refuse(format!(
                 "there is no earlier declaration of {name} to go back to, or it is stopped: declare it as it was before"
             ));
         };
-        self.go_back(name, Rollout { good, began: at, phase: RolloutPhase::Returning, why: String::new() }, at);
+        self.begin_rollback(
+            name,
+            Rollout { last_good, started_at: at, phase: RolloutPhase::RollingBack, reason: String::new() },
+            at,
+        );
         Ok(Reply::Done)
     }
 
-    fn go_back(&mut self, name: &VmName, rollout: Rollout, at: Timestamp) {
-        self.await_turns(name, false);
-        self.happened_in(name, OfRollout::Returning { why: rollout.why.clone() });
-        self.set_rollout(name, Rollout { began: at, phase: RolloutPhase::Returning, ..rollout });
+    fn begin_rollback(&mut self, name: &VmName, rollout: Rollout, at: Timestamp) {
+        self.reset_replica_phases(name, false);
+        self.record_rollout_event(name, RolloutEvent::RollingBack { why: rollout.reason.clone() });
+        self.set_rollout(name, Rollout { started_at: at, phase: RolloutPhase::RollingBack, ..rollout });
     }
 
     /// Records a new placement in an on-restart rollout, and completes the rollout if all instances are now updated.
-    pub(in crate::state) fn note_restart(&mut self, id: &InstanceId) {
+    pub(in crate::state) fn record_rollout_restart(&mut self, id: &InstanceId) {
         if self.rollouts.get(&id.vm).is_none_or(|rollout| rollout.phase != RolloutPhase::OnRestart) {
             return;
         }
-        self.set_turn(id, Turn::Ready { ended: 0 });
+        self.set_replica_phase(id, ReplicaPhase::Ready { prior_restarts: 0 });
         let Some(spec) = self.vm(&id.vm).map(|vm| vm.spec) else { return };
-        let has_taken_it = |(id, one): (&InstanceId, &Instance)| {
-            let is_as_declared = |placement: &Placement| placement.is_as_declared(id, &spec);
+        let is_updated = |(id, one): (&InstanceId, &Instance)| {
+            let is_as_declared = |placement: &Placement| placement.matches_spec(id, &spec);
             usize::from(id.replica) >= spec.runners.len() || one.placement.as_deref().is_some_and(is_as_declared)
         };
-        if self.instances_of(&id.vm).all(has_taken_it) {
+        if self.instances_of(&id.vm).all(is_updated) {
             self.finish_rollout(&id.vm);
         }
     }
@@ -315,28 +335,30 @@ impl State {
     fn finish_rollout(&mut self, name: &VmName) {
         let now = self.vm(name).map(|vm| vm.spec.runners);
         // A change that was reverted mid-rollout leaves no different runner to roll back to.
-        if let Some(over) = self.rollouts.remove(name).filter(|over| now.as_ref() != Some(&over.good.runners)) {
-            self.set_earlier(name, &over.good);
+        if let Some(finished) =
+            self.rollouts.remove(name).filter(|finished| now.as_ref() != Some(&finished.last_good.runners))
+        {
+            self.set_previous_spec(name, &finished.last_good);
         }
         self.dirty.rollouts.insert(name.clone());
-        self.await_turns(name, false);
-        self.happened_in(name, OfRollout::Over);
+        self.reset_replica_phases(name, false);
+        self.record_rollout_event(name, RolloutEvent::Completed);
     }
 
-    fn set_earlier(&mut self, name: &VmName, spec: &VmSpec) {
-        self.earlier.insert(name.clone(), Packed::of(spec));
-        self.dirty.earlier.insert(name.clone());
+    fn set_previous_spec(&mut self, name: &VmName, spec: &VmSpec) {
+        self.previous_specs.insert(name.clone(), Packed::of(spec));
+        self.dirty.previous_specs.insert(name.clone());
     }
 
     /// Starts updating an instance to its rollout's target spec.
-    fn take_turn(&mut self, id: &InstanceId, at: Timestamp) {
+    fn begin_replica_update(&mut self, id: &InstanceId, at: Timestamp) {
         let (Some(vm), Some(rollout)) = (self.vm(&id.vm), self.rollouts.get(&id.vm)) else { return };
         let runner = rollout.target_of(&vm.spec, id.replica).runners.get(usize::from(id.replica));
         let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
-        let runs_on = placement.filter(|placement| Some(&placement.unit.runner) == runner);
-        let ended = runs_on.map_or(0, |placement| placement.restarts);
-        let take = Take { at, ended, was_placed: placement.is_some() };
-        self.set_turn(id, Turn::Taken(take));
+        let same_runner = placement.filter(|placement| Some(&placement.unit.runner) == runner);
+        let prior_restarts = same_runner.map_or(0, |placement| placement.restarts);
+        let start = UpdateStart { at, prior_restarts, was_placed: placement.is_some() };
+        self.set_replica_phase(id, ReplicaPhase::Updating(start));
     }
 
     fn set_rollout(&mut self, name: &VmName, rollout: Rollout) {
@@ -346,22 +368,26 @@ impl State {
 
     /// Resets all instances of a VM to pending. With `no_rollback`, instances that were already updated never revert
     /// automatically, because their volumes may have changed.
-    fn await_turns(&mut self, name: &VmName, passed: bool) {
-        let next = if passed { Turn::Passed } else { Turn::Awaited };
-        let own = self.instances_of(name).filter(|(_, instance)| instance.turn() != Turn::Awaited);
+    fn reset_replica_phases(&mut self, name: &VmName, no_rollback: bool) {
+        let next = if no_rollback { ReplicaPhase::PendingNoRollback } else { ReplicaPhase::Pending };
+        let own = self.instances_of(name).filter(|(_, instance)| instance.replica_phase() != ReplicaPhase::Pending);
         for id in own.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
-            self.set_turn(&id, next);
+            self.set_replica_phase(&id, next);
         }
     }
 
-    fn set_turn(&mut self, id: &InstanceId, turn: Turn) {
-        if self.instances.get_mut(id).is_some_and(|instance| instance.change(|rest| rest.turn = turn)) {
+    fn set_replica_phase(&mut self, id: &InstanceId, replica_phase: ReplicaPhase) {
+        if self
+            .instances
+            .get_mut(id)
+            .is_some_and(|instance| instance.update_extras(|extras| extras.replica_phase = replica_phase))
+        {
             self.dirty.instances.insert(id.clone());
         }
     }
 
-    fn happened_in(&mut self, vm: &VmName, what: OfRollout) {
-        self.dirty.happened.push(Happening::Rollout { vm: vm.clone(), what });
+    fn record_rollout_event(&mut self, vm: &VmName, what: RolloutEvent) {
+        self.dirty.new_events.push(EventKind::Rollout { vm: vm.clone(), what });
     }
 }
 

@@ -11,7 +11,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Due, MAX_MESSAGE_CHARS, Reply, TaskPhase, TaskReport, TaskSpec};
+use crate::command::{MAX_MESSAGE_CHARS, Reply, ScheduledRun, TaskPhase, TaskReport, TaskSpec};
 use crate::format;
 use crate::state::{Refusal, State, refuse};
 use crate::types::{Exit, Level, NodeId, TaskId, TaskName, Timestamp};
@@ -19,21 +19,21 @@ use crate::types::{Exit, Level, NodeId, TaskId, TaskName, Timestamp};
 /// Maximum number of stored tasks, including finished ones. The oldest finished task is evicted first.
 pub const MAX_TASKS: usize = 100_000;
 /// The task limit before feature level 4.
-const MAX_TASKS_BEFORE: usize = 1_000;
-/// The feature level that introduced `TaskTerms`.
+const LEGACY_MAX_TASKS: usize = 1_000;
+/// The feature level that introduced `TaskOptions`.
 pub const SINCE: Level = Level(4);
 /// Maximum size of a task's command line.
 const MAX_COMMAND_BYTES: usize = 64 << 10;
 /// Maximum total size of all tasks' command lines and labels, from feature level 4 on.
-const MAX_ALL_BYTES: usize = 64 << 20;
+const MAX_TOTAL_BYTES: usize = 64 << 20;
 const MAX_RETRIES: u32 = 100;
 /// How far ahead the clock of a host that submits a scheduled task may be.
-const MAX_AHEAD_MS: u64 = 60_000;
+const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 /// Time for a cancelled or timed-out task to stop before its next run: the unit's stop timeout plus a margin.
-const STOPS_WITHIN_MS: u64 = 40_000;
+const STOP_TIMEOUT_MS: u64 = 40_000;
 /// The delay before the first retry. It doubles with each retry, up to `MAX_RETRY_DELAY_MS`.
-const RETRY_MS: u64 = 10_000;
-const MAX_RETRY_MS: u64 = 600_000;
+const RETRY_DELAY_MS: u64 = 10_000;
+const MAX_RETRY_DELAY_MS: u64 = 600_000;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Task {
@@ -45,22 +45,22 @@ pub struct Task {
     pub phase_since: Timestamp,
     pub message: String,
     #[serde(default, with = "format::since_4")]
-    pub turn: TaskTurn,
+    pub ordering: TaskOrdering,
 }
 
 /// A task's ordering constraints and its link to its retry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct TaskTurn {
+pub struct TaskOrdering {
     /// The earliest time at which the task may be placed.
     pub not_before: Timestamp,
     /// The task that must finish first. If that task is retried, this points to the retry.
     pub after: Option<TaskId>,
     /// The retry of this task, if it failed and is retried.
-    pub again: Option<TaskId>,
+    pub retry: Option<TaskId>,
 }
 
 impl Task {
-    pub fn is_over(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         matches!(self.phase, Some(TaskPhase::Ended(_)))
     }
 
@@ -68,9 +68,9 @@ impl Task {
     fn has_stopped(&self, now: Timestamp) -> bool {
         match self.phase {
             Some(TaskPhase::Ended(Exit::TimedOut | Exit::Cancelled)) if self.node.is_some() => {
-                now.0 >= self.phase_since.0.saturating_add(STOPS_WITHIN_MS)
+                now.0 >= self.phase_since.0.saturating_add(STOP_TIMEOUT_MS)
             }
-            _ => self.is_over(),
+            _ => self.is_finished(),
         }
     }
 
@@ -84,7 +84,7 @@ impl Task {
         let timeout = u64::from(self.spec.terms.timeout_seconds) * 1000;
         match self.phase {
             Some(TaskPhase::Running) if timeout > 0 => Some(Timestamp(self.phase_since.0.saturating_add(timeout))),
-            None if self.node.is_none() && self.turn.not_before > Timestamp(0) => Some(self.turn.not_before),
+            None if self.node.is_none() && self.ordering.not_before > Timestamp(0) => Some(self.ordering.not_before),
             _ => None,
         }
     }
@@ -92,42 +92,43 @@ impl Task {
 
 impl State {
     /// Returns the scheduled time of the last submitted run of each scheduled task.
-    pub fn occasions(&self) -> impl Iterator<Item = (&TaskName, Timestamp)> {
-        self.occasions.iter().map(|(name, at)| (name, *at))
+    pub fn last_scheduled(&self) -> impl Iterator<Item = (&TaskName, Timestamp)> {
+        self.last_scheduled.iter().map(|(name, at)| (name, *at))
     }
 
     /// Returns whether the task's ordering constraints allow placing it at `now`.
-    pub fn has_turn(&self, task: &Task, now: Timestamp) -> bool {
-        let before = task.turn.after.and_then(|before| self.tasks.get(&before));
-        task.turn.not_before <= now && before.is_none_or(|before| before.has_stopped(now))
+    pub fn is_task_eligible(&self, task: &Task, now: Timestamp) -> bool {
+        let before = task.ordering.after.and_then(|before| self.tasks.get(&before));
+        task.ordering.not_before <= now && before.is_none_or(|before| before.has_stopped(now))
     }
 
     pub(in crate::state) fn run_task(&mut self, spec: &TaskSpec, at: Timestamp) -> Result<Reply, Refusal> {
-        check(spec)?;
+        validate_spec(spec)?;
         let terms = &spec.terms;
-        let occasion = terms.name.as_ref().zip(terms.due);
-        if let Some((name, due)) = occasion {
-            let last = self.occasions.get(name).copied().unwrap_or_default();
+        let occurrence = terms.name.as_ref().zip(terms.due);
+        if let Some((name, due)) = occurrence {
+            let last = self.last_scheduled.get(name).copied().unwrap_or_default();
             if due.last != last || due.at <= last {
                 return refuse(format!("{name} was submitted already for this occasion"));
             }
-            if due.at.0 > at.0.saturating_add(MAX_AHEAD_MS) {
+            if due.at.0 > at.0.saturating_add(MAX_CLOCK_SKEW_MS) {
                 return refuse(format!("{name} isn't due yet: the clock of the host that submits it is ahead"));
             }
         }
-        self.make_room(bytes(spec))?;
-        let mut turn = TaskTurn::default();
+        self.evict_tasks(bytes(spec))?;
+        let mut ordering = TaskOrdering::default();
         let mut skips = false;
-        if let Some((name, Due { at: due, waits, .. })) = occasion {
-            self.occasions.insert(name.clone(), due);
-            self.dirty.occasions.insert(name.clone());
-            let goes_on = |task: &&Task| !task.is_over() && task.spec.terms.name.as_ref() == Some(name);
-            let before = self.tasks.iter().rfind(|(_, task)| goes_on(task)).map(|(id, task)| (*id, task.turn.after));
+        if let Some((name, ScheduledRun { at: due, waits, .. })) = occurrence {
+            self.last_scheduled.insert(name.clone(), due);
+            self.dirty.last_scheduled.insert(name.clone());
+            let is_unfinished = |task: &&Task| !task.is_finished() && task.spec.terms.name.as_ref() == Some(name);
+            let before =
+                self.tasks.iter().rfind(|(_, task)| is_unfinished(task)).map(|(id, task)| (*id, task.ordering.after));
             // At most one run is queued.
             skips = before.is_some_and(|(_, after)| !waits || after.is_some());
-            turn.after = before.map(|(id, _)| id).filter(|_| !skips);
+            ordering.after = before.map(|(id, _)| id).filter(|_| !skips);
         }
-        let id = self.add_task(spec.clone(), turn, at);
+        let id = self.add_task(spec.clone(), ordering, at);
         if skips {
             self.end_task(id, Exit::Skipped, "", at);
         }
@@ -135,62 +136,62 @@ impl State {
     }
 
     /// Evicts the oldest finished tasks until a new task of `more` bytes fits within the count and size limits.
-    fn make_room(&mut self, more: usize) -> Result<(), Refusal> {
+    fn evict_tasks(&mut self, more: usize) -> Result<(), Refusal> {
         if self.level() < Some(SINCE) {
-            return self.make_room_before();
+            return self.evict_tasks_legacy();
         }
         let (mut count, mut bytes) = (self.tasks.len() + 1, self.task_bytes() + more);
-        let is_too_much = |count, bytes| count > MAX_TASKS || bytes > MAX_ALL_BYTES;
-        let (mut over, mut forgotten) = (self.tasks.iter().filter(|(_, task)| task.is_over()), Vec::new());
+        let is_too_much = |count, bytes| count > MAX_TASKS || bytes > MAX_TOTAL_BYTES;
+        let (mut finished, mut evicted) = (self.tasks.iter().filter(|(_, task)| task.is_finished()), Vec::new());
         while is_too_much(count, bytes)
-            && let Some((id, task)) = over.next()
+            && let Some((id, task)) = finished.next()
         {
             (count, bytes) = (count - 1, bytes - task.bytes());
-            forgotten.push(*id);
+            evicted.push(*id);
         }
         if is_too_much(count, bytes) {
             return refuse(
                 "too many tasks wait or run, or their command lines are too long: try again when one has ended",
             );
         }
-        for id in forgotten {
+        for id in evicted {
             self.tasks.remove(&id);
             self.dirty.tasks.insert(id);
         }
         Ok(())
     }
 
-    fn make_room_before(&mut self) -> Result<(), Refusal> {
-        if self.tasks.len() < MAX_TASKS_BEFORE {
+    fn evict_tasks_legacy(&mut self) -> Result<(), Refusal> {
+        if self.tasks.len() < LEGACY_MAX_TASKS {
             return Ok(());
         }
-        let over = self.tasks.iter().find(|(_, task)| task.is_over()).map(|(id, _)| *id);
-        let Some(over) = over else {
+        let finished = self.tasks.iter().find(|(_, task)| task.is_finished()).map(|(id, _)| *id);
+        let Some(finished) = finished else {
             return refuse(format!(
-                "{MAX_TASKS_BEFORE} tasks wait or run, which is the most: try again when one has ended"
+                "{LEGACY_MAX_TASKS} tasks wait or run, which is the most: try again when one has ended"
             ));
         };
-        self.tasks.remove(&over);
-        self.dirty.tasks.insert(over);
+        self.tasks.remove(&finished);
+        self.dirty.tasks.insert(finished);
         Ok(())
     }
 
-    fn add_task(&mut self, spec: TaskSpec, turn: TaskTurn, at: Timestamp) -> TaskId {
+    fn add_task(&mut self, spec: TaskSpec, ordering: TaskOrdering, at: Timestamp) -> TaskId {
         self.counters.task += 1;
         self.dirty.counters = true;
         let id = TaskId(self.counters.task);
         let message = String::new();
-        let task = Task { spec, submitted_at: at, node: None, phase: None, phase_since: at, message, turn };
+        let task = Task { spec, submitted_at: at, node: None, phase: None, phase_since: at, message, ordering };
         self.tasks.insert(id, task);
         self.dirty.tasks.insert(id);
         id
     }
 
     /// Records the end of a task, and queues a retry if it failed and has retries left.
-    pub(in crate::state) fn end_task(&mut self, id: TaskId, exit: Exit, why: &str, at: Timestamp) {
+    pub(in crate::state) fn end_task(&mut self, id: TaskId, exit: Exit, reason: &str, at: Timestamp) {
         let task = self.tasks.get_mut(&id).expect("whoever ends a task knows it");
         (task.phase, task.phase_since) = (Some(TaskPhase::Ended(exit)), at);
-        task.message = why.chars().take(MAX_MESSAGE_CHARS).collect();
+        task.message = reason.chars().take(MAX_MESSAGE_CHARS).collect();
         self.dirty.tasks.insert(id);
         let mut spec = task.spec.clone();
         let has_failed = !exit.is_success() && !matches!(exit, Exit::Cancelled | Exit::Skipped);
@@ -198,22 +199,22 @@ impl State {
             return;
         }
         // The failed task is finished, so it may itself be evicted for its retry.
-        if self.make_room(bytes(&spec)).is_err() {
+        if self.evict_tasks(bytes(&spec)).is_err() {
             return;
         }
-        let least = if exit == Exit::TimedOut { STOPS_WITHIN_MS } else { 0 };
-        let wait = RETRY_MS.saturating_mul(1 << spec.terms.failed.min(10)).clamp(least, MAX_RETRY_MS);
+        let least = if exit == Exit::TimedOut { STOP_TIMEOUT_MS } else { 0 };
+        let wait = RETRY_DELAY_MS.saturating_mul(1 << spec.terms.failed.min(10)).clamp(least, MAX_RETRY_DELAY_MS);
         spec.terms.retries -= 1;
         spec.terms.failed += 1;
-        let turn = TaskTurn { not_before: Timestamp(at.0.saturating_add(wait)), ..TaskTurn::default() };
-        let again = self.add_task(spec, turn, at);
+        let ordering = TaskOrdering { not_before: Timestamp(at.0.saturating_add(wait)), ..TaskOrdering::default() };
+        let retry = self.add_task(spec, ordering, at);
         if let Some(task) = self.tasks.get_mut(&id) {
-            task.turn.again = Some(again);
+            task.ordering.retry = Some(retry);
         }
-        if self.tasks[&again].spec.terms.due.is_some() {
-            let waiting = self.tasks.iter().filter(|(_, task)| task.turn.after == Some(id)).map(|(id, _)| *id);
+        if self.tasks[&retry].spec.terms.due.is_some() {
+            let waiting = self.tasks.iter().filter(|(_, task)| task.ordering.after == Some(id)).map(|(id, _)| *id);
             for waiting in waiting.collect::<Vec<_>>() {
-                self.tasks.get_mut(&waiting).expect("it was there just now").turn.after = Some(again);
+                self.tasks.get_mut(&waiting).expect("it was there just now").ordering.after = Some(retry);
                 self.dirty.tasks.insert(waiting);
             }
         }
@@ -221,12 +222,12 @@ impl State {
 
     pub(in crate::state) fn place_task(&mut self, id: TaskId, node: NodeId, at: Timestamp) -> Result<Reply, Refusal> {
         let Some(task) = self.tasks.get(&id) else { return refuse(format!("there is no {id}")) };
-        if task.node.is_some() || (task.is_over() && self.level() >= Some(SINCE)) {
+        if task.node.is_some() || (task.is_finished() && self.level() >= Some(SINCE)) {
             return refuse(format!("{id} is placed already"));
         }
-        self.check_absent()?;
-        self.check_open(node)?;
-        self.check_room(node, task.spec.request)?;
+        self.check_none_absent()?;
+        self.check_schedulable(node)?;
+        self.check_capacity(node, task.spec.request)?;
         let task = self.tasks.get_mut(&id).expect("it was there just now");
         task.node = Some(node);
         task.phase_since = at;
@@ -251,13 +252,13 @@ impl State {
         if task.phase != Some(TaskPhase::Running) || task.due_at().is_none_or(|due| due > at) {
             return refuse(format!("{id} may still go on"));
         }
-        let why = format!("it ran for more than {} s", task.spec.terms.timeout_seconds);
-        self.end_task(id, Exit::TimedOut, &why, at);
+        let reason = format!("it ran for more than {} s", task.spec.terms.timeout_seconds);
+        self.end_task(id, Exit::TimedOut, &reason, at);
         Ok(Reply::Done)
     }
 
     pub(in crate::state) fn remove_task(&mut self, id: TaskId) -> Result<Reply, Refusal> {
-        if !self.tasks.get(&id).ok_or_else(|| unknown(id))?.is_over() {
+        if !self.tasks.get(&id).ok_or_else(|| unknown(id))?.is_finished() {
             return refuse(format!("{id} isn't over: end it first with `blixard task cancel {id}`"));
         }
         self.tasks.remove(&id);
@@ -268,7 +269,7 @@ impl State {
     /// Applies a node's report on one task. A report for an unknown task or another node's task is ignored.
     pub(in crate::state) fn report_task(&mut self, node: NodeId, report: &TaskReport, at: Timestamp) {
         let Some(task) = self.tasks.get_mut(&report.task) else { return };
-        if task.node != Some(node) || task.is_over() || task.phase == Some(report.phase) {
+        if task.node != Some(node) || task.is_finished() || task.phase == Some(report.phase) {
             return;
         }
         if let TaskPhase::Ended(exit) = report.phase {
@@ -281,7 +282,7 @@ impl State {
     }
 }
 
-fn check(spec: &TaskSpec) -> Result<(), Refusal> {
+fn validate_spec(spec: &TaskSpec) -> Result<(), Refusal> {
     if spec.command.first().is_none_or(String::is_empty) {
         return refuse("the task has no command");
     }
@@ -315,8 +316,8 @@ fn unknown(id: TaskId) -> Refusal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, TaskTerms};
-    use crate::state::tests::{Fixture, is_refused};
+    use crate::command::{Command, TaskOptions};
+    use crate::state::tests::{Fixture, assert_refused};
     use crate::types::Resources;
 
     #[test]
@@ -324,22 +325,22 @@ mod tests {
         let mut fixture = Fixture::of_nodes(1);
         let request = Resources { cpus: 3, memory_mib: 1, disk_mib: 0 };
         for _ in 0..2 {
-            fixture.say(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
+            fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
         }
         fixture.settle();
         let [runs, waits] = [1, 2].map(TaskId);
-        let cancel = |fixture: &mut Fixture, task| fixture.say(Command::CancelTask { task });
-        is_refused(
-            &fixture.say(Command::RemoveTask { task: runs }),
+        let cancel = |fixture: &mut Fixture, task| fixture.propose(Command::CancelTask { task });
+        assert_refused(
+            &fixture.propose(Command::RemoveTask { task: runs }),
             &["task-1 isn't over", "blixard task cancel task-1"],
         );
         assert_eq!(cancel(&mut fixture, waits), Reply::Done);
         assert_eq!(cancel(&mut fixture, runs), Reply::Done);
-        is_refused(&cancel(&mut fixture, runs), &["task-1 is over already: a person has cancelled it"]);
+        assert_refused(&cancel(&mut fixture, runs), &["task-1 is over already: a person has cancelled it"]);
         fixture.settle();
-        assert_eq!((fixture.state.held_by(NodeId(1)), fixture.state.tasks()[&waits].node), (0, None));
-        assert_eq!(fixture.say(Command::RemoveTask { task: runs }), Reply::Done);
-        is_refused(&fixture.say(Command::RemoveTask { task: runs }), &["there is no task-1"]);
+        assert_eq!((fixture.state.workload_count(NodeId(1)), fixture.state.tasks()[&waits].node), (0, None));
+        assert_eq!(fixture.propose(Command::RemoveTask { task: runs }), Reply::Done);
+        assert_refused(&fixture.propose(Command::RemoveTask { task: runs }), &["there is no task-1"]);
     }
 
     /// Returns a one-node cluster that supports task terms.
@@ -349,46 +350,46 @@ mod tests {
         fixture
     }
 
-    fn run(fixture: &mut Fixture, terms: TaskTerms) -> Reply {
+    fn run(fixture: &mut Fixture, terms: TaskOptions) -> Reply {
         let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
-        fixture.say(Command::RunTask(TaskSpec { terms, ..TaskSpec::new(vec!["true".to_owned()], request) }))
+        fixture.propose(Command::RunTask(TaskSpec { terms, ..TaskSpec::new(vec!["true".to_owned()], request) }))
     }
 
     fn end(fixture: &mut Fixture, task: u64, exit: Exit) {
         for phase in [TaskPhase::Running, TaskPhase::Ended(exit)] {
             let report = TaskReport { task: TaskId(task), phase, message: String::new() };
-            fixture.say(Command::Report { node: NodeId(1), vms: vec![], tasks: vec![report] });
+            fixture.propose(Command::Report { node: NodeId(1), vms: vec![], tasks: vec![report] });
         }
     }
 
     #[test]
     fn a_failed_task_is_retried_as_a_new_task_after_a_delay() {
         let mut fixture = fixture();
-        run(&mut fixture, TaskTerms { retries: 1, ..TaskTerms::default() });
+        run(&mut fixture, TaskOptions { retries: 1, ..TaskOptions::default() });
         fixture.settle();
         end(&mut fixture, 1, Exit::Exited(3));
-        assert_eq!(fixture.state.tasks()[&TaskId(1)].turn.again, Some(TaskId(2)));
+        assert_eq!(fixture.state.tasks()[&TaskId(1)].ordering.retry, Some(TaskId(2)));
         fixture.run_after(1);
         assert_eq!(fixture.state.tasks()[&TaskId(2)].node, None, "not at once");
         fixture.run_after(60);
         assert_eq!(fixture.state.tasks()[&TaskId(2)].node, Some(NodeId(1)));
         end(&mut fixture, 2, Exit::Exited(3));
         assert_eq!(fixture.state.tasks().len(), 2, "that was the last attempt");
-        run(&mut fixture, TaskTerms { retries: 1, ..TaskTerms::default() });
+        run(&mut fixture, TaskOptions { retries: 1, ..TaskOptions::default() });
         fixture.settle();
-        fixture.say(Command::CancelTask { task: TaskId(3) });
+        fixture.propose(Command::CancelTask { task: TaskId(3) });
         assert_eq!(fixture.state.tasks().len(), 3, "nobody tries again what a person has cancelled");
     }
 
     #[test]
     fn a_task_times_out_and_is_pruned_after_the_retention_period() {
         let mut fixture = fixture();
-        run(&mut fixture, TaskTerms { timeout_seconds: 60, ..TaskTerms::default() });
+        run(&mut fixture, TaskOptions { timeout_seconds: 60, ..TaskOptions::default() });
         fixture.settle();
         let report = TaskReport { task: TaskId(1), phase: TaskPhase::Running, message: String::new() };
-        fixture.say(Command::Report { node: NodeId(1), vms: vec![], tasks: vec![report] });
+        fixture.propose(Command::Report { node: NodeId(1), vms: vec![], tasks: vec![report] });
         fixture.run_after(30);
-        is_refused(&fixture.decide(Command::ExpireTask { task: TaskId(1) }), &["may still go on"]);
+        assert_refused(&fixture.decide(Command::ExpireTask { task: TaskId(1) }), &["may still go on"]);
         fixture.run_after(90);
         assert_eq!(fixture.state.tasks()[&TaskId(1)].phase, Some(TaskPhase::Ended(Exit::TimedOut)));
         fixture.run_after(6 * 24 * 3600);
@@ -400,25 +401,25 @@ mod tests {
     #[test]
     fn a_scheduled_task_runs_once_per_occurrence_and_overlapping_runs_are_queued_or_skipped() {
         let mut fixture = fixture();
-        let due = |last, at, waits| TaskTerms {
+        let due = |last, at, waits| TaskOptions {
             name: Some("backup".parse().unwrap()),
-            due: Some(Due { at: Timestamp(at), last: Timestamp(last), waits }),
-            ..TaskTerms::default()
+            due: Some(ScheduledRun { at: Timestamp(at), last: Timestamp(last), waits }),
+            ..TaskOptions::default()
         };
         assert_eq!(run(&mut fixture, due(0, 10, false)), Reply::Task(TaskId(1)));
-        is_refused(&run(&mut fixture, due(0, 10, false)), &["backup was submitted already for this occasion"]);
+        assert_refused(&run(&mut fixture, due(0, 10, false)), &["backup was submitted already for this occasion"]);
         fixture.settle();
         assert_eq!(run(&mut fixture, due(10, 20, false)), Reply::Task(TaskId(2)));
         assert_eq!(fixture.state.tasks()[&TaskId(2)].phase, Some(TaskPhase::Ended(Exit::Skipped)));
         assert_eq!(run(&mut fixture, due(20, 30, true)), Reply::Task(TaskId(3)));
         assert_eq!(run(&mut fixture, due(30, 40, true)), Reply::Task(TaskId(4)));
         assert_eq!(fixture.state.tasks()[&TaskId(4)].phase, Some(TaskPhase::Ended(Exit::Skipped)), "one waits already");
-        is_refused(&run(&mut fixture, due(40, 9_000_000_000, true)), &["the clock of the host", "is ahead"]);
+        assert_refused(&run(&mut fixture, due(40, 9_000_000_000, true)), &["the clock of the host", "is ahead"]);
         fixture.settle();
         assert_eq!(fixture.state.tasks()[&TaskId(3)].node, None);
         end(&mut fixture, 1, Exit::Exited(0));
         fixture.settle();
         assert_eq!(fixture.state.tasks()[&TaskId(3)].node, Some(NodeId(1)));
-        assert_eq!(fixture.state.occasions().map(|(_, at)| at).collect::<Vec<_>>(), [Timestamp(40)]);
+        assert_eq!(fixture.state.last_scheduled().map(|(_, at)| at).collect::<Vec<_>>(), [Timestamp(40)]);
     }
 }

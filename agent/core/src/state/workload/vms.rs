@@ -12,7 +12,7 @@ use crate::types::{Generation, Hash, InstanceId, Level, StorePath, Timestamp, Vm
 pub const MAX_VMS: usize = 200_000;
 
 /// The feature level from which a user can stop a manifest-owned VM.
-const STOPS_DECLARED_SINCE: Level = Level(3);
+const STOP_MANIFEST_VM_SINCE: Level = Level(3);
 
 /// A conflict between a manifest and a CLI-owned VM, which prevents applying the manifest.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -34,7 +34,7 @@ pub(in crate::state) type RunnerKey = u128;
 
 /// The leading fields of an encoded [`Vm`] and its spec.
 #[derive(Deserialize)]
-pub(in crate::state) struct Head<'a> {
+pub(in crate::state) struct VmHeader<'a> {
     pub owner: Owner,
     pub running: bool,
     #[serde(borrow)]
@@ -43,28 +43,28 @@ pub(in crate::state) struct Head<'a> {
 
 impl State {
     /// Decodes only the leading fields of a VM, which suffice for most queries.
-    pub(in crate::state) fn vm_head(&self, name: &VmName) -> Option<Head<'_>> {
-        self.vms.get(name).map(Packed::head)
+    pub(in crate::state) fn vm_header(&self, name: &VmName) -> Option<VmHeader<'_>> {
+        self.vms.get(name).map(Packed::header)
     }
 
     /// Returns the number of declared replicas of a VM.
     pub fn replicas(&self, name: &VmName) -> usize {
-        self.vm_head(name).map_or(0, |vm| vm.runners.len())
+        self.vm_header(name).map_or(0, |vm| vm.runners.len())
     }
 
     /// Returns whether a VM declares this instance.
     pub(in crate::state) fn is_declared(&self, id: &InstanceId) -> bool {
-        self.vm_head(&id.vm).is_some_and(|vm| vm.has(id.replica))
+        self.vm_header(&id.vm).is_some_and(|vm| vm.has_replica(id.replica))
     }
 
     /// Returns whether this instance should run.
     pub fn is_desired(&self, id: &InstanceId) -> bool {
-        self.vm_head(&id.vm).is_some_and(|vm| vm.runs(id.replica))
+        self.vm_header(&id.vm).is_some_and(|vm| vm.should_run(id.replica))
     }
 
     /// Returns the manifest-owned VMs.
-    pub(in crate::state) fn of_manifest(&self) -> impl Iterator<Item = (&VmName, &Packed<Vm>)> {
-        self.vms.iter().filter(|(_, vm)| vm.head::<Head>().owner == Owner::Manifest)
+    pub(in crate::state) fn manifest_vms(&self) -> impl Iterator<Item = (&VmName, &Packed<Vm>)> {
+        self.vms.iter().filter(|(_, vm)| vm.header::<VmHeader>().owner == Owner::Manifest)
     }
 
     /// Checks that `manifest` uses no name or runner of a CLI-owned VM.
@@ -72,13 +72,13 @@ impl State {
     /// # Errors
     /// Returns the first conflict.
     pub fn check_owners(&self, manifest: &Manifest) -> Result<(), Conflict> {
-        let of_cli = |name: &VmName| self.vm_head(name).is_some_and(|vm| vm.owner == Owner::Cli);
+        let is_cli_owned = |name: &VmName| self.vm_header(name).is_some_and(|vm| vm.owner == Owner::Cli);
         for (name, spec) in &manifest.vms {
-            if of_cli(name) {
+            if is_cli_owned(name) {
                 return Err(Conflict::Name { name: name.clone() });
             }
             for runner in &spec.runners {
-                if let Some(owner) = self.runners.get(&key_of(runner.as_str())).filter(|owner| of_cli(owner)) {
+                if let Some(owner) = self.runners.get(&key_of(runner.as_str())).filter(|owner| is_cli_owned(owner)) {
                     return Err(Conflict::Runner { name: name.clone(), runner: runner.clone(), owner: owner.clone() });
                 }
             }
@@ -94,9 +94,9 @@ impl State {
         must: Option<Presence>,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        Manifest::new([(name.clone(), spec.clone())].into()).map_err(|error| Refusal(error.of_one_vm()))?;
-        match (self.vm_head(name), must) {
-            (Some(vm), _) if vm.owner == Owner::Manifest => return Err(not_of_cli(name)),
+        Manifest::new([(name.clone(), spec.clone())].into()).map_err(|error| Refusal(error.single_vm_message()))?;
+        match (self.vm_header(name), must) {
+            (Some(vm), _) if vm.owner == Owner::Manifest => return Err(manifest_owned_refusal(name)),
             (Some(_), Some(Presence::Absent)) => {
                 return refuse(format!(
                     "there is a VM {name} already: see `blixard vm show {name}`, and take another name, \
@@ -128,9 +128,9 @@ impl State {
         running: bool,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let vm = self.vm_head(name).ok_or_else(|| unknown(name))?;
-        if vm.owner == Owner::Manifest && self.level() < Some(STOPS_DECLARED_SINCE) {
-            return Err(not_of_cli(name));
+        let vm = self.vm_header(name).ok_or_else(|| unknown(name))?;
+        if vm.owner == Owner::Manifest && self.level() < Some(STOP_MANIFEST_VM_SINCE) {
+            return Err(manifest_owned_refusal(name));
         }
         if vm.running != running {
             let vm = self.vm(name).map(|vm| Vm { running, ..vm });
@@ -140,15 +140,15 @@ impl State {
     }
 
     pub(in crate::state) fn remove_vm(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
-        self.check_of_cli(name)?;
+        self.check_cli_owned(name)?;
         self.set_vm(name, None, at);
         Ok(Reply::Done)
     }
 
-    fn check_of_cli(&self, name: &VmName) -> Result<Head<'_>, Refusal> {
-        match self.vm_head(name) {
+    fn check_cli_owned(&self, name: &VmName) -> Result<VmHeader<'_>, Refusal> {
+        match self.vm_header(name) {
             None => Err(unknown(name)),
-            Some(vm) if vm.owner == Owner::Manifest => Err(not_of_cli(name)),
+            Some(vm) if vm.owner == Owner::Manifest => Err(manifest_owned_refusal(name)),
             Some(vm) => Ok(vm),
         }
     }
@@ -161,7 +161,7 @@ impl State {
         };
         self.dirty.vms.insert(name.clone());
         let declared_before = before.as_ref().map(Packed::value);
-        let before = before.as_ref().map(Packed::head::<Head>);
+        let before = before.as_ref().map(Packed::header::<VmHeader>);
         for runner in before.iter().flat_map(|vm| &vm.runners) {
             let key = key_of(runner);
             // The same manifest may already have reassigned the runner to another VM.
@@ -189,18 +189,18 @@ impl State {
     }
 }
 
-impl Head<'_> {
-    fn has(&self, replica: u16) -> bool {
+impl VmHeader<'_> {
+    fn has_replica(&self, replica: u16) -> bool {
         usize::from(replica) < self.runners.len()
     }
 
     /// Returns whether this replica should run.
-    pub(in crate::state) fn runs(&self, replica: u16) -> bool {
-        self.running && self.has(replica)
+    pub(in crate::state) fn should_run(&self, replica: u16) -> bool {
+        self.running && self.has_replica(replica)
     }
 
     /// Returns the entries of the runner index for this VM.
-    pub(in crate::state) fn owned_by(&self, name: &VmName) -> impl Iterator<Item = (RunnerKey, VmName)> {
+    pub(in crate::state) fn runner_keys(&self, name: &VmName) -> impl Iterator<Item = (RunnerKey, VmName)> {
         self.runners.iter().map(|runner| (key_of(runner), name.clone()))
     }
 
@@ -217,7 +217,7 @@ pub(in crate::state) fn unknown(name: &VmName) -> Refusal {
     Refusal(format!("there is no VM {name}: see `blixard vm ls`"))
 }
 
-fn not_of_cli(name: &VmName) -> Refusal {
+fn manifest_owned_refusal(name: &VmName) -> Refusal {
     Refusal(format!(
         "the manifest declares {name}, so the manifest alone decides about it: change it there and apply that, \
          or take another name"

@@ -20,17 +20,17 @@ fn all_rejoin(world: &mut World) {
 }
 
 /// Waits until no host is absent and all declared VMs are running.
-fn goes_on(world: &mut World) {
+fn wait_for_recovery(world: &mut World) {
     world.until("return", |world| world.truth.absent().is_empty());
     world.until("start in the new cluster", |world| world.all_are_armed() && world.is_settled());
 }
 
 #[test]
 fn recovered_cluster_starts_nothing_that_may_run_under_an_earlier_lease() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let [survivor, _] = followers(&world);
-        open(&mut world, survivor);
+        uncordon(&mut world, survivor);
         move_to(&mut world, survivor);
         world.isolate(survivor);
         world.until("takeover", |world| matches!(world.alive(&web())[..], [HERE | THERE]));
@@ -43,34 +43,34 @@ fn recovered_cluster_starts_nothing_that_may_run_under_an_earlier_lease() {
         }
         let (gone, node) = (HostId(6), NodeId(6));
         world.retire(gone);
-        say(&mut world, Command::RemoveNode { node, dead: true, abandon_volumes: false });
+        submit(&mut world, Command::RemoveNode { node, dead: true, abandon_volumes: false });
         all_rejoin(&mut world);
-        goes_on(&mut world);
+        wait_for_recovery(&mut world);
     };
-    is_kept(history, Mutation::ForgetsTheAbsent, &[TWICE]);
+    assert_rule(scenario, Mutation::ForgetsTheAbsent, &[TWICE]);
 }
 
 #[test]
 fn unit_with_the_wrong_failover_policy_is_stopped_before_its_node_returns() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let survivor = cut_off(&mut world);
         world.declared.vm("web", 1, Failover::Manual);
         let declared = world.declared.command();
-        say(&mut world, declared);
+        submit(&mut world, declared);
         move_to(&mut world, THERE);
         move_to(&mut world, HERE);
         world.recover(survivor);
         cordon(&mut world, HERE);
         all_rejoin(&mut world);
-        goes_on(&mut world);
+        wait_for_recovery(&mut world);
     };
-    is_kept(history, Mutation::TakesEitherTemplate, &[TWICE]);
+    assert_rule(scenario, Mutation::IgnoresUnitTemplate, &[TWICE]);
 }
 
 #[test]
 fn rejoining_host_always_arms_again() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let long = LeaseTerms::new(30_000, 1_000, 3_000, 36_000).expect("they fit");
         cordon(&mut world, THERE);
@@ -88,7 +88,7 @@ fn rejoining_host_always_arms_again() {
         // same epoch number.
         world.restore(HostId(108), &before);
         all_rejoin(&mut world);
-        goes_on(&mut world);
+        wait_for_recovery(&mut world);
         assert!(is_armed(&world));
         // The operator abandons this timeline and restores the second backup.
         world.retire(HostId(108));
@@ -96,15 +96,15 @@ fn rejoining_host_always_arms_again() {
         all_rejoin(&mut world);
         world.until("return", |world| world.truth.absent().is_empty());
         world.until("start", |world| world.all_are_armed() && world.alive(&web()) == [HERE]);
-        open(&mut world, THERE);
+        uncordon(&mut world, THERE);
         world.isolate(HERE);
-        takes_over(&mut world);
+        wait_for_failover(&mut world);
     };
-    is_kept(history, Mutation::ArmsNobodyAnew, &[TWICE]);
+    assert_rule(scenario, Mutation::KeepsLeasesAfterRecovery, &[TWICE]);
 }
 
 fn declare_lease(world: &mut World, lease: LeaseTerms) {
     world.declared.lease = lease;
     let declared = world.declared.command();
-    say(world, declared);
+    submit(world, declared);
 }

@@ -4,16 +4,16 @@ use super::*;
 
 #[test]
 fn restarted_host_starts_nothing_before_it_knows_its_current_placements() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Manual, mutation);
         let [server, _] = followers(&world);
-        open(&mut world, server);
+        uncordon(&mut world, server);
         move_to(&mut world, server);
         cordon(&mut world, server);
         world.power_off(server, None);
         // Wait until the host's lease has expired.
         world.run_for(12 * SECOND);
-        say(&mut world, Command::ConfirmDead { node: NodeId(server.0), abandon_volumes: false });
+        submit(&mut world, Command::ConfirmDead { node: NodeId(server.0), abandon_volumes: false });
         world.until("start elsewhere", |world| world.alive(&web()).len() == 1);
         let elsewhere = world.alive(&web());
         // The host has only its own stale log.
@@ -24,12 +24,12 @@ fn restarted_host_starts_nothing_before_it_knows_its_current_placements() {
         world.run_for(5 * SECOND);
         assert_eq!(world.alive(&web()), elsewhere);
     };
-    is_kept(history, Mutation::ActsOnWhatIsOld, &[TWICE]);
+    assert_rule(scenario, Mutation::ActsOnStaleState, &[TWICE]);
 }
 
 #[test]
 fn epoch_is_valid_only_for_the_fence_it_was_issued_to() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let disk = world.hosts[&HERE].disk.clone();
         world.install(HostId(104), NodeId(HERE.0), disk);
@@ -37,56 +37,56 @@ fn epoch_is_valid_only_for_the_fence_it_was_issued_to() {
         world.run_for(15 * SECOND);
         assert_eq!(world.alive(&web()).len(), 1);
     };
-    is_kept(history, Mutation::ResumesEpochs, &[TWICE]);
+    assert_rule(scenario, Mutation::ResumesEpochs, &[TWICE]);
 }
 
 #[test]
 fn instances_of_an_epoch_stop_when_its_fence_exits() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.isolate(HERE);
         world.kill_fence(HERE);
-        takes_over(&mut world);
+        wait_for_failover(&mut world);
         world.network.cut.clear();
         world.run_for(10 * SECOND);
         assert_eq!(world.alive(&web()), [THERE]);
     };
-    is_kept(history, Mutation::SparesWhatRuns, &[TWICE]);
+    assert_rule(scenario, Mutation::LeavesProcessesRunning, &[TWICE]);
 }
 
 #[test]
 fn fence_ensures_that_nothing_runs_after_shutdown() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         cordon(&mut world, HERE);
         let now = world.now;
         world.host(HERE).stuck_until = now + 60 * SECOND;
         world.shut_down(HERE, 30 * SECOND);
-        takes_over(&mut world);
+        wait_for_failover(&mut world);
         assert!(world.facts.resets > 0, "its watchdog has reset the host");
         world.run_for(40 * SECOND);
         assert_eq!(world.alive(&web()), [THERE], "and when it is back it starts nothing");
     };
-    is_kept(history, Mutation::EndsBeforeItIsEmpty, &[TWICE]);
+    assert_rule(scenario, Mutation::ExitsBeforeEmpty, &[TWICE]);
 }
 
 #[test]
 fn drained_instance_stops_before_it_starts_elsewhere() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         for failover in [Failover::Automatic, Failover::Manual] {
             let mut world = running(seed, failover, mutation);
             world.reboot(HERE, 20 * SECOND);
-            takes_over(&mut world);
+            wait_for_failover(&mut world);
             world.until("end", |world| !world.hosts[&HERE].is_on);
             assert_eq!(world.facts.emptied, 1, "it waited until it was empty");
         }
     };
-    is_kept(history, Mutation::FreesWhatIsToGoDown, &[TWICE]);
+    assert_rule(scenario, Mutation::FreesAtShutdownRequest, &[TWICE]);
 }
 
 #[test]
 fn host_that_shuts_down_without_quorum_stops_instances_and_keeps_their_placements() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Manual, mutation);
         world.isolate(HERE);
         world.reboot(HERE, 10 * SECOND);
@@ -99,12 +99,12 @@ fn host_that_shuts_down_without_quorum_stops_instances_and_keeps_their_placement
         world.network.cut.clear();
         world.until("start", |world| world.alive(&web()) == [HERE]);
     };
-    is_kept(history, Mutation::FreesAtBoot, &[TWICE, "no start"]);
+    assert_rule(scenario, Mutation::FreesAtBoot, &[TWICE, "no start"]);
 }
 
 #[test]
 fn boot_racing_with_confirm_dead_leaves_one_running_instance() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Manual, mutation);
         cordon(&mut world, HERE);
         world.power_off(HERE, None);
@@ -118,12 +118,12 @@ fn boot_racing_with_confirm_dead_leaves_one_running_instance() {
         world.run_for(5 * SECOND);
         assert_eq!(world.alive(&web()).len(), 1);
     };
-    is_kept(history, Mutation::ActsUnregistered, &[TWICE]);
+    assert_rule(scenario, Mutation::ActsUnregistered, &[TWICE]);
 }
 
 #[test]
 fn boot_does_not_prove_that_earlier_instances_have_stopped() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.isolate(HERE);
         // The clone boots, while the original still runs the instance.
@@ -131,24 +131,24 @@ fn boot_does_not_prove_that_earlier_instances_have_stopped() {
         world.install(HostId(104), NodeId(HERE.0), disk);
         world.until("takeover", |world| !matches!(world.alive(&web())[..], [HERE] | []));
     };
-    is_kept(history, Mutation::FreesAtBoot, &[TWICE]);
+    assert_rule(scenario, Mutation::FreesAtBoot, &[TWICE]);
 }
 
 #[test]
 fn instances_fail_over_from_a_rebooted_host_that_does_not_arm() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         world.power_off(HERE, Some(SECOND));
         world.until("fence", |world| world.hosts[&HERE].fence.is_some());
         world.pause_fence(HERE, 200 * SECOND);
-        takes_over(&mut world);
+        wait_for_failover(&mut world);
     };
-    is_kept(history, Mutation::SparesWhoHasBooted, &["no takeover"]);
+    assert_rule(scenario, Mutation::SkipsFencingAfterBoot, &["no takeover"]);
 }
 
 #[test]
 fn agent_restart_stops_no_correctly_placed_instance() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Automatic, mutation);
         let stops = world.facts.stops;
         for _ in 0..4 {
@@ -157,5 +157,5 @@ fn agent_restart_stops_no_correctly_placed_instance() {
         }
         assert_eq!((world.alive(&web()), world.facts.stops), (vec![HERE], stops));
     };
-    is_kept(history, Mutation::ActsOnWhatIsOld, &["which is placed there"]);
+    assert_rule(scenario, Mutation::ActsOnStaleState, &["which is placed there"]);
 }

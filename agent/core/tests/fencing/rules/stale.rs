@@ -3,17 +3,17 @@
 use super::*;
 
 /// Isolates a host until its lease has expired.
-fn falls_silent(world: &mut World, id: HostId) {
+fn isolate_until_lease_expires(world: &mut World, id: HostId) {
     world.isolate(id);
     world.run_for(12 * SECOND);
 }
 
 #[test]
 fn rolled_back_disk_starts_nothing_that_has_moved() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Manual, mutation);
         let [server, _] = followers(&world);
-        open(&mut world, server);
+        uncordon(&mut world, server);
         move_to(&mut world, server);
         let image = world.image(server);
         move_to(&mut world, THERE);
@@ -23,12 +23,12 @@ fn rolled_back_disk_starts_nothing_that_has_moved() {
         world.run_for(10 * SECOND);
         assert_eq!(world.alive(&web()), [THERE]);
     };
-    is_kept(history, Mutation::ActsOnWhatIsOld, &[TWICE]);
+    assert_rule(scenario, Mutation::ActsOnStaleState, &[TWICE]);
 }
 
 #[test]
 fn server_with_a_rolled_back_disk_does_not_vote_after_detecting_the_lost_log() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Manual, mutation);
         let (leader, [server, other]) = (world.leader().expect("somebody leads"), followers(&world));
         world.isolate(other);
@@ -49,17 +49,17 @@ fn server_with_a_rolled_back_disk_does_not_vote_after_detecting_the_lost_log() {
         world.run_for(5 * SECOND);
         assert_eq!(world.alive(&web()), [THERE]);
     };
-    is_kept(history, Mutation::ForgetsThatItsLogIsLost, &[TWICE]);
+    assert_rule(scenario, Mutation::IgnoresLostLog, &[TWICE]);
 }
 
 #[test]
 fn host_wrongly_confirmed_dead_stops_its_instances_on_return() {
-    let history = |seed, mutation| {
+    let scenario = |seed, mutation| {
         let mut world = running(seed, Failover::Manual, mutation);
-        falls_silent(&mut world, HERE);
+        isolate_until_lease_expires(&mut world, HERE);
         world.deny(HERE);
-        say(&mut world, Command::ConfirmDead { node: NodeId(HERE.0), abandon_volumes: false });
-        takes_over(&mut world);
+        submit(&mut world, Command::ConfirmDead { node: NodeId(HERE.0), abandon_volumes: false });
+        wait_for_failover(&mut world);
         let runs = |world: &World| !world.hosts[&HERE].units.is_empty();
         match seed % 3 {
             0 => assert!(runs(&world), "a person was wrong"),
@@ -74,5 +74,5 @@ fn host_wrongly_confirmed_dead_stops_its_instances_on_return() {
         // The host is usable again.
         move_to(&mut world, HERE);
     };
-    is_kept(history, Mutation::SparesStrays, &["no end of what nobody wants there"]);
+    assert_rule(scenario, Mutation::KeepsUnplacedInstances, &["no end of what nobody wants there"]);
 }

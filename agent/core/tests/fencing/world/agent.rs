@@ -3,23 +3,23 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use blixard_core::command::Command;
-use blixard_core::fence::{Reply, Request};
-use blixard_core::lease::renewal::{self, Step};
+use blixard_core::fence::{FenceReply, FenceRequest};
+use blixard_core::lease::renewal::{self, RenewalStep};
 use blixard_core::reconcile::{self, KnownAttempts, UnitChange};
 use blixard_core::types::{BootTime, Failover, InstanceId};
 use blixard_core::unit::VmUnit;
 
 use super::network::Message;
-use super::{Asker, Event, HostId, MILLISECOND, SECOND, TICK, World};
+use super::{Caller, Event, HostId, MILLISECOND, SECOND, TICK, World};
 use crate::cluster;
 use crate::host::{Agent, Job, RunPhase};
 use crate::mutations::Mutation;
-use crate::server::Log;
+use crate::server::Wal;
 
 /// Timeout for a job that waits for a response.
-const PATIENCE: u64 = 5 * SECOND;
+const JOB_TIMEOUT: u64 = 5 * SECOND;
 /// Interval between retries of a proposal.
-const PAUSE: std::time::Duration = std::time::Duration::from_millis(300);
+const RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_millis(300);
 
 impl World {
     fn agent(&mut self, id: HostId, boot: u64) -> Option<&mut Agent> {
@@ -38,15 +38,15 @@ impl World {
                 let Some(agent) = self.agent(id, boot) else { return };
                 if let Some(server) = &mut agent.server {
                     server.tick(at);
-                    self.turns(id);
+                    self.process_batches(id);
                 }
-                self.after(TICK, id, Event::Tick { boot });
+                self.schedule(TICK, id, Event::Tick { boot });
             }
-            Event::Look { boot } => {
+            Event::Poll { boot } => {
                 if self.agent(id, boot).is_some() {
-                    self.look(id, boot);
+                    self.poll(id, boot);
                     let pause = self.random.between(50 * MILLISECOND, 150 * MILLISECOND);
-                    self.after(pause, id, Event::Look { boot });
+                    self.schedule(pause, id, Event::Poll { boot });
                 }
             }
             Event::Work { boot, instance, job } => {
@@ -58,31 +58,31 @@ impl World {
         }
     }
 
-    fn look(&mut self, id: HostId, boot: u64) {
+    fn poll(&mut self, id: HostId, boot: u64) {
         if self.hosts[&id].disk.rejoins {
-            return self.want_in(id);
+            return self.request_rejoin(id);
         }
         self.become_server(id);
         self.register(id);
         let servers = self.servers_of(self.hosts[&id].epoch());
         let request = self.number();
-        let is_hasty = self.mutation == Mutation::ActsUnregistered;
+        let skips_registration = self.mutation == Mutation::ActsUnregistered;
         let host = self.host(id);
         let (node, agent) = (host.node, host.agent.as_mut().expect("it looks"));
-        let known = agent.told.0;
-        let asks = agent.needs.is_none() && (agent.is_registered || is_hasty);
+        let known = agent.assignment.0;
+        let asks = agent.needs.is_none() && (agent.is_registered || skips_registration);
         if asks {
             agent.barrier.get_or_insert(request);
         }
         let barrier = agent.barrier.filter(|_| asks);
         if let Some(to) = self.random.one_of(&servers) {
-            self.send(id, to, Message::Ask { node, known });
+            self.send(id, to, Message::GetAssignment { node, known });
             if let Some(request) = barrier {
                 self.send(id, to, Message::Barrier { request });
             }
         }
-        self.ask(id, Asker::Agent { boot }, Request::Status);
-        self.keep_units(id, boot);
+        self.call_fence(id, Caller::Agent { boot }, FenceRequest::Status);
+        self.reconcile_units(id, boot);
     }
 
     /// Registers the host's current boot, retrying until the cluster has recorded it. By then, earlier operator
@@ -104,11 +104,11 @@ impl World {
         let host = &self.hosts[&id];
         let agent = host.agent.as_ref().expect("it looks");
         let raft = agent.server.as_ref().map(|server| server.id);
-        if let Some(raft) = raft.filter(|raft| agent.known().1.is_dismissed(host.node, *raft)) {
-            return self.dismiss(id, raft);
+        if let Some(raft) = raft.filter(|raft| agent.known().1.is_demoted(host.node, *raft)) {
+            return self.demote(id, raft);
         }
-        if let Some(raft) = agent.known().1.is_enlisted(host.node, host.disk.spent) {
-            let log = Log::blank(&host.disk.beginning);
+        if let Some(raft) = agent.known().1.new_raft_id_of(host.node, host.disk.last_raft_id) {
+            let log = Wal::uninitialised(&host.disk.epoch_start);
             self.start_server(id, raft, log);
         }
     }
@@ -120,46 +120,52 @@ impl World {
     }
 
     /// Handles a response from the fence.
-    pub(super) fn agent_hears(&mut self, id: HostId, asker: &Asker, request: &Request, reply: &Reply) {
-        match (asker, request, reply) {
-            (Asker::Agent { boot }, Request::Status, Reply::Status(status)) => {
+    pub(super) fn handle_agent_response(
+        &mut self,
+        id: HostId,
+        caller: &Caller,
+        request: &FenceRequest,
+        reply: &FenceReply,
+    ) {
+        match (caller, request, reply) {
+            (Caller::Agent { boot }, FenceRequest::Status, FenceReply::Status(status)) => {
                 let host = &self.hosts[&id];
                 let Some(agent) = host.agent.as_ref().filter(|agent| agent.boot == *boot) else { return };
                 let lease = agent.known().1.nodes().get(&host.node).map(|member| member.lease);
-                let step = lease.map_or(Step::Wait, |lease| renewal::next_step(&lease, status));
+                let step = lease.map_or(RenewalStep::Wait, |lease| renewal::next_step(&lease, status));
                 let step = self.mutation.step(step, lease.as_ref());
-                self.keep_lease(id, *boot, step);
+                self.maintain_lease(id, *boot, step);
             }
-            (Asker::Job { boot, instance, job }, ..) => self.job_hears(id, *boot, instance, *job, reply),
+            (Caller::Job { boot, instance, job }, ..) => self.handle_job_response(id, *boot, instance, *job, reply),
             _ => {}
         }
     }
 
-    fn keep_lease(&mut self, id: HostId, boot: u64, step: Step) {
+    fn maintain_lease(&mut self, id: HostId, boot: u64, step: RenewalStep) {
         let (node, machine, at) = (self.hosts[&id].node, self.hosts[&id].machine, self.time_on(id));
         let renew = self.truth.settings().lease.renew();
-        let epoch = if let Step::Renew { epoch, .. } = step { Some(epoch) } else { None };
+        let epoch = if let RenewalStep::Renew { epoch, .. } = step { Some(epoch) } else { None };
         let request = self.number();
         let Some(agent) = self.agent(id, boot) else { return };
-        let is_due = agent.beats_at <= at;
+        let is_due = agent.next_heartbeat <= at;
         if is_due {
-            agent.beats_at = at.after(renew);
-            agent.renewals.retain(|_, (_, sent)| sent.after(PAUSE * 100) > at);
+            agent.next_heartbeat = at.after(renew);
+            agent.renewals.retain(|_, (_, sent)| sent.after(RETRY_INTERVAL * 100) > at);
             agent.renewals.extend(epoch.map(|epoch| (request, (epoch, at))));
         }
         let may_arm = agent.proposes_at <= at && agent.is_registered;
         if is_due {
             for to in self.servers_of(self.hosts[&id].epoch()) {
-                self.send(id, to, Message::Beat { request, node, epoch });
+                self.send(id, to, Message::Heartbeat { request, node, epoch });
             }
         }
         match step {
-            Step::Arm { expected, nonce } if may_arm => {
-                self.agent(id, boot).expect("as before").proposes_at = at.after(PAUSE);
+            RenewalStep::Arm { expected, nonce } if may_arm => {
+                self.agent(id, boot).expect("as before").proposes_at = at.after(RETRY_INTERVAL);
                 self.propose(id, Command::Arm { node, expected, nonce, machine });
             }
-            Step::TellFence { nonce, epoch, terms } => {
-                self.ask(id, Asker::Agent { boot }, Request::Arm { nonce, epoch, terms });
+            RenewalStep::ArmFence { nonce, epoch, terms } => {
+                self.call_fence(id, Caller::Agent { boot }, FenceRequest::Arm { nonce, epoch, terms });
             }
             _ => {}
         }
@@ -170,31 +176,31 @@ impl World {
         let Some(agent) = self.host(id).agent.as_mut() else { return };
         let (boot, Some((epoch, sent))) = (agent.boot, agent.renewals.remove(&request)) else { return };
         let sent = if self.mutation == Mutation::CountsFromReceipt { at } else { sent };
-        self.ask(id, Asker::Agent { boot }, Request::Renewed { epoch, sent });
+        self.call_fence(id, Caller::Agent { boot }, FenceRequest::Renewed { epoch, sent });
     }
 
-    fn keep_units(&mut self, id: HostId, boot: u64) {
+    fn reconcile_units(&mut self, id: HostId, boot: u64) {
         let now = self.now;
-        let is_bold = self.mutation == Mutation::ActsOnWhatIsOld;
+        let acts_on_stale_state = self.mutation == Mutation::ActsOnStaleState;
         let mutation = self.mutation;
         let host = self.host(id);
         let (node, observed) = (host.node, host.observed());
         let at = host.clock.read(now);
         let agent = host.agent.as_mut().expect("it looks");
         let observed = mutation.observed(observed, node, agent.known().1);
-        agent.jobs.retain(|_, job| job.since + PATIENCE > now);
-        if !agent.is_current() && !is_bold {
+        agent.jobs.retain(|_, job| job.since + JOB_TIMEOUT > now);
+        if !agent.is_current() && !acts_on_stale_state {
             return;
         }
         let under_way = agent.jobs.keys().map(InstanceId::to_string).collect();
-        let attempts = KnownAttempts { under_way, ..KnownAttempts::default() };
+        let attempts = KnownAttempts { in_progress: under_way, ..KnownAttempts::default() };
         let (_, state) = agent.known();
         let actions = mutation.actions(reconcile::reconcile(node, state, &observed, &attempts), node, state);
-        let returns = reconcile::returns(node, state, &actions);
+        let returns = reconcile::should_report_return(node, state, &actions);
         let (vms, tasks) = reconcile::report(node, state, &observed, &attempts);
         let reports = (returns || !vms.is_empty()) && agent.proposes_at <= at;
         if reports {
-            agent.proposes_at = at.after(PAUSE);
+            agent.proposes_at = at.after(RETRY_INTERVAL);
         }
         let mut grouped: BTreeMap<InstanceId, VecDeque<UnitChange>> = BTreeMap::new();
         for action in actions {
@@ -206,8 +212,8 @@ impl World {
             grouped.entry(instance.clone()).or_default().push_back(action.change);
         }
         if reports {
-            let news = if returns { Command::ReturnNode { node } } else { Command::Report { node, vms, tasks } };
-            self.propose(id, news);
+            let command = if returns { Command::ReturnNode { node } } else { Command::Report { node, vms, tasks } };
+            self.propose(id, command);
         }
         for (instance, changes) in grouped {
             let job = self.number();
@@ -215,7 +221,7 @@ impl World {
             if !agent.jobs.contains_key(&instance) {
                 agent.jobs.insert(instance.clone(), Job { id: job, since: now, changes });
                 let soon = self.random.below(20 * MILLISECOND);
-                self.after(soon, id, Event::Work { boot, instance, job });
+                self.schedule(soon, id, Event::Work { boot, instance, job });
             }
         }
     }
@@ -234,8 +240,8 @@ impl World {
                     return self.install_unit(id, boot, unit, job);
                 }
                 let (instance, generation) = (instance.clone(), unit.generation);
-                let asker = Asker::Job { boot, instance: instance.clone(), job };
-                self.ask(id, asker, Request::Allow { epoch, instance, generation });
+                let caller = Caller::Job { boot, instance: instance.clone(), job };
+                self.call_fence(id, caller, FenceRequest::Allow { epoch, instance, generation });
             }
             Some(UnitChange::SetAside(..) | UnitChange::StopTask(_) | UnitChange::StartTask(_)) => {
                 unreachable!("there are no tasks")
@@ -259,14 +265,14 @@ impl World {
         }
         if runs && self.mutation != Mutation::AcknowledgesTooEarly {
             let soon = self.random.between(10 * MILLISECOND, 50 * MILLISECOND);
-            return self.after(soon, id, Event::Work { boot, instance: instance.clone(), job });
+            return self.schedule(soon, id, Event::Work { boot, instance: instance.clone(), job });
         }
         let installed = self.hosts[&id].installed.get(instance);
         match installed.filter(|unit| unit.failover == Failover::Automatic && !runs) {
             Some(unit) => {
                 let (instance, generation) = (instance.clone(), unit.generation);
-                let asker = Asker::Job { boot, instance: instance.clone(), job };
-                self.ask(id, asker, Request::Stop { instance, generation });
+                let caller = Caller::Job { boot, instance: instance.clone(), job };
+                self.call_fence(id, caller, FenceRequest::Stop { instance, generation });
             }
             None => self.is_stopped(id, boot, instance, job),
         }
@@ -301,10 +307,10 @@ impl World {
         self.propose(id, Command::Report { node, vms: vec![report], tasks: Vec::new() });
     }
 
-    fn job_hears(&mut self, id: HostId, boot: u64, instance: &InstanceId, job: u64, reply: &Reply) {
+    fn handle_job_response(&mut self, id: HostId, boot: u64, instance: &InstanceId, job: u64, reply: &FenceReply) {
         match (self.change(id, boot, instance, job), reply) {
-            (Some(UnitChange::StopVm(_)), Reply::Done) => self.is_stopped(id, boot, instance, job),
-            (Some(UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _)), Reply::Done) => {
+            (Some(UnitChange::StopVm(_)), FenceReply::Done) => self.is_stopped(id, boot, instance, job),
+            (Some(UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _)), FenceReply::Done) => {
                 self.install_unit(id, boot, unit, job);
             }
             (Some(_), _) => self.give_up(id, boot, instance),
@@ -319,7 +325,7 @@ impl World {
         self.host(id).installed.insert(unit.instance.clone(), unit);
         if starts {
             let soon = self.random.below(20 * MILLISECOND);
-            self.after(soon, id, Event::Start { name: name.clone() });
+            self.schedule(soon, id, Event::Start { name: name.clone() });
         }
         self.next(id, boot, &name.0, job);
     }
@@ -331,7 +337,7 @@ impl World {
         if known.changes.is_empty() {
             agent.jobs.remove(instance);
         } else {
-            self.after(MILLISECOND, id, Event::Work { boot, instance: instance.clone(), job });
+            self.schedule(MILLISECOND, id, Event::Work { boot, instance: instance.clone(), job });
         }
     }
 

@@ -8,7 +8,7 @@ use blixard_core::state::Assignment;
 use blixard_core::types::{ClusterEpoch, NodeEpoch, NodeId, RaftId};
 
 use super::{Event, HostId, MILLISECOND, SECOND, Time, World};
-use crate::server::{Answer, Told};
+use crate::server::{Output, Response};
 
 #[derive(Clone)]
 pub struct Sent {
@@ -22,7 +22,7 @@ pub struct Sent {
 pub enum Message {
     Raft(RaftMessage),
     /// A node's heartbeat. Requests a lease renewal if the node has an epoch.
-    Beat {
+    Heartbeat {
         request: u64,
         node: NodeId,
         epoch: Option<NodeEpoch>,
@@ -38,7 +38,7 @@ pub enum Message {
         index: u64,
     },
     /// Requests the node's assignment.
-    Ask {
+    GetAssignment {
         node: NodeId,
         known: u64,
     },
@@ -48,7 +48,7 @@ pub enum Message {
         hops: u8,
     },
     /// Notifies a server of its removal.
-    Dismissed(RaftId),
+    Demoted(RaftId),
     /// A member of an earlier epoch asks to rejoin.
     Rejoin(NewNode),
     /// Notifies a host that it is a member of this epoch.
@@ -60,12 +60,12 @@ pub struct Network {
     /// Cut connections, one direction each.
     pub cut: BTreeSet<(HostId, HostId)>,
     pub drop_percent: u64,
-    pub twice_percent: u64,
+    pub duplicate_percent: u64,
     /// Maximum latency of a message, and of a duplicate.
     pub latency: Time,
-    pub late: Time,
+    pub duplicate_latency: Time,
     /// Hosts that do not receive their assignments.
-    pub deaf: BTreeSet<HostId>,
+    pub drops_assignments: BTreeSet<HostId>,
     /// Slow connections, and the latency that each adds.
     pub slow: BTreeMap<(HostId, HostId), Time>,
 }
@@ -75,10 +75,10 @@ impl Default for Network {
         Self {
             cut: BTreeSet::new(),
             drop_percent: 0,
-            twice_percent: 0,
+            duplicate_percent: 0,
             latency: 2 * MILLISECOND,
-            late: SECOND,
-            deaf: BTreeSet::new(),
+            duplicate_latency: SECOND,
+            drops_assignments: BTreeSet::new(),
             slow: BTreeMap::new(),
         }
     }
@@ -96,21 +96,21 @@ impl World {
     pub(super) fn send(&mut self, from: HostId, to: HostId, message: Message) {
         let sent = Box::new(Sent { from, epoch: self.hosts[&from].epoch(), message });
         if from == to {
-            return self.after(0, to, Event::Deliver(sent));
+            return self.schedule(0, to, Event::Deliver(sent));
         }
-        if matches!(sent.message, Message::Assigned(_)) && self.network.deaf.contains(&to) {
+        if matches!(sent.message, Message::Assigned(_)) && self.network.drops_assignments.contains(&to) {
             return;
         }
         if self.network.cut.contains(&(from, to)) || self.random.percent(self.network.drop_percent) {
             return;
         }
-        if self.random.percent(self.network.twice_percent) {
-            let late = self.random.below(self.network.late);
-            self.after(late, to, Event::Deliver(sent.clone()));
+        if self.random.percent(self.network.duplicate_percent) {
+            let late = self.random.below(self.network.duplicate_latency);
+            self.schedule(late, to, Event::Deliver(sent.clone()));
         }
         let slow = self.network.slow.get(&(from, to)).copied().unwrap_or_default();
         let latency = self.random.between(200, self.network.latency) + slow;
-        self.after(latency, to, Event::Deliver(sent));
+        self.schedule(latency, to, Event::Deliver(sent));
     }
 
     /// Sends a command to a server, which forwards it to the leader if it knows one.
@@ -123,29 +123,29 @@ impl World {
     }
 
     /// Processes a server's batches and sends the resulting messages.
-    pub(super) fn turns(&mut self, id: HostId) {
+    pub(super) fn process_batches(&mut self, id: HostId) {
         let (at, epoch) = (self.time_on(id), self.hosts[&id].epoch());
         let Some(server) = self.server(id) else { return };
-        let told = server.turns(at);
+        let output = server.process_batches(at);
         let forwards = std::mem::take(&mut server.forwards);
-        self.note_applied(epoch, &told);
-        let Told { messages, answers, .. } = told;
+        self.note_applied(epoch, &output);
+        let Output { messages, responses: answers, .. } = output;
         for message in messages {
             if let Some(to) = self.rafts.get(&(epoch.tag, RaftId(message.to))).copied() {
                 self.send(id, to, Message::Raft(message));
             }
         }
-        for answer in answers {
-            match answer {
-                Answer::Granted { to, request } => self.send(id, to, Message::Granted { request }),
-                Answer::Index { to, request, index } => self.send(id, to, Message::Index { request, index }),
+        for response in answers {
+            match response {
+                Response::Granted { to, request } => self.send(id, to, Message::Granted { request }),
+                Response::Index { to, request, index } => self.send(id, to, Message::Index { request, index }),
             }
         }
         for command in forwards {
             for to in self.servers_of(epoch) {
                 let sent = Sent { from: id, epoch, message: Message::Propose { command: command.clone(), hops: 0 } };
                 let late = self.random.between(SECOND, 3 * SECOND);
-                self.after(late, to, Event::Deliver(Box::new(sent)));
+                self.schedule(late, to, Event::Deliver(Box::new(sent)));
             }
         }
     }
@@ -154,27 +154,27 @@ impl World {
         let (at, epoch) = (self.time_on(id), self.hosts[&id].epoch());
         let Sent { from, epoch: of, message } = sent;
         match message {
-            Message::Rejoin(host) => return self.wants_in(id, from, host, of),
-            Message::Rejoined => return self.is_in(id, of),
+            Message::Rejoin(host) => return self.handle_rejoin_request(id, from, host, of),
+            Message::Rejoined => return self.handle_rejoined(id, of),
             _ if of != epoch || self.hosts[&id].disk.rejoins => return,
             Message::Granted { request } => return self.granted(id, request),
             Message::Index { request, index } => return self.barrier_is_known(id, request, index),
             Message::Assigned(bytes) => return self.assigned(id, &bytes),
-            Message::Dismissed(raft) => return self.dismiss(id, raft),
+            Message::Demoted(raft) => return self.demote(id, raft),
             Message::Raft(message) => {
                 let (member, raft) = (self.hosts[&from].node, RaftId(message.from));
-                if self.server(id).is_some_and(|server| server.state.is_dismissed(member, raft)) {
-                    return self.send(id, from, Message::Dismissed(raft));
+                if self.server(id).is_some_and(|server| server.state.is_demoted(member, raft)) {
+                    return self.send(id, from, Message::Demoted(raft));
                 }
                 if let Some(server) = self.server(id).filter(|server| server.id.0 == message.to)
                     && let Err(RefusedMessage::LostLog(_)) = server.driver.step(message)
                 {
-                    return self.lost_its_log(id);
+                    return self.handle_lost_log(id);
                 }
             }
-            Message::Beat { request, node, epoch } => {
-                let answer = self.server(id).and_then(|server| server.beat((from, request), node, epoch, at));
-                if let Some(Answer::Granted { to, request }) = answer {
+            Message::Heartbeat { request, node, epoch } => {
+                let response = self.server(id).and_then(|server| server.heartbeat((from, request), node, epoch, at));
+                if let Some(Response::Granted { to, request }) = response {
                     self.send(id, to, Message::Granted { request });
                 }
             }
@@ -183,7 +183,7 @@ impl World {
                     server.barrier(from, request);
                 }
             }
-            Message::Ask { node, known } => {
+            Message::GetAssignment { node, known } => {
                 let news = self.server(id).filter(|server| server.applied.index > known);
                 if let Some(bytes) = news.map(|server| server.state.assignment(node, server.applied.index).encode()) {
                     self.send(id, from, Message::Assigned(bytes));
@@ -191,11 +191,11 @@ impl World {
             }
             Message::Propose { command, hops } => self.proposed(id, command, hops),
         }
-        self.turns(id);
+        self.process_batches(id);
     }
 
     /// Demotes a host to worker.
-    pub(super) fn dismiss(&mut self, id: HostId, raft: RaftId) {
+    pub(super) fn demote(&mut self, id: HostId, raft: RaftId) {
         if let Some(agent) = self.host(id).agent.as_mut() {
             agent.server.take_if(|server| server.id == raft);
         }
@@ -206,7 +206,7 @@ impl World {
         let Some(server) = self.server(id) else { return };
         if server.leads() {
             server.propose(command, at);
-        } else if let Some(leader) = server.driver.soft().leader.filter(|_| hops < 2) {
+        } else if let Some(leader) = server.driver.soft_state().leader.filter(|_| hops < 2) {
             let to = self.rafts[&(self.hosts[&id].epoch().tag, leader)];
             self.send(id, to, Message::Propose { command, hops: hops + 1 });
         }
@@ -215,8 +215,8 @@ impl World {
     fn assigned(&mut self, id: HostId, bytes: &[u8]) {
         let Some(agent) = self.host(id).agent.as_mut() else { return };
         // An assignment older than the current one is refused.
-        if let Ok(assignment) = Assignment::decode(bytes, agent.told.0) {
-            agent.told = (assignment.applied, assignment.state().expect("it was made from a state"));
+        if let Ok(assignment) = Assignment::decode(bytes, agent.assignment.0) {
+            agent.assignment = (assignment.applied, assignment.state().expect("it was made from a state"));
         }
     }
 }

@@ -1,27 +1,27 @@
 //! Host shutdown and boot: abrupt or graceful, with the current disk or an earlier image.
 
 use blixard_core::command::Command;
-use blixard_core::fence::Request;
+use blixard_core::fence::FenceRequest;
 use blixard_core::types::{Availability, Failover, Hash};
 
 use super::units::BOUND_KILL;
-use super::{Asker, Event, HostId, MILLISECOND, SECOND, Time, World};
-use crate::host::{Clock, Device, Disk, Host, UnitName};
+use super::{Caller, Event, HostId, MILLISECOND, SECOND, Time, World};
+use crate::host::{Clock, Disk, HardwareWatchdog, Host, UnitName};
 use crate::mutations::Mutation;
 
 /// Timeouts of a graceful shutdown: for the cluster to acknowledge the drain, and for the drain to complete.
-const HEARD: Time = 3 * SECOND;
-const EMPTY: Time = 10 * SECOND;
+const DRAIN_ACK_TIMEOUT: Time = 3 * SECOND;
+const DRAIN_TIMEOUT: Time = 10 * SECOND;
 /// Base interval for polling whether the host is drained and whether its units have exited.
-const LOOK: Time = 50 * MILLISECOND;
+const POLL_INTERVAL: Time = 50 * MILLISECOND;
 
 /// A host that shuts down once it is drained.
 #[derive(Clone, Copy)]
-pub struct Emptying {
+pub struct Drain {
     /// The boot during which the shutdown was requested.
     boot: Hash,
     since: Time,
-    is_heard: bool,
+    is_acknowledged: bool,
     boots_after: Time,
 }
 
@@ -36,8 +36,8 @@ impl World {
         host.clock = Clock::new(now, rate);
         self.facts.boots += 1;
         let (fence, agent) = (self.random.below(SECOND), self.random.below(SECOND));
-        self.after(fence, id, Event::StartFence);
-        self.after(agent, id, Event::StartAgent);
+        self.schedule(fence, id, Event::StartFence);
+        self.schedule(agent, id, Event::StartAgent);
     }
 
     /// Stops everything on a host, leaving only its disk. It boots again after `boots_after`, if given.
@@ -50,11 +50,11 @@ impl World {
         host.fence = None;
         host.installed.clear();
         host.units.clear();
-        host.device = Device::default();
+        host.watchdog = HardwareWatchdog::default();
         (host.paused_until, host.agent_paused_until) = (0, 0);
         (host.systemd_paused_until, host.stuck_until) = (0, 0);
         if let Some(time) = boots_after {
-            self.after(time, id, Event::Boot);
+            self.schedule(time, id, Event::Boot);
         }
     }
 
@@ -67,19 +67,19 @@ impl World {
         if host.goes_down.is_some() {
             return;
         }
-        host.device = Device::default();
-        if mutation != Mutation::SleepsAsItIs {
+        host.watchdog = HardwareWatchdog::default();
+        if mutation != Mutation::SuspendsWithFenceRunning {
             host.units.retain(|(_, failover), _| *failover == Failover::Manual);
             host.fence = None;
         }
         host.paused_until = host.paused_until.max(now + time);
-        self.after(0, id, Event::StartFence);
+        self.schedule(0, id, Event::StartFence);
     }
 
     /// Starts all processes that a host lacks.
     pub fn wake(&mut self, id: HostId) {
         for event in [Event::Boot, Event::StartFence, Event::StartAgent] {
-            self.after(0, id, event);
+            self.schedule(0, id, event);
         }
     }
 
@@ -92,29 +92,29 @@ impl World {
     pub fn reboot(&mut self, id: HostId, boots_after: Time) {
         self.note(|| format!("{id:?} is to go down"));
         let boot = self.hosts[&id].clock.boot();
-        self.empties(id, Emptying { boot, since: self.now, is_heard: false, boots_after });
+        self.check_drain(id, Drain { boot, since: self.now, is_acknowledged: false, boots_after });
     }
 
-    pub(super) fn empties(&mut self, id: HostId, mut emptying: Emptying) {
+    pub(super) fn check_drain(&mut self, id: HostId, mut drain: Drain) {
         let host = &self.hosts[&id];
-        let (node, waited) = (host.node, self.now - emptying.since);
-        if host.clock.boot() != emptying.boot || host.goes_down.is_some() {
+        let (node, waited) = (host.node, self.now - drain.since);
+        if host.clock.boot() != drain.boot || host.goes_down.is_some() {
             return;
         }
         let known = host.agent.as_ref().map(|agent| agent.known().1);
         let availability = known.and_then(|state| state.nodes().get(&node)).map(|member| member.availability);
         let is_emptied = matches!(availability, Some(Availability::Rebooting | Availability::Draining));
-        emptying.is_heard |= is_emptied;
-        let is_empty = is_emptied && known.is_some_and(|state| state.held_by(node) == 0);
-        let is_over = emptying.is_heard && !is_emptied;
-        if is_empty || is_over || waited > if emptying.is_heard { EMPTY } else { HEARD } {
-            return self.shut_down(id, emptying.boots_after);
+        drain.is_acknowledged |= is_emptied;
+        let is_empty = is_emptied && known.is_some_and(|state| state.workload_count(node) == 0);
+        let is_over = drain.is_acknowledged && !is_emptied;
+        if is_empty || is_over || waited > if drain.is_acknowledged { DRAIN_TIMEOUT } else { DRAIN_ACK_TIMEOUT } {
+            return self.shut_down(id, drain.boots_after);
         }
-        if !emptying.is_heard {
+        if !drain.is_acknowledged {
             let availability = Availability::Rebooting;
             self.propose(id, Command::SetAvailability { node, availability, abandon_volumes: false });
         }
-        self.after(4 * LOOK, id, Event::Empties(emptying));
+        self.schedule(4 * POLL_INTERVAL, id, Event::CheckDrain(drain));
     }
 
     /// Shuts a host down and boots it after `boots_after`. The agent exits, then systemd stops the units and finally
@@ -124,29 +124,29 @@ impl World {
         self.crash_agent(id, None);
         self.host(id).goes_down = Some(boots_after);
         let names: Vec<UnitName> = self.hosts[&id].units.keys().cloned().collect();
-        self.facts.goes_down(names.len());
+        self.facts.record_shutdown(names.len());
         for name in names {
             match name.1 {
                 Failover::Automatic => self.kill_unit(id, &name, BOUND_KILL),
                 Failover::Manual => self.stop_unit(id, &name),
             }
         }
-        if self.mutation == Mutation::EndsBeforeItIsEmpty {
+        if self.mutation == Mutation::ExitsBeforeEmpty {
             self.end_fence(id);
         } else {
-            self.ask(id, Asker::Nobody, Request::End);
+            self.call_fence(id, Caller::Nobody, FenceRequest::End);
         }
-        self.go_down(id);
+        self.power_off_when_empty(id);
     }
 
     /// Powers a host off once nothing runs on it.
-    pub(super) fn go_down(&mut self, id: HostId) {
+    pub(super) fn power_off_when_empty(&mut self, id: HostId) {
         let host = &self.hosts[&id];
         let Some(boots_after) = host.goes_down else { return };
         if host.units.is_empty() && host.fence.is_none() {
             self.power_off(id, Some(boots_after));
         } else {
-            self.after(LOOK, id, Event::GoesDown);
+            self.schedule(POLL_INTERVAL, id, Event::PowerOffWhenEmpty);
         }
     }
 
@@ -159,10 +159,10 @@ impl World {
     }
 
     /// Stops the agent of a server whose log lacks acknowledged entries, and blocks restarts from that disk.
-    pub(super) fn lost_its_log(&mut self, id: HostId) {
+    pub(super) fn handle_lost_log(&mut self, id: HostId) {
         self.note(|| format!("{id:?} has lost its log"));
         self.facts.lost_logs += 1;
-        let again = (self.mutation == Mutation::ForgetsThatItsLogIsLost).then_some(2 * SECOND);
+        let again = (self.mutation == Mutation::IgnoresLostLog).then_some(2 * SECOND);
         self.crash_agent(id, again);
         self.host(id).disk.is_forbidden = again.is_none();
     }

@@ -4,14 +4,14 @@ use std::rc::Rc;
 
 use blixard_core::command::{Command, Entry, NewNode};
 use blixard_core::driver::{Position, Recovered};
-use blixard_core::state::{Absence, Beginner, Renewal, State};
+use blixard_core::state::{Absence, EpochOrigin, InitialNode, State};
 use blixard_core::types::{ClusterEpoch, NodeId, NodeRole, RaftId, Term, Timestamp};
 
 use super::network::Message;
 use super::{Event, HostId, World};
 use crate::cluster;
 use crate::host::{Disk, Host};
-use crate::server::{Beginning, Log};
+use crate::server::{EpochStart, Wal};
 
 /// A server's state at one log position.
 pub struct Backup {
@@ -29,7 +29,7 @@ impl Backup {
 impl World {
     /// Starts a host that was admitted.
     pub fn admit(&mut self, id: HostId, node: NodeId) {
-        let disk = Disk::of(&self.beginning);
+        let disk = Disk::of(&self.epoch_start);
         self.install(id, node, disk);
     }
 
@@ -44,12 +44,12 @@ impl World {
         self.crash_agent(id, None);
         let host = &self.hosts[&id];
         let (_, log) = host.disk.log.as_ref().expect("it is a server");
-        let recovered = log.recovered(&host.disk.beginning);
-        let (node, mut state) = (host.node, host.disk.beginning.state.clone());
+        let recovered = log.recovered(&host.disk.epoch_start);
+        let (node, mut state) = (host.node, host.disk.epoch_start.state.clone());
         for (Position { index, term }, command) in recovered.unapplied() {
             state.apply(index, Term(term), &Entry::decode(command).expect("it was encoded here"));
         }
-        self.begin_epoch(id, (Renewal::Recovered, Beginner::Survivor(node)), &recovered, state);
+        self.begin_epoch(id, (EpochOrigin::Recovered, InitialNode::Survivor(node)), &recovered, state);
     }
 
     /// Restores a backup on a host that was not a member.
@@ -58,32 +58,32 @@ impl World {
         let host = cluster::host(node.0, NodeRole::Server);
         let recovered = Recovered { base: backup.position, ..Recovered::default() };
         self.admit(id, node);
-        let beginner = Beginner::Newcomer { host: &host, replaces: false };
-        self.begin_epoch(id, (Renewal::Restored, beginner), &recovered, backup.state.clone());
+        let beginner = InitialNode::Newcomer { host: &host, replaces: false };
+        self.begin_epoch(id, (EpochOrigin::Restored, beginner), &recovered, backup.state.clone());
     }
 
     fn begin_epoch(
         &mut self,
         id: HostId,
-        (how, beginner): (Renewal, Beginner),
+        (how, beginner): (EpochOrigin, InitialNode),
         recovered: &Recovered,
         mut state: State,
     ) {
         let tag = u32::try_from(self.number()).expect("there aren't so many");
         let before = state.clone();
         let (_, raft) = state.begin_epoch(how, beginner, tag, self.wall_clock()).expect("it can");
-        let (start, state) = (recovered.anew(raft), self.mutation.begins(&before, state));
+        let (start, state) = (recovered.force_new_group(raft), self.mutation.initial_state(&before, state));
         self.truth_at = start.base.index;
         self.truth = state.clone();
-        self.beginning = Rc::new(Beginning { start, state });
+        self.epoch_start = Rc::new(EpochStart { start, state });
         match how {
-            Renewal::Recovered => self.facts.recovered += 1,
-            Renewal::Restored => self.facts.restored += 1,
+            EpochOrigin::Recovered => self.facts.recovered += 1,
+            EpochOrigin::Restored => self.facts.restored += 1,
         }
         self.note(|| format!("{id:?} begins the cluster anew"));
-        let log = Some((raft, Log::blank(&self.beginning)));
-        self.host(id).disk = Disk { log, spent: raft, ..Disk::of(&self.beginning) };
-        self.after(0, id, Event::StartAgent);
+        let log = Some((raft, Wal::uninitialised(&self.epoch_start)));
+        self.host(id).disk = Disk { log, last_raft_id: raft, ..Disk::of(&self.epoch_start) };
+        self.schedule(0, id, Event::StartAgent);
     }
 
     /// Returns the wall clock. It advances one day per virtual second, so that there are fewer placements than seconds.
@@ -100,35 +100,35 @@ impl World {
     pub fn rejoin(&mut self, id: HostId) {
         self.crash_agent(id, None);
         let disk = &mut self.host(id).disk;
-        (disk.log, disk.spent, disk.rejoins, disk.is_forbidden) = (None, RaftId::default(), true, false);
-        self.after(0, id, Event::StartAgent);
+        (disk.log, disk.last_raft_id, disk.rejoins, disk.is_forbidden) = (None, RaftId::default(), true, false);
+        self.schedule(0, id, Event::StartAgent);
     }
 
     /// Sends a rejoin request from a host that is not a member.
-    pub(super) fn want_in(&mut self, id: HostId) {
+    pub(super) fn request_rejoin(&mut self, id: HostId) {
         let (node, servers) = (self.hosts[&id].node, self.servers_of(self.epoch()));
-        let role = self.beginning.state.nodes().get(&node).map_or(NodeRole::Auto, |member| member.role);
+        let role = self.epoch_start.state.nodes().get(&node).map_or(NodeRole::Auto, |member| member.role);
         if let Some(to) = self.random.one_of(&servers) {
             self.send(id, to, Message::Rejoin(cluster::host(node.0, role)));
         }
     }
 
-    pub(super) fn wants_in(&mut self, id: HostId, from: HostId, host: NewNode, was_in: ClusterEpoch) {
+    pub(super) fn handle_rejoin_request(&mut self, id: HostId, from: HostId, host: NewNode, was_in: ClusterEpoch) {
         let at = self.time_on(id);
         let node = self.hosts[&from].node;
         let Some(server) = self.server(id).filter(|server| server.leads()) else { return };
         if server.state.absent().get(&node) == Some(&Absence::Away) {
             server.propose(Command::Rejoin { host, was_in }, at);
-            self.turns(id);
+            self.process_batches(id);
         } else {
             self.send(id, from, Message::Rejoined);
         }
     }
 
-    pub(super) fn is_in(&mut self, id: HostId, epoch: ClusterEpoch) {
+    pub(super) fn handle_rejoined(&mut self, id: HostId, epoch: ClusterEpoch) {
         if self.hosts[&id].disk.rejoins && epoch == self.epoch() {
             self.crash_agent(id, Some(0));
-            self.host(id).disk = Disk::of(&self.beginning);
+            self.host(id).disk = Disk::of(&self.epoch_start);
         }
     }
 }

@@ -1,37 +1,39 @@
 //! The host components below the agent: systemd, the launcher, the fence and the hardware watchdog.
 
-use blixard_core::fence::{Action, Reply, Request};
+use blixard_core::fence::{Action, FenceReply, FenceRequest};
 use blixard_core::types::{Failover, InstanceId, Nonce};
 
-use super::{Asker, Event, HostId, MILLISECOND, SECOND, Time, World};
-use crate::host::{Device, FenceProcess, RunPhase, Unit, UnitName};
+use super::{Caller, Event, HostId, MILLISECOND, SECOND, Time, World};
+use crate::host::{FenceProcess, HardwareWatchdog, RunPhase, Unit, UnitName};
 use crate::mutations::Mutation;
 
 /// Maximum time for systemd to kill the units bound to a dead fence, and for a fence to kill its slice.
 pub(super) const BOUND_KILL: Time = 600 * MILLISECOND;
 const GROUP_KILL: Time = 200 * MILLISECOND;
 /// systemd's watchdog timeout for a fence that was never armed.
-const UNARMED: Time = 10 * SECOND;
+const UNARMED_WATCHDOG_TIMEOUT: Time = 10 * SECOND;
 /// Timeout for the launcher's request to the fence.
-const GATE_PATIENCE: Time = 2 * SECOND;
+const LAUNCHER_TIMEOUT: Time = 2 * SECOND;
 
 impl World {
     /// Sends a request to the host's fence.
-    pub(super) fn ask(&mut self, id: HostId, asker: Asker, request: Request) {
+    pub(super) fn call_fence(&mut self, id: HostId, caller: Caller, request: FenceRequest) {
         if let Some(process) = &self.hosts[&id].fence {
             let (life, soon) = (process.life, self.random.below(2 * MILLISECOND));
-            self.after(soon, id, Event::Asked { life, asker, request });
+            self.schedule(soon, id, Event::FenceRequest { life, asker: caller, request });
         }
     }
 
     pub(super) fn unit_event(&mut self, id: HostId, event: Event) {
         match event {
             Event::StartFence => self.start_fence(id),
-            Event::Asked { life, asker, request } => self.fence_is_asked(id, life, asker, request),
+            Event::FenceRequest { life, asker: caller, request } => {
+                self.handle_fence_request(id, life, caller, request)
+            }
             Event::FenceWakes { life } => {
                 let process = self.hosts[&id].fence.as_ref();
                 if process.is_some_and(|process| process.life == life && process.wakes_at <= self.now) {
-                    self.fence_turns(id);
+                    self.run_fence(id);
                 }
             }
             Event::FenceHangs { life } => {
@@ -41,20 +43,20 @@ impl World {
                     self.kill_fence(id);
                 }
             }
-            Event::FenceIsLost if self.mutation == Mutation::SparesWhatRuns => {}
+            Event::FenceIsLost if self.mutation == Mutation::LeavesProcessesRunning => {}
             Event::FenceIsLost => self.kill_slice(id, BOUND_KILL),
-            Event::DeviceBites => {
-                if self.hosts[&id].device.bites_at.is_some_and(|time| time <= self.now) {
+            Event::WatchdogFires => {
+                if self.hosts[&id].watchdog.fires_at.is_some_and(|time| time <= self.now) {
                     self.facts.resets += 1;
                     let boots = self.random.between(SECOND, 10 * SECOND);
                     self.power_off(id, Some(boots));
                 }
             }
             Event::Start { name } => self.start_unit(id, name),
-            Event::GateReads { name, run } => self.gate_reads(id, &name, run),
+            Event::LauncherReads { name, run } => self.launcher_reads(id, &name, run),
             Event::Executes { name, run } => self.execute(id, &name, run),
-            Event::GateGivesUp { name, run } => {
-                if self.unit(id, &name, run).is_some_and(|unit| unit.phase == RunPhase::Gate) {
+            Event::LauncherTimesOut { name, run } => {
+                if self.unit(id, &name, run).is_some_and(|unit| unit.phase == RunPhase::Launcher) {
                     self.host(id).units.remove(&name);
                 }
             }
@@ -68,9 +70,16 @@ impl World {
         let host = self.host(id);
         if host.fence.is_none() && host.goes_down.is_none() {
             let fence = blixard_core::fence::Fence::default();
-            let process = FenceProcess { life, fence, paused_until: 0, watchdog: UNARMED, hangs_at: now, wakes_at: 0 };
+            let process = FenceProcess {
+                life,
+                fence,
+                paused_until: 0,
+                watchdog: UNARMED_WATCHDOG_TIMEOUT,
+                hangs_at: now,
+                wakes_at: 0,
+            };
             host.fence = Some(process);
-            self.fence_turns(id);
+            self.run_fence(id);
         }
     }
 
@@ -80,76 +89,76 @@ impl World {
             return;
         }
         self.note(|| format!("{id:?} has lost its fence"));
-        self.after(0, id, Event::FenceIsLost);
+        self.schedule(0, id, Event::FenceIsLost);
         let again = self.random.between(50 * MILLISECOND, SECOND);
-        self.after(again, id, Event::StartFence);
+        self.schedule(again, id, Event::StartFence);
     }
 
     pub(super) fn end_fence(&mut self, id: HostId) {
         let host = self.host(id);
-        (host.fence, host.device) = (None, Device::default());
+        (host.fence, host.watchdog) = (None, HardwareWatchdog::default());
     }
 
-    fn fence_is_asked(&mut self, id: HostId, life: u64, asker: Asker, request: Request) {
+    fn handle_fence_request(&mut self, id: HostId, life: u64, caller: Caller, request: FenceRequest) {
         let (now, mutation) = (self.now, self.mutation);
         let host = self.host(id);
-        let run = if let Asker::Gate { run, .. } = &asker { Some(*run) } else { None };
+        let run = if let Caller::Launcher { run, .. } = &caller { Some(*run) } else { None };
         let at = host.clock.read(now);
         let Some(mut process) = host.fence.take_if(|process| process.life == life) else { return };
         let reply = match &request {
-            Request::Stop { .. } if mutation == Mutation::ForgetsTombstones => Reply::Done,
+            FenceRequest::Stop { .. } if mutation == Mutation::ForgetsTombstones => FenceReply::Done,
             _ => {
                 let early = if mutation == Mutation::StartsAtTheEnd { 1_000_000_000 } else { 0 };
-                let is_start = matches!(request, Request::Start { .. });
+                let is_start = matches!(request, FenceRequest::Start { .. });
                 let at = if is_start { blixard_core::types::BootTime(at.0.saturating_sub(early)) } else { at };
                 process.fence.handle(at, &request, |instance| host.group(instance, run))
             }
         };
-        if let (Request::Arm { terms, .. }, Reply::Done) = (&request, &reply) {
+        if let (FenceRequest::Arm { terms, .. }, FenceReply::Done) = (&request, &reply) {
             process.watchdog = u64::try_from(terms.fence_watchdog().as_micros()).expect("it is short");
-            host.device.timeout = Some(u64::from(terms.device_timeout_seconds()) * SECOND);
+            host.watchdog.timeout = Some(u64::from(terms.device_timeout_seconds()) * SECOND);
         }
         host.fence = Some(process);
-        self.fence_turns(id);
+        self.run_fence(id);
         let soon = self.random.below(2 * MILLISECOND);
-        self.after(soon, id, Event::Answered { asker, request, reply });
+        self.schedule(soon, id, Event::FenceResponse { asker: caller, request, reply });
     }
 
     /// Runs the fence's main loop, after each request and whenever its timer fires.
-    fn fence_turns(&mut self, id: HostId) {
+    fn run_fence(&mut self, id: HostId) {
         loop {
             let mut nonce = [0; 16];
             nonce[..8].copy_from_slice(&self.number().to_be_bytes());
             let (now, mutation) = (self.now, self.mutation);
-            let blind = matches!(mutation, Mutation::ArmsBeforeItIsEmpty | Mutation::SparesWhatRuns);
-            let has_device = mutation != Mutation::LacksItsDevice;
+            let blind = matches!(mutation, Mutation::ArmsBeforeItIsEmpty | Mutation::LeavesProcessesRunning);
+            let has_device = mutation != Mutation::LacksWatchdog;
             let host = self.host(id);
             let (clock, is_empty) = (host.clock, host.is_slice_empty() || blind);
             let Some(process) = &mut host.fence else { return };
-            let turn = process.fence.tick(clock.read(now), is_empty);
+            let step = process.fence.tick(clock.read(now), is_empty);
             process.hangs_at = now + process.watchdog;
             let (hangs_at, life) = (process.hangs_at, process.life);
-            let timeout = host.device.timeout.filter(|_| turn.pet && has_device);
+            let timeout = host.watchdog.timeout.filter(|_| step.pet && has_device);
             if let Some(timeout) = timeout {
-                host.device.bites_at = Some(now + timeout);
-                self.after(timeout, id, Event::DeviceBites);
+                host.watchdog.fires_at = Some(now + timeout);
+                self.schedule(timeout, id, Event::WatchdogFires);
             }
-            self.after(hangs_at - now, id, Event::FenceHangs { life });
-            match turn.action {
-                Action::Draw => {
+            self.schedule(hangs_at - now, id, Event::FenceHangs { life });
+            match step.action {
+                Action::GenerateNonce => {
                     let process = self.host(id).fence.as_mut().expect("it has turned");
                     process.fence.ready(Ok(Nonce(nonce)));
                     continue;
                 }
                 Action::Kill => self.kill_slice(id, GROUP_KILL),
                 Action::Wait => {}
-                Action::End => return self.end_fence(id),
+                Action::Exit => return self.end_fence(id),
             }
             let process = self.host(id).fence.as_mut().expect("it has turned");
-            let wakes_at = clock.when(turn.wake).max(now + 1);
+            let wakes_at = clock.when(step.wake).max(now + 1);
             if process.wakes_at <= now || wakes_at < process.wakes_at {
                 process.wakes_at = wakes_at;
-                self.after(wakes_at - now, id, Event::FenceWakes { life });
+                self.schedule(wakes_at - now, id, Event::FenceWakes { life });
             }
             return;
         }
@@ -170,16 +179,16 @@ impl World {
         let Some(unit) = host.units.get_mut(name).filter(|unit| !unit.is_killed) else { return };
         unit.is_killed = true;
         let run = unit.run;
-        self.after(soon.max(stuck), id, Event::Dies { name: name.clone(), run });
+        self.schedule(soon.max(stuck), id, Event::Dies { name: name.clone(), run });
     }
 
     /// Stops a unit at the agent's request.
     pub(super) fn stop_unit(&mut self, id: HostId, name: &UnitName) {
         let takes = self.random.between(10 * MILLISECOND, 2 * SECOND);
         let unit = self.host(id).units.get_mut(name).expect("it runs");
-        unit.phase = if unit.phase == RunPhase::Gate { RunPhase::Gate } else { RunPhase::Stopping };
+        unit.phase = if unit.phase == RunPhase::Launcher { RunPhase::Launcher } else { RunPhase::Stopping };
         let run = unit.run;
-        self.after(takes, id, Event::Dies { name: name.clone(), run });
+        self.schedule(takes, id, Event::Dies { name: name.clone(), run });
     }
 
     /// Crashes an instance. systemd restarts it.
@@ -188,13 +197,13 @@ impl World {
         if host.units.get(name).is_some_and(|unit| unit.phase == RunPhase::Running && !unit.is_killed) {
             host.units.remove(name);
             let again = self.random.between(100 * MILLISECOND, SECOND);
-            self.after(again, id, Event::Start { name: name.clone() });
+            self.schedule(again, id, Event::Start { name: name.clone() });
         }
     }
 
     /// Simulates an operator running `systemctl start`.
-    pub fn type_start(&mut self, id: HostId, instance: InstanceId, failover: Failover) {
-        self.after(0, id, Event::Start { name: (instance, failover) });
+    pub fn start_by_hand(&mut self, id: HostId, instance: InstanceId, failover: Failover) {
+        self.schedule(0, id, Event::Start { name: (instance, failover) });
     }
 
     /// Simulates an operator who wrongly confirms that no manual instance runs on the host. The invariant then ignores
@@ -215,14 +224,16 @@ impl World {
             return;
         }
         let generation = host.installed.get(&name.0).map(|unit| unit.generation).unwrap_or_default();
-        host.units
-            .insert(name.clone(), Unit { run, phase: RunPhase::Gate, generation, is_killed: false, is_denied: false });
+        host.units.insert(
+            name.clone(),
+            Unit { run, phase: RunPhase::Launcher, generation, is_killed: false, is_denied: false },
+        );
         let most = if self.random.percent(5) { 1500 * MILLISECOND } else { 30 * MILLISECOND };
         let soon = self.random.below(most);
-        self.after(soon, id, Event::GateReads { name, run });
+        self.schedule(soon, id, Event::LauncherReads { name, run });
     }
 
-    fn gate_reads(&mut self, id: HostId, name: &UnitName, run: u64) {
+    fn launcher_reads(&mut self, id: HostId, name: &UnitName, run: u64) {
         let host = self.host(id);
         let Some(unit) = host.units.get_mut(name).filter(|unit| unit.run == run) else { return };
         let Some(installed) = host.installed.get(&name.0).filter(|installed| installed.failover == name.1) else {
@@ -231,24 +242,24 @@ impl World {
         };
         unit.generation = installed.generation;
         let generation = unit.generation;
-        if name.1 == Failover::Manual || self.mutation == Mutation::StartsUnasked {
-            return self.after(MILLISECOND, id, Event::Executes { name: name.clone(), run });
+        if name.1 == Failover::Manual || self.mutation == Mutation::BypassesFence {
+            return self.schedule(MILLISECOND, id, Event::Executes { name: name.clone(), run });
         }
-        let asker = Asker::Gate { name: name.clone(), run };
-        self.ask(id, asker, Request::Start { instance: name.0.clone(), generation });
-        self.after(GATE_PATIENCE, id, Event::GateGivesUp { name: name.clone(), run });
+        let caller = Caller::Launcher { name: name.clone(), run };
+        self.call_fence(id, caller, FenceRequest::Start { instance: name.0.clone(), generation });
+        self.schedule(LAUNCHER_TIMEOUT, id, Event::LauncherTimesOut { name: name.clone(), run });
     }
 
-    pub(super) fn gate_hears(&mut self, id: HostId, name: &UnitName, run: u64, reply: &Reply) {
+    pub(super) fn handle_launcher_response(&mut self, id: HostId, name: &UnitName, run: u64, reply: &FenceReply) {
         if self.unit(id, name, run).is_none() {
             return;
         }
-        if *reply == Reply::Done {
+        if *reply == FenceReply::Done {
             let most = if self.random.percent(5) { 900 * MILLISECOND } else { 20 * MILLISECOND };
             let soon = self.random.below(most);
             let at = self.time_on(id);
-            self.facts.let_through(&self.hosts[&id], name, at);
-            self.after(soon, id, Event::Executes { name: name.clone(), run });
+            self.facts.check_start_allowed(&self.hosts[&id], name, at);
+            self.schedule(soon, id, Event::Executes { name: name.clone(), run });
         } else {
             self.facts.refused += 1;
             self.host(id).units.remove(name);
@@ -257,14 +268,15 @@ impl World {
 
     fn execute(&mut self, id: HostId, name: &UnitName, run: u64) {
         let host = self.host(id);
-        let Some(unit) = host.units.get_mut(name).filter(|unit| unit.run == run && unit.phase == RunPhase::Gate) else {
+        let Some(unit) = host.units.get_mut(name).filter(|unit| unit.run == run && unit.phase == RunPhase::Launcher)
+        else {
             return;
         };
         unit.phase = RunPhase::Running;
         self.facts.starts += 1;
         self.note(|| format!("{id:?} runs {} ({})", name.0, name.1));
         let alive = self.alive(&name.0);
-        let shown = || self.shown();
+        let shown = || self.describe();
         self.facts.no_instance_has_two_live_units(&name.0, &alive, self.now, shown);
     }
 
@@ -276,7 +288,7 @@ impl World {
             return;
         }
         if stuck > 0 {
-            return self.after(stuck, id, Event::Dies { name: name.clone(), run });
+            return self.schedule(stuck, id, Event::Dies { name: name.clone(), run });
         }
         host.units.remove(name);
         self.note(|| format!("{id:?} runs {} ({}) no more", name.0, name.1));

@@ -11,7 +11,7 @@ use super::super::incarnations::Verdict;
 use super::{Event, MILLISECOND, Time, World};
 
 /// Timeout for a follower to fetch a snapshot.
-const OFFER: Time = 500 * MILLISECOND;
+const SNAPSHOT_TIMEOUT: Time = 500 * MILLISECOND;
 
 /// A message, with the sending process and the send time.
 #[derive(Clone)]
@@ -27,26 +27,26 @@ pub struct Network {
     /// Cut connections, one direction each.
     pub cut: BTreeSet<(RaftId, RaftId)>,
     pub drop_percent: u64,
-    pub twice_percent: u64,
+    pub duplicate_percent: u64,
     /// Maximum message latency.
     pub latency: Time,
 }
 
 impl World {
     pub(super) fn send(&mut self, sent: Sent) {
-        let way = (RaftId(sent.message.from), RaftId(sent.message.to));
+        let link = (RaftId(sent.message.from), RaftId(sent.message.to));
         if sent.message.msg_type == i32::from(MessageType::MsgSnapshot) {
             return self.send_snapshot(sent);
         }
-        if self.network.cut.contains(&way) || self.random.percent(self.network.drop_percent) {
+        if self.network.cut.contains(&link) || self.random.percent(self.network.drop_percent) {
             return;
         }
-        if self.random.percent(self.network.twice_percent) {
+        if self.random.percent(self.network.duplicate_percent) {
             let late = self.random.below(50 * MILLISECOND);
-            self.after(late, Event::Deliver(sent.clone()));
+            self.schedule(late, Event::Deliver(sent.clone()));
         }
         let latency = self.random.between(200, self.network.latency);
-        self.after(latency, Event::Deliver(sent));
+        self.schedule(latency, Event::Deliver(sent));
     }
 
     /// Transfers a snapshot's rows separately, which takes longer and sometimes fails.
@@ -54,42 +54,42 @@ impl World {
         let (from, to, boot) = (RaftId(sent.message.from), RaftId(sent.message.to), sent.boot);
         let server = self.processes_mut(from).find(|server| server.boot == boot).expect("it has sent it");
         let store = server.store.image();
-        let is_held = blixard_core::driver::announced(&sent.message).as_ref() == Some(&store.checkpoint);
+        let is_held = blixard_core::driver::announced_snapshot(&sent.message).as_ref() == Some(&store.checkpoint);
         let held = &store.checkpoint;
         assert!(is_held, "seed {}: server {from} offers what its store lacks, as it is at {held:?}", self.seed);
         assert!(!store.installed, "seed {}: server {from} offers what it cannot read yet", self.seed);
         let arrived = !self.network.cut.contains(&(from, to)) && !self.random.percent(self.network.drop_percent * 2);
-        let takes = self.random.between(MILLISECOND, 40 * MILLISECOND + self.network.latency * 2);
-        self.after(takes, Event::Fetched { sent, state: Box::new(store.state), arrived });
-        self.after(takes + OFFER, Event::OfferExpires { server: from, boot, peer: to });
+        let duration = self.random.between(MILLISECOND, 40 * MILLISECOND + self.network.latency * 2);
+        self.schedule(duration, Event::Fetched { sent, state: Box::new(store.state), arrived });
+        self.schedule(duration + SNAPSHOT_TIMEOUT, Event::OfferExpires { server: from, boot, peer: to });
     }
 
     /// Returns whether a process accepts an incoming message. If not, the sender may be notified of the reason.
-    pub(super) fn takes(&mut self, id: RaftId, boot: u64, sent: &Sent) -> bool {
+    pub(super) fn accepts(&mut self, id: RaftId, boot: u64, sent: &Sent) -> bool {
         let (from, now) = (RaftId(sent.message.from), self.now);
         let member = self.servers[&from].member;
-        let hears = !self.network.cut.contains(&(id, from)) && !self.retired.contains(&from);
+        let is_reachable = !self.network.cut.contains(&(id, from)) && !self.retired.contains(&from);
         let receiver = self.processes_mut(id).find(|server| server.boot == boot).expect("it runs");
-        if receiver.dismisses(member, from) {
-            if hears {
+        if receiver.notifies_removal(member, from) {
+            if is_reachable {
                 let all = self.servers.values().chain(&self.twin);
-                let teller = all.into_iter().find(|server| server.id == id && server.boot == boot);
-                self.facts.who_goes_is_needed_by_nobody(teller.expect("it runs"), from);
+                let notifier = all.into_iter().find(|server| server.id == id && server.boot == boot);
+                self.facts.removal_is_durable_before_notification(notifier.expect("it runs"), from);
                 self.retire(from);
             }
             return false;
         }
-        match receiver.judge(from, sent.boot, sent.at, now) {
-            Verdict::Taken => true,
+        match receiver.classify(from, sent.boot, sent.at, now) {
+            Verdict::Accepted => true,
             Verdict::Dropped => false,
             Verdict::Refused => {
                 let lives = self.processes_mut(from).any(|server| server.is_up() && server.boot == sent.boot);
-                if hears && lives {
+                if is_reachable && lives {
                     let is_twin = self.cloned == Some(from);
                     assert!(is_twin, "seed {}: {from} is told that it runs twice", self.seed);
                     self.facts.superseded += 1;
                     // If this is the server's last process, an operator restarts it.
-                    self.end(from, sent.boot);
+                    self.stop_process(from, sent.boot);
                 }
                 false
             }
@@ -97,8 +97,8 @@ impl World {
     }
 
     pub(super) fn fetched(&mut self, (id, boot): (RaftId, u64), message: Message, state: State) {
-        self.trace.push(shown(&message));
-        let checkpoint = blixard_core::driver::announced(&message).expect("it was sent as one");
+        self.trace.push(format_message(&message));
+        let checkpoint = blixard_core::driver::announced_snapshot(&message).expect("it was sent as one");
         self.act(id, boot, |server| server.fetched(message, checkpoint, state));
         let dies = self.network.drop_percent > 0 && self.random.percent(10);
         if dies && self.servers[&id].is_up() {
@@ -108,7 +108,7 @@ impl World {
 }
 
 /// Formats a message as one trace line with its important fields.
-pub fn shown(message: &Message) -> String {
+pub fn format_message(message: &Message) -> String {
     use std::fmt::Write as _;
     let Message { from, to, term, index, log_term, commit, .. } = message;
     let mut line = format!("{from}→{to} {:?} term {term}", message.msg_type());
@@ -117,7 +117,7 @@ pub fn shown(message: &Message) -> String {
             write!(line, " {name} {value}").unwrap();
         }
     }
-    if let Some(Checkpoint { position, .. }) = blixard_core::driver::announced(message) {
+    if let Some(Checkpoint { position, .. }) = blixard_core::driver::announced_snapshot(message) {
         write!(line, " snapshot {} of term {}", position.index, position.term).unwrap();
     }
     if !message.entries.is_empty() {

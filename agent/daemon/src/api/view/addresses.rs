@@ -7,12 +7,12 @@ use blixard_core::types::InstanceId;
 
 /// Returns the addresses that the cluster has assigned to an instance, in the order of its interfaces.
 pub fn of(instance: &Instance) -> impl Iterator<Item = IpAddr> {
-    instance.given().iter().flat_map(|given| &given.ips).copied()
+    instance.addresses().iter().flat_map(|given| &given.ips).copied()
 }
 
 /// Returns a problem for each reserved address that a placed instance has.
 pub fn conflicts(state: &State, reserved: &ReservedAddresses<'_>, id: &InstanceId, instance: &Instance) -> Vec<String> {
-    let given = instance.given().iter().filter(|_| instance.placement.is_some());
+    let given = instance.addresses().iter().filter(|_| instance.placement.is_some());
     let addresses = given.flat_map(|given| given.ips.iter().map(move |ip| (&given.network, ip)));
     let problem = |(network, ip): (&String, &IpAddr)| {
         let owner = match reserved.reason(network, ip)? {

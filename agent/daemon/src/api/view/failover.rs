@@ -1,33 +1,33 @@
 //! Describes what happens to instances when their nodes are lost.
 
 use blixard_core::manifest::VmSpec;
-use blixard_core::state::{EpochPhase, ManualBecause, Node, Placement, State, Takeover};
+use blixard_core::state::{EpochPhase, FailoverState, ManualFailoverReason, Node, Placement, State};
 use blixard_core::types::Failover;
 use blixard_proto::api as proto;
 
 /// Returns the label for a node's lease state.
 pub fn lease(member: &Node) -> &'static str {
     match member.lease.phase {
-        EpochPhase::Gone => "dead",
+        EpochPhase::ConfirmedDead => "dead",
         EpochPhase::Armed(_) => "armed",
         EpochPhase::Fenced => "fenced",
-        _ if member.worker.as_ref().is_some_and(|worker| worker.no_fence.is_some()) => "none",
+        _ if member.info.as_ref().is_some_and(|worker| worker.no_fence.is_some()) => "none",
         EpochPhase::Unarmed | EpochPhase::Rebooted(_) => "unarmed",
     }
 }
 
 /// Returns the label for the cluster's failover state.
 pub fn takeover(state: &State) -> &'static str {
-    match state.takeover() {
-        Takeover::Free => "free",
-        Takeover::Frozen { .. } => "frozen",
-        Takeover::Resumed => "resumed",
+    match state.failover_state() {
+        FailoverState::Enabled => "free",
+        FailoverState::Frozen { .. } => "frozen",
+        FailoverState::Resumed => "resumed",
     }
 }
 
 /// Returns a problem, with the remedy, if failover is frozen.
 pub fn frozen(state: &State) -> Option<String> {
-    matches!(state.takeover(), Takeover::Frozen { .. }).then(|| {
+    matches!(state.failover_state(), FailoverState::Frozen { .. }).then(|| {
         "takeover is frozen, since many nodes fell silent at once: their VMs start elsewhere once enough of them are \
          back, or at once after `blixard cluster resume`"
             .to_owned()
@@ -48,7 +48,7 @@ pub fn unfenced(state: &State, nodes: &[proto::Node]) -> impl Iterator<Item = St
 pub fn is_over(state: &State, placement: &Placement) -> bool {
     let phase = state.nodes().get(&placement.node).map(|node| node.lease.phase);
     match phase {
-        Some(EpochPhase::Gone) => true,
+        Some(EpochPhase::ConfirmedDead) => true,
         Some(EpochPhase::Fenced) => placement.unit.failover == Failover::Automatic,
         _ => false,
     }
@@ -58,11 +58,11 @@ pub fn is_over(state: &State, placement: &Placement) -> bool {
 pub fn unknown(state: &State, placement: &Placement) -> String {
     let node = state.name_of(placement.node);
     let may_run = format!("{node} does not answer, so it may still run there");
-    match (placement.unit.failover, state.takeover()) {
+    match (placement.unit.failover, state.failover_state()) {
         (Failover::Manual, _) => {
             format!("{may_run}: if {node} is dead, say so with `blixard node confirm-dead {node}`")
         }
-        (Failover::Automatic, Takeover::Frozen { .. }) => format!("{may_run}, and takeover is frozen"),
+        (Failover::Automatic, FailoverState::Frozen { .. }) => format!("{may_run}, and takeover is frozen"),
         (Failover::Automatic, _) => format!("{may_run}, until its lease there has ended"),
     }
 }
@@ -75,10 +75,10 @@ pub fn failover(state: &State, placement: Option<&Placement>, spec: Option<&VmSp
 /// Describes an instance's failover: what happens when its node is lost, why, and at what cost.
 pub fn explained(state: &State, placement: Option<&Placement>, spec: Option<&VmSpec>) -> String {
     let node = placement.and_then(|placement| state.nodes().get(&placement.node));
-    let anew = spec.and_then(|spec| state.manual_because(spec));
+    let anew = spec.and_then(|spec| state.manual_failover_reason(spec));
     match failover(state, placement, spec) {
         None => String::new(),
-        Some(Failover::Manual) if anew == Some(ManualBecause::Pinned) => {
+        Some(Failover::Manual) if anew == Some(ManualFailoverReason::Pinned) => {
             format!("no failover, {}: if that is lost, the instance starts nowhere else", pinned(spec))
         }
         Some(Failover::Automatic) => {
@@ -86,7 +86,7 @@ pub fn explained(state: &State, placement: Option<&Placement>, spec: Option<&VmS
             let terms = armed.unwrap_or(state.settings().lease);
             let (lease, wait) = (terms.lease().as_secs_f64(), terms.wait().as_secs_f64());
             let later = anew.map(|anew| format!("; manual from its next placement on, {}", because(anew)));
-            if anew == Some(ManualBecause::Pinned) {
+            if anew == Some(ManualFailoverReason::Pinned) {
                 return format!(
                     "no failover, {}: if that is silent for {lease} s, the instance is stopped there, and waits{}",
                     pinned(spec),
@@ -120,25 +120,25 @@ pub fn explained(state: &State, placement: Option<&Placement>, spec: Option<&VmS
 fn pinned(spec: Option<&VmSpec>) -> String {
     match spec.map(|spec| spec.uses.join(", ")) {
         Some(used) if !used.is_empty() => format!("since it uses things of one node ({used})"),
-        _ => because(ManualBecause::Pinned),
+        _ => because(ManualFailoverReason::Pinned),
     }
 }
 
-fn because(why: ManualBecause) -> String {
+fn because(why: ManualFailoverReason) -> String {
     match why {
-        ManualBecause::Declared => "as it is declared".to_owned(),
-        ManualBecause::LocalState => "since its volumes are on one node".to_owned(),
-        ManualBecause::Pinned => "since it is to run on one node alone".to_owned(),
-        ManualBecause::FewServers { servers } => {
+        ManualFailoverReason::Declared => "as it is declared".to_owned(),
+        ManualFailoverReason::LocalState => "since its volumes are on one node".to_owned(),
+        ManualFailoverReason::Pinned => "since it is to run on one node alone".to_owned(),
+        ManualFailoverReason::FewServers { servers } => {
             format!("since there are fewer than 3 servers ({servers}): the loss of one would stop it everywhere")
         }
-        ManualBecause::NoFence => "since no node has a fence (`blixard node show NODE` says why)".to_owned(),
+        ManualFailoverReason::NoFence => "since no node has a fence (`blixard node show NODE` says why)".to_owned(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::command::{Command, Entry, InstancePhase, NewNode, Reply, VmReport, Worker};
+    use blixard_core::command::{Command, Entry, InstancePhase, NewNode, NodeInfo, Reply, VmReport};
     use blixard_core::types::{
         ClusterId, Exit, Generation, Hash, Hypervisor, Level, NodeEpoch, NodeId, NodeRole, Nonce, Resources,
         RestartPolicy, Term, Timestamp,
@@ -164,15 +164,15 @@ mod tests {
                 let (address, node) = (first.address.clone(), NodeId(id));
                 let (cluster_id, ca_certificate, sealed_ca_key) = (ClusterId::from_bytes([7; 16]), vec![1], vec![2]);
                 cluster.say(if id == 1 {
-                    Command::Found { cluster: cluster_id, ca_certificate, sealed_ca_key, first, listed_servers: 1 }
+                    Command::Bootstrap { cluster: cluster_id, ca_certificate, sealed_ca_key, first, listed_servers: 1 }
                 } else {
                     Command::Admit(first)
                 });
                 let resources = Resources { cpus: 4, memory_mib: 4096, disk_mib: 4096 };
                 let (hypervisors, no_fence) = (vec![Hypervisor::Qemu], (!fence).then(|| "it has none".to_owned()));
-                let worker = Worker { hypervisors, no_fence, ..Worker::new(resources, "x86_64-linux") };
+                let worker = NodeInfo { hypervisors, no_fence, ..NodeInfo::new(resources, "x86_64-linux") };
                 let (understands, role, secrets) = (Level(1), NodeRole::Auto, None);
-                cluster.say(Command::RegisterWorker {
+                cluster.say(Command::RegisterNode {
                     node,
                     address,
                     understands,
@@ -295,7 +295,7 @@ mod tests {
 
     #[test]
     fn an_instance_on_an_unreachable_node_shows_what_it_waits_for() {
-        let silent = Command::SetWorkerAlive { node: NodeId(1), alive: false };
+        let silent = Command::SetNodeAlive { node: NodeId(1), alive: false };
         let mut cluster = Cluster::of(3, true);
         cluster.running(manual(), 1);
         cluster.say(silent.clone());
@@ -309,11 +309,11 @@ mod tests {
         let (state, reason) = cluster.shown();
         assert!(state == "unknown" && reason.ends_with("until its lease there has ended"), "{reason}");
         assert_eq!((takeover(&cluster.0), frozen(&cluster.0)), ("free", None));
-        cluster.say(Command::SetTakeover { is_frozen: true });
+        cluster.say(Command::SetFailoverFrozen { is_frozen: true });
         assert!(cluster.shown().1.ends_with("and takeover is frozen"));
         let problem = frozen(&cluster.0).unwrap();
         assert!(takeover(&cluster.0) == "frozen" && problem.contains("`blixard cluster resume`"), "{problem}");
-        cluster.say(Command::ResumeTakeover);
+        cluster.say(Command::ResumeFailover);
         assert_eq!((takeover(&cluster.0), frozen(&cluster.0)), ("resumed", None));
     }
 
@@ -323,7 +323,7 @@ mod tests {
             let mut cluster = Cluster::of(3, true);
             cluster.running(spec, 1);
             cluster.report(InstancePhase::Ended(Exit::Exited(0)));
-            cluster.say(Command::SetWorkerAlive { node: NodeId(1), alive: false });
+            cluster.say(Command::SetNodeAlive { node: NodeId(1), alive: false });
             assert_eq!(cluster.shown().0, "unknown");
             cluster.say(Command::Fence { node: NodeId(1), epoch: NodeEpoch(1) });
             assert_eq!(cluster.shown().0, shown);
@@ -350,7 +350,7 @@ mod tests {
         assert_eq!(word(&Cluster::of(1, false)), "none");
         let mut cluster = Cluster::of(3, true);
         assert_eq!(word(&cluster), "armed");
-        cluster.say(Command::SetWorkerAlive { node: NodeId(1), alive: false });
+        cluster.say(Command::SetNodeAlive { node: NodeId(1), alive: false });
         cluster.say(Command::Fence { node: NodeId(1), epoch: NodeEpoch(1) });
         assert_eq!(word(&cluster), "fenced");
         cluster.say(Command::ConfirmDead { node: NodeId(1), abandon_volumes: false });

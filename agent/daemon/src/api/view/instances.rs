@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use blixard_core::command::InstancePhase;
-use blixard_core::schedule::{Capacity, Change};
+use blixard_core::schedule::{Capacity, PlacementChange};
 use blixard_core::state::{Instance, Owner, Placement, State, Vm};
 use blixard_core::types::{Exit, InstanceId, NodeId, Timestamp, VmName};
 use blixard_proto::api as proto;
@@ -55,7 +55,7 @@ pub fn explain(state: &State, name: &str, known: &mut Vec<proto::Explained>) -> 
     let named = one.chain(vm.iter().flat_map(|vm| state.instances_of(vm)));
     let explained = named.skip(before).take(AT_ONCE).map(|(id, inner)| {
         let own = inner.placement.as_ref().map(|placement| placement.node);
-        let verdicts = state.desired(id).map(|spec| capacity.explain(state, id, &spec)).unwrap_or_default();
+        let verdicts = state.desired_spec(id).map(|spec| capacity.explain(state, id, &spec)).unwrap_or_default();
         // Skip the instance's current node, where it already consumes capacity.
         let others = verdicts.into_iter().filter(|(node, _)| Some(*node) != own);
         let verdicts = others.map(|(node, obstacle)| proto::Verdict {
@@ -66,7 +66,7 @@ pub fn explain(state: &State, name: &str, known: &mut Vec<proto::Explained>) -> 
         let mut instance = instance(state, id, inner);
         explain_pending(state, &capacity, id, &mut instance, &mut Reasons::default());
         let placement = inner.placement.as_deref();
-        let failover = failover::explained(state, placement, state.declared(id).map(|vm| vm.spec).as_ref());
+        let failover = failover::explained(state, placement, state.declaring_vm(id).map(|vm| vm.spec).as_ref());
         proto::Explained { instance: Some(instance), verdicts, failover }
     });
     known.extend(explained);
@@ -74,7 +74,7 @@ pub fn explain(state: &State, name: &str, known: &mut Vec<proto::Explained>) -> 
 }
 
 fn instance(state: &State, id: &InstanceId, inner: &Instance) -> proto::Instance {
-    let declared = state.declared(id);
+    let declared = state.declaring_vm(id);
     let vm = declared.as_ref();
     let (shown, since, reason) = shown_state(state, id, inner, vm);
     let placement = inner.placement.as_ref();
@@ -112,7 +112,7 @@ fn instance(state: &State, id: &InstanceId, inner: &Instance) -> proto::Instance
 /// Returns an instance's state label, the time of its last change, and why it is not running or has not moved.
 fn shown_state(state: &State, id: &InstanceId, inner: &Instance, vm: Option<&Vm>) -> (&'static str, Timestamp, String) {
     let Some(placement) = &inner.placement else {
-        if let Some(end) = vm.and_then(|vm| inner.ended(id, &vm.spec)) {
+        if let Some(end) = vm.and_then(|vm| inner.final_exit(id, &vm.spec)) {
             let (shown, reason) = shown_end(end.exit, String::new());
             return (shown, end.at, reason);
         }
@@ -121,12 +121,12 @@ fn shown_state(state: &State, id: &InstanceId, inner: &Instance, vm: Option<&Vm>
         let how = inner.last_exit().filter(|_| stopped).map(|exit| format!("{exit}; {how}")).unwrap_or(how);
         return (if stopped { "stopped" } else { "pending" }, Timestamp(0), how);
     };
-    let silent = state.worker_status(placement.node).filter(|status| !status.alive);
+    let silent = state.node_liveness(placement.node).filter(|status| !status.alive);
     if let Some(status) = silent.filter(|_| !failover::is_over(state, placement)) {
         return ("unknown", status.since, failover::unknown(state, placement));
     }
     let (shown, reason) = shown_phase(placement, vm);
-    if placement.stopping && inner.bound_for() == Some(placement.node) {
+    if placement.stopping && inner.target_node() == Some(placement.node) {
         return (shown, placement.phase_since, "it starts again there".to_owned());
     }
     let reason = if reason.is_empty() { nodes::kept(state, id, placement).unwrap_or_default() } else { reason };
@@ -178,7 +178,7 @@ fn explain_pending(
     if instance.state != "pending" {
         return;
     }
-    let Some(spec) = state.desired(id) else { return };
+    let Some(spec) = state.desired_spec(id) else { return };
     let reason = reasons
         .entry((id.vm.clone(), state.volumes_on(id)))
         .or_insert_with(|| pending_reason(state, &capacity.explain(state, id, &spec)));
@@ -196,12 +196,12 @@ fn problem_of(instance: &proto::Instance) -> Option<String> {
 
 /// Returns a problem if an instance still runs its previous declaration, because the new one cannot be placed.
 fn behind(state: &State, capacity: &Capacity, id: &InstanceId, inner: &Instance) -> Option<String> {
-    let placement = inner.placement.as_ref().filter(|_| state.is_changed(id))?;
-    let spec = state.desired(id)?;
+    let placement = inner.placement.as_ref().filter(|_| state.is_outdated(id))?;
+    let spec = state.desired_spec(id)?;
     let obstacle = match capacity.change(state, id, placement, &spec)? {
-        Change::Held(obstacle) => obstacle,
-        Change::Move(obstacle) if !obstacle.empties() => {
-            let why = pending_reason(state, &capacity.kept_by_all(state, id, &spec)?);
+        PlacementChange::Blocked(obstacle) => obstacle,
+        PlacementChange::Move(obstacle) if !obstacle.evicts() => {
+            let why = pending_reason(state, &capacity.explain_if_infeasible(state, id, &spec)?);
             return Some(format!("{id} still runs as it was declared before: {why}"));
         }
         _ => return None,
@@ -254,7 +254,7 @@ pub mod tests {
         };
         let cluster = ClusterId::from_bytes([7; 16]);
         let found =
-            Command::Found { cluster, ca_certificate: vec![1], sealed_ca_key: vec![2], first, listed_servers: 1 };
+            Command::Bootstrap { cluster, ca_certificate: vec![1], sealed_ca_key: vec![2], first, listed_servers: 1 };
         apply(&mut state, 1, Some(TERM), found);
         for (index, (name, replicas)) in (2..).zip([("db", 1), ("web", 3), ("web-0", 2)]) {
             let vm =

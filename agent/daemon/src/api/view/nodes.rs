@@ -1,7 +1,7 @@
 //! The node view for status.
 
 use blixard_cluster::server::Standing;
-use blixard_core::schedule::keeps;
+use blixard_core::schedule::eviction_blocker;
 use blixard_core::state::{Absence, Node, Placement, State};
 use blixard_core::types::{InstanceId, NodeId};
 use blixard_proto::api as proto;
@@ -16,8 +16,8 @@ pub fn node(state: &State, standing: &Standing, id: NodeId, member: &Node) -> pr
         Some(raft) if standing.voters.contains(&raft) => "follower",
         Some(_) => "learner",
     };
-    let status = state.worker_status(id);
-    let worker = member.worker.as_ref().map(|worker| {
+    let status = state.node_liveness(id);
+    let worker = member.info.as_ref().map(|worker| {
         let free = worker.resources.saturating_sub(state.used(id));
         let total = worker.resources;
         proto::Worker {
@@ -42,16 +42,16 @@ pub fn node(state: &State, standing: &Standing, id: NodeId, member: &Node) -> pr
         worker,
         leaving: member.leaving,
         availability: member.availability.to_string(),
-        held: count(state.held_by(id)),
+        held: count(state.workload_count(id)),
         lease: failover::lease(member).to_owned(),
         epoch: member.lease.epoch.0,
-        out_of_sync: state.check().is_some_and(|check| check.diverged.contains_key(&id)),
+        out_of_sync: state.consistency_check().is_some_and(|check| check.diverged.contains_key(&id)),
     }
 }
 
 /// Returns why an instance is still on a node that is being drained.
 pub fn kept(state: &State, id: &InstanceId, placement: &Placement) -> Option<String> {
     // Check the node first, because few of the instances are on a draining node.
-    let other = state.is_emptied(placement.node).then(|| keeps(state, id))??;
+    let other = state.is_evacuating(placement.node).then(|| eviction_blocker(state, id))??;
     Some(format!("it leaves {} once {other} runs", state.name_of(placement.node)))
 }

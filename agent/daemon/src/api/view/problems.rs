@@ -1,7 +1,7 @@
 //! Cluster problems that need an operator's attention, one line each. Instance problems are in `instances`.
 
 use blixard_cluster::server::{self, Standing};
-use blixard_core::state::{Diverged, Node, State};
+use blixard_core::state::{Divergence, Node, State};
 use blixard_core::types::{Availability, NodeId};
 use blixard_proto::api as proto;
 
@@ -49,9 +49,9 @@ pub fn problems(state: &State, standing: &Standing, nodes: &[proto::Node]) -> Ve
     problems.extend(rollouts::halted_reboots(state));
     problems.extend(volumes::late_backups(state, server::now()));
     problems.extend(volumes::unsaved_files(state));
-    for (node, held) in state.held() {
+    for (node, held) in state.pending_manifests() {
         let (node, hash) = (state.name_of(*node), held.manifest.hash());
-        problems.push(if state.was_head(hash) {
+        problems.push(if state.was_applied(hash) {
             format!(
                 "{node} carries an earlier manifest, which is held: see `blixard manifest ls`, then accept it or switch {node}"
             )
@@ -59,7 +59,7 @@ pub fn problems(state: &State, standing: &Standing, nodes: &[proto::Node]) -> Ve
             format!(
                 "{node} carries a new manifest, which waits until most hosts do ({} of {}): switch them, or accept it: \
                  `blixard manifest accept {node}`",
-                state.carriers(hash).count(),
+                state.hosts_offering(hash).count(),
                 state.nodes().len()
             )
         });
@@ -83,14 +83,14 @@ pub fn straying(state: &State, nodes: &[NodeId]) -> Vec<String> {
 /// Returns the port faults of other reachable hosts. Local faults are added directly, regardless of quorum or level.
 fn port_faults(state: &State, own: NodeId) -> impl Iterator<Item = String> {
     let others = state.nodes().iter().filter(move |(node, _)| **node != own && state.is_alive(**node));
-    others.filter_map(|(_, member)| member.worker.as_ref()).flat_map(|worker| worker.port_faults.clone())
+    others.filter_map(|(_, member)| member.info.as_ref()).flat_map(|worker| worker.port_faults.clone())
 }
 
 /// Returns a problem if a CA rotation is waiting for nodes.
 fn rotating(state: &State) -> Option<String> {
     let step = state.cluster()?.rotation_step()?;
     let what = if step.is_reissued { "show a certificate of" } else { "trust" };
-    let mut waits_for = state.not_rotated().map(|node| state.name_of(node));
+    let mut waits_for = state.nodes_pending_rotation().map(|node| state.name_of(node));
     let first = waits_for.next()?;
     let more = match waits_for.count() {
         0 => String::new(),
@@ -101,8 +101,8 @@ fn rotating(state: &State) -> Option<String> {
 
 /// Returns a problem for each server whose state diverged from the majority's.
 fn diverged(state: &State) -> Vec<String> {
-    let diverged = state.check().into_iter().flat_map(|check| &check.diverged).map(|(node, diverged)| {
-        let Diverged { at, own, other, .. } = diverged;
+    let diverged = state.consistency_check().into_iter().flat_map(|check| &check.diverged).map(|(node, diverged)| {
+        let Divergence { at, own, other, .. } = diverged;
         format!(
             "{node} has stopped: its state after log entry {at} was {own}, and that of the majority was {other}; its \
              disk, its memory or its agent has a fault",
@@ -116,7 +116,7 @@ fn diverged(state: &State) -> Vec<String> {
 
 /// Returns a problem if members have not rejoined since the current cluster epoch began.
 fn absent(state: &State) -> Option<String> {
-    let (how, _) = state.cluster()?.renewal?;
+    let (how, _) = state.cluster()?.epoch_origin?;
     let names = absent_names(state)?;
     Some(format!(
         "the cluster was {}, and VMs may still run on {names}: nothing is started until each of these hosts has \

@@ -1,7 +1,7 @@
 //! Views of rollouts and rolling reboots, and the problems of those that need an operator.
 
 use blixard_core::schedule::reboots::{missing_server, missing_vm};
-use blixard_core::state::{Instance, Rollout, RolloutPhase, State, Turn};
+use blixard_core::state::{Instance, ReplicaPhase, Rollout, RolloutPhase, State};
 use blixard_core::types::{InstanceId, VmName};
 use blixard_proto::api as proto;
 
@@ -11,15 +11,15 @@ pub fn rollouts(state: &State) -> Vec<proto::Rollout> {
     let shown = |(vm, rollout): (&VmName, &Rollout)| {
         let replicas = state.replicas(vm);
         let ready = |(id, instance): &(&InstanceId, &Instance)| {
-            usize::from(id.replica) < replicas && matches!(instance.turn(), Turn::Ready { .. })
+            usize::from(id.replica) < replicas && matches!(instance.replica_phase(), ReplicaPhase::Ready { .. })
         };
         proto::Rollout {
             vm: vm.to_string(),
             state: word(rollout.phase).to_owned(),
             replicas: count(replicas),
             ready: count(state.instances_of(vm).filter(ready).count()),
-            since: rollout.began.0,
-            reason: rollout.why.clone(),
+            since: rollout.started_at.0,
+            reason: rollout.reason.clone(),
         }
     };
     state.rollouts().map(shown).collect()
@@ -27,11 +27,11 @@ pub fn rollouts(state: &State) -> Vec<proto::Rollout> {
 
 /// Returns the progress of a rolling reboot. Only the leader knows whether a server is lagging, so that is ignored.
 pub fn reboots(state: &State) -> Option<proto::Reboots> {
-    let reboots = state.reboots()?;
-    let awaits = || missing_server(state, |_| true).or_else(|| missing_vm(state)).filter(|_| reboots.now.is_none());
+    let reboots = state.rolling_reboot()?;
+    let awaits = || missing_server(state, |_| true).or_else(|| missing_vm(state)).filter(|_| reboots.current.is_none());
     Some(proto::Reboots {
-        now: reboots.now.map(|node| state.name_of(node)).unwrap_or_default(),
-        left: reboots.left.iter().map(|node| state.name_of(*node)).collect(),
+        now: reboots.current.map(|node| state.name_of(node)).unwrap_or_default(),
+        left: reboots.pending.iter().map(|node| state.name_of(*node)).collect(),
         reason: reboots.halted.clone().or_else(awaits).unwrap_or_default(),
         halted: reboots.halted.is_some(),
     })
@@ -41,16 +41,16 @@ fn word(phase: RolloutPhase) -> &'static str {
     match phase {
         RolloutPhase::Waiting => "waiting",
         RolloutPhase::OnRestart => "on-restart",
-        RolloutPhase::Going => "going",
+        RolloutPhase::Progressing => "going",
         RolloutPhase::Halted => "halted",
-        RolloutPhase::Returning => "returning",
-        RolloutPhase::Returned => "returned",
+        RolloutPhase::RollingBack => "returning",
+        RolloutPhase::RolledBack => "returned",
     }
 }
 
 /// Returns a problem if a rolling reboot has halted.
 pub fn halted_reboots(state: &State) -> Option<String> {
-    let why = state.reboots()?.halted.as_ref()?;
+    let why = state.rolling_reboot()?.halted.as_ref()?;
     Some(format!(
         "no other host reboots, since {why}: `blixard rollout reboot` goes on with those that are left, and \
          `blixard rollout end` forgets them"
@@ -59,8 +59,8 @@ pub fn halted_reboots(state: &State) -> Option<String> {
 
 /// Returns a problem for each VM whose latest declaration failed to roll out.
 pub fn problems(state: &State) -> impl Iterator<Item = String> {
-    state.rollouts().filter(|(_, rollout)| !rollout.why.is_empty()).map(
-        |(vm, Rollout { phase, why, .. })| match phase {
+    state.rollouts().filter(|(_, rollout)| !rollout.reason.is_empty()).map(
+        |(vm, Rollout { phase, reason: why, .. })| match phase {
             RolloutPhase::Halted => format!(
                 "the update of {vm} has halted, since {why}: mend its declaration, or take it back with \
              `blixard vm rollback {vm}`, which starts the earlier one on the same volumes"

@@ -59,7 +59,7 @@ fn preparation(
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::command::{Command, Entry, NewNode, Worker};
+    use blixard_core::command::{Command, Entry, NewNode, NodeInfo};
     use blixard_core::types::{
         Address, ClusterId, Hash, Level, NodeId, NodeName, NodeRole, Resources, Term, Timestamp,
     };
@@ -90,24 +90,16 @@ mod tests {
                     let (ca_certificate, sealed_ca_key) = (vec![1], OLD.0.to_vec());
                     apply(
                         Some(term),
-                        Command::Found { cluster, ca_certificate, sealed_ca_key, first: host, listed_servers: 1 },
+                        Command::Bootstrap { cluster, ca_certificate, sealed_ca_key, first: host, listed_servers: 1 },
                     );
                 }
                 _ => apply(None, Command::Admit(host)),
             }
-            let worker = Worker::new(Resources::default(), "x86_64-linux");
+            let worker = NodeInfo::new(Resources::default(), "x86_64-linux");
             let (node, secrets) = (NodeId(id), Some(SecretIds { current, next }));
             apply(
                 None,
-                Command::RegisterWorker {
-                    node,
-                    address,
-                    understands,
-                    role,
-                    worker,
-                    secrets,
-                    boot: Hash::of(b"a boot"),
-                },
+                Command::RegisterNode { node, address, understands, role, worker, secrets, boot: Hash::of(b"a boot") },
             );
         }
         problems(&state).join("\n")

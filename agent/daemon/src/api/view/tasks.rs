@@ -25,7 +25,7 @@ pub fn tasks(state: &State, request: &proto::ListTasksRequest) -> proto::ListTas
     let mut reasons = Reasons::new();
     let mut tasks: Vec<_> = newest.map(|(id, inner)| task(state, &capacity, &mut reasons, *id, inner)).collect();
     tasks.reverse();
-    let occasions = state.occasions().map(|(name, at)| (name.to_string(), at.0)).collect();
+    let occasions = state.last_scheduled().map(|(name, at)| (name.to_string(), at.0)).collect();
     proto::ListTasksReply { tasks, occasions }
 }
 
@@ -58,9 +58,9 @@ fn task(state: &State, capacity: &Capacity, reasons: &mut Reasons, id: TaskId, t
         (Some(_), Some(TaskPhase::Ended(exit))) if exit.is_success() => ("done", Some(exit)),
         (Some(_), Some(TaskPhase::Ended(exit))) => ("failed", Some(exit)),
     };
-    let turn = task.turn;
-    let again = turn.again.map(|again| again.to_string()).unwrap_or_default();
-    let before = turn.after.filter(|before| state.tasks().get(before).is_some_and(|before| !before.is_over()));
+    let turn = task.ordering;
+    let again = turn.retry.map(|again| again.to_string()).unwrap_or_default();
+    let before = turn.after.filter(|before| state.tasks().get(before).is_some_and(|before| !before.is_finished()));
     let reason = if shown != "pending" {
         task.message.clone()
     } else if let Some(before) = before {

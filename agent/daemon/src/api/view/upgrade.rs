@@ -3,11 +3,11 @@
 use blixard_cluster::server::TICK;
 use blixard_core::state::State;
 use blixard_core::types::Timestamp;
-use blixard_core::upgrade::Outlook;
+use blixard_core::upgrade::PendingUpgrade;
 use blixard_proto::api as proto;
 
 /// Returns the progress towards the next feature level, as of `now`.
-pub fn upgrade(state: &State, outlook: &Outlook, now: Timestamp) -> proto::Upgrade {
+pub fn upgrade(state: &State, outlook: &PendingUpgrade, now: Timestamp) -> proto::Upgrade {
     let tick_ms = u64::try_from(TICK.as_millis()).expect("a tick is short");
     proto::Upgrade {
         level: outlook.level.0,
@@ -17,8 +17,8 @@ pub fn upgrade(state: &State, outlook: &Outlook, now: Timestamp) -> proto::Upgra
 }
 
 /// Returns a problem if manifests are waiting for agent upgrades.
-pub fn problem(state: &State, outlook: &Outlook) -> Option<String> {
-    let Outlook { level, lacking, awaited_by, .. } = outlook;
+pub fn problem(state: &State, outlook: &PendingUpgrade) -> Option<String> {
+    let PendingUpgrade { level, lacking, awaited_by, .. } = outlook;
     if awaited_by.is_empty() || lacking.is_empty() {
         return None;
     }

@@ -1,6 +1,6 @@
 //! The volume view for `blixard vm volumes`.
 
-use blixard_core::command::{Directory, MAX_SAVED_BYTES};
+use blixard_core::command::{MAX_SAVED_BYTES, VolumeDirectory};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api as proto;
@@ -21,10 +21,10 @@ pub fn volumes(state: &State) -> Vec<proto::Volumes> {
 
 /// Returns a problem for each VM whose backup is overdue.
 pub fn late_backups(state: &State, now: Timestamp) -> impl Iterator<Item = String> {
-    let is_late = move |(node, directory): &(NodeId, &Directory)| {
+    let is_late = move |(node, directory): &(NodeId, &VolumeDirectory)| {
         directory.backup_due > Timestamp(0) && directory.backup_due < now && word(state, *node, directory) == "used"
     };
-    state.directories().filter(is_late).map(|(node, Directory { name, backed_up, .. })| {
+    state.directories().filter(is_late).map(|(node, VolumeDirectory { name, backed_up, .. })| {
         let last = if *backed_up == Timestamp(0) { "has no backup" } else { "has no new backup" };
         format!(
             "{name} {last}: see `journalctl -u blixard-backup` on {node}, or make one there by `blixard volume backup {name} --to DIR`",
@@ -49,11 +49,11 @@ fn instance(directory: &str) -> &str {
     directory.split('.').next().unwrap_or_default()
 }
 
-fn word(state: &State, node: NodeId, directory: &Directory) -> &'static str {
+fn word(state: &State, node: NodeId, directory: &VolumeDirectory) -> &'static str {
     let Ok(id) = directory.name.parse::<InstanceId>() else { return "given-up" };
     let is_own = state.instances().get(&id).is_some_and(|instance| instance.volumes_on() == Some(node));
-    match state.kept(&id) {
-        _ if directory.given_up => "given-up",
+    match state.retained_volumes(&id) {
+        _ if directory.abandoned => "given-up",
         _ if is_own => "used",
         Some(home) if home.node == node => "kept",
         _ => "unused",

@@ -6,14 +6,14 @@ use super::*;
 fn nothing_happens_before_the_next_timer_fires() {
     for mut driver in [follower(), candidate(), leader()] {
         persist(&mut driver);
-        let role = driver.soft().role;
+        let role = driver.soft_state().role;
         for round in 0..3 {
-            let before = driver.ticks_to_act();
+            let before = driver.ticks_until_timer();
             (1..before).for_each(|_| driver.tick());
-            assert!(driver.turn().is_none(), "{role:?}, round {round}: one of {before} ticks has had it act");
-            assert_eq!(driver.ticks_to_act(), 1);
+            assert!(driver.next_batch().is_none(), "{role:?}, round {round}: one of {before} ticks has had it act");
+            assert_eq!(driver.ticks_until_timer(), 1);
             driver.tick();
-            assert!(driver.turn().is_some(), "{role:?}, round {round}: it doesn't act at tick {before}");
+            assert!(driver.next_batch().is_some(), "{role:?}, round {round}: it doesn't act at tick {before}");
             persist(&mut driver);
         }
     }
@@ -23,16 +23,16 @@ fn nothing_happens_before_the_next_timer_fires() {
 fn server_with_pending_writes_wins_no_election() {
     let mut driver = follower();
     driver.step(Message { index: 9, log_term: 5, entries: vec![entry(10, 5)], ..append() }).unwrap();
-    let writes = turns(&mut driver);
+    let writes = drain_writes(&mut driver);
     let handover = message(MessageType::MsgTimeoutNow);
-    assert_eq!(unfit(&mut driver, handover.clone()), "this server is still writing, and can't lead");
-    assert!(driver.step(handover).unwrap_err().may_be_late(), "its sender gave the handover up, and went on");
+    assert_eq!(inconsistent(&mut driver, handover.clone()), "this server is still writing, and can't lead");
+    assert!(driver.step(handover).unwrap_err().may_be_stale(), "its sender gave the handover up, and went on");
     (0..2 * ELECTION_TICKS).for_each(|_| driver.tick());
-    assert_eq!(driver.soft().role, Role::Candidate);
+    assert_eq!(driver.soft_state().role, Role::Candidate);
     for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
         let granted = Message { term: 6, ..message(kind) };
-        assert_eq!(unfit(&mut driver, granted.clone()), "this server has not asked for a vote yet");
-        assert!(driver.step(granted).unwrap_err().may_be_late(), "it stood before it followed");
+        assert_eq!(inconsistent(&mut driver, granted.clone()), "this server has not asked for a vote yet");
+        assert!(driver.step(granted).unwrap_err().may_be_stale(), "it stood before it followed");
     }
     driver.persisted(Write::write_all(writes, &mut Disk).unwrap().unwrap());
     persist(&mut driver);
@@ -40,5 +40,5 @@ fn server_with_pending_writes_wins_no_election() {
         driver.step(Message { term: 6, ..message(kind) }).unwrap();
         persist(&mut driver);
     }
-    assert_eq!(driver.soft().role, Role::Leader);
+    assert_eq!(driver.soft_state().role, Role::Leader);
 }

@@ -1,7 +1,7 @@
 use super::*;
-use crate::command::{Command, InstancePhase, TaskSpec, Worker};
-use crate::state::Beginner;
-use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, id, is_refused, register, vm, worker};
+use crate::command::{Command, InstancePhase, NodeInfo, TaskSpec};
+use crate::state::InitialNode;
+use crate::state::tests::{BOOT, Fixture, NEXT_BOOT, assert_refused, id, register, vm, worker};
 use crate::types::{Availability, Exit, NodeRole, Priority, RaftId, Resources, RestartPolicy, TaskId};
 
 fn manual(name: &str) -> VmSpec {
@@ -16,8 +16,8 @@ fn running(vms: &[(&str, VmSpec)]) -> Fixture {
     fixture
 }
 
-fn silence(fixture: &mut Fixture, node: u64) {
-    fixture.decide(Command::SetWorkerAlive { node: NodeId(node), alive: false });
+fn mark_unreachable(fixture: &mut Fixture, node: u64) {
+    fixture.decide(Command::SetNodeAlive { node: NodeId(node), alive: false });
 }
 
 fn fence(fixture: &mut Fixture, node: u64, epoch: u64) -> Reply {
@@ -25,7 +25,7 @@ fn fence(fixture: &mut Fixture, node: u64, epoch: u64) -> Reply {
 }
 
 fn confirm_dead(fixture: &mut Fixture, node: u64) -> Reply {
-    fixture.say(Command::ConfirmDead { node: NodeId(node), abandon_volumes: false })
+    fixture.propose(Command::ConfirmDead { node: NodeId(node), abandon_volumes: false })
 }
 
 fn failover_of(fixture: &Fixture, instance: &str) -> Failover {
@@ -37,7 +37,7 @@ fn only_automatic_instances_of_a_fenced_node_fail_over() {
     let mut fixture = running(&[("a", vm("a", 1)), ("b", manual("b")), ("c", vm("c", 1))]);
     assert_eq!(["a-0", "b-0", "c-0"].map(|id| fixture.node_of(id)), [1, 2, 3].map(Some));
     for (node, instance) in [(1, "a-0"), (2, "b-0")] {
-        silence(&mut fixture, node);
+        mark_unreachable(&mut fixture, node);
         fixture.settle();
         assert_eq!(fixture.node_of(instance), Some(node), "that it is silent proves nothing");
         assert_eq!(fence(&mut fixture, node, 1), Reply::Done);
@@ -59,7 +59,7 @@ fn the_highest_priority_instance_fails_over_first() {
     };
     let lost = (1..=3).find(|node| ran_by(*node).len() == 2).expect("one runs two of them");
     let ran = ran_by(lost);
-    silence(&mut fixture, lost);
+    mark_unreachable(&mut fixture, lost);
     assert_eq!(fence(&mut fixture, lost, 1), Reply::Done);
     fixture.settle();
     let is_placed: Vec<bool> = ran.iter().map(|id| fixture.node_of(id).is_some()).collect();
@@ -69,15 +69,15 @@ fn the_highest_priority_instance_fails_over_first() {
 #[test]
 fn fence_ends_only_the_named_epoch_and_only_once() {
     let mut fixture = running(&[("a", vm("a", 1))]);
-    is_refused(&fence(&mut fixture, 1, 0), &["node1", "epoch 0"]);
-    is_refused(&fence(&mut fixture, 1, 2), &["node1", "epoch 2"]);
+    assert_refused(&fence(&mut fixture, 1, 0), &["node1", "epoch 0"]);
+    assert_refused(&fence(&mut fixture, 1, 2), &["node1", "epoch 2"]);
     fixture.arm(1);
     fixture.run();
-    is_refused(&fence(&mut fixture, 1, 1), &["node1", "epoch 1"]);
+    assert_refused(&fence(&mut fixture, 1, 1), &["node1", "epoch 1"]);
     assert_eq!(fence(&mut fixture, 1, 2), Reply::Done);
-    is_refused(&fence(&mut fixture, 1, 2), &["not armed"]);
-    let forwarded = fixture.say(Command::Fence { node: NodeId(2), epoch: NodeEpoch(1) });
-    is_refused(&forwarded, &["decision"]);
+    assert_refused(&fence(&mut fixture, 1, 2), &["not armed"]);
+    let forwarded = fixture.propose(Command::Fence { node: NodeId(2), epoch: NodeEpoch(1) });
+    assert_refused(&forwarded, &["decision"]);
 }
 
 #[test]
@@ -86,9 +86,9 @@ fn a_repeated_arm_is_idempotent() {
     let lease = fixture.state.nodes()[&NodeId(1)].lease;
     let again = |nonce| Command::Arm { node: NodeId(1), expected: NodeEpoch(0), nonce, machine: None };
     let before = fixture.state.nodes().clone();
-    assert_eq!((fixture.say(again(lease.arming().unwrap().nonce)), lease.epoch), (Reply::Done, NodeEpoch(1)));
+    assert_eq!((fixture.propose(again(lease.arming().unwrap().nonce)), lease.epoch), (Reply::Done, NodeEpoch(1)));
     assert_eq!((fixture.state.nodes(), fixture.node_of("a-0").is_some()), (&before, true));
-    is_refused(&fixture.say(again(Nonce([1; 16]))), &["stale"]);
+    assert_refused(&fixture.propose(again(Nonce([1; 16]))), &["stale"]);
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn arming_again_releases_automatic_instances_and_keeps_manual_ones() {
     fixture.run();
     let before = fixture.placement("a-0").unwrap();
     assert_eq!((before.unit.generation.0, before.epoch), (2, NodeEpoch(2)));
-    is_refused(&fixture.say(stale), &["node1 is at epoch 2", "after 1"]);
+    assert_refused(&fixture.propose(stale), &["node1 is at epoch 2", "after 1"]);
     assert_eq!(fixture.placement("a-0"), Some(before), "one that was on its way for long changes nothing");
 }
 
@@ -126,11 +126,11 @@ fn a_rebooted_host_loses_its_lease_but_keeps_its_placements() {
     assert_eq!(nodes, [Some(1), Some(2), Some(3), Some(3)]);
     assert_eq!(fixture.placement("a-0").unwrap().unit.generation.0, 1, "nothing of it changes now");
     let place = Command::Place { instance: id("a-0"), node: NodeId(1), generation: crate::types::Generation(2) };
-    is_refused(&fixture.decide(place), &["node1", "not armed"]);
+    assert_refused(&fixture.decide(place), &["node1", "not armed"]);
     let go = Command::Move { instance: id("c-0"), to: NodeId(1), abandon_volumes: false };
-    is_refused(&fixture.say(go.clone()), &["node1 has no lease", "c-0", "blixard status"]);
+    assert_refused(&fixture.propose(go.clone()), &["node1 has no lease", "c-0", "blixard status"]);
     assert_eq!(fixture.arm(1), Reply::Done);
-    assert_eq!(fixture.say(go), Reply::Done);
+    assert_eq!(fixture.propose(go), Reply::Done);
     assert_eq!(fence(&mut fixture, 2, 1), Reply::Done, "one that doesn't arm is fenced like any other");
     assert_eq!(["a-0", "b-0"].map(|id| fixture.node_of(id)), [None; 2]);
     fixture.settle();
@@ -147,7 +147,7 @@ fn automatic_instances_are_placed_only_on_armed_nodes() {
     fixture.settle();
     assert_eq!((fixture.node_of("a-0"), fixture.node_of("b-0").is_some()), (None, true));
     let place = Command::Place { instance: id("a-0"), node: NodeId(1), generation: crate::types::Generation(1) };
-    is_refused(&fixture.decide(place), &["node1", "not armed"]);
+    assert_refused(&fixture.decide(place), &["node1", "not armed"]);
     fixture.arm(2);
     fixture.settle();
     assert_eq!(fixture.node_of("a-0"), Some(2));
@@ -159,28 +159,28 @@ fn failover_is_manual_if_declared_with_volumes_with_few_servers_or_without_a_fen
     let found = ["a-0", "b-0", "c-0"].map(|instance| failover_of(&fixture, instance));
     assert_eq!(found, [Failover::Automatic, Failover::Manual, Failover::Manual]);
     let because = |fixture: &Fixture, name: &str| {
-        fixture.state.manual_because(&fixture.state.vm(&name.parse().unwrap()).unwrap().spec)
+        fixture.state.manual_failover_reason(&fixture.state.vm(&name.parse().unwrap()).unwrap().spec)
     };
     let found = ["a", "b", "c"].map(|name| because(&fixture, name));
-    assert_eq!(found, [None, Some(ManualBecause::Declared), Some(ManualBecause::LocalState)]);
+    assert_eq!(found, [None, Some(ManualFailoverReason::Declared), Some(ManualFailoverReason::LocalState)]);
     fixture = Fixture::of_nodes(2);
     fixture.join(3, NodeRole::Worker);
     fixture.declare(&[("a", vm("a", 1))]);
     fixture.settle();
     assert_eq!(failover_of(&fixture, "a-0"), Failover::Manual);
-    assert_eq!(because(&fixture, "a"), Some(ManualBecause::FewServers { servers: 2 }));
+    assert_eq!(because(&fixture, "a"), Some(ManualFailoverReason::FewServers { servers: 2 }));
     assert_eq!(fixture.join(4, NodeRole::Auto), Some(RaftId(3)));
     assert_eq!(because(&fixture, "a"), None);
     fixture.remove_server(RaftId(3));
     assert_eq!(because(&fixture, "a"), None, "it is to be a server, or another one");
-    fixture.say(Command::RemoveNode { node: NodeId(4), dead: false, abandon_volumes: false });
-    assert_eq!(because(&fixture, "a"), Some(ManualBecause::FewServers { servers: 2 }));
+    fixture.propose(Command::RemoveNode { node: NodeId(4), dead: false, abandon_volumes: false });
+    assert_eq!(because(&fixture, "a"), Some(ManualFailoverReason::FewServers { servers: 2 }));
     let mut fixture = Fixture::of_nodes(3);
     for node in 1..=3 {
-        assert_eq!(fixture.state.manual_because(&vm("a", 1)), None);
-        fixture.say(register(node, Worker { no_fence: Some("it has none".to_owned()), ..worker() }));
+        assert_eq!(fixture.state.manual_failover_reason(&vm("a", 1)), None);
+        fixture.propose(register(node, NodeInfo { no_fence: Some("it has none".to_owned()), ..worker() }));
     }
-    assert_eq!(fixture.state.manual_because(&vm("a", 1)), Some(ManualBecause::NoFence));
+    assert_eq!(fixture.state.manual_failover_reason(&vm("a", 1)), Some(ManualFailoverReason::NoFence));
 }
 
 #[test]
@@ -194,13 +194,13 @@ fn the_failover_mode_changes_only_with_a_fresh_placement() {
     fixture.run();
     assert_eq!(fixture.placement("a-0").unwrap().unit.generation.0, 2);
     assert_eq!(failover_of(&fixture, "a-0"), Failover::Manual, "it runs on in its place");
-    silence(&mut fixture, 1);
+    mark_unreachable(&mut fixture, 1);
     fence(&mut fixture, 1, 1);
     fixture.settle();
     assert_eq!(fixture.node_of("a-0"), Some(1), "so its node has to be back");
-    fixture.decide(Command::SetWorkerAlive { node: NodeId(1), alive: true });
+    fixture.decide(Command::SetNodeAlive { node: NodeId(1), alive: true });
     fixture.arm(1);
-    fixture.say(Command::Move { instance: id("a-0"), to: NodeId(2), abandon_volumes: false });
+    fixture.propose(Command::Move { instance: id("a-0"), to: NodeId(2), abandon_volumes: false });
     fixture.report("a-0", InstancePhase::Stopped);
     fixture.settle();
     assert_eq!((fixture.node_of("a-0"), failover_of(&fixture, "a-0")), (Some(2), Failover::Automatic));
@@ -211,20 +211,20 @@ fn confirming_an_unreachable_node_dead_releases_all_its_workloads() {
     let with_volume = VmSpec { disk_mib: 9, ..vm("c", 1) };
     let mut fixture = running(&[("a", manual("a")), ("b", vm("b", 1)), ("c", with_volume)]);
     let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
-    fixture.say(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
+    fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
     fixture.settle();
     let lost = fixture.node_of("a-0").unwrap();
-    is_refused(&confirm_dead(&mut fixture, lost), &["node1 answers"]);
-    is_refused(&confirm_dead(&mut fixture, 9), &["not a member"]);
+    assert_refused(&confirm_dead(&mut fixture, lost), &["node1 answers"]);
+    assert_refused(&confirm_dead(&mut fixture, 9), &["not a member"]);
     for node in [lost, fixture.node_of("c-0").unwrap()] {
-        silence(&mut fixture, node);
+        mark_unreachable(&mut fixture, node);
         assert_eq!(confirm_dead(&mut fixture, node), Reply::Done);
-        assert_eq!(fixture.state.nodes()[&NodeId(node)].lease.phase, EpochPhase::Gone);
+        assert_eq!(fixture.state.nodes()[&NodeId(node)].lease.phase, EpochPhase::ConfirmedDead);
     }
     fixture.settle();
     assert_eq!(["a-0", "b-0", "c-0"].map(|id| fixture.node_of(id)), [Some(2), Some(2), None], "volumes stay");
-    assert!(fixture.state.tasks()[&TaskId(1)].is_over());
-    fixture.say(Command::ConfirmDead { node: NodeId(3), abandon_volumes: true });
+    assert!(fixture.state.tasks()[&TaskId(1)].is_finished());
+    fixture.propose(Command::ConfirmDead { node: NodeId(3), abandon_volumes: true });
     fixture.settle();
     assert_eq!(fixture.node_of("c-0"), Some(2));
 }
@@ -232,8 +232,8 @@ fn confirming_an_unreachable_node_dead_releases_all_its_workloads() {
 #[test]
 fn an_absent_node_must_be_removed_instead_of_confirmed_dead() {
     let mut fixture = running(&[("a", vm("a", 1))]);
-    fixture.begin_epoch(Beginner::Survivor(NodeId(2))).unwrap();
-    is_refused(&confirm_dead(&mut fixture, 1), &["node1", "node remove node1 --dead"]);
+    fixture.begin_epoch(InitialNode::Survivor(NodeId(2))).unwrap();
+    assert_refused(&confirm_dead(&mut fixture, 1), &["node1", "node remove node1 --dead"]);
     let phases = fixture.state.nodes().values().map(|node| node.lease.phase);
     assert!(phases.into_iter().all(|phase| phase == EpochPhase::Unarmed));
 }
@@ -243,7 +243,7 @@ fn a_finished_instance_does_not_run_again_when_its_node_is_lost() {
     let once = VmSpec { restart: RestartPolicy::Never, ..vm("a", 1) };
     let mut fixture = running(&[("a", once)]);
     fixture.report("a-0", InstancePhase::Ended(Exit::Exited(0)));
-    silence(&mut fixture, 1);
+    mark_unreachable(&mut fixture, 1);
     fence(&mut fixture, 1, 1);
     fixture.settle();
     assert_eq!(fixture.node_of("a-0"), Some(1));
@@ -258,7 +258,7 @@ fn a_finished_instance_on_a_dead_node_is_updated_without_a_stop_confirmation() {
     let mut fixture = running(&[("a", once("a")), ("b", once("b"))]);
     fixture.report("a-0", InstancePhase::Ended(Exit::Exited(0)));
     let node = fixture.node_of("a-0").unwrap();
-    silence(&mut fixture, node);
+    mark_unreachable(&mut fixture, node);
     assert_eq!(confirm_dead(&mut fixture, node), Reply::Done);
     fixture.settle();
     assert_eq!(fixture.node_of("a-0"), Some(node), "it isn't run again");
@@ -266,7 +266,7 @@ fn a_finished_instance_on_a_dead_node_is_updated_without_a_stop_confirmation() {
     fixture.settle();
     assert!(fixture.node_of("a-0").is_some_and(|other| other != node));
     // The node returns, but has no fence to arm.
-    fixture.decide(Command::SetWorkerAlive { node: NodeId(node), alive: true });
+    fixture.decide(Command::SetNodeAlive { node: NodeId(node), alive: true });
     fixture.declare(&[("a", once("other")), ("b", once("b")), ("c", once("c"))]);
     fixture.run();
     assert_eq!(fixture.node_of("c-0"), Some(node));
@@ -275,7 +275,7 @@ fn a_finished_instance_on_a_dead_node_is_updated_without_a_stop_confirmation() {
 }
 
 /// An action to try on an instance, and the node on which the instance is expected afterwards.
-type Done<'a> = (&'a dyn Fn(&mut Fixture) -> Reply, Option<u64>);
+type Case<'a> = (&'a dyn Fn(&mut Fixture) -> Reply, Option<u64>);
 
 #[test]
 fn a_finished_instance_of_an_ended_epoch_is_stopped_moved_and_updated_without_a_stop_confirmation() {
@@ -285,9 +285,9 @@ fn a_finished_instance_of_an_ended_epoch_is_stopped_moved_and_updated_without_a_
     let drain = Command::SetAvailability { node, availability: Availability::Draining, abandon_volumes };
     let leave = Command::RemoveNode { node, dead, abandon_volumes };
     let go = Command::Move { instance, to: NodeId(3), abandon_volumes };
-    let say = |command: Command| move |fixture: &mut Fixture| fixture.say(command.clone());
+    let say = |command: Command| move |fixture: &mut Fixture| fixture.propose(command.clone());
     for is_armed in [true, false] {
-        let done: [Done<'_>; 5] = [
+        let done: [Case<'_>; 5] = [
             (&|fixture| fixture.declare(&[]), None),
             (&|fixture| fixture.declare(&[("a", once("other"))]), Some(if is_armed { 1 } else { 2 })),
             (&say(go.clone()), Some(3)),
@@ -307,7 +307,7 @@ fn a_finished_instance_of_an_ended_epoch_is_stopped_moved_and_updated_without_a_
             assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
             fixture.settle();
             assert_eq!(fixture.node_of("a-0"), is_at);
-            assert_eq!(fixture.state.held_by(NodeId(1)), usize::from(is_at == Some(1)));
+            assert_eq!(fixture.state.workload_count(NodeId(1)), usize::from(is_at == Some(1)));
         }
     }
 }
@@ -315,15 +315,15 @@ fn a_finished_instance_of_an_ended_epoch_is_stopped_moved_and_updated_without_a_
 #[test]
 fn frozen_failover_releases_nothing_until_it_is_resumed_or_the_nodes_return() {
     let mut fixture = running(&[("a", vm("a", 1))]);
-    is_refused(&fixture.say(Command::ResumeTakeover), &["not frozen"]);
-    fixture.decide(Command::SetTakeover { is_frozen: true });
-    let frozen = fixture.state.takeover();
-    assert!(matches!(frozen, Takeover::Frozen { .. }));
-    is_refused(&fence(&mut fixture, 1, 1), &["frozen", "blixard cluster resume"]);
-    assert_eq!(fixture.say(Command::ResumeTakeover), Reply::Done);
-    fixture.decide(Command::SetTakeover { is_frozen: true });
-    assert_eq!(fixture.state.takeover(), Takeover::Resumed, "a person has decided that");
+    assert_refused(&fixture.propose(Command::ResumeFailover), &["not frozen"]);
+    fixture.decide(Command::SetFailoverFrozen { is_frozen: true });
+    let frozen = fixture.state.failover_state();
+    assert!(matches!(frozen, FailoverState::Frozen { .. }));
+    assert_refused(&fence(&mut fixture, 1, 1), &["frozen", "blixard cluster resume"]);
+    assert_eq!(fixture.propose(Command::ResumeFailover), Reply::Done);
+    fixture.decide(Command::SetFailoverFrozen { is_frozen: true });
+    assert_eq!(fixture.state.failover_state(), FailoverState::Resumed, "a person has decided that");
     assert_eq!(fence(&mut fixture, 1, 1), Reply::Done);
-    fixture.decide(Command::SetTakeover { is_frozen: false });
-    assert_eq!(fixture.state.takeover(), Takeover::Free);
+    fixture.decide(Command::SetFailoverFrozen { is_frozen: false });
+    assert_eq!(fixture.state.failover_state(), FailoverState::Enabled);
 }

@@ -2,7 +2,7 @@ use super::*;
 use crate::command::{Command, InstancePhase};
 use crate::manifest::VmSpec;
 use crate::reconcile::report_volumes;
-use crate::state::tests::{Fixture, id, is_refused, vm};
+use crate::state::tests::{Fixture, assert_refused, id, vm};
 use crate::types::{Exit, Timestamp};
 
 fn with_volume() -> VmSpec {
@@ -25,14 +25,14 @@ fn since(fixture: &Fixture) -> u64 {
 }
 
 fn report(fixture: &mut Fixture, node: u64, found: &[(&str, u64)]) {
-    let directory = |(name, since): &(&str, u64)| Directory {
+    let directory = |(name, since): &(&str, u64)| VolumeDirectory {
         name: (*name).to_owned(),
         since: Generation(*since),
         written: Timestamp(node),
-        ..Directory::default()
+        ..VolumeDirectory::default()
     };
     let directories = found.iter().map(directory).collect();
-    assert_eq!(fixture.say(Command::ReportVolumes { node: NodeId(node), directories }), Reply::Done);
+    assert_eq!(fixture.propose(Command::ReportVolumes { node: NodeId(node), directories }), Reply::Done);
 }
 
 fn undeclare(fixture: &mut Fixture) {
@@ -44,7 +44,11 @@ fn undeclare(fixture: &mut Fixture) {
 /// Excludes a node from new placements.
 fn fill(fixture: &mut Fixture, node: u64) {
     let (node, abandon_volumes) = (NodeId(node), false);
-    fixture.say(Command::SetAvailability { node, availability: crate::types::Availability::Cordoned, abandon_volumes });
+    fixture.propose(Command::SetAvailability {
+        node,
+        availability: crate::types::Availability::Cordoned,
+        abandon_volumes,
+    });
 }
 
 #[test]
@@ -57,7 +61,7 @@ fn a_redeclared_vm_is_placed_with_its_volumes_or_waits() {
     fixture.declare(&[("db", with_volume())]);
     fixture.run();
     assert_eq!((fixture.node_of("db-0"), fixture.state.volumes_on(&id("db-0"))), (None, Some(NodeId(home))));
-    fixture.say(Command::SetAvailability {
+    fixture.propose(Command::SetAvailability {
         node: NodeId(home),
         availability: crate::types::Availability::Active,
         abandon_volumes: false,
@@ -71,9 +75,9 @@ fn volumes_outlive_a_declaration_without_them() {
     let (mut fixture, home) = running();
     fixture.declare(&[("db", vm("db", 1))]);
     fixture.run();
-    let kept = fixture.state.kept(&id("db-0")).map(|home| home.node);
+    let kept = fixture.state.retained_volumes(&id("db-0")).map(|home| home.node);
     assert_eq!((fixture.state.volumes_on(&id("db-0")), kept), (None, Some(NodeId(home))));
-    fixture.say(Command::Move { instance: id("db-0"), to: NodeId(home % 3 + 1), abandon_volumes: false });
+    fixture.propose(Command::Move { instance: id("db-0"), to: NodeId(home % 3 + 1), abandon_volumes: false });
     fixture.report("db-0", InstancePhase::Stopped);
     fixture.declare(&[("db", with_volume())]);
     fixture.run();
@@ -85,15 +89,15 @@ fn abandoned_volumes_are_set_aside_and_never_reused() {
     let (mut fixture, home) = running();
     let (other, first) = (home % 3 + 1, since(&fixture));
     let go = |to| Command::Move { instance: id("db-0"), to: NodeId(to), abandon_volumes: true };
-    assert_eq!(fixture.say(go(other)), Reply::Done);
-    assert!(fixture.state.directories_on(NodeId(home))[0].given_up);
+    assert_eq!(fixture.propose(go(other)), Reply::Done);
+    assert!(fixture.state.directories_on(NodeId(home))[0].abandoned);
     report(&mut fixture, home, &[("db-0", first)]);
-    assert!(fixture.state.directories_on(NodeId(home))[0].given_up, "the node doesn't know it");
+    assert!(fixture.state.directories_on(NodeId(home))[0].abandoned, "the node doesn't know it");
     fixture.report("db-0", InstancePhase::Stopped);
     fixture.run();
     assert_eq!(fixture.node_of("db-0"), Some(other));
     assert!(since(&fixture) > first);
-    assert_eq!(fixture.say(go(home)), Reply::Done);
+    assert_eq!(fixture.propose(go(home)), Reply::Done);
     fixture.report("db-0", InstancePhase::Stopped);
     fixture.run();
     assert_eq!(fixture.node_of("db-0"), Some(home));
@@ -105,8 +109,8 @@ fn abandoning_volumes_recreates_an_instance_on_the_same_node() {
     let (mut fixture, home) = running();
     let first = since(&fixture);
     let go = |abandon_volumes| Command::Move { instance: id("db-0"), to: NodeId(home), abandon_volumes };
-    is_refused(&fixture.say(go(false)), &["is on"]);
-    assert_eq!(fixture.say(go(true)), Reply::Done);
+    assert_refused(&fixture.propose(go(false)), &["is on"]);
+    assert_eq!(fixture.propose(go(true)), Reply::Done);
     fixture.report("db-0", InstancePhase::Stopped);
     fixture.run();
     assert_eq!(fixture.node_of("db-0"), Some(home));
@@ -131,13 +135,13 @@ fn deleted_volumes_are_forgotten_and_retained_volumes_block_node_removal() {
     let (mut fixture, home) = running();
     undeclare(&mut fixture);
     let remove = |abandon_volumes| Command::RemoveNode { node: NodeId(home), dead: false, abandon_volumes };
-    is_refused(&fixture.say(remove(false)), &["the volumes of db-0", "--abandon-volumes"]);
+    assert_refused(&fixture.propose(remove(false)), &["the volumes of db-0", "--abandon-volumes"]);
     let mut removed = fixture.clone();
-    assert_eq!(removed.say(remove(true)), Reply::Done);
-    assert_eq!(removed.state.kept(&id("db-0")), None);
+    assert_eq!(removed.propose(remove(true)), Reply::Done);
+    assert_eq!(removed.state.retained_volumes(&id("db-0")), None);
     report(&mut fixture, home, &[]);
-    assert_eq!(fixture.state.kept(&id("db-0")), None);
-    assert_eq!(fixture.say(remove(false)), Reply::Done);
+    assert_eq!(fixture.state.retained_volumes(&id("db-0")), None);
+    assert_eq!(fixture.propose(remove(false)), Reply::Done);
 }
 
 #[test]
@@ -149,12 +153,12 @@ fn a_finished_instance_stays_finished_when_its_node_is_drained() {
     fixture.report("web-0", InstancePhase::Ended(Exit::Exited(0)));
     let node = fixture.node_of("web-0").unwrap();
     let availability = crate::types::Availability::Draining;
-    fixture.say(Command::SetAvailability { node: NodeId(node), availability, abandon_volumes: false });
+    fixture.propose(Command::SetAvailability { node: NodeId(node), availability, abandon_volumes: false });
     fixture.settle();
     fixture.report("web-0", InstancePhase::Stopped);
     fixture.settle();
     assert_eq!(fixture.node_of("web-0"), None);
-    assert!(fixture.state.instances()[&id("web-0")].ended(&id("web-0"), &spec("web")).is_some());
+    assert!(fixture.state.instances()[&id("web-0")].final_exit(&id("web-0"), &spec("web")).is_some());
     fixture.declare(&[("web", spec("other"))]);
     fixture.settle();
     assert!(fixture.node_of("web-0").is_some(), "another runner is another VM");
@@ -166,7 +170,7 @@ fn backups_are_reported_only_at_a_feature_level_that_supports_them() {
     let home = NodeId(home);
     let mut found = fixture.state.directories_on(home).to_vec();
     found[0].backed_up = Timestamp(5);
-    let told = |state: &State, found: &[Directory]| match report_volumes(home, state, found) {
+    let told = |state: &State, found: &[VolumeDirectory]| match report_volumes(home, state, found) {
         Some(Command::ReportVolumes { directories, .. }) => Some(directories[0].backed_up),
         _ => None,
     };

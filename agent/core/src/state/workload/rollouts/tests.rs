@@ -1,7 +1,7 @@
 use super::*;
-use crate::command::{Command, InstancePhase, Origin, VmReport};
+use crate::command::{Command, InstancePhase, ManifestOrigin, VmReport};
 use crate::manifest::Manifest;
-use crate::state::tests::{Fixture, id, is_refused, vm};
+use crate::state::tests::{Fixture, assert_refused, id, vm};
 use crate::types::{Exit, NodeId, Resources};
 
 /// Returns the same VM with different runners, as after a nixpkgs update.
@@ -35,16 +35,16 @@ fn name() -> VmName {
 }
 
 fn steer(fixture: &mut Fixture, back: bool) -> Reply {
-    fixture.say(Command::SteerRollout { vm: name(), back })
+    fixture.propose(Command::ControlRollout { vm: name(), back })
 }
 
 /// Reports this many restarts for an instance.
-fn ends(fixture: &mut Fixture, instance: &str, restarts: u32) {
+fn report_crashes(fixture: &mut Fixture, instance: &str, restarts: u32) {
     let placement = fixture.placement(instance).unwrap();
     let (node, generation) = (placement.node, placement.unit.generation);
     let (instance, phase, message) = (id(instance), InstancePhase::Starting, String::new());
     let report = VmReport { instance, generation, phase, restarts, message, ends: 0, last_exit: None };
-    fixture.say(Command::Report { node, vms: vec![report], tasks: vec![] });
+    fixture.propose(Command::Report { node, vms: vec![report], tasks: vec![] });
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn replicas_are_replaced_one_after_the_other_each_ready_before_the_next() {
     }
     fixture.settle();
     assert_eq!(phase(&fixture), None);
-    assert!(fixture.state.instances().values().all(|instance| instance.turn() == Turn::Awaited));
+    assert!(fixture.state.instances().values().all(|instance| instance.replica_phase() == ReplicaPhase::Pending));
 }
 
 #[test]
@@ -81,15 +81,15 @@ fn a_crash_looping_update_is_rolled_back_and_not_retried_until_it_changes() {
     let mut fixture = running(&version("a", 3));
     fixture.declare(&[("web", version("b", 3))]);
     fixture.settle();
-    ends(&mut fixture, "web-0", 2);
+    report_crashes(&mut fixture, "web-0", 2);
     fixture.settle();
     assert_eq!(versions(&fixture), ["b", "a", "a"]);
-    ends(&mut fixture, "web-0", 3);
+    report_crashes(&mut fixture, "web-0", 3);
     fixture.run();
     assert_eq!(versions(&fixture), ["a", "a", "a"]);
     fixture.run();
-    assert_eq!(phase(&fixture), Some(RolloutPhase::Returned));
-    assert_eq!(fixture.state.rollouts.get(&name()).unwrap().why, "web-0 has ended 3 times");
+    assert_eq!(phase(&fixture), Some(RolloutPhase::RolledBack));
+    assert_eq!(fixture.state.rollouts.get(&name()).unwrap().reason, "web-0 has ended 3 times");
     fixture.declare(&[("web", version("b", 3)), ("db", vm("db", 1))]);
     fixture.run();
     assert_eq!(versions(&fixture), ["a", "a", "a"], "another manifest with the same declaration");
@@ -107,18 +107,18 @@ fn an_updated_replica_that_stays_unready_fails_the_update() {
     let (generation, phase) = (placement.unit.generation, InstancePhase::Unready);
     let message = "caddy.service failed".to_owned();
     let report = VmReport { instance: id("web-0"), generation, phase, restarts: 0, message, ends: 0, last_exit: None };
-    fixture.say(Command::Report { node: placement.node, vms: vec![report], tasks: vec![] });
+    fixture.propose(Command::Report { node: placement.node, vms: vec![report], tasks: vec![] });
     fixture.run_after(10);
-    assert_eq!(phase_and_reason(&fixture), (RolloutPhase::Going, ""), "it may still recover");
+    assert_eq!(phase_and_reason(&fixture), (RolloutPhase::Progressing, ""), "it may still recover");
     fixture.run_after(30);
-    assert_eq!(phase_and_reason(&fixture), (RolloutPhase::Returning, "web-0 is unready: caddy.service failed"));
+    assert_eq!(phase_and_reason(&fixture), (RolloutPhase::RollingBack, "web-0 is unready: caddy.service failed"));
     fixture.settle();
     assert_eq!(versions(&fixture), ["a", "a", "a"]);
 }
 
 fn phase_and_reason(fixture: &Fixture) -> (RolloutPhase, &str) {
     let rollout = fixture.state.rollouts.get(&name()).unwrap();
-    (rollout.phase, &rollout.why)
+    (rollout.phase, &rollout.reason)
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn healthy_replicas_are_rolled_back_one_at_a_time() {
     fixture.settle();
     assert_eq!(versions(&fixture), ["b", "b", "b"]);
     fixture.report("web-2", InstancePhase::Ended(Exit::NotStarted));
-    ends(&mut fixture, "web-2", 3);
+    report_crashes(&mut fixture, "web-2", 3);
     fixture.settle();
     assert_eq!(versions(&fixture), ["b", "b", "a"]);
     fixture.run();
@@ -144,7 +144,7 @@ fn a_vm_with_volumes_halts_and_is_rolled_back_only_by_a_user() {
     let mut fixture = running(&of("a"));
     fixture.declare(&[("web", of("b"))]);
     fixture.settle();
-    ends(&mut fixture, "web-0", 3);
+    report_crashes(&mut fixture, "web-0", 3);
     fixture.settle();
     assert_eq!(
         (versions(&fixture), phase(&fixture)),
@@ -158,7 +158,7 @@ fn a_vm_with_volumes_halts_and_is_rolled_back_only_by_a_user() {
     assert_eq!(versions(&fixture), ["c", "a"], "its data has seen b, so it is never started by a");
     assert_eq!(steer(&mut fixture, true), Reply::Done);
     (0..3).for_each(|_| fixture.run());
-    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["a".to_owned(); 2], Some(RolloutPhase::Returned)));
+    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["a".to_owned(); 2], Some(RolloutPhase::RolledBack)));
 }
 
 #[test]
@@ -196,12 +196,12 @@ fn manual_and_on_restart_policies_wait_for_a_user() {
     assert_eq!(steer(&mut fixture, false), Reply::Done);
     (0..3).for_each(|_| fixture.run());
     assert_eq!((versions(&fixture), phase(&fixture)), (vec!["b".to_owned(); 2], None));
-    is_refused(&steer(&mut fixture, false), &["no update that waits"]);
+    assert_refused(&steer(&mut fixture, false), &["no update that waits"]);
     fixture.declare(&[("web", of("c", UpdatePolicy::OnRestart))]);
     for expected in [["c", "b"], ["c", "c"]] {
         let next = format!("web-{}", expected.iter().rposition(|version| *version == "c").unwrap());
         fixture.run();
-        assert_eq!(fixture.say(Command::Restart { instance: id(&next) }), Reply::Done);
+        assert_eq!(fixture.propose(Command::Restart { instance: id(&next) }), Reply::Done);
         fixture.report(&next, InstancePhase::Stopped);
         fixture.run();
         assert_eq!(versions(&fixture), expected);
@@ -212,16 +212,16 @@ fn manual_and_on_restart_policies_wait_for_a_user() {
 #[test]
 fn a_user_can_roll_back_a_completed_rollout() {
     let mut fixture = running(&version("a", 2));
-    is_refused(&steer(&mut fixture, true), &["no earlier declaration of web"]);
+    assert_refused(&steer(&mut fixture, true), &["no earlier declaration of web"]);
     fixture.declare(&[("web", version("b", 2))]);
     (0..3).for_each(|_| fixture.run());
     fixture.declare(&[("web", version("broken", 2))]);
     fixture.declare(&[("web", version("b", 2))]);
     assert_eq!((versions(&fixture), phase(&fixture)), (vec!["b".to_owned(); 2], None));
     assert_eq!(steer(&mut fixture, true), Reply::Done);
-    is_refused(&steer(&mut fixture, true), &["goes back already"]);
+    assert_refused(&steer(&mut fixture, true), &["goes back already"]);
     (0..3).for_each(|_| fixture.run());
-    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["a".to_owned(); 2], Some(RolloutPhase::Returned)));
+    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["a".to_owned(); 2], Some(RolloutPhase::RolledBack)));
 }
 
 #[test]
@@ -232,8 +232,8 @@ fn of_many_vms_on_a_node_only_a_few_are_restarted_at_a_time() {
         let vms = names.map(|name| (name, vm(&format!("{name}-{version}"), 1)));
         let json = serde_json::to_string(&crate::state::tests::manifest(&vms)).unwrap();
         let json = json.replace(r#""updatesPerHost":4"#, r#""updatesPerHost":1"#);
-        let (manifest, from) = (Manifest::parse(json.as_bytes()).unwrap(), Origin::Person("test".to_owned()));
-        fixture.say(Command::OfferManifest { manifest, from });
+        let (manifest, from) = (Manifest::parse(json.as_bytes()).unwrap(), ManifestOrigin::User("test".to_owned()));
+        fixture.propose(Command::OfferManifest { manifest, from });
     };
     declare(&mut fixture, "old");
     fixture.run();
@@ -244,7 +244,7 @@ fn of_many_vms_on_a_node_only_a_few_are_restarted_at_a_time() {
             |name: &&&str| fixture.placement(&format!("{name}-0")).unwrap().unit.runner.to_string().contains("old");
         assert_eq!(names.iter().filter(is_old).count(), left);
         fixture.run();
-        fixture.state.nodes().keys().for_each(|node| assert_eq!(fixture.state.held_by(NodeId(node.0)), 3));
+        fixture.state.nodes().keys().for_each(|node| assert_eq!(fixture.state.workload_count(NodeId(node.0)), 3));
     }
 }
 
@@ -257,7 +257,7 @@ fn a_rolled_back_vm_with_volumes_is_updated_again_one_replica_at_a_time() {
     assert_eq!((versions(&fixture), phase(&fixture)), (vec!["b".to_owned(); 3], None));
     steer(&mut fixture, true);
     (0..4).for_each(|_| fixture.run());
-    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["a".to_owned(); 3], Some(RolloutPhase::Returned)));
+    assert_eq!((versions(&fixture), phase(&fixture)), (vec!["a".to_owned(); 3], Some(RolloutPhase::RolledBack)));
     steer(&mut fixture, false);
     fixture.settle();
     assert_eq!(versions(&fixture), ["b", "a", "a"]);
@@ -266,18 +266,18 @@ fn a_rolled_back_vm_with_volumes_is_updated_again_one_replica_at_a_time() {
 #[test]
 fn restarts_before_an_update_do_not_count_against_the_new_spec() {
     let mut fixture = running(&version("a", 2));
-    ends(&mut fixture, "web-0", 7);
+    report_crashes(&mut fixture, "web-0", 7);
     fixture.report_restarts("web-0", 7);
     fixture.declare(&[("web", VmSpec { vcpus: 2, ..version("a", 2) })]);
     fixture.settle();
     fixture.report_restarts("web-0", 7);
     fixture.settle();
-    assert_ne!(phase(&fixture), Some(RolloutPhase::Returning), "it runs on, and has ended 7 times before");
+    assert_ne!(phase(&fixture), Some(RolloutPhase::RollingBack), "it runs on, and has ended 7 times before");
     let of = |version: &str| VmSpec { disk_mib: 10, ..self::version(version, 1) };
     let mut fixture = running(&of("a"));
     fixture.declare(&[("web", of("b"))]);
     fixture.settle();
-    ends(&mut fixture, "web-0", 3);
+    report_crashes(&mut fixture, "web-0", 3);
     fixture.settle();
     assert_eq!(phase(&fixture), Some(RolloutPhase::Halted));
     fixture.report_restarts("web-0", 3);
@@ -294,14 +294,14 @@ fn an_update_that_fits_on_no_host_is_rolled_back() {
     fixture.settle();
     assert_eq!(versions(&fixture), ["a", "a"], "both run on");
     assert!(!fixture.placement("web-0").unwrap().stopping);
-    assert_eq!(phase(&fixture), Some(RolloutPhase::Going));
+    assert_eq!(phase(&fixture), Some(RolloutPhase::Progressing));
     let later = Timestamp(fixture.later().0 + 300_000);
     for decision in crate::schedule::schedule(&fixture.state, later) {
         assert_eq!(fixture.decide(decision), Reply::Done);
     }
     fixture.run();
     assert_eq!(versions(&fixture), ["a", "a"]);
-    assert!(fixture.state.rollouts.get(&name()).unwrap().why.contains("no host with room"));
+    assert!(fixture.state.rollouts.get(&name()).unwrap().reason.contains("no host with room"));
 }
 
 #[test]
@@ -330,10 +330,10 @@ fn rollback_restores_the_spec_that_ran_last_if_the_vm_changed_while_stopped() {
     let mut fixture = running(&version("a", 1));
     fixture.declare(&[("web", version("b", 1))]);
     (0..2).for_each(|_| fixture.run());
-    fixture.say(Command::SetVmRunning { name: name(), running: false });
+    fixture.propose(Command::SetVmRunning { name: name(), running: false });
     fixture.report("web-0", InstancePhase::Stopped);
     fixture.declare(&[("web", version("c", 1))]);
-    fixture.say(Command::SetVmRunning { name: name(), running: true });
+    fixture.propose(Command::SetVmRunning { name: name(), running: true });
     fixture.run();
     steer(&mut fixture, true);
     fixture.run();
@@ -347,7 +347,7 @@ fn a_replica_that_cannot_be_updated_on_its_node_neither_fails_nor_blocks_the_rol
     fixture.declare(&[("web", of("b", 9))]);
     (0..3).for_each(|_| fixture.run());
     assert_eq!((versions(&fixture), phase(&fixture)), (vec!["a".to_owned(); 2], None), "no node has 9 CPUs");
-    assert!(["web-0", "web-1"].iter().all(|instance| fixture.state.is_changed(&id(instance))));
+    assert!(["web-0", "web-1"].iter().all(|instance| fixture.state.is_outdated(&id(instance))));
 }
 
 #[test]
@@ -370,14 +370,14 @@ fn a_halted_rollout_does_not_block_other_updates_on_its_host() {
         let vms = [("web", with_volume(web)), ("db", vm(db, 1))];
         let json = serde_json::to_string(&crate::state::tests::manifest(&vms)).unwrap();
         let json = json.replace(r#""updatesPerHost":4"#, r#""updatesPerHost":1"#);
-        let (manifest, from) = (Manifest::parse(json.as_bytes()).unwrap(), Origin::Person("test".to_owned()));
-        fixture.say(Command::OfferManifest { manifest, from });
+        let (manifest, from) = (Manifest::parse(json.as_bytes()).unwrap(), ManifestOrigin::User("test".to_owned()));
+        fixture.propose(Command::OfferManifest { manifest, from });
     };
     declare(&mut fixture, "a", "db-a");
     fixture.run();
     declare(&mut fixture, "b", "db-a");
     fixture.settle();
-    ends(&mut fixture, "web-0", 3);
+    report_crashes(&mut fixture, "web-0", 3);
     fixture.settle();
     assert_eq!(phase(&fixture), Some(RolloutPhase::Halted));
     declare(&mut fixture, "b", "db-b");
@@ -391,7 +391,7 @@ fn a_restarted_instance_keeps_its_capacity_while_others_wait() {
     fixture.declare(&[("web", VmSpec { vcpus: 4, ..version("a", 1) })]);
     fixture.run();
     fixture.declare(&[("web", VmSpec { vcpus: 4, ..version("a", 1) }), ("aaa", VmSpec { vcpus: 4, ..vm("aaa", 1) })]);
-    fixture.say(Command::Restart { instance: id("web-0") });
+    fixture.propose(Command::Restart { instance: id("web-0") });
     fixture.report("web-0", InstancePhase::Stopped);
     fixture.run();
     assert_eq!((fixture.node_of("web-0"), fixture.node_of("aaa-0")), (Some(1), None));
