@@ -15,17 +15,17 @@ const NICE: i32 = 10;
 /// # Errors
 /// The thread cannot be spawned.
 pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    let stand_back = move || {
+    let run_at_low_priority = move || {
         // On Linux this affects only the calling thread, and is always permitted.
         if let Err(error) = setpriority_process(None, NICE) {
             tracing::warn!(%error, "cannot lower the priority of a background thread");
         }
         work();
     };
-    std::thread::Builder::new().name(name.to_owned()).spawn(stand_back).map(|_| ())
+    std::thread::Builder::new().name(name.to_owned()).spawn(run_at_low_priority).map(|_| ())
 }
 
 /// Returns the CPU time used by this thread. A thread that is late but used little CPU time was waiting.
-pub fn processor_time() -> Duration {
+pub fn cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

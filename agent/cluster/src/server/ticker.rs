@@ -6,7 +6,7 @@
 use std::time::{Duration, SystemTime};
 
 use blixard_core::types::Timestamp;
-use blixard_sys::background::processor_time;
+use blixard_sys::background::cpu_time;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::Instant;
 
@@ -40,7 +40,7 @@ impl Node {
 
 impl Pulse {
     pub fn start(most: u16) -> Self {
-        Self { last: Instant::now(), worked: processor_time(), most: most.into() }
+        Self { last: Instant::now(), worked: cpu_time(), most: most.into() }
     }
 
     /// Returns the next input, if any, and the ticks that are due. Waits for an input or for `ahead` ticks, unless
@@ -63,7 +63,7 @@ impl Pulse {
         if passed == 0 {
             return Due::default();
         }
-        let worked = processor_time();
+        let worked = cpu_time();
         let work = worked.saturating_sub(std::mem::replace(&mut self.worked, worked));
         self.last += TICK * passed;
         if passed <= ahead {
