@@ -33,8 +33,8 @@ pub use secret::{ClusterSecret, MIN_SECRET, SecretError};
 pub use secrets::Secrets;
 use serde::{Deserialize, Serialize};
 pub use tls::{
-    Expected, PeerError, ServerSide, TlsError, joining_client, key_of, member_client, member_server, peer_of, refusal,
-    renewing_client, stranger_client, stranger_server,
+    ExpectedPeer, PeerError, ServerTls, TlsError, joining_client, key_of, member_client, member_server, peer_of,
+    refusal, renewing_client, self_signed_server, unverified_client,
 };
 pub use token::{JoinToken, TokenError, TokenSecret};
 
@@ -54,7 +54,7 @@ pub enum IdentityError {
 }
 
 /// Generates the id of a new cluster.
-pub fn draw_cluster_id() -> ClusterId {
+pub fn generate_cluster_id() -> ClusterId {
     ClusterId::from_bytes(random())
 }
 
@@ -186,7 +186,7 @@ impl NodeIdentity {
 
     /// Returns whether the certificate needs renewal: two thirds of its lifetime have passed, it cannot be parsed, or
     /// it is not valid yet. In the last case the clock was ahead when it was issued, and peers would reject it.
-    pub fn is_due(&self, clock: Clock) -> bool {
+    pub fn needs_renewal(&self, clock: Clock) -> bool {
         let Ok((from, until)) = tls::validity(&self.issued.certificate) else { return true };
         !(from..from + until.saturating_sub(from) / 3 * 2).contains(&clock.unix())
     }
@@ -213,7 +213,7 @@ impl NodeIdentity {
     }
 
     /// Returns whether a trusted CA issued `certificate`, regardless of expiry.
-    pub fn vouches_for(&self, certificate: &[u8]) -> bool {
+    pub fn trusts_issuer_of(&self, certificate: &[u8]) -> bool {
         tls::is_issued_by(&self.issued.authorities, certificate)
     }
 
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn debug_output_of_an_identity_omits_the_key() {
-        let cluster = draw_cluster_id();
+        let cluster = generate_cluster_id();
         let authority = Authority::create(cluster).unwrap();
         let identity = authority.identify(NodeId(3)).unwrap();
         assert!(!format!("{identity:?}").contains("key"));
@@ -242,23 +242,23 @@ mod tests {
 
     #[test]
     fn a_certificate_for_another_key_node_epoch_or_cluster_is_refused() {
-        let (cluster, epoch) = (draw_cluster_id(), ClusterEpoch::FIRST.next(7));
+        let (cluster, epoch) = (generate_cluster_id(), ClusterEpoch::FIRST.next(7));
         let authority = Authority::create(cluster).unwrap();
         let (mine, other) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
-        let issued = authority.issue_alone(&other.request().unwrap(), epoch, NodeId(1)).unwrap();
+        let issued = authority.issue_with_own_ca(&other.request().unwrap(), epoch, NodeId(1)).unwrap();
         let made = mine.identify(cluster, epoch, NodeId(1), issued.clone());
         assert!(matches!(made, Err(IdentityError::ForeignKey)), "{made:?}");
-        let stranger = Authority::create(cluster).unwrap().certificate().to_vec();
-        let of_stranger = |authorities| Issued { authorities, ..issued.clone() };
+        let foreign_ca = Authority::create(cluster).unwrap().certificate().to_vec();
+        let with_authorities = |authorities| Issued { authorities, ..issued.clone() };
         let made = |cluster, epoch, node, issued| other.identify(cluster, epoch, node, issued);
         made(cluster, epoch, NodeId(1), issued.clone()).unwrap();
         for made in [
             made(cluster, epoch, NodeId(2), issued.clone()),
-            made(cluster, epoch, NodeId(1), of_stranger(vec![stranger.clone()])),
-            made(cluster, epoch, NodeId(1), of_stranger(vec![stranger, authority.certificate().to_vec()])),
-            made(cluster, epoch, NodeId(1), of_stranger(vec![])),
+            made(cluster, epoch, NodeId(1), with_authorities(vec![foreign_ca.clone()])),
+            made(cluster, epoch, NodeId(1), with_authorities(vec![foreign_ca, authority.certificate().to_vec()])),
+            made(cluster, epoch, NodeId(1), with_authorities(vec![])),
             made(cluster, ClusterEpoch::FIRST, NodeId(1), issued.clone()),
-            made(draw_cluster_id(), epoch, NodeId(1), issued.clone()),
+            made(generate_cluster_id(), epoch, NodeId(1), issued.clone()),
         ] {
             assert!(matches!(made, Err(IdentityError::Issued(_))), "{made:?}");
         }
@@ -267,7 +267,7 @@ mod tests {
     #[test]
     fn a_node_rotates_to_another_ca_in_steps() {
         let [old, new] = {
-            let cluster = draw_cluster_id();
+            let cluster = generate_cluster_id();
             [Authority::create(cluster).unwrap(), Authority::create(cluster).unwrap()]
         };
         let of = |authority: &Authority| authority.certificate().to_vec();
@@ -286,9 +286,9 @@ mod tests {
         let next = reissued(&both, vec![of(&new), of(&old)], next_one.clone()).unwrap();
         assert_eq!(both.renewed(next_one.clone(), clock).unwrap(), next, "the issuer is the first");
         let last = reissued(&next, vec![of(&new)], next_one.clone()).unwrap();
-        for (own, vouches) in [(&first, [true, false]), (&both, [true; 2]), (&next, [true; 2]), (&last, [false, true])]
+        for (own, trusted) in [(&first, [true, false]), (&both, [true; 2]), (&next, [true; 2]), (&last, [false, true])]
         {
-            assert_eq!([&old_one, &next_one].map(|certificate| own.vouches_for(certificate)), vouches);
+            assert_eq!([&old_one, &next_one].map(|certificate| own.trusts_issuer_of(certificate)), trusted);
         }
     }
 }

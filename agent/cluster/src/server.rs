@@ -21,9 +21,9 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
-use crate::store::{Beside, Store};
+use crate::store::{FsStoreDir, Store};
 use crate::transport::{Directory, Member, Transport};
-use crate::wal::Log;
+use crate::wal::Wal;
 
 mod apply;
 mod assignments;
@@ -48,104 +48,104 @@ mod snapshot;
 mod ticker;
 
 pub use apply::NodeError;
-use assignments::Workers;
-pub use background_apply::LONG_BYTES;
+use assignments::AssignmentWatchers;
+pub use background_apply::BACKGROUND_APPLY_BYTES;
 pub use handle::Handle;
-use heartbeat_relay::Serving;
-pub(crate) use input::{Attempt, Input, Waiting};
+use heartbeat_relay::WorkerService;
+pub(crate) use input::{AttemptError, Input, Waiter};
 use input::{Introduced, Proposal};
 pub use leader::ticks_of;
-pub(crate) use leases::Renewed;
-pub use local_view::Standing;
-pub(crate) use notifications::News;
-pub use prefetch::{Ahead, Bring};
-pub use proposals::{PATIENCE, ProposeError};
+pub(crate) use leases::RenewalHistory;
+pub use local_view::RaftStatus;
+pub(crate) use notifications::Notifications;
+pub use prefetch::{Prefetcher, RunnerFetcher};
+pub use proposals::{PROPOSAL_TIMEOUT, ProposeError};
 pub use ticker::now;
 
 /// Raft tick interval.
 pub const TICK: Duration = Duration::from_millis(10);
 /// Maximum number of inputs queued for the loop.
-pub(crate) const INBOX: usize = 4096;
+pub(crate) const INBOX_CAPACITY: usize = 4096;
 /// Maximum number of inputs handled before the next Raft step. Inputs that arrive during a disk write form one batch.
-const BATCH: usize = 1024;
+const MAX_INPUT_BATCH: usize = 1024;
 /// The leader considers a node unreachable after this many ticks without contact.
-const SILENT_TICKS: u64 = 300;
+const UNREACHABLE_TICKS: u64 = 300;
 /// Maximum number of self-introduced members. Far more than can be expected to join while this node is offline.
 const MAX_INTRODUCED: usize = 256;
 /// Index in a response that the leader rejects without appending an entry. Real entries start at index 1.
-const BY_NO_ENTRY: u64 = 0;
+const NO_ENTRY_INDEX: u64 = 0;
 
 /// Everything needed to start a server's event loop.
-pub struct Parts {
-    pub common: Common,
+pub struct ServerParts {
+    pub common: CommonParts,
     pub raft: RaftId,
     pub driver: Driver,
-    pub log: Log,
+    pub wal: Wal,
     pub store: Store,
     pub state: State,
     /// The cluster's first command. Set only on the bootstrapping node.
-    pub founding: Option<Command>,
+    pub bootstrap: Option<Command>,
     /// Interval between consistency checks. A check is skipped if nothing has changed.
-    pub check_ticks: u64,
+    pub consistency_check_ticks: u64,
     /// How long all agents must support a newer feature level before it is raised, unless a command needs it sooner.
-    pub level_ticks: u64,
-    pub ahead: Ahead,
+    pub level_raise_delay_ticks: u64,
+    pub prefetcher: Prefetcher,
 }
 
 /// Inputs shared by the server and worker event loops.
-pub struct Common {
+pub struct CommonParts {
     pub node: NodeId,
     /// Client id of this agent's requests, generated at each start.
     pub client: ClientId,
     /// Newest feature level that this agent supports.
-    pub understands: Level,
+    pub supported_level: Level,
     pub transport: Arc<Transport>,
     pub directory: watch::Sender<Arc<Directory>>,
 }
 
 #[cfg(test)]
-impl Common {
+impl CommonParts {
     pub(crate) fn of(node: NodeId, on: &crate::transport::tests::rig::Node) -> Self {
         let (transport, directory) = (on.transport.clone(), on.directory.clone());
-        Self { node, client: ClientId(1), understands: Level::NEWEST, transport, directory }
+        Self { node, client: ClientId(1), supported_level: Level::NEWEST, transport, directory }
     }
 }
 
 /// Why the event loop exited.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum End {
+pub enum LoopExit {
     /// Shutdown was requested.
     Stopped,
     /// This node was promoted to a server with this Raft id.
-    Enlisted(RaftId),
+    Promoted(RaftId),
     /// This node is no longer a server. Its WAL and store are obsolete.
-    Dismissed,
+    Demoted,
 }
 
 /// Receives the result of the event loop when it exits.
-pub type Ended = oneshot::Receiver<Result<End, NodeError>>;
+pub type LoopExitReceiver = oneshot::Receiver<Result<LoopExit, NodeError>>;
 
 /// Starts the event loop on the current tokio runtime. The loop may block the runtime for one short disk write.
-pub fn start(mut parts: Parts) -> (Handle, Ended) {
-    let (inbox, mut inputs) = channel(INBOX);
-    let news = News::default();
+pub fn start(mut parts: ServerParts) -> (Handle, LoopExitReceiver) {
+    let (inbox, mut inputs) = channel(INBOX_CAPACITY);
+    let notifications = Notifications::default();
     let raft = parts.raft;
-    let standing = Standing::of(parts.common.node, raft, &parts.driver);
-    let known = local_view::Shared::new(std::mem::take(&mut parts.state), standing);
-    let workers = Workers::default();
-    let (serving, waiting) = Serving::new(workers.clone());
-    let handle = Handle::new(&parts.common, inbox.clone(), known.clone(), &news, Some(serving));
+    let status = RaftStatus::of(parts.common.node, raft, &parts.driver);
+    let view = local_view::SharedView::new(std::mem::take(&mut parts.state), status);
+    let workers = AssignmentWatchers::default();
+    let (serving, waiting) = WorkerService::new(workers.clone());
+    let handle = Handle::new(&parts.common, inbox.clone(), view.clone(), &notifications, Some(serving));
     let mut tasks = JoinSet::new();
-    let doubting = handle.clone();
-    tasks.spawn(async move { doubting.doubt(raft).await });
+    let demotion_watcher = handle.clone();
+    tasks.spawn(async move { demotion_watcher.watch_for_demotion(raft).await });
     tasks.spawn(heartbeat_relay::run(handle.clone(), waiting));
-    let node = Node::new(parts, inbox, handle.clone(), known.clone(), news, workers);
+    let node = Server::new(parts, inbox, handle.clone(), view.clone(), notifications, workers);
     let (end, ended) = oneshot::channel();
     tokio::spawn(async move {
         let result = node.run(&mut inputs).await;
-        input::turn_away(&mut inputs).await;
+        input::close_and_reject(&mut inputs).await;
         drop(tasks);
-        known.change().has_ended = true;
+        view.write().has_exited = true;
         // The agent may have dropped the receiver.
         let _ = end.send(result);
     });
@@ -164,19 +164,19 @@ pub fn directory_of(state: &State) -> Directory {
     directory
 }
 
-struct Node {
-    own: NodeId,
+struct Server {
+    node_id: NodeId,
     driver: Driver,
-    writer: disk::Writer,
-    keeper: disk::Keeper,
+    wal_writer: disk::WalWriter,
+    checkpointer: disk::Checkpointer,
     snapshots: snapshot::Snapshots,
-    awaited: Vec<backup::Awaited>,
+    checkpoint_waiters: Vec<backup::CheckpointWaiter>,
     /// A snapshot waiting to be installed until both the WAL and the store are idle.
     installing: Option<Install>,
-    behind: background_apply::Behind,
-    known: local_view::Shared,
+    apply_queue: background_apply::ApplyQueue,
+    view: local_view::SharedView,
     /// Location of the store. An incoming snapshot is spooled next to it.
-    home: Beside,
+    store_dir: FsStoreDir,
     inbox: Sender<Input>,
     /// Handle for this node's own proposals.
     handle: Handle,
@@ -184,22 +184,22 @@ struct Node {
     directory: watch::Sender<Arc<Directory>>,
     /// Members that claim to have joined after the last applied entry.
     introduced: BTreeMap<NodeId, Member>,
-    founding: Option<Command>,
-    understands: Level,
-    check_ticks: u64,
-    level_ticks: u64,
+    bootstrap: Option<Command>,
+    supported_level: Level,
+    consistency_check_ticks: u64,
+    level_raise_delay_ticks: u64,
     /// Index of the entry at which the state will be hashed.
-    marked: u64,
+    hash_index: u64,
     applied: u64,
     /// Copy of `applied` that the handles read.
-    published: Arc<AtomicU64>,
+    shared_applied: Arc<AtomicU64>,
     /// Term of the last applied entry. A leader makes no decisions until it has applied an entry of its own term.
     applied_term: Term,
-    proposals: Proposals<Waiting<CommandResponse>>,
+    proposals: Proposals<Waiter<CommandResponse>>,
     reads: reads::Reads,
-    lead: leader::Lead,
-    ahead: Ahead,
-    levels: feature_level::Levels,
+    lead: leader::LeaderState,
+    prefetcher: Prefetcher,
+    levels: feature_level::LevelTracker,
     followers: followers::Followers,
     liveness: Liveness,
     grants: Grants,
@@ -212,55 +212,55 @@ struct Node {
     /// The node is shutting down: it accepts no Raft messages or proposals, and checkpoints everything applied.
     closing: bool,
     /// A peer reported that this node is no longer a server.
-    dismissed: bool,
+    demoted: bool,
     /// Last entry that changed the members. The directory is published once the entry's commit is durable in the WAL.
     unpublished: Option<u64>,
-    workers: Workers,
+    watchers: AssignmentWatchers,
     /// Whether messages were passed to the transport since this task last yielded.
     has_sent: bool,
-    news: News,
+    notifications: Notifications,
 }
 
-impl Node {
+impl Server {
     fn new(
-        parts: Parts,
+        parts: ServerParts,
         inbox: Sender<Input>,
         handle: Handle,
-        known: local_view::Shared,
-        news: News,
-        workers: Workers,
+        view: local_view::SharedView,
+        notifications: Notifications,
+        workers: AssignmentWatchers,
     ) -> Self {
-        let applied = known.look().standing.applied;
+        let applied = view.read().status.applied;
         let applied_term = Term(parts.store.checkpoint().position.term);
         Self {
-            own: parts.common.node,
+            node_id: parts.common.node,
             driver: parts.driver,
-            writer: disk::Writer::new(parts.log, inbox.clone()),
-            home: parts.store.home().clone(),
-            keeper: disk::Keeper::new(parts.store, inbox.clone()),
+            wal_writer: disk::WalWriter::new(parts.wal, inbox.clone()),
+            store_dir: parts.store.dir().clone(),
+            checkpointer: disk::Checkpointer::new(parts.store, inbox.clone()),
             snapshots: snapshot::Snapshots::default(),
-            awaited: Vec::new(),
+            checkpoint_waiters: Vec::new(),
             installing: None,
-            behind: background_apply::Behind::new(),
+            apply_queue: background_apply::ApplyQueue::new(),
             inbox,
-            published: handle.applied(),
+            shared_applied: handle.applied(),
             handle,
-            known,
+            view,
             transport: parts.common.transport,
             directory: parts.common.directory,
             introduced: BTreeMap::new(),
-            founding: parts.founding,
-            understands: parts.common.understands,
-            check_ticks: parts.check_ticks,
-            level_ticks: parts.level_ticks,
-            marked: 0,
+            bootstrap: parts.bootstrap,
+            supported_level: parts.common.supported_level,
+            consistency_check_ticks: parts.consistency_check_ticks,
+            level_raise_delay_ticks: parts.level_raise_delay_ticks,
+            hash_index: 0,
             applied,
             applied_term,
             proposals: Proposals::default(),
             reads: reads::Reads::default(),
-            lead: leader::Lead::new(parts.check_ticks),
-            ahead: parts.ahead,
-            levels: feature_level::Levels::new(0),
+            lead: leader::LeaderState::new(parts.consistency_check_ticks),
+            prefetcher: parts.prefetcher,
+            levels: feature_level::LevelTracker::new(0),
             followers: followers::Followers::default(),
             liveness: Liveness::default(),
             grants: Grants::default(),
@@ -269,73 +269,73 @@ impl Node {
             applied_bytes: 0,
             stopping_at: None,
             closing: false,
-            dismissed: false,
+            demoted: false,
             unpublished: None,
-            workers,
+            watchers: workers,
             has_sent: false,
-            news,
+            notifications,
         }
     }
 
-    async fn run(mut self, inputs: &mut Receiver<Input>) -> Result<End, NodeError> {
-        self.begin()?;
+    async fn run(mut self, inputs: &mut Receiver<Input>) -> Result<LoopExit, NodeError> {
+        self.init_from_store()?;
         self.driver.campaign_if_sole_voter();
-        self.turns().await?;
-        let mut pulse = ticker::Pulse::start(self.driver.max_tick_burst());
+        self.process_ready().await?;
+        let mut ticker = ticker::Ticker::start(self.driver.max_tick_burst());
         loop {
-            let (input, due) = pulse.next(inputs, self.behind.goes_on(), self.ticks_to_act()).await;
+            let (input, due) = ticker.next(inputs, self.apply_queue.has_ready(), self.ticks_to_act()).await;
             (0..due.idle).for_each(|_| self.tick());
             if let Some(input) = input {
-                self.take(input)?;
-                for _ in 1..BATCH {
+                self.handle_input(input)?;
+                for _ in 1..MAX_INPUT_BATCH {
                     let Ok(input) = inputs.try_recv() else { break };
-                    self.take(input)?;
+                    self.handle_input(input)?;
                 }
             }
             (0..due.others).for_each(|_| self.tick());
-            self.behind.begin();
-            self.turns().await?;
-            self.lead();
-            self.turns().await?;
-            self.closing |= self.dismissed || self.has_stopped();
+            self.apply_queue.start_slice();
+            self.process_ready().await?;
+            self.run_leader_tasks();
+            self.process_ready().await?;
+            self.closing |= self.demoted || self.has_stopped();
             if self.closing || self.driver.wants_checkpoint() {
                 self.checkpoint_if_due();
-                self.turns().await?;
+                self.process_ready().await?;
             }
             if self.closing && self.is_checkpointed() {
-                return Ok(if self.dismissed { End::Dismissed } else { End::Stopped });
+                return Ok(if self.demoted { LoopExit::Demoted } else { LoopExit::Stopped });
             }
         }
     }
 
-    fn take(&mut self, input: Input) -> Result<(), NodeError> {
+    fn handle_input(&mut self, input: Input) -> Result<(), NodeError> {
         match input {
             Input::Step(_) if self.closing => {}
-            Input::Propose(proposal) if self.closing => proposal.waiting.fail(Attempt::NotLeader(None)),
+            Input::Propose(proposal) if self.closing => proposal.waiting.fail(AttemptError::NotLeader(None)),
             Input::Step(messages) => messages.into_iter().try_for_each(|message| self.step(message))?,
             Input::Unreachable(peer) => self.driver.report_unreachable(peer),
-            Input::Called => self.driver.send_heartbeats(),
+            Input::PeerConnected => self.driver.send_heartbeats(),
             Input::Introduced(introduced) => self.introduced(*introduced),
-            Input::Removed { by } => return Err(NodeError::Removed { own: self.own, by }),
-            Input::Superseded { by } => return Err(NodeError::Superseded { own: self.own, by }),
-            Input::Dismissed => self.dismissed = true,
+            Input::Removed { by } => return Err(NodeError::Removed { own: self.node_id, by }),
+            Input::Superseded { by } => return Err(NodeError::Superseded { own: self.node_id, by }),
+            Input::Demoted => self.demoted = true,
             // The caller may have dropped the receiver.
             Input::Transfer { to, answer } => _ = answer.send(self.transfer(to)),
             Input::Propose(proposal) => self.propose(*proposal),
             Input::Barrier(waiting) => self.reads.barrier(waiting),
-            Input::Heartbeats(heartbeats) if self.leads() => self.reads.heartbeats(heartbeats),
-            Input::Heartbeats(beats) => beats.waiting.fail(Attempt::NotLeader(self.driver.soft_state().leader)),
+            Input::Heartbeats(heartbeats) if self.is_leader() => self.reads.heartbeats(heartbeats),
+            Input::Heartbeats(beats) => beats.waiting.fail(AttemptError::NotLeader(self.driver.soft_state().leader)),
             Input::Checkpoint(answer) => self.await_checkpoint(answer),
             // The caller may have dropped the receiver.
-            Input::Respond(answer) => _ = answer.send(()),
-            Input::Written(written) => {
-                let durable = self.writer.back(*written)?;
-                self.written(durable);
+            Input::Ping(answer) => _ = answer.send(()),
+            Input::WalWritten(written) => {
+                let durable = self.wal_writer.finish_write(*written)?;
+                self.on_wal_written(durable);
             }
-            Input::Kept(kept) => self.kept(*kept)?,
-            Input::Applied(applied) => self.applied_aside(*applied)?,
-            Input::Fetched(fetched) => self.fetched_snapshot(fetched.0, fetched.1)?,
-            Input::Serve(snapshot::Serve { peer, position, answer }) => {
+            Input::CheckpointWritten(kept) => self.on_checkpoint_written(*kept)?,
+            Input::BackgroundApplied(applied) => self.finish_background_apply(*applied)?,
+            Input::SnapshotFetched(fetched) => self.on_snapshot_fetched(fetched.0, fetched.1)?,
+            Input::ServeSnapshot(snapshot::SnapshotRequest { peer, position, answer }) => {
                 // The caller may have dropped the receiver.
                 let _ = answer.send(self.serve_snapshot(peer, position));
             }
@@ -365,7 +365,7 @@ impl Node {
         if follows {
             self.followers.heard(from, self.ticks);
         }
-        if let Some((node, _)) = self.known.look().state.node_of_raft(from) {
+        if let Some((node, _)) = self.view.read().state.node_of_raft(from) {
             self.liveness.record_contact(node, self.ticks);
         }
         Ok(())
@@ -374,8 +374,8 @@ impl Node {
     fn introduced(&mut self, Introduced { node, member, done }: Introduced) {
         if self.introduced.len() < MAX_INTRODUCED {
             self.introduced.insert(node, member);
-            let known = self.known.clone();
-            self.publish_directory(&known.look().state);
+            let view = self.view.clone();
+            self.publish_directory(&view.read().state);
         }
         // The caller may have dropped the receiver.
         let _ = done.send(());
@@ -384,8 +384,8 @@ impl Node {
     /// Publishes the members in `state` to the transport, plus self-introduced members that `state` lacks so far.
     fn publish_directory(&mut self, state: &State) {
         let mut directory = directory_of(state);
-        self.introduced.retain(|node, member| directory.is_news(*node, member));
-        self.introduced.iter().for_each(|(node, member)| directory.enter(*node, member.clone()));
+        self.introduced.retain(|node, member| directory.is_newer(*node, member));
+        self.introduced.iter().for_each(|(node, member)| directory.insert(*node, member.clone()));
         self.directory.send_replace(Arc::new(directory));
     }
 
@@ -399,20 +399,20 @@ impl Node {
     }
 
     fn propose(&mut self, Proposal { command, entry, waiting }: Proposal) {
-        if command.ends_epoch() && self.leads() && !self.may_decide() {
+        if command.ends_epoch() && self.is_leader() && !self.may_decide() {
             // A new leader may not know yet which node epoch this command would end. The caller retries.
-            return waiting.fail(Attempt::NotLeader(None));
+            return waiting.fail(AttemptError::NotLeader(None));
         }
-        if let Some(why) = self.objection(&command) {
-            return waiting.answer(CommandResponse { index: BY_NO_ENTRY, reply: Reply::Refused(why) });
+        if let Some(reason) = self.rejection_reason(&command) {
+            return waiting.answer(CommandResponse { index: NO_ENTRY_INDEX, reply: Reply::Refused(reason) });
         }
-        if let Err(instead) = self.reach(format::level_of_entry(&entry)) {
+        if let Err(response) = self.ensure_level(format::level_of_entry(&entry)) {
             // The caller may have dropped the receiver.
-            let _ = waiting.answer.send(instead);
+            let _ = waiting.answer.send(response);
             return;
         }
         if let Err((waiting, error)) = self.append(entry, waiting) {
-            waiting.fail(Attempt::of(&error));
+            waiting.fail(AttemptError::of(&error));
         }
     }
 
@@ -420,8 +420,8 @@ impl Node {
     fn append(
         &mut self,
         entry: Vec<u8>,
-        waiting: Waiting<CommandResponse>,
-    ) -> Result<(), (Waiting<CommandResponse>, driver::ProposeError)> {
+        waiting: Waiter<CommandResponse>,
+    ) -> Result<(), (Waiter<CommandResponse>, driver::ProposeError)> {
         match self.driver.propose(entry) {
             Ok(position) => {
                 self.proposals.track(position, waiting);
@@ -433,62 +433,62 @@ impl Node {
 
     fn expire(&mut self, now: Instant) {
         for waiting in self.proposals.expire(|waiting| waiting.deadline <= now) {
-            waiting.fail(Attempt::Unknown);
+            waiting.fail(AttemptError::Unknown);
         }
         self.reads.expire(now);
     }
 
     /// Returns whether this node believes that it is the leader.
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.driver.soft_state().role == Role::Leader
     }
 
     /// Returns whether this node is the leader and has applied an entry of its own term, and so all earlier entries.
     fn may_decide(&self) -> bool {
-        self.leads() && self.applied_term == Term(self.driver.term())
+        self.is_leader() && self.applied_term == Term(self.driver.term())
     }
 
     /// Publishes the current leader and term to the local view.
-    fn note_leader(&mut self) {
+    fn publish_leader(&mut self) {
         let (leader, term) = (self.driver.soft_state().leader, Term(self.driver.term()));
-        let told = {
-            let standing = &self.known.look().standing;
-            (standing.leader, standing.term)
+        let published = {
+            let status = &self.view.read().status;
+            (status.leader, status.term)
         };
-        if told != (leader, term) {
-            self.known.change().standing.set_leader(leader, term);
+        if published != (leader, term) {
+            self.view.write().status.set_leader(leader, term);
         }
     }
 
-    fn note_soft(&mut self, soft: SoftState) {
+    fn on_soft_state(&mut self, soft: SoftState) {
         let term = self.driver.term();
-        if *self.news.leader.borrow() != soft.leader {
+        if *self.notifications.leader.borrow() != soft.leader {
             tracing::info!(term, leader = soft.leader.map_or(0, |leader| leader.0), "the leader has changed");
-            self.news.leader.send_replace(soft.leader);
+            self.notifications.leader.send_replace(soft.leader);
         }
         if soft.role == Role::Leader {
             self.liveness.restart(self.ticks);
             self.grants.restart(boot_time::now());
-            self.lead = leader::Lead::new(self.ticks + self.check_ticks);
+            self.lead = leader::LeaderState::new(self.ticks + self.consistency_check_ticks);
             self.followers = followers::Followers::default();
-            self.levels = feature_level::Levels::new(self.ticks);
+            self.levels = feature_level::LevelTracker::new(self.ticks);
         }
-        self.changed();
+        self.notify_changed();
     }
 
     /// Notifies watchers that the local view has changed.
-    fn changed(&self) {
-        self.news.revision.send_modify(|revision| *revision += 1);
+    fn notify_changed(&self) {
+        self.notifications.revision.send_modify(|revision| *revision += 1);
     }
 
     fn has_stopped(&mut self) -> bool {
         let Some(since) = self.stopping_at else { return false };
-        match leader::leave(&self.driver.status(), self.ticks - since) {
-            leader::Leave::End => true,
-            leader::Leave::Wait => false,
-            leader::Leave::HandOver(peer) => {
-                if !self.lead.handing_over {
-                    self.lead.handing_over = true;
+        match leader::shutdown_step(&self.driver.status(), self.ticks - since) {
+            leader::ShutdownStep::Exit => true,
+            leader::ShutdownStep::Wait => false,
+            leader::ShutdownStep::Transfer(peer) => {
+                if !self.lead.transferring {
+                    self.lead.transferring = true;
                     let handed = self.driver.transfer_leader(peer);
                     tracing::info!(peer = %peer, ok = handed.is_ok(), "leadership is handed over");
                 }

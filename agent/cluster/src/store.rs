@@ -18,16 +18,16 @@ mod spool;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub use backup::{BackupError, BackupHead, read as read_backup, write as write_backup};
+pub use backup::{BackupError, BackupHeader, read as read_backup, write as write_backup};
 use blixard_core::driver::{Checkpoint, CommitOnDisk};
 use blixard_core::state::{RowChange, Table};
 use blixard_core::{NEWER_AGENT_HINT, REPLACE_NODE_HINT};
-pub use dir::{Beside, Home, Name};
+pub use dir::{FsStoreDir, StoreDir, StoreFile};
 use layout::Layout;
 use redb::{
     Builder, Database, DatabaseError, ReadableDatabase, ReadableTable, StorageError, TableDefinition, WriteTransaction,
 };
-pub use snapshot::{ChunkError, Incoming, Reader, rows_of};
+pub use snapshot::{CheckpointReader, ChunkError, IncomingSnapshot, rows_of};
 use spool::Spool;
 
 /// Version of the table layout and of the snapshot file. Rows are versioned with the cluster state.
@@ -40,12 +40,12 @@ const META_CHECKPOINT: &str = "checkpoint";
 const META_IDENTITY: &str = "identity";
 
 /// An open store. Holds the file lock.
-pub struct Store<H: Home = Beside> {
-    home: H,
+pub struct Store<H: StoreDir = FsStoreDir> {
+    dir: H,
     database: Database,
     checkpoint: Checkpoint,
     /// An installed snapshot that is newer than the database.
-    overtaken: Option<Spool<H>>,
+    snapshot: Option<Spool<H>>,
 }
 
 /// Contents of a store. `R` collects the rows; it can be a state that consumes them one at a time.
@@ -135,7 +135,7 @@ impl Store {
     /// # Errors
     /// Fails if a store already exists or the directory is not writable.
     pub fn create(path: &Path) -> Result<Self, StoreError> {
-        Self::create_in(Beside::path_of(path))
+        Self::create_in(FsStoreDir::new(path))
     }
 
     /// Opens the store at `path`, or returns `None` if there is none.
@@ -143,24 +143,24 @@ impl Store {
     /// # Errors
     /// Fails if the file is not a complete store of this format, or another process has it open.
     pub fn open(path: &Path) -> Result<Option<Self>, StoreError> {
-        Self::open_in(Beside::path_of(path))
+        Self::open_in(FsStoreDir::new(path))
     }
 }
 
-impl<H: Home> Store<H> {
+impl<H: StoreDir> Store<H> {
     /// Like [`Store::create`], in any [`StoreDir`].
     ///
     /// # Errors
     /// As [`Store::create`].
-    pub fn create_in(home: H) -> Result<Self, StoreError> {
-        let path = home.path(Name::Store);
-        match home.open(Name::Store) {
+    pub fn create_in(dir: H) -> Result<Self, StoreError> {
+        let path = dir.path(StoreFile::Store);
+        match dir.open(StoreFile::Store) {
             Ok(None) => {}
             Ok(Some(_)) => return Err(StoreError::CreateOverExisting { path }),
             Err(source) => return Err(StoreError::Create { path, source }),
         }
-        let mut store = Self::unfinished(home)?;
-        store.take_place()?;
+        let mut store = Self::unfinished(dir)?;
+        store.rename_into_place()?;
         Ok(store)
     }
 
@@ -168,14 +168,14 @@ impl<H: Home> Store<H> {
     ///
     /// # Errors
     /// As [`Store::open`].
-    pub fn open_in(home: H) -> Result<Option<Self>, StoreError> {
-        let path = home.path(Name::Store);
+    pub fn open_in(dir: H) -> Result<Option<Self>, StoreError> {
+        let path = dir.path(StoreFile::Store);
         let failed = |source| StoreError::Open { path: path.clone(), source };
-        let Some(file) = home.open(Name::Store).map_err(failed)? else {
-            return match home.open(Name::Snapshot) {
+        let Some(file) = dir.open(StoreFile::Store).map_err(failed)? else {
+            return match dir.open(StoreFile::Snapshot) {
                 Ok(None) => Ok(None),
-                Ok(Some(_)) => Err(StoreError::SnapshotAlone { path: home.path(Name::Snapshot) }),
-                Err(source) => Err(StoreError::Open { path: home.path(Name::Snapshot), source }),
+                Ok(Some(_)) => Err(StoreError::SnapshotAlone { path: dir.path(StoreFile::Snapshot) }),
+                Err(source) => Err(StoreError::Open { path: dir.path(StoreFile::Snapshot), source }),
             };
         };
         match Layout::of(&file).map_err(failed)? {
@@ -183,7 +183,7 @@ impl<H: Home> Store<H> {
             Layout::Newer => return Err(StoreError::Newer { path }),
             Layout::Foreign => return Err(StoreError::ForeignFile { path }),
         }
-        let mut store = Self::on(file, home)?;
+        let mut store = Self::from_file(file, dir)?;
         let version = store.meta(META_FORMAT)?.and_then(|bytes| Some(u32::from_le_bytes(bytes.try_into().ok()?)));
         match version {
             None => return Err(StoreError::ForeignFile { path }),
@@ -192,16 +192,16 @@ impl<H: Home> Store<H> {
         }
         store.checkpoint = store.load_checkpoint()?;
         // The previous agent may have exited right after a rename, and the WAL relies on the renamed file.
-        store.home.sync().map_err(failed)?;
-        store.overtaken = Spool::find(&store.home, &store.checkpoint)?;
+        store.dir.sync().map_err(failed)?;
+        store.snapshot = Spool::find(&store.dir, &store.checkpoint)?;
         Ok(Some(store))
     }
 
     /// Creates an empty store under a temporary name, replacing any file left by an earlier attempt.
-    fn unfinished(home: H) -> Result<Self, StoreError> {
-        let created = home.remove(Name::Unfinished).and_then(|()| home.create(Name::Unfinished));
-        let file = created.map_err(|source| StoreError::Create { path: home.path(Name::Unfinished), source })?;
-        let mut store = Self::on(file, home)?;
+    fn unfinished(dir: H) -> Result<Self, StoreError> {
+        let created = dir.remove(StoreFile::Unfinished).and_then(|()| dir.create(StoreFile::Unfinished));
+        let file = created.map_err(|source| StoreError::Create { path: dir.path(StoreFile::Unfinished), source })?;
+        let mut store = Self::from_file(file, dir)?;
         store.write(|transaction| {
             let mut meta = transaction.open_table(META)?;
             meta.insert(META_FORMAT, FORMAT.to_le_bytes().as_slice())?;
@@ -218,33 +218,33 @@ impl<H: Home> Store<H> {
     ///
     /// # Errors
     /// Fails if the directory is not writable.
-    pub fn remove_unfinished(home: &H) -> Result<(), StoreError> {
-        [Name::Unfinished, Name::Incoming].into_iter().try_for_each(|name| {
-            home.remove(name).map_err(|source| StoreError::Remove { path: home.path(name), source })
-        })
+    pub fn remove_unfinished(dir: &H) -> Result<(), StoreError> {
+        [StoreFile::Unfinished, StoreFile::Incoming]
+            .into_iter()
+            .try_for_each(|name| dir.remove(name).map_err(|source| StoreError::Remove { path: dir.path(name), source }))
     }
 
     /// Renames an unfinished store into place, replacing the existing store.
-    fn take_place(&mut self) -> Result<(), StoreError> {
-        let renamed = self.home.rename(Name::Unfinished, Name::Store);
+    fn rename_into_place(&mut self) -> Result<(), StoreError> {
+        let renamed = self.dir.rename(StoreFile::Unfinished, StoreFile::Store);
         renamed.map_err(|source| StoreError::Create { path: self.path(), source })
     }
 
-    fn on(file: H::File, home: H) -> Result<Self, StoreError> {
+    fn from_file(file: H::File, dir: H) -> Result<Self, StoreError> {
         // Without the integrity check, redb would trust a corrupt page or panic.
         let mut builder = Builder::new();
         let database = builder.set_check_integrity_on_open(true).set_cache_size(CACHE_BYTES).create_with_backend(file);
-        let database = database.map_err(|source| opened(&home.path(Name::Store), source))?;
-        Ok(Self { home, database, checkpoint: Checkpoint::default(), overtaken: None })
+        let database = database.map_err(|source| open_error(&dir.path(StoreFile::Store), source))?;
+        Ok(Self { dir, database, checkpoint: Checkpoint::default(), snapshot: None })
     }
 
     /// Returns the location of this store.
-    pub fn home(&self) -> &H {
-        &self.home
+    pub fn dir(&self) -> &H {
+        &self.dir
     }
 
     fn path(&self) -> PathBuf {
-        self.home.path(Name::Store)
+        self.dir.path(StoreFile::Store)
     }
 
     /// Loads the entire store.
@@ -254,11 +254,11 @@ impl<H: Home> Store<H> {
     pub fn load<R: Default + for<'a> Extend<(Table, &'a [u8], &'a [u8])>>(&self) -> Result<Loaded<R>, StoreError> {
         let mut loaded = Loaded {
             checkpoint: self.checkpoint().clone(),
-            installed: self.overtaken.is_some(),
+            installed: self.snapshot.is_some(),
             identity: self.identity()?,
             rows: R::default(),
         };
-        if let Some(snapshot) = &self.overtaken {
+        if let Some(snapshot) = &self.snapshot {
             snapshot.read(|chunk| {
                 loaded.rows.extend(chunk.rows());
                 Ok(())
@@ -280,7 +280,7 @@ impl<H: Home> Store<H> {
             }
             Ok(loaded)
         };
-        read().map_err(|source| self.unread(source))
+        read().map_err(|source| self.read_error(source))
     }
 
     /// Returns the bytes last passed to [`Store::set_identity`].
@@ -293,19 +293,19 @@ impl<H: Home> Store<H> {
 
     /// Returns the last log entry included in the rows, and the membership at that entry.
     pub fn checkpoint(&self) -> &Checkpoint {
-        self.overtaken.as_ref().map_or(&self.checkpoint, |snapshot| &snapshot.checkpoint)
+        self.snapshot.as_ref().map_or(&self.checkpoint, |snapshot| &snapshot.checkpoint)
     }
 
     /// Returns a point-in-time reader, or `None` while an installed snapshot's rows are not in the tables.
     ///
     /// # Errors
     /// Fails if the file cannot be read.
-    pub fn reader(&self) -> Result<Option<Reader>, StoreError> {
-        if self.overtaken.is_some() {
+    pub fn reader(&self) -> Result<Option<CheckpointReader>, StoreError> {
+        if self.snapshot.is_some() {
             return Ok(None);
         }
-        let transaction = self.database.begin_read().map_err(|source| self.unread(source.into()))?;
-        Ok(Some(Reader::new(transaction, self.checkpoint.clone(), self.path())))
+        let transaction = self.database.begin_read().map_err(|source| self.read_error(source.into()))?;
+        Ok(Some(CheckpointReader::new(transaction, self.checkpoint.clone(), self.path())))
     }
 
     /// Writes the changes up to `checkpoint` atomically and durably. Each key may occur at most once.
@@ -321,8 +321,8 @@ impl<H: Home> Store<H> {
         let before = self.checkpoint().position;
         assert!(checkpoint.position >= before, "entries are applied in order: {checkpoint:?} after {before:?}");
         Self::check_order(checkpoint, commit)?;
-        match self.overtaken.take() {
-            Some(snapshot) => return self.take_in(snapshot, changes, checkpoint),
+        match self.snapshot.take() {
+            Some(snapshot) => return self.rebuild_from_snapshot(snapshot, changes, checkpoint),
             None => self.write(|transaction| put(transaction, changes, checkpoint))?,
         }
         self.checkpoint = checkpoint.clone();
@@ -330,7 +330,7 @@ impl<H: Home> Store<H> {
     }
 
     /// Replaces this store with one that contains the snapshot's rows, `changes` and this node's identity.
-    fn take_in(
+    fn rebuild_from_snapshot(
         &mut self,
         snapshot: Spool<H>,
         changes: &[RowChange],
@@ -338,10 +338,10 @@ impl<H: Home> Store<H> {
     ) -> Result<(), StoreError> {
         let identity = self.identity()?;
         let fill = || {
-            let next = Self::unfinished(self.home.clone())?;
+            let next = Self::unfinished(self.dir.clone())?;
             let begun = next.database.begin_write();
-            let transaction = begun.map_err(|source| next.unwritten(source.into()))?;
-            snapshot.read(|chunk| chunk.insert(&transaction).map_err(|source| next.unwritten(source)))?;
+            let transaction = begun.map_err(|source| next.write_error(source.into()))?;
+            snapshot.read(|chunk| chunk.insert(&transaction).map_err(|source| next.write_error(source)))?;
             let rest = || {
                 put(&transaction, changes, checkpoint)?;
                 if let Some(identity) = identity {
@@ -350,14 +350,14 @@ impl<H: Home> Store<H> {
                 transaction.commit()?;
                 Ok(())
             };
-            rest().map_err(|source| next.unwritten(source))?;
+            rest().map_err(|source| next.write_error(source))?;
             Ok(next)
         };
         let mut next = fill().inspect_err(|_| {
             // The file may have filled a disk that others need. Startup would also remove it.
-            let _ = self.home.remove(Name::Unfinished);
+            let _ = self.dir.remove(StoreFile::Unfinished);
         })?;
-        next.take_place()?;
+        next.rename_into_place()?;
         next.checkpoint = checkpoint.clone();
         *self = next;
         snapshot.remove()
@@ -378,18 +378,18 @@ impl<H: Home> Store<H> {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn begin_anew(self, identity: &[u8]) -> Result<Self, StoreError> {
-        let mut next = Self::unfinished(self.home.clone())?;
+    pub fn reset(self, identity: &[u8]) -> Result<Self, StoreError> {
+        let mut next = Self::unfinished(self.dir.clone())?;
         next.set_identity(identity)?;
-        next.take_place()?;
+        next.rename_into_place()?;
         // After a crash here, startup finds a snapshot from this node's previous time as a server.
-        let removed = self.home.remove(Name::Snapshot).and_then(|()| self.home.sync());
-        removed.map_err(|source| StoreError::Remove { path: self.home.path(Name::Snapshot), source })?;
+        let removed = self.dir.remove(StoreFile::Snapshot).and_then(|()| self.dir.sync());
+        removed.map_err(|source| StoreError::Remove { path: self.dir.path(StoreFile::Snapshot), source })?;
         Ok(next)
     }
 
     /// Returns whether the store has never contained a row.
-    pub fn is_blank(&self) -> bool {
+    pub fn is_uninitialised(&self) -> bool {
         *self.checkpoint() == Checkpoint::default()
     }
 
@@ -405,7 +405,7 @@ impl<H: Home> Store<H> {
             transaction.commit()?;
             Ok(())
         };
-        attempt().map_err(|source: redb::Error| self.unwritten(source))
+        attempt().map_err(|source: redb::Error| self.write_error(source))
     }
 
     fn meta(&self, row: &str) -> Result<Option<Vec<u8>>, StoreError> {
@@ -416,7 +416,7 @@ impl<H: Home> Store<H> {
             };
             Ok(meta.get(row)?.map(|value| value.value().to_vec()))
         };
-        read().map_err(|source| self.unread(source))
+        read().map_err(|source| self.read_error(source))
     }
 
     fn load_checkpoint(&self) -> Result<Checkpoint, StoreError> {
@@ -426,11 +426,11 @@ impl<H: Home> Store<H> {
         postcard::from_bytes(&bytes).map_err(|_| StoreError::Newer { path: self.path() })
     }
 
-    fn unwritten(&self, source: redb::Error) -> StoreError {
+    fn write_error(&self, source: redb::Error) -> StoreError {
         StoreError::Write { path: self.path(), source: Box::new(source) }
     }
 
-    fn unread(&self, source: redb::Error) -> StoreError {
+    fn read_error(&self, source: redb::Error) -> StoreError {
         let path = self.path();
         match source {
             redb::Error::Corrupted(_) => StoreError::Damaged { path, source: Box::new(source) },
@@ -464,7 +464,7 @@ fn encoded(checkpoint: &Checkpoint) -> Vec<u8> {
 }
 
 /// Converts an error from opening the database.
-fn opened(path: &Path, source: DatabaseError) -> StoreError {
+fn open_error(path: &Path, source: DatabaseError) -> StoreError {
     let path = path.to_owned();
     match source {
         DatabaseError::DatabaseAlreadyOpen | DatabaseError::LockProtocolMismatch => StoreError::Locked { path },

@@ -48,39 +48,39 @@ use blixard_core::types::{
     Timestamp, TokenId,
 };
 use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
-pub use bootstrap::{Decision, TwoClusters, decide};
+pub use bootstrap::{BootstrapDecision, TwoClusters, decide};
 pub use connect::ConnectError;
 pub use directory::{Directory, Member};
-pub use follow::{Assignments, Beat, FollowError, Told};
+pub use follow::{AssignmentStream, Assignments, Beat, FollowError};
 pub use frame::Refused;
-pub use heartbeat::{Denials, Heartbeat, LeaseError, Passed};
-pub use join::{Answer, AskError, Asking, JoinError, Joined, ask_all, join, join_declared};
+pub use heartbeat::{Denials, Heartbeat, LeaseError, RelayResponse};
+pub use join::{HelloError, JoinError, JoinParams, Joined, ProbeResult, join, join_declared, probe_servers};
 pub use listener::bind;
-pub use proxy::{API, ApiRequest, ApiResponse, HeldRequest, NOT_HERE, PassError, mark_for_host, unmark_for_host};
+pub use proxy::{API, ApiRequest, ApiResponse, NOT_HERE, ProxyError, ReplayRequest, mark_for_host, unmark_for_host};
 use raft::eraftpb::Message;
 pub use rate_limit::origin_of;
 pub use redeem::redeem;
-pub use renew::{Certificate, RenewError};
-pub use replay_body::Held;
+pub use renew::{CertificateStatus, RenewError};
+pub use replay_body::ReplayBody;
 pub use snapshot::Chunks;
 use tasks::Tasks;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::pki::{
-    Clock, IdentityError, Issued, NodeIdentity, Secrets, ServerSide, TlsError, member_server, stranger_server,
+    Clock, IdentityError, Issued, NodeIdentity, Secrets, ServerTls, TlsError, member_server, self_signed_server,
 };
 
 /// Maximum encoded size of a forwarded command: 5 MiB.
-pub const MAX_COMMAND: usize = 5 << 20;
+pub const MAX_COMMAND_BYTES: usize = 5 << 20;
 /// Maximum encoded size of a Raft message: one command plus Raft's overhead.
-pub const MAX_MESSAGE: usize = 6 << 20;
+pub const MAX_MESSAGE_BYTES: usize = 6 << 20;
 /// Maximum size that is decoded for a frame of messages, or for a forwarded command with its envelope.
-const MAX_FRAME: usize = 8 << 20;
+const MAX_FRAME_BYTES: usize = 8 << 20;
 /// Idle time before a client sends a keepalive ping. Clients ping often because they may need the connection at any
 /// time. The server pings too, at the longer interval below.
-const KEEPALIVE: Duration = Duration::from_secs(2);
-const IDLE_KEEPALIVE: Duration = Duration::from_secs(10);
+const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+const SERVER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for the response to a keepalive ping.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -94,7 +94,7 @@ pub trait Inbound: Send + Sync + 'static {
     /// Reports that messages to `peer` were lost to a failed connection or a full queue. Must not block.
     fn unreachable(&self, peer: RaftId);
     /// Reports that a member has opened its stream to this node and is therefore reachable. Must not block.
-    fn called(&self);
+    fn peer_connected(&self);
     /// Adds a member that has introduced itself and is not yet known. Returns once the directory contains it.
     ///
     /// The member's certificate has been verified, and it claims no Raft id that this node already knows.
@@ -102,13 +102,13 @@ pub trait Inbound: Send + Sync + 'static {
     /// Reports that, according to member `by`, this node was removed from the cluster. Must not block.
     fn removed(&self, by: NodeId);
     /// Reports that, according to member `by`, this node is no longer a server. Must not block.
-    fn dismissed(&self, by: NodeId);
+    fn demoted(&self, by: NodeId);
     /// Reports that, according to member `by`, another running process acts as this node. Must not block.
     fn superseded(&self, by: NodeId);
     /// Streams the encoded assignments of `from`: first one that is no older than this call, then one per change.
     ///
     /// The text of a refusal goes to the journal of `from`.
-    async fn follow(&self, from: NodeId) -> Result<Told, RefusedPeer>;
+    async fn follow(&self, from: NodeId) -> Result<AssignmentStream, PeerRefusal>;
     /// Records a beat from a worker, to be relayed to the leader.
     fn beat(&self, from: NodeId, agent: AgentInfo) -> Beat;
     /// Handles a member's heartbeat and renews its lease. Returns the leader. Only servers respond.
@@ -116,11 +116,11 @@ pub trait Inbound: Send + Sync + 'static {
     /// Handles heartbeats relayed by another server, if this node is the leader.
     async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError>;
     /// Returns the pending feature level upgrade, as far as this node knows.
-    fn outlook(&self) -> Option<PendingUpgrade>;
+    fn pending_upgrade(&self) -> Option<PendingUpgrade>;
     /// Returns the lagging servers (those that the leader has not heard from recently), as far as this node knows.
-    fn straying(&self) -> Vec<NodeId>;
+    fn lagging(&self) -> Vec<NodeId>;
     /// Serves an API request that another member has proxied for its client.
-    async fn api(&self, question: ApiRequest) -> ApiResponse;
+    async fn api(&self, request: ApiRequest) -> ApiResponse;
     /// Returns this node's cluster, if any. The id is public: callers do not need the cluster secret.
     fn cluster(&self) -> Option<ClusterId>;
     /// Proposes `command` if this node is the leader, and returns the result of applying it by `deadline`.
@@ -130,14 +130,14 @@ pub trait Inbound: Send + Sync + 'static {
     /// Admits a host based on its credential. A follower forwards the request to the leader.
     ///
     /// The text of a refusal is shown to the host's operator.
-    async fn admit(&self, candidate: Candidate) -> Result<Admission, RefusedPeer>;
+    async fn admit(&self, candidate: Candidate) -> Result<Admission, PeerRefusal>;
     /// Issues a certificate (DER) for the member that owns the key in `request`. The issuer is the CA whose certificate
     /// has the hash `issuer`, or the current CA if that hash is unknown. Only local state is consulted, because a
     /// cluster whose certificates have all expired has no leader.
     ///
     /// # Errors
     /// No member owns the key, or this node cannot sign.
-    fn renew(&self, request: &[u8], issuer: Hash) -> Result<Vec<u8>, RefusedPeer>;
+    fn renew(&self, request: &[u8], issuer: Hash) -> Result<Vec<u8>, PeerRefusal>;
 }
 
 /// The rows of one snapshot, in chunks.
@@ -167,10 +167,10 @@ pub struct Candidate {
     /// The certificate signing request with the host's public key, as `Authority::issue` expects it.
     pub request: Vec<u8>,
     /// The highest feature level that the host's agent supports.
-    pub understands: Level,
+    pub supported_level: Level,
     pub role: NodeRole,
     /// The cluster epoch in which the host was a member before, if any.
-    pub was_in: Option<ClusterEpoch>,
+    pub previous_epoch: Option<ClusterEpoch>,
     pub credential: Credential,
 }
 
@@ -207,7 +207,7 @@ pub struct Admission {
 /// The reason for refusing another host's request, written for that host's operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct RefusedPeer(pub String);
+pub struct PeerRefusal(pub String);
 
 /// An error while forwarding a command to another node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -247,7 +247,7 @@ pub enum TransportError {
 /// The listener and the links to other members. Dropping it cancels all of its tasks.
 pub struct Transport {
     shared: Arc<Shared>,
-    renewals: heartbeat::Renewals,
+    renewals: heartbeat::CachedLeaseStream,
     address: SocketAddr,
 }
 
@@ -267,47 +267,47 @@ struct Shared {
     /// The incarnation of this process. `incarnations` tracks those of the other members.
     incarnation: u64,
     incarnations: incarnations::Incarnations,
-    side: watch::Sender<Side>,
+    listener_tls: watch::Sender<ListenerTls>,
     links: link::Links,
     side_channels: side_channel::SideChannels,
-    whereabouts: address_candidates::Whereabouts,
-    noise: listener::Noise,
-    strangers: Arc<rate_limit::Strangers>,
+    address_candidates: address_candidates::AddressCandidates,
+    log_throttle: listener::LogThrottle,
+    rate_limiter: Arc<rate_limit::RateLimiter>,
     tasks: Tasks,
 }
 
 impl Shared {
     /// Waits until `node` has been removed from the cluster.
-    async fn removal(&self, node: NodeId) {
-        self.directory_says(|directory| directory.is_removed(node)).await;
+    async fn wait_for_removal(&self, node: NodeId) {
+        self.wait_for_directory(|directory| directory.is_removed(node)).await;
     }
 
     /// Waits until this node no longer trusts the CA that issued `certificate`.
-    async fn distrust(&self, certificate: &[u8]) {
+    async fn wait_for_distrust(&self, certificate: &[u8]) {
         let mut identity = self.identity.subscribe();
-        let trusts = |own: &NodeIdentity| own.vouches_for(certificate);
+        let trusts = |own: &NodeIdentity| own.trusts_issuer_of(certificate);
         // Cannot fail: `self` owns the sender.
         let _ = identity.wait_for(|own| own.as_ref().is_some_and(|own| !trusts(own))).await;
     }
 
     /// Waits until `node` is no longer a server with the Raft id `raft`.
-    async fn dismissal(&self, node: NodeId, raft: RaftId) {
-        self.directory_says(|directory| directory.is_dismissed(node, raft)).await;
+    async fn wait_for_demotion(&self, node: NodeId, raft: RaftId) {
+        self.wait_for_directory(|directory| directory.is_demoted(node, raft)).await;
     }
 
-    async fn directory_says(&self, what: impl Fn(&Directory) -> bool) {
+    async fn wait_for_directory(&self, condition: impl Fn(&Directory) -> bool) {
         let mut directory = self.directory.clone();
-        if directory.wait_for(|directory| what(directory)).await.is_err() {
+        if directory.wait_for(|directory| condition(directory)).await.is_err() {
             // The directory closes at shutdown, which says nothing about other members.
             std::future::pending::<()>().await;
         }
     }
 
     /// Serves an API request proxied by `peer`, if `peer` is a member.
-    async fn api(&self, peer: NodeId, question: ApiRequest) -> ApiResponse {
+    async fn api(&self, peer: NodeId, request: ApiRequest) -> ApiResponse {
         let known = self.directory.borrow().member(peer).map(|_| ());
         match known {
-            Ok(()) => self.inbound.api(question).await,
+            Ok(()) => self.inbound.api(request).await,
             Err(refused) => peer::status_of(&refused).into_http(),
         }
     }
@@ -319,8 +319,8 @@ impl Shared {
 
 /// The listener's TLS configuration, and the cluster and epoch whose members it accepts.
 #[derive(Clone)]
-struct Side {
-    tls: ServerSide,
+struct ListenerTls {
+    tls: ServerTls,
     cluster: Option<(ClusterId, ClusterEpoch)>,
 }
 
@@ -337,10 +337,10 @@ impl Transport {
         let failed = |source| TransportError::Listen { address: settings.listen, source };
         let listener = listener::bind(settings.listen).await.map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
-        let tls = stranger_server().map_err(TransportError::Tls)?;
+        let tls = self_signed_server().map_err(TransportError::Tls)?;
         let shared = Arc::new(Shared {
             own: settings.own,
-            whereabouts: address_candidates::Whereabouts::new(&settings.servers),
+            address_candidates: address_candidates::AddressCandidates::new(&settings.servers),
             servers: settings.servers,
             secrets: settings.secrets,
             clock: settings.clock,
@@ -349,18 +349,18 @@ impl Transport {
             identity: watch::Sender::new(None),
             certificate_fault: watch::Sender::new(None),
             raft: OnceLock::new(),
-            incarnation: incarnations::draw(),
+            incarnation: incarnations::random_nonzero(),
             incarnations: incarnations::Incarnations::default(),
-            side: watch::Sender::new(Side { tls, cluster: None }),
+            listener_tls: watch::Sender::new(ListenerTls { tls, cluster: None }),
             links: link::Links::default(),
             side_channels: side_channel::SideChannels::default(),
-            noise: listener::Noise::default(),
-            strangers: Arc::default(),
+            log_throttle: listener::LogThrottle::default(),
+            rate_limiter: Arc::default(),
             tasks: Tasks::default(),
         });
         shared.tasks.spawn(listener::run(listener, shared.clone()));
         shared.tasks.spawn(link::follow_directory(shared.clone()));
-        Ok(Self { shared, renewals: heartbeat::Renewals::default(), address })
+        Ok(Self { shared, renewals: heartbeat::CachedLeaseStream::default(), address })
     }
 
     /// Returns the listen address, with the actual port if port 0 was requested.
@@ -375,7 +375,7 @@ impl Transport {
     /// `Tls` if the identity is corrupt. Nothing has changed in that case.
     pub fn become_member(&self, identity: &NodeIdentity, raft: Option<RaftId>) -> Result<(), TransportError> {
         self.shared.raft.set(raft).expect("a transport becomes a member once");
-        self.present(identity)
+        self.set_identity(identity)
     }
 
     /// Switches to a new identity. Connections stay open unless the peer's certificate was issued by a CA that is no
@@ -383,9 +383,9 @@ impl Transport {
     ///
     /// # Errors
     /// `Tls` if the identity is corrupt. Nothing has changed in that case.
-    pub fn present(&self, identity: &NodeIdentity) -> Result<(), TransportError> {
-        let tls = member_server(identity).map_err(TransportError::Tls)?.at(self.shared.clock);
-        self.shared.side.send_replace(Side { tls, cluster: Some((identity.cluster, identity.epoch)) });
+    pub fn set_identity(&self, identity: &NodeIdentity) -> Result<(), TransportError> {
+        let tls = member_server(identity).map_err(TransportError::Tls)?.with_clock(self.shared.clock);
+        self.shared.listener_tls.send_replace(ListenerTls { tls, cluster: Some((identity.cluster, identity.epoch)) });
         self.shared.identity.send_replace(Some(Arc::new(identity.clone())));
         Ok(())
     }
@@ -430,7 +430,7 @@ impl Transport {
     /// A message is dropped if its link's queue is full, which is reported through [`Inbound::unreachable`] once per
     /// call and peer. A message for a recipient that is not in the directory is also dropped.
     pub fn send(&self, messages: Vec<Message>) {
-        for peer in self.shared.links.offer(messages) {
+        for peer in self.shared.links.enqueue(messages) {
             self.shared.inbound.unreachable(peer);
         }
     }
@@ -455,8 +455,8 @@ impl Transport {
     ///
     /// # Errors
     /// After `NotSent` and `Unimplemented` the request may be retried on another server.
-    pub async fn pass_on(&self, to: NodeId, question: HeldRequest) -> Result<ApiResponse, PassError> {
-        proxy::pass_on(self.shared.side_channels.channel(to, &self.shared), to, question).await
+    pub async fn proxy_request(&self, to: NodeId, request: ReplayRequest) -> Result<ApiResponse, ProxyError> {
+        proxy::proxy_request(self.shared.side_channels.channel(to, &self.shared), to, request).await
     }
 
     /// Fetches the rows of a snapshot that node `from` has announced, starting at the continuation token `after`.

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use blixard_core::driver::wire::DecodeError;
 use blixard_core::driver::{LogStore, Position, hard_state_after_snapshot};
 use blixard_core::{NEWER_AGENT_HINT, REPLACE_NODE_HINT};
-pub use disk::{Directory, Disk, DiskFile};
+pub use disk::{Disk, DiskFile, WalDir};
 use raft::eraftpb::{Entry, HardState};
 use segment::{Defect, Header, Item};
 
@@ -25,24 +25,24 @@ use segment::{Defect, Header, Item};
 pub const SEGMENT_BYTES: u64 = 4 << 20;
 
 /// The WAL, open for appending. Holds the directory lock.
-pub struct Log<D: Disk = Directory> {
+pub struct Wal<D: Disk = WalDir> {
     disk: D,
     segment_bytes: u64,
     /// Full segments that are no longer written, oldest first.
-    closed: Vec<Closed>,
-    current: Current<D::File>,
+    closed: Vec<ClosedSegment>,
+    current: CurrentSegment<D::File>,
     last: Position,
     hard_state: HardState,
     /// A write failed, so the disk's contents are unknown until the WAL is reopened.
     failed: bool,
 }
 
-struct Closed {
+struct ClosedSegment {
     sequence: u64,
     highest_index: u64,
 }
 
-struct Current<F> {
+struct CurrentSegment<F> {
     file: F,
     header: Header,
     len: u64,
@@ -59,7 +59,7 @@ pub struct Replay {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum LogError {
+pub enum WalError {
     #[error("cannot use the raft log in {}: see that the agent's user may write there, and that the disk works and has room", path.display())]
     OpenDirectory {
         path: PathBuf,
@@ -110,13 +110,13 @@ pub enum LogError {
     },
 }
 
-impl Log {
+impl Wal {
     /// Deletes the WAL permanently, without releasing the lock first. A newly spawned child process may hold the lock
     /// slightly longer than this process.
     ///
     /// # Errors
     /// Fails if the directory cannot be removed.
-    pub fn give_up(self) -> Result<(), LogError> {
+    pub fn destroy(self) -> Result<(), WalError> {
         self.disk.remove()
     }
 
@@ -124,17 +124,17 @@ impl Log {
     ///
     /// # Errors
     /// Fails without changing anything if another agent has the WAL open, or the WAL is incomplete or corrupt.
-    pub fn open(dir: &Path) -> Result<(Self, Replay), LogError> {
-        Self::open_on(Directory::open(dir)?, SEGMENT_BYTES)
+    pub fn open(dir: &Path) -> Result<(Self, Replay), WalError> {
+        Self::open_on(WalDir::open(dir)?, SEGMENT_BYTES)
     }
 }
 
-impl<D: Disk> Log<D> {
+impl<D: Disk> Wal<D> {
     /// Opens the WAL on any [`Disk`], with the given segment size.
     ///
     /// # Errors
     /// As [`Wal::open`].
-    pub fn open_on(disk: D, segment_bytes: u64) -> Result<(Self, Replay), LogError> {
+    pub fn open_on(disk: D, segment_bytes: u64) -> Result<(Self, Replay), WalError> {
         let sequences = sequences(&disk)?;
         let mut replayed = Replayed::default();
         for (position, &sequence) in sequences.iter().enumerate() {
@@ -145,11 +145,11 @@ impl<D: Disk> Log<D> {
         let last = replay.last();
         let tail = tail.unwrap_or_else(|| {
             let header = Header { sequence: 1, salt: disk.salt(), base: Position::default() };
-            Tail { header, bytes: header.encode(), closed: Closed { sequence: 1, highest_index: 0 } }
+            Tail { header, bytes: header.encode(), closed: ClosedSegment { sequence: 1, highest_index: 0 } }
         });
-        let Tail { header, bytes, closed: Closed { highest_index, .. } } = tail;
-        let file = write_whole(&disk, header.sequence, &bytes)?;
-        let current = Current { file, header, len: bytes.len() as u64, highest_index };
+        let Tail { header, bytes, closed: ClosedSegment { highest_index, .. } } = tail;
+        let file = write_segment_atomically(&disk, header.sequence, &bytes)?;
+        let current = CurrentSegment { file, header, len: bytes.len() as u64, highest_index };
         let hard_state = replay.hard_state.clone();
         Ok((Self { disk, segment_bytes, closed, current, last, hard_state, failed: false }, replay))
     }
@@ -159,9 +159,9 @@ impl<D: Disk> Log<D> {
     ///
     /// # Errors
     /// As [`LogStore::write`].
-    pub fn catch_up(&mut self, replay: &mut Replay, installed: Position) -> Result<(), LogError> {
-        let held = replay.term_at(installed.index);
-        let Some(hard_state) = hard_state_after_snapshot(installed, held, &replay.hard_state) else { return Ok(()) };
+    pub fn restart_after_snapshot(&mut self, replay: &mut Replay, installed: Position) -> Result<(), WalError> {
+        let term = replay.term_at(installed.index);
+        let Some(hard_state) = hard_state_after_snapshot(installed, term, &replay.hard_state) else { return Ok(()) };
         self.restart(installed, &hard_state)?;
         *replay = Replay { base: installed, entries: Vec::new(), hard_state };
         Ok(())
@@ -171,25 +171,25 @@ impl<D: Disk> Log<D> {
     ///
     /// # Errors
     /// As [`LogStore::write`].
-    pub fn release_before(&mut self, index: u64) -> Result<(), LogError> {
+    pub fn release_before(&mut self, index: u64) -> Result<(), WalError> {
         let kept = self.closed.iter().position(|segment| segment.highest_index >= index).unwrap_or(self.closed.len());
-        self.attempt(|log| log.remove(kept))
+        self.attempt(|wal| wal.remove(kept))
     }
 
     /// Removes the oldest segments one at a time, syncing after each, so that a crash leaves no gap.
-    fn remove(&mut self, count: usize) -> Result<(), LogError> {
+    fn remove(&mut self, count: usize) -> Result<(), WalError> {
         for segment in self.closed.drain(..count) {
             let name = segment::name(segment.sequence);
             let removed = self.disk.remove(&name).and_then(|()| self.disk.sync());
-            removed.map_err(|source| LogError::WriteSegment { path: self.disk.path(&name), source })?;
+            removed.map_err(|source| WalError::WriteSegment { path: self.disk.path(&name), source })?;
         }
         Ok(())
     }
 
     /// Runs `write`. After one failure, all further writes are rejected.
-    fn attempt<T>(&mut self, write: impl FnOnce(&mut Self) -> Result<T, LogError>) -> Result<T, LogError> {
+    fn attempt<T>(&mut self, write: impl FnOnce(&mut Self) -> Result<T, WalError>) -> Result<T, WalError> {
         if self.failed {
-            return Err(LogError::WriteAfterFailure);
+            return Err(WalError::WriteAfterFailure);
         }
         self.failed = true;
         let written = write(self)?;
@@ -198,29 +198,29 @@ impl<D: Disk> Log<D> {
     }
 
     /// Starts a new segment after the last entry.
-    fn roll(&mut self) -> Result<(), LogError> {
+    fn roll(&mut self) -> Result<(), WalError> {
         let sequence = self.current.header.sequence + 1;
         let header = Header { sequence, salt: self.disk.salt(), base: self.last };
         let mut bytes = header.encode();
         // Older segments may be removed, so each segment starts with the hard state.
         header.append_frame(&mut bytes, &[], Some(&self.hard_state));
-        let file = write_whole(&self.disk, sequence, &bytes)?;
-        let next = Current { file, header, len: bytes.len() as u64, highest_index: self.last.index };
+        let file = write_segment_atomically(&self.disk, sequence, &bytes)?;
+        let next = CurrentSegment { file, header, len: bytes.len() as u64, highest_index: self.last.index };
         let full = std::mem::replace(&mut self.current, next);
-        self.closed.push(Closed { sequence: full.header.sequence, highest_index: full.highest_index });
+        self.closed.push(ClosedSegment { sequence: full.header.sequence, highest_index: full.highest_index });
         Ok(())
     }
 
-    fn append(&mut self, entries: &[Entry], hard_state: Option<&HardState>) -> Result<(), LogError> {
+    fn append(&mut self, entries: &[Entry], hard_state: Option<&HardState>) -> Result<(), WalError> {
         if self.current.len >= self.segment_bytes {
             self.roll()?;
         }
-        let Current { file, header, len, highest_index } = &mut self.current;
+        let CurrentSegment { file, header, len, highest_index } = &mut self.current;
         let mut frame = Vec::new();
         header.append_frame_at(*len, &mut frame, entries, hard_state);
         file.append(&frame).and_then(|()| file.sync()).map_err(|source| {
             let path = self.disk.path(&segment::name(header.sequence));
-            LogError::WriteSegment { path, source }
+            WalError::WriteSegment { path, source }
         })?;
         *len += frame.len() as u64;
         if let Some(entry) = entries.last() {
@@ -234,43 +234,43 @@ impl<D: Disk> Log<D> {
     }
 }
 
-impl<D: Disk> LogStore for Log<D> {
-    type Error = LogError;
+impl<D: Disk> LogStore for Wal<D> {
+    type Error = WalError;
 
-    fn write(&mut self, entries: &[Entry], hard_state: Option<&HardState>) -> Result<(), LogError> {
+    fn write(&mut self, entries: &[Entry], hard_state: Option<&HardState>) -> Result<(), WalError> {
         if let Some(entry) = entries.first() {
             assert!((1..=self.last.index + 1).contains(&entry.index), "entry {} leaves a gap in the log", entry.index);
         }
-        self.attempt(|log| log.append(entries, hard_state))
+        self.attempt(|wal| wal.append(entries, hard_state))
     }
 
-    fn restart(&mut self, base: Position, hard_state: &HardState) -> Result<(), LogError> {
-        self.attempt(|log| {
-            (log.last, log.hard_state) = (base, hard_state.clone());
-            log.roll()?;
-            let forgotten = log.closed.len();
-            log.remove(forgotten)
+    fn restart(&mut self, base: Position, hard_state: &HardState) -> Result<(), WalError> {
+        self.attempt(|wal| {
+            (wal.last, wal.hard_state) = (base, hard_state.clone());
+            wal.roll()?;
+            let forgotten = wal.closed.len();
+            wal.remove(forgotten)
         })
     }
 }
 
 /// Returns the sequence numbers of the segments in order. A gap is an error.
-fn sequences<D: Disk>(disk: &D) -> Result<Vec<u64>, LogError> {
-    let names = disk.names().map_err(|source| LogError::OpenDirectory { path: disk.path(""), source })?;
+fn sequences<D: Disk>(disk: &D) -> Result<Vec<u64>, WalError> {
+    let names = disk.names().map_err(|source| WalError::OpenDirectory { path: disk.path(""), source })?;
     let mut sequences = Vec::new();
     for name in names.iter().filter(|name| name.ends_with(segment::SUFFIX)) {
         let sequence = segment::sequence_of(name);
-        sequences.push(sequence.ok_or_else(|| LogError::ForeignFile { path: disk.path(name) })?);
+        sequences.push(sequence.ok_or_else(|| WalError::ForeignFile { path: disk.path(name) })?);
     }
     sequences.sort_unstable();
     match sequences.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
-        Some(gap) => Err(LogError::MissingSegment { path: disk.path(&segment::name(gap[0] + 1)) }),
+        Some(gap) => Err(WalError::MissingSegment { path: disk.path(&segment::name(gap[0] + 1)) }),
         None => Ok(sequences),
     }
 }
 
 /// Creates a segment with the contents `bytes`, atomically and durably.
-fn write_whole<D: Disk>(disk: &D, sequence: u64, bytes: &[u8]) -> Result<D::File, LogError> {
+fn write_segment_atomically<D: Disk>(disk: &D, sequence: u64, bytes: &[u8]) -> Result<D::File, WalError> {
     let name = segment::name(sequence);
     let write = || {
         let mut file = disk.create(segment::UNFINISHED)?;
@@ -280,13 +280,13 @@ fn write_whole<D: Disk>(disk: &D, sequence: u64, bytes: &[u8]) -> Result<D::File
         disk.sync()?;
         Ok(file)
     };
-    write().map_err(|source| LogError::WriteSegment { path: disk.path(&name), source })
+    write().map_err(|source| WalError::WriteSegment { path: disk.path(&name), source })
 }
 
 #[derive(Default)]
 struct Replayed {
     replay: Replay,
-    closed: Vec<Closed>,
+    closed: Vec<ClosedSegment>,
     tail: Option<Tail>,
 }
 
@@ -294,20 +294,20 @@ struct Replayed {
 struct Tail {
     header: Header,
     bytes: Vec<u8>,
-    closed: Closed,
+    closed: ClosedSegment,
 }
 
 impl Replayed {
-    fn read<D: Disk>(&mut self, disk: &D, sequence: u64, is_last: bool) -> Result<(), LogError> {
+    fn read<D: Disk>(&mut self, disk: &D, sequence: u64, is_last: bool) -> Result<(), WalError> {
         let name = segment::name(sequence);
         let path = || disk.path(&name);
-        let mut bytes = disk.read(&name).map_err(|source| LogError::ReadSegment { path: path(), source })?;
+        let mut bytes = disk.read(&name).map_err(|source| WalError::ReadSegment { path: path(), source })?;
         let header = Header::decode(&bytes).map_err(|defect| match defect {
-            Defect::Foreign => LogError::ForeignFile { path: path() },
-            Defect::NewerFormat { version } => LogError::NewerFormat { path: path(), version },
-            Defect::Damaged { offset } => LogError::Damaged { path: path(), offset },
+            Defect::Foreign => WalError::ForeignFile { path: path() },
+            Defect::NewerFormat { version } => WalError::NewerFormat { path: path(), version },
+            Defect::Damaged { offset } => WalError::Damaged { path: path(), offset },
         })?;
-        let damaged = |offset| LogError::Damaged { path: path(), offset };
+        let damaged = |offset| WalError::Damaged { path: path(), offset };
         if header.sequence != sequence {
             return Err(damaged(0));
         }
@@ -321,7 +321,7 @@ impl Replayed {
         let mut offset = segment::HEADER_BYTES;
         let mut highest_index = header.base.index;
         while let Some((payload, next)) = header.frame_at(&bytes, offset) {
-            let items = segment::items(payload).map_err(|source| LogError::DecodeRecord {
+            let items = segment::items(payload).map_err(|source| WalError::DecodeRecord {
                 path: path(),
                 offset: offset as u64,
                 source,
@@ -338,11 +338,11 @@ impl Replayed {
             offset = next;
         }
         let torn = offset < bytes.len();
-        if torn && (!is_last || header.has_frame_behind(&bytes, offset)) {
+        if torn && (!is_last || header.has_frame_after(&bytes, offset)) {
             return Err(damaged(offset as u64));
         }
         bytes.truncate(offset);
-        self.tail = Some(Tail { header, bytes, closed: Closed { sequence, highest_index } });
+        self.tail = Some(Tail { header, bytes, closed: ClosedSegment { sequence, highest_index } });
         Ok(())
     }
 }
@@ -353,8 +353,8 @@ impl Replay {
     }
 
     fn term_at(&self, index: u64) -> Option<u64> {
-        let behind = index.checked_sub(self.base.index)?;
-        match usize::try_from(behind).ok()? {
+        let offset = index.checked_sub(self.base.index)?;
+        match usize::try_from(offset).ok()? {
             0 => Some(self.base.term),
             place => self.entries.get(place - 1).map(|entry| entry.term),
         }

@@ -15,10 +15,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use blixard_cluster::pki::{Clock, SecretError, Secrets};
-use blixard_cluster::server::{self, End, Handle, NodeError};
+use blixard_cluster::server::{self, Handle, LoopExit, NodeError};
 use blixard_cluster::store::StoreError;
 use blixard_cluster::transport::TransportError;
-use blixard_cluster::wal::LogError;
+use blixard_cluster::wal::WalError;
 use blixard_core::REPLACE_NODE_HINT;
 use blixard_core::driver::{ELECTION_TICKS, HEARTBEAT_TICKS, StartError};
 use blixard_core::state::RowError;
@@ -77,7 +77,7 @@ pub enum AgentError {
     )]
     MakeDir { path: PathBuf, source: std::io::Error },
     #[error("cannot open the log")]
-    OpenLog(#[source] LogError),
+    OpenLog(#[source] WalError),
     #[error("cannot open the store")]
     OpenStore(#[source] StoreError),
     #[error("cannot use this host's data")]
@@ -114,7 +114,7 @@ impl AgentError {
     fn is_of_disk(&self) -> bool {
         match self {
             // Another running agent holds the lock and owns the API socket.
-            Self::OpenLog(LogError::Locked { .. }) | Self::OpenStore(StoreError::Locked { .. }) => false,
+            Self::OpenLog(WalError::Locked { .. }) | Self::OpenStore(StoreError::Locked { .. }) => false,
             Self::MakeDir { .. }
             | Self::OpenLog(_)
             | Self::OpenStore(_)
@@ -346,7 +346,7 @@ fn offer(config: &Config, handle: &Handle, occasion: Occasion, offering: &mut to
     offering.spawn(async move { reconciler::manifest_offer::offer(&handle, &file, &marker, occasion).await });
 }
 
-async fn stop(handle: &Handle, ended: &mut server::Ended) -> Result<End, AgentError> {
+async fn stop(handle: &Handle, ended: &mut server::LoopExitReceiver) -> Result<LoopExit, AgentError> {
     notify(&[NotifyState::Stopping]);
     tracing::info!("the agent stops; VMs run on");
     handle.stop().await;

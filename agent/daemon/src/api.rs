@@ -7,8 +7,8 @@ use std::str::FromStr;
 use std::sync::{Arc, OnceLock};
 
 use blixard_cluster::pki::Secrets;
-use blixard_cluster::server::{Handle, ProposeError, Standing};
-use blixard_cluster::transport::{ApiRequest, ApiResponse, HeldRequest, NOT_HERE, unmark_for_host};
+use blixard_cluster::server::{Handle, ProposeError, RaftStatus};
+use blixard_cluster::transport::{ApiRequest, ApiResponse, NOT_HERE, ReplayRequest, unmark_for_host};
 use blixard_core::command::{Command, CommandResponse, Reply};
 use blixard_core::manifest;
 use blixard_core::state::State;
@@ -155,12 +155,12 @@ impl Service {
         }
     }
 
-    async fn answer(&self, question: HeldRequest) -> ApiResponse {
+    async fn answer(&self, question: ReplayRequest) -> ApiResponse {
         let (head, body) = question.into_parts();
-        let (body, answered) = body.ask();
+        let (body, answered) = body.attempt();
         let answer = self.answer_here(http::Request::from_parts(head, body)).await;
         if !answer.headers().contains_key(NOT_HERE) {
-            answered.yes();
+            answered.commit();
         }
         answer
     }
@@ -223,7 +223,7 @@ impl Api {
         self.stage.borrow().handle()
     }
 
-    fn read<T>(&self, read: impl FnOnce(&State, &Standing) -> T) -> Result<T, Status> {
+    fn read<T>(&self, read: impl FnOnce(&State, &RaftStatus) -> T) -> Result<T, Status> {
         self.handle()?.read(read).map_err(|error| to_status(&error))
     }
 

@@ -10,7 +10,8 @@ use blixard_cluster::pki::{
 };
 use blixard_cluster::store::{Store, StoreError};
 use blixard_cluster::transport::{
-    Answer, Asking, Decision, Directory, Joined, Member, TwoClusters, ask_all, decide, join, join_declared, redeem,
+    BootstrapDecision, Directory, JoinParams, Joined, Member, ProbeResult, TwoClusters, decide, join, join_declared,
+    probe_servers, redeem,
 };
 use blixard_core::NEWER_AGENT_HINT;
 use blixard_core::command::{Command, NewNode};
@@ -128,7 +129,13 @@ impl Seat {
                 (key, None)
             }
         };
-        let asking = Asking { own: config.own(), key, was_in, understands, role: config.role() };
+        let asking = JoinParams {
+            own: config.own(),
+            key,
+            previous_epoch: was_in,
+            supported_level: understands,
+            role: config.role(),
+        };
         let seat = Self::ask(config, secrets, &asking, tell).await?;
         seat.keep(config, store)?;
         Ok(seat)
@@ -200,7 +207,7 @@ impl Seat {
     async fn ask(
         config: &Config,
         secrets: Option<&Secrets>,
-        asking: &Asking,
+        asking: &JoinParams,
         tell: impl Fn(String),
     ) -> Result<Self, SeatError> {
         let mut told = String::new();
@@ -226,17 +233,17 @@ impl Seat {
     async fn ask_by_secret(
         config: &Config,
         secrets: &Secrets,
-        asking: &Asking,
+        asking: &JoinParams,
     ) -> Result<ControlFlow<Self, String>, SeatError> {
-        let answers = ask_all(config.servers(), secrets, config.name()).await;
+        let answers = probe_servers(config.servers(), secrets, config.name()).await;
         let servers = match decide(&answers).map_err(SeatError::TwoClusters)? {
-            Decision::Found if asking.was_in.is_some() => {
+            BootstrapDecision::Bootstrap if asking.previous_epoch.is_some() => {
                 let reason = "this host rejoins its cluster, and no server that answers is in a cluster";
                 return Ok(ControlFlow::Continue(reason.to_owned()));
             }
-            Decision::Found => return Self::found(config, secrets, asking).map(ControlFlow::Break),
-            Decision::Wait(reason) => return Ok(ControlFlow::Continue(reason)),
-            Decision::Join(servers) => servers,
+            BootstrapDecision::Bootstrap => return Self::found(config, secrets, asking).map(ControlFlow::Break),
+            BootstrapDecision::Wait(reason) => return Ok(ControlFlow::Continue(reason)),
+            BootstrapDecision::Join(servers) => servers,
         };
         let mut failures = Vec::new();
         for server in servers {
@@ -249,7 +256,7 @@ impl Seat {
     }
 
     /// Like [`Self::try_with_secret`], for a host without the secret. It joins through a member and never bootstraps.
-    async fn ask_members(config: &Config, asking: &Asking) -> ControlFlow<Self, String> {
+    async fn ask_members(config: &Config, asking: &JoinParams) -> ControlFlow<Self, String> {
         let credential = match Credential::read(config) {
             Ok(credential) => credential,
             Err(reason) => return ControlFlow::Continue(reason),
@@ -273,12 +280,12 @@ impl Seat {
         ControlFlow::Continue(failures.join("; "))
     }
 
-    fn found(config: &Config, secrets: &Secrets, asking: &Asking) -> Result<Self, SeatError> {
-        let Asking { own, key, understands, role, .. } = asking;
-        let authority = Authority::create(pki::draw_cluster_id()).map_err(SeatError::Found)?;
+    fn found(config: &Config, secrets: &Secrets, asking: &JoinParams) -> Result<Self, SeatError> {
+        let JoinParams { own, key, supported_level: understands, role, .. } = asking;
+        let authority = Authority::create(pki::generate_cluster_id()).map_err(SeatError::Found)?;
         let (cluster, epoch, node, raft) = (authority.cluster(), ClusterEpoch::FIRST, NodeId(1), FOUNDER);
         let request = key.request().map_err(SeatError::Identity)?;
-        let issued = authority.issue_alone(&request, epoch, node).map_err(SeatError::Found)?;
+        let issued = authority.issue_with_own_ca(&request, epoch, node).map_err(SeatError::Found)?;
         let identity = key.identify(cluster, epoch, node, issued);
         let first = NewNode {
             name: own.name.clone(),
@@ -312,9 +319,9 @@ impl Seat {
     pub async fn check_cluster(&self, config: &Config, secrets: Option<&Secrets>) -> Result<(), SeatError> {
         // Without the secret, responses cannot be authenticated. Other clusters' certificates are rejected anyway.
         let Some(secrets) = secrets else { return Ok(()) };
-        for (server, answer) in ask_all(config.servers(), secrets, config.name()).await {
+        for (server, answer) in probe_servers(config.servers(), secrets, config.name()).await {
             match answer {
-                Answer::Member(found) if found != self.identity.cluster => {
+                ProbeResult::Member(found) if found != self.identity.cluster => {
                     return Err(SeatError::OtherCluster {
                         path: config.raft_dir(),
                         own: self.identity.cluster,
@@ -322,7 +329,7 @@ impl Seat {
                         found,
                     });
                 }
-                Answer::Failed(error) => {
+                ProbeResult::Failed(error) => {
                     tracing::debug!(peer = %server, error = blixard_sys::error_chain(&error), "a server could not be asked");
                 }
                 _ => {}

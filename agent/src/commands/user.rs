@@ -91,7 +91,8 @@ async fn add(AddArgs { name, role, ttl, out, changing }: AddArgs) -> Asked {
     let cluster = status.cluster.unwrap_or_default().authority.parse();
     let cluster =
         cluster.map_err(|_| AskError::Refused(Status::unavailable("the cluster is being founded: try again")))?;
-    let UserSecrets { file, password, certificate } = UserSecrets::draw(&name, cluster, ttl).map_err(AskError::User)?;
+    let UserSecrets { file, password, certificate } =
+        UserSecrets::generate(&name, cluster, ttl).map_err(AskError::User)?;
 
     // Write the file first. Otherwise a failure could leave a user whose secrets nobody has.
     let path = out.unwrap_or_else(|| format!("{name}.pem").into());

@@ -12,7 +12,7 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, get};
 use axum::{Extension, Router};
-use blixard_cluster::pki::user::{draw_password, password_hash};
+use blixard_cluster::pki::user::{generate_password, password_hash};
 use blixard_core::types::Hash;
 use blixard_daemon::http_listener::{self, Known};
 use blixard_daemon::web::bearer;
@@ -63,7 +63,7 @@ pub async fn web(WebArgs { port, changing }: &WebArgs) -> Asked {
         bound => bound,
     };
     let listener = listener.map_err(AskError::Listen)?;
-    let (address, link_key) = (listener.local_addr().map_err(AskError::Listen)?, draw_password());
+    let (address, link_key) = (listener.local_addr().map_err(AskError::Listen)?, generate_password());
     let link = format!("http://{address}/#link={link_key}");
     changing.answer.give(&link, || serde_json::json!({ "link": link }))?;
     eprintln!(

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_cluster::pki::{Authority, Expected, Issued, NodeIdentity, NodeKey, member_client};
+use blixard_cluster::pki::{Authority, ExpectedPeer, Issued, NodeIdentity, NodeKey, member_client};
 use blixard_cluster::store::Store;
 use blixard_core::command::{Command, CommandResponse, Entry, InstancePhase, NewNode, NodeInfo, Reply, VmReport};
 use blixard_core::types::{Generation, Hash, Hypervisor, Labels, Level, NodeId, NodeRole, Resources, Timestamp};
@@ -211,7 +211,7 @@ fn report(instance: &Instance) -> Option<VmReport> {
 }
 
 fn client_config(identity: &NodeIdentity) -> Arc<ClientConfig> {
-    Arc::new(member_client(identity, Expected::AnyMember).expect("the identity is valid"))
+    Arc::new(member_client(identity, ExpectedPeer::AnyMember).expect("the identity is valid"))
 }
 
 fn every(period: Duration) -> Interval {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use blixard_cluster::store::StoreError;
-use blixard_cluster::wal::LogError;
+use blixard_cluster::wal::WalError;
 use blixard_daemon::agent::{AgentError, Told, Traits};
 use blixard_daemon::config::Config;
 use blixard_proto::api as proto;
@@ -169,7 +169,7 @@ impl Agent {
         let ended = ended.expect("the agent doesn't panic");
         let has_files = !matches!(
             ended,
-            Err(AgentError::OpenLog(LogError::Locked { .. }) | AgentError::OpenStore(StoreError::Locked { .. }))
+            Err(AgentError::OpenLog(WalError::Locked { .. }) | AgentError::OpenStore(StoreError::Locked { .. }))
         );
         if has_files {
             // After a fatal error, a thread may still be writing. A real process exit would stop it.

@@ -6,7 +6,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_cluster::pki::{Expected, NodeIdentity, member_client};
+use blixard_cluster::pki::{ExpectedPeer, NodeIdentity, member_client};
 use blixard_cluster::store::Store;
 use blixard_core::command::{Command as Change, CommandResponse, Entry, Request};
 use blixard_core::reconcile::UnitChange;
@@ -183,7 +183,7 @@ impl Member {
 
 /// Returns the TLS configuration with which a client authenticates as a member.
 pub fn credentials(identity: &NodeIdentity) -> Arc<ClientConfig> {
-    Arc::new(member_client(identity, Expected::AnyMember).expect("an identity is one"))
+    Arc::new(member_client(identity, ExpectedPeer::AnyMember).expect("an identity is one"))
 }
 
 /// Encodes a command for forwarding.

@@ -122,7 +122,7 @@ async fn each_rpc_is_denied_to_insufficient_roles_and_unauthenticated_clients() 
             assert_eq!(knock(&channel, call).await, Code::Unauthenticated, "the connection was open before: {call}");
         }
     }
-    let anonymous = channel(alpha.port, blixard_cluster::pki::stranger_client());
+    let anonymous = channel(alpha.port, blixard_cluster::pki::unverified_client());
     assert_eq!(knock(&anonymous, "Status").await, Code::Unauthenticated);
 }
 

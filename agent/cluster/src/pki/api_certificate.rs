@@ -61,7 +61,7 @@ mod tests {
     use blixard_core::types::NodeId;
 
     use super::*;
-    use crate::pki::{Authority, draw_cluster_id};
+    use crate::pki::{Authority, generate_cluster_id};
 
     fn names(certificate: &[u8]) -> Vec<String> {
         let (_, parsed) = x509_parser::parse_x509_certificate(certificate).unwrap();
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn only_the_api_name_is_taken_from_a_request() {
-        let authority = Authority::create(draw_cluster_id()).unwrap();
+        let authority = Authority::create(generate_cluster_id()).unwrap();
         let identity = authority.identify(NodeId(1)).unwrap();
         let issue = |request: &[u8]| authority.issue(request, identity.epoch, identity.node).unwrap();
         let api = issue(&identity.api_request().unwrap());

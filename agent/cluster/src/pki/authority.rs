@@ -46,18 +46,18 @@ pub enum AuthorityError {
     #[error("cannot make the first node's identity")]
     Identify(#[source] IdentityError),
     #[error("cannot read the authority's certificate: it has to be X.509, as PEM")]
-    ReadGivenCertificate,
+    ReadImportedCertificate,
     #[error("cannot read the authority's key: it has to be a private key that isn't encrypted, as PEM")]
-    ReadGivenKey,
+    ReadImportedKey,
     #[error(
         "the certificate is not an authority's: it needs CA:TRUE, and its key usage, if it has one, must allow it to \
          sign certificates"
     )]
-    NoAuthority,
+    NotCa,
     #[error("the authority's certificate holds for less than 90 days from now: make one that holds longer")]
-    Short,
+    ExpiresTooSoon,
     #[error("certificates of this authority are not accepted: do its certificate and its key belong together?")]
-    Useless(#[source] IdentityError),
+    Unusable(#[source] IdentityError),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -100,32 +100,33 @@ impl Authority {
     ///
     /// # Errors
     /// The reason why they are unusable as the cluster's CA.
-    pub fn of_pem(cluster: ClusterId, certificate: &str, key: &str) -> Result<Self, AuthorityError> {
+    pub fn from_pem(cluster: ClusterId, certificate: &str, key: &str) -> Result<Self, AuthorityError> {
         let clock = Clock::default();
-        let certificate =
-            CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(|_| AuthorityError::ReadGivenCertificate)?;
-        let (_, until) = tls::validity(&certificate).map_err(|_| AuthorityError::ReadGivenCertificate)?;
+        let certificate = CertificateDer::from_pem_slice(certificate.as_bytes())
+            .map_err(|_| AuthorityError::ReadImportedCertificate)?;
+        let (_, until) = tls::validity(&certificate).map_err(|_| AuthorityError::ReadImportedCertificate)?;
         if !tls::may_issue(&certificate) {
-            return Err(AuthorityError::NoAuthority);
+            return Err(AuthorityError::NotCa);
         }
         if until < clock.unix() + VALIDITY {
-            return Err(AuthorityError::Short);
+            return Err(AuthorityError::ExpiresTooSoon);
         }
-        let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| AuthorityError::ReadGivenKey)?;
-        let key = KeyPair::try_from(&key).map_err(|_| AuthorityError::ReadGivenKey)?;
-        let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(|_| AuthorityError::ReadGivenCertificate)?;
-        let given = Self { cluster, certificate: certificate.to_vec(), issuer, clock };
+        let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| AuthorityError::ReadImportedKey)?;
+        let key = KeyPair::try_from(&key).map_err(|_| AuthorityError::ReadImportedKey)?;
+        let issuer =
+            Issuer::from_ca_cert_der(&certificate, key).map_err(|_| AuthorityError::ReadImportedCertificate)?;
+        let imported = Self { cluster, certificate: certificate.to_vec(), issuer, clock };
         // The certificate and key may use any algorithm, so check that members accept what they issue.
-        match given.identify(NodeId(1)) {
-            Ok(_) => Ok(given),
-            Err(AuthorityError::Identify(error)) => Err(AuthorityError::Useless(error)),
+        match imported.identify(NodeId(1)) {
+            Ok(_) => Ok(imported),
+            Err(AuthorityError::Identify(error)) => Err(AuthorityError::Unusable(error)),
             Err(error) => Err(error),
         }
     }
 
     /// Returns this CA with `clock` in place of the system clock.
     #[must_use]
-    pub fn at(self, clock: Clock) -> Self {
+    pub fn with_clock(self, clock: Clock) -> Self {
         Self { clock, ..self }
     }
 
@@ -177,7 +178,12 @@ impl Authority {
     ///
     /// # Errors
     /// As [`Self::issue`].
-    pub fn issue_alone(&self, request: &[u8], epoch: ClusterEpoch, node: NodeId) -> Result<Issued, AuthorityError> {
+    pub fn issue_with_own_ca(
+        &self,
+        request: &[u8],
+        epoch: ClusterEpoch,
+        node: NodeId,
+    ) -> Result<Issued, AuthorityError> {
         let certificate = self.issue(request, epoch, node)?;
         Ok(Issued { authorities: vec![self.certificate.clone()], certificate })
     }
@@ -189,7 +195,7 @@ impl Authority {
     pub fn identify(&self, node: NodeId) -> Result<NodeIdentity, AuthorityError> {
         let key = NodeKey::generate().map_err(AuthorityError::Identify)?;
         let request = key.request().map_err(AuthorityError::Identify)?;
-        let issued = self.issue_alone(&request, ClusterEpoch::FIRST, node)?;
+        let issued = self.issue_with_own_ca(&request, ClusterEpoch::FIRST, node)?;
         key.identify(self.cluster, ClusterEpoch::FIRST, node, issued).map_err(AuthorityError::Identify)
     }
 
@@ -258,7 +264,7 @@ fn serial_number() -> SerialNumber {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pki::draw_cluster_id;
+    use crate::pki::generate_cluster_id;
     use crate::pki::secret::tests::in_file;
 
     fn secrets(byte: u8) -> Secrets {
@@ -267,19 +273,19 @@ mod tests {
 
     #[test]
     fn an_unsealed_ca_issues_certificates_that_the_original_verifies() {
-        let made = Authority::create(draw_cluster_id()).unwrap();
+        let made = Authority::create(generate_cluster_id()).unwrap();
         let sealed = made.seal(secrets(1).current());
         let read = Authority::unseal(&sealed, &secrets(1)).unwrap();
         assert_eq!((read.cluster(), read.certificate()), (made.cluster(), made.certificate()));
         let key = NodeKey::generate().unwrap();
-        let mut issued = read.issue_alone(&key.request().unwrap(), ClusterEpoch::FIRST, NodeId(9)).unwrap();
+        let mut issued = read.issue_with_own_ca(&key.request().unwrap(), ClusterEpoch::FIRST, NodeId(9)).unwrap();
         issued.authorities = vec![made.certificate().to_vec()];
         key.identify(made.cluster(), ClusterEpoch::FIRST, NodeId(9), issued).unwrap();
     }
 
     #[test]
     fn certificates_for_the_same_key_have_different_serial_numbers() {
-        let authority = Authority::create(draw_cluster_id()).unwrap();
+        let authority = Authority::create(generate_cluster_id()).unwrap();
         let request = NodeKey::generate().unwrap().request().unwrap();
         let [first, renewed] = [(); 2].map(|()| {
             let certificate = authority.issue(&request, ClusterEpoch::FIRST, NodeId(1)).unwrap();
@@ -291,7 +297,7 @@ mod tests {
 
     #[test]
     fn another_secret_does_not_unseal_the_authority_and_the_error_names_the_file() {
-        let sealed = Authority::create(draw_cluster_id()).unwrap().seal(secrets(1).current());
+        let sealed = Authority::create(generate_cluster_id()).unwrap().seal(secrets(1).current());
         let error = Authority::unseal(&sealed, &secrets(2)).unwrap_err();
         let cause = std::error::Error::source(&error).unwrap().to_string();
         assert!(cause.contains("another cluster secret") && cause.contains("cluster.secret_file"), "{cause}");
@@ -299,7 +305,7 @@ mod tests {
 
     #[test]
     fn a_resealed_ca_opens_only_with_the_next_secret() {
-        let made = Authority::create(draw_cluster_id()).unwrap();
+        let made = Authority::create(generate_cluster_id()).unwrap();
         let (old, new) = (secrets(1), secrets(2));
         let sealed = Authority::reseal(&made.seal(old.current()), old.current(), new.current()).unwrap();
         assert_eq!(Authority::unseal(&sealed, &new).unwrap().certificate(), made.certificate());
@@ -309,7 +315,7 @@ mod tests {
 
     #[test]
     fn a_request_that_its_own_key_did_not_sign_is_refused() {
-        let authority = Authority::create(draw_cluster_id()).unwrap();
+        let authority = Authority::create(generate_cluster_id()).unwrap();
         let mut request = NodeKey::generate().unwrap().request().unwrap();
         *request.last_mut().unwrap() ^= 1;
         assert!(matches!(
@@ -320,7 +326,7 @@ mod tests {
     }
 
     /// Returns a CA certificate as an external tool would create it, and its key. `change` adjusts the parameters.
-    fn given(change: impl FnOnce(&mut CertificateParams)) -> (String, KeyPair) {
+    fn external_ca(change: impl FnOnce(&mut CertificateParams)) -> (String, KeyPair) {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
         let mut params = params("Example Corp", Clock::default(), AUTHORITY_VALIDITY);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -330,25 +336,25 @@ mod tests {
 
     #[test]
     fn an_imported_ca_issues_and_seals_like_a_generated_one() {
-        let (certificate, key) = given(|_| {});
-        let given = Authority::of_pem(draw_cluster_id(), &certificate, &key.serialize_pem()).unwrap();
-        let read = Authority::unseal(&given.seal(secrets(1).current()), &secrets(1)).unwrap();
-        assert_eq!(read.certificate(), given.certificate());
+        let (certificate, key) = external_ca(|_| {});
+        let imported = Authority::from_pem(generate_cluster_id(), &certificate, &key.serialize_pem()).unwrap();
+        let read = Authority::unseal(&imported.seal(secrets(1).current()), &secrets(1)).unwrap();
+        assert_eq!(read.certificate(), imported.certificate());
         read.identify(NodeId(7)).unwrap();
     }
 
     #[test]
     fn an_unusable_ca_is_refused_with_the_reason() {
-        let (good, key) = given(|_| {});
+        let (good, key) = external_ca(|_| {});
         let key = key.serialize_pem();
         let refused = |certificate: &str, key: &str| {
-            let error = Authority::of_pem(draw_cluster_id(), certificate, key).unwrap_err();
+            let error = Authority::from_pem(generate_cluster_id(), certificate, key).unwrap_err();
             blixard_sys::error_chain(&error)
         };
-        let (leaf, leaf_key) = given(|params| params.is_ca = IsCa::ExplicitNoCa);
-        let (unfit, unfit_key) = given(|params| params.key_usages = vec![KeyUsagePurpose::DigitalSignature]);
-        let (short, short_key) = given(|params| params.not_after = date_time_ymd(2020, 1, 1));
-        for (certificate, key, says) in [
+        let (leaf, leaf_key) = external_ca(|params| params.is_ca = IsCa::ExplicitNoCa);
+        let (unfit, unfit_key) = external_ca(|params| params.key_usages = vec![KeyUsagePurpose::DigitalSignature]);
+        let (short, short_key) = external_ca(|params| params.not_after = date_time_ymd(2020, 1, 1));
+        for (certificate, key, expected) in [
             ("", key.as_str(), "X.509, as PEM"),
             (&key, &key, "X.509, as PEM"),
             (&good, "", "as PEM"),
@@ -359,7 +365,7 @@ mod tests {
             (&good, &leaf_key.serialize_pem(), "belong together"),
         ] {
             let error = refused(certificate, key);
-            assert!(error.contains(says), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

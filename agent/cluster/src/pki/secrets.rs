@@ -46,8 +46,8 @@ impl Secrets {
     }
 
     /// Returns the newest secret that satisfies the predicate.
-    pub fn find(&self, holds: impl Fn(&ClusterSecret) -> bool) -> Option<&ClusterSecret> {
-        self.newest_first().find(|secret| holds(secret))
+    pub fn find(&self, predicate: impl Fn(&ClusterSecret) -> bool) -> Option<&ClusterSecret> {
+        self.newest_first().find(|secret| predicate(secret))
     }
 
     /// Opens data that was sealed for `purpose` with either secret.

@@ -68,22 +68,22 @@ pub enum PeerError {
 
 /// The member that a client expects to reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Expected {
+pub enum ExpectedPeer {
     Node(NodeId),
     AnyMember,
 }
 
 /// A TLS server configuration and the SHA-256 of its certificate, to which join proofs are bound.
 #[derive(Debug, Clone)]
-pub struct ServerSide {
+pub struct ServerTls {
     pub config: Arc<ServerConfig>,
     pub leaf: Hash,
 }
 
-impl ServerSide {
+impl ServerTls {
     /// Returns this configuration with `clock` in place of the system clock.
     #[must_use]
-    pub fn at(self, clock: Clock) -> Self {
+    pub fn with_clock(self, clock: Clock) -> Self {
         let mut config = (*self.config).clone();
         config.time_provider = Arc::new(clock);
         Self { config: Arc::new(config), ..self }
@@ -92,7 +92,7 @@ impl ServerSide {
 
 impl PeerError {
     /// Converts a chain verification error from rustls.
-    pub(super) fn of_chain(error: rustls::Error) -> Self {
+    pub(super) fn from_chain_error(error: rustls::Error) -> Self {
         use rustls::CertificateError::{Expired, ExpiredContext};
         match error {
             rustls::Error::InvalidCertificate(Expired | ExpiredContext { .. }) => Self::Expired,
@@ -105,7 +105,7 @@ impl PeerError {
 ///
 /// # Errors
 /// `Root` or `Own` if the identity is corrupt.
-pub fn member_client(identity: &NodeIdentity, expected: Expected) -> Result<ClientConfig, TlsError> {
+pub fn member_client(identity: &NodeIdentity, expected: ExpectedPeer) -> Result<ClientConfig, TlsError> {
     let mut config = client_builder()
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(member_verifier(identity, expected)?))
@@ -119,7 +119,7 @@ pub fn member_client(identity: &NodeIdentity, expected: Expected) -> Result<Clie
 ///
 /// # Errors
 /// `Root`, `ClientVerifier` or `Own` if the identity is corrupt.
-pub fn member_server(identity: &NodeIdentity) -> Result<ServerSide, TlsError> {
+pub fn member_server(identity: &NodeIdentity) -> Result<ServerTls, TlsError> {
     let inner = WebPkiClientVerifier::builder_with_provider(roots(&identity.issued.authorities)?, provider())
         .allow_unauthenticated()
         .build()
@@ -133,8 +133,8 @@ pub fn member_server(identity: &NodeIdentity) -> Result<ServerSide, TlsError> {
 }
 
 /// Returns a client configuration that accepts any certificate. The caller must verify a proof bound to it.
-pub fn stranger_client() -> ClientConfig {
-    anonymous_client(ServerVerifier::Anybody)
+pub fn unverified_client() -> ClientConfig {
+    anonymous_client(ServerVerifier::AcceptAny)
 }
 
 /// Returns a client configuration for a host that knows only `anchor`. It accepts any member of that cluster.
@@ -147,7 +147,7 @@ pub fn joining_client(anchor: TrustAnchor) -> ClientConfig {
 /// # Errors
 /// `Root` if the identity is corrupt.
 pub fn renewing_client(identity: &NodeIdentity) -> Result<ClientConfig, TlsError> {
-    member_verifier(identity, Expected::AnyMember).map(anonymous_client)
+    member_verifier(identity, ExpectedPeer::AnyMember).map(anonymous_client)
 }
 
 fn anonymous_client(verifier: ServerVerifier) -> ClientConfig {
@@ -161,7 +161,7 @@ fn anonymous_client(verifier: ServerVerifier) -> ClientConfig {
 ///
 /// # Errors
 /// `Temporary`.
-pub fn stranger_server() -> Result<ServerSide, TlsError> {
+pub fn self_signed_server() -> Result<ServerTls, TlsError> {
     let key = KeyPair::generate().map_err(TlsError::Temporary)?;
     let certificate = authority::params("Blixard node", Clock::default(), authority::VALIDITY)
         .self_signed(&key)
@@ -246,7 +246,7 @@ pub(super) fn may_issue(certificate: &[u8]) -> bool {
 pub(super) fn check_own(identity: &NodeIdentity, clock: Clock) -> Result<(), PeerError> {
     let NodeIdentity { cluster, epoch, node, ref issued, .. } = *identity;
     let roots = roots(issued.authorities.iter().take(1)).map_err(|_| PeerError::Read)?;
-    let verifier = ServerVerifier::Member { roots, cluster, epoch, expected: Expected::Node(node) };
+    let verifier = ServerVerifier::Member { roots, cluster, epoch, expected: ExpectedPeer::Node(node) };
     let certificate = CertificateDer::from(issued.certificate.as_slice());
     verifier.check(&certificate, &[], UnixTime::since_unix_epoch(clock.unix()))
 }
@@ -258,7 +258,7 @@ pub(super) fn is_issued_by(authorities: impl IntoIterator<Item = impl AsRef<[u8]
     check_chain(&certificate, &[], &roots, UnixTime::since_unix_epoch(from)).is_ok()
 }
 
-fn member_verifier(identity: &NodeIdentity, expected: Expected) -> Result<ServerVerifier, TlsError> {
+fn member_verifier(identity: &NodeIdentity, expected: ExpectedPeer) -> Result<ServerVerifier, TlsError> {
     let NodeIdentity { cluster, epoch, .. } = *identity;
     Ok(ServerVerifier::Member { roots: roots(&identity.issued.authorities)?, cluster, epoch, expected })
 }
@@ -309,11 +309,11 @@ pub(super) fn finish_client(config: &mut ClientConfig) {
     config.resumption = Resumption::disabled();
 }
 
-pub(super) fn finish_server(mut config: ServerConfig, certificate: &[u8]) -> ServerSide {
+pub(super) fn finish_server(mut config: ServerConfig, certificate: &[u8]) -> ServerTls {
     config.alpn_protocols = vec![b"h2".to_vec()];
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
-    ServerSide { config: Arc::new(config), leaf: Hash::of(certificate) }
+    ServerTls { config: Arc::new(config), leaf: Hash::of(certificate) }
 }
 
 #[cfg(test)]
@@ -321,9 +321,9 @@ mod tests {
     use rustls::pki_types::ServerName;
 
     use super::*;
-    use crate::pki::{Authority, NodeKey, draw_cluster_id};
+    use crate::pki::{Authority, NodeKey, generate_cluster_id};
 
-    fn shake(client: ClientConfig, server: ServerSide) -> Result<(), rustls::Error> {
+    fn handshake(client: ClientConfig, server: ServerTls) -> Result<(), rustls::Error> {
         let name = ServerName::try_from("blixard").unwrap();
         let mut client = rustls::ClientConnection::new(Arc::new(client), name)?;
         let mut server = rustls::ServerConnection::new(server.config)?;
@@ -344,52 +344,52 @@ mod tests {
 
     #[test]
     fn members_accept_each_other_and_nobody_else() {
-        let authority = Authority::create(draw_cluster_id()).unwrap();
+        let authority = Authority::create(generate_cluster_id()).unwrap();
         let (one, two) = (authority.identify(NodeId(1)).unwrap(), authority.identify(NodeId(2)).unwrap());
-        let foreign = Authority::create(draw_cluster_id()).unwrap().identify(NodeId(2)).unwrap();
+        let foreign = Authority::create(generate_cluster_id()).unwrap().identify(NodeId(2)).unwrap();
         // A forged name: the same cluster id from another CA.
         let forged = Authority::create(authority.cluster()).unwrap().identify(NodeId(2)).unwrap();
         let server = || member_server(&two).unwrap();
-        shake(member_client(&one, Expected::Node(NodeId(2))).unwrap(), server()).unwrap();
-        shake(member_client(&one, Expected::AnyMember).unwrap(), server()).unwrap();
-        shake(stranger_client(), server()).unwrap();
-        shake(stranger_client(), stranger_server().unwrap()).unwrap();
+        handshake(member_client(&one, ExpectedPeer::Node(NodeId(2))).unwrap(), server()).unwrap();
+        handshake(member_client(&one, ExpectedPeer::AnyMember).unwrap(), server()).unwrap();
+        handshake(unverified_client(), server()).unwrap();
+        handshake(unverified_client(), self_signed_server().unwrap()).unwrap();
 
-        let error = shake(member_client(&one, Expected::Node(NodeId(3))).unwrap(), server()).unwrap_err();
+        let error = handshake(member_client(&one, ExpectedPeer::Node(NodeId(3))).unwrap(), server()).unwrap_err();
         let error = refusal(&std::io::Error::other(error)).unwrap();
         assert_eq!(error, PeerError::OtherNode { found: NodeId(2), expected: NodeId(3) });
         for server in [&foreign, &forged] {
             let server = member_server(server).unwrap();
-            shake(member_client(&one, Expected::Node(NodeId(2))).unwrap(), server).unwrap_err();
+            handshake(member_client(&one, ExpectedPeer::Node(NodeId(2))).unwrap(), server).unwrap_err();
         }
         for client in [&foreign, &forged] {
             // The client accepts any server, so the refusal must come from the server.
-            let mut config = stranger_client();
+            let mut config = unverified_client();
             config.client_auth_cert_resolver =
-                member_client(client, Expected::AnyMember).unwrap().client_auth_cert_resolver;
-            shake(config, server()).unwrap_err();
+                member_client(client, ExpectedPeer::AnyMember).unwrap().client_auth_cert_resolver;
+            handshake(config, server()).unwrap_err();
         }
-        shake(member_client(&one, Expected::AnyMember).unwrap(), stranger_server().unwrap()).unwrap_err();
+        handshake(member_client(&one, ExpectedPeer::AnyMember).unwrap(), self_signed_server().unwrap()).unwrap_err();
     }
 
     #[test]
     fn a_certificate_needs_renewal_after_60_days_and_both_sides_refuse_it_after_90() {
         let day = |days: u64| Clock { ahead: Duration::from_secs(days * 24 * 3600) };
-        let authority = Authority::create(draw_cluster_id()).unwrap();
+        let authority = Authority::create(generate_cluster_id()).unwrap();
         let (one, two) = (authority.identify(NodeId(1)).unwrap(), authority.identify(NodeId(2)).unwrap());
         let request = one.request().unwrap();
-        assert!(!one.is_due(day(0)) && !one.is_due(day(58)) && one.is_due(day(61)));
+        assert!(!one.needs_renewal(day(0)) && !one.needs_renewal(day(58)) && one.needs_renewal(day(61)));
         let meet = |client: &NodeIdentity, server: &NodeIdentity, clock: Clock| {
-            let mut config = member_client(client, Expected::AnyMember).unwrap();
+            let mut config = member_client(client, ExpectedPeer::AnyMember).unwrap();
             config.time_provider = Arc::new(clock);
-            let met = shake(config, member_server(server).unwrap().at(clock));
+            let met = handshake(config, member_server(server).unwrap().with_clock(clock));
             met.map_err(|error| refusal(&std::io::Error::other(error)).unwrap())
         };
         assert_eq!(meet(&one, &two, day(89)), Ok(()));
-        let certificate = authority.at(day(80)).issue(&request, ClusterEpoch::FIRST, NodeId(1)).unwrap();
+        let certificate = authority.with_clock(day(80)).issue(&request, ClusterEpoch::FIRST, NodeId(1)).unwrap();
         let renewed = one.renewed(certificate, day(80)).unwrap();
-        assert!(one.is_same_node(&renewed) && !renewed.is_due(day(91)) && !one.is_same_node(&two));
-        assert!(renewed.is_due(day(0)), "the clock was ahead");
+        assert!(one.is_same_node(&renewed) && !renewed.needs_renewal(day(91)) && !one.is_same_node(&two));
+        assert!(renewed.needs_renewal(day(0)), "the clock was ahead");
         // Only node 2's certificate has expired. The handshake fails in both directions.
         assert_eq!(meet(&renewed, &two, day(91)), Err(PeerError::Expired));
         assert_eq!(meet(&two, &renewed, day(91)), Err(PeerError::Expired));
@@ -400,32 +400,32 @@ mod tests {
 
     #[test]
     fn a_joining_host_accepts_only_certificates_from_the_pinned_ca() {
-        let authority = Authority::create(draw_cluster_id()).unwrap();
+        let authority = Authority::create(generate_cluster_id()).unwrap();
         let cluster = authority.cluster();
         let anchor = TrustAnchor { cluster, authority: key_of(authority.certificate()).unwrap() };
-        let refused = |server: ServerSide| {
-            let error = shake(joining_client(anchor), server).unwrap_err();
+        let refused = |server: ServerTls| {
+            let error = handshake(joining_client(anchor), server).unwrap_err();
             refusal(&std::io::Error::other(error)).unwrap()
         };
         let member = authority.identify(NodeId(1)).unwrap();
-        shake(joining_client(anchor), member_server(&member).unwrap()).unwrap();
+        handshake(joining_client(anchor), member_server(&member).unwrap()).unwrap();
         // An attacker forges the name, first with its own CA and then with the real CA in the chain.
         let mut forged = Authority::create(cluster).unwrap().identify(NodeId(1)).unwrap();
         assert_eq!(refused(member_server(&forged).unwrap()), PeerError::OtherAuthority);
         forged.issued.authorities = vec![authority.certificate().to_vec()];
         assert!(matches!(refused(member_server(&forged).unwrap()), PeerError::Chain(_)));
-        let foreign = Authority::create(draw_cluster_id()).unwrap().identify(NodeId(1)).unwrap();
+        let foreign = Authority::create(generate_cluster_id()).unwrap().identify(NodeId(1)).unwrap();
         assert!(matches!(refused(member_server(&foreign).unwrap()), PeerError::OtherCluster { .. }));
-        assert_eq!(refused(stranger_server().unwrap()), PeerError::NoNode);
+        assert_eq!(refused(self_signed_server().unwrap()), PeerError::NoNode);
     }
 
     #[test]
     fn a_certificate_of_another_cluster_or_epoch_names_no_peer() {
-        let authority = Authority::create(draw_cluster_id()).unwrap();
+        let authority = Authority::create(generate_cluster_id()).unwrap();
         let identity = authority.identify(NodeId(7)).unwrap();
         let (found, first, second) = (authority.cluster(), ClusterEpoch::FIRST, ClusterEpoch::FIRST.next(7));
         assert_eq!(peer_of(&identity.issued.certificate, found, first), Ok(NodeId(7)));
-        let own = draw_cluster_id();
+        let own = generate_cluster_id();
         assert_eq!(peer_of(&identity.issued.certificate, own, first), Err(PeerError::OtherCluster { found, own }));
         let other = PeerError::OtherEpoch { found: first, own: second };
         assert_eq!(peer_of(&identity.issued.certificate, found, second), Err(other));
@@ -435,33 +435,33 @@ mod tests {
 
     #[test]
     fn members_of_different_epochs_refuse_each_other() {
-        let authority = Authority::create(draw_cluster_id()).unwrap();
+        let authority = Authority::create(generate_cluster_id()).unwrap();
         let of = |epoch, node| {
             let (key, node) = (NodeKey::generate().unwrap(), NodeId(node));
-            let issued = authority.issue_alone(&key.request().unwrap(), epoch, node).unwrap();
+            let issued = authority.issue_with_own_ca(&key.request().unwrap(), epoch, node).unwrap();
             key.identify(authority.cluster(), epoch, node, issued).unwrap()
         };
         let first = ClusterEpoch::FIRST;
         let (second, another) = (first.next(7), first.next(8));
         let server = member_server(&of(second, 2)).unwrap();
-        shake(member_client(&of(second, 1), Expected::AnyMember).unwrap(), server).unwrap();
+        handshake(member_client(&of(second, 1), ExpectedPeer::AnyMember).unwrap(), server).unwrap();
         for (own, found) in [(first, second), (second, first), (second, another)] {
             let (own, found) = (of(own, 1), of(found, 2));
-            let client = member_client(&own, Expected::AnyMember).unwrap();
-            let error = shake(client, member_server(&found).unwrap()).unwrap_err();
+            let client = member_client(&own, ExpectedPeer::AnyMember).unwrap();
+            let error = handshake(client, member_server(&found).unwrap()).unwrap_err();
             let expected = PeerError::OtherEpoch { found: found.epoch, own: own.epoch };
             assert_eq!(refusal(&std::io::Error::other(error)), Some(expected));
             // The client accepts any server, so the refusal must come from the server.
-            let mut config = stranger_client();
+            let mut config = unverified_client();
             config.client_auth_cert_resolver =
-                member_client(&own, Expected::AnyMember).unwrap().client_auth_cert_resolver;
-            shake(config, member_server(&found).unwrap()).unwrap_err();
+                member_client(&own, ExpectedPeer::AnyMember).unwrap().client_auth_cert_resolver;
+            handshake(config, member_server(&found).unwrap()).unwrap_err();
         }
     }
 
     #[test]
     fn only_the_canonical_node_uri_is_parsed() {
-        let (cluster, epoch) = (draw_cluster_id(), ClusterEpoch { number: 34, tag: 7 });
+        let (cluster, epoch) = (generate_cluster_id(), ClusterEpoch { number: 34, tag: 7 });
         let good = node_uri(cluster, epoch, NodeId(12));
         assert_eq!(parse_node_uri(&good), Some((cluster, epoch, NodeId(12))));
         for bad in [

@@ -26,7 +26,7 @@ pub enum TokenError {
         "{} holds no valid join token: copy all that `blixard token create` prints, {PREFIX}…",
         path.display()
     )]
-    Garbled { path: PathBuf },
+    Malformed { path: PathBuf },
 }
 
 /// The secret part of a token. Only ever printed as part of the token.
@@ -41,7 +41,7 @@ impl fmt::Debug for TokenSecret {
 
 impl TokenSecret {
     /// Generates a random secret.
-    pub fn draw() -> Self {
+    pub fn generate() -> Self {
         Self(random())
     }
 
@@ -77,7 +77,7 @@ impl JoinToken {
             Err(error) if error.kind() != std::io::ErrorKind::InvalidData => {
                 Err(TokenError::Read { path: path.to_owned(), source: error })
             }
-            _ => text.trim().parse().map_err(|Garbled| TokenError::Garbled { path: path.to_owned() }),
+            _ => text.trim().parse().map_err(|MalformedToken| TokenError::Malformed { path: path.to_owned() }),
         }
     }
 }
@@ -99,16 +99,16 @@ impl fmt::Display for JoinToken {
 
 /// The text is not a valid token.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Garbled;
+pub struct MalformedToken;
 
 impl FromStr for JoinToken {
-    type Err = Garbled;
-    fn from_str(text: &str) -> Result<Self, Garbled> {
-        let encoded = text.strip_prefix(PREFIX).ok_or(Garbled)?;
-        let bytes = BASE64URL_NOPAD.decode(encoded.as_bytes()).map_err(|_| Garbled)?;
-        let (body, end) = bytes.split_at_checked(BODY).ok_or(Garbled)?;
+    type Err = MalformedToken;
+    fn from_str(text: &str) -> Result<Self, MalformedToken> {
+        let encoded = text.strip_prefix(PREFIX).ok_or(MalformedToken)?;
+        let bytes = BASE64URL_NOPAD.decode(encoded.as_bytes()).map_err(|_| MalformedToken)?;
+        let (body, end) = bytes.split_at_checked(BODY).ok_or(MalformedToken)?;
         if end != check(body) {
-            return Err(Garbled);
+            return Err(MalformedToken);
         }
         let mut rest = body;
         Ok(Self {
@@ -141,7 +141,7 @@ mod tests {
         JoinToken {
             anchor: TrustAnchor { cluster: ClusterId::from_bytes([1; 16]), authority: Hash::of(b"a key") },
             id: TokenId(7),
-            secret: TokenSecret::draw(),
+            secret: TokenSecret::generate(),
             expires: Timestamp(1_700_000_000_000),
         }
     }
@@ -173,7 +173,7 @@ mod tests {
             let mut longer = text.clone();
             longer.insert(at, 'A');
             for garbled in [changed, shorter, longer] {
-                assert_eq!(garbled.parse::<JoinToken>(), Err(Garbled), "{garbled}");
+                assert_eq!(garbled.parse::<JoinToken>(), Err(MalformedToken), "{garbled}");
             }
         }
     }

@@ -34,7 +34,7 @@ pub enum UserError {
     )]
     Read { path: PathBuf, source: std::io::Error },
     #[error("{path} is no identity, since {reason}: copy the whole file that `blixard user add` has written")]
-    Garbled { path: PathBuf, reason: &'static str },
+    Malformed { path: PathBuf, reason: &'static str },
 }
 
 /// The credentials of a new user, generated where `blixard user add` runs.
@@ -48,12 +48,12 @@ pub struct UserSecrets {
 impl UserSecrets {
     /// # Errors
     /// `Make`.
-    pub fn draw(name: &UserName, cluster: TrustAnchor, validity: Duration) -> Result<Self, UserError> {
+    pub fn generate(name: &UserName, cluster: TrustAnchor, validity: Duration) -> Result<Self, UserError> {
         let key = KeyPair::generate().map_err(UserError::Make)?;
         let mut params = authority::params(&format!("Blixard user {name}"), Clock::default(), validity);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = params.self_signed(&key).map_err(UserError::Make)?;
-        let password = draw_password();
+        let password = generate_password();
         let file = format!(
             "User: {name}\nPassword: {password}\n{CLUSTER} {cluster}\n{}{}",
             certificate.pem(),
@@ -64,7 +64,7 @@ impl UserSecrets {
 }
 
 /// Generates a password of 120 random bits, in groups that are easy to type on a phone.
-pub fn draw_password() -> String {
+pub fn generate_password() -> String {
     let letters = BASE32_NOPAD.encode(&random::<15>()).to_lowercase();
     [&letters[..6], &letters[6..12], &letters[12..18], &letters[18..]].join("-")
 }
@@ -83,7 +83,7 @@ pub fn client(path: &Path) -> Result<ClientConfig, UserError> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(MAX_FILE).read_to_end(&mut bytes));
     read.map_err(|source| UserError::Read { path: path.to_owned(), source })?;
-    client_of(&bytes).map_err(|reason| UserError::Garbled { path: path.to_owned(), reason })
+    client_of(&bytes).map_err(|reason| UserError::Malformed { path: path.to_owned(), reason })
 }
 
 fn client_of(bytes: &[u8]) -> Result<ClientConfig, &'static str> {
@@ -109,11 +109,11 @@ fn client_of(bytes: &[u8]) -> Result<ClientConfig, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pki::draw_cluster_id;
+    use crate::pki::generate_cluster_id;
 
     fn secrets() -> UserSecrets {
-        let cluster = TrustAnchor { cluster: draw_cluster_id(), authority: Hash::of(b"key") };
-        UserSecrets::draw(&"oncall".parse().unwrap(), cluster, Duration::from_secs(60)).unwrap()
+        let cluster = TrustAnchor { cluster: generate_cluster_id(), authority: Hash::of(b"key") };
+        UserSecrets::generate(&"oncall".parse().unwrap(), cluster, Duration::from_secs(60)).unwrap()
     }
 
     #[test]

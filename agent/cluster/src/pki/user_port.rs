@@ -20,11 +20,11 @@ use super::tls::{finish_server, provider, server_builder, validity};
 pub const API_NAME: &str = "api.blixard.invalid";
 
 #[derive(Debug, thiserror::Error)]
-pub enum GivenError {
+pub enum WebCertificateError {
     #[error("cannot read {path} as PEM: the agent reads only files that belong to root or to one of its groups")]
     Read { path: PathBuf, source: pem::Error },
     #[error("{certificate} has no certificate for the key in {key}")]
-    Unfit { certificate: PathBuf, key: PathBuf, source: rustls::Error },
+    KeyMismatch { certificate: PathBuf, key: PathBuf, source: rustls::Error },
 }
 
 /// Returns whether a client is the `blixard` command, whose released versions reject an API certificate.
@@ -43,35 +43,39 @@ pub fn needs_node_certificate(hello: &ClientHello<'_>) -> bool {
 }
 
 /// Returns the server configuration for API clients, which authenticate with a certificate or a password.
-pub fn for_command_lines(identity: &NodeIdentity) -> Option<Arc<ServerConfig>> {
-    let config = server_builder().with_client_cert_verifier(Arc::new(AnyHolder));
+pub fn for_api_clients(identity: &NodeIdentity) -> Option<Arc<ServerConfig>> {
+    let config = server_builder().with_client_cert_verifier(Arc::new(AnyClientCertificate));
     let config = config.with_single_cert(identity.chain(), identity.private_key()).ok()?;
     Some(finish_server(config, &identity.issued.certificate).config)
 }
 
 /// Returns the server configuration for browsers, using this host's own certificate.
 pub fn for_browsers(identity: &NodeIdentity) -> Option<Arc<ServerConfig>> {
-    without_clients(identity.chain(), identity.private_key()).ok()
+    without_client_auth(identity.chain(), identity.private_key()).ok()
 }
 
 /// Loads a server configuration for browsers from PEM files. Also returns the expiry of the first certificate.
 ///
 /// # Errors
 /// An error that names the invalid file.
-pub fn given(certificate: &Path, key: &Path) -> Result<(Arc<ServerConfig>, Option<Timestamp>), GivenError> {
-    let unread = |path: &Path, source| GivenError::Read { path: path.to_owned(), source };
+pub fn from_pem_files(
+    certificate: &Path,
+    key: &Path,
+) -> Result<(Arc<ServerConfig>, Option<Timestamp>), WebCertificateError> {
+    let unread = |path: &Path, source| WebCertificateError::Read { path: path.to_owned(), source };
     let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let chain = chain.map_err(|source| unread(certificate, source))?;
     let expires = chain
         .first()
         .and_then(|own| validity(own).ok())
         .map(|(_, until)| Timestamp(until.as_secs().saturating_mul(1000)));
-    let config = without_clients(chain, PrivateKeyDer::from_pem_file(key).map_err(|source| unread(key, source))?);
-    let unfit = |source| GivenError::Unfit { certificate: certificate.to_owned(), key: key.to_owned(), source };
+    let config = without_client_auth(chain, PrivateKeyDer::from_pem_file(key).map_err(|source| unread(key, source))?);
+    let unfit =
+        |source| WebCertificateError::KeyMismatch { certificate: certificate.to_owned(), key: key.to_owned(), source };
     Ok((config.map_err(unfit)?, expires))
 }
 
-fn without_clients(
+fn without_client_auth(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
@@ -82,9 +86,9 @@ fn without_clients(
 
 /// Accepts any client that owns the key of its certificate. Each call then looks up the certificate among the users.
 #[derive(Debug)]
-struct AnyHolder;
+struct AnyClientCertificate;
 
-impl ClientCertVerifier for AnyHolder {
+impl ClientCertVerifier for AnyClientCertificate {
     fn client_auth_mandatory(&self) -> bool {
         false
     }

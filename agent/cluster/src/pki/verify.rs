@@ -9,17 +9,17 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme};
 
-use super::tls::{Expected, PeerError, key_of, name_in, peer_of, provider, refused, roots};
+use super::tls::{ExpectedPeer, PeerError, key_of, name_in, peer_of, provider, refused, roots};
 
 /// Determines which servers a client accepts.
 #[derive(Debug)]
 pub enum ServerVerifier {
     /// The expected member, with a currently valid certificate issued by one of the cluster's CAs.
-    Member { roots: Arc<RootCertStore>, cluster: ClusterId, epoch: ClusterEpoch, expected: Expected },
+    Member { roots: Arc<RootCertStore>, cluster: ClusterId, epoch: ClusterEpoch, expected: ExpectedPeer },
     /// Any member of this cluster whose chain contains, and verifies against, the pinned CA.
     ByAuthority(TrustAnchor),
     /// Any server. A proof bound to its certificate follows.
-    Anybody,
+    AcceptAny,
 }
 
 impl ServerVerifier {
@@ -35,8 +35,8 @@ impl ServerVerifier {
                 let found = peer_of(certificate, *cluster, *epoch)?;
                 check_chain(certificate, intermediates, roots, now)?;
                 match *expected {
-                    Expected::Node(expected) if expected != found => Err(PeerError::OtherNode { found, expected }),
-                    Expected::Node(_) | Expected::AnyMember => Ok(()),
+                    ExpectedPeer::Node(expected) if expected != found => Err(PeerError::OtherNode { found, expected }),
+                    ExpectedPeer::Node(_) | ExpectedPeer::AnyMember => Ok(()),
                 }
             }
             Self::ByAuthority(TrustAnchor { cluster, authority }) => {
@@ -44,12 +44,12 @@ impl ServerVerifier {
                 if found != *cluster {
                     return Err(PeerError::OtherCluster { found, own: *cluster });
                 }
-                let is_named = |shown: &&CertificateDer<'_>| key_of(shown).is_ok_and(|key| key == *authority);
-                let shown = intermediates.iter().find(is_named).ok_or(PeerError::OtherAuthority)?;
-                let roots = roots([shown]).map_err(|_| PeerError::Read)?;
+                let is_named = |presented: &&CertificateDer<'_>| key_of(presented).is_ok_and(|key| key == *authority);
+                let presented = intermediates.iter().find(is_named).ok_or(PeerError::OtherAuthority)?;
+                let roots = roots([presented]).map_err(|_| PeerError::Read)?;
                 check_chain(certificate, intermediates, &roots, now)
             }
-            Self::Anybody => Ok(()),
+            Self::AcceptAny => Ok(()),
         }
     }
 }
@@ -64,7 +64,7 @@ pub fn check_chain(
     let parsed = rustls::server::ParsedCertificate::try_from(certificate).map_err(PeerError::Chain)?;
     let algorithms = provider().signature_verification_algorithms.all;
     rustls::client::verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, algorithms)
-        .map_err(PeerError::of_chain)
+        .map_err(PeerError::from_chain_error)
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -123,7 +123,7 @@ impl ClientCertVerifier for ClientVerifier {
     ) -> Result<ClientCertVerified, rustls::Error> {
         peer_of(end_entity, self.cluster, self.epoch).map_err(refused)?;
         let verified = self.inner.verify_client_cert(end_entity, intermediates, now);
-        verified.map_err(|error| refused(PeerError::of_chain(error)))
+        verified.map_err(|error| refused(PeerError::from_chain_error(error)))
     }
     fn verify_tls12_signature(
         &self,

@@ -15,25 +15,25 @@ use blixard_core::state::{Divergence, Outcome, RowChange, RowError, State, Table
 use blixard_core::types::{Level, NodeId, Term};
 use blixard_sys::memory;
 
-use super::local_view::Known;
+use super::local_view::LocalView;
 use super::reads::Read;
-use super::{Attempt, Node, Waiting, background_apply};
+use super::{AttemptError, Server, Waiter, background_apply};
 use crate::store::StoreError;
-use crate::wal::LogError;
+use crate::wal::WalError;
 
 /// Maximum interval between checkpoints, in ticks and in entry bytes. Bounds the WAL replay after a crash.
-const CHECKPOINT_TICKS: u64 = 500;
+const CHECKPOINT_INTERVAL_TICKS: u64 = 500;
 const CHECKPOINT_BYTES: usize = 12 << 20;
 
 /// A fatal error. The node stops and acknowledges nothing further.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     #[error(transparent)]
-    WriteLog(LogError),
+    WriteWal(WalError),
     #[error(transparent)]
     WriteStore(StoreError),
     #[error("cannot keep the leader's snapshot beside the store, and this node can't go on without it")]
-    KeepSnapshot(#[source] StoreError),
+    SpoolSnapshot(#[source] StoreError),
     #[error("cannot go on at log entry {index}: it can't be read")]
     Decode { index: u64, source: Unreadable },
     #[error("cannot go on from the leader's snapshot")]
@@ -62,7 +62,7 @@ pub enum NodeError {
 
 /// Accumulated effects of a batch of applied entries.
 #[derive(Default)]
-pub(super) struct Changed {
+pub(super) struct BatchEffects {
     /// Rows not yet passed to the checkpointer.
     pub rows: Vec<RowChange>,
     anything: bool,
@@ -76,19 +76,19 @@ pub(super) struct Changed {
     nodes: BTreeSet<NodeId>,
     /// Position of the last entry.
     last: Option<Position>,
-    decided: Vec<Decided>,
+    decided: Vec<SettledProposal>,
 }
 
-impl Changed {
-    fn take(&mut self, rows: Vec<RowChange>) {
+impl BatchEffects {
+    fn add_rows(&mut self, rows: Vec<RowChange>) {
         self.members |= rows.iter().any(|change| change.table == Table::Nodes);
         self.anything |= !rows.is_empty();
         self.rows.extend(rows);
     }
 
     /// Records the changes of one command, as seen by node `own`, and returns the command's response.
-    pub(super) fn take_outcome(&mut self, outcome: Outcome, own: NodeId) -> CommandResponse {
-        self.take(outcome.changes);
+    pub(super) fn add_outcome(&mut self, outcome: Outcome, own: NodeId) -> CommandResponse {
+        self.add_rows(outcome.changes);
         self.assignment |= outcome.nodes.contains(&own);
         self.nodes.extend(outcome.nodes);
         outcome.answer
@@ -96,41 +96,41 @@ impl Changed {
 }
 
 /// A proposal's waiter, outcome and response.
-type Decided = (Waiting<CommandResponse>, ProposalOutcome, CommandResponse);
+type SettledProposal = (Waiter<CommandResponse>, ProposalOutcome, CommandResponse);
 
-impl Node {
+impl Server {
     /// Processes all pending Raft work in the required order: an entry is written before it is acknowledged, and
     /// acknowledged before it is applied.
-    pub(super) async fn turns(&mut self) -> Result<(), NodeError> {
-        self.ask_for_reads();
+    pub(super) async fn process_ready(&mut self) -> Result<(), NodeError> {
+        self.request_read_index();
         self.apply(Vec::new())?;
         self.serve_reads();
         loop {
             if let Some(install) = self.installing.take() {
-                if !self.behind.is_over() || !self.writer.is_idle() || !self.keeper.is_idle() {
+                if !self.apply_queue.is_idle() || !self.wal_writer.is_idle() || !self.checkpointer.is_idle() {
                     self.begin_checkpoint();
                     self.installing = Some(install);
                     return self.write().await.map(|_| ());
                 }
                 self.install(install)?;
             }
-            while let Some(turn) = self.driver.next_batch() {
-                self.send(turn.send);
-                self.note_leader();
-                if let Some(soft) = turn.soft {
-                    self.note_soft(soft);
+            while let Some(batch) = self.driver.next_batch() {
+                self.send(batch.send);
+                self.publish_leader();
+                if let Some(soft) = batch.soft {
+                    self.on_soft_state(soft);
                 }
-                turn.write.into_iter().for_each(|write| self.writer.add(write));
-                self.apply(turn.committed)?;
-                for (read, index) in turn.reads {
+                batch.write.into_iter().for_each(|write| self.wal_writer.add(write));
+                self.apply(batch.committed)?;
+                for (read, index) in batch.reads {
                     self.reads.confirmed(read, index);
                 }
                 self.serve_reads();
-                self.ask_for_reads();
-                if turn.install.is_some() {
-                    self.installing = turn.install;
+                self.request_read_index();
+                if batch.install.is_some() {
+                    self.installing = batch.install;
                     // The snapshot already contains the effects of these entries.
-                    self.behind.entries.clear();
+                    self.apply_queue.entries.clear();
                     break;
                 }
             }
@@ -144,26 +144,26 @@ impl Node {
     async fn write(&mut self) -> Result<bool, NodeError> {
         // Later proposals can be replicated while the first is being written locally.
         let is_busy = self.proposals.len() > 1;
-        if self.writer.will_block(is_busy) && std::mem::take(&mut self.has_sent) {
+        if self.wal_writer.will_block(is_busy) && std::mem::take(&mut self.has_sent) {
             // Yield so that the messages are sent first and the followers write in parallel.
             tokio::task::yield_now().await;
         }
-        let durable = self.writer.write(is_busy)?;
+        let durable = self.wal_writer.write(is_busy)?;
         let is_done = durable.is_some();
-        self.written(durable);
+        self.on_wal_written(durable);
         Ok(is_done)
     }
 
     /// Handles a completed WAL write and sends the messages that were waiting for it.
-    pub(super) fn written(&mut self, durable: Option<Durable>) {
+    pub(super) fn on_wal_written(&mut self, durable: Option<Durable>) {
         let Some(durable) = durable else { return };
-        self.keeper.recorded(durable.commit());
+        self.checkpointer.on_commit_durable(durable.commit());
         let messages = self.driver.persisted(durable);
         self.send(messages);
         let on_disk = self.driver.commit_on_disk().index();
         if self.unpublished.take_if(|index| *index <= on_disk).is_some() {
-            let known = self.known.clone();
-            self.publish_directory(&known.look().state);
+            let view = self.view.clone();
+            self.publish_directory(&view.read().state);
         }
     }
 
@@ -176,62 +176,67 @@ impl Node {
     /// Applies committed entries in order, for at most a few milliseconds. Entries after a background apply wait until
     /// it finishes.
     fn apply(&mut self, committed: Vec<Committed>) -> Result<(), NodeError> {
-        self.behind.entries.extend(committed);
-        if !self.behind.goes_on() {
+        self.apply_queue.entries.extend(committed);
+        if !self.apply_queue.has_ready() {
             return Ok(());
         }
-        let known = self.known.clone();
-        let mut known = known.change();
-        let (mut changed, mut long) = (Changed::default(), None);
+        let view = self.view.clone();
+        let mut view = view.write();
+        let (mut changed, mut expensive) = (BatchEffects::default(), None);
         let servers = self.driver.membership();
-        while long.is_none()
-            && let Some(entry) = self.behind.next()
+        while expensive.is_none()
+            && let Some(entry) = self.apply_queue.next()
         {
-            long = self.apply_one(&mut known, entry, &mut changed).inspect_err(|_| known.has_ended = true)?;
+            expensive = self.apply_one(&mut view, entry, &mut changed).inspect_err(|_| view.has_exited = true)?;
         }
-        self.applied(known, changed, &servers);
-        if let Some(entry) = long {
-            self.apply_aside(entry);
+        self.finish_batch(view, changed, &servers);
+        if let Some(entry) = expensive {
+            self.start_background_apply(entry);
         }
         Ok(())
     }
 
     /// Publishes the effects of a batch of entries. The write lock has kept readers out during the batch.
-    pub(super) fn applied(&mut self, mut known: RwLockWriteGuard<'_, Known>, changed: Changed, servers: &Membership) {
+    pub(super) fn finish_batch(
+        &mut self,
+        mut view: RwLockWriteGuard<'_, LocalView>,
+        changed: BatchEffects,
+        servers: &Membership,
+    ) {
         let Some(last) = changed.last else { return };
         self.set_applied(last);
-        known.standing.applied = last.index;
+        view.status.applied = last.index;
         let servers = Some(self.driver.membership()).filter(|now| now != servers);
         let is_changed = servers.is_some() || changed.anything;
         if let Some(servers) = servers {
-            known.standing.set_servers(servers);
+            view.status.set_servers(servers);
         }
-        drop(known);
+        drop(view);
         self.driver.applied(self.applied);
         if changed.members || changed.servers.is_some() {
             // Persist the commit index, or a restart would use the old voters.
             let record = self.driver.record_commit();
-            self.writer.add(record);
+            self.wal_writer.add(record);
         }
         if changed.members {
-            self.lead.look_at = self.ticks;
+            self.lead.next_membership_tick = self.ticks;
             self.unpublished = Some(self.applied);
-            self.workers.tell_all();
+            self.watchers.notify_all();
         } else {
-            self.workers.tell(&changed.nodes);
+            self.watchers.notify(&changed.nodes);
         }
         if changed.assignment {
-            self.news.assignment.send_modify(|revision| *revision += 1);
+            self.notifications.assignment.send_modify(|revision| *revision += 1);
         }
         if is_changed {
             self.lead.dirty = true;
-            self.changed();
+            self.notify_changed();
         }
-        self.keeper.add(changed.rows);
-        for (waiting, fate, answer) in changed.decided {
-            match fate {
+        self.checkpointer.add(changed.rows);
+        for (waiting, outcome, answer) in changed.decided {
+            match outcome {
                 ProposalOutcome::Applied => waiting.answer(answer),
-                ProposalOutcome::Superseded | ProposalOutcome::Emptied => waiting.fail(Attempt::Lost),
+                ProposalOutcome::Superseded | ProposalOutcome::Emptied => waiting.fail(AttemptError::Lost),
             }
         }
     }
@@ -239,29 +244,29 @@ impl Node {
     /// Applies an entry, or returns it if it is too expensive for the event loop.
     fn apply_one(
         &mut self,
-        known: &mut Known,
+        view: &mut LocalView,
         entry: Committed,
-        changed: &mut Changed,
+        changed: &mut BatchEffects,
     ) -> Result<Option<Committed>, NodeError> {
         let index = entry.position.index;
         let done = CommandResponse { index, reply: Reply::Done };
         let answer = match &entry.content {
             Content::Empty => done,
             Content::Command(bytes) => {
-                let Some(command) = background_apply::short(&known.state, entry.position, bytes)? else {
+                let Some(command) = background_apply::decode_if_cheap(&view.state, entry.position, bytes)? else {
                     return Ok(Some(entry));
                 };
-                let outcome = background_apply::carry_out(&mut known.state, entry.position, &command);
+                let outcome = background_apply::apply_entry(&mut view.state, entry.position, &command);
                 let touches = |table| outcome.changes.iter().any(|change| change.table == table);
                 let is_checked = touches(Table::Check);
-                let is_judged = is_checked || touches(Table::Cluster) || touches(Table::WorkerStatus);
-                let answer = changed.take_outcome(outcome, self.own);
-                if is_judged {
-                    self.judge(&known.state)?;
+                let needs_validation = is_checked || touches(Table::Cluster) || touches(Table::WorkerStatus);
+                let answer = changed.add_outcome(outcome, self.node_id);
+                if needs_validation {
+                    self.validate_state(&view.state)?;
                 }
-                if is_checked && known.state.consistency_check().is_some_and(|check| check.at == index) {
-                    self.keeper.add(std::mem::take(&mut changed.rows));
-                    self.mark(&known.state, entry.position);
+                if is_checked && view.state.consistency_check().is_some_and(|check| check.at == index) {
+                    self.checkpointer.add(std::mem::take(&mut changed.rows));
+                    self.checkpoint_for_hash(&view.state, entry.position);
                 }
                 answer
             }
@@ -270,7 +275,7 @@ impl Node {
                     tracing::info!(index, change = %change, "the servers have changed");
                     changed.servers = Some(index);
                     if let MembershipChange::Remove(raft) = *change {
-                        changed.take(known.state.apply_removal(index, raft).changes);
+                        changed.add_rows(view.state.apply_removal(index, raft).changes);
                     }
                     done
                 }
@@ -281,33 +286,33 @@ impl Node {
         Ok(None)
     }
 
-    pub(super) fn settle(&mut self, entry: &Committed, answer: &CommandResponse, changed: &mut Changed) {
+    pub(super) fn settle(&mut self, entry: &Committed, answer: &CommandResponse, changed: &mut BatchEffects) {
         self.applied_bytes += entry.bytes();
         changed.last = Some(entry.position);
         let settled = self.proposals.resolve(entry).into_iter();
-        changed.decided.extend(settled.map(|(waiting, fate)| (waiting, fate, answer.clone())));
+        changed.decided.extend(settled.map(|(waiting, outcome)| (waiting, outcome, answer.clone())));
     }
 
     pub(super) fn checkpoint_if_due(&mut self) {
         // The first checkpoint after startup is due immediately, so that a restart does not replay the same entries.
-        let due = self.checkpointed_at.is_none_or(|at| self.ticks.saturating_sub(at) >= CHECKPOINT_TICKS)
+        let due = self.checkpointed_at.is_none_or(|at| self.ticks.saturating_sub(at) >= CHECKPOINT_INTERVAL_TICKS)
             || self.applied_bytes >= CHECKPOINT_BYTES
             || self.driver.wants_checkpoint()
-            || self.keeper.has_cut()
-            || !self.awaited.is_empty()
+            || self.checkpointer.has_cut()
+            || !self.checkpoint_waiters.is_empty()
             || self.closing;
-        if self.held() < self.applied && due {
-            if self.keeper.is_idle() {
-                let known = self.known.clone();
-                self.cut_checkpoint(&known.look().state);
+        if self.checkpoint_index() < self.applied && due {
+            if self.checkpointer.is_idle() {
+                let view = self.view.clone();
+                self.cut_checkpoint(&view.read().state);
             }
             self.begin_checkpoint();
         }
     }
 
     /// Initialises the loop from the store's existing checkpoint.
-    pub(super) fn begin(&mut self) -> Result<(), NodeError> {
-        let store = self.keeper.store().expect("nothing is under way yet");
+    pub(super) fn init_from_store(&mut self) -> Result<(), NodeError> {
+        let store = self.checkpointer.store().expect("nothing is under way yet");
         let reader = store.reader().map_err(NodeError::WriteStore)?;
         if let Some(reader) = reader.filter(|reader| reader.checkpoint().position.index > 0) {
             self.driver.checkpointed(reader.checkpoint().clone());
@@ -315,34 +320,34 @@ impl Node {
         }
         // The buffers used to load the WAL and the rows have been freed.
         memory::trim();
-        self.judge(&self.known.look().state)
+        self.validate_state(&self.view.read().state)
     }
 
     /// Cuts a checkpoint of everything applied so far.
     pub(super) fn cut_checkpoint(&mut self, state: &State) {
         (self.checkpointed_at, self.applied_bytes) = (Some(self.ticks), 0);
-        self.keeper.add(vec![state.sessions_row()]);
-        self.keeper.cut(Checkpoint { position: self.position(), membership: self.driver.membership() });
+        self.checkpointer.add(vec![state.sessions_row()]);
+        self.checkpointer.cut(Checkpoint { position: self.position(), membership: self.driver.membership() });
     }
 
     /// Starts writing the checkpoint that was cut, unless another is in progress.
     fn begin_checkpoint(&mut self) {
-        if self.keeper.begin() {
+        if self.checkpointer.begin() {
             let record = self.driver.record_commit();
-            self.writer.add(record);
+            self.wal_writer.add(record);
         }
     }
 
     /// Handles a completed checkpoint and releases the WAL entries that are no longer needed.
-    pub(super) fn kept(&mut self, kept: super::disk::Kept) -> Result<(), NodeError> {
-        let reader = self.keeper.back(kept)?;
+    pub(super) fn on_checkpoint_written(&mut self, kept: super::disk::CheckpointWritten) -> Result<(), NodeError> {
+        let reader = self.checkpointer.finish_checkpoint(kept)?;
         let is_awaited = self.driver.wants_checkpoint();
         let needed = self.driver.checkpointed(reader.checkpoint().clone());
         if is_awaited {
             // Raft retries the snapshot when the follower responds.
             self.driver.send_heartbeats();
         }
-        self.writer.release_before(needed);
+        self.wal_writer.release_before(needed);
         let reader = Arc::new(reader);
         self.hash_if_marked(&reader);
         self.snapshots.latest = Some(reader);
@@ -351,18 +356,21 @@ impl Node {
     }
 
     /// Returns the index of the last entry whose rows are in the store's tables.
-    fn held(&self) -> u64 {
+    fn checkpoint_index(&self) -> u64 {
         self.snapshots.latest.as_ref().map_or(0, |reader| reader.checkpoint().position.index)
     }
 
     /// Returns whether everything applied is in the store and no write is in progress.
     pub(super) fn is_checkpointed(&self) -> bool {
-        self.held() == self.applied && self.behind.is_over() && self.keeper.is_idle() && self.writer.is_idle()
+        self.checkpoint_index() == self.applied
+            && self.apply_queue.is_idle()
+            && self.checkpointer.is_idle()
+            && self.wal_writer.is_idle()
     }
 
     pub(super) fn set_applied(&mut self, position: Position) {
         (self.applied, self.applied_term) = (position.index, Term(position.term));
-        self.published.store(position.index, Ordering::Relaxed);
+        self.shared_applied.store(position.index, Ordering::Relaxed);
     }
 
     fn position(&self) -> Position {
@@ -370,20 +378,20 @@ impl Node {
     }
 
     fn serve_reads(&mut self) {
-        for read in self.reads.served(self.applied).collect::<Vec<_>>() {
+        for read in self.reads.take_ready(self.applied).collect::<Vec<_>>() {
             match read {
                 Read::Barrier(waiting) => waiting.answer(()),
-                Read::Heartbeats(heartbeats) => self.grant(heartbeats),
+                Read::Heartbeats(heartbeats) => self.grant_leases(heartbeats),
             }
         }
     }
 
-    fn ask_for_reads(&mut self) {
-        self.reads.ask(self.ticks, || self.driver.read_index());
+    fn request_read_index(&mut self) {
+        self.reads.start_round(self.ticks, || self.driver.read_index());
     }
 }
 
-impl Attempt {
+impl AttemptError {
     pub(super) fn of(error: &ProposeError) -> Self {
         match error {
             ProposeError::NotLeader { leader } => Self::NotLeader(*leader),

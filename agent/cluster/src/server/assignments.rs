@@ -12,17 +12,17 @@ use futures_util::stream::{self, Stream};
 use tokio::sync::{mpsc, watch};
 
 use super::{Handle, ProposeError};
-use crate::transport::Told;
+use crate::transport::AssignmentStream;
 
 /// A server closes its workers' streams after this long without a leader, because it may be partitioned from the other
 /// servers. A successful election takes less time.
-const LEADERLESS: Duration = Duration::from_secs(3);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A change counter for each watching node. Clones share the counters.
 #[derive(Clone, Default)]
-pub(crate) struct Workers(Arc<Mutex<BTreeMap<NodeId, watch::Sender<u64>>>>);
+pub(crate) struct AssignmentWatchers(Arc<Mutex<BTreeMap<NodeId, watch::Sender<u64>>>>);
 
-impl Workers {
+impl AssignmentWatchers {
     /// Returns a counter that changes whenever the assignment of `node` may have changed.
     pub fn watch(&self, node: NodeId) -> watch::Receiver<u64> {
         let mut workers = self.lock();
@@ -30,16 +30,16 @@ impl Workers {
         workers.entry(node).or_default().subscribe()
     }
 
-    pub fn tell(&self, nodes: &BTreeSet<NodeId>) {
+    pub fn notify(&self, nodes: &BTreeSet<NodeId>) {
         if !nodes.is_empty() {
             let workers = self.lock();
-            nodes.iter().filter_map(|node| workers.get(node)).for_each(tell);
+            nodes.iter().filter_map(|node| workers.get(node)).for_each(notify);
         }
     }
 
     /// Notifies all workers that the members or the servers changed.
-    pub fn tell_all(&self) {
-        self.lock().values().for_each(tell);
+    pub fn notify_all(&self) {
+        self.lock().values().for_each(notify);
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, watch::Sender<u64>>> {
@@ -55,10 +55,14 @@ impl Handle {
     ///
     /// # Errors
     /// `NotConfirmed`, `NoServer`.
-    pub async fn assignments_of(&self, node: NodeId, runtime: &tokio::runtime::Handle) -> Result<Told, ProposeError> {
+    pub async fn assignments_of(
+        &self,
+        node: NodeId,
+        runtime: &tokio::runtime::Handle,
+    ) -> Result<AssignmentStream, ProposeError> {
         let serving = self.serving.as_ref().ok_or(ProposeError::NoServer)?;
         // Subscribe before reading the state, so that no change is missed.
-        let changes = serving.workers.watch(node);
+        let changes = serving.watchers.watch(node);
         self.barrier().await?;
         let (handle, last) = (self.clone(), None);
         let assignments = stream::unfold((handle, changes, last), move |(handle, mut changes, last)| async move {
@@ -71,18 +75,18 @@ impl Handle {
                 tokio::select! {
                     news = changes.changed() => news.ok()?,
                     // This server receives no updates, and another server may be more current.
-                    () = is_leaderless(handle.leaders.clone(), LEADERLESS) => return None,
+                    () = wait_leaderless(handle.leaders.clone(), LEADERLESS_TIMEOUT) => return None,
                 }
             }
         });
-        let (told, mut to_send) = mpsc::channel(1);
-        runtime.spawn(pass_on(assignments, told));
+        let (sender, mut to_send) = mpsc::channel(1);
+        runtime.spawn(forward_assignments(assignments, sender));
         Ok(stream::poll_fn(move |context| to_send.poll_recv(context)).boxed())
     }
 }
 
 /// Forwards assignments until the stream ends or the receiver is dropped.
-async fn pass_on(assignments: impl Stream<Item = Vec<u8>>, to: mpsc::Sender<Vec<u8>>) {
+async fn forward_assignments(assignments: impl Stream<Item = Vec<u8>>, to: mpsc::Sender<Vec<u8>>) {
     let mut assignments = pin!(assignments);
     loop {
         let next = tokio::select! {
@@ -97,7 +101,7 @@ async fn pass_on(assignments: impl Stream<Item = Vec<u8>>, to: mpsc::Sender<Vec<
 }
 
 /// Waits until no leader has been known for `time`.
-pub(super) async fn is_leaderless(mut leaders: watch::Receiver<Option<RaftId>>, time: Duration) {
+pub(super) async fn wait_leaderless(mut leaders: watch::Receiver<Option<RaftId>>, time: Duration) {
     loop {
         // The sender is dropped when the event loop exits.
         let is_gone = leaders.wait_for(Option::is_none).await.is_err();
@@ -108,7 +112,7 @@ pub(super) async fn is_leaderless(mut leaders: watch::Receiver<Option<RaftId>>, 
     }
 }
 
-fn tell(worker: &watch::Sender<u64>) {
+fn notify(worker: &watch::Sender<u64>) {
     worker.send_modify(|changes| *changes += 1);
 }
 
@@ -120,16 +124,16 @@ mod tests {
 
     #[test]
     fn only_affected_workers_are_notified_and_closed_watchers_are_removed() {
-        let workers = Workers::default();
+        let workers = AssignmentWatchers::default();
         let [mut one, mut other] = [1, 2].map(|node| workers.watch(NodeId(node)));
-        workers.tell(&BTreeSet::from([NodeId(1), NodeId(3)]));
+        workers.notify(&BTreeSet::from([NodeId(1), NodeId(3)]));
         assert!(one.has_changed().unwrap() && !other.has_changed().unwrap());
-        workers.tell_all();
+        workers.notify_all();
         assert!(other.has_changed().unwrap());
         let again = workers.watch(NodeId(1));
         one.mark_unchanged();
         other.mark_unchanged();
-        workers.tell(&BTreeSet::from([NodeId(1)]));
+        workers.notify(&BTreeSet::from([NodeId(1)]));
         assert!(one.has_changed().unwrap() && again.has_changed().unwrap(), "both streams of one node");
         drop((one, again));
         let _ = workers.watch(NodeId(4));
@@ -140,8 +144,8 @@ mod tests {
     async fn a_server_is_leaderless_only_after_the_timeout() {
         let leaders = watch::Sender::new(Some(RaftId(1)));
         let (short, long) = (Duration::from_millis(1), Duration::from_secs(3600));
-        let mut patient = Box::pin(is_leaderless(leaders.subscribe(), long));
-        let mut impatient = Box::pin(is_leaderless(leaders.subscribe(), short));
+        let mut patient = Box::pin(wait_leaderless(leaders.subscribe(), long));
+        let mut impatient = Box::pin(wait_leaderless(leaders.subscribe(), short));
         let mut is_patient = || (&mut patient).now_or_never().is_none();
         assert!(is_patient() && (&mut impatient).now_or_never().is_none(), "there is one");
         leaders.send_replace(None);

@@ -10,128 +10,131 @@ use blixard_core::driver::{Committed, Content, Position};
 use blixard_core::state::{Outcome, State};
 use blixard_core::types::Term;
 
-use super::apply::Changed;
+use super::apply::BatchEffects;
 use super::disk::{Rows, by_key};
-use super::snapshot::free;
-use super::{Input, Node, NodeError};
+use super::snapshot::drop_in_background;
+use super::{Input, NodeError, Server};
 
 /// Larger entries are applied in the background. Corresponds to roughly [`MANY_INSTANCES`] instances.
-pub const LONG_BYTES: usize = 128 << 10;
+pub const BACKGROUND_APPLY_BYTES: usize = 128 << 10;
 /// Changing this many instances takes about 10 ms.
-const MANY: usize = 1000;
+const MANY_INSTANCES: usize = 1000;
 
 /// Maximum time that the loop spends applying entries before it handles inputs again.
-const MAX_APPLY: Duration = Duration::from_millis(3);
+const APPLY_TIME_SLICE: Duration = Duration::from_millis(3);
 
 /// Committed entries that have not been applied yet.
-pub(super) struct Behind {
+pub(super) struct ApplyQueue {
     pub entries: VecDeque<Committed>,
     /// When the loop last handled inputs.
-    since: Instant,
+    slice_start: Instant,
     /// An earlier entry is being applied in the background.
-    pub is_held_up: bool,
+    pub is_blocked: bool,
 }
 
-impl Behind {
+impl ApplyQueue {
     pub fn new() -> Self {
-        Self { entries: VecDeque::new(), since: Instant::now(), is_held_up: false }
+        Self { entries: VecDeque::new(), slice_start: Instant::now(), is_blocked: false }
     }
 
     /// Starts a new time slice. Called after the loop has handled its inputs.
-    pub fn begin(&mut self) {
-        self.since = Instant::now();
+    pub fn start_slice(&mut self) {
+        self.slice_start = Instant::now();
     }
 
     /// Returns the next entry, unless the time slice is used up.
     pub fn next(&mut self) -> Option<Committed> {
-        if self.since.elapsed() < MAX_APPLY { self.entries.pop_front() } else { None }
+        if self.slice_start.elapsed() < APPLY_TIME_SLICE { self.entries.pop_front() } else { None }
     }
 
-    pub fn is_over(&self) -> bool {
-        self.entries.is_empty() && !self.is_held_up
+    pub fn is_idle(&self) -> bool {
+        self.entries.is_empty() && !self.is_blocked
     }
 
     /// Returns whether an entry can be applied now.
-    pub fn goes_on(&self) -> bool {
-        !self.entries.is_empty() && !self.is_held_up
+    pub fn has_ready(&self) -> bool {
+        !self.entries.is_empty() && !self.is_blocked
     }
 }
 
 /// An entry that was applied in the background, and its result.
-pub(crate) struct Applied {
+pub(crate) struct BackgroundApplied {
     entry: Committed,
-    result: Result<Done, NodeError>,
+    result: Result<AppliedCopy, NodeError>,
 }
 
-struct Done {
+struct AppliedCopy {
     state: State,
-    changed: Changed,
+    changed: BatchEffects,
     rows: Rows,
     answer: CommandResponse,
 }
 
 /// Decodes the entry, or returns `None` if it is too expensive to apply on the event loop.
-pub(super) fn short(state: &State, position: Position, bytes: &[u8]) -> Result<Option<Entry>, NodeError> {
-    if bytes.len() > LONG_BYTES {
+pub(super) fn decode_if_cheap(state: &State, position: Position, bytes: &[u8]) -> Result<Option<Entry>, NodeError> {
+    if bytes.len() > BACKGROUND_APPLY_BYTES {
         return Ok(None);
     }
     let entry = decode(position, bytes)?;
-    let is_long = match entry.command {
-        Command::OfferManifest { .. } => state.instances().len() > MANY,
+    let is_expensive = match entry.command {
+        Command::OfferManifest { .. } => state.instances().len() > MANY_INSTANCES,
         // These entries are small, but activate a manifest that is stored in the state.
         Command::AcceptManifest { .. } | Command::RollBackManifest { .. } => true,
         _ => false,
     };
-    Ok((!is_long).then_some(entry))
+    Ok((!is_expensive).then_some(entry))
 }
 
 fn decode(position: Position, bytes: &[u8]) -> Result<Entry, NodeError> {
     Entry::decode(bytes).map_err(|source| NodeError::Decode { index: position.index, source })
 }
 
-pub(super) fn carry_out(state: &mut State, Position { index, term }: Position, entry: &Entry) -> Outcome {
+pub(super) fn apply_entry(state: &mut State, Position { index, term }: Position, entry: &Entry) -> Outcome {
     let outcome = state.apply(index, Term(term), entry);
     tracing::trace!(index, term, command = ?entry.command, reply = ?outcome.answer.reply, "applied");
     outcome
 }
 
-impl Node {
+impl Server {
     /// Starts applying an entry to a copy of the state. Nothing else changes the state until that finishes.
-    pub(super) fn apply_aside(&mut self, entry: Committed) {
-        self.behind.is_held_up = true;
-        let (known, inbox, own) = (self.known.clone(), self.inbox.clone(), self.own);
+    pub(super) fn start_background_apply(&mut self, entry: Committed) {
+        self.apply_queue.is_blocked = true;
+        let (view, inbox, own) = (self.view.clone(), self.inbox.clone(), self.node_id);
         tokio::task::spawn_blocking(move || {
             let Content::Command(bytes) = &entry.content else { unreachable!("others change little") };
             let result = decode(entry.position, bytes).map(|command| {
-                let (mut state, mut changed) = (known.look().state.clone(), Changed::default());
-                let outcome = carry_out(&mut state, entry.position, &command);
-                let answer = changed.take_outcome(outcome, own);
+                let (mut state, mut changed) = (view.read().state.clone(), BatchEffects::default());
+                let outcome = apply_entry(&mut state, entry.position, &command);
+                let answer = changed.add_outcome(outcome, own);
                 let rows = by_key(std::mem::take(&mut changed.rows)).collect();
-                Done { state, changed, rows, answer }
+                AppliedCopy { state, changed, rows, answer }
             });
             // The loop may have exited.
-            let _ = inbox.blocking_send(Input::Applied(Box::new(Applied { entry, result })));
+            let _ = inbox.blocking_send(Input::BackgroundApplied(Box::new(BackgroundApplied { entry, result })));
         });
     }
 
     /// Replaces the state with the updated copy and unblocks the queued entries.
-    pub(super) fn applied_aside(&mut self, Applied { entry, result }: Applied) -> Result<(), NodeError> {
-        self.behind.is_held_up = false;
+    pub(super) fn finish_background_apply(
+        &mut self,
+        BackgroundApplied { entry, result }: BackgroundApplied,
+    ) -> Result<(), NodeError> {
+        self.apply_queue.is_blocked = false;
         if self.installing.is_some() {
             // The snapshot already contains the effects of this entry.
-            free(result);
+            drop_in_background(result);
             return Ok(());
         }
-        let shared = self.known.clone();
-        let mut known = shared.change();
-        let done = result.and_then(|done| self.judge(&done.state).map(|()| done));
-        let Done { state, mut changed, rows, answer } = done.inspect_err(|_| known.has_ended = true)?;
-        let before = std::mem::replace(&mut known.state, state);
-        self.keeper.add_many(rows);
+        let shared = self.view.clone();
+        let mut view = shared.write();
+        let done = result.and_then(|done| self.validate_state(&done.state).map(|()| done));
+        let AppliedCopy { state, mut changed, rows, answer } = done.inspect_err(|_| view.has_exited = true)?;
+        let before = std::mem::replace(&mut view.state, state);
+        self.checkpointer.add_many(rows);
         self.settle(&entry, &answer, &mut changed);
-        free((before, entry));
+        drop_in_background((before, entry));
         let servers = self.driver.membership();
-        self.applied(known, changed, &servers);
+        self.finish_batch(view, changed, &servers);
         Ok(())
     }
 }
@@ -144,10 +147,10 @@ mod tests {
     use blixard_core::types::{Address, ClusterId, Hash, Hypervisor, Level, NodeRole, RaftId};
 
     use super::*;
-    use crate::server::{Common, Parts, start};
+    use crate::server::{CommonParts, ServerParts, start};
     use crate::store::Store;
     use crate::transport::tests::rig::Cluster;
-    use crate::wal::Log;
+    use crate::wal::Wal;
 
     fn offer(vms: usize) -> Command {
         let spec = |id| {
@@ -159,7 +162,7 @@ mod tests {
         Command::OfferManifest { manifest, from: ManifestOrigin::User("a test".to_owned()) }
     }
 
-    fn found() -> Command {
+    fn bootstrap_command() -> Command {
         let address: Address = "127.0.0.1:1".parse().unwrap();
         let (name, key, role) = ("alpha".parse().unwrap(), Hash::of(b"its key"), NodeRole::Auto);
         let first = NewNode { name, address, key, understands: Level::NEWEST, role };
@@ -173,33 +176,33 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build();
         runtime.unwrap().block_on(async {
             let (dir, Cluster { nodes, .. }) = (tempfile::tempdir().unwrap(), Cluster::start(1).await);
-            let (handle, _ended) = start(Parts {
-                common: Common::of(crate::transport::tests::rig::node(0), &nodes[0]),
+            let (handle, _ended) = start(ServerParts {
+                common: CommonParts::of(crate::transport::tests::rig::node(0), &nodes[0]),
                 raft: RaftId(1),
                 driver: Driver::new(Settings::new(RaftId(1), 7), Recovered::uninitialised(RaftId(1))).unwrap(),
-                log: Log::open(&dir.path().join("log")).unwrap().0,
+                wal: Wal::open(&dir.path().join("log")).unwrap().0,
                 store: Store::create(&dir.path().join("store")).unwrap(),
                 state: State::default(),
-                founding: Some(found()),
-                check_ticks: u64::MAX / 2,
-                level_ticks: 1,
-                ahead: crate::server::Ahead::by(std::sync::Arc::new(())),
+                bootstrap: Some(bootstrap_command()),
+                consistency_check_ticks: u64::MAX / 2,
+                level_raise_delay_ticks: 1,
+                prefetcher: crate::server::Prefetcher::new(std::sync::Arc::new(())),
             });
-            handle.founded().await.unwrap();
-            let (go_on, told) = std::sync::mpsc::channel::<()>();
-            tokio::task::spawn_blocking(move || told.recv());
+            handle.wait_for_cluster().await.unwrap();
+            let (release, released) = std::sync::mpsc::channel::<()>();
+            tokio::task::spawn_blocking(move || released.recv());
 
             let propose = |command| {
                 let handle = handle.clone();
                 tokio::spawn(async move { handle.propose(command).await.unwrap() })
             };
-            let (large, next) = (propose(offer(2 * MANY)), propose(offer(1)));
+            let (large, next) = (propose(offer(2 * MANY_INSTANCES)), propose(offer(1)));
             for _ in 0..100 {
-                assert!(handle.responds().await);
+                assert!(handle.is_responsive().await);
             }
             assert!(!large.is_finished() && !next.is_finished());
             assert_eq!(handle.read(|state, _| state.instances().len()).unwrap(), 0);
-            go_on.send(()).unwrap();
+            release.send(()).unwrap();
             let (large, next) = (large.await.unwrap(), next.await.unwrap());
             assert!(large.index < next.index && matches!(next.reply, Reply::Manifest { .. }), "{next:?}");
             assert_eq!(handle.read(|state, _| state.instances().len()).unwrap(), 1);

@@ -8,40 +8,40 @@ use blixard_core::types::NodeName;
 use blixard_sys::background;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Handle, Input, Node, ProposeError, now};
-use crate::store::{BackupHead, Reader, write_backup};
+use super::{Handle, Input, ProposeError, Server, now};
+use crate::store::{BackupHeader, CheckpointReader, write_backup};
 
 /// Maximum number of chunks read ahead of the consumer.
-const PIECES_AHEAD: usize = 2;
+const READ_AHEAD_CHUNKS: usize = 2;
 
 /// Timeout for the checkpoint. The first checkpoint after a snapshot rebuilds all tables.
-const CHECKPOINT_PATIENCE: Duration = Duration::from_secs(120);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A caller waiting for a checkpoint at or after `index`.
-pub(super) struct Awaited {
+pub(super) struct CheckpointWaiter {
     index: u64,
-    answer: oneshot::Sender<Arc<Reader>>,
+    answer: oneshot::Sender<Arc<CheckpointReader>>,
 }
 
 /// The backup file as a stream of chunks. The last item may be an error.
-pub type Pieces = mpsc::Receiver<Result<Vec<u8>, String>>;
+pub type BackupChunks = mpsc::Receiver<Result<Vec<u8>, String>>;
 
 impl Handle {
     /// Streams a backup of everything this node has applied. The store is read only as fast as the caller consumes.
     ///
     /// # Errors
     /// `Stopped`, also if the cluster is not bootstrapped yet; `Busy`.
-    pub async fn backup(&self) -> Result<Pieces, ProposeError> {
-        let (answer, answered) = oneshot::channel();
+    pub async fn backup(&self) -> Result<BackupChunks, ProposeError> {
+        let (answer, response) = oneshot::channel();
         self.send(Input::Checkpoint(answer))?;
-        let answered = tokio::time::timeout(CHECKPOINT_PATIENCE, answered).await.map_err(|_| ProposeError::Busy)?;
-        let reader = answered.map_err(|_| ProposeError::Stopped)?;
-        let about = self.read(|state, standing| {
-            let by: NodeName = state.nodes().get(&standing.node)?.name.clone();
-            Some(BackupHead { level: state.level()?, position: reader.checkpoint().position, taken_at: now(), by })
+        let response = tokio::time::timeout(CHECKPOINT_TIMEOUT, response).await.map_err(|_| ProposeError::Busy)?;
+        let reader = response.map_err(|_| ProposeError::Stopped)?;
+        let about = self.read(|state, status| {
+            let by: NodeName = state.nodes().get(&status.node)?.name.clone();
+            Some(BackupHeader { level: state.level()?, position: reader.checkpoint().position, taken_at: now(), by })
         });
         let head = about?.ok_or(ProposeError::Stopped)?;
-        let (out, pieces) = mpsc::channel(PIECES_AHEAD);
+        let (out, pieces) = mpsc::channel(READ_AHEAD_CHUNKS);
         let read = move || {
             let put = |piece| match out.blocking_send(Ok(piece)) {
                 Ok(()) => ControlFlow::Continue(()),
@@ -57,18 +57,20 @@ impl Handle {
     }
 }
 
-impl Node {
+impl Server {
     /// Requests a checkpoint of everything applied, unless the store already has one.
-    pub(super) fn await_checkpoint(&mut self, answer: oneshot::Sender<Arc<Reader>>) {
-        self.awaited.push(Awaited { index: self.applied, answer });
+    pub(super) fn await_checkpoint(&mut self, answer: oneshot::Sender<Arc<CheckpointReader>>) {
+        self.checkpoint_waiters.push(CheckpointWaiter { index: self.applied, answer });
         self.serve_checkpoints();
         self.checkpoint_if_due();
     }
 
     pub(super) fn serve_checkpoints(&mut self) {
         let Some(latest) = &self.snapshots.latest else { return };
-        let held = latest.checkpoint().position.index;
-        for Awaited { answer, .. } in self.awaited.extract_if(.., |awaited| awaited.index <= held) {
+        let checkpoint_index = latest.checkpoint().position.index;
+        for CheckpointWaiter { answer, .. } in
+            self.checkpoint_waiters.extract_if(.., |awaited| awaited.index <= checkpoint_index)
+        {
             // The caller may have dropped the receiver.
             let _ = answer.send(latest.clone());
         }

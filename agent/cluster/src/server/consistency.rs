@@ -7,39 +7,39 @@ use blixard_core::driver::Position;
 use blixard_core::state::State;
 
 use super::snapshot::blocking;
-use super::{Node, NodeError};
-use crate::store::Reader;
+use super::{NodeError, Server};
+use crate::store::CheckpointReader;
 
-impl Node {
+impl Server {
     /// # Errors
     /// Fails if the feature level is unsupported or this server's state has diverged.
-    pub(super) fn judge(&self, state: &State) -> Result<(), NodeError> {
-        let understands = self.understands;
+    pub(super) fn validate_state(&self, state: &State) -> Result<(), NodeError> {
+        let understands = self.supported_level;
         if let Some(level) = state.level().filter(|level| *level > understands) {
             return Err(NodeError::TooOld { level, understands });
         }
-        state.divergence(self.own).map_or(Ok(()), |diverged| Err(NodeError::Diverged(diverged)))
+        state.divergence(self.node_id).map_or(Ok(()), |diverged| Err(NodeError::Diverged(diverged)))
     }
 
     /// Cuts a checkpoint at exactly `position`. Its rows are hashed once they are in the store.
     ///
     /// If an earlier checkpoint is still waiting for the store, this server skips the consistency check.
-    pub(super) fn mark(&mut self, state: &State, position: Position) {
+    pub(super) fn checkpoint_for_hash(&mut self, state: &State, position: Position) {
         self.set_applied(position);
-        if !self.keeper.has_cut() {
+        if !self.checkpointer.has_cut() {
             self.cut_checkpoint(state);
-            self.marked = position.index;
+            self.hash_index = position.index;
         }
     }
 
-    pub(super) fn hash_if_marked(&self, reader: &Arc<Reader>) {
+    pub(super) fn hash_if_marked(&self, reader: &Arc<CheckpointReader>) {
         let at = reader.checkpoint().position.index;
-        if at != self.marked {
+        if at != self.hash_index {
             return;
         }
-        let (reader, handle, node) = (reader.clone(), self.handle.clone(), self.own);
+        let (reader, handle, node) = (reader.clone(), self.handle.clone(), self.node_id);
         tokio::spawn(async move {
-            let said = match blocking(move || reader.hash()).await {
+            let result = match blocking(move || reader.hash()).await {
                 Ok(hash) => {
                     tracing::debug!(at, %hash, "the state is hashed");
                     handle
@@ -49,7 +49,7 @@ impl Node {
                 }
                 Err(error) => Err(blixard_sys::error_chain(&error)),
             };
-            if let Err(error) = said {
+            if let Err(error) = result {
                 tracing::warn!(at, error, "this server takes no part in a comparison of the servers' states");
             }
         });

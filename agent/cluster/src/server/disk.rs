@@ -25,64 +25,64 @@ use blixard_core::driver::{Checkpoint, CommitOnDisk, Durable, Write};
 use blixard_core::state::{RowChange, Table};
 use blixard_sys::background;
 
-use super::snapshot::free;
+use super::snapshot::drop_in_background;
 use super::{Input, NodeError};
-use crate::store::{Reader, Store, StoreError};
-use crate::wal::{Log, LogError};
+use crate::store::{CheckpointReader, Store, StoreError};
+use crate::wal::{Wal, WalError};
 
 /// Inbox of the event loop that owns the WAL and the store.
 type Inbox = tokio::sync::mpsc::Sender<Input>;
 
 /// The loop writes inline if syncs are faster than this. A round trip to another thread takes about as long.
-const FAST_SYNC: Duration = Duration::from_micros(250);
+const BUSY_INLINE_SYNC_LIMIT: Duration = Duration::from_micros(250);
 /// Like [`BUSY_INLINE_SYNC_LIMIT`], for a loop that has no other work.
-const SHORT_SYNC: Duration = Duration::from_millis(1);
+const IDLE_INLINE_SYNC_LIMIT: Duration = Duration::from_millis(1);
 /// Larger writes are slow on any disk and never run inline.
-const SHORT_BYTES: usize = 256 << 10;
+const MAX_INLINE_BYTES: usize = 256 << 10;
 
 /// The WAL and its queued writes.
-pub(super) struct Writer {
-    log: Option<Log>,
-    waiting: Vec<Write>,
+pub(super) struct WalWriter {
+    wal: Option<Wal>,
+    queue: Vec<Write>,
     /// First index that the WAL must retain.
     release_before: u64,
     /// Moving average of recent write latency.
-    pace: Duration,
-    thread: Sender<LogJob>,
+    latency: Duration,
+    thread: Sender<WalJob>,
 }
 
-struct LogJob {
-    log: Log,
+struct WalJob {
+    wal: Wal,
     writes: Vec<Write>,
     release_before: u64,
 }
 
 /// Result of a WAL write.
-pub(crate) struct Written {
-    log: Log,
+pub(crate) struct WalWritten {
+    wal: Wal,
     took: Duration,
-    result: Result<Option<Durable>, LogError>,
+    result: Result<Option<Durable>, WalError>,
 }
 
-impl Writer {
-    pub(super) fn new(log: Log, inbox: Inbox) -> Self {
-        let (thread, jobs) = channel::<LogJob>();
+impl WalWriter {
+    pub(super) fn new(wal: Wal, inbox: Inbox) -> Self {
+        let (thread, jobs) = channel::<WalJob>();
         let work = move || {
-            for LogJob { mut log, writes, release_before } in jobs {
-                let begun = Instant::now();
-                let result = log.release_before(release_before).and_then(|()| Write::write_all(writes, &mut log));
-                let written = Written { log, took: begun.elapsed(), result };
-                if inbox.blocking_send(Input::Written(Box::new(written))).is_err() {
+            for WalJob { mut wal, writes, release_before } in jobs {
+                let started = Instant::now();
+                let result = wal.release_before(release_before).and_then(|()| Write::write_all(writes, &mut wal));
+                let written = WalWritten { wal, took: started.elapsed(), result };
+                if inbox.blocking_send(Input::WalWritten(Box::new(written))).is_err() {
                     return;
                 }
             }
         };
-        std::thread::Builder::new().name("log".to_owned()).spawn(work).expect(SPARE);
-        Self { log: Some(log), waiting: Vec::new(), release_before: 0, pace: Duration::ZERO, thread }
+        std::thread::Builder::new().name("log".to_owned()).spawn(work).expect(SPAWN_SUCCEEDS);
+        Self { wal: Some(wal), queue: Vec::new(), release_before: 0, latency: Duration::ZERO, thread }
     }
 
     pub(super) fn add(&mut self, write: Write) {
-        self.waiting.push(write);
+        self.queue.push(write);
     }
 
     /// Allows WAL segments before `index` to be removed.
@@ -91,45 +91,48 @@ impl Writer {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.log.is_some() && self.waiting.is_empty()
+        self.wal.is_some() && self.queue.is_empty()
     }
 
     /// Returns whether [`Self::write`] would block the event loop.
     pub(super) fn will_block(&self, is_busy: bool) -> bool {
-        self.log.is_some() && !self.waiting.is_empty() && self.is_short(is_busy)
+        self.wal.is_some() && !self.queue.is_empty() && self.should_write_inline(is_busy)
     }
 
     /// Returns whether writing inline is faster than handing the queued writes to the WAL thread.
-    fn is_short(&self, is_busy: bool) -> bool {
-        let bytes: usize = self.waiting.iter().map(Write::bytes).sum();
-        let pace = if is_busy { FAST_SYNC } else { SHORT_SYNC };
-        self.release_before == 0 && self.pace <= pace && bytes <= SHORT_BYTES
+    fn should_write_inline(&self, is_busy: bool) -> bool {
+        let bytes: usize = self.queue.iter().map(Write::bytes).sum();
+        let limit = if is_busy { BUSY_INLINE_SYNC_LIMIT } else { IDLE_INLINE_SYNC_LIMIT };
+        self.release_before == 0 && self.latency <= limit && bytes <= MAX_INLINE_BYTES
     }
 
     /// Performs the queued writes inline, or hands them to the WAL thread. Returns what an inline write made durable.
     ///
     /// `is_busy` means that the loop has other work to do in the meantime.
     pub(super) fn write(&mut self, is_busy: bool) -> Result<Option<Durable>, NodeError> {
-        if self.waiting.is_empty() {
+        if self.queue.is_empty() {
             return Ok(None);
         }
-        let Some(mut log) = self.log.take() else { return Ok(None) };
-        let is_short = self.is_short(is_busy);
-        let (writes, release_before) = (std::mem::take(&mut self.waiting), std::mem::take(&mut self.release_before));
-        if !is_short {
-            self.thread.send(LogJob { log, writes, release_before }).expect("the log's thread waits for jobs");
+        let Some(mut wal) = self.wal.take() else { return Ok(None) };
+        let is_inline = self.should_write_inline(is_busy);
+        let (writes, release_before) = (std::mem::take(&mut self.queue), std::mem::take(&mut self.release_before));
+        if !is_inline {
+            self.thread.send(WalJob { wal, writes, release_before }).expect("the log's thread waits for jobs");
             return Ok(None);
         }
-        let begun = Instant::now();
-        let result = Write::write_all(writes, &mut log);
-        self.back(Written { log, took: begun.elapsed(), result })
+        let started = Instant::now();
+        let result = Write::write_all(writes, &mut wal);
+        self.finish_write(WalWritten { wal, took: started.elapsed(), result })
     }
 
     /// Takes the WAL back after a write.
-    pub(super) fn back(&mut self, Written { log, took, result }: Written) -> Result<Option<Durable>, NodeError> {
-        self.pace = (self.pace * 7 + took) / 8;
-        self.log = Some(log);
-        result.map_err(NodeError::WriteLog)
+    pub(super) fn finish_write(
+        &mut self,
+        WalWritten { wal, took, result }: WalWritten,
+    ) -> Result<Option<Durable>, NodeError> {
+        self.latency = (self.latency * 7 + took) / 8;
+        self.wal = Some(wal);
+        result.map_err(NodeError::WriteWal)
     }
 }
 
@@ -143,7 +146,7 @@ pub(super) fn by_key(changes: Vec<RowChange>) -> impl Iterator<Item = (Key, Valu
 }
 
 /// The store and the rows not yet written to it.
-pub(super) struct Keeper {
+pub(super) struct Checkpointer {
     store: Option<Store>,
     pending: Rows,
     /// A checkpoint that was cut and is waiting for the store to become idle.
@@ -161,14 +164,14 @@ struct StoreJob {
 }
 
 /// Result of a checkpoint write.
-pub(crate) struct Kept {
+pub(crate) struct CheckpointWritten {
     store: Store,
     /// Input rows of the write.
     changes: Vec<RowChange>,
-    result: Result<Option<Reader>, StoreError>,
+    result: Result<Option<CheckpointReader>, StoreError>,
 }
 
-impl Keeper {
+impl Checkpointer {
     pub(super) fn new(store: Store, inbox: Inbox) -> Self {
         let (thread, jobs) = channel::<StoreJob>();
         let work = move || {
@@ -176,12 +179,15 @@ impl Keeper {
                 let changes: Vec<RowChange> =
                     rows.into_iter().map(|((table, key), value)| RowChange { table, key, value }).collect();
                 let result = store.commit(&changes, &checkpoint, commit).and_then(|()| store.reader());
-                if inbox.blocking_send(Input::Kept(Box::new(Kept { store, changes, result }))).is_err() {
+                if inbox
+                    .blocking_send(Input::CheckpointWritten(Box::new(CheckpointWritten { store, changes, result })))
+                    .is_err()
+                {
                     return;
                 }
             }
         };
-        background::spawn("store", work).expect(SPARE);
+        background::spawn("store", work).expect(SPAWN_SUCCEEDS);
         Self { store: Some(store), pending: Rows::new(), cut: None, next: None, thread }
     }
 
@@ -219,9 +225,9 @@ impl Keeper {
     }
 
     /// Sends the waiting checkpoint to the store thread if `commit` covers it.
-    pub(super) fn recorded(&mut self, commit: CommitOnDisk) {
-        let is_held = |(checkpoint, _): &mut (Checkpoint, _)| checkpoint.position.index <= commit.index();
-        if let Some((checkpoint, rows)) = self.next.take_if(is_held) {
+    pub(super) fn on_commit_durable(&mut self, commit: CommitOnDisk) {
+        let is_covered = |(checkpoint, _): &mut (Checkpoint, _)| checkpoint.position.index <= commit.index();
+        if let Some((checkpoint, rows)) = self.next.take_if(is_covered) {
             let store = self.store.take().expect("one checkpoint at a time");
             let job = StoreJob { store, rows, checkpoint, commit };
             self.thread.send(job).expect("the store's thread waits for jobs");
@@ -229,9 +235,12 @@ impl Keeper {
     }
 
     /// Takes the store back from its thread and returns a reader of the new checkpoint.
-    pub(super) fn back(&mut self, Kept { store, changes, result }: Kept) -> Result<Reader, NodeError> {
+    pub(super) fn finish_checkpoint(
+        &mut self,
+        CheckpointWritten { store, changes, result }: CheckpointWritten,
+    ) -> Result<CheckpointReader, NodeError> {
         self.store = Some(store);
-        free(changes);
+        drop_in_background(changes);
         result
             .map(|reader| reader.expect("a commit takes in what has overtaken the store"))
             .map_err(NodeError::WriteStore)
@@ -243,10 +252,10 @@ impl Keeper {
     }
 
     /// Discards the rows that a snapshot replaces.
-    pub(super) fn forget_pending(&mut self) {
+    pub(super) fn discard_pending(&mut self) {
         self.pending.clear();
         self.cut = None;
     }
 }
 
-const SPARE: &str = "the system has a thread to spare at start";
+const SPAWN_SUCCEEDS: &str = "the system has a thread to spare at start";

@@ -6,59 +6,59 @@ use blixard_core::state::State;
 use blixard_core::types::{Level, NodeId};
 use blixard_core::upgrade::{AgentInfo, Agents, PendingUpgrade};
 
-use super::{Attempt, BY_NO_ENTRY, Handle, Node};
+use super::{AttemptError, Handle, NO_ENTRY_INDEX, Server};
 
 /// Interval at which the leader checks the agents' supported levels.
-const LOOK_TICKS: u64 = 50;
+const CHECK_INTERVAL_TICKS: u64 = 50;
 /// After this many ticks, a new leader has heard from every running agent.
-const HEARD_TICKS: u64 = 400;
+const AGENT_REPORT_TIMEOUT_TICKS: u64 = 400;
 
 /// What the agents have reported to this leader.
-pub(super) struct Levels {
+pub(super) struct LevelTracker {
     agents: Agents,
-    led_since: u64,
-    look_at: u64,
+    leader_since: u64,
+    next_check_tick: u64,
     /// Last level proposed in this term. It may not be applied yet.
     raised: Level,
 }
 
-impl Levels {
+impl LevelTracker {
     pub fn new(ticks: u64) -> Self {
-        Self { agents: Agents::default(), led_since: ticks, look_at: 0, raised: Level::OLDEST }
+        Self { agents: Agents::default(), leader_since: ticks, next_check_tick: 0, raised: Level::OLDEST }
     }
 
-    pub fn heard(&mut self, node: NodeId, agent: AgentInfo) {
+    pub fn record_agent(&mut self, node: NodeId, agent: AgentInfo) {
         self.agents.reported(node, agent);
     }
 }
 
-impl Node {
+impl Server {
     /// Raises the cluster's feature level when that is due.
-    pub(super) fn look_at_levels(&mut self) {
-        if self.ticks < self.levels.look_at {
+    pub(super) fn check_feature_level(&mut self) {
+        if self.ticks < self.levels.next_check_tick {
             return;
         }
-        self.levels.look_at = self.ticks + LOOK_TICKS;
-        self.levels.heard(self.own, self.handle.agent());
+        self.levels.next_check_tick = self.ticks + CHECK_INTERVAL_TICKS;
+        self.levels.record_agent(self.node_id, self.handle.agent());
         let (next, outlook) = {
-            let state = &self.known.look().state;
+            let state = &self.view.read().state;
             let agents = &mut self.levels.agents;
             agents.refresh(state, self.ticks);
             (
-                agents.next_level(state, self.level_ticks, self.ticks),
-                agents.outlook(state, self.level_ticks, self.ticks),
+                agents.next_level(state, self.level_raise_delay_ticks, self.ticks),
+                agents.outlook(state, self.level_raise_delay_ticks, self.ticks),
             )
         };
-        self.news.outlook.send_replace(outlook);
+        self.notifications.outlook.send_replace(outlook);
         if let Some(level) = next {
-            self.raise(level);
+            self.raise_level(level);
         }
     }
 
     /// Proposes raising the feature level to `level`. Returns whether the proposal was appended.
-    fn raise(&mut self, level: Level) -> bool {
+    fn raise_level(&mut self, level: Level) -> bool {
         tracing::info!(%level, "the cluster's feature level rises, as every agent understands the later one");
-        let is_raised = self.decide(Command::RaiseLevel { level });
+        let is_raised = self.propose_decision(Command::RaiseLevel { level });
         if is_raised {
             self.levels.raised = level;
         }
@@ -70,29 +70,29 @@ impl Node {
     ///
     /// # Errors
     /// Returns the response to send instead. `NotLeader` causes a retry, because some agents may not have reported yet.
-    pub(super) fn reach(&mut self, level: Level) -> Result<(), Result<CommandResponse, Attempt>> {
-        if level <= self.levels.raised || !self.leads() {
+    pub(super) fn ensure_level(&mut self, level: Level) -> Result<(), Result<CommandResponse, AttemptError>> {
+        if level <= self.levels.raised || !self.is_leader() {
             return Ok(());
         }
         let lacking = {
-            let state = &self.known.look().state;
+            let state = &self.view.read().state;
             if Some(level) <= state.level() {
                 return Ok(());
             }
             let lacking = self.levels.agents.lacking(state, level);
-            (!lacking.is_empty()).then(|| lacks(state, level, &lacking))
+            (!lacking.is_empty()).then(|| unsupported_level_message(state, level, &lacking))
         };
         match lacking {
-            Some(why) if self.ticks >= self.levels.led_since + HEARD_TICKS => {
-                Err(Ok(CommandResponse { index: BY_NO_ENTRY, reply: Reply::Refused(why) }))
+            Some(why) if self.ticks >= self.levels.leader_since + AGENT_REPORT_TIMEOUT_TICKS => {
+                Err(Ok(CommandResponse { index: NO_ENTRY_INDEX, reply: Reply::Refused(why) }))
             }
-            None if self.raise(level) => Ok(()),
-            Some(_) | None => Err(Err(Attempt::NotLeader(None))),
+            None if self.raise_level(level) => Ok(()),
+            Some(_) | None => Err(Err(AttemptError::NotLeader(None))),
         }
     }
 }
 
-fn lacks(state: &State, level: Level, lacking: &[NodeId]) -> String {
+fn unsupported_level_message(state: &State, level: Level, lacking: &[NodeId]) -> String {
     format!(
         "this needs feature level {level}, and the cluster is at {}: upgrade Blixard on {} first (a host that is off has to \
          start, or to be removed from the cluster)",
@@ -119,27 +119,29 @@ impl Handle {
         let mut changes = self.changes();
         if !has() {
             tracing::warn!(%level, "the manifest waits for a later feature level than the cluster has: see `blixard status`");
-            self.set_awaited(Some(level));
+            self.set_awaited_level(Some(level));
         }
         while !has() && changes.changed().await.is_ok() {}
-        self.set_awaited(None);
+        self.set_awaited_level(None);
     }
 
     /// Sets the feature level that this host's manifest is waiting for, which is reported to the leader.
-    pub fn set_awaited(&self, level: Option<Level>) {
+    pub fn set_awaited_level(&self, level: Option<Level>) {
         self.agent.send_modify(|agent| agent.awaited_level = level);
     }
 
     /// Explains why an older leader cannot decode an entry. Such a leader reports only that decoding failed.
-    pub(super) fn too_new(&self, entry: &[u8], leader: NodeId) -> Option<String> {
+    pub(super) fn explain_too_new(&self, entry: &[u8], leader: NodeId) -> Option<String> {
         let level = format::level_of_entry(entry);
-        self.read(|state, _| (state.level() < Some(level)).then(|| lacks(state, level, &[leader]))).ok().flatten()
+        self.read(|state, _| (state.level() < Some(level)).then(|| unsupported_level_message(state, level, &[leader])))
+            .ok()
+            .flatten()
     }
 
     /// Returns the level to register for this agent in the state. It is capped at the cluster's level, because agents
     /// of the first level would immediately raise the cluster to a higher registered level.
     pub fn registered_level(&self) -> Level {
         let level = self.read(|state, _| state.level()).ok().flatten();
-        level.map_or(self.understands(), |level| level.min(self.understands()))
+        level.map_or(self.supported_level(), |level| level.min(self.supported_level()))
     }
 }

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 
 use blixard_core::types::{NodeId, RaftId};
 
-use super::{Handle, Node, SILENT_TICKS};
+use super::{Handle, Server, UNREACHABLE_TICKS};
 
 /// Interval at which the leader checks its followers.
-const LOOK_TICKS: u64 = 20;
+const CHECK_INTERVAL_TICKS: u64 = 20;
 
 /// Tick of the last response from each follower.
 #[derive(Default)]
 pub(super) struct Followers {
     heard: BTreeMap<RaftId, u64>,
-    look_at: u64,
+    next_check_tick: u64,
 }
 
 impl Followers {
@@ -23,24 +23,24 @@ impl Followers {
     }
 }
 
-impl Node {
+impl Server {
     /// Updates the list of lagging servers when the check is due.
-    pub(super) fn look_at_followers(&mut self) {
-        if self.ticks < self.followers.look_at {
+    pub(super) fn check_followers(&mut self) {
+        if self.ticks < self.followers.next_check_tick {
             return;
         }
-        self.followers.look_at = self.ticks + LOOK_TICKS;
+        self.followers.next_check_tick = self.ticks + CHECK_INTERVAL_TICKS;
         let (now, peers) = (self.ticks, self.driver.status().peers);
         let heard = &mut self.followers.heard;
         heard.retain(|raft, _| peers.iter().any(|peer| peer.id == *raft));
         // A new leader gives every follower a full timeout to respond.
-        let strays = |raft: &RaftId| now - *heard.entry(*raft).or_insert(now) >= SILENT_TICKS;
-        let strays: Vec<_> = peers.into_iter().map(|peer| peer.id).filter(strays).collect();
+        let unresponsive = |raft: &RaftId| now - *heard.entry(*raft).or_insert(now) >= UNREACHABLE_TICKS;
+        let unresponsive: Vec<_> = peers.into_iter().map(|peer| peer.id).filter(unresponsive).collect();
         let directory = self.directory.borrow().clone();
-        let straying: Vec<_> = strays.into_iter().filter_map(|raft| directory.node_of(raft)).collect();
-        self.news.straying.send_if_modified(|known| {
-            *known != straying && {
-                *known = straying;
+        let lagging: Vec<_> = unresponsive.into_iter().filter_map(|raft| directory.node_of(raft)).collect();
+        self.notifications.lagging.send_if_modified(|known| {
+            *known != lagging && {
+                *known = lagging;
                 true
             }
         });
@@ -49,7 +49,7 @@ impl Node {
 
 impl Handle {
     /// Returns the lagging servers last reported by the leader.
-    pub fn straying(&self) -> Vec<NodeId> {
-        self.straying.borrow().clone()
+    pub fn lagging(&self) -> Vec<NodeId> {
+        self.lagging.borrow().clone()
     }
 }

@@ -14,61 +14,63 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use super::heartbeat_relay::Serving;
-use super::leases::Renewed;
-use super::local_view::{Shared, Standing};
-use super::proposals::{Client, PATIENCE, ProposeError};
-use super::snapshot::Serve;
-use super::{Common, Input, Introduced, News, Waiting};
-use crate::transport::{ApiResponse, Certificate, Directory, HeldRequest, Member, PassError, SnapshotRows, Transport};
+use super::heartbeat_relay::WorkerService;
+use super::leases::RenewalHistory;
+use super::local_view::{RaftStatus, SharedView};
+use super::proposals::{Client, PROPOSAL_TIMEOUT, ProposeError};
+use super::snapshot::SnapshotRequest;
+use super::{CommonParts, Input, Introduced, Notifications, Waiter};
+use crate::transport::{
+    ApiResponse, CertificateStatus, Directory, Member, ProxyError, ReplayRequest, SnapshotRows, Transport,
+};
 
 /// Handle to a node's event loop. Cloning is cheap.
 #[derive(Clone)]
 pub struct Handle {
     node: NodeId,
-    understands: Level,
+    supported_level: Level,
     inbox: Sender<Input>,
-    known: Shared,
+    view: SharedView,
     revisions: watch::Receiver<u64>,
     assignments: watch::Receiver<u64>,
     pub(super) leaders: watch::Receiver<Option<RaftId>>,
     pub(super) followed: watch::Receiver<Option<NodeId>>,
-    pub(crate) renewed: watch::Sender<Renewed>,
+    pub(crate) renewals: watch::Sender<RenewalHistory>,
     pub(super) agent: watch::Sender<AgentInfo>,
     pub(super) outlook: watch::Sender<Option<PendingUpgrade>>,
-    pub(super) straying: watch::Sender<Vec<NodeId>>,
+    pub(super) lagging: watch::Sender<Vec<NodeId>>,
     margins: watch::Sender<Margins>,
     pub(super) transport: Arc<Transport>,
     pub(super) directory: watch::Receiver<Arc<Directory>>,
     pub(super) client: Arc<Client>,
     pub(super) applied: Arc<AtomicU64>,
     /// `None` on a worker.
-    pub(super) serving: Option<Serving>,
+    pub(super) serving: Option<WorkerService>,
 }
 
 impl Handle {
     pub(crate) fn new(
-        common: &Common,
+        common: &CommonParts,
         inbox: Sender<Input>,
-        known: Shared,
-        news: &News,
-        serving: Option<Serving>,
+        view: SharedView,
+        notifications: &Notifications,
+        serving: Option<WorkerService>,
     ) -> Self {
-        news.agent.send_replace(AgentInfo { supported_level: common.understands, awaited_level: None });
+        notifications.agent.send_replace(AgentInfo { supported_level: common.supported_level, awaited_level: None });
         Self {
             node: common.node,
-            understands: common.understands,
+            supported_level: common.supported_level,
             serving,
             inbox,
-            known,
-            revisions: news.revision.subscribe(),
-            assignments: news.assignment.subscribe(),
-            leaders: news.leader.subscribe(),
-            followed: news.followed.subscribe(),
-            renewed: news.renewed.clone(),
-            agent: news.agent.clone(),
-            outlook: news.outlook.clone(),
-            straying: news.straying.clone(),
+            view,
+            revisions: notifications.revision.subscribe(),
+            assignments: notifications.assignment.subscribe(),
+            leaders: notifications.leader.subscribe(),
+            followed: notifications.followed.subscribe(),
+            renewals: notifications.renewals.clone(),
+            agent: notifications.agent.clone(),
+            outlook: notifications.outlook.clone(),
+            lagging: notifications.lagging.clone(),
             margins: watch::Sender::default(),
             transport: common.transport.clone(),
             directory: common.directory.subscribe(),
@@ -87,8 +89,8 @@ impl Handle {
     }
 
     /// Returns the newest feature level that this agent supports.
-    pub fn understands(&self) -> Level {
-        self.understands
+    pub fn supported_level(&self) -> Level {
+        self.supported_level
     }
 
     /// Returns the connection error for each member that this node cannot reach.
@@ -97,7 +99,7 @@ impl Handle {
     }
 
     /// Returns the certificate that this node presents.
-    pub fn certificate(&self) -> Option<Certificate> {
+    pub fn certificate(&self) -> Option<CertificateStatus> {
         self.transport.certificate()
     }
 
@@ -114,15 +116,15 @@ impl Handle {
     ///
     /// # Errors
     /// `Stopped`.
-    pub fn read<T>(&self, read: impl FnOnce(&State, &Standing) -> T) -> Result<T, ProposeError> {
-        let known = self.known.look();
-        if known.has_ended { Err(ProposeError::Stopped) } else { Ok(read(&known.state, &known.standing)) }
+    pub fn read<T>(&self, read: impl FnOnce(&State, &RaftStatus) -> T) -> Result<T, ProposeError> {
+        let view = self.view.read();
+        if view.has_exited { Err(ProposeError::Stopped) } else { Ok(read(&view.state, &view.status)) }
     }
 
     /// Returns whether the event loop still handles input. Waits without a timeout.
-    pub async fn responds(&self) -> bool {
-        let (answer, answered) = oneshot::channel();
-        self.send(Input::Respond(answer)).is_ok() && answered.await.is_ok()
+    pub async fn is_responsive(&self) -> bool {
+        let (answer, response) = oneshot::channel();
+        self.send(Input::Ping(answer)).is_ok() && response.await.is_ok()
     }
 
     /// Waits until this node has applied everything acknowledged anywhere before the call (Raft's `ReadIndex`).
@@ -130,11 +132,13 @@ impl Handle {
     /// # Errors
     /// `NotConfirmed` after [`PROPOSAL_TIMEOUT`] without a quorum.
     pub async fn barrier(&self) -> Result<(), ProposeError> {
-        let (answer, answered) = oneshot::channel();
-        self.send(Input::Barrier(Waiting { deadline: (Instant::now() + PATIENCE).into_std(), answer }))?;
-        match answered.await {
+        let (answer, response) = oneshot::channel();
+        self.send(Input::Barrier(Waiter { deadline: (Instant::now() + PROPOSAL_TIMEOUT).into_std(), answer }))?;
+        match response.await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(ProposeError::NotConfirmed { seconds: PATIENCE.as_secs(), way_out: self.way_out() }),
+            Ok(Err(_)) => {
+                Err(ProposeError::NotConfirmed { seconds: PROPOSAL_TIMEOUT.as_secs(), way_out: self.recovery_hint() })
+            }
             Err(_) => Err(ProposeError::Stopped),
         }
     }
@@ -143,7 +147,7 @@ impl Handle {
     ///
     /// # Errors
     /// `Stopped`.
-    pub async fn founded(&self) -> Result<(), ProposeError> {
+    pub async fn wait_for_cluster(&self) -> Result<(), ProposeError> {
         let mut changes = self.changes();
         while !self.read(|state, _| state.cluster().is_some())? {
             changes.changed().await.map_err(|_| ProposeError::Stopped)?;
@@ -173,9 +177,9 @@ impl Handle {
         let _ = self.inbox.try_send(Input::Unreachable(peer));
     }
 
-    pub fn called(&self) {
+    pub fn peer_connected(&self) {
         // Only an optimisation: the next heartbeat is due soon.
-        let _ = self.inbox.try_send(Input::Called);
+        let _ = self.inbox.try_send(Input::PeerConnected);
     }
 
     /// Adds a self-introduced member to the directory. Returns when that is done or the loop has exited.
@@ -194,10 +198,10 @@ impl Handle {
     }
 
     /// Handles a peer's report that this node is no longer a server.
-    pub fn dismissed(&self, by: NodeId) {
+    pub fn demoted(&self, by: NodeId) {
         tracing::info!(peer = %by, "another node says that this one is no server any more");
         // The peer repeats the report.
-        let _ = self.inbox.try_send(Input::Dismissed);
+        let _ = self.inbox.try_send(Input::Demoted);
     }
 
     /// Handles a peer's report that a second process is running with this node's identity.
@@ -220,41 +224,41 @@ impl Handle {
     ///
     /// # Errors
     /// As [`Transport::pass_on`].
-    pub async fn pass_on(&self, to: NodeId, question: HeldRequest) -> Result<ApiResponse, PassError> {
-        self.transport.pass_on(to, question).await
+    pub async fn proxy(&self, to: NodeId, request: ReplayRequest) -> Result<ApiResponse, ProxyError> {
+        self.transport.proxy_request(to, request).await
     }
 
     /// Returns the rows of the snapshot at `position`, if it was announced to node `from`.
     pub async fn snapshot(&self, from: NodeId, position: Position) -> Option<Arc<dyn SnapshotRows>> {
         let peer = self.directory.borrow().get(from)?.raft?;
-        let (answer, answered) = oneshot::channel();
-        self.send(Input::Serve(Serve { peer, position, answer })).ok()?;
-        answered.await.ok()?
+        let (answer, response) = oneshot::channel();
+        self.send(Input::ServeSnapshot(SnapshotRequest { peer, position, answer })).ok()?;
+        response.await.ok()?
     }
 
     /// Returns whether this node believes that it is the leader.
-    pub fn leads(&self) -> bool {
-        let known = self.known.look();
-        known.standing.leader.is_some() && known.standing.leader == known.standing.raft
+    pub fn is_leader(&self) -> bool {
+        let view = self.view.read();
+        view.status.leader.is_some() && view.status.leader == view.status.raft
     }
 
     /// Transfers leadership to `to`, or by default to the most up-to-date server, and waits for it to take effect.
     ///
     /// # Errors
     /// Returns a message for the user.
-    pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, String> {
+    pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, String> {
         let mut leaders = self.leaders.clone();
-        let (answer, answered) = oneshot::channel();
+        let (answer, response) = oneshot::channel();
         self.send(Input::Transfer { to, answer }).map_err(|error| error.to_string())?;
-        let raft = answered.await.map_err(|_| ProposeError::Stopped.to_string())??;
-        let leads = tokio::time::timeout(PATIENCE, leaders.wait_for(|leader| *leader == Some(raft))).await;
+        let raft = response.await.map_err(|_| ProposeError::Stopped.to_string())??;
+        let leads = tokio::time::timeout(PROPOSAL_TIMEOUT, leaders.wait_for(|leader| *leader == Some(raft))).await;
         let node = self.directory.borrow().node_of(raft);
         match (leads, node) {
             (Ok(Ok(_)), Some(node)) => Ok(node),
             _ => Err(format!(
                 "the other server hasn't taken the lead within {} s, and may still do so: `blixard status` shows which \
                  one leads",
-                PATIENCE.as_secs()
+                PROPOSAL_TIMEOUT.as_secs()
             )),
         }
     }

@@ -19,18 +19,18 @@ use blixard_core::upgrade::AgentInfo;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::{Handle, Workers};
-use crate::transport::{Beat, Denials, Heartbeat, LeaseError, Passed};
+use super::{AssignmentWatchers, Handle};
+use crate::transport::{Beat, Denials, Heartbeat, LeaseError, RelayResponse};
 
 /// Maximum number of queued heartbeats. Far more than the number of hosts that follow one server.
-const QUEUE: usize = 16_384;
+const QUEUE_CAPACITY: usize = 16_384;
 /// Maximum number of heartbeats relayed in one call.
-const BATCH: usize = 4096;
+const MAX_BATCH: usize = 4096;
 /// Interval at which a server reports its own agent to the leader, which may have changed.
-const DESCRIBE: Duration = Duration::from_secs(1);
+const AGENT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A queued heartbeat.
-pub(crate) struct Passing {
+pub(crate) struct QueuedHeartbeat {
     heartbeat: Heartbeat,
     /// Receives the id of the leader that renewed the lease.
     answer: Option<oneshot::Sender<Result<NodeId, LeaseError>>>,
@@ -38,49 +38,49 @@ pub(crate) struct Passing {
 
 /// State that a server needs to serve the workers that follow it.
 #[derive(Clone)]
-pub(crate) struct Serving {
-    pub workers: Workers,
+pub(crate) struct WorkerService {
+    pub watchers: AssignmentWatchers,
     /// Queue of heartbeats to relay.
-    relay: mpsc::Sender<Passing>,
+    relay: mpsc::Sender<QueuedHeartbeat>,
     /// Whether the last relayed batch reached the leader.
-    passes: Arc<AtomicBool>,
+    reaches_leader: Arc<AtomicBool>,
 }
 
-impl Serving {
+impl WorkerService {
     /// Returns the state and the receiving end of the heartbeat queue.
-    pub fn new(workers: Workers) -> (Self, mpsc::Receiver<Passing>) {
-        let (relay, waiting) = mpsc::channel(QUEUE);
-        (Self { workers, relay, passes: Arc::new(AtomicBool::new(true)) }, waiting)
+    pub fn new(workers: AssignmentWatchers) -> (Self, mpsc::Receiver<QueuedHeartbeat>) {
+        let (relay, waiting) = mpsc::channel(QUEUE_CAPACITY);
+        (Self { watchers: workers, relay, reaches_leader: Arc::new(AtomicBool::new(true)) }, waiting)
     }
 }
 
 /// Relays queued heartbeats and reports this node's own agent until the future is dropped.
-pub(super) async fn run(handle: Handle, mut waiting: mpsc::Receiver<Passing>) {
-    let (mut batch, mut describe_at) = (Vec::new(), Instant::now());
+pub(super) async fn run(handle: Handle, mut waiting: mpsc::Receiver<QueuedHeartbeat>) {
+    let (mut batch, mut report_at) = (Vec::new(), Instant::now());
     loop {
         tokio::select! {
-            received = waiting.recv_many(&mut batch, BATCH) => if received == 0 { return },
-            () = tokio::time::sleep_until(describe_at) => {
+            received = waiting.recv_many(&mut batch, MAX_BATCH) => if received == 0 { return },
+            () = tokio::time::sleep_until(report_at) => {
                 // The leader reads its own agent directly.
-                if !handle.leads() {
+                if !handle.is_leader() {
                     let heartbeat = Heartbeat { node: handle.node(), epoch: None, agent: handle.agent() };
-                    batch.push(Passing { heartbeat, answer: None });
+                    batch.push(QueuedHeartbeat { heartbeat, answer: None });
                 }
-                describe_at = Instant::now() + DESCRIBE;
+                report_at = Instant::now() + AGENT_REPORT_INTERVAL;
             }
         }
         // Skip callers that have given up; they send a new heartbeat.
-        batch.retain(|passing| passing.answer.as_ref().is_none_or(|answer| !answer.is_closed()));
+        batch.retain(|queued| queued.answer.as_ref().is_none_or(|answer| !answer.is_closed()));
         if batch.is_empty() {
             continue;
         }
-        let outcome = handle.pass(batch.iter().map(|passing| passing.heartbeat).collect()).await;
+        let outcome = handle.relay_batch(batch.iter().map(|queued| queued.heartbeat).collect()).await;
         let (leader, denials) = match outcome {
             Ok((leader, denials)) => (Ok(leader), denials),
             Err(error) => (Err(error), Vec::new()),
         };
         let denials = denials.into_iter().chain(std::iter::repeat(None));
-        for (Passing { answer, .. }, denial) in batch.drain(..).zip(denials) {
+        for (QueuedHeartbeat { answer, .. }, denial) in batch.drain(..).zip(denials) {
             let answered = denial.map_or_else(|| leader.clone(), |why| Err(LeaseError::Denied(why)));
             // The caller may not be waiting for a response.
             let _ = answer.map(|answer| answer.send(answered));
@@ -95,24 +95,25 @@ impl Handle {
     /// Fails within a few seconds. Returns `NoLeader` if this node is not a server.
     pub async fn relay(&self, heartbeat: Heartbeat) -> Result<NodeId, LeaseError> {
         let (answer, answered) = oneshot::channel();
-        self.queue(Passing { heartbeat, answer: Some(answer) })?;
+        self.queue(QueuedHeartbeat { heartbeat, answer: Some(answer) })?;
         answered.await.unwrap_or(Err(LeaseError::NoLeader))
     }
 
     /// Queues a worker's heartbeat for the leader. Returns the current leader and servers.
-    pub fn heard(&self, node: NodeId, agent: AgentInfo) -> Beat {
+    pub fn on_worker_heartbeat(&self, node: NodeId, agent: AgentInfo) -> Beat {
         // The worker sends another heartbeat.
-        let _ = self.queue(Passing { heartbeat: Heartbeat { node, epoch: None, agent }, answer: None });
+        let _ = self.queue(QueuedHeartbeat { heartbeat: Heartbeat { node, epoch: None, agent }, answer: None });
         // Report the leader only if the last batch reached it: an unreachable leader is of no use to the worker.
-        let passes = self.serving.as_ref().is_some_and(|serving| serving.passes.load(Ordering::Relaxed));
+        let reaches_leader =
+            self.serving.as_ref().is_some_and(|serving| serving.reaches_leader.load(Ordering::Relaxed));
         let servers = self.directory.borrow().only_servers();
-        let applied = self.read(|_, standing| standing.applied).unwrap_or_default();
-        Beat { leader: self.leader().filter(|_| passes), servers, applied }
+        let applied = self.read(|_, status| status.applied).unwrap_or_default();
+        Beat { leader: self.leader().filter(|_| reaches_leader), servers, applied }
     }
 
-    fn queue(&self, passing: Passing) -> Result<(), LeaseError> {
+    fn queue(&self, queued: QueuedHeartbeat) -> Result<(), LeaseError> {
         let serving = self.serving.as_ref().ok_or(LeaseError::NoLeader)?;
-        serving.relay.try_send(passing).map_err(|_| LeaseError::NoLeader)
+        serving.relay.try_send(queued).map_err(|_| LeaseError::NoLeader)
     }
 
     /// Returns the leader known to this node.
@@ -120,27 +121,27 @@ impl Handle {
         self.leaders.borrow().and_then(|raft| self.directory.borrow().node_of(raft))
     }
 
-    async fn pass(&self, heartbeats: Vec<Heartbeat>) -> Result<(NodeId, Denials), LeaseError> {
-        let passed = self.pass_to_leader(heartbeats).await;
+    async fn relay_batch(&self, heartbeats: Vec<Heartbeat>) -> Result<(NodeId, Denials), LeaseError> {
+        let passed = self.send_to_leader(heartbeats).await;
         if let Some(serving) = &self.serving {
-            serving.passes.store(passed.is_ok(), Ordering::Relaxed);
+            serving.reaches_leader.store(passed.is_ok(), Ordering::Relaxed);
         }
         passed
     }
 
-    async fn pass_to_leader(&self, heartbeats: Vec<Heartbeat>) -> Result<(NodeId, Denials), LeaseError> {
+    async fn send_to_leader(&self, heartbeats: Vec<Heartbeat>) -> Result<(NodeId, Denials), LeaseError> {
         let mut leaders = self.leaders.clone();
         // Mark before looking up the leader, so that no change is missed.
         leaders.mark_unchanged();
-        if self.leads() {
-            return Ok((self.node(), self.take_heartbeats(heartbeats).await?));
+        if self.is_leader() {
+            return Ok((self.node(), self.handle_heartbeats(heartbeats).await?));
         }
         let to = self.leader().ok_or(LeaseError::NoLeader)?;
         tokio::select! {
-            passed = self.transport.pass_heartbeats(to, &heartbeats) => {
-                let Passed { denials, outlook, straying } = passed?;
+            passed = self.transport.relay_heartbeats(to, &heartbeats) => {
+                let RelayResponse { denials, pending_upgrade: outlook, lagging: straying } = passed?;
                 self.outlook.send_replace(outlook);
-                self.straying.send_replace(straying);
+                self.lagging.send_replace(straying);
                 Ok((to, denials))
             }
             // Retry with the new leader rather than wait for the call to the old one to time out.
@@ -155,8 +156,8 @@ mod tests {
     use blixard_core::types::NodeEpoch;
 
     use super::*;
-    use crate::server::local_view::{self, Standing};
-    use crate::server::{Common, INBOX, News};
+    use crate::server::local_view::{self, RaftStatus};
+    use crate::server::{CommonParts, INBOX_CAPACITY, Notifications};
     use crate::transport::tests::rig::{Cluster, UNANSWERED, node, raft, wait_for};
 
     fn renewal(of: u64, epoch: NodeEpoch) -> Heartbeat {
@@ -167,16 +168,16 @@ mod tests {
     async fn each_caller_gets_its_own_response_and_a_leader_change_cancels_the_call() {
         let Cluster { nodes, .. } = Cluster::pair().await;
         let [leader, own] = nodes.try_into().ok().unwrap();
-        let common = Common::of(node(1), &own);
-        let (inbox, _inputs) = mpsc::channel(INBOX);
-        let (serving, waiting) = Serving::new(Workers::default());
-        let news = News::default();
-        let known = local_view::Shared::new(State::default(), Standing::outside(node(1)));
-        let handle = Handle::new(&common, inbox, known, &news, Some(serving));
+        let common = CommonParts::of(node(1), &own);
+        let (inbox, _inputs) = mpsc::channel(INBOX_CAPACITY);
+        let (serving, waiting) = WorkerService::new(AssignmentWatchers::default());
+        let notifications = Notifications::default();
+        let view = local_view::SharedView::new(State::default(), RaftStatus::for_worker(node(1)));
+        let handle = Handle::new(&common, inbox, view, &notifications, Some(serving));
         let relaying = tokio::spawn(run(handle.clone(), waiting));
 
         assert_eq!(handle.relay(renewal(7, NodeEpoch(2))).await, Err(LeaseError::NoLeader));
-        news.leader.send_replace(Some(raft(0)));
+        notifications.leader.send_replace(Some(raft(0)));
         let denied = |why: &str| Err(LeaseError::Denied(why.to_owned()));
         let (one, other) = tokio::join!(handle.relay(renewal(7, NodeEpoch(2))), handle.relay(renewal(8, NodeEpoch(3))));
         assert_eq!((one, other), (denied("7 at 2"), denied("8 at 3")));
@@ -185,16 +186,20 @@ mod tests {
         let before = asked();
         let (unanswered, ()) = tokio::join!(handle.relay(renewal(7, UNANSWERED)), async {
             wait_for("the leader to be asked", || (), || asked() > before).await;
-            news.leader.send_replace(None);
+            notifications.leader.send_replace(None);
         });
         assert_eq!(unanswered, Err(LeaseError::NoLeader));
-        news.leader.send_replace(Some(raft(0)));
-        assert_eq!(handle.heard(NodeId(8), AgentInfo::default()).leader, None, "nothing has come to it yet");
+        notifications.leader.send_replace(Some(raft(0)));
+        assert_eq!(
+            handle.on_worker_heartbeat(NodeId(8), AgentInfo::default()).leader,
+            None,
+            "nothing has come to it yet"
+        );
         assert_eq!(
             handle.relay(Heartbeat { node: NodeId(7), epoch: None, agent: AgentInfo::default() }).await,
             Ok(node(0))
         );
-        assert_eq!(handle.heard(NodeId(8), AgentInfo::default()).leader, Some(node(0)));
+        assert_eq!(handle.on_worker_heartbeat(NodeId(8), AgentInfo::default()).leader, Some(node(0)));
         relaying.abort();
     }
 }

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use super::reads::Heartbeats;
 use super::{background_apply, disk, snapshot};
-use crate::store::Reader;
+use crate::store::CheckpointReader;
 use crate::transport::Member;
 
 /// A request or notification for the event loop.
@@ -19,7 +19,7 @@ pub(crate) enum Input {
     Step(Vec<Message>),
     Unreachable(RaftId),
     /// A peer opened a stream to this node, so it is reachable.
-    Called,
+    PeerConnected,
     /// A member that is not in this node's state yet.
     Introduced(Box<Introduced>),
     /// A peer reports that this node was removed.
@@ -27,29 +27,29 @@ pub(crate) enum Input {
         by: NodeId,
     },
     /// A peer reports that this node is no longer a server.
-    Dismissed,
+    Demoted,
     /// A peer reports that a second process is running with this node's identity.
     Superseded {
         by: NodeId,
     },
     Propose(Box<Proposal>),
-    Barrier(Waiting<()>),
+    Barrier(Waiter<()>),
     /// Heartbeats and lease renewals from other nodes.
     Heartbeats(Heartbeats),
     /// Requests a checkpoint of everything applied so far.
-    Checkpoint(oneshot::Sender<Arc<Reader>>),
+    Checkpoint(oneshot::Sender<Arc<CheckpointReader>>),
     /// Liveness probe of the event loop.
-    Respond(oneshot::Sender<()>),
+    Ping(oneshot::Sender<()>),
     /// The WAL thread finished a write.
-    Written(Box<disk::Written>),
+    WalWritten(Box<disk::WalWritten>),
     /// The store thread finished a checkpoint.
-    Kept(Box<disk::Kept>),
+    CheckpointWritten(Box<disk::CheckpointWritten>),
     /// A background apply finished.
-    Applied(Box<background_apply::Applied>),
+    BackgroundApplied(Box<background_apply::BackgroundApplied>),
     /// The fetch of a snapshot announced by the leader finished or failed.
-    Fetched(Box<(Message, Result<snapshot::Fetched, snapshot::FetchError>)>),
+    SnapshotFetched(Box<(Message, Result<snapshot::Fetched, snapshot::FetchError>)>),
     /// A follower requests the rows of a snapshot that was announced to it.
-    Serve(snapshot::Serve),
+    ServeSnapshot(snapshot::SnapshotRequest),
     /// A user requests a leadership transfer, to the given server or to the most up-to-date one. The response is the
     /// transfer target or an error message.
     Transfer {
@@ -72,18 +72,18 @@ pub(crate) struct Proposal {
     pub command: Arc<Command>,
     /// Encoded log entry that contains the command.
     pub entry: Vec<u8>,
-    pub waiting: Waiting<CommandResponse>,
+    pub waiting: Waiter<CommandResponse>,
 }
 
 /// A caller that waits for a response until its deadline.
-pub(crate) struct Waiting<T> {
+pub(crate) struct Waiter<T> {
     pub deadline: Instant,
-    pub answer: oneshot::Sender<Result<T, Attempt>>,
+    pub answer: oneshot::Sender<Result<T, AttemptError>>,
 }
 
 /// Why a single attempt failed. The handle either retries or converts this to the final error.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Attempt {
+pub(crate) enum AttemptError {
     /// This node did nothing.
     NotLeader(Option<RaftId>),
     /// The request did not take effect and never will.
@@ -92,13 +92,13 @@ pub(crate) enum Attempt {
     Unknown,
 }
 
-impl<T> Waiting<T> {
+impl<T> Waiter<T> {
     /// Sends the response. Does nothing if the caller has dropped the receiver.
     pub fn answer(self, answer: T) {
         let _ = self.answer.send(Ok(answer));
     }
 
-    pub fn fail(self, attempt: Attempt) {
+    pub fn fail(self, attempt: AttemptError) {
         let _ = self.answer.send(Err(attempt));
     }
 }
@@ -107,11 +107,11 @@ impl<T> Waiting<T> {
 ///
 /// Also waits for sends that are in progress. Their requests would otherwise stay in the inbox for as long as a sender
 /// exists, and the waiting caller holds one.
-pub(crate) async fn turn_away(inbox: &mut Receiver<Input>) {
+pub(crate) async fn close_and_reject(inbox: &mut Receiver<Input>) {
     inbox.close();
     while let Some(input) = inbox.recv().await {
         if let Input::Propose(proposal) = input {
-            proposal.waiting.fail(Attempt::NotLeader(None));
+            proposal.waiting.fail(AttemptError::NotLeader(None));
         }
     }
 }
@@ -125,9 +125,9 @@ mod tests {
     #[tokio::test]
     async fn a_request_in_flight_when_the_loop_exits_fails_instead_of_hanging() {
         let (sender, mut inbox) = channel(2);
-        let on_its_way = sender.try_reserve().unwrap();
+        let permit = sender.try_reserve().unwrap();
         let (answer, answered) = oneshot::channel();
-        tokio::join!(turn_away(&mut inbox), async { on_its_way.send(Input::Respond(answer)) });
+        tokio::join!(close_and_reject(&mut inbox), async { permit.send(Input::Ping(answer)) });
         let waited = tokio::time::timeout(std::time::Duration::from_secs(10), answered).await;
         assert!(waited.expect("nobody waits for a loop that has ended").is_err());
         assert!(sender.is_closed());

@@ -10,113 +10,122 @@ use blixard_core::{membership, state};
 use blixard_sys::boot_time;
 use tokio::sync::oneshot;
 
-use super::{Node, SILENT_TICKS, TICK, Waiting, now};
+use super::{Server, TICK, UNREACHABLE_TICKS, Waiter, now};
 
 /// Interval at which the leader checks for unreachable nodes. The check takes longer with more nodes.
-const LISTEN_TICKS: u64 = 50;
+const LIVENESS_INTERVAL_TICKS: u64 = 50;
 
 /// Interval at which the leader checks whether the set of servers should change.
-const LOOK_TICKS: u64 = 10;
+const MEMBERSHIP_INTERVAL_TICKS: u64 = 10;
 
 /// Interval at which the leader checks rollouts and reboots. An instance can become ready just by running long enough.
-const ROLLOUT_TICKS: u64 = 100;
+const ROLLOUT_INTERVAL_TICKS: u64 = 100;
 
 /// How long the bootstrapping node waits for the other configured servers before it places anything.
-const FOUNDING_TICKS: u64 = 1000;
+const BOOTSTRAP_TIMEOUT_TICKS: u64 = 1000;
 
 /// Maximum time that the scheduler searches without a decision before it yields to the event loop.
-const MAX_LOOK: Duration = Duration::from_millis(10);
+const SCHEDULE_TIME_SLICE: Duration = Duration::from_millis(10);
 
 /// How long a stopping leader waits for its leadership transfer to complete.
-const HAND_OVER_TICKS: u64 = 100;
+const TRANSFER_TIMEOUT_TICKS: u64 = 100;
 
 /// Next step of a node that is shutting down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Leave {
-    End,
+pub(super) enum ShutdownStep {
+    Exit,
     Wait,
     /// Start a leadership transfer once, then wait until the other server is the leader.
-    HandOver(RaftId),
+    Transfer(RaftId),
 }
 
 /// Returns the next step of a node whose shutdown was requested `ticks` ago.
 ///
 /// A newly elected leader has no responses yet and must wait to learn which servers are active. If none respond,
 /// Raft's next quorum check makes it step down.
-pub(super) fn leave(status: &Status, ticks: u64) -> Leave {
+pub(super) fn shutdown_step(status: &Status, ticks: u64) -> ShutdownStep {
     let voters = &status.membership.voters;
-    if status.soft.role != Role::Leader || voters.len() < 2 || ticks >= HAND_OVER_TICKS {
-        return Leave::End;
+    if status.soft.role != Role::Leader || voters.len() < 2 || ticks >= TRANSFER_TIMEOUT_TICKS {
+        return ShutdownStep::Exit;
     }
     match membership::successor(status.peers.iter().filter(|peer| voters.contains(&peer.id))) {
-        Some(peer) if ticks > 0 => Leave::HandOver(peer),
-        _ => Leave::Wait,
+        Some(peer) if ticks > 0 => ShutdownStep::Transfer(peer),
+        _ => ShutdownStep::Wait,
     }
 }
 
 /// In-memory state of a leader, valid for one term.
-pub(super) struct Lead {
+pub(super) struct LeaderState {
     /// Whether anything changed since the last scheduler pass started.
     pub dirty: bool,
     pass: Pass,
-    pub handing_over: bool,
+    pub transferring: bool,
     /// Decisions that are not applied yet. Later decisions must see their effects.
-    undecided: Vec<oneshot::Receiver<Result<CommandResponse, super::Attempt>>>,
+    pending_decisions: Vec<oneshot::Receiver<Result<CommandResponse, super::AttemptError>>>,
     /// Tick of the next check for unreachable nodes.
-    listen_at: u64,
+    next_liveness_tick: u64,
     /// Tick of the next check of the set of servers.
-    pub look_at: u64,
+    pub next_membership_tick: u64,
     /// Tick of the next check of rollouts and reboots, which runs even if nothing changed.
-    roll_at: u64,
+    next_rollout_tick: u64,
     /// Tick of the next consistency check.
-    check_at: u64,
+    next_consistency_tick: u64,
 }
 
-impl Lead {
+impl LeaderState {
     /// Returns the state of a newly elected leader. It rechecks everything, because its predecessor may not have.
     pub fn new(check_at: u64) -> Self {
         let pass = Pass::finished();
         let (listen_at, look_at, roll_at) = (0, 0, 0);
-        Self { dirty: true, pass, handing_over: false, undecided: Vec::new(), listen_at, look_at, roll_at, check_at }
+        Self {
+            dirty: true,
+            pass,
+            transferring: false,
+            pending_decisions: Vec::new(),
+            next_liveness_tick: listen_at,
+            next_membership_tick: look_at,
+            next_rollout_tick: roll_at,
+            next_consistency_tick: check_at,
+        }
     }
 }
 
-impl Node {
-    pub(super) fn lead(&mut self) {
-        if !self.may_decide() || self.lead.handing_over {
+impl Server {
+    pub(super) fn run_leader_tasks(&mut self) {
+        if !self.may_decide() || self.lead.transferring {
             return;
         }
         self.lead
-            .undecided
+            .pending_decisions
             .retain_mut(|decision| matches!(decision.try_recv(), Err(oneshot::error::TryRecvError::Empty)));
-        if !self.lead.undecided.is_empty() {
+        if !self.lead.pending_decisions.is_empty() {
             return;
         }
-        if self.known.look().state.cluster().is_none() {
-            if let Some(founding) = self.founding.clone() {
-                self.decide(founding);
+        if self.view.read().state.cluster().is_none() {
+            if let Some(bootstrap) = self.bootstrap.clone() {
+                self.propose_decision(bootstrap);
             }
             return;
         }
-        self.end_leases();
-        if self.ticks >= self.lead.listen_at {
-            self.lead.listen_at = self.ticks + LISTEN_TICKS;
-            let decisions = self.liveness.decide(&self.known.look().state, self.own, self.ticks, SILENT_TICKS);
+        self.expire_leases();
+        if self.ticks >= self.lead.next_liveness_tick {
+            self.lead.next_liveness_tick = self.ticks + LIVENESS_INTERVAL_TICKS;
+            let decisions = self.liveness.decide(&self.view.read().state, self.node_id, self.ticks, UNREACHABLE_TICKS);
             for decision in decisions {
                 tracing::info!(?decision, "a worker's status changes");
-                self.decide(decision);
+                self.propose_decision(decision);
             }
         }
-        if self.ticks >= self.lead.look_at {
-            self.lead.look_at = self.ticks + LOOK_TICKS;
+        if self.ticks >= self.lead.next_membership_tick {
+            self.lead.next_membership_tick = self.ticks + MEMBERSHIP_INTERVAL_TICKS;
             self.change_servers();
         }
-        self.look_at_levels();
-        self.look_at_followers();
-        if self.ticks >= self.lead.check_at {
-            self.lead.check_at = self.ticks + self.check_ticks;
+        self.check_feature_level();
+        self.check_followers();
+        if self.ticks >= self.lead.next_consistency_tick {
+            self.lead.next_consistency_tick = self.ticks + self.consistency_check_ticks;
             if self.has_changed_since_check() {
-                self.decide(Command::CheckState);
+                self.propose_decision(Command::CheckState);
             }
         }
         if self.awaits_servers() {
@@ -127,24 +136,24 @@ impl Node {
 
     /// Runs the scheduler in slices, so that this node stays responsive.
     fn schedule(&mut self) {
-        if self.lead.pass.is_finished() && self.ticks >= self.lead.roll_at {
-            self.lead.roll_at = self.ticks + ROLLOUT_TICKS;
+        if self.lead.pass.is_finished() && self.ticks >= self.lead.next_rollout_tick {
+            self.lead.next_rollout_tick = self.ticks + ROLLOUT_INTERVAL_TICKS;
             self.reboot_next();
-            let known = self.known.look();
-            self.lead.dirty |= known.state.has_active_rollout() || known.state.has_due_tasks(now());
+            let view = self.view.read();
+            self.lead.dirty |= view.state.has_active_rollout() || view.state.has_due_tasks(now());
         }
-        self.lead.dirty |= self.has_brought_runner();
+        self.lead.dirty |= self.poll_prefetches();
         if self.lead.pass.is_finished() && std::mem::take(&mut self.lead.dirty) {
             self.lead.pass = Pass::at(now());
         }
-        let (begun, mut decisions) = (Instant::now(), Vec::new());
-        while decisions.is_empty() && !self.lead.pass.is_finished() && begun.elapsed() < MAX_LOOK {
-            decisions = self.lead.pass.decide(&self.known.look().state, SLICE_BUDGET);
+        let (started, mut decisions) = (Instant::now(), Vec::new());
+        while decisions.is_empty() && !self.lead.pass.is_finished() && started.elapsed() < SCHEDULE_TIME_SLICE {
+            decisions = self.lead.pass.decide(&self.view.read().state, SLICE_BUDGET);
         }
         for decision in decisions {
             if !self.waits_for_runner(&decision) {
                 tracing::info!(?decision, "the scheduler decides");
-                self.decide(decision);
+                self.propose_decision(decision);
             }
         }
     }
@@ -153,13 +162,13 @@ impl Node {
     fn change_servers(&mut self) {
         let status = self.driver.status();
         let (step, gone) = {
-            let known = self.known.look();
-            let gone: Vec<_> = membership::removable_nodes(&known.state, &status.membership).collect();
-            let seconds = known.state.settings().replace_servers_after_seconds;
+            let view = self.view.read();
+            let gone: Vec<_> = membership::removable_nodes(&view.state, &status.membership).collect();
+            let seconds = view.state.settings().replace_servers_after_seconds;
             let is_lost = |node| self.liveness.is_unreachable_for(node, self.ticks, ticks_of(seconds));
-            let is_lost = |node| node != self.own && is_lost(node);
-            let own = known.standing.raft.expect("who leads is a server");
-            (membership::next_step(&known.state, own, &status, is_lost), gone)
+            let is_lost = |node| node != self.node_id && is_lost(node);
+            let own = view.status.raft.expect("who leads is a server");
+            (membership::next_step(&view.state, own, &status, is_lost), gone)
         };
         match step {
             // Raft rejects a change while another is in progress or the learner is lagging. It is retried.
@@ -169,39 +178,38 @@ impl Node {
                 }
             }
             Some(membership::MembershipStep::TransferLeadership(peer)) => {
-                let handed = self.driver.transfer_leader(peer);
-                tracing::info!(%peer, ok = handed.is_ok(), "this node is to go: leadership is handed over");
+                let result = self.driver.transfer_leader(peer);
+                tracing::info!(%peer, ok = result.is_ok(), "this node is to go: leadership is handed over");
             }
             Some(membership::MembershipStep::AddServer(node)) => {
                 tracing::info!(%node, "a node is to be a server");
-                self.decide(Command::AddServer { node });
+                self.propose_decision(Command::AddServer { node });
             }
             None => {}
         }
         for node in gone {
             tracing::info!(%node, "a removed node is forgotten");
-            self.decide(Command::ForgetNode { node });
+            self.propose_decision(Command::ForgetNode { node });
         }
     }
 
     /// Advances a rolling reboot to the next host when that is due.
     fn reboot_next(&mut self) {
         let decision = {
-            let known = self.known.look();
-            if known.state.rolling_reboot().is_none() {
+            let view = self.view.read();
+            if view.state.rolling_reboot().is_none() {
                 return;
             }
             let status = self.driver.status();
             let follows = |raft| status.peers.iter().any(|peer| peer.id == raft && peer.caught_up);
-            let own = self.own;
-            let is_well = |node| {
-                node == own || known.state.nodes().get(&node).and_then(|member| member.raft).is_some_and(follows)
-            };
-            reboots::next(&known.state, own, is_well, now())
+            let own = self.node_id;
+            let is_healthy =
+                |node| node == own || view.state.nodes().get(&node).and_then(|member| member.raft).is_some_and(follows);
+            reboots::next(&view.state, own, is_healthy, now())
         };
         if let Some(decision) = decision {
             tracing::info!(?decision, "hosts reboot one after the other");
-            self.decide(decision);
+            self.propose_decision(decision);
         }
     }
 
@@ -211,46 +219,47 @@ impl Node {
         if status.soft.role != Role::Leader {
             return Err("this node leads no more: try again".to_owned());
         }
-        let peer = membership::transfer_target(&self.known.look().state, to, &status)?;
-        let handed = self.driver.transfer_leader(peer);
-        handed.map_err(|error| blixard_sys::error_chain(&error))?;
+        let peer = membership::transfer_target(&self.view.read().state, to, &status)?;
+        let result = self.driver.transfer_leader(peer);
+        result.map_err(|error| blixard_sys::error_chain(&error))?;
         tracing::info!(%peer, "leadership is handed over, as a person wants it");
         Ok(peer)
     }
 
     /// Returns why the leader rejects `command` now, if it does. Which nodes are reachable and which leases were
     /// granted is known only in the leader's memory.
-    pub(super) fn objection(&mut self, command: &Command) -> Option<String> {
-        if !self.leads() {
+    pub(super) fn rejection_reason(&mut self, command: &Command) -> Option<String> {
+        if !self.is_leader() {
             return None;
         }
-        let known = self.known.look();
-        let is_heard = |node| node == self.own || self.liveness.is_reachable(node, self.ticks, SILENT_TICKS);
+        let view = self.view.read();
+        let is_reachable =
+            |node| node == self.node_id || self.liveness.is_reachable(node, self.ticks, UNREACHABLE_TICKS);
         // The replicated state learns of reachability slightly later.
-        let lives = |node| is_heard(node).then(|| known.state.not_dead_message(node));
+        let lives = |node| is_reachable(node).then(|| view.state.not_dead_message(node));
         let objection = match *command {
             Command::ConfirmDead { node, .. } => lives(node),
             Command::RemoveNode { node, dead, .. } => {
-                let of_servers = membership::check_removal(&known.state, node, &known.standing.voters, is_heard);
+                let of_servers = membership::check_removal(&view.state, node, &view.status.voters, is_reachable);
                 of_servers.or_else(|| lives(node).filter(|_| dead))
             }
             _ => None,
         };
         // This check must be last: once it passes, the node's lease is no longer renewed.
-        objection.or_else(|| self.grants.rejection_reason(&known.state, command, boot_time::now()))
+        objection.or_else(|| self.grants.rejection_reason(&view.state, command, boot_time::now()))
     }
 
     /// Returns whether entries were applied since the last consistency check, other than the check's own.
     fn has_changed_since_check(&self) -> bool {
-        let known = self.known.look();
-        let check = known.state.consistency_check();
+        let view = self.view.read();
+        let check = view.state.consistency_check();
         self.applied > check.map_or(0, |check| check.at + check.hashes.len() as u64)
     }
 
     /// Returns whether the bootstrapping node is still waiting for the other servers to join and arm their fences.
     /// Without the wait, it would place every instance on itself.
     fn awaits_servers(&mut self) -> bool {
-        if self.founding.is_none() {
+        if self.bootstrap.is_none() {
             return false;
         }
         let is_ready = |node: &&state::Node| {
@@ -258,28 +267,28 @@ impl Node {
             worker.is_some_and(|worker| worker.no_fence.is_some() || node.lease.arming().is_some())
         };
         let lacks_some = {
-            let known = self.known.look();
-            let registered = known.state.nodes().values().filter(is_ready).count();
-            known.state.cluster().is_some_and(|cluster| registered < cluster.listed_servers)
+            let view = self.view.read();
+            let registered = view.state.nodes().values().filter(is_ready).count();
+            view.state.cluster().is_some_and(|cluster| registered < cluster.listed_servers)
         };
-        let waits = lacks_some && self.ticks < FOUNDING_TICKS;
+        let waits = lacks_some && self.ticks < BOOTSTRAP_TIMEOUT_TICKS;
         if !waits {
-            self.founding = None;
+            self.bootstrap = None;
             self.lead.dirty = true;
         }
         waits
     }
 
     /// Appends a decision to the log and returns whether that succeeded. A failed decision is recomputed later.
-    pub(super) fn decide(&mut self, command: Command) -> bool {
+    pub(super) fn propose_decision(&mut self, command: Command) -> bool {
         let term = Term(self.driver.term());
         let (answer, answered) = oneshot::channel();
         // The decision is recomputed after the deadline. If it commits late, `apply` still validates it.
         let deadline = Instant::now() + Duration::from_secs(5);
         let entry = Entry { at: now(), decided_in: Some(term), request: None, command };
-        match self.append(entry.encode(), Waiting { deadline, answer }) {
+        match self.append(entry.encode(), Waiter { deadline, answer }) {
             Ok(()) => {
-                self.lead.undecided.push(answered);
+                self.lead.pending_decisions.push(answered);
                 true
             }
             Err((_, error)) => {
@@ -326,24 +335,24 @@ mod tests {
 
     #[test]
     fn leadership_goes_to_the_most_up_to_date_active_voter() {
-        assert_eq!(leave(&status([true, true]), 1), Leave::HandOver(RaftId(3)));
-        assert_eq!(leave(&status([true, false]), 1), Leave::HandOver(RaftId(2)));
+        assert_eq!(shutdown_step(&status([true, true]), 1), ShutdownStep::Transfer(RaftId(3)));
+        assert_eq!(shutdown_step(&status([true, false]), 1), ShutdownStep::Transfer(RaftId(2)));
     }
 
     #[test]
     fn a_stopping_leader_waits_for_an_active_voter_until_the_timeout() {
-        assert_eq!(leave(&status([false, false]), 1), Leave::Wait);
-        assert_eq!(leave(&status([false, false]), HAND_OVER_TICKS), Leave::End);
-        assert_eq!(leave(&status([true, true]), HAND_OVER_TICKS), Leave::End);
+        assert_eq!(shutdown_step(&status([false, false]), 1), ShutdownStep::Wait);
+        assert_eq!(shutdown_step(&status([false, false]), TRANSFER_TIMEOUT_TICKS), ShutdownStep::Exit);
+        assert_eq!(shutdown_step(&status([true, true]), TRANSFER_TIMEOUT_TICKS), ShutdownStep::Exit);
     }
 
     #[test]
     fn a_follower_or_sole_voter_exits_immediately() {
         let mut follower = status([false, false]);
         follower.soft.role = Role::Follower;
-        assert_eq!(leave(&follower, 0), Leave::End);
+        assert_eq!(shutdown_step(&follower, 0), ShutdownStep::Exit);
         let mut alone = status([false, false]);
         alone.membership.voters = BTreeSet::from([RaftId(1)]);
-        assert_eq!(leave(&alone, 0), Leave::End);
+        assert_eq!(shutdown_step(&alone, 0), ShutdownStep::Exit);
     }
 }

@@ -7,52 +7,52 @@ use std::time::Duration;
 use blixard_core::state::State;
 use blixard_core::types::{NodeId, RaftId};
 
-use super::assignments::is_leaderless;
-use super::{Handle, Input, Standing};
+use super::assignments::wait_leaderless;
+use super::{Handle, Input, RaftStatus};
 
 /// Time without a leader that counts as an outage. An election takes far less.
-const LONG: Duration = Duration::from_secs(10);
+const OUTAGE_THRESHOLD: Duration = Duration::from_secs(10);
 
 impl Handle {
     /// During a leader outage, checks with the configured servers whether `raft` still belongs to a server. All servers
     /// known to this node may have been replaced while it was offline, and the current ones do not contact it. Never
     /// returns.
-    pub(super) async fn doubt(&self, raft: RaftId) {
+    pub(super) async fn watch_for_demotion(&self, raft: RaftId) {
         loop {
-            is_leaderless(self.leaders.clone(), LONG).await;
-            if self.transport.beat_configured().await.is_some_and(|beat| beat.servers.is_spent(raft)) {
+            wait_leaderless(self.leaders.clone(), OUTAGE_THRESHOLD).await;
+            if self.transport.beat_configured().await.is_some_and(|beat| beat.servers.is_retired(raft)) {
                 tracing::info!(%raft, "a configured server says that this node is no server any more");
                 // If the inbox is full, the next check repeats this.
-                let _ = self.send(Input::Dismissed);
+                let _ = self.send(Input::Demoted);
             }
-            tokio::time::sleep(LONG).await;
+            tokio::time::sleep(OUTAGE_THRESHOLD).await;
         }
     }
 
     /// Returns a hint that lists the reachable and unreachable servers, if there is a leader outage and no majority is
     /// reachable.
-    pub fn way_out(&self) -> Option<String> {
+    pub fn recovery_hint(&self) -> Option<String> {
         let faults = self.faults();
-        let told = self.read(|state, standing| {
-            let is_long = standing.leaderless_since.is_some_and(|since| since.elapsed() >= LONG);
-            way_out(state, standing, &faults).filter(|_| is_long)
+        let hint = self.read(|state, status| {
+            let is_long = status.leaderless_since.is_some_and(|since| since.elapsed() >= OUTAGE_THRESHOLD);
+            recovery_hint(state, status, &faults).filter(|_| is_long)
         });
-        told.ok().flatten()
+        hint.ok().flatten()
     }
 }
 
 /// `faults` contains the connection error for each member that this node cannot reach.
-fn way_out(state: &State, standing: &Standing, faults: &BTreeMap<NodeId, String>) -> Option<String> {
+fn recovery_hint(state: &State, status: &RaftStatus, faults: &BTreeMap<NodeId, String>) -> Option<String> {
     // A worker connects to only one server and knows nothing about the others.
-    standing.raft?;
-    let servers: Vec<_> = standing.voters.iter().filter_map(|raft| state.node_of_raft(*raft)).collect();
+    status.raft?;
+    let servers: Vec<_> = status.voters.iter().filter_map(|raft| state.node_of_raft(*raft)).collect();
     if servers.is_empty() {
         // A server that has just joined has no data from which to recover a cluster.
         return None;
     }
-    let reason = |node: NodeId| faults.get(&node).filter(|_| node != standing.node);
+    let reason = |node: NodeId| faults.get(&node).filter(|_| node != status.node);
     let (answer, lost): (Vec<_>, Vec<_>) = servers.iter().partition(|(node, _)| reason(*node).is_none());
-    if answer.len() > standing.voters.len() / 2 {
+    if answer.len() > status.voters.len() / 2 {
         return None;
     }
     let names: Vec<_> = answer.iter().map(|(_, member)| member.name.as_str()).collect();
@@ -63,7 +63,7 @@ fn way_out(state: &State, standing: &Standing, faults: &BTreeMap<NodeId, String>
     Some(format!(
         "of {} servers {} answers, and these don't: {}; if they are lost for good, stop the agent on a server that is \
          left, and run `blixard cluster recover` there",
-        standing.voters.len(),
+        status.voters.len(),
         if names.is_empty() { "none".to_owned() } else { names.join(", ") },
         lost.join(", ")
     ))
@@ -78,7 +78,7 @@ mod tests {
 
     use super::*;
 
-    fn three() -> (State, Standing) {
+    fn three() -> (State, RaftStatus) {
         let host = |name: &str| NewNode {
             name: name.parse().unwrap(),
             address: "127.0.0.1:1".parse().unwrap(),
@@ -87,16 +87,16 @@ mod tests {
             role: NodeRole::Auto,
         };
         let (cluster, first) = (ClusterId::from_bytes([7; 16]), host("alpha"));
-        let found =
+        let bootstrap =
             Command::Bootstrap { cluster, ca_certificate: vec![1], sealed_ca_key: vec![2], first, listed_servers: 1 };
         let mut state = State::default();
         let commands =
-            [(Some(Term(1)), found), (None, Command::Admit(host("beta"))), (None, Command::Admit(host("gamma")))];
+            [(Some(Term(1)), bootstrap), (None, Command::Admit(host("beta"))), (None, Command::Admit(host("gamma")))];
         for (index, (decided_in, command)) in (1..).zip(commands) {
             let entry = Entry { at: Timestamp(0), decided_in, request: None, command };
             state.apply(index, Term(1), &entry);
         }
-        let standing = Standing {
+        let status = RaftStatus {
             node: NodeId(2),
             raft: Some(RaftId(2)),
             leader: None,
@@ -106,32 +106,32 @@ mod tests {
             learners: BTreeSet::new(),
             applied: 3,
         };
-        (state, standing)
+        (state, status)
     }
 
     #[test]
     fn the_hint_lists_reachable_servers_and_unreachable_ones_with_their_errors() {
-        let (state, standing) = three();
+        let (state, status) = three();
         let lost = BTreeMap::from([1, 3].map(|node| (NodeId(node), format!("refused {node}"))));
-        let told = way_out(&state, &standing, &lost).unwrap();
-        assert!(told.contains("of 3 servers beta answers"), "{told}");
-        assert!(told.contains("alpha (refused 1), gamma (refused 3); if they are lost for good"), "{told}");
-        assert!(told.contains("blixard cluster recover"), "{told}");
+        let hint = recovery_hint(&state, &status, &lost).unwrap();
+        assert!(hint.contains("of 3 servers beta answers"), "{hint}");
+        assert!(hint.contains("alpha (refused 1), gamma (refused 3); if they are lost for good"), "{hint}");
+        assert!(hint.contains("blixard cluster recover"), "{hint}");
     }
 
     #[test]
     fn a_server_with_an_empty_state_gives_no_hint() {
-        let (_, standing) = three();
-        let blank =
-            Standing { node: NodeId(4), raft: Some(RaftId(4)), voters: BTreeSet::from([RaftId(1)]), ..standing };
+        let (_, status) = three();
+        let uninitialised =
+            RaftStatus { node: NodeId(4), raft: Some(RaftId(4)), voters: BTreeSet::from([RaftId(1)]), ..status };
         let lost = BTreeMap::from([(NodeId(1), "refused".to_owned())]);
-        assert_eq!(way_out(&State::default(), &blank, &lost), None);
+        assert_eq!(recovery_hint(&State::default(), &uninitialised, &lost), None);
     }
 
     #[test]
     fn there_is_no_hint_while_a_majority_is_reachable() {
-        let (state, standing) = three();
+        let (state, status) = three();
         let lost = BTreeMap::from([(NodeId(3), "refused".to_owned())]);
-        assert_eq!(way_out(&state, &standing, &lost), None);
+        assert_eq!(recovery_hint(&state, &status, &lost), None);
     }
 }

@@ -8,43 +8,43 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::reads::Heartbeats;
-use super::{Attempt, Handle, Input, Node, SILENT_TICKS, Waiting};
+use super::{AttemptError, Handle, Input, Server, UNREACHABLE_TICKS, Waiter};
 use crate::transport::{Denials, Heartbeat, LeaseError};
 
 /// Timeout for a quorum to confirm a batch of heartbeats.
-const PATIENCE: Duration = Duration::from_secs(1);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of `NoLeader` responses, as during an election, after which another server is tried.
 const MAX_MISSES: usize = 4;
 /// Hosts move their renewals off the leader after between one and two times this many renewals by the same leader. The
 /// move is staggered, because each host may have to open a connection.
-const TURNING: usize = 120;
+const OFFLOAD_AFTER_RENEWALS: usize = 120;
 
 /// Recent results of this node's lease renewals.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Renewed {
+pub(crate) struct RenewalHistory {
     /// The leader, if the last renewal succeeded.
     pub leader: Option<NodeId>,
     /// Server that relayed the last successful renewal.
-    pub helped: Option<NodeId>,
+    pub last_relay: Option<NodeId>,
     /// Weighted failures since the last renewal. Every [`MAX_MISSES`] of them select the next server.
     pub misses: usize,
     /// Leader of the last renewals, and the number of consecutive renewals by it.
-    pub led: Option<(NodeId, usize)>,
+    pub leader_streak: Option<(NodeId, usize)>,
 }
 
 /// Server to use for the next renewal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Choice {
+struct ServerChoice {
     server: NodeId,
     /// Whether the server was chosen to offload the leader, which also handles the renewals relayed by other servers.
-    relieves: bool,
+    offloads_leader: bool,
 }
 
-impl Renewed {
+impl RenewalHistory {
     /// Chooses the server for the next renewal of `own`: first the followed server, then the last successful relay,
     /// then the others. The followed server may be partitioned from the leader or from this node.
-    fn whom(self, own: NodeId, followed: Option<NodeId>, servers: &[NodeId]) -> Option<Choice> {
-        let preferred = [followed, self.helped].into_iter().flatten().filter(|server| servers.contains(server));
+    fn choose_server(self, own: NodeId, followed: Option<NodeId>, servers: &[NodeId]) -> Option<ServerChoice> {
+        let preferred = [followed, self.last_relay].into_iter().flatten().filter(|server| servers.contains(server));
         let mut order: Vec<NodeId> = Vec::new();
         for server in preferred.chain(servers.iter().copied()) {
             if !order.contains(&server) {
@@ -53,20 +53,26 @@ impl Renewed {
         }
         let usual = *order.get((self.misses / MAX_MISSES).checked_rem(order.len())?)?;
         let own = usize::try_from(own.0).unwrap_or_default();
-        let has_led = self.led.is_some_and(|(leader, times)| leader == usual && times >= TURNING + own % TURNING);
+        let has_led = self.leader_streak.is_some_and(|(leader, times)| {
+            leader == usual && times >= OFFLOAD_AFTER_RENEWALS + own % OFFLOAD_AFTER_RENEWALS
+        });
         // Nodes that follow the leader spread across all other servers.
         let mut others: Vec<NodeId> = servers.iter().copied().filter(|server| has_led && *server != usual).collect();
         others.sort_unstable();
         let other = (own / servers.len()).checked_rem(others.len()).map(|at| others[at]);
-        Some(Choice { server: other.unwrap_or(usual), relieves: other.is_some() })
+        Some(ServerChoice { server: other.unwrap_or(usual), offloads_leader: other.is_some() })
     }
 
-    fn after(self, Choice { server, relieves }: Choice, renewed: &Result<NodeId, LeaseError>) -> Self {
+    fn after(
+        self,
+        ServerChoice { server, offloads_leader: relieves }: ServerChoice,
+        renewed: &Result<NodeId, LeaseError>,
+    ) -> Self {
         let misses = match renewed {
             Ok(leader) => {
-                let times = self.led.filter(|(led, _)| led == leader).map_or(0, |(_, times)| times);
+                let times = self.leader_streak.filter(|(led, _)| led == leader).map_or(0, |(_, times)| times);
                 let led = Some((*leader, times.saturating_add(1)));
-                return Self { leader: Some(*leader), helped: Some(server), misses: 0, led };
+                return Self { leader: Some(*leader), last_relay: Some(server), misses: 0, leader_streak: led };
             }
             // After a failed attempt to offload the leader, go straight back to the leader.
             Err(_) if relieves => 0,
@@ -74,7 +80,7 @@ impl Renewed {
             Err(LeaseError::NoLeader) => self.misses + 1,
             Err(LeaseError::Unreachable { .. }) => self.misses + MAX_MISSES,
         };
-        Self { leader: None, misses, led: None, ..self }
+        Self { leader: None, misses, leader_streak: None, ..self }
     }
 }
 
@@ -90,14 +96,14 @@ impl Handle {
                 .await
                 .map(drop);
         }
-        let (last, followed, mut servers) = (*self.renewed.borrow(), *self.followed.borrow(), self.servers());
+        let (last, followed, mut servers) = (*self.renewals.borrow(), *self.followed.borrow(), self.servers());
         // Different nodes start with different servers.
         let own = usize::try_from(self.node().0).unwrap_or_default();
         let first = own.checked_rem(servers.len()).unwrap_or_default();
         servers.rotate_left(first);
-        let by = last.whom(self.node(), followed, &servers).ok_or(LeaseError::NoLeader)?;
+        let by = last.choose_server(self.node(), followed, &servers).ok_or(LeaseError::NoLeader)?;
         let renewed = self.transport.renew_lease(by.server, epoch, self.agent()).await;
-        self.renewed.send_replace(last.after(by, &renewed));
+        self.renewals.send_replace(last.after(by, &renewed));
         renewed.map(drop)
     }
 
@@ -105,40 +111,41 @@ impl Handle {
     ///
     /// # Errors
     /// `NoLeader` if this node is not the leader, or no quorum confirms its leadership within a second.
-    pub async fn take_heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError> {
-        let (answer, answered) = oneshot::channel();
-        let waiting = Waiting { deadline: (Instant::now() + PATIENCE).into_std(), answer };
+    pub async fn handle_heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError> {
+        let (answer, response) = oneshot::channel();
+        let waiting = Waiter { deadline: (Instant::now() + QUORUM_TIMEOUT).into_std(), answer };
         let heartbeats = Heartbeats { heartbeats, waiting };
         self.send(Input::Heartbeats(heartbeats)).map_err(|_| LeaseError::NoLeader)?;
-        match answered.await {
+        match response.await {
             Ok(Ok(denials)) => Ok(denials),
             _ => Err(LeaseError::NoLeader),
         }
     }
 }
 
-impl Node {
+impl Server {
     /// Fails over the automatic instances of nodes whose leases have expired. If many nodes are unreachable at once, a
     /// network failure is more likely than node failures, and failover is deferred.
-    pub(super) fn end_leases(&mut self) {
-        let is_silent = |node| node != self.own && self.liveness.is_unreachable_for(node, self.ticks, SILENT_TICKS);
-        let decisions = self.grants.decide(&self.known.look().state, is_silent, boot_time::now());
+    pub(super) fn expire_leases(&mut self) {
+        let is_unreachable =
+            |node| node != self.node_id && self.liveness.is_unreachable_for(node, self.ticks, UNREACHABLE_TICKS);
+        let decisions = self.grants.decide(&self.view.read().state, is_unreachable, boot_time::now());
         for decision in decisions {
             tracing::warn!(?decision, "the leader decides on a takeover");
-            self.decide(decision);
+            self.propose_decision(decision);
         }
     }
 
     /// Responds to heartbeats after a quorum has confirmed that this node was still the leader after they arrived.
-    pub(super) fn grant(&mut self, Heartbeats { heartbeats, waiting }: Heartbeats) {
+    pub(super) fn grant_leases(&mut self, Heartbeats { heartbeats, waiting }: Heartbeats) {
         if !self.may_decide() {
-            return waiting.fail(Attempt::NotLeader(self.driver.soft_state().leader));
+            return waiting.fail(AttemptError::NotLeader(self.driver.soft_state().leader));
         }
-        let (known, now) = (self.known.look(), boot_time::now());
+        let (view, now) = (self.view.read(), boot_time::now());
         let denial = |Heartbeat { node, epoch, agent }| {
             self.liveness.record_contact(node, self.ticks);
-            self.levels.heard(node, agent);
-            let denial = self.grants.grant(&known.state, node, epoch?, now).err()?;
+            self.levels.record_agent(node, agent);
+            let denial = self.grants.grant(&view.state, node, epoch?, now).err()?;
             Some(denial.to_string())
         };
         waiting.answer(heartbeats.into_iter().map(denial).collect());
@@ -158,11 +165,12 @@ mod tests {
             _ => Err(LeaseError::Unreachable { to: NodeId(1), reason: String::new() }),
         };
         let after = |by, words: &str| {
-            let by = Choice { server: NodeId(by), relieves: false };
-            words.chars().map(answer).fold(Renewed::default(), |last, of| last.after(by, &of))
+            let by = ServerChoice { server: NodeId(by), offloads_leader: false };
+            words.chars().map(answer).fold(RenewalHistory::default(), |last, of| last.after(by, &of))
         };
         let servers = [3, 1, 2, 4].map(NodeId);
-        let next = |renewed: Renewed| renewed.whom(NodeId(7), Some(NodeId(1)), &servers).map(|by| by.server.0);
+        let next =
+            |renewed: RenewalHistory| renewed.choose_server(NodeId(7), Some(NodeId(1)), &servers).map(|by| by.server.0);
         let asked = [("", 1), ("u", 3), ("uu", 2), ("uuuu", 1), ("nnn", 1), ("nnnn", 3), ("nnnng", 1), ("ud", 1)];
         for (words, server) in asked {
             assert_eq!(next(after(1, words)), Some(server), "after {words:?}");
@@ -170,27 +178,27 @@ mod tests {
         assert_eq!(next(after(4, "gu")), Some(4), "who helped last is second");
         assert_eq!(next(after(9, "gu")), Some(3), "and is no server any more");
         assert_eq!((after(1, "ug").leader, after(1, "gn").leader), (Some(NodeId(9)), None));
-        assert_eq!(after(1, "").whom(NodeId(7), None, &[]), None);
+        assert_eq!(after(1, "").choose_server(NodeId(7), None, &[]), None);
     }
 
     #[test]
     fn renewals_move_off_a_stable_leader_while_other_servers_can_relay_them() {
         let (leads, servers) = (NodeId(1), [1, 2, 3].map(NodeId));
         for (own, turns_at, to) in [(240, 120, 2), (241, 121, 2), (359, 239, 3)] {
-            let next = |last: Renewed| last.whom(NodeId(own), Some(leads), &servers).unwrap();
-            let renew = |last: Renewed, by| last.after(next(last), &Ok(by));
-            let mut last = (0..turns_at).fold(Renewed::default(), |last, _| {
-                assert_eq!(next(last), Choice { server: leads, relieves: false });
+            let next = |last: RenewalHistory| last.choose_server(NodeId(own), Some(leads), &servers).unwrap();
+            let renew = |last: RenewalHistory, by| last.after(next(last), &Ok(by));
+            let mut last = (0..turns_at).fold(RenewalHistory::default(), |last, _| {
+                assert_eq!(next(last), ServerChoice { server: leads, offloads_leader: false });
                 renew(last, leads)
             });
             for _ in 0..3 {
-                assert_eq!(next(last), Choice { server: NodeId(to), relieves: true });
+                assert_eq!(next(last), ServerChoice { server: NodeId(to), offloads_leader: true });
                 last = renew(last, leads);
             }
             assert_eq!(next(renew(last, NodeId(3))).server, leads, "which doesn't lead any more");
             let failed =
                 last.after(next(last), &Err(LeaseError::Unreachable { to: NodeId(to), reason: String::new() }));
-            assert_eq!(next(failed), Choice { server: leads, relieves: false });
+            assert_eq!(next(failed), ServerChoice { server: leads, offloads_leader: false });
             assert_eq!(next(renew(failed, leads)).server, leads, "for as long as at first");
         }
     }

@@ -12,7 +12,7 @@ use blixard_core::types::{NodeId, RaftId, Term};
 
 /// This node's view of the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct RaftStatus {
     pub node: NodeId,
     /// `None` on a worker.
     pub raft: Option<RaftId>,
@@ -27,7 +27,7 @@ pub struct Standing {
     pub applied: u64,
 }
 
-impl Standing {
+impl RaftStatus {
     pub(crate) fn of(node: NodeId, raft: RaftId, driver: &Driver) -> Self {
         let status = driver.status();
         let Membership { voters, learners } = status.membership;
@@ -37,7 +37,7 @@ impl Standing {
     }
 
     /// Returns the initial status of a worker.
-    pub(crate) fn outside(node: NodeId) -> Self {
+    pub(crate) fn for_worker(node: NodeId) -> Self {
         let (voters, learners, leaderless_since) = (BTreeSet::new(), BTreeSet::new(), Some(Instant::now()));
         Self { node, raft: None, leader: None, leaderless_since, term: Term(0), voters, learners, applied: 0 }
     }
@@ -59,28 +59,28 @@ impl Standing {
 }
 
 /// The state and the Raft status at the same point in time.
-pub(crate) struct Known {
+pub(crate) struct LocalView {
     pub state: State,
-    pub standing: Standing,
+    pub status: RaftStatus,
     /// The loop has exited, possibly because of this state, so nothing may act on it.
-    pub has_ended: bool,
+    pub has_exited: bool,
 }
 
 /// Shared reference to the [`LocalView`].
 #[derive(Clone)]
-pub(crate) struct Shared(Arc<RwLock<Known>>);
+pub(crate) struct SharedView(Arc<RwLock<LocalView>>);
 
-impl Shared {
-    pub fn new(state: State, standing: Standing) -> Self {
-        Self(Arc::new(RwLock::new(Known { state, standing, has_ended: false })))
+impl SharedView {
+    pub fn new(state: State, status: RaftStatus) -> Self {
+        Self(Arc::new(RwLock::new(LocalView { state, status, has_exited: false })))
     }
 
     /// Takes the read lock, which blocks applying. The holder must not lock again or wait for the event loop.
-    pub fn look(&self) -> RwLockReadGuard<'_, Known> {
+    pub fn read(&self) -> RwLockReadGuard<'_, LocalView> {
         self.0.read().expect(NO_PANIC)
     }
 
-    pub fn change(&self) -> RwLockWriteGuard<'_, Known> {
+    pub fn write(&self) -> RwLockWriteGuard<'_, LocalView> {
         self.0.write().expect(NO_PANIC)
     }
 }

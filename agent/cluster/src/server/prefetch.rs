@@ -17,94 +17,94 @@ use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use super::Node;
+use super::Server;
 
 /// Fetches a runner into a host's Nix store.
-pub trait Bring: Send + Sync {
+pub trait RunnerFetcher: Send + Sync {
     /// Completes when the fetch has succeeded or failed.
-    fn bring(&self, host: &NodeName, runner: &StorePath) -> BoxFuture<'static, ()>;
+    fn fetch(&self, host: &NodeName, runner: &StorePath) -> BoxFuture<'static, ()>;
 }
 
 /// Maximum number of concurrent prefetches. Further ones wait.
-const MAX_BEGUN: usize = 16;
+const MAX_CONCURRENT: usize = 16;
 /// Maximum time that a move waits for a prefetch, even if the fetch is still running.
-const MAX_WAIT: Duration = Duration::from_secs(600);
+const PREFETCH_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of target nodes tried when the target changes during a prefetch.
 const MAX_TRIES: u8 = 3;
 
 /// Running and completed prefetches, by instance.
-pub struct Ahead {
-    way: Arc<dyn Bring>,
-    homes: BTreeMap<InstanceId, Home>,
+pub struct Prefetcher {
+    fetcher: Arc<dyn RunnerFetcher>,
+    prefetches: BTreeMap<InstanceId, Prefetch>,
 }
 
-struct Home {
+struct Prefetch {
     generation: Generation,
-    at: (NodeId, StorePath),
+    target: (NodeId, StorePath),
     tries: u8,
     /// `None` once the prefetch has finished.
     done: Option<oneshot::Receiver<()>>,
 }
 
-impl Ahead {
-    pub fn by(way: Arc<dyn Bring>) -> Self {
-        Self { way, homes: BTreeMap::new() }
+impl Prefetcher {
+    pub fn new(fetcher: Arc<dyn RunnerFetcher>) -> Self {
+        Self { fetcher, prefetches: BTreeMap::new() }
     }
 }
 
-impl Node {
+impl Server {
     /// Returns whether a decision must wait for a prefetch. If so, the scheduler repeats the decision afterwards.
     pub(super) fn waits_for_runner(&mut self, decision: &Command) -> bool {
         let Command::Unplace { instance, generation } = decision else { return false };
-        let before = self.ahead.homes.get(instance).filter(|home| home.generation == *generation);
-        if before.is_some_and(|home| home.done.is_some()) {
+        let before = self.prefetcher.prefetches.get(instance).filter(|prefetch| prefetch.generation == *generation);
+        if before.is_some_and(|prefetch| prefetch.done.is_some()) {
             return true;
         }
-        let known = self.known.look();
-        let state = &known.state;
+        let view = self.view.read();
+        let state = &view.state;
         let Some(at) = schedule::failover_target(state, instance) else { return false };
-        let tries = before.map_or(0, |home| home.tries);
-        if before.is_some_and(|home| home.at == at) || tries >= MAX_TRIES {
-            self.ahead.homes.remove(instance);
+        let tries = before.map_or(0, |prefetch| prefetch.tries);
+        if before.is_some_and(|prefetch| prefetch.target == at) || tries >= MAX_TRIES {
+            self.prefetcher.prefetches.remove(instance);
             return false;
         }
-        if self.ahead.homes.values().filter(|home| home.done.is_some()).count() >= MAX_BEGUN {
+        if self.prefetcher.prefetches.values().filter(|prefetch| prefetch.done.is_some()).count() >= MAX_CONCURRENT {
             return true;
         }
         let Some(host) = state.nodes().get(&at.0).map(|node| node.name.clone()) else { return false };
         let generation_of = |id: &InstanceId| Some(state.instances().get(id)?.placement.as_ref()?.unit.generation);
-        self.ahead.homes.retain(|id, home| generation_of(id) == Some(home.generation));
-        drop(known);
+        self.prefetcher.prefetches.retain(|id, prefetch| generation_of(id) == Some(prefetch.generation));
+        drop(view);
 
         tracing::info!(%instance, %host, "it leaves its node once that host has its runner");
-        let (brought, handle, (tell, done)) =
-            (self.ahead.way.bring(&host, &at.1), self.handle.clone(), oneshot::channel());
-        let home = Home { generation: *generation, at, tries: tries + 1, done: Some(done) };
-        self.ahead.homes.insert(instance.clone(), home);
+        let (fetch, handle, (sender, done)) =
+            (self.prefetcher.fetcher.fetch(&host, &at.1), self.handle.clone(), oneshot::channel());
+        let prefetch = Prefetch { generation: *generation, target: at, tries: tries + 1, done: Some(done) };
+        self.prefetcher.prefetches.insert(instance.clone(), prefetch);
         tokio::spawn(async move {
-            if tokio::time::timeout(MAX_WAIT, brought).await.is_err() {
+            if tokio::time::timeout(PREFETCH_TIMEOUT, fetch).await.is_err() {
                 tracing::warn!(%host, "a runner isn't brought ahead of its instance in time");
             }
-            let _ = tell.send(());
+            let _ = sender.send(());
             // Wake the event loop so that the scheduler runs again.
-            handle.responds().await;
+            handle.is_responsive().await;
         });
         true
     }
 
     /// Returns whether a prefetch has finished since the last call.
-    pub(super) fn has_brought_runner(&mut self) -> bool {
-        let mut has_come = false;
-        for home in self.ahead.homes.values_mut() {
-            has_come |= home.done.take_if(|done| done.try_recv() != Err(TryRecvError::Empty)).is_some();
+    pub(super) fn poll_prefetches(&mut self) -> bool {
+        let mut has_finished = false;
+        for prefetch in self.prefetcher.prefetches.values_mut() {
+            has_finished |= prefetch.done.take_if(|done| done.try_recv() != Err(TryRecvError::Empty)).is_some();
         }
-        has_come
+        has_finished
     }
 }
 
 #[cfg(test)]
-impl Bring for () {
-    fn bring(&self, _: &NodeName, _: &StorePath) -> BoxFuture<'static, ()> {
+impl RunnerFetcher for () {
+    fn fetch(&self, _: &NodeName, _: &StorePath) -> BoxFuture<'static, ()> {
         Box::pin(async {})
     }
 }

@@ -12,11 +12,11 @@ use blixard_core::types::{ClientId, RaftId, Timestamp};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::{Attempt, BY_NO_ENTRY, Handle, Input, Proposal, Waiting, now};
+use super::{AttemptError, Handle, Input, NO_ENTRY_INDEX, Proposal, Waiter, now};
 use crate::transport::ForwardError;
 
 /// Timeout for a proposal or a linearizable read.
-pub const PATIENCE: Duration = Duration::from_secs(5);
+pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a proposal or a read failed.
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +24,7 @@ pub enum ProposeError {
     #[error(
         "no leader took it within {seconds} s, so nothing was changed: a majority of the servers has to be up and reach \
          each other{}",
-        behind(way_out.as_deref())
+        hint_suffix(way_out.as_deref())
     )]
     NoLeader { seconds: u64, way_out: Option<String> },
     #[error(
@@ -34,7 +34,7 @@ pub enum ProposeError {
     OutcomeUnknown { seconds: u64 },
     #[error(
         "no quorum confirmed the read within {seconds} s: a majority of the servers has to be up and reach each other{}",
-        behind(way_out.as_deref())
+        hint_suffix(way_out.as_deref())
     )]
     NotConfirmed { seconds: u64, way_out: Option<String> },
     #[error("the command has {bytes} bytes; at most {max} fit in one log entry", max = command::MAX_BYTES)]
@@ -47,7 +47,7 @@ pub enum ProposeError {
     NoServer,
 }
 
-fn behind(way_out: Option<&str>) -> String {
+fn hint_suffix(way_out: Option<&str>) -> String {
     way_out.map_or_else(String::new, |way_out| format!("; {way_out}"))
 }
 
@@ -69,51 +69,51 @@ impl Handle {
     pub async fn propose_for(
         &self,
         command: Command,
-        deed: Option<AuditAction>,
+        action: Option<AuditAction>,
         trace: Option<TraceParent>,
     ) -> Result<CommandResponse, ProposeError> {
-        let deadline = Instant::now() + PATIENCE;
-        let mut asked = self.client.ask(self.applied.load(Ordering::Relaxed));
-        (asked.request.action, asked.request.trace) = (deed.map(Box::new), trace);
-        let encoded = encode(&command, asked.request.clone());
+        let deadline = Instant::now() + PROPOSAL_TIMEOUT;
+        let mut guard = self.client.begin_request(self.applied.load(Ordering::Relaxed));
+        (guard.request.action, guard.request.trace) = (action.map(Box::new), trace);
+        let encoded = encode(&command, guard.request.clone());
         if encoded.len() > command::MAX_BYTES {
             return Err(ProposeError::TooLarge { bytes: encoded.len() });
         }
-        let seconds = PATIENCE.as_secs();
+        let seconds = PROPOSAL_TIMEOUT.as_secs();
         let mut leaders = self.leaders.clone();
         let mut may_be_done = false;
         loop {
             let leader = *leaders.borrow_and_update();
-            let attempt = match self.propose_here(command.clone(), Some(asked.request.clone()), deadline).await {
-                Ok(Err(Attempt::NotLeader(Some(leader)))) => self.forward(leader, &encoded, deadline).await,
+            let attempt = match self.propose_here(command.clone(), Some(guard.request.clone()), deadline).await {
+                Ok(Err(AttemptError::NotLeader(Some(leader)))) => self.forward(leader, &encoded, deadline).await,
                 Ok(attempt) => attempt,
                 // This attempt had no effect, but an earlier one may have.
                 Err(_) if may_be_done => return Err(ProposeError::OutcomeUnknown { seconds }),
                 Err(error) => return Err(error),
             };
             match attempt {
-                Ok(CommandResponse { index: BY_NO_ENTRY, .. }) if may_be_done => {
+                Ok(CommandResponse { index: NO_ENTRY_INDEX, .. }) if may_be_done => {
                     return Err(ProposeError::OutcomeUnknown { seconds });
                 }
                 Ok(CommandResponse { reply: Reply::Expired, .. }) => {
                     return Err(ProposeError::OutcomeUnknown { seconds });
                 }
                 Ok(answer) => return Ok(answer),
-                Err(Attempt::Unknown) => may_be_done = true,
-                Err(Attempt::NotLeader(_) | Attempt::Lost) => {}
+                Err(AttemptError::Unknown) => may_be_done = true,
+                Err(AttemptError::NotLeader(_) | AttemptError::Lost) => {}
             }
             if Instant::now() >= deadline {
                 let unknown = ProposeError::OutcomeUnknown { seconds };
                 return Err(if may_be_done {
                     unknown
                 } else {
-                    ProposeError::NoLeader { seconds, way_out: self.way_out() }
+                    ProposeError::NoLeader { seconds, way_out: self.recovery_hint() }
                 });
             }
             // Wait for a new leader, or give the same one time to learn that it was elected.
             let pause = deadline.min(Instant::now() + Duration::from_millis(50));
-            let news = leaders.wait_for(|known| known.is_some() && *known != leader);
-            let _ = tokio::time::timeout_at(pause, news).await;
+            let leader_change = leaders.wait_for(|known| known.is_some() && *known != leader);
+            let _ = tokio::time::timeout_at(pause, leader_change).await;
         }
     }
 
@@ -126,8 +126,8 @@ impl Handle {
     ) -> Result<CommandResponse, ForwardError> {
         match self.propose_here(command, request, deadline).await {
             Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(Attempt::Unknown)) => Err(ForwardError::OutcomeUnknown { to: self.node() }),
-            Ok(Err(Attempt::NotLeader(_) | Attempt::Lost)) => {
+            Ok(Err(AttemptError::Unknown)) => Err(ForwardError::OutcomeUnknown { to: self.node() }),
+            Ok(Err(AttemptError::NotLeader(_) | AttemptError::Lost)) => {
                 Err(ForwardError::NotLeader { to: self.node(), leader: None })
             }
             // Another server will become the leader.
@@ -141,36 +141,43 @@ impl Handle {
         command: Command,
         request: Option<Request>,
         deadline: Instant,
-    ) -> Result<Result<CommandResponse, Attempt>, ProposeError> {
+    ) -> Result<Result<CommandResponse, AttemptError>, ProposeError> {
         let (answer, answered) = oneshot::channel();
-        let waiting = Waiting { deadline: deadline.into_std(), answer };
+        let waiting = Waiter { deadline: deadline.into_std(), answer };
         // Only the leader makes decisions: `apply` rejects a decision that has no term.
         let entry = Entry { at: now(), decided_in: None, request, command };
         let (encoded, command) = (entry.encode(), Arc::new(entry.command));
         self.send(Input::Propose(Box::new(Proposal { command: command.clone(), entry: encoded, waiting })))?;
         // The loop responds by the deadline. If it has exited, the outcome is unknown.
-        let answer = answered.await.unwrap_or(Err(Attempt::Unknown));
+        let answer = answered.await.unwrap_or(Err(AttemptError::Unknown));
         drop(command);
         Ok(answer)
     }
 
-    async fn forward(&self, leader: RaftId, encoded: &[u8], deadline: Instant) -> Result<CommandResponse, Attempt> {
+    async fn forward(
+        &self,
+        leader: RaftId,
+        encoded: &[u8],
+        deadline: Instant,
+    ) -> Result<CommandResponse, AttemptError> {
         let directory = self.directory.borrow().clone();
         let to = directory.node_of(leader);
-        let Some(to) = to else { return Err(Attempt::NotLeader(None)) };
+        let Some(to) = to else { return Err(AttemptError::NotLeader(None)) };
         match self.transport.forward(to, encoded.to_vec(), deadline).await {
-            Ok(answer) => format::decode_row(&answer).map_err(|_| Attempt::Unknown),
-            Err(ForwardError::OutcomeUnknown { .. }) => Err(Attempt::Unknown),
-            Err(ForwardError::NotLeader { .. } | ForwardError::Unreachable { .. }) => Err(Attempt::NotLeader(None)),
+            Ok(answer) => format::decode_row(&answer).map_err(|_| AttemptError::Unknown),
+            Err(ForwardError::OutcomeUnknown { .. }) => Err(AttemptError::Unknown),
+            Err(ForwardError::NotLeader { .. } | ForwardError::Unreachable { .. }) => {
+                Err(AttemptError::NotLeader(None))
+            }
             Err(ForwardError::Refused { reason, .. }) => {
-                let reason = self.too_new(encoded, to).unwrap_or(reason);
-                Ok(CommandResponse { index: BY_NO_ENTRY, reply: Reply::Refused(reason) })
+                let reason = self.explain_too_new(encoded, to).unwrap_or(reason);
+                Ok(CommandResponse { index: NO_ENTRY_INDEX, reply: Reply::Refused(reason) })
             }
         }
     }
 
     /// Waits until no proposal is in flight, for at most [`PROPOSAL_TIMEOUT`].
-    pub async fn settled(&self) {
+    pub async fn wait_for_proposals(&self) {
         let settled = async {
             loop {
                 let answered = self.client.answered.notified();
@@ -181,7 +188,7 @@ impl Handle {
             }
         };
         // Each proposal has its own deadline.
-        let _ = tokio::time::timeout(PATIENCE, settled).await;
+        let _ = tokio::time::timeout(PROPOSAL_TIMEOUT, settled).await;
     }
 }
 
@@ -193,20 +200,20 @@ fn encode(command: &Command, request: Request) -> Vec<u8> {
 /// Assigns sequence numbers to this agent's requests.
 pub(super) struct Client {
     id: ClientId,
-    open: Mutex<Open>,
+    open: Mutex<InFlightRequests>,
     /// Notified when a request completes.
     answered: Notify,
 }
 
 #[derive(Default)]
-struct Open {
+struct InFlightRequests {
     last: u64,
     /// Sequence numbers of the requests in flight.
     waiting: BTreeSet<u64>,
 }
 
 /// Marks a request as in flight until dropped.
-struct Asked<'a> {
+struct RequestGuard<'a> {
     client: &'a Client,
     request: Request,
 }
@@ -216,20 +223,20 @@ impl Client {
         Self { id, open: Mutex::default(), answered: Notify::new() }
     }
 
-    fn ask(&self, applied: u64) -> Asked<'_> {
+    fn begin_request(&self, applied: u64) -> RequestGuard<'_> {
         let mut open = self.open.lock().expect("nothing panics while it holds this lock");
         open.last += 1;
         let sequence = open.last;
         open.waiting.insert(sequence);
         let answered = *open.waiting.first().expect("it was put there just now");
-        Asked {
+        RequestGuard {
             client: self,
             request: Request::new(self.id, sequence, answered, applied.saturating_add(SESSION_WINDOW)),
         }
     }
 }
 
-impl Drop for Asked<'_> {
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
         let mut open = self.client.open.lock().expect("nothing panics while it holds this lock");
         open.waiting.remove(&self.request.sequence);

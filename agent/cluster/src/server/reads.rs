@@ -12,25 +12,25 @@ use std::time::Instant;
 
 use blixard_core::driver::ReadId;
 
-use super::{Attempt, Waiting};
+use super::{AttemptError, Waiter};
 use crate::transport::{Denials, Heartbeat};
 
 /// Heartbeats are batched until a tick that is a multiple of this, because a round costs the leader as much as ten
 /// hosts do. The delay adds to the failover time.
-const HEARTBEAT_TICKS: u64 = 2;
+const HEARTBEAT_BATCH_TICKS: u64 = 2;
 /// Ticks after which an unconfirmed read index is requested again.
-const LOST_TICKS: u64 = 20;
+const READ_INDEX_TIMEOUT_TICKS: u64 = 20;
 
 /// A caller waiting until this node has applied everything that the leader had applied at the time of the call.
 pub(super) enum Read {
-    Barrier(Waiting<()>),
+    Barrier(Waiter<()>),
     Heartbeats(Heartbeats),
 }
 
 /// Heartbeats of nodes, some with lease renewals. Only a leader confirmed by a quorum after their arrival may renew.
 pub(crate) struct Heartbeats {
     pub heartbeats: Vec<Heartbeat>,
-    pub waiting: Waiting<Denials>,
+    pub waiting: Waiter<Denials>,
 }
 
 impl Read {
@@ -41,7 +41,7 @@ impl Read {
         }
     }
 
-    fn fail(self, attempt: Attempt) {
+    fn fail(self, attempt: AttemptError) {
         match self {
             Self::Barrier(waiting) => waiting.fail(attempt),
             Self::Heartbeats(heartbeats) => heartbeats.waiting.fail(attempt),
@@ -53,18 +53,18 @@ impl Read {
 #[derive(Default)]
 pub(super) struct Reads {
     /// The current round: its id, the tick at which it started, and its reads.
-    asked: Option<(ReadId, u64, Vec<Read>)>,
+    in_flight: Option<(ReadId, u64, Vec<Read>)>,
     /// Reads waiting for the next round. The current round's index may be too old for them.
-    unasked: Vec<Read>,
+    queued: Vec<Read>,
     /// Reads waiting until their index is applied.
-    unserved: BTreeMap<u64, Vec<Read>>,
+    awaiting_apply: BTreeMap<u64, Vec<Read>>,
     /// Heartbeats being batched, so that one round serves many.
     heartbeats: Vec<Read>,
 }
 
 impl Reads {
-    pub fn barrier(&mut self, waiting: Waiting<()>) {
-        self.unasked.push(Read::Barrier(waiting));
+    pub fn barrier(&mut self, waiting: Waiter<()>) {
+        self.queued.push(Read::Barrier(waiting));
     }
 
     pub fn heartbeats(&mut self, heartbeats: Heartbeats) {
@@ -72,55 +72,55 @@ impl Reads {
     }
 
     /// Returns whether any read is waiting for a round to start on an upcoming tick.
-    pub fn wait_for_a_tick(&self) -> bool {
-        !self.unasked.is_empty() || !self.heartbeats.is_empty()
+    pub fn needs_tick(&self) -> bool {
+        !self.queued.is_empty() || !self.heartbeats.is_empty()
     }
 
     pub fn tick(&mut self, now_tick: u64) {
-        if now_tick.is_multiple_of(HEARTBEAT_TICKS) {
-            self.unasked.append(&mut self.heartbeats);
+        if now_tick.is_multiple_of(HEARTBEAT_BATCH_TICKS) {
+            self.queued.append(&mut self.heartbeats);
         }
     }
 
     /// Requests a read index for all queued reads, unless a round is in flight.
-    pub fn ask<E>(&mut self, now_tick: u64, read_index: impl FnOnce() -> Result<ReadId, E>) {
-        if let Some((_, asked_at, _)) = &self.asked {
+    pub fn start_round<E>(&mut self, now_tick: u64, read_index: impl FnOnce() -> Result<ReadId, E>) {
+        if let Some((_, started_at, _)) = &self.in_flight {
             // The request may have been lost.
-            if now_tick.saturating_sub(*asked_at) < LOST_TICKS {
+            if now_tick.saturating_sub(*started_at) < READ_INDEX_TIMEOUT_TICKS {
                 return;
             }
-            let (_, _, waiting) = self.asked.take().expect("it was there just now");
-            self.unasked.extend(waiting);
+            let (_, _, waiting) = self.in_flight.take().expect("it was there just now");
+            self.queued.extend(waiting);
         }
-        if self.unasked.is_empty() {
+        if self.queued.is_empty() {
             return;
         }
         if let Ok(read) = read_index() {
-            self.asked = Some((read, now_tick, std::mem::take(&mut self.unasked)));
+            self.in_flight = Some((read, now_tick, std::mem::take(&mut self.queued)));
         }
     }
 
     /// Records that a quorum has confirmed round `read` at `index`.
     pub fn confirmed(&mut self, read: ReadId, index: u64) {
-        if let Some((_, _, waiting)) = self.asked.take_if(|(asked, ..)| *asked == read) {
-            self.unserved.entry(index).or_default().extend(waiting);
+        if let Some((_, _, waiting)) = self.in_flight.take_if(|(round, ..)| *round == read) {
+            self.awaiting_apply.entry(index).or_default().extend(waiting);
         }
     }
 
     /// Removes and returns the reads whose index has been applied.
-    pub fn served(&mut self, applied: u64) -> impl Iterator<Item = Read> {
-        let later = self.unserved.split_off(&(applied + 1));
-        std::mem::replace(&mut self.unserved, later).into_values().flatten()
+    pub fn take_ready(&mut self, applied: u64) -> impl Iterator<Item = Read> {
+        let later = self.awaiting_apply.split_off(&(applied + 1));
+        std::mem::replace(&mut self.awaiting_apply, later).into_values().flatten()
     }
 
     /// Fails the reads whose deadline has passed.
     pub fn expire(&mut self, now: Instant) {
-        let asked = self.asked.as_mut().map(|(_, _, waiting)| waiting);
-        let queues = self.unserved.values_mut().chain(asked).chain([&mut self.unasked, &mut self.heartbeats]);
+        let round = self.in_flight.as_mut().map(|(_, _, waiting)| waiting);
+        let queues = self.awaiting_apply.values_mut().chain(round).chain([&mut self.queued, &mut self.heartbeats]);
         for queue in queues {
-            queue.extract_if(.., |read| read.deadline() <= now).for_each(|read| read.fail(Attempt::Unknown));
+            queue.extract_if(.., |read| read.deadline() <= now).for_each(|read| read.fail(AttemptError::Unknown));
         }
-        self.unserved.retain(|_, queue| !queue.is_empty());
+        self.awaiting_apply.retain(|_, queue| !queue.is_empty());
     }
 }
 
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     fn heartbeats(node: u64) -> Heartbeats {
-        let waiting = Waiting { deadline: Instant::now(), answer: oneshot::channel().0 };
+        let waiting = Waiter { deadline: Instant::now(), answer: oneshot::channel().0 };
         Heartbeats {
             heartbeats: vec![Heartbeat { node: NodeId(node), epoch: None, agent: AgentInfo::default() }],
             waiting,
@@ -146,7 +146,7 @@ mod tests {
             Read::Heartbeats(heartbeats) => heartbeats.heartbeats[0].node.0,
             Read::Barrier(_) => 0,
         };
-        reads.served(u64::MAX - 1).map(node).collect()
+        reads.take_ready(u64::MAX - 1).map(node).collect()
     }
 
     /// Returns the round that starts now, if any.
@@ -156,7 +156,7 @@ mod tests {
             *driver += 1;
             Ok::<_, ()>(ReadId(*driver))
         };
-        reads.ask(tick, read_index);
+        reads.start_round(tick, read_index);
         (*driver > before).then_some(ReadId(*driver))
     }
 
@@ -186,8 +186,8 @@ mod tests {
         reads.heartbeats(heartbeats(1));
         reads.tick(2);
         let lost = ask(&mut reads, 0, &mut driver).expect("a round");
-        assert!(ask(&mut reads, LOST_TICKS - 1, &mut driver).is_none());
-        let next = ask(&mut reads, LOST_TICKS, &mut driver).expect("another round");
+        assert!(ask(&mut reads, READ_INDEX_TIMEOUT_TICKS - 1, &mut driver).is_none());
+        let next = ask(&mut reads, READ_INDEX_TIMEOUT_TICKS, &mut driver).expect("another round");
         reads.confirmed(lost, 9);
         assert!(served(&mut reads).is_empty());
         reads.confirmed(next, 9);

@@ -25,25 +25,25 @@ use blixard_sys::memory;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
-use super::{Attempt, Input, Node, NodeError};
-use crate::store::{ChunkError, Incoming, Reader, rows_of};
+use super::{AttemptError, Input, NodeError, Server};
+use crate::store::{CheckpointReader, ChunkError, IncomingSnapshot, rows_of};
 use crate::transport::{SnapshotError, SnapshotRows, Transport};
 
 /// Size of the rows in one chunk.
 const CHUNK_BYTES: usize = 256 << 10;
 /// A follower that requests no chunk for this long is unreachable or no longer needs the snapshot.
-const IDLE_TICKS: u64 = 300;
+const IDLE_TIMEOUT_TICKS: u64 = 300;
 /// Maximum number of chunks that are spooled but not yet loaded into the state.
-const CHUNKS_AHEAD: usize = 2;
+const MAX_QUEUED_CHUNKS: usize = 2;
 /// Maximum number of consecutive failed attempts to fetch or resume.
 const FETCH_ATTEMPTS: u32 = 10;
-const FETCH_PAUSE: Duration = Duration::from_millis(100);
+const FETCH_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Snapshot transfers in progress.
 #[derive(Default)]
 pub(super) struct Snapshots {
     /// The store's latest checkpoint since startup.
-    pub latest: Option<Arc<Reader>>,
+    pub latest: Option<Arc<CheckpointReader>>,
     offers: BTreeMap<RaftId, Offer>,
     /// Position of the snapshot being fetched, and the task that fetches it.
     fetching: Option<(Position, AbortHandle)>,
@@ -53,7 +53,7 @@ pub(super) struct Snapshots {
 
 /// A complete snapshot and the state built from its rows.
 pub(crate) struct Fetched {
-    incoming: Incoming,
+    incoming: IncomingSnapshot,
     state: State,
 }
 
@@ -66,7 +66,7 @@ struct Offer {
 
 /// The rows of one snapshot for one follower.
 pub(super) struct Source {
-    reader: Arc<Reader>,
+    reader: Arc<CheckpointReader>,
     chunks: AtomicU64,
 }
 
@@ -77,7 +77,7 @@ impl SnapshotRows for Source {
     }
 }
 
-impl Node {
+impl Server {
     /// Records the snapshots that Raft announces, so that the followers can fetch them.
     pub(super) fn offer_snapshots(&mut self, messages: &[Message]) {
         for message in messages {
@@ -103,17 +103,17 @@ impl Node {
     pub(super) fn expire_offers(&mut self) {
         let driver = &self.driver;
         self.snapshots.offers.retain(|peer, _| driver.awaits_snapshot(*peer));
-        let mut given_up = Vec::new();
+        let mut expired = Vec::new();
         for (peer, offer) in &mut self.snapshots.offers {
             let chunks = offer.source.chunks.load(Ordering::Relaxed);
             if chunks != offer.seen.0 {
                 offer.seen = (chunks, self.ticks);
             }
-            if self.ticks - offer.seen.1 >= IDLE_TICKS {
-                given_up.push(*peer);
+            if self.ticks - offer.seen.1 >= IDLE_TIMEOUT_TICKS {
+                expired.push(*peer);
             }
         }
-        for peer in given_up {
+        for peer in expired {
             tracing::warn!(%peer, "a snapshot was not fetched");
             self.snapshots.offers.remove(&peer);
             self.driver.snapshot_failed(peer);
@@ -145,12 +145,12 @@ impl Node {
         }
         self.snapshots.fetched = None;
         // Create the file here rather than in the task, so that an aborted fetch cannot take over its successor's file.
-        let incoming = Incoming::begin(self.home.clone(), checkpoint).map_err(NodeError::KeepSnapshot)?;
+        let incoming = IncomingSnapshot::begin(self.store_dir.clone(), checkpoint).map_err(NodeError::SpoolSnapshot)?;
         let (transport, inbox) = (self.transport.clone(), self.inbox.clone());
         let fetch = tokio::spawn(async move {
             let incoming = fetch(incoming, &transport, from, position).await;
             // The loop may have exited.
-            let _ = inbox.send(Input::Fetched(Box::new((message, incoming)))).await;
+            let _ = inbox.send(Input::SnapshotFetched(Box::new((message, incoming)))).await;
         });
         self.snapshots.fetching = Some((position, fetch.abort_handle()));
         Ok(())
@@ -159,7 +159,7 @@ impl Node {
     /// # Errors
     /// Fails if the snapshot cannot be stored or loaded. Otherwise Raft would keep announcing it while the node
     /// appears healthy.
-    pub(super) fn fetched_snapshot(
+    pub(super) fn on_snapshot_fetched(
         &mut self,
         message: Message,
         fetched: Result<Fetched, FetchError>,
@@ -176,7 +176,7 @@ impl Node {
                 // Keep any earlier snapshot that Raft has accepted.
                 Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "a snapshot was refused"),
             },
-            Err(FetchError::Put(ChunkError::Write(error))) => return Err(NodeError::KeepSnapshot(error)),
+            Err(FetchError::Put(ChunkError::Write(error))) => return Err(NodeError::SpoolSnapshot(error)),
             Err(FetchError::Rows(error)) => return Err(NodeError::Rows(error)),
             Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "a snapshot could not be fetched"),
         }
@@ -188,31 +188,31 @@ impl Node {
         let position = install.checkpoint.position;
         let fetched = self.snapshots.fetched.take().filter(|(at, _)| *at == position);
         let (_, Fetched { incoming, state }) = fetched.expect("raft was told of it");
-        let store = self.keeper.store().expect("no checkpoint is under way");
+        let store = self.checkpointer.store().expect("no checkpoint is under way");
         store.install(incoming).map_err(NodeError::WriteStore)?;
         let checkpoint = store.checkpoint().clone();
         // The rows are not readable until the next checkpoint, due now, has put them into their tables.
         self.snapshots.latest = None;
         self.checkpointed_at = None;
         let before = {
-            let known = &mut *self.known.change();
-            known.standing.applied = position.index;
-            known.standing.set_servers(checkpoint.membership.clone());
-            std::mem::replace(&mut known.state, state)
+            let view = &mut *self.view.write();
+            view.status.applied = position.index;
+            view.status.set_servers(checkpoint.membership.clone());
+            std::mem::replace(&mut view.state, state)
         };
-        free(before);
-        self.keeper.forget_pending();
+        drop_in_background(before);
+        self.checkpointer.discard_pending();
         self.set_applied(position);
         for waiting in self.proposals.abandon_up_to(position.index) {
-            waiting.fail(Attempt::Unknown);
+            waiting.fail(AttemptError::Unknown);
         }
-        self.writer.add(install.installed(&checkpoint));
-        let known = self.known.clone();
-        self.publish_directory(&known.look().state);
+        self.wal_writer.add(install.installed(&checkpoint));
+        let view = self.view.clone();
+        self.publish_directory(&view.read().state);
         tracing::info!(index = position.index, "a snapshot is installed");
-        self.news.assignment.send_modify(|revision| *revision += 1);
-        self.changed();
-        self.judge(&self.known.look().state)
+        self.notifications.assignment.send_modify(|revision| *revision += 1);
+        self.notify_changed();
+        self.validate_state(&self.view.read().state)
     }
 }
 
@@ -229,21 +229,21 @@ pub enum FetchError {
 
 /// Fetches all rows of a snapshot into a spool file and builds the state from them.
 async fn fetch(
-    mut incoming: Incoming,
+    mut incoming: IncomingSnapshot,
     transport: &Transport,
     from: NodeId,
     position: Position,
 ) -> Result<Fetched, FetchError> {
-    let (passed, passing) = sync_channel(CHUNKS_AHEAD);
-    let state = tokio::task::spawn_blocking(move || load(&passing));
+    let (sender, receiver) = sync_channel(MAX_QUEUED_CHUNKS);
+    let state = tokio::task::spawn_blocking(move || load(&receiver));
     let mut attempts = 0;
     loop {
-        let error = match transport.snapshot(from, position, incoming.resume()).await {
+        let error = match transport.snapshot(from, position, incoming.resume_token()).await {
             Ok(mut chunks) => loop {
                 match chunks.next().await {
                     Ok(chunk) => {
                         attempts = 0;
-                        let pass = passed.clone();
+                        let pass = sender.clone();
                         let put = blocking(move || {
                             let is_last = incoming.put(&chunk)?;
                             // The loader stops at rows that it cannot decode, and reports the error itself.
@@ -253,8 +253,8 @@ async fn fetch(
                         let (back, is_last) = put.await.map_err(FetchError::Put)?;
                         incoming = back;
                         if is_last {
-                            drop(passed);
-                            return Ok(Fetched { incoming, state: state.await.expect(ENDS)? });
+                            drop(sender);
+                            return Ok(Fetched { incoming, state: state.await.expect(TASK_COMPLETES)? });
                         }
                     }
                     Err(error) => break error,
@@ -266,7 +266,7 @@ async fn fetch(
         if attempts >= FETCH_ATTEMPTS || matches!(error, SnapshotError::Gone { .. }) {
             return Err(FetchError::Stream(error));
         }
-        tokio::time::sleep(FETCH_PAUSE).await;
+        tokio::time::sleep(FETCH_RETRY_DELAY).await;
     }
 }
 
@@ -279,14 +279,14 @@ fn load(chunks: &Receiver<Vec<u8>>) -> Result<State, FetchError> {
     loading.finish().map_err(FetchError::Rows)
 }
 
-const ENDS: &str = "it doesn't panic, and nobody ends it";
+const TASK_COMPLETES: &str = "it doesn't panic, and nobody ends it";
 
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work).await.expect(ENDS)
+    tokio::task::spawn_blocking(work).await.expect(TASK_COMPLETES)
 }
 
 /// Drops a large value on another thread, so that freeing it does not block the event loop.
-pub(super) fn free<T: Send + 'static>(large: T) {
+pub(super) fn drop_in_background<T: Send + 'static>(large: T) {
     tokio::task::spawn_blocking(move || {
         drop(large);
         memory::trim();
@@ -294,7 +294,7 @@ pub(super) fn free<T: Send + 'static>(large: T) {
 }
 
 /// A request for the rows of a snapshot that this node has announced.
-pub(crate) struct Serve {
+pub(crate) struct SnapshotRequest {
     pub peer: RaftId,
     pub position: Position,
     pub answer: oneshot::Sender<Option<Arc<dyn SnapshotRows>>>,
@@ -314,16 +314,16 @@ mod tests {
     use crate::transport::tests::rig::{Cluster, node};
 
     /// A source that fails the third chunk request.
-    struct Stumbling {
-        reader: Reader,
-        asked: Mutex<Vec<Vec<u8>>>,
+    struct FlakySource {
+        reader: CheckpointReader,
+        requests: Mutex<Vec<Vec<u8>>>,
     }
 
-    impl SnapshotRows for Stumbling {
+    impl SnapshotRows for FlakySource {
         fn chunk(&self, after: &[u8]) -> Result<(Vec<u8>, Option<Vec<u8>>), String> {
-            let mut asked = self.asked.lock().unwrap();
-            asked.push(after.to_vec());
-            if asked.len() == 3 {
+            let mut requests = self.requests.lock().unwrap();
+            requests.push(after.to_vec());
+            if requests.len() == 3 {
                 return Err("the disk is slow".to_owned());
             }
             self.reader.chunk(after, 1).map_err(|error| blixard_sys::error_chain(&error))
@@ -360,14 +360,14 @@ mod tests {
         source.commit(&changes, &checkpoint, commit).unwrap();
 
         let reader = source.reader().unwrap().unwrap();
-        let rows = Arc::new(Stumbling { reader, asked: Mutex::default() });
+        let rows = Arc::new(FlakySource { reader, requests: Mutex::default() });
         let cluster = Cluster::pair().await;
         *cluster.nodes[0].recorder.rows.lock().unwrap() = Some(rows.clone());
-        let incoming = Incoming::begin(target.home().clone(), checkpoint).unwrap();
+        let incoming = IncomingSnapshot::begin(target.dir().clone(), checkpoint).unwrap();
         let fetched = fetch(incoming, &cluster.nodes[1].transport, node(0), position).await.unwrap();
         assert_eq!(fetched.state, state);
-        let asked = rows.asked.lock().unwrap();
-        assert_eq!(asked[3], asked[2], "it goes on where it broke off");
-        assert_eq!(asked.len(), changes.len() + 1, "nothing else comes twice");
+        let requests = rows.requests.lock().unwrap();
+        assert_eq!(requests[3], requests[2], "it goes on where it broke off");
+        assert_eq!(requests.len(), changes.len() + 1, "nothing else comes twice");
     }
 }

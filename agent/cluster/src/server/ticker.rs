@@ -10,43 +10,43 @@ use blixard_sys::background::cpu_time;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::Instant;
 
-use super::{Node, TICK};
+use super::{Server, TICK};
 
 /// Source of Raft ticks.
-pub(super) struct Pulse {
+pub(super) struct Ticker {
     /// Time of the last delivered tick.
     last: Instant,
     /// CPU time of this thread at that tick.
-    worked: Duration,
+    cpu_time: Duration,
     /// Maximum number of ticks delivered at once, after a stall or when idle.
-    most: u32,
+    max_ticks: u32,
 }
 
 /// Ticks that have elapsed.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(super) struct Due {
+pub(super) struct DueTicks {
     /// Ticks without work. They are delivered before the new inputs.
     pub idle: u32,
     /// All other ticks, including those of a stall. Delivered after the inputs, so that a live leader is not timed out.
     pub others: u32,
 }
 
-impl Node {
+impl Server {
     /// Returns the number of ticks until there is work to do, assuming that no input arrives.
     pub(super) fn ticks_to_act(&self) -> usize {
-        if self.reads.wait_for_a_tick() { 1 } else { self.driver.ticks_until_timer() }
+        if self.reads.needs_tick() { 1 } else { self.driver.ticks_until_timer() }
     }
 }
 
-impl Pulse {
-    pub fn start(most: u16) -> Self {
-        Self { last: Instant::now(), worked: cpu_time(), most: most.into() }
+impl Ticker {
+    pub fn start(max_ticks: u16) -> Self {
+        Self { last: Instant::now(), cpu_time: cpu_time(), max_ticks: max_ticks.into() }
     }
 
     /// Returns the next input, if any, and the ticks that are due. Waits for an input or for `ahead` ticks, unless
     /// `has_more` says that the loop has pending work.
-    pub async fn next<T>(&mut self, inputs: &mut Receiver<T>, has_more: bool, ahead: usize) -> (Option<T>, Due) {
-        let ahead = u32::try_from(ahead).unwrap_or(u32::MAX).min(self.most);
+    pub async fn next<T>(&mut self, inputs: &mut Receiver<T>, has_more: bool, ahead: usize) -> (Option<T>, DueTicks) {
+        let ahead = u32::try_from(ahead).unwrap_or(u32::MAX).min(self.max_ticks);
         let input = tokio::select! {
             biased;
             // The inbox never closes, because the loop holds a sender.
@@ -57,21 +57,21 @@ impl Pulse {
         (input, self.due(Instant::now(), ahead))
     }
 
-    fn due(&mut self, now: Instant, ahead: u32) -> Due {
+    fn due(&mut self, now: Instant, ahead: u32) -> DueTicks {
         let passed = now.saturating_duration_since(self.last).as_millis() / TICK.as_millis();
         let passed = u32::try_from(passed).unwrap_or(u32::MAX);
         if passed == 0 {
-            return Due::default();
+            return DueTicks::default();
         }
         let worked = cpu_time();
-        let work = worked.saturating_sub(std::mem::replace(&mut self.worked, worked));
+        let work = worked.saturating_sub(std::mem::replace(&mut self.cpu_time, worked));
         self.last += TICK * passed;
         if passed <= ahead {
             let idle = passed.min(ahead - 1);
-            return Due { idle, others: passed - idle };
+            return DueTicks { idle, others: passed - idle };
         }
         tracing::debug!(late_ticks = passed - ahead, work_us = work.as_micros(), "raft's clock stood still");
-        Due { idle: 0, others: passed.min(self.most) }
+        DueTicks { idle: 0, others: passed.min(self.max_ticks) }
     }
 }
 
@@ -95,34 +95,34 @@ mod tests {
     #[tokio::test]
     async fn ticks_advance_under_continuous_input() {
         let (sender, mut inputs) = channel(4);
-        let (mut pulse, begun) = (Pulse::start(6), Instant::now());
+        let (mut ticker, started) = (Ticker::start(6), Instant::now());
         let mut ticks = 0;
         while ticks < 3 {
             sender.try_send(()).unwrap();
-            let (input, due) = pulse.next(&mut inputs, false, 1).await;
+            let (input, due) = ticker.next(&mut inputs, false, 1).await;
             assert_eq!((input, due.idle), (Some(()), 0), "what came in is heard first");
             ticks += due.others;
-            assert!(begun.elapsed() < MAX_WAIT, "{ticks} ticks");
+            assert!(started.elapsed() < MAX_WAIT, "{ticks} ticks");
         }
     }
 
     #[tokio::test]
     async fn an_idle_ticker_wakes_only_when_there_is_work() {
         let (_sender, mut inputs) = channel::<()>(1);
-        let (mut pulse, begun) = (Pulse::start(6), Instant::now());
+        let (mut ticker, started) = (Ticker::start(6), Instant::now());
         for ahead in [1, 5] {
-            let (input, due) = pulse.next(&mut inputs, false, ahead).await;
+            let (input, due) = ticker.next(&mut inputs, false, ahead).await;
             assert!(input.is_none() && (due.idle + due.others) as usize >= ahead, "{due:?}");
         }
-        assert!(begun.elapsed() >= 6 * TICK);
+        assert!(started.elapsed() >= 6 * TICK);
     }
 
     #[tokio::test]
     async fn catch_up_after_a_stall_is_bounded() {
-        let (mut pulse, begun) = (Pulse::start(6), Instant::now());
-        pulse.last = begun;
+        let (mut ticker, started) = (Ticker::start(6), Instant::now());
+        ticker.last = started;
         let mut due = |ticks, ahead| {
-            let Due { idle, others } = pulse.due(begun + ticks * TICK + TICK / 2, ahead);
+            let DueTicks { idle, others } = ticker.due(started + ticks * TICK + TICK / 2, ahead);
             (idle, others)
         };
         assert_eq!(due(1, 1), (0, 1));

@@ -12,8 +12,8 @@ use blixard_core::state::Table;
 use blixard_core::types::{Hash, Level, NodeName, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::record::{self, Head};
-use super::snapshot::{Chunk, Reader};
+use super::record::{self, RecordHeader};
+use super::snapshot::{CheckpointReader, Chunk};
 use super::{FORMAT, StoreError};
 
 const MAGIC: &[u8] = b"blixard backup\n";
@@ -22,7 +22,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 /// Metadata at the start of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct BackupHead {
+pub struct BackupHeader {
     /// Feature level that an agent must support to restore the backup.
     pub level: Level,
     /// Last log entry included in the backup.
@@ -42,7 +42,7 @@ pub enum BackupError {
     #[error("it has format {version}, and this agent reads only {FORMAT}: it was {NEWER_AGENT_HINT}")]
     OtherFormat { version: u32 },
     #[error("it is not whole: it was cut short")]
-    CutShort,
+    Truncated,
     #[error("it is damaged: the record at byte {offset} is not what was written")]
     Damaged { offset: u64 },
     #[error("the record at byte {offset} cannot be read: it was {NEWER_AGENT_HINT}")]
@@ -54,8 +54,8 @@ pub enum BackupError {
 /// # Errors
 /// Fails if the store cannot be read.
 pub fn write(
-    reader: &Reader,
-    head: &BackupHead,
+    reader: &CheckpointReader,
+    head: &BackupHeader,
     mut put: impl FnMut(Vec<u8>) -> ControlFlow<()>,
 ) -> Result<(), StoreError> {
     let mut digest = Digest::default();
@@ -88,22 +88,22 @@ pub fn write(
 /// Returns the first read, format or integrity error.
 pub fn read(
     file: impl Read,
-    begin: impl FnOnce(&BackupHead),
+    begin: impl FnOnce(&BackupHeader),
     mut take: impl FnMut((Table, &[u8], &[u8])),
-) -> Result<BackupHead, BackupError> {
+) -> Result<BackupHeader, BackupError> {
     let mut file = Records { file, offset: 0 };
     let magic = file.bytes(MAGIC.len())?;
     if magic.as_deref() != Some(MAGIC) {
         return Err(BackupError::Foreign);
     }
-    let version = file.bytes(size_of_val(&FORMAT))?.ok_or(BackupError::CutShort)?;
+    let version = file.bytes(size_of_val(&FORMAT))?.ok_or(BackupError::Truncated)?;
     match u32::from_le_bytes(version.try_into().expect("it has four bytes")) {
         FORMAT => {}
         version => return Err(BackupError::OtherFormat { version }),
     }
     let mut digest = Digest::default();
     let (offset, record) = file.record()?;
-    let head: BackupHead = postcard::from_bytes(&record).map_err(|_| BackupError::Newer { offset })?;
+    let head: BackupHeader = postcard::from_bytes(&record).map_err(|_| BackupError::Newer { offset })?;
     digest.add(&record);
     begin(&head);
     let mut rows = 0;
@@ -146,7 +146,8 @@ fn encoded(value: &impl Serialize) -> Vec<u8> {
 }
 
 fn framed(record: &[u8]) -> Vec<u8> {
-    let head = record::head(record).expect("a chunk has one row that is too large at most, and rows are smaller");
+    let head =
+        record::encode_header(record).expect("a chunk has one row that is too large at most, and rows are smaller");
     [&head, record].concat()
 }
 
@@ -167,9 +168,10 @@ impl<F: Read> Records<F> {
     /// Reads the next record and returns it with its offset.
     fn record(&mut self) -> Result<(u64, Vec<u8>), BackupError> {
         let offset = self.offset;
-        let head = self.bytes(record::HEAD_BYTES)?.ok_or(BackupError::CutShort)?;
-        let head = Head::read(head.try_into().expect("it has so many")).ok_or(BackupError::Damaged { offset })?;
-        let record = self.bytes(head.bytes)?.ok_or(BackupError::CutShort)?;
-        if head.is_of(&record) { Ok((offset, record)) } else { Err(BackupError::Damaged { offset }) }
+        let head = self.bytes(record::HEADER_BYTES)?.ok_or(BackupError::Truncated)?;
+        let head =
+            RecordHeader::read(head.try_into().expect("it has so many")).ok_or(BackupError::Damaged { offset })?;
+        let record = self.bytes(head.bytes)?.ok_or(BackupError::Truncated)?;
+        if head.matches(&record) { Ok((offset, record)) } else { Err(BackupError::Damaged { offset }) }
     }
 }

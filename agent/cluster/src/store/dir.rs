@@ -10,7 +10,7 @@ use rustix::fs::Advice;
 
 /// The files in a [`StoreDir`]. At most one of each exists.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Name {
+pub enum StoreFile {
     Store,
     /// A store that is still being built.
     Unfinished,
@@ -21,52 +21,52 @@ pub enum Name {
 }
 
 /// Location of one store and its auxiliary files.
-pub trait Home: Clone + Send + 'static {
+pub trait StoreDir: Clone + Send + 'static {
     type File: StorageBackend;
 
     /// Opens a file if it exists. Its contents come from the disk, not from the page cache.
     ///
     /// # Errors
     /// Returns the I/O error.
-    fn open(&self, name: Name) -> io::Result<Option<Self::File>>;
+    fn open(&self, name: StoreFile) -> io::Result<Option<Self::File>>;
     /// Creates an empty file, which must not exist.
     ///
     /// # Errors
     /// Returns the I/O error.
-    fn create(&self, name: Name) -> io::Result<Self::File>;
+    fn create(&self, name: StoreFile) -> io::Result<Self::File>;
     /// Renames a file durably, replacing any existing target.
     ///
     /// # Errors
     /// Returns the I/O error.
-    fn rename(&self, from: Name, to: Name) -> io::Result<()>;
+    fn rename(&self, from: StoreFile, to: StoreFile) -> io::Result<()>;
     /// Removes a file if it exists.
     ///
     /// # Errors
     /// Returns the I/O error.
-    fn remove(&self, name: Name) -> io::Result<()>;
+    fn remove(&self, name: StoreFile) -> io::Result<()>;
     /// Syncs the directory, making creations, renames and removals durable.
     ///
     /// # Errors
     /// Returns the I/O error.
     fn sync(&self) -> io::Result<()>;
     /// Returns the file's path, for error messages.
-    fn path(&self, name: Name) -> PathBuf;
+    fn path(&self, name: StoreFile) -> PathBuf;
 }
 
 /// A [`StoreDir`] on the file system. Auxiliary files use the store's path plus a suffix.
 #[derive(Clone, Debug)]
-pub struct Beside(PathBuf);
+pub struct FsStoreDir(PathBuf);
 
-impl Beside {
-    pub fn path_of(store: &Path) -> Self {
+impl FsStoreDir {
+    pub fn new(store: &Path) -> Self {
         Self(store.to_owned())
     }
 }
 
-impl Home for Beside {
+impl StoreDir for FsStoreDir {
     type File = FileBackend;
 
-    fn open(&self, name: Name) -> io::Result<Option<FileBackend>> {
+    fn open(&self, name: StoreFile) -> io::Result<Option<FileBackend>> {
         let file = match OpenOptions::new().read(true).write(true).open(self.path(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             opened => opened?,
@@ -78,16 +78,16 @@ impl Home for Beside {
         backend(file).map(Some)
     }
 
-    fn create(&self, name: Name) -> io::Result<FileBackend> {
+    fn create(&self, name: StoreFile) -> io::Result<FileBackend> {
         backend(OpenOptions::new().read(true).write(true).create_new(true).open(self.path(name))?)
     }
 
-    fn rename(&self, from: Name, to: Name) -> io::Result<()> {
+    fn rename(&self, from: StoreFile, to: StoreFile) -> io::Result<()> {
         fs::rename(self.path(from), self.path(to))?;
         self.sync()
     }
 
-    fn remove(&self, name: Name) -> io::Result<()> {
+    fn remove(&self, name: StoreFile) -> io::Result<()> {
         match fs::remove_file(self.path(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
@@ -99,15 +99,15 @@ impl Home for Beside {
         File::open(directory)?.sync_all()
     }
 
-    fn path(&self, name: Name) -> PathBuf {
-        let ending = match name {
-            Name::Store => "",
-            Name::Unfinished => ".unfinished",
-            Name::Incoming => ".incoming",
-            Name::Snapshot => ".snapshot",
+    fn path(&self, name: StoreFile) -> PathBuf {
+        let suffix = match name {
+            StoreFile::Store => "",
+            StoreFile::Unfinished => ".unfinished",
+            StoreFile::Incoming => ".incoming",
+            StoreFile::Snapshot => ".snapshot",
         };
         let mut path = self.0.as_os_str().to_owned();
-        path.push(ending);
+        path.push(suffix);
         PathBuf::from(path)
     }
 }

@@ -13,12 +13,12 @@ use blixard_core::types::Hash;
 use redb::{ReadTransaction, ReadableTableMetadata, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
-use super::dir::{Beside, Home};
-use super::spool::Writer;
+use super::dir::{FsStoreDir, StoreDir};
+use super::spool::SpoolWriter;
 use super::{Store, StoreError, rows};
 
 /// Read-only view of the store at one checkpoint.
-pub struct Reader {
+pub struct CheckpointReader {
     transaction: ReadTransaction,
     checkpoint: Checkpoint,
     path: PathBuf,
@@ -28,7 +28,7 @@ pub struct Reader {
 const HASHED_BYTES: usize = 256 << 10;
 
 /// Position of a row: the index of its table in [`Table::ALL`], and its key.
-type Place = (u8, Vec<u8>);
+type RowPosition = (u8, Vec<u8>);
 
 /// A decoded chunk. [`ChunkBuilder`] encodes one.
 #[derive(Deserialize)]
@@ -66,7 +66,7 @@ impl<'a> Chunk<'a> {
 
 /// Encodes rows into a chunk.
 #[derive(Default)]
-struct Rows {
+struct ChunkBuilder {
     count: u64,
     /// Total size of the keys and values.
     size: usize,
@@ -75,7 +75,7 @@ struct Rows {
     last: Option<(u8, Range<usize>)>,
 }
 
-impl Rows {
+impl ChunkBuilder {
     fn push(&mut self, table: u8, key: &[u8], value: &[u8]) {
         self.count += 1;
         self.size += key.len() + value.len();
@@ -127,7 +127,7 @@ pub enum ChunkError {
     Write(#[source] StoreError),
 }
 
-impl Reader {
+impl CheckpointReader {
     pub(super) fn new(transaction: ReadTransaction, checkpoint: Checkpoint, path: PathBuf) -> Self {
         Self { transaction, checkpoint, path }
     }
@@ -143,7 +143,7 @@ impl Reader {
     /// # Errors
     /// Fails if the file cannot be read.
     pub fn chunk(&self, after: &[u8], bytes: usize) -> Result<(Vec<u8>, Option<Vec<u8>>), StoreError> {
-        let after: Option<Place> = postcard::from_bytes(after).ok();
+        let after: Option<RowPosition> = postcard::from_bytes(after).ok();
         self.read(after.as_ref(), bytes)
             .map_err(|source| StoreError::Read { path: self.path.clone(), source: Box::new(source) })
     }
@@ -164,8 +164,8 @@ impl Reader {
         }
     }
 
-    fn read(&self, after: Option<&Place>, bytes: usize) -> Result<(Vec<u8>, Option<Vec<u8>>), redb::Error> {
-        let (mut chunk, mut total) = (Rows::default(), 0);
+    fn read(&self, after: Option<&RowPosition>, bytes: usize) -> Result<(Vec<u8>, Option<Vec<u8>>), redb::Error> {
+        let (mut chunk, mut total) = (ChunkBuilder::default(), 0);
         for (number, table) in (0_u8..).zip(Table::ALL) {
             // An older agent with the same format may not have created this table.
             let opened = match self.transaction.open_table(rows(table)) {
@@ -191,24 +191,24 @@ impl Reader {
 }
 
 /// A snapshot being received, spooled next to its target store.
-pub struct Incoming<H: Home = Beside> {
+pub struct IncomingSnapshot<H: StoreDir = FsStoreDir> {
     checkpoint: Checkpoint,
-    spool: Writer<H>,
-    last: Option<Place>,
+    spool: SpoolWriter<H>,
+    last: Option<RowPosition>,
     rows: u64,
 }
 
-impl<H: Home> Incoming<H> {
+impl<H: StoreDir> IncomingSnapshot<H> {
     /// Starts an empty snapshot, replacing any file left by an earlier fetch.
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn begin(home: H, checkpoint: Checkpoint) -> Result<Self, StoreError> {
-        Ok(Self { spool: Writer::begin(home, &checkpoint)?, checkpoint, last: None, rows: 0 })
+    pub fn begin(dir: H, checkpoint: Checkpoint) -> Result<Self, StoreError> {
+        Ok(Self { spool: SpoolWriter::begin(dir, &checkpoint)?, checkpoint, last: None, rows: 0 })
     }
 
     /// Returns the token from which to resume an interrupted stream.
-    pub fn resume(&self) -> Vec<u8> {
+    pub fn resume_token(&self) -> Vec<u8> {
         self.last.as_ref().map_or(Vec::new(), token)
     }
 
@@ -225,24 +225,24 @@ impl<H: Home> Incoming<H> {
         self.last = rows.last().map(|(table, key, _)| (*table, key.to_vec())).or(self.last.take());
         self.spool.put(bytes).map_err(ChunkError::Write)?;
         if total.is_some() {
-            self.spool.end().map_err(ChunkError::Write)?;
+            self.spool.finish().map_err(ChunkError::Write)?;
         }
         Ok(total.is_some())
     }
 }
 
-impl<H: Home> Store<H> {
+impl<H: StoreDir> Store<H> {
     /// Durably replaces this store's content with a complete snapshot. The next [`Store::commit`] loads its rows into
     /// the tables.
     ///
     /// # Errors
     /// After a disk error, the store must not be used again.
-    pub fn install(&mut self, incoming: Incoming<H>) -> Result<(), StoreError> {
-        self.overtaken = Some(incoming.spool.install(incoming.checkpoint)?);
+    pub fn install(&mut self, incoming: IncomingSnapshot<H>) -> Result<(), StoreError> {
+        self.snapshot = Some(incoming.spool.install(incoming.checkpoint)?);
         Ok(())
     }
 }
 
-fn token(place: &Place) -> Vec<u8> {
+fn token(place: &RowPosition) -> Vec<u8> {
     postcard::to_stdvec(place).expect("bytes always encode")
 }

@@ -15,8 +15,8 @@ use std::io;
 use blixard_core::driver::Checkpoint;
 use redb::StorageBackend as _;
 
-use super::dir::{Home, Name};
-use super::record::{self, Head};
+use super::dir::{StoreDir, StoreFile};
+use super::record::{self, RecordHeader};
 use super::snapshot::Chunk;
 use super::{FORMAT, StoreError, encoded};
 
@@ -25,8 +25,8 @@ const MAGIC: &[u8] = b"blixard snapshot\n";
 const UNSYNCED_BYTES: usize = 4 << 20;
 
 /// A spool file being written.
-pub(super) struct Writer<H: Home> {
-    home: H,
+pub(super) struct SpoolWriter<H: StoreDir> {
+    dir: H,
     file: H::File,
     length: u64,
     unsynced: usize,
@@ -34,16 +34,16 @@ pub(super) struct Writer<H: Home> {
 
 /// A complete, durable spool file.
 pub(super) struct Spool<H> {
-    home: H,
+    dir: H,
     pub checkpoint: Checkpoint,
 }
 
-impl<H: Home> Writer<H> {
+impl<H: StoreDir> SpoolWriter<H> {
     /// Creates a file without chunks, replacing any file left by an earlier snapshot.
-    pub fn begin(home: H, checkpoint: &Checkpoint) -> Result<Self, StoreError> {
-        let created = home.remove(Name::Incoming).and_then(|()| home.create(Name::Incoming));
-        let file = created.map_err(|source| StoreError::Create { path: home.path(Name::Incoming), source })?;
-        let mut spool = Self { home, file, length: 0, unsynced: 0 };
+    pub fn begin(dir: H, checkpoint: &Checkpoint) -> Result<Self, StoreError> {
+        let created = dir.remove(StoreFile::Incoming).and_then(|()| dir.create(StoreFile::Incoming));
+        let file = created.map_err(|source| StoreError::Create { path: dir.path(StoreFile::Incoming), source })?;
+        let mut spool = Self { dir, file, length: 0, unsynced: 0 };
         spool.attempt(|spool| {
             spool.append(&[MAGIC, &FORMAT.to_le_bytes()].concat())?;
             spool.record(&encoded(checkpoint))
@@ -59,20 +59,20 @@ impl<H: Home> Writer<H> {
     }
 
     /// Finishes the file and makes it durable.
-    pub fn end(&mut self) -> Result<(), StoreError> {
+    pub fn finish(&mut self) -> Result<(), StoreError> {
         self.attempt(Self::sync)
     }
 
     /// Makes this file the store's content, durably.
     pub fn install(self, checkpoint: Checkpoint) -> Result<Spool<H>, StoreError> {
-        let Self { home, .. } = self;
-        let renamed = home.rename(Name::Incoming, Name::Snapshot);
-        renamed.map_err(|source| StoreError::Create { path: home.path(Name::Snapshot), source })?;
-        Ok(Spool { home, checkpoint })
+        let Self { dir, .. } = self;
+        let renamed = dir.rename(StoreFile::Incoming, StoreFile::Snapshot);
+        renamed.map_err(|source| StoreError::Create { path: dir.path(StoreFile::Snapshot), source })?;
+        Ok(Spool { dir, checkpoint })
     }
 
     fn record(&mut self, record: &[u8]) -> io::Result<()> {
-        let head = record::head(record).ok_or_else(|| io::Error::from(io::ErrorKind::FileTooLarge))?;
+        let head = record::encode_header(record).ok_or_else(|| io::Error::from(io::ErrorKind::FileTooLarge))?;
         self.append(&head)?;
         self.append(record)
     }
@@ -93,20 +93,20 @@ impl<H: Home> Writer<H> {
 
     fn attempt(&mut self, write: impl FnOnce(&mut Self) -> io::Result<()>) -> Result<(), StoreError> {
         write(self).map_err(|source| StoreError::Write {
-            path: self.home.path(Name::Incoming),
+            path: self.dir.path(StoreFile::Incoming),
             source: Box::new(redb::Error::Io(source)),
         })
     }
 }
 
-impl<H: Home> Spool<H> {
+impl<H: StoreDir> Spool<H> {
     /// Returns the installed snapshot if it is newer than the store's checkpoint. Removes an obsolete one.
-    pub fn find(home: &H, held: &Checkpoint) -> Result<Option<Self>, StoreError> {
-        let Some(mut records) = Records::open(home)? else { return Ok(None) };
-        let first = records.next().unwrap_or_else(|| Err(damaged(home)))?;
-        let checkpoint: Checkpoint = postcard::from_bytes(&first).map_err(|_| unreadable(home))?;
-        let spool = Self { home: home.clone(), checkpoint };
-        if spool.checkpoint.position > held.position {
+    pub fn find(dir: &H, stored: &Checkpoint) -> Result<Option<Self>, StoreError> {
+        let Some(mut records) = Records::open(dir)? else { return Ok(None) };
+        let first = records.next().unwrap_or_else(|| Err(damaged(dir)))?;
+        let checkpoint: Checkpoint = postcard::from_bytes(&first).map_err(|_| unreadable(dir))?;
+        let spool = Self { dir: dir.clone(), checkpoint };
+        if spool.checkpoint.position > stored.position {
             return Ok(Some(spool));
         }
         spool.remove()?;
@@ -116,40 +116,40 @@ impl<H: Home> Spool<H> {
     /// Passes every chunk to `take`, in order.
     pub fn read(&self, mut take: impl FnMut(Chunk) -> Result<(), StoreError>) -> Result<(), StoreError> {
         let (mut rows, mut total) = (0, None);
-        for record in Records::open(&self.home)?.ok_or_else(|| damaged(&self.home))?.skip(1) {
+        for record in Records::open(&self.dir)?.ok_or_else(|| damaged(&self.dir))?.skip(1) {
             let record = record?;
-            let chunk = Chunk::read(&record).map_err(|_| unreadable(&self.home))?;
+            let chunk = Chunk::read(&record).map_err(|_| unreadable(&self.dir))?;
             rows += chunk.rows.len() as u64;
             total = chunk.total;
             take(chunk)?;
         }
-        if total == Some(rows) { Ok(()) } else { Err(damaged(&self.home)) }
+        if total == Some(rows) { Ok(()) } else { Err(damaged(&self.dir)) }
     }
 
     /// Removes the file after its rows have been loaded into the store.
     pub fn remove(self) -> Result<(), StoreError> {
-        let path = self.home.path(Name::Snapshot);
-        self.home.remove(Name::Snapshot).map_err(|source| StoreError::Remove { path, source })
+        let path = self.dir.path(StoreFile::Snapshot);
+        self.dir.remove(StoreFile::Snapshot).map_err(|source| StoreError::Remove { path, source })
     }
 }
 
 /// Reads the records of a file.
-struct Records<H: Home> {
-    home: H,
+struct Records<H: StoreDir> {
+    dir: H,
     file: H::File,
     at: u64,
     length: u64,
 }
 
-impl<H: Home> Records<H> {
-    fn open(home: &H) -> Result<Option<Self>, StoreError> {
-        let path = home.path(Name::Snapshot);
+impl<H: StoreDir> Records<H> {
+    fn open(dir: &H) -> Result<Option<Self>, StoreError> {
+        let path = dir.path(StoreFile::Snapshot);
         let failed = |source| StoreError::Open { path: path.clone(), source };
-        let Some(file) = home.open(Name::Snapshot).map_err(failed)? else { return Ok(None) };
+        let Some(file) = dir.open(StoreFile::Snapshot).map_err(failed)? else { return Ok(None) };
         let length = file.len().map_err(failed)?;
-        let mut records = Self { home: home.clone(), file, at: 0, length };
+        let mut records = Self { dir: dir.clone(), file, at: 0, length };
         let head = records.bytes(MAGIC.len() + size_of_val(&FORMAT)).map_err(failed)?;
-        let version = head.as_deref().and_then(|head| head.strip_prefix(MAGIC)).ok_or_else(|| damaged(home))?;
+        let version = head.as_deref().and_then(|head| head.strip_prefix(MAGIC)).ok_or_else(|| damaged(dir))?;
         match u32::from_le_bytes(version.try_into().expect("it has four bytes")) {
             FORMAT => Ok(Some(records)),
             version => Err(StoreError::OtherFormat { path, version }),
@@ -170,14 +170,14 @@ impl<H: Home> Records<H> {
 
     /// Reads the next record, or returns `None` if it is truncated or corrupt.
     fn record(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let head = self.bytes(record::HEAD_BYTES)?;
-        let head = head.and_then(|head| Head::read(head.try_into().expect("it has so many")));
+        let head = self.bytes(record::HEADER_BYTES)?;
+        let head = head.and_then(|head| RecordHeader::read(head.try_into().expect("it has so many")));
         let Some(head) = head else { return Ok(None) };
-        Ok(self.bytes(head.bytes)?.filter(|record| head.is_of(record)))
+        Ok(self.bytes(head.bytes)?.filter(|record| head.matches(record)))
     }
 }
 
-impl<H: Home> Iterator for Records<H> {
+impl<H: StoreDir> Iterator for Records<H> {
     type Item = Result<Vec<u8>, StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -186,19 +186,19 @@ impl<H: Home> Iterator for Records<H> {
         }
         let record = self.record();
         let failed = |source| StoreError::Read {
-            path: self.home.path(Name::Snapshot),
+            path: self.dir.path(StoreFile::Snapshot),
             source: Box::new(redb::Error::Io(source)),
         };
-        Some(record.map_err(failed).and_then(|record| record.ok_or_else(|| damaged(&self.home))))
+        Some(record.map_err(failed).and_then(|record| record.ok_or_else(|| damaged(&self.dir))))
     }
 }
 
-fn damaged(home: &impl Home) -> StoreError {
+fn damaged(dir: &impl StoreDir) -> StoreError {
     let source = redb::Error::Corrupted("a part of the snapshot is not what was written".to_owned());
-    StoreError::Damaged { path: home.path(Name::Snapshot), source: Box::new(source) }
+    StoreError::Damaged { path: dir.path(StoreFile::Snapshot), source: Box::new(source) }
 }
 
 /// Returns the error for a record with a valid checksum that cannot be decoded: a newer agent wrote it.
-fn unreadable(home: &impl Home) -> StoreError {
-    StoreError::Newer { path: home.path(Name::Snapshot) }
+fn unreadable(dir: &impl StoreDir) -> StoreError {
+    StoreError::Newer { path: dir.path(StoreFile::Snapshot) }
 }

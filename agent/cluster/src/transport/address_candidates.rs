@@ -15,32 +15,32 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
 use super::Member;
-use super::connect::{ConnectError, STALE, connect, newly};
+use super::connect::{ConnectError, STALE_AFTER, connect, retry_if_stale};
 
 /// Member addresses from sources other than the cluster state. Clones share the same data.
 #[derive(Clone, Default)]
-pub struct Whereabouts {
+pub struct AddressCandidates {
     configured: Arc<BTreeMap<NodeName, Address>>,
-    said: Arc<Mutex<BTreeMap<NodeId, Address>>>,
+    advertised: Arc<Mutex<BTreeMap<NodeId, Address>>>,
 }
 
-impl Whereabouts {
+impl AddressCandidates {
     /// Creates the set from the servers in this host's configuration.
     pub fn new(configured: &[Server]) -> Self {
         let configured = configured.iter().map(|server| (server.name.clone(), server.address.clone())).collect();
-        Self { configured: Arc::new(configured), said: Arc::default() }
+        Self { configured: Arc::new(configured), advertised: Arc::default() }
     }
 
     /// Records the address that a member has advertised. Returns whether it changed.
-    pub fn note(&self, node: NodeId, address: &Address) -> bool {
-        let mut said = self.said.lock().expect("nothing panics while it holds this lock");
-        said.insert(node, address.clone()).as_ref() != Some(address)
+    pub fn record(&self, node: NodeId, address: &Address) -> bool {
+        let mut advertised = self.advertised.lock().expect("nothing panics while it holds this lock");
+        advertised.insert(node, address.clone()).as_ref() != Some(address)
     }
 
     /// Returns the addresses to try, without duplicates. The address in the cluster state comes first.
-    fn of(&self, node: NodeId, member: &Member) -> Vec<Address> {
-        let said = self.said.lock().expect("nothing panics while it holds this lock").get(&node).cloned();
-        let others = self.configured.get(&member.name).cloned().into_iter().chain(said);
+    fn addresses_of(&self, node: NodeId, member: &Member) -> Vec<Address> {
+        let advertised = self.advertised.lock().expect("nothing panics while it holds this lock").get(&node).cloned();
+        let others = self.configured.get(&member.name).cloned().into_iter().chain(advertised);
         let mut addresses = vec![member.address.clone()];
         others.for_each(|address| {
             if !addresses.contains(&address) {
@@ -65,7 +65,8 @@ impl Whereabouts {
             let config = config.clone();
             async move { connect(&address, config).await.map(|stream| (address, stream)) }.boxed()
         };
-        let connected = newly(STALE, || select_ok(self.of(node, member).into_iter().map(attempt)));
+        let connected =
+            retry_if_stale(STALE_AFTER, || select_ok(self.addresses_of(node, member).into_iter().map(attempt)));
         connected.await.map(|(connected, _)| connected)
     }
 }
@@ -79,14 +80,14 @@ mod tests {
         let address = |text: &str| -> Address { text.parse().unwrap() };
         let member = Member { name: "beta".parse().unwrap(), address: address("10.0.0.2:7420"), raft: None };
         let servers = ["alpha@10.0.0.1:7420", "beta@10.0.0.52:7420"].map(|server| server.parse().unwrap());
-        let whereabouts = Whereabouts::new(&servers);
-        assert_eq!(whereabouts.of(NodeId(2), &member), [address("10.0.0.2:7420"), address("10.0.0.52:7420")]);
-        assert!(whereabouts.note(NodeId(2), &address("10.0.0.52:7420")));
-        assert!(!whereabouts.note(NodeId(2), &address("10.0.0.52:7420")));
-        assert_eq!(whereabouts.of(NodeId(2), &member).len(), 2);
-        assert!(whereabouts.note(NodeId(2), &address("10.0.0.62:7420")));
-        assert_eq!(whereabouts.of(NodeId(2), &member).len(), 3);
+        let candidates = AddressCandidates::new(&servers);
+        assert_eq!(candidates.addresses_of(NodeId(2), &member), [address("10.0.0.2:7420"), address("10.0.0.52:7420")]);
+        assert!(candidates.record(NodeId(2), &address("10.0.0.52:7420")));
+        assert!(!candidates.record(NodeId(2), &address("10.0.0.52:7420")));
+        assert_eq!(candidates.addresses_of(NodeId(2), &member).len(), 2);
+        assert!(candidates.record(NodeId(2), &address("10.0.0.62:7420")));
+        assert_eq!(candidates.addresses_of(NodeId(2), &member).len(), 3);
         let moved = Member { address: address("10.0.0.62:7420"), ..member };
-        assert_eq!(whereabouts.of(NodeId(2), &moved), [address("10.0.0.62:7420"), address("10.0.0.52:7420")]);
+        assert_eq!(candidates.addresses_of(NodeId(2), &moved), [address("10.0.0.62:7420"), address("10.0.0.52:7420")]);
     }
 }

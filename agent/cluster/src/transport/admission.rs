@@ -32,7 +32,7 @@ const CHALLENGE_LIFETIME: Duration = Duration::from_secs(30);
 /// Timeout for the cluster to commit a new member.
 pub const ADMIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Nonce length in bytes.
-pub const NONCE: usize = 32;
+pub const NONCE_BYTES: usize = 32;
 
 /// The Hello exchange as both sides saw it. Every proof covers all fields.
 #[derive(Debug, Clone)]
@@ -52,34 +52,36 @@ pub struct Transcript {
 impl Transcript {
     /// Computes the server's proof for the Hello reply.
     pub fn prove_server(&self, secret: &ClusterSecret) -> [u8; 32] {
-        self.with(&[], |parts| secret.prove("blixard join 1: server", parts))
+        self.with_parts(&[], |parts| secret.prove("blixard join 1: server", parts))
     }
 
     pub fn verify_server(&self, secret: &ClusterSecret, proof: &[u8]) -> bool {
-        self.with(&[], |parts| secret.verify("blixard join 1: server", parts, proof))
+        self.with_parts(&[], |parts| secret.verify("blixard join 1: server", parts, proof))
     }
 
     /// Computes the joiner's proof for the Admit request.
     pub fn prove_joiner(&self, secret: &ClusterSecret, address: &Address, request: &[u8]) -> [u8; 32] {
-        self.with(&[address.as_str().as_bytes(), request], |parts| secret.prove("blixard join 1: joiner", parts))
+        self.with_parts(&[address.as_str().as_bytes(), request], |parts| secret.prove("blixard join 1: joiner", parts))
     }
 
     pub fn verify_joiner(&self, secret: &ClusterSecret, address: &Address, request: &[u8], proof: &[u8]) -> bool {
         let more = [address.as_str().as_bytes(), request];
-        self.with(&more, |parts| secret.verify("blixard join 1: joiner", parts, proof))
+        self.with_parts(&more, |parts| secret.verify("blixard join 1: joiner", parts, proof))
     }
 
     /// Signs the Admit request of a joiner that has a declared key instead of the secret.
     pub fn sign_joiner(&self, key: &HostKey, address: &Address, request: &[u8]) -> Vec<u8> {
-        self.with(&[address.as_str().as_bytes(), request], |parts| key.sign("blixard join 1: declared joiner", parts))
+        self.with_parts(&[address.as_str().as_bytes(), request], |parts| {
+            key.sign("blixard join 1: declared joiner", parts)
+        })
     }
 
     pub fn verify_signature(&self, key: &PublicKey, address: &Address, request: &[u8], signature: &[u8]) -> bool {
         let more = [address.as_str().as_bytes(), request];
-        self.with(&more, |parts| verify_signature(key, "blixard join 1: declared joiner", parts, signature))
+        self.with_parts(&more, |parts| verify_signature(key, "blixard join 1: declared joiner", parts, signature))
     }
 
-    fn with<T>(&self, more: &[&[u8]], use_parts: impl FnOnce(&[&[u8]]) -> T) -> T {
+    fn with_parts<T>(&self, more: &[&[u8]], use_parts: impl FnOnce(&[&[u8]]) -> T) -> T {
         let leaf = self.leaf.to_string();
         let mut parts: Vec<&[u8]> = vec![
             &self.joiner_nonce,
@@ -108,24 +110,24 @@ pub fn hash_of_names(servers: &[Server]) -> Hash {
 }
 
 /// The `Join` gRPC service.
-pub struct Door {
+pub struct JoinService {
     pub(super) shared: Arc<Shared>,
 }
 
-impl Door {
+impl JoinService {
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
     }
 
     /// Counts a join attempt, and refuses it if the rate limit is exceeded.
-    pub(super) fn try_join(&self, caller: &Caller) -> Result<(), Status> {
-        let tried = self.shared.strangers.try_join(caller.remote.ip(), Instant::now());
-        tried.map_err(|error| Status::resource_exhausted(error.to_string()))
+    pub(super) fn count_attempt(&self, caller: &Caller) -> Result<(), Status> {
+        let counted = self.shared.rate_limiter.count_attempt(caller.remote.ip(), Instant::now());
+        counted.map_err(|error| Status::resource_exhausted(error.to_string()))
     }
 
     /// Refunds a successful attempt to the rate limit.
-    pub(super) fn forgive(&self, caller: &Caller) {
-        self.shared.strangers.forgive(caller.remote.ip(), Instant::now());
+    pub(super) fn refund_attempt(&self, caller: &Caller) {
+        self.shared.rate_limiter.refund_attempt(caller.remote.ip(), Instant::now());
     }
 
     fn secrets(&self) -> Result<&Secrets, Status> {
@@ -136,7 +138,7 @@ impl Door {
     /// Returns the cluster's decision on a candidate that has presented its credential, and logs it.
     pub(super) async fn decide(&self, candidate: Candidate) -> Reply {
         let name = candidate.name.clone();
-        let reply = self.ask_cluster(candidate).await;
+        let reply = self.request_admission(candidate).await;
         match &reply {
             Reply::Admitted(admitted) => info!(%name, node = admitted.node, "admitted a host"),
             Reply::Refused(reason) => warn!(%name, reason, "refused a host"),
@@ -144,7 +146,7 @@ impl Door {
         reply
     }
 
-    async fn ask_cluster(&self, candidate: Candidate) -> Reply {
+    async fn request_admission(&self, candidate: Candidate) -> Reply {
         if self.shared.inbound.cluster().is_none() {
             return Reply::Refused(format!("{} is in no cluster itself, yet", self.shared.own.name));
         }
@@ -160,16 +162,19 @@ impl Door {
 }
 
 #[tonic::async_trait]
-impl Join for Door {
+impl Join for JoinService {
     async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloReply>, Status> {
         let caller = caller(&request);
         let HelloRequest { nonce, name } = request.into_inner();
-        if nonce.len() != NONCE {
-            return Err(Status::invalid_argument(format!("the nonce has {} bytes instead of {NONCE}", nonce.len())));
+        if nonce.len() != NONCE_BYTES {
+            return Err(Status::invalid_argument(format!(
+                "the nonce has {} bytes instead of {NONCE_BYTES}",
+                nonce.len()
+            )));
         }
         let transcript = Transcript {
             joiner_nonce: nonce,
-            server_nonce: random::<NONCE>().to_vec(),
+            server_nonce: random::<NONCE_BYTES>().to_vec(),
             leaf: caller.leaf,
             joiner: name.parse().map_err(|error| invalid(&error))?,
             server: self.shared.own.name.clone(),
@@ -195,10 +200,19 @@ impl Join for Door {
         let Some(Challenge { transcript, .. }) = challenge.filter(|c| c.since.elapsed() < CHALLENGE_LIFETIME) else {
             return Err(Status::failed_precondition("no Hello on this connection waits for an Admit: say Hello first"));
         };
-        self.try_join(&caller)?;
+        self.count_attempt(&caller)?;
         let request = request.into_inner();
         let role = role_of(request.role());
-        let AdmitRequest { name, address, request, proof, understands, was_in, declared, .. } = request;
+        let AdmitRequest {
+            name,
+            address,
+            request,
+            proof,
+            understands: supported_level,
+            was_in: previous_epoch,
+            declared,
+            ..
+        } = request;
         let address: Address = address.parse().map_err(|error| invalid(&error))?;
         let (credential, what) = if let Some(key) = declared {
             let key = key.parse().map_err(|error| invalid(&error))?;
@@ -211,26 +225,26 @@ impl Join for Door {
         };
         let Some(credential) = credential.filter(|_| name == transcript.joiner.as_str()) else {
             let (remote, name) = (caller.remote, &transcript.joiner);
-            self.shared.noise.warn(format_args!("{name} at {remote} did not prove {what}"));
+            self.shared.log_throttle.warn(format_args!("{name} at {remote} did not prove {what}"));
             return Err(Status::permission_denied(format!("{name} did not prove {what}")));
         };
         // Anyone can generate a key, so the attempt counts until the cluster confirms that the key is declared.
-        let is_stranger = !matches!(credential, Credential::Secret(_));
-        if !is_stranger {
-            self.forgive(&caller);
+        let is_unverified = !matches!(credential, Credential::Secret(_));
+        if !is_unverified {
+            self.refund_attempt(&caller);
         }
-        let was_in = was_in.map(|epoch| epoch.parse()).transpose().map_err(|error| invalid(&error))?;
-        let (name, understands) = (transcript.joiner, Level(understands));
-        let candidate = Candidate { name, address, request, understands, role, was_in, credential };
+        let previous_epoch = previous_epoch.map(|epoch| epoch.parse()).transpose().map_err(|error| invalid(&error))?;
+        let (name, supported_level) = (transcript.joiner, Level(supported_level));
+        let candidate = Candidate { name, address, request, supported_level, role, previous_epoch, credential };
         let reply = self.decide(candidate).await;
-        if is_stranger && matches!(reply, Reply::Admitted(_)) {
-            self.forgive(&caller);
+        if is_unverified && matches!(reply, Reply::Admitted(_)) {
+            self.refund_attempt(&caller);
         }
         Ok(Response::new(AdmitReply { result: Some(reply) }))
     }
 
     async fn redeem(&self, request: Request<RedeemRequest>) -> Result<Response<AdmitReply>, Status> {
-        self.take_token(request).await
+        self.redeem_token(request).await
     }
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewReply>, Status> {

@@ -5,13 +5,13 @@ use blixard_core::upgrade::{AgentInfo, PendingUpgrade};
 use blixard_proto::peer as proto;
 
 /// Maximum number of nodes listed: more than an operator reads, and few enough to send repeatedly.
-const MOST_NAMED: usize = 100;
+const MAX_LISTED_NODES: usize = 100;
 
 /// Encodes an agent's information. Returns `None` for the default value, as first-level agents send nothing.
 pub fn encode(agent: AgentInfo) -> Option<proto::Agent> {
     let AgentInfo { supported_level: understands, awaited_level: awaits } = agent;
-    let said = proto::Agent { understands: understands.0, awaits: awaits.unwrap_or_default().0 };
-    (agent != AgentInfo::default()).then_some(said)
+    let encoded = proto::Agent { understands: understands.0, awaits: awaits.unwrap_or_default().0 };
+    (agent != AgentInfo::default()).then_some(encoded)
 }
 
 pub fn decode(agent: Option<proto::Agent>) -> AgentInfo {
@@ -22,8 +22,10 @@ pub fn decode(agent: Option<proto::Agent>) -> AgentInfo {
     agent.map(decode).unwrap_or_default()
 }
 
-pub fn encode_outlook(PendingUpgrade { level, lacking, awaited_by, rises_in }: PendingUpgrade) -> proto::Outlook {
-    let numbers = |nodes: Vec<NodeId>| nodes.into_iter().take(MOST_NAMED).map(|node| node.0).collect();
+pub fn encode_pending_upgrade(
+    PendingUpgrade { level, lacking, awaited_by, rises_in }: PendingUpgrade,
+) -> proto::Outlook {
+    let numbers = |nodes: Vec<NodeId>| nodes.into_iter().take(MAX_LISTED_NODES).map(|node| node.0).collect();
     proto::Outlook {
         level: level.0,
         lacking: numbers(lacking),
@@ -32,7 +34,9 @@ pub fn encode_outlook(PendingUpgrade { level, lacking, awaited_by, rises_in }: P
     }
 }
 
-pub fn decode_outlook(proto::Outlook { level, lacking, awaited_by, rises_in_ticks }: proto::Outlook) -> PendingUpgrade {
+pub fn decode_pending_upgrade(
+    proto::Outlook { level, lacking, awaited_by, rises_in_ticks }: proto::Outlook,
+) -> PendingUpgrade {
     let nodes = |numbers: Vec<u64>| numbers.into_iter().map(NodeId).collect();
     PendingUpgrade {
         level: Level(level),

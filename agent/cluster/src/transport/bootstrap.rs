@@ -3,15 +3,15 @@
 use blixard_core::types::{ClusterId, Server};
 use blixard_sys::error_chain;
 
-use super::join::Answer;
+use super::join::ProbeResult;
 
 /// The next step of an uninitialised node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Decision {
+pub enum BootstrapDecision {
     /// Join through one of these servers, tried in order.
     Join(Vec<Server>),
     /// Bootstrap a cluster. No other node with the same server list ever makes this decision.
-    Found,
+    Bootstrap,
     /// Retry later. The text says what is missing.
     Wait(String),
 }
@@ -35,11 +35,11 @@ pub struct TwoClusters {
 ///
 /// # Errors
 /// [`TwoClusters`] if two servers are in different clusters. The operator must correct the list.
-pub fn decide(answers: &[(Server, Answer)]) -> Result<Decision, TwoClusters> {
+pub fn decide(answers: &[(Server, ProbeResult)]) -> Result<BootstrapDecision, TwoClusters> {
     let members: Vec<(&Server, ClusterId)> = answers
         .iter()
         .filter_map(|(server, answer)| match answer {
-            Answer::Member(cluster) => Some((server, *cluster)),
+            ProbeResult::Member(cluster) => Some((server, *cluster)),
             _ => None,
         })
         .collect();
@@ -48,29 +48,33 @@ pub fn decide(answers: &[(Server, Answer)]) -> Result<Decision, TwoClusters> {
             let owned = |(server, cluster): (&Server, ClusterId)| Box::new((server.clone(), cluster));
             return Err(TwoClusters { one: owned(*one), other: owned(*other) });
         }
-        return Ok(Decision::Join(members.into_iter().map(|(server, _)| server.clone()).collect()));
+        return Ok(BootstrapDecision::Join(members.into_iter().map(|(server, _)| server.clone()).collect()));
     }
 
-    let blank = answers.iter().filter(|(_, answer)| matches!(answer, Answer::Own | Answer::Blank)).count();
+    let uninitialised =
+        answers.iter().filter(|(_, answer)| matches!(answer, ProbeResult::Own | ProbeResult::Uninitialised)).count();
     let missing: Vec<String> = answers
         .iter()
         .filter_map(|(server, answer)| match answer {
-            Answer::Failed(error) => Some(format!("{}: {}", server.name, error_chain(error))),
+            ProbeResult::Failed(error) => Some(format!("{}: {}", server.name, error_chain(error))),
             _ => None,
         })
         .collect();
     let missing = if missing.is_empty() { String::new() } else { format!("; missing: {}", missing.join("; ")) };
     Ok(match answers.first() {
-        Some((_, Answer::Own)) if blank > answers.len() / 2 => Decision::Found,
-        Some((first, Answer::Own | Answer::Blank)) if blank > answers.len() / 2 => {
-            Decision::Wait(format!("{}, first in cluster.servers, is to found the cluster{missing}", first.name))
+        Some((_, ProbeResult::Own)) if uninitialised > answers.len() / 2 => BootstrapDecision::Bootstrap,
+        Some((first, ProbeResult::Own | ProbeResult::Uninitialised)) if uninitialised > answers.len() / 2 => {
+            BootstrapDecision::Wait(format!(
+                "{}, first in cluster.servers, is to found the cluster{missing}",
+                first.name
+            ))
         }
-        Some((first, Answer::Failed(_))) if blank > answers.len() / 2 => Decision::Wait(format!(
+        Some((first, ProbeResult::Failed(_))) if uninitialised > answers.len() / 2 => BootstrapDecision::Wait(format!(
             "{} is first in cluster.servers, so only it may found the cluster, and it can't be asked{missing}",
             first.name
         )),
-        _ => Decision::Wait(format!(
-            "{blank} of {} servers are there and new, and a cluster is founded by more than half of them{missing}",
+        _ => BootstrapDecision::Wait(format!(
+            "{uninitialised} of {} servers are there and new, and a cluster is founded by more than half of them{missing}",
             answers.len()
         )),
     })
@@ -79,30 +83,30 @@ pub fn decide(answers: &[(Server, Answer)]) -> Result<Decision, TwoClusters> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transport::AskError;
+    use crate::transport::HelloError;
 
     const NAMES: [&str; 5] = ["alpha", "beta", "gamma", "delta", "epsilon"];
 
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     enum Seen {
-        Blank,
+        Uninitialised,
         One,
         Two,
-        Away,
+        Unreachable,
     }
 
     fn server(at: usize) -> Server {
         format!("{}@192.168.1.{}:7420", NAMES[at], at + 1).parse().unwrap()
     }
 
-    fn answers(own: usize, seen: &[Seen]) -> Vec<(Server, Answer)> {
+    fn answers(own: usize, seen: &[Seen]) -> Vec<(Server, ProbeResult)> {
         let answer = |(at, seen): (usize, &Seen)| {
             let answer = match seen {
-                _ if at == own => Answer::Own,
-                Seen::Blank => Answer::Blank,
-                Seen::One => Answer::Member(ClusterId::from_bytes([1; 16])),
-                Seen::Two => Answer::Member(ClusterId::from_bytes([2; 16])),
-                Seen::Away => Answer::Failed(AskError::TimedOut { server: server(at) }),
+                _ if at == own => ProbeResult::Own,
+                Seen::Uninitialised => ProbeResult::Uninitialised,
+                Seen::One => ProbeResult::Member(ClusterId::from_bytes([1; 16])),
+                Seen::Two => ProbeResult::Member(ClusterId::from_bytes([2; 16])),
+                Seen::Unreachable => ProbeResult::Failed(HelloError::TimedOut { server: server(at) }),
             };
             (server(at), answer)
         };
@@ -116,7 +120,7 @@ mod tests {
             for mut code in 0..4_usize.pow(count) {
                 let mut seen = Vec::new();
                 for _ in 0..count {
-                    seen.push([Seen::Blank, Seen::One, Seen::Two, Seen::Away][code % 4]);
+                    seen.push([Seen::Uninitialised, Seen::One, Seen::Two, Seen::Unreachable][code % 4]);
                     code /= 4;
                 }
                 views.extend((0..count as usize).map(|own| (own, seen.clone())));
@@ -127,18 +131,18 @@ mod tests {
 
     #[test]
     fn only_the_first_listed_server_bootstraps_in_every_view() {
-        let mut founders = 0;
+        let mut bootstrappers = 0;
         for (own, seen) in every_view() {
             let decision = decide(&answers(own, &seen));
             let others = || seen.iter().enumerate().filter(|(at, _)| *at != own).map(|(_, seen)| *seen);
-            let blank = 1 + others().filter(|seen| *seen == Seen::Blank).count();
+            let uninitialised = 1 + others().filter(|seen| *seen == Seen::Uninitialised).count();
             let known = others().any(|seen| matches!(seen, Seen::One | Seen::Two));
-            let founds = decision == Ok(Decision::Found);
+            let bootstraps = decision == Ok(BootstrapDecision::Bootstrap);
             // Only the node at one fixed position bootstraps, so two nodes never do.
-            assert_eq!(founds, own == 0 && !known && blank * 2 > seen.len(), "{own} {seen:?}");
-            founders += usize::from(founds);
+            assert_eq!(bootstraps, own == 0 && !known && uninitialised * 2 > seen.len(), "{own} {seen:?}");
+            bootstrappers += usize::from(bootstraps);
         }
-        assert!(founders > 0);
+        assert!(bootstrappers > 0);
     }
 
     #[test]
@@ -153,8 +157,8 @@ mod tests {
             let has = |which| others.iter().any(|(_, seen)| *seen == which);
             match decide(&answers(own, &seen)) {
                 Err(_) => assert!(has(Seen::One) && has(Seen::Two)),
-                Ok(Decision::Join(servers)) => assert_eq!(servers, members),
-                Ok(Decision::Found | Decision::Wait(_)) => assert!(members.is_empty()),
+                Ok(BootstrapDecision::Join(servers)) => assert_eq!(servers, members),
+                Ok(BootstrapDecision::Bootstrap | BootstrapDecision::Wait(_)) => assert!(members.is_empty()),
             }
         }
     }
@@ -162,19 +166,23 @@ mod tests {
     #[test]
     fn the_wait_reason_names_the_missing_servers() {
         for (own, seen) in every_view() {
-            let Ok(Decision::Wait(reason)) = decide(&answers(own, &seen)) else { continue };
+            let Ok(BootstrapDecision::Wait(reason)) = decide(&answers(own, &seen)) else { continue };
             for (at, seen) in seen.iter().enumerate() {
-                let missing = at != own && *seen == Seen::Away;
+                let missing = at != own && *seen == Seen::Unreachable;
                 assert!(!missing || reason.contains(NAMES[at]), "{reason}");
             }
         }
-        let Ok(Decision::Wait(reason)) = decide(&answers(1, &[Seen::Away, Seen::Blank, Seen::Blank])) else { panic!() };
+        let Ok(BootstrapDecision::Wait(reason)) =
+            decide(&answers(1, &[Seen::Unreachable, Seen::Uninitialised, Seen::Uninitialised]))
+        else {
+            panic!()
+        };
         assert!(reason.starts_with("alpha is first in cluster.servers"), "{reason}");
     }
 
     #[test]
     fn two_clusters_are_named_with_their_servers() {
-        let error = decide(&answers(0, &[Seen::Blank, Seen::One, Seen::Two])).unwrap_err().to_string();
+        let error = decide(&answers(0, &[Seen::Uninitialised, Seen::One, Seen::Two])).unwrap_err().to_string();
         assert!(error.contains("beta@") && error.contains("gamma@") && error.contains(&"02".repeat(16)), "{error}");
     }
 }

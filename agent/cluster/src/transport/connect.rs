@@ -15,15 +15,15 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{KEEPALIVE, KEEPALIVE_TIMEOUT, Tasks};
+use super::{CLIENT_KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Tasks};
 use crate::pki::{PeerError, TlsError, refusal};
 
 /// Combined timeout for name resolution and the TCP and TLS handshakes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// An attempt that is being polled has failed by this time, so a later failure is stale.
-pub const STALE: Duration = CONNECT_TIMEOUT.saturating_add(Duration::from_millis(250));
+pub const STALE_AFTER: Duration = CONNECT_TIMEOUT.saturating_add(Duration::from_millis(250));
 /// HTTP/2 flow-control window per stream, in bytes.
-const WINDOW: u32 = 8 << 20;
+const WINDOW_BYTES: u32 = 8 << 20;
 
 /// An error while connecting to an address.
 #[derive(Debug, thiserror::Error)]
@@ -65,14 +65,14 @@ pub async fn connect(address: &Address, config: Arc<ClientConfig>) -> Result<Tls
 
 /// Runs `connect`, and retries if it fails after `stale` or longer. A channel polls its pending attempt only when it is
 /// next used, which may be much later, and such an old failure says nothing about the present.
-pub async fn newly<T, E, F>(stale: Duration, connect: impl Fn() -> F) -> Result<T, E>
+pub async fn retry_if_stale<T, E, F>(stale: Duration, connect: impl Fn() -> F) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
 {
     loop {
-        let begun = Instant::now();
+        let started = Instant::now();
         let connected = connect().await;
-        if connected.is_ok() || begun.elapsed() < stale {
+        if connected.is_ok() || started.elapsed() < stale {
             return connected;
         }
     }
@@ -85,42 +85,42 @@ where
 {
     Endpoint::from_static("http://blixard")
         .executor(tasks)
-        .http2_keep_alive_interval(KEEPALIVE)
+        .http2_keep_alive_interval(CLIENT_KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
-        .initial_stream_window_size(WINDOW)
+        .initial_stream_window_size(WINDOW_BYTES)
         // Larger than the stream window, so that one stalled stream does not block the others.
-        .initial_connection_window_size(4 * WINDOW)
+        .initial_connection_window_size(4 * WINDOW_BYTES)
         .http2_max_header_list_size(16 * 1024)
 }
 
 /// A connection that is opened on first use.
-pub struct OnDemand {
+pub struct LazyChannel {
     open: Box<dyn Fn() -> Channel + Send + Sync>,
     channel: Channel,
     was_used: AtomicBool,
     /// Cloned by every long-lived user of the connection.
-    lasting: Arc<()>,
+    guard: Arc<()>,
 }
 
-impl OnDemand {
+impl LazyChannel {
     pub fn new(open: impl Fn() -> Channel + Send + Sync + 'static) -> Self {
-        Self { channel: open(), open: Box::new(open), was_used: AtomicBool::new(false), lasting: Arc::default() }
+        Self { channel: open(), open: Box::new(open), was_used: AtomicBool::new(false), guard: Arc::default() }
     }
 
-    pub fn use_it(&self) -> Channel {
+    pub fn acquire(&self) -> Channel {
         self.was_used.store(true, Ordering::Relaxed);
         self.channel.clone()
     }
 
     /// Returns the channel and a guard. The connection counts as in use while the guard lives.
-    pub fn go_on_using_it(&self) -> (Channel, Arc<()>) {
-        (self.use_it(), self.lasting.clone())
+    pub fn acquire_with_guard(&self) -> (Channel, Arc<()>) {
+        (self.acquire(), self.guard.clone())
     }
 
     /// Closes the connection unless it was used since the previous call. RPCs in flight still complete.
     pub fn close_if_unused(&mut self) {
-        if !std::mem::take(self.was_used.get_mut()) && Arc::strong_count(&self.lasting) == 1 {
+        if !std::mem::take(self.was_used.get_mut()) && Arc::strong_count(&self.guard) == 1 {
             self.channel = (self.open)();
         }
     }
@@ -133,7 +133,7 @@ pub fn had_connection(error: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 /// Runs HTTP/2 over `stream` without reconnecting, because checks and proofs are valid only for this connection.
-pub async fn over(stream: TlsStream<TcpStream>, tasks: &Tasks) -> Result<Channel, tonic::transport::Error> {
+pub async fn channel_over(stream: TlsStream<TcpStream>, tasks: &Tasks) -> Result<Channel, tonic::transport::Error> {
     let mut once = Some(TokioIo::new(stream));
     let connector = tower::service_fn(move |_| {
         let stream = once.take().ok_or_else(|| std::io::Error::other("the connection was lost"));
@@ -153,8 +153,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_stale_connect_failure_is_retried() {
-        const STALE: Duration = Duration::from_millis(1);
-        let (attempts, begun, is_over) = (Cell::new(0), Instant::now(), Notify::new());
+        const STALE_AFTER: Duration = Duration::from_millis(1);
+        let (attempts, started, is_over) = (Cell::new(0), Instant::now(), Notify::new());
         let connect = || async {
             attempts.set(attempts.get() + 1);
             if attempts.get() > 1 {
@@ -163,14 +163,14 @@ mod tests {
             is_over.notified().await;
             Err("no answer")
         };
-        let mut unattended = Box::pin(newly(STALE, connect));
+        let mut unattended = Box::pin(retry_if_stale(STALE_AFTER, connect));
         assert_eq!(unattended.as_mut().now_or_never(), None);
-        while begun.elapsed() <= STALE * 2 {
+        while started.elapsed() <= STALE_AFTER * 2 {
             std::thread::yield_now();
         }
         is_over.notify_one();
         assert_eq!((unattended.await, attempts.replace(0)), (Ok(()), 2));
         is_over.notify_one();
-        assert_eq!((newly(Duration::MAX, connect).await, attempts.get()), (Err("no answer"), 1));
+        assert_eq!((retry_if_stale(Duration::MAX, connect).await, attempts.get()), (Err("no answer"), 1));
     }
 }

@@ -63,13 +63,13 @@ impl Directory {
     /// Creates a directory from `members`, which must include all servers.
     pub fn of(members: impl IntoIterator<Item = (NodeId, Member)>) -> Self {
         let mut directory = Self::default();
-        members.into_iter().for_each(|(node, member)| directory.enter(node, member));
+        members.into_iter().for_each(|(node, member)| directory.insert(node, member));
         directory.newest_raft = directory.servers().filter_map(|(_, member)| member.raft).max().unwrap_or_default();
         directory
     }
 
     /// Inserts a member, replacing any earlier entry for `node`.
-    pub fn enter(&mut self, node: NodeId, member: Member) {
+    pub fn insert(&mut self, node: NodeId, member: Member) {
         self.servers.remove(&node);
         self.others.remove(&node);
         let members = if member.raft.is_some() { &mut self.servers } else { &mut self.others };
@@ -98,8 +98,8 @@ impl Directory {
     /// absent Raft id is retired unless it is higher than all present ones.
     #[must_use]
     pub fn only_servers(&self) -> Self {
-        let is_given_out = |(_, member): &(NodeId, &Member)| member.raft.is_some_and(|raft| raft <= self.newest_raft);
-        Self::of(self.servers().filter(is_given_out).map(|(node, member)| (node, member.clone())))
+        let is_allocated = |(_, member): &(NodeId, &Member)| member.raft.is_some_and(|raft| raft <= self.newest_raft);
+        Self::of(self.servers().filter(is_allocated).map(|(node, member)| (node, member.clone())))
     }
 
     /// Returns a directory of the servers and `node`.
@@ -113,7 +113,7 @@ impl Directory {
     /// `Removed` or `UnknownNode` if `node` is not a member.
     pub(super) fn member(&self, node: NodeId) -> Result<&Member, Refused> {
         let absent =
-            if node <= self.newest { Refused::Removed { peer: node } } else { Refused::Stranger { peer: node } };
+            if node <= self.newest { Refused::Removed { peer: node } } else { Refused::UnknownNode { peer: node } };
         self.get(node).ok_or(absent)
     }
 
@@ -122,18 +122,18 @@ impl Directory {
     }
 
     /// Returns whether member `node` is no longer a server with the Raft id `raft`.
-    pub(super) fn is_dismissed(&self, node: NodeId, raft: RaftId) -> bool {
+    pub(super) fn is_demoted(&self, node: NodeId, raft: RaftId) -> bool {
         raft <= self.newest_raft && self.get(node).is_some_and(|member| member.raft != Some(raft))
     }
 
     /// Returns whether `raft` was allocated and no longer belongs to any server.
-    pub fn is_spent(&self, raft: RaftId) -> bool {
+    pub fn is_retired(&self, raft: RaftId) -> bool {
         raft <= self.newest_raft && self.node_of(raft).is_none()
     }
 
     /// Returns whether a member's introduction is newer than this directory, because the member has joined or been
     /// promoted since. An introduction with an already allocated Raft id is not newer.
-    pub fn is_news(&self, node: NodeId, member: &Member) -> bool {
+    pub fn is_newer(&self, node: NodeId, member: &Member) -> bool {
         match member.raft {
             Some(raft) => raft > self.newest_raft,
             None => node > self.newest,
@@ -160,25 +160,25 @@ mod tests {
         assert!(
             directory.is_removed(NodeId(3)) && !directory.is_removed(NodeId(5)) && !directory.is_removed(NodeId(2))
         );
-        let dismissed = |node, raft| directory.is_dismissed(NodeId(node), RaftId(raft));
-        assert!(dismissed(2, 2) && dismissed(4, 3), "ids that they had before");
-        assert!(!dismissed(2, 5) && !dismissed(2, 6), "its own, and one that isn't known here yet");
-        assert!(!dismissed(3, 2) && !dismissed(9, 2), "who is no member hears that");
-        let spent = |raft| directory.is_spent(RaftId(raft));
-        assert!(spent(2) && spent(4) && !spent(1) && !spent(5) && !spent(6));
+        let demoted = |node, raft| directory.is_demoted(NodeId(node), RaftId(raft));
+        assert!(demoted(2, 2) && demoted(4, 3), "ids that they had before");
+        assert!(!demoted(2, 5) && !demoted(2, 6), "its own, and one that isn't known here yet");
+        assert!(!demoted(3, 2) && !demoted(9, 2), "who is no member hears that");
+        let retired = |raft| directory.is_retired(RaftId(raft));
+        assert!(retired(2) && retired(4) && !retired(1) && !retired(5) && !retired(6));
         let mut introduced = directory.clone();
-        introduced.enter(NodeId(5), member(9));
-        assert!(!introduced.only_servers().is_spent(RaftId(8)), "of whom nobody has introduced itself yet");
-        let news = |node, raft| directory.is_news(NodeId(node), &member(raft));
-        assert!(news(5, 0) && news(4, 6) && !news(4, 3) && !news(2, 5) && !news(4, 0));
-        assert!(!news(5, 1), "nobody comes by a server's id");
+        introduced.insert(NodeId(5), member(9));
+        assert!(!introduced.only_servers().is_retired(RaftId(8)), "of whom nobody has introduced itself yet");
+        let newer = |node, raft| directory.is_newer(NodeId(node), &member(raft));
+        assert!(newer(5, 0) && newer(4, 6) && !newer(4, 3) && !newer(2, 5) && !newer(4, 0));
+        assert!(!newer(5, 1), "nobody comes by a server's id");
     }
 
     #[test]
     fn a_promoted_or_demoted_member_is_listed_once() {
         let mut directory = directory();
-        directory.enter(NodeId(4), member(6));
-        directory.enter(NodeId(2), member(0));
+        directory.insert(NodeId(4), member(6));
+        directory.insert(NodeId(2), member(0));
         let of = |members: &mut dyn Iterator<Item = (NodeId, &Member)>| members.map(|(id, _)| id.0).collect::<Vec<_>>();
         assert_eq!((of(&mut directory.servers()), of(&mut directory.members())), (vec![1, 4], vec![1, 4, 2]));
         assert_eq!((directory.node_of(RaftId(6)), directory.node_of(RaftId(5))), (Some(NodeId(4)), None));

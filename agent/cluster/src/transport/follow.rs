@@ -12,16 +12,16 @@ use futures_util::stream::BoxStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use super::join::Connection;
+use super::join::ConnectionGuard;
 use super::link::describe;
-use super::{Directory, MAX_FRAME, Member, Tasks, Transport, agent_info, connect};
-use crate::pki::{Clock, Expected, NodeIdentity, member_client};
+use super::{Directory, MAX_FRAME_BYTES, Member, Tasks, Transport, agent_info, connect};
+use crate::pki::{Clock, ExpectedPeer, NodeIdentity, member_client};
 
 /// Timeout for the response to a beat.
 const BEAT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A stream of encoded assignments.
-pub type Told = BoxStream<'static, Vec<u8>>;
+pub type AssignmentStream = BoxStream<'static, Vec<u8>>;
 
 /// The response to a beat.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl Assignments {
             Ok(Some(FollowReply { told: Some(Reply::Removed(true)) })) => Err(FollowError::Removed { to: self.from }),
             Ok(Some(_)) => Err(FollowError::Refused { to: self.from, reason: "it gave no reason".to_owned() }),
             Ok(None) => Err(FollowError::Unreachable { to: self.from, reason: "it has ended the stream".to_owned() }),
-            Err(status) => Err(of(self.from, &status)),
+            Err(status) => Err(follow_error(self.from, &status)),
         }
     }
 }
@@ -73,9 +73,9 @@ impl Transport {
     /// # Errors
     /// `Unreachable` or `Refused`. Another server may succeed.
     pub async fn follow(&self, to: NodeId) -> Result<Assignments, FollowError> {
-        let (channel, connection) = self.shared.links.lasting_channel(to).unzip();
-        let mut client = client(channel, to)?.max_decoding_message_size(MAX_FRAME);
-        let reply = client.follow(FollowRequest {}).await.map_err(|status| of(to, &status))?;
+        let (channel, connection) = self.shared.links.channel_with_guard(to).unzip();
+        let mut client = client(channel, to)?.max_decoding_message_size(MAX_FRAME_BYTES);
+        let reply = client.follow(FollowRequest {}).await.map_err(|status| follow_error(to, &status))?;
         Ok(Assignments { from: to, stream: reply.into_inner(), _connection: connection })
     }
 
@@ -104,7 +104,7 @@ async fn call_beat(channel: Option<Channel>, to: NodeId, agent: AgentInfo) -> Re
     let request = BeatRequest { agent: agent_info::encode(agent) };
     let reply = match tokio::time::timeout(BEAT_TIMEOUT, client.beat(request)).await {
         Ok(Ok(reply)) => reply.into_inner(),
-        Ok(Err(status)) => return Err(of(to, &status)),
+        Ok(Err(status)) => return Err(follow_error(to, &status)),
         Err(_) => return Err(FollowError::Unreachable { to, reason: "no answer in time".to_owned() }),
     };
     Beat::try_from(reply).map_err(|error| FollowError::Refused { to, reason: error.to_string() })
@@ -112,12 +112,12 @@ async fn call_beat(channel: Option<Channel>, to: NodeId, agent: AgentInfo) -> Re
 
 /// Sends a beat to whichever member is at `address`. Returns `None` if no member responds.
 async fn beat_at(address: &Address, identity: &NodeIdentity, clock: Clock) -> Option<Beat> {
-    let mut config = member_client(identity, Expected::AnyMember).ok()?;
+    let mut config = member_client(identity, ExpectedPeer::AnyMember).ok()?;
     config.time_provider = Arc::new(clock);
     let stream = connect::connect(address, Arc::new(config)).await.ok()?;
-    let tasks = Connection(Tasks::default());
+    let tasks = ConnectionGuard(Tasks::default());
     let call = async {
-        let channel = connect::over(stream, &tasks.0).await.ok()?;
+        let channel = connect::channel_over(stream, &tasks.0).await.ok()?;
         PeerClient::new(channel).beat(BeatRequest::default()).await.ok()
     };
     let reply = tokio::time::timeout(BEAT_TIMEOUT, call).await.ok()??;
@@ -145,7 +145,7 @@ fn client(channel: Option<Channel>, to: NodeId) -> Result<PeerClient<Channel>, F
     channel.map(PeerClient::new).ok_or_else(unknown)
 }
 
-fn of(to: NodeId, status: &Status) -> FollowError {
+fn follow_error(to: NodeId, status: &Status) -> FollowError {
     let reason = describe(status);
     match status.code() {
         tonic::Code::FailedPrecondition | tonic::Code::PermissionDenied => FollowError::Refused { to, reason },

@@ -8,10 +8,10 @@ use blixard_core::driver::{Message, wire};
 use blixard_core::types::{ClusterId, NodeId};
 use blixard_proto::peer::RaftFrame;
 
-use super::{Directory, MAX_MESSAGE};
+use super::{Directory, MAX_MESSAGE_BYTES};
 
 /// Maximum number of messages accepted per frame. A link sends at most [`super::link::BATCH_MESSAGES`].
-const MAX_MESSAGES: usize = 4096;
+const MAX_MESSAGES_PER_FRAME: usize = 4096;
 
 /// The reason why a frame or call from a peer was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -21,14 +21,14 @@ pub enum Refused {
     #[error("the frame says that node {found} sent it, and the certificate is node {peer}'s")]
     Sender { found: u64, peer: NodeId },
     #[error("node {peer} is not in the directory of members of this node (yet)")]
-    Stranger { peer: NodeId },
+    UnknownNode { peer: NodeId },
     #[error("node {peer} was removed from this cluster")]
     Removed { peer: NodeId },
     #[error("node {peer} is no server of this cluster")]
-    NoServer { peer: NodeId },
-    #[error("the frame has {count} messages, and at most {MAX_MESSAGES} are taken")]
+    NotServer { peer: NodeId },
+    #[error("the frame has {count} messages, and at most {MAX_MESSAGES_PER_FRAME} are taken")]
     TooMany { count: usize },
-    #[error("a Raft message has {size} bytes, and at most {MAX_MESSAGE} are taken")]
+    #[error("a Raft message has {size} bytes, and at most {MAX_MESSAGE_BYTES} are taken")]
     TooLarge { size: usize },
     #[error("a Raft message cannot be decoded")]
     Undecodable,
@@ -52,13 +52,13 @@ pub fn open(
     if frame.sender != peer.0 {
         return Err(Refused::Sender { found: frame.sender, peer });
     }
-    let expected = directory.member(peer)?.raft.ok_or(Refused::NoServer { peer })?.0;
-    if frame.messages.len() > MAX_MESSAGES {
+    let expected = directory.member(peer)?.raft.ok_or(Refused::NotServer { peer })?.0;
+    if frame.messages.len() > MAX_MESSAGES_PER_FRAME {
         return Err(Refused::TooMany { count: frame.messages.len() });
     }
     let mut messages = Vec::with_capacity(frame.messages.len());
     for bytes in &frame.messages {
-        if bytes.len() > MAX_MESSAGE {
+        if bytes.len() > MAX_MESSAGE_BYTES {
             return Err(Refused::TooLarge { size: bytes.len() });
         }
         let message = wire::decode_message(bytes).map_err(|_| Refused::Undecodable)?;
@@ -114,8 +114,8 @@ mod tests {
         let other = RaftFrame { sender: 3, ..frame(vec![good.clone()]) };
         assert_eq!(opened(&other), Err(Refused::Sender { found: 3, peer: PEER }));
         assert_eq!(opened(&frame(vec![good.clone(), vec![0xff; 9]])), Err(Refused::Undecodable));
-        assert!(matches!(opened(&frame(vec![vec![]; MAX_MESSAGES + 1])), Err(Refused::TooMany { .. })));
-        assert!(matches!(opened(&frame(vec![vec![0; MAX_MESSAGE + 1]])), Err(Refused::TooLarge { .. })));
+        assert!(matches!(opened(&frame(vec![vec![]; MAX_MESSAGES_PER_FRAME + 1])), Err(Refused::TooMany { .. })));
+        assert!(matches!(opened(&frame(vec![vec![0; MAX_MESSAGE_BYTES + 1]])), Err(Refused::TooLarge { .. })));
     }
 
     #[test]
@@ -131,9 +131,9 @@ mod tests {
     #[test]
     fn an_unknown_sender_is_refused_even_with_an_empty_frame() {
         for messages in [vec![], vec![wire::encode_message(&message())]] {
-            let stranger = RaftFrame { sender: 9, ..frame(messages) };
-            let refused = open(&stranger, cluster(), NodeId(9), &directory());
-            assert_eq!(refused, Err(Refused::Stranger { peer: NodeId(9) }));
+            let unknown = RaftFrame { sender: 9, ..frame(messages) };
+            let refused = open(&unknown, cluster(), NodeId(9), &directory());
+            assert_eq!(refused, Err(Refused::UnknownNode { peer: NodeId(9) }));
         }
     }
 

@@ -24,7 +24,7 @@ use super::{Refused, Shared, Transport, agent_info};
 /// Timeout for one lease renewal. After four servers time out, a fifth can still be tried within the shortest lease.
 const RENEWAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the leader's response to a batch of heartbeats, as long as no other leader is known.
-const PASSING_TIMEOUT: Duration = Duration::from_secs(1);
+const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node's heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,11 +48,11 @@ pub enum LeaseError {
 
 /// The leader's response to relayed heartbeats.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Passed {
+pub struct RelayResponse {
     pub denials: Denials,
-    pub outlook: Option<PendingUpgrade>,
+    pub pending_upgrade: Option<PendingUpgrade>,
     /// The lagging servers: those that the leader has not heard from recently.
-    pub straying: Vec<NodeId>,
+    pub lagging: Vec<NodeId>,
 }
 
 /// For each heartbeat of a batch, in order, the reason why its lease was not renewed. `None` if the lease was renewed
@@ -61,29 +61,29 @@ pub type Denials = Vec<Option<String>>;
 
 /// The stream on which this node's lease was last renewed, unless it has failed.
 #[derive(Default)]
-pub(super) struct Renewals(Mutex<Option<Renewing>>);
+pub(super) struct CachedLeaseStream(Mutex<Option<LeaseRenewalStream>>);
 
-impl Renewals {
-    fn last(&self) -> MutexGuard<'_, Option<Renewing>> {
+impl CachedLeaseStream {
+    fn last(&self) -> MutexGuard<'_, Option<LeaseRenewalStream>> {
         self.0.lock().expect("nothing panics while it holds this lock")
     }
 }
 
 /// A lease renewal stream. At most one request is outstanding.
-struct Renewing {
+struct LeaseRenewalStream {
     by: NodeId,
     requests: mpsc::Sender<LeaseRequest>,
     replies: Streaming<LeaseReply>,
 }
 
-impl Renewing {
-    async fn begin(client: &mut PeerClient<Channel>, by: NodeId) -> Result<Self, Status> {
+impl LeaseRenewalStream {
+    async fn open(client: &mut PeerClient<Channel>, by: NodeId) -> Result<Self, Status> {
         let (requests, to_send) = mpsc::channel(1);
         let replies = client.lease(ReceiverStream::new(to_send)).await?.into_inner();
         Ok(Self { by, requests, replies })
     }
 
-    async fn ask(mut self, request: LeaseRequest) -> Result<(Self, LeaseReply), Status> {
+    async fn request(mut self, request: LeaseRequest) -> Result<(Self, LeaseReply), Status> {
         let ended = || Status::unavailable("it has ended the stream");
         self.requests.send(request).await.map_err(|_| ended())?;
         let reply = self.replies.message().await?.ok_or_else(ended)?;
@@ -101,19 +101,19 @@ impl Transport {
         // The stream is put back only after its response arrives, so that a late response is never matched to another
         // request.
         let last = self.renewals.last().take().filter(|renewing| renewing.by == by);
-        let asked = self.say(by, RENEWAL_TIMEOUT, async |mut client| {
+        let response = self.call_with_timeout(by, RENEWAL_TIMEOUT, async |mut client| {
             if let Some(renewing) = last
-                && let Ok(asked) = renewing.ask(request).await
+                && let Ok(response) = renewing.request(request).await
             {
-                return Ok(asked);
+                return Ok(response);
             }
-            Renewing::begin(&mut client, by).await?.ask(request).await
+            LeaseRenewalStream::open(&mut client, by).await?.request(request).await
         });
-        let (renewing, reply) = asked.await?;
+        let (renewing, reply) = response.await?;
         *self.renewals.last() = Some(renewing);
         match reply.result {
             Some(lease_reply::Result::Granted(Granted { leader })) => Ok(NodeId(leader)),
-            Some(lease_reply::Result::Denied(why)) => Err(LeaseError::Denied(why)),
+            Some(lease_reply::Result::Denied(reason)) => Err(LeaseError::Denied(reason)),
             Some(lease_reply::Result::NotLeader(_)) | None => Err(LeaseError::NoLeader),
         }
     }
@@ -122,33 +122,35 @@ impl Transport {
     ///
     /// # Errors
     /// `NoLeader` if `to` is not the leader. Any error is returned within a second.
-    pub async fn pass_heartbeats(&self, to: NodeId, heartbeats: &[Heartbeat]) -> Result<Passed, LeaseError> {
+    pub async fn relay_heartbeats(&self, to: NodeId, heartbeats: &[Heartbeat]) -> Result<RelayResponse, LeaseError> {
         let encode = |beat: &Heartbeat| proto::Heartbeat {
             node: beat.node.0,
             epoch: beat.epoch.map(|epoch| epoch.0),
             agent: agent_info::encode(beat.agent),
         };
         let request = HeartbeatsRequest { heartbeats: heartbeats.iter().map(encode).collect() };
-        let reply =
-            self.say(to, PASSING_TIMEOUT, async |mut client| client.heartbeats(request).await).await?.into_inner();
+        let reply = self
+            .call_with_timeout(to, RELAY_TIMEOUT, async |mut client| client.heartbeats(request).await)
+            .await?
+            .into_inner();
         if reply.not_leader.is_some() || reply.denials.len() != heartbeats.len() {
             return Err(LeaseError::NoLeader);
         }
-        let denials = reply.denials.into_iter().map(|why| (!why.is_empty()).then_some(why)).collect();
-        let straying = reply.straying.into_iter().map(NodeId).collect();
-        Ok(Passed { denials, outlook: reply.outlook.map(agent_info::decode_outlook), straying })
+        let denials = reply.denials.into_iter().map(|reason| (!reason.is_empty()).then_some(reason)).collect();
+        let lagging = reply.straying.into_iter().map(NodeId).collect();
+        Ok(RelayResponse { denials, pending_upgrade: reply.outlook.map(agent_info::decode_pending_upgrade), lagging })
     }
 
-    async fn say<T>(
+    async fn call_with_timeout<T>(
         &self,
         to: NodeId,
-        max_wait: Duration,
+        timeout: Duration,
         call: impl AsyncFnOnce(PeerClient<Channel>) -> Result<T, Status>,
     ) -> Result<T, LeaseError> {
         let unreachable = |reason: String| LeaseError::Unreachable { to, reason };
         let channel = self.shared.links.channel(to);
         let channel = channel.ok_or_else(|| unreachable("it is not in the directory of servers".to_owned()))?;
-        let reply = tokio::time::timeout(max_wait, call(PeerClient::new(channel))).await;
+        let reply = tokio::time::timeout(timeout, call(PeerClient::new(channel))).await;
         let reply = reply.map_err(|_| unreachable("no answer in time".to_owned()))?;
         reply.map_err(|status| unreachable(describe(&status)))
     }
@@ -166,7 +168,7 @@ pub(super) fn renew_leases(shared: Arc<Shared>, of: NodeId, requests: Streaming<
         let heartbeat = Heartbeat { node: of, epoch: Some(NodeEpoch(epoch)), agent: agent_info::decode(agent) };
         let result = match shared.inbound.heartbeat(heartbeat).await {
             Ok(leader) => lease_reply::Result::Granted(Granted { leader: leader.0 }),
-            Err(LeaseError::Denied(why)) => lease_reply::Result::Denied(why),
+            Err(LeaseError::Denied(reason)) => lease_reply::Result::Denied(reason),
             Err(LeaseError::NoLeader | LeaseError::Unreachable { .. }) => {
                 lease_reply::Result::NotLeader(NotLeader::default())
             }
@@ -177,7 +179,7 @@ pub(super) fn renew_leases(shared: Arc<Shared>, of: NodeId, requests: Streaming<
 }
 
 impl PeerService {
-    pub(super) async fn take_heartbeats(
+    pub(super) async fn handle_heartbeats(
         &self,
         request: Request<HeartbeatsRequest>,
     ) -> Result<Response<HeartbeatsReply>, Status> {
@@ -195,8 +197,8 @@ impl PeerService {
             Ok(denials) => HeartbeatsReply {
                 not_leader: None,
                 denials: denials.into_iter().map(Option::unwrap_or_default).collect(),
-                outlook: self.shared.inbound.outlook().map(agent_info::encode_outlook),
-                straying: self.shared.inbound.straying().into_iter().map(|node| node.0).collect(),
+                outlook: self.shared.inbound.pending_upgrade().map(agent_info::encode_pending_upgrade),
+                straying: self.shared.inbound.lagging().into_iter().map(|node| node.0).collect(),
             },
             Err(_) => HeartbeatsReply { not_leader: Some(NotLeader::default()), ..HeartbeatsReply::default() },
         };

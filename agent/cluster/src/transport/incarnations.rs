@@ -27,7 +27,7 @@ use crate::pki;
 const MAX_SUPERSEDED: usize = 32;
 
 /// Returns a random non-zero number. 0 means none.
-pub fn draw() -> u64 {
+pub fn random_nonzero() -> u64 {
     u64::from_be_bytes(pki::random()).max(1)
 }
 
@@ -41,21 +41,21 @@ pub struct Hello {
 
 /// The response to a [`Hello`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum IncarnationVerdict {
     /// The process is the node's current incarnation.
-    Speaks,
+    Current,
     /// Another incarnation is current. The process must reconnect with this token.
-    Prove(u64),
+    Challenge(u64),
     /// A later incarnation has replaced this one, and both are running.
     Superseded,
 }
 
 /// The current incarnation of each member, as observed since this process started.
 #[derive(Default)]
-pub struct Incarnations(watch::Sender<BTreeMap<NodeId, Known>>);
+pub struct Incarnations(watch::Sender<BTreeMap<NodeId, NodeIncarnations>>);
 
-struct Known {
-    speaks: u64,
+struct NodeIncarnations {
+    current: u64,
     /// The token generated when the current incarnation connected.
     token: u64,
     superseded: VecDeque<u64>,
@@ -63,49 +63,57 @@ struct Known {
 
 impl Incarnations {
     /// Checks the process that opens a stream for `node`. A new node also evicts the entries of former members.
-    pub fn judge(&self, node: NodeId, hello: Hello, is_member: impl Fn(NodeId) -> bool) -> Verdict {
-        let mut verdict = Verdict::Speaks;
+    pub fn check(&self, node: NodeId, hello: Hello, is_member: impl Fn(NodeId) -> bool) -> IncarnationVerdict {
+        let mut verdict = IncarnationVerdict::Current;
         self.0.send_if_modified(|nodes| {
             let Some(known) = nodes.get_mut(&node) else {
                 nodes.retain(|node, _| is_member(*node));
-                nodes.insert(node, Known { speaks: hello.incarnation, token: draw(), superseded: VecDeque::new() });
+                nodes.insert(
+                    node,
+                    NodeIncarnations {
+                        current: hello.incarnation,
+                        token: random_nonzero(),
+                        superseded: VecDeque::new(),
+                    },
+                );
                 return false;
             };
-            verdict = known.judge(hello);
-            let succeeds = verdict == Verdict::Speaks && known.speaks != hello.incarnation;
-            if succeeds {
-                known.succeed(hello.incarnation);
+            verdict = known.check(hello);
+            let supersedes = verdict == IncarnationVerdict::Current && known.current != hello.incarnation;
+            if supersedes {
+                known.supersede_with(hello.incarnation);
             }
-            succeeds
+            supersedes
         });
         verdict
     }
 
     /// Waits until `incarnation` is no longer current for `node`, and returns the challenge for it.
-    pub async fn succession(&self, node: NodeId, incarnation: u64) -> Verdict {
+    pub async fn wait_for_successor(&self, node: NodeId, incarnation: u64) -> IncarnationVerdict {
         let mut nodes = self.0.subscribe();
-        let successor = nodes.wait_for(|nodes| nodes.get(&node).is_some_and(|known| known.speaks != incarnation)).await;
-        Verdict::Prove(successor.expect("its sender is this")[&node].token)
+        let successor =
+            nodes.wait_for(|nodes| nodes.get(&node).is_some_and(|known| known.current != incarnation)).await;
+        IncarnationVerdict::Challenge(successor.expect("its sender is this")[&node].token)
     }
 }
 
-impl Known {
-    fn judge(&self, hello: Hello) -> Verdict {
-        if hello.incarnation == self.speaks {
-            Verdict::Speaks
+impl NodeIncarnations {
+    fn check(&self, hello: Hello) -> IncarnationVerdict {
+        if hello.incarnation == self.current {
+            IncarnationVerdict::Current
         } else if hello.token != self.token {
-            Verdict::Prove(self.token)
+            IncarnationVerdict::Challenge(self.token)
         } else if self.superseded.contains(&hello.incarnation) {
-            Verdict::Superseded
+            IncarnationVerdict::Superseded
         } else {
-            Verdict::Speaks
+            IncarnationVerdict::Current
         }
     }
 
-    fn succeed(&mut self, incarnation: u64) {
+    fn supersede_with(&mut self, incarnation: u64) {
         self.superseded.truncate(MAX_SUPERSEDED - 1);
-        self.superseded.push_front(self.speaks);
-        (self.speaks, self.token) = (incarnation, draw());
+        self.superseded.push_front(self.current);
+        (self.current, self.token) = (incarnation, random_nonzero());
     }
 }
 
@@ -116,10 +124,10 @@ mod tests {
     const NODE: NodeId = NodeId(1);
 
     /// Simulates a process that connects and responds to a challenge.
-    fn come(incarnations: &Incarnations, incarnation: u64) -> Verdict {
-        let judge = |token| incarnations.judge(NODE, Hello { incarnation, token }, |_| true);
+    fn connect(incarnations: &Incarnations, incarnation: u64) -> IncarnationVerdict {
+        let judge = |token| incarnations.check(NODE, Hello { incarnation, token }, |_| true);
         match judge(0) {
-            Verdict::Prove(token) => judge(token),
+            IncarnationVerdict::Challenge(token) => judge(token),
             verdict => verdict,
         }
     }
@@ -128,48 +136,48 @@ mod tests {
     fn a_restart_is_accepted_and_a_superseded_process_is_refused() {
         let incarnations = Incarnations::default();
         for incarnation in [1, 1, 2, 2, 3] {
-            assert_eq!(come(&incarnations, incarnation), Verdict::Speaks, "{incarnation}");
+            assert_eq!(connect(&incarnations, incarnation), IncarnationVerdict::Current, "{incarnation}");
         }
         for incarnation in [1, 2] {
-            assert_eq!(come(&incarnations, incarnation), Verdict::Superseded, "{incarnation}");
+            assert_eq!(connect(&incarnations, incarnation), IncarnationVerdict::Superseded, "{incarnation}");
         }
-        assert_eq!(come(&incarnations, 3), Verdict::Speaks, "it is as it was");
+        assert_eq!(connect(&incarnations, 3), IncarnationVerdict::Current, "it is as it was");
     }
 
     #[test]
     fn a_delayed_hello_from_a_dead_process_changes_nothing() {
         let incarnations = Incarnations::default();
-        let late = |incarnation, token| incarnations.judge(NODE, Hello { incarnation, token }, |_| true);
-        assert_eq!(come(&incarnations, 1), Verdict::Speaks);
-        let Verdict::Prove(token) = late(2, 0) else { panic!("it is to prove that it lives") };
-        assert_eq!(come(&incarnations, 2), Verdict::Speaks);
+        let late = |incarnation, token| incarnations.check(NODE, Hello { incarnation, token }, |_| true);
+        assert_eq!(connect(&incarnations, 1), IncarnationVerdict::Current);
+        let IncarnationVerdict::Challenge(token) = late(2, 0) else { panic!("it is to prove that it lives") };
+        assert_eq!(connect(&incarnations, 2), IncarnationVerdict::Current);
         // Covers both a previously known process and an unknown one.
         for (incarnation, token) in [(1, 0), (1, token), (9, 0), (9, token)] {
-            assert!(matches!(late(incarnation, token), Verdict::Prove(_)), "{incarnation} {token}");
+            assert!(matches!(late(incarnation, token), IncarnationVerdict::Challenge(_)), "{incarnation} {token}");
         }
-        assert_eq!(come(&incarnations, 2), Verdict::Speaks);
+        assert_eq!(connect(&incarnations, 2), IncarnationVerdict::Current);
     }
 
     #[tokio::test]
     async fn an_open_stream_ends_when_its_process_is_superseded() {
         let incarnations = Incarnations::default();
-        come(&incarnations, 1);
-        let (ended, ()) = tokio::join!(incarnations.succession(NODE, 1), async {
-            come(&incarnations, 2);
+        connect(&incarnations, 1);
+        let (ended, ()) = tokio::join!(incarnations.wait_for_successor(NODE, 1), async {
+            connect(&incarnations, 2);
         });
-        let Verdict::Prove(token) = ended else { panic!("{ended:?}") };
-        let again = incarnations.judge(NODE, Hello { incarnation: 1, token }, |_| true);
-        assert_eq!(again, Verdict::Superseded, "it heard what was asked of it, so it lives");
+        let IncarnationVerdict::Challenge(token) = ended else { panic!("{ended:?}") };
+        let again = incarnations.check(NODE, Hello { incarnation: 1, token }, |_| true);
+        assert_eq!(again, IncarnationVerdict::Superseded, "it heard what was asked of it, so it lives");
     }
 
     #[test]
     fn memory_is_bounded_by_members_and_restarts_per_member() {
         let incarnations = Incarnations::default();
         for incarnation in 1..=1000 {
-            come(&incarnations, incarnation);
+            connect(&incarnations, incarnation);
         }
         assert_eq!(incarnations.0.borrow()[&NODE].superseded.len(), MAX_SUPERSEDED);
-        incarnations.judge(NodeId(2), Hello { incarnation: 1, token: 0 }, |node| node != NODE);
+        incarnations.check(NodeId(2), Hello { incarnation: 1, token: 0 }, |node| node != NODE);
         assert_eq!(incarnations.0.borrow().keys().collect::<Vec<_>>(), [&NodeId(2)]);
     }
 }

@@ -19,35 +19,35 @@ use futures_util::future::join_all;
 use rustls::ClientConfig;
 use tonic::transport::Channel;
 
-use super::admission::{ADMIT_TIMEOUT, NONCE, Transcript, encode_role, hash_of_names};
+use super::admission::{ADMIT_TIMEOUT, NONCE_BYTES, Transcript, encode_role, hash_of_names};
 use super::connect::{self, ConnectError};
 use super::link::describe;
 use super::{Directory, Member, Tasks, directory};
 use crate::pki::{
     ClusterSecret, HostKey, IdentityError, Issued, NodeIdentity, NodeKey, PeerError, Secrets, joining_client, random,
-    stranger_client,
+    unverified_client,
 };
 
 /// Timeout for a server's response to Hello, excluding the time to connect.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of the Admit reply, which grows with the directory.
-pub(super) const MAX_ADMITTED: usize = 1 << 20;
+pub(super) const MAX_ADMIT_REPLY_BYTES: usize = 1 << 20;
 
 /// The result of probing a configured server for its cluster.
 #[derive(Debug)]
-pub enum Answer {
+pub enum ProbeResult {
     /// The server is the probing host itself.
     Own,
     /// The server proved the secret, has the same server list, and is in no cluster.
-    Blank,
+    Uninitialised,
     /// The server proved the secret and is in this cluster.
     Member(ClusterId),
-    Failed(AskError),
+    Failed(HelloError),
 }
 
 /// The reason why a configured server gave no valid response.
 #[derive(Debug, thiserror::Error)]
-pub enum AskError {
+pub enum HelloError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
     #[error("{server} did not answer within {} s", HELLO_TIMEOUT.as_secs())]
@@ -55,7 +55,7 @@ pub enum AskError {
     #[error("{server} refused the question: {reason}")]
     Call { server: Server, reason: String },
     #[error("{server} gave an answer that makes no sense: {what}")]
-    Answer { server: Server, what: String },
+    InvalidResponse { server: Server, what: String },
     #[error(
         "{server} did not prove the cluster secret: cluster.secret_file must hold the same on both hosts, also after \
          it was rotated (if it does, somebody is between them)"
@@ -73,9 +73,9 @@ pub enum AskError {
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     #[error("cannot join by way of {server}")]
-    Ask { server: Server, source: Box<AskError> },
+    Hello { server: Server, source: Box<HelloError> },
     #[error("cannot join by way of {server}: it is in no cluster (any more)")]
-    Blank { server: Server },
+    Uninitialised { server: Server },
     #[error(
         "{key} is of cluster {own}, and {server} is in cluster {found}: use one of the cluster that this host is to \
          join, or correct cluster.servers"
@@ -86,21 +86,21 @@ pub enum JoinError {
     #[error("no answer of {server} to the request to join; ask again")]
     TimedOut { server: Server },
     #[error("cannot use the answer of {server} to the request to join")]
-    Values { server: Server, source: InvalidValue },
+    InvalidResponse { server: Server, source: InvalidValue },
     #[error("cannot use the identity that {server} gave")]
     Identity { server: Server, source: IdentityError },
 }
 
 /// The parameters of a host's request to join.
 #[derive(Debug)]
-pub struct Asking {
+pub struct JoinParams {
     /// The host's name and advertised address.
     pub own: Server,
     pub key: NodeKey,
     /// The cluster epoch in which the host was a member before, if any.
-    pub was_in: Option<ClusterEpoch>,
+    pub previous_epoch: Option<ClusterEpoch>,
     /// The highest feature level that the host's agent supports.
-    pub understands: Level,
+    pub supported_level: Level,
     pub role: NodeRole,
 }
 
@@ -117,23 +117,23 @@ pub struct Joined {
 /// Probes all `servers` concurrently and returns the results in list order. Takes a few seconds at most.
 ///
 /// The server named `own` is this node and is not contacted.
-pub async fn ask_all(servers: &[Server], secrets: &Secrets, own: &NodeName) -> Vec<(Server, Answer)> {
+pub async fn probe_servers(servers: &[Server], secrets: &Secrets, own: &NodeName) -> Vec<(Server, ProbeResult)> {
     let list = hash_of_names(servers).to_string();
-    let questions = servers.iter().map(|server| async {
+    let probes = servers.iter().map(|server| async {
         if server.name == *own {
-            return (server.clone(), Answer::Own);
+            return (server.clone(), ProbeResult::Own);
         }
-        let answer = match ask(server, secrets, own).await {
-            Err(error) => Answer::Failed(error),
-            Ok((greeted, _)) => match greeted.cluster {
-                Some(cluster) => Answer::Member(cluster),
-                None if greeted.transcript.servers == list => Answer::Blank,
-                None => Answer::Failed(AskError::OtherList { server: server.clone() }),
+        let result = match authenticate_server(server, secrets, own).await {
+            Err(error) => ProbeResult::Failed(error),
+            Ok((session, _)) => match session.cluster {
+                Some(cluster) => ProbeResult::Member(cluster),
+                None if session.transcript.servers == list => ProbeResult::Uninitialised,
+                None => ProbeResult::Failed(HelloError::OtherList { server: server.clone() }),
             },
         };
-        (server.clone(), answer)
+        (server.clone(), result)
     });
-    join_all(questions).await
+    join_all(probes).await
 }
 
 /// Joins the cluster that `server` is in.
@@ -141,13 +141,13 @@ pub async fn ask_all(servers: &[Server], secrets: &Secrets, own: &NodeName) -> V
 /// # Errors
 /// No error leaves partial state on this host. After `TimedOut` the cluster may already have admitted the host; a retry
 /// with the same `key` gets the same node id.
-pub async fn join(server: &Server, secrets: &Secrets, asking: &Asking) -> Result<Joined, JoinError> {
-    let asked = |source| JoinError::Ask { server: server.clone(), source: Box::new(source) };
-    let (greeted, secret) = ask(server, secrets, &asking.own.name).await.map_err(asked)?;
-    let Some(cluster) = greeted.cluster else { return Err(JoinError::Blank { server: server.clone() }) };
-    let address = &asking.own.address;
+pub async fn join(server: &Server, secrets: &Secrets, params: &JoinParams) -> Result<Joined, JoinError> {
+    let hello_failed = |source| JoinError::Hello { server: server.clone(), source: Box::new(source) };
+    let (session, secret) = authenticate_server(server, secrets, &params.own.name).await.map_err(hello_failed)?;
+    let Some(cluster) = session.cluster else { return Err(JoinError::Uninitialised { server: server.clone() }) };
+    let address = &params.own.address;
     let prove = |transcript: &Transcript, request: &[u8]| transcript.prove_joiner(secret, address, request).to_vec();
-    greeted.admit(server, cluster, asking, None, prove).await
+    session.admit(server, cluster, params, None, prove).await
 }
 
 /// Joins the cluster identified by `anchor`, authenticating with the host's declared key.
@@ -158,26 +158,28 @@ pub async fn join_declared(
     server: &Server,
     key: &HostKey,
     anchor: TrustAnchor,
-    asking: &Asking,
+    params: &JoinParams,
 ) -> Result<Joined, JoinError> {
-    let greeted = greet(server, &asking.own.name, joining_client(anchor)).await;
-    let named = greeted.and_then(|(greeted, _)| greeted.check_name(server));
-    let greeted = named.map_err(|error| not_found(server, "cluster.authority", error))?;
-    let address = &asking.own.address;
+    let session = send_hello(server, &params.own.name, joining_client(anchor)).await;
+    let named = session.and_then(|(session, _)| session.check_name(server));
+    let session = named.map_err(|error| not_found(server, "cluster.authority", error))?;
+    let address = &params.own.address;
     let prove = |transcript: &Transcript, request: &[u8]| transcript.sign_joiner(key, address, request);
-    greeted.admit(server, anchor.cluster, asking, Some(key.public()), prove).await
+    session.admit(server, anchor.cluster, params, Some(key.public()), prove).await
 }
 
 /// Maps `error` for a host that identifies its cluster by CA and did not find that cluster at `server`. `key` names the
 /// setting that selects the cluster.
-pub(super) fn not_found(server: &Server, key: &'static str, error: AskError) -> JoinError {
+pub(super) fn not_found(server: &Server, key: &'static str, error: HelloError) -> JoinError {
     let server = server.clone();
     match error {
-        AskError::Connect(ConnectError::OtherPeer { source: PeerError::NoNode, .. }) => JoinError::Blank { server },
-        AskError::Connect(ConnectError::OtherPeer { source: PeerError::OtherCluster { found, own }, .. }) => {
+        HelloError::Connect(ConnectError::OtherPeer { source: PeerError::NoNode, .. }) => {
+            JoinError::Uninitialised { server }
+        }
+        HelloError::Connect(ConnectError::OtherPeer { source: PeerError::OtherCluster { found, own }, .. }) => {
             JoinError::OtherCluster { key, server, own, found }
         }
-        error => JoinError::Ask { server, source: Box::new(error) },
+        error => JoinError::Hello { server, source: Box::new(error) },
     }
 }
 
@@ -186,14 +188,19 @@ impl Joined {
     ///
     /// # Errors
     /// The server refused, or its reply is invalid.
-    pub(super) fn of(server: &Server, cluster: ClusterId, key: &NodeKey, reply: AdmitReply) -> Result<Self, JoinError> {
+    pub(super) fn from_reply(
+        server: &Server,
+        cluster: ClusterId,
+        key: &NodeKey,
+        reply: AdmitReply,
+    ) -> Result<Self, JoinError> {
         let server = || server.clone();
         let admitted = match reply.result {
             Some(Reply::Admitted(admitted)) => admitted,
             Some(Reply::Refused(reason)) => return Err(JoinError::Refused { server: server(), reason }),
             None => return Err(JoinError::Refused { server: server(), reason: "it gave no reason".to_owned() }),
         };
-        let values = |source| JoinError::Values { server: server(), source };
+        let values = |source| JoinError::InvalidResponse { server: server(), source };
         let members = directory_of(&admitted).map_err(values)?;
         let (node, epoch) = (NodeId(admitted.node), admitted.epoch.parse().map_err(values)?);
         let issued = admitted.issued.unwrap_or_default().into();
@@ -204,22 +211,22 @@ impl Joined {
 }
 
 /// A completed Hello exchange, with the connection to which its proofs are bound.
-struct Greeted {
+struct HelloSession {
     client: JoinClient<Channel>,
     transcript: Transcript,
     /// The server's cluster, or `None` if it is not in one yet.
     cluster: Option<ClusterId>,
-    _tasks: Connection,
+    _tasks: ConnectionGuard,
 }
 
-impl Greeted {
+impl HelloSession {
     /// Checks that the responding server has the expected name.
-    fn check_name(self, server: &Server) -> Result<Self, AskError> {
+    fn check_name(self, server: &Server) -> Result<Self, HelloError> {
         let found = &self.transcript.server;
         if *found == server.name {
             Ok(self)
         } else {
-            Err(AskError::OtherName { server: server.clone(), found: found.clone() })
+            Err(HelloError::OtherName { server: server.clone(), found: found.clone() })
         }
     }
 
@@ -228,19 +235,19 @@ impl Greeted {
         mut self,
         server: &Server,
         cluster: ClusterId,
-        asking: &Asking,
+        params: &JoinParams,
         declared: Option<PublicKey>,
         prove: impl FnOnce(&Transcript, &[u8]) -> Vec<u8>,
     ) -> Result<Joined, JoinError> {
-        let Asking { own, key, was_in, understands, role } = asking;
+        let JoinParams { own, key, previous_epoch, supported_level, role } = params;
         let request = key.request().map_err(|source| JoinError::Identity { server: server.clone(), source })?;
         let admit = AdmitRequest {
             name: own.name.to_string(),
             address: own.address.to_string(),
             proof: prove(&self.transcript, &request),
             request,
-            understands: understands.0,
-            was_in: was_in.map(|epoch| epoch.to_string()),
+            understands: supported_level.0,
+            was_in: previous_epoch.map(|epoch| epoch.to_string()),
             role: encode_role(*role).into(),
             declared: declared.map(|key| key.to_string()),
         };
@@ -252,7 +259,7 @@ impl Greeted {
             }
             Err(_) => return Err(JoinError::TimedOut { server: server.clone() }),
         };
-        Joined::of(server, cluster, key, reply)
+        Joined::from_reply(server, cluster, key, reply)
     }
 }
 
@@ -263,61 +270,67 @@ impl From<proto::Issued> for Issued {
 }
 
 /// Cancels the tasks of one connection when dropped.
-pub(super) struct Connection(pub Tasks);
+pub(super) struct ConnectionGuard(pub Tasks);
 
-impl Drop for Connection {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.begin_close();
     }
 }
 
 /// Sends Hello and verifies that the server proves one of `secrets`. Returns the session and that secret.
-async fn ask<'a>(
+async fn authenticate_server<'a>(
     server: &Server,
     secrets: &'a Secrets,
     own: &NodeName,
-) -> Result<(Greeted, &'a ClusterSecret), AskError> {
-    let (greeted, proofs) = greet(server, own, stranger_client()).await?;
+) -> Result<(HelloSession, &'a ClusterSecret), HelloError> {
+    let (session, proofs) = send_hello(server, own, unverified_client()).await?;
     // Verify the proof before trusting anything else in the reply.
-    let is_proved = |secret: &ClusterSecret| proofs.iter().any(|proof| greeted.transcript.verify_server(secret, proof));
-    let secret = secrets.find(is_proved).ok_or_else(|| AskError::Secret { server: server.clone() })?;
-    Ok((greeted.check_name(server)?, secret))
+    let is_proved = |secret: &ClusterSecret| proofs.iter().any(|proof| session.transcript.verify_server(secret, proof));
+    let secret = secrets.find(is_proved).ok_or_else(|| HelloError::Secret { server: server.clone() })?;
+    Ok((session.check_name(server)?, secret))
 }
 
 /// Sends Hello to the address of `server`. Returns the session and the server's unverified proofs.
-async fn greet(server: &Server, own: &NodeName, client: ClientConfig) -> Result<(Greeted, Vec<Vec<u8>>), AskError> {
+async fn send_hello(
+    server: &Server,
+    own: &NodeName,
+    client: ClientConfig,
+) -> Result<(HelloSession, Vec<Vec<u8>>), HelloError> {
     let stream = connect::connect(&server.address, Arc::new(client)).await?;
     let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let leaf = Hash::of(certificates.first().map_or(&[][..], |certificate| certificate));
-    let tasks = Connection(Tasks::default());
-    let call_failed = |reason| AskError::Call { server: server.clone(), reason };
+    let tasks = ConnectionGuard(Tasks::default());
+    let call_failed = |reason| HelloError::Call { server: server.clone(), reason };
 
     let hello = async {
-        let channel = connect::over(stream, &tasks.0).await.map_err(|error| call_failed(error_chain(&error)))?;
-        let mut client = JoinClient::new(channel).max_decoding_message_size(MAX_ADMITTED);
-        let nonce = random::<NONCE>().to_vec();
+        let channel =
+            connect::channel_over(stream, &tasks.0).await.map_err(|error| call_failed(error_chain(&error)))?;
+        let mut client = JoinClient::new(channel).max_decoding_message_size(MAX_ADMIT_REPLY_BYTES);
+        let nonce = random::<NONCE_BYTES>().to_vec();
         let request = HelloRequest { nonce: nonce.clone(), name: own.to_string() };
         let reply = client.hello(request).await.map_err(|status| call_failed(describe(&status)))?;
-        Ok::<_, AskError>((client, nonce, reply.into_inner()))
+        Ok::<_, HelloError>((client, nonce, reply.into_inner()))
     };
-    let timed_out = |_| AskError::TimedOut { server: server.clone() };
+    let timed_out = |_| HelloError::TimedOut { server: server.clone() };
     let (client, nonce, reply) = tokio::time::timeout(HELLO_TIMEOUT, hello).await.map_err(timed_out)??;
 
-    let makes_no_sense = |what: InvalidValue| AskError::Answer { server: server.clone(), what: what.to_string() };
+    let invalid_response =
+        |what: InvalidValue| HelloError::InvalidResponse { server: server.clone(), what: what.to_string() };
     let cluster = match reply.cluster.as_str() {
         "" => None,
-        cluster => Some(cluster.parse().map_err(makes_no_sense)?),
+        cluster => Some(cluster.parse().map_err(invalid_response)?),
     };
     let transcript = Transcript {
         joiner_nonce: nonce,
         server_nonce: reply.nonce,
         leaf,
         joiner: own.clone(),
-        server: reply.name.parse().map_err(makes_no_sense)?,
+        server: reply.name.parse().map_err(invalid_response)?,
         cluster: reply.cluster,
         servers: reply.servers,
     };
-    Ok((Greeted { client, transcript, cluster, _tasks: tasks }, reply.proofs))
+    Ok((HelloSession { client, transcript, cluster, _tasks: tasks }, reply.proofs))
 }
 
 fn directory_of(admitted: &Admitted) -> Result<Directory, InvalidValue> {

@@ -27,10 +27,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tracing::{debug, error, info, warn};
 
-use super::connect::OnDemand;
+use super::connect::LazyChannel;
 use super::incarnations::Hello;
-use super::{Directory, Inbound, MAX_MESSAGE, Member, Shared, Tasks, connect};
-use crate::pki::{Expected, NodeIdentity, member_client};
+use super::{Directory, Inbound, MAX_MESSAGE_BYTES, Member, Shared, Tasks, connect};
+use crate::pki::{ExpectedPeer, NodeIdentity, member_client};
 
 /// Maximum number of messages queued per peer.
 pub const QUEUE_MESSAGES: usize = 4096;
@@ -42,11 +42,11 @@ pub const BATCH_MESSAGES: usize = 256;
 const BATCH_BYTES: usize = 1 << 20;
 /// Maximum number of frames that are dequeued but not yet taken by the connection.
 const FRAMES_IN_FLIGHT: usize = 2;
-pub const FIRST_BACKOFF: Duration = Duration::from_millis(50);
-const LAST_BACKOFF: Duration = Duration::from_millis(500);
+pub const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
 /// How long a worker keeps an idle connection to a server. With thousands of hosts, keepalives on idle connections
 /// would otherwise dominate the servers' load.
-const MAX_UNUSED: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// This node's links, one to each other server.
 #[derive(Default)]
@@ -61,10 +61,10 @@ struct Table {
 struct Link {
     member: Member,
     queue: mpsc::Sender<Queued>,
-    waiting_bytes: Arc<AtomicUsize>,
-    channel: OnDemand,
+    queued_bytes: Arc<AtomicUsize>,
+    channel: LazyChannel,
     /// Notified when the peer connects to this node, which shows that the peer is reachable.
-    called: Arc<Notify>,
+    peer_connected: Arc<Notify>,
     fault: Fault,
     /// Dropped with the link, which cancels the link's task.
     _alive: watch::Sender<()>,
@@ -91,7 +91,7 @@ struct Queued {
 
 impl Links {
     /// Queues each message on the link of its recipient. Returns the recipients whose messages did not fit.
-    pub fn offer(&self, messages: Vec<Message>) -> BTreeSet<RaftId> {
+    pub fn enqueue(&self, messages: Vec<Message>) -> BTreeSet<RaftId> {
         let table = self.0.read().expect("nothing panics while it holds this lock");
         let mut dropped = BTreeSet::new();
         for message in messages {
@@ -100,7 +100,7 @@ impl Links {
                 debug!(peer = %to, "dropped a message for nobody in the directory");
                 continue;
             };
-            if !link.offer(message) {
+            if !link.enqueue(message) {
                 dropped.insert(to);
             }
         }
@@ -110,13 +110,13 @@ impl Links {
     /// Returns the channel to a member. It connects on first use.
     pub fn channel(&self, node: NodeId) -> Option<Channel> {
         let table = self.0.read().expect("nothing panics while it holds this lock");
-        table.links.get(&node).map(|link| link.channel.use_it())
+        table.links.get(&node).map(|link| link.channel.acquire())
     }
 
     /// Like [`Self::channel`], but also returns a guard that keeps the connection open.
-    pub fn lasting_channel(&self, node: NodeId) -> Option<(Channel, Arc<()>)> {
+    pub fn channel_with_guard(&self, node: NodeId) -> Option<(Channel, Arc<()>)> {
         let table = self.0.read().expect("nothing panics while it holds this lock");
-        table.links.get(&node).map(|link| link.channel.go_on_using_it())
+        table.links.get(&node).map(|link| link.channel.acquire_with_guard())
     }
 
     /// Closes the connections that were not used since the previous call.
@@ -135,10 +135,10 @@ impl Links {
     }
 
     /// Ends the link's backoff early, because its peer has connected to this node.
-    pub fn called_by(&self, node: NodeId) {
+    pub fn peer_connected(&self, node: NodeId) {
         let table = self.0.read().expect("nothing panics while it holds this lock");
         if let Some(link) = table.links.get(&node) {
-            link.called.notify_one();
+            link.peer_connected.notify_one();
         }
     }
 
@@ -148,17 +148,17 @@ impl Links {
 }
 
 impl Link {
-    fn offer(&self, message: Message) -> bool {
+    fn enqueue(&self, message: Message) -> bool {
         let bytes = wire::encoded_message_len(&message);
-        if bytes > MAX_MESSAGE {
-            error!(peer = %self.member.name, bytes, limit = MAX_MESSAGE, "dropped a Raft message that is too large to send");
+        if bytes > MAX_MESSAGE_BYTES {
+            error!(peer = %self.member.name, bytes, limit = MAX_MESSAGE_BYTES, "dropped a Raft message that is too large to send");
             return false;
         }
-        let waiting = self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let waiting = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         if waiting + bytes <= QUEUE_BYTES && self.queue.try_send(Queued { message, bytes }).is_ok() {
             return true;
         }
-        self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
         false
     }
 }
@@ -168,21 +168,21 @@ pub async fn follow_directory(shared: Arc<Shared>) {
     let mut directory = shared.directory.clone();
     let mut identity = shared.identity.subscribe();
     let mut trusted = Vec::new();
-    let mut unused = tokio::time::interval(MAX_UNUSED);
+    let mut unused = tokio::time::interval(IDLE_TIMEOUT);
     loop {
         let members = directory.borrow_and_update().clone();
         let own = identity.borrow_and_update().clone();
         if let Some(own) = own {
-            let trusts_less = trusted.iter().any(|authority| !own.issued.authorities.contains(authority));
+            let dropped_ca = trusted.iter().any(|authority| !own.issued.authorities.contains(authority));
             trusted.clone_from(&own.issued.authorities);
             shared.links.change(|table| {
-                if trusts_less {
+                if dropped_ca {
                     // The peers of these connections may have certificates from a CA that is no longer trusted.
                     table.links.clear();
                 }
                 table.match_members(&members, &own, &shared);
             });
-            shared.side_channels.retain(|node, member| !trusts_less && members.get(node) == Some(member));
+            shared.side_channels.retain(|node, member| !dropped_ca && members.get(node) == Some(member));
         }
         // At shutdown both senders may be dropped, and this task is about to be cancelled.
         tokio::select! {
@@ -226,64 +226,64 @@ fn open_link(node: NodeId, member: Member, own: &Arc<NodeIdentity>, shared: &Arc
             }
         }
     };
-    let channel = on_demand(node, &member, reached, shared, gone.clone());
+    let channel = lazy_channel(node, &member, reached, shared, gone.clone());
     let (queue, waiting) = mpsc::channel(QUEUE_MESSAGES);
-    let waiting_bytes = Arc::new(AtomicUsize::new(0));
-    let called = Arc::new(Notify::new());
+    let queued_bytes = Arc::new(AtomicUsize::new(0));
+    let peer_connected = Arc::new(Notify::new());
     // Every server sends Raft messages, even if it is still replaying its log and its state does not list it as a
     // server yet.
     if let Some(raft) = shared.raft() {
         let Server { name, address } = shared.own.clone();
-        let carrier = Carrier {
+        let sender = RaftSender {
             node,
             member: member.clone(),
             cluster: own.cluster,
             own: own.node,
             introduction: Member { name, address, raft: Some(raft) }.encode(own.node),
             hello: Hello { incarnation: shared.incarnation, token: 0 },
-            channel: channel.use_it(),
+            channel: channel.acquire(),
             connected,
             queue: waiting,
-            waiting_bytes: waiting_bytes.clone(),
-            called: called.clone(),
+            queued_bytes: queued_bytes.clone(),
+            peer_connected: peer_connected.clone(),
             fault: fault.clone(),
             inbound: shared.inbound.clone(),
         };
         shared.tasks.spawn(async move {
             tokio::select! {
                 _ = gone.changed() => {}
-                () = carrier.run() => {}
+                () = sender.run() => {}
             }
         });
     }
-    Link { member, queue, waiting_bytes, channel, called, fault, _alive: alive }
+    Link { member, queue, queued_bytes, channel, peer_connected, fault, _alive: alive }
 }
 
 /// Creates a connection that opens on first use, presents this node's certificate as of that time, and closes when the
 /// sender of `gone` is dropped. `reached` is called on each successful connect.
-pub fn on_demand(
+pub fn lazy_channel(
     node: NodeId,
     member: &Member,
     reached: impl Fn(&Address) + Clone + Send + Sync + 'static,
     shared: &Shared,
     gone: watch::Receiver<()>,
-) -> OnDemand {
+) -> LazyChannel {
     let endpoint = connect::endpoint(LinkTasks { tasks: shared.tasks.clone(), gone });
-    let (member, whereabouts) = (member.clone(), shared.whereabouts.clone());
+    let (member, candidates) = (member.clone(), shared.address_candidates.clone());
     let (own, clock) = (shared.identity.subscribe(), shared.clock);
     let connector = tower::service_fn(move |_| {
-        let (member, whereabouts) = (member.clone(), whereabouts.clone());
+        let (member, candidates) = (member.clone(), candidates.clone());
         let (own, reached) = (own.borrow().clone(), reached.clone());
         async move {
             let own = own.expect("a link is opened by a member");
-            let mut config = member_client(&own, Expected::Node(node)).map_err(connect::ConnectError::Own)?;
+            let mut config = member_client(&own, ExpectedPeer::Node(node)).map_err(connect::ConnectError::Own)?;
             config.time_provider = Arc::new(clock);
-            let (address, stream) = whereabouts.connect(node, &member, config).await?;
+            let (address, stream) = candidates.connect(node, &member, config).await?;
             reached(&address);
             Ok::<_, connect::ConnectError>(TokioIo::new(stream))
         }
     });
-    OnDemand::new(move || endpoint.connect_with_connector_lazy(connector.clone()))
+    LazyChannel::new(move || endpoint.connect_with_connector_lazy(connector.clone()))
 }
 
 /// Executor for the tasks of a link's connections. The tasks are cancelled when the link is dropped.
@@ -307,7 +307,7 @@ impl<F: Future + Send + 'static> hyper::rt::Executor<F> for LinkTasks {
 }
 
 /// The task that sends a link's queued Raft messages.
-struct Carrier {
+struct RaftSender {
     node: NodeId,
     member: Member,
     cluster: ClusterId,
@@ -317,55 +317,55 @@ struct Carrier {
     channel: Channel,
     connected: Arc<AtomicBool>,
     queue: mpsc::Receiver<Queued>,
-    waiting_bytes: Arc<AtomicUsize>,
-    called: Arc<Notify>,
+    queued_bytes: Arc<AtomicUsize>,
+    peer_connected: Arc<Notify>,
     fault: Fault,
     inbound: Arc<dyn Inbound>,
 }
 
 /// The reason why a stream ended.
-enum Ended {
+enum RaftStreamEnd {
     /// The peer requires a reconnect with this incarnation token.
-    Asked(u64),
+    Challenged(u64),
     Failed(String),
 }
 
-impl Carrier {
+impl RaftSender {
     async fn run(mut self) {
-        let mut backoff = FIRST_BACKOFF;
-        let mut said = false;
+        let mut backoff = MIN_BACKOFF;
+        let mut warned = false;
         loop {
-            let begun = Instant::now();
+            let started = Instant::now();
             let reason = match self.stream().await {
-                Ended::Asked(token) if token != self.hello.token => {
+                RaftStreamEnd::Challenged(token) if token != self.hello.token => {
                     self.hello.token = token;
                     continue;
                 }
-                Ended::Asked(_) => "the peer doesn't accept this process's proof of who it is".to_owned(),
-                Ended::Failed(reason) => reason,
+                RaftStreamEnd::Challenged(_) => "the peer doesn't accept this process's proof of who it is".to_owned(),
+                RaftStreamEnd::Failed(reason) => reason,
             };
             self.fault.set(Some(reason.clone()));
             // Warn only once about a peer that ends every stream immediately.
-            let lasted = begun.elapsed() > LAST_BACKOFF * 4;
-            if !said || (lasted && self.connected.swap(false, Ordering::Relaxed)) {
+            let lasted = started.elapsed() > MAX_BACKOFF * 4;
+            if !warned || (lasted && self.connected.swap(false, Ordering::Relaxed)) {
                 warn!(peer = %self.member.name, address = %self.member.address, reason, "peer is unreachable");
-                said = true;
+                warned = true;
             } else {
                 debug!(peer = %self.member.name, address = %self.member.address, reason, "peer is still unreachable");
             }
             if lasted {
-                backoff = FIRST_BACKOFF;
+                backoff = MIN_BACKOFF;
             }
             if let Some(raft) = self.member.raft {
                 self.inbound.unreachable(raft);
             }
-            self.drop_queued_for(backoff, begun + backoff / 5).await;
-            backoff = (backoff * 2).min(LAST_BACKOFF);
+            self.drop_queued_for(backoff, started + backoff / 5).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
     /// Sends queued messages until the stream ends, and returns the reason.
-    async fn stream(&mut self) -> Ended {
+    async fn stream(&mut self) -> RaftStreamEnd {
         let (frames, outgoing) = mpsc::channel(FRAMES_IN_FLIGHT);
         let mut client = PeerClient::new(self.channel.clone());
         let call = client.raft(ReceiverStream::new(outgoing));
@@ -376,30 +376,30 @@ impl Carrier {
                 // The call has stopped reading or the link was dropped. Either is about to cancel this future.
                 let is_ending = std::future::pending();
                 // Reserve capacity first, so that a dequeued message can always be sent.
-                let Ok(room) = frames.reserve().await else { return is_ending.await };
+                let Ok(permit) = frames.reserve().await else { return is_ending.await };
                 // Sent even without messages, because this is how a demoted server learns of its demotion.
                 if !introduced {
                     introduced = true;
-                    return room.send(self.hello());
+                    return permit.send(self.hello());
                 }
                 let Some(first) = self.queue.recv().await else { return is_ending.await };
-                room.send(batch(first, &mut self.queue, &self.waiting_bytes, self.cluster, self.own));
+                permit.send(batch(first, &mut self.queue, &self.queued_bytes, self.cluster, self.own));
             };
             tokio::select! {
-                ended = &mut call => return self.heed(ended.map(tonic::Response::into_inner)),
+                ended = &mut call => return self.handle_end(ended.map(tonic::Response::into_inner)),
                 () = step => {}
             }
         }
     }
 
-    fn heed(&self, ended: Result<RaftEnd, tonic::Status>) -> Ended {
+    fn handle_end(&self, ended: Result<RaftEnd, tonic::Status>) -> RaftStreamEnd {
         let reason = match ended {
             Ok(RaftEnd { removed: true, .. }) => {
                 self.inbound.removed(self.node);
                 "this node was removed from the cluster".to_owned()
             }
             Ok(RaftEnd { dismissed: true, .. }) => {
-                self.inbound.dismissed(self.node);
+                self.inbound.demoted(self.node);
                 "this node is no server any more".to_owned()
             }
             Ok(RaftEnd { superseded: true, .. }) => {
@@ -407,10 +407,10 @@ impl Carrier {
                 "another process speaks for this node".to_owned()
             }
             Ok(RaftEnd { prove: 0, .. }) => "the peer ended the stream".to_owned(),
-            Ok(RaftEnd { prove, .. }) => return Ended::Asked(prove),
+            Ok(RaftEnd { prove, .. }) => return RaftStreamEnd::Challenged(prove),
             Err(status) => describe(&status),
         };
-        Ended::Failed(reason)
+        RaftStreamEnd::Failed(reason)
     }
 
     fn hello(&self) -> RaftFrame {
@@ -429,18 +429,18 @@ impl Carrier {
     /// peer connects, but not before `earliest`: otherwise two nodes that end each other's streams immediately would
     /// never back off.
     async fn drop_queued_for(&mut self, backoff: Duration, earliest: Instant) {
-        let called = async {
-            self.called.notified().await;
+        let peer_connected = async {
+            self.peer_connected.notified().await;
             tokio::time::sleep_until(earliest).await;
         };
         let over = tokio::time::sleep(backoff);
-        tokio::pin!(over, called);
+        tokio::pin!(over, peer_connected);
         loop {
             tokio::select! {
                 () = &mut over => return,
-                () = &mut called => return,
+                () = &mut peer_connected => return,
                 queued = self.queue.recv() => match queued {
-                    Some(Queued { bytes, .. }) => self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed),
+                    Some(Queued { bytes, .. }) => self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed),
                     None => return,
                 },
             };
@@ -452,7 +452,7 @@ impl Carrier {
 fn batch(
     first: Queued,
     queue: &mut mpsc::Receiver<Queued>,
-    waiting_bytes: &AtomicUsize,
+    queued_bytes: &AtomicUsize,
     cluster: ClusterId,
     own: NodeId,
 ) -> RaftFrame {
@@ -465,7 +465,7 @@ fn batch(
         let full = messages.len() >= BATCH_MESSAGES || bytes >= BATCH_BYTES;
         next = if full { None } else { queue.try_recv().ok() };
     }
-    waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
     RaftFrame { cluster: cluster.to_string(), sender: own.0, messages, ..RaftFrame::default() }
 }
 

@@ -20,11 +20,11 @@ use tokio_rustls::TlsAcceptor;
 use tonic::body::Body;
 use tracing::{debug, warn};
 
-use super::admission::{Challenge, Door};
+use super::admission::{Challenge, JoinService};
 use super::peer::{PeerService, no_certificate};
 use super::proxy::{API_PATHS, ApiResponse};
-use super::rate_limit::Place;
-use super::{IDLE_KEEPALIVE, KEEPALIVE_TIMEOUT, MAX_FRAME, Shared, Side};
+use super::rate_limit::ConnectionPermit;
+use super::{KEEPALIVE_TIMEOUT, ListenerTls, MAX_FRAME_BYTES, SERVER_KEEPALIVE_INTERVAL, Shared};
 use crate::pki::peer_of;
 
 /// Timeout for the TLS handshake.
@@ -33,28 +33,28 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// renews its lease, and, for a minute after a proposal, one to the leader.
 const MAX_PEERS: usize = 20_000;
 /// Maximum lifetime of a connection without a member certificate. A join takes far less.
-const STRANGER_LIFETIME: Duration = Duration::from_secs(60);
+const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of calls on an unauthenticated connection. A join needs two.
-const MAX_STRANGER_CALLS: u32 = 16;
+const MAX_UNAUTHENTICATED_CALLS: u32 = 16;
 /// How long a removed node's connection stays open, so that the node learns of its removal.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum message size in the join protocol.
-const MAX_JOIN: usize = 64 * 1024;
+const MAX_JOIN_BYTES: usize = 64 * 1024;
 /// Maximum number of concurrent calls per connection, for members and for unauthenticated peers.
 const MAX_STREAMS: u32 = 64;
-const MAX_STRANGER_STREAMS: u32 = 4;
+const MAX_UNAUTHENTICATED_STREAMS: u32 = 4;
 const MAX_HEADERS: u32 = 16 * 1024;
 /// HTTP/2 flow-control window in bytes, per stream and per connection.
-const WINDOW: u32 = 8 << 20;
-const STRANGER_WINDOW: u32 = 64 * 1024;
+const WINDOW_BYTES: u32 = 8 << 20;
+const UNAUTHENTICATED_WINDOW_BYTES: u32 = 64 * 1024;
 /// Maximum number of streams that a client may open and reset before they are accepted.
 const MAX_PENDING_RESETS: usize = 20;
 /// Path prefix of the `Peer` service.
 const PEER_PATH: &str = "/blixard.peer.v1.Peer/";
 /// Minimum interval between warnings about refused connections and requests.
-const WARN_EVERY: Duration = Duration::from_secs(10);
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-type Answering = BoxFuture<'static, Result<ApiResponse, Infallible>>;
+type ResponseFuture = BoxFuture<'static, Result<ApiResponse, Infallible>>;
 
 /// What is known about the remote end of a connection. Attached to each request.
 #[derive(Clone)]
@@ -85,18 +85,18 @@ pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 /// Accepts connections until the future is dropped.
 pub async fn run(listener: TcpListener, shared: Arc<Shared>) {
     let peer = PeerServer::new(PeerService::new(shared.clone()));
-    let join = JoinServer::new(Door::new(shared.clone()));
-    let port = Arc::new(Port {
-        peer: peer.max_decoding_message_size(MAX_FRAME).max_encoding_message_size(MAX_FRAME),
-        join: join.max_decoding_message_size(MAX_JOIN),
+    let join = JoinServer::new(JoinService::new(shared.clone()));
+    let port = Arc::new(Listener {
+        peer: peer.max_decoding_message_size(MAX_FRAME_BYTES).max_encoding_message_size(MAX_FRAME_BYTES),
+        join: join.max_decoding_message_size(MAX_JOIN_BYTES),
         shared,
         peers: Arc::new(Semaphore::new(MAX_PEERS)),
     });
     loop {
         match listener.accept().await {
-            Ok((tcp, remote)) => match port.shared.strangers.connect(remote.ip(), Instant::now()) {
-                Ok(place) => port.shared.tasks.spawn(port.clone().serve(tcp, remote, place)),
-                Err(error) => port.note(remote, &error.to_string()),
+            Ok((tcp, remote)) => match port.shared.rate_limiter.connect(remote.ip(), Instant::now()) {
+                Ok(handshake_permit) => port.shared.tasks.spawn(port.clone().serve(tcp, remote, handshake_permit)),
+                Err(error) => port.log_refusal(remote, &error.to_string()),
             },
             Err(error) => {
                 warn!(%error, "cannot accept a connection");
@@ -107,65 +107,65 @@ pub async fn run(listener: TcpListener, shared: Arc<Shared>) {
     }
 }
 
-struct Port {
+struct Listener {
     peer: PeerServer<PeerService>,
-    join: JoinServer<Door>,
+    join: JoinServer<JoinService>,
     shared: Arc<Shared>,
     peers: Arc<Semaphore>,
 }
 
-impl Port {
-    async fn serve(self: Arc<Self>, tcp: TcpStream, remote: SocketAddr, place: Place) {
-        let Side { tls, cluster } = self.shared.side.borrow().clone();
+impl Listener {
+    async fn serve(self: Arc<Self>, tcp: TcpStream, remote: SocketAddr, handshake_permit: ConnectionPermit) {
+        let ListenerTls { tls, cluster } = self.shared.listener_tls.borrow().clone();
         let _ = tcp.set_nodelay(true);
         let handshake = TlsAcceptor::from(tls.config).accept(tcp);
         let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => {
                 let reason = crate::pki::refusal(&error).map_or_else(|| error.to_string(), |e| e.to_string());
-                return self.note(remote, &reason);
+                return self.log_refusal(remote, &reason);
             }
-            Err(_) => return self.note(remote, "the TLS handshake took too long"),
+            Err(_) => return self.log_refusal(remote, "the TLS handshake took too long"),
         };
         let session = stream.get_ref().1;
         if session.alpn_protocol() != Some(b"h2") {
-            return self.note(remote, "the client speaks TLS, but not this protocol");
+            return self.log_refusal(remote, "the client speaks TLS, but not this protocol");
         }
         let certificate = session.peer_certificates().and_then(|chain| chain.first());
         let peer = match (certificate, cluster) {
             (Some(certificate), Some((cluster, epoch))) => match peer_of(certificate, cluster, epoch) {
                 Ok(peer) => Some(peer),
-                Err(error) => return self.note(remote, &error.to_string()),
+                Err(error) => return self.log_refusal(remote, &error.to_string()),
             },
             _ => None,
         };
         let (_member, _stranger) = if peer.is_some() {
-            drop(place);
+            drop(handshake_permit);
             let Ok(permit) = self.peers.clone().try_acquire_owned() else {
-                return self.note(remote, "too many connections of members");
+                return self.log_refusal(remote, "too many connections of members");
             };
             (Some(permit), None)
         } else {
-            match place.stay_stranger() {
-                Ok(place) => (None, Some(place)),
-                Err(error) => return self.note(remote, &error.to_string()),
+            match handshake_permit.into_unauthenticated() {
+                Ok(handshake_permit) => (None, Some(handshake_permit)),
+                Err(error) => return self.log_refusal(remote, &error.to_string()),
             }
         };
         let caller = Caller { remote, peer, leaf: tls.leaf, challenge: Arc::default() };
         let certificate = certificate.cloned();
-        let asked_enough = Arc::new(Notify::new());
-        let connection = self.connection(TokioIo::new(stream), caller, asked_enough.clone());
+        let call_limit_reached = Arc::new(Notify::new());
+        let connection = self.connection(TokioIo::new(stream), caller, call_limit_reached.clone());
         let over = async {
             if let Some((peer, certificate)) = peer.zip(certificate) {
                 tokio::select! {
-                    () = self.shared.distrust(&certificate) => {}
+                    () = self.shared.wait_for_distrust(&certificate) => {}
                     () = async {
-                        self.shared.removal(peer).await;
-                        tokio::time::sleep(LAST_WORDS).await;
+                        self.shared.wait_for_removal(peer).await;
+                        tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
                     } => {}
                 }
-            } else if tokio::time::timeout(STRANGER_LIFETIME, asked_enough.notified()).await.is_ok() {
-                self.note(remote, "too many calls without a member's certificate");
+            } else if tokio::time::timeout(UNAUTHENTICATED_TIMEOUT, call_limit_reached.notified()).await.is_ok() {
+                self.log_refusal(remote, "too many calls without a member's certificate");
             }
         };
         tokio::select! {
@@ -180,15 +180,19 @@ impl Port {
         &self,
         stream: TokioIo<tokio_rustls::server::TlsStream<TcpStream>>,
         caller: Caller,
-        asked_enough: Arc<Notify>,
+        call_limit_reached: Arc<Notify>,
     ) -> hyper::Result<()> {
         let is_member = caller.peer.is_some();
-        let (window, streams) = if is_member { (WINDOW, MAX_STREAMS) } else { (STRANGER_WINDOW, MAX_STRANGER_STREAMS) };
+        let (window, streams) = if is_member {
+            (WINDOW_BYTES, MAX_STREAMS)
+        } else {
+            (UNAUTHENTICATED_WINDOW_BYTES, MAX_UNAUTHENTICATED_STREAMS)
+        };
         let (peer, join, shared) = (self.peer.clone(), self.join.clone(), self.shared.clone());
         let calls = AtomicU32::new(0);
-        let service = service_fn(move |mut request: http::Request<hyper::body::Incoming>| -> Answering {
-            if !is_member && calls.fetch_add(1, Ordering::Relaxed) >= MAX_STRANGER_CALLS {
-                asked_enough.notify_one();
+        let service = service_fn(move |mut request: http::Request<hyper::body::Incoming>| -> ResponseFuture {
+            if !is_member && calls.fetch_add(1, Ordering::Relaxed) >= MAX_UNAUTHENTICATED_CALLS {
+                call_limit_reached.notify_one();
                 return Box::pin(std::future::pending());
             }
             request.extensions_mut().insert(caller.clone());
@@ -213,25 +217,25 @@ impl Port {
             .max_local_error_reset_streams(MAX_PENDING_RESETS)
             .initial_stream_window_size(window)
             .initial_connection_window_size(window)
-            .keep_alive_interval(IDLE_KEEPALIVE)
+            .keep_alive_interval(SERVER_KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .serve_connection(stream, service)
             .await
     }
 
-    fn note(&self, remote: SocketAddr, reason: &str) {
-        self.shared.noise.warn(format_args!("a connection of {remote}: {reason}"));
+    fn log_refusal(&self, remote: SocketAddr, reason: &str) {
+        self.shared.log_throttle.warn(format_args!("a connection of {remote}: {reason}"));
     }
 }
 
 /// Limits warnings about peers to one per interval and logs the rest at debug level, so peers cannot flood the journal.
 #[derive(Default)]
-pub struct Noise(Mutex<Option<Instant>>);
+pub struct LogThrottle(Mutex<Option<Instant>>);
 
-impl Noise {
+impl LogThrottle {
     pub fn warn(&self, reason: std::fmt::Arguments<'_>) {
         let mut warned = self.0.lock().expect("nothing panics while it holds this lock");
-        if warned.is_none_or(|at| at.elapsed() > WARN_EVERY) {
+        if warned.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
             *warned = Some(Instant::now());
             warn!(%reason, "refused what came from the network");
         } else {

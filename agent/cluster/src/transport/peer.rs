@@ -23,17 +23,18 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::heartbeat::{LeaseReplies, renew_leases};
-use super::incarnations::{Hello, Verdict};
+use super::incarnations::{Hello, IncarnationVerdict};
 use super::link::describe;
 use super::listener::Caller;
 use super::{
-    ForwardError, MAX_COMMAND, MAX_FRAME, Member, Refused, Shared, agent_info, connect, directory, frame, snapshot,
+    ForwardError, MAX_COMMAND_BYTES, MAX_FRAME_BYTES, Member, Refused, Shared, agent_info, connect, directory, frame,
+    snapshot,
 };
 
 /// Upper bound on the timeout that the sender of a forwarded command may request.
-const MAX_FORWARD: Duration = Duration::from_secs(120);
+const MAX_FORWARD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Size in bytes above which a frame is assumed to contain a large manifest.
-const LARGE_FRAME: usize = 256 << 10;
+const LARGE_FRAME_BYTES: usize = 256 << 10;
 
 /// The `Peer` gRPC service.
 pub struct PeerService {
@@ -57,16 +58,18 @@ impl PeerService {
 
     /// Processes a member's introduction and returns the Raft id that it claims. The introduction is trusted if the
     /// member joined or was promoted after this node's directory was last updated. Otherwise the directory prevails.
-    async fn meet(&self, peer: NodeId, introduction: &proto::Member) -> Option<RaftId> {
+    async fn handle_introduction(&self, peer: NodeId, introduction: &proto::Member) -> Option<RaftId> {
         let (_, member) = Member::decode(introduction).ok().filter(|(node, _)| *node == peer)?;
-        let (is_news, known) = {
+        let (is_newer, known) = {
             let directory = self.shared.directory.borrow();
-            (directory.is_news(peer, &member), directory.get(peer).map(|known| known.address.clone()))
+            (directory.is_newer(peer, &member), directory.get(peer).map(|known| known.address.clone()))
         };
-        if known.is_some_and(|known| known != member.address) && self.shared.whereabouts.note(peer, &member.address) {
+        if known.is_some_and(|known| known != member.address)
+            && self.shared.address_candidates.record(peer, &member.address)
+        {
             tracing::info!(%peer, address = %member.address, "a member has another address than the cluster knows");
         }
-        if is_news {
+        if is_newer {
             self.shared.inbound.introduce(peer, member.clone()).await;
         }
         member.raft
@@ -74,7 +77,7 @@ impl PeerService {
 
     /// Rejects a Raft stream because this node is not a server. A demoted sender is still notified of its demotion,
     /// because after a long outage every server that it knows may have become a worker.
-    async fn turn_away(
+    async fn reject_raft_stream(
         &self,
         peer: NodeId,
         own: NodeId,
@@ -83,34 +86,34 @@ impl PeerService {
         let introduction = frames.message().await?.and_then(|frame| frame.introduction);
         let claimed =
             introduction.filter(|member| member.node == peer.0).and_then(|member| directory::raft(member.raft));
-        if claimed.is_some_and(|raft| self.shared.directory.borrow().is_spent(raft)) {
+        if claimed.is_some_and(|raft| self.shared.directory.borrow().is_retired(raft)) {
             return Ok(Response::new(RaftEnd { dismissed: true, ..RaftEnd::default() }));
         }
         Err(Status::unavailable(format!("node {own} is no server")))
     }
 
     /// Checks the incarnation in `hello`. Returns the final response if the stream must end.
-    fn judge(&self, peer: NodeId, hello: Hello) -> Option<RaftEnd> {
+    fn check_incarnation(&self, peer: NodeId, hello: Hello) -> Option<RaftEnd> {
         let directory = self.shared.directory.borrow().clone();
-        let verdict = self.shared.incarnations.judge(peer, hello, |node| directory.get(node).is_some());
-        if verdict == Verdict::Superseded {
+        let verdict = self.shared.incarnations.check(peer, hello, |node| directory.get(node).is_some());
+        if verdict == IncarnationVerdict::Superseded {
             let reason = "two processes speak for it, and both run: one has a copy of the other's disk";
-            self.shared.noise.warn(format_args!("a stream of node {peer}: {reason}"));
+            self.shared.log_throttle.warn(format_args!("a stream of node {peer}: {reason}"));
         }
         end_of(verdict)
     }
 
     /// Waits until another process replaces the sender of `hello`, and returns the final response for its stream.
-    async fn succession(&self, peer: NodeId, hello: Option<Hello>) -> Option<RaftEnd> {
+    async fn wait_for_successor(&self, peer: NodeId, hello: Option<Hello>) -> Option<RaftEnd> {
         match hello {
-            Some(hello) => end_of(self.shared.incarnations.succession(peer, hello.incarnation).await),
+            Some(hello) => end_of(self.shared.incarnations.wait_for_successor(peer, hello.incarnation).await),
             None => std::future::pending().await,
         }
     }
 
-    async fn dismissal(&self, peer: NodeId, claimed: Option<RaftId>) {
+    async fn wait_for_demotion(&self, peer: NodeId, claimed: Option<RaftId>) {
         match claimed {
-            Some(raft) => self.shared.dismissal(peer, raft).await,
+            Some(raft) => self.shared.wait_for_demotion(peer, raft).await,
             None => std::future::pending().await,
         }
     }
@@ -121,23 +124,23 @@ impl Peer for PeerService {
     async fn raft(&self, request: Request<Streaming<RaftFrame>>) -> Result<Response<RaftEnd>, Status> {
         let (peer, own, cluster) = self.authenticate(&request)?;
         if self.shared.raft().is_none() {
-            return self.turn_away(peer, own, request.into_inner()).await;
+            return self.reject_raft_stream(peer, own, request.into_inner()).await;
         }
-        self.shared.links.called_by(peer);
-        self.shared.inbound.called();
+        self.shared.links.peer_connected(peer);
+        self.shared.inbound.peer_connected();
         let mut frames = request.into_inner();
-        let removal = self.shared.removal(peer);
+        let removal = self.shared.wait_for_removal(peer);
         tokio::pin!(removal);
         let (mut claimed, mut hello) = (None, None);
-        let refuse = |reason: &str| self.shared.noise.warn(format_args!("a stream of node {peer}: {reason}"));
+        let refuse = |reason: &str| self.shared.log_throttle.warn(format_args!("a stream of node {peer}: {reason}"));
         loop {
             let next = tokio::select! {
                 biased;
                 () = &mut removal => return Ok(Response::new(RaftEnd { removed: true, ..RaftEnd::default() })),
-                () = self.dismissal(peer, claimed) => {
+                () = self.wait_for_demotion(peer, claimed) => {
                     return Ok(Response::new(RaftEnd { dismissed: true, ..RaftEnd::default() }));
                 }
-                Some(end) = self.succession(peer, hello) => return Ok(Response::new(end)),
+                Some(end) = self.wait_for_successor(peer, hello) => return Ok(Response::new(end)),
                 next = frames.message() => next,
             };
             let frame = match next {
@@ -151,15 +154,15 @@ impl Peer for PeerService {
                 }
             };
             if let Some(introduction) = &frame.introduction {
-                claimed = self.meet(peer, introduction).await;
+                claimed = self.handle_introduction(peer, introduction).await;
             }
             let directory = self.shared.directory.borrow().clone();
-            if claimed.is_some_and(|raft| directory.is_dismissed(peer, raft)) {
+            if claimed.is_some_and(|raft| directory.is_demoted(peer, raft)) {
                 return Ok(Response::new(RaftEnd { dismissed: true, ..RaftEnd::default() }));
             }
             // A frame with a large manifest takes about 10 ms each to read, to decode and to step through Raft. The
             // event loop shares this thread, so yield in between to let it process its ticks.
-            let is_large = frame.messages.iter().map(Vec::len).sum::<usize>() > LARGE_FRAME;
+            let is_large = frame.messages.iter().map(Vec::len).sum::<usize>() > LARGE_FRAME_BYTES;
             if is_large {
                 tokio::task::yield_now().await;
             }
@@ -174,11 +177,11 @@ impl Peer for PeerService {
                 }
             };
             if frame.introduction.is_some() {
-                let said = Hello { incarnation: frame.incarnation, token: frame.token };
-                if let Some(end) = self.judge(peer, said) {
+                let received = Hello { incarnation: frame.incarnation, token: frame.token };
+                if let Some(end) = self.check_incarnation(peer, received) {
                     return Ok(Response::new(end));
                 }
-                hello = Some(said);
+                hello = Some(received);
             }
             if is_large {
                 tokio::task::yield_now().await;
@@ -217,7 +220,7 @@ impl Peer for PeerService {
     }
 
     async fn heartbeats(&self, request: Request<HeartbeatsRequest>) -> Result<Response<HeartbeatsReply>, Status> {
-        self.take_heartbeats(request).await
+        self.handle_heartbeats(request).await
     }
 
     type SnapshotStream = ReceiverStream<Result<SnapshotChunk, Status>>;
@@ -237,8 +240,8 @@ impl Peer for PeerService {
         let (peer, own, _) = self.authenticate(&request)?;
         self.shared.directory.borrow().member(peer).map_err(|refused| status_of(&refused))?;
         let ForwardRequest { command, timeout_ms } = request.into_inner();
-        let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(MAX_FORWARD);
-        let result = if command.len() > MAX_COMMAND {
+        let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(MAX_FORWARD_TIMEOUT);
+        let result = if command.len() > MAX_COMMAND_BYTES {
             Reply::Refused(too_large(command.len()))
         } else {
             let forwarded = self.shared.inbound.forward(peer, command, deadline);
@@ -258,11 +261,11 @@ impl Peer for PeerService {
     }
 }
 
-fn end_of(verdict: Verdict) -> Option<RaftEnd> {
+fn end_of(verdict: IncarnationVerdict) -> Option<RaftEnd> {
     match verdict {
-        Verdict::Speaks => None,
-        Verdict::Prove(token) => Some(RaftEnd { prove: token, ..RaftEnd::default() }),
-        Verdict::Superseded => Some(RaftEnd { superseded: true, ..RaftEnd::default() }),
+        IncarnationVerdict::Current => None,
+        IncarnationVerdict::Challenge(token) => Some(RaftEnd { prove: token, ..RaftEnd::default() }),
+        IncarnationVerdict::Superseded => Some(RaftEnd { superseded: true, ..RaftEnd::default() }),
     }
 }
 
@@ -277,16 +280,16 @@ pub fn status_of(error: &Refused) -> Status {
         Refused::Cluster { .. }
         | Refused::Sender { .. }
         | Refused::From { .. }
-        | Refused::Stranger { .. }
+        | Refused::UnknownNode { .. }
         | Refused::Removed { .. }
-        | Refused::NoServer { .. } => Code::PermissionDenied,
+        | Refused::NotServer { .. } => Code::PermissionDenied,
         Refused::TooMany { .. } | Refused::TooLarge { .. } | Refused::Undecodable => Code::InvalidArgument,
     };
     Status::new(code, error.to_string())
 }
 
 fn too_large(bytes: usize) -> String {
-    format!("the command has {bytes} bytes, and at most {MAX_COMMAND} are taken: make it smaller")
+    format!("the command has {bytes} bytes, and at most {MAX_COMMAND_BYTES} are taken: make it smaller")
 }
 
 /// Client side of the `Forward` RPC.
@@ -296,10 +299,10 @@ pub async fn call_forward(
     command: Vec<u8>,
     deadline: Instant,
 ) -> Result<Vec<u8>, ForwardError> {
-    if command.len() > MAX_COMMAND {
+    if command.len() > MAX_COMMAND_BYTES {
         return Err(ForwardError::Refused { to, reason: too_large(command.len()) });
     }
-    let mut client = PeerClient::new(channel).max_decoding_message_size(MAX_FRAME);
+    let mut client = PeerClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES);
     let left = deadline.saturating_duration_since(Instant::now());
     let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
     let call = client.forward(ForwardRequest { command, timeout_ms });

@@ -8,7 +8,7 @@ use tonic::transport::Channel;
 use tower::ServiceExt as _;
 
 use super::connect;
-use super::replay_body::Held;
+use super::replay_body::ReplayBody;
 
 /// Common prefix of the two path prefixes below.
 pub(super) const API_PATHS: &str = "/blixard.api.v1.";
@@ -26,58 +26,62 @@ const UNIMPLEMENTED: &str = "12";
 pub type ApiRequest = http::Request<Body>;
 pub type ApiResponse = http::Response<Body>;
 /// A request that can be retried on several servers.
-pub type HeldRequest = http::Request<Held>;
+pub type ReplayRequest = http::Request<ReplayBody>;
 
 /// An error while proxying a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum PassError {
+pub enum ProxyError {
     #[error("node {to} can't be asked: {reason}")]
-    NotAsked { to: NodeId, reason: String },
+    NotSent { to: NodeId, reason: String },
     #[error("node {to} was asked, and has not answered: {reason}")]
-    NoAnswer { to: NodeId, reason: String },
+    NoResponse { to: NodeId, reason: String },
     #[error("node {to} runs an older Blixard, which doesn't know this question: upgrade it")]
-    Older { to: NodeId },
+    Unimplemented { to: NodeId },
 }
 
 /// Marks a request so that the receiving host serves it and does not proxy it.
-pub fn mark_for_host(question: &mut HeldRequest) {
-    replace(question, API, HOST);
+pub fn mark_for_host(request: &mut ReplayRequest) {
+    replace(request, API, HOST);
 }
 
 /// Removes the mark set by [`mark_for_host`]. Returns whether the request was marked.
-pub fn unmark_for_host(question: &mut ApiRequest) -> bool {
-    replace(question, HOST, API)
+pub fn unmark_for_host(request: &mut ApiRequest) -> bool {
+    replace(request, HOST, API)
 }
 
-fn replace<B>(question: &mut http::Request<B>, from: &str, to: &str) -> bool {
-    let Some(verb) = question.uri().path().strip_prefix(from) else { return false };
-    *question.uri_mut() = format!("{to}{verb}").parse().expect("a path with another beginning is one, too");
+fn replace<B>(request: &mut http::Request<B>, from: &str, to: &str) -> bool {
+    let Some(method) = request.uri().path().strip_prefix(from) else { return false };
+    *request.uri_mut() = format!("{to}{method}").parse().expect("a path with another beginning is one, too");
     true
 }
 
 /// Sends the request to `to` and returns the response, which may be a stream.
-pub(super) async fn pass_on(
+pub(super) async fn proxy_request(
     channel: Option<Channel>,
     to: NodeId,
-    question: HeldRequest,
-) -> Result<ApiResponse, PassError> {
-    let not_asked = |reason: String| PassError::NotAsked { to, reason };
-    let channel = channel.ok_or_else(|| not_asked("it is not in the directory of servers".to_owned()))?;
-    let (head, body) = question.into_parts();
-    let (body, answered) = body.ask();
+    request: ReplayRequest,
+) -> Result<ApiResponse, ProxyError> {
+    let not_sent = |reason: String| ProxyError::NotSent { to, reason };
+    let channel = channel.ok_or_else(|| not_sent("it is not in the directory of servers".to_owned()))?;
+    let (head, body) = request.into_parts();
+    let (body, commit) = body.attempt();
     match channel.oneshot(http::Request::from_parts(head, body)).await {
-        Ok(answer) if answer.headers().contains_key(NOT_HERE) => {
-            let status = tonic::Status::from_header_map(answer.headers());
-            Err(not_asked(status.map_or_else(String::new, |status| status.message().to_owned())))
+        Ok(response) if response.headers().contains_key(NOT_HERE) => {
+            let status = tonic::Status::from_header_map(response.headers());
+            Err(not_sent(status.map_or_else(String::new, |status| status.message().to_owned())))
         }
-        Ok(answer) if answer.headers().get(tonic::Status::GRPC_STATUS).is_some_and(|code| code == UNIMPLEMENTED) => {
-            Err(PassError::Older { to })
+        Ok(response)
+            if response.headers().get(tonic::Status::GRPC_STATUS).is_some_and(|code| code == UNIMPLEMENTED) =>
+        {
+            Err(ProxyError::Unimplemented { to })
         }
-        Ok(answer) => {
-            answered.yes();
-            Ok(answer)
+        Ok(response) => {
+            commit.commit();
+            Ok(response)
         }
-        Err(error) if connect::had_connection(&error) => Err(PassError::NoAnswer { to, reason: error_chain(&error) }),
-        Err(error) => Err(not_asked(error_chain(&error))),
+        Err(error) if connect::had_connection(&error) => {
+            Err(ProxyError::NoResponse { to, reason: error_chain(&error) })
+        }
+        Err(error) => Err(not_sent(error_chain(&error))),
     }
 }

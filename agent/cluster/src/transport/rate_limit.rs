@@ -14,183 +14,184 @@ use tokio::time::Instant;
 /// Maximum number of concurrent TLS handshakes: (global, per address).
 const MAX_HANDSHAKES: (usize, usize) = (64, 16);
 /// Maximum number of connections without a member certificate: (global, per address).
-const MAX_STRANGERS: (usize, usize) = (64, 16);
+const MAX_UNAUTHENTICATED: (usize, usize) = (64, 16);
 /// Maximum number of new connections per address and minute, including those of members. A member reconnects to a
 /// restarting peer at most twice per second.
 const MAX_CONNECTIONS: u32 = 1200;
 /// Maximum failed join attempts per minute: (global, per address). A host waiting for an operator retries less often.
-const MAX_TRIES: (u32, u32) = (200, 20);
+const MAX_JOIN_ATTEMPTS: (u32, u32) = (200, 20);
 /// Maximum number of addresses tracked individually, far more than a cluster has nodes. The rest share one counter.
 const MAX_ADDRESSES: usize = 16_384;
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// The limit that a peer has exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum TooMany {
+pub enum LimitExceeded {
     #[error("too many TLS handshakes are under way")]
     Handshakes,
     #[error("too many connections without a member's certificate")]
-    Strangers,
+    Unauthenticated,
     #[error("too many connections of one address within a minute")]
     Connections,
     #[error("too many tries to join have failed within a minute: try again later")]
-    Tries,
+    JoinAttempts,
 }
 
 /// Tracks connections and join attempts against the limits.
 #[derive(Default)]
-pub struct Strangers(Mutex<Taken>);
+pub struct RateLimiter(Mutex<Usage>);
 
 #[derive(Default)]
-struct Taken {
-    all: Share,
-    each: BTreeMap<Origin, Share>,
+struct Usage {
+    global: Counters,
+    by_origin: BTreeMap<Origin, Counters>,
 }
 
 /// An IPv4 address or an IPv6 /64 network. `None` stands for all addresses that are not tracked individually.
 type Origin = Option<IpAddr>;
 
 #[derive(Default)]
-struct Share {
+struct Counters {
     handshakes: usize,
-    strangers: usize,
+    unauthenticated: usize,
     connections: Window,
-    tries: Window,
+    join_attempts: Window,
 }
 
 /// Counts events in a fixed one-minute window.
 #[derive(Default)]
 struct Window {
-    began: Option<Instant>,
+    started: Option<Instant>,
     count: u32,
 }
 
 impl Window {
     fn count(&mut self, now: Instant) -> &mut u32 {
-        if self.began.is_none_or(|began| now.duration_since(began) >= MINUTE) {
-            *self = Self { began: Some(now), count: 0 };
+        if self.started.is_none_or(|began| now.duration_since(began) >= MINUTE) {
+            *self = Self { started: Some(now), count: 0 };
         }
         &mut self.count
     }
 
     /// Counts one event. Returns whether the count is within `limit`.
-    fn takes(&mut self, limit: u32, now: Instant) -> bool {
+    fn try_add(&mut self, limit: u32, now: Instant) -> bool {
         let count = self.count(now);
         *count = count.saturating_add(1);
         *count <= limit
     }
 }
 
-impl Share {
+impl Counters {
     fn is_idle(&mut self, now: Instant) -> bool {
-        let counts = *self.connections.count(now) + *self.tries.count(now);
-        self.handshakes + self.strangers == 0 && counts == 0
+        let counts = *self.connections.count(now) + *self.join_attempts.count(now);
+        self.handshakes + self.unauthenticated == 0 && counts == 0
     }
 }
 
-impl Taken {
+impl Usage {
     fn origin(&mut self, remote: IpAddr, now: Instant) -> Origin {
         let origin = Some(origin_of(remote));
-        if !self.each.contains_key(&origin) && self.each.len() >= MAX_ADDRESSES {
-            self.each.retain(|_, share| !share.is_idle(now));
-            if self.each.len() >= MAX_ADDRESSES {
+        if !self.by_origin.contains_key(&origin) && self.by_origin.len() >= MAX_ADDRESSES {
+            self.by_origin.retain(|_, counters| !counters.is_idle(now));
+            if self.by_origin.len() >= MAX_ADDRESSES {
                 return None;
             }
         }
         origin
     }
 
-    fn shares(&mut self, origin: Origin) -> (&mut Share, &mut Share) {
-        (&mut self.all, self.each.entry(origin).or_default())
+    fn counters(&mut self, origin: Origin) -> (&mut Counters, &mut Counters) {
+        (&mut self.global, self.by_origin.entry(origin).or_default())
     }
 }
 
-impl Strangers {
+impl RateLimiter {
     /// Acquires a permit for a TLS handshake with `remote`.
     ///
     /// # Errors
     /// `Connections` or `Handshakes` if that limit is reached.
-    pub fn connect(self: &Arc<Self>, remote: IpAddr, now: Instant) -> Result<Place, TooMany> {
-        let mut taken = self.taken();
-        let origin = taken.origin(remote, now);
-        let (all, own) = taken.shares(origin);
-        if !own.connections.takes(MAX_CONNECTIONS, now) {
-            return Err(TooMany::Connections);
+    pub fn connect(self: &Arc<Self>, remote: IpAddr, now: Instant) -> Result<ConnectionPermit, LimitExceeded> {
+        let mut usage = self.usage();
+        let origin = usage.origin(remote, now);
+        let (all, own) = usage.counters(origin);
+        if !own.connections.try_add(MAX_CONNECTIONS, now) {
+            return Err(LimitExceeded::Connections);
         }
         if all.handshakes >= MAX_HANDSHAKES.0 || own.handshakes >= MAX_HANDSHAKES.1 {
-            return Err(TooMany::Handshakes);
+            return Err(LimitExceeded::Handshakes);
         }
         all.handshakes += 1;
         own.handshakes += 1;
-        Ok(Place { strangers: self.clone(), origin, stranger: false })
+        Ok(ConnectionPermit { limiter: self.clone(), origin, is_unauthenticated: false })
     }
 
     /// Counts a join attempt from `remote`. [`Self::refund_attempt`] undoes this.
     ///
     /// # Errors
     /// `JoinAttempts` if the limit is exceeded.
-    pub fn try_join(&self, remote: IpAddr, now: Instant) -> Result<(), TooMany> {
-        let mut taken = self.taken();
-        let origin = taken.origin(remote, now);
-        let (all, own) = taken.shares(origin);
+    pub fn count_attempt(&self, remote: IpAddr, now: Instant) -> Result<(), LimitExceeded> {
+        let mut usage = self.usage();
+        let origin = usage.origin(remote, now);
+        let (all, own) = usage.counters(origin);
         // An address that has exhausted its own attempts does not consume the global budget.
-        let may = own.tries.takes(MAX_TRIES.1, now) && all.tries.takes(MAX_TRIES.0, now);
-        if may { Ok(()) } else { Err(TooMany::Tries) }
+        let allowed =
+            own.join_attempts.try_add(MAX_JOIN_ATTEMPTS.1, now) && all.join_attempts.try_add(MAX_JOIN_ATTEMPTS.0, now);
+        if allowed { Ok(()) } else { Err(LimitExceeded::JoinAttempts) }
     }
 
     /// Refunds the last attempt from `remote`, which has succeeded.
-    pub fn forgive(&self, remote: IpAddr, now: Instant) {
-        let mut taken = self.taken();
-        let origin = taken.origin(remote, now);
-        let (all, own) = taken.shares(origin);
-        for window in [&mut all.tries, &mut own.tries] {
+    pub fn refund_attempt(&self, remote: IpAddr, now: Instant) {
+        let mut usage = self.usage();
+        let origin = usage.origin(remote, now);
+        let (all, own) = usage.counters(origin);
+        for window in [&mut all.join_attempts, &mut own.join_attempts] {
             let count = window.count(now);
             *count = count.saturating_sub(1);
         }
     }
 
-    fn taken(&self) -> MutexGuard<'_, Taken> {
+    fn usage(&self) -> MutexGuard<'_, Usage> {
         self.0.lock().expect("nothing panics while it holds this lock")
     }
 }
 
 /// A connection's slot, released on drop.
-pub struct Place {
-    strangers: Arc<Strangers>,
+pub struct ConnectionPermit {
+    limiter: Arc<RateLimiter>,
     origin: Origin,
     /// Whether the handshake completed without a client certificate.
-    stranger: bool,
+    is_unauthenticated: bool,
 }
 
-impl Place {
+impl ConnectionPermit {
     /// Converts the handshake permit into a permit for an unauthenticated connection.
     ///
     /// # Errors
     /// `Unauthenticated` if that limit is reached.
-    pub fn stay_stranger(mut self) -> Result<Self, TooMany> {
-        let shared = self.strangers.clone();
-        let mut taken = shared.taken();
-        let (all, own) = taken.shares(self.origin);
-        if all.strangers >= MAX_STRANGERS.0 || own.strangers >= MAX_STRANGERS.1 {
-            drop(taken);
-            return Err(TooMany::Strangers);
+    pub fn into_unauthenticated(mut self) -> Result<Self, LimitExceeded> {
+        let shared = self.limiter.clone();
+        let mut usage = shared.usage();
+        let (all, own) = usage.counters(self.origin);
+        if all.unauthenticated >= MAX_UNAUTHENTICATED.0 || own.unauthenticated >= MAX_UNAUTHENTICATED.1 {
+            drop(usage);
+            return Err(LimitExceeded::Unauthenticated);
         }
-        for share in [all, own] {
-            share.handshakes -= 1;
-            share.strangers += 1;
+        for counters in [all, own] {
+            counters.handshakes -= 1;
+            counters.unauthenticated += 1;
         }
-        drop(taken);
-        self.stranger = true;
+        drop(usage);
+        self.is_unauthenticated = true;
         Ok(self)
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut taken = self.strangers.taken();
-        let (all, own) = taken.shares(self.origin);
-        for share in [all, own] {
-            let count = if self.stranger { &mut share.strangers } else { &mut share.handshakes };
+        let mut usage = self.limiter.usage();
+        let (all, own) = usage.counters(self.origin);
+        for counters in [all, own] {
+            let count = if self.is_unauthenticated { &mut counters.unauthenticated } else { &mut counters.handshakes };
             *count -= 1;
         }
     }
@@ -215,83 +216,89 @@ mod tests {
         IpAddr::V4(number.into())
     }
 
-    fn fill(strangers: &Arc<Strangers>, number: u32, now: Instant) -> (Vec<Place>, TooMany) {
-        let mut places = Vec::new();
+    fn fill(limiter: &Arc<RateLimiter>, number: u32, now: Instant) -> (Vec<ConnectionPermit>, LimitExceeded) {
+        let mut permits = Vec::new();
         loop {
-            match strangers.connect(address(number), now) {
-                Ok(place) => places.push(place),
-                Err(error) => return (places, error),
+            match limiter.connect(address(number), now) {
+                Ok(permit) => permits.push(permit),
+                Err(error) => return (permits, error),
             }
         }
     }
 
     #[tokio::test]
     async fn handshakes_are_limited_per_address_and_globally() {
-        let (strangers, now) = (Arc::new(Strangers::default()), Instant::now());
+        let (limiter, now) = (Arc::new(RateLimiter::default()), Instant::now());
         let mut all = Vec::new();
         for number in 0..4 {
-            let (places, error) = fill(&strangers, number, now);
-            assert_eq!((places.len(), error), (16, TooMany::Handshakes));
-            all.extend(places);
+            let (permits, error) = fill(&limiter, number, now);
+            assert_eq!((permits.len(), error), (16, LimitExceeded::Handshakes));
+            all.extend(permits);
         }
-        assert_eq!(strangers.connect(address(4), now).err(), Some(TooMany::Handshakes), "and all of them no more");
+        assert_eq!(limiter.connect(address(4), now).err(), Some(LimitExceeded::Handshakes), "and all of them no more");
         all.pop();
-        assert!(strangers.connect(address(4), now).is_ok());
+        assert!(limiter.connect(address(4), now).is_ok());
     }
 
     #[tokio::test]
     async fn unauthenticated_connections_are_limited_and_do_not_block_handshakes() {
-        let (strangers, now) = (Arc::new(Strangers::default()), Instant::now());
-        let connect = |number| strangers.connect(address(number), now).unwrap();
-        let mut staying: Vec<Place> =
-            (0..4).flat_map(|number| [number; 16]).map(|n| connect(n).stay_stranger().unwrap()).collect();
+        let (limiter, now) = (Arc::new(RateLimiter::default()), Instant::now());
+        let connect = |number| limiter.connect(address(number), now).unwrap();
+        let mut staying: Vec<ConnectionPermit> =
+            (0..4).flat_map(|number| [number; 16]).map(|n| connect(n).into_unauthenticated().unwrap()).collect();
         for number in [0, 4] {
-            assert_eq!(connect(number).stay_stranger().err(), Some(TooMany::Strangers), "{number}");
+            assert_eq!(connect(number).into_unauthenticated().err(), Some(LimitExceeded::Unauthenticated), "{number}");
         }
         staying.truncate(15);
-        connect(0).stay_stranger().unwrap();
+        connect(0).into_unauthenticated().unwrap();
         drop(staying);
-        let taken = strangers.taken();
-        assert!(taken.each.values().chain([&taken.all]).all(|share| share.handshakes + share.strangers == 0));
+        let usage = limiter.usage();
+        assert!(
+            usage
+                .by_origin
+                .values()
+                .chain([&usage.global])
+                .all(|counters| counters.handshakes + counters.unauthenticated == 0)
+        );
     }
 
     #[tokio::test]
     async fn connections_per_minute_are_limited_per_address() {
-        let (strangers, now) = (Arc::new(Strangers::default()), Instant::now());
+        let (limiter, now) = (Arc::new(RateLimiter::default()), Instant::now());
         for _ in 0..MAX_CONNECTIONS {
-            drop(strangers.connect(address(1), now).unwrap());
+            drop(limiter.connect(address(1), now).unwrap());
         }
-        assert_eq!(strangers.connect(address(1), now).err(), Some(TooMany::Connections));
-        assert!(strangers.connect(address(2), now).is_ok());
-        assert!(strangers.connect(address(1), now + MINUTE).is_ok());
+        assert_eq!(limiter.connect(address(1), now).err(), Some(LimitExceeded::Connections));
+        assert!(limiter.connect(address(2), now).is_ok());
+        assert!(limiter.connect(address(1), now + MINUTE).is_ok());
     }
 
     #[tokio::test]
     async fn failed_join_attempts_are_limited_per_address_and_globally() {
-        let (strangers, now) = (Strangers::default(), Instant::now());
+        let (limiter, now) = (RateLimiter::default(), Instant::now());
         for _ in 0..100 {
-            assert_eq!(strangers.try_join(address(0), now), Ok(()));
-            strangers.forgive(address(0), now);
+            assert_eq!(limiter.count_attempt(address(0), now), Ok(()));
+            limiter.refund_attempt(address(0), now);
         }
         for number in 0..10 {
             for _ in 0..20 {
-                assert_eq!(strangers.try_join(address(number), now), Ok(()));
+                assert_eq!(limiter.count_attempt(address(number), now), Ok(()));
             }
-            assert_eq!(strangers.try_join(address(number), now), Err(TooMany::Tries), "{number}");
+            assert_eq!(limiter.count_attempt(address(number), now), Err(LimitExceeded::JoinAttempts), "{number}");
         }
-        assert_eq!(strangers.try_join(address(10), now), Err(TooMany::Tries));
-        assert_eq!(strangers.try_join(address(0), now + MINUTE), Ok(()));
+        assert_eq!(limiter.count_attempt(address(10), now), Err(LimitExceeded::JoinAttempts));
+        assert_eq!(limiter.count_attempt(address(0), now + MINUTE), Ok(()));
     }
 
     #[tokio::test]
     async fn the_number_of_tracked_addresses_is_bounded() {
-        let (strangers, now) = (Arc::new(Strangers::default()), Instant::now());
+        let (limiter, now) = (Arc::new(RateLimiter::default()), Instant::now());
         for number in 0..17_000 {
-            drop(strangers.connect(address(number), now));
+            drop(limiter.connect(address(number), now));
         }
-        assert_eq!(strangers.taken().each.len(), MAX_ADDRESSES + 1, "and those that are taken for one");
-        assert!(strangers.connect(address(30_000), now + MINUTE).is_ok());
-        assert_eq!(strangers.taken().each.len(), 1, "those of whom nothing counts any more are forgotten");
+        assert_eq!(limiter.usage().by_origin.len(), MAX_ADDRESSES + 1, "and those that are taken for one");
+        assert!(limiter.connect(address(30_000), now + MINUTE).is_ok());
+        assert_eq!(limiter.usage().by_origin.len(), 1, "those of whom nothing counts any more are forgotten");
     }
 
     #[test]

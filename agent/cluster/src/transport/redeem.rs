@@ -13,8 +13,10 @@ use blixard_proto::peer::{AdmitReply, RedeemRequest};
 use blixard_sys::error_chain;
 use tonic::{Request, Response, Status};
 
-use super::admission::{ADMIT_TIMEOUT, Door, caller, encode_role, invalid, role_of};
-use super::join::{AskError, Asking, Connection, HELLO_TIMEOUT, JoinError, Joined, MAX_ADMITTED, not_found};
+use super::admission::{ADMIT_TIMEOUT, JoinService, caller, encode_role, invalid, role_of};
+use super::join::{
+    ConnectionGuard, HELLO_TIMEOUT, HelloError, JoinError, JoinParams, Joined, MAX_ADMIT_REPLY_BYTES, not_found,
+};
 use super::link::describe;
 use super::{Candidate, Credential, Tasks, connect};
 use crate::pki::{JoinToken, joining_client};
@@ -24,13 +26,13 @@ use crate::pki::{JoinToken, joining_client};
 /// # Errors
 /// No error leaves partial state on this host. After `TimedOut` the token may be consumed; a retry with the same `key`
 /// gets the same node id.
-pub async fn redeem(server: &Server, token: &JoinToken, asking: &Asking) -> Result<Joined, JoinError> {
-    let Asking { own, key, was_in, understands, role } = asking;
+pub async fn redeem(server: &Server, token: &JoinToken, params: &JoinParams) -> Result<Joined, JoinError> {
+    let JoinParams { own, key, previous_epoch, supported_level, role } = params;
     let server = || server.clone();
-    let asked = |source| not_found(&server(), "the token in cluster.token_file", source);
+    let hello_failed = |source| not_found(&server(), "the token in cluster.token_file", source);
     let stream = connect::connect(&server().address, Arc::new(joining_client(token.anchor))).await;
-    let stream = stream.map_err(|error| asked(AskError::Connect(error)))?;
-    let tasks = Connection(Tasks::default());
+    let stream = stream.map_err(|error| hello_failed(HelloError::Connect(error)))?;
+    let tasks = ConnectionGuard(Tasks::default());
     let request = RedeemRequest {
         token: token.id.0,
         secret: token.secret.as_bytes().to_vec(),
@@ -38,38 +40,48 @@ pub async fn redeem(server: &Server, token: &JoinToken, asking: &Asking) -> Resu
         name: own.name.to_string(),
         address: own.address.to_string(),
         request: key.request().map_err(|source| JoinError::Identity { server: server(), source })?,
-        understands: understands.0,
-        was_in: was_in.map(|epoch| epoch.to_string()),
+        understands: supported_level.0,
+        was_in: previous_epoch.map(|epoch| epoch.to_string()),
         role: encode_role(*role).into(),
     };
     let call = async {
-        let channel = connect::over(stream, &tasks.0).await.map_err(|error| error_chain(&error))?;
-        let mut client = JoinClient::new(channel).max_decoding_message_size(MAX_ADMITTED);
+        let channel = connect::channel_over(stream, &tasks.0).await.map_err(|error| error_chain(&error))?;
+        let mut client = JoinClient::new(channel).max_decoding_message_size(MAX_ADMIT_REPLY_BYTES);
         client.redeem(request).await.map_err(|status| describe(&status))
     };
     let timed_out = |_| JoinError::TimedOut { server: server() };
     let reply = tokio::time::timeout(ADMIT_TIMEOUT + HELLO_TIMEOUT, call).await.map_err(timed_out)?;
-    let reply = reply.map_err(|reason| asked(AskError::Call { server: server(), reason }))?;
-    Joined::of(&server(), token.anchor.cluster, key, reply.into_inner())
+    let reply = reply.map_err(|reason| hello_failed(HelloError::Call { server: server(), reason }))?;
+    Joined::from_reply(&server(), token.anchor.cluster, key, reply.into_inner())
 }
 
-impl Door {
-    pub(super) async fn take_token(&self, request: Request<RedeemRequest>) -> Result<Response<AdmitReply>, Status> {
+impl JoinService {
+    pub(super) async fn redeem_token(&self, request: Request<RedeemRequest>) -> Result<Response<AdmitReply>, Status> {
         let caller = caller(&request);
-        self.try_join(&caller)?;
+        self.count_attempt(&caller)?;
         let request = request.into_inner();
         let role = role_of(request.role());
-        let RedeemRequest { token, secret, expires, name, address, request, understands, was_in, .. } = request;
+        let RedeemRequest {
+            token,
+            secret,
+            expires,
+            name,
+            address,
+            request,
+            understands: supported_level,
+            was_in: previous_epoch,
+            ..
+        } = request;
         let credential =
             Credential::Token { id: TokenId(token), secret: Hash::of(&secret), expires: Timestamp(expires) };
         let name = name.parse().map_err(|error| invalid(&error))?;
         let address = address.parse().map_err(|error| invalid(&error))?;
-        let was_in = was_in.map(|epoch| epoch.parse()).transpose().map_err(|error| invalid(&error))?;
-        let understands = Level(understands);
-        let candidate = Candidate { name, address, request, understands, role, was_in, credential };
+        let previous_epoch = previous_epoch.map(|epoch| epoch.parse()).transpose().map_err(|error| invalid(&error))?;
+        let supported_level = Level(supported_level);
+        let candidate = Candidate { name, address, request, supported_level, role, previous_epoch, credential };
         let reply = self.decide(candidate).await;
         if matches!(reply, Reply::Admitted(_)) {
-            self.forgive(&caller);
+            self.refund_attempt(&caller);
         }
         Ok(Response::new(AdmitReply { result: Some(reply) }))
     }

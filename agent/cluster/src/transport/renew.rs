@@ -11,9 +11,9 @@ use blixard_proto::peer::{RenewReply, RenewRequest};
 use blixard_sys::error_chain;
 use tonic::{Request, Response, Status};
 
-use super::admission::{Door, caller};
+use super::admission::{JoinService, caller};
 use super::connect::{self, ConnectError};
-use super::join::Connection;
+use super::join::ConnectionGuard;
 use super::link::describe;
 use super::{Tasks, Transport};
 use crate::pki::{Clock, IdentityError, NodeIdentity, TlsError, renewing_client};
@@ -40,7 +40,7 @@ pub enum RenewError {
 
 /// The status of a member's certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Certificate {
+pub struct CertificateStatus {
     pub expires: Timestamp,
     /// The time until expiry.
     pub left: Duration,
@@ -50,11 +50,11 @@ pub struct Certificate {
 
 impl Transport {
     /// Returns the status of this node's certificate, or `None` if the node is not a member.
-    pub fn certificate(&self) -> Option<Certificate> {
+    pub fn certificate(&self) -> Option<CertificateStatus> {
         let expires = self.shared.identity.borrow().as_ref()?.expires()?;
         let until = UNIX_EPOCH + Duration::from_millis(expires.0);
         let left = until.duration_since(self.shared.clock.now()).unwrap_or_default();
-        Some(Certificate { expires, left, fault: self.shared.certificate_fault.borrow().clone() })
+        Some(CertificateStatus { expires, left, fault: self.shared.certificate_fault.borrow().clone() })
     }
 
     /// Returns this node's identity, or `None` if the node is not a member yet.
@@ -84,9 +84,9 @@ pub async fn renew(
     let refused = |reason| RenewError::Refused { address: address.clone(), reason };
     let request = RenewRequest { request: request.to_vec(), issuer: issuer.to_bytes().to_vec(), node: identity.node.0 };
     let stream = connect::connect(address, Arc::new(config)).await.map_err(RenewError::Connect)?;
-    let tasks = Connection(Tasks::default());
+    let tasks = ConnectionGuard(Tasks::default());
     let call = async {
-        let channel = connect::over(stream, &tasks.0).await.map_err(|error| error_chain(&error))?;
+        let channel = connect::channel_over(stream, &tasks.0).await.map_err(|error| error_chain(&error))?;
         JoinClient::new(channel).renew(request).await.map_err(|status| describe(&status))
     };
     let timed_out = |_| RenewError::TimedOut { address: address.clone() };
@@ -99,16 +99,16 @@ pub async fn renew(
     }
 }
 
-impl Door {
+impl JoinService {
     pub(super) fn renew_certificate(&self, request: &Request<RenewRequest>) -> Result<Response<RenewReply>, Status> {
         let caller = caller(request);
-        self.try_join(&caller)?;
+        self.count_attempt(&caller)?;
         let RenewRequest { request, issuer, node } = request.get_ref();
         let issuer = issuer.as_slice().try_into().map(Hash::from_bytes);
         let issuer = issuer.map_err(|_| Status::invalid_argument("the issuer is no SHA-256"))?;
         let result = match self.shared.inbound.renew(request, issuer) {
             Ok(certificate) => {
-                self.forgive(&caller);
+                self.refund_attempt(&caller);
                 Reply::Certificate(certificate)
             }
             Err(refusal) => Reply::Refused(refusal.0),

@@ -8,7 +8,7 @@ use blixard_core::types::NodeId;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
-use super::connect::OnDemand;
+use super::connect::LazyChannel;
 use super::{Member, Shared, link};
 
 /// One connection to each member that a request was proxied to.
@@ -17,7 +17,7 @@ pub struct SideChannels(Mutex<BTreeMap<NodeId, SideChannel>>);
 
 struct SideChannel {
     member: Member,
-    channel: OnDemand,
+    channel: LazyChannel,
     /// Dropped with the channel, which closes its connection.
     _alive: watch::Sender<()>,
 }
@@ -29,10 +29,10 @@ impl SideChannels {
         let mut channels = self.channels();
         let side_channel = channels.entry(node).or_insert_with(|| {
             let (alive, gone) = watch::channel(());
-            let channel = link::on_demand(node, &member, |_| {}, shared, gone);
+            let channel = link::lazy_channel(node, &member, |_| {}, shared, gone);
             SideChannel { member, channel, _alive: alive }
         });
-        Some(side_channel.channel.use_it())
+        Some(side_channel.channel.acquire())
     }
 
     /// Keeps the connections for which `keep` returns true. The others close immediately, aborting their calls.

@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::link::describe;
-use super::{MAX_FRAME, SnapshotError, SnapshotRows};
+use super::{MAX_FRAME_BYTES, SnapshotError, SnapshotRows};
 
 /// Rate limit per snapshot transfer, so that the leader's other work takes priority.
 const BYTES_PER_SECOND: u32 = 256 << 20;
@@ -46,7 +46,7 @@ impl Chunks {
 
 /// Client side of the `Snapshot` RPC.
 pub async fn call(channel: Channel, from: NodeId, at: Position, after: Vec<u8>) -> Result<Chunks, SnapshotError> {
-    let mut client = PeerClient::new(channel).max_decoding_message_size(MAX_FRAME);
+    let mut client = PeerClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES);
     let request = SnapshotRequest { index: at.index, term: at.term, after };
     match client.snapshot(request).await {
         Ok(reply) => Ok(Chunks { from, stream: reply.into_inner() }),

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use super::LogError;
+use super::WalError;
 
 const LOCK: &str = "lock";
 
@@ -57,16 +57,16 @@ pub trait DiskFile {
 
 /// A directory on the file system, locked against other agents.
 #[derive(Debug)]
-pub struct Directory {
+pub struct WalDir {
     path: PathBuf,
     handle: File,
     _lock: File,
 }
 
-impl Directory {
+impl WalDir {
     /// # Errors
     /// Fails if the directory cannot be created or read, or another process has locked it.
-    pub fn open(path: &Path) -> Result<Self, LogError> {
+    pub fn open(path: &Path) -> Result<Self, WalError> {
         let path = path.to_owned();
         let open = || {
             let missing: Vec<&Path> = path.ancestors().take_while(|directory| !directory.exists()).collect();
@@ -78,28 +78,28 @@ impl Directory {
             let lock = OpenOptions::new().create(true).truncate(false).write(true).open(path.join(LOCK))?;
             Ok((File::open(&path)?, lock))
         };
-        let (handle, lock) = open().map_err(|source| LogError::OpenDirectory { path: path.clone(), source })?;
+        let (handle, lock) = open().map_err(|source| WalError::OpenDirectory { path: path.clone(), source })?;
         match lock.try_lock() {
             Ok(()) => Ok(Self { path, handle, _lock: lock }),
-            Err(TryLockError::WouldBlock) => Err(LogError::Locked { path }),
-            Err(TryLockError::Error(source)) => Err(LogError::OpenDirectory { path, source }),
+            Err(TryLockError::WouldBlock) => Err(WalError::Locked { path }),
+            Err(TryLockError::Error(source)) => Err(WalError::OpenDirectory { path, source }),
         }
     }
 }
 
-impl Directory {
+impl WalDir {
     /// Deletes the WAL permanently.
     ///
     /// # Errors
     /// Fails if the directory cannot be removed.
-    pub fn remove(self) -> Result<(), LogError> {
+    pub fn remove(self) -> Result<(), WalError> {
         let parent = self.path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let removed = fs::remove_dir_all(&self.path).and_then(|()| File::open(parent)?.sync_all());
-        removed.map_err(|source| LogError::OpenDirectory { path: self.path.clone(), source })
+        removed.map_err(|source| WalError::OpenDirectory { path: self.path.clone(), source })
     }
 }
 
-impl Disk for Directory {
+impl Disk for WalDir {
     type File = File;
 
     fn names(&self) -> io::Result<Vec<String>> {

@@ -20,7 +20,7 @@ pub(super) const SUFFIX: &str = ".log";
 /// File name of a segment that is still being created.
 pub(super) const UNFINISHED: &str = "unfinished";
 const MAGIC: [u8; 8] = *b"BLXDLOG\n";
-const FRAME_HEAD: usize = 12;
+const FRAME_HEADER_BYTES: usize = 12;
 const ENTRY: u8 = 1;
 const HARD_STATE: u8 = 2;
 
@@ -103,34 +103,34 @@ impl Header {
         hard_state: Option<&HardState>,
     ) {
         let head = bytes.len();
-        bytes.extend([0; FRAME_HEAD]);
+        bytes.extend([0; FRAME_HEADER_BYTES]);
         for entry in entries {
             append_item(bytes, ENTRY, |bytes| wire::encode_entry(entry, bytes));
         }
         if let Some(hard_state) = hard_state {
             append_item(bytes, HARD_STATE, |bytes| wire::encode_hard_state(hard_state, bytes));
         }
-        let body = &bytes[head + FRAME_HEAD..];
+        let body = &bytes[head + FRAME_HEADER_BYTES..];
         let length = u32::try_from(body.len()).expect("raft bounds what it hands out in one turn").to_le_bytes();
         let body_crc = self.crc(offset, body).to_le_bytes();
         let head_crc = self.crc(offset, &[length, body_crc].concat()).to_le_bytes();
-        bytes[head..head + FRAME_HEAD].copy_from_slice(&[length, body_crc, head_crc].concat());
+        bytes[head..head + FRAME_HEADER_BYTES].copy_from_slice(&[length, body_crc, head_crc].concat());
     }
 
     /// Returns the body of the valid frame at `offset`, and the offset of the next frame.
     pub(super) fn frame_at<'a>(&self, bytes: &'a [u8], offset: usize) -> Option<(&'a [u8], usize)> {
-        let head = bytes.get(offset..offset.checked_add(FRAME_HEAD)?)?;
+        let head = bytes.get(offset..offset.checked_add(FRAME_HEADER_BYTES)?)?;
         if u32_at(head, 8)? != self.crc(offset as u64, &head[..8]) {
             return None;
         }
-        let begin = offset + FRAME_HEAD;
+        let begin = offset + FRAME_HEADER_BYTES;
         let end = begin.checked_add(usize::try_from(u32_at(head, 0)?).ok()?)?;
         let body = bytes.get(begin..end)?;
         (u32_at(head, 4)? == self.crc(offset as u64, body)).then_some((body, end))
     }
 
     /// Returns whether a valid frame starts after `offset`, which indicates corruption rather than a torn tail.
-    pub(super) fn has_frame_behind(&self, bytes: &[u8], offset: usize) -> bool {
+    pub(super) fn has_frame_after(&self, bytes: &[u8], offset: usize) -> bool {
         (offset + 1..bytes.len()).any(|offset| self.frame_at(bytes, offset).is_some())
     }
 

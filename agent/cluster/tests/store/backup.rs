@@ -2,30 +2,30 @@
 
 use std::ops::ControlFlow;
 
-use blixard_cluster::store::{BackupError, BackupHead, read_backup, write_backup};
+use blixard_cluster::store::{BackupError, BackupHeader, read_backup, write_backup};
 use blixard_core::types::{Level, Timestamp};
 
 use super::*;
 
-fn head() -> BackupHead {
+fn head() -> BackupHeader {
     let position = Position { index: 50, term: 1 };
-    BackupHead { level: Level(1), position, taken_at: Timestamp(7), by: "alpha".parse().unwrap() }
+    BackupHeader { level: Level(1), position, taken_at: Timestamp(7), by: "alpha".parse().unwrap() }
 }
 
 /// Returns the rows of a store that spans several chunks, and the chunks of its backup.
 fn backed_up() -> (Rows, Vec<Vec<u8>>) {
-    let place = Place::new();
+    let place = TestDir::new();
     let mut store = place.create();
     let rows: Vec<RowChange> = (0..200_u8).map(|key| put(Table::ALL[usize::from(key) % 12], key, 5000)).collect();
     store.commit(&rows, &at(50), committed(50)).unwrap();
     let reader = store.reader().unwrap().unwrap();
-    let mut pieces = Vec::new();
+    let mut chunks = Vec::new();
     let put = |piece| {
-        pieces.push(piece);
+        chunks.push(piece);
         ControlFlow::Continue(())
     };
     write_backup(&reader, &head(), put).unwrap();
-    (store.load().unwrap().rows, pieces)
+    (store.load().unwrap().rows, chunks)
 }
 
 fn read(bytes: &[u8]) -> Result<Rows, BackupError> {
@@ -37,38 +37,38 @@ fn read(bytes: &[u8]) -> Result<Rows, BackupError> {
 
 #[test]
 fn a_backup_round_trips() {
-    let (rows, pieces) = backed_up();
-    assert!(pieces.len() > 4, "it has several chunks");
-    assert_eq!(read(&pieces.concat()).unwrap(), rows);
+    let (rows, chunks) = backed_up();
+    assert!(chunks.len() > 4, "it has several chunks");
+    assert_eq!(read(&chunks.concat()).unwrap(), rows);
 }
 
 #[test]
 fn a_truncated_backup_is_rejected_at_any_length() {
-    let (_, pieces) = backed_up();
-    let whole = pieces.concat();
-    let mut ends: Vec<usize> = (0..200).chain(whole.len() - 100..whole.len()).collect();
+    let (_, chunks) = backed_up();
+    let intact = chunks.concat();
+    let mut ends: Vec<usize> = (0..200).chain(intact.len() - 100..intact.len()).collect();
     let mut end = 0;
-    for piece in &pieces[..pieces.len() - 1] {
+    for piece in &chunks[..chunks.len() - 1] {
         end += piece.len();
         ends.extend([end - 1, end, end + 1, end + 9]);
     }
     for end in ends {
-        let refused = read(&whole[..end]).unwrap_err();
-        assert!(matches!(refused, BackupError::CutShort | BackupError::Foreign), "{end}: {refused}");
+        let refused = read(&intact[..end]).unwrap_err();
+        assert!(matches!(refused, BackupError::Truncated | BackupError::Foreign), "{end}: {refused}");
     }
 }
 
 #[test]
 fn a_corrupt_reordered_or_extended_backup_is_rejected() {
-    let (_, pieces) = backed_up();
-    let whole = pieces.concat();
-    for at in (0..400).chain((400..whole.len()).step_by(4_999)).chain(whole.len() - 50..whole.len()) {
-        let mut garbled = whole.clone();
+    let (_, chunks) = backed_up();
+    let intact = chunks.concat();
+    for at in (0..400).chain((400..intact.len()).step_by(4_999)).chain(intact.len() - 50..intact.len()) {
+        let mut garbled = intact.clone();
         garbled[at] ^= 0x40;
         assert!(read(&garbled).is_err(), "byte {at}");
     }
-    let of = |order: &[usize]| order.iter().flat_map(|piece| pieces[*piece].clone()).collect::<Vec<u8>>();
-    let last = pieces.len() - 1;
+    let of = |order: &[usize]| order.iter().flat_map(|piece| chunks[*piece].clone()).collect::<Vec<u8>>();
+    let last = chunks.len() - 1;
     let mut order: Vec<usize> = (0..=last).collect();
     order.swap(1, 2);
     let swapped = read(&of(&order)).unwrap_err();
@@ -78,19 +78,19 @@ fn a_corrupt_reordered_or_extended_backup_is_rejected() {
     );
     order.remove(2);
     assert!(matches!(read(&of(&order)), Err(BackupError::Damaged { .. })), "one is missing");
-    assert!(matches!(read(&[&whole[..], b"x"].concat()), Err(BackupError::Damaged { .. })));
+    assert!(matches!(read(&[&intact[..], b"x"].concat()), Err(BackupError::Damaged { .. })));
 }
 
 #[test]
 fn a_newer_backup_is_distinguished_from_a_foreign_file() {
-    let (_, pieces) = backed_up();
-    let mut newer = pieces.concat();
+    let (_, chunks) = backed_up();
+    let mut newer = chunks.concat();
     newer[15] = 2;
     let refused = read(&newer).unwrap_err();
     assert!(matches!(refused, BackupError::OtherFormat { version: 2 }), "{refused}");
     assert!(refused.to_string().contains(NEWER_AGENT_HINT), "{refused}");
     let unknown_table = postcard::to_stdvec(&(vec![(99_u8, vec![1_u8], vec![1_u8])], Some(1_u64))).unwrap();
-    let refused = read(&[&pieces[0][..], &record(&unknown_table)].concat()).unwrap_err();
+    let refused = read(&[&chunks[0][..], &record(&unknown_table)].concat()).unwrap_err();
     assert!(
         matches!(refused, BackupError::Newer { .. }) && refused.to_string().contains(NEWER_AGENT_HINT),
         "{refused}"

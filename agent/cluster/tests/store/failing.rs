@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use blixard_testkit::faulty_disk::Fault;
 use blixard_testkit::random::Random;
 
-use super::together::{Acknowledged, Machine, STATES, Server, founded, rows};
+use super::together::{Acknowledged, Machine, STATES, Server, bootstrapped, rows};
 
 /// Errors for a full disk, an I/O failure, a read-only file system, an exceeded quota and an oversized file.
 const ERRORS: [i32; 5] = [libc::ENOSPC, libc::EIO, libc::EROFS, libc::EDQUOT, libc::EFBIG];
@@ -24,10 +24,10 @@ struct Counts {
 }
 
 /// Asserts that the message names the file and the fix, and does not report a write failure as data loss.
-fn says_what_to_do(told: &str, at: &str) {
-    assert!(told.contains("/power/") || told.contains("state.redb"), "{at}: {told}");
-    assert!(told.contains(FIX) && told.contains("os error"), "{at}: {told}");
-    assert!(!LOSS.iter().any(|word| told.contains(word)), "{at}: {told}");
+fn assert_actionable(message: &str, at: &str) {
+    assert!(message.contains("/power/") || message.contains("state.redb"), "{at}: {message}");
+    assert!(message.contains(FIX) && message.contains("os error"), "{at}: {message}");
+    assert!(!LOSS.iter().any(|word| message.contains(word)), "{at}: {message}");
 }
 
 /// Starts a server and returns the number of commands that its state reflects, which must be in `expected`.
@@ -39,7 +39,7 @@ fn start(machine: &Machine, expected: RangeInclusive<u64>, at: &str) -> (Server,
 }
 
 fn fail(fault: fn(i32) -> Fault, counts: &mut Counts) {
-    let (machine, mut server) = founded();
+    let (machine, mut server) = bootstrapped();
     let before = machine.power.writes();
     server.work(1, &mut Acknowledged::default()).unwrap();
     let writes = machine.power.writes() - before;
@@ -47,21 +47,21 @@ fn fail(fault: fn(i32) -> Fault, counts: &mut Counts) {
     for failing in 0..writes {
         let fault = fault(ERRORS[failing % ERRORS.len()]);
         let at = format!("write {failing} of {writes}, {fault:?}");
-        let (machine, mut server) = founded();
+        let (machine, mut server) = bootstrapped();
         let mut acknowledged = Acknowledged::default();
         machine.power.fail_after(failing, fault);
-        let told = server.work(1, &mut acknowledged).expect_err(&at);
-        says_what_to_do(&told, &at);
+        let message = server.work(1, &mut acknowledged).expect_err(&at);
+        assert_actionable(&message, &at);
         counts.failures += 1;
-        counts.of_log += u32::from(told.contains("/power/"));
-        counts.of_store += u32::from(told.contains("state.redb"));
+        counts.of_log += u32::from(message.contains("/power/"));
+        counts.of_store += u32::from(message.contains("state.redb"));
         // The server exits. Any writes during shutdown go to the same faulty disk.
         drop(server);
         let mut random = Random::new(failing as u64);
         // The server may be restarted before the disk is fixed.
         machine.power.fail_after(random.index(12), fault);
-        if let Err(told) = machine.start() {
-            says_what_to_do(&told, &at);
+        if let Err(message) = machine.start() {
+            assert_actionable(&message, &at);
             counts.starts_refused += 1;
         }
         machine.power.cut_after(usize::MAX);
@@ -69,7 +69,7 @@ fn fail(fault: fn(i32) -> Fault, counts: &mut Counts) {
         counts.kept_more_than_acknowledged += u32::from(found > acknowledged.0);
         // The state that the server exposed must be durable, not only in the page cache.
         drop(server);
-        let machine = machine.back(&mut random);
+        let machine = machine.after_power_cut(&mut random);
         let (mut server, again) = start(&machine, found..=found, &at);
         server.work(again + 1, &mut acknowledged).unwrap_or_else(|error| panic!("{at}: {error}"));
         assert_eq!(Some(&rows(&server.state)), STATES.last(), "{at}");

@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use blixard_cluster::store::{Beside, ChunkError, Incoming, Store, StoreError, rows_of};
-use blixard_cluster::wal::{Log, Replay};
+use blixard_cluster::store::{ChunkError, FsStoreDir, IncomingSnapshot, Store, StoreError, rows_of};
+use blixard_cluster::wal::{Replay, Wal};
 use blixard_core::NEWER_AGENT_HINT;
 use blixard_core::driver::{
     Checkpoint, CommitOnDisk, Content, Driver, Membership, Position, Recovered, Settings, Write,
@@ -22,8 +22,8 @@ use raft::eraftpb::HardState;
 use redb::TableDefinition;
 
 /// Returns the number of seeds to run: `BLIXARD_SEEDS`, or the default. Each seed injects a fault at every write.
-fn seeds(usual: u32) -> u32 {
-    std::env::var("BLIXARD_SEEDS").map_or(usual, |text| text.parse().expect("it is a number"))
+fn seeds(default: u32) -> u32 {
+    std::env::var("BLIXARD_SEEDS").map_or(default, |text| text.parse().expect("it is a number"))
 }
 
 /// Contents of a store as a set of rows.
@@ -38,11 +38,11 @@ impl<'a> Extend<(Table, &'a [u8], &'a [u8])> for Rows {
     }
 }
 
-struct Place {
+struct TestDir {
     directory: tempfile::TempDir,
 }
 
-impl Place {
+impl TestDir {
     fn new() -> Self {
         Self { directory: tempfile::tempdir().unwrap() }
     }
@@ -110,14 +110,14 @@ fn record(bytes: &[u8]) -> Vec<u8> {
     [&length[..], &crc32c::crc32c(bytes).to_le_bytes(), bytes].concat()
 }
 
-fn refusal(path: &Path) -> StoreError {
+fn open_error(path: &Path) -> StoreError {
     Store::open(path).err().expect("it is refused")
 }
 
 #[test]
 fn rows_checkpoint_and_identity_round_trip() {
-    let place = Place::new();
-    let mut store = place.create();
+    let dir = TestDir::new();
+    let mut store = dir.create();
     assert_eq!(store.load().unwrap(), Loaded::default());
     store.set_identity(b"alpha").unwrap();
     let changes = [put(Table::Vms, 1, 3), put(Table::Nodes, 2, 3), put(Table::Vms, 3, 3), put(Table::Vms, 1, 3)];
@@ -131,50 +131,50 @@ fn rows_checkpoint_and_identity_round_trip() {
         identity: Some(b"alpha".to_vec()),
     };
     assert_eq!(store.load().unwrap(), expected);
-    assert_eq!(place.killed().load().unwrap(), expected);
+    assert_eq!(dir.killed().load().unwrap(), expected);
     drop(store);
-    assert_eq!(Store::open(&place.path()).unwrap().unwrap().load().unwrap(), expected);
+    assert_eq!(Store::open(&dir.path()).unwrap().unwrap().load().unwrap(), expected);
 }
 
 #[test]
 fn a_missing_store_is_none_and_an_existing_one_is_never_overwritten() {
-    let place = Place::new();
-    assert!(Store::open(&place.path()).unwrap().is_none());
-    drop(place.create());
-    assert!(matches!(Store::create(&place.path()), Err(StoreError::CreateOverExisting { .. })));
-    let names = fs::read_dir(place.directory.path()).unwrap().map(|entry| entry.unwrap().file_name());
+    let dir = TestDir::new();
+    assert!(Store::open(&dir.path()).unwrap().is_none());
+    drop(dir.create());
+    assert!(matches!(Store::create(&dir.path()), Err(StoreError::CreateOverExisting { .. })));
+    let names = fs::read_dir(dir.directory.path()).unwrap().map(|entry| entry.unwrap().file_name());
     assert!(names.into_iter().all(|name| name != "state.redb.unfinished"));
 }
 
 #[test]
 fn an_interrupted_creation_is_redone() {
-    let place = Place::new();
-    fs::write(place.directory.path().join("state.redb.unfinished"), "half of it").unwrap();
-    assert!(Store::open(&place.path()).unwrap().is_none());
-    assert_eq!(place.create().load().unwrap(), Loaded::default());
+    let dir = TestDir::new();
+    fs::write(dir.directory.path().join("state.redb.unfinished"), "half of it").unwrap();
+    assert!(Store::open(&dir.path()).unwrap().is_none());
+    assert_eq!(dir.create().load().unwrap(), Loaded::default());
 }
 
 #[test]
 fn a_checkpoint_ahead_of_the_log_is_refused_and_writes_nothing() {
-    let place = Place::new();
-    let mut store = place.create();
+    let dir = TestDir::new();
+    let mut store = dir.create();
     let ahead = store.commit(&[put(Table::Vms, 1, 3)], &at(5), committed(4));
     assert!(matches!(ahead, Err(StoreError::AheadOfLog { applied: 5, commit: 4 })));
-    assert_eq!(place.killed().load().unwrap(), Loaded::default());
+    assert_eq!(dir.killed().load().unwrap(), Loaded::default());
     store.commit(&[put(Table::Vms, 1, 3)], &at(5), committed(5)).unwrap();
-    assert_eq!(place.killed().checkpoint(), &at(5));
+    assert_eq!(dir.killed().checkpoint(), &at(5));
 }
 
 /// Transfers `from` to an incoming snapshot at `path`, in chunks of `bytes`. Also returns the transferred rows.
-fn copied(from: &Store, path: &Path, bytes: usize) -> (Incoming, Rows) {
+fn copied(from: &Store, path: &Path, bytes: usize) -> (IncomingSnapshot, Rows) {
     let reader = from.reader().unwrap().unwrap();
     let (mut incoming, mut passed) =
-        (Incoming::begin(Beside::path_of(path), reader.checkpoint().clone()).unwrap(), Rows::default());
+        (IncomingSnapshot::begin(FsStoreDir::new(path), reader.checkpoint().clone()).unwrap(), Rows::default());
     loop {
-        let (chunk, next) = reader.chunk(&incoming.resume(), bytes).unwrap();
+        let (chunk, next) = reader.chunk(&incoming.resume_token(), bytes).unwrap();
         let is_last = incoming.put(&chunk).unwrap();
         passed.extend(rows_of(&chunk).unwrap());
-        assert_eq!((is_last, incoming.resume()), (next.is_none(), next.unwrap_or(incoming.resume())));
+        assert_eq!((is_last, incoming.resume_token()), (next.is_none(), next.unwrap_or(incoming.resume_token())));
         if is_last {
             return (incoming, passed);
         }
@@ -183,7 +183,7 @@ fn copied(from: &Store, path: &Path, bytes: usize) -> (Incoming, Rows) {
 
 #[test]
 fn a_snapshot_replaces_the_store_atomically_and_keeps_the_identity() {
-    let (from, to) = (Place::new(), Place::new());
+    let (from, to) = (TestDir::new(), TestDir::new());
     let expected = from.fill();
     let source = Store::open(&from.path()).unwrap().unwrap();
     for bytes in [1, 1_000, 1 << 20] {
@@ -211,13 +211,13 @@ fn a_snapshot_replaces_the_store_atomically_and_keeps_the_identity() {
 
 #[test]
 fn a_reader_is_isolated_from_later_commits() {
-    let (from, to) = (Place::new(), Place::new());
+    let (from, to) = (TestDir::new(), TestDir::new());
     let expected = from.fill();
     let mut source = Store::open(&from.path()).unwrap().unwrap();
     let mut store = to.create();
     let reader = source.reader().unwrap().unwrap();
-    let mut incoming = Incoming::begin(Beside::path_of(&to.path()), reader.checkpoint().clone()).unwrap();
-    while !incoming.put(&reader.chunk(&incoming.resume(), 500).unwrap().0).unwrap() {
+    let mut incoming = IncomingSnapshot::begin(FsStoreDir::new(&to.path()), reader.checkpoint().clone()).unwrap();
+    while !incoming.put(&reader.chunk(&incoming.resume_token(), 500).unwrap().0).unwrap() {
         let index = source.checkpoint().position.index + 1;
         let changes: Vec<_> = many_rows().into_iter().map(|change| RowChange { value: None, ..change }).collect();
         source.commit(&changes, &at(index), committed(index)).unwrap();
@@ -231,8 +231,8 @@ fn a_reader_is_isolated_from_later_commits() {
 
 #[test]
 fn the_row_hash_is_stable_across_releases() {
-    let place = Place::new();
-    let mut store = place.create();
+    let dir = TestDir::new();
+    let mut store = dir.create();
     let rows: Vec<RowChange> = (0..250).map(|key| put(Table::Vms, key, 4_000)).collect();
     store.commit(&rows, &at(7), committed(7)).unwrap();
     let hash = store.reader().unwrap().unwrap().hash().unwrap();
@@ -241,15 +241,15 @@ fn the_row_hash_is_stable_across_releases() {
 
 #[test]
 fn an_incomplete_or_undecodable_snapshot_is_rejected() {
-    let (from, to) = (Place::new(), Place::new());
+    let (from, to) = (TestDir::new(), TestDir::new());
     from.fill();
     let source = Store::open(&from.path()).unwrap().unwrap();
     let reader = source.reader().unwrap().unwrap();
-    let mut incoming = Incoming::begin(Beside::path_of(&to.path()), reader.checkpoint().clone()).unwrap();
+    let mut incoming = IncomingSnapshot::begin(FsStoreDir::new(&to.path()), reader.checkpoint().clone()).unwrap();
     let (_, next) = reader.chunk(&[], 5_000).unwrap();
     let (rest, _) = reader.chunk(&next.unwrap(), 1 << 20).unwrap();
     assert!(matches!(incoming.put(&rest), Err(ChunkError::Incomplete { total: 200, .. })));
-    let mut incoming = Incoming::begin(Beside::path_of(&to.path()), reader.checkpoint().clone()).unwrap();
+    let mut incoming = IncomingSnapshot::begin(FsStoreDir::new(&to.path()), reader.checkpoint().clone()).unwrap();
     assert!(matches!(incoming.put(b"\xff\xff"), Err(ChunkError::Unreadable)));
     let unknown_table = postcard::to_stdvec(&(vec![(99_u8, vec![1_u8], vec![1_u8])], None::<u64>)).unwrap();
     let newer = incoming.put(&unknown_table).unwrap_err();
@@ -258,64 +258,64 @@ fn an_incomplete_or_undecodable_snapshot_is_rejected() {
 
 #[test]
 fn a_second_agent_cannot_open_the_store() {
-    let place = Place::new();
-    let store = place.create();
-    assert!(matches!(refusal(&place.path()), StoreError::Locked { .. }));
+    let dir = TestDir::new();
+    let store = dir.create();
+    assert!(matches!(open_error(&dir.path()), StoreError::Locked { .. }));
     drop(store);
-    assert!(Store::open(&place.path()).unwrap().is_some());
+    assert!(Store::open(&dir.path()).unwrap().is_some());
 }
 
 #[test]
 fn foreign_and_empty_files_are_refused_and_left_alone() {
-    let place = Place::new();
+    let dir = TestDir::new();
     for content in ["", "SQLite format 3\0", "redb", "[Unit]\nDescription=a unit"] {
-        fs::write(place.path(), content).unwrap();
-        let error = refusal(&place.path());
+        fs::write(dir.path(), content).unwrap();
+        let error = open_error(&dir.path());
         assert!(matches!(error, StoreError::ForeignFile { .. }), "{content:?}: {error}");
         assert!(error.to_string().contains("state.redb"), "{error}");
-        assert_eq!(fs::read_to_string(place.path()).unwrap(), content);
+        assert_eq!(fs::read_to_string(dir.path()).unwrap(), content);
     }
-    fs::remove_file(place.path()).unwrap();
-    drop(redb::Database::create(place.path()).unwrap());
-    assert!(matches!(refusal(&place.path()), StoreError::ForeignFile { .. }), "a redb file of another program");
+    fs::remove_file(dir.path()).unwrap();
+    drop(redb::Database::create(dir.path()).unwrap());
+    assert!(matches!(open_error(&dir.path()), StoreError::ForeignFile { .. }), "a redb file of another program");
 }
 
 #[test]
 fn a_store_of_another_format_is_refused_with_its_number() {
-    let place = Place::new();
-    drop(place.create());
-    let database = redb::Database::open(place.path()).unwrap();
+    let dir = TestDir::new();
+    drop(dir.create());
+    let database = redb::Database::open(dir.path()).unwrap();
     let transaction = database.begin_write().unwrap();
     let meta = TableDefinition::<&str, &[u8]>::new("meta");
     transaction.open_table(meta).unwrap().insert("format", 9_u32.to_le_bytes().as_slice()).unwrap();
     transaction.commit().unwrap();
     drop(database);
-    assert!(matches!(refusal(&place.path()), StoreError::OtherFormat { version: 9, .. }));
+    assert!(matches!(open_error(&dir.path()), StoreError::OtherFormat { version: 9, .. }));
 }
 
 #[test]
 fn a_truncated_file_is_rejected_at_any_length() {
-    let place = Place::new();
-    place.fill();
-    let whole = fs::read(place.path()).unwrap();
+    let dir = TestDir::new();
+    dir.fill();
+    let intact = fs::read(dir.path()).unwrap();
     for part in 1..20 {
-        fs::write(place.path(), &whole[..whole.len() * part / 20]).unwrap();
-        let error = refusal(&place.path());
+        fs::write(dir.path(), &intact[..intact.len() * part / 20]).unwrap();
+        let error = open_error(&dir.path());
         assert!(matches!(error, StoreError::Damaged { .. }), "{part} twentieths: {error:?}");
     }
 }
 
 #[test]
 fn a_flipped_byte_is_detected_or_harmless() {
-    let place = Place::new();
-    let expected = place.fill();
-    let whole = fs::read(place.path()).unwrap();
+    let dir = TestDir::new();
+    let expected = dir.fill();
+    let intact = fs::read(dir.path()).unwrap();
     let mut refused = 0;
-    for offset in (0..whole.len()).step_by(whole.len() / 211) {
-        let mut bytes = whole.clone();
+    for offset in (0..intact.len()).step_by(intact.len() / 211) {
+        let mut bytes = intact.clone();
         bytes[offset] ^= 0x55;
-        fs::write(place.path(), bytes).unwrap();
-        match Store::open(&place.path()) {
+        fs::write(dir.path(), bytes).unwrap();
+        match Store::open(&dir.path()) {
             Ok(store) => assert_eq!(store.unwrap().load().unwrap(), expected, "byte {offset}"),
             Err(error) => {
                 assert!(error.to_string().contains("state.redb"), "byte {offset}: {error}");
@@ -328,21 +328,21 @@ fn a_flipped_byte_is_detected_or_harmless() {
 
 #[test]
 fn a_directory_that_cannot_be_written_is_an_error_that_names_the_store() {
-    let place = Place::new();
-    let file = place.directory.path().join("a file");
+    let dir = TestDir::new();
+    let file = dir.directory.path().join("a file");
     fs::write(&file, "").unwrap();
     let path = file.join("state.redb");
     let error = Store::create(&path).err().unwrap();
     assert!(matches!(error, StoreError::Create { .. }) && error.to_string().contains("a file/state.redb"), "{error}");
-    assert!(matches!(refusal(&path), StoreError::Open { .. }));
-    let missing = place.directory.path().join("missing/state.redb");
+    assert!(matches!(open_error(&path), StoreError::Open { .. }));
+    let missing = dir.directory.path().join("missing/state.redb");
     assert!(matches!(Store::create(&missing), Err(StoreError::Create { .. })));
 }
 
 const ALONE: RaftId = RaftId(1);
 
 /// Applies everything that the driver commits, one row per command, and returns the rows.
-fn turns(driver: &mut Driver, log: &mut Log) -> Vec<RowChange> {
+fn process_ready(driver: &mut Driver, log: &mut Wal) -> Vec<RowChange> {
     let mut rows = Vec::new();
     while let Some(turn) = driver.next_batch() {
         if let Some(durable) = Write::write_all(turn.write.into_iter().collect(), log).unwrap() {
@@ -365,7 +365,7 @@ fn a_repeatedly_killed_server_keeps_all_acknowledged_entries() {
     drop(Store::create(&path).unwrap());
     let mut expected = 0_u32;
     for boot in 0..10 {
-        let (mut log, Replay { base, entries, hard_state }) = Log::open(&logs).unwrap();
+        let (mut log, Replay { base, entries, hard_state }) = Wal::open(&logs).unwrap();
         let mut store = Store::open(&path).unwrap().unwrap();
         let Loaded { checkpoint, rows, .. } = store.load().unwrap();
         let applied = checkpoint.position.index;
@@ -373,13 +373,13 @@ fn a_repeatedly_killed_server_keeps_all_acknowledged_entries() {
             Recovered { base, entries, hard_state, membership: Membership::bootstrapped_by(ALONE), applied };
         let mut driver = Driver::new(Settings { cache_bytes: 0, ..Settings::new(ALONE, boot) }, recovered).unwrap();
         driver.campaign_if_sole_voter();
-        let mut changes = turns(&mut driver, &mut log);
+        let mut changes = process_ready(&mut driver, &mut log);
         let replayed = changes.iter().map(|change| &change.key);
         let held: Vec<_> = rows.0.iter().map(|(_, key, _)| key).chain(replayed).cloned().collect();
         assert_eq!(held, (0..expected).map(|number| number.to_be_bytes().to_vec()).collect::<Vec<_>>(), "boot {boot}");
         for number in expected..expected + 30 {
             driver.propose(number.to_be_bytes().to_vec()).unwrap();
-            changes.extend(turns(&mut driver, &mut log));
+            changes.extend(process_ready(&mut driver, &mut log));
             if number % 50 == 0 {
                 let record = driver.record_commit();
                 let durable = Write::write_all(vec![record], &mut log).unwrap().unwrap();

@@ -3,8 +3,8 @@
 
 use std::fs;
 
-use blixard_cluster::store::{Beside, Incoming, Store, StoreError};
-use blixard_cluster::wal::{Log, Replay};
+use blixard_cluster::store::{FsStoreDir, IncomingSnapshot, Store, StoreError};
+use blixard_cluster::wal::{Replay, Wal};
 use blixard_core::NEWER_AGENT_HINT;
 use blixard_core::driver::{Checkpoint, Driver, LogStore as _, Membership, Position, Recovered, Settings};
 use blixard_core::state::{RowChange, Table};
@@ -13,12 +13,12 @@ use blixard_testkit::faulty_disk::{Fault, Power};
 use blixard_testkit::random::Random;
 use raft::eraftpb::{Entry, HardState};
 
-use super::pages::Place as Home;
-use super::{Loaded, Place, Rows, at, committed, copied, put, record, row, seeds, snapshot_of};
+use super::pages::FaultyStoreDir as Home;
+use super::{Loaded, Rows, TestDir, at, committed, copied, put, record, row, seeds, snapshot_of};
 
 /// Returns a closed store with an installed snapshot, and its expected contents.
-fn overtaken() -> (Place, Loaded) {
-    let (from, to) = (Place::new(), Place::new());
+fn overtaken() -> (TestDir, Loaded) {
+    let (from, to) = (TestDir::new(), TestDir::new());
     let expected = Loaded { installed: true, identity: Some(b"beta".to_vec()), ..from.fill() };
     let source = Store::open(&from.path()).unwrap().unwrap();
     let mut store = to.create();
@@ -31,44 +31,44 @@ fn overtaken() -> (Place, Loaded) {
 
 #[test]
 fn an_incomplete_snapshot_is_ignored_and_removed_at_startup() {
-    let (place, expected) = overtaken();
-    let names = ["state.redb.incoming", "state.redb.unfinished"].map(|name| place.directory.path().join(name));
+    let (dir, expected) = overtaken();
+    let names = ["state.redb.incoming", "state.redb.unfinished"].map(|name| dir.directory.path().join(name));
     for name in &names {
         fs::write(name, "half of it").unwrap();
     }
-    Store::remove_unfinished(&Beside::path_of(&place.path())).unwrap();
+    Store::remove_unfinished(&FsStoreDir::new(&dir.path())).unwrap();
     assert!(!names.iter().any(|name| name.exists()));
-    assert_eq!(Store::open(&place.path()).unwrap().unwrap().load().unwrap(), expected);
+    assert_eq!(Store::open(&dir.path()).unwrap().unwrap().load().unwrap(), expected);
 }
 
 #[test]
 fn a_snapshot_already_loaded_into_the_tables_is_ignored() {
-    let (place, _) = overtaken();
-    let snapshot = fs::read(snapshot_of(&place.path())).unwrap();
-    let mut store = Store::open(&place.path()).unwrap().unwrap();
+    let (dir, _) = overtaken();
+    let snapshot = fs::read(snapshot_of(&dir.path())).unwrap();
+    let mut store = Store::open(&dir.path()).unwrap().unwrap();
     for index in [50, 51] {
         store.commit(&[], &at(index), committed(index)).unwrap();
         let expected = store.load::<Rows>().unwrap();
         // Simulate a power cut before the snapshot was removed.
-        fs::write(snapshot_of(&place.path()), &snapshot).unwrap();
+        fs::write(snapshot_of(&dir.path()), &snapshot).unwrap();
         drop(store);
-        store = Store::open(&place.path()).unwrap().unwrap();
+        store = Store::open(&dir.path()).unwrap().unwrap();
         assert_eq!((store.load().unwrap(), expected.installed), (expected, false));
-        assert!(!snapshot_of(&place.path()).exists());
+        assert!(!snapshot_of(&dir.path()).exists());
     }
 }
 
 #[test]
 fn a_snapshot_is_kept_if_loading_it_into_the_tables_fails() {
-    let (place, expected) = overtaken();
-    let in_the_way = place.directory.path().join("state.redb.unfinished");
+    let (dir, expected) = overtaken();
+    let in_the_way = dir.directory.path().join("state.redb.unfinished");
     fs::create_dir(&in_the_way).unwrap();
-    let mut store = Store::open(&place.path()).unwrap().unwrap();
+    let mut store = Store::open(&dir.path()).unwrap().unwrap();
     let failed = store.commit(&[], &at(50), committed(50));
     assert!(matches!(failed, Err(StoreError::Create { .. })), "{failed:?}");
     fs::remove_dir(in_the_way).unwrap();
     drop(store);
-    let mut store = Store::open(&place.path()).unwrap().unwrap();
+    let mut store = Store::open(&dir.path()).unwrap().unwrap();
     assert_eq!(store.load().unwrap(), expected);
     store.commit(&[], &at(50), committed(50)).unwrap();
     assert_eq!(store.load().unwrap(), Loaded { installed: false, ..expected });
@@ -76,12 +76,12 @@ fn a_snapshot_is_kept_if_loading_it_into_the_tables_fails() {
 
 #[test]
 fn a_later_snapshot_replaces_one_not_yet_loaded_into_the_tables() {
-    let (place, expected) = overtaken();
-    let source = Place::new();
+    let (dir, expected) = overtaken();
+    let source = TestDir::new();
     let mut later = source.create();
     later.commit(&[put(Table::Vms, 1, 3)], &at(60), committed(60)).unwrap();
-    let mut store = Store::open(&place.path()).unwrap().unwrap();
-    let (incoming, _) = copied(&later, &place.path(), 1_000);
+    let mut store = Store::open(&dir.path()).unwrap().unwrap();
+    let (incoming, _) = copied(&later, &dir.path(), 1_000);
     store.install(incoming).unwrap();
     let rows = Rows([row(Table::Vms, 1)].into());
     assert_eq!(store.load().unwrap(), Loaded { rows, checkpoint: at(60), ..expected });
@@ -89,59 +89,59 @@ fn a_later_snapshot_replaces_one_not_yet_loaded_into_the_tables() {
 
 #[test]
 fn a_truncated_or_corrupt_snapshot_is_rejected() {
-    let (place, _) = overtaken();
-    let snapshot = snapshot_of(&place.path());
-    let whole = fs::read(&snapshot).unwrap();
-    let cut = (0..whole.len()).step_by(whole.len() / 97).map(|length| whole[..length].to_vec());
-    let altered = (0..whole.len()).step_by(whole.len() / 211).map(|offset| {
-        let mut bytes = whole.clone();
+    let (dir, _) = overtaken();
+    let snapshot = snapshot_of(&dir.path());
+    let intact = fs::read(&snapshot).unwrap();
+    let cut = (0..intact.len()).step_by(intact.len() / 97).map(|length| intact[..length].to_vec());
+    let altered = (0..intact.len()).step_by(intact.len() / 211).map(|offset| {
+        let mut bytes = intact.clone();
         bytes[offset] ^= 0x55;
         bytes
     });
     for bytes in cut.chain(altered) {
         fs::write(&snapshot, bytes).unwrap();
-        let loaded = Store::open(&place.path()).and_then(|store| store.unwrap().load::<Rows>());
+        let loaded = Store::open(&dir.path()).and_then(|store| store.unwrap().load::<Rows>());
         let error = loaded.expect_err("it is not what was written");
         assert!(matches!(error, StoreError::Damaged { .. } | StoreError::OtherFormat { .. }), "{error}");
         assert!(error.to_string().contains("state.redb.snapshot"), "{error}");
     }
-    fs::write(&snapshot, &whole).unwrap();
-    assert!(Store::open(&place.path()).unwrap().unwrap().load::<Rows>().is_ok());
+    fs::write(&snapshot, &intact).unwrap();
+    assert!(Store::open(&dir.path()).unwrap().unwrap().load::<Rows>().is_ok());
 }
 
 #[test]
 fn a_snapshot_from_a_newer_agent_is_reported_as_newer_not_corrupt() {
-    let (place, _) = overtaken();
-    let snapshot = snapshot_of(&place.path());
-    let whole = fs::read(&snapshot).unwrap();
+    let (dir, _) = overtaken();
+    let snapshot = snapshot_of(&dir.path());
+    let intact = fs::read(&snapshot).unwrap();
     let refusal = |bytes: &[u8]| {
         fs::write(&snapshot, bytes).unwrap();
-        let loaded = Store::open(&place.path()).and_then(|store| store.unwrap().load::<Rows>());
+        let loaded = Store::open(&dir.path()).and_then(|store| store.unwrap().load::<Rows>());
         loaded.expect_err("it is not of this agent").to_string()
     };
-    let mut other_format = whole.clone();
+    let mut other_format = intact.clone();
     let version = "blixard snapshot\n".len();
     other_format[version] += 1;
     let told = refusal(&other_format);
     assert!(told.contains("format 2") && told.contains(NEWER_AGENT_HINT), "{told}");
     let unknown_table = postcard::to_stdvec(&(vec![(99_u8, vec![1_u8], vec![1_u8])], Some(1_u64))).unwrap();
-    let told = refusal(&[whole, record(&unknown_table)].concat());
+    let told = refusal(&[intact, record(&unknown_table)].concat());
     assert!(told.contains(NEWER_AGENT_HINT), "{told}");
 }
 
 #[test]
 fn a_snapshot_without_its_store_is_rejected() {
-    let (place, expected) = overtaken();
-    let away = place.directory.path().join("away");
-    fs::rename(place.path(), &away).unwrap();
-    let error = Store::open(&place.path()).err().expect("half of it is missing");
+    let (dir, expected) = overtaken();
+    let away = dir.directory.path().join("away");
+    fs::rename(dir.path(), &away).unwrap();
+    let error = Store::open(&dir.path()).err().expect("half of it is missing");
     assert!(matches!(error, StoreError::SnapshotAlone { .. }), "{error}");
     assert!(
         error.to_string().contains("state.redb.snapshot") && error.to_string().contains("put the store back"),
         "{error}"
     );
-    fs::rename(away, place.path()).unwrap();
-    assert_eq!(Store::open(&place.path()).unwrap().unwrap().load().unwrap(), expected);
+    fs::rename(away, dir.path()).unwrap();
+    assert_eq!(Store::open(&dir.path()).unwrap().unwrap().load().unwrap(), expected);
 }
 
 /// The disk of a follower.
@@ -152,7 +152,7 @@ struct Machine {
 
 /// A follower with an open WAL and store.
 struct Follower {
-    log: Log<Power>,
+    log: Wal<Power>,
     store: Store<Home>,
     replay: Replay,
     loaded: Loaded,
@@ -199,14 +199,14 @@ impl Machine {
         let mut store = Store::create_in(home.clone()).unwrap();
         store.set_identity(b"beta").unwrap();
         store.commit(&[put(Table::Vms, 255, 3)], &checkpoint(BEFORE), committed(BEFORE)).unwrap();
-        let (mut log, _) = Log::open_on(power.clone(), 1_500).unwrap();
+        let (mut log, _) = Wal::open_on(power.clone(), 1_500).unwrap();
         log.write(&log_entries(1..=12), Some(&hard_state(BEFORE))).unwrap();
         Self { power, home }
     }
 
-    fn back(&self, random: &mut Random) -> Self {
+    fn after_power_cut(&self, random: &mut Random) -> Self {
         let power = self.power.back(random);
-        let home = self.home.back(&power, random);
+        let home = self.home.after_power_cut(&power, random);
         Self { power, home }
     }
 
@@ -214,11 +214,11 @@ impl Machine {
     fn start(&self) -> Result<Follower, String> {
         let told = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
         Store::remove_unfinished(&self.home).map_err(|error| told(&error))?;
-        let (mut log, mut replay) = Log::open_on(self.power.clone(), 1_500).map_err(|error| told(&error))?;
+        let (mut log, mut replay) = Wal::open_on(self.power.clone(), 1_500).map_err(|error| told(&error))?;
         let store = Store::open_in(self.home.clone()).map_err(|error| told(&error))?.expect("it was created");
         let loaded: Loaded = store.load().map_err(|error| told(&error))?;
         if loaded.installed {
-            log.catch_up(&mut replay, loaded.checkpoint.position).map_err(|error| told(&error))?;
+            log.restart_after_snapshot(&mut replay, loaded.checkpoint.position).map_err(|error| told(&error))?;
         }
         let recovered = Recovered {
             base: replay.base,
@@ -259,13 +259,16 @@ impl Follower {
     }
 
     /// Runs the steps after `from`, calling `reached` as each becomes durable.
-    fn go_on(&mut self, from: Step, source: &Store, mut reached: impl FnMut(Step)) -> Result<(), String> {
+    fn continue_from(&mut self, from: Step, source: &Store, mut reached: impl FnMut(Step)) -> Result<(), String> {
         let told = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
         if from < Step::Overtaken {
             let reader = source.reader().unwrap().unwrap();
-            let begun = Incoming::begin(self.store.home().clone(), checkpoint(SNAPSHOT));
+            let begun = IncomingSnapshot::begin(self.store.dir().clone(), checkpoint(SNAPSHOT));
             let mut incoming = begun.map_err(|error| told(&error))?;
-            while !incoming.put(&reader.chunk(&incoming.resume(), 2_000).unwrap().0).map_err(|error| told(&error))? {}
+            while !incoming
+                .put(&reader.chunk(&incoming.resume_token(), 2_000).unwrap().0)
+                .map_err(|error| told(&error))?
+            {}
             self.store.install(incoming).map_err(|error| told(&error))?;
             reached(Step::Overtaken);
             let base = Position { index: SNAPSHOT, term: 1 };
@@ -288,13 +291,13 @@ impl Follower {
 /// Injects `fault` at each write in turn, simulates a power cut, and counts the steps found after recovery.
 /// With odd seeds, the server also restarts before the power cut and so sees unsynced data.
 fn every_write(fault: fn(usize) -> Fault, seed: u64, found: &mut [u32; 4], failures_of_starts: &mut u32) {
-    let place = Place::new();
-    let expected = place.fill();
-    let source = Store::open(&place.path()).unwrap().unwrap();
+    let dir = TestDir::new();
+    let expected = dir.fill();
+    let source = Store::open(&dir.path()).unwrap().unwrap();
     let machine = Machine::behind();
     let mut follower = machine.start().unwrap();
     let before = machine.power.writes();
-    follower.go_on(Step::Behind, &source, |_| {}).unwrap();
+    follower.continue_from(Step::Behind, &source, |_| {}).unwrap();
     let writes = machine.power.writes() - before;
     for failing in 0..writes {
         let at = format!("write {failing} of {writes}, {:?}, seed {seed}", fault(failing));
@@ -302,7 +305,7 @@ fn every_write(fault: fn(usize) -> Fault, seed: u64, found: &mut [u32; 4], failu
         let mut follower = machine.start().unwrap();
         let mut reached = Step::Behind;
         machine.power.fail_after(failing, fault(failing));
-        follower.go_on(Step::Behind, &source, |step| reached = step).expect_err(&at);
+        follower.continue_from(Step::Behind, &source, |step| reached = step).expect_err(&at);
         drop(follower);
         if seed % 2 == 1 {
             machine.power.fail_after(usize::MAX, Fault::PowerCut);
@@ -312,12 +315,12 @@ fn every_write(fault: fn(usize) -> Fault, seed: u64, found: &mut [u32; 4], failu
             reached = shown;
         }
         let mut random = Random::new(seed << 20 ^ failing as u64);
-        let mut machine = machine.back(&mut random);
+        let mut machine = machine.after_power_cut(&mut random);
         // The fault may recur during startup.
         machine.power.fail_after(random.index(8), fault(failing));
         if machine.start().is_err() {
             *failures_of_starts += 1;
-            machine = machine.back(&mut random);
+            machine = machine.after_power_cut(&mut random);
         }
         machine.power.fail_after(usize::MAX, Fault::PowerCut);
         let mut follower = machine.start().unwrap_or_else(|error| panic!("{at}: {error}"));
@@ -325,9 +328,9 @@ fn every_write(fault: fn(usize) -> Fault, seed: u64, found: &mut [u32; 4], failu
         assert!(step >= reached, "{at}: {reached:?} was on disk, and it is {step:?}");
         found[step as usize] += 1;
         // The recovered follower must work normally.
-        follower.go_on(step, &source, |_| {}).unwrap_or_else(|error| panic!("{at}: {error}"));
+        follower.continue_from(step, &source, |_| {}).unwrap_or_else(|error| panic!("{at}: {error}"));
         drop(follower);
-        let end = machine.back(&mut random).start().unwrap().step(&expected, &at);
+        let end = machine.after_power_cut(&mut random).start().unwrap().step(&expected, &at);
         assert_eq!(end, Step::InTables, "{at}");
     }
 }
@@ -365,7 +368,7 @@ fn a_store_found_at_startup_survives_a_power_cut() {
         for seed in 0..8 {
             let mut random = Random::new(seed << 20 ^ failing as u64);
             let power = power.back(&mut random);
-            let again = Store::open_in(home.back(&power, &mut random)).unwrap().is_some();
+            let again = Store::open_in(home.after_power_cut(&power, &mut random)).unwrap().is_some();
             assert!(again || !found, "write {failing}, seed {seed}: it was there, and is gone");
         }
         failing += 1;

@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use blixard_cluster::store::{Home, Name};
+use blixard_cluster::store::{StoreDir, StoreFile};
 use blixard_testkit::faulty_disk::{Power, SECTOR};
 use blixard_testkit::random::Random;
 use redb::StorageBackend;
@@ -26,87 +26,87 @@ enum Change {
 
 /// A simulated store directory. Clones share its files.
 #[derive(Clone)]
-pub struct Place {
+pub struct FaultyStoreDir {
     names: Arc<Mutex<Names>>,
     power: Power,
 }
 
 #[derive(Default)]
 struct Names {
-    live: BTreeMap<Name, Pages>,
-    durable: BTreeMap<Name, Pages>,
+    live: BTreeMap<StoreFile, FaultyStoreFile>,
+    durable: BTreeMap<StoreFile, FaultyStoreFile>,
     /// Changes in `live` that are not in `durable` yet, in order.
-    unsynced: Vec<Naming>,
+    unsynced: Vec<DirOp>,
 }
 
 #[derive(Clone)]
-enum Naming {
-    Create(Name, Pages),
-    Rename(Name, Name),
-    Remove(Name),
+enum DirOp {
+    Create(StoreFile, FaultyStoreFile),
+    Rename(StoreFile, StoreFile),
+    Remove(StoreFile),
 }
 
-fn apply(names: &mut BTreeMap<Name, Pages>, naming: Naming) {
-    match naming {
-        Naming::Create(name, pages) => _ = names.insert(name, pages),
-        Naming::Rename(from, to) => {
+fn apply(names: &mut BTreeMap<StoreFile, FaultyStoreFile>, op: DirOp) {
+    match op {
+        DirOp::Create(name, pages) => _ = names.insert(name, pages),
+        DirOp::Rename(from, to) => {
             let pages = names.remove(&from).expect("it is there");
             names.insert(to, pages);
         }
-        Naming::Remove(name) => _ = names.remove(&name).expect("it is there"),
+        DirOp::Remove(name) => _ = names.remove(&name).expect("it is there"),
     }
 }
 
-impl Place {
+impl FaultyStoreDir {
     pub fn new(power: &Power) -> Self {
         Self { names: Arc::default(), power: power.clone() }
     }
 
     /// Returns the directory after a power cut: all synced directory operations and a random prefix of the rest. Each
     /// file is recovered likewise.
-    pub fn back(&self, power: &Power, random: &mut Random) -> Self {
+    pub fn after_power_cut(&self, power: &Power, random: &mut Random) -> Self {
         let names = self.names.lock().unwrap();
         let mut live = names.durable.clone();
-        for naming in &names.unsynced[..random.index(names.unsynced.len() + 1)] {
-            apply(&mut live, naming.clone());
+        for op in &names.unsynced[..random.index(names.unsynced.len() + 1)] {
+            apply(&mut live, op.clone());
         }
         for pages in live.values_mut() {
-            *pages = pages.back(power, random);
+            *pages = pages.after_power_cut(power, random);
         }
         let names = Names { durable: live.clone(), live, unsynced: Vec::new() };
         Self { names: Arc::new(Mutex::new(names)), power: power.clone() }
     }
 
-    fn name(&self, naming: Naming) -> io::Result<()> {
+    fn name(&self, op: DirOp) -> io::Result<()> {
         self.power.spend()?;
         let mut names = self.names.lock().unwrap();
-        apply(&mut names.live, naming.clone());
-        names.unsynced.push(naming);
+        apply(&mut names.live, op.clone());
+        names.unsynced.push(op);
         Ok(())
     }
 }
 
-impl Home for Place {
-    type File = Pages;
+impl StoreDir for FaultyStoreDir {
+    type File = FaultyStoreFile;
 
-    fn open(&self, name: Name) -> io::Result<Option<Pages>> {
+    fn open(&self, name: StoreFile) -> io::Result<Option<FaultyStoreFile>> {
         Ok(self.names.lock().unwrap().live.get(&name).cloned())
     }
 
-    fn create(&self, name: Name) -> io::Result<Pages> {
+    fn create(&self, name: StoreFile) -> io::Result<FaultyStoreFile> {
         assert!(self.open(name)?.is_none(), "{name:?} is there already");
-        let pages = Pages::new(&self.power);
-        self.name(Naming::Create(name, pages.clone()))?;
+        let pages = FaultyStoreFile::new(&self.power);
+        self.name(DirOp::Create(name, pages.clone()))?;
         Ok(pages)
     }
 
-    fn rename(&self, from: Name, to: Name) -> io::Result<()> {
-        self.name(Naming::Rename(from, to))?;
+    fn rename(&self, from: StoreFile, to: StoreFile) -> io::Result<()> {
+        self.name(DirOp::Rename(from, to))?;
         self.sync()
     }
 
-    fn remove(&self, name: Name) -> io::Result<()> {
-        if self.open(name)?.is_some() { self.name(Naming::Remove(name)) } else { Ok(()) }
+    fn remove(&self, name: StoreFile) -> io::Result<()> {
+        if self.open(name)?.is_some() { self.name(DirOp::Remove(name)) } else { Ok(()) }
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -117,19 +117,19 @@ impl Home for Place {
         Ok(())
     }
 
-    fn path(&self, name: Name) -> PathBuf {
+    fn path(&self, name: StoreFile) -> PathBuf {
         PathBuf::from(format!("/power/state.redb {name:?}"))
     }
 }
 
 /// A simulated file. Clones share its contents.
 #[derive(Clone)]
-pub struct Pages {
+pub struct FaultyStoreFile {
     image: Arc<Mutex<Image>>,
     power: Power,
 }
 
-impl Pages {
+impl FaultyStoreFile {
     pub fn new(power: &Power) -> Self {
         Self { image: Arc::default(), power: power.clone() }
     }
@@ -139,7 +139,7 @@ impl Pages {
     }
 
     /// Returns the file after a power cut: all synced data, plus an arbitrary subset of the unsynced sectors.
-    pub fn back(&self, power: &Power, random: &mut Random) -> Self {
+    pub fn after_power_cut(&self, power: &Power, random: &mut Random) -> Self {
         let image = self.image();
         let mut bytes = image.durable.clone();
         let keeps = random.index(4);
@@ -164,13 +164,13 @@ impl Pages {
     }
 }
 
-impl std::fmt::Debug for Pages {
+impl std::fmt::Debug for FaultyStoreFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Pages")
     }
 }
 
-impl StorageBackend for Pages {
+impl StorageBackend for FaultyStoreFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.image().live.len() as u64)
     }

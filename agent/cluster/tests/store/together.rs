@@ -4,7 +4,7 @@
 use std::sync::LazyLock;
 
 use blixard_cluster::store::Store;
-use blixard_cluster::wal::Log;
+use blixard_cluster::wal::Wal;
 use blixard_core::command::{Command, Entry, NewNode, Reply};
 use blixard_core::driver::{Checkpoint, Content, Driver, Membership, Position, Recovered, Settings, Write};
 use blixard_core::manifest::VmSpec;
@@ -13,7 +13,7 @@ use blixard_core::types::{ClusterId, Hash, Hypervisor, Level, RaftId, Term, Time
 use blixard_testkit::faulty_disk::Power;
 use blixard_testkit::random::Random;
 
-use super::pages::Place;
+use super::pages::FaultyStoreDir;
 use super::seeds;
 
 const SERVER: RaftId = RaftId(1);
@@ -26,14 +26,14 @@ const CHECKPOINT_EVERY: u64 = 5;
 /// The disk of one server.
 pub struct Machine {
     pub power: Power,
-    place: Place,
+    place: FaultyStoreDir,
 }
 
 /// A single-server cluster, driven synchronously without threads.
 pub struct Server {
     driver: Driver,
-    log: Log<Power>,
-    store: Store<Place>,
+    log: Wal<Power>,
+    store: Store<FaultyStoreDir>,
     pub state: State,
     applied: Position,
     pending: Vec<RowChange>,
@@ -47,24 +47,24 @@ pub struct Acknowledged(pub u64);
 impl Machine {
     fn new() -> Self {
         let power = Power::default();
-        let place = Place::new(&power);
+        let place = FaultyStoreDir::new(&power);
         Store::create_in(place.clone()).unwrap();
         Self { power, place }
     }
 
-    pub fn back(&self, random: &mut Random) -> Self {
+    pub fn after_power_cut(&self, random: &mut Random) -> Self {
         let power = self.power.back(random);
-        let place = self.place.back(&power, random);
+        let place = self.place.after_power_cut(&power, random);
         Self { power, place }
     }
 
     /// Starts the server as the agent does.
     pub fn start(&self) -> Result<Server, String> {
-        let (mut log, mut replay) = Log::open_on(self.power.clone(), SEGMENT).map_err(told)?;
-        let store = Store::open_in(self.place.clone()).map_err(told)?.expect("it was created");
-        let loaded = store.load::<StateLoader>().map_err(told)?;
+        let (mut log, mut replay) = Wal::open_on(self.power.clone(), SEGMENT).map_err(error_message)?;
+        let store = Store::open_in(self.place.clone()).map_err(error_message)?.expect("it was created");
+        let loaded = store.load::<StateLoader>().map_err(error_message)?;
         if loaded.installed {
-            log.catch_up(&mut replay, loaded.checkpoint.position).map_err(told)?;
+            log.restart_after_snapshot(&mut replay, loaded.checkpoint.position).map_err(error_message)?;
         }
         let founded = loaded.checkpoint.membership.voters.is_empty();
         let applied = loaded.checkpoint.position;
@@ -77,22 +77,22 @@ impl Machine {
         };
         let settings = Settings { cache_bytes: 500, max_cache_bytes: 500, ..Settings::new(SERVER, 7) };
         let mut server = Server {
-            driver: Driver::new(settings, recovered).map_err(told)?,
+            driver: Driver::new(settings, recovered).map_err(error_message)?,
             log,
             store,
-            state: loaded.rows.finish().map_err(told)?,
+            state: loaded.rows.finish().map_err(error_message)?,
             applied,
             pending: Vec::new(),
             checkpointed: applied.index,
         };
         server.driver.campaign_if_sole_voter();
-        server.turns()?;
+        server.process_ready()?;
         Ok(server)
     }
 }
 
 impl Server {
-    fn turns(&mut self) -> Result<(), String> {
+    fn process_ready(&mut self) -> Result<(), String> {
         loop {
             let mut writes = Vec::new();
             while let Some(turn) = self.driver.next_batch() {
@@ -108,15 +108,15 @@ impl Server {
                     self.driver.applied(entry.position.index);
                 }
             }
-            let Some(durable) = Write::write_all(writes, &mut self.log).map_err(told)? else { return Ok(()) };
+            let Some(durable) = Write::write_all(writes, &mut self.log).map_err(error_message)? else { return Ok(()) };
             let _ = self.driver.persisted(durable);
         }
     }
 
     /// Proposes a command and waits until it is applied.
     fn propose(&mut self, number: u64) -> Result<(), String> {
-        let at = self.driver.propose(command(number).encode()).map_err(told)?;
-        self.turns()?;
+        let at = self.driver.propose(command(number).encode()).map_err(error_message)?;
+        self.process_ready()?;
         assert!(self.applied.index >= at.index, "a cluster of one decides at once");
         if self.applied.index >= self.checkpointed + CHECKPOINT_EVERY { self.checkpoint() } else { Ok(()) }
     }
@@ -124,7 +124,7 @@ impl Server {
     fn checkpoint(&mut self) -> Result<(), String> {
         let checkpoint = Checkpoint { position: self.applied, membership: self.driver.membership() };
         let record = self.driver.record_commit();
-        let durable = Write::write_all(vec![record], &mut self.log).map_err(told)?.expect("it is one write");
+        let durable = Write::write_all(vec![record], &mut self.log).map_err(error_message)?.expect("it is one write");
         let commit = durable.commit();
         let _ = self.driver.persisted(durable);
         let mut changes = std::mem::take(&mut self.pending);
@@ -133,10 +133,10 @@ impl Server {
         changes.reverse();
         changes.sort_by(|one, other| (one.table, &one.key).cmp(&(other.table, &other.key)));
         changes.dedup_by(|later, first| (later.table, &later.key) == (first.table, &first.key));
-        self.store.commit(&changes, &checkpoint, commit).map_err(told)?;
+        self.store.commit(&changes, &checkpoint, commit).map_err(error_message)?;
         self.checkpointed = checkpoint.position.index;
         let needed = self.driver.checkpointed(checkpoint);
-        self.log.release_before(needed).map_err(told)
+        self.log.release_before(needed).map_err(error_message)
     }
 
     /// Runs the commands from number `from` to the end, or until a write fails.
@@ -149,7 +149,7 @@ impl Server {
     }
 }
 
-fn told(error: impl std::error::Error + 'static) -> String {
+fn error_message(error: impl std::error::Error + 'static) -> String {
     blixard_sys::error_chain(&error)
 }
 
@@ -207,7 +207,7 @@ pub static STATES: LazyLock<Vec<Vec<RowChange>>> = LazyLock::new(|| {
 });
 
 /// Returns a bootstrapped server and its machine.
-pub fn founded() -> (Machine, Server) {
+pub fn bootstrapped() -> (Machine, Server) {
     let machine = Machine::new();
     let mut server = machine.start().unwrap();
     server.propose(0).unwrap();
@@ -224,25 +224,25 @@ struct Counts {
 
 /// Cuts the power at every `step`-th write, starting with `first`.
 fn cut(first: usize, step: usize, seed: u64, counts: &mut Counts) {
-    let (machine, mut server) = founded();
+    let (machine, mut server) = bootstrapped();
     let before = machine.power.writes();
     server.work(1, &mut Acknowledged::default()).unwrap();
     let writes = machine.power.writes() - before;
     drop(server);
     for cut in (first..writes).step_by(step) {
         let at = format!("cut {cut} of {writes}, seed {seed}");
-        let (machine, mut server) = founded();
+        let (machine, mut server) = bootstrapped();
         let mut acknowledged = Acknowledged::default();
         machine.power.cut_after(cut);
         server.work(1, &mut acknowledged).expect_err(&at);
         drop(server);
         let mut random = Random::new(seed ^ (cut as u64) << 20);
-        let mut machine = machine.back(&mut random);
+        let mut machine = machine.after_power_cut(&mut random);
         // The power may fail again during startup.
         machine.power.cut_after(random.index(40));
         let again = machine.start().err();
         counts.cuts_while_it_starts += u32::from(again.is_some());
-        machine = machine.back(&mut random);
+        machine = machine.after_power_cut(&mut random);
         let mut server = machine.start().unwrap_or_else(|error| panic!("{at}: {error}"));
         let expected = acknowledged.0..=acknowledged.0 + 1;
         let found = expected.clone().find(|number| rows(&server.state) == STATES[usize::try_from(*number).unwrap()]);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
 
-use blixard_cluster::wal::{Disk, DiskFile, Log, Replay};
+use blixard_cluster::wal::{Disk, DiskFile, Replay, Wal};
 use blixard_core::driver::{Driver, LogStore, Membership, Position, Recovered, Settings, wire};
 use blixard_core::types::RaftId;
 use blixard_testkit::faulty_disk::Power;
@@ -30,15 +30,15 @@ fn put(disk: &Power, sequence: u64, bytes: &[u8]) {
 }
 
 /// Opens the WAL. If that succeeds, asserts that it has no gaps and that reopening gives the same contents.
-fn opened(disk: &Power) -> Option<(Log<Power>, Replay)> {
-    let (log, replay) = Log::open_on(disk.clone(), SEGMENT_BYTES).ok()?;
+fn opened(disk: &Power) -> Option<(Wal<Power>, Replay)> {
+    let (log, replay) = Wal::open_on(disk.clone(), SEGMENT_BYTES).ok()?;
     let mut before = replay.base;
     for entry in &replay.entries {
         assert_eq!(entry.index, before.index + 1, "a gap");
         before = Position::of(entry);
     }
     drop(log);
-    let (log, again) = Log::open_on(disk.clone(), SEGMENT_BYTES).expect("it opened just now");
+    let (log, again) = Wal::open_on(disk.clone(), SEGMENT_BYTES).expect("it opened just now");
     assert_eq!(replay, again);
     Some((log, replay))
 }
@@ -47,7 +47,7 @@ fn opened(disk: &Power) -> Option<(Log<Power>, Replay)> {
 fn a_corrupt_wal_yields_only_written_entries_or_is_rejected() {
     try_all(|random| {
         let disk = Power::default();
-        let (mut log, _) = Log::open_on(disk.clone(), SEGMENT_BYTES).unwrap();
+        let (mut log, _) = Wal::open_on(disk.clone(), SEGMENT_BYTES).unwrap();
         let mut written = BTreeSet::new();
         let mut last = 0;
         for term in 1..=1 + random.index(30) as u64 {

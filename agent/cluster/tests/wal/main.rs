@@ -5,7 +5,7 @@ mod anything;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use blixard_cluster::wal::{Directory, Log, LogError, Replay};
+use blixard_cluster::wal::{Replay, Wal, WalDir, WalError};
 use blixard_core::driver::{LogStore, Position};
 use blixard_testkit::faulty_disk::{Fault, Power};
 use blixard_testkit::random::Random;
@@ -25,11 +25,11 @@ fn hard_state(term: u64, commit: u64) -> HardState {
 }
 
 fn reopened(dir: &Path) -> Replay {
-    Log::open(dir).unwrap().1
+    Wal::open(dir).unwrap().1
 }
 
-fn refusal(dir: &Path) -> LogError {
-    Log::open(dir).err().expect("it is refused")
+fn open_error(dir: &Path) -> WalError {
+    Wal::open(dir).err().expect("it is refused")
 }
 
 fn segment(dir: &Path, sequence: u64) -> PathBuf {
@@ -38,7 +38,7 @@ fn segment(dir: &Path, sequence: u64) -> PathBuf {
 
 /// Writes entries 1 to 30, one per batch, which fill three segments.
 fn three_segments(dir: &Path) {
-    let (mut log, _) = Log::open_on(Directory::open(dir).unwrap(), 2_000).unwrap();
+    let (mut log, _) = Wal::open_on(WalDir::open(dir).unwrap(), 2_000).unwrap();
     for index in 1..=30 {
         let first = (index == 1).then(|| hard_state(1, 0));
         log.write(&[entry(index, 1)], first.as_ref()).unwrap();
@@ -51,7 +51,7 @@ fn three_segments(dir: &Path) {
 fn written_entries_survive_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("raft/log");
-    let (mut log, replay) = Log::open(&path).unwrap();
+    let (mut log, replay) = Wal::open(&path).unwrap();
     assert_eq!(replay, Replay::default());
     log.write(&entries(1..=5, 1), Some(&hard_state(1, 0))).unwrap();
     log.write(&[], Some(&hard_state(2, 3))).unwrap();
@@ -68,13 +68,13 @@ fn written_entries_survive_reopening() {
 fn a_restart_forgets_all_entries_and_keeps_the_hard_state() {
     let dir = tempfile::tempdir().unwrap();
     three_segments(dir.path());
-    let (mut log, _) = Log::open(dir.path()).unwrap();
+    let (mut log, _) = Wal::open(dir.path()).unwrap();
     // One base past the end of the log, and one inside it, where the entries are from a deposed leader.
     for base in [Position { index: 900, term: 4 }, Position { index: 700, term: 5 }] {
         log.restart(base, &hard_state(6, base.index)).unwrap();
         log.write(&entries(base.index + 1..=base.index + 2, 6), None).unwrap();
         drop(log);
-        let (opened, replay) = Log::open(dir.path()).unwrap();
+        let (opened, replay) = Wal::open(dir.path()).unwrap();
         let rest = entries(base.index + 1..=base.index + 2, 6);
         assert_eq!(replay, Replay { base, entries: rest, hard_state: hard_state(6, base.index) });
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "one segment and the lock");
@@ -86,14 +86,14 @@ fn a_restart_forgets_all_entries_and_keeps_the_hard_state() {
 fn the_wal_restarts_after_a_snapshot_installed_in_the_store() {
     let dir = tempfile::tempdir().unwrap();
     three_segments(dir.path());
-    let (mut log, mut replay) = Log::open(dir.path()).unwrap();
+    let (mut log, mut replay) = Wal::open(dir.path()).unwrap();
     let before = replay.clone();
     log.write(&[], Some(&hard_state(1, 20))).unwrap();
     replay.hard_state = hard_state(1, 20);
-    log.catch_up(&mut replay, Position { index: 20, term: 1 }).unwrap();
+    log.restart_after_snapshot(&mut replay, Position { index: 20, term: 1 }).unwrap();
     assert_eq!(replay.entries, before.entries, "it holds that entry itself");
     let installed = Position { index: 500, term: 3 };
-    log.catch_up(&mut replay, installed).unwrap();
+    log.restart_after_snapshot(&mut replay, installed).unwrap();
     let expected =
         Replay { base: installed, entries: Vec::new(), hard_state: HardState { term: 3, vote: 0, commit: 500 } };
     assert_eq!(replay, expected);
@@ -105,7 +105,7 @@ fn the_wal_restarts_after_a_snapshot_installed_in_the_store() {
 fn releasing_segments_keeps_later_entries_and_the_hard_state() {
     let dir = tempfile::tempdir().unwrap();
     three_segments(dir.path());
-    let (mut log, _) = Log::open(dir.path()).unwrap();
+    let (mut log, _) = Wal::open(dir.path()).unwrap();
     log.release_before(29).unwrap();
     drop(log);
     assert!(!segment(dir.path(), 1).exists() && !segment(dir.path(), 2).exists());
@@ -122,12 +122,12 @@ fn a_torn_tail_is_truncated_and_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     three_segments(dir.path());
     let last = segment(dir.path(), 3);
-    let whole = fs::read(&last).unwrap();
+    let intact = fs::read(&last).unwrap();
     for (cut, zeros) in [(1, 0), (1, 1), (20, 0), (20, 600), (0, 700)] {
-        let mut bytes = whole[..whole.len() - cut].to_vec();
+        let mut bytes = intact[..intact.len() - cut].to_vec();
         bytes.extend(vec![0; zeros]);
         fs::write(&last, bytes).unwrap();
-        let (mut log, replay) = Log::open(dir.path()).unwrap();
+        let (mut log, replay) = Wal::open(dir.path()).unwrap();
         let kept = if cut == 0 { 30 } else { 29 };
         assert_eq!(replay.entries, entries(1..=kept, 1), "cut {cut}, zeros {zeros}");
         log.write(&[entry(kept + 1, 2)], Some(&hard_state(2, 0))).unwrap();
@@ -146,9 +146,9 @@ fn corruption_before_valid_records_is_reported_with_file_and_offset() {
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         fs::write(&path, &bytes).unwrap();
-        let error = refusal(dir.path());
+        let error = open_error(dir.path());
         let within = |offset: u64| usize::try_from(offset).unwrap() <= middle;
-        assert!(matches!(&error, LogError::Damaged { path: at, offset } if *at == path && within(*offset)));
+        assert!(matches!(&error, WalError::Damaged { path: at, offset } if *at == path && within(*offset)));
         assert!(error.to_string().contains("move raft/ in the data directory away"), "{error}");
         assert_eq!(fs::read(&path).unwrap(), bytes, "a refusal changes nothing");
     }
@@ -161,9 +161,9 @@ fn a_torn_tail_in_an_earlier_segment_is_corruption() {
     let path = segment(dir.path(), 2);
     let bytes = fs::read(&path).unwrap();
     fs::write(&path, &bytes[..bytes.len() - 1]).unwrap();
-    assert!(matches!(refusal(dir.path()), LogError::Damaged { .. }));
+    assert!(matches!(open_error(dir.path()), WalError::Damaged { .. }));
     fs::remove_file(&path).unwrap();
-    assert!(matches!(refusal(dir.path()), LogError::MissingSegment { path: missing } if missing == path));
+    assert!(matches!(open_error(dir.path()), WalError::MissingSegment { path: missing } if missing == path));
 }
 
 #[test]
@@ -171,20 +171,20 @@ fn foreign_newer_and_headerless_files_are_distinguished() {
     let dir = tempfile::tempdir().unwrap();
     three_segments(dir.path());
     let path = segment(dir.path(), 3);
-    let whole = fs::read(&path).unwrap();
+    let intact = fs::read(&path).unwrap();
     fs::write(&path, "[Unit]\nDescription=…").unwrap();
-    assert!(matches!(refusal(dir.path()), LogError::ForeignFile { .. }));
+    assert!(matches!(open_error(dir.path()), WalError::ForeignFile { .. }));
     fs::write(&path, "").unwrap();
-    assert!(matches!(refusal(dir.path()), LogError::Damaged { offset: 0, .. }));
-    fs::write(&path, &whole[..30]).unwrap();
-    assert!(matches!(refusal(dir.path()), LogError::Damaged { offset: 0, .. }));
-    let mut newer = whole.clone();
+    assert!(matches!(open_error(dir.path()), WalError::Damaged { offset: 0, .. }));
+    fs::write(&path, &intact[..30]).unwrap();
+    assert!(matches!(open_error(dir.path()), WalError::Damaged { offset: 0, .. }));
+    let mut newer = intact.clone();
     newer[8] = 9;
     fs::write(&path, newer).unwrap();
-    assert!(matches!(refusal(dir.path()), LogError::NewerFormat { version: 9, .. }));
-    fs::write(&path, whole).unwrap();
+    assert!(matches!(open_error(dir.path()), WalError::NewerFormat { version: 9, .. }));
+    fs::write(&path, intact).unwrap();
     fs::write(dir.path().join("notes.log"), "").unwrap();
-    assert!(matches!(refusal(dir.path()), LogError::ForeignFile { .. }));
+    assert!(matches!(open_error(dir.path()), WalError::ForeignFile { .. }));
 }
 
 #[test]
@@ -192,16 +192,16 @@ fn a_segment_with_the_wrong_file_name_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
     three_segments(dir.path());
     fs::copy(segment(dir.path(), 2), segment(dir.path(), 3)).unwrap();
-    assert!(matches!(refusal(dir.path()), LogError::Damaged { offset: 0, .. }));
+    assert!(matches!(open_error(dir.path()), WalError::Damaged { offset: 0, .. }));
 }
 
 #[test]
 fn a_second_agent_cannot_open_the_log() {
     let dir = tempfile::tempdir().unwrap();
-    let held = Log::open(dir.path()).unwrap();
-    assert!(matches!(refusal(dir.path()), LogError::Locked { .. }));
+    let held = Wal::open(dir.path()).unwrap();
+    assert!(matches!(open_error(dir.path()), WalError::Locked { .. }));
     drop(held);
-    Log::open(dir.path()).unwrap();
+    Wal::open(dir.path()).unwrap();
 }
 
 #[test]
@@ -209,19 +209,19 @@ fn a_file_where_the_directory_should_be_is_an_error_that_names_it() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
     fs::write(&path, "").unwrap();
-    let error = refusal(&path);
-    assert!(matches!(error, LogError::OpenDirectory { .. }) && error.to_string().contains("log"), "{error}");
+    let error = open_error(&path);
+    assert!(matches!(error, WalError::OpenDirectory { .. }) && error.to_string().contains("log"), "{error}");
 }
 
 #[test]
 fn all_writes_are_rejected_after_a_failed_write() {
     let power = Power::default();
-    let (mut log, _) = Log::open_on(power.clone(), 1_000).unwrap();
+    let (mut log, _) = Wal::open_on(power.clone(), 1_000).unwrap();
     log.write(&entries(1..=1, 1), Some(&hard_state(1, 0))).unwrap();
     power.fail_after(1, Fault::Once(libc::EIO));
-    assert!(matches!(log.write(&entries(2..=2, 1), None), Err(LogError::WriteSegment { .. })));
-    assert!(matches!(log.write(&entries(2..=2, 1), None), Err(LogError::WriteAfterFailure)));
-    assert!(matches!(log.release_before(1), Err(LogError::WriteAfterFailure)));
+    assert!(matches!(log.write(&entries(2..=2, 1), None), Err(WalError::WriteSegment { .. })));
+    assert!(matches!(log.write(&entries(2..=2, 1), None), Err(WalError::WriteAfterFailure)));
+    assert!(matches!(log.release_before(1), Err(WalError::WriteAfterFailure)));
 }
 
 #[test]
@@ -229,18 +229,21 @@ fn a_full_disk_at_any_write_is_reported_and_loses_nothing() {
     let mut met = 0;
     for failing in 0.. {
         let power = Power::default();
-        let (mut log, _) = Log::open_on(power.clone(), 500).unwrap();
+        let (mut log, _) = Wal::open_on(power.clone(), 500).unwrap();
         power.fail_after(failing, Fault::Lasting(libc::ENOSPC));
         let refused = (1..=20).find_map(|index| Some((index, log.write(&[entry(index, 1)], None).err()?)));
         let Some((refused, error)) = refused else { break };
-        let told = blixard_sys::error_chain(&error);
-        assert!(told.contains("/power/") && told.contains("has room") && told.contains("No space left"), "{told}");
+        let message = blixard_sys::error_chain(&error);
+        assert!(
+            message.contains("/power/") && message.contains("has room") && message.contains("No space left"),
+            "{message}"
+        );
         // Opening also fails until there is free space, because it rewrites the last segment.
         drop(log);
-        let error = Log::open_on(power.clone(), 500).err().expect("the disk is still full");
-        assert!(matches!(error, LogError::WriteSegment { .. }), "{error}");
+        let error = Wal::open_on(power.clone(), 500).err().expect("the disk is still full");
+        assert!(matches!(error, WalError::WriteSegment { .. }), "{error}");
         power.fail_after(usize::MAX, Fault::PowerCut);
-        let (_, replay) = Log::open_on(power, 500).unwrap();
+        let (_, replay) = Wal::open_on(power, 500).unwrap();
         let kept = replay.entries.len() as u64;
         assert!(kept == refused - 1 || kept == refused, "{kept} entries, and the write of {refused} was refused");
         assert_eq!(replay.entries, entries(1..=kept, 1), "at write {failing}");
@@ -281,38 +284,38 @@ impl Model {
 
 /// Randomly appends, overwrites, commits and releases until a write fails. `model` tracks the acknowledged writes; the
 /// error also includes the attempted write.
-fn work(log: &mut Log<Power>, model: &mut Model, random: &mut Random, steps: usize) -> Result<(), Model> {
+fn work(log: &mut Wal<Power>, model: &mut Model, random: &mut Random, steps: usize) -> Result<(), Model> {
     for _ in 0..steps {
         let last = model.entries.len() as u64;
         let HardState { term, commit, .. } = model.hard_state;
-        let mut asked = model.clone();
+        let mut attempted = model.clone();
         let done = match random.index(10) {
             0 => {
                 let commit = commit + random.index(usize::try_from(last - commit).unwrap() + 1) as u64;
-                asked.hard_state.commit = commit;
-                log.write(&[], Some(&asked.hard_state))
+                attempted.hard_state.commit = commit;
+                log.write(&[], Some(&attempted.hard_state))
             }
             1 => {
-                asked.released_before = commit.max(1);
+                attempted.released_before = commit.max(1);
                 log.release_before(commit.max(1))
             }
             2 => {
                 // A new term, whose leader overwrites some uncommitted entries.
                 let first = commit + 1 + random.index(usize::try_from(last - commit).unwrap() + 1) as u64;
                 let batch = entries(first..=first + random.index(4) as u64, term + 1);
-                asked.write(&batch, Some(&hard_state(term + 1, commit)));
+                attempted.write(&batch, Some(&hard_state(term + 1, commit)));
                 log.write(&batch, Some(&hard_state(term + 1, commit)))
             }
             _ => {
                 let batch = entries(last + 1..=last + 1 + random.index(4) as u64, term.max(1));
                 let state = (term == 0).then(|| hard_state(1, 0));
-                asked.write(&batch, state.as_ref());
+                attempted.write(&batch, state.as_ref());
                 log.write(&batch, state.as_ref())
             }
         };
         match done {
-            Ok(()) => *model = asked,
-            Err(_) => return Err(asked),
+            Ok(()) => *model = attempted,
+            Err(_) => return Err(attempted),
         }
     }
     Ok(())
@@ -323,28 +326,28 @@ fn no_power_cut_loses_what_was_acknowledged() {
     let (mut cuts, mut half_done) = (0, 0);
     for seed in 0..4 {
         let power = Power::default();
-        let (mut log, _) = Log::open_on(power.clone(), 1_500).unwrap();
+        let (mut log, _) = Wal::open_on(power.clone(), 1_500).unwrap();
         let opened = power.writes();
         work(&mut log, &mut Model::default(), &mut Random::new(seed), 120).unwrap();
         let writes = power.writes() - opened;
         for cut in 0..writes {
             let power = Power::default();
-            let (mut log, _) = Log::open_on(power.clone(), 1_500).unwrap();
+            let (mut log, _) = Wal::open_on(power.clone(), 1_500).unwrap();
             power.cut_after(cut);
             let mut model = Model::default();
-            let asked = work(&mut log, &mut model, &mut Random::new(seed), 120).unwrap_err();
+            let attempted = work(&mut log, &mut model, &mut Random::new(seed), 120).unwrap_err();
             let mut random = Random::new(seed ^ (cut as u64) << 20);
             let mut disk = power.back(&mut random);
             // The power may fail again while the WAL is being opened.
             disk.cut_after(random.index(8));
-            if Log::open_on(disk.clone(), 1_500).is_err() {
+            if Wal::open_on(disk.clone(), 1_500).is_err() {
                 disk = disk.back(&mut random);
             }
             disk.cut_after(usize::MAX);
             let (_, replay) =
-                Log::open_on(disk, 1_500).unwrap_or_else(|error| panic!("seed {seed} cut {cut}: {error}"));
+                Wal::open_on(disk, 1_500).unwrap_or_else(|error| panic!("seed {seed} cut {cut}: {error}"));
             assert!(
-                model.matches(&replay) || asked.matches(&replay),
+                model.matches(&replay) || attempted.matches(&replay),
                 "seed {seed} cut {cut}: acknowledged {model:?}, found {replay:?}"
             );
             cuts += 1;

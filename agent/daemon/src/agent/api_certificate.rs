@@ -34,7 +34,7 @@ impl ApiCertificate {
         let (mut certificate, mut delay) = (std::fs::read(self.dir.join(FILE)).unwrap_or_default(), RETRY_DELAY.0);
         while let Some(node) = self.transport.identity() {
             let current = node.for_api(certificate.clone(), self.clock).ok();
-            let is_due = current.as_ref().is_none_or(|current| current.is_due(self.clock));
+            let is_due = current.as_ref().is_none_or(|current| current.needs_renewal(self.clock));
             self.publish(current);
             if !is_due {
                 tokio::time::sleep(CHECK_INTERVAL).await;

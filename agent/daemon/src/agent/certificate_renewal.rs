@@ -107,14 +107,14 @@ impl Renewer {
             Some(wanted) if wanted.authorities != identity.issued.authorities => {
                 Some(self.rotated(identity, wanted.authorities.clone()).await?)
             }
-            _ if identity.is_due(self.clock) => {
+            _ if identity.needs_renewal(self.clock) => {
                 let issuer = Hash::of(&identity.issued.authorities[0]);
                 Some(self.certified(identity, issuer, |certificate| identity.renewed(certificate, self.clock)).await?)
             }
             _ => None,
         };
         if let Some(next) = next {
-            self.transport.present(&next).map_err(|error| text(&error))?;
+            self.transport.set_identity(&next).map_err(|error| text(&error))?;
             tracing::info!(node = %next.node, "this node shows another certificate, or trusts another authority");
             *identity = next;
         }

@@ -5,8 +5,8 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use blixard_cluster::store::{Beside, Loaded, Store, StoreError};
-use blixard_cluster::wal::{self, Log, Replay};
+use blixard_cluster::store::{FsStoreDir, Loaded, Store, StoreError};
+use blixard_cluster::wal::{self, Replay, Wal};
 use blixard_core::driver::{Membership, Recovered};
 use blixard_core::state::{State, StateLoader};
 
@@ -32,7 +32,7 @@ pub struct Data {
 
 /// A server's WAL and state. Empty on a host that has not joined yet.
 pub struct Replica {
-    pub log: Log,
+    pub log: Wal,
     pub recovered: Recovered,
     pub state: State,
 }
@@ -42,10 +42,10 @@ impl Data {
     /// Fails if any part is unreadable; nothing is skipped.
     pub fn open(dir: PathBuf) -> Result<Self, AgentError> {
         let (path, log) = (dir.join(STORE), dir.join(LOG));
-        let unfinished = || Store::remove_unfinished(&Beside::path_of(&path)).map_err(AgentError::OpenStore);
+        let unfinished = || Store::remove_unfinished(&FsStoreDir::new(&path)).map_err(AgentError::OpenStore);
         // Lock before touching anything, because another agent may have the files open. A worker has only a store,
         // which has its own lock.
-        let locked = (log.exists() || !path.exists()).then(|| wal::Directory::open(&log)).transpose();
+        let locked = (log.exists() || !path.exists()).then(|| wal::WalDir::open(&log)).transpose();
         let locked = locked.map_err(AgentError::OpenLog)?;
         if locked.is_some() {
             // The unfinished file may have filled the disk, and opening the WAL requires free space.
@@ -60,7 +60,7 @@ impl Data {
         match store {
             Some(store) if !is_server => Self::without_replica(dir, store, kept, locked),
             store => {
-                let locked = locked.map_or_else(|| wal::Directory::open(&log), Ok).map_err(AgentError::OpenLog)?;
+                let locked = locked.map_or_else(|| wal::WalDir::open(&log), Ok).map_err(AgentError::OpenLog)?;
                 Self::with_replica(dir, &path, store, locked)
             }
         }
@@ -71,28 +71,23 @@ impl Data {
         dir: PathBuf,
         mut store: Store,
         kept: Option<Vec<u8>>,
-        log: Option<wal::Directory>,
+        log: Option<wal::WalDir>,
     ) -> Result<Self, AgentError> {
-        if let Some(kept) = kept.as_ref().filter(|_| !store.is_blank()) {
-            store = store.begin_anew(kept).map_err(AgentError::OpenStore)?;
+        if let Some(kept) = kept.as_ref().filter(|_| !store.is_uninitialised()) {
+            store = store.reset(kept).map_err(AgentError::OpenStore)?;
         }
-        log.map_or(Ok(()), wal::Directory::remove).map_err(AgentError::OpenLog)?;
+        log.map_or(Ok(()), wal::WalDir::remove).map_err(AgentError::OpenLog)?;
         Ok(Self { dir, store, kept, replica: None })
     }
 
-    fn with_replica(
-        dir: PathBuf,
-        path: &Path,
-        store: Option<Store>,
-        locked: wal::Directory,
-    ) -> Result<Self, AgentError> {
+    fn with_replica(dir: PathBuf, path: &Path, store: Option<Store>, locked: wal::WalDir) -> Result<Self, AgentError> {
         let read = |store: Store| {
             let loaded = store.load::<StateLoader>()?;
             Ok((store, loaded))
         };
         // Both are slow with large data, so they run in parallel.
         let (opened, stored) = std::thread::scope(|scope| {
-            let opened = scope.spawn(|| Log::open_on(locked, wal::SEGMENT_BYTES));
+            let opened = scope.spawn(|| Wal::open_on(locked, wal::SEGMENT_BYTES));
             let stored = store.map(read).transpose();
             (opened.join().expect("it doesn't panic"), stored)
         });
@@ -106,7 +101,7 @@ impl Data {
         let Loaded { rows, checkpoint, installed, identity } = loaded;
         let state = rows.finish().map_err(|source| AgentError::Load { path: path.to_owned(), source })?;
         if installed {
-            log.catch_up(&mut replay, checkpoint.position).map_err(AgentError::OpenLog)?;
+            log.restart_after_snapshot(&mut replay, checkpoint.position).map_err(AgentError::OpenLog)?;
         }
         // An uninitialised store has no membership.
         let membership = Some(checkpoint.membership).filter(|servers| !servers.voters.is_empty());
@@ -125,7 +120,7 @@ impl Data {
     /// # Errors
     /// Fails if the WAL cannot be removed.
     pub fn give_up_replica(&mut self) -> Result<(), AgentError> {
-        self.replica.take().map_or(Ok(()), |replica| replica.log.give_up()).map_err(AgentError::OpenLog)
+        self.replica.take().map_or(Ok(()), |replica| replica.log.destroy()).map_err(AgentError::OpenLog)
     }
 
     /// Resets the data for a role change, keeping only the given enrollment.
@@ -143,7 +138,7 @@ impl Data {
             }
         };
         let store = store.ok_or(AgentError::StoreMissing { path })?;
-        drop(store.begin_anew(seat).map_err(AgentError::OpenStore)?);
+        drop(store.reset(seat).map_err(AgentError::OpenStore)?);
         Self::open(dir)
     }
 }

@@ -3,10 +3,10 @@
 use std::sync::{Arc, OnceLock};
 
 use blixard_cluster::pki::{Authority, Clock, ClusterSecret, Issued, Secrets};
-use blixard_cluster::server::{Handle, LONG_BYTES, directory_of, now};
+use blixard_cluster::server::{BACKGROUND_APPLY_BYTES, Handle, directory_of, now};
 use blixard_cluster::transport::{
-    Admission, ApiRequest, ApiResponse, Beat, Candidate, Credential, Denials, Directory, ForwardError, Heartbeat,
-    Inbound, LeaseError, Member, RefusedPeer, SnapshotRows, Told,
+    Admission, ApiRequest, ApiResponse, AssignmentStream, Beat, Candidate, Credential, Denials, Directory,
+    ForwardError, Heartbeat, Inbound, LeaseError, Member, PeerRefusal, SnapshotRows,
 };
 use blixard_core::command::{Command, Entry, NewNode, Reply};
 use blixard_core::driver::{Message, Position};
@@ -43,7 +43,7 @@ impl Inward {
             .as_ref()
             .ok_or("this host has no cluster secret, so it can't sign certificates: ask a host that has it")?;
         let authority = Authority::unseal(sealed_key, secrets);
-        Ok(authority.map_err(|error| blixard_sys::error_chain(&error))?.at(self.clock))
+        Ok(authority.map_err(|error| blixard_sys::error_chain(&error))?.with_clock(self.clock))
     }
 
     /// Rejects a host that authenticated with a secret that has since been rotated out.
@@ -92,7 +92,15 @@ impl Inward {
             self.check_secret(&cluster, proved)?;
         }
         let key = Authority::key_of(&candidate.request).map_err(|error| text(&error))?;
-        let Candidate { name, address, request, understands, role, was_in, credential } = candidate;
+        let Candidate {
+            name,
+            address,
+            request,
+            supported_level: understands,
+            role,
+            previous_epoch: was_in,
+            credential,
+        } = candidate;
         // The joining agent may be newer than the cluster; see `registered_level`.
         let understands = understands.min(cluster.level);
         let new = NewNode { name: name.clone(), address: address.clone(), key, understands, role };
@@ -132,7 +140,7 @@ impl Inward {
         let issued =
             Issued { authorities: cluster.authorities().into_iter().map(<[u8]>::to_vec).collect(), certificate };
         let mut members = members.servers_and(node);
-        members.enter(node, Member { name, address, raft });
+        members.insert(node, Member { name, address, raft });
         Ok(Admission { cluster: cluster.id, epoch: cluster.epoch, issued, node, raft, members })
     }
 }
@@ -151,9 +159,9 @@ impl Inbound for Inward {
         }
     }
 
-    fn called(&self) {
+    fn peer_connected(&self) {
         if let Some((handle, _)) = self.node.get() {
-            handle.called();
+            handle.peer_connected();
         }
     }
 
@@ -169,9 +177,9 @@ impl Inbound for Inward {
         }
     }
 
-    fn dismissed(&self, by: NodeId) {
+    fn demoted(&self, by: NodeId) {
         if let Some((handle, _)) = self.node.get() {
-            handle.dismissed(by);
+            handle.demoted(by);
         }
     }
 
@@ -181,15 +189,15 @@ impl Inbound for Inward {
         }
     }
 
-    async fn follow(&self, from: NodeId) -> Result<Told, RefusedPeer> {
-        let (handle, _) = self.node.get().ok_or_else(|| RefusedPeer("this host is starting: try again".to_owned()))?;
+    async fn follow(&self, from: NodeId) -> Result<AssignmentStream, PeerRefusal> {
+        let (handle, _) = self.node.get().ok_or_else(|| PeerRefusal("this host is starting: try again".to_owned()))?;
         let told = handle.assignments_of(from, &self.runtime).await;
-        told.map_err(|error| RefusedPeer(blixard_sys::error_chain(&error)))
+        told.map_err(|error| PeerRefusal(blixard_sys::error_chain(&error)))
     }
 
     fn beat(&self, from: NodeId, agent: AgentInfo) -> Beat {
         match self.node.get() {
-            Some((handle, _)) => handle.heard(from, agent),
+            Some((handle, _)) => handle.on_worker_heartbeat(from, agent),
             None => Beat { leader: None, servers: Directory::default(), applied: 0 },
         }
     }
@@ -201,15 +209,15 @@ impl Inbound for Inward {
 
     async fn heartbeats(&self, heartbeats: Vec<Heartbeat>) -> Result<Denials, LeaseError> {
         let (handle, _) = self.node.get().ok_or(LeaseError::NoLeader)?;
-        handle.take_heartbeats(heartbeats).await
+        handle.handle_heartbeats(heartbeats).await
     }
 
-    fn outlook(&self) -> Option<PendingUpgrade> {
+    fn pending_upgrade(&self) -> Option<PendingUpgrade> {
         self.node.get()?.0.outlook()
     }
 
-    fn straying(&self) -> Vec<NodeId> {
-        self.node.get().map(|(node, ..)| node.straying()).unwrap_or_default()
+    fn lagging(&self) -> Vec<NodeId> {
+        self.node.get().map(|(node, ..)| node.lagging()).unwrap_or_default()
     }
 
     async fn api(&self, question: ApiRequest) -> ApiResponse {
@@ -227,7 +235,7 @@ impl Inbound for Inward {
         let Some((handle, _)) = self.node.get() else {
             return Err(ForwardError::NotLeader { to: NodeId(0), leader: None });
         };
-        if command.len() <= LONG_BYTES {
+        if command.len() <= BACKGROUND_APPLY_BYTES {
             return propose(handle, from, &command, deadline).await;
         }
         let (to, handle) = (handle.node(), handle.clone());
@@ -240,12 +248,12 @@ impl Inbound for Inward {
         self.node.get()?.0.snapshot(from, at).await
     }
 
-    async fn admit(&self, candidate: Candidate) -> Result<Admission, RefusedPeer> {
-        self.issue(candidate).await.map_err(RefusedPeer)
+    async fn admit(&self, candidate: Candidate) -> Result<Admission, PeerRefusal> {
+        self.issue(candidate).await.map_err(PeerRefusal)
     }
 
-    fn renew(&self, request: &[u8], issuer: Hash) -> Result<Vec<u8>, RefusedPeer> {
-        self.reissue(request, issuer).map_err(RefusedPeer)
+    fn renew(&self, request: &[u8], issuer: Hash) -> Result<Vec<u8>, PeerRefusal> {
+        self.reissue(request, issuer).map_err(PeerRefusal)
     }
 }
 

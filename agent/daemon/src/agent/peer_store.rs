@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use blixard_cluster::server::Bring;
+use blixard_cluster::server::RunnerFetcher;
 use blixard_core::types::{InstanceId, NodeName, StorePath};
 use blixard_host::nix::{self, Archives, Soon};
 use blixard_proto::api::api_client::ApiClient;
@@ -29,8 +29,8 @@ impl Others {
     }
 }
 
-impl Bring for Others {
-    fn bring(&self, host: &NodeName, runner: &StorePath) -> BoxFuture<'static, ()> {
+impl RunnerFetcher for Others {
+    fn fetch(&self, host: &NodeName, runner: &StorePath) -> BoxFuture<'static, ()> {
         let request = BringRunnerRequest { host: host.to_string(), runner: runner.to_string() };
         let (host, mut api) = (host.clone(), self.api.clone());
         async move {

@@ -77,7 +77,7 @@ impl Ports {
     /// Reloads the certificate periodically, so that a renewal requires no restart.
     async fn follow_certificate(self, (certificate, key): (PathBuf, PathBuf)) {
         loop {
-            let read = user_port::given(&certificate, &key);
+            let read = user_port::from_pem_files(&certificate, &key);
             let fault = |error| {
                 format!("{} can't use its certificate for browsers: {}", self.host, blixard_sys::error_chain(error))
             };
@@ -115,7 +115,7 @@ impl Ports {
             let tls = if begun.client_hello().server_name() == Some(API_NAME) {
                 let for_api = self.api.ports().borrow().api_identity.clone();
                 let for_api = for_api.filter(|_| !user_port::needs_node_certificate(&begun.client_hello()));
-                user_port::for_command_lines(&*for_api.or_else(|| self.api.identity())?)
+                user_port::for_api_clients(&*for_api.or_else(|| self.api.identity())?)
             } else {
                 self.given.borrow().clone().or_else(|| user_port::for_browsers(&*self.api.identity()?))
             };

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 
 use blixard_cluster::pki::{self, Authority, AuthorityError, IdentityError, NodeKey, SecretError, Secrets};
 use blixard_cluster::server::{NodeError, directory_of, now};
-use blixard_cluster::store::{BackupError, BackupHead, Store, StoreError, read_backup};
-use blixard_cluster::wal::{Log, LogError};
+use blixard_cluster::store::{BackupError, BackupHeader, Store, StoreError, read_backup};
+use blixard_cluster::wal::{Wal, WalError};
 use blixard_core::command::{Entry, NewNode};
 use blixard_core::driver::{LogStore as _, Position, Recovered};
 use blixard_core::format::Unreadable;
@@ -73,7 +73,7 @@ pub enum RecoveryError {
     )]
     Kept { path: PathBuf },
     #[error("cannot write the new log")]
-    WriteLog(#[source] LogError),
+    WriteLog(#[source] WalError),
     #[error("cannot write the new store")]
     WriteStore(#[source] StoreError),
     #[error("cannot make the new data in {path}: see that its disk works and has room")]
@@ -87,7 +87,7 @@ pub struct Survivor {
     config: Config,
     dir: PathBuf,
     /// Held open so that no agent can lock them.
-    _files: (Log, Store),
+    _files: (Wal, Store),
     recovered: Recovered,
     seat: Seat,
     raft: RaftId,
@@ -166,7 +166,7 @@ impl Survivor {
 pub struct Restorable {
     config: Config,
     data: Data,
-    head: BackupHead,
+    head: BackupHeader,
     state: State,
     authority: Authority,
 }
@@ -206,7 +206,7 @@ pub fn examine_backup(file: &Path, config: Config, understands: Level) -> Result
 ///
 /// # Errors
 /// Fails if the backup is unreadable or incomplete.
-pub fn verify(file: &Path) -> Result<BackupHead, RecoveryError> {
+pub fn verify(file: &Path) -> Result<BackupHeader, RecoveryError> {
     let failed = |source| RecoveryError::Backup { path: file.to_owned(), source };
     read_backup(open_backup(file)?, |_| (), |_| ()).map_err(failed)
 }
@@ -217,7 +217,7 @@ fn open_backup(file: &Path) -> Result<io::BufReader<File>, RecoveryError> {
 }
 
 impl Restorable {
-    pub fn head(&self) -> &BackupHead {
+    pub fn head(&self) -> &BackupHeader {
         &self.head
     }
 
@@ -272,7 +272,7 @@ struct Begun<'a> {
 }
 
 impl Begun<'_> {
-    fn write(&self, config: &Config, log: &mut Log, store: &mut Store) -> Result<(), RecoveryError> {
+    fn write(&self, config: &Config, log: &mut Wal, store: &mut Store) -> Result<(), RecoveryError> {
         let Self { state, seat, recovered } = self;
         log.restart(recovered.base, &recovered.hard_state).map_err(RecoveryError::WriteLog)?;
         seat.keep(config, store).map_err(RecoveryError::Seat)?;
@@ -321,7 +321,7 @@ fn seat_of(
 ) -> Result<Seat, RecoveryError> {
     let epoch = state.cluster().expect("it has begun anew").epoch;
     let request = key.request().map_err(RecoveryError::Identity)?;
-    let issued = authority.issue_alone(&request, epoch, node).map_err(RecoveryError::Issue)?;
+    let issued = authority.issue_with_own_ca(&request, epoch, node).map_err(RecoveryError::Issue)?;
     let identity = key.identify(authority.cluster(), epoch, node, issued).map_err(RecoveryError::Identity)?;
     Ok(Seat { identity, raft: Some(raft), spent: raft, members: directory_of(state), founding: None })
 }
@@ -331,7 +331,7 @@ fn take_place(
     config: &Config,
     dir: &Path,
     kept: &Path,
-    fill: impl FnOnce(&mut Log, &mut Store) -> Result<(), RecoveryError>,
+    fill: impl FnOnce(&mut Wal, &mut Store) -> Result<(), RecoveryError>,
 ) -> Result<(), RecoveryError> {
     if kept.exists() {
         return Err(RecoveryError::Kept { path: kept.to_owned() });
@@ -344,7 +344,7 @@ fn take_place(
     }
     make_dir(&unfinished, 0o700).map_err(RecoveryError::Open)?;
     // Both stay locked until the swap is complete, so that no agent opens the data meanwhile.
-    let (mut log, _) = Log::open(&unfinished.join(data::LOG)).map_err(RecoveryError::WriteLog)?;
+    let (mut log, _) = Wal::open(&unfinished.join(data::LOG)).map_err(RecoveryError::WriteLog)?;
     let mut store = Store::create(&unfinished.join(data::STORE)).map_err(RecoveryError::WriteStore)?;
     fill(&mut log, &mut store)?;
     let sync = |dir: &Path| File::open(dir)?.sync_all();

@@ -112,7 +112,7 @@ async fn next_registration(
             return true;
         }
         // Once registered at its newest level, the agent need not watch the cluster's level.
-        let may_rise = own.registered_level() < own.understands();
+        let may_rise = own.registered_level() < own.supported_level();
         let Ok(needs) = own.read(|state, _| state.needs().clone()) else { return false };
         let other_needs = async {
             let mut revisions = own.changes();

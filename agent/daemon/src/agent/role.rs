@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use blixard_cluster::pki::{self, Secrets};
-use blixard_cluster::server::{self, Ahead, Common, End, Ended, Handle, Parts};
+use blixard_cluster::server::{self, CommonParts, Handle, LoopExit, LoopExitReceiver, Prefetcher, ServerParts};
 use blixard_cluster::store::Store;
 use blixard_cluster::transport::{self, Directory, Transport};
 use blixard_core::driver::{Driver, Settings};
@@ -121,10 +121,10 @@ where
         transport.become_member(&identity, seat.raft).map_err(AgentError::Transport)?;
         let (dir, clock) = (data.dir.clone(), traits.clock);
         directory.send_replace(Arc::new(seat.members.clone()));
-        let common = Common {
+        let common = CommonParts {
             node: seat.identity.node,
             client: ClientId(u128::from_be_bytes(pki::random())),
-            understands: traits.understands,
+            supported_level: traits.understands,
             transport: transport.clone(),
             directory,
         };
@@ -159,7 +159,7 @@ where
     }
 
     /// Builds the parts of a server's event loop from the on-disk data.
-    fn parts(&self, seat: &Seat, raft: RaftId, data: Data, common: Common) -> Result<Parts, AgentError> {
+    fn parts(&self, seat: &Seat, raft: RaftId, data: Data, common: CommonParts) -> Result<ServerParts, AgentError> {
         let Data { dir, store, replica, .. } = data;
         let Replica { log, recovered, state } = replica.expect("a server's data has one");
         if state.cluster().is_some() {
@@ -171,8 +171,19 @@ where
         let settings = Settings { election_ticks, heartbeat_ticks, ..Settings::new(raft, seed) };
         let driver = Driver::new(settings, recovered).map_err(|source| AgentError::Resume { path: dir, source })?;
         let founding = seat.founding.clone().filter(|_| state.cluster().is_none());
-        let ahead = Ahead::by(Arc::new(Others::of(self.config.name(), &self.api)));
-        Ok(Parts { common, raft, driver, log, store, state, founding, check_ticks, level_ticks, ahead })
+        let ahead = Prefetcher::new(Arc::new(Others::of(self.config.name(), &self.api)));
+        Ok(ServerParts {
+            common,
+            raft,
+            driver,
+            wal: log,
+            store,
+            state,
+            bootstrap: founding,
+            consistency_check_ticks: check_ticks,
+            level_raise_delay_ticks: level_ticks,
+            prefetcher: ahead,
+        })
     }
 
     /// Supervises a member and handles control messages until it is stopped, changes role or fails.
@@ -184,7 +195,8 @@ where
         let (mut tasks, mut offering) = (JoinSet::new(), JoinSet::new());
         let (config, connect) = (self.config.clone(), &self.connect);
         let lease = self.keep_lease(&handle, &mut tasks).await;
-        let (founded, connected) = (handle.founded(), reached(self.units.clone(), connect, &config, &self.api));
+        let (founded, connected) =
+            (handle.wait_for_cluster(), reached(self.units.clone(), connect, &config, &self.api));
         let of_now = seat.clone();
         let same_cluster = of_now.check_cluster(&config, self.secrets.as_ref());
         tokio::pin!(same_cluster, founded, connected);
@@ -236,14 +248,14 @@ where
         offering.shutdown().await;
         let servers = directories.borrow().servers_and(seat.identity.node);
         let end = result?;
-        if end != End::Stopped {
+        if end != LoopExit::Stopped {
             // Wait for in-flight requests: their responses arrive on connections that are about to close.
-            handle.settled().await;
+            handle.wait_for_proposals().await;
         }
         Ok(match end {
-            End::Stopped => None,
-            End::Enlisted(raft) => Some(seat.enlisted(raft)),
-            End::Dismissed => Some(seat.dismissed(servers)),
+            LoopExit::Stopped => None,
+            LoopExit::Promoted(raft) => Some(seat.enlisted(raft)),
+            LoopExit::Demoted => Some(seat.dismissed(servers)),
         })
     }
 
@@ -284,7 +296,7 @@ where
 /// The state of a member in its current role.
 struct Life {
     handle: Handle,
-    ended: Ended,
+    ended: LoopExitReceiver,
     seat: Seat,
     /// A worker's store, which holds its enrollment. On a server, the event loop owns the store.
     store: Option<Store>,

@@ -22,7 +22,7 @@ pub fn start() -> watch::Sender<Asked> {
                 }
                 let handle = asking.borrow().clone();
                 let answers = match handle {
-                    Some(handle) => handle.responds().await,
+                    Some(handle) => handle.is_responsive().await,
                     None => true,
                 };
                 if answers {

@@ -1,7 +1,7 @@
 //! Join tokens, CA rotation and secret rotation. The host that handles the request generates or seals all secrets.
 
 use blixard_cluster::pki::{self, Authority, ClusterSecret, JoinToken, Secrets, TokenSecret, anchor_of};
-use blixard_cluster::transport::Certificate;
+use blixard_cluster::transport::CertificateStatus;
 use blixard_core::command::{Command, CommandResponse, Reply, ResealedKey};
 use blixard_core::state::State;
 use blixard_core::types::{Hash, NodeRole, TokenId};
@@ -11,7 +11,10 @@ use tonic::Status;
 use super::Api;
 
 /// Adds the responding node's certificate expiry to `status`, and a problem if renewal is failing.
-pub(super) fn show_certificate(status: &mut proto::StatusReply, Certificate { expires, left, fault }: Certificate) {
+pub(super) fn show_certificate(
+    status: &mut proto::StatusReply,
+    CertificateStatus { expires, left, fault }: CertificateStatus,
+) {
     let Some(cluster) = &mut status.cluster else { return };
     cluster.certificate_expires = expires.0;
     let until = match left.as_secs() / 3600 {
@@ -31,7 +34,7 @@ impl Api {
     ) -> Result<proto::CreateTokenReply, Status> {
         let anchor = self.read(|state, _| state.cluster().and_then(anchor_of))?;
         let anchor = anchor.ok_or_else(|| Status::unavailable("the cluster is being founded"))?;
-        let (id, secret) = (TokenId(u64::from_be_bytes(pki::random())), TokenSecret::draw());
+        let (id, secret) = (TokenId(u64::from_be_bytes(pki::random())), TokenSecret::generate());
         let proto::CreateTokenRequest { ttl_ms, role } = request;
         let role = Some(role).filter(|role| !role.is_empty()).map(|role| role.parse::<NodeRole>());
         let role = role.transpose().map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -58,7 +61,7 @@ impl Api {
         })?;
         let authority = match request.given {
             None => Authority::create(cluster),
-            Some(proto::GivenAuthority { certificate, key }) => Authority::of_pem(cluster, &certificate, &key),
+            Some(proto::GivenAuthority { certificate, key }) => Authority::from_pem(cluster, &certificate, &key),
         };
         let authority = authority.map_err(|error| Status::invalid_argument(blixard_sys::error_chain(&error)))?;
         let (certificate, sealed_key) = (authority.certificate().to_vec(), authority.seal(secret));

@@ -1,6 +1,6 @@
 //! Predicts the impact of losing a node.
 
-use blixard_cluster::server::Standing;
+use blixard_cluster::server::RaftStatus;
 use blixard_core::schedule::{LossEstimate, LossEstimator};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
@@ -34,7 +34,7 @@ impl Api {
     }
 }
 
-fn ends_quorum(state: &State, standing: &Standing, gone: NodeId) -> bool {
+fn ends_quorum(state: &State, standing: &RaftStatus, gone: NodeId) -> bool {
     let is_voter =
         state.nodes().get(&gone).and_then(|node| node.raft).is_some_and(|raft| standing.voters.contains(&raft));
     let voters = standing.voters.iter().filter_map(|raft| Some(state.node_of_raft(*raft)?.0));

@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
-use blixard_cluster::transport::{ApiResponse, HeldRequest, PassError, mark_for_host};
+use blixard_cluster::transport::{ApiResponse, ProxyError, ReplayRequest, mark_for_host};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId, NodeName, StorePath};
 use blixard_core::unit::{HostUsage, Usage, VmUnit};
@@ -83,11 +83,11 @@ pub trait Instances: Send + Sync {
 pub async fn ask(
     handle: &Handle,
     to: NodeId,
-    question: HeldRequest,
+    question: ReplayRequest,
     limit: Duration,
-) -> Result<ApiResponse, PassError> {
-    let late = |_| Err(PassError::NoAnswer { to, reason: format!("nothing came within {} s", limit.as_secs_f32()) });
-    tokio::time::timeout(limit, handle.pass_on(to, question)).await.unwrap_or_else(late)
+) -> Result<ApiResponse, ProxyError> {
+    let late = |_| Err(ProxyError::NoResponse { to, reason: format!("nothing came within {} s", limit.as_secs_f32()) });
+    tokio::time::timeout(limit, handle.proxy(to, question)).await.unwrap_or_else(late)
 }
 
 /// The target of a host-scoped request.
@@ -97,7 +97,7 @@ enum Subject {
 }
 
 impl Subject {
-    fn of(question: &HeldRequest) -> Result<Self, Status> {
+    fn of(question: &ReplayRequest) -> Result<Self, Status> {
         let message = question.body().message();
         // These message types have only the first field, so they can decode the other requests too.
         let unreadable = |error: prost::DecodeError| Status::invalid_argument(error.to_string());
@@ -137,11 +137,11 @@ impl Subject {
 
 impl Service {
     /// Handles a host-scoped request locally, or forwards it to its target host.
-    pub async fn answer_of_one_host(&self, handle: &Handle, question: HeldRequest) -> ApiResponse {
+    pub async fn answer_of_one_host(&self, handle: &Handle, question: ReplayRequest) -> ApiResponse {
         self.find_answer(handle, question).await.unwrap_or_else(Status::into_http)
     }
 
-    async fn find_answer(&self, handle: &Handle, mut question: HeldRequest) -> Result<ApiResponse, Status> {
+    async fn find_answer(&self, handle: &Handle, mut question: ReplayRequest) -> Result<ApiResponse, Status> {
         let subject = Subject::of(&question)?;
         let known = handle.read(|state, standing| (standing.raft.is_some(), subject.host(state)));
         let (node, name) = match known.map_err(|error| to_status(&error))? {
@@ -155,10 +155,10 @@ impl Service {
         let prefix = subject.prefix(&name);
         ask(handle, node, question, HOST_PATIENCE).await.map_err(|error| match error {
             // Not `Unimplemented`: a host that forwarded the request would conclude that this host is outdated.
-            PassError::Older { .. } => Status::failed_precondition(format!(
+            ProxyError::Unimplemented { .. } => Status::failed_precondition(format!(
                 "{prefix} runs an older Blixard that doesn't know this question: upgrade {name}"
             )),
-            PassError::NotAsked { reason, .. } | PassError::NoAnswer { reason, .. } => Status::unavailable(format!(
+            ProxyError::NotSent { reason, .. } | ProxyError::NoResponse { reason, .. } => Status::unavailable(format!(
                 "{prefix} can't be asked: {reason}; see `systemctl status blixard` on {name}"
             )),
         })

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_cluster::pki::NodeIdentity;
-use blixard_cluster::server::{Handle, Standing, now};
-use blixard_cluster::transport::{API, Held, PassError};
+use blixard_cluster::server::{Handle, RaftStatus, now};
+use blixard_cluster::transport::{API, ProxyError, ReplayBody};
 use blixard_core::lease::margin::Margin;
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, Need, NodeId, Timestamp};
@@ -39,7 +39,7 @@ pub struct Ports {
 
 /// This host's status as a cluster member.
 pub struct Own {
-    pub standing: Standing,
+    pub standing: RaftStatus,
     pub leads: bool,
     pub certificate_expires: Option<Timestamp>,
     pub lease: Option<Margin>,
@@ -52,7 +52,7 @@ impl Service {
         let handle = self.stage.borrow().handle()?;
         Ok(Own {
             standing: handle.read(|_, standing| standing.clone()).map_err(|error| to_status(&error))?,
-            leads: handle.leads(),
+            leads: handle.is_leader(),
             certificate_expires: handle.certificate().map(|certificate| certificate.expires),
             lease: margin(&handle),
         })
@@ -91,7 +91,7 @@ impl Api {
                 asked_at,
                 answered_at: now().0,
                 version: env!("CARGO_PKG_VERSION").to_owned(),
-                agent_level: handle.understands().0,
+                agent_level: handle.supported_level().0,
                 unreached,
                 port_faults: ports.faults.into_values().collect(),
                 certificate_expires: certificate.as_ref().map_or(0, |certificate| certificate.expires.0),
@@ -113,7 +113,7 @@ fn margin(handle: &Handle) -> Option<Margin> {
     handle.margins().borrow().minimum(boot_time::now())
 }
 
-fn placed_here(state: &State, standing: &Standing) -> Vec<InstanceId> {
+fn placed_here(state: &State, standing: &RaftStatus) -> Vec<InstanceId> {
     state.placed_on(standing.node).cloned().collect()
 }
 
@@ -127,10 +127,11 @@ fn bridges(state: &State) -> Vec<String> {
 async fn unreached(handle: &Handle) -> Vec<proto::Verdict> {
     let fault = async |server: NodeId| {
         // No agent implements this RPC, so a rejection proves that the server is reachable.
-        let question = http::Request::post(format!("{API}Nothing")).body(Held::whole(hyper::body::Bytes::new()));
+        let question =
+            http::Request::post(format!("{API}Nothing")).body(ReplayBody::complete(hyper::body::Bytes::new()));
         match ask(handle, server, question.expect("the path is one"), REACH).await {
-            Ok(_) | Err(PassError::Older { .. }) => None,
-            Err(PassError::NotAsked { reason, .. } | PassError::NoAnswer { reason, .. }) => {
+            Ok(_) | Err(ProxyError::Unimplemented { .. }) => None,
+            Err(ProxyError::NotSent { reason, .. } | ProxyError::NoResponse { reason, .. }) => {
                 Some(proto::Verdict { node: handle.read(|state, _| state.name_of(server)).ok()?, obstacle: reason })
             }
         }

@@ -5,8 +5,8 @@
 use std::convert::Infallible;
 use std::task::{Context, Poll};
 
-use blixard_cluster::server::{Handle, PATIENCE};
-use blixard_cluster::transport::{ApiRequest, ApiResponse, Held, HeldRequest, NOT_HERE, PassError};
+use blixard_cluster::server::{Handle, PROPOSAL_TIMEOUT};
+use blixard_cluster::transport::{ApiRequest, ApiResponse, NOT_HERE, ProxyError, ReplayBody, ReplayRequest};
 use blixard_proto::api::api_server::ApiServer;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use http_body_util::{BodyExt as _, Limited};
@@ -106,8 +106,8 @@ impl tower::Service<ApiRequest> for Front {
 
 impl Front {
     /// Routes a request. The request waits while the agent is starting or changing role.
-    pub(super) async fn answer(mut self, asked: HeldRequest) -> Result<ApiResponse, Status> {
-        let deadline = Instant::now() + PATIENCE;
+    pub(super) async fn answer(mut self, asked: ReplayRequest) -> Result<ApiResponse, Status> {
+        let deadline = Instant::now() + PROPOSAL_TIMEOUT;
         loop {
             let stage = self.stage.borrow_and_update().clone();
             let question = asked.clone();
@@ -116,7 +116,7 @@ impl Front {
                     self.here.answer_of_one_host(handle, question).await
                 }
                 Stage::Worker(handle) if !is_one(PROPOSALS, &question) => pass_on(handle, question).await?,
-                Stage::Member(handle) if is_one(OF_LEADERS, &question) && !handle.leads() => {
+                Stage::Member(handle) if is_one(OF_LEADERS, &question) && !handle.is_leader() => {
                     pass_on(handle, question).await?
                 }
                 _ => self.here.answer(question).await,
@@ -135,33 +135,35 @@ impl Front {
 }
 
 /// Buffers a request so that it can be retried: the whole body, or the start of a bidirectional stream.
-pub async fn read(question: ApiRequest) -> Result<HeldRequest, Status> {
+pub async fn read(question: ApiRequest) -> Result<ReplayRequest, Status> {
     let goes_on = is_one(TWO_WAY, &question);
     let (head, body) = question.into_parts();
     let question = if goes_on {
-        Held::begin(body, MAX_REQUEST_BYTES).await?
+        ReplayBody::buffer_first_message(body, MAX_REQUEST_BYTES).await?
     } else {
         let body = Limited::new(body, MAX_REQUEST_BYTES).collect().await;
-        Held::whole(body.map_err(|error| Status::out_of_range(error.to_string()))?.to_bytes())
+        ReplayBody::complete(body.map_err(|error| Status::out_of_range(error.to_string()))?.to_bytes())
     };
     Ok(http::Request::from_parts(head, question))
 }
 
 /// Forwards a request to each server in turn and returns the first response.
-pub async fn pass_on(handle: &Handle, question: HeldRequest) -> Result<ApiResponse, Status> {
+pub async fn pass_on(handle: &Handle, question: ReplayRequest) -> Result<ApiResponse, Status> {
     let mut reasons = Vec::new();
     for server in handle.servers() {
         let answer = if is_one(OF_ONE_HOST, &question) {
             ask(handle, server, question.clone(), SERVER_PATIENCE).await
         } else {
-            handle.pass_on(server, question.clone()).await
+            handle.proxy(server, question.clone()).await
         };
         match answer {
             Ok(answer) => return Ok(answer),
-            Err(error @ (PassError::NotAsked { .. } | PassError::Older { .. })) => reasons.push(error.to_string()),
+            Err(error @ (ProxyError::NotSent { .. } | ProxyError::Unimplemented { .. })) => {
+                reasons.push(error.to_string())
+            }
             // The RPC is safe to retry.
-            Err(error @ PassError::NoAnswer { .. }) if is_one(READS, &question) => reasons.push(error.to_string()),
-            Err(error @ PassError::NoAnswer { .. }) => {
+            Err(error @ ProxyError::NoResponse { .. }) if is_one(READS, &question) => reasons.push(error.to_string()),
+            Err(error @ ProxyError::NoResponse { .. }) => {
                 let unknown = "the outcome is unknown, so check it before you try again";
                 return Err(Status::deadline_exceeded(format!("{error}: {unknown}")));
             }

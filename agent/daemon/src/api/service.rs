@@ -267,10 +267,10 @@ impl proto::api_server::Api for Api {
         let name = request.into_inner().name;
         let handle = self.handle()?;
         let to = if name.is_empty() { None } else { Some(self.find_node(&name).await?) };
-        if !handle.leads() {
+        if !handle.is_leader() {
             return Err(routing::not_here("this host does not lead".to_owned()));
         }
-        let node = handle.transfer(to).await.map_err(Status::failed_precondition)?;
+        let node = handle.transfer_leadership(to).await.map_err(Status::failed_precondition)?;
         let leader = self.read(|state, _| state.nodes().get(&node).map(|member| member.name.to_string()))?;
         self.note(audit::of_cluster("change the leader"));
         Ok(Response::new(proto::TransferLeaderReply { leader: leader.unwrap_or_default() }))

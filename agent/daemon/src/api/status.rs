@@ -25,7 +25,7 @@ pub(super) async fn status(handle: &Handle, ports: &watch::Receiver<Ports>) -> R
     let first = handle.read(|state, standing| (view::overview(state, standing), page_after(state, None)));
     let (mut reply, mut page) = first.map_err(|error| to_status(&error))?;
     if reply.cluster.as_ref().is_some_and(|cluster| !cluster.quorum) {
-        reply.problems.extend(handle.way_out());
+        reply.problems.extend(handle.recovery_hint());
     }
     if let Some(outlook) = handle.outlook() {
         let shown = handle
@@ -36,7 +36,7 @@ pub(super) async fn status(handle: &Handle, ports: &watch::Receiver<Ports>) -> R
         }
         reply.problems.extend(problem);
     }
-    let straying = handle.straying();
+    let straying = handle.lagging();
     if !straying.is_empty() {
         for node in reply.nodes.iter_mut().filter(|node| node.alive) {
             node.out_of_sync |= straying.contains(&NodeId(node.id));

@@ -1,7 +1,7 @@
 //! Pure functions that convert the state and Raft status into API messages.
 
 use blixard_cluster::pki::anchor_of;
-use blixard_cluster::server::Standing;
+use blixard_cluster::server::RaftStatus;
 use blixard_core::plan;
 use blixard_core::schedule::UnfitReason;
 use blixard_core::state::{EpochOrigin, State, Token, TokenUse};
@@ -30,7 +30,7 @@ pub use volumes::volumes;
 const MAX_NAMED: usize = 10;
 
 /// Returns the status without the instances, which are paged separately.
-pub fn overview(state: &State, standing: &Standing) -> proto::StatusReply {
+pub fn overview(state: &State, standing: &RaftStatus) -> proto::StatusReply {
     let nodes: Vec<_> = state.nodes().iter().map(|(id, member)| node(state, standing, *id, member)).collect();
     proto::StatusReply {
         problems: problems(state, standing, &nodes),
@@ -43,7 +43,7 @@ pub fn overview(state: &State, standing: &Standing) -> proto::StatusReply {
     }
 }
 
-fn cluster(state: &State, standing: &Standing) -> proto::Cluster {
+fn cluster(state: &State, standing: &RaftStatus) -> proto::Cluster {
     let leader = standing.leader.and_then(|raft| state.node_of_raft(raft));
     let renewal = state.cluster().and_then(|cluster| cluster.epoch_origin);
     proto::Cluster {

@@ -46,7 +46,7 @@ struct Carried {
 /// Offers the manifest, retrying until the cluster responds. An invalid manifest is logged and skipped.
 pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, occasion: Occasion) {
     // An earlier offer may have been aborted while it waited for a feature level.
-    handle.set_awaited(None);
+    handle.set_awaited_level(None);
     let carried = match read(file, marker, occasion) {
         Ok(read) => read,
         Err(error) => return tracing::error!(error = blixard_sys::error_chain(&error), "the manifest is not offered"),

@@ -1,7 +1,7 @@
 //! Feature levels in a cluster with agents of different versions.
 
 use blixard_cluster::server::now;
-use blixard_cluster::wal::{Log, Replay};
+use blixard_cluster::wal::{Replay, Wal};
 use blixard_core::command::{Command, Entry, ManifestOrigin};
 use blixard_core::driver::LogStore as _;
 use blixard_core::manifest::Manifest;
@@ -126,8 +126,8 @@ async fn an_uninitialised_host_with_an_older_agent_must_upgrade_to_join() {
     .await;
 }
 
-fn open_log(host: &Host) -> (Log, Replay) {
-    Log::open(&host.dir.path().join("data/raft/log")).unwrap()
+fn open_log(host: &Host) -> (Wal, Replay) {
+    Wal::open(&host.dir.path().join("data/raft/log")).unwrap()
 }
 
 /// Writes two entries to a host's WAL after index `after`, as if a quorum had committed them.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command as Process;
 
 use blixard_cluster::store::{Loaded, Store, read_backup};
-use blixard_cluster::wal::{Log, Replay};
+use blixard_cluster::wal::{Replay, Wal};
 use blixard_core::command::{Command, Entry, TaskPhase};
 use blixard_core::driver::{Content, Driver, Message, Position, Recovered, Role, Settings, Write};
 use blixard_core::manifest::Manifest;
@@ -56,8 +56,8 @@ fn host(release: &Path, name: &'static str) -> Host {
     host
 }
 
-fn open_log(host: &Host) -> (Log, Replay) {
-    Log::open(&host.dir.path().join("data/raft/log")).unwrap()
+fn open_log(host: &Host) -> (Wal, Replay) {
+    Wal::open(&host.dir.path().join("data/raft/log")).unwrap()
 }
 
 fn open_store(host: &Host) -> Store {
@@ -237,7 +237,7 @@ struct Server {
     _host: Host,
     id: RaftId,
     driver: Driver,
-    log: Log,
+    log: Wal,
     state: State,
 }
 

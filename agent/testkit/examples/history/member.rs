@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_cluster::pki::{Expected, NodeIdentity, member_client};
+use blixard_cluster::pki::{ExpectedPeer, NodeIdentity, member_client};
 use blixard_cluster::store::Store;
 use blixard_core::command::{self, Command, Entry, Reply, Request};
 use blixard_core::state::SESSION_WINDOW;
@@ -69,7 +69,8 @@ impl Client {
     pub fn of(identity: &NodeIdentity, addresses: &[SocketAddr], mut rng: Rng) -> Self {
         let client = ClientId(rng.u128(..));
         let request = Request::new(client, 0, 0, SESSION_WINDOW);
-        let tls = Arc::new(member_client(identity, Expected::AnyMember).expect("it was read from a member's store"));
+        let tls =
+            Arc::new(member_client(identity, ExpectedPeer::AnyMember).expect("it was read from a member's store"));
         let mut pauses = interval(PAUSE);
         pauses.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self { addresses: addresses.to_vec(), tls, channels: BTreeMap::new(), request, pauses, rng }

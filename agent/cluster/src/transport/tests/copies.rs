@@ -20,7 +20,7 @@ async fn copy(cluster: &Cluster) -> Node {
 }
 
 /// Waits until the first member receives a message from `process`.
-async fn is_heard(cluster: &mut Cluster, process: &Transport, term: u64) {
+async fn wait_for_message(cluster: &mut Cluster, process: &Transport, term: u64) {
     let first = &mut cluster.nodes[0].steps;
     let send = || process.send(vec![heartbeat(1, 0, term)]);
     wait_for("a message", send, || first.try_recv().is_ok_and(|message| message.term == term)).await;
@@ -30,9 +30,9 @@ async fn is_heard(cluster: &mut Cluster, process: &Transport, term: u64) {
 async fn a_process_superseded_by_a_disk_copy_is_notified_and_refused() {
     let mut cluster = Cluster::pair().await;
     let original = cluster.nodes[1].transport.clone();
-    is_heard(&mut cluster, &original, 1).await;
+    wait_for_message(&mut cluster, &original, 1).await;
     let copied = copy(&cluster).await;
-    is_heard(&mut cluster, &copied.transport, 2).await;
+    wait_for_message(&mut cluster, &copied.transport, 2).await;
     wait_for("it to hear it", || original.send(vec![heartbeat(1, 0, 3)]), || supersessions(&cluster.nodes[1]) > 1)
         .await;
     while let Ok(message) = cluster.nodes[0].steps.try_recv() {
@@ -45,16 +45,16 @@ async fn a_process_superseded_by_a_disk_copy_is_notified_and_refused() {
 async fn a_restarted_process_is_accepted_however_often_it_reconnects() {
     let mut cluster = Cluster::pair().await;
     let original = cluster.nodes[1].transport.clone();
-    is_heard(&mut cluster, &original, 1).await;
+    wait_for_message(&mut cluster, &original, 1).await;
     original.shutdown().await;
     let again = copy(&cluster).await;
-    is_heard(&mut cluster, &again.transport, 2).await;
+    wait_for_message(&mut cluster, &again.transport, 2).await;
     // Close and reopen the stream repeatedly.
     for term in 3..6 {
         again.directory.send_replace(Arc::default());
         wait_for("no link", || (), || again.transport.shared.links.channel(node(0)).is_none()).await;
         again.directory.send_replace(Arc::new(cluster.directory()));
-        is_heard(&mut cluster, &again.transport, term).await;
+        wait_for_message(&mut cluster, &again.transport, term).await;
     }
     assert_eq!(supersessions(&again) + supersessions(&cluster.nodes[1]), 0);
 }
@@ -63,7 +63,7 @@ async fn a_restarted_process_is_accepted_however_often_it_reconnects() {
 async fn a_delayed_stream_from_a_dead_process_does_not_supersede_the_running_one() {
     let mut cluster = Cluster::pair().await;
     let running = cluster.nodes[1].transport.clone();
-    is_heard(&mut cluster, &running, 1).await;
+    wait_for_message(&mut cluster, &running, 1).await;
     let introduction = cluster.directory().get(node(1)).unwrap().encode(node(1));
     let late = RaftFrame {
         cluster: cluster.authority.cluster().to_string(),
@@ -75,6 +75,6 @@ async fn a_delayed_stream_from_a_dead_process_does_not_supersede_the_running_one
     let mut client = PeerClient::new(cluster.call(1, 0).await);
     let ended = client.raft(tokio_stream::iter([late])).await.unwrap().into_inner();
     assert!(matches!(ended, RaftEnd { prove: 1.., superseded: false, .. }), "{ended:?}");
-    is_heard(&mut cluster, &running, 2).await;
+    wait_for_message(&mut cluster, &running, 2).await;
     assert_eq!(supersessions(&cluster.nodes[1]), 0);
 }

@@ -10,7 +10,9 @@ use tonic::Code;
 
 use super::joining::{Joiner, man_in_the_middle};
 use super::rig::*;
-use crate::pki::{Authority, HostKey, NodeKey, PeerError, draw_cluster_id, key_of, member_server, stranger_client};
+use crate::pki::{
+    Authority, HostKey, NodeKey, PeerError, generate_cluster_id, key_of, member_server, unverified_client,
+};
 use crate::transport::admission::Transcript;
 use crate::transport::*;
 
@@ -20,7 +22,7 @@ fn anchor(cluster: ClusterId, authority: &Authority) -> TrustAnchor {
 
 async fn join_at(address: std::net::SocketAddr, key: &HostKey, anchor: TrustAnchor) -> Result<Joined, JoinError> {
     let own = server(2, "127.0.0.1:7420".parse().unwrap());
-    join_declared(&server(0, address), key, anchor, &asking(own)).await
+    join_declared(&server(0, address), key, anchor, &join_params(own)).await
 }
 
 /// Builds a join request that is signed with `key` and claims the key `declared`.
@@ -49,7 +51,7 @@ async fn a_declared_host_gets_a_certificate_and_the_cluster_receives_its_key() {
     assert_eq!(*cluster.nodes[0].recorder.credential.lock().unwrap(), Some(Credential::Key(key.public())));
     let elsewhere = Server { name: "beta".parse().unwrap(), ..server(0, cluster.nodes[0].address()) };
     let own = server(2, "127.0.0.1:7420".parse().unwrap());
-    let error = join_declared(&elsewhere, &key, anchor, &asking(own)).await.unwrap_err();
+    let error = join_declared(&elsewhere, &key, anchor, &join_params(own)).await.unwrap_err();
     assert!(blixard_sys::error_chain(&error).contains("alpha answered at the address of beta"), "{error}");
 }
 
@@ -60,24 +62,24 @@ async fn no_request_is_sent_to_a_server_with_another_ca_another_cluster_or_no_cl
     // An impostor that claims to be in this cluster.
     let forged = member_server(&Authority::create(id).unwrap().identify(NodeId(1)).unwrap()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let his = listener.local_addr().unwrap();
-    let heard = tokio::spawn(async move {
+    let impostor = listener.local_addr().unwrap();
+    let accepted = tokio::spawn(async move {
         let (tcp, _) = listener.accept().await.unwrap();
         tokio_rustls::TlsAcceptor::from(forged.config).accept(tcp).await.is_ok()
     });
-    let error = join_at(his, &key, anchor(id, &cluster.authority)).await.unwrap_err();
+    let error = join_at(impostor, &key, anchor(id, &cluster.authority)).await.unwrap_err();
     let other = blixard_sys::error_chain(&error);
     assert!(other.contains(&PeerError::OtherAuthority.to_string()) && other.contains("cluster.authority"), "{other}");
-    assert!(!heard.await.unwrap(), "it ended within TLS");
-    let other = draw_cluster_id();
+    assert!(!accepted.await.unwrap(), "it ended within TLS");
+    let other = generate_cluster_id();
     let error = join_at(address, &key, anchor(other, &cluster.authority)).await.unwrap_err();
     for word in [other.to_string(), id.to_string(), "alpha@".to_owned(), "cluster.authority is of".to_owned()] {
         assert!(error.to_string().contains(&word), "{word}: {error}");
     }
-    let blank = Node::blank(0, secret(1)).await;
-    let error = join_at(blank.address(), &key, anchor(id, &cluster.authority)).await.unwrap_err();
-    assert!(matches!(error, JoinError::Blank { .. }), "{error}");
-    for node in [&cluster.nodes[0], &blank] {
+    let uninitialised = Node::uninitialised(0, secret(1)).await;
+    let error = join_at(uninitialised.address(), &key, anchor(id, &cluster.authority)).await.unwrap_err();
+    assert!(matches!(error, JoinError::Uninitialised { .. }), "{error}");
+    for node in [&cluster.nodes[0], &uninitialised] {
         assert_eq!(node.recorder.admits.load(Ordering::Relaxed), 0);
     }
 }
@@ -135,7 +137,7 @@ async fn a_signature_for_another_tls_channel_is_refused() {
     let middle = man_in_the_middle(cluster.nodes[0].address()).await;
     join_at(middle, &key, anchor(cluster.authority.cluster(), &cluster.authority)).await.unwrap_err();
     // The relay also fails for a host that does not verify the server.
-    let client = JoinClient::new(channel(middle, stranger_client()).await.unwrap());
+    let client = JoinClient::new(channel(middle, unverified_client()).await.unwrap());
     let mut joiner = Joiner { client, leaf: Hash::of(b"the man's certificate") };
     let transcript = joiner.hello().await;
     let status = joiner.admit(admit_request(&transcript, &key, key.public())).await.unwrap_err();

@@ -12,8 +12,8 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::rig::*;
-use crate::pki::{Authority, NodeKey, Secrets, draw_cluster_id, random, stranger_client, stranger_server};
-use crate::transport::admission::{NONCE, Transcript, hash_of_names};
+use crate::pki::{Authority, NodeKey, Secrets, generate_cluster_id, random, self_signed_server, unverified_client};
+use crate::transport::admission::{NONCE_BYTES, Transcript, hash_of_names};
 use crate::transport::*;
 
 /// A joiner that lets a test deviate from the protocol.
@@ -24,13 +24,13 @@ pub struct Joiner {
 
 impl Joiner {
     pub async fn connect(to: &Node) -> Self {
-        let leaf = to.transport.shared.side.borrow().tls.leaf;
-        let client = JoinClient::new(channel(to.address(), stranger_client()).await.unwrap());
+        let leaf = to.transport.shared.listener_tls.borrow().tls.leaf;
+        let client = JoinClient::new(channel(to.address(), unverified_client()).await.unwrap());
         Self { client, leaf }
     }
 
     pub async fn hello(&mut self) -> Transcript {
-        self.hello_with(random::<NONCE>().to_vec()).await
+        self.hello_with(random::<NONCE_BYTES>().to_vec()).await
     }
 
     /// Sends Hello with the given nonce, which may be a reused one.
@@ -78,20 +78,20 @@ async fn an_uninitialised_host_discovers_and_joins_the_cluster() {
     let mut cluster = Cluster::start(2).await;
     let servers: Vec<Server> =
         vec![server(0, cluster.nodes[0].address()), server(1, cluster.nodes[1].address()), own_server()];
-    let answers = ask_all(&servers, &secret(1), &"gamma".parse().unwrap()).await;
-    let Ok(Decision::Join(by)) = decide(&answers) else { panic!("{answers:?}") };
+    let results = probe_servers(&servers, &secret(1), &"gamma".parse().unwrap()).await;
+    let Ok(BootstrapDecision::Join(by)) = decide(&results) else { panic!("{results:?}") };
     assert_eq!(by, servers[..2]);
 
-    let mut joiner = Node::blank(2, secret(1)).await;
+    let mut joiner = Node::uninitialised(2, secret(1)).await;
     let own = server(2, joiner.address());
-    let Joined { identity, raft, members } = join(&by[0], &secret(1), &asking(own.clone())).await.unwrap();
+    let Joined { identity, raft, members } = join(&by[0], &secret(1), &join_params(own.clone())).await.unwrap();
     assert_eq!((identity.cluster, identity.node, raft), (cluster.authority.cluster(), NodeId(9), Some(RaftId(19))));
     assert_eq!(members.get(NodeId(9)), Some(&Member { name: own.name, address: own.address, raft }));
 
     joiner.transport.become_member(&identity, raft).unwrap();
     let raft = raft.unwrap();
     let mut directory = cluster.directory();
-    members.members().for_each(|(node, member)| directory.enter(node, member.clone()));
+    members.members().for_each(|(node, member)| directory.insert(node, member.clone()));
     directory.newest = NodeId(9);
     let directory = Arc::new(directory);
     joiner.directory.send_replace(directory.clone());
@@ -115,48 +115,48 @@ async fn an_uninitialised_host_discovers_and_joins_the_cluster() {
 
 #[tokio::test]
 async fn uninitialised_hosts_discover_each_other_and_only_the_first_listed_bootstraps() {
-    let nodes = [Node::blank(0, secret(1)).await, Node::blank(1, secret(1)).await];
+    let nodes = [Node::uninitialised(0, secret(1)).await, Node::uninitialised(1, secret(1)).await];
     // Nothing listens at gamma's address, and no other test uses it.
     let gone = TcpListener::bind("127.0.0.78:0").await.unwrap().local_addr().unwrap();
     let servers = [server(0, nodes[0].address()), server(1, nodes[1].address()), server(2, gone)];
-    let answers = ask_all(&servers, &secret(1), &servers[0].name).await;
-    assert!(matches!(answers[1].1, Answer::Blank), "{answers:?}");
-    assert_eq!(decide(&answers), Ok(Decision::Found));
-    let answers = ask_all(&servers, &secret(1), &servers[1].name).await;
-    let Ok(Decision::Wait(reason)) = decide(&answers) else { panic!("{answers:?}") };
+    let results = probe_servers(&servers, &secret(1), &servers[0].name).await;
+    assert!(matches!(results[1].1, ProbeResult::Uninitialised), "{results:?}");
+    assert_eq!(decide(&results), Ok(BootstrapDecision::Bootstrap));
+    let results = probe_servers(&servers, &secret(1), &servers[1].name).await;
+    let Ok(BootstrapDecision::Wait(reason)) = decide(&results) else { panic!("{results:?}") };
     assert!(reason.contains("alpha, first in cluster.servers") && reason.contains("gamma: cannot connect"), "{reason}");
     // An uninitialised host admits nobody.
-    let error = join(&servers[0], &secret(1), &asking(servers[1].clone())).await.unwrap_err();
-    assert!(matches!(error, JoinError::Blank { .. }), "{error}");
+    let error = join(&servers[0], &secret(1), &join_params(servers[1].clone())).await.unwrap_err();
+    assert!(matches!(error, JoinError::Uninitialised { .. }), "{error}");
 }
 
 #[tokio::test]
 async fn a_host_at_the_wrong_address_or_with_another_list_does_not_count() {
-    let beta = Node::blank(1, secret(1)).await;
+    let beta = Node::uninitialised(1, secret(1)).await;
     let mut servers = list();
     servers[0].address = beta.address().to_string().parse().unwrap();
     servers[1].address = beta.address().to_string().parse().unwrap();
-    let answers = ask_all(&servers, &secret(1), &servers[2].name).await;
-    let Answer::Failed(error) = &answers[0].1 else { panic!("{answers:?}") };
+    let results = probe_servers(&servers, &secret(1), &servers[2].name).await;
+    let ProbeResult::Failed(error) = &results[0].1 else { panic!("{results:?}") };
     assert!(error.to_string().contains("beta answered at the address of alpha"), "{error}");
-    assert!(matches!(answers[1].1, Answer::Blank), "{answers:?}");
+    assert!(matches!(results[1].1, ProbeResult::Uninitialised), "{results:?}");
 
     let shorter = [servers[1].clone(), servers[2].clone()];
     assert_ne!(hash_of_names(&shorter), hash_of_names(&servers));
-    let answers = ask_all(&shorter, &secret(1), &servers[2].name).await;
-    let Answer::Failed(error @ AskError::OtherList { .. }) = &answers[0].1 else { panic!("{answers:?}") };
+    let results = probe_servers(&shorter, &secret(1), &servers[2].name).await;
+    let ProbeResult::Failed(error @ HelloError::OtherList { .. }) = &results[0].1 else { panic!("{results:?}") };
     assert!(error.to_string().contains("cluster.servers"), "{error}");
 }
 
 #[tokio::test]
 async fn a_joiner_does_not_trust_a_server_with_another_secret() {
-    for node in [Cluster::start(1).await.nodes.pop().unwrap(), Node::blank(0, secret(1)).await] {
+    for node in [Cluster::start(1).await.nodes.pop().unwrap(), Node::uninitialised(0, secret(1)).await] {
         let alpha = server(0, node.address());
-        let answers = ask_all(&[alpha.clone(), own_server()], &secret(2), &own_server().name).await;
-        let Answer::Failed(error @ AskError::Secret { .. }) = &answers[0].1 else { panic!("{answers:?}") };
+        let results = probe_servers(&[alpha.clone(), own_server()], &secret(2), &own_server().name).await;
+        let ProbeResult::Failed(error @ HelloError::Secret { .. }) = &results[0].1 else { panic!("{results:?}") };
         assert!(error.to_string().contains("cluster.secret_file"), "{error}");
-        let error = join(&alpha, &secret(2), &asking(own_server())).await.unwrap_err();
-        assert!(matches!(error, JoinError::Ask { source, .. } if matches!(*source, AskError::Secret { .. })));
+        let error = join(&alpha, &secret(2), &join_params(own_server())).await.unwrap_err();
+        assert!(matches!(error, JoinError::Hello { source, .. } if matches!(*source, HelloError::Secret { .. })));
         assert_eq!(node.recorder.admits.load(Ordering::Relaxed), 0);
     }
 }
@@ -211,14 +211,14 @@ async fn a_replayed_admit_is_refused_on_this_and_on_any_other_connection() {
 
 /// Joins with the given (current, next) secrets on each side, and returns the secret that was used.
 async fn joined_by(server_has: (u8, u8), joiner_has: (u8, u8)) -> Result<u8, JoinError> {
-    let authority = Arc::new(Authority::create(draw_cluster_id()).unwrap());
+    let authority = Arc::new(Authority::create(generate_cluster_id()).unwrap());
     let cluster = Some(authority.cluster());
     let (current, next) = server_has;
     let listen = "127.0.0.1:0".parse().unwrap();
     let node = Node::listen(0, listen, secrets(current, next), Some(authority), cluster).await;
     let alpha = server(0, node.address());
     let (current, next) = joiner_has;
-    join(&alpha, &secrets(current, next), &asking(own_server())).await?;
+    join(&alpha, &secrets(current, next), &join_params(own_server())).await?;
     let Some(Credential::Secret(proved)) = *node.recorder.credential.lock().unwrap() else { panic!("no secret") };
     let is_proved = |byte: &u8| secret(*byte).current().id() == proved;
     Ok((1..4).find(is_proved).expect("it is one of those"))
@@ -246,14 +246,14 @@ async fn during_a_rotation_hosts_use_the_newest_secret_that_both_have() {
 pub async fn man_in_the_middle(to: SocketAddr) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let acceptor = tokio_rustls::TlsAcceptor::from(stranger_server().unwrap().config);
+    let acceptor = tokio_rustls::TlsAcceptor::from(self_signed_server().unwrap().config);
     tokio::spawn(async move {
         while let Ok((tcp, _)) = listener.accept().await {
             let acceptor = acceptor.clone();
             tokio::spawn(async move {
                 let mut victim = acceptor.accept(tcp).await.unwrap();
                 let to: Address = to.to_string().parse().unwrap();
-                let mut real = connect::connect(&to, Arc::new(stranger_client())).await.unwrap();
+                let mut real = connect::connect(&to, Arc::new(unverified_client())).await.unwrap();
                 let _ = tokio::io::copy_bidirectional(&mut victim, &mut real).await;
             });
         }
@@ -265,10 +265,10 @@ pub async fn man_in_the_middle(to: SocketAddr) -> SocketAddr {
 async fn a_man_in_the_middle_is_detected_by_both_sides() {
     let cluster = Cluster::start(1).await;
     let middle = man_in_the_middle(cluster.nodes[0].address()).await;
-    let error = join(&server(0, middle), &secret(1), &asking(own_server())).await.unwrap_err();
-    assert!(matches!(error, JoinError::Ask { source, .. } if matches!(*source, AskError::Secret { .. })));
+    let error = join(&server(0, middle), &secret(1), &join_params(own_server())).await.unwrap_err();
+    assert!(matches!(error, JoinError::Hello { source, .. } if matches!(*source, HelloError::Secret { .. })));
     // The relay also fails if the joiner skips verification: its proof is bound to the wrong certificate.
-    let client = JoinClient::new(channel(middle, stranger_client()).await.unwrap());
+    let client = JoinClient::new(channel(middle, unverified_client()).await.unwrap());
     let mut joiner = Joiner { client, leaf: Hash::of(b"the man's certificate") };
     let transcript = joiner.hello().await;
     let status = joiner.admit(admit_request(&transcript, &secret(1))).await.unwrap_err();
@@ -279,8 +279,8 @@ async fn a_man_in_the_middle_is_detected_by_both_sides() {
 #[tokio::test]
 async fn the_joiner_receives_the_text_of_a_refusal() {
     let node =
-        Node::listen(0, "127.0.0.1:0".parse().unwrap(), secret(1), None, Some(crate::pki::draw_cluster_id())).await;
-    let error = join(&server(0, node.address()), &secret(1), &asking(own_server())).await.unwrap_err();
+        Node::listen(0, "127.0.0.1:0".parse().unwrap(), secret(1), None, Some(crate::pki::generate_cluster_id())).await;
+    let error = join(&server(0, node.address()), &secret(1), &join_params(own_server())).await.unwrap_err();
     let JoinError::Refused { reason, .. } = &error else { panic!("{error}") };
     assert_eq!(reason, "no authority");
 }

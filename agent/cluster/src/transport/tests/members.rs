@@ -15,8 +15,8 @@ use tokio_stream::StreamExt as _;
 use tonic::Code;
 
 use super::rig::*;
-use crate::pki::{Authority, Expected, member_client, stranger_client};
-use crate::transport::link::FIRST_BACKOFF;
+use crate::pki::{Authority, ExpectedPeer, member_client, unverified_client};
+use crate::transport::link::MIN_BACKOFF;
 use crate::transport::*;
 
 fn frame(cluster: &Cluster, sender: usize, messages: &[raft::eraftpb::Message]) -> RaftFrame {
@@ -30,7 +30,7 @@ fn frame(cluster: &Cluster, sender: usize, messages: &[raft::eraftpb::Message]) 
 
 async fn stream(client: &mut PeerClient<tonic::transport::Channel>, frame: RaftFrame) -> tonic::Status {
     let call = client.raft(tokio_stream::iter([frame]));
-    tokio::time::timeout(MAX_WAIT, call).await.unwrap().unwrap_err()
+    tokio::time::timeout(WAIT_TIMEOUT, call).await.unwrap().unwrap_err()
 }
 
 #[tokio::test]
@@ -78,7 +78,7 @@ async fn a_message_whose_sender_differs_from_the_certificate_is_refused() {
 #[tokio::test]
 async fn without_a_certificate_there_are_no_messages_and_no_commands() {
     let mut cluster = Cluster::start(2).await;
-    let mut client = PeerClient::new(channel(cluster.nodes[0].address(), stranger_client()).await.unwrap());
+    let mut client = PeerClient::new(channel(cluster.nodes[0].address(), unverified_client()).await.unwrap());
     let status = stream(&mut client, frame(&cluster, 1, &[heartbeat(1, 0, 1)])).await;
     assert_eq!(status.code(), Code::Unauthenticated, "{status}");
     let status = client.forward(ForwardRequest { command: vec![1], timeout_ms: 1000 }).await.unwrap_err();
@@ -86,8 +86,8 @@ async fn without_a_certificate_there_are_no_messages_and_no_commands() {
     assert!(cluster.nodes[0].steps.try_recv().is_err());
     assert_eq!(cluster.nodes[0].recorder.forwards.load(Ordering::Relaxed), 0);
 
-    let blank = Node::blank(2, secret(1)).await;
-    let mut client = PeerClient::new(channel(blank.address(), stranger_client()).await.unwrap());
+    let uninitialised = Node::uninitialised(2, secret(1)).await;
+    let mut client = PeerClient::new(channel(uninitialised.address(), unverified_client()).await.unwrap());
     let status = client.forward(ForwardRequest { command: vec![1], timeout_ms: 1000 }).await.unwrap_err();
     assert_eq!(status.code(), Code::Unauthenticated, "{status}");
 }
@@ -100,9 +100,9 @@ async fn a_member_of_another_cluster_is_refused_on_both_sides() {
     for foreign in
         [&other.identities[1], &Authority::create(cluster.authority.cluster()).unwrap().identify(node(1)).unwrap()]
     {
-        let mut config = stranger_client();
+        let mut config = unverified_client();
         config.client_auth_cert_resolver =
-            member_client(foreign, Expected::AnyMember).unwrap().client_auth_cert_resolver;
+            member_client(foreign, ExpectedPeer::AnyMember).unwrap().client_auth_cert_resolver;
         let called = match channel(cluster.nodes[0].address(), config).await {
             Ok(channel) => {
                 let mut client = PeerClient::new(channel);
@@ -114,12 +114,12 @@ async fn a_member_of_another_cluster_is_refused_on_both_sides() {
     }
     assert_eq!(cluster.nodes[0].recorder.forwards.load(Ordering::Relaxed), 0);
     // Outgoing.
-    let config = member_client(&cluster.identities[1], Expected::Node(node(0))).unwrap();
+    let config = member_client(&cluster.identities[1], ExpectedPeer::Node(node(0))).unwrap();
     let error = channel(other.nodes[0].address(), config).await.unwrap_err();
     let (found, own) = (other.authority.cluster(), cluster.authority.cluster());
     assert!(error.contains(&format!("of cluster {found}, and this is cluster {own}")), "{error}");
     // A member of this cluster, but not the expected one.
-    let config = member_client(&cluster.identities[0], Expected::Node(node(2))).unwrap();
+    let config = member_client(&cluster.identities[0], ExpectedPeer::Node(node(2))).unwrap();
     let error = channel(cluster.nodes[1].address(), config).await.unwrap_err();
     assert!(error.contains("node 2's, and node 3 was called"), "{error}");
 }
@@ -161,14 +161,15 @@ async fn only_an_unknown_member_introducing_itself_is_added() {
     let introduced = || cluster.nodes[0].recorder.introduced.lock().unwrap().clone();
     let mut client = PeerClient::new(cluster.call(1, 0).await);
     let incarnation = process.shared.incarnation;
-    let says = |introduction| RaftFrame { introduction: Some(introduction), incarnation, ..frame(&cluster, 1, &[]) };
+    let introduce =
+        |introduction| RaftFrame { introduction: Some(introduction), incarnation, ..frame(&cluster, 1, &[]) };
     // Ignored: the introduction of a known member, and one on behalf of another node.
-    client.raft(tokio_stream::iter([says(own.clone())])).await.unwrap();
+    client.raft(tokio_stream::iter([introduce(own.clone())])).await.unwrap();
     let known = only(&all, 0);
     cluster.nodes[0].directory.send_replace(Arc::new(known));
-    stream(&mut client, says(all.get(node(1)).unwrap().encode(node(2)))).await;
+    stream(&mut client, introduce(all.get(node(1)).unwrap().encode(node(2)))).await;
     assert_eq!(introduced(), []);
-    stream(&mut client, says(own)).await;
+    stream(&mut client, introduce(own)).await;
     assert_eq!(introduced(), [(node(1), all.get(node(1)).unwrap().clone())]);
 }
 
@@ -186,20 +187,20 @@ async fn a_recently_promoted_member_is_introduced_by_its_newer_raft_id() {
 fn without_server(cluster: &Cluster, at: usize) -> Arc<Directory> {
     let mut directory = cluster.directory();
     let member = Member { raft: None, ..directory.get(node(at)).unwrap().clone() };
-    directory.enter(node(at), member);
+    directory.insert(node(at), member);
     Arc::new(directory)
 }
 
 #[tokio::test]
 async fn a_demoted_server_is_notified_immediately_and_on_every_reconnect() {
     let cluster = Cluster::pair().await;
-    let told = || cluster.nodes[1].recorder.dismissals.load(Ordering::Relaxed);
+    let notified = || cluster.nodes[1].recorder.demotions.load(Ordering::Relaxed);
     wait_for("its stream", || (), || cluster.nodes[0].recorder.calls.load(Ordering::Relaxed) > 0).await;
-    assert_eq!(told(), 0);
+    assert_eq!(notified(), 0);
     // The stream is open and idle.
     cluster.nodes[0].directory.send_replace(without_server(&cluster, 1));
-    wait_for("its link to hear it", || (), || told() > 0).await;
-    wait_for("it to hear it again", || (), || told() > 1).await;
+    wait_for("its link to hear it", || (), || notified() > 0).await;
+    wait_for("it to hear it again", || (), || notified() > 1).await;
     let mut client = PeerClient::new(cluster.call(1, 0).await);
     let status = stream(&mut client, frame(&cluster, 1, &[heartbeat(1, 0, 1)])).await;
     assert!(status.message().contains("node 2 is no server of this cluster"), "{status}");
@@ -209,23 +210,23 @@ async fn a_demoted_server_is_notified_immediately_and_on_every_reconnect() {
 #[tokio::test]
 async fn a_proxied_request_is_served_or_can_be_retried_elsewhere() {
     let cluster = Cluster::pair().await;
-    let asking = &cluster.nodes[1].transport;
-    let question = |verb: &str| {
-        let path = format!("/blixard.api.v1.Api/{verb}");
-        http::Request::post(path).body(Held::whole(b"what"[..].into())).unwrap()
+    let sender = &cluster.nodes[1].transport;
+    let request = |method: &str| {
+        let path = format!("/blixard.api.v1.Api/{method}");
+        http::Request::post(path).body(ReplayBody::complete(b"what"[..].into())).unwrap()
     };
-    let answer = asking.pass_on(node(0), question("Echo")).await.unwrap();
-    let body = http_body_util::BodyExt::collect(answer.into_body()).await.unwrap().to_bytes();
+    let response = sender.proxy_request(node(0), request("Echo")).await.unwrap();
+    let body = http_body_util::BodyExt::collect(response.into_body()).await.unwrap().to_bytes();
     assert_eq!(&*body, b"what");
-    let elsewhere = asking.pass_on(node(0), question("Elsewhere")).await.unwrap_err();
-    assert!(matches!(elsewhere, PassError::NotAsked { .. }), "{elsewhere}");
-    assert_eq!(cluster.nodes[0].recorder.questions.load(Ordering::Relaxed), 2);
+    let elsewhere = sender.proxy_request(node(0), request("Elsewhere")).await.unwrap_err();
+    assert!(matches!(elsewhere, ProxyError::NotSent { .. }), "{elsewhere}");
+    assert_eq!(cluster.nodes[0].recorder.api_requests.load(Ordering::Relaxed), 2);
     // A removed node is no longer served.
     cluster.nodes[0].directory.send_replace(Arc::new(left(&cluster, 0)));
-    let answer = asking.pass_on(node(0), question("Echo")).await;
-    let refused = answer.map(|answer| tonic::Status::from_header_map(answer.headers()).unwrap().code());
+    let response = sender.proxy_request(node(0), request("Echo")).await;
+    let refused = response.map(|response| tonic::Status::from_header_map(response.headers()).unwrap().code());
     assert!(matches!(refused, Ok(Code::PermissionDenied) | Err(_)), "{refused:?}");
-    assert_eq!(cluster.nodes[0].recorder.questions.load(Ordering::Relaxed), 2);
+    assert_eq!(cluster.nodes[0].recorder.api_requests.load(Ordering::Relaxed), 2);
 }
 
 #[tokio::test]
@@ -235,13 +236,13 @@ async fn a_worker_neither_accepts_nor_opens_raft_streams() {
     let status = stream(&mut client, frame(&cluster, 0, &[heartbeat(0, 1, 1)])).await;
     assert_eq!(status.code(), Code::Unavailable, "{status}");
     // A node whose Raft id the worker knows to be retired is notified. A node with a current or later id is not.
-    let says = |raft| {
+    let introduce = |raft| {
         let member = Member { raft: Some(RaftId(raft)), ..cluster.directory().get(node(0)).unwrap().clone() };
         tokio_stream::iter([RaftFrame { introduction: Some(member.encode(node(0))), ..frame(&cluster, 0, &[]) }])
     };
-    assert!(client.raft(says(3)).await.unwrap().into_inner().dismissed);
+    assert!(client.raft(introduce(3)).await.unwrap().into_inner().dismissed);
     for raft in [raft(0).0, 30] {
-        assert_eq!(client.raft(says(raft)).await.unwrap_err().code(), Code::Unavailable);
+        assert_eq!(client.raft(introduce(raft)).await.unwrap_err().code(), Code::Unavailable);
     }
     // The worker's link works, but it has opened no Raft stream.
     assert_eq!(cluster.nodes[1].transport.beat(node(0), AgentInfo::default()).await.unwrap().applied, 7);
@@ -251,14 +252,15 @@ async fn a_worker_neither_accepts_nor_opens_raft_streams() {
 #[tokio::test]
 async fn long_lived_proxied_streams_do_not_block_peer_calls() {
     let cluster = Cluster::pair().await;
-    let asking = &cluster.nodes[1].transport;
+    let sender = &cluster.nodes[1].transport;
     *cluster.nodes[0].recorder.assignments.lock().unwrap() = Some(vec![]);
-    let question = || http::Request::post("/blixard.api.v1.Api/Echo").body(Held::whole(b""[..].into())).unwrap();
+    let request =
+        || http::Request::post("/blixard.api.v1.Api/Echo").body(ReplayBody::complete(b""[..].into())).unwrap();
     let mut open = Vec::new();
     for _ in 0..64 {
-        open.push(asking.pass_on(node(0), question()).await.unwrap());
+        open.push(sender.proxy_request(node(0), request()).await.unwrap());
     }
-    assert!(asking.beat(node(0), AgentInfo::default()).await.is_ok());
+    assert!(sender.beat(node(0), AgentInfo::default()).await.is_ok());
 }
 
 #[tokio::test]
@@ -279,19 +281,19 @@ async fn a_removed_node_is_notified_and_its_calls_are_refused() {
     *cluster.nodes[0].recorder.assignments.lock().unwrap() = Some(vec![vec![1]]);
     let refused = client.beat(BeatRequest::default()).await.unwrap_err();
     assert!(refused.message().contains("node 2 was removed from this cluster"), "{refused}");
-    let told = client.follow(FollowRequest {}).await.unwrap().into_inner().message().await.unwrap();
-    assert_eq!(told.unwrap().told, Some(follow_reply::Told::Removed(true)));
+    let notified = client.follow(FollowRequest {}).await.unwrap().into_inner().message().await.unwrap();
+    assert_eq!(notified.unwrap().told, Some(follow_reply::Told::Removed(true)));
 }
 
 #[tokio::test]
 async fn a_forwarded_command_returns_its_outcome_or_the_reason_for_failure() {
     let cluster = Cluster::start(2).await;
     let (sender, leader) = (&cluster.nodes[0].transport, &cluster.nodes[1].recorder);
-    let soon = || Instant::now() + MAX_WAIT;
+    let soon = || Instant::now() + WAIT_TIMEOUT;
     wait_for("a link", || (), || sender.shared.links.channel(node(1)).is_some()).await;
     assert_eq!(sender.forward(node(1), b"command".to_vec(), soon()).await, Ok(b"command".to_vec()));
     // A command of the maximum size.
-    let largest = vec![7; MAX_COMMAND];
+    let largest = vec![7; MAX_COMMAND_BYTES];
     assert_eq!(sender.forward(node(1), largest.clone(), soon()).await, Ok(largest));
 
     let to = node(1);
@@ -301,11 +303,11 @@ async fn a_forwarded_command_returns_its_outcome_or_the_reason_for_failure() {
         ForwardError::OutcomeUnknown { to },
         ForwardError::Refused { to, reason: "no".to_owned() },
     ] {
-        *leader.answering.lock().unwrap() = Answering::Fail(error.clone());
+        *leader.forward_behaviour.lock().unwrap() = ForwardBehaviour::Fail(error.clone());
         assert_eq!(sender.forward(to, vec![1], soon()).await, Err(error));
     }
 
-    *leader.answering.lock().unwrap() = Answering::Never;
+    *leader.forward_behaviour.lock().unwrap() = ForwardBehaviour::Never;
     let short = Instant::now() + Duration::from_millis(50);
     assert_eq!(sender.forward(to, vec![1], short).await, Err(ForwardError::OutcomeUnknown { to }));
 
@@ -352,14 +354,14 @@ async fn an_incoming_connection_ends_the_backoff() {
         for _ in 0..4 {
             next("report", &mut cluster.nodes[0].unreachable, |_| true).await;
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         cluster.nodes[1] = cluster.start_node(1, address).await;
         cluster.publish();
         let sender = cluster.nodes[0].transport.clone();
         let send = || sender.send(vec![heartbeat(0, 1, 1)]);
         wait_for("a message", send, || cluster.nodes[1].steps.try_recv().is_ok()).await;
         assert!(cluster.nodes[0].recorder.calls.load(Ordering::Relaxed) > 0, "who leads is told that it is there");
-        if begun.elapsed() < FIRST_BACKOFF * 8 {
+        if started.elapsed() < MIN_BACKOFF * 8 {
             return;
         }
     }
@@ -367,7 +369,7 @@ async fn an_incoming_connection_ends_the_backoff() {
 }
 
 /// Starts a TCP proxy. When `silenced` changes, its existing connections stay open but carry no more data.
-async fn cable(to: SocketAddr, silenced: watch::Receiver<()>) -> (SocketAddr, Arc<AtomicUsize>) {
+async fn tcp_proxy(to: SocketAddr, silenced: watch::Receiver<()>) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let accepted = Arc::new(AtomicUsize::new(0));
@@ -394,10 +396,10 @@ async fn cable(to: SocketAddr, silenced: watch::Receiver<()>) -> (SocketAddr, Ar
 async fn an_unresponsive_connection_is_dropped_and_reopened() {
     let mut cluster = Cluster::start(2).await;
     let silence = watch::Sender::new(());
-    let (address, accepted) = cable(cluster.nodes[1].address(), silence.subscribe()).await;
+    let (address, accepted) = tcp_proxy(cluster.nodes[1].address(), silence.subscribe()).await;
     let mut directory = cluster.directory();
     let address = address.to_string().parse().unwrap();
-    directory.enter(node(1), Member { address, ..cluster.directory().get(node(1)).unwrap().clone() });
+    directory.insert(node(1), Member { address, ..cluster.directory().get(node(1)).unwrap().clone() });
     cluster.nodes[0].directory.send_replace(Arc::new(directory));
     let sender = cluster.nodes[0].transport.clone();
     wait_for("a connection over the cable", || (), || accepted.load(Ordering::Relaxed) >= 1).await;
@@ -424,7 +426,7 @@ async fn shutdown_cancels_every_task_even_with_a_command_in_flight() {
     let cluster = Cluster::start(2).await;
     let before = cluster.nodes[1].transport.shared.tasks.0.receiver_count();
     assert!(before >= 2, "{before}");
-    *cluster.nodes[1].recorder.answering.lock().unwrap() = Answering::Never;
+    *cluster.nodes[1].recorder.forward_behaviour.lock().unwrap() = ForwardBehaviour::Never;
     let mut client = PeerClient::new(cluster.call(0, 1).await);
     let call = tokio::spawn(async move {
         client.forward(ForwardRequest { command: vec![1], timeout_ms: 100_000 }).await.map(drop)
@@ -432,8 +434,8 @@ async fn shutdown_cancels_every_task_even_with_a_command_in_flight() {
     let recorder = cluster.nodes[1].recorder.clone();
     wait_for("the command", || (), || recorder.forwards.load(Ordering::Relaxed) == 1).await;
     for node in &cluster.nodes {
-        tokio::time::timeout(MAX_WAIT, node.transport.shutdown()).await.unwrap();
+        tokio::time::timeout(WAIT_TIMEOUT, node.transport.shutdown()).await.unwrap();
         assert_eq!(node.transport.shared.tasks.0.receiver_count(), 0);
     }
-    tokio::time::timeout(MAX_WAIT, call).await.unwrap().unwrap().unwrap_err();
+    tokio::time::timeout(WAIT_TIMEOUT, call).await.unwrap().unwrap().unwrap_err();
 }

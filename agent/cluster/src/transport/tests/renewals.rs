@@ -7,7 +7,7 @@ use std::time::Duration;
 use blixard_core::types::ClusterEpoch;
 
 use super::rig::*;
-use crate::pki::{Authority, Clock, Expected, Issued, NodeIdentity, member_client};
+use crate::pki::{Authority, Clock, ExpectedPeer, Issued, NodeIdentity, member_client};
 use crate::transport::*;
 
 const LATER: Clock = Clock { ahead: Duration::from_secs(80 * 24 * 3600) };
@@ -16,7 +16,7 @@ const LAST: Clock = Clock { ahead: Duration::from_secs(100 * 24 * 3600) };
 /// Returns `identity` as renewed near the end of its first certificate's lifetime.
 fn renewed(authority: &Authority, identity: &NodeIdentity) -> NodeIdentity {
     let sealed = authority.seal(secret(1).current());
-    let authority = Authority::unseal(&sealed, &secret(1)).unwrap().at(LATER);
+    let authority = Authority::unseal(&sealed, &secret(1)).unwrap().with_clock(LATER);
     let certificate = authority.issue(&identity.request().unwrap(), ClusterEpoch::FIRST, identity.node).unwrap();
     identity.renewed(certificate, LATER).unwrap()
 }
@@ -35,9 +35,9 @@ async fn a_renewed_certificate_is_used_for_new_connections_and_existing_ones_sta
     }
     let opened = cluster.nodes[0].recorder.calls.load(Ordering::Relaxed);
     let next_one = renewed(&cluster.authority, &cluster.identities[1]);
-    senders[1].present(&next_one).unwrap();
+    senders[1].set_identity(&next_one).unwrap();
     let address: Address = cluster.nodes[1].address().to_string().parse().unwrap();
-    let mut config = member_client(&cluster.identities[0], Expected::Node(node(1))).unwrap();
+    let mut config = member_client(&cluster.identities[0], ExpectedPeer::Node(node(1))).unwrap();
     config.time_provider = Arc::new(LATER);
     let stream = connect::connect(&address, Arc::new(config)).await.unwrap();
     assert_eq!(stream.get_ref().1.peer_certificates().unwrap()[0].as_ref(), next_one.issued.certificate);
@@ -79,7 +79,7 @@ async fn connections_close_when_their_ca_is_no_longer_trusted() {
     let present = |at: usize, own: &NodeIdentity, list: &[&Arc<Authority>], certificate: Vec<u8>| {
         let issued = Issued { authorities: authorities(list), certificate };
         let next = own.reissued(issued, Clock::default()).unwrap();
-        cluster.nodes[at].transport.present(&next).unwrap();
+        cluster.nodes[at].transport.set_identity(&next).unwrap();
         next
     };
     let mut identities = cluster.identities.clone();
@@ -96,7 +96,7 @@ async fn connections_close_when_their_ca_is_no_longer_trusted() {
     // The connections in both directions are reopened with certificates from the trusted CA.
     let last = Issued { authorities: authorities(&[&new_root]), certificate: identities[1].issued.certificate.clone() };
     let last = identities[1].reissued(last, Clock::default()).unwrap();
-    cluster.nodes[1].transport.present(&last).unwrap();
+    cluster.nodes[1].transport.set_identity(&last).unwrap();
     wait_for("two streams", || {}, || calls(&cluster).iter().zip(opened).all(|(now, then)| *now > then)).await;
     meet(&mut cluster, 0, 1).await;
     meet(&mut cluster, 1, 0).await;

@@ -17,11 +17,13 @@ use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::transport::Channel;
 
-use crate::pki::{Authority, Clock, Expected, HostKey, NodeIdentity, NodeKey, Secrets, draw_cluster_id, member_client};
+use crate::pki::{
+    Authority, Clock, ExpectedPeer, HostKey, NodeIdentity, NodeKey, Secrets, generate_cluster_id, member_client,
+};
 use crate::transport::*;
 
 /// Timeout for every wait in these tests.
-pub const MAX_WAIT: Duration = Duration::from_secs(20);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub const NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 
@@ -31,8 +33,8 @@ pub fn key() -> NodeKey {
 }
 
 /// Returns join parameters for a new host with this name and address.
-pub fn asking(own: Server) -> Asking {
-    Asking { own, key: key(), was_in: None, understands: Level::NEWEST, role: NodeRole::Auto }
+pub fn join_params(own: Server) -> JoinParams {
+    JoinParams { own, key: key(), previous_epoch: None, supported_level: Level::NEWEST, role: NodeRole::Auto }
 }
 
 /// Generates a host key in the format that openssl writes.
@@ -79,27 +81,27 @@ pub async fn next<T: Debug>(what: &str, channel: &mut mpsc::UnboundedReceiver<T>
         }
         panic!("nobody can send {what} any more");
     };
-    let found = tokio::time::timeout(MAX_WAIT, found).await.ok();
-    found.unwrap_or_else(|| panic!("no {what} within {MAX_WAIT:?}; last seen: {last:?}"))
+    let found = tokio::time::timeout(WAIT_TIMEOUT, found).await.ok();
+    found.unwrap_or_else(|| panic!("no {what} within {WAIT_TIMEOUT:?}; last seen: {last:?}"))
 }
 
 /// Polls until `condition` is true, calling `nudge` before each check.
 pub async fn wait_for(what: &str, mut nudge: impl FnMut(), mut condition: impl FnMut() -> bool) {
-    let until = Instant::now() + MAX_WAIT;
+    let until = Instant::now() + WAIT_TIMEOUT;
     let mut tick = tokio::time::interval(Duration::from_millis(5));
     loop {
         nudge();
         if condition() {
             return;
         }
-        assert!(Instant::now() < until, "no {what} within {MAX_WAIT:?}");
+        assert!(Instant::now() < until, "no {what} within {WAIT_TIMEOUT:?}");
         tick.tick().await;
     }
 }
 
 /// How a [`Recorder`] responds to a forwarded command.
 #[derive(Clone)]
-pub enum Answering {
+pub enum ForwardBehaviour {
     Echo,
     Fail(ForwardError),
     Never,
@@ -107,7 +109,7 @@ pub enum Answering {
 
 pub struct Recorder {
     pub cluster: Option<ClusterId>,
-    pub answering: Mutex<Answering>,
+    pub forward_behaviour: Mutex<ForwardBehaviour>,
     pub authority: Option<Arc<Authority>>,
     pub admits: AtomicUsize,
     /// The credential of the last host that requested admission.
@@ -120,7 +122,7 @@ pub struct Recorder {
     /// Number of removal notifications.
     pub removals: AtomicUsize,
     /// Number of demotion notifications.
-    pub dismissals: AtomicUsize,
+    pub demotions: AtomicUsize,
     /// Number of notifications that another process has superseded this one.
     pub supersessions: AtomicUsize,
     /// The assignments sent to every follower.
@@ -128,7 +130,7 @@ pub struct Recorder {
     /// The servers returned in response to a beat.
     pub servers: Mutex<Directory>,
     /// Number of API requests.
-    pub questions: AtomicUsize,
+    pub api_requests: AtomicUsize,
     /// The rows returned for every snapshot request.
     pub rows: Mutex<Option<Arc<dyn SnapshotRows>>>,
     steps: mpsc::UnboundedSender<Message>,
@@ -148,7 +150,7 @@ impl Inbound for Recorder {
     fn unreachable(&self, peer: RaftId) {
         let _ = self.unreachable.send(peer);
     }
-    fn called(&self) {
+    fn peer_connected(&self) {
         self.calls.fetch_add(1, Ordering::Relaxed);
     }
     async fn introduce(&self, node: NodeId, member: Member) {
@@ -157,15 +159,15 @@ impl Inbound for Recorder {
     fn removed(&self, _by: NodeId) {
         self.removals.fetch_add(1, Ordering::Relaxed);
     }
-    fn dismissed(&self, _by: NodeId) {
-        self.dismissals.fetch_add(1, Ordering::Relaxed);
+    fn demoted(&self, _by: NodeId) {
+        self.demotions.fetch_add(1, Ordering::Relaxed);
     }
     fn superseded(&self, _by: NodeId) {
         self.supersessions.fetch_add(1, Ordering::Relaxed);
     }
-    async fn follow(&self, from: NodeId) -> Result<Told, RefusedPeer> {
+    async fn follow(&self, from: NodeId) -> Result<AssignmentStream, PeerRefusal> {
         let assignments = self.assignments.lock().unwrap().clone();
-        let assignments = assignments.ok_or_else(|| RefusedPeer(format!("nothing for node {from}")))?;
+        let assignments = assignments.ok_or_else(|| PeerRefusal(format!("nothing for node {from}")))?;
         Ok(tokio_stream::iter(assignments).chain(tokio_stream::pending()).boxed())
     }
     fn beat(&self, from: NodeId, _agent: AgentInfo) -> Beat {
@@ -187,20 +189,20 @@ impl Inbound for Recorder {
         let denial = |Heartbeat { node, epoch, .. }: Heartbeat| epoch.map(|epoch| format!("{node} at {epoch}"));
         if heartbeats.is_empty() { Err(LeaseError::NoLeader) } else { Ok(heartbeats.into_iter().map(denial).collect()) }
     }
-    fn straying(&self) -> Vec<NodeId> {
+    fn lagging(&self) -> Vec<NodeId> {
         Vec::new()
     }
 
-    fn outlook(&self) -> Option<PendingUpgrade> {
+    fn pending_upgrade(&self) -> Option<PendingUpgrade> {
         None
     }
-    async fn api(&self, question: ApiRequest) -> ApiResponse {
-        self.questions.fetch_add(1, Ordering::Relaxed);
-        match question.uri().path() {
+    async fn api(&self, request: ApiRequest) -> ApiResponse {
+        self.api_requests.fetch_add(1, Ordering::Relaxed);
+        match request.uri().path() {
             path if path.ends_with("Elsewhere") => {
                 http::Response::builder().header(NOT_HERE, "1").header("grpc-status", "14").body(Body::empty()).unwrap()
             }
-            _ => http::Response::new(question.into_body()),
+            _ => http::Response::new(request.into_body()),
         }
     }
     fn cluster(&self) -> Option<ClusterId> {
@@ -208,23 +210,23 @@ impl Inbound for Recorder {
     }
     async fn forward(&self, _: NodeId, command: Vec<u8>, _: Instant) -> Result<Vec<u8>, ForwardError> {
         self.forwards.fetch_add(1, Ordering::Relaxed);
-        let answering = self.answering.lock().unwrap().clone();
-        match answering {
-            Answering::Echo => Ok(command),
-            Answering::Fail(error) => Err(error),
-            Answering::Never => std::future::pending().await,
+        let behaviour = self.forward_behaviour.lock().unwrap().clone();
+        match behaviour {
+            ForwardBehaviour::Echo => Ok(command),
+            ForwardBehaviour::Fail(error) => Err(error),
+            ForwardBehaviour::Never => std::future::pending().await,
         }
     }
     async fn snapshot(&self, _: NodeId, _: Position) -> Option<Arc<dyn SnapshotRows>> {
         self.rows.lock().unwrap().clone()
     }
-    async fn admit(&self, candidate: Candidate) -> Result<Admission, RefusedPeer> {
+    async fn admit(&self, candidate: Candidate) -> Result<Admission, PeerRefusal> {
         self.admits.fetch_add(1, Ordering::Relaxed);
         *self.credential.lock().unwrap() = Some(candidate.credential);
-        let authority = self.authority.as_ref().ok_or_else(|| RefusedPeer("no authority".to_owned()))?;
+        let authority = self.authority.as_ref().ok_or_else(|| PeerRefusal("no authority".to_owned()))?;
         let (epoch, node) = (ClusterEpoch::FIRST, NodeId(9));
-        let issued = authority.issue_alone(&candidate.request, epoch, node);
-        let issued = issued.map_err(|error| RefusedPeer(error.to_string()))?;
+        let issued = authority.issue_with_own_ca(&candidate.request, epoch, node);
+        let issued = issued.map_err(|error| PeerRefusal(error.to_string()))?;
         let member = Member { name: candidate.name, address: candidate.address, raft: Some(RaftId(19)) };
         Ok(Admission {
             cluster: authority.cluster(),
@@ -235,8 +237,8 @@ impl Inbound for Recorder {
             members: Directory::of([(node, member)]),
         })
     }
-    fn renew(&self, _: &[u8], _: Hash) -> Result<Vec<u8>, RefusedPeer> {
-        Err(RefusedPeer("no authority".to_owned()))
+    fn renew(&self, _: &[u8], _: Hash) -> Result<Vec<u8>, PeerRefusal> {
+        Err(PeerRefusal("no authority".to_owned()))
     }
 }
 
@@ -249,7 +251,7 @@ pub struct Node {
 }
 
 impl Node {
-    pub async fn blank(at: usize, secrets: Secrets) -> Self {
+    pub async fn uninitialised(at: usize, secrets: Secrets) -> Self {
         Self::listen(at, "127.0.0.1:0".parse().unwrap(), secrets, None, None).await
     }
 
@@ -276,7 +278,7 @@ impl Node {
         let (unreachable_sender, unreachable) = mpsc::unbounded_channel();
         let recorder = Arc::new(Recorder {
             cluster,
-            answering: Mutex::new(Answering::Echo),
+            forward_behaviour: Mutex::new(ForwardBehaviour::Echo),
             authority,
             admits: AtomicUsize::new(0),
             heartbeats: AtomicUsize::new(0),
@@ -285,11 +287,11 @@ impl Node {
             calls: AtomicUsize::new(0),
             introduced: Mutex::default(),
             removals: AtomicUsize::new(0),
-            dismissals: AtomicUsize::new(0),
+            demotions: AtomicUsize::new(0),
             supersessions: AtomicUsize::new(0),
             assignments: Mutex::default(),
             servers: Mutex::default(),
-            questions: AtomicUsize::new(0),
+            api_requests: AtomicUsize::new(0),
             rows: Mutex::new(None),
             steps: steps_sender,
             unreachable: unreachable_sender,
@@ -314,7 +316,7 @@ pub struct Cluster {
 
 impl Cluster {
     pub async fn start(count: usize) -> Self {
-        let authority = Arc::new(Authority::create(draw_cluster_id()).unwrap());
+        let authority = Arc::new(Authority::create(generate_cluster_id()).unwrap());
         let identities: Vec<_> = (0..count).map(|at| authority.identify(node(at)).unwrap()).collect();
         let mut cluster = Self { authority, identities, nodes: Vec::new() };
         for at in 0..count {
@@ -373,7 +375,7 @@ impl Cluster {
 
     /// Connects to member `to` with the certificate of member `from`.
     pub async fn call(&self, from: usize, to: usize) -> Channel {
-        let config = member_client(&self.identities[from], Expected::Node(node(to))).unwrap();
+        let config = member_client(&self.identities[from], ExpectedPeer::Node(node(to))).unwrap();
         channel(self.nodes[to].address(), config).await.unwrap()
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use blixard_core::types::{ClusterId, NodeId, Timestamp, TokenId, TrustAnchor};
 
 use super::rig::*;
-use crate::pki::{Authority, JoinToken, PeerError, TokenSecret, draw_cluster_id, key_of};
+use crate::pki::{Authority, JoinToken, PeerError, TokenSecret, generate_cluster_id, key_of};
 use crate::transport::*;
 
 /// Returns a token for `cluster` that pins `authority`.
@@ -13,14 +13,14 @@ fn token(cluster: ClusterId, authority: &Authority) -> JoinToken {
     JoinToken {
         anchor: TrustAnchor { cluster, authority: key_of(authority.certificate()).unwrap() },
         id: TokenId(7),
-        secret: TokenSecret::draw(),
+        secret: TokenSecret::generate(),
         expires: Timestamp(1_700_000_000_000),
     }
 }
 
 async fn redeem_at(node: &Node, token: &JoinToken) -> Result<Joined, JoinError> {
     let own = server(2, "127.0.0.1:7420".parse().unwrap());
-    redeem(&server(0, node.address()), token, &asking(own)).await
+    redeem(&server(0, node.address()), token, &join_params(own)).await
 }
 
 #[tokio::test]
@@ -42,19 +42,19 @@ async fn the_secret_is_never_sent_to_a_server_with_another_ca_another_cluster_or
     // The server has the token's cluster id but not its CA, as an impostor would.
     let forged = Authority::create(id).unwrap();
     let error = redeem_at(node, &token(id, &forged)).await.unwrap_err();
-    let JoinError::Ask { source, .. } = error else { panic!("{error}") };
+    let JoinError::Hello { source, .. } = error else { panic!("{error}") };
     let other =
         |error: &ConnectError| matches!(error, ConnectError::OtherPeer { source: PeerError::OtherAuthority, .. });
-    assert!(matches!(&*source, AskError::Connect(error) if other(error)), "{source}");
-    let other = draw_cluster_id();
+    assert!(matches!(&*source, HelloError::Connect(error) if other(error)), "{source}");
+    let other = generate_cluster_id();
     let error = redeem_at(node, &token(other, &cluster.authority)).await.unwrap_err();
     for word in [other.to_string(), id.to_string(), "alpha@".to_owned(), "cluster.token_file".to_owned()] {
         assert!(error.to_string().contains(&word), "{word}: {error}");
     }
-    let blank = Node::blank(0, secret(1)).await;
-    let error = redeem_at(&blank, &token(id, &cluster.authority)).await.unwrap_err();
-    assert!(matches!(error, JoinError::Blank { .. }), "{error}");
-    for node in [node, &blank] {
+    let uninitialised = Node::uninitialised(0, secret(1)).await;
+    let error = redeem_at(&uninitialised, &token(id, &cluster.authority)).await.unwrap_err();
+    assert!(matches!(error, JoinError::Uninitialised { .. }), "{error}");
+    for node in [node, &uninitialised] {
         assert_eq!(node.recorder.admits.load(Ordering::Relaxed), 0);
     }
 }

@@ -20,17 +20,17 @@ async fn a_worker_closes_an_unused_connection_once_its_streams_end() {
     let idle = tasks();
     *cluster.nodes[0].recorder.assignments.lock().unwrap() = Some(vec![vec![1]]);
     let mut client = PeerClient::new(worker.shared.links.channel(node(0)).unwrap());
-    let mut told = client.follow(FollowRequest {}).await.unwrap().into_inner();
+    let mut replies = client.follow(FollowRequest {}).await.unwrap().into_inner();
     drop(client);
-    assert!(told.message().await.unwrap().is_some());
+    assert!(replies.message().await.unwrap().is_some());
     close_unused();
     assert_eq!(
         worker.beat(node(0), AgentInfo::default()).await.unwrap().applied,
         7,
         "there is another when it is needed"
     );
-    assert!(told.message().now_or_never().is_none(), "a stream goes on");
-    drop(told);
+    assert!(replies.message().now_or_never().is_none(), "a stream goes on");
+    drop(replies);
     close_unused();
     wait_for("the connections to end", || (), || tasks() == idle).await;
 
@@ -49,24 +49,24 @@ async fn a_worker_closes_an_unused_connection_once_its_streams_end() {
 async fn a_server_proxies_to_a_worker_and_closes_the_connection_when_unused() {
     let cluster = Cluster::with_worker().await;
     let [server, worker] = [0, 1].map(|at| &cluster.nodes[at]);
-    let question = |path: &str| http::Request::post(path).body(Held::whole(b"what"[..].into())).unwrap();
-    let unknown = server.transport.pass_on(node(1), question("/blixard.api.v1.Api/Echo")).await.unwrap_err();
-    assert!(matches!(unknown, PassError::NotAsked { .. }), "{unknown}");
+    let request = |path: &str| http::Request::post(path).body(ReplayBody::complete(b"what"[..].into())).unwrap();
+    let unknown = server.transport.proxy_request(node(1), request("/blixard.api.v1.Api/Echo")).await.unwrap_err();
+    assert!(matches!(unknown, ProxyError::NotSent { .. }), "{unknown}");
     let mut directory = cluster.directory();
-    directory.enter(node(1), Member { raft: None, ..directory.get(node(1)).unwrap().clone() });
+    directory.insert(node(1), Member { raft: None, ..directory.get(node(1)).unwrap().clone() });
     server.directory.send_replace(Arc::new(directory));
 
     let tasks = || worker.transport.shared.tasks.0.receiver_count();
     let idle = tasks();
-    let mut addressed = question("/blixard.api.v1.Api/Echo");
+    let mut addressed = request("/blixard.api.v1.Api/Echo");
     mark_for_host(&mut addressed);
-    for question in [question("/blixard.api.v1.Api/Echo"), addressed] {
-        let answer = server.transport.pass_on(node(1), question).await.unwrap();
-        let body = http_body_util::BodyExt::collect(answer.into_body()).await.unwrap().to_bytes();
+    for request in [request("/blixard.api.v1.Api/Echo"), addressed] {
+        let response = server.transport.proxy_request(node(1), request).await.unwrap();
+        let body = http_body_util::BodyExt::collect(response.into_body()).await.unwrap().to_bytes();
         assert_eq!(&*body, b"what");
     }
-    let older = server.transport.pass_on(node(1), question("/blixard.api.v2.Api/Echo")).await.unwrap_err();
-    assert_eq!(older, PassError::Older { to: node(1) });
+    let older = server.transport.proxy_request(node(1), request("/blixard.api.v2.Api/Echo")).await.unwrap_err();
+    assert_eq!(older, ProxyError::Unimplemented { to: node(1) });
     assert!(tasks() > idle);
     (0..2).for_each(|_| server.transport.shared.side_channels.close_unused());
     wait_for("the connection to end", || (), || tasks() == idle).await;
@@ -75,8 +75,8 @@ async fn a_server_proxies_to_a_worker_and_closes_the_connection_when_unused() {
 #[tokio::test]
 async fn a_lease_renewal_is_granted_or_returns_the_reason() {
     let cluster = Cluster::pair().await;
-    let asking = &cluster.nodes[1].transport;
-    let renew = async |to, epoch| asking.renew_lease(node(to), NodeEpoch(epoch), AgentInfo::default()).await;
+    let sender = &cluster.nodes[1].transport;
+    let renew = async |to, epoch| sender.renew_lease(node(to), NodeEpoch(epoch), AgentInfo::default()).await;
     assert_eq!(renew(0, 2).await, Ok(NodeId(9)));
     assert_eq!(renew(0, 1).await, Err(LeaseError::NoLeader));
     assert_eq!(renew(0, 0).await, Err(LeaseError::Denied("node 2 has no lease".to_owned())));
@@ -89,17 +89,17 @@ async fn a_lease_renewal_is_granted_or_returns_the_reason() {
 #[tokio::test]
 async fn only_servers_may_relay_heartbeats() {
     let cluster = Cluster::pair().await;
-    let passing = &cluster.nodes[1].transport;
+    let relay = &cluster.nodes[1].transport;
     let heartbeats =
         [None, Some(NodeEpoch(3))].map(|epoch| Heartbeat { node: node(7), epoch, agent: AgentInfo::default() });
-    let denials = passing.pass_heartbeats(node(0), &heartbeats).await.unwrap().denials;
+    let denials = relay.relay_heartbeats(node(0), &heartbeats).await.unwrap().denials;
     assert_eq!(denials, [None, Some("8 at 3".to_owned())]);
-    assert_eq!(passing.pass_heartbeats(node(0), &[]).await, Err(LeaseError::NoLeader));
+    assert_eq!(relay.relay_heartbeats(node(0), &[]).await, Err(LeaseError::NoLeader));
     let mut directory = cluster.directory();
     let worker = Member { raft: None, ..directory.get(node(1)).unwrap().clone() };
     directory = Directory::of([(node(0), directory.get(node(0)).unwrap().clone()), (node(1), worker)]);
     cluster.nodes[0].directory.send_replace(Arc::new(directory));
-    let refused = passing.pass_heartbeats(node(0), &heartbeats).await.unwrap_err();
+    let refused = relay.relay_heartbeats(node(0), &heartbeats).await.unwrap_err();
     assert!(refused.to_string().contains("node 2 is no server"), "{refused}");
 }
 

@@ -1,6 +1,6 @@
 //! The node view for status.
 
-use blixard_cluster::server::Standing;
+use blixard_cluster::server::RaftStatus;
 use blixard_core::schedule::eviction_blocker;
 use blixard_core::state::{Absence, Node, Placement, State};
 use blixard_core::types::{InstanceId, NodeId};
@@ -8,7 +8,7 @@ use blixard_proto::api as proto;
 
 use super::{amount, count, failover};
 
-pub fn node(state: &State, standing: &Standing, id: NodeId, member: &Node) -> proto::Node {
+pub fn node(state: &State, standing: &RaftStatus, id: NodeId, member: &Node) -> proto::Node {
     let role = match member.raft {
         _ if state.absent().get(&id) == Some(&Absence::Away) => "absent",
         None => "worker",

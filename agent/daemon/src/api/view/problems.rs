@@ -1,13 +1,13 @@
 //! Cluster problems that need an operator's attention, one line each. Instance problems are in `instances`.
 
-use blixard_cluster::server::{self, Standing};
+use blixard_cluster::server::{self, RaftStatus};
 use blixard_core::state::{Divergence, Node, State};
 use blixard_core::types::{Availability, NodeId};
 use blixard_proto::api as proto;
 
 use super::{absent_names, failover, renewal_word, rollouts, secret, volumes};
 
-pub fn problems(state: &State, standing: &Standing, nodes: &[proto::Node]) -> Vec<String> {
+pub fn problems(state: &State, standing: &RaftStatus, nodes: &[proto::Node]) -> Vec<String> {
     let mut problems = Vec::new();
     if !standing.has_quorum() {
         problems.push("there is no leader: a majority of the servers has to be up and reach each other".to_owned());

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use blixard_cluster::server::Standing;
+use blixard_cluster::server::RaftStatus;
 use blixard_core::lease::margin::Margin;
 use blixard_core::types::{NodeId, RaftId, Term, Timestamp};
 use blixard_proto::api as proto;
@@ -17,7 +17,7 @@ const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/cli/releas
 
 /// Returns a scrape in which every metric has a sample.
 fn scrape() -> String {
-    let standing = Standing {
+    let standing = RaftStatus {
         node: NodeId(1),
         raft: Some(RaftId(1)),
         leader: Some(RaftId(1)),
