@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use blixard_daemon::agent::{self, Traits};
-use blixard_host::launcher::GateArgs;
+use blixard_host::launcher::LauncherArgs;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::client::{follow, remote};
@@ -253,7 +253,7 @@ Examples:
     },
     /// Start and stop VMs and tasks: for their units only
     #[command(hide = true)]
-    Gate(GateArgs),
+    Gate(LauncherArgs),
     /// Run or end the fence of this host: for blixard-fence.service only
     #[command(hide = true, subcommand)]
     Fence(fence::FenceVerb),

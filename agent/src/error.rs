@@ -61,7 +61,7 @@ pub enum AskError {
     #[error(transparent)]
     Fence(FenceError),
     #[error(transparent)]
-    EndFence(fence::AskError),
+    EndFence(fence::FenceClientError),
     #[error(transparent)]
     User(UserError),
     #[error("cannot write {path}, so no user was added: name a new file with --out")]

@@ -12,8 +12,8 @@ use blixard_core::reconcile::UnitChange;
 use blixard_core::types::{BootTime, LeaseTerms, NodeEpoch};
 use blixard_core::unit::{Observed, ObservedVm, UnitPhase, Usage, VmUnit};
 use blixard_daemon::agent::Traits;
-use blixard_host::fence::{self, Settings};
-use blixard_host::systemd::{Units, UnitsError, ask_fence};
+use blixard_host::fence::{self, FenceSettings};
+use blixard_host::systemd::{Units, UnitsError, call_fence};
 use blixard_sys::boot_time;
 use blixard_testkit::address::free_address;
 use blixard_testkit::machine_load::pause;
@@ -38,8 +38,8 @@ pub struct Host {
 /// Runs the agent or fence if [`Host::start`] started this process, and returns its exit status. Otherwise `None`.
 pub fn be_host() -> Option<ExitCode> {
     if let Some(dir) = std::env::var_os(FENCE).map(PathBuf::from) {
-        let settings = Settings {
-            socket: fence::socket_in(&dir.join("run")),
+        let settings = FenceSettings {
+            socket: fence::socket_path(&dir.join("run")),
             control_groups: dir.join("groups"),
             watchdog: None,
             hypervisor: None,
@@ -99,7 +99,7 @@ impl Host {
 
     /// Returns the time until which the fence allows VMs to run.
     pub fn deadline(&self) -> Option<BootTime> {
-        match fence::ask(&fence::socket_in(&self.dir.join("run")), &FenceRequest::Status) {
+        match fence::send_request(&fence::socket_path(&self.dir.join("run")), &FenceRequest::Status) {
             Ok(FenceReply::Status(status)) => match status.stage {
                 Stage::Armed { deadline, .. } => deadline,
                 Stage::Clearing | Stage::Unable(_) | Stage::Idle { .. } => None,
@@ -141,7 +141,7 @@ struct NotedUnits {
 impl NotedUnits {
     async fn allow(&self, vm: &VmUnit, epoch: NodeEpoch) {
         let (instance, generation) = (vm.instance.clone(), vm.generation);
-        let allowed = ask_fence(&self.dir.join("run"), FenceRequest::Allow { epoch, instance, generation }).await;
+        let allowed = call_fence(&self.dir.join("run"), FenceRequest::Allow { epoch, instance, generation }).await;
         assert!(matches!(allowed, Ok(FenceReply::Done)), "the fence doesn't let {} start: {allowed:?}", vm.instance);
     }
 

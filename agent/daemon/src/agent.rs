@@ -24,8 +24,8 @@ use blixard_core::driver::{ELECTION_TICKS, HEARTBEAT_TICKS, StartError};
 use blixard_core::state::RowError;
 use blixard_core::types::Level;
 use blixard_host::inventory;
-use blixard_host::inventory::{MachineId, ProbeError};
-use blixard_host::nix::{self, Copies, NixCommand};
+use blixard_host::inventory::{InventoryError, MachineId};
+use blixard_host::nix::{self, NixCommand, PeerFetcher};
 use blixard_host::run_dir::{Account, FileError};
 use blixard_host::systemd::{self, Systemd, Units, UnitsError};
 use sd_notify::NotifyState;
@@ -94,7 +94,7 @@ pub enum AgentError {
     #[error("cannot become a member of the cluster")]
     Seat(#[source] SeatError),
     #[error("cannot find out this machine's CPUs, memory and disk")]
-    Probe(#[source] ProbeError),
+    Probe(#[source] InventoryError),
     #[error("cannot read or write the id of this boot")]
     Boot(#[source] FileError),
     #[error("cannot use this host's systemd")]
@@ -237,7 +237,7 @@ fn secrets(config: &Config) -> Result<Option<Secrets>, SecretError> {
     config.cluster.secret_file.as_deref().map(|current| Secrets::read(current, next)).transpose()
 }
 
-/// Translates Unix signals into control messages. The channel closes after [`Control::Stop`].
+/// Translates Unix signals into control messages. The channel closes after [`ControlSocket::Stop`].
 fn signals() -> Result<mpsc::Receiver<Told>, std::io::Error> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let mut hang_up = signal(SignalKind::hangup())?;
@@ -273,10 +273,10 @@ pub async fn systemd(config: Config) -> Result<Systemd<NixCommand>, UnitsError> 
     };
     let list = config.manifest.as_ref().and_then(|manifest| manifest.store_paths.clone());
     let incoming = config.node.data_dir.join("incoming");
-    if let Err(error) = nix::forget_copies(&incoming) {
+    if let Err(error) = nix::remove_partial_copies(&incoming) {
         tracing::warn!(%error, "cannot remove the rest of a copy, in {}", incoming.display());
     }
-    let copies = list.map(|list| Copies::new(list, incoming));
+    let copies = list.map(|list| PeerFetcher::new(list, incoming));
     Systemd::connect(settings, NixCommand::new(nix::ROOTS, REALISE, copies)).await
 }
 

@@ -45,7 +45,7 @@ pub use auth::{Credential, Door};
 use blixard_proto::api as proto;
 pub use caller::Caller;
 use instance::OF_ONE_HOST;
-pub use instance::{Instances, Soon, Way};
+pub use instance::{GuestStream, Instances, Soon};
 pub use local_facts::{Own, Ports};
 pub use routing::Front;
 use routing::is_one;

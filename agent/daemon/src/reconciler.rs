@@ -14,7 +14,7 @@ use blixard_core::reconcile::{self, UnitChange};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
 use blixard_core::unit::{Observed, UnitPhase};
-use blixard_host::health::Checks;
+use blixard_host::health::HealthChecks;
 use blixard_host::systemd::Units;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -91,7 +91,7 @@ pub async fn work<U: Units>(
     }
     tracing::info!("this node is up to date: its units follow its placements from now on");
     let guests = Arc::clone(&units);
-    let checks = Checks::new(Arc::new(move |instance| guests.ways(instance)));
+    let checks = HealthChecks::new(Arc::new(move |instance| guests.guest_access(instance)));
     let mut worker = Worker {
         changes: handle.assignments(),
         news: units.changes(),
@@ -181,7 +181,7 @@ struct Worker<U> {
     /// The time of the next volume scan.
     look_at: Instant,
     /// The health checks of the guests that declare them.
-    checks: Checks,
+    checks: HealthChecks,
     /// Notifies of changes to health check results.
     answers: watch::Receiver<u64>,
     /// The time of the last reboot request to systemd.
@@ -216,8 +216,8 @@ impl<U: Units> Worker<U> {
                         // The agent is shutting down.
                         return;
                     };
-                    self.checks.follow(checks);
-                    self.checks.lives.follow(lives);
+                    self.checks.set_targets(checks);
+                    self.checks.liveness.set_targets(lives);
                     // A failed live switch takes precedence over the check.
                     observed.unready = self.checks.unready().into_iter().chain(observed.unready).collect();
                     self.kill_dead(&mut observed);
@@ -266,7 +266,7 @@ impl<U: Units> Worker<U> {
     fn kill_dead(&mut self, observed: &mut Observed) {
         let runs = |id: &InstanceId| observed.vms.get(id).is_some_and(|vm| vm.phase == UnitPhase::Running);
         self.killed.retain(|id, _| !runs(id) || observed.unready.contains_key(id));
-        for (id, why) in self.checks.lives.take_dead() {
+        for (id, why) in self.checks.liveness.take_dead() {
             let Some(unit) = observed.vms.get(&id).and_then(|vm| vm.installed.clone()) else { continue };
             tracing::warn!(instance = %id, why, "a VM is started anew, since its guest doesn't live any more");
             self.killed.insert(id, format!("it was restarted, since its guest was silent: {why}"));

@@ -41,7 +41,7 @@ use std::path::{Path, PathBuf};
 use blixard_core::fence::{FenceRefusal, FenceReply, FenceRequest, Unable};
 use blixard_core::types::BootTime;
 use blixard_sys::boot_time::now;
-use process::Process;
+use process::FenceProcess;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::mm::{MlockAllFlags, mlockall};
@@ -49,15 +49,15 @@ use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
 use slice::Slice;
-pub use slice::{control_groups, is_empty, processes_of};
-pub use socket::{AskError, ask};
-use socket::{Client, Heard, Listener, MAX_CLIENTS};
-use systemd::Systemd;
+pub use slice::{cgroup_root, is_empty, processes_of};
+use socket::{Client, Listener, MAX_CLIENTS, Received};
+pub use socket::{FenceClientError, send_request};
+use systemd::Notifier;
 use watchdog::{Device, NoWatchdog, Watchdog};
 
 /// The host resources that the fence uses.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct FenceSettings {
     pub socket: PathBuf,
     /// The cgroup root. Only tests override it.
     pub control_groups: PathBuf,
@@ -77,7 +77,7 @@ pub enum FenceError {
 }
 
 /// Returns the path of the fence's socket in `run_dir`.
-pub fn socket_in(run_dir: &Path) -> PathBuf {
+pub fn socket_path(run_dir: &Path) -> PathBuf {
     run_dir.join("fence.sock")
 }
 
@@ -85,46 +85,46 @@ pub fn socket_in(run_dir: &Path) -> PathBuf {
 ///
 /// # Errors
 /// Fails if the fence cannot continue. The next fence process first kills all automatic instances.
-pub fn run(settings: Settings) -> Result<(), FenceError> {
-    let Settings { socket, control_groups, watchdog, hypervisor } = settings;
-    let mut systemd = Systemd::of_this_unit();
+pub fn run(settings: FenceSettings) -> Result<(), FenceError> {
+    let FenceSettings { socket, control_groups, watchdog, hypervisor } = settings;
+    let mut systemd = Notifier::from_env();
     if let Err(error) = priority::raise() {
-        systemd.complain(format!("runs without real-time priority: {error}"));
+        systemd.warn(format!("runs without real-time priority: {error}"));
     }
-    let slice = Slice::below(control_groups);
+    let slice = Slice::new(control_groups);
     let unable = slice.unusable().or_else(|| hypervisor.map(|hypervisor| Unable::Virtual { hypervisor }));
     let watchdog: Box<dyn Watchdog> = match watchdog {
-        Some(path) => Box::new(Device::at(path)),
+        Some(path) => Box::new(Device::new(path)),
         None => Box::new(NoWatchdog),
     };
     let listener = Listener::bind(&socket).map_err(|source| FenceError::Listen { path: socket, source })?;
     if let Err(error) = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE) {
-        systemd.complain(format!("runs with memory that isn't locked: {error}"));
+        systemd.warn(format!("runs with memory that isn't locked: {error}"));
     }
-    serve(Process::new(slice, watchdog, systemd, unable), &listener).map_err(|source| FenceError::Wait { source })
+    serve(FenceProcess::new(slice, watchdog, systemd, unable), &listener).map_err(|source| FenceError::Wait { source })
 }
 
 /// Runs the event loop until shutdown is requested.
-fn serve(mut process: Process, listener: &Listener) -> io::Result<()> {
+fn serve(mut process: FenceProcess, listener: &Listener) -> io::Result<()> {
     let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
-    let (mut clients, mut told_to_end) = (Vec::<Client>::new(), Vec::new());
-    while let Some(wake) = process.turn(now()) {
-        let wake = clients.iter().map(|client| client.until).fold(wake, BootTime::min);
+    let (mut clients, mut shutdown_clients) = (Vec::<Client>::new(), Vec::new());
+    while let Some(wake) = process.step(now()) {
+        let wake = clients.iter().map(|client| client.deadline).fold(wake, BootTime::min);
         wait(&timer, wake, listener, &clients)?;
         listener.accept(&mut clients, now());
         for client in std::mem::take(&mut clients) {
-            match client.hear() {
-                Heard::Request(request) => {
-                    let reply = process.answer(now(), &request, client.pid);
-                    if request == FenceRequest::End { told_to_end.push(client) } else { client.reply(&reply) }
+            match client.receive() {
+                Received::Request(request) => {
+                    let reply = process.handle(now(), &request, client.pid);
+                    if request == FenceRequest::End { shutdown_clients.push(client) } else { client.reply(&reply) }
                 }
-                Heard::Unknown => client.reply(&FenceReply::Refused(FenceRefusal::Unknown)),
-                Heard::Nothing if now() < client.until => clients.push(client),
-                Heard::Nothing | Heard::Gone => {}
+                Received::Unknown => client.reply(&FenceReply::Refused(FenceRefusal::Unknown)),
+                Received::Pending if now() < client.deadline => clients.push(client),
+                Received::Pending | Received::Closed => {}
             }
         }
     }
-    for client in told_to_end {
+    for client in shutdown_clients {
         client.reply(&FenceReply::Done);
     }
     Ok(())
@@ -139,12 +139,12 @@ fn wait(timer: &OwnedFd, wake: BootTime, listener: &Listener, clients: &[Client]
     let it_value = Timespec { tv_sec: part(at / NANOS), tv_nsec: part(at % NANOS) };
     let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value };
     timerfd_settime(timer, TimerfdTimerFlags::ABSTIME, &once)?;
-    let mut heard: Vec<_> = clients.iter().map(|client| PollFd::new(client, PollFlags::IN)).collect();
-    heard.push(PollFd::new(timer, PollFlags::IN));
+    let mut poll_fds: Vec<_> = clients.iter().map(|client| PollFd::new(client, PollFlags::IN)).collect();
+    poll_fds.push(PollFd::new(timer, PollFlags::IN));
     if clients.len() < MAX_CLIENTS {
-        heard.push(PollFd::new(listener, PollFlags::IN));
+        poll_fds.push(PollFd::new(listener, PollFlags::IN));
     }
-    match poll(&mut heard, None) {
+    match poll(&mut poll_fds, None) {
         Ok(_) | Err(Errno::INTR) => Ok(()),
         Err(error) => Err(error.into()),
     }

@@ -20,10 +20,10 @@ use tokio::task::AbortHandle;
 mod liveness;
 mod readiness;
 
-use liveness::Lives;
+use liveness::LivenessChecks;
 use readiness::Readiness;
 
-use crate::guest::exec::{self, CONNECT_TIMEOUT, Connection, InsideError};
+use crate::guest::exec::{self, CONNECT_TIMEOUT, Connection, ExecError};
 
 /// Timeout for an HTTP response, and for the command of a liveness check.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,17 +38,17 @@ const BROKEN: i32 = 78;
 #[derive(Debug, thiserror::Error)]
 enum CheckError {
     #[error("{0} doesn't answer: {1}")]
-    Silent(HealthCheck, #[source] io::Error),
+    Unreachable(HealthCheck, #[source] io::Error),
     #[error("{0} doesn't answer as HTTP does: {1}")]
     NotHttp(HealthCheck, #[source] hyper::Error),
     #[error("{0} answers with {1}")]
-    Refused(HealthCheck, hyper::StatusCode),
+    HttpStatus(HealthCheck, hyper::StatusCode),
     #[error("{0} did not respond within {seconds} s", seconds = RESPONSE_TIMEOUT.as_secs())]
-    Slow(HealthCheck),
+    TimedOut(HealthCheck),
     #[error("{0} ends with {1}")]
-    Failed(HealthCheck, #[source] InsideError),
+    Failed(HealthCheck, #[source] ExecError),
     #[error("{0} failed: {1}")]
-    NotRun(HealthCheck, #[source] InsideError),
+    NotRun(HealthCheck, #[source] ExecError),
     #[error("{0}")]
     Starting(String),
     #[error("{0}")]
@@ -56,11 +56,11 @@ enum CheckError {
 }
 
 impl CheckError {
-    fn of_command(check: &HealthCheck, error: InsideError) -> Self {
+    fn from_command(check: &HealthCheck, error: ExecError) -> Self {
         match error {
-            InsideError::Failed { status: STARTING, line } if !line.is_empty() => Self::Starting(line),
-            InsideError::Failed { status: BROKEN, line } if !line.is_empty() => Self::Broken(line),
-            InsideError::Failed { .. } => Self::Failed(check.clone(), error),
+            ExecError::Failed { status: STARTING, line } if !line.is_empty() => Self::Starting(line),
+            ExecError::Failed { status: BROKEN, line } if !line.is_empty() => Self::Broken(line),
+            ExecError::Failed { .. } => Self::Failed(check.clone(), error),
             _ => Self::NotRun(check.clone(), error),
         }
     }
@@ -71,7 +71,7 @@ impl CheckError {
 
     /// Returns whether the guest accepted no connection, which is normal during boot.
     const fn is_unreachable(&self) -> bool {
-        matches!(self, Self::Silent(..) | Self::NotRun(_, InsideError::NoAddress | InsideError::Unreachable(_)))
+        matches!(self, Self::Unreachable(..) | Self::NotRun(_, ExecError::NoAddress | ExecError::Unreachable(_)))
     }
 }
 
@@ -79,64 +79,70 @@ impl CheckError {
 pub type FindGuest = Arc<dyn Fn(&InstanceId) -> GuestAccess + Send + Sync>;
 
 /// The readiness and liveness checks of this host's guests.
-pub struct Checks {
+pub struct HealthChecks {
     find: FindGuest,
-    guests: BTreeMap<InstanceId, Guest<Unready>>,
-    pub lives: Lives,
-    news: watch::Sender<u64>,
+    guests: BTreeMap<InstanceId, Probe<Unready>>,
+    pub liveness: LivenessChecks,
+    changes: watch::Sender<u64>,
 }
 
 /// A periodic check of one guest. Dropping it stops the check.
-struct Guest<T> {
+struct Probe<T> {
     check: HealthCheck,
     /// The current failure, or `None` while the guest is healthy.
-    seen: watch::Receiver<Option<T>>,
-    asking: AbortHandle,
+    failure: watch::Receiver<Option<T>>,
+    task: AbortHandle,
 }
 
-impl<T> Drop for Guest<T> {
+impl<T> Drop for Probe<T> {
     fn drop(&mut self) {
-        self.asking.abort();
+        self.task.abort();
     }
 }
 
-impl Checks {
+impl HealthChecks {
     pub fn new(find: FindGuest) -> Self {
-        let news = watch::Sender::new(0);
-        Self { guests: BTreeMap::new(), lives: Lives::new(find.clone(), news.clone()), find, news }
+        let changes_tx = watch::Sender::new(0);
+        Self {
+            guests: BTreeMap::new(),
+            liveness: LivenessChecks::new(find.clone(), changes_tx.clone()),
+            find,
+            changes: changes_tx,
+        }
     }
 
     /// Sets the guests whose readiness is checked. A guest that the cluster considers ready stays ready until it fails
     /// several checks.
-    pub fn follow(&mut self, wanted: BTreeMap<InstanceId, (HealthCheck, InstancePhase)>) {
+    pub fn set_targets(&mut self, wanted: BTreeMap<InstanceId, (HealthCheck, InstancePhase)>) {
         self.guests.retain(|id, guest| wanted.get(id).is_some_and(|(check, _)| *check == guest.check));
         for (id, (check, phase)) in wanted {
             self.guests.entry(id).or_insert_with_key(|id| {
-                let find = one(&self.find, id);
+                let find = guest_locator(&self.find, id);
                 let is_ready = matches!(phase, InstancePhase::Running | InstancePhase::Paused);
                 let readiness = Readiness::new(&check, is_ready, phase == InstancePhase::Unready);
-                let (say, seen) = watch::channel(readiness.unready.clone());
-                let asking = tokio::spawn(watch_readiness(check.clone(), find, readiness, say, self.news.clone()));
-                Guest { check, seen, asking: asking.abort_handle() }
+                let (failure_tx, failure) = watch::channel(readiness.unready.clone());
+                let task =
+                    tokio::spawn(watch_readiness(check.clone(), find, readiness, failure_tx, self.changes.clone()));
+                Probe { check, failure, task: task.abort_handle() }
             });
         }
     }
 
     /// Returns the guests that are not ready.
     pub fn unready(&self) -> BTreeMap<InstanceId, Unready> {
-        let unready = |(id, guest): (&InstanceId, &Guest<Unready>)| Some((id.clone(), guest.seen.borrow().clone()?));
+        let unready = |(id, guest): (&InstanceId, &Probe<Unready>)| Some((id.clone(), guest.failure.borrow().clone()?));
         self.guests.iter().filter_map(unready).collect()
     }
 
     /// Returns a counter that increases when a guest's readiness changes or its liveness timeout has expired.
     pub fn changes(&self) -> watch::Receiver<u64> {
-        self.news.subscribe()
+        self.changes.subscribe()
     }
 }
 
 /// Returns a function that looks up a guest's endpoints. A bridge ages out an idle guest, and a re-created bridge has
 /// no entries. The last known addresses are tried then, and the guest's response restores the entry.
-fn one(find: &FindGuest, id: &InstanceId) -> impl Fn() -> GuestAccess + Send + 'static {
+fn guest_locator(find: &FindGuest, id: &InstanceId) -> impl Fn() -> GuestAccess + Send + 'static {
     let (find, id, last) = (Arc::clone(find), id.clone(), Mutex::new(Vec::new()));
     move || {
         let mut ways = find(&id);
@@ -155,22 +161,22 @@ async fn watch_readiness(
     check: HealthCheck,
     find: impl Fn() -> GuestAccess,
     mut readiness: Readiness,
-    say: watch::Sender<Option<Unready>>,
-    news: watch::Sender<u64>,
+    failure_tx: watch::Sender<Option<Unready>>,
+    changes_tx: watch::Sender<u64>,
 ) {
     loop {
         let began = Instant::now();
-        let result = ask(&check, &find, READY_COMMAND_TIMEOUT).await;
+        let result = run_check(&check, &find, READY_COMMAND_TIMEOUT).await;
         let pause = readiness.record(result, began, Instant::now());
-        if *say.borrow() != readiness.unready {
-            say.send_replace(readiness.unready.clone());
-            news.send_modify(|count| *count += 1);
+        if *failure_tx.borrow() != readiness.unready {
+            failure_tx.send_replace(readiness.unready.clone());
+            changes_tx.send_modify(|count| *count += 1);
         }
         tokio::time::sleep(pause).await;
     }
 }
 
-async fn ask(
+async fn run_check(
     check: &HealthCheck,
     find: &impl Fn() -> GuestAccess,
     command_timeout: Duration,
@@ -179,15 +185,15 @@ async fn ask(
         CheckMethod::Tcp(port) | CheckMethod::Http(port, _) => *port,
         CheckMethod::Exec(command) => {
             let ran = exec::run(&find(), command, command_timeout, Connection::Shared).await;
-            return ran.map_err(|error| CheckError::of_command(check, error));
+            return ran.map_err(|error| CheckError::from_command(check, error));
         }
     };
     let addresses = check.ip.map_or_else(|| find().addresses, |ip| vec![SocketAddr::new(ip, port)]);
     let connected = exec::connect(&addresses, port, CONNECT_TIMEOUT).await;
-    let (stream, at) = connected.map_err(|source| CheckError::Silent(check.clone(), source))?;
+    let (stream, at) = connected.map_err(|source| CheckError::Unreachable(check.clone(), source))?;
     let CheckMethod::Http(_, path) = &check.method else { return Ok(()) };
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, get(check, stream, at, path)).await;
-    response.map_err(|_| CheckError::Slow(check.clone()))?
+    response.map_err(|_| CheckError::TimedOut(check.clone()))?
 }
 
 async fn get(check: &HealthCheck, stream: TcpStream, at: SocketAddr, path: &str) -> Result<(), CheckError> {
@@ -199,19 +205,19 @@ async fn get(check: &HealthCheck, stream: TcpStream, at: SocketAddr, path: &str)
         .body(Empty::<Bytes>::new())
         .expect("a check has a path that can be asked for");
     // The connection must be polled while the response is awaited. It closes when this function returns.
-    let answer = sender.send_request(request);
-    tokio::pin!(answer, connection);
-    let answer = tokio::select! {
+    let response = sender.send_request(request);
+    tokio::pin!(response, connection);
+    let response = tokio::select! {
         biased;
-        answer = &mut answer => answer,
+        response = &mut response => response,
         ended = &mut connection => match ended {
-            Ok(()) => answer.await,
+            Ok(()) => response.await,
             Err(error) => Err(error),
         },
     };
-    let status = answer.map_err(not_http)?.status();
+    let status = response.map_err(not_http)?.status();
     let is_ready = status.is_success() || status.is_redirection();
-    if is_ready { Ok(()) } else { Err(CheckError::Refused(check.clone(), status)) }
+    if is_ready { Ok(()) } else { Err(CheckError::HttpStatus(check.clone(), status)) }
 }
 
 #[cfg(test)]
@@ -225,21 +231,21 @@ mod tests {
     const OWN_ADDRESS: &str = "127.0.0.77:0";
 
     /// Starts a fake guest that sends `response` on one connection. Its task returns the request.
-    async fn guest(answer: &'static str) -> (String, tokio::task::JoinHandle<String>) {
+    async fn guest(response: &'static str) -> (String, tokio::task::JoinHandle<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap().to_string();
-        let asked = tokio::spawn(async move {
+        let request = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let mut asked = [0; 500];
-            let length = stream.read(&mut asked).await.unwrap();
-            stream.write_all(answer.as_bytes()).await.unwrap();
-            String::from_utf8(asked[..length].to_vec()).unwrap()
+            let mut request = [0; 500];
+            let length = stream.read(&mut request).await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
+            String::from_utf8(request[..length].to_vec()).unwrap()
         });
-        (at, asked)
+        (at, request)
     }
 
     async fn outcome(check: &str) -> String {
-        match ask(&check.parse().unwrap(), &GuestAccess::default, RESPONSE_TIMEOUT).await {
+        match run_check(&check.parse().unwrap(), &GuestAccess::default, RESPONSE_TIMEOUT).await {
             Ok(()) => "ready".to_owned(),
             Err(error) => error.to_string(),
         }
@@ -247,18 +253,18 @@ mod tests {
 
     #[tokio::test]
     async fn a_guest_is_ready_if_it_responds_with_success() {
-        for (answer, told) in [
+        for (response, expected) in [
             ("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok", "ready"),
             ("HTTP/1.0 302 Found\r\nlocation: /login\r\n\r\n", "ready"),
             ("HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n", "answers with 503 Service Unavailable"),
             ("SSH-2.0-OpenSSH\r\n", "doesn't answer as HTTP does"),
             ("", "doesn't answer as HTTP does"),
         ] {
-            let (at, asked) = guest(answer).await;
+            let (at, request) = guest(response).await;
             let outcome = outcome(&format!("http://{at}/health?a=b")).await;
-            assert!(outcome.contains(told), "{answer:?}: {outcome}");
-            let asked = asked.await.unwrap();
-            assert!(asked.starts_with("GET /health?a=b HTTP/1.1\r\n") && asked.contains(&at), "{asked}");
+            assert!(outcome.contains(expected), "{response:?}: {outcome}");
+            let request = request.await.unwrap();
+            assert!(request.starts_with("GET /health?a=b HTTP/1.1\r\n") && request.contains(&at), "{request}");
         }
         let listener = TcpListener::bind(OWN_ADDRESS).await.unwrap();
         let at = listener.local_addr().unwrap();
@@ -267,7 +273,7 @@ mod tests {
             addresses: vec!["127.0.0.9:0".parse().unwrap(), OWN_ADDRESS.parse().unwrap()],
             ..GuestAccess::default()
         };
-        ask(&format!("tcp://:{}", at.port()).parse().unwrap(), &found, RESPONSE_TIMEOUT).await.unwrap();
+        run_check(&format!("tcp://:{}", at.port()).parse().unwrap(), &found, RESPONSE_TIMEOUT).await.unwrap();
         // Bound but not listening, so no other test can listen there.
         let silent = tokio::net::TcpSocket::new_v4().unwrap();
         silent.bind(OWN_ADDRESS.parse().unwrap()).unwrap();
@@ -276,11 +282,11 @@ mod tests {
         let known = Mutex::new(vec![vec!["10.0.0.9:0".parse().unwrap()], Vec::new()]);
         let find: FindGuest =
             Arc::new(move |_| GuestAccess { addresses: known.lock().unwrap().remove(0), ..GuestAccess::default() });
-        let find = one(&find, &"web-0".parse().unwrap());
+        let find = guest_locator(&find, &"web-0".parse().unwrap());
         assert_eq!(find(), find(), "the bridge has forgotten it");
         for check in ["tcp://:80", "exec:true"] {
-            let said = outcome(check).await;
-            assert!(said.contains("its address isn't known on its host"), "{said}");
+            let message = outcome(check).await;
+            assert!(message.contains("its address isn't known on its host"), "{message}");
         }
     }
 
@@ -303,15 +309,15 @@ mod tests {
         let check: HealthCheck = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
         let id: InstanceId = "web-0".parse().unwrap();
         let wanted = |phase| BTreeMap::from([(id.clone(), (check.clone(), phase))]);
-        let mut checks = Checks::new(Arc::new(|_| GuestAccess::default()));
+        let mut checks = HealthChecks::new(Arc::new(|_| GuestAccess::default()));
         let mut changes = checks.changes();
-        checks.follow(wanted(InstancePhase::Starting));
+        checks.set_targets(wanted(InstancePhase::Starting));
         assert!(!checks.unready()[&id].was_ready);
         changes.changed().await.unwrap();
         assert_eq!(checks.unready(), BTreeMap::new());
-        checks.follow(BTreeMap::new());
+        checks.set_targets(BTreeMap::new());
         drop(listener);
-        checks.follow(wanted(InstancePhase::Running));
+        checks.set_targets(wanted(InstancePhase::Running));
         assert_eq!(checks.unready(), BTreeMap::new(), "the agent has only started again");
         changes.changed().await.unwrap();
         let unready = checks.unready();

@@ -21,10 +21,10 @@ const POWERDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a pause or resume. A pause waits for in-flight disk requests.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum size of an HTTP response.
-const MAX_RESPONSE: u64 = 1 << 20;
+const MAX_RESPONSE_BYTES: u64 = 1 << 20;
 
 #[derive(PartialEq, Eq, Debug)]
-pub struct Control {
+pub struct ControlSocket {
     protocol: Protocol,
     socket: PathBuf,
 }
@@ -39,7 +39,7 @@ enum Protocol {
     Crosvm(PathBuf),
 }
 
-impl Control {
+impl ControlSocket {
     /// Returns the control socket that one of these processes serves, if any does.
     pub fn find(processes: &[Pid], hypervisor: &str, work_dir: &Path) -> Option<Self> {
         processes.iter().find_map(|pid| {
@@ -114,8 +114,8 @@ impl Control {
     }
 
     fn qmp(&self, command: &str, timeout: Duration) -> io::Result<()> {
-        let monitor = Monitor::greet(self.connect(timeout)?, self.socket.clone());
-        monitor.and_then(|mut monitor| monitor.ask(command, &json!({}))).map(drop).map_err(io::Error::other)
+        let monitor = Monitor::handshake(self.connect(timeout)?, self.socket.clone());
+        monitor.and_then(|mut monitor| monitor.execute(command, &json!({}))).map(drop).map_err(io::Error::other)
     }
 
     /// Sends one request and returns the response's body. Both servers keep the connection open after it.
@@ -126,7 +126,7 @@ impl Control {
             length => format!("Content-Type: application/json\r\nContent-Length: {length}\r\n"),
         };
         stream.write_all(format!("{request} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n{body}").as_bytes())?;
-        let mut response = BufReader::new(stream.take(MAX_RESPONSE));
+        let mut response = BufReader::new(stream.take(MAX_RESPONSE_BYTES));
         let head = (&mut response).lines().take_while(|line| !line.as_ref().is_ok_and(String::is_empty));
         let head = head.collect::<io::Result<Vec<_>>>()?;
         let length = |line: &String| line.to_ascii_lowercase().strip_prefix("content-length:")?.trim().parse().ok();
@@ -149,8 +149,8 @@ mod tests {
 
     use super::*;
 
-    fn parse(hypervisor: &str, line: &str, work_dir: &Path) -> Option<Control> {
-        Control::parse(hypervisor, &line.split(' ').collect::<Vec<_>>(), Path::new("/proc/7"), work_dir)
+    fn parse(hypervisor: &str, line: &str, work_dir: &Path) -> Option<ControlSocket> {
+        ControlSocket::parse(hypervisor, &line.split(' ').collect::<Vec<_>>(), Path::new("/proc/7"), work_dir)
     }
 
     #[test]

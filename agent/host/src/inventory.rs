@@ -48,7 +48,7 @@ pub struct Machine {
 
 /// An error while reading a property of this machine.
 #[derive(Debug, thiserror::Error)]
-pub enum ProbeError {
+pub enum InventoryError {
     #[error("cannot read {}: is /proc mounted?", path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error("cannot find MemTotal in /proc/meminfo; set resources.memory_mib")]
@@ -65,7 +65,7 @@ pub struct MachineId(String);
 
 impl MachineId {
     /// Parses a firmware id. Returns `None` for placeholders that many machines share.
-    pub fn of(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let id = text.trim_matches(|c: char| c == '\0' || c.is_whitespace()).to_ascii_lowercase();
         let is_of_one = |filler: char| id.chars().all(|c| c == filler || c == '-');
         let is_printable = id.chars().all(|c| c.is_ascii_graphic());
@@ -86,7 +86,7 @@ impl fmt::Display for MachineId {
 /// Returns this machine's hardware id, if it has one.
 pub fn machine_id() -> Option<MachineId> {
     // An unreadable id counts as missing.
-    MACHINE_IDS.iter().find_map(|path| MachineId::of(&fs::read_to_string(path).ok()?))
+    MACHINE_IDS.iter().find_map(|path| MachineId::parse(&fs::read_to_string(path).ok()?))
 }
 
 /// Returns the hypervisor under this machine, if it is virtual. A hypervisor can pause the machine without any of the
@@ -101,17 +101,16 @@ pub fn hypervisor() -> Option<String> {
 /// On x86, a CPU flag reveals any hypervisor. On other architectures, known hypervisors are detected from firmware.
 fn hypervisor_of(cpuinfo: &str, vendor: &str, compatible: &str) -> Option<String> {
     let mut flags = cpuinfo.lines().filter_map(|line| line.strip_prefix("flags")?.split_once(':'));
-    let said = |text: &str| {
+    let non_empty = |text: &str| {
         Some(text.trim_matches(|c: char| c == '\0' || c.is_whitespace()).to_owned()).filter(|t| !t.is_empty())
     };
     match flags.next() {
         Some((_, flags)) if flags.split_whitespace().any(|flag| flag == "hypervisor") => {
-            said(vendor).or_else(|| Some("of an unknown kind".to_owned()))
+            non_empty(vendor).or_else(|| Some("of an unknown kind".to_owned()))
         }
         Some(_) => None,
-        None => {
-            said(compatible).or_else(|| said(vendor).filter(|vendor| HYPERVISORS.iter().any(|h| vendor.contains(h))))
-        }
+        None => non_empty(compatible)
+            .or_else(|| non_empty(vendor).filter(|vendor| HYPERVISORS.iter().any(|h| vendor.contains(h)))),
     }
 }
 
@@ -119,13 +118,13 @@ fn hypervisor_of(cpuinfo: &str, vendor: &str, compatible: &str) -> Option<String
 ///
 /// # Errors
 /// Fails if the CPU count, memory size or disk size cannot be determined.
-pub fn machine(data_dir: &Path) -> Result<Machine, ProbeError> {
-    let cpus = std::thread::available_parallelism().map_err(|source| ProbeError::Cpus { source })?;
+pub fn machine(data_dir: &Path) -> Result<Machine, InventoryError> {
+    let cpus = std::thread::available_parallelism().map_err(|source| InventoryError::Cpus { source })?;
     Ok(Machine {
         resources: Resources {
             cpus: u32::try_from(cpus.get()).unwrap_or(u32::MAX),
-            memory_mib: memory_mib(&text("/proc/meminfo")?, &fs::read_to_string(ZFS_CACHE).unwrap_or_default())
-                .ok_or(ProbeError::Memory)?,
+            memory_mib: memory_mib(&read_text("/proc/meminfo")?, &fs::read_to_string(ZFS_CACHE).unwrap_or_default())
+                .ok_or(InventoryError::Memory)?,
             disk_mib: disk_mib(data_dir)?,
         },
         system: system(),
@@ -138,7 +137,7 @@ pub fn machine(data_dir: &Path) -> Result<Machine, ProbeError> {
 ///
 /// # Errors
 /// [`InventoryError::Disk`].
-pub fn free_bytes(dir: &Path) -> Result<u64, ProbeError> {
+pub fn free_bytes(dir: &Path) -> Result<u64, InventoryError> {
     let stat = stat_disk(dir)?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
@@ -148,8 +147,8 @@ pub fn system() -> String {
     format!("{}-{}", std::env::consts::ARCH, std::env::consts::OS)
 }
 
-fn text(path: &str) -> Result<String, ProbeError> {
-    fs::read_to_string(path).map_err(|source| ProbeError::Read { path: path.into(), source })
+fn read_text(path: &str) -> Result<String, InventoryError> {
+    fs::read_to_string(path).map_err(|source| InventoryError::Read { path: path.into(), source })
 }
 
 /// Returns total memory minus the ZFS ARC limit, because ZFS releases its cache too slowly for a starting VM. An unset
@@ -164,13 +163,13 @@ fn kib(meminfo: &str, name: &str) -> Option<u64> {
     line.trim().strip_suffix("kB")?.trim().parse().ok()
 }
 
-fn disk_mib(dir: &Path) -> Result<u64, ProbeError> {
+fn disk_mib(dir: &Path) -> Result<u64, InventoryError> {
     let stat = stat_disk(dir)?;
     Ok(u64::try_from((u128::from(stat.f_blocks) * u128::from(stat.f_frsize)) >> 20).unwrap_or(u64::MAX))
 }
 
-fn stat_disk(dir: &Path) -> Result<rustix::fs::StatVfs, ProbeError> {
-    rustix::fs::statvfs(dir).map_err(|error| ProbeError::Disk { path: dir.to_owned(), source: error.into() })
+fn stat_disk(dir: &Path) -> Result<rustix::fs::StatVfs, InventoryError> {
+    rustix::fs::statvfs(dir).map_err(|error| InventoryError::Disk { path: dir.to_owned(), source: error.into() })
 }
 
 #[cfg(test)]
@@ -197,18 +196,18 @@ mod tests {
 
     #[test]
     fn placeholder_machine_ids_are_rejected() {
-        let id = |text: &str| MachineId::of(text).map(|id| id.to_string());
+        let id = |text: &str| MachineId::parse(text).map(|id| id.to_string());
         let uuid = "4c4c4544-0042-4a10-8056-b3c04f4e3532";
         assert_eq!(id(&format!("{}\n", uuid.to_uppercase())).as_deref(), Some(uuid));
         assert_eq!(id("10000000a1b2c3d4\0").as_deref(), Some("10000000a1b2c3d4"));
-        let said_to_all = [
+        let generic = [
             "",
             "00000000-0000-0000-0000-000000000000\n",
             "FFFFFFFF-FFFF-FFFF-FFFF-FFFFFFFFFFFF",
             "03000200-0400-0500-0006-000700080009",
             "Not Specified",
         ];
-        assert_eq!(said_to_all.map(id), [const { None }; 5]);
+        assert_eq!(generic.map(id), [const { None }; 5]);
     }
 
     #[test]

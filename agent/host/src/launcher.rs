@@ -37,36 +37,36 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 use std::{fs, io};
 
-use account::Ids;
-use backoff::Ends;
+use account::AccountIds;
+use backoff::RestartBackoff;
 use blixard_core::fence::{self, FenceReply, FenceRequest};
 use blixard_core::types::{Exit, Failover, Generation, InstanceId, InvalidValue, RestartPolicy, TaskId};
 use blixard_core::unit::ExitRecord;
-use error::{GateError, RefusedStart};
+use error::{LauncherError, RefusedStart};
 use run::Terminal;
 
 use crate::console::service;
-use crate::fence::{ask, processes_of};
+use crate::fence::{processes_of, send_request};
 use crate::guest::{credentials, login, saved_files, shares, vsock};
 use crate::net::bridge;
 use crate::net::tap::Taps;
 use crate::run_dir;
-use crate::run_dir::{FileError, Installed, RunDir};
+use crate::run_dir::{FileError, InstalledVm, RunDir};
 use crate::volumes::VolumeDir;
 
 /// `blixard gate`: for units only.
 #[derive(Debug, clap::Args)]
-pub struct GateArgs {
+pub struct LauncherArgs {
     /// The agent's `node.run_dir`
     #[arg(long, value_name = "DIR", default_value = run_dir::RUN_DIR)]
     run_dir: PathBuf,
     #[command(subcommand)]
-    command: GateCommand,
+    command: LauncherCommand,
 }
 
 /// The orders that a unit gives to the gate; each name is the unit's `%i`.
 #[derive(Debug, clap::Subcommand)]
-pub enum GateCommand {
+pub enum LauncherCommand {
     /// Start a VM that no fence stops (`ExecStart=`)
     Vm { name: String },
     /// Start a VM if the fence lets it (`ExecStart=`)
@@ -112,7 +112,7 @@ pub enum GateCommand {
 }
 
 /// Returns the systemd unit template for VMs with this failover mode.
-const fn template(failover: Failover) -> &'static str {
+const fn unit_template(failover: Failover) -> &'static str {
     match failover {
         Failover::Automatic => "blixard-auto",
         Failover::Manual => "blixard-vm",
@@ -120,58 +120,62 @@ const fn template(failover: Failover) -> &'static str {
 }
 
 fn unit_name(id: &InstanceId, failover: Failover) -> String {
-    format!("{}@{id}.service", template(failover))
+    format!("{}@{id}.service", unit_template(failover))
 }
 
 /// Runs a launcher command.
 ///
 /// A start returns only if it is refused (79: the unit must not restart) or fails (78, or 126 and 127 as in a shell if
 /// the program cannot be executed). After a failure, systemd retries according to the unit's `Restart=`.
-pub fn run(args: &GateArgs) -> ExitCode {
+pub fn run(args: &LauncherArgs) -> ExitCode {
     let run_dir = RunDir::new(&args.run_dir);
     let result = match &args.command {
-        GateCommand::Vm { name } => instance(name).and_then(|id| start_vm(&run_dir, &id, Failover::Manual)),
-        GateCommand::Auto { name } => instance(name).and_then(|id| start_vm(&run_dir, &id, Failover::Automatic)),
-        GateCommand::Stop { name } => instance(name).and_then(|id| stop::stop_vm(&run_dir, &id, stop::main_process())),
-        GateCommand::Ask { name } => {
-            instance(name).and_then(|id| stop::stop_vm(&run_dir, &id, stop::oldest(&processes_of(&id))))
+        LauncherCommand::Vm { name } => parse_instance(name).and_then(|id| start_vm(&run_dir, &id, Failover::Manual)),
+        LauncherCommand::Auto { name } => {
+            parse_instance(name).and_then(|id| start_vm(&run_dir, &id, Failover::Automatic))
         }
-        GateCommand::Clean { name } => instance(name).and_then(|id| clean_vm(&run_dir, &id)),
-        GateCommand::Relay { wait_seconds } => {
-            ready::relay(wait_seconds.map(Duration::from_secs)).map_err(GateError::Relay)
+        LauncherCommand::Stop { name } => {
+            parse_instance(name).and_then(|id| stop::stop_vm(&run_dir, &id, stop::main_process()))
         }
-        GateCommand::Vsock { work_dir } => vsock::keep_open(work_dir).map_err(GateError::Vsock),
-        GateCommand::Pause { name } => instance(name).and_then(|id| pause::set_paused(&run_dir, &id, true)),
-        GateCommand::Resume { name } => instance(name).and_then(|id| pause::set_paused(&run_dir, &id, false)),
-        GateCommand::Taps { names } => bridge::keep(&run_dir, *names).map_err(GateError::Ports),
-        GateCommand::Consoles => service::run(&run_dir).map_err(GateError::Consoles),
-        GateCommand::Task { name } => task(name).and_then(|id| task::start(&run_dir, id)),
-        GateCommand::CleanTask { name } => task(name).and_then(|id| task::clean(&run_dir, id)),
-        GateCommand::Access => requirements::access::serve().map_err(GateError::Access),
-        GateCommand::Purge { data_dir, name } => {
-            instance(name).and_then(|id| workdir::purge(&run_dir, data_dir, &id).map_err(GateError::Purge))
+        LauncherCommand::Ask { name } => {
+            parse_instance(name).and_then(|id| stop::stop_vm(&run_dir, &id, stop::oldest(&processes_of(&id))))
+        }
+        LauncherCommand::Clean { name } => parse_instance(name).and_then(|id| clean_vm(&run_dir, &id)),
+        LauncherCommand::Relay { wait_seconds } => {
+            ready::relay(wait_seconds.map(Duration::from_secs)).map_err(LauncherError::Relay)
+        }
+        LauncherCommand::Vsock { work_dir } => vsock::maintain_acl(work_dir).map_err(LauncherError::Vsock),
+        LauncherCommand::Pause { name } => parse_instance(name).and_then(|id| pause::set_paused(&run_dir, &id, true)),
+        LauncherCommand::Resume { name } => parse_instance(name).and_then(|id| pause::set_paused(&run_dir, &id, false)),
+        LauncherCommand::Taps { names } => bridge::run(&run_dir, *names).map_err(LauncherError::TapService),
+        LauncherCommand::Consoles => service::run(&run_dir).map_err(LauncherError::Consoles),
+        LauncherCommand::Task { name } => task(name).and_then(|id| task::start(&run_dir, id)),
+        LauncherCommand::CleanTask { name } => task(name).and_then(|id| task::clean(&run_dir, id)),
+        LauncherCommand::Access => requirements::access::serve().map_err(LauncherError::Access),
+        LauncherCommand::Purge { data_dir, name } => {
+            parse_instance(name).and_then(|id| workdir::purge(&run_dir, data_dir, &id).map_err(LauncherError::Purge))
         }
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
     eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
     ExitCode::from(match error {
         // The agent sees that the unit has stopped, reports it, and starts it once the volumes are present.
-        GateError::Refused(_) | GateError::Volumes(_) => exit::REFUSED,
+        LauncherError::Refused(_) | LauncherError::Volumes(_) => exit::REFUSED,
         // systemd would retry forever. The agent sees that the unit has stopped, and fetches the runner first.
-        GateError::NoRunner { source, .. } if source.kind() == io::ErrorKind::NotFound => exit::REFUSED,
+        LauncherError::NoRunner { source, .. } if source.kind() == io::ErrorKind::NotFound => exit::REFUSED,
         // The launcher has dropped root and cannot write an exit record, so it uses the shell's exit statuses.
-        GateError::Execute { source, .. } if source.kind() == io::ErrorKind::NotFound => exit::NOT_FOUND,
-        GateError::Execute { .. } => exit::NOT_EXECUTABLE,
+        LauncherError::Execute { source, .. } if source.kind() == io::ErrorKind::NotFound => exit::NOT_FOUND,
+        LauncherError::Execute { .. } => exit::NOT_EXECUTABLE,
         _ => exit::NOT_STARTED,
     })
 }
 
-fn instance(name: &str) -> Result<InstanceId, GateError> {
+fn parse_instance(name: &str) -> Result<InstanceId, LauncherError> {
     name.parse().map_err(|source| RefusedStart::Name { name: name.chars().take(100).collect(), source }.into())
 }
 
 /// Parses a task name, which must be canonical: `7` and `task-7` would otherwise be two units for one task.
-fn task(name: &str) -> Result<TaskId, GateError> {
+fn task(name: &str) -> Result<TaskId, LauncherError> {
     let refused = |source| RefusedStart::Name { name: name.chars().take(100).collect(), source };
     let id: TaskId = name.parse().map_err(refused)?;
     if id.to_string() != name {
@@ -180,44 +184,44 @@ fn task(name: &str) -> Result<TaskId, GateError> {
     Ok(id)
 }
 
-fn files_of(name: &impl ToString) -> impl Fn(FileError) -> GateError {
+fn file_error(name: &impl ToString) -> impl Fn(FileError) -> LauncherError {
     let name = name.to_string();
-    move |source| GateError::Files { name: name.clone(), source }
+    move |source| LauncherError::Files { name: name.clone(), source }
 }
 
-fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(), GateError> {
+fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(), LauncherError> {
     let path = run_dir.vm(id);
-    let installed = run_dir::read::<Installed>(&path).map_err(files_of(&id))?;
+    let installed = run_dir::read::<InstalledVm>(&path).map_err(file_error(&id))?;
     let Some(installed) = installed else { return Err(RefusedStart::NotPlaced { name: id.to_string(), path }.into()) };
     let unit = &installed.unit;
     if unit.failover != failover {
-        return Err(RefusedStart::OtherUnit { name: id.to_string(), failover: unit.failover }.into());
+        return Err(RefusedStart::WrongUnit { name: id.to_string(), failover: unit.failover }.into());
     }
-    let last = run_dir::read::<ExitRecord>(&run_dir.vm_exit(id)).map_err(files_of(&id))?;
-    if let Some(last) = last.filter(|last| exit::is_over(Some(last), unit.generation, unit.restart)) {
+    let last = run_dir::read::<ExitRecord>(&run_dir.vm_exit(id)).map_err(file_error(&id))?;
+    if let Some(last) = last.filter(|last| exit::is_finished(Some(last), unit.generation, unit.restart)) {
         // Report readiness first: an exit that the restart policy accepts is not a failure, so the unit must become
         // inactive, not failed.
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
-        return Err(RefusedStart::Over { name: id.to_string(), last, policy: unit.restart }.into());
+        return Err(RefusedStart::Finished { name: id.to_string(), last, policy: unit.restart }.into());
     }
-    let waits = run_dir::read::<Ends>(&run_dir.vm_ends(id)).map_err(files_of(&id))?;
-    if let Some(ends) = waits.filter(|ends| !ends.left(backoff::now()).is_zero()) {
-        let seconds = ends.left(backoff::now()).as_secs();
-        return Err(RefusedStart::Waits { name: id.to_string(), ends: ends.in_a_row, seconds }.into());
+    let restart_backoff = run_dir::read::<RestartBackoff>(&run_dir.vm_backoff(id)).map_err(file_error(&id))?;
+    if let Some(state) = restart_backoff.filter(|state| !state.remaining(backoff::now()).is_zero()) {
+        let seconds = state.remaining(backoff::now()).as_secs();
+        return Err(RefusedStart::BackingOff { name: id.to_string(), ends: state.in_a_row, seconds }.into());
     }
-    run_dir::remove(&run_dir.vm_paused(id)).map_err(files_of(&id))?;
+    run_dir::remove(&run_dir.vm_paused(id)).map_err(file_error(&id))?;
     if last.is_some_and(|last| last.exit == Exit::NotStarted) {
         // Otherwise the runner's next exit could be mistaken for a launcher failure.
-        run_dir::remove(&run_dir.vm_exit(id)).map_err(files_of(&id))?;
+        run_dir::remove(&run_dir.vm_exit(id)).map_err(file_error(&id))?;
     }
     let prepared = match failover {
-        Failover::Automatic => ask_fence(run_dir, id, unit.generation).map_err(GateError::from),
+        Failover::Automatic => request_fence_permission(run_dir, id, unit.generation).map_err(LauncherError::from),
         Failover::Manual => Ok(()),
     };
     let runner = Path::new(unit.runner.as_str());
     let has_run = last.is_some_and(|last| last.exit != Exit::NotStarted);
     let prepared = prepared
-        .and_then(|()| run::begin(&run_dir.vm_run(id), unit.generation, runner, has_run).map_err(files_of(&id)))
+        .and_then(|()| run::begin(&run_dir.vm_run(id), unit.generation, runner, has_run).map_err(file_error(&id)))
         .map(|()| Terminal::open(run_dir, &unit_name(id, failover), runner))
         .and_then(|terminal| prepare_vm(run_dir, &installed).map(|()| terminal));
     let terminal = prepared.inspect_err(|_| record_not_started(&run_dir.vm_exit(id), unit.generation))?;
@@ -225,15 +229,15 @@ fn start_vm(run_dir: &RunDir, id: &InstanceId, failover: Failover) -> Result<(),
 }
 
 /// Requests permission to start. The fence approves every start, because it must stop the VM when the lease expires.
-fn ask_fence(run_dir: &RunDir, id: &InstanceId, generation: Generation) -> Result<(), RefusedStart> {
+fn request_fence_permission(run_dir: &RunDir, id: &InstanceId, generation: Generation) -> Result<(), RefusedStart> {
     let name = || id.to_string();
-    match ask(&run_dir.fence(), &FenceRequest::Start { instance: id.clone(), generation }) {
+    match send_request(&run_dir.fence(), &FenceRequest::Start { instance: id.clone(), generation }) {
         Ok(FenceReply::Done) => Ok(()),
         Ok(FenceReply::Refused(source)) => Err(RefusedStart::Fenced { name: name(), source }),
         Ok(FenceReply::Status(_) | FenceReply::Level(_)) => {
             Err(RefusedStart::Fenced { name: name(), source: fence::FenceRefusal::Unknown })
         }
-        Err(source) => Err(RefusedStart::NoFence { name: name(), source }),
+        Err(source) => Err(RefusedStart::FenceUnreachable { name: name(), source }),
     }
 }
 
@@ -243,93 +247,98 @@ fn record_not_started(path: &Path, generation: Generation) {
 }
 
 /// Performs the privileged setup, drops root, and then provides the guest's credentials, saved files and login key.
-fn prepare_vm(run_dir: &RunDir, installed: &Installed) -> Result<(), GateError> {
+fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), LauncherError> {
     let name = || installed.unit.instance.to_string();
-    let ids = Ids::of(&installed.account, Some(account::KVM))
-        .map_err(|source| GateError::Account { name: name(), source })?;
+    let ids = AccountIds::lookup(&installed.account, Some(account::KVM_GROUP))
+        .map_err(|source| LauncherError::Account { name: name(), source })?;
     // The directory is accessible to its group, and root has no additional rights there.
-    ids.join().map_err(|source| GateError::Account { name: name(), source })?;
-    workdir::reclaim(&installed.work_dir, &ids)
-        .map_err(|source| GateError::WorkDir { path: installed.work_dir.clone(), source })?;
-    if let Some(volumes) = installed.work_dir.ancestors().nth(2).map(VolumeDir::of) {
-        volumes.look(&installed.unit.instance, &installed.unit.runner).map_err(GateError::Volumes)?;
+    ids.join_groups().map_err(|source| LauncherError::Account { name: name(), source })?;
+    workdir::repair_ownership(&installed.work_dir, &ids)
+        .map_err(|source| LauncherError::WorkDir { path: installed.work_dir.clone(), source })?;
+    if let Some(volumes) = installed.work_dir.ancestors().nth(2).map(VolumeDir::new) {
+        volumes.verify(&installed.unit.instance, &installed.unit.runner).map_err(LauncherError::Volumes)?;
     }
     make_work_dir(&installed.work_dir, &ids)?;
-    run_dir::write(&run_dir.vm_booted(&installed.unit.instance), &installed.unit.runner).map_err(files_of(&name()))?;
-    for of_last_run in [RunDir::vm_switch, RunDir::vm_alive] {
-        run_dir::remove(&of_last_run(run_dir, &installed.unit.instance)).map_err(files_of(&name()))?;
+    run_dir::write(&run_dir.vm_booted(&installed.unit.instance), &installed.unit.runner)
+        .map_err(file_error(&name()))?;
+    for previous_run_file in [RunDir::vm_switch, RunDir::vm_alive] {
+        run_dir::remove(&previous_run_file(run_dir, &installed.unit.instance)).map_err(file_error(&name()))?;
     }
     let program = runner_file(installed, "microvm-run");
     // Check the runner before creating any device, and while a failure can still be recorded.
-    let login = login::make(run_dir, &installed.unit.instance, &program);
-    fs::metadata(&program).map_err(|source| GateError::NoRunner { program, source })?;
-    let taps = Taps::of(Path::new(installed.unit.runner.as_str()));
-    taps.and_then(|taps| taps.make(ids.uid, installed.bridge.as_deref()))
-        .map_err(|source| GateError::Taps { name: name(), source })?;
-    devices::set_up(run_dir, installed, &ids).map_err(|source| GateError::Devices { name: name(), source })?;
+    let login = login::generate_key(run_dir, &installed.unit.instance, &program);
+    fs::metadata(&program).map_err(|source| LauncherError::NoRunner { program, source })?;
+    let taps = Taps::from_runner(Path::new(installed.unit.runner.as_str()));
+    taps.and_then(|taps| taps.create(ids.uid, installed.bridge.as_deref()))
+        .map_err(|source| LauncherError::Taps { name: name(), source })?;
+    devices::set_up(run_dir, installed, &ids).map_err(|source| LauncherError::Devices { name: name(), source })?;
     let saved_files = saved_files::read(&run_dir.vm_files(&installed.unit.instance), 0);
-    ids.assume().map_err(|source| GateError::Account { name: name(), source })?;
+    ids.drop_privileges().map_err(|source| LauncherError::Account { name: name(), source })?;
     let runner = Path::new(installed.unit.runner.as_str());
-    shares::look(runner, &installed.work_dir).map_err(|source| GateError::Shares { name: name(), source })?;
-    vsock::let_root_in(runner, &installed.work_dir);
+    shares::check_served(runner, &installed.work_dir)
+        .map_err(|source| LauncherError::Shares { name: name(), source })?;
+    vsock::grant_root_access(runner, &installed.work_dir);
     let credentials =
-        credentials::read(runner, &installed.unit).and_then(|disk| credentials::hand_over(&installed.work_dir, disk));
-    credentials.map_err(|source| GateError::Credentials { name: name(), source })?;
-    saved_files::hand_over(runner, &installed.work_dir, installed.unit.generation, saved_files)
-        .map_err(files_of(&name()))?;
+        credentials::read(runner, &installed.unit).and_then(|disk| credentials::install(&installed.work_dir, disk));
+    credentials.map_err(|source| LauncherError::Credentials { name: name(), source })?;
+    saved_files::install(runner, &installed.work_dir, installed.unit.generation, saved_files)
+        .map_err(file_error(&name()))?;
     // The guest can run without a login key.
-    if let Err(error) = login::hand_over(&installed.work_dir, login) {
+    if let Err(error) = login::install(&installed.work_dir, login) {
         eprintln!("blixard gate: {} gets no key for `blixard ssh`: {error}", name());
     }
     Ok(())
 }
 
 /// Execs the runner. Returns only on failure.
-fn execute_vm(installed: &Installed, terminal: Terminal) -> GateError {
+fn execute_vm(installed: &InstalledVm, terminal: Terminal) -> LauncherError {
     let mut command = Command::new(runner_file(installed, "microvm-run"));
     command.current_dir(&installed.work_dir);
     terminal.attach(&mut command, &installed.unit.instance);
     let notified = if installed.unit.notifies {
-        ready::relay_for(&mut command, &installed.unit)
+        ready::spawn_relay(&mut command, &installed.unit)
     } else {
         command.env_remove("NOTIFY_SOCKET");
         sd_notify::notify(&[sd_notify::NotifyState::Ready])
     };
     if let Err(source) = notified {
-        return GateError::Notify { name: installed.unit.instance.to_string(), source };
+        return LauncherError::Notify { name: installed.unit.instance.to_string(), source };
     }
-    GateError::Execute { program: command.get_program().into(), source: command.exec() }
+    LauncherError::Execute { program: command.get_program().into(), source: command.exec() }
 }
 
-fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), GateError> {
-    let Some(installed) = run_dir::read::<Installed>(&run_dir.vm(id)).map_err(files_of(&id))? else { return Ok(()) };
-    let taps = Ids::of(&installed.account, Some(account::KVM))
-        .map_err(|source| GateError::Account { name: id.to_string(), source })
+fn clean_vm(run_dir: &RunDir, id: &InstanceId) -> Result<(), LauncherError> {
+    let Some(installed) = run_dir::read::<InstalledVm>(&run_dir.vm(id)).map_err(file_error(&id))? else {
+        return Ok(());
+    };
+    let taps = AccountIds::lookup(&installed.account, Some(account::KVM_GROUP))
+        .map_err(|source| LauncherError::Account { name: id.to_string(), source })
         .and_then(|ids| {
-            let taps = Taps::of(Path::new(installed.unit.runner.as_str())).and_then(|taps| taps.remove(ids.uid));
-            taps.map_err(|source| GateError::Taps { name: id.to_string(), source })
+            let taps =
+                Taps::from_runner(Path::new(installed.unit.runner.as_str())).and_then(|taps| taps.remove(ids.uid));
+            taps.map_err(|source| LauncherError::Taps { name: id.to_string(), source })
         });
     let devices = devices::tear_down(run_dir, &installed);
-    let taps = taps.and(devices.map_err(|source| GateError::Devices { name: id.to_string(), source }));
+    let taps = taps.and(devices.map_err(|source| LauncherError::Devices { name: id.to_string(), source }));
     let unit = &installed.unit;
     let exit = exit_cause::take(run_dir, &unit_name(id, unit.failover), &run_dir.vm_run(id));
-    if unit.failover == Failover::Automatic && exit::is_from_outside(exit) {
+    if unit.failover == Failover::Automatic && exit::is_external_kill(exit) {
         return taps;
     }
-    let ends = run_dir::read::<Ends>(&run_dir.vm_ends(id)).map_err(files_of(&id))?;
+    let state = run_dir::read::<RestartBackoff>(&run_dir.vm_backoff(id)).map_err(file_error(&id))?;
     let (now, is_refusal) = (backoff::now(), exit == Exit::Exited(exit::REFUSED.into()));
-    if is_refusal && ends.is_some_and(|ends| !ends.left(now).is_zero()) {
+    if is_refusal && state.is_some_and(|state| !state.remaining(now).is_zero()) {
         // The launcher refused the start because of the backoff.
         return taps;
     }
     // A refused start, for example before the fence is armed, does not count as an exit.
-    let counted = (!is_refusal).then(|| Ends::and_now(ends, now, exit.is_success()));
-    let noted = counted.map_or(Ok(()), |ends| run_dir::write(&run_dir.vm_ends(id), &ends));
+    let counted = (!is_refusal).then(|| RestartBackoff::after_exit(state, now, exit.is_success()));
+    let backoff_written = counted.map_or(Ok(()), |state| run_dir::write(&run_dir.vm_backoff(id), &state));
     let recorded = record_exit(&run_dir.vm_exit(id), unit.generation, unit.restart, exit);
-    noted.and(recorded).map_err(files_of(&id)).and(taps)
+    backoff_written.and(recorded).map_err(file_error(&id)).and(taps)
 }
 
-fn var(name: &str) -> Option<String> {
+fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
@@ -341,11 +350,11 @@ fn record_exit(path: &Path, generation: Generation, restart: RestartPolicy, exit
     }
 }
 
-fn make_work_dir(path: &Path, ids: &Ids) -> Result<(), GateError> {
-    ids.make_dir(path).map_err(|source| GateError::WorkDir { path: path.to_owned(), source })
+fn make_work_dir(path: &Path, ids: &AccountIds) -> Result<(), LauncherError> {
+    ids.make_dir(path).map_err(|source| LauncherError::WorkDir { path: path.to_owned(), source })
 }
 
-fn runner_file(installed: &Installed, name: &str) -> PathBuf {
+fn runner_file(installed: &InstalledVm, name: &str) -> PathBuf {
     Path::new(installed.unit.runner.as_str()).join("bin").join(name)
 }
 
@@ -363,10 +372,10 @@ pub mod tests {
     #[test]
     fn invalid_instance_names_and_non_canonical_task_names_are_refused() {
         for name in ["", "../x", "web", "web-00"] {
-            assert!(matches!(instance(name), Err(GateError::Refused(_))), "{name}");
+            assert!(matches!(parse_instance(name), Err(LauncherError::Refused(_))), "{name}");
         }
         for name in ["", "7", "../x", "task-07"] {
-            assert!(matches!(task(name), Err(GateError::Refused(_))), "{name}");
+            assert!(matches!(task(name), Err(LauncherError::Refused(_))), "{name}");
         }
         assert_eq!(task("task-7").unwrap(), TaskId(7));
     }
@@ -378,7 +387,7 @@ pub mod tests {
         let web = "web-0".parse().unwrap();
         for failover in [Failover::Manual, Failover::Automatic] {
             let error = start_vm(&run_dir, &web, failover).unwrap_err();
-            assert!(matches!(error, GateError::Refused(RefusedStart::NotPlaced { .. })), "{error}");
+            assert!(matches!(error, LauncherError::Refused(RefusedStart::NotPlaced { .. })), "{error}");
         }
         clean_vm(&run_dir, &web).unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
@@ -392,7 +401,7 @@ pub mod tests {
         let run_dir = RunDir::new(dir);
         let unit = VmUnit { generation: Generation(3), failover, ..unit("web-0") };
         let account = run_dir::Account { user: "nobody".into(), group: "nogroup".into() };
-        let installed = Installed { unit, account, bridge: None, work_dir: dir.join("web-0") };
+        let installed = InstalledVm { unit, account, bridge: None, work_dir: dir.join("web-0") };
         run_dir::write(&run_dir.vm(&installed.unit.instance), &installed).unwrap();
         run_dir
     }
@@ -401,13 +410,13 @@ pub mod tests {
     fn the_wrong_unit_template_is_refused_and_the_error_names_the_right_one() {
         let dir = tempfile::tempdir().unwrap();
         let web = "web-0".parse().unwrap();
-        for (placed, asked, unit) in [
+        for (placed, requested, unit) in [
             (Failover::Automatic, Failover::Manual, "blixard-auto@web-0"),
             (Failover::Manual, Failover::Automatic, "blixard-vm@web-0"),
         ] {
             let run_dir = installed(dir.path(), placed);
-            let error = start_vm(&run_dir, &web, asked).unwrap_err();
-            assert!(matches!(error, GateError::Refused(RefusedStart::OtherUnit { .. })), "{error}");
+            let error = start_vm(&run_dir, &web, requested).unwrap_err();
+            assert!(matches!(error, LauncherError::Refused(RefusedStart::WrongUnit { .. })), "{error}");
             assert!(error.to_string().contains(unit), "{error}");
         }
     }
@@ -417,7 +426,7 @@ pub mod tests {
         let dir = tempfile::tempdir().unwrap();
         let run_dir = installed(dir.path(), Failover::Automatic);
         let error = start_vm(&run_dir, &"web-0".parse().unwrap(), Failover::Automatic).unwrap_err();
-        assert!(matches!(error, GateError::Refused(RefusedStart::NoFence { .. })), "{error}");
+        assert!(matches!(error, LauncherError::Refused(RefusedStart::FenceUnreachable { .. })), "{error}");
         assert!(blixard_sys::error_chain(&error).contains("blixard-fence.service"), "{error}");
         assert!(!dir.path().join("web-0").exists());
         let record = run_dir::read::<ExitRecord>(&run_dir.vm_exit(&"web-0".parse().unwrap())).unwrap();

@@ -17,10 +17,10 @@ mod copies;
 mod program;
 mod roots;
 
-pub use archives::{Archives, Soon};
-pub use copies::{Copies, Others};
+pub use archives::{Archives, PeerFuture};
+pub use copies::{PeerFetcher, StorePeers};
 use program::Program;
-use roots::Meanwhile;
+use roots::TempRoots;
 
 /// The directory of the agent's GC roots.
 pub const ROOTS: &str = "/nix/var/nix/gcroots/blixard";
@@ -58,7 +58,7 @@ pub trait NixStore: Send + Sync + 'static {
     fn is_collecting(&self) -> bool;
 
     /// Enables fetching paths from other hosts.
-    fn meet(&self, _: Arc<dyn Others>) {}
+    fn set_peers(&self, _: Arc<dyn StorePeers>) {}
 
     /// Streams the archives of paths in a runner's closure, for another host.
     ///
@@ -96,43 +96,44 @@ pub enum NixError {
 pub struct NixCommand {
     program: Program,
     roots: PathBuf,
-    max_wait: Duration,
+    download_timeout: Duration,
     /// `None` on a host whose system closure contains all runners.
-    copies: Option<Copies>,
+    copies: Option<PeerFetcher>,
 }
 
 /// Removes the partial copies in `incoming`, and their temporary GC roots, that a killed agent left behind.
 ///
 /// # Errors
 /// Fails if they cannot be removed.
-pub fn forget_copies(incoming: &Path) -> io::Result<()> {
+pub fn remove_partial_copies(incoming: &Path) -> io::Result<()> {
     copies::remove(incoming)?;
-    roots::forget_incoming(Path::new(ROOTS))
+    roots::remove_incoming(Path::new(ROOTS))
 }
 
 impl NixCommand {
     /// Creates a store whose GC roots are in `roots`, a directory under `/nix/var/nix/gcroots` that is created on
     /// demand. `download_timeout` applies to each download.
-    pub fn new(roots: impl Into<PathBuf>, max_wait: Duration, copies: Option<Copies>) -> Self {
-        Self { program: Program(PathBuf::from("nix-store")), roots: roots.into(), max_wait, copies }
+    pub fn new(roots: impl Into<PathBuf>, download_timeout: Duration, copies: Option<PeerFetcher>) -> Self {
+        Self { program: Program(PathBuf::from("nix-store")), roots: roots.into(), download_timeout, copies }
     }
 
     /// Fetches a missing path from another host. Returns `None` if the path is present or peer fetching is disabled.
-    async fn copy(&self, path: &StorePath) -> Option<Result<Meanwhile, String>> {
+    async fn copy(&self, path: &StorePath) -> Option<Result<TempRoots, String>> {
         let copies = self.copies.as_ref().filter(|_| !is_complete(Path::new(path.as_str())))?;
-        let brought = copies.bring(&self.program, &self.roots, path, self.max_wait).await;
-        if let Err(reason) = &brought {
+        let fetched = copies.fetch(&self.program, &self.roots, path, self.download_timeout).await;
+        if let Err(reason) = &fetched {
             tracing::warn!(%path, reason, "no other host has sent a store path");
         }
-        Some(brought)
+        Some(fetched)
     }
 }
 
 impl NixStore for NixCommand {
     async fn realise(&self, path: &StorePath) -> Result<(), NixError> {
         let copied = self.copy(path).await;
-        let realised = tokio::time::timeout(self.max_wait, self.program.ask(&["--realise", path.as_str()])).await;
-        let late = |_| NixError::TimedOut { path: path.clone(), seconds: self.max_wait.as_secs() };
+        let realised =
+            tokio::time::timeout(self.download_timeout, self.program.run(&["--realise", path.as_str()])).await;
+        let late = |_| NixError::TimedOut { path: path.clone(), seconds: self.download_timeout.as_secs() };
         let Err(complaint) = realised.map_err(late)?? else { return Ok(()) };
         let complaint = match copied {
             Some(Err(reason)) => {
@@ -143,9 +144,9 @@ impl NixStore for NixCommand {
         Err(NixError::Realise { path: path.clone(), complaint })
     }
 
-    fn meet(&self, others: Arc<dyn Others>) {
+    fn set_peers(&self, peers: Arc<dyn StorePeers>) {
         if let Some(copies) = &self.copies {
-            copies.meet(others);
+            copies.set_peers(peers);
         }
     }
 
@@ -160,14 +161,14 @@ impl NixStore for NixCommand {
     async fn add_root(&self, root: &str, path: &StorePath) -> Result<(), NixError> {
         let (path, root) = (Path::new(path.as_str()), self.roots.join(root));
         if fs::read_link(&root).is_ok_and(|before| before != path) {
-            roots::keep_for_now(&root);
+            roots::retain_as_earlier(&root);
         }
         roots::link(path, &root).map_err(|source| NixError::AddRoot { path: root, source })
     }
 
     async fn remove_root(&self, root: &str) -> Result<(), NixError> {
         let path = self.roots.join(root);
-        roots::keep_for_now(&path);
+        roots::retain_as_earlier(&path);
         match fs::remove_file(&path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => Err(NixError::RemoveRoot { path, source }),
             _ => Ok(()),
@@ -181,7 +182,7 @@ impl NixStore for NixCommand {
     }
 
     async fn roots(&self) -> Result<Vec<String>, NixError> {
-        let listed = roots::forget_earlier(&self.roots).and_then(|()| roots::list(&self.roots));
+        let listed = roots::expire_earlier(&self.roots).and_then(|()| roots::list(&self.roots));
         listed.map_err(|source| NixError::ListRoots { path: self.roots.clone(), source })
     }
 }
@@ -197,7 +198,7 @@ pub fn is_complete(path: &Path) -> bool {
 mod tests {
     use futures_util::{StreamExt as _, stream};
 
-    use super::program::MAX_COMPLAINT;
+    use super::program::MAX_STDERR_CHARS;
     use super::*;
 
     fn runner() -> StorePath {
@@ -258,7 +259,7 @@ mod tests {
         let mut kept: Vec<_> = kept.iter().map(|name| kept_by(&store, &format!("earlier/{name}"))).collect();
         kept.sort();
         assert_eq!(kept, [before, runner()].map(|path| PathBuf::from(path.as_str())));
-        roots::forget(&store.roots.join(roots::EARLIER), Duration::ZERO).unwrap();
+        roots::expire(&store.roots.join(roots::EARLIER), Duration::ZERO).unwrap();
         assert_eq!(roots::list(&store.roots.join(roots::EARLIER)).unwrap(), [""; 0]);
     }
 
@@ -325,19 +326,19 @@ mod tests {
         let store = store(dir.path(), "seq 10000 >&2; echo the last word >&2; exit 1");
         let error = store.realise(&runner()).await.unwrap_err().to_string();
         assert!(error.contains(runner().as_str()) && error.contains("the last word"), "{error}");
-        assert!(error.len() < 2 * MAX_COMPLAINT, "{}", error.len());
+        assert!(error.len() < 2 * MAX_STDERR_CHARS, "{}", error.len());
     }
 
     /// Fake peers, each with the chunks that it sends for a path.
-    struct Sending(Vec<(&'static str, Vec<&'static str>)>);
+    struct FakePeers(Vec<(&'static str, Vec<&'static str>)>);
 
-    impl Others for Sending {
-        fn names(&self) -> Soon<Vec<String>> {
+    impl StorePeers for FakePeers {
+        fn names(&self) -> PeerFuture<Vec<String>> {
             let names = self.0.iter().map(|(host, _)| (*host).to_owned()).collect();
             Box::pin(async { Ok(names) })
         }
 
-        fn read(&self, host: &str, _: &StorePath, paths: &[String]) -> Soon<Archives> {
+        fn read(&self, host: &str, _: &StorePath, paths: &[String]) -> PeerFuture<Archives> {
             let sent = &self.0.iter().find(|(name, _)| *name == host).unwrap().1;
             let sent = paths.iter().flat_map(|_| sent).map(|part| Ok(part.as_bytes().to_vec())).collect::<Vec<_>>();
             Box::pin(async { Ok(stream::iter(sent).boxed()) })
@@ -359,8 +360,8 @@ mod tests {
                  *) [ -e {at}/taken ];; esac"
             ),
         );
-        let copies = Copies::new(dir.path().join("list"), dir.path().join("incoming"));
-        copies.meet(Arc::new(Sending(hosts.iter().map(|(host, sent)| (*host, sent.to_vec())).collect())));
+        let copies = PeerFetcher::new(dir.path().join("list"), dir.path().join("incoming"));
+        copies.set_peers(Arc::new(FakePeers(hosts.iter().map(|(host, sent)| (*host, sent.to_vec())).collect())));
         store.copies = Some(copies);
         let realised = store.realise(&runner()).await;
         assert!(!dir.path().join("incoming").exists());
@@ -387,7 +388,7 @@ mod tests {
     async fn a_stalled_download_times_out() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = store(dir.path(), "exec tail -f /dev/null");
-        store.max_wait = Duration::from_millis(10);
+        store.download_timeout = Duration::from_millis(10);
         let error = store.realise(&runner()).await.unwrap_err();
         assert!(matches!(error, NixError::TimedOut { .. }), "{error}");
     }

@@ -20,7 +20,7 @@ const EXIT_SUFFIX: &str = ".exit";
 
 /// A VM's unit, and the host-specific settings that the launcher needs to start it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Installed {
+pub struct InstalledVm {
     pub unit: VmUnit,
     pub account: Account,
     /// The bridge that the runner's taps are attached to.
@@ -74,7 +74,7 @@ impl RunDir {
     }
     /// The fence's socket.
     pub fn fence(&self) -> PathBuf {
-        crate::fence::socket_in(&self.0)
+        crate::fence::socket_path(&self.0)
     }
     /// The console service's socket.
     pub fn consoles(&self) -> PathBuf {
@@ -93,7 +93,7 @@ impl RunDir {
         self.vms().join(format!("{instance}{EXIT_SUFFIX}.json"))
     }
     /// Holds a [`RestartBackoff`](crate::launcher::backoff::RestartBackoff).
-    pub fn vm_ends(&self, instance: &InstanceId) -> PathBuf {
+    pub fn vm_backoff(&self, instance: &InstanceId) -> PathBuf {
         self.vms().join(format!("{instance}.ends"))
     }
     /// Holds the private key that the cluster's hosts use to log in to the guest.
@@ -165,7 +165,7 @@ impl RunFiles {
 
 /// A start that the launcher did not refuse.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Run {
+pub struct RunRecord {
     pub generation: Generation,
     pub runner: PathBuf,
     /// The PID of the launcher, which execs the hypervisor.
@@ -200,8 +200,8 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FileError> {
 /// # Errors
 /// [`FileError::Write`].
 pub fn write<T: Serialize>(path: &Path, value: &T) -> Result<(), FileError> {
-    let unwritten = |error: serde_json::Error| FileError::Write { path: path.to_owned(), source: error.into() };
-    write_bytes(path, &serde_json::to_vec(value).map_err(unwritten)?)
+    let write_error = |error: serde_json::Error| FileError::Write { path: path.to_owned(), source: error.into() };
+    write_bytes(path, &serde_json::to_vec(value).map_err(write_error)?)
 }
 
 /// Like [`write()`], for raw bytes.
@@ -263,7 +263,7 @@ mod tests {
             "notifies":false,"cpus":1,
             "memory_max_mib":224},"account":{"user":"blixard-vm","group":"kvm"},"bridge":"br0",
             "work_dir":"/var/lib/blixard/vms/web-0"}"#;
-        let installed: Installed = serde_json::from_str(json).unwrap();
+        let installed: InstalledVm = serde_json::from_str(json).unwrap();
         assert_eq!(installed.unit.generation, Generation(3));
         let exit: ExitRecord = serde_json::from_str(r#"{"generation":3,"exit":{"exited":1}}"#).unwrap();
         assert_eq!(exit.exit, Exit::Exited(1));
@@ -297,7 +297,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("web-0.json");
         fs::write(&path, "{").unwrap();
-        let error = read::<Installed>(&path).unwrap_err();
+        let error = read::<InstalledVm>(&path).unwrap_err();
         assert!(error.to_string().contains("web-0.json"), "{error}");
     }
 }

@@ -33,18 +33,18 @@ pub use bus::BusError;
 pub use error::UnitsError;
 pub use interface::Units;
 use runners::Runners;
-use services::{Services, started};
-use stopped::Stopped;
+use services::{Services, wait_for_start};
+use stopped::RecentExits;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 
 use crate::console::service;
 use crate::fence;
-use crate::guest::exec::Way;
+use crate::guest::exec::GuestStream;
 use crate::guest::{network, saved_files, vsock_client};
-use crate::nix::{Archives, NixError, NixStore, Others};
-use crate::run_dir::{self, Account, FileError, Installed, InstalledTask, Run, RunDir};
+use crate::nix::{Archives, NixError, NixStore, StorePeers};
+use crate::run_dir::{self, Account, FileError, InstalledTask, InstalledVm, RunDir, RunRecord};
 use crate::volumes::VolumeDir;
 
 const UNIT_INTERFACE: &str = "org.freedesktop.systemd1.Unit";
@@ -89,7 +89,7 @@ pub struct Systemd<N> {
     runners: Runners<N>,
     services: Services,
     volumes: VolumeDir,
-    stopped: Stopped,
+    stopped: RecentExits,
 }
 
 impl<N: NixStore> Systemd<N> {
@@ -102,38 +102,38 @@ impl<N: NixStore> Systemd<N> {
             .await
             .map_err(|source| UnitsError::Connect { source })?;
         let services = Services { bus, control_dir: settings.control_dir.clone() };
-        let volumes = VolumeDir::of(&settings.data_dir);
-        let (run_dir, stopped) = (RunDir::new(&settings.run_dir), Stopped::default());
+        let volumes = VolumeDir::new(&settings.data_dir);
+        let (run_dir, stopped) = (RunDir::new(&settings.run_dir), RecentExits::default());
         Ok(Self { run_dir, settings, runners: Runners::new(nix), services, volumes, stopped })
     }
 
     async fn start_vm(&self, vm: &VmUnit, epoch: NodeEpoch, volumes: Option<Volumes>) -> Result<(), UnitsError> {
-        if !runners::is_there(vm) {
+        if !runners::is_present(vm) {
             self.runners.prepare(vm).await?;
         }
         if let Some(volumes) = volumes {
-            let begun = self.volumes.begin(&vm.instance, volumes.since, volumes.exist, &vm.runner);
+            let begun = self.volumes.prepare(&vm.instance, volumes.since, volumes.exist, &vm.runner);
             begun.map_err(UnitsError::Volumes)?;
         }
         let unit = vm_unit(&vm.instance, vm.failover);
         let installed = async {
             // Re-create the GC root, because stopping the previous run removed it.
-            self.runners.keep(vm).await?;
+            self.runners.add_root(vm).await?;
             let exit = self.run_dir.vm_exit(&vm.instance);
             if run_dir::read::<ExitRecord>(&exit)
                 .map_or(true, |last| last.is_some_and(|l| l.generation != vm.generation))
             {
-                run_dir::remove(&exit).map_err(files_of(&unit))?;
+                run_dir::remove(&exit).map_err(file_error(&unit))?;
             }
             // Restarts are counted per placement.
             let run = self.run_dir.vm_run(&vm.instance);
-            if !matches!(run_dir::read::<Run>(&run.run()), Ok(Some(run)) if run.generation == vm.generation) {
-                run.remove().map_err(files_of(&unit))?;
+            if !matches!(run_dir::read::<RunRecord>(&run.run()), Ok(Some(run)) if run.generation == vm.generation) {
+                run.remove().map_err(file_error(&unit))?;
             }
             self.install_vm(vm, epoch).await
         };
         let (job, limited) = self.services.begin_start(&unit, vm.cpus, vm.memory_max_mib, installed).await?;
-        let started = tokio::time::timeout(START_JOB_TIMEOUT, started(unit, job)).await.unwrap_or(Ok(()));
+        let started = tokio::time::timeout(START_JOB_TIMEOUT, wait_for_start(unit, job)).await.unwrap_or(Ok(()));
         let kept = match limited {
             Ok(()) => self.runners.confirm_kept(vm).await,
             Err(error) => Err(error),
@@ -154,19 +154,19 @@ impl<N: NixStore> Systemd<N> {
         if vm.failover == Failover::Automatic {
             let (instance, generation) = (vm.instance.clone(), vm.generation);
             // Get the fence's permission before writing the file, because the launcher may start any installed unit.
-            self.ask_fence(&unit, FenceRequest::Allow { epoch, instance, generation }).await?;
+            self.call_fence(&unit, FenceRequest::Allow { epoch, instance, generation }).await?;
         }
-        let installed = Installed {
+        let installed = InstalledVm {
             unit: vm.clone(),
             account: self.settings.vms.clone(),
             bridge: self.settings.bridge.clone(),
             work_dir: self.volumes.path(&vm.instance.to_string()),
         };
-        run_dir::write(&self.run_dir.vm(&vm.instance), &installed).map_err(files_of(&unit))
+        run_dir::write(&self.run_dir.vm(&vm.instance), &installed).map_err(file_error(&unit))
     }
 
     async fn stop_vm(&self, instance: &InstanceId) -> Result<(), UnitsError> {
-        let installed = run_dir::read::<Installed>(&self.run_dir.vm(instance)).ok().flatten().map(|file| file.unit);
+        let installed = run_dir::read::<InstalledVm>(&self.run_dir.vm(instance)).ok().flatten().map(|file| file.unit);
         match installed {
             Some(VmUnit { failover: Failover::Manual, .. }) => self.stop_manual(instance).await?,
             Some(VmUnit { generation, .. }) => {
@@ -181,16 +181,16 @@ impl<N: NixStore> Systemd<N> {
         }
         let run_dir = &self.run_dir;
         for of in [
-            RunDir::vm_ends,
+            RunDir::vm_backoff,
             RunDir::vm_paused,
             RunDir::vm_login,
             RunDir::vm_booted,
             RunDir::vm_switch,
             RunDir::vm_alive,
         ] {
-            run_dir::remove(&of(run_dir, instance)).map_err(files_of(&instance.to_string()))?;
+            run_dir::remove(&of(run_dir, instance)).map_err(file_error(&instance.to_string()))?;
         }
-        run_dir.vm_run(instance).remove().map_err(files_of(&instance.to_string()))?;
+        run_dir.vm_run(instance).remove().map_err(file_error(&instance.to_string()))?;
         // Remove the GC root last, so that the instance is still observed if the agent exits before this point.
         self.runners.release(instance).await
     }
@@ -198,7 +198,7 @@ impl<N: NixStore> Systemd<N> {
     async fn stop_manual(&self, instance: &InstanceId) -> Result<(), UnitsError> {
         let unit = vm_unit(instance, Failover::Manual);
         // systemd runs a unit's own stop command only after the unit has reported that it has started.
-        self.services.ask_to_stop(&unit, instance, |phase| phase == UnitPhase::Starting).await?;
+        self.services.request_shutdown(&unit, instance, |phase| phase == UnitPhase::Starting).await?;
         self.stop_unit_of(instance, &unit, None).await
     }
 
@@ -207,12 +207,12 @@ impl<N: NixStore> Systemd<N> {
         if let Some(stop) = stop.clone() {
             // Notify the fence before the guest shuts down. Otherwise the unit would restart the guest, even if the
             // unit is stopped right afterwards.
-            match self.ask_fence(&unit, stop).await {
+            match self.call_fence(&unit, stop).await {
                 Ok(()) | Err(UnitsError::Refused { refusal: FenceRefusal::Runs, .. }) => {}
                 Err(error) => return Err(error),
             }
         }
-        self.services.ask_to_stop(&unit, instance, |phase| phase != UnitPhase::Inactive).await?;
+        self.services.request_shutdown(&unit, instance, |phase| phase != UnitPhase::Inactive).await?;
         self.stop_unit_of(instance, &unit, stop).await
     }
 
@@ -223,16 +223,16 @@ impl<N: NixStore> Systemd<N> {
         stop: Option<FenceRequest>,
     ) -> Result<(), UnitsError> {
         if let Some(last) = self.stop(unit, &self.run_dir.vm(instance), &self.run_dir.vm_exit(instance), stop).await? {
-            self.stopped.note(instance, last);
+            self.stopped.record(instance, last);
         }
         Ok(())
     }
 
-    async fn ask_fence(&self, unit: &str, request: FenceRequest) -> Result<(), UnitsError> {
-        match ask_fence(&self.settings.run_dir, request).await {
+    async fn call_fence(&self, unit: &str, request: FenceRequest) -> Result<(), UnitsError> {
+        match call_fence(&self.settings.run_dir, request).await {
             Ok(FenceReply::Refused(refusal)) => Err(UnitsError::Refused { unit: unit.to_owned(), refusal }),
             Ok(_) => Ok(()),
-            Err(source) => Err(UnitsError::AskFence { unit: unit.to_owned(), source }),
+            Err(source) => Err(UnitsError::FenceCall { unit: unit.to_owned(), source }),
         }
     }
 
@@ -244,14 +244,14 @@ impl<N: NixStore> Systemd<N> {
             account: self.settings.tasks.clone(),
             work_dir: self.settings.data_dir.join("tasks").join(task.task.to_string()),
         };
-        let installed = async { run_dir::write(&self.run_dir.task(task.task), &installed).map_err(files_of(&unit)) };
+        let installed = async { run_dir::write(&self.run_dir.task(task.task), &installed).map_err(file_error(&unit)) };
         let (job, limited) = self.services.begin_start(&unit, task.cpus, task.memory_max_mib, installed).await?;
-        let started = started(unit.clone(), job).await;
+        let started = wait_for_start(unit.clone(), job).await;
         if limited.is_err() {
             self.stop(&unit, &self.run_dir.task(task.task), &self.run_dir.task_exit(task.task), None).await?;
             return limited;
         }
-        if matches!(started, Err(UnitsError::Started { .. })) {
+        if matches!(started, Err(UnitsError::StartFailed { .. })) {
             // A unit that exited before systemd considered it started has still run, as its exit record shows.
             self.services.settle(&unit).await.map_err(|source| UnitsError::Start { unit, source })?;
             if self.run_dir.task_exit(task.task).exists() {
@@ -270,16 +270,16 @@ impl<N: NixStore> Systemd<N> {
         exit: &Path,
         stop: Option<FenceRequest>,
     ) -> Result<Option<ExitRecord>, UnitsError> {
-        let barred = async {
+        let prevent_restart = async {
             if let Some(stop) = stop {
-                self.ask_fence(unit, stop).await?;
+                self.call_fence(unit, stop).await?;
             }
             // The launcher refuses to start a unit without its file, so an inactive unit stays inactive.
-            run_dir::remove(file).map_err(files_of(unit))
+            run_dir::remove(file).map_err(file_error(unit))
         };
-        self.services.stop(unit, barred).await?;
+        self.services.stop(unit, prevent_restart).await?;
         let last = run_dir::read(exit).unwrap_or_default();
-        run_dir::remove(exit).map_err(files_of(unit))?;
+        run_dir::remove(exit).map_err(file_error(unit))?;
         Ok(last)
     }
 }
@@ -291,7 +291,7 @@ impl<N: NixStore> Units for Systemd<N> {
     }
 
     fn is_prepared(&self, vm: &VmUnit) -> bool {
-        runners::is_there(vm)
+        runners::is_present(vm)
     }
 
     async fn prepare(&self, vm: &VmUnit) -> Result<(), UnitsError> {
@@ -319,16 +319,16 @@ impl<N: NixStore> Units for Systemd<N> {
         let unit = vm_unit(&vm.instance, vm.failover);
         let usage = self.services.usage(&unit).await.map_err(|source| UnitsError::Measure { unit, source })?;
         let (received_bytes, sent_bytes) = network::traffic(vm);
-        let disk_bytes = self.volumes.taken(&vm.instance);
+        let disk_bytes = self.volumes.disk_usage(&vm.instance);
         Ok(Usage { disk_bytes, received_bytes, sent_bytes, ..usage })
     }
 
     async fn console(&self, instance: &InstanceId) -> Result<UnixStream, UnitsError> {
         let look = async || {
             let mut console = UnixStream::connect(self.run_dir.consoles()).await?;
-            console.write_all(service::look(&instance.to_string()).as_bytes()).await?;
+            console.write_all(service::attach_request(&instance.to_string()).as_bytes()).await?;
             match console.read_u8().await? {
-                service::SHOWN => Ok(console),
+                service::ATTACHED => Ok(console),
                 _ => Err(io::ErrorKind::InvalidData.into()),
             }
         };
@@ -339,9 +339,9 @@ impl<N: NixStore> Units for Systemd<N> {
         self.set_paused(&vm.instance, paused).await
     }
 
-    async fn port(&self, vm: &VmUnit, port: u16) -> Result<Way, UnitsError> {
+    async fn connect_port(&self, vm: &VmUnit, port: u16) -> Result<GuestStream, UnitsError> {
         // During a rollout, the instance runs its installed definition until it is updated.
-        let installed = run_dir::read::<Installed>(&self.run_dir.vm(&vm.instance)).ok().flatten();
+        let installed = run_dir::read::<InstalledVm>(&self.run_dir.vm(&vm.instance)).ok().flatten();
         let vm = installed.map_or_else(|| vm.clone(), |installed| installed.unit);
         let work_dir = self.volumes.path(&vm.instance.to_string());
         match vsock_client::connect(Path::new(vm.runner.as_str()), &work_dir, port).await {
@@ -350,19 +350,19 @@ impl<N: NixStore> Units for Systemd<N> {
         }
     }
 
-    fn ways(&self, instance: &InstanceId) -> GuestAccess {
-        network::ways(&self.run_dir, instance)
+    fn guest_access(&self, instance: &InstanceId) -> GuestAccess {
+        network::guest_access(&self.run_dir, instance)
     }
 
     fn has_files(&self, instance: &InstanceId, number: Option<u64>) -> bool {
-        saved_files::number(&self.run_dir.vm_files(instance)) == number
+        saved_files::sequence_number(&self.run_dir.vm_files(instance)) == number
     }
 
-    fn give_files(&self, instance: &InstanceId, saved: Option<&SavedFiles>) -> Result<(), UnitsError> {
+    fn stage_files(&self, instance: &InstanceId, saved: Option<&SavedFiles>) -> Result<(), UnitsError> {
         let path = self.run_dir.vm_files(instance);
         let given = saved
             .map_or_else(|| run_dir::remove(&path), |saved| run_dir::write_bytes(&path, &saved_files::image(saved)));
-        given.map_err(files_of(&instance.to_string()))
+        given.map_err(file_error(&instance.to_string()))
     }
 
     fn saved_files(&self, instance: &InstanceId, after: u64) -> Option<SavedFiles> {
@@ -393,7 +393,7 @@ impl<N: NixStore> Units for Systemd<N> {
         let path = self.run_dir.vm_run(&vm.instance).stop();
         // Suspend the launcher first: while it is still preparing the start, it would delete the file.
         self.services.signal(&vm_unit(&vm.instance, vm.failover), "main", SIGSTOP).await?;
-        let written = run_dir::write(&path, &cause).map_err(files_of(&vm.instance.to_string()));
+        let written = run_dir::write(&path, &cause).map_err(file_error(&vm.instance.to_string()));
         // If the kill fails, a later exit must not get this cause.
         self.kill(vm).await.inspect_err(|_| drop(run_dir::remove(&path))).and(written)
     }
@@ -408,12 +408,12 @@ impl<N: NixStore> Units for Systemd<N> {
         self.volumes.changed_at()
     }
 
-    fn meet(&self, others: Arc<dyn Others>) {
-        self.runners.nix.meet(others);
+    fn set_peers(&self, others: Arc<dyn StorePeers>) {
+        self.runners.nix.set_peers(others);
     }
 
-    async fn bring(&self, runner: &StorePath) -> Result<(), NixError> {
-        self.runners.bring(runner).await
+    async fn prefetch(&self, runner: &StorePath) -> Result<(), NixError> {
+        self.runners.prefetch(runner).await
     }
 
     fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<Archives, NixError> {
@@ -421,8 +421,8 @@ impl<N: NixStore> Units for Systemd<N> {
     }
 
     async fn reboot(&self) -> Result<(), UnitsError> {
-        let asked = self.services.bus.begin_job("StartUnit", &("reboot.target", "replace-irreversibly")).await;
-        asked.map(drop).map_err(|source| UnitsError::Reboot { source })
+        let result = self.services.bus.begin_job("StartUnit", &("reboot.target", "replace-irreversibly")).await;
+        result.map(drop).map_err(|source| UnitsError::Reboot { source })
     }
 
     fn changes(&self) -> watch::Receiver<u64> {
@@ -434,10 +434,10 @@ impl<N: NixStore> Units for Systemd<N> {
 ///
 /// # Errors
 /// See [`fence::send_request`].
-pub async fn ask_fence(run_dir: &Path, request: FenceRequest) -> Result<FenceReply, fence::AskError> {
-    let socket = fence::socket_in(run_dir);
-    let asked = tokio::task::spawn_blocking(move || fence::ask(&socket, &request)).await;
-    asked.expect("asking doesn't panic")
+pub async fn call_fence(run_dir: &Path, request: FenceRequest) -> Result<FenceReply, fence::FenceClientError> {
+    let socket = fence::socket_path(run_dir);
+    let result = tokio::task::spawn_blocking(move || fence::send_request(&socket, &request)).await;
+    result.expect("asking doesn't panic")
 }
 
 /// Returns the name of an instance's unit.
@@ -454,6 +454,6 @@ pub fn task_unit(task: TaskId) -> String {
     format!("{TASK_PREFIX}{task}.service")
 }
 
-pub(crate) fn files_of(unit: &str) -> impl Fn(FileError) -> UnitsError {
+pub(crate) fn file_error(unit: &str) -> impl Fn(FileError) -> UnitsError {
     move |source| UnitsError::Files { unit: unit.to_owned(), source }
 }

@@ -33,8 +33,9 @@ pub mod staging;
 const NOTES: &str = ".volumes";
 const GIVEN_UP: &str = ".given-up-";
 /// Extensions of disk images. A file with another extension is an image if it is large enough for a file system.
-const IMAGES: &[&str] = &["img", "raw", "qcow2", "qcow", "vhd", "vhdx", "vmdk", "vdi", "ext4", "btrfs", "xfs"];
-const MIN_IMAGE: u64 = 1 << 20;
+const IMAGE_EXTENSIONS: &[&str] =
+    &["img", "raw", "qcow2", "qcow", "vhd", "vhdx", "vmdk", "vdi", "ext4", "btrfs", "xfs"];
+const MIN_IMAGE_BYTES: u64 = 1 << 20;
 /// The unit of `st_blocks` on every file system.
 const BLOCK: u64 = 512;
 
@@ -74,7 +75,7 @@ struct Note {
 
 impl VolumeDir {
     /// Returns the volume directory under the agent's `node.data_dir`.
-    pub fn of(data_dir: &Path) -> Self {
+    pub fn new(data_dir: &Path) -> Self {
         Self(data_dir.join("vms"))
     }
 
@@ -93,7 +94,7 @@ impl VolumeDir {
         fs::metadata(&self.0).ok()?.modified().ok()
     }
 
-    fn make_notes(&self) -> io::Result<()> {
+    fn create_notes_dir(&self) -> io::Result<()> {
         if !self.0.exists() {
             fs::create_dir_all(&self.0)?;
             // Each instance's user must be able to traverse to its own directory.
@@ -102,7 +103,7 @@ impl VolumeDir {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(self.0.join(NOTES))
     }
 
-    fn note(&self, name: &str) -> PathBuf {
+    fn note_path(&self, name: &str) -> PathBuf {
         self.0.join(NOTES).join(format!("{name}.json"))
     }
 
@@ -111,7 +112,7 @@ impl VolumeDir {
     ///
     /// # Errors
     /// `Missing` if the volumes should `exist` but are absent.
-    pub fn begin(
+    pub fn prepare(
         &self,
         instance: &InstanceId,
         since: Generation,
@@ -142,7 +143,7 @@ impl VolumeDir {
     ///
     /// # Errors
     /// `Missing`.
-    pub fn look(&self, instance: &InstanceId, runner: &StorePath) -> Result<(), VolumesError> {
+    pub fn verify(&self, instance: &InstanceId, runner: &StorePath) -> Result<(), VolumesError> {
         let name = instance.to_string();
         let Some(note) = self.read_note(&name) else { return Ok(()) };
         self.check(&name, &note, self.images(&name)?.as_ref(), runner)
@@ -218,12 +219,13 @@ impl VolumeDir {
         if self.read_note(&name).unwrap_or_default().since != since || !path.exists() {
             return Ok(());
         }
-        let aside = self.aside(&name);
-        let moved =
-            fs::rename(&path, self.path(&aside)).and_then(|()| match fs::rename(self.note(&name), self.note(&aside)) {
+        let aside = self.next_aside_name(&name);
+        let moved = fs::rename(&path, self.path(&aside)).and_then(|()| {
+            match fs::rename(self.note_path(&name), self.note_path(&aside)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
                 _ => Ok(()),
-            });
+            }
+        });
         moved.map_err(|source| VolumesError::SetAside { path, source })
     }
 
@@ -232,19 +234,19 @@ impl VolumeDir {
     ///
     /// # Errors
     /// `Note`.
-    pub fn note_backup(&self, name: &str, at: Option<Timestamp>, due: Timestamp) -> Result<(), VolumesError> {
+    pub fn record_backup(&self, name: &str, at: Option<Timestamp>, due: Timestamp) -> Result<(), VolumesError> {
         let note = self.read_note(name).unwrap_or_default();
         if at.is_none() && note.backup_due > Timestamp(0) {
             return Ok(());
         }
         self.write_note(name, &Note { backed_up: at.unwrap_or(note.backed_up), backup_due: due, ..note })?;
-        self.tell(name)
+        self.notify_agent(name)
     }
 
     /// Triggers a rescan by touching the parent directory, whose mtime is all that the agent watches.
-    fn tell(&self, name: &str) -> Result<(), VolumesError> {
+    fn notify_agent(&self, name: &str) -> Result<(), VolumesError> {
         let touched = fs::File::open(&self.0).and_then(|all| all.set_modified(SystemTime::now()));
-        touched.map_err(|source| VolumesError::Note { instance: name.to_owned(), path: self.note(name), source })
+        touched.map_err(|source| VolumesError::Note { instance: name.to_owned(), path: self.note_path(name), source })
     }
 
     /// Makes `by` the instance's volume directory and sets the previous directory aside. Returns that directory's new
@@ -254,7 +256,7 @@ impl VolumeDir {
     /// `SetAside`, `Note`.
     pub fn replace(&self, name: &str, by: &Path) -> Result<Option<String>, VolumesError> {
         let path = self.path(name);
-        let aside = self.aside(name);
+        let aside = self.next_aside_name(name);
         let swap = || -> io::Result<Option<String>> {
             if !path.exists() {
                 fs::rename(by, &path)?;
@@ -268,18 +270,18 @@ impl VolumeDir {
         let aside = swap().map_err(|source| VolumesError::SetAside { path, source })?;
         let (note, images) = (self.read_note(name).unwrap_or_default(), self.images(name)?.unwrap_or_default());
         self.write_note(name, &Note { images, ..note })?;
-        self.tell(name)?;
+        self.notify_agent(name)?;
         Ok(aside)
     }
 
     /// Returns the next free name for an instance's set-aside volumes.
-    fn aside(&self, name: &str) -> String {
+    fn next_aside_name(&self, name: &str) -> String {
         let mut names = (1_u32..).map(|number| format!("{name}{GIVEN_UP}{number}"));
         names.find(|aside| !self.path(aside).exists()).expect("a directory has an end")
     }
 
     /// Returns the bytes allocated to an instance's files, excluding holes, or `None` if they cannot be read.
-    pub fn taken(&self, instance: &InstanceId) -> Option<u64> {
+    pub fn disk_usage(&self, instance: &InstanceId) -> Option<u64> {
         let files = fs::read_dir(self.path(&instance.to_string())).ok()?;
         files.map(|file| Some(file.ok()?.metadata().ok()?.blocks() * BLOCK)).sum()
     }
@@ -315,13 +317,13 @@ impl VolumeDir {
 
     /// An unreadable note counts as missing.
     fn read_note(&self, name: &str) -> Option<Note> {
-        serde_json::from_slice(&fs::read(self.note(name)).ok()?).ok()
+        serde_json::from_slice(&fs::read(self.note_path(name)).ok()?).ok()
     }
 
     fn write_note(&self, name: &str, note: &Note) -> Result<(), VolumesError> {
-        let path = self.note(name);
+        let path = self.note_path(name);
         let attempt = || -> io::Result<()> {
-            self.make_notes()?;
+            self.create_notes_dir()?;
             let tmp = path.with_extension("tmp");
             fs::write(&tmp, serde_json::to_vec(note)?)?;
             fs::rename(&tmp, &path)
@@ -334,7 +336,7 @@ impl VolumeDir {
 ///
 /// # Errors
 /// Returns any file system error.
-pub fn nameless(directory: &Path) -> io::Result<fs::File> {
+pub fn anonymous_file(directory: &Path) -> io::Result<fs::File> {
     Ok(open(directory, OFlags::TMPFILE | OFlags::RDWR, Mode::RUSR | Mode::WUSR)?.into())
 }
 
@@ -345,8 +347,8 @@ fn is_known(name: &str) -> bool {
 }
 
 fn is_image(name: &str, bytes: u64) -> bool {
-    let ending = name.rsplit_once('.').map_or("", |(_, ending)| ending);
-    IMAGES.contains(&ending) && bytes > 0 || bytes >= MIN_IMAGE && ending != "log"
+    let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
+    IMAGE_EXTENSIONS.contains(&extension) && bytes > 0 || bytes >= MIN_IMAGE_BYTES && extension != "log"
 }
 
 fn changed_at(entry: &fs::DirEntry) -> Timestamp {
@@ -371,11 +373,11 @@ mod tests {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let runner = format!("/nix/store/{}-db-0", "a".repeat(32)).parse().unwrap();
-            Self { volumes: VolumeDir::of(dir.path()), dir, runner }
+            Self { volumes: VolumeDir::new(dir.path()), dir, runner }
         }
 
         fn begin(&self, since: u64, exist: bool) -> Result<(), VolumesError> {
-            self.volumes.begin(&"db-0".parse().unwrap(), Generation(since), exist, &self.runner)
+            self.volumes.prepare(&"db-0".parse().unwrap(), Generation(since), exist, &self.runner)
         }
 
         fn write(&self, directory: &str, image: &str) {
@@ -397,14 +399,14 @@ mod tests {
     #[test]
     fn holes_do_not_count_as_disk_usage() {
         let dir = tempfile::tempdir().unwrap();
-        let (volumes, web) = (VolumeDir::of(dir.path()), "web-0".parse().unwrap());
-        assert_eq!(volumes.taken(&web), None);
+        let (volumes, web) = (VolumeDir::new(dir.path()), "web-0".parse().unwrap());
+        assert_eq!(volumes.disk_usage(&web), None);
         fs::create_dir_all(volumes.path("web-0")).unwrap();
         let image = fs::File::create(volumes.path("web-0").join("data.img")).unwrap();
         image.set_len(1 << 30).unwrap();
         std::io::Write::write_all(&mut &image, &vec![1; 1 << 16]).unwrap();
         image.sync_all().unwrap();
-        let taken = volumes.taken(&web).unwrap();
+        let taken = volumes.disk_usage(&web).unwrap();
         assert!((1 << 16..1 << 20).contains(&taken), "{taken}");
     }
 
@@ -425,7 +427,7 @@ mod tests {
                 let error = host.begin(NOW.0, exist).unwrap_err().to_string();
                 assert!(error.contains("db-0 waits") && error.contains("--abandon-volumes"), "{error}");
             }
-            host.volumes.look(&"db-0".parse().unwrap(), &host.runner).unwrap_err();
+            host.volumes.verify(&"db-0".parse().unwrap(), &host.runner).unwrap_err();
         }
         host.write("db-0", "data.img");
         host.begin(NOW.0, true).unwrap();
@@ -468,6 +470,8 @@ mod tests {
             host.write(directory, file);
         }
         assert_eq!(host.found(), []);
-        assert!(is_image("root", MIN_IMAGE) && !is_image("serial.log", MIN_IMAGE) && !is_image("data.img", 0));
+        assert!(
+            is_image("root", MIN_IMAGE_BYTES) && !is_image("serial.log", MIN_IMAGE_BYTES) && !is_image("data.img", 0)
+        );
     }
 }

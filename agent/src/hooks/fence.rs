@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use blixard_core::fence::FenceRequest;
 use blixard_daemon::config::Config;
-use blixard_host::fence::{self, Settings};
+use blixard_host::fence::{self, FenceSettings};
 use blixard_host::inventory;
 use clap::Subcommand;
 
@@ -33,9 +33,9 @@ pub fn run(verb: &FenceVerb) -> Result<ExitCode, AskError> {
         FenceVerb::Run { config } => {
             let config = Config::load(config).map_err(AskError::Config)?;
             let is_allowed = config.fence.allow_virtual_hosts;
-            fence::run(Settings {
-                socket: fence::socket_in(&config.node.run_dir),
-                control_groups: fence::control_groups(),
+            fence::run(FenceSettings {
+                socket: fence::socket_path(&config.node.run_dir),
+                control_groups: fence::cgroup_root(),
                 watchdog: config.fence.watchdog,
                 hypervisor: inventory::hypervisor().filter(|_| !is_allowed),
             })
@@ -43,7 +43,8 @@ pub fn run(verb: &FenceVerb) -> Result<ExitCode, AskError> {
         }
         FenceVerb::End { config } => {
             let config = Config::load(config).map_err(AskError::Config)?;
-            fence::ask(&fence::socket_in(&config.node.run_dir), &FenceRequest::End).map_err(AskError::EndFence)?;
+            fence::send_request(&fence::socket_path(&config.node.run_dir), &FenceRequest::End)
+                .map_err(AskError::EndFence)?;
         }
     }
     Ok(ExitCode::SUCCESS)

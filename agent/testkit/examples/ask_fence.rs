@@ -11,7 +11,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [socket, request] = &arguments[..] else { return Err("usage: ask_fence SOCKET REQUEST".into()) };
     let request: FenceRequest = serde_json::from_str(request)?;
-    let reply = blixard_host::fence::ask(Path::new(socket), &request)?;
+    let reply = blixard_host::fence::send_request(Path::new(socket), &request)?;
     println!("{}", serde_json::to_string(&reply)?);
     Ok(())
 }

@@ -14,7 +14,7 @@ use blixard_core::types::{Failover, Generation, LeaseTerms, NodeEpoch};
 use blixard_core::unit::VmUnit;
 use blixard_daemon::agent::systemd;
 use blixard_daemon::config::Config;
-use blixard_host::systemd::{Units, ask_fence, vm_unit};
+use blixard_host::systemd::{Units, call_fence, vm_unit};
 use blixard_sys::boot_time;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -67,7 +67,7 @@ fn active_since(unit: &str) -> Result<Duration, Box<dyn Error>> {
 
 /// Arms the host's fence with the longest lease.
 async fn arm(run_dir: &Path) -> Result<(), Box<dyn Error>> {
-    match ask_fence(run_dir, FenceRequest::Status).await? {
+    match call_fence(run_dir, FenceRequest::Status).await? {
         FenceReply::Status(FenceStatus { stage: Stage::Idle { nonce }, .. }) => {
             tell(run_dir, FenceRequest::Arm { nonce, epoch: EPOCH, terms: LeaseTerms::RELAXED }).await
         }
@@ -76,7 +76,7 @@ async fn arm(run_dir: &Path) -> Result<(), Box<dyn Error>> {
 }
 
 async fn tell(run_dir: &Path, request: FenceRequest) -> Result<(), Box<dyn Error>> {
-    match ask_fence(run_dir, request).await? {
+    match call_fence(run_dir, request).await? {
         FenceReply::Done => Ok(()),
         other => Err(format!("the fence refuses: {other:?}").into()),
     }

@@ -67,7 +67,7 @@ impl Units for FakeUnits {
         };
         held.asked.push(format!("{verb} {name}"));
         if let (Some(result), "start") = (broken, verb) {
-            return Err(UnitsError::Started { unit: name, result });
+            return Err(UnitsError::StartFailed { unit: name, result });
         }
         let Observed { vms, tasks, .. } = &mut held.observed;
         match change.clone() {

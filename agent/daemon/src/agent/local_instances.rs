@@ -15,7 +15,7 @@ use blixard_host::systemd::Units;
 use blixard_proto::api as proto;
 use blixard_sys::error_chain;
 
-use crate::api::{Instances, Soon, Way};
+use crate::api::{GuestStream, Instances, Soon};
 use crate::config::Config;
 use crate::reconciler::lease;
 
@@ -35,21 +35,21 @@ impl<U: Units> Instances for Reached<U> {
         Box::pin(async move { units.pause(&vm, paused).await.map_err(|error| error_chain(&error)) })
     }
 
-    fn console(&self, instance: InstanceId) -> Soon<Way> {
+    fn console(&self, instance: InstanceId) -> Soon<GuestStream> {
         let units = self.units.clone();
         Box::pin(async move {
             let console = units.console(&instance).await.map_err(|error| error_chain(&error))?;
-            Ok(Box::new(console) as Way)
+            Ok(Box::new(console) as GuestStream)
         })
     }
 
-    fn port(&self, vm: VmUnit, port: u16) -> Soon<Way> {
+    fn port(&self, vm: VmUnit, port: u16) -> Soon<GuestStream> {
         let units = self.units.clone();
-        Box::pin(async move { units.port(&vm, port).await.map_err(|error| error_chain(&error)) })
+        Box::pin(async move { units.connect_port(&vm, port).await.map_err(|error| error_chain(&error)) })
     }
 
     fn login(&self, instance: &InstanceId) -> Result<String, String> {
-        let path = self.units.ways(instance).login;
+        let path = self.units.guest_access(instance).login;
         std::fs::read_to_string(&path).map_err(|error| format!("{instance} has no key to log in with: {error}"))
     }
 
@@ -59,7 +59,7 @@ impl<U: Units> Instances for Reached<U> {
 
     fn bring(&self, runner: StorePath) -> Soon<()> {
         let units = self.units.clone();
-        Box::pin(async move { units.bring(&runner).await.map_err(|error| error_chain(&error)) })
+        Box::pin(async move { units.prefetch(&runner).await.map_err(|error| error_chain(&error)) })
     }
 
     fn live(&self) -> Soon<Vec<InstanceId>> {
@@ -89,9 +89,9 @@ impl<U: Units> Instances for Reached<U> {
 fn examine(config: &Config, mut needed: Vec<String>) -> Result<proto::Examination, String> {
     let (classes, own) = (Path::new(devices::CLASSES), config.vms.bridge.clone());
     let (sysctls, run_dir) = (Path::new(devices::SYSCTLS), RunDir::new(&config.node.run_dir));
-    let (mut taps, listing) = (firewall::taps_to_guard(&run_dir), firewall::ruleset(&run_dir));
+    let (mut taps, listing) = (firewall::antispoof_taps(&run_dir), firewall::ruleset(&run_dir));
     let rules = Ruleset::parse(listing.as_deref().unwrap_or_default());
-    taps.retain(|tap| !rules.guards(tap));
+    taps.retain(|tap| !rules.has_antispoof_rules(tap));
     let network = proto::HostNetwork {
         ruleset_fault: listing.as_ref().err().map(|error| format!("blixard-taps.service: {error}")).unwrap_or_default(),
         unguarded_taps: taps,

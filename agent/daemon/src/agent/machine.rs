@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     fn machine(digit: char) -> MachineId {
-        MachineId::of(&"4c4c4544-0042-4a10-8056-b3c04f4e3532".replace('5', &digit.to_string())).unwrap()
+        MachineId::parse(&"4c4c4544-0042-4a10-8056-b3c04f4e3532".replace('5', &digit.to_string())).unwrap()
     }
 
     #[test]

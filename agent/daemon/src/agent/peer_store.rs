@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use blixard_cluster::server::RunnerFetcher;
 use blixard_core::types::{InstanceId, NodeName, StorePath};
-use blixard_host::nix::{self, Archives, Soon};
+use blixard_host::nix::{self, Archives, PeerFuture};
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::{
     BringRunnerRequest, ExplainRequest, Freshness, MAX_REPLY_BYTES, ReadStoreRequest, StatusRequest,
@@ -43,8 +43,8 @@ impl RunnerFetcher for Others {
     }
 }
 
-impl nix::Others for Others {
-    fn names(&self) -> Soon<Vec<String>> {
+impl nix::StorePeers for Others {
+    fn names(&self) -> PeerFuture<Vec<String>> {
         let (own, mut api) = (self.own.clone(), self.api.clone());
         async move {
             let status =
@@ -55,7 +55,7 @@ impl nix::Others for Others {
         .boxed()
     }
 
-    fn read(&self, host: &str, runner: &StorePath, paths: &[String]) -> Soon<Archives> {
+    fn read(&self, host: &str, runner: &StorePath, paths: &[String]) -> PeerFuture<Archives> {
         let request = ReadStoreRequest { host: host.to_owned(), runner: runner.to_string(), paths: paths.to_vec() };
         let mut api = self.api.clone();
         async move {

@@ -289,7 +289,7 @@ where
     }
     let units = Arc::new(connect(config.clone()).await?);
     api.reach(Box::new(Reached { units: units.clone(), config: config.clone() }));
-    units.meet(Arc::new(Others::of(config.name(), api)));
+    units.set_peers(Arc::new(Others::of(config.name(), api)));
     Ok(units)
 }
 

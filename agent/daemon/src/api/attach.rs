@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, WriteHalf};
 use tokio::task::JoinSet;
 use tonic::{Status, Streaming};
 
-use super::instance::Way;
+use super::instance::GuestStream;
 use super::{Api, audit};
 
 /// Maximum output per message.
@@ -46,7 +46,7 @@ impl Api {
 }
 
 /// Forwards client input to the guest until the request ends or the instance exits.
-async fn pass_keys(first: Vec<u8>, mut request: Streaming<proto::AttachRequest>, mut keys: WriteHalf<Way>) {
+async fn pass_keys(first: Vec<u8>, mut request: Streaming<proto::AttachRequest>, mut keys: WriteHalf<GuestStream>) {
     let mut data = first;
     while keys.write_all(&data).await.is_ok() {
         match request.message().await {

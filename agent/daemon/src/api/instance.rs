@@ -15,7 +15,7 @@ use blixard_cluster::transport::{ApiResponse, ProxyError, ReplayRequest, mark_fo
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId, NodeName, StorePath};
 use blixard_core::unit::{HostUsage, Usage, VmUnit};
-pub use blixard_host::guest::exec::Way;
+pub use blixard_host::guest::exec::GuestStream;
 use blixard_proto::api as proto;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
@@ -56,9 +56,9 @@ pub trait Instances: Send + Sync {
     /// Pauses or resumes an instance.
     fn pause(&self, vm: VmUnit, paused: bool) -> Soon<()>;
     /// Opens an instance's serial console.
-    fn console(&self, instance: InstanceId) -> Soon<Way>;
+    fn console(&self, instance: InstanceId) -> Soon<GuestStream>;
     /// Connects to a TCP port of an instance's guest.
-    fn port(&self, vm: VmUnit, port: u16) -> Soon<Way>;
+    fn port(&self, vm: VmUnit, port: u16) -> Soon<GuestStream>;
     /// Returns the private key for logging in to an instance's guest, if the guest allows cluster logins.
     ///
     /// # Errors

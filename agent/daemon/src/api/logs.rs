@@ -1,6 +1,6 @@
 //! Streams the logs of instances and tasks from this host's journal.
 
-use blixard_host::systemd::journal::{Journal, JournalError, Line, Source, Wanted};
+use blixard_host::systemd::journal::{Journal, JournalError, Line, LogQuery, LogSource};
 use blixard_proto::api as proto;
 use futures_util::StreamExt as _;
 use tokio_stream::Stream;
@@ -28,11 +28,11 @@ impl Api {
         if let Some(caller) = Caller::current().filter(|_| newest > Some(many)) {
             caller.needs(Some(role), format_args!("--lines above {many}"))?;
         }
-        let instances = instances.iter().map(|instance| parse(instance).map(Source::Instance));
-        let sources = instances.chain(tasks.iter().map(|task| parse(task).map(Source::Task)));
+        let instances = instances.iter().map(|instance| parse(instance).map(LogSource::Instance));
+        let sources = instances.chain(tasks.iter().map(|task| parse(task).map(LogSource::Task)));
         let sources = sources.collect::<Result<_, _>>()?;
         let _running = self.runtime.enter();
-        let lines = Journal::default().read(Wanted { sources, since, newest, follow });
+        let lines = Journal::default().read(LogQuery { sources, since, newest, follow });
         let lines = ReceiverStream::new(lines.map_err(|error| failed(&error))?);
         Ok(lines.ready_chunks(AT_ONCE).flat_map(|lines| tokio_stream::iter(replies(lines))))
     }

@@ -37,7 +37,7 @@ fn verdict(current: &Path, next: &Path) -> (PlannedAction, String) {
         return (PlannedAction::Restart, reason);
     }
     match live_update::compare(current, next) {
-        Ok(_) if live_update::admits_host(current) => (PlannedAction::Update, "live update".to_owned()),
+        Ok(_) if live_update::allows_host_login(current) => (PlannedAction::Update, "live update".to_owned()),
         Ok(_) => (PlannedAction::Restart, "its host cannot log in to the guest".to_owned()),
         Err(why) => (PlannedAction::Restart, why.to_string()),
     }

@@ -241,7 +241,7 @@ async fn perform<U: Units>(
         };
         match (performed, change) {
             (Ok(()), _) => {}
-            (Err(UnitsError::System { instance, source }), UnitChange::UpdateVm(unit, _)) => {
+            (Err(UnitsError::LiveSwitch { instance, source }), UnitChange::UpdateVm(unit, _)) => {
                 let why = source.to_string();
                 tracing::info!(
                     unit = name,

@@ -12,8 +12,8 @@ use blixard_core::command::{Command, Reply};
 use blixard_core::fence::{self, FenceRequest, FenceStatus, Stage};
 use blixard_core::lease::renewal::{RenewalStep, next_step};
 use blixard_core::types::{BootTime, Hash, LeaseTerms, Level, NodeEpoch};
-use blixard_host::fence::AskError;
-use blixard_host::systemd::ask_fence;
+use blixard_host::fence::FenceClientError;
+use blixard_host::systemd::call_fence;
 use blixard_sys::boot_time;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -154,7 +154,7 @@ impl Keeper {
     }
 
     async fn tell(&self, request: FenceRequest) -> Result<(), StepError> {
-        match ask_fence(&self.run_dir, request).await.map_err(StepError::Ask)? {
+        match call_fence(&self.run_dir, request).await.map_err(StepError::Ask)? {
             fence::FenceReply::Refused(refusal) => Err(StepError::Refused(refusal)),
             _ => Ok(()),
         }
@@ -174,7 +174,7 @@ impl Keeper {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StepError {
     #[error("cannot keep this node's lease")]
-    Ask(#[source] AskError),
+    Ask(#[source] FenceClientError),
     #[error("this host's fence can't be armed")]
     Unable(#[source] fence::Unable),
     #[error("this host's fence refuses the lease that the cluster has granted")]
@@ -205,7 +205,7 @@ impl Complaints {
 }
 
 async fn status(run_dir: &Path) -> Result<FenceStatus, StepError> {
-    match ask_fence(run_dir, FenceRequest::Status).await.map_err(StepError::Ask)? {
+    match call_fence(run_dir, FenceRequest::Status).await.map_err(StepError::Ask)? {
         fence::FenceReply::Status(status) => Ok(status),
         fence::FenceReply::Refused(refusal) => Err(StepError::Refused(refusal)),
         fence::FenceReply::Done | fence::FenceReply::Level(_) => {
@@ -216,7 +216,7 @@ async fn status(run_dir: &Path) -> Result<FenceStatus, StepError> {
 
 /// Returns the newest feature level that this host's fence supports.
 pub(crate) async fn level(run_dir: &Path) -> Result<Level, StepError> {
-    match ask_fence(run_dir, FenceRequest::Level).await.map_err(StepError::Ask)? {
+    match call_fence(run_dir, FenceRequest::Level).await.map_err(StepError::Ask)? {
         fence::FenceReply::Level(level) => Ok(level),
         _ => Ok(Level::OLDEST),
     }

@@ -116,7 +116,7 @@ fn head_entry(handle: &Handle, hash: &str) -> Result<Option<u64>, ProposeError> 
 
 /// Returns whether `system.autoUpgrade` is running. Its switches are never deliberate rollbacks.
 fn upgrades_itself() -> bool {
-    !fence::is_empty(&fence::control_groups().join("system.slice/nixos-upgrade.service"))
+    !fence::is_empty(&fence::cgroup_root().join("system.slice/nixos-upgrade.service"))
 }
 
 /// Reads the manifest and determines whether the system was just activated with it.

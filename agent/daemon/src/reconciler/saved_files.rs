@@ -21,7 +21,7 @@ pub fn give<U: Units>(handle: &Handle, units: &U) {
         others.map(|(id, saved)| (id.clone(), saved.cloned())).collect::<Vec<_>>()
     });
     for (id, saved) in given.unwrap_or_default() {
-        if let Err(error) = units.give_files(&id, saved.as_ref()) {
+        if let Err(error) = units.stage_files(&id, saved.as_ref()) {
             tracing::warn!(error = blixard_sys::error_chain(&error), instance = %id, "a VM may start without its saved files");
         }
     }

@@ -11,7 +11,7 @@ use super::removal::{falls_silent, remove};
 use super::{apply, cluster, leader, no_vm_runs_twice, node, sees_running, sees_whole, start};
 
 fn machine(last: char) -> Option<MachineId> {
-    MachineId::of(&format!("4c4c4544-0042-4a10-8056-b3c04f4e353{last}"))
+    MachineId::parse(&format!("4c4c4544-0042-4a10-8056-b3c04f4e353{last}"))
 }
 
 /// Returns a host with the same name and server list, and a copy of the data.

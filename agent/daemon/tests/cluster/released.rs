@@ -13,7 +13,7 @@ use blixard_core::state::{Owner, RolloutPhase, RowChange, State, StateLoader, Ta
 use blixard_core::types::{Exit, Failover, Level, Priority, RaftId, Term, Timestamp, TokenId, UserRole, VmName};
 use blixard_daemon::agent::recovery;
 use blixard_daemon::enrollment::Seat;
-use blixard_host::run_dir::{self, Installed};
+use blixard_host::run_dir::{self, InstalledVm};
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_store::Backups;
 use blixard_testkit::agents::Host;
@@ -204,19 +204,19 @@ fn the_files_of_a_host_of_level_6_are_read() {
         std::fs::create_dir_all(to.parent().unwrap()).unwrap();
         std::fs::copy(sixth().join("host").join(name), to).unwrap();
     };
-    let installed: Installed = run_dir::read(&sixth().join("host/installed-vm.json")).unwrap().unwrap();
+    let installed: InstalledVm = run_dir::read(&sixth().join("host/installed-vm.json")).unwrap().unwrap();
     assert_eq!((installed.unit.instance.to_string().as_str(), installed.unit.failover), ("web-0", Failover::Automatic));
     assert_eq!(installed.unit.addresses.unwrap().own, ["192.168.1.200/24 fd00::/64"]);
 
     copy("volume-note.json", dir.path().join("vms/.volumes/db-0.json"));
     std::fs::create_dir(dir.path().join("vms/db-0")).unwrap();
     std::fs::write(dir.path().join("vms/db-0/data.img"), "data").unwrap();
-    let found = VolumeDir::of(dir.path()).find().unwrap();
+    let found = VolumeDir::new(dir.path()).find().unwrap();
     let found: Vec<_> = found.iter().map(|volumes| (&*volumes.name, volumes.since.0, volumes.backed_up.0)).collect();
     assert_eq!(found, [("db-0", 1, 1_798_232_376_645)]);
 
     copy("backup.json", dir.path().join("backups/db-0/2026-12-25T20-59-36Z/backup.json"));
-    let about = Backups::of(&dir.path().join("backups"), &db).about("2026-12-25T20-59-36Z").unwrap();
+    let about = Backups::new(&dir.path().join("backups"), &db).metadata("2026-12-25T20-59-36Z").unwrap();
     assert_eq!((about.instance, about.images["data.img"]), (db, 4 << 20));
 }
 

@@ -9,17 +9,17 @@ use std::time::{Duration, Instant};
 use blixard_core::types::ExitCause;
 
 /// Maximum number of bytes that are examined per line.
-const MAX_LINE: usize = 512;
+const MAX_LINE_BYTES: usize = 512;
 /// Output that arrives later than this after the kernel's last line shows that the guest is still running.
-const TRAILER_TIME: Duration = Duration::from_secs(3);
+const TRAILER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of lines without a kernel timestamp, such as the hypervisor's own, that may follow a message.
 const TRAILER_LINES: u32 = 8;
 /// The limit for a kernel that prints no timestamps, where a panic's stack trace counts towards it.
 const UNSTAMPED_TRAILER_LINES: u32 = 200;
 /// Maximum time between the kernel's last line and the hypervisor's exit.
-const EXIT_TIME: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the console must be idle after a halt message before the guest counts as halted.
-const HALT_TIME: Duration = Duration::from_secs(5);
+const HALT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The messages of `kernel/reboot.c` and `kernel/panic.c`, each with its cause and whether the CPUs halt after it.
 const MESSAGES: [(&str, ExitCause, bool); 6] = [
@@ -35,7 +35,7 @@ const FIRECRACKER_LOG: &str = " [anonymous-instance:";
 
 /// A scanner for the output of one console.
 #[derive(Default)]
-pub struct LastWords {
+pub struct KernelMessageScanner {
     line: Vec<u8>,
     /// The latest message, unless later output has disproved it.
     pending: Option<Message>,
@@ -54,10 +54,10 @@ struct Message {
     trailer_lines: u32,
 }
 
-impl LastWords {
+impl KernelMessageScanner {
     pub fn scan(&mut self, output: &[u8], now: Instant) {
         for piece in output.split_inclusive(|byte| *byte == b'\n') {
-            self.line.extend(piece.iter().take(MAX_LINE.saturating_sub(self.line.len())));
+            self.line.extend(piece.iter().take(MAX_LINE_BYTES.saturating_sub(self.line.len())));
             if piece.ends_with(b"\n") {
                 let line = std::mem::take(&mut self.line);
                 self.scan_line(String::from_utf8_lossy(&line).trim(), now);
@@ -79,28 +79,29 @@ impl LastWords {
             return;
         }
         self.booted_again |= self.pending.is_some() && text.starts_with("Linux version ");
-        self.pending = self.pending.take().filter(|message| now <= message.until + TRAILER_TIME).and_then(|message| {
-            let until = if stamped.is_some() { now } else { message.until } + reboot_delay(text);
-            let trailer_lines = message.trailer_lines + u32::from(stamped.is_none());
-            let most = if message.is_stamped { TRAILER_LINES } else { UNSTAMPED_TRAILER_LINES };
-            (trailer_lines <= most).then_some(Message { halts: false, until, trailer_lines, ..message })
-        });
+        self.pending =
+            self.pending.take().filter(|message| now <= message.until + TRAILER_TIMEOUT).and_then(|message| {
+                let until = if stamped.is_some() { now } else { message.until } + reboot_delay(text);
+                let trailer_lines = message.trailer_lines + u32::from(stamped.is_none());
+                let max_lines = if message.is_stamped { TRAILER_LINES } else { UNSTAMPED_TRAILER_LINES };
+                (trailer_lines <= max_lines).then_some(Message { halts: false, until, trailer_lines, ..message })
+            });
     }
 
     /// Returns why the guest stopped, given that its hypervisor has exited at `now`.
-    pub fn at_exit(&self, now: Instant) -> Option<ExitCause> {
-        self.pending.as_ref().filter(|message| now <= message.until + EXIT_TIME).map(|message| message.cause)
+    pub fn cause_at_exit(&self, now: Instant) -> Option<ExitCause> {
+        self.pending.as_ref().filter(|message| now <= message.until + EXIT_TIMEOUT).map(|message| message.cause)
     }
 
     /// Returns why the guest stopped, given that it has been reset. The next boot may have printed something already.
-    pub fn at_reset(&self) -> ExitCause {
+    pub fn cause_at_reset(&self) -> ExitCause {
         self.latest.unwrap_or(ExitCause::Reset)
     }
 
     /// Returns the time from which the guest counts as halted if it prints nothing more, and the cause.
     pub fn halt(&self) -> Option<(Instant, ExitCause)> {
         let message = self.pending.as_ref().filter(|message| message.halts && self.line.trim_ascii().is_empty())?;
-        Some((message.until + HALT_TIME, message.cause))
+        Some((message.until + HALT_TIMEOUT, message.cause))
     }
 
     /// Returns whether a kernel has printed its banner right after the last message of another.
@@ -134,17 +135,17 @@ mod tests {
     const HALT: &str = "[    9.100000] reboot: Power off not available: System halted instead\r\n";
 
     /// Scans each output byte by byte at its offset in seconds. Returns the scanner and the start time.
-    fn scanned(outputs: &[(u64, &str)]) -> (LastWords, Instant) {
-        let (mut words, start) = (LastWords::default(), Instant::now());
+    fn scanned(outputs: &[(u64, &str)]) -> (KernelMessageScanner, Instant) {
+        let (mut scanner, start) = (KernelMessageScanner::default(), Instant::now());
         for (second, output) in outputs {
-            output.bytes().for_each(|byte| words.scan(&[byte], start + Duration::from_secs(*second)));
+            output.bytes().for_each(|byte| scanner.scan(&[byte], start + Duration::from_secs(*second)));
         }
-        (words, start)
+        (scanner, start)
     }
 
     fn cause(outputs: &[(u64, &str)], exit_second: u64) -> Option<ExitCause> {
-        let (words, start) = scanned(outputs);
-        words.at_exit(start + Duration::from_secs(exit_second))
+        let (scanner, start) = scanned(outputs);
+        scanner.cause_at_exit(start + Duration::from_secs(exit_second))
     }
 
     #[test]
@@ -175,14 +176,14 @@ mod tests {
     #[test]
     fn a_guest_has_halted_only_if_nothing_follows_the_message() {
         let halt = |output: &str| {
-            let (words, start) = scanned(&[(0, output)]);
-            words.halt().map(|(at, cause)| (at - start, cause))
+            let (scanner, start) = scanned(&[(0, output)]);
+            scanner.halt().map(|(at, cause)| (at - start, cause))
         };
-        assert_eq!(halt(HALT), Some((HALT_TIME, ExitCause::Shutdown)));
+        assert_eq!(halt(HALT), Some((HALT_TIMEOUT, ExitCause::Shutdown)));
         let logged = format!("{HALT}2026-01-01T00:00:00.1 [anonymous-instance:main] Failed to read tap\n");
         assert_eq!(halt(&logged), halt(HALT));
         let hung = format!("{PANIC}[    9.300000] ---[ end Kernel panic - not syncing: sysrq triggered crash ]---\n");
-        assert_eq!(halt(&hung), Some((HALT_TIME, ExitCause::KernelPanic)));
+        assert_eq!(halt(&hung), Some((HALT_TIMEOUT, ExitCause::KernelPanic)));
         for alive in [format!("{HALT}# "), format!("{HALT}next line\n"), format!("nested-vm[7]: {HALT}"), PANIC.into()]
         {
             assert_eq!(halt(&alive), None, "{alive}");
@@ -192,9 +193,9 @@ mod tests {
     #[test]
     fn a_reset_keeps_its_cause_while_the_next_boot_prints() {
         let banner = "[    0.000000] Linux version 6.12.1\n";
-        let (words, _) = scanned(&[(0, banner)]);
-        assert_eq!((words.has_booted_again(), words.at_reset()), (false, ExitCause::Reset));
-        let (words, _) = scanned(&[(0, PANIC), (1, banner), (9, "Welcome\n")]);
-        assert_eq!((words.has_booted_again(), words.at_reset()), (true, ExitCause::KernelPanic));
+        let (scanner, _) = scanned(&[(0, banner)]);
+        assert_eq!((scanner.has_booted_again(), scanner.cause_at_reset()), (false, ExitCause::Reset));
+        let (scanner, _) = scanned(&[(0, PANIC), (1, banner), (9, "Welcome\n")]);
+        assert_eq!((scanner.has_booted_again(), scanner.cause_at_reset()), (true, ExitCause::KernelPanic));
     }
 }

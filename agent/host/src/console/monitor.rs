@@ -11,49 +11,49 @@ use blixard_core::types::ExitCause;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
-use super::kernel_messages::LastWords;
-use crate::run_dir::{self, Run, RunFiles};
+use super::kernel_messages::KernelMessageScanner;
+use crate::run_dir::{self, RunFiles, RunRecord};
 
 /// Intervals for polling cloud-hypervisor for a reset. The shorter one applies once the guest has announced a reset, so
 /// that the next boot is stopped before it mounts a volume.
-const RESET_INTERVAL: Duration = Duration::from_secs(1);
-const ANNOUNCED_RESET_INTERVAL: Duration = Duration::from_millis(50);
+const RESET_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const FAST_RESET_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A guest's exit, as observed by the console service.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Verdict {
+pub struct ObservedExit {
     pub cause: ExitCause,
     /// Whether the service killed the hypervisor as a result.
     pub killed: bool,
 }
 
-pub struct Watch {
+pub struct GuestMonitor {
     unit: String,
     files: RunFiles,
     pid: u32,
-    words: LastWords,
+    scanner: KernelMessageScanner,
     /// Set for a hypervisor that survives a reset of its guest.
-    resets: Option<Resets>,
+    resets: Option<ResetDetector>,
 }
 
-struct Resets {
+struct ResetDetector {
     /// The thread of the first vCPU. A reset replaces it, which no guest can fake or hide.
     vcpu: Option<PathBuf>,
     next_check: Instant,
 }
 
-impl Watch {
+impl GuestMonitor {
     /// Returns `None` for a run that the launcher of an older release started.
     pub fn open(unit: &str, files: RunFiles, now: Instant) -> Option<Self> {
-        let run = run_dir::read::<Run>(&files.run()).ok()??;
+        let run = run_dir::read::<RunRecord>(&files.run()).ok()??;
         let resets = crate::launcher::hypervisor_of(&run.runner).is_some_and(|name| name == "cloud-hypervisor");
-        let resets = resets.then_some(Resets { vcpu: None, next_check: now });
-        Some(Self { unit: unit.to_owned(), files, pid: run.pid, words: LastWords::default(), resets })
+        let resets = resets.then_some(ResetDetector { vcpu: None, next_check: now });
+        Some(Self { unit: unit.to_owned(), files, pid: run.pid, scanner: KernelMessageScanner::default(), resets })
     }
 
     pub fn scan(&mut self, output: &[u8], now: Instant) {
-        self.words.scan(output, now);
-        let is_announced = self.words.at_exit(now).is_some();
+        self.scanner.scan(output, now);
+        let is_announced = self.scanner.cause_at_exit(now).is_some();
         if let Some(resets) = self.resets.as_mut().filter(|resets| is_announced || resets.vcpu.is_none()) {
             resets.next_check = now;
         }
@@ -61,39 +61,39 @@ impl Watch {
 
     /// Returns when the result of [`Self::check_stopped`] may change without new output.
     pub fn deadline(&self) -> Option<Instant> {
-        let halt = self.words.halt().map(|(at, _)| at);
+        let halt = self.scanner.halt().map(|(at, _)| at);
         halt.into_iter().chain(self.resets.as_ref().map(|resets| resets.next_check)).min()
     }
 
     /// Returns why the guest stopped, if its hypervisor has outlived it.
-    pub fn outlived(&mut self, now: Instant) -> Option<ExitCause> {
-        if let Some((_, cause)) = self.words.halt().filter(|(at, _)| *at <= now) {
+    pub fn check_stopped(&mut self, now: Instant) -> Option<ExitCause> {
+        if let Some((_, cause)) = self.scanner.halt().filter(|(at, _)| *at <= now) {
             return Some(cause);
         }
         let resets = self.resets.as_mut().filter(|resets| resets.next_check <= now)?;
-        let is_announced = self.words.at_exit(now).is_some();
-        resets.next_check = now + if is_announced { ANNOUNCED_RESET_INTERVAL } else { RESET_INTERVAL };
+        let is_announced = self.scanner.cause_at_exit(now).is_some();
+        resets.next_check = now + if is_announced { FAST_RESET_POLL_INTERVAL } else { RESET_POLL_INTERVAL };
         if resets.vcpu.as_ref().is_some_and(|thread| thread.exists()) {
             return None;
         }
         let is_reset = match first_vcpu(self.pid) {
             Some(thread) => resets.vcpu.replace(thread).is_some(),
             // The thread is not visible if the runner starts the hypervisor as a child process.
-            None => resets.vcpu.is_none() && self.words.has_booted_again(),
+            None => resets.vcpu.is_none() && self.scanner.has_booted_again(),
         };
-        is_reset.then(|| self.words.at_reset())
+        is_reset.then(|| self.scanner.cause_at_reset())
     }
 
     /// Kills the hypervisor. The cause is recorded first, for the unit's `ExecStopPost=`.
     pub fn kill(self, cause: ExitCause) {
         let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
         let Some(process) = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok()) else {
-            return self.record(Verdict { cause, killed: false });
+            return self.record(ObservedExit { cause, killed: false });
         };
         // The PID may have been reused.
         let groups = fs::read_to_string(format!("/proc/{}/cgroup", self.pid)).unwrap_or_default();
         let killed = groups.lines().any(|group| Path::new(group).ends_with(&self.unit));
-        self.record(Verdict { cause, killed });
+        self.record(ObservedExit { cause, killed });
         if killed && let Err(error) = pidfd_send_signal(&process, Signal::KILL) {
             eprintln!("blixard gate: cannot kill {} after its guest stopped ({cause}): {error}", self.unit);
         }
@@ -101,15 +101,15 @@ impl Watch {
 
     /// Records why the guest stopped, now that its hypervisor has exited.
     pub fn finish(self, now: Instant) {
-        if let Some(cause) = self.words.at_exit(now) {
-            self.record(Verdict { cause, killed: false });
+        if let Some(cause) = self.scanner.cause_at_exit(now) {
+            self.record(ObservedExit { cause, killed: false });
         }
     }
 
-    fn record(&self, verdict: Verdict) {
+    fn record(&self, observed: ObservedExit) {
         // A console can close late, when its run has been cleaned up or replaced.
-        let is_current = matches!(run_dir::read::<Run>(&self.files.run()), Ok(Some(run)) if run.pid == self.pid);
-        if is_current && let Err(error) = run_dir::write(&self.files.console(), &verdict) {
+        let is_current = matches!(run_dir::read::<RunRecord>(&self.files.run()), Ok(Some(run)) if run.pid == self.pid);
+        if is_current && let Err(error) = run_dir::write(&self.files.console(), &observed) {
             eprintln!("blixard gate: {}", blixard_sys::error_chain(&error));
         }
     }
@@ -132,12 +132,12 @@ mod tests {
     use crate::run_dir::RunDir;
 
     /// Monitors this process as if it were the hypervisor.
-    fn watch(dir: &Path, hypervisor: &str, now: Instant) -> Watch {
+    fn watch(dir: &Path, hypervisor: &str, now: Instant) -> GuestMonitor {
         let files = RunDir::new(dir).vm_run(&"web-0".parse().unwrap());
         run_dir::write_bytes(&dir.join("share/microvm/hypervisor"), hypervisor.as_bytes()).unwrap();
-        let run = Run { generation: Generation(1), runner: dir.into(), pid: std::process::id(), restarts: 0 };
+        let run = RunRecord { generation: Generation(1), runner: dir.into(), pid: std::process::id(), restarts: 0 };
         run_dir::write(&files.run(), &run).unwrap();
-        Watch::open("blixard-vm@web-0.service", files, now).unwrap()
+        GuestMonitor::open("blixard-vm@web-0.service", files, now).unwrap()
     }
 
     /// Runs `during` while this process has a thread `vcpu0`.
@@ -164,10 +164,14 @@ mod tests {
             ["cloud-hypervisor", "cloud-hypervisor", "qemu"].map(|name| watch(dir.path(), name, start));
         with_vcpu(|| {
             panicked.scan(b"[ 9.1] Kernel panic - not syncing: x\n[ 0.0] Linux version 6\n", at(0));
-            assert_eq!([panicked.outlived(at(0)), panicked.outlived(at(2)), silent.outlived(at(2))], [None; 3]);
+            assert_eq!(
+                [panicked.check_stopped(at(0)), panicked.check_stopped(at(2)), silent.check_stopped(at(2))],
+                [None; 3]
+            );
         });
-        assert_eq!(silent.outlived(at(4)), None, "the hypervisor may be exiting");
-        let causes = with_vcpu(|| [panicked.outlived(at(6)), silent.outlived(at(6)), qemu.outlived(at(6))]);
+        assert_eq!(silent.check_stopped(at(4)), None, "the hypervisor may be exiting");
+        let causes =
+            with_vcpu(|| [panicked.check_stopped(at(6)), silent.check_stopped(at(6)), qemu.check_stopped(at(6))]);
         assert_eq!(causes, [Some(ExitCause::KernelPanic), Some(ExitCause::Reset), None]);
         assert_eq!(qemu.deadline(), None, "an idle console needs no timer");
     }
@@ -178,6 +182,6 @@ mod tests {
         let watch = watch(dir.path(), "firecracker", Instant::now());
         let path = watch.files.console();
         watch.kill(ExitCause::Shutdown);
-        assert_eq!(run_dir::read(&path).unwrap(), Some(Verdict { cause: ExitCause::Shutdown, killed: false }));
+        assert_eq!(run_dir::read(&path).unwrap(), Some(ObservedExit { cause: ExitCause::Shutdown, killed: false }));
     }
 }

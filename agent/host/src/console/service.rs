@@ -25,7 +25,7 @@ use rustix::net::{
 };
 use sd_notify::NotifyState;
 
-use super::monitor::Watch;
+use super::monitor::GuestMonitor;
 use super::serial::Console;
 use crate::run_dir::{self, RunDir};
 
@@ -35,22 +35,22 @@ const SHOW: &str = "show";
 const DRAIN: &str = "drain";
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The name prefix of task units. A task has no interactive console.
-const TASK_UNITS: &str = "blixard-task@";
+const TASK_UNIT_PREFIX: &str = "blixard-task@";
 /// The response to a successful attach request. Console output follows it.
-pub const SHOWN: u8 = b'+';
+pub const ATTACHED: u8 = b'+';
 /// Maximum size of a request, including any input that follows it.
-const MAX_REQUEST: usize = 1024;
-const JOURNAL: &str = "/run/systemd/journal/socket";
+const MAX_REQUEST_BYTES: usize = 1024;
+const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 /// Timeout for writing a line to the journal, so that a hung journal does not block VMs.
-const PATIENCE: Duration = Duration::from_secs(1);
+const JOURNAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the request that attaches to an instance's console.
-pub fn look(instance: &str) -> String {
+pub fn attach_request(instance: &str) -> String {
     format!("{SHOW} {instance}\n")
 }
 
 /// Passes the terminal of the instance that `unit` is about to start to the console service.
-pub(crate) fn hand_over(run_dir: &RunDir, unit: &str, terminal: &OwnedFd) -> io::Result<()> {
+pub(crate) fn register_terminal(run_dir: &RunDir, unit: &str, terminal: &OwnedFd) -> io::Result<()> {
     let service = UnixStream::connect(run_dir.consoles())?;
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let (mut attached, terminals) = (SendAncillaryBuffer::new(&mut space), [terminal.as_fd()]);
@@ -73,7 +73,7 @@ pub(crate) fn drain(run_dir: &RunDir, unit: &str) {
 
 /// Runs the console service until the process is stopped.
 pub(crate) fn run(run_dir: &RunDir) -> io::Result<()> {
-    let mut consoles = Consoles::listen(run_dir, kept()?)?;
+    let mut consoles = ConsoleService::listen(run_dir, stored_terminals()?)?;
     let mut journal = Journal::open()?;
     sd_notify::notify(&[NotifyState::Ready])?;
     loop {
@@ -82,131 +82,131 @@ pub(crate) fn run(run_dir: &RunDir) -> io::Result<()> {
 }
 
 /// Returns the terminals in systemd's file descriptor store, each with the name of its VM's unit.
-fn kept() -> io::Result<Vec<(String, OwnedFd)>> {
+fn stored_terminals() -> io::Result<Vec<(String, OwnedFd)>> {
     #[allow(unsafe_code, reason = "systemd has opened these files for this process, and nothing else here uses them")]
     let own = |(file, unit)| (unit, unsafe { OwnedFd::from_raw_fd(file) });
     Ok(sd_notify::listen_fds_with_names()?.map(own).collect())
 }
 
-struct Served {
+struct VmConsole {
     unit: String,
     console: Console,
     /// `None` once the guest has stopped.
-    watch: Option<Watch>,
+    monitor: Option<GuestMonitor>,
 }
 
-impl Served {
+impl VmConsole {
     fn new(run_dir: &RunDir, unit: String, terminal: OwnedFd) -> io::Result<Self> {
         let name = instance_of(&unit);
-        let files = if unit.starts_with(TASK_UNITS) {
+        let files = if unit.starts_with(TASK_UNIT_PREFIX) {
             name.parse().ok().map(|task| run_dir.task_run(task))
         } else {
             name.parse().ok().map(|instance| run_dir.vm_run(&instance))
         };
-        let watch = files.and_then(|files| Watch::open(&unit, files, Instant::now()));
-        Ok(Self { unit, console: Console::new(terminal)?, watch })
+        let monitor = files.and_then(|files| GuestMonitor::open(&unit, files, Instant::now()));
+        Ok(Self { unit, console: Console::new(terminal)?, monitor })
     }
 
     /// Handles poll events. Returns whether the hypervisor still has the terminal open.
-    fn attend(&mut self, news: &[PollFlags], log: &mut impl FnMut(&str, &[u8])) -> bool {
-        let Self { unit, console, watch } = self;
+    fn handle_events(&mut self, events: &[PollFlags], log: &mut impl FnMut(&str, &[u8])) -> bool {
+        let Self { unit, console, monitor } = self;
         let now = Instant::now();
-        let is_open = console.attend(news, &mut |output| scan(watch, output), &mut |line| log(unit, line));
+        let is_open = console.handle_events(events, &mut |output| scan(monitor, output), &mut |line| log(unit, line));
         if !is_open {
             self.finish();
-        } else if let Some(cause) = watch.as_mut().and_then(|watch| watch.outlived(now)) {
+        } else if let Some(cause) = monitor.as_mut().and_then(|monitor| monitor.check_stopped(now)) {
             log(unit, format!("[the guest has stopped ({cause}), so its hypervisor is killed]").as_bytes());
-            watch.take().expect("it has just been used").kill(cause);
+            monitor.take().expect("it has just been used").kill(cause);
         }
         is_open
     }
 
     fn drain(&mut self, log: &mut impl FnMut(&str, &[u8])) {
-        let Self { unit, console, watch } = self;
-        console.drain(&mut |output| scan(watch, output), &mut |line| log(unit, line));
+        let Self { unit, console, monitor } = self;
+        console.drain(&mut |output| scan(monitor, output), &mut |line| log(unit, line));
         self.finish();
     }
 
     fn finish(&mut self) {
-        if let Some(watch) = self.watch.take() {
-            watch.finish(Instant::now());
+        if let Some(monitor) = self.monitor.take() {
+            monitor.finish(Instant::now());
         }
     }
 }
 
-fn scan(watch: &mut Option<Watch>, output: &[u8]) {
-    if let Some(watch) = watch {
-        watch.scan(output, Instant::now());
+fn scan(monitor: &mut Option<GuestMonitor>, output: &[u8]) {
+    if let Some(monitor) = monitor {
+        monitor.scan(output, Instant::now());
     }
 }
 
-struct Consoles {
+struct ConsoleService {
     run_dir: RunDir,
     listener: UnixListener,
     /// Connections that have not sent a request yet.
-    newcomers: Vec<UnixStream>,
+    pending: Vec<UnixStream>,
     /// Oldest first: the console of a restarted VM comes after that of its previous run.
-    open: Vec<Served>,
+    open: Vec<VmConsole>,
 }
 
-impl Consoles {
+impl ConsoleService {
     fn listen(run_dir: &RunDir, terminals: Vec<(String, OwnedFd)>) -> io::Result<Self> {
         let path = run_dir.consoles();
         run_dir::remove(&path).map_err(io::Error::other)?;
         let listener = UnixListener::bind(&path)?;
         listener.set_nonblocking(true)?;
-        let serve = |(unit, terminal)| Served::new(run_dir, unit, terminal);
+        let serve = |(unit, terminal)| VmConsole::new(run_dir, unit, terminal);
         let open = terminals.into_iter().map(serve).collect::<io::Result<_>>()?;
-        Ok(Self { run_dir: run_dir.clone(), listener, newcomers: Vec::new(), open })
+        Ok(Self { run_dir: run_dir.clone(), listener, pending: Vec::new(), open })
     }
 
     /// Waits for events and handles them without blocking. Passes each line to `log`, with its VM's unit name.
     fn step(&mut self, log: &mut impl FnMut(&str, &[u8])) -> io::Result<()> {
-        let news = self.wait()?;
-        let (own, mut news) = news.split_at(1 + self.newcomers.len());
+        let events = self.wait()?;
+        let (own, mut events) = events.split_at(1 + self.pending.len());
         self.open.retain_mut(|served| {
-            let (of_this, others) = news.split_at(served.console.waits_for().count());
-            news = others;
-            served.attend(of_this, log)
+            let (console_events, others) = events.split_at(served.console.poll_fds().count());
+            events = others;
+            served.handle_events(console_events, log)
         });
-        let newcomers = std::mem::take(&mut self.newcomers);
-        for (newcomer, news) in newcomers.into_iter().zip(&own[1..]) {
-            if news.is_empty() {
-                self.newcomers.push(newcomer);
-            } else if let Err(error) = self.admit(newcomer, log) {
+        let pending = std::mem::take(&mut self.pending);
+        for (connection, events) in pending.into_iter().zip(&own[1..]) {
+            if events.is_empty() {
+                self.pending.push(connection);
+            } else if let Err(error) = self.handle_request(connection, log) {
                 eprintln!("blixard gate: a request for a console has failed: {error}");
             }
         }
         if own[0].contains(PollFlags::IN)
-            && let Ok((newcomer, _)) = self.listener.accept()
+            && let Ok((connection, _)) = self.listener.accept()
         {
-            self.newcomers.push(newcomer);
+            self.pending.push(connection);
         }
         Ok(())
     }
 
     fn wait(&self) -> io::Result<Vec<PollFlags>> {
         let mut files = vec![PollFd::new(&self.listener, PollFlags::IN)];
-        files.extend(self.newcomers.iter().map(|newcomer| PollFd::new(newcomer, PollFlags::IN)));
-        files.extend(self.open.iter().flat_map(|served| served.console.waits_for()));
-        let deadline = self.open.iter().filter_map(|served| served.watch.as_ref()?.deadline()).min();
-        let left = deadline.and_then(|at| Timespec::try_from(at.saturating_duration_since(Instant::now())).ok());
-        match poll(&mut files, left.as_ref()) {
+        files.extend(self.pending.iter().map(|connection| PollFd::new(connection, PollFlags::IN)));
+        files.extend(self.open.iter().flat_map(|served| served.console.poll_fds()));
+        let deadline = self.open.iter().filter_map(|served| served.monitor.as_ref()?.deadline()).min();
+        let remaining = deadline.and_then(|at| Timespec::try_from(at.saturating_duration_since(Instant::now())).ok());
+        match poll(&mut files, remaining.as_ref()) {
             Ok(_) | Err(Errno::INTR) => Ok(files.iter().map(PollFd::revents).collect()),
             Err(error) => Err(error.into()),
         }
     }
 
-    fn admit(&mut self, newcomer: UnixStream, log: &mut impl FnMut(&str, &[u8])) -> io::Result<()> {
-        let (request, terminal) = receive(&newcomer)?;
+    fn handle_request(&mut self, connection: UnixStream, log: &mut impl FnMut(&str, &[u8])) -> io::Result<()> {
+        let (request, terminal) = receive(&connection)?;
         let end = request.iter().position(|byte| *byte == b'\n').unwrap_or(request.len());
-        let (line, typed) = (String::from_utf8_lossy(&request[..end]), request.get(end + 1..).unwrap_or_default());
+        let (line, input) = (String::from_utf8_lossy(&request[..end]), request.get(end + 1..).unwrap_or_default());
         match (line.split_once(' '), terminal) {
             (Some((SERVE, unit)), Some(terminal)) => {
                 // If this fails, the console is lost only when this service restarts.
                 let _ =
                     sd_notify::notify_with_fds(&[NotifyState::FdStore, NotifyState::FdName(unit)], &[terminal.as_fd()]);
-                self.open.push(Served::new(&self.run_dir, unit.to_owned(), terminal)?);
+                self.open.push(VmConsole::new(&self.run_dir, unit.to_owned(), terminal)?);
             }
             // Closing the connection is the response.
             (Some((DRAIN, unit)), None) => {
@@ -216,12 +216,12 @@ impl Consoles {
                 let served = self
                     .open
                     .iter_mut()
-                    .filter(|served| !served.unit.starts_with(TASK_UNITS))
+                    .filter(|served| !served.unit.starts_with(TASK_UNIT_PREFIX))
                     .rfind(|served| instance_of(&served.unit) == instance);
                 if let Some(served) = served {
-                    newcomer.set_nonblocking(true)?;
-                    (&newcomer).write_all(&[SHOWN])?;
-                    served.console.show_to(newcomer, typed);
+                    connection.set_nonblocking(true)?;
+                    (&connection).write_all(&[ATTACHED])?;
+                    served.console.attach(connection, input);
                 }
             }
             _ => return Err(io::Error::other(format!("it is {line:?}"))),
@@ -237,7 +237,7 @@ fn instance_of(unit: &str) -> &str {
 /// Receives a request, and the file descriptor that is attached to it, if any.
 fn receive(from: &UnixStream) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let (mut attached, mut bytes) = (RecvAncillaryBuffer::new(&mut space), vec![0; MAX_REQUEST]);
+    let (mut attached, mut bytes) = (RecvAncillaryBuffer::new(&mut space), vec![0; MAX_REQUEST_BYTES]);
     let received = recvmsg(from, &mut [IoSliceMut::new(&mut bytes)], &mut attached, RecvFlags::CMSG_CLOEXEC)?;
     bytes.truncate(received.bytes);
     let file = attached.drain().find_map(|message| match message {
@@ -251,22 +251,23 @@ fn receive(from: &UnixStream) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
 struct Journal {
     socket: UnixDatagram,
     /// Set after a failed write. Writes are then non-blocking, and lines are dropped, until one succeeds.
-    hangs: bool,
+    is_stalled: bool,
 }
 
 impl Journal {
     fn open() -> io::Result<Self> {
         let socket = UnixDatagram::unbound()?;
-        socket.set_write_timeout(Some(PATIENCE))?;
-        Ok(Self { socket, hangs: false })
+        socket.set_write_timeout(Some(JOURNAL_WRITE_TIMEOUT))?;
+        Ok(Self { socket, is_stalled: false })
     }
 
     fn write(&mut self, unit: &str, line: &[u8]) {
         let fields =
             format!("PRIORITY=6\nSYSLOG_IDENTIFIER={}\nOBJECT_SYSTEMD_UNIT={unit}\nMESSAGE=", instance_of(unit));
         let entry = [fields.as_bytes(), line, b"\n"].concat();
-        let sent = self.socket.set_nonblocking(self.hangs).and_then(|()| self.socket.send_to(&entry, JOURNAL));
-        self.hangs = sent.is_err();
+        let sent =
+            self.socket.set_nonblocking(self.is_stalled).and_then(|()| self.socket.send_to(&entry, JOURNAL_SOCKET));
+        self.is_stalled = sent.is_err();
     }
 }
 
@@ -279,8 +280,8 @@ mod tests {
     use blixard_core::types::{ExitCause, Generation};
 
     use super::*;
-    use crate::console::monitor::Verdict;
-    use crate::console::serial::terminal;
+    use crate::console::monitor::ObservedExit;
+    use crate::console::serial::open_pty;
 
     struct Rig {
         run_dir: RunDir,
@@ -293,7 +294,7 @@ mod tests {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let run_dir = RunDir::new(dir.path());
-            let mut consoles = Consoles::listen(&run_dir, Vec::new()).unwrap();
+            let mut consoles = ConsoleService::listen(&run_dir, Vec::new()).unwrap();
             let (lines, journal) = mpsc::channel();
             thread::spawn(move || {
                 let mut log = |unit: &str, line: &[u8]| {
@@ -306,16 +307,16 @@ mod tests {
 
         /// Registers a new terminal, and returns the hypervisor's end.
         fn start(&self, instance: &str) -> File {
-            let (served, runners) = terminal().unwrap();
-            hand_over(&self.run_dir, &format!("blixard-vm@{instance}.service"), &served).unwrap();
-            runners.into()
+            let (served, slave) = open_pty().unwrap();
+            register_terminal(&self.run_dir, &format!("blixard-vm@{instance}.service"), &served).unwrap();
+            slave.into()
         }
 
         /// Retries until the terminal is registered, which happens on a separate connection.
-        fn look(&self, instance: &str) -> UnixStream {
+        fn attach(&self, instance: &str) -> UnixStream {
             loop {
                 let mut viewer = UnixStream::connect(self.run_dir.consoles()).unwrap();
-                viewer.write_all(look(instance).as_bytes()).unwrap();
+                viewer.write_all(attach_request(instance).as_bytes()).unwrap();
                 if viewer.read(&mut [0]).unwrap() == 1 {
                     viewer.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
                     return viewer;
@@ -340,7 +341,7 @@ mod tests {
         let (mut guest, _other) = (rig.start("web-0"), rig.start("db-0"));
         guest.write_all(b"booting\r\n\r\nlogin: ").unwrap();
         assert_eq!(rig.logged(), "blixard-vm@web-0.service: booting");
-        let (mut first, mut second) = (rig.look("web-0"), rig.look("web-0"));
+        let (mut first, mut second) = (rig.attach("web-0"), rig.attach("web-0"));
         read(&mut first, "booting\r\n\r\nlogin: ");
         read(&mut second, "booting\r\n\r\nlogin: ");
         first.write_all(b"ro").unwrap();
@@ -369,7 +370,7 @@ mod tests {
         guest.write_all(&b"noise\n".repeat(12_000)).unwrap();
         guest.write_all(b"[    9.100000] Kernel panic - not syncing: test\r\n").unwrap();
         drain(&rig.run_dir, "blixard-vm@web-0.service");
-        let verdict = Verdict { cause: ExitCause::KernelPanic, killed: false };
+        let verdict = ObservedExit { cause: ExitCause::KernelPanic, killed: false };
         assert_eq!(run_dir::read(&files.console()).unwrap(), Some(verdict));
         drop(guest);
         assert!(std::iter::repeat_with(|| rig.logged()).any(|line| line.contains("2001 lines of this console")));
@@ -383,14 +384,14 @@ mod tests {
         drop(before);
         assert_eq!(rig.logged(), "blixard-vm@web-0.service: before");
         now.write_all(b"now").unwrap();
-        read(&mut rig.look("web-0"), "now");
+        read(&mut rig.attach("web-0"), "now");
     }
 
     #[test]
     fn a_slow_viewer_and_a_guest_that_reads_no_input_block_nothing() {
         let rig = Rig::new();
         let (mut guest, mut other) = (rig.start("web-0"), rig.start("db-0"));
-        let mut slow = rig.look("web-0");
+        let mut slow = rig.attach("web-0");
         slow.set_write_timeout(Some(Duration::from_millis(100))).unwrap();
         assert!(slow.write_all(&vec![b'x'; 1 << 20]).is_err(), "keys wait for the guest");
         let line = [b"y".repeat(1022), b"\r\n".to_vec()].concat();

@@ -6,29 +6,29 @@ use rustix::process::Pid;
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::slice::Slice;
-use super::systemd::Systemd;
+use super::systemd::Notifier;
 use super::watchdog::Watchdog;
 
 /// The state of a running fence.
-pub struct Process {
+pub struct FenceProcess {
     fence: Fence,
     slice: Slice,
     watchdog: Box<dyn Watchdog>,
-    systemd: Systemd,
+    systemd: Notifier,
     /// Why this process can never be armed, if so.
     unable: Option<Unable>,
 }
 
-impl Process {
-    pub fn new(slice: Slice, watchdog: Box<dyn Watchdog>, systemd: Systemd, unable: Option<Unable>) -> Self {
+impl FenceProcess {
+    pub fn new(slice: Slice, watchdog: Box<dyn Watchdog>, systemd: Notifier, unable: Option<Unable>) -> Self {
         Self { fence: Fence::default(), slice, watchdog, systemd, unable }
     }
 
     /// Handles a request from the process `caller`.
-    pub fn answer(&mut self, now: BootTime, request: &FenceRequest, asking: Pid) -> FenceReply {
-        let reply = self.fence.handle(now, request, |instance| self.slice.group(instance, asking));
+    pub fn handle(&mut self, now: BootTime, request: &FenceRequest, caller: Pid) -> FenceReply {
+        let reply = self.fence.handle(now, request, |instance| self.slice.group(instance, caller));
         match request {
-            FenceRequest::Arm { terms, .. } if reply == FenceReply::Done => match self.count_by(*terms) {
+            FenceRequest::Arm { terms, .. } if reply == FenceReply::Done => match self.set_watchdog_timeouts(*terms) {
                 Ok(()) => FenceReply::Done,
                 Err(unable) => {
                     self.unable = Some(unable.clone());
@@ -41,18 +41,18 @@ impl Process {
     }
 
     /// Performs the next step. Returns the deadline for the following step, or `None` if the fence should exit.
-    pub fn turn(&mut self, now: BootTime) -> Option<BootTime> {
-        let turn = self.fence.tick(now, self.slice.is_empty());
-        match turn.action {
+    pub fn step(&mut self, now: BootTime) -> Option<BootTime> {
+        let step = self.fence.tick(now, self.slice.is_empty());
+        match step.action {
             Action::Wait => {}
             Action::Kill => {
                 if let Err(error) = self.slice.kill() {
-                    self.systemd.complain(format!("cannot kill what is in {}: {error}", self.slice));
+                    self.systemd.warn(format!("cannot kill what is in {}: {error}", self.slice));
                 }
             }
             Action::GenerateNonce => {
-                let drawn = self.draw();
-                self.fence.ready(drawn);
+                let nonce = self.prepare_arming();
+                self.fence.ready(nonce);
                 self.systemd.ready();
             }
             Action::Exit => {
@@ -60,17 +60,17 @@ impl Process {
                 return None;
             }
         }
-        if turn.pet
+        if step.pet
             && let Err(error) = self.watchdog.pet()
         {
-            self.systemd.complain(format!("cannot keep the watchdog device from resetting this host: {error}"));
+            self.systemd.warn(format!("cannot keep the watchdog device from resetting this host: {error}"));
         }
-        self.systemd.alive(now, self.fence.stage().to_string());
-        Some(turn.wake)
+        self.systemd.keep_alive(now, self.fence.stage().to_string());
+        Some(step.wake)
     }
 
     /// Opens the watchdog device, which starts its timer, and generates the single-use nonce for arming.
-    fn draw(&mut self) -> Result<Nonce, Unable> {
+    fn prepare_arming(&mut self) -> Result<Nonce, Unable> {
         if let Some(unable) = &self.unable {
             return Err(unable.clone());
         }
@@ -81,7 +81,7 @@ impl Process {
     }
 
     /// Sets both watchdog timeouts so that they fire within the time that the cluster waits.
-    fn count_by(&mut self, terms: LeaseTerms) -> Result<(), Unable> {
+    fn set_watchdog_timeouts(&mut self, terms: LeaseTerms) -> Result<(), Unable> {
         self.watchdog.set_timeout(terms.device_timeout_seconds())?;
         self.systemd.set_watchdog(terms.fence_watchdog());
         Ok(())

@@ -13,7 +13,7 @@ const ROOTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 const SLICE: &str = "blixard.slice/blixard-fenced.slice";
 
 /// Returns this host's cgroup v2 root.
-pub fn control_groups() -> PathBuf {
+pub fn cgroup_root() -> PathBuf {
     let root = ROOTS.into_iter().find(|root| Path::new(root).join("cgroup.controllers").exists());
     PathBuf::from(root.unwrap_or(ROOTS[0]))
 }
@@ -25,7 +25,7 @@ pub struct Slice {
 }
 
 impl Slice {
-    pub fn below(root: impl Into<PathBuf>) -> Self {
+    pub fn new(root: impl Into<PathBuf>) -> Self {
         Self { root: root.into() }
     }
 
@@ -58,10 +58,10 @@ impl Slice {
     }
 
     /// Returns whether an instance's unit has processes, and whether `caller` is one of them.
-    pub fn group(&self, instance: &InstanceId, asking: Pid) -> CgroupState {
+    pub fn group(&self, instance: &InstanceId, caller: Pid) -> CgroupState {
         if is_empty(&self.unit(instance)) {
             CgroupState::Empty
-        } else if processes(&self.unit(instance)).contains(&asking) {
+        } else if processes(&self.unit(instance)).contains(&caller) {
             CgroupState::ContainsCaller
         } else {
             CgroupState::Populated
@@ -93,9 +93,9 @@ pub fn is_empty(group: &Path) -> bool {
 
 /// Returns the processes in an instance's unit, for either failover policy.
 pub fn processes_of(instance: &InstanceId) -> Vec<Pid> {
-    let root = control_groups();
+    let root = cgroup_root();
     let manual = root.join(format!("blixard.slice/blixard-vms.slice/blixard-vm@{instance}.service"));
-    [Slice::below(root).unit(instance), manual].iter().flat_map(|unit| processes(unit)).collect()
+    [Slice::new(root).unit(instance), manual].iter().flat_map(|unit| processes(unit)).collect()
 }
 
 /// Returns the processes in a cgroup, or none if it is unreadable.

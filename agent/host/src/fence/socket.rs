@@ -20,19 +20,19 @@ use rustix::process::{Pid, Uid, geteuid};
 pub const MAX_CLIENTS: usize = 32;
 const BACKLOG: i32 = 128;
 /// Timeout for a client to send its request.
-const MAX_SILENCE: Duration = Duration::from_secs(1);
+const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the fence's reply. A slower fence is hung, and is killed for that.
-const MAX_ANSWER: Duration = Duration::from_secs(2);
-const MAX_REQUEST: usize = 4096;
-const MAX_REPLY: usize = 256 * 1024;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_REQUEST_BYTES: usize = 4096;
+const MAX_REPLY_BYTES: usize = 256 * 1024;
 
 /// An error from a call to the fence.
 #[derive(Debug, thiserror::Error)]
-pub enum AskError {
+pub enum FenceClientError {
     #[error("cannot reach this host's fence at {}: does blixard-fence.service run?", path.display())]
     Connect { path: PathBuf, source: io::Error },
     #[error("this host's fence does not answer; see: journalctl -u blixard-fence")]
-    Answer { source: io::Error },
+    NoResponse { source: io::Error },
     #[error("cannot understand this host's fence: it is of another version; drain the node, and reboot it")]
     Decode { source: postcard::Error },
 }
@@ -41,26 +41,26 @@ pub enum AskError {
 ///
 /// # Errors
 /// Fails if the fence is absent, does not reply, or sends an undecodable reply. Nothing may be started then.
-pub fn ask(path: &Path, request: &FenceRequest) -> Result<FenceReply, AskError> {
-    let unreachable = |source: Errno| AskError::Connect { path: path.to_owned(), source: source.into() };
-    let silent = |source: Errno| AskError::Answer { source: source.into() };
-    let packet = postcard::to_stdvec(request).map_err(|source| AskError::Decode { source })?;
+pub fn send_request(path: &Path, request: &FenceRequest) -> Result<FenceReply, FenceClientError> {
+    let unreachable = |source: Errno| FenceClientError::Connect { path: path.to_owned(), source: source.into() };
+    let no_response = |source: Errno| FenceClientError::NoResponse { source: source.into() };
+    let packet = postcard::to_stdvec(request).map_err(|source| FenceClientError::Decode { source })?;
     let socket = socket(SocketFlags::CLOEXEC).map_err(unreachable)?;
-    set_socket_timeout(&socket, Timeout::Send, Some(MAX_ANSWER)).map_err(unreachable)?;
-    let patience = (*request != FenceRequest::End).then_some(MAX_ANSWER);
-    set_socket_timeout(&socket, Timeout::Recv, patience).map_err(unreachable)?;
+    set_socket_timeout(&socket, Timeout::Send, Some(RESPONSE_TIMEOUT)).map_err(unreachable)?;
+    let timeout = (*request != FenceRequest::End).then_some(RESPONSE_TIMEOUT);
+    set_socket_timeout(&socket, Timeout::Recv, timeout).map_err(unreachable)?;
     connect(&socket, &SocketAddrUnix::new(path).map_err(unreachable)?).map_err(unreachable)?;
-    send(&socket, &packet, SendFlags::NOSIGNAL).map_err(silent)?;
-    let mut packet = vec![0; MAX_REPLY];
+    send(&socket, &packet, SendFlags::NOSIGNAL).map_err(no_response)?;
+    let mut packet = vec![0; MAX_REPLY_BYTES];
     let length = loop {
         match recv(&socket, &mut packet[..], RecvFlags::empty()) {
-            Ok((_, 0)) => return Err(silent(Errno::CONNRESET)),
+            Ok((_, 0)) => return Err(no_response(Errno::CONNRESET)),
             Ok((_, length)) => break length,
             Err(Errno::INTR) => {}
-            Err(error) => return Err(silent(error)),
+            Err(error) => return Err(no_response(error)),
         }
     };
-    postcard::from_bytes(&packet[..length.min(MAX_REPLY)]).map_err(|source| AskError::Decode { source })
+    postcard::from_bytes(&packet[..length.min(MAX_REPLY_BYTES)]).map_err(|source| FenceClientError::Decode { source })
 }
 
 /// The fence's listening socket.
@@ -93,7 +93,7 @@ impl Listener {
             if let Ok(peer) = socket_peercred(&socket)
                 && peer.uid == self.owner
             {
-                clients.push(Client { socket, pid: peer.pid, until: now.after(MAX_SILENCE) });
+                clients.push(Client { socket, pid: peer.pid, deadline: now.after(REQUEST_READ_TIMEOUT) });
             }
         }
     }
@@ -111,28 +111,27 @@ pub struct Client {
     socket: OwnedFd,
     pub pid: Pid,
     /// The time at which the fence drops the connection.
-    pub until: BootTime,
+    pub deadline: BootTime,
 }
 
 /// The result of one non-blocking read from a client.
 #[derive(Debug)]
-pub enum Heard {
+pub enum Received {
     Request(FenceRequest),
     /// A request that this fence is too old to decode.
     Unknown,
-    Nothing,
-    Gone,
+    Pending,
+    Closed,
 }
 
 impl Client {
-    pub fn hear(&self) -> Heard {
-        let mut packet = [0; MAX_REQUEST];
+    pub fn receive(&self) -> Received {
+        let mut packet = [0; MAX_REQUEST_BYTES];
         match recv(&self.socket, &mut packet[..], RecvFlags::empty()) {
-            Ok((_, length)) if length > 0 => {
-                postcard::from_bytes(&packet[..length.min(MAX_REQUEST)]).map_or(Heard::Unknown, Heard::Request)
-            }
-            Err(Errno::AGAIN | Errno::INTR) => Heard::Nothing,
-            _ => Heard::Gone,
+            Ok((_, length)) if length > 0 => postcard::from_bytes(&packet[..length.min(MAX_REQUEST_BYTES)])
+                .map_or(Received::Unknown, Received::Request),
+            Err(Errno::AGAIN | Errno::INTR) => Received::Pending,
+            _ => Received::Closed,
         }
     }
 

@@ -10,27 +10,27 @@ use rustix::io::ioctl_fionbio;
 use sd_notify::NotifyState;
 
 /// Minimum interval between keep-alives. While killing, the fence polls far more often than systemd needs to know.
-const MIN_PERIOD: Duration = Duration::from_millis(100);
+const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A non-blocking sender to the service manager, if there is one, and to the journal.
-pub struct Systemd {
+pub struct Notifier {
     socket: Option<(UnixDatagram, OsString)>,
     journal: Box<dyn Write>,
-    next_sign: BootTime,
+    next_keepalive: BootTime,
     /// The watchdog timeout, once it has been set.
     watchdog: Option<Duration>,
     status: String,
-    complaint: String,
+    last_warning: String,
 }
 
-impl Systemd {
+impl Notifier {
     /// Creates a notifier for `NOTIFY_SOCKET` and standard error. Undeliverable messages are dropped.
-    pub fn of_this_unit() -> Self {
+    pub fn from_env() -> Self {
         let _ = ioctl_fionbio(io::stderr(), true);
-        Self::at(std::env::var_os("NOTIFY_SOCKET"), Box::new(io::stderr()))
+        Self::new(std::env::var_os("NOTIFY_SOCKET"), Box::new(io::stderr()))
     }
 
-    pub fn at(path: Option<OsString>, journal: Box<dyn Write>) -> Self {
+    pub fn new(path: Option<OsString>, journal: Box<dyn Write>) -> Self {
         let socket = path.and_then(|path| {
             let socket = UnixDatagram::unbound().ok()?;
             socket.set_nonblocking(true).ok()?;
@@ -39,50 +39,50 @@ impl Systemd {
         Self {
             socket,
             journal,
-            next_sign: BootTime(0),
+            next_keepalive: BootTime(0),
             watchdog: None,
             status: String::new(),
-            complaint: String::new(),
+            last_warning: String::new(),
         }
     }
 
     /// Reports that the fence has started, which implies that no automatic instance is running.
     pub fn ready(&self) {
-        self.tell(&[NotifyState::Ready]);
+        self.notify(&[NotifyState::Ready]);
     }
 
     /// Sets how long systemd waits for a keep-alive before it considers this process dead.
     pub fn set_watchdog(&mut self, timeout: Duration) {
         self.watchdog = Some(timeout);
-        self.sign();
+        self.send_keepalive();
     }
 
     /// Sends a rate-limited keep-alive, and the status if it has changed.
-    pub fn alive(&mut self, now: BootTime, status: String) {
+    pub fn keep_alive(&mut self, now: BootTime, status: String) {
         if self.status != status {
-            self.tell(&[NotifyState::Status(&status)]);
+            self.notify(&[NotifyState::Status(&status)]);
             self.log(&status);
             self.status = status;
         }
-        if self.next_sign <= now {
-            self.next_sign = now.after(MIN_PERIOD);
-            self.sign();
+        if self.next_keepalive <= now {
+            self.next_keepalive = now.after(MIN_KEEPALIVE_INTERVAL);
+            self.send_keepalive();
         }
     }
 
     /// Every keep-alive repeats the timeout, because any message may be lost.
-    fn sign(&self) {
+    fn send_keepalive(&self) {
         let micros = |timeout: Duration| u32::try_from(timeout.as_micros()).unwrap_or(u32::MAX);
         let timeout = self.watchdog.map(|timeout| NotifyState::WatchdogUsec(micros(timeout)));
         let states: Vec<_> = timeout.into_iter().chain([NotifyState::Watchdog]).collect();
-        self.tell(&states);
+        self.notify(&states);
     }
 
     /// Logs a warning, unless it repeats the previous one.
-    pub fn complain(&mut self, complaint: String) {
-        if self.complaint != complaint {
-            self.log(&complaint);
-            self.complaint = complaint;
+    pub fn warn(&mut self, warning: String) {
+        if self.last_warning != warning {
+            self.log(&warning);
+            self.last_warning = warning;
         }
     }
 
@@ -91,7 +91,7 @@ impl Systemd {
     }
 
     /// Sends a notification, or drops it if systemd cannot receive it immediately.
-    fn tell(&self, states: &[NotifyState<'_>]) {
+    fn notify(&self, states: &[NotifyState<'_>]) {
         let Some((socket, path)) = &self.socket else { return };
         let message: Vec<String> = states.iter().map(ToString::to_string).collect();
         let message = message.join("\n");

@@ -12,7 +12,7 @@ use rustix::process::{Pid, getpid};
 
 use super::*;
 
-const MAX_WAIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const EPOCH: NodeEpoch = NodeEpoch(1);
 const GENERATION: Generation = Generation(3);
 
@@ -26,7 +26,7 @@ fn web() -> InstanceId {
 
 /// The state of a fake watchdog, and the shortest timeout that it supports.
 #[derive(Debug, Default)]
-struct Told {
+struct WatchdogState {
     is_open: bool,
     timeout: Option<u32>,
     pets: u32,
@@ -34,7 +34,7 @@ struct Told {
 }
 
 #[derive(Clone, Debug, Default)]
-struct FakeWatchdog(Arc<Mutex<Told>>);
+struct FakeWatchdog(Arc<Mutex<WatchdogState>>);
 
 impl Watchdog for FakeWatchdog {
     fn open(&mut self) -> Result<(), Unable> {
@@ -106,7 +106,7 @@ struct Host {
     groups: Groups,
     watchdog: FakeWatchdog,
     systemd: UnixDatagram,
-    process: Process,
+    process: FenceProcess,
 }
 
 impl Host {
@@ -116,10 +116,10 @@ impl Host {
         let systemd = UnixDatagram::bind(&notify).unwrap();
         systemd.set_nonblocking(true).unwrap();
         let watchdog = FakeWatchdog::default();
-        let process = Process::new(
-            Slice::below(groups.0.path()),
+        let process = FenceProcess::new(
+            Slice::new(groups.0.path()),
             Box::new(watchdog.clone()),
-            Systemd::at(Some(OsString::from(notify)), Box::new(io::sink())),
+            Notifier::new(Some(OsString::from(notify)), Box::new(io::sink())),
             None,
         );
         Self { groups, watchdog, systemd, process }
@@ -130,38 +130,38 @@ impl Host {
         let mut host = Self::new();
         let nonce = host.clear(0);
         assert_eq!(host.arm(0, nonce), FenceReply::Done);
-        assert_eq!(host.ask(0, &FenceRequest::Renewed { epoch: EPOCH, sent: at(0) }), FenceReply::Done);
+        assert_eq!(host.request(0, &FenceRequest::Renewed { epoch: EPOCH, sent: at(0) }), FenceReply::Done);
         let allow = FenceRequest::Allow { epoch: EPOCH, instance: web(), generation: GENERATION };
-        assert_eq!(host.ask(0, &allow), FenceReply::Done);
+        assert_eq!(host.request(0, &allow), FenceReply::Done);
         host.groups.run(&[getpid()]);
         assert_eq!(host.start(0), FenceReply::Done);
-        host.told();
+        host.notifications();
         host
     }
 
     fn clear(&mut self, ms: u64) -> Nonce {
-        self.process.turn(at(ms));
-        self.process.turn(at(ms));
+        self.process.step(at(ms));
+        self.process.step(at(ms));
         match self.stage(ms) {
             Stage::Idle { nonce } => nonce,
             stage => panic!("{stage:?}"),
         }
     }
 
-    fn ask(&mut self, ms: u64, request: &FenceRequest) -> FenceReply {
-        self.process.answer(at(ms), request, getpid())
+    fn request(&mut self, ms: u64, request: &FenceRequest) -> FenceReply {
+        self.process.handle(at(ms), request, getpid())
     }
 
     fn arm(&mut self, ms: u64, nonce: Nonce) -> FenceReply {
-        self.ask(ms, &FenceRequest::Arm { nonce, epoch: EPOCH, terms: LeaseTerms::FAST })
+        self.request(ms, &FenceRequest::Arm { nonce, epoch: EPOCH, terms: LeaseTerms::FAST })
     }
 
     fn start(&mut self, ms: u64) -> FenceReply {
-        self.ask(ms, &FenceRequest::Start { instance: web(), generation: GENERATION })
+        self.request(ms, &FenceRequest::Start { instance: web(), generation: GENERATION })
     }
 
     fn stage(&mut self, ms: u64) -> Stage {
-        match self.ask(ms, &FenceRequest::Status) {
+        match self.request(ms, &FenceRequest::Status) {
             FenceReply::Status(status) => status.stage,
             reply => panic!("{reply:?}"),
         }
@@ -172,7 +172,7 @@ impl Host {
     }
 
     /// Returns the notifications that PID 1 has received since the last call.
-    fn told(&self) -> String {
+    fn notifications(&self) -> String {
         let mut told = String::new();
         let mut message = [0; 4096];
         while let Ok(length) = self.systemd.recv(&mut message) {
@@ -186,15 +186,15 @@ impl Host {
 fn leftover_processes_are_killed_first_at_startup() {
     let mut host = Host::new();
     host.groups.run(&[getpid()]);
-    host.process.turn(at(0));
+    host.process.step(at(0));
     assert!(host.groups.was_killed());
     assert_eq!(host.stage(0), Stage::Clearing);
     assert!(!host.watchdog.0.lock().unwrap().is_open, "one that an earlier fence has left goes on counting");
-    assert!(!host.told().contains("READY=1"));
+    assert!(!host.notifications().contains("READY=1"));
     host.groups.run(&[]);
     host.clear(20);
     assert!(host.watchdog.0.lock().unwrap().is_open);
-    assert!(host.told().contains("READY=1"));
+    assert!(host.notifications().contains("READY=1"));
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn only_a_process_in_the_unit_may_request_its_start() {
     let mut host = Host::running();
     let start = FenceRequest::Start { instance: web(), generation: GENERATION };
     let stranger = Pid::from_raw(1).unwrap();
-    assert_eq!(host.process.answer(at(0), &start, stranger), FenceReply::Refused(FenceRefusal::Outside));
+    assert_eq!(host.process.handle(at(0), &start, stranger), FenceReply::Refused(FenceRefusal::Outside));
     host.groups.run(&[]);
     assert_eq!(host.start(0), FenceReply::Refused(FenceRefusal::Outside));
 }
@@ -217,27 +217,27 @@ fn only_a_process_in_the_unit_may_request_its_start() {
 fn a_stop_is_confirmed_once_the_unit_is_empty_or_gone() {
     let mut host = Host::running();
     let stop = FenceRequest::Stop { instance: web(), generation: GENERATION };
-    assert_eq!(host.ask(0, &stop), FenceReply::Refused(FenceRefusal::Runs));
+    assert_eq!(host.request(0, &stop), FenceReply::Refused(FenceRefusal::Runs));
     let unit = host.groups.slice().join("blixard-auto@web-0.service");
     fs::write(unit.join("cgroup.events"), "").unwrap();
-    assert_eq!(host.ask(0, &stop), FenceReply::Refused(FenceRefusal::Runs), "what can't be read isn't empty");
+    assert_eq!(host.request(0, &stop), FenceReply::Refused(FenceRefusal::Runs), "what can't be read isn't empty");
     fs::remove_file(unit.join("cgroup.events")).unwrap();
-    assert_eq!(host.ask(0, &stop), FenceReply::Refused(FenceRefusal::Runs));
+    assert_eq!(host.request(0, &stop), FenceReply::Refused(FenceRefusal::Runs));
     fs::remove_dir_all(unit).unwrap();
-    assert_eq!(host.ask(0, &stop), FenceReply::Done);
+    assert_eq!(host.request(0, &stop), FenceReply::Done);
 }
 
 #[test]
 fn at_the_deadline_the_whole_slice_is_killed() {
     let mut host = Host::running();
-    assert!(host.process.turn(at(4_999)).is_some() && !host.groups.was_killed());
-    host.process.turn(at(5_000));
+    assert!(host.process.step(at(4_999)).is_some() && !host.groups.was_killed());
+    host.process.step(at(5_000));
     assert!(host.groups.was_killed());
     host.groups.run(&[]);
     host.clear(5_010);
     assert!(!host.groups.was_killed());
     fs::remove_dir_all(host.groups.slice()).unwrap();
-    host.process.turn(at(6_000));
+    host.process.step(at(6_000));
     host.clear(6_000);
 }
 
@@ -245,23 +245,23 @@ fn at_the_deadline_the_whole_slice_is_killed() {
 fn a_host_that_resumes_after_the_deadline_refuses_starts_and_kills() {
     let mut host = Host::running();
     assert_eq!(host.start(3_600_000), FenceReply::Refused(FenceRefusal::NotArmed));
-    host.process.turn(at(3_600_000));
+    host.process.step(at(3_600_000));
     assert!(host.groups.was_killed());
 }
 
 #[test]
 fn an_unkillable_process_lets_the_watchdog_expire() {
     let mut host = Host::running();
-    host.process.turn(at(5_000));
+    host.process.step(at(5_000));
     let pets = host.pets();
     assert!(pets > 0);
-    host.process.turn(at(5_490));
+    host.process.step(at(5_490));
     assert_eq!(host.pets(), pets + 1, "it is given half a second");
     for ms in [5_500, 5_600, 9_000] {
-        host.process.turn(at(ms));
+        host.process.step(at(ms));
     }
     assert_eq!(host.pets(), pets + 1);
-    assert!(host.told().contains("WATCHDOG=1"), "the fence itself is well");
+    assert!(host.notifications().contains("WATCHDOG=1"), "the fence itself is well");
 }
 
 #[test]
@@ -271,10 +271,10 @@ fn both_watchdog_timeouts_follow_the_lease_terms() {
     assert_eq!(host.watchdog.0.lock().unwrap().timeout, None);
     assert_eq!(host.arm(0, nonce), FenceReply::Done);
     assert_eq!(host.watchdog.0.lock().unwrap().timeout, Some(2));
-    assert!(host.told().contains("WATCHDOG_USEC=1000000\n"));
+    assert!(host.notifications().contains("WATCHDOG_USEC=1000000\n"));
     // PID 1 may have missed the message.
-    host.process.turn(at(1_000));
-    assert!(host.told().contains("WATCHDOG_USEC=1000000\nWATCHDOG=1"), "it is said with each sign of life");
+    host.process.step(at(1_000));
+    assert!(host.notifications().contains("WATCHDOG_USEC=1000000\nWATCHDOG=1"), "it is said with each sign of life");
 }
 
 #[test]
@@ -287,10 +287,10 @@ fn an_unsupported_watchdog_timeout_is_reported_and_arming_is_not_retried() {
         matches!(&reply, FenceReply::Refused(FenceRefusal::Unable(unable)) if unable.to_string().contains("2 s")),
         "{reply:?}"
     );
-    host.process.turn(at(1_000));
-    host.process.turn(at(2_000));
+    host.process.step(at(1_000));
+    host.process.step(at(2_000));
     assert!(matches!(host.stage(2_000), Stage::Unable(_)));
-    assert!(host.told().contains("can't be armed"));
+    assert!(host.notifications().contains("can't be armed"));
 }
 
 #[test]
@@ -298,12 +298,12 @@ fn a_hung_pid_1_does_not_block_the_fence() {
     let mut host = Host::running();
     for second in 0..5_000 {
         let now = second * 1_000;
-        assert_eq!(host.ask(now, &FenceRequest::Renewed { epoch: EPOCH, sent: at(now) }), FenceReply::Done);
-        host.process.turn(at(now));
+        assert_eq!(host.request(now, &FenceRequest::Renewed { epoch: EPOCH, sent: at(now) }), FenceReply::Done);
+        host.process.step(at(now));
     }
-    let heard = host.told().matches("WATCHDOG=1").count();
-    assert!(heard < 5_000, "its queue has an end: {heard}");
-    host.process.turn(at(5_004_000));
+    let received = host.notifications().matches("WATCHDOG=1").count();
+    assert!(received < 5_000, "its queue has an end: {received}");
+    host.process.step(at(5_004_000));
     assert!(host.groups.was_killed());
 }
 
@@ -311,7 +311,7 @@ fn a_hung_pid_1_does_not_block_the_fence() {
 fn the_device_follows_the_kernel_watchdog_protocol() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("watchdog");
-    let mut device = Device::at(&path);
+    let mut device = Device::new(&path);
     let error = device.open().unwrap_err().to_string();
     assert!(error.contains("watchdog") && error.contains("fence.watchdog"), "{error}");
     device.pet().unwrap();
@@ -328,85 +328,85 @@ fn the_device_follows_the_kernel_watchdog_protocol() {
 }
 
 /// A fence that serves its socket, driven by the real clock.
-struct Serving {
+struct RunningFence {
     groups: Groups,
     watchdog: FakeWatchdog,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Serving {
+impl RunningFence {
     fn start() -> Self {
         let (groups, watchdog) = (Groups::new(), FakeWatchdog::default());
         let (root, fake) = (groups.0.path().to_owned(), watchdog.clone());
-        let listener = Listener::bind(&socket_in(&root)).unwrap();
+        let listener = Listener::bind(&socket_path(&root)).unwrap();
         let thread = spawn(move || {
             let process =
-                Process::new(Slice::below(root), Box::new(fake), Systemd::at(None, Box::new(io::sink())), None);
+                FenceProcess::new(Slice::new(root), Box::new(fake), Notifier::new(None, Box::new(io::sink())), None);
             serve(process, &listener).unwrap();
         });
         Self { groups, watchdog, thread: Some(thread) }
     }
 
     fn path(&self) -> PathBuf {
-        socket_in(self.groups.0.path())
+        socket_path(self.groups.0.path())
     }
 
-    fn ask(&self, request: &FenceRequest) -> FenceReply {
-        ask(&self.path(), request).unwrap()
+    fn request(&self, request: &FenceRequest) -> FenceReply {
+        send_request(&self.path(), request).unwrap()
     }
 
     /// Arms the fence with a lease that starts now.
     fn lease(&self) {
-        let deadline = Instant::now() + MAX_WAIT;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let nonce = loop {
-            match self.ask(&FenceRequest::Status) {
+            match self.request(&FenceRequest::Status) {
                 FenceReply::Status(FenceStatus { stage: Stage::Idle { nonce }, .. }) => break nonce,
                 reply => assert!(Instant::now() < deadline, "{reply:?}"),
             }
         };
         let terms = LeaseTerms::RELAXED;
-        assert_eq!(self.ask(&FenceRequest::Arm { nonce, epoch: EPOCH, terms }), FenceReply::Done);
-        assert_eq!(self.ask(&FenceRequest::Renewed { epoch: EPOCH, sent: now() }), FenceReply::Done);
+        assert_eq!(self.request(&FenceRequest::Arm { nonce, epoch: EPOCH, terms }), FenceReply::Done);
+        assert_eq!(self.request(&FenceRequest::Renewed { epoch: EPOCH, sent: now() }), FenceReply::Done);
     }
 }
 
-fn call(path: &Path) -> OwnedFd {
+fn connect_client(path: &Path) -> OwnedFd {
     let caller = socket(AddressFamily::UNIX, SocketType::SEQPACKET, None).unwrap();
     connect(&caller, &SocketAddrUnix::new(path).unwrap()).unwrap();
     caller
 }
 
-impl Drop for Serving {
+impl Drop for RunningFence {
     fn drop(&mut self) {
         let Some(thread) = self.thread.take() else { return };
         self.groups.run(&[]);
-        ask(&self.path(), &FenceRequest::End).unwrap();
+        send_request(&self.path(), &FenceRequest::End).unwrap();
         thread.join().unwrap();
     }
 }
 
 #[test]
 fn a_launcher_in_its_unit_is_allowed_to_start() {
-    let fence = Serving::start();
+    let fence = RunningFence::start();
     fence.lease();
-    fence.ask(&FenceRequest::Allow { epoch: EPOCH, instance: web(), generation: GENERATION });
+    fence.request(&FenceRequest::Allow { epoch: EPOCH, instance: web(), generation: GENERATION });
     let start = FenceRequest::Start { instance: web(), generation: GENERATION };
-    assert_eq!(fence.ask(&start), FenceReply::Refused(FenceRefusal::Outside));
+    assert_eq!(fence.request(&start), FenceReply::Refused(FenceRefusal::Outside));
     fence.groups.run(&[getpid()]);
-    assert_eq!(fence.ask(&start), FenceReply::Done);
+    assert_eq!(fence.request(&start), FenceReply::Done);
 }
 
 #[test]
 fn the_socket_is_accessible_only_to_its_owner() {
     use std::os::unix::fs::PermissionsExt as _;
-    let fence = Serving::start();
+    let fence = RunningFence::start();
     assert_eq!(fs::metadata(fence.path()).unwrap().permissions().mode() & 0o777, 0o600);
 }
 
 #[test]
 fn a_connection_serves_one_request() {
-    let fence = Serving::start();
-    let caller = call(&fence.path());
+    let fence = RunningFence::start();
+    let caller = connect_client(&fence.path());
     let status = postcard::to_stdvec(&FenceRequest::Status).unwrap();
     send(&caller, &status, SendFlags::NOSIGNAL).unwrap();
     assert!(receive(&caller).is_ok_and(|packet| !packet.is_empty()));
@@ -426,8 +426,8 @@ fn receive(caller: &OwnedFd) -> Result<Vec<u8>, Errno> {
 #[test]
 fn accepted_clients_are_limited() {
     let dir = tempfile::tempdir().unwrap();
-    let listener = Listener::bind(&socket_in(dir.path())).unwrap();
-    let _callers: Vec<OwnedFd> = (0..=MAX_CLIENTS).map(|_| call(&socket_in(dir.path()))).collect();
+    let listener = Listener::bind(&socket_path(dir.path())).unwrap();
+    let _callers: Vec<OwnedFd> = (0..=MAX_CLIENTS).map(|_| connect_client(&socket_path(dir.path()))).collect();
     let mut clients = Vec::new();
     listener.accept(&mut clients, at(0));
     assert_eq!(clients.len(), MAX_CLIENTS);
@@ -438,18 +438,18 @@ fn accepted_clients_are_limited() {
 
 #[test]
 fn idle_clients_do_not_starve_others() {
-    let fence = Serving::start();
+    let fence = RunningFence::start();
     fence.lease();
-    let silent: Vec<OwnedFd> = (0..2 * MAX_CLIENTS).map(|_| call(&fence.path())).collect();
-    assert!(matches!(ask_until_heard(&fence), FenceReply::Status(_)));
+    let silent: Vec<OwnedFd> = (0..2 * MAX_CLIENTS).map(|_| connect_client(&fence.path())).collect();
+    assert!(matches!(retry_status(&fence), FenceReply::Status(_)));
     drop(silent);
 }
 
 /// Requests the status, retrying after timeouts.
-fn ask_until_heard(fence: &Serving) -> FenceReply {
-    let deadline = Instant::now() + MAX_WAIT;
+fn retry_status(fence: &RunningFence) -> FenceReply {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        match ask(&fence.path(), &FenceRequest::Status) {
+        match send_request(&fence.path(), &FenceRequest::Status) {
             Ok(reply) => return reply,
             Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }
@@ -458,8 +458,8 @@ fn ask_until_heard(fence: &Serving) -> FenceReply {
 
 #[test]
 fn unknown_requests_are_refused() {
-    let fence = Serving::start();
-    let caller = call(&fence.path());
+    let fence = RunningFence::start();
+    let caller = connect_client(&fence.path());
     send(&caller, &[200, 1, 2, 3], SendFlags::NOSIGNAL).unwrap();
     let reply: FenceReply = postcard::from_bytes(&receive(&caller).unwrap()).unwrap();
     assert_eq!(reply, FenceReply::Refused(FenceRefusal::Unknown));
@@ -467,24 +467,24 @@ fn unknown_requests_are_refused() {
 
 #[test]
 fn the_largest_status_fits_in_a_reply() {
-    let fence = Serving::start();
+    let fence = RunningFence::start();
     fence.lease();
     for number in 0..MAX_ALLOWED {
         let instance = format!("{}{number:05}-65535", "a".repeat(52)).parse().unwrap();
         let allow = FenceRequest::Allow { epoch: EPOCH, instance, generation: Generation(u64::MAX) };
-        assert_eq!(fence.ask(&allow), FenceReply::Done);
+        assert_eq!(fence.request(&allow), FenceReply::Done);
     }
-    let FenceReply::Status(status) = fence.ask(&FenceRequest::Status) else { panic!("no status") };
+    let FenceReply::Status(status) = fence.request(&FenceRequest::Status) else { panic!("no status") };
     assert_eq!(status.allowed.len(), MAX_ALLOWED);
 }
 
 #[test]
 fn shutdown_is_acknowledged_after_the_slice_is_empty_and_the_device_is_closed() {
-    let mut fence = Serving::start();
+    let mut fence = RunningFence::start();
     fence.lease();
     fence.groups.run(&[getpid()]);
-    let (path, deadline) = (fence.path(), Instant::now() + MAX_WAIT);
-    let told = spawn(move || ask(&path, &FenceRequest::End).unwrap());
+    let (path, deadline) = (fence.path(), Instant::now() + WAIT_TIMEOUT);
+    let told = spawn(move || send_request(&path, &FenceRequest::End).unwrap());
     while !fence.groups.was_killed() {
         assert!(Instant::now() < deadline && !told.is_finished(), "it is told to end, and kills nothing");
     }
@@ -494,7 +494,8 @@ fn shutdown_is_acknowledged_after_the_slice_is_empty_and_the_device_is_closed() 
     assert!(!fence.watchdog.0.lock().unwrap().is_open);
     fence.thread.take().unwrap().join().unwrap();
     // A child that another test has just forked also holds the socket until it calls exec.
-    while !ask(&fence.path(), &FenceRequest::Status).unwrap_err().to_string().contains("blixard-fence.service") {
+    while !send_request(&fence.path(), &FenceRequest::Status).unwrap_err().to_string().contains("blixard-fence.service")
+    {
         assert!(Instant::now() < deadline, "its socket is still there");
     }
 }

@@ -19,7 +19,7 @@ const WDIOC_SETTIMEOUT: Opcode = opcode::read_write::<u32>(b'W', 6);
 /// The device only raises an alarm.
 const WDIOF_ALARMONLY: u32 = 0x0400;
 /// The kernel's first watchdog device. It is the default, and means that any usable device may be chosen.
-const ANY: &str = "/dev/watchdog";
+const DEFAULT_DEVICE: &str = "/dev/watchdog";
 const CLASS: &str = "/sys/class/watchdog";
 /// The identity of the kernel's software watchdog.
 const SOFTDOG: &str = "Software Watchdog";
@@ -62,13 +62,14 @@ pub struct Device {
 }
 
 impl Device {
-    pub fn at(path: impl Into<PathBuf>) -> Self {
+    pub fn new(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into(), open: Vec::new() }
     }
 
     /// Opens the next untried device.
     fn open_next(&mut self) -> Result<(), Unable> {
-        let candidates = if self.path == Path::new(ANY) { able(Path::new(CLASS)) } else { Vec::new() };
+        let candidates =
+            if self.path == Path::new(DEFAULT_DEVICE) { usable_devices(Path::new(CLASS)) } else { Vec::new() };
         let named = vec![self.path.clone()];
         let mut first = None;
         for path in if candidates.is_empty() { named } else { candidates } {
@@ -94,7 +95,7 @@ fn unable(device: &Path, reason: &dyn fmt::Display) -> Unable {
 
 /// Returns the devices that can reset the host, according to sysfs. The software watchdog comes last, because it does
 /// not help if the kernel hangs.
-fn able(class: &Path) -> Vec<PathBuf> {
+fn usable_devices(class: &Path) -> Vec<PathBuf> {
     let mut able = Vec::new();
     for entry in fs::read_dir(class).into_iter().flatten().flatten() {
         let value = |file| fs::read_to_string(entry.path().join(file)).unwrap_or_default().trim().to_owned();
@@ -201,13 +202,13 @@ mod tests {
             fs::write(class.path().join(name).join("options"), format!("{options}\n")).unwrap();
         }
         let named = ["watchdog2", "watchdog10", "watchdog0"].map(|name| Path::new("/dev").join(name));
-        assert_eq!(able(class.path()), named);
-        assert_eq!(able(Path::new("/nowhere")), [""; 0].map(PathBuf::from));
+        assert_eq!(usable_devices(class.path()), named);
+        assert_eq!(usable_devices(Path::new("/nowhere")), [""; 0].map(PathBuf::from));
     }
 
     #[test]
     fn a_configured_device_is_the_only_one_tried() {
-        let mut device = Device::at("/nowhere/watchdog");
+        let mut device = Device::new("/nowhere/watchdog");
         let error = device.open().unwrap_err().to_string();
         assert!(error.contains("/nowhere/watchdog") && error.contains("No such file"), "{error}");
         let error = device.set_timeout(2).unwrap_err().to_string();

@@ -25,11 +25,11 @@ const LIST: &str = "bin/blixard-credentials";
 const INTERFACES: &str = "bin/blixard-addresses";
 /// The symlink in the working directory, and the disk's first line: see `modules/guest/credentials.nix`.
 const LINK: &str = "credentials.disk";
-const FIRST: &str = "blixard-credentials";
+const HEADER: &str = "blixard-credentials";
 /// The disk's size is a multiple of this, and always larger than that of the login key's disk.
-const PAGE: usize = 4096;
+const PAGE_BYTES: usize = 4096;
 /// The lowest file descriptor at which the runner inherits the disk.
-const FIRST_NUMBER: i32 = 100;
+const MIN_DISK_FD: i32 = 100;
 /// Maximum total size of a guest's credentials. systemd allows 1 MiB per service.
 const MAX_BYTES: usize = 700 << 10;
 
@@ -39,9 +39,9 @@ pub enum CredentialsError {
     #[error("cannot read the credential {name}: does this host have {path}, and may the user of its VMs read it?", path = path.display())]
     Read { name: String, path: PathBuf, source: io::Error },
     #[error("the credentials are larger than 700 KiB together")]
-    Large,
+    TooLarge,
     #[error("cannot give the credentials to the guest")]
-    Give(#[source] io::Error),
+    Install(#[source] io::Error),
 }
 
 /// Builds the disk with a VM's credentials and addresses, or returns `None` if it needs no disk. Runs as the VM user.
@@ -51,7 +51,7 @@ pub fn read(runner: &Path, unit: &VmUnit) -> Result<Option<Vec<u8>>, Credentials
         return Ok(None);
     }
     let addresses = unit.addresses.iter().flat_map(|addresses| &addresses.own);
-    let (mut disk, mut bytes) = (format!("{FIRST}\n"), 0);
+    let (mut disk, mut bytes) = (format!("{HEADER}\n"), 0);
     for (k, ((mac, _), addresses)) in interfaces.iter().zip(addresses).enumerate() {
         let _ = writeln!(disk, "network-{k} {}", BASE64.encode(format!("{mac} {addresses}\n").as_bytes()));
     }
@@ -61,10 +61,10 @@ pub fn read(runner: &Path, unit: &VmUnit) -> Result<Option<Vec<u8>>, Credentials
         let _ = writeln!(disk, "{name} {}", BASE64.encode(&secret));
         bytes += secret.len();
         if bytes > MAX_BYTES {
-            return Err(CredentialsError::Large);
+            return Err(CredentialsError::TooLarge);
         }
     }
-    let size = disk.len().next_multiple_of(PAGE).max(2 * PAGE);
+    let size = disk.len().next_multiple_of(PAGE_BYTES).max(2 * PAGE_BYTES);
     let mut disk = disk.into_bytes();
     disk.resize(size, b'\n');
     Ok(Some(disk))
@@ -79,13 +79,13 @@ pub fn interfaces(runner: &Path) -> Vec<(String, String)> {
 }
 
 /// Makes the disk available to the runner, which this process then execs.
-pub fn hand_over(work_dir: &Path, disk: Option<Vec<u8>>) -> Result<(), CredentialsError> {
+pub fn install(work_dir: &Path, disk: Option<Vec<u8>>) -> Result<(), CredentialsError> {
     let Some(disk) = disk else { return Ok(()) };
-    let give = || -> io::Result<()> {
+    let attempt = || -> io::Result<()> {
         let file = memfd_create(LINK, MemfdFlags::empty())?;
         File::from(file.try_clone()?).write_all(&disk)?;
         // Runners use low file descriptors for their own files.
-        let file = fcntl_dupfd_cloexec(&file, FIRST_NUMBER)?;
+        let file = fcntl_dupfd_cloexec(&file, MIN_DISK_FD)?;
         fcntl_setfd(&file, FdFlags::empty())?;
         let link = work_dir.join(LINK);
         match fs::remove_file(&link) {
@@ -95,7 +95,7 @@ pub fn hand_over(work_dir: &Path, disk: Option<Vec<u8>>) -> Result<(), Credentia
         // Leak the descriptor, so that the runner inherits it.
         symlink(format!("/proc/self/fd/{}", file.into_raw_fd()), link)
     };
-    give().map_err(CredentialsError::Give)
+    attempt().map_err(CredentialsError::Install)
 }
 
 #[cfg(test)]
@@ -119,9 +119,9 @@ mod tests {
         let list = format!("#!/bin/sh\n#: db-password {}\n", secret.display());
         fs::write(runner.join(LIST), list).unwrap();
         let disk = read(&runner, &web).unwrap().unwrap();
-        assert!(disk.len() == 2 * PAGE && disk.starts_with(b"blixard-credentials\ndb-password AGh1bnRlcjIK\n\n"));
+        assert!(disk.len() == 2 * PAGE_BYTES && disk.starts_with(b"blixard-credentials\ndb-password AGh1bnRlcjIK\n\n"));
         for _ in 0..2 {
-            hand_over(dir.path(), Some(disk.clone())).unwrap();
+            install(dir.path(), Some(disk.clone())).unwrap();
             assert_eq!(fs::read(dir.path().join(LINK)).unwrap(), disk);
         }
         let link = fs::read_link(dir.path().join(LINK)).unwrap();

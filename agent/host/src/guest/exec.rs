@@ -13,7 +13,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::process::Command;
 
 /// A bidirectional byte stream between a host and a guest.
-pub type Way = Box<dyn Stream>;
+pub type GuestStream = Box<dyn Stream>;
 
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -33,7 +33,7 @@ const MAX_LINE_CHARS: usize = 300;
 /// The error message for a guest without a known address.
 const UNKNOWN: &str = "its address isn't known on its host";
 /// How much longer the host waits than the guest's own timeout, in case a process keeps the connection open.
-const GRACE: Duration = Duration::from_secs(10);
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 /// Timeout for connecting and logging in. A guest keeps working on an abandoned handshake, so retrying early only makes
 /// a slow guest slower.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,7 +42,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// An error running a command in a guest.
 #[derive(Debug, thiserror::Error)]
-pub enum InsideError {
+pub enum ExecError {
     #[error("this host has no ssh: {0}")]
     NoSsh(#[source] io::Error),
     #[error("{UNKNOWN}")]
@@ -88,34 +88,34 @@ impl Connection {
 /// # Errors
 /// Any [`ExecError`].
 pub async fn run(
-    ways: &GuestAccess,
+    access: &GuestAccess,
     command: &str,
     timeout: Duration,
     connection: Connection,
-) -> Result<(), InsideError> {
-    let key = fs::read(&ways.login).ok();
+) -> Result<(), ExecError> {
+    let key = fs::read(&access.login).ok();
     // Named after the key, so that no run of the VM uses the dead connection of an earlier one.
     let socket = key.as_ref().filter(|_| connection == Connection::Shared);
-    let socket = socket.map(|key| ways.login.with_file_name(format!("ssh-{:.16}", Hash::of(key).to_string())));
+    let socket = socket.map(|key| access.login.with_file_name(format!("ssh-{:.16}", Hash::of(key).to_string())));
     let is_connected = match &socket {
         Some(socket) => UnixStream::connect(socket).await.is_ok(),
         None => false,
     };
-    let limit = timeout + GRACE + if is_connected { Duration::ZERO } else { HANDSHAKE_TIMEOUT };
-    let at = match ways.addresses[..] {
-        [] => return Err(InsideError::NoAddress),
+    let limit = timeout + TIMEOUT_MARGIN + if is_connected { Duration::ZERO } else { HANDSHAKE_TIMEOUT };
+    let at = match access.addresses[..] {
+        [] => return Err(ExecError::NoAddress),
         [first, ..] if is_connected => first,
         // Probe first: ssh has one timeout for connecting and logging in, which is too long for a dead address.
         _ => {
-            let connected = connect(&ways.addresses, SSH_PORT, connection.connect_timeout()).await;
-            connected.map_err(|error| InsideError::Unreachable(error.to_string()))?.1
+            let connected = connect(&access.addresses, SSH_PORT, connection.connect_timeout()).await;
+            connected.map_err(|error| ExecError::Unreachable(error.to_string()))?.1
         }
     };
-    let mut ssh = ssh(at, &ways.login, socket.as_deref(), &limited(command, timeout));
+    let mut ssh = ssh(at, &access.login, socket.as_deref(), &with_timeout(command, timeout));
     match tokio::time::timeout(limit, execute(&mut ssh, timeout)).await {
-        Ok(Err(InsideError::Login(_))) if key.is_none() => Err(InsideError::NoKey),
+        Ok(Err(ExecError::Login(_))) if key.is_none() => Err(ExecError::NoKey),
         Ok(result) => result,
-        Err(_) => Err(InsideError::TimedOut(limit)),
+        Err(_) => Err(ExecError::TimedOut(limit)),
     }
 }
 
@@ -127,8 +127,8 @@ pub async fn connect(addresses: &[SocketAddr], port: u16, timeout: Duration) -> 
     let mut first = None;
     for mut at in addresses.iter().copied() {
         at.set_port(port);
-        let late = |_| Err(io::ErrorKind::TimedOut.into());
-        match tokio::time::timeout(timeout, TcpStream::connect(at)).await.unwrap_or_else(late) {
+        let timed_out = |_| Err(io::ErrorKind::TimedOut.into());
+        match tokio::time::timeout(timeout, TcpStream::connect(at)).await.unwrap_or_else(timed_out) {
             Ok(stream) => return Ok((stream, at)),
             Err(error) => first = first.or_else(|| Some(io::Error::new(error.kind(), format!("{at}: {error}")))),
         }
@@ -136,19 +136,19 @@ pub async fn connect(addresses: &[SocketAddr], port: u16, timeout: Duration) -> 
     Err(first.unwrap_or_else(|| io::Error::other(UNKNOWN)))
 }
 
-async fn execute(ssh: &mut Command, timeout: Duration) -> Result<(), InsideError> {
-    let mut child = ssh.spawn().map_err(InsideError::NoSsh)?;
+async fn execute(ssh: &mut Command, timeout: Duration) -> Result<(), ExecError> {
+    let mut child = ssh.spawn().map_err(ExecError::NoSsh)?;
     let (stdout, stderr) = (child.stdout.take().expect("it is piped"), child.stderr.take().expect("it is piped"));
     let (status, stdout, stderr) =
-        tokio::try_join!(child.wait(), tail(stdout), tail(stderr)).map_err(InsideError::NoSsh)?;
+        tokio::try_join!(child.wait(), tail(stdout), tail(stderr)).map_err(ExecError::NoSsh)?;
     let (has_started, line) = (!stdout.is_empty(), last_line(&stderr));
     Err(match status.code() {
         Some(0) => return Ok(()),
-        Some(SSH_ERROR) | None if has_started => InsideError::Disconnected,
-        Some(SSH_ERROR) | None if line.starts_with(NO_CONNECTION) => InsideError::Unreachable(line),
-        Some(SSH_ERROR) | None => InsideError::Login(line),
-        Some(TIMED_OUT) => InsideError::TimedOut(timeout),
-        Some(status) => InsideError::Failed { status, line },
+        Some(SSH_ERROR) | None if has_started => ExecError::Disconnected,
+        Some(SSH_ERROR) | None if line.starts_with(NO_CONNECTION) => ExecError::Unreachable(line),
+        Some(SSH_ERROR) | None => ExecError::Login(line),
+        Some(TIMED_OUT) => ExecError::TimedOut(timeout),
+        Some(status) => ExecError::Failed { status, line },
     })
 }
 
@@ -198,7 +198,7 @@ fn ssh(at: SocketAddr, login: &Path, socket: Option<&Path>, command: &str) -> Co
 
 /// Wraps a command in `timeout`, because the guest does not notice when the host gives up. The wrapper first prints a
 /// line to standard output, which shows that the command has started.
-fn limited(command: &str, timeout: Duration) -> String {
+fn with_timeout(command: &str, timeout: Duration) -> String {
     format!("echo; timeout {} sh -c {}", timeout.as_secs(), quoted(command))
 }
 
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn a_command_is_quoted_as_one_shell_word() {
-        let command = limited(r#"printf %s "it's $((6 * 7))""#, Duration::from_secs(9));
+        let command = with_timeout(r#"printf %s "it's $((6 * 7))""#, Duration::from_secs(9));
         let printed = std::process::Command::new("sh").args(["-c", &command]).output();
         assert_eq!(String::from_utf8_lossy(&printed.unwrap().stdout), "\nit's 42");
     }

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// The runner's directories, and its link to the guest's system, which exists if the guest uses the host's store.
-const PARTS: [&str; 2] = ["bin", "share"];
+const RUNNER_DIRS: [&str; 2] = ["bin", "share"];
 const SYSTEM: &str = "share/microvm/system";
 /// The kernel parameters that contain system-specific paths: the init program and the store registration.
-const OF_SYSTEM: [&str; 2] = ["init=/nix/store/", "regInfo=/nix/store/"];
+const SYSTEM_PARAMETERS: [&str; 2] = ["init=/nix/store/", "regInfo=/nix/store/"];
 /// The parts of a NixOS system that `switch-to-configuration` does not apply, and their names for users.
 const BOOT_ONLY: [(&str, &str); 7] = [
     // See modules/guest/addresses.nix.
@@ -34,7 +34,7 @@ pub enum NeedsRestart {
     #[error("`system.switch.enable` is off in the guest")]
     NoSwitch,
     #[error("its hypervisor, its kernel or their settings have changed")]
-    OtherMachine,
+    MachineChanged,
     #[error("a change of {0} takes effect only at boot")]
     BootOnly(&'static str),
 }
@@ -57,9 +57,9 @@ pub fn compare(booted: &Path, next: &Path) -> Result<Switch, NeedsRestart> {
     if !system.join("bin/switch-to-configuration").exists() {
         return Err(NeedsRestart::NoSwitch);
     }
-    let ((machine_before, _), (machine_after, registration)) = (machine(booted)?, machine(next)?);
+    let ((machine_before, _), (machine_after, registration)) = (machine_config(booted)?, machine_config(next)?);
     if machine_before != machine_after {
-        return Err(NeedsRestart::OtherMachine);
+        return Err(NeedsRestart::MachineChanged);
     }
     for (part, name) in BOOT_ONLY {
         if contents(&before, &[part])? != contents(&system, &[part])? {
@@ -70,7 +70,7 @@ pub fn compare(booted: &Path, next: &Path) -> Result<Switch, NeedsRestart> {
 }
 
 /// Returns whether the runner indicates that the host can log in to the guest: see `modules/guest/guest.nix`.
-pub fn admits_host(runner: &Path) -> bool {
+pub fn allows_host_login(runner: &Path) -> bool {
     let text = |file| fs::read_to_string(runner.join(file)).unwrap_or_default();
     text("bin/microvm-run").contains("login.pub") && !text("share/microvm/tap-interfaces").is_empty()
 }
@@ -78,11 +78,11 @@ pub fn admits_host(runner: &Path) -> bool {
 type Contents = BTreeMap<PathBuf, String>;
 
 /// Returns the runner's files with the system paths removed, and the path of the system's store registration.
-fn machine(runner: &Path) -> io::Result<(Contents, Option<String>)> {
-    let (mut files, mut paths) = (contents(runner, &PARTS)?, None);
+fn machine_config(runner: &Path) -> io::Result<(Contents, Option<String>)> {
+    let (mut files, mut paths) = (contents(runner, &RUNNER_DIRS)?, None);
     files.remove(Path::new(SYSTEM));
     for text in files.values_mut() {
-        let (stripped, found) = without_system(text);
+        let (stripped, found) = strip_system_paths(text);
         *text = stripped;
         paths = paths.or(found);
     }
@@ -109,9 +109,9 @@ fn contents(root: &Path, parts: &[&str]) -> io::Result<Contents> {
 }
 
 /// Returns `script` without the values of the system-specific parameters, and the path of the store registration.
-fn without_system(script: &str) -> (String, Option<String>) {
+fn strip_system_paths(script: &str) -> (String, Option<String>) {
     let (mut text, mut paths) = (script.to_owned(), None);
-    for parameter in OF_SYSTEM {
+    for parameter in SYSTEM_PARAMETERS {
         let mut from = 0;
         while let Some(found) = text[from..].find(parameter) {
             let start = from + found + parameter.find('/').expect("it has one");
@@ -180,10 +180,10 @@ mod tests {
             let of = format!("init=/nix/store/{system}/init regInfo=/nix/store/{system}-info/registration");
             format!("exec qemu -kernel /nix/store/{kernel}/bzImage -append 'console=ttyS0 {of}' -nographic\n")
         };
-        let (one, paths) = without_system(&script("linux", "a"));
+        let (one, paths) = strip_system_paths(&script("linux", "a"));
         assert_eq!(paths.as_deref(), Some("/nix/store/a-info/registration"));
-        assert_eq!(one, without_system(&script("linux", "b")).0);
-        assert_ne!(one, without_system(&script("other", "a")).0);
-        assert_eq!(without_system("init=/nix/store/a"), ("init=".to_owned(), None));
+        assert_eq!(one, strip_system_paths(&script("linux", "b")).0);
+        assert_ne!(one, strip_system_paths(&script("other", "a")).0);
+        assert_eq!(strip_system_paths("init=/nix/store/a"), ("init=".to_owned(), None));
     }
 }

@@ -12,13 +12,13 @@ use crate::guest::login_key::LoginKey;
 use crate::run_dir::{self, RunDir};
 
 /// The public key file and its size. Some hypervisors require a disk to consist of whole sectors.
-const PUBLIC: &str = "login.pub";
-const SIZE: usize = 4096;
+const PUBLIC_KEY_FILE: &str = "login.pub";
+const DISK_BYTES: usize = 4096;
 
 /// Generates a key pair for a VM's next run if `program` uses one. Stores the private key and returns the public key.
-pub fn make(run_dir: &RunDir, instance: &InstanceId, program: &Path) -> io::Result<Option<String>> {
+pub fn generate_key(run_dir: &RunDir, instance: &InstanceId, program: &Path) -> io::Result<Option<String>> {
     let path = run_dir.vm_login(instance);
-    if !String::from_utf8_lossy(&fs::read(program)?).contains(PUBLIC) {
+    if !String::from_utf8_lossy(&fs::read(program)?).contains(PUBLIC_KEY_FILE) {
         return run_dir::remove(&path).map(|()| None).map_err(io::Error::other);
     }
     let key = LoginKey::generate().map_err(|_| io::Error::other("there are no random numbers"))?;
@@ -27,10 +27,10 @@ pub fn make(run_dir: &RunDir, instance: &InstanceId, program: &Path) -> io::Resu
 }
 
 /// Writes the public key to the working directory, for the runner. Runs as the VM user.
-pub fn hand_over(work_dir: &Path, public: io::Result<Option<String>>) -> io::Result<()> {
+pub fn install(work_dir: &Path, public: io::Result<Option<String>>) -> io::Result<()> {
     let Some(public) = public? else { return Ok(()) };
     // Pad with empty lines, which SSH ignores.
     let mut disk = public.into_bytes();
-    disk.resize(SIZE, b'\n');
-    fs::write(work_dir.join(PUBLIC), disk)
+    disk.resize(DISK_BYTES, b'\n');
+    fs::write(work_dir.join(PUBLIC_KEY_FILE), disk)
 }

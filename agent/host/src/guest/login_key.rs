@@ -6,10 +6,10 @@ use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _};
 
 /// The key type that every OpenSSH version can read from PKCS#8, the format that ring writes.
-const KIND: &str = "ecdsa-sha2-nistp256";
+const KEY_TYPE: &str = "ecdsa-sha2-nistp256";
 const CURVE: &str = "nistp256";
 /// The line width of PEM.
-const WIDTH: usize = 64;
+const PEM_LINE_WIDTH: usize = 64;
 
 /// A key pair in formats that OpenSSH reads.
 pub struct LoginKey {
@@ -30,14 +30,14 @@ impl LoginKey {
         let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, pkcs8.as_ref(), &random)
             .map_err(|_| Unspecified)?;
         let text = BASE64.encode(pkcs8.as_ref());
-        let lines: Vec<_> = text.as_bytes().chunks(WIDTH).map(String::from_utf8_lossy).collect();
+        let lines: Vec<_> = text.as_bytes().chunks(PEM_LINE_WIDTH).map(String::from_utf8_lossy).collect();
         let private = format!("-----BEGIN PRIVATE KEY-----\n{}\n-----END PRIVATE KEY-----\n", lines.join("\n"));
-        let parts = [KIND.as_bytes(), CURVE.as_bytes(), key.public_key().as_ref()];
+        let parts = [KEY_TYPE.as_bytes(), CURVE.as_bytes(), key.public_key().as_ref()];
         let wire = parts.iter().flat_map(|part| {
             let length = u32::try_from(part.len()).expect("a part has some bytes").to_be_bytes();
             length.into_iter().chain(part.iter().copied())
         });
-        let public = format!("{KIND} {} blixard\n", BASE64.encode(&wire.collect::<Vec<_>>()));
+        let public = format!("{KEY_TYPE} {} blixard\n", BASE64.encode(&wire.collect::<Vec<_>>()));
         Ok(Self { private, public })
     }
 }

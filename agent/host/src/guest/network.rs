@@ -9,22 +9,22 @@ use blixard_core::types::InstanceId;
 use blixard_core::unit::{GuestAccess, VmUnit};
 use tokio::net::TcpStream;
 
-use crate::guest::exec::Way;
+use crate::guest::exec::GuestStream;
 use crate::net::bridge;
-use crate::run_dir::{self, Installed, RunDir};
+use crate::run_dir::{self, InstalledVm, RunDir};
 use crate::systemd::UnitsError;
 
 /// Timeout for a TCP connection to one of a guest's addresses.
-const PATIENCE: Duration = Duration::from_millis(800);
-const LINKS: &str = "/sys/class/net";
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
+const SYS_CLASS_NET: &str = "/sys/class/net";
 /// The size of an entry in a bridge's forwarding database (`struct __fdb_entry` in `linux/if_bridge.h`).
-const ENTRY: usize = 16;
+const FDB_ENTRY_BYTES: usize = 16;
 
 type Mac = [u8; 6];
 
 /// Returns the addresses and files that are needed to reach a local guest.
-pub fn ways(run_dir: &RunDir, instance: &InstanceId) -> GuestAccess {
-    let installed = run_dir::read::<Installed>(&run_dir.vm(instance)).ok().flatten();
+pub fn guest_access(run_dir: &RunDir, instance: &InstanceId) -> GuestAccess {
+    let installed = run_dir::read::<InstalledVm>(&run_dir.vm(instance)).ok().flatten();
     let addresses = installed.map_or_else(Vec::new, |installed| addresses(&installed.unit));
     GuestAccess { addresses, login: run_dir.vm_login(instance), alive: run_dir.vm_alive(instance) }
 }
@@ -36,17 +36,17 @@ pub fn addresses(vm: &VmUnit) -> Vec<SocketAddr> {
     if let Some(ip) = declared {
         return vec![SocketAddr::new(ip, 0)];
     }
-    let given = vm.ips().into_iter().map(|ip| SocketAddr::new(ip, 0));
-    given.chain(found(&bridge::taps(vm), Path::new(LINKS))).collect()
+    let assigned = vm.ips().into_iter().map(|ip| SocketAddr::new(ip, 0));
+    assigned.chain(discover_addresses(&bridge::taps(vm), Path::new(SYS_CLASS_NET))).collect()
 }
 
-pub async fn connect(vm: &VmUnit, port: u16) -> Result<Way, UnitsError> {
+pub async fn connect(vm: &VmUnit, port: u16) -> Result<GuestStream, UnitsError> {
     let instance = || vm.instance.clone();
     let mut first = None;
     for mut at in addresses(vm) {
         at.set_port(port);
-        let late = |_| Err(io::ErrorKind::TimedOut.into());
-        match tokio::time::timeout(PATIENCE, TcpStream::connect(at)).await.unwrap_or_else(late) {
+        let timed_out = |_| Err(io::ErrorKind::TimedOut.into());
+        match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(at)).await.unwrap_or_else(timed_out) {
             Ok(connected) => return Ok(Box::new(connected)),
             Err(source) => first = first.or(Some(UnitsError::NoPort { instance: instance(), at, source })),
         }
@@ -62,7 +62,7 @@ pub fn traffic(vm: &VmUnit) -> (Option<u64>, Option<u64>) {
     let taps = bridge::taps(vm);
     let sum = |counter: &str| -> Option<u64> {
         let of = |tap: &String| {
-            fs::read_to_string(format!("{LINKS}/{tap}/statistics/{counter}")).ok()?.trim().parse::<u64>().ok()
+            fs::read_to_string(format!("{SYS_CLASS_NET}/{tap}/statistics/{counter}")).ok()?.trim().parse::<u64>().ok()
         };
         taps.iter().map(of).sum::<Option<u64>>().filter(|_| !taps.is_empty())
     };
@@ -72,8 +72,8 @@ pub fn traffic(vm: &VmUnit) -> (Option<u64>, Option<u64>) {
 
 /// Discovers the addresses of the guest behind `taps`: its IPv4 addresses in the host's ARP cache, and its IPv6
 /// link-local addresses.
-fn found(taps: &[String], links: &Path) -> Vec<SocketAddr> {
-    let known = fs::read_to_string("/proc/net/arp").unwrap_or_default();
+fn discover_addresses(taps: &[String], links: &Path) -> Vec<SocketAddr> {
+    let arp_table = fs::read_to_string("/proc/net/arp").unwrap_or_default();
     let number = |path: &Path, radix| {
         let text = fs::read_to_string(path).ok()?;
         u32::from_str_radix(text.trim().trim_start_matches("0x"), radix).ok()
@@ -82,37 +82,41 @@ fn found(taps: &[String], links: &Path) -> Vec<SocketAddr> {
         let port = number(&links.join(tap).join("brport/port_no"), 16)?;
         let bridge = links.join(tap).join("master");
         let table = fs::read(bridge.join("brforward")).ok()?;
-        Some((behind(u16::try_from(port).ok()?, &table), number(&bridge.join("ifindex"), 10)?))
+        Some((macs_on_port(u16::try_from(port).ok()?, &table), number(&bridge.join("ifindex"), 10)?))
     };
     let guests: Vec<_> = taps.iter().filter_map(behind_tap).collect();
     let macs = || guests.iter().flat_map(|(macs, bridge)| macs.iter().map(|mac| (*mac, *bridge)));
-    let neighbours = macs().flat_map(|(mac, _)| addresses_of(&text(mac), &known)).map(|ip| SocketAddr::new(ip, 0));
-    neighbours.chain(macs().map(|(mac, bridge)| SocketAddrV6::new(of_link(mac), 0, 0, bridge).into())).collect()
+    let neighbours =
+        macs().flat_map(|(mac, _)| arp_lookup(&format_mac(mac), &arp_table)).map(|ip| SocketAddr::new(ip, 0));
+    neighbours
+        .chain(macs().map(|(mac, bridge)| SocketAddrV6::new(link_local_address(mac), 0, 0, bridge).into()))
+        .collect()
 }
 
 /// Returns the EUI-64 link-local address for a MAC address (RFC 4291, appendix A).
-fn of_link(mac: Mac) -> Ipv6Addr {
+fn link_local_address(mac: Mac) -> Ipv6Addr {
     let mut octets = [0xfe, 0x80, 0, 0, 0, 0, 0, 0, mac[0] ^ 2, mac[1], mac[2], 0xff, 0xfe, 0, 0, 0];
     octets[13..].copy_from_slice(&mac[3..]);
     octets.into()
 }
 
-fn text(mac: Mac) -> String {
+fn format_mac(mac: Mac) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
 /// Returns the MAC addresses that a bridge has learned on `port`.
-fn behind(port: u16, table: &[u8]) -> Vec<Mac> {
-    let (entries, _) = table.as_chunks::<ENTRY>();
-    let is_there = |entry: &&[u8; ENTRY]| u16::from_le_bytes([entry[6], entry[12]]) == port && entry[7] == 0;
-    entries.iter().filter(is_there).map(|entry| std::array::from_fn(|byte| entry[byte])).collect()
+fn macs_on_port(port: u16, table: &[u8]) -> Vec<Mac> {
+    let (entries, _) = table.as_chunks::<FDB_ENTRY_BYTES>();
+    let is_on_port =
+        |entry: &&[u8; FDB_ENTRY_BYTES]| u16::from_le_bytes([entry[6], entry[12]]) == port && entry[7] == 0;
+    entries.iter().filter(is_on_port).map(|entry| std::array::from_fn(|byte| entry[byte])).collect()
 }
 
 /// Returns the IP addresses of `mac` in the ARP table. Skips entries without flags, which no longer respond.
-fn addresses_of(mac: &str, known: &str) -> Vec<IpAddr> {
-    let rows = known.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let its = rows.filter(|row| row.get(3) == Some(&mac) && row[2] != "0x0");
-    its.filter_map(|row| row[0].parse().ok()).collect()
+fn arp_lookup(mac: &str, arp_table: &str) -> Vec<IpAddr> {
+    let rows = arp_table.lines().skip(1).map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let matching = rows.filter(|row| row.get(3) == Some(&mac) && row[2] != "0x0");
+    matching.filter_map(|row| row[0].parse().ok()).collect()
 }
 
 #[cfg(test)]
@@ -130,14 +134,14 @@ mod tests {
     fn a_guest_is_discovered_from_the_bridge_fdb_and_the_arp_table() {
         let entry = |mac: u8, port, is_local| [[2, 0, 0, 0, 1, mac, port, is_local], [0; 8]].concat();
         let table = [entry(1, 1, 1), entry(0xab, 2, 0), entry(3, 3, 0)].concat();
-        assert_eq!(behind(2, &table), [[2, 0, 0, 0, 1, 0xab]]);
-        assert_eq!(text([2, 0, 0, 0, 1, 0xab]), "02:00:00:00:01:ab");
-        assert_eq!(behind(1, &table), [[0; 6]; 0], "that is the bridge's own");
-        let known = "IP address       HW type     Flags       HW address            Mask     Device\n\
+        assert_eq!(macs_on_port(2, &table), [[2, 0, 0, 0, 1, 0xab]]);
+        assert_eq!(format_mac([2, 0, 0, 0, 1, 0xab]), "02:00:00:00:01:ab");
+        assert_eq!(macs_on_port(1, &table), [[0; 6]; 0], "that is the bridge's own");
+        let arp_table = "IP address       HW type     Flags       HW address            Mask     Device\n\
             192.168.1.99     0x1         0x0         02:00:00:00:01:ab     *        br0\n\
             192.168.1.100    0x1         0x2         02:00:00:00:01:ab     *        br0\n";
-        assert_eq!(addresses_of("02:00:00:00:01:ab", known), ["192.168.1.100".parse::<IpAddr>().unwrap()]);
-        assert_eq!(addresses_of("02:00:00:00:01:03", known), [] as [IpAddr; 0]);
-        assert_eq!(of_link([2, 0, 0, 0, 1, 0xab]).to_string(), "fe80::ff:fe00:1ab");
+        assert_eq!(arp_lookup("02:00:00:00:01:ab", arp_table), ["192.168.1.100".parse::<IpAddr>().unwrap()]);
+        assert_eq!(arp_lookup("02:00:00:00:01:03", arp_table), [] as [IpAddr; 0]);
+        assert_eq!(link_local_address([2, 0, 0, 0, 1, 0xab]).to_string(), "fe80::ff:fe00:1ab");
     }
 }

@@ -15,11 +15,11 @@ use crate::run_dir::{self, FileError};
 /// The disk's file name. It cannot collide with a volume, because volume names do not start with a dot.
 pub const DISK: &str = ".saved-files";
 /// The file next to the disk that holds the generation of the placement that the disk was created for.
-const OF: &str = ".saved-files.generation";
+const GENERATION_FILE: &str = ".saved-files.generation";
 /// The script whose presence in a runner indicates that the guest saves files.
-const MARK: &str = "bin/blixard-saved-files";
-const KIND: &str = "blixard-files";
-const HEAD: usize = 4096;
+const MARKER_SCRIPT: &str = "bin/blixard-saved-files";
+const MAGIC: &str = "blixard-files";
+const HEADER_BYTES: usize = 4096;
 
 /// Opens a regular file that belongs to the VM user, who may have replaced it with a symlink or a FIFO.
 ///
@@ -32,22 +32,22 @@ pub fn open(disk: &Path) -> io::Result<File> {
 }
 
 /// Parses the disk's header: the sequence number, and the archive's length and hash.
-fn head(disk: &mut File) -> Option<(u64, u64, String)> {
-    let mut head = [0; HEAD];
+fn read_header(disk: &mut File) -> Option<(u64, u64, String)> {
+    let mut head = [0; HEADER_BYTES];
     disk.read_exact(&mut head).ok()?;
-    let mut words = std::str::from_utf8(&head).ok()?.lines().next()?.strip_prefix(KIND)?.split(' ').skip(1);
+    let mut words = std::str::from_utf8(&head).ok()?.lines().next()?.strip_prefix(MAGIC)?.split(' ').skip(1);
     Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?, words.next()?.to_owned()))
 }
 
 /// Returns the sequence number of the files on a disk.
-pub fn number(disk: &Path) -> Option<u64> {
-    head(&mut open(disk).ok()?).map(|(number, ..)| number)
+pub fn sequence_number(disk: &Path) -> Option<u64> {
+    read_header(&mut open(disk).ok()?).map(|(number, ..)| number)
 }
 
 /// Returns the files on a disk if their sequence number exceeds `after`. Ignores a corrupt or partly written archive.
 pub fn read(disk: &Path, after: u64) -> Option<SavedFiles> {
     let mut disk = open(disk).ok()?;
-    let (number, bytes, hash) = head(&mut disk).filter(|(number, ..)| *number > after)?;
+    let (number, bytes, hash) = read_header(&mut disk).filter(|(number, ..)| *number > after)?;
     let Some(bytes) = usize::try_from(bytes).ok().filter(|bytes| *bytes <= MAX_SAVED_BYTES) else {
         return Some(SavedFiles { number, archive: Vec::new(), refused_bytes: bytes });
     };
@@ -58,10 +58,10 @@ pub fn read(disk: &Path, after: u64) -> Option<SavedFiles> {
 
 /// Returns a disk image that contains `saved`.
 pub fn image(saved: &SavedFiles) -> Vec<u8> {
-    let head = format!("{KIND} {} {} {}", saved.number, saved.archive.len(), Hash::of(&saved.archive));
-    let mut image = format!("{head:<width$}\n", width = HEAD - 1).into_bytes();
+    let head = format!("{MAGIC} {} {} {}", saved.number, saved.archive.len(), Hash::of(&saved.archive));
+    let mut image = format!("{head:<width$}\n", width = HEADER_BYTES - 1).into_bytes();
     image.extend(&saved.archive);
-    image.resize(HEAD + MAX_SAVED_BYTES, 0);
+    image.resize(HEADER_BYTES + MAX_SAVED_BYTES, 0);
     image
 }
 
@@ -70,28 +70,28 @@ pub fn image(saved: &SavedFiles) -> Vec<u8> {
 ///
 /// # Errors
 /// [`FileError::Write`].
-pub fn hand_over(
+pub fn install(
     runner: &Path,
     work_dir: &Path,
-    now: Generation,
-    of_cluster: Option<SavedFiles>,
+    current_generation: Generation,
+    cluster_copy: Option<SavedFiles>,
 ) -> Result<(), FileError> {
-    if !runner.join(MARK).exists() {
+    if !runner.join(MARKER_SCRIPT).exists() {
         return Ok(());
     }
-    let (disk, generation) = (work_dir.join(DISK), work_dir.join(OF));
+    let (disk, generation) = (work_dir.join(DISK), work_dir.join(GENERATION_FILE));
     let before = fs::read_to_string(&generation).ok().and_then(|text| text.parse().ok()).map(Generation);
     // A deleted and recreated VM may also have the next generation, but the cluster has no files for it.
-    let follows = before.is_some_and(|before| before.0 + 1 == now.0) && of_cluster.is_some();
-    let saved = of_cluster.unwrap_or_default();
+    let follows = before.is_some_and(|before| before.0 + 1 == current_generation.0) && cluster_copy.is_some();
+    let saved = cluster_copy.unwrap_or_default();
     let is_newer = || read(&disk, saved.number).is_some_and(|newer| newer.refused_bytes == 0);
-    if !((before == Some(now) || follows) && is_newer()) {
+    if !((before == Some(current_generation) || follows) && is_newer()) {
         run_dir::write_bytes(&disk, &image(&saved))?;
         // The agent is in the VM user's group.
         let opened = fs::set_permissions(&disk, Permissions::from_mode(0o640));
         opened.map_err(|source| FileError::Write { path: disk, source })?;
     }
-    run_dir::write_bytes(&generation, now.to_string().as_bytes())
+    run_dir::write_bytes(&generation, current_generation.to_string().as_bytes())
 }
 
 #[cfg(test)]
@@ -104,7 +104,7 @@ mod tests {
 
     /// Returns the files that a guest sees after a start with `generation`, if the cluster's copy is `given`.
     fn started(dir: &Path, generation: u64, given: Option<SavedFiles>) -> Option<SavedFiles> {
-        hand_over(dir, dir, Generation(generation), given).unwrap();
+        install(dir, dir, Generation(generation), given).unwrap();
         read(&dir.join(DISK), 0)
     }
 
@@ -114,18 +114,18 @@ mod tests {
         let (dir, disk) = (dir.path(), dir.path().join(DISK));
         assert!(started(dir, 1, None).is_none() && !disk.exists(), "its guest saves nothing");
         fs::create_dir(dir.join("bin")).unwrap();
-        fs::write(dir.join(MARK), "").unwrap();
+        fs::write(dir.join(MARKER_SCRIPT), "").unwrap();
         assert_eq!(started(dir, 1, None), None, "there is nothing yet");
         fs::write(&disk, image(&saved(2, "two"))).unwrap();
         assert_eq!(started(dir, 1, Some(saved(1, "one"))), Some(saved(2, "two")), "its host lost power");
         assert_eq!(started(dir, 2, Some(saved(1, "one"))), Some(saved(2, "two")), "it has another runner");
-        assert_eq!((number(&disk), read(&disk, 2)), (Some(2), None));
+        assert_eq!((sequence_number(&disk), read(&disk, 2)), (Some(2), None));
         // The guest was writing when its host lost power.
         let mut half = image(&saved(3, "three"));
-        half[HEAD] ^= 1;
+        half[HEADER_BYTES] ^= 1;
         fs::write(&disk, half).unwrap();
         assert_eq!(started(dir, 2, Some(saved(2, "two"))), Some(saved(2, "two")));
-        let head = format!("{:<4095}\n", format!("{KIND} 4 300000 -"));
+        let head = format!("{:<4095}\n", format!("{MAGIC} 4 300000 -"));
         fs::write(&disk, head).unwrap();
         assert_eq!(read(&disk, 2), Some(SavedFiles { number: 4, archive: Vec::new(), refused_bytes: 300_000 }));
         assert_eq!(started(dir, 2, Some(saved(2, "two"))), Some(saved(2, "two")));
@@ -136,7 +136,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         fs::create_dir(dir.join("bin")).unwrap();
-        fs::write(dir.join(MARK), "").unwrap();
+        fs::write(dir.join(MARKER_SCRIPT), "").unwrap();
         started(dir, 5, None);
         fs::write(dir.join(DISK), image(&saved(8, "cut off"))).unwrap();
         assert_eq!(started(dir, 7, Some(saved(6, "since then"))), Some(saved(6, "since then")));

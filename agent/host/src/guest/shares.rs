@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 /// The runner's list of shares: one directory per share, with the files `socket` and `source`.
 const LIST: &str = "share/microvm/virtiofs";
 /// The directory of the shares' sockets.
-pub const SOCKETS: &str = "/run/blixard-shares";
+pub const SOCKET_DIR: &str = "/run/blixard-shares";
 
 /// The error for a share that this host does not serve.
 #[derive(Debug, thiserror::Error)]
@@ -15,7 +15,7 @@ pub const SOCKETS: &str = "/run/blixard-shares";
     "this host does not share {} with it; switch this host to the configuration that declares the VM, with its name as \
      the VM's `host`", source_dir.display()
 )]
-pub struct Unserved {
+pub struct UnservedShare {
     source_dir: PathBuf,
 }
 
@@ -27,7 +27,7 @@ pub struct Share {
 }
 
 /// Returns the virtiofs shares of a runner.
-pub fn of(runner: &Path) -> Vec<Share> {
+pub fn from_runner(runner: &Path) -> Vec<Share> {
     let share = |entry: fs::DirEntry| {
         let named = |file: &str| PathBuf::from(fs::read_to_string(entry.path().join(file)).unwrap_or_default().trim());
         Share { source: named("source"), socket: named("socket") }
@@ -36,9 +36,9 @@ pub fn of(runner: &Path) -> Vec<Share> {
 }
 
 /// Checks that the socket of each of the runner's shares exists. Relative paths are resolved against `work_dir`.
-pub fn look(runner: &Path, work_dir: &Path) -> Result<(), Unserved> {
-    let unserved = of(runner).into_iter().find(|share| !work_dir.join(&share.socket).exists());
-    unserved.map_or(Ok(()), |share| Err(Unserved { source_dir: share.source }))
+pub fn check_served(runner: &Path, work_dir: &Path) -> Result<(), UnservedShare> {
+    let unserved = from_runner(runner).into_iter().find(|share| !work_dir.join(&share.socket).exists());
+    unserved.map_or(Ok(()), |share| Err(UnservedShare { source_dir: share.source }))
 }
 
 #[cfg(test)]
@@ -49,7 +49,7 @@ mod tests {
     fn the_error_names_the_unserved_share() {
         let dir = tempfile::tempdir().unwrap();
         let (runner, work_dir) = (dir.path().join("runner"), dir.path().join("web-0"));
-        assert!(look(&runner, &work_dir).is_ok(), "it has none");
+        assert!(check_served(&runner, &work_dir).is_ok(), "it has none");
         let socket = dir.path().join("web-0-data.sock");
         for (share, socket) in [("store", "store.sock".as_ref()), ("data", socket.as_path())] {
             let share = runner.join(LIST).join(share);
@@ -59,9 +59,9 @@ mod tests {
         }
         fs::create_dir(&work_dir).unwrap();
         fs::write(work_dir.join("store.sock"), "").unwrap();
-        let error = look(&runner, &work_dir).unwrap_err().to_string();
+        let error = check_served(&runner, &work_dir).unwrap_err().to_string();
         assert!(error.contains("does not share /persist/git data with it"), "{error}");
         fs::write(socket, "").unwrap();
-        assert!(look(&runner, &work_dir).is_ok());
+        assert!(check_served(&runner, &work_dir).is_ok());
     }
 }

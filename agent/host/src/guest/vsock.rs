@@ -15,37 +15,37 @@ use rustix::fs::{Mode, XattrFlags, inotify, setxattr};
 use rustix::process::umask;
 
 /// The lowest CID that a guest can have.
-const FIRST_GUEST: u32 = 3;
+const MIN_GUEST_CID: u32 = 3;
 /// The name that microvm.nix gives the Unix socket in the VM's working directory.
 const SOCKET: &str = "notify.vsock";
 /// The extended attribute for a directory's default ACL, which new files inherit.
-const DEFAULT_LIST: &str = "system.posix_acl_default";
+const DEFAULT_ACL_XATTR: &str = "system.posix_acl_default";
 
 /// The host-side endpoint of a guest's vsock.
 #[derive(PartialEq, Debug)]
-pub enum Vsock {
+pub enum VsockEndpoint {
     Kernel(u32),
     Socket(PathBuf),
 }
 
 /// Returns the vsock endpoint of the guest that `runner` starts in `work_dir`, if the guest has one.
-pub fn of(runner: &Path, work_dir: &Path) -> Option<Vsock> {
-    let about = |name| fs::read_to_string(runner.join("share/microvm").join(name)).ok();
-    let guest = about("vsock-cid")?.trim().parse().ok().filter(|guest| *guest >= FIRST_GUEST)?;
-    match about("hypervisor")?.trim() {
-        "cloud-hypervisor" | "firecracker" => Some(Vsock::Socket(work_dir.join(SOCKET))),
-        _ => Some(Vsock::Kernel(guest)),
+pub fn endpoint(runner: &Path, work_dir: &Path) -> Option<VsockEndpoint> {
+    let metadata = |name| fs::read_to_string(runner.join("share/microvm").join(name)).ok();
+    let cid = metadata("vsock-cid")?.trim().parse().ok().filter(|cid| *cid >= MIN_GUEST_CID)?;
+    match metadata("hypervisor")?.trim() {
+        "cloud-hypervisor" | "firecracker" => Some(VsockEndpoint::Socket(work_dir.join(SOCKET))),
+        _ => Some(VsockEndpoint::Kernel(cid)),
     }
 }
 
 /// Grants root access to the Unix socket that the runner will create. Runs as the VM user. On a file system without
 /// ACLs, the host can reach the guest only over the network.
-pub fn let_root_in(runner: &Path, work_dir: &Path) {
-    if !matches!(of(runner, work_dir), Some(Vsock::Socket(_))) {
+pub fn grant_root_access(runner: &Path, work_dir: &Path) {
+    if !matches!(endpoint(runner, work_dir), Some(VsockEndpoint::Socket(_))) {
         return;
     }
     let attempt = || -> io::Result<()> {
-        setxattr(work_dir, DEFAULT_LIST, &for_root(), XattrFlags::empty())?;
+        setxattr(work_dir, DEFAULT_ACL_XATTR, &root_acl(), XattrFlags::empty())?;
         // The kernel ignores the umask for files under a default ACL, but not for sockets, so keep the group bits.
         let _ = umask(Mode::RWXO);
         if crate::launcher::hypervisor_of(runner).is_some_and(|name| name == "cloud-hypervisor") {
@@ -62,7 +62,7 @@ pub fn let_root_in(runner: &Path, work_dir: &Path) {
 ///
 /// # Errors
 /// The directory cannot be watched.
-pub fn keep_open(work_dir: &Path) -> io::Result<()> {
+pub fn maintain_acl(work_dir: &Path) -> io::Result<()> {
     let created = inotify::init(inotify::CreateFlags::CLOEXEC)?;
     inotify::add_watch(&created, work_dir, inotify::WatchFlags::CREATE | inotify::WatchFlags::MOVED_TO)?;
     loop {
@@ -85,11 +85,17 @@ fn wait_for_event(inotify: &OwnedFd) -> io::Result<()> {
 }
 
 /// Returns an ACL with full access for the owner and root only, encoded as in `linux/posix_acl_xattr.h`.
-fn for_root() -> Vec<u8> {
+fn root_acl() -> Vec<u8> {
     const VERSION: u32 = 2;
-    const NOBODY: u32 = u32::MAX;
+    const UNDEFINED_ID: u32 = u32::MAX;
     let (owner, user, group, mask, other) = (1_u16, 2, 4, 16, 32);
-    let entries = [(owner, 7_u16, NOBODY), (user, 7, 0), (group, 0, NOBODY), (mask, 7, NOBODY), (other, 0, NOBODY)];
+    let entries = [
+        (owner, 7_u16, UNDEFINED_ID),
+        (user, 7, 0),
+        (group, 0, UNDEFINED_ID),
+        (mask, 7, UNDEFINED_ID),
+        (other, 0, UNDEFINED_ID),
+    ];
     let entry = |(tag, rights, id): (u16, u16, u32)| {
         [&tag.to_le_bytes()[..], &rights.to_le_bytes(), &id.to_le_bytes()].concat()
     };
@@ -103,16 +109,16 @@ mod tests {
     #[test]
     fn the_endpoint_type_depends_on_the_hypervisor() {
         let dir = tempfile::tempdir().unwrap();
-        let about = dir.path().join("share/microvm");
-        fs::create_dir_all(&about).unwrap();
-        let of = |hypervisor: &str, guest: &str| {
-            fs::write(about.join("hypervisor"), format!("{hypervisor}\n")).unwrap();
-            fs::write(about.join("vsock-cid"), format!("{guest}\n")).unwrap();
-            of(dir.path(), Path::new("/web-0"))
+        let metadata = dir.path().join("share/microvm");
+        fs::create_dir_all(&metadata).unwrap();
+        let of = |hypervisor: &str, cid: &str| {
+            fs::write(metadata.join("hypervisor"), format!("{hypervisor}\n")).unwrap();
+            fs::write(metadata.join("vsock-cid"), format!("{cid}\n")).unwrap();
+            endpoint(dir.path(), Path::new("/web-0"))
         };
-        assert_eq!(of("qemu", "10"), Some(Vsock::Kernel(10)));
-        assert_eq!(of("firecracker", "10"), Some(Vsock::Socket("/web-0/notify.vsock".into())));
-        assert_eq!(["2", "", "-1"].map(|guest| of("qemu", guest)), [None, None, None], "2 is this host itself");
-        assert_eq!(super::of(Path::new("/nowhere"), dir.path()), None);
+        assert_eq!(of("qemu", "10"), Some(VsockEndpoint::Kernel(10)));
+        assert_eq!(of("firecracker", "10"), Some(VsockEndpoint::Socket("/web-0/notify.vsock".into())));
+        assert_eq!(["2", "", "-1"].map(|cid| of("qemu", cid)), [None, None, None], "2 is this host itself");
+        assert_eq!(super::endpoint(Path::new("/nowhere"), dir.path()), None);
     }
 }

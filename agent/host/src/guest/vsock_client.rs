@@ -8,50 +8,50 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-use crate::guest::exec::Way;
-use crate::guest::vsock::{Vsock, of};
+use crate::guest::exec::GuestStream;
+use crate::guest::vsock::{VsockEndpoint, endpoint};
 
 /// Timeout for a vsock connection. It is short because the caller then falls back to the network.
-const PATIENCE: Duration = Duration::from_millis(300);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum length of the hypervisor's response line.
-const MAX_ANSWER: usize = 32;
+const MAX_RESPONSE_BYTES: usize = 32;
 
 /// Connects to a port of the guest that `runner` started in `work_dir`. Returns `None` if that fails.
-pub async fn connect(runner: &Path, work_dir: &Path, port: u16) -> Option<Way> {
-    let vsock = of(runner, work_dir)?;
+pub async fn connect(runner: &Path, work_dir: &Path, port: u16) -> Option<GuestStream> {
+    let vsock = endpoint(runner, work_dir)?;
     let connected = async {
         match vsock {
-            Vsock::Kernel(guest) => {
-                let dialled = tokio::task::spawn_blocking(move || dial(&SockAddr::vsock(guest, port.into())));
+            VsockEndpoint::Kernel(guest) => {
+                let dialled = tokio::task::spawn_blocking(move || connect_kernel(&SockAddr::vsock(guest, port.into())));
                 dialled.await.expect("a connection doesn't panic")
             }
-            Vsock::Socket(path) => ask(&path, port).await,
+            VsockEndpoint::Socket(path) => connect_unix(&path, port).await,
         }
     };
     let connected =
-        tokio::time::timeout(PATIENCE, connected).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        tokio::time::timeout(CONNECT_TIMEOUT, connected).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let connected = connected.inspect_err(|error| tracing::info!(%error, port, "a guest isn't reached over vsock"));
     Some(Box::new(connected.ok()?))
 }
 
-fn dial(guest: &SockAddr) -> io::Result<UnixStream> {
+fn connect_kernel(guest: &SockAddr) -> io::Result<UnixStream> {
     let socket = Socket::new(Domain::VSOCK, Type::STREAM, None)?;
-    socket.connect_timeout(guest, PATIENCE)?;
+    socket.connect_timeout(guest, CONNECT_TIMEOUT)?;
     socket.set_nonblocking(true)?;
     // Connected stream sockets are read and written the same way in every address family.
     UnixStream::from_std(socket.into())
 }
 
 /// Connects through a hypervisor's Unix socket: sends `CONNECT`, and reads the response sent once the guest accepts.
-async fn ask(socket: &Path, port: u16) -> io::Result<UnixStream> {
+async fn connect_unix(socket: &Path, port: u16) -> io::Result<UnixStream> {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(format!("CONNECT {port}\n").as_bytes()).await?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // Read byte by byte, because everything after the line comes from the guest.
-    while answer.last() != Some(&b'\n') && answer.len() < MAX_ANSWER {
-        answer.push(stream.read_u8().await?);
+    while response.last() != Some(&b'\n') && response.len() < MAX_RESPONSE_BYTES {
+        response.push(stream.read_u8().await?);
     }
-    if answer.starts_with(b"OK ") { Ok(stream) } else { Err(io::ErrorKind::ConnectionRefused.into()) }
+    if response.starts_with(b"OK ") { Ok(stream) } else { Err(io::ErrorKind::ConnectionRefused.into()) }
 }
 
 #[cfg(test)]
@@ -67,20 +67,20 @@ mod tests {
         let socket = dir.path().join("vsock");
         let listener = UnixListener::bind(&socket).unwrap();
         let hypervisor = tokio::spawn(async move {
-            let mut asked = Vec::new();
-            for answer in ["OK 1073741824\nSSH-2.0", "no\n"] {
+            let mut requests = Vec::new();
+            for response in ["OK 1073741824\nSSH-2.0", "no\n"] {
                 let (stream, _) = listener.accept().await.unwrap();
                 let (mut stream, mut line) = (BufReader::new(stream), String::new());
                 stream.read_line(&mut line).await.unwrap();
-                stream.write_all(answer.as_bytes()).await.unwrap();
-                asked.push(line);
+                stream.write_all(response.as_bytes()).await.unwrap();
+                requests.push(line);
             }
-            asked
+            requests
         });
         let mut greeting = String::new();
-        ask(&socket, 22).await.unwrap().read_to_string(&mut greeting).await.unwrap();
+        connect_unix(&socket, 22).await.unwrap().read_to_string(&mut greeting).await.unwrap();
         assert_eq!(greeting, "SSH-2.0");
-        assert_eq!(ask(&socket, 23).await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        assert_eq!(connect_unix(&socket, 23).await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
         assert_eq!(hypervisor.await.unwrap(), ["CONNECT 22\n", "CONNECT 23\n"]);
     }
 }

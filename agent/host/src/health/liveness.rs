@@ -8,41 +8,41 @@ use blixard_core::types::{HealthCheck, InstanceId};
 use blixard_core::unit::GuestAccess;
 use tokio::sync::watch;
 
-use super::{FindGuest, Guest, RESPONSE_TIMEOUT, ask, one};
+use super::{FindGuest, Probe, RESPONSE_TIMEOUT, guest_locator, run_check};
 
 /// Interval between checks. Until a guest first passes, the interval may be as short as `MIN_STARTUP_INTERVAL`.
-const EVERY: Duration = Duration::from_secs(5);
-const FIRST: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const MIN_STARTUP_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a guest may fail its check before it is considered dead.
-const PATIENCE: Duration = Duration::from_secs(30);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// When a guest started failing, and the last error. A guest that has never passed is still booting, not failing.
-type Silence = (Instant, String);
+type Failure = (Instant, String);
 
 /// The liveness checks of this host's guests.
-pub struct Lives {
+pub struct LivenessChecks {
     find: FindGuest,
-    guests: BTreeMap<InstanceId, Guest<Silence>>,
+    guests: BTreeMap<InstanceId, Probe<Failure>>,
     /// The last time at which all guests were failing.
-    all_silent: Option<Instant>,
-    news: watch::Sender<u64>,
+    all_failing_at: Option<Instant>,
+    changes: watch::Sender<u64>,
 }
 
-impl Lives {
-    pub(super) fn new(find: FindGuest, news: watch::Sender<u64>) -> Self {
-        Self { find, guests: BTreeMap::new(), all_silent: None, news }
+impl LivenessChecks {
+    pub(super) fn new(find: FindGuest, changes: watch::Sender<u64>) -> Self {
+        Self { find, guests: BTreeMap::new(), all_failing_at: None, changes }
     }
 
     /// Sets the guests whose liveness is checked.
-    pub fn follow(&mut self, wanted: BTreeMap<InstanceId, HealthCheck>) {
+    pub fn set_targets(&mut self, wanted: BTreeMap<InstanceId, HealthCheck>) {
         self.guests.retain(|id, guest| wanted.get(id) == Some(&guest.check));
         for (id, check) in wanted {
             self.guests.entry(id).or_insert_with_key(|id| {
-                let find = one(&self.find, id);
-                let (say, seen) = watch::channel(None);
-                let asking =
-                    tokio::spawn(ask_while_it_lives(check.clone(), find, say, self.news.clone())).abort_handle();
-                Guest { check, seen, asking }
+                let find = guest_locator(&self.find, id);
+                let (failure_tx, failure) = watch::channel(None);
+                let task =
+                    tokio::spawn(watch_liveness(check.clone(), find, failure_tx, self.changes.clone())).abort_handle();
+                Probe { check, failure, task }
             });
         }
     }
@@ -51,15 +51,17 @@ impl Lives {
     ///
     /// Returns none while several guests are checked and all are failing, because that indicates a host network fault.
     pub fn take_dead(&mut self) -> BTreeMap<InstanceId, String> {
-        let is_silent = |guest: &Guest<Silence>| guest.seen.borrow().is_some();
-        if self.guests.len() > 1 && self.guests.values().all(is_silent) {
-            self.all_silent = Some(Instant::now());
+        let is_failing = |guest: &Probe<Failure>| guest.failure.borrow().is_some();
+        if self.guests.len() > 1 && self.guests.values().all(is_failing) {
+            self.all_failing_at = Some(Instant::now());
             return BTreeMap::new();
         }
         // After the network recovers, each guest gets the full timeout again.
-        let all_silent = self.all_silent;
-        let dead = |(id, guest): (&InstanceId, &Guest<Silence>)| match &*guest.seen.borrow() {
-            Some((since, why)) if all_silent.map_or(*since, |all| all.max(*since)).elapsed() >= PATIENCE => {
+        let all_failing_at = self.all_failing_at;
+        let dead = |(id, guest): (&InstanceId, &Probe<Failure>)| match &*guest.failure.borrow() {
+            Some((since, why))
+                if all_failing_at.map_or(*since, |all| all.max(*since)).elapsed() >= LIVENESS_TIMEOUT =>
+            {
                 Some((id.clone(), why.clone()))
             }
             _ => None,
@@ -74,37 +76,42 @@ impl Lives {
     }
 }
 
-async fn ask_while_it_lives(
+async fn watch_liveness(
     check: HealthCheck,
     find: impl Fn() -> GuestAccess,
-    say: watch::Sender<Option<Silence>>,
-    news: watch::Sender<u64>,
+    failure_tx: watch::Sender<Option<Failure>>,
+    changes: watch::Sender<u64>,
 ) {
     // The marker outlives the agent, so a guest that hangs during an agent restart is not mistaken for a booting one.
     let (marker, text) = (find().alive, check.to_string());
-    let mut has_lived = fs::read_to_string(&marker).is_ok_and(|passed| passed == text);
+    let mut has_passed = fs::read_to_string(&marker).is_ok_and(|passed| passed == text);
     loop {
         let began = Instant::now();
-        match ask(&check, &find, RESPONSE_TIMEOUT).await {
+        match run_check(&check, &find, RESPONSE_TIMEOUT).await {
             Ok(()) => {
-                if !has_lived {
+                if !has_passed {
                     // If this fails, the next agent merely waits for a first success again.
                     let _ = fs::write(&marker, &text);
                 }
-                has_lived = true;
-                say.send_replace(None);
+                has_passed = true;
+                failure_tx.send_replace(None);
             }
-            Err(error) if has_lived => {
-                let since = say.borrow().as_ref().map_or_else(Instant::now, |(since, _)| *since);
-                say.send_replace(Some((since, error.to_string())));
-                if since.elapsed() >= PATIENCE {
-                    news.send_modify(|count| *count += 1);
+            Err(error) if has_passed => {
+                let since = failure_tx.borrow().as_ref().map_or_else(Instant::now, |(since, _)| *since);
+                failure_tx.send_replace(Some((since, error.to_string())));
+                if since.elapsed() >= LIVENESS_TIMEOUT {
+                    changes.send_modify(|count| *count += 1);
                 }
             }
             Err(_) => {}
         }
         // A slow guest gets a longer pause.
-        tokio::time::sleep(if has_lived { EVERY } else { began.elapsed().clamp(FIRST, EVERY) }).await;
+        tokio::time::sleep(if has_passed {
+            CHECK_INTERVAL
+        } else {
+            began.elapsed().clamp(MIN_STARTUP_INTERVAL, CHECK_INTERVAL)
+        })
+        .await;
     }
 }
 
@@ -114,20 +121,20 @@ mod tests {
 
     use super::*;
 
-    fn guest(silent_for: Option<Duration>) -> Guest<Silence> {
-        let silent = silent_for.map(|time| (Instant::now().checked_sub(time).unwrap(), "it is silent".to_owned()));
-        let asking = tokio::spawn(std::future::pending::<()>()).abort_handle();
-        Guest { check: "tcp://127.0.0.1:1".parse().unwrap(), seen: watch::channel(silent).1, asking }
+    fn guest(failing_for: Option<Duration>) -> Probe<Failure> {
+        let silent = failing_for.map(|time| (Instant::now().checked_sub(time).unwrap(), "it is silent".to_owned()));
+        let task = tokio::spawn(std::future::pending::<()>()).abort_handle();
+        Probe { check: "tcp://127.0.0.1:1".parse().unwrap(), failure: watch::channel(silent).1, task }
     }
 
     /// Returns which guests are dead, given how many seconds each has been failing.
     fn dead(guests: &[Option<u64>]) -> Vec<String> {
-        let mut lives = Lives::new(Arc::new(|_| GuestAccess::default()), watch::Sender::new(0));
+        let mut liveness = LivenessChecks::new(Arc::new(|_| GuestAccess::default()), watch::Sender::new(0));
         for (number, silent) in guests.iter().enumerate() {
             let id = format!("web-{number}").parse().unwrap();
-            lives.guests.insert(id, guest(silent.map(Duration::from_secs)));
+            liveness.guests.insert(id, guest(silent.map(Duration::from_secs)));
         }
-        lives.take_dead().into_keys().map(|id| id.to_string()).collect()
+        liveness.take_dead().into_keys().map(|id| id.to_string()).collect()
     }
 
     #[tokio::test]
@@ -140,14 +147,14 @@ mod tests {
 
     #[tokio::test]
     async fn no_guest_is_dead_right_after_the_network_recovers() {
-        let mut lives = Lives::new(Arc::new(|_| GuestAccess::default()), watch::Sender::new(0));
+        let mut liveness = LivenessChecks::new(Arc::new(|_| GuestAccess::default()), watch::Sender::new(0));
         let [web, db] = ["web-0", "db-0"].map(|id| id.parse::<InstanceId>().unwrap());
         for id in [&web, &db] {
-            lives.guests.insert(id.clone(), guest(Some(Duration::from_secs(60))));
+            liveness.guests.insert(id.clone(), guest(Some(Duration::from_secs(60))));
         }
-        assert!(lives.take_dead().is_empty());
-        lives.guests.insert(web, guest(None));
-        assert!(lives.take_dead().is_empty(), "the other one has yet to be asked");
+        assert!(liveness.take_dead().is_empty());
+        liveness.guests.insert(web, guest(None));
+        assert!(liveness.take_dead().is_empty(), "the other one has yet to be asked");
     }
 
     #[tokio::test]
@@ -158,11 +165,11 @@ mod tests {
         let check: HealthCheck = format!("tcp://{}", listener.local_addr().unwrap()).parse().unwrap();
         let find: FindGuest = Arc::new(move |_| GuestAccess { alive: alive.clone(), ..GuestAccess::default() });
         let first_result = async || {
-            let mut lives = Lives::new(Arc::clone(&find), watch::Sender::new(0));
-            lives.follow([("web-0".parse().unwrap(), check.clone())].into());
-            let mut seen = lives.guests.values().next().unwrap().seen.clone();
-            tokio::time::timeout(Duration::from_secs(60), seen.changed()).await.unwrap().unwrap();
-            seen.borrow().clone()
+            let mut liveness = LivenessChecks::new(Arc::clone(&find), watch::Sender::new(0));
+            liveness.set_targets([("web-0".parse().unwrap(), check.clone())].into());
+            let mut failure = liveness.guests.values().next().unwrap().failure.clone();
+            tokio::time::timeout(Duration::from_secs(60), failure.changed()).await.unwrap().unwrap();
+            failure.borrow().clone()
         };
         assert_eq!(first_result().await, None);
         drop(listener);
@@ -171,12 +178,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_guest_that_never_passed_counts_as_booting() {
-        let mut lives = Lives::new(Arc::new(|_| GuestAccess::default()), watch::Sender::new(0));
+        let mut liveness = LivenessChecks::new(Arc::new(|_| GuestAccess::default()), watch::Sender::new(0));
         // Another test could take a port that was just free. Nothing listens on port 1.
         let wanted = [("web-0".parse().unwrap(), "tcp://127.0.0.1:1".parse().unwrap())];
-        lives.follow(wanted.into());
-        let guest = lives.guests.values().next().unwrap();
-        let mut silent = guest.seen.clone();
+        liveness.set_targets(wanted.into());
+        let guest = liveness.guests.values().next().unwrap();
+        let mut silent = guest.failure.clone();
         assert!(tokio::time::timeout(Duration::from_millis(200), silent.changed()).await.is_err());
     }
 }

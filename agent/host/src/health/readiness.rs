@@ -8,7 +8,7 @@ use blixard_core::unit::{SLOW_START, Unready};
 use super::CheckError;
 
 /// Interval between checks of a passing guest.
-const INTERVAL: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a failure is an eighth of the time spent failing, between this and [`CHECK_INTERVAL`].
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
@@ -42,7 +42,7 @@ impl Readiness {
         let took = (now - began).min(MAX_PAUSE);
         let Err(error) = result else {
             (self.unready, self.failing) = (None, None);
-            return INTERVAL.max(took);
+            return CHECK_INTERVAL.max(took);
         };
         let (since, failures) = self.failing.map_or((began, 1), |(since, failures)| (since, failures + 1));
         self.failing = Some((since, failures));
@@ -59,7 +59,7 @@ impl Readiness {
         if is_due {
             (self.unready, self.reported_at) = (Some(next), Some(now));
         }
-        let pause = (failing_for / 8).clamp(MIN_PAUSE, INTERVAL);
+        let pause = (failing_for / 8).clamp(MIN_PAUSE, CHECK_INTERVAL);
         if error.is_unreachable() { pause } else { pause.max(took) }
     }
 }
@@ -67,7 +67,7 @@ impl Readiness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::guest::exec::InsideError;
+    use crate::guest::exec::ExecError;
     use crate::health::{BROKEN, STARTING};
 
     /// A guest, and a clock that advances by the duration of each check and by the pause after it.
@@ -81,8 +81,8 @@ mod tests {
             Self { readiness: Readiness::new(&"exec:check".parse().unwrap(), is_ready, is_ready), now: Instant::now() }
         }
 
-        fn fail(&mut self, error: InsideError, seconds: u64) -> Duration {
-            let error = CheckError::of_command(&"exec:check".parse().unwrap(), error);
+        fn fail(&mut self, error: ExecError, seconds: u64) -> Duration {
+            let error = CheckError::from_command(&"exec:check".parse().unwrap(), error);
             let ended = self.now + Duration::from_secs(seconds);
             let pause = self.readiness.record(Err(error), self.now, ended);
             self.now = ended + pause;
@@ -94,14 +94,14 @@ mod tests {
         }
     }
 
-    fn exit(status: i32, line: &str) -> InsideError {
-        InsideError::Failed { status, line: line.to_owned() }
+    fn exit(status: i32, line: &str) -> ExecError {
+        ExecError::Failed { status, line: line.to_owned() }
     }
 
     #[test]
     fn a_booting_guest_shows_no_error_until_it_is_overdue() {
         let mut guest = Checked::new(false);
-        let (began, unreachable) = (guest.now, || InsideError::Unreachable("no route".to_owned()));
+        let (began, unreachable) = (guest.now, || ExecError::Unreachable("no route".to_owned()));
         while guest.now - began < SLOW_START {
             guest.fail(unreachable(), 0);
             assert_eq!(guest.shown(), Some(("waiting for the readiness check exec:check", false)));
@@ -129,7 +129,7 @@ mod tests {
         }
         assert_eq!(guest.shown(), Some(("exec:check ends with exit status 1", true)));
         let mut guest = Checked::new(true);
-        guest.fail(InsideError::TimedOut(MAX_FAILING), MAX_FAILING.as_secs());
+        guest.fail(ExecError::TimedOut(MAX_FAILING), MAX_FAILING.as_secs());
         assert_eq!(guest.shown(), Some(("exec:check failed: timed out after 30 s", true)));
     }
 
@@ -137,7 +137,7 @@ mod tests {
     fn checks_back_off_from_a_failing_or_slow_guest() {
         let mut guest = Checked::new(false);
         let pauses: Vec<_> = (0..40).map(|_| guest.fail(exit(1, ""), 0)).collect();
-        assert!(pauses.is_sorted() && (pauses[0], pauses[39]) == (MIN_PAUSE, INTERVAL), "{pauses:?}");
+        assert!(pauses.is_sorted() && (pauses[0], pauses[39]) == (MIN_PAUSE, CHECK_INTERVAL), "{pauses:?}");
         assert_eq!(Checked::new(false).fail(exit(1, ""), 20), Duration::from_secs(20));
     }
 }

@@ -12,7 +12,7 @@ pub const CLASSES: &str = "/sys/class";
 pub const SYSCTLS: &str = "/proc/sys/net";
 /// Number of timed writes. The measurement stops early after `WRITE_BUDGET`.
 const WRITES: usize = 15;
-const WRITE_FOR: Duration = Duration::from_secs(1);
+const WRITE_BUDGET: Duration = Duration::from_secs(1);
 /// Set in the flags of a link that is up (`netdevice(7)`).
 const IFF_UP: u32 = 1;
 
@@ -72,7 +72,7 @@ pub fn time_writes(dir: &Path) -> io::Result<Vec<Duration>> {
     let path = dir.join("timed-writes");
     let mut file = File::create(&path)?;
     let begun = Instant::now();
-    let times = (0..WRITES).take_while(|count| *count == 0 || begun.elapsed() < WRITE_FOR).map(|_| {
+    let times = (0..WRITES).take_while(|count| *count == 0 || begun.elapsed() < WRITE_BUDGET).map(|_| {
         let begun = Instant::now();
         file.write_all(&[1; 4096]).and_then(|()| file.sync_data()).map(|()| begun.elapsed())
     });

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use blixard_core::unit::HostUsage;
 
-use super::{ProbeError, kib, stat_disk, text};
+use super::{InventoryError, kib, read_text, stat_disk};
 
 /// The kernel counts CPU time in hundredths of a second (`USER_HZ`).
 const TICK_NS: u64 = 10_000_000;
@@ -15,9 +15,9 @@ const LINKS: &str = "/sys/class/net";
 ///
 /// # Errors
 /// Fails if a file in `/proc` or the disk's statistics cannot be read.
-pub fn usage(data_dir: &Path) -> Result<HostUsage, ProbeError> {
-    let (memory, disk) = (text("/proc/meminfo")?, stat_disk(data_dir)?);
-    let (cpus, busy_ns) = busy(&text("/proc/stat")?);
+pub fn usage(data_dir: &Path) -> Result<HostUsage, InventoryError> {
+    let (memory, disk) = (read_text("/proc/meminfo")?, stat_disk(data_dir)?);
+    let (cpus, busy_ns) = busy(&read_text("/proc/stat")?);
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     let bytes = |name: &str| kib(&memory, name).unwrap_or_default() * 1024;
     let traffic =

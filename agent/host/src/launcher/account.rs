@@ -11,11 +11,11 @@ use rustix::fs::{AtFlags, CWD, Gid, Uid};
 use crate::run_dir::Account;
 
 /// The group that may open `/dev/kvm`. VMs and microVM tasks join it if it exists on the host.
-pub const KVM: &str = "kvm";
+pub const KVM_GROUP: &str = "kvm";
 
 /// The numeric ids of an account on this host.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Ids {
+pub struct AccountIds {
     pub uid: u32,
     pub gid: u32,
     /// The supplementary groups: those that list the user as a member, and the extra group if one was requested.
@@ -37,16 +37,16 @@ pub enum AccountError {
     Drop { uid: u32, gid: u32, source: io::Error },
 }
 
-impl Ids {
+impl AccountIds {
     /// Looks up an account in `/etc/passwd` and `/etc/group`. Adds `extra_group` if that group exists.
     ///
     /// # Errors
     /// A file is unreadable, the user or group does not exist, or the user is root.
-    pub fn of(account: &Account, also: Option<&str>) -> Result<Self, AccountError> {
+    pub fn lookup(account: &Account, extra_group: Option<&str>) -> Result<Self, AccountError> {
         let text = |path: &'static str| {
             fs::read_to_string(Path::new(path)).map_err(|source| AccountError::Read { path, source })
         };
-        resolve(account, also, &text("/etc/passwd")?, &text("/etc/group")?)
+        resolve(account, extra_group, &text("/etc/passwd")?, &text("/etc/group")?)
     }
 
     /// Creates a directory owned by the account. A missing parent is created with mode 0711 and stays owned by root.
@@ -63,14 +63,14 @@ impl Ids {
             fs::create_dir(path)?;
             fs::set_permissions(path, fs::Permissions::from_mode(0o750))?;
         }
-        self.own(path)
+        self.chown(path)
     }
 
     /// Changes the owner of `path` to the account, without following a symlink.
     ///
     /// # Errors
     /// Any file system error.
-    pub fn own(&self, path: &Path) -> io::Result<()> {
+    pub fn chown(&self, path: &Path) -> io::Result<()> {
         let owner = (Some(Uid::from_raw(self.uid)), Some(Gid::from_raw(self.gid)));
         Ok(rustix::fs::chownat(CWD, path, owner.0, owner.1, AtFlags::SYMLINK_NOFOLLOW)?)
     }
@@ -80,28 +80,33 @@ impl Ids {
     ///
     /// # Errors
     /// [`AccountError::Drop`]. Privileges may then be partly dropped, so the process must exit.
-    pub fn join(&self) -> Result<(), AccountError> {
+    pub fn join_groups(&self) -> Result<(), AccountError> {
         let groups: Vec<Gid> = self.groups.iter().map(|id| Gid::from_raw(*id)).collect();
         rustix::thread::set_thread_groups(&groups)
             .and_then(|()| rustix::thread::set_thread_gid(Gid::from_raw(self.gid)))
-            .map_err(|error| self.dropped(error))
+            .map_err(|error| self.drop_error(error))
     }
 
     /// Switches to the account's user and groups permanently.
     ///
     /// # Errors
     /// As for [`Self::join_groups`].
-    pub fn assume(&self) -> Result<(), AccountError> {
-        self.join()?;
-        rustix::thread::set_thread_uid(Uid::from_raw(self.uid)).map_err(|error| self.dropped(error))
+    pub fn drop_privileges(&self) -> Result<(), AccountError> {
+        self.join_groups()?;
+        rustix::thread::set_thread_uid(Uid::from_raw(self.uid)).map_err(|error| self.drop_error(error))
     }
 
-    fn dropped(&self, error: rustix::io::Errno) -> AccountError {
+    fn drop_error(&self, error: rustix::io::Errno) -> AccountError {
         AccountError::Drop { uid: self.uid, gid: self.gid, source: error.into() }
     }
 }
 
-fn resolve(account: &Account, also: Option<&str>, passwd: &str, group: &str) -> Result<Ids, AccountError> {
+fn resolve(
+    account: &Account,
+    extra_group: Option<&str>,
+    passwd: &str,
+    group: &str,
+) -> Result<AccountIds, AccountError> {
     // name:password:uid:gid:…
     let uid = passwd
         .lines()
@@ -121,12 +126,12 @@ fn resolve(account: &Account, also: Option<&str>, passwd: &str, group: &str) -> 
         if name == account.group {
             gid = Some(id);
         }
-        if Some(name) == also || members.split(',').any(|member| member == account.user) {
+        if Some(name) == extra_group || members.split(',').any(|member| member == account.user) {
             groups.push(id);
         }
     }
     let gid = gid.ok_or_else(|| AccountError::NoGroup { group: account.group.clone() })?;
-    Ok(Ids { uid, gid, groups })
+    Ok(AccountIds { uid, gid, groups })
 }
 
 #[cfg(test)]
@@ -142,8 +147,8 @@ mod tests {
 
     #[test]
     fn an_account_has_its_member_groups_and_the_extra_group() {
-        let of = |also| resolve(&account("blixard-vm", "blixard"), also, PASSWD, GROUP).unwrap();
-        assert_eq!(of(Some(KVM)), Ids { uid: 990, gid: 980, groups: vec![104, 44] });
+        let of = |extra_group| resolve(&account("blixard-vm", "blixard"), extra_group, PASSWD, GROUP).unwrap();
+        assert_eq!(of(Some(KVM_GROUP)), AccountIds { uid: 990, gid: 980, groups: vec![104, 44] });
         assert_eq!(of(None).groups, [44]);
         assert_eq!(of(Some("nowhere")).groups, [44]);
     }

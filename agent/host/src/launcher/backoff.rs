@@ -8,49 +8,50 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 
 /// Uptime after which a VM counts as recovered.
-const RECOVERS_AFTER: u64 = 600;
-const SHORT_RUN: u64 = 60;
+const RECOVERY_UPTIME_SECS: u64 = 600;
+const SHORT_RUN_SECS: u64 = 60;
 /// The number of consecutive exits at which the backoff begins.
-const AT_ONCE: u32 = 5;
+const BACKOFF_THRESHOLD: u32 = 5;
 /// The initial delay, which doubles with each further exit up to the maximum.
-const FIRST_WAIT: u64 = 10;
-const LONGEST_WAIT: u64 = 600;
+const INITIAL_DELAY_SECS: u64 = 10;
+const MAX_DELAY_SECS: u64 = 600;
 
 /// A VM's consecutive exits. Stored as JSON in the run directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Ends {
+pub struct RestartBackoff {
     pub in_a_row: u32,
     /// The time of the last exit, in Unix seconds.
     last: u64,
 }
 
-impl Ends {
+impl RestartBackoff {
     /// Returns the state after another exit at `now`.
     ///
     /// A successful exit resets the count after a run of only a minute, because some guests do their work and exit.
     /// A shorter successful run still counts, because a panic without console output also looks like a success.
-    pub fn and_now(before: Option<Self>, now: u64, has_succeeded: bool) -> Self {
-        let has_recovered = |before: &Self| {
-            before.are_over(now) || (has_succeeded && now.saturating_sub(before.last) > SHORT_RUN + before.wait())
+    pub fn after_exit(previous: Option<Self>, now: u64, has_succeeded: bool) -> Self {
+        let has_recovered = |previous: &Self| {
+            previous.has_recovered(now)
+                || (has_succeeded && now.saturating_sub(previous.last) > SHORT_RUN_SECS + previous.delay_secs())
         };
-        let in_a_row = before.filter(|before| !has_recovered(before)).map_or(0, |before| before.in_a_row);
+        let in_a_row = previous.filter(|previous| !has_recovered(previous)).map_or(0, |previous| previous.in_a_row);
         Self { in_a_row: in_a_row.saturating_add(1), last: now }
     }
 
     /// Returns whether the VM has run long enough since its last exit to count as recovered.
-    pub fn are_over(self, now: u64) -> bool {
-        now.saturating_sub(self.last) > RECOVERS_AFTER + self.wait()
+    pub fn has_recovered(self, now: u64) -> bool {
+        now.saturating_sub(self.last) > RECOVERY_UPTIME_SECS + self.delay_secs()
     }
 
     /// Returns the time until the VM may start again.
-    pub fn left(self, now: u64) -> Duration {
+    pub fn remaining(self, now: u64) -> Duration {
         // A clock that was set back must not keep the VM down.
-        Duration::from_secs((self.last + self.wait()).saturating_sub(now).min(self.wait()))
+        Duration::from_secs((self.last + self.delay_secs()).saturating_sub(now).min(self.delay_secs()))
     }
 
-    fn wait(self) -> u64 {
-        let doubled = self.in_a_row.checked_sub(AT_ONCE).map(|more| FIRST_WAIT << more.min(10));
-        doubled.unwrap_or_default().min(LONGEST_WAIT)
+    fn delay_secs(self) -> u64 {
+        let doubled = self.in_a_row.checked_sub(BACKOFF_THRESHOLD).map(|more| INITIAL_DELAY_SECS << more.min(10));
+        doubled.unwrap_or_default().min(MAX_DELAY_SECS)
     }
 }
 
@@ -65,19 +66,22 @@ mod tests {
 
     #[test]
     fn the_delay_grows_with_each_exit_until_the_vm_recovers() {
-        let (mut ends, mut now, mut waits) = (None, 1000, Vec::new());
+        let (mut backoff, mut now, mut delays) = (None, 1000, Vec::new());
         for _ in 0..13 {
-            let so_far = Ends::and_now(ends, now, now % 2 == 0);
-            waits.push(so_far.left(now).as_secs());
-            now += so_far.left(now).as_secs() + 3;
-            assert!(so_far.left(now).is_zero());
-            ends = Some(so_far);
+            let current = RestartBackoff::after_exit(backoff, now, now % 2 == 0);
+            delays.push(current.remaining(now).as_secs());
+            now += current.remaining(now).as_secs() + 3;
+            assert!(current.remaining(now).is_zero());
+            backoff = Some(current);
         }
-        assert_eq!(waits, [0, 0, 0, 0, 10, 20, 40, 80, 160, 320, 600, 600, 600]);
-        let ends = ends.unwrap();
-        assert!(!ends.are_over(now + 500) && ends.are_over(now + 601));
-        assert_eq!(Ends::and_now(Some(ends), now + 601, false).in_a_row, 1);
-        assert_eq!([false, true].map(|well| Ends::and_now(Some(ends), now + 100, well).in_a_row), [14, 1]);
-        assert!(ends.left(5).as_secs() <= 600, "the clock was set back");
+        assert_eq!(delays, [0, 0, 0, 0, 10, 20, 40, 80, 160, 320, 600, 600, 600]);
+        let backoff = backoff.unwrap();
+        assert!(!backoff.has_recovered(now + 500) && backoff.has_recovered(now + 601));
+        assert_eq!(RestartBackoff::after_exit(Some(backoff), now + 601, false).in_a_row, 1);
+        assert_eq!(
+            [false, true].map(|success| RestartBackoff::after_exit(Some(backoff), now + 100, success).in_a_row),
+            [14, 1]
+        );
+        assert!(backoff.remaining(5).as_secs() <= 600, "the clock was set back");
     }
 }

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use super::account::Ids;
+use super::account::AccountIds;
 use crate::guest::store_share::{self, StoreShareError};
 use crate::net::macvtap::{self, MacvtapError};
-use crate::run_dir::{Installed, RunDir};
+use crate::run_dir::{InstalledVm, RunDir};
 
 /// An error setting up or removing a device.
 #[derive(Debug, thiserror::Error)]
@@ -17,14 +17,14 @@ pub enum DeviceError {
 }
 
 /// Sets up the devices that the runner declares. Requires root. After a failure, [`tear_down`] cleans up.
-pub(super) fn set_up(run_dir: &RunDir, installed: &Installed, owner: &Ids) -> Result<(), DeviceError> {
+pub(super) fn set_up(run_dir: &RunDir, installed: &InstalledVm, owner: &AccountIds) -> Result<(), DeviceError> {
     let runner = Path::new(installed.unit.runner.as_str());
     macvtap::create(runner, owner)?;
     Ok(store_share::start(run_dir, &installed.unit.instance, runner)?)
 }
 
 /// Removes the devices of a VM that has exited. Continues with the other devices after a failure.
-pub(super) fn tear_down(run_dir: &RunDir, installed: &Installed) -> Result<(), DeviceError> {
+pub(super) fn tear_down(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), DeviceError> {
     let macvtaps = macvtap::delete(Path::new(installed.unit.runner.as_str()));
     store_share::stop(run_dir, &installed.unit.instance)?;
     Ok(macvtaps?)

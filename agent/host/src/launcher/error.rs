@@ -9,8 +9,8 @@ use blixard_core::unit::ExitRecord;
 
 use super::account::AccountError;
 use super::devices::DeviceError;
-use super::template;
-use crate::fence::AskError;
+use super::unit_template;
+use crate::fence::FenceClientError;
 use crate::guest::credentials::CredentialsError;
 use crate::guest::shares;
 use crate::net::bridge;
@@ -28,23 +28,23 @@ pub enum RefusedStart {
          starts it on the right node", path.display()
     )]
     NotPlaced { name: String, path: PathBuf },
-    #[error("refuses {name} in this unit: it is placed as {failover}, so its unit is {}@{name}.service", template(*.failover))]
-    OtherUnit { name: String, failover: Failover },
+    #[error("refuses {name} in this unit: it is placed as {failover}, so its unit is {}@{name}.service", unit_template(*.failover))]
+    WrongUnit { name: String, failover: Failover },
     #[error("does not start {name}: the fence refuses it")]
     Fenced { name: String, source: fence::FenceRefusal },
     #[error("does not start {name}: the fence can't be asked")]
-    NoFence { name: String, source: AskError },
+    FenceUnreachable { name: String, source: FenceClientError },
     #[error("does not start {name} again: its last run ended with {}, and its policy is {policy:?}", last.exit)]
-    Over { name: String, last: ExitRecord, policy: RestartPolicy },
+    Finished { name: String, last: ExitRecord, policy: RestartPolicy },
     #[error("does not start {name} yet: it has ended {ends} times in a row, and waits for {seconds} s")]
-    Waits { name: String, ends: u32, seconds: u64 },
+    BackingOff { name: String, ends: u32, seconds: u64 },
     #[error("does not start {task} again: it has run ({}), and a task runs once", last.exit)]
-    HasRun { task: TaskId, last: ExitRecord },
+    AlreadyRan { task: TaskId, last: ExitRecord },
 }
 
 /// The error of a launcher command.
 #[derive(Debug, thiserror::Error)]
-pub enum GateError {
+pub enum LauncherError {
     #[error(transparent)]
     Refused(#[from] RefusedStart),
     #[error("cannot use the files of {name}")]
@@ -56,7 +56,7 @@ pub enum GateError {
     #[error("does not start {name}")]
     Credentials { name: String, source: CredentialsError },
     #[error("does not start {name}")]
-    Shares { name: String, source: shares::Unserved },
+    Shares { name: String, source: shares::UnservedShare },
     #[error("cannot use the taps of {name}")]
     Taps { name: String, source: TapError },
     #[error("cannot configure the devices of {name}")]
@@ -76,7 +76,7 @@ pub enum GateError {
     #[error("cannot start the runner: {} isn't there; is the store path a microVM's runner?", program.display())]
     NoRunner { program: PathBuf, source: io::Error },
     #[error(transparent)]
-    Ports(bridge::PortsError),
+    TapService(bridge::TapServiceError),
     #[error("cannot execute {:?}", program.display())]
     Execute { program: PathBuf, source: io::Error },
     #[error("cannot {} {name}", if *.paused { "pause" } else { "resume" })]

@@ -19,7 +19,7 @@ const SIGNALS: [&str; 31] = [
 ];
 
 /// Parses `$EXIT_CODE` and `$EXIT_STATUS` (`systemd.exec(5)`). If they are unset, nothing was started.
-pub fn exit_of(code: Option<&str>, status: Option<&str>) -> Exit {
+pub fn parse_exit(code: Option<&str>, status: Option<&str>) -> Exit {
     match (code, status) {
         (Some("exited"), Some(status)) => status.parse().map_or(Exit::NotStarted, Exit::Exited),
         (Some("killed" | "dumped"), Some(signal)) => Exit::Killed(signal_number(signal)),
@@ -30,7 +30,7 @@ pub fn exit_of(code: Option<&str>, status: Option<&str>) -> Exit {
 /// Returns whether a fenced VM was killed externally: by the fence, or by systemd because the fence is down.
 ///
 /// The restart policy does not apply then. Both send SIGKILL, whereas a kill that the VM provoked always has a cause.
-pub fn is_from_outside(exit: Exit) -> bool {
+pub fn is_external_kill(exit: Exit) -> bool {
     exit == Exit::Killed(9)
 }
 
@@ -46,7 +46,7 @@ fn signal_number(name: &str) -> i32 {
 }
 
 /// Returns whether the last exit is from this generation and the restart policy forbids another start.
-pub fn is_over(last: Option<&ExitRecord>, generation: Generation, restart: RestartPolicy) -> bool {
+pub fn is_finished(last: Option<&ExitRecord>, generation: Generation, restart: RestartPolicy) -> bool {
     last.is_some_and(|last| last.generation == generation && !restart.restarts_after(&last.exit))
 }
 
@@ -61,9 +61,9 @@ pub fn record(
     exit: Exit,
 ) -> Option<ExitRecord> {
     let [refused, failed] = [REFUSED, NOT_STARTED].map(|status| exit == Exit::Exited(status.into()));
-    let is_gates = last == Some(&ExitRecord { generation, exit: Exit::NotStarted }) && (refused || failed);
-    let is_refusal = refused && is_over(last, generation, restart);
-    (!is_gates && !is_refusal).then_some(ExitRecord { generation, exit })
+    let is_launcher_failure = last == Some(&ExitRecord { generation, exit: Exit::NotStarted }) && (refused || failed);
+    let is_refusal = refused && is_finished(last, generation, restart);
+    (!is_launcher_failure && !is_refusal).then_some(ExitRecord { generation, exit })
 }
 
 #[cfg(test)]
@@ -72,58 +72,58 @@ mod tests {
 
     use super::*;
 
-    const NOW: Generation = Generation(2);
+    const CURRENT_GENERATION: Generation = Generation(2);
 
-    fn ended(generation: u64, exit: Exit) -> ExitRecord {
+    fn exit_record(generation: u64, exit: Exit) -> ExitRecord {
         ExitRecord { generation: Generation(generation), exit }
     }
 
     #[test]
     fn systemd_exit_variables_are_parsed() {
-        assert_eq!(exit_of(Some("exited"), Some("3")), Exit::Exited(3));
-        assert_eq!(exit_of(Some("killed"), Some("KILL")), Exit::Killed(9));
-        assert_eq!(exit_of(Some("dumped"), Some("SEGV")), Exit::Killed(11));
-        assert_eq!(exit_of(Some("killed"), Some("SYS")), Exit::Killed(31));
-        assert_eq!(exit_of(Some("killed"), Some("RTMIN+3")), Exit::Killed(37));
-        assert_eq!(exit_of(Some("killed"), Some("RTMAX-1")), Exit::Killed(63));
-        assert_eq!(exit_of(None, None), Exit::NotStarted);
+        assert_eq!(parse_exit(Some("exited"), Some("3")), Exit::Exited(3));
+        assert_eq!(parse_exit(Some("killed"), Some("KILL")), Exit::Killed(9));
+        assert_eq!(parse_exit(Some("dumped"), Some("SEGV")), Exit::Killed(11));
+        assert_eq!(parse_exit(Some("killed"), Some("SYS")), Exit::Killed(31));
+        assert_eq!(parse_exit(Some("killed"), Some("RTMIN+3")), Exit::Killed(37));
+        assert_eq!(parse_exit(Some("killed"), Some("RTMAX-1")), Exit::Killed(63));
+        assert_eq!(parse_exit(None, None), Exit::NotStarted);
     }
 
     #[test]
     fn only_sigkill_without_a_cause_is_an_external_kill() {
-        let ends = [Exit::Killed(9), Exit::Killed(11), Exit::Exited(0)];
-        assert_eq!(ends.map(is_from_outside), [true, false, false]);
-        assert!(!is_from_outside(Exit::Cause(ExitCause::OutOfMemory)));
+        let exits = [Exit::Killed(9), Exit::Killed(11), Exit::Exited(0)];
+        assert_eq!(exits.map(is_external_kill), [true, false, false]);
+        assert!(!is_external_kill(Exit::Cause(ExitCause::OutOfMemory)));
     }
 
     #[test]
     fn only_an_exit_of_the_current_generation_prevents_a_start() {
-        assert!(!is_over(None, NOW, RestartPolicy::Never));
-        assert!(!is_over(Some(&ended(1, Exit::Exited(0))), NOW, RestartPolicy::Never));
-        assert!(is_over(Some(&ended(2, Exit::Killed(9))), NOW, RestartPolicy::Never));
-        assert!(is_over(Some(&ended(2, Exit::Exited(0))), NOW, RestartPolicy::OnFailure));
-        assert!(!is_over(Some(&ended(2, Exit::Exited(1))), NOW, RestartPolicy::OnFailure));
-        assert!(!is_over(Some(&ended(2, Exit::Exited(0))), NOW, RestartPolicy::Always));
+        assert!(!is_finished(None, CURRENT_GENERATION, RestartPolicy::Never));
+        assert!(!is_finished(Some(&exit_record(1, Exit::Exited(0))), CURRENT_GENERATION, RestartPolicy::Never));
+        assert!(is_finished(Some(&exit_record(2, Exit::Killed(9))), CURRENT_GENERATION, RestartPolicy::Never));
+        assert!(is_finished(Some(&exit_record(2, Exit::Exited(0))), CURRENT_GENERATION, RestartPolicy::OnFailure));
+        assert!(!is_finished(Some(&exit_record(2, Exit::Exited(1))), CURRENT_GENERATION, RestartPolicy::OnFailure));
+        assert!(!is_finished(Some(&exit_record(2, Exit::Exited(0))), CURRENT_GENERATION, RestartPolicy::Always));
     }
 
     #[test]
     fn a_refusal_keeps_the_previous_exit_record() {
         let refused = Exit::Exited(REFUSED.into());
-        let last = ended(2, Exit::Exited(3));
-        assert_eq!(record(Some(&last), NOW, RestartPolicy::Never, refused), None);
-        let runners_own = Some(ended(2, refused));
-        assert_eq!(record(Some(&last), NOW, RestartPolicy::Always, refused), runners_own);
-        assert_eq!(record(None, NOW, RestartPolicy::Never, refused), runners_own);
+        let last = exit_record(2, Exit::Exited(3));
+        assert_eq!(record(Some(&last), CURRENT_GENERATION, RestartPolicy::Never, refused), None);
+        let runner_exit = Some(exit_record(2, refused));
+        assert_eq!(record(Some(&last), CURRENT_GENERATION, RestartPolicy::Always, refused), runner_exit);
+        assert_eq!(record(None, CURRENT_GENERATION, RestartPolicy::Never, refused), runner_exit);
     }
 
     #[test]
     fn a_launcher_failure_is_not_recorded_as_the_runners_exit() {
-        let not_started = ended(2, Exit::NotStarted);
+        let not_started = exit_record(2, Exit::NotStarted);
         for status in [NOT_STARTED, REFUSED] {
             let failed = Exit::Exited(status.into());
-            assert_eq!(record(Some(&not_started), NOW, RestartPolicy::Never, failed), None);
-            assert_eq!(record(None, NOW, RestartPolicy::Never, failed), Some(ended(2, failed)));
+            assert_eq!(record(Some(&not_started), CURRENT_GENERATION, RestartPolicy::Never, failed), None);
+            assert_eq!(record(None, CURRENT_GENERATION, RestartPolicy::Never, failed), Some(exit_record(2, failed)));
         }
-        assert!(!is_over(Some(&not_started), NOW, RestartPolicy::Never), "it may be tried again");
+        assert!(!is_finished(Some(&not_started), CURRENT_GENERATION, RestartPolicy::Never), "it may be tried again");
     }
 }

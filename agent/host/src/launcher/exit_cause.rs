@@ -5,8 +5,8 @@ use std::path::Path;
 
 use blixard_core::types::{Exit, ExitCause};
 
-use super::{exit, var};
-use crate::console::monitor::Verdict;
+use super::{env_var, exit};
+use crate::console::monitor::ObservedExit;
 use crate::console::service;
 use crate::run_dir::{self, RunDir, RunFiles};
 
@@ -20,19 +20,19 @@ struct Evidence {
     /// The OOM killer has killed a process of the unit.
     oom_kill: bool,
     stop: Option<ExitCause>,
-    console: Option<Verdict>,
+    console: Option<ObservedExit>,
 }
 
 /// Returns how the run of `unit` exited, and deletes the evidence. Called from `ExecStopPost=`.
 pub fn take(run_dir: &RunDir, unit: &str, files: &RunFiles) -> Exit {
-    let exit = exit::exit_of(var("EXIT_CODE").as_deref(), var("EXIT_STATUS").as_deref());
+    let exit = exit::parse_exit(env_var("EXIT_CODE").as_deref(), env_var("EXIT_STATUS").as_deref());
     // After a kill, such as by the fence, no process may linger in the unit, and the console adds no information.
     if matches!(exit, Exit::Exited(_)) {
         service::drain(run_dir, unit);
     }
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let evidence = Evidence {
-        oom_result: var("SERVICE_RESULT").is_some_and(|result| result == "oom-kill"),
+        oom_result: env_var("SERVICE_RESULT").is_some_and(|result| result == "oom-kill"),
         oom_kill: has_oom_kill(Path::new("/sys/fs/cgroup"), &groups),
         stop: run_dir::read(&files.stop()).unwrap_or_default(),
         console: run_dir::read(&files.console()).unwrap_or_default(),
@@ -50,7 +50,7 @@ fn cause(exit: Exit, evidence: Evidence) -> Option<ExitCause> {
     if stop.is_some_and(|stop| stop != ExitCause::Shutdown) {
         return stop;
     }
-    let explains_exit = |verdict: &Verdict| match exit {
+    let explains_exit = |verdict: &ObservedExit| match exit {
         Exit::Exited(status) => status == 0 || verdict.cause == ExitCause::KernelPanic,
         _ => verdict.killed,
     };
@@ -84,20 +84,20 @@ mod tests {
     #[test]
     fn an_exit_gets_a_cause_only_from_evidence_that_explains_it() {
         let none = Evidence::default();
-        let saw = |cause, killed| Evidence { console: Some(Verdict { cause, killed }), ..none };
+        let observed = |cause, killed| Evidence { console: Some(ObservedExit { cause, killed }), ..none };
         let stopped = |stop, evidence| Evidence { stop: Some(stop), ..evidence };
         let (zero, killed) = (Exit::Exited(0), Exit::Killed(9));
         for (line, (exit, evidence, expected)) in [
             (zero, none, None),
             (killed, none, None),
-            (zero, saw(KernelPanic, false), Some(KernelPanic)),
-            (zero, saw(Reboot, false), Some(Reboot)),
-            (Exit::Exited(1), saw(Shutdown, false), None),
-            (killed, saw(KernelPanic, false), None),
-            (killed, saw(Shutdown, true), Some(Shutdown)),
+            (zero, observed(KernelPanic, false), Some(KernelPanic)),
+            (zero, observed(Reboot, false), Some(Reboot)),
+            (Exit::Exited(1), observed(Shutdown, false), None),
+            (killed, observed(KernelPanic, false), None),
+            (killed, observed(Shutdown, true), Some(Shutdown)),
             (zero, stopped(Shutdown, none), Some(Shutdown)),
-            (zero, stopped(Shutdown, saw(Reboot, false)), Some(Shutdown)),
-            (zero, stopped(Shutdown, saw(KernelPanic, false)), Some(KernelPanic)),
+            (zero, stopped(Shutdown, observed(Reboot, false)), Some(Shutdown)),
+            (zero, stopped(Shutdown, observed(KernelPanic, false)), Some(KernelPanic)),
             (killed, stopped(Shutdown, none), None),
             (zero, stopped(StopTimeout, none), Some(StopTimeout)),
             (zero, stopped(NoShutdownRequest, none), Some(NoShutdownRequest)),

@@ -10,22 +10,23 @@ use blixard_core::types::InstanceId;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::account::{self, Ids};
-use super::{GateError, files_of, hypervisor_of};
+use super::account::{self, AccountIds};
+use super::{LauncherError, file_error, hypervisor_of};
 use crate::fence::processes_of;
-use crate::hypervisor::Control;
-use crate::run_dir::{self, Installed, RunDir};
+use crate::hypervisor::ControlSocket;
+use crate::run_dir::{self, InstalledVm, RunDir};
 
 /// Pauses or resumes the guest of a running VM, as the VM's user.
-pub fn set_paused(run_dir: &RunDir, id: &InstanceId, paused: bool) -> Result<(), GateError> {
-    let failed = |source| GateError::Pause { name: id.to_string(), paused, source };
-    let installed = run_dir::read::<Installed>(&run_dir.vm(id)).map_err(files_of(&id))?;
+pub fn set_paused(run_dir: &RunDir, id: &InstanceId, paused: bool) -> Result<(), LauncherError> {
+    let failed = |source| LauncherError::Pause { name: id.to_string(), paused, source };
+    let installed = run_dir::read::<InstalledVm>(&run_dir.vm(id)).map_err(file_error(&id))?;
     let processes = processes_of(id);
     let Some(installed) = installed.filter(|_| !processes.is_empty()) else {
         return Err(failed(io::Error::other("the VM is not running")));
     };
-    let ids = Ids::of(&installed.account, Some(account::KVM));
-    ids.and_then(|ids| ids.assume()).map_err(|source| GateError::Account { name: id.to_string(), source })?;
+    let ids = AccountIds::lookup(&installed.account, Some(account::KVM_GROUP));
+    ids.and_then(|ids| ids.drop_privileges())
+        .map_err(|source| LauncherError::Account { name: id.to_string(), source })?;
     match control(&installed, &processes) {
         // The VM may have been paused with SIGSTOP, by an older release or before its control socket existed.
         Some(control) => signal(&processes, Signal::CONT).and_then(|()| control.set_paused(paused)),
@@ -35,8 +36,8 @@ pub fn set_paused(run_dir: &RunDir, id: &InstanceId, paused: bool) -> Result<(),
 }
 
 /// Returns the control socket of the VM whose unit has these processes.
-pub fn control(installed: &Installed, processes: &[Pid]) -> Option<Control> {
-    Control::find(processes, &hypervisor_of(Path::new(installed.unit.runner.as_str()))?, &installed.work_dir)
+pub fn control(installed: &InstalledVm, processes: &[Pid]) -> Option<ControlSocket> {
+    ControlSocket::find(processes, &hypervisor_of(Path::new(installed.unit.runner.as_str()))?, &installed.work_dir)
 }
 
 /// Sends a signal to each process, ignoring those that have already exited.

@@ -16,21 +16,21 @@ use sd_notify::NotifyState;
 use crate::run_dir;
 
 /// Maximum message size that systemd reads (`NOTIFY_BUFFER_MAX`, the size of a pipe buffer).
-const MAX_MESSAGE: usize = 4096;
+const MAX_MESSAGE_BYTES: usize = 4096;
 
 /// The unit's status text while it counts as started without a notification from its guest.
-pub const UNNOTIFIED: &str = "no boot notification from the guest yet";
+pub const AWAITING_NOTIFICATION_STATUS: &str = "no boot notification from the guest yet";
 
 /// Starts the relay, and points the runner's `NOTIFY_SOCKET` at it. The socket is in the unit's temp directory.
 ///
 /// If the guest has a readiness check, the relay waits at most `SLOW_START`. After that the check alone decides, so a
 /// working guest that cannot notify still becomes ready.
-pub(super) fn relay_for(runner: &mut Command, unit: &VmUnit) -> io::Result<()> {
+pub(super) fn spawn_relay(runner: &mut Command, unit: &VmUnit) -> io::Result<()> {
     let path = std::env::temp_dir().join("notify");
     run_dir::remove(&path).map_err(io::Error::other)?;
-    let heard = UnixDatagram::bind(&path)?;
+    let socket = UnixDatagram::bind(&path)?;
     let mut relay = Command::new(std::env::current_exe()?);
-    relay.args(["gate", "relay"]).stdin(OwnedFd::from(heard));
+    relay.args(["gate", "relay"]).stdin(OwnedFd::from(socket));
     if unit.ready.is_some() {
         let wait = unit.start_timeout(true).map_or(SLOW_START, |timeout| timeout.min(SLOW_START));
         relay.arg(format!("--wait-seconds={}", wait.as_secs()));
@@ -44,14 +44,14 @@ pub(super) fn relay_for(runner: &mut Command, unit: &VmUnit) -> io::Result<()> {
 ///
 /// No other guest message is forwarded, because systemd would trust it as coming from the unit itself.
 pub(super) fn relay(wait: Option<Duration>) -> io::Result<()> {
-    let heard = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let mut message = [0; MAX_MESSAGE];
+    let socket = UnixDatagram::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let mut message = [0; MAX_MESSAGE_BYTES];
     let mut deadline = wait.map(|wait| Instant::now() + wait);
     loop {
         // A timeout of zero is invalid.
-        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        heard.set_read_timeout(left.map(|left| left.max(Duration::from_millis(1))))?;
-        let length = match heard.recv(&mut message) {
+        let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        socket.set_read_timeout(remaining.map(|remaining| remaining.max(Duration::from_millis(1))))?;
+        let length = match socket.recv(&mut message) {
             // With a timeout, SIGSTOP and SIGCONT interrupt the call.
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => 0,
             received => received?,
@@ -60,7 +60,7 @@ pub(super) fn relay(wait: Option<Duration>) -> io::Result<()> {
             deadline = None;
             sd_notify::notify(&[NotifyState::Status(""), NotifyState::Ready])?;
         } else if deadline.take_if(|deadline| *deadline <= Instant::now()).is_some() {
-            sd_notify::notify(&[NotifyState::Status(UNNOTIFIED), NotifyState::Ready])?;
+            sd_notify::notify(&[NotifyState::Status(AWAITING_NOTIFICATION_STATUS), NotifyState::Ready])?;
         }
     }
 }

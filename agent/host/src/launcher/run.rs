@@ -9,19 +9,22 @@ use blixard_core::types::Generation;
 
 use super::hypervisor_of;
 use crate::console::{serial, service};
-use crate::run_dir::{self, FileError, Run, RunDir, RunFiles};
+use crate::run_dir::{self, FileError, RunDir, RunFiles, RunRecord};
 
 /// Records that this process starts `runner`. `has_run` is true if an earlier run left an exit record.
 pub fn begin(files: &RunFiles, generation: Generation, runner: &Path, has_run: bool) -> Result<(), FileError> {
-    let restarts = match run_dir::read::<Run>(&files.run()).unwrap_or_default() {
-        Some(before) if before.runner == runner => before.restarts.saturating_add(1),
+    let restarts = match run_dir::read::<RunRecord>(&files.run()).unwrap_or_default() {
+        Some(previous) if previous.runner == runner => previous.restarts.saturating_add(1),
         // A live update replaced the runner, which resets the restart count.
         Some(_) => 1,
         None => has_run.into(),
     };
     run_dir::remove(&files.stop())?;
     run_dir::remove(&files.console())?;
-    run_dir::write(&files.run(), &Run { generation, runner: runner.to_owned(), pid: std::process::id(), restarts })
+    run_dir::write(
+        &files.run(),
+        &RunRecord { generation, runner: runner.to_owned(), pid: std::process::id(), restarts },
+    )
 }
 
 /// The runner's end of the serial console pty, if the runner gets a console.
@@ -32,8 +35,8 @@ impl Terminal {
     /// hypervisor gets no pty: it is a script, which might prompt on a terminal.
     pub fn open(run_dir: &RunDir, unit: &str, runner: &Path) -> Self {
         Self(hypervisor_of(runner).map(|_| {
-            let (served, runners) = serial::terminal()?;
-            service::hand_over(run_dir, unit, &served).map(|()| runners)
+            let (master, slave) = serial::open_pty()?;
+            service::register_terminal(run_dir, unit, &master).map(|()| slave)
         }))
     }
 
@@ -59,7 +62,7 @@ mod tests {
             run_dir::write(&files.stop(), &()).unwrap();
             begin(&files, Generation(1), Path::new(runner), false).unwrap();
             assert!(!files.stop().exists());
-            run_dir::read::<Run>(&files.run()).unwrap().unwrap().restarts
+            run_dir::read::<RunRecord>(&files.run()).unwrap().unwrap().restarts
         };
         assert_eq!(["/a", "/a", "/a", "/b", "/b"].map(start), [0, 1, 2, 1, 2]);
     }

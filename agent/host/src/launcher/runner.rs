@@ -16,10 +16,10 @@ pub(crate) fn entries(list: &str) -> impl Iterator<Item = (&str, &str)> {
 }
 
 /// Returns why a VM with this runner and declaration would not start, or would start without something that it needs.
-pub fn unfit(runner: &Path, spec: &VmSpec) -> Option<String> {
-    let about = runner.join("share/microvm");
+pub fn unsupported_reason(runner: &Path, spec: &VmSpec) -> Option<String> {
+    let metadata_dir = runner.join("share/microvm");
     let text = |path: &Path| fs::read(path).map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default();
-    let has = |file: &str| !text(&about.join(file)).trim().is_empty();
+    let has = |file: &str| !text(&metadata_dir.join(file)).trim().is_empty();
     let is_pinned = spec.host.is_some();
     // The NixOS module lists host requirements only for a VM that it builds from `config`.
     if (has("pci-devices") || has("usb-devices")) && (!is_pinned || spec.uses.is_empty()) {
@@ -27,22 +27,22 @@ pub fn unfit(runner: &Path, spec: &VmSpec) -> Option<String> {
     }
     let is_served = |share: &shares::Share| {
         let is_store_share = share.source == Path::new("/nix/store") && store_share::is_requested(runner);
-        share.socket.starts_with(shares::SOCKETS) && (is_pinned || (is_store_share && spec.shares_store))
+        share.socket.starts_with(shares::SOCKET_DIR) && (is_pinned || (is_store_share && spec.shares_store))
     };
-    if let Some(share) = shares::of(runner).into_iter().find(|share| !is_served(share)) {
+    if let Some(share) = shares::from_runner(runner).into_iter().find(|share| !is_served(share)) {
         return Some(format!(
             "no host serves its virtiofs share of {}: declare the VM with `config`, and set `host` unless it shares only \
              /nix/store",
             share.source.display()
         ));
     }
-    if text(&about.join("hypervisor")).trim() == "crosvm"
+    if text(&metadata_dir.join("hypervisor")).trim() == "crosvm"
         && !text(&runner.join("bin/microvm-run")).contains("--disable-sandbox")
     {
         let fix = "set microvm.crosvm.extraArgs = [ \"--disable-sandbox\" ]";
         return Some(format!("its unit lets crosvm make no namespaces: {fix}"));
     }
-    let macvtaps = match macvtap::of(runner) {
+    let macvtaps = match macvtap::from_runner(runner) {
         Ok(macvtaps) => macvtaps,
         Err(error) => return Some(error.to_string()),
     };
@@ -80,8 +80,8 @@ mod tests {
             Self(dir)
         }
 
-        fn unfit(&self, spec: &VmSpec) -> String {
-            unfit(self.0.path(), spec).unwrap_or_default()
+        fn unsupported_reason(&self, spec: &VmSpec) -> String {
+            unsupported_reason(self.0.path(), spec).unwrap_or_default()
         }
     }
 
@@ -94,21 +94,21 @@ mod tests {
     }
 
     fn sharing(source: &str, socket: &str, daemon: &str) -> Runner {
-        let about = [("share/microvm/virtiofs/a/source", source), ("share/microvm/virtiofs/a/socket", socket)];
-        Runner::with(&[about[0], about[1], (daemon, "")])
+        let metadata_dir = [("share/microvm/virtiofs/a/source", source), ("share/microvm/virtiofs/a/socket", socket)];
+        Runner::with(&[metadata_dir[0], metadata_dir[1], (daemon, "")])
     }
 
     #[test]
     fn a_virtiofs_share_is_accepted_where_a_host_serves_it() {
         let with_store = VmSpec { shares_store: true, ..portable() };
         let store = sharing("/nix/store\n", "/run/blixard-shares/web-0.store\n", "bin/blixard-store-share");
-        assert_eq!(store.unfit(&with_store), "");
-        assert!(store.unfit(&portable()).contains("virtiofs share of /nix/store"));
+        assert_eq!(store.unsupported_reason(&with_store), "");
+        assert!(store.unsupported_reason(&portable()).contains("virtiofs share of /nix/store"));
         let data = sharing("/srv\n", "/run/blixard-shares/web-0-a.sock\n", "bin/blixard-store-share");
-        assert_eq!(data.unfit(&pinned()), "");
-        assert!(data.unfit(&with_store).contains("virtiofs share of /srv"));
+        assert_eq!(data.unsupported_reason(&pinned()), "");
+        assert!(data.unsupported_reason(&with_store).contains("virtiofs share of /srv"));
         let of_microvm_nix = sharing("/nix/store\n", "web-virtiofs-a.sock\n", "bin/virtiofsd-run");
-        assert!(of_microvm_nix.unfit(&pinned()).contains("declare the VM with `config`"));
+        assert!(of_microvm_nix.unsupported_reason(&pinned()).contains("declare the VM with `config`"));
     }
 
     #[test]
@@ -117,20 +117,20 @@ mod tests {
             Runner::with(&[("share/microvm/macvtap-interfaces", &format!("vm 02:00:00:00:00:01 eth0 {mode}\n"))])
         };
         let with_link = VmSpec { needs: vec!["link:eth0".parse().unwrap()], ..portable() };
-        assert!(macvtap("bridge").unfit(&portable()).contains("requires the host interface eth0"));
-        assert_eq!([with_link.clone(), pinned()].map(|spec| macvtap("bridge").unfit(&spec)), ["", ""]);
-        assert!(macvtap("passthru").unfit(&with_link).contains("passthru"));
-        assert_eq!(macvtap("passthru").unfit(&pinned()), "");
-        assert!(macvtap("other").unfit(&pinned()).contains("invalid line"));
+        assert!(macvtap("bridge").unsupported_reason(&portable()).contains("requires the host interface eth0"));
+        assert_eq!([with_link.clone(), pinned()].map(|spec| macvtap("bridge").unsupported_reason(&spec)), ["", ""]);
+        assert!(macvtap("passthru").unsupported_reason(&with_link).contains("passthru"));
+        assert_eq!(macvtap("passthru").unsupported_reason(&pinned()), "");
+        assert!(macvtap("other").unsupported_reason(&pinned()).contains("invalid line"));
         let device = Runner::with(&[("share/microvm/pci-devices", "0000:01:00.0\n")]);
-        assert!(device.unfit(&portable()).contains("host device"));
-        assert_eq!(device.unfit(&pinned()), "");
+        assert!(device.unsupported_reason(&portable()).contains("host device"));
+        assert_eq!(device.unsupported_reason(&pinned()), "");
     }
 
     #[test]
     fn crosvm_must_run_without_its_sandbox() {
         let crosvm = |run| Runner::with(&[("share/microvm/hypervisor", "crosvm\n"), ("bin/microvm-run", run)]);
-        assert!(crosvm("exec crosvm run -m 512").unfit(&portable()).contains("--disable-sandbox"));
-        assert_eq!(crosvm("exec crosvm run -m 512 --disable-sandbox").unfit(&portable()), "");
+        assert!(crosvm("exec crosvm run -m 512").unsupported_reason(&portable()).contains("--disable-sandbox"));
+        assert_eq!(crosvm("exec crosvm run -m 512 --disable-sandbox").unsupported_reason(&portable()), "");
     }
 }

@@ -17,17 +17,17 @@ use rustix::process::{
 };
 use sd_notify::NotifyState;
 
-use super::account::{self, Ids};
-use super::{GateError, files_of, hypervisor_of, pause, runner_file};
+use super::account::{self, AccountIds};
+use super::{LauncherError, file_error, hypervisor_of, pause, runner_file};
 use crate::fence::processes_of;
-use crate::run_dir::{self, FileError, Installed, RunDir};
+use crate::run_dir::{self, FileError, InstalledVm, RunDir};
 
 /// Interval between shutdown requests. They are repeated because a guest that is still booting misses them.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(10);
 /// Time between SIGTERM and SIGKILL, in which the hypervisor can close its disks.
 const TERM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much longer than the stop timeout systemd waits for the launcher.
-const GATE_MARGIN: Duration = Duration::from_secs(90);
+const STOP_TIMEOUT_MARGIN: Duration = Duration::from_secs(90);
 
 /// Returns the main process of the unit being stopped, from `$MAINPID` (`systemd.exec(5)`).
 pub fn main_process() -> Option<Pid> {
@@ -36,12 +36,12 @@ pub fn main_process() -> Option<Pid> {
 
 /// Returns the process that started first. In a unit that starts with the launcher, that is the main process.
 pub fn oldest(processes: &[Pid]) -> Option<Pid> {
-    let started = |pid: Pid| Some((started(pid)?, pid.as_raw_nonzero(), pid));
+    let started = |pid: Pid| Some((start_time(pid)?, pid.as_raw_nonzero(), pid));
     processes.iter().filter_map(|pid| started(*pid)).min_by_key(|(at, number, _)| (*at, *number)).map(|(.., pid)| pid)
 }
 
 /// Returns a process's start time in ticks since boot (`proc_pid_stat(5)`, field 22), or `None` if it is gone.
-fn started(pid: Pid) -> Option<u64> {
+fn start_time(pid: Pid) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
     // Field 3 follows the process name, which may contain any character.
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
@@ -50,8 +50,8 @@ fn started(pid: Pid) -> Option<u64> {
 /// Shuts the guest down, and records for `ExecStopPost=` whether the shutdown was clean.
 ///
 /// Returns immediately if no shutdown request can be sent; systemd then kills the hypervisor.
-pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(), GateError> {
-    let installed = run_dir::read::<Installed>(&run_dir.vm(id)).map_err(files_of(&id))?;
+pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(), LauncherError> {
+    let installed = run_dir::read::<InstalledVm>(&run_dir.vm(id)).map_err(file_error(&id))?;
     let (Some(pid), Some(installed)) = (main, installed) else { return Ok(()) };
     let main = match pidfd_open(pid, PidfdFlags::empty()) {
         Ok(fd) => fd,
@@ -59,7 +59,7 @@ pub fn stop_vm(run_dir: &RunDir, id: &InstanceId, main: Option<Pid>) -> Result<(
         Err(error) => return Err(wait_error(pid)(error.into())),
     };
     let timeout = installed.unit.stop_timeout();
-    let extension = format!("EXTEND_TIMEOUT_USEC={}", (timeout + GATE_MARGIN).as_micros());
+    let extension = format!("EXTEND_TIMEOUT_USEC={}", (timeout + STOP_TIMEOUT_MARGIN).as_micros());
     // If this fails, the unit's own timeout applies.
     let _ = sd_notify::notify(&[NotifyState::Custom(&extension)]);
     // A full run directory must not prevent a clean shutdown.
@@ -96,15 +96,16 @@ impl StopRecord {
     }
 }
 
-fn wait_error(pid: Pid) -> impl Fn(io::Error) -> GateError {
-    move |source| GateError::Wait { pid: pid.as_raw_nonzero().get(), source }
+fn wait_error(pid: Pid) -> impl Fn(io::Error) -> LauncherError {
+    move |source| LauncherError::Wait { pid: pid.as_raw_nonzero().get(), source }
 }
 
 /// Drops privileges to the VM user, and requests a shutdown by every method that the hypervisor supports.
-fn shut_down(installed: &Installed, pid: Pid, main: &OwnedFd, deadline: Instant) -> Result<ExitCause, GateError> {
+fn shut_down(installed: &InstalledVm, pid: Pid, main: &OwnedFd, deadline: Instant) -> Result<ExitCause, LauncherError> {
     let id = &installed.unit.instance;
-    let ids = Ids::of(&installed.account, Some(account::KVM));
-    ids.and_then(|ids| ids.assume()).map_err(|source| GateError::Account { name: id.to_string(), source })?;
+    let ids = AccountIds::lookup(&installed.account, Some(account::KVM_GROUP));
+    ids.and_then(|ids| ids.drop_privileges())
+        .map_err(|source| LauncherError::Account { name: id.to_string(), source })?;
     // A paused guest would not see the request.
     let _ = pause::signal(&processes_of(id), Signal::CONT);
     if let Some(Err(error)) = pause::control(installed, &processes_of(id)).map(|control| control.set_paused(false)) {
@@ -122,14 +123,14 @@ fn shut_down(installed: &Installed, pid: Pid, main: &OwnedFd, deadline: Instant)
         let control = is_qemu.then(|| pause::control(installed, &processes_of(id))).flatten();
         let is_delivered = control.is_some_and(|control| control.power_down().is_ok());
         let script = program.exists().then(|| command.spawn()).transpose();
-        let script = script.map_err(|source| GateError::Execute { program: program.clone(), source })?;
-        Ok(Request { is_delivered, script })
+        let script = script.map_err(|source| LauncherError::Execute { program: program.clone(), source })?;
+        Ok(ShutdownRequest { is_delivered, script })
     };
     wait_for_main(main, deadline, request, wait_error(pid))
 }
 
 /// One attempt to request a shutdown.
-struct Request {
+struct ShutdownRequest {
     /// Whether the hypervisor accepted a request on its control socket.
     is_delivered: bool,
     /// The runner's `microvm-shutdown`, in its own process group.
@@ -143,12 +144,12 @@ struct Request {
 fn wait_for_main(
     main: &OwnedFd,
     deadline: Instant,
-    mut request: impl FnMut() -> Result<Request, GateError>,
-    failed: impl Fn(io::Error) -> GateError,
-) -> Result<ExitCause, GateError> {
+    mut request: impl FnMut() -> Result<ShutdownRequest, LauncherError>,
+    failed: impl Fn(io::Error) -> LauncherError,
+) -> Result<ExitCause, LauncherError> {
     let mut is_requested = false;
     loop {
-        let Request { is_delivered, script } = request()?;
+        let ShutdownRequest { is_delivered, script } = request()?;
         let until = deadline.min(Instant::now() + REQUEST_INTERVAL);
         let has_script_worked = script.map(|script| run_script(script, main, until)).transpose().map_err(&failed)?;
         is_requested |= is_delivered || has_script_worked == Some(true);
@@ -201,8 +202,9 @@ fn kill(main: &OwnedFd) -> io::Result<()> {
 fn wait<const N: usize>(processes: &[&OwnedFd; N], until: Instant) -> io::Result<[bool; N]> {
     let mut fds = processes.map(|fd| PollFd::new(fd, PollFlags::IN));
     loop {
-        let left = Timespec::try_from(until.saturating_duration_since(Instant::now())).map_err(io::Error::other)?;
-        match poll(&mut fds, Some(&left)) {
+        let remaining =
+            Timespec::try_from(until.saturating_duration_since(Instant::now())).map_err(io::Error::other)?;
+        match poll(&mut fds, Some(&remaining)) {
             Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(error.into()),
             Ok(_) => return Ok(fds.map(|fd| fd.revents().contains(PollFlags::IN))),
@@ -215,30 +217,30 @@ mod tests {
     use super::*;
 
     /// Spawns a process that runs until it is killed.
-    fn endless() -> (Child, OwnedFd) {
+    fn spawn_idle_process() -> (Child, OwnedFd) {
         let child = Command::new("tail").args(["-f", "/dev/null"]).spawn().unwrap();
         let fd = pidfd_open(Pid::from_child(&child), PidfdFlags::empty()).unwrap();
         (child, fd)
     }
 
-    fn ask(program: &str, argument: &str) -> Result<Request, GateError> {
+    fn script_request(program: &str, argument: &str) -> Result<ShutdownRequest, LauncherError> {
         let child = Command::new(program).arg(argument).process_group(0).spawn();
-        let script = child.map_err(|source| GateError::Execute { program: program.into(), source })?;
-        Ok(Request { is_delivered: false, script: Some(script) })
+        let script = child.map_err(|source| LauncherError::Execute { program: program.into(), source })?;
+        Ok(ShutdownRequest { is_delivered: false, script: Some(script) })
     }
 
-    fn far_away() -> Instant {
+    fn distant_deadline() -> Instant {
         Instant::now() + Duration::from_secs(300)
     }
 
-    fn failed(source: io::Error) -> GateError {
-        GateError::Wait { pid: 0, source }
+    fn failed(source: io::Error) -> LauncherError {
+        LauncherError::Wait { pid: 0, source }
     }
 
     #[test]
     fn the_main_process_is_the_oldest() {
         let own = rustix::process::getpid();
-        let (mut child, _) = endless();
+        let (mut child, _) = spawn_idle_process();
         let pid = Pid::from_child(&child);
         assert_eq!(oldest(&[pid, own]), Some(own));
         child.kill().unwrap();
@@ -249,17 +251,21 @@ mod tests {
 
     #[test]
     fn a_stop_returns_when_the_main_process_exits() {
-        let (mut child, main) = endless();
+        let (mut child, main) = spawn_idle_process();
         let pid = child.id().to_string();
-        assert_eq!(wait_for_main(&main, far_away(), || ask("kill", &pid), failed).unwrap(), ExitCause::Shutdown);
+        assert_eq!(
+            wait_for_main(&main, distant_deadline(), || script_request("kill", &pid), failed).unwrap(),
+            ExitCause::Shutdown
+        );
         assert!(child.try_wait().unwrap().is_some());
     }
 
     #[test]
     fn a_guest_that_ignores_the_request_is_killed_after_the_timeout() {
-        let (mut child, main) = endless();
+        let (mut child, main) = spawn_idle_process();
         let deadline = Instant::now() + Duration::from_millis(50);
-        let outcome = wait_for_main(&main, deadline, || Ok(Request { is_delivered: true, script: None }), failed);
+        let outcome =
+            wait_for_main(&main, deadline, || Ok(ShutdownRequest { is_delivered: true, script: None }), failed);
         assert_eq!(outcome.unwrap(), ExitCause::StopTimeout);
         assert!(Instant::now() >= deadline && child.try_wait().unwrap().is_none());
         kill(&main).unwrap();
@@ -268,10 +274,15 @@ mod tests {
 
     #[test]
     fn an_undeliverable_shutdown_request_leaves_the_kill_to_systemd() {
-        let (mut child, main) = endless();
-        let outcome = wait_for_main(&main, far_away(), || ask("false", ""), failed);
+        let (mut child, main) = spawn_idle_process();
+        let outcome = wait_for_main(&main, distant_deadline(), || script_request("false", ""), failed);
         assert_eq!(outcome.unwrap(), ExitCause::NoShutdownRequest);
-        let outcome = wait_for_main(&main, far_away(), || Ok(Request { is_delivered: false, script: None }), failed);
+        let outcome = wait_for_main(
+            &main,
+            distant_deadline(),
+            || Ok(ShutdownRequest { is_delivered: false, script: None }),
+            failed,
+        );
         assert_eq!(outcome.unwrap(), ExitCause::NoShutdownRequest);
         assert!(child.try_wait().unwrap().is_none());
         child.kill().unwrap();

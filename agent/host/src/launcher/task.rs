@@ -10,10 +10,10 @@ use blixard_core::types::{Exit, ExitCause, Generation, RestartPolicy, TaskId};
 use blixard_core::unit::ExitRecord;
 use rustix::fs::{Mode, OFlags};
 
-use super::account::{self, Ids};
-use super::error::{GateError, RefusedStart};
+use super::account::{self, AccountIds};
+use super::error::{LauncherError, RefusedStart};
 use super::run::{self, Terminal};
-use super::{exit, exit_cause, files_of, make_work_dir, record_exit, record_not_started};
+use super::{exit, exit_cause, file_error, make_work_dir, record_exit, record_not_started};
 use crate::run_dir::{self, InstalledTask, RunDir};
 
 /// The disk in the working directory on which `modules/guest/job.nix` records the job's result, and the disk's header.
@@ -21,12 +21,12 @@ const JOB_DISK: &str = "job-status.disk";
 const JOB_HEADER: &str = "blixard-job";
 const SECTOR: u64 = 512;
 
-pub fn start(run_dir: &RunDir, id: TaskId) -> Result<(), GateError> {
+pub fn start(run_dir: &RunDir, id: TaskId) -> Result<(), LauncherError> {
     let path = run_dir.task(id);
-    let installed = run_dir::read::<InstalledTask>(&path).map_err(files_of(&id))?;
+    let installed = run_dir::read::<InstalledTask>(&path).map_err(file_error(&id))?;
     let Some(installed) = installed else { return Err(RefusedStart::NotPlaced { name: id.to_string(), path }.into()) };
-    if let Some(last) = run_dir::read::<ExitRecord>(&run_dir.task_exit(id)).map_err(files_of(&id))? {
-        return Err(RefusedStart::HasRun { task: id, last }.into());
+    if let Some(last) = run_dir::read::<ExitRecord>(&run_dir.task_exit(id)).map_err(file_error(&id))? {
+        return Err(RefusedStart::AlreadyRan { task: id, last }.into());
     }
     let prepared = prepare(run_dir, &installed);
     let terminal = prepared.inspect_err(|_| record_not_started(&run_dir.task_exit(id), Generation(0)))?;
@@ -38,16 +38,16 @@ fn unit_name(id: TaskId) -> String {
 }
 
 /// Performs the privileged setup and drops root. Returns the console if the task is a microVM.
-fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<Option<Terminal>, GateError> {
+fn prepare(run_dir: &RunDir, installed: &InstalledTask) -> Result<Option<Terminal>, LauncherError> {
     let (id, runner) = (installed.unit.task, runner_of(installed));
-    let account_error = |source| GateError::Account { name: id.to_string(), source };
-    let ids = Ids::of(&installed.account, runner.map(|_| account::KVM)).map_err(account_error)?;
+    let account_error = |source| LauncherError::Account { name: id.to_string(), source };
+    let ids = AccountIds::lookup(&installed.account, runner.map(|_| account::KVM_GROUP)).map_err(account_error)?;
     make_work_dir(&installed.work_dir, &ids)?;
     if let Some(runner) = runner {
-        run::begin(&run_dir.task_run(id), Generation(0), runner, false).map_err(files_of(&id))?;
+        run::begin(&run_dir.task_run(id), Generation(0), runner, false).map_err(file_error(&id))?;
     }
     let terminal = runner.map(|runner| Terminal::open(run_dir, &unit_name(id), runner));
-    ids.assume().map_err(account_error)?;
+    ids.drop_privileges().map_err(account_error)?;
     Ok(terminal)
 }
 
@@ -57,7 +57,7 @@ fn runner_of(installed: &InstalledTask) -> Option<&Path> {
 }
 
 /// Execs the command. Returns only on failure.
-fn execute(installed: &InstalledTask, terminal: Option<Terminal>) -> GateError {
+fn execute(installed: &InstalledTask, terminal: Option<Terminal>) -> LauncherError {
     let program = installed.unit.command.first().map_or("", String::as_str);
     let program = runner_of(installed).map_or_else(|| PathBuf::from(program), |runner| runner.join("bin/microvm-run"));
     let mut command = Command::new(&program);
@@ -66,21 +66,21 @@ fn execute(installed: &InstalledTask, terminal: Option<Terminal>) -> GateError {
     if let Some(terminal) = terminal {
         terminal.attach(&mut command, &installed.unit.task);
     }
-    GateError::Execute { program, source: command.exec() }
+    LauncherError::Execute { program, source: command.exec() }
 }
 
-pub fn clean(run_dir: &RunDir, id: TaskId) -> Result<(), GateError> {
-    let Some(installed) = run_dir::read::<InstalledTask>(&run_dir.task(id)).map_err(files_of(&id))? else {
+pub fn clean(run_dir: &RunDir, id: TaskId) -> Result<(), LauncherError> {
+    let Some(installed) = run_dir::read::<InstalledTask>(&run_dir.task(id)).map_err(file_error(&id))? else {
         return Ok(());
     };
     let exit = exit_cause::take(run_dir, &unit_name(id), &run_dir.task_run(id));
     let job = runner_of(&installed).and_then(|_| job_exit(&installed.work_dir));
     record_exit(&run_dir.task_exit(id), Generation(0), RestartPolicy::Never, result(exit, job))
         .and(run_dir.task_run(id).remove())
-        .map_err(files_of(&id))?;
+        .map_err(file_error(&id))?;
     match fs::remove_dir_all(&installed.work_dir) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(GateError::WorkDir { path: installed.work_dir, source })
+            Err(LauncherError::WorkDir { path: installed.work_dir, source })
         }
         _ => Ok(()),
     }
@@ -106,7 +106,7 @@ fn job_exit(work_dir: &Path) -> Option<Exit> {
     disk.take(SECTOR).read_to_end(&mut sector).ok()?;
     let text = String::from_utf8_lossy(&sector);
     let mut words = text.strip_prefix(JOB_HEADER)?.split_whitespace();
-    Some(match exit::exit_of(words.next(), words.next()) {
+    Some(match exit::parse_exit(words.next(), words.next()) {
         Exit::NotStarted => Exit::Cause(ExitCause::JobIncomplete),
         exit => exit,
     })

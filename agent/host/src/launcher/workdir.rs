@@ -7,7 +7,7 @@ use std::{fs, io};
 use blixard_core::types::InstanceId;
 use rustix::fs::{AtFlags, FileType, FlockOperation, Gid, Mode, OFlags, Uid};
 
-use super::account::Ids;
+use super::account::AccountIds;
 use crate::run_dir::RunDir;
 use crate::volumes::VolumeDir;
 use crate::volumes::cleanup::SCRATCH;
@@ -17,7 +17,7 @@ use crate::volumes::cleanup::SCRATCH;
 /// The agent writes an instance's file before it starts the unit, and [`repair_ownership`] waits for the lock. A start
 /// therefore either cancels the purge or runs after it.
 pub fn purge(run_dir: &RunDir, data_dir: &Path, instance: &InstanceId) -> io::Result<()> {
-    let volumes = VolumeDir::of(data_dir);
+    let volumes = VolumeDir::new(data_dir);
     let _lock = volumes.lock(FlockOperation::LockExclusive)?;
     if run_dir.vm(instance).try_exists()? { Ok(()) } else { volumes.purge(instance) }
 }
@@ -25,9 +25,9 @@ pub fn purge(run_dir: &RunDir, data_dir: &Path, instance: &InstanceId) -> io::Re
 /// Transfers an existing working directory and its files to the VM user, whose uid or gid may have changed.
 ///
 /// Requires `CAP_CHOWN` and membership of the user's group.
-pub fn reclaim(work_dir: &Path, ids: &Ids) -> io::Result<()> {
+pub fn repair_ownership(work_dir: &Path, ids: &AccountIds) -> io::Result<()> {
     if let Some(data_dir) = work_dir.ancestors().nth(2) {
-        VolumeDir::of(data_dir).lock(FlockOperation::LockShared)?;
+        VolumeDir::new(data_dir).lock(FlockOperation::LockShared)?;
     }
     let before = match fs::metadata(work_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -52,14 +52,14 @@ pub fn reclaim(work_dir: &Path, ids: &Ids) -> io::Result<()> {
 ///
 /// A hypervisor can put anything there, so the entry is opened once, without following symlinks, and then used only
 /// through its descriptor. Subdirectories are not entered: in a shared directory, the guest controls ownership.
-fn transfer(path: &Path, previous_uid: u32, ids: &Ids) -> io::Result<()> {
+fn transfer(path: &Path, previous_uid: u32, ids: &AccountIds) -> io::Result<()> {
     let entry = rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
     let stat = rustix::fs::fstat(&entry)?;
-    let was_vm_users = stat.st_uid == previous_uid;
+    let was_owned_by_vm_user = stat.st_uid == previous_uid;
     let is_transferred = match FileType::from_raw_mode(stat.st_mode) {
         // A hard link may lead to a file of another user elsewhere.
-        FileType::RegularFile => was_vm_users || stat.st_nlink == 1,
-        FileType::Directory => stat.st_uid != ids.uid && (was_vm_users || path.ends_with(SCRATCH)),
+        FileType::RegularFile => was_owned_by_vm_user || stat.st_nlink == 1,
+        FileType::Directory => stat.st_uid != ids.uid && (was_owned_by_vm_user || path.ends_with(SCRATCH)),
         _ => false,
     };
     if is_transferred && stat.st_uid != 0 && (stat.st_uid, stat.st_gid) != (ids.uid, ids.gid) {

@@ -21,10 +21,10 @@ const TABLE: [&str; 3] = ["table", "netdev", "blixard"];
 
 /// A tap, and the addresses that its VM may use.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Guarded {
+struct TapPolicy {
     tap: String,
     /// The tap's interface index. A recreated tap has a new index and no rules.
-    number: String,
+    ifindex: String,
     /// The only source MAC address that the VM may use, if the cluster knows it.
     mac: Option<String>,
     own: Vec<IpAddr>,
@@ -34,37 +34,37 @@ struct Guarded {
 
 /// The rules that are installed on this host.
 #[derive(Default)]
-pub struct Guard {
-    taps: Vec<Guarded>,
+pub struct AntispoofRules {
+    policies: Vec<TapPolicy>,
     /// The table as nftables listed it after the rules were written.
     listing: String,
 }
 
-impl Guard {
+impl AntispoofRules {
     /// Installs rules for the taps of `vms`, and removes all others.
     ///
     /// # Errors
     /// nftables is missing, or rejects the rules.
-    pub fn follow(&mut self, vms: &[VmUnit]) -> io::Result<()> {
-        let wanted: Vec<Guarded> = vms.iter().flat_map(taps).collect();
-        if wanted != self.taps {
+    pub fn sync(&mut self, vms: &[VmUnit]) -> io::Result<()> {
+        let wanted: Vec<TapPolicy> = vms.iter().flat_map(tap_policies).collect();
+        if wanted != self.policies {
             // After a failure, the next link event triggers a retry.
-            self.taps.clear();
-            put(&rules(&wanted))?;
-            *self = Self { listing: list(&TABLE)?, taps: wanted };
+            self.policies.clear();
+            apply_rules(&rules(&wanted))?;
+            *self = Self { listing: list(&TABLE)?, policies: wanted };
         }
         Ok(())
     }
 
     /// Returns whether another program has changed or removed the rules since they were written.
-    pub fn is_damaged(&self) -> bool {
-        !self.taps.is_empty() && !list(&TABLE).is_ok_and(|listing| listing == self.listing)
+    pub fn is_modified(&self) -> bool {
+        !self.policies.is_empty() && !list(&TABLE).is_ok_and(|listing| listing == self.listing)
     }
 }
 
 /// Returns the names of a VM's taps that need rules.
 pub fn tap_names(unit: &VmUnit) -> Vec<String> {
-    taps(unit).into_iter().map(|guarded| guarded.tap).collect()
+    tap_policies(unit).into_iter().map(|policy| policy.tap).collect()
 }
 
 /// Returns the output of `nft list`, without the elements of named sets.
@@ -76,40 +76,40 @@ pub fn list(object: &[&str]) -> io::Result<String> {
 }
 
 /// Returns a policy for each existing tap of a VM, or none if the cluster does not manage addresses.
-fn taps(unit: &VmUnit) -> Vec<Guarded> {
+fn tap_policies(unit: &VmUnit) -> Vec<TapPolicy> {
     let Some(addresses) = &unit.addresses else { return Vec::new() };
     let macs = credentials::interfaces(Path::new(unit.runner.as_str()));
-    let guarded = |tap: String| {
+    let policy = |tap: String| {
         let number = fs::read_to_string(format!("/sys/class/net/{tap}/ifindex")).ok()?;
         let mac = macs.iter().find(|(_, of)| *of == tap).map(|(mac, _)| mac.clone());
-        Some(Guarded { tap, number, mac, own: unit.ips(), ranges: addresses.guarded.clone() })
+        Some(TapPolicy { tap, ifindex: number, mac, own: unit.ips(), ranges: addresses.guarded.clone() })
     };
-    bridge::taps(unit).into_iter().filter_map(guarded).collect()
+    bridge::taps(unit).into_iter().filter_map(policy).collect()
 }
 
-fn put(rules: &str) -> io::Result<()> {
+fn apply_rules(rules: &str) -> io::Result<()> {
     let mut nft = Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     nft.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?.write_all(rules.as_bytes())?;
     stdout(&nft.wait_with_output()?).map(drop)
 }
 
-fn stdout(done: &Output) -> io::Result<String> {
-    if done.status.success() {
-        Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+fn stdout(output: &Output) -> io::Result<String> {
+    if output.status.success() {
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     } else {
-        Err(io::Error::other(String::from_utf8_lossy(&done.stderr).into_owned()))
+        Err(io::Error::other(String::from_utf8_lossy(&output.stderr).into_owned()))
     }
 }
 
-fn rules(taps: &[Guarded]) -> String {
+fn rules(taps: &[TapPolicy]) -> String {
     // Replace the table in one transaction, so that no packet passes between the old and the new rules.
     let mut text = "add table netdev blixard\ndelete table netdev blixard\ntable netdev blixard {\n".to_owned();
-    for (k, Guarded { tap, mac, own, ranges, .. }) in taps.iter().enumerate() {
+    for (k, TapPolicy { tap, mac, own, ranges, .. }) in taps.iter().enumerate() {
         let _ = writeln!(text, "chain tap{k} {{ type filter hook ingress device \"{tap}\" priority 0;");
         if let Some(mac) = mac {
             let _ = writeln!(text, "ether saddr != {mac} drop");
         }
-        text.extend(ranges.iter().map(|range| claims(range, own)));
+        text.extend(ranges.iter().map(|range| range_rules(range, own)));
         text.push_str("}\n");
     }
     text.push_str("}\n");
@@ -117,33 +117,33 @@ fn rules(taps: &[Guarded]) -> String {
 }
 
 /// Returns the rules that drop claims to any address in `range` except those in `own`.
-fn claims(range: &AddressRange, own: &[IpAddr]) -> String {
+fn range_rules(range: &AddressRange, own: &[IpAddr]) -> String {
     match (range.first, range.last) {
         (IpAddr::V4(first), IpAddr::V4(last)) => {
             let own: Vec<_> = own.iter().filter(|ip| ip.is_ipv4()).map(ToString::to_string).collect();
-            format!("arp saddr ip {first}-{last} {}drop\n", unless("arp saddr ip", &own))
+            format!("arp saddr ip {first}-{last} {}drop\n", exclusion("arp saddr ip", &own))
         }
         (IpAddr::V6(first), IpAddr::V6(last)) => {
             let own = || own.iter().filter_map(|ip| if let IpAddr::V6(ip) = ip { Some(*ip) } else { None });
-            let is_source = unless("ip6 saddr", &own().map(|ip| ip.to_string()).collect::<Vec<_>>());
+            let is_source = exclusion("ip6 saddr", &own().map(|ip| ip.to_string()).collect::<Vec<_>>());
             // nftables has no named field for the target address of a neighbour advertisement.
-            let is_target = unless("@th,64,128", &own().map(number).collect::<Vec<_>>());
+            let is_target = exclusion("@th,64,128", &own().map(hex_literal).collect::<Vec<_>>());
             format!(
                 "icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} ip6 saddr {first}-{last} {is_source}drop\n\
                  icmpv6 type nd-neighbor-advert @th,64,128 {}-{} {is_target}drop\n",
-                number(first),
-                number(last)
+                hex_literal(first),
+                hex_literal(last)
             )
         }
         _ => String::new(),
     }
 }
 
-fn number(ip: Ipv6Addr) -> String {
+fn hex_literal(ip: Ipv6Addr) -> String {
     format!("{:#034x}", u128::from(ip))
 }
 
-fn unless(field: &str, own: &[String]) -> String {
+fn exclusion(field: &str, own: &[String]) -> String {
     if own.is_empty() { String::new() } else { format!("{field} != {{ {} }} ", own.join(", ")) }
 }
 
@@ -153,14 +153,14 @@ mod tests {
 
     #[test]
     fn a_vm_may_claim_its_own_address_and_those_outside_of_the_ranges() {
-        let tap = Guarded {
+        let tap = TapPolicy {
             tap: "vm-web-0".to_owned(),
-            number: "7".to_owned(),
+            ifindex: "7".to_owned(),
             mac: Some("02:00:00:00:00:10".to_owned()),
             own: vec!["10.0.0.4".parse().unwrap(), "fd00::4".parse().unwrap()],
             ranges: ["10.0.0.1-10.0.0.9/24", "fd00::1-fd00::ff/64"].map(|range| range.parse().unwrap()).into(),
         };
-        let rules = rules(&[tap.clone(), Guarded { tap: "vm-web-0b".to_owned(), mac: None, ..tap }]);
+        let rules = rules(&[tap.clone(), TapPolicy { tap: "vm-web-0b".to_owned(), mac: None, ..tap }]);
         for rule in [
             "chain tap0 { type filter hook ingress device \"vm-web-0\" priority 0;\nether saddr != 02:00:00:00:00:10 drop\n",
             "chain tap1 { type filter hook ingress device \"vm-web-0b\" priority 0;\narp saddr",
@@ -171,6 +171,6 @@ mod tests {
         ] {
             assert!(rules.contains(rule), "{rule}\n is missing in\n{rules}");
         }
-        assert_eq!(unless("arp saddr ip", &[]), "");
+        assert_eq!(exclusion("arp saddr ip", &[]), "");
     }
 }

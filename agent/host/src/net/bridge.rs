@@ -13,49 +13,49 @@ use blixard_core::types::InstanceId;
 use blixard_core::unit::VmUnit;
 use sd_notify::NotifyState;
 
-use super::antispoof::Guard;
-use super::garp::Announced;
-use super::mdns::Names;
+use super::antispoof::AntispoofRules;
+use super::garp::GarpAnnouncer;
+use super::mdns::MdnsResponder;
 use super::tap::Taps;
 use crate::net::{firewall, host_addresses};
-use crate::run_dir::{self, FileError, Installed, RunDir};
+use crate::run_dir::{self, FileError, InstalledVm, RunDir};
 
 mod events;
 mod mtu;
 
 use events::Events;
-use mtu::{Attached, Mtus};
+use mtu::{AttachedTaps, MtuSync};
 
 /// The instances that are disconnected from the network, each with a short reason.
-pub type Faults = BTreeMap<InstanceId, String>;
+pub type TapFaults = BTreeMap<InstanceId, String>;
 
 /// A fatal error of the taps service.
 #[derive(Debug, thiserror::Error)]
-pub enum PortsError {
+pub enum TapServiceError {
     #[error("cannot hear of changes of this host's links")]
-    Hear(#[source] io::Error),
+    Events(#[source] io::Error),
     #[error("cannot list the instances in {path}")]
     List { path: String, source: io::Error },
     #[error("cannot tell the agent which VMs are off the network")]
-    Tell(#[source] FileError),
+    WriteFaults(#[source] FileError),
     #[error("cannot tell systemd that the taps are kept")]
     Notify(#[source] io::Error),
     #[error("cannot begin to tell others the names of VMs")]
-    Names(#[source] mdns_sd::Error),
+    Mdns(#[source] mdns_sd::Error),
 }
 
 /// Runs the taps service until the process is stopped.
 ///
 /// # Errors
 /// Netlink, the run directory or systemd is unavailable, or mDNS cannot start. systemd then restarts the unit.
-pub fn keep(run_dir: &RunDir, tells_names: bool) -> Result<(), PortsError> {
-    let events = Events::subscribe(run_dir).map_err(PortsError::Hear)?;
+pub fn run(run_dir: &RunDir, enable_mdns: bool) -> Result<(), TapServiceError> {
+    let events = Events::subscribe(run_dir).map_err(TapServiceError::Events)?;
     if let Err(error) = firewall::serve(run_dir) {
         eprintln!("blixard gate: cannot serve the firewall rules for `blixard doctor`: {error}");
     }
-    let mut names = if tells_names { Some(Names::new().map_err(PortsError::Names)?) } else { None };
-    let (mut known, mut guard, mut announced) = (None, Guard::default(), Announced::default());
-    let mut mtus = Mtus::default();
+    let mut mdns = if enable_mdns { Some(MdnsResponder::new().map_err(TapServiceError::Mdns)?) } else { None };
+    let (mut reported, mut antispoof, mut announcer) = (None, AntispoofRules::default(), GarpAnnouncer::default());
+    let mut mtus = MtuSync::default();
     loop {
         let (faults, units, attached) = attach_all(run_dir)?;
         if let Err(error) = mtus.sync(&attached) {
@@ -64,43 +64,43 @@ pub fn keep(run_dir: &RunDir, tells_names: bool) -> Result<(), PortsError> {
         if let Err(error) = host_addresses::publish(run_dir) {
             eprintln!("blixard gate: cannot publish the host's addresses: {}", blixard_sys::error_chain(&error));
         }
-        if let Err(error) = guard.follow(&units) {
+        if let Err(error) = antispoof.sync(&units) {
             eprintln!("blixard gate: VMs here can take each other's addresses: {error}");
         }
-        if let Err(error) = announced.follow(&units) {
+        if let Err(error) = announcer.sync(&units) {
             eprintln!("blixard gate: others may look for VMs where they were before, for some minutes: {error}");
         }
-        if let Some(Err(error)) = names.as_mut().map(|names| names.follow(&units)) {
+        if let Some(Err(error)) = mdns.as_mut().map(|mdns| mdns.sync(&units)) {
             eprintln!("blixard gate: others may not find all VMs by their names: {error}");
         }
-        if known.as_ref() != Some(&faults) {
-            run_dir::write(&run_dir.taps(), &faults).map_err(PortsError::Tell)?;
+        if reported.as_ref() != Some(&faults) {
+            run_dir::write(&run_dir.taps(), &faults).map_err(TapServiceError::WriteFaults)?;
             // The agent watches unit states, and rereads the file when this unit's state changes.
-            let news = if known.is_some() { &[NotifyState::Reloading][..] } else { &[] };
-            sd_notify::notify(news)
+            let states = if reported.is_some() { &[NotifyState::Reloading][..] } else { &[] };
+            sd_notify::notify(states)
                 .and_then(|()| sd_notify::notify(&[NotifyState::Ready]))
-                .map_err(PortsError::Notify)?;
+                .map_err(TapServiceError::Notify)?;
             for (instance, why) in &faults {
                 eprintln!("blixard gate: {instance} is off the network: {why}");
             }
-            known = Some(faults);
+            reported = Some(faults);
         }
-        if events.wait().map_err(PortsError::Hear)? && guard.is_damaged() {
+        if events.wait().map_err(TapServiceError::Events)? && antispoof.is_modified() {
             eprintln!("blixard gate: the anti-spoofing rules were changed or removed; restoring them");
-            guard = Guard::default();
+            antispoof = AntispoofRules::default();
         }
     }
 }
 
 /// Returns the names of a VM's taps.
 pub fn taps(unit: &VmUnit) -> Vec<String> {
-    Taps::of(Path::new(unit.runner.as_str())).map(|taps| taps.names().to_vec()).unwrap_or_default()
+    Taps::from_runner(Path::new(unit.runner.as_str())).map(|taps| taps.names().to_vec()).unwrap_or_default()
 }
 
 /// Returns the VMs that are installed on this host.
-pub(crate) fn installed(run_dir: &RunDir) -> Result<Vec<Installed>, PortsError> {
+pub(crate) fn installed(run_dir: &RunDir) -> Result<Vec<InstalledVm>, TapServiceError> {
     let path = run_dir.vms();
-    let failed = |source| PortsError::List { path: path.display().to_string(), source };
+    let failed = |source| TapServiceError::List { path: path.display().to_string(), source };
     let entries = match fs::read_dir(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(failed)?,
@@ -114,11 +114,11 @@ pub(crate) fn installed(run_dir: &RunDir) -> Result<Vec<Installed>, PortsError> 
 }
 
 /// Reattaches the detached taps of running VMs. Returns the faults, and the units and attached taps of all VMs.
-fn attach_all(run_dir: &RunDir) -> Result<(Faults, Vec<VmUnit>, Attached), PortsError> {
-    let (mut faults, mut units, mut attached) = (Faults::new(), Vec::new(), Attached::new());
-    for Installed { unit, bridge, .. } in installed(run_dir)? {
-        let result = Taps::of(Path::new(unit.runner.as_str())).and_then(|taps| {
-            let result = taps.attach_idle(bridge.as_deref());
+fn attach_all(run_dir: &RunDir) -> Result<(TapFaults, Vec<VmUnit>, AttachedTaps), TapServiceError> {
+    let (mut faults, mut units, mut attached) = (TapFaults::new(), Vec::new(), AttachedTaps::new());
+    for InstalledVm { unit, bridge, .. } in installed(run_dir)? {
+        let result = Taps::from_runner(Path::new(unit.runner.as_str())).and_then(|taps| {
+            let result = taps.reattach(bridge.as_deref());
             for (tap, bridge) in taps.attached(bridge.as_deref()) {
                 attached.entry(bridge.to_owned()).or_default().insert(tap.to_owned());
             }

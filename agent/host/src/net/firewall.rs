@@ -28,7 +28,7 @@ pub fn ruleset(run_dir: &RunDir) -> io::Result<String> {
 }
 
 /// Returns the taps on this host that need anti-spoofing rules.
-pub fn taps_to_guard(run_dir: &RunDir) -> Vec<String> {
+pub fn antispoof_taps(run_dir: &RunDir) -> Vec<String> {
     installed(run_dir).unwrap_or_default().iter().flat_map(|vm| antispoof::tap_names(&vm.unit)).collect()
 }
 

@@ -19,33 +19,33 @@ use crate::guest::credentials;
 
 const BROADCAST: [u8; 6] = [0xff; 6];
 /// The `EtherType` and header of an ARP request for the MAC address (6 bytes) of an IPv4 address (4 bytes).
-const REQUEST: [u8; 10] = [0x08, 0x06, 0, 1, 0x08, 0x00, 6, 4, 0, 1];
+const ARP_REQUEST_HEADER: [u8; 10] = [0x08, 0x06, 0, 1, 0x08, 0x00, 6, 4, 0, 1];
 /// Minimum length of an Ethernet frame, without the checksum.
-const SHORTEST: usize = 60;
+const MIN_FRAME_BYTES: usize = 60;
 
 /// An address of a VM that is connected to a bridge.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Neighbour {
+struct VmAddress {
     ip: Ipv4Addr,
     mac: [u8; 6],
     /// The interface indexes of the tap and its bridge. An index changes when the interface is recreated.
-    tap: u32,
-    bridge: u32,
+    tap_index: u32,
+    bridge_index: u32,
 }
 
 /// Sends gratuitous ARP, and tracks which addresses this host has announced.
 #[derive(Default)]
-pub struct Announced(BTreeSet<Neighbour>);
+pub struct GarpAnnouncer(BTreeSet<VmAddress>);
 
-impl Announced {
+impl GarpAnnouncer {
     /// Announces the addresses of VMs that are new on this host, or whose tap or bridge was recreated.
     ///
     /// # Errors
     /// The first address that cannot be announced.
-    pub fn follow(&mut self, vms: &[VmUnit]) -> io::Result<()> {
-        let here: BTreeSet<Neighbour> = vms.iter().flat_map(neighbours).collect();
-        self.0.retain(|known| here.contains(known));
-        for new in here {
+    pub fn sync(&mut self, vms: &[VmUnit]) -> io::Result<()> {
+        let current: BTreeSet<VmAddress> = vms.iter().flat_map(vm_addresses).collect();
+        self.0.retain(|known| current.contains(known));
+        for new in current {
             if self.0.contains(&new) {
                 continue;
             }
@@ -63,14 +63,14 @@ impl Announced {
 }
 
 /// Returns the IPv4 addresses that the cluster has assigned to a VM.
-fn neighbours(unit: &VmUnit) -> Vec<Neighbour> {
+fn vm_addresses(unit: &VmUnit) -> Vec<VmAddress> {
     let Some(addresses) = &unit.addresses else { return Vec::new() };
     let interfaces = credentials::interfaces(Path::new(unit.runner.as_str()));
     let of_interface = |((mac, tap), own): ((String, String), &String)| {
         let number = |of: &str| fs::read_to_string(format!("/sys/class/net/{tap}/{of}")).ok()?.trim().parse().ok();
-        let (mac, tap, bridge) = (bytes(&mac)?, number("ifindex")?, number("master/ifindex")?);
+        let (mac, tap, bridge) = (parse_mac(&mac)?, number("ifindex")?, number("master/ifindex")?);
         let ips = ips_in(own).filter_map(|ip| match ip {
-            IpAddr::V4(ip) => Some(Neighbour { ip, mac, tap, bridge }),
+            IpAddr::V4(ip) => Some(VmAddress { ip, mac, tap_index: tap, bridge_index: bridge }),
             IpAddr::V6(_) => None,
         });
         Some(ips.collect::<Vec<_>>())
@@ -78,45 +78,45 @@ fn neighbours(unit: &VmUnit) -> Vec<Neighbour> {
     interfaces.into_iter().zip(&addresses.own).filter_map(of_interface).flatten().collect()
 }
 
-fn bytes(mac: &str) -> Option<[u8; 6]> {
+fn parse_mac(mac: &str) -> Option<[u8; 6]> {
     let bytes: Option<Vec<u8>> = mac.split(':').map(|byte| u8::from_str_radix(byte, 16).ok()).collect();
     bytes?.try_into().ok()
 }
 
-fn announce(neighbour: &Neighbour) -> Result<(), Errno> {
+fn announce(address: &VmAddress) -> Result<(), Errno> {
     let socket = socket(AddressFamily::PACKET, SocketType::RAW, None)?;
-    sendto(&socket, &frame(neighbour), SendFlags::empty(), &Link::numbered(neighbour.bridge)).map(drop)
+    sendto(&socket, &frame(address), SendFlags::empty(), &SockaddrLl::from_ifindex(address.bridge_index)).map(drop)
 }
 
 /// Builds a gratuitous ARP frame: a broadcast request from the VM for its own address.
-fn frame(Neighbour { ip, mac, .. }: &Neighbour) -> Vec<u8> {
-    let mut frame = [&BROADCAST[..], mac, &REQUEST, mac, &ip.octets(), &[0; 6], &ip.octets()].concat();
-    frame.resize(SHORTEST, 0);
+fn frame(VmAddress { ip, mac, .. }: &VmAddress) -> Vec<u8> {
+    let mut frame = [&BROADCAST[..], mac, &ARP_REQUEST_HEADER, mac, &ip.octets(), &[0; 6], &ip.octets()].concat();
+    frame.resize(MIN_FRAME_BYTES, 0);
     frame
 }
 
 /// `struct sockaddr_ll` of `linux/if_packet.h`.
 #[repr(C)]
-struct Link {
+struct SockaddrLl {
     family: u16,
     protocol: u16,
-    number: i32,
+    ifindex: i32,
     hardware: u16,
     packet: u8,
     address_length: u8,
     address: [u8; 8],
 }
 
-impl Link {
-    fn numbered(number: u32) -> Self {
+impl SockaddrLl {
+    fn from_ifindex(number: u32) -> Self {
         let number = number.cast_signed();
         let family = AddressFamily::PACKET.as_raw();
-        Self { family, protocol: 0, number, hardware: 0, packet: 0, address_length: 6, address: [0xff; 8] }
+        Self { family, protocol: 0, ifindex: number, hardware: 0, packet: 0, address_length: 6, address: [0xff; 8] }
     }
 }
 
 // SAFETY: the pointer refers to a complete `sockaddr_ll` and is valid for the duration of `call`.
-unsafe impl SocketAddrArg for Link {
+unsafe impl SocketAddrArg for SockaddrLl {
     unsafe fn with_sockaddr<R>(&self, call: impl FnOnce(*const SocketAddrOpaque, SocketAddrLen) -> R) -> R {
         let length = size_of::<Self>().try_into().expect("it has 20 bytes");
         call((&raw const *self).cast(), length)
@@ -129,11 +129,11 @@ mod tests {
 
     #[test]
     fn the_frame_is_an_arp_request_for_the_vms_own_address() {
-        let mac = bytes("02:00:00:00:00:1f").unwrap();
-        let frame = frame(&Neighbour { ip: [10, 0, 0, 4].into(), mac, tap: 7, bridge: 3 });
-        let asked =
+        let mac = parse_mac("02:00:00:00:00:1f").unwrap();
+        let frame = frame(&VmAddress { ip: [10, 0, 0, 4].into(), mac, tap_index: 7, bridge_index: 3 });
+        let expected =
             [&[0xff; 6][..], &mac, &[8, 6, 0, 1, 8, 0, 6, 4, 0, 1], &mac, &[10, 0, 0, 4], &[0; 6], &[10, 0, 0, 4]];
-        assert_eq!((frame.len(), &frame[..42]), (60, &asked.concat()[..]));
-        assert_eq!([bytes("02:00:00:00:00"), bytes("02:00:00:00:00:zz")], [None, None]);
+        assert_eq!((frame.len(), &frame[..42]), (60, &expected.concat()[..]));
+        assert_eq!([parse_mac("02:00:00:00:00"), parse_mac("02:00:00:00:00:zz")], [None, None]);
     }
 }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use crate::command::{self, CommandError};
-use crate::launcher::account::Ids;
+use crate::launcher::account::AccountIds;
 
 /// microvm.nix lists one interface per line here: name, MAC address, link and mode.
 const LIST: &str = "share/microvm/macvtap-interfaces";
@@ -56,7 +56,7 @@ pub enum MacvtapError {
 ///
 /// # Errors
 /// The list is unreadable or malformed.
-pub fn of(runner: &Path) -> Result<Vec<Macvtap>, MacvtapError> {
+pub fn from_runner(runner: &Path) -> Result<Vec<Macvtap>, MacvtapError> {
     let path = runner.join(LIST);
     let list = match fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -71,9 +71,9 @@ fn excerpt(line: &str) -> String {
 }
 
 /// Creates a runner's macvtaps, and makes the VM user the owner of their character devices.
-pub(crate) fn create(runner: &Path, owner: &Ids) -> Result<(), MacvtapError> {
+pub(crate) fn create(runner: &Path, owner: &AccountIds) -> Result<(), MacvtapError> {
     let passthru_links = std::env::var(PASSTHRU_LINKS).unwrap_or_default();
-    of(runner)?.iter().try_for_each(|macvtap| {
+    from_runner(runner)?.iter().try_for_each(|macvtap| {
         macvtap.check(Path::new(SYS_CLASS_NET), &passthru_links)?;
         // A crash of the previous cleanup may have left it behind.
         macvtap.delete()?;
@@ -83,7 +83,7 @@ pub(crate) fn create(runner: &Path, owner: &Ids) -> Result<(), MacvtapError> {
 
 /// Deletes a runner's macvtaps. Continues with the others after a failure.
 pub(crate) fn delete(runner: &Path) -> Result<(), MacvtapError> {
-    of(runner)?.iter().map(Macvtap::delete).fold(Ok(()), Result::and)
+    from_runner(runner)?.iter().map(Macvtap::delete).fold(Ok(()), Result::and)
 }
 
 impl Macvtap {
@@ -127,7 +127,7 @@ impl Macvtap {
         sys_class_net.join(&self.name).join("macvtap").exists() && has_our_address
     }
 
-    fn create(&self, owner: &Ids) -> Result<(), MacvtapError> {
+    fn create(&self, owner: &AccountIds) -> Result<(), MacvtapError> {
         let Self { name, mac, link, mode } = self;
         let failed = |action| move |source| MacvtapError::Configure { action, name: name.clone(), source };
         let add = ["link", "add", "link", link, "name", name, "address", mac, "type", "macvtap", "mode", mode];
@@ -139,7 +139,7 @@ impl Macvtap {
         }
         command::run("ip", &["link", "set", "dev", name, "allmulticast", "on", "up"])?;
         let index = fs::read_to_string(format!("{SYS_CLASS_NET}/{name}/ifindex"));
-        let given = index.and_then(|index| owner.own(Path::new(&format!("/dev/tap{}", index.trim()))));
+        let given = index.and_then(|index| owner.chown(Path::new(&format!("/dev/tap{}", index.trim()))));
         given.map_err(failed("set the owner of the device of"))
     }
 

@@ -17,12 +17,12 @@ use crate::launcher::requirements;
 const SERVICE: &str = "_blixard._tcp.local.";
 
 /// An mDNS responder, and the names and addresses that it has published.
-pub struct Names {
+pub struct MdnsResponder {
     daemon: ServiceDaemon,
-    known: BTreeMap<String, Vec<IpAddr>>,
+    published: BTreeMap<String, Vec<IpAddr>>,
 }
 
-impl Names {
+impl MdnsResponder {
     /// Starts a responder on this host's bridges.
     ///
     /// # Errors
@@ -32,46 +32,47 @@ impl Names {
         daemon.disable_interface(IfKind::All)?;
         let is_bridge = IfPredicate::new(|link| requirements::is_bridge(&link.name));
         daemon.enable_interface(IfKind::Predicate(is_bridge))?;
-        Ok(Self { daemon, known: BTreeMap::new() })
+        Ok(Self { daemon, published: BTreeMap::new() })
     }
 
     /// Publishes the names of `vms`, and withdraws all others.
     ///
     /// # Errors
     /// The first name that cannot be published or withdrawn.
-    pub fn follow(&mut self, vms: &[VmUnit]) -> Result<(), Error> {
-        let wanted = named(vms);
-        for name in self.known.keys().filter(|name| !wanted.contains_key(*name)) {
-            patiently(|| self.daemon.unregister(&format!("{name}.{SERVICE}")).map(drop))?;
+    pub fn sync(&mut self, vms: &[VmUnit]) -> Result<(), Error> {
+        let wanted = name_records(vms);
+        for name in self.published.keys().filter(|name| !wanted.contains_key(*name)) {
+            retry_while_full(|| self.daemon.unregister(&format!("{name}.{SERVICE}")).map(drop))?;
         }
-        for (name, addresses) in wanted.iter().filter(|(name, addresses)| self.known.get(*name) != Some(*addresses)) {
+        for (name, addresses) in wanted.iter().filter(|(name, addresses)| self.published.get(*name) != Some(*addresses))
+        {
             let host = format!("{name}.local.");
             let mut service = ServiceInfo::new(SERVICE, name, &host, &addresses[..], 0, &[("", ""); 0][..])?;
             // The cluster guarantees that the name is unique.
             service.set_requires_probe(false);
-            patiently(|| self.daemon.register(service.clone()))?;
+            retry_while_full(|| self.daemon.register(service.clone()))?;
         }
-        self.known = wanted;
+        self.published = wanted;
         Ok(())
     }
 }
 
 /// Retries while the daemon's queue is full. A large host has more VMs than the queue holds.
-fn patiently(mut tell: impl FnMut() -> Result<(), Error>) -> Result<(), Error> {
+fn retry_while_full(mut send: impl FnMut() -> Result<(), Error>) -> Result<(), Error> {
     loop {
-        match tell() {
+        match send() {
             Err(Error::Again) => std::thread::sleep(Duration::from_millis(10)),
-            told => return told,
+            result => return result,
         }
     }
 }
 
-fn named(vms: &[VmUnit]) -> BTreeMap<String, Vec<IpAddr>> {
+fn name_records(vms: &[VmUnit]) -> BTreeMap<String, Vec<IpAddr>> {
     let known = vms.iter().map(|unit| (&unit.instance, unit.ips())).filter(|(_, ips)| !ips.is_empty());
     let names = known.flat_map(|(id, ips)| {
         // A VM's name may look like an instance name of another VM.
-        let is_like_another = id.vm.to_string().parse::<InstanceId>().is_ok();
-        let own = (id.replica == 0 && !is_like_another).then(|| (id.vm.to_string(), ips.clone()));
+        let is_ambiguous = id.vm.to_string().parse::<InstanceId>().is_ok();
+        let own = (id.replica == 0 && !is_ambiguous).then(|| (id.vm.to_string(), ips.clone()));
         own.into_iter().chain([(id.to_string(), ips)])
     });
     names.collect()
@@ -89,7 +90,7 @@ mod tests {
         let ip = |last| IpAddr::from([10, 0, 0, last]);
         let vms =
             [("web-0", vec!["10.0.0.1/24".to_owned()]), ("web-1", vec!["10.0.0.2/24".to_owned()]), ("db-0", vec![])];
-        let named = named(&vms.map(|(id, own)| VmUnit {
+        let named = name_records(&vms.map(|(id, own)| VmUnit {
             addresses: Some(Box::new(UnitAddresses { own, ..UnitAddresses::default() })),
             ..unit(id)
         }));

@@ -39,7 +39,7 @@ impl<'a> Ruleset<'a> {
     }
 
     /// Returns whether the tap has anti-spoofing rules.
-    pub fn guards(&self, tap: &str) -> bool {
+    pub fn has_antispoof_rules(&self, tap: &str) -> bool {
         let mut chains = self.0.iter().filter(|table| table.name == "netdev blixard").flat_map(|table| &table.chains);
         chains.any(|chain| chain.has(&["hook", tap]) && chain.has(&["drop"]))
     }
@@ -86,7 +86,8 @@ impl Chain<'_> {
 
     /// Returns whether one line has all of these words and no negated interface match.
     fn has(&self, wanted: &[&str]) -> bool {
-        let has_all = |line: &str| wanted.iter().all(|word| line.split([' ', '"', ',', ';']).any(|own| own == *word));
+        let has_all =
+            |line: &str| wanted.iter().all(|word| line.split([' ', '"', ',', ';']).any(|token| token == *word));
         self.lines.iter().any(|line| has_all(line) && !line.contains("ifname !="))
     }
 }
@@ -151,6 +152,6 @@ table netdev blixard {
     #[test]
     fn a_tap_is_protected_only_by_a_chain_with_rules() {
         let rules = Ruleset::parse(LISTING);
-        assert_eq!(["vm-web-0", "vm-web", "vm-db-0"].map(|tap| rules.guards(tap)), [true, false, false]);
+        assert_eq!(["vm-web-0", "vm-web", "vm-db-0"].map(|tap| rules.has_antispoof_rules(tap)), [true, false, false]);
     }
 }

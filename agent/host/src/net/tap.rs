@@ -26,7 +26,7 @@ const MAX_NAME: usize = 15;
 /// The largest MTU that the kernel accepts for a tap: 65,535 less the Ethernet header.
 pub const MAX_MTU: u32 = 65_521;
 /// The sysfs directory of network interfaces.
-pub const NET: &str = "/sys/class/net";
+pub const SYS_CLASS_NET: &str = "/sys/class/net";
 
 const TUNSETIFF: Opcode = 0x4004_54ca;
 const TUNSETPERSIST: Opcode = 0x4004_54cb;
@@ -84,10 +84,10 @@ pub enum TapError {
 
 /// The state of the host's link that has a tap's name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Link {
+enum LinkState {
     Absent,
     /// A persistent tap owned by the VM user that no process has open, left over from an earlier run.
-    Ours,
+    Leftover,
     /// A tap owned by the VM user that a process has open.
     InUse,
     Foreign,
@@ -98,7 +98,7 @@ impl Taps {
     ///
     /// # Errors
     /// A file is unreadable, an interface name is invalid, or a flag is unknown.
-    pub fn of(runner: &Path) -> Result<Self, TapError> {
+    pub fn from_runner(runner: &Path) -> Result<Self, TapError> {
         let text = |file: &str| {
             let path = runner.join(file);
             match fs::read_to_string(&path) {
@@ -113,13 +113,14 @@ impl Taps {
     }
 
     /// Returns the bridge of a tap, falling back to `default_bridge`.
-    fn bridge<'a>(&'a self, tap: &str, own: Option<&'a str>) -> Option<&'a str> {
-        self.bridges.get(tap).map(String::as_str).or(own).filter(|bridge| *bridge != NO_BRIDGE)
+    fn bridge<'a>(&'a self, tap: &str, default_bridge: Option<&'a str>) -> Option<&'a str> {
+        self.bridges.get(tap).map(String::as_str).or(default_bridge).filter(|bridge| *bridge != NO_BRIDGE)
     }
 
     /// Returns each tap that is a port of its configured bridge, with that bridge.
-    pub fn attached<'a>(&'a self, own: Option<&'a str>) -> impl Iterator<Item = (&'a str, &'a str)> {
-        let configured = self.names.iter().filter_map(move |name| Some((name.as_str(), self.bridge(name, own)?)));
+    pub fn attached<'a>(&'a self, default_bridge: Option<&'a str>) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let configured =
+            self.names.iter().filter_map(move |name| Some((name.as_str(), self.bridge(name, default_bridge)?)));
         configured.filter(|(name, bridge)| is_port(name, bridge))
     }
 
@@ -148,14 +149,14 @@ impl Taps {
     ///
     /// # Errors
     /// The first tap that cannot be created. Taps created before it are left for [`Taps::remove`].
-    pub fn make(&self, uid: u32, bridge: Option<&str>) -> Result<(), TapError> {
+    pub fn create(&self, uid: u32, bridge: Option<&str>) -> Result<(), TapError> {
         self.names.iter().try_for_each(|name| {
-            match link(Path::new(NET), name, uid) {
-                Link::Foreign => return Err(TapError::Foreign { name: name.clone(), uid }),
-                Link::InUse => return Err(TapError::InUse { name: name.clone() }),
+            match link_state(Path::new(SYS_CLASS_NET), name, uid) {
+                LinkState::Foreign => return Err(TapError::Foreign { name: name.clone(), uid }),
+                LinkState::InUse => return Err(TapError::InUse { name: name.clone() }),
                 // The kernel does not allow reusing a tap with a different queue mode.
-                Link::Ours => remove(name)?,
-                Link::Absent => {}
+                LinkState::Leftover => remove(name)?,
+                LinkState::Absent => {}
             }
             let tap = open(name, self.flags)?;
             let failed = |attempt| move |source| TapError::Configure { attempt, name: name.clone(), source };
@@ -163,10 +164,10 @@ impl Taps {
             ioctl_int(&tap, TUNSETPERSIST, 1).map_err(failed("keep"))?;
             let socket = socket().map_err(failed("configure"))?;
             if let Some(bridge) = self.bridge(name, bridge) {
-                set_address(&socket, name).map_err(failed("set the address of"))?;
+                set_mac_address(&socket, name).map_err(failed("set the address of"))?;
                 attach(&socket, name, bridge)?;
             }
-            set_up(&socket, name).map_err(failed("bring up"))
+            set_link_up(&socket, name).map_err(failed("bring up"))
         })
     }
 
@@ -174,14 +175,14 @@ impl Taps {
     ///
     /// # Errors
     /// The first tap that cannot be attached.
-    pub fn attach_idle(&self, bridge: Option<&str>) -> Result<(), TapError> {
+    pub fn reattach(&self, bridge: Option<&str>) -> Result<(), TapError> {
         // Skip taps that are down (the launcher is still configuring them) or that an operator attached elsewhere.
-        let is_idle = |name: &&String| {
-            let dir = Path::new(NET).join(name);
+        let is_detached = |name: &&String| {
+            let dir = Path::new(SYS_CLASS_NET).join(name);
             let flags = fs::read_to_string(dir.join("flags")).unwrap_or_default();
-            hexadecimal(&flags) & IFF_UP != 0 && !dir.join("master").exists()
+            parse_hex(&flags) & IFF_UP != 0 && !dir.join("master").exists()
         };
-        let attached = self.names.iter().filter(is_idle).map(|name| {
+        let attached = self.names.iter().filter(is_detached).map(|name| {
             let Some(bridge) = self.bridge(name, bridge) else { return Ok(()) };
             let socket =
                 socket().map_err(|source| TapError::Configure { attempt: "attach", name: name.clone(), source })?;
@@ -195,14 +196,15 @@ impl Taps {
     /// # Errors
     /// The first tap that cannot be removed.
     pub fn remove(&self, uid: u32) -> Result<(), TapError> {
-        let ours = self.names.iter().filter(|name| link(Path::new(NET), name, uid) == Link::Ours);
-        ours.map(|name| remove(name)).fold(Ok(()), Result::and)
+        let leftovers =
+            self.names.iter().filter(|name| link_state(Path::new(SYS_CLASS_NET), name, uid) == LinkState::Leftover);
+        leftovers.map(|name| remove(name)).fold(Ok(()), Result::and)
     }
 }
 
 /// Removes an unused tap, regardless of the flags that it was created with.
 fn remove(name: &str) -> Result<(), TapError> {
-    let tap = open(name, tun_flags(&Path::new(NET).join(name)))?;
+    let tap = open(name, tun_flags(&Path::new(SYS_CLASS_NET).join(name)))?;
     let failed = |source| TapError::Configure { attempt: "remove", name: name.to_owned(), source };
     ioctl_int(&tap, TUNSETPERSIST, 0).map_err(failed)
 }
@@ -224,31 +226,31 @@ fn open(name: &str, flags: u16) -> Result<OwnedFd, TapError> {
 
 /// Returns the flags that a link was created with, or 0 if it is neither a tun nor a tap.
 fn tun_flags(link: &Path) -> u16 {
-    hexadecimal(&fs::read_to_string(link.join("tun_flags")).unwrap_or_default())
+    parse_hex(&fs::read_to_string(link.join("tun_flags")).unwrap_or_default())
 }
 
-fn hexadecimal(flags: &str) -> u16 {
+fn parse_hex(flags: &str) -> u16 {
     flags.trim().strip_prefix("0x").and_then(|digits| u16::from_str_radix(digits, 16).ok()).unwrap_or(0)
 }
 
-fn link(sys_class_net: &Path, name: &str, uid: u32) -> Link {
+fn link_state(sys_class_net: &Path, name: &str, uid: u32) -> LinkState {
     let dir = sys_class_net.join(name);
     if fs::symlink_metadata(&dir).is_err() {
-        return Link::Absent;
+        return LinkState::Absent;
     }
     let value = |file| fs::read_to_string(dir.join(file)).map(|text| text.trim().to_owned()).unwrap_or_default();
     if tun_flags(&dir) & IFF_TAP == 0 || value("owner") != uid.to_string() {
-        Link::Foreign
+        LinkState::Foreign
     } else if value("carrier") == "1" {
-        Link::InUse
+        LinkState::InUse
     } else {
-        Link::Ours
+        LinkState::Leftover
     }
 }
 
 /// Gives a tap a stable, high MAC address. A bridge without an explicit address adopts the lowest address of its ports,
 /// and peers would lose contact with the host if that changed.
-fn set_address(socket: &OwnedFd, name: &str) -> io::Result<()> {
+fn set_mac_address(socket: &OwnedFd, name: &str) -> io::Result<()> {
     // FNV-1a; any well-distributed hash works.
     let hash = name
         .bytes()
@@ -262,7 +264,7 @@ fn set_address(socket: &OwnedFd, name: &str) -> io::Result<()> {
 
 /// Returns the MTU of a link, or `None` if the link does not exist.
 pub fn mtu(link: &str) -> Option<u32> {
-    fs::read_to_string(Path::new(NET).join(link).join("mtu")).ok()?.trim().parse().ok()
+    fs::read_to_string(Path::new(SYS_CLASS_NET).join(link).join("mtu")).ok()?.trim().parse().ok()
 }
 
 /// Sets the MTU of a tap, to at most [`MAX_MTU`].
@@ -280,7 +282,7 @@ pub fn set_mtu(name: &str, mtu: u32) -> Result<(), TapError> {
 }
 
 fn is_port(name: &str, bridge: &str) -> bool {
-    let port_of = fs::read_link(Path::new(NET).join(name).join("brport/bridge"));
+    let port_of = fs::read_link(Path::new(SYS_CLASS_NET).join(name).join("brport/bridge"));
     port_of.is_ok_and(|path| path.file_name().is_some_and(|current| current == bridge))
 }
 
@@ -305,7 +307,7 @@ fn attach(socket: &OwnedFd, name: &str, bridge: &str) -> Result<(), TapError> {
     ioctl_ifreq(socket, SIOCBRADDIF, &mut request).map_err(failed)
 }
 
-fn set_up(socket: &OwnedFd, name: &str) -> io::Result<()> {
+fn set_link_up(socket: &OwnedFd, name: &str) -> io::Result<()> {
     let mut request = Ifreq::named(name);
     ioctl_ifreq(socket, SIOCGIFFLAGS, &mut request)?;
     let flags = u16::from_ne_bytes([request.value[0], request.value[1]]);
@@ -388,7 +390,7 @@ mod tests {
 
     #[test]
     fn a_runner_without_the_files_has_no_taps() {
-        assert_eq!(Taps::of(Path::new("/nowhere")).unwrap().names, [""; 0]);
+        assert_eq!(Taps::from_runner(Path::new("/nowhere")).unwrap().names, [""; 0]);
     }
 
     #[test]
@@ -402,8 +404,8 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        let taps = Taps::of(runner.path()).unwrap();
-        let of = |own| ["vm-web-0", "vm-web-1"].map(|tap| taps.bridge(tap, own));
+        let taps = Taps::from_runner(runner.path()).unwrap();
+        let of = |default_bridge| ["vm-web-0", "vm-web-1"].map(|tap| taps.bridge(tap, default_bridge));
         assert_eq!(of(Some("br0")), [Some("br0"), Some("br-dmz")]);
         assert_eq!(of(None), [None, Some("br-dmz")]);
     }
@@ -412,7 +414,7 @@ mod tests {
     fn a_routed_tap_has_no_bridge_on_any_host() {
         let bridges = [("vm-web".to_owned(), NO_BRIDGE.to_owned())].into();
         let taps = Taps { bridges, ..Taps::parse("vm-web", "").unwrap() };
-        assert_eq!([Some("br0"), None].map(|own| taps.bridge("vm-web", own)), [None, None]);
+        assert_eq!([Some("br0"), None].map(|default_bridge| taps.bridge("vm-web", default_bridge)), [None, None]);
     }
 
     #[test]
@@ -429,10 +431,10 @@ mod tests {
         make("used", &[("tun_flags", "0x5902\n"), ("owner", "990\n"), ("carrier", "1\n")]);
         make("other", &[("tun_flags", "0x5902\n"), ("owner", "-1\n"), ("carrier", "0\n")]);
         make("tun", &[("tun_flags", "0x1001\n"), ("owner", "990\n")]);
-        let of = |name| link(sys.path(), name, 990);
-        assert_eq!(of("none"), Link::Absent);
-        assert_eq!(of("left"), Link::Ours);
-        assert_eq!(of("used"), Link::InUse);
-        assert_eq!([of("eth0"), of("other"), of("tun")], [Link::Foreign; 3]);
+        let of = |name| link_state(sys.path(), name, 990);
+        assert_eq!(of("none"), LinkState::Absent);
+        assert_eq!(of("left"), LinkState::Leftover);
+        assert_eq!(of("used"), LinkState::InUse);
+        assert_eq!([of("eth0"), of("other"), of("tun")], [LinkState::Foreign; 3]);
     }
 }

@@ -16,19 +16,19 @@ use super::program::Program;
 /// Concatenated archives in chunks. An error is the last item.
 pub type Archives = BoxStream<'static, Result<Vec<u8>, String>>;
 /// A pending response from a peer. The error is a user-facing message.
-pub type Soon<T> = BoxFuture<'static, Result<T, String>>;
+pub type PeerFuture<T> = BoxFuture<'static, Result<T, String>>;
 
 /// Approximate size of a chunk.
-const PART: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// Number of chunks buffered for a slow reader.
-const WAITING: usize = 4;
+const MAX_QUEUED_CHUNKS: usize = 4;
 
 type Sender = mpsc::Sender<Result<Vec<u8>, String>>;
 
 /// Streams `paths`, which must be in the closure of `runner`, until the receiver is dropped. Returns immediately,
 /// because the store may be slow.
 pub fn read(nix: Program, runner: StorePath, paths: Vec<String>) -> Archives {
-    let (sender, archives) = mpsc::channel(WAITING);
+    let (sender, archives) = mpsc::channel(MAX_QUEUED_CHUNKS);
     tokio::spawn(async move {
         match check(&nix, &runner, &paths).await {
             Ok(()) => drop(tokio::task::spawn_blocking(move || send_all(&paths, &sender))),
@@ -64,20 +64,20 @@ fn send_all(paths: &[String], to: &Sender) {
 /// Sends the archive of a path. Returns whether the receiver is still open.
 fn send(path: &str, to: &Sender) -> Result<bool, String> {
     let mut encoder = Encoder::new(path).map_err(|error| error.to_string())?;
-    let mut buffer = vec![0; PART];
+    let mut buffer = vec![0; CHUNK_BYTES];
     loop {
-        let mut part = Vec::with_capacity(2 * PART);
+        let mut chunk = Vec::with_capacity(2 * CHUNK_BYTES);
         // The encoder returns each directory entry in a separate read.
-        while part.len() < PART {
+        while chunk.len() < CHUNK_BYTES {
             match encoder.read(&mut buffer).map_err(|error| error.to_string())? {
                 0 => break,
-                read => part.extend_from_slice(&buffer[..read]),
+                read => chunk.extend_from_slice(&buffer[..read]),
             }
         }
-        if part.is_empty() {
+        if chunk.is_empty() {
             return Ok(true);
         }
-        if to.blocking_send(Ok(part)).is_err() {
+        if to.blocking_send(Ok(chunk)).is_err() {
             return Ok(false);
         }
     }

@@ -9,28 +9,28 @@ use tokio::fs::{self, File};
 use tokio::io::{AsyncWriteExt as _, BufWriter};
 
 use super::archives::Archives;
-use super::contents::Listed;
+use super::contents::PathInfo;
 use super::copies::remove;
 
 /// Timeout for the next chunk from a peer.
-const SILENCE: Duration = Duration::from_secs(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 const BUFFER: usize = 1 << 20;
 
 /// Why a fetch failed, with a user-facing message.
-pub enum Fault {
+pub enum FetchError {
     /// Another peer, or a retry with this peer, may succeed.
-    Passing(String),
+    Transient(String),
     /// The peer's copy differs from this host's list.
-    Wrong(String),
+    Mismatch(String),
     /// A local failure, which no peer can fix.
-    Here(String),
+    Local(String),
 }
 
 /// The cache directory, which is removed on drop.
 pub struct Cache(PathBuf);
 
 impl Cache {
-    pub fn make(dir: &Path) -> Result<Self, Fault> {
+    pub fn create(dir: &Path) -> Result<Self, FetchError> {
         let cache = Self(dir.to_owned());
         let made = remove(dir).and_then(|()| std::fs::create_dir(dir));
         let made = made.and_then(|()| std::fs::write(dir.join("nix-cache-info"), "StoreDir: /nix/store\n"));
@@ -43,36 +43,36 @@ impl Cache {
     }
 
     /// Splits the stream into one archive for each path, using the listed sizes.
-    pub async fn receive(&self, mut archives: Archives, paths: &[&Listed]) -> Result<(), Fault> {
+    pub async fn receive(&self, mut archives: Archives, paths: &[&PathInfo]) -> Result<(), FetchError> {
         let failed = |error: io::Error| self.cannot_write(&error);
-        let mut part = Vec::new();
+        let mut chunk = Vec::new();
         for listed in paths {
             let file = File::create(self.0.join(format!("{}.nar", listed.digest()))).await.map_err(failed)?;
             let (mut file, mut left) = (BufWriter::with_capacity(BUFFER, file), listed.size);
             while left > 0 {
-                if part.is_empty() {
-                    let ended = || Fault::Wrong(format!("its copy of {} is another one", listed.path));
-                    part = next(&mut archives).await?.ok_or_else(ended)?;
+                if chunk.is_empty() {
+                    let ended = || FetchError::Mismatch(format!("its copy of {} is another one", listed.path));
+                    chunk = next(&mut archives).await?.ok_or_else(ended)?;
                 }
-                let taken = part.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-                file.write_all(&part[..taken]).await.map_err(failed)?;
-                part.drain(..taken);
+                let taken = chunk.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+                file.write_all(&chunk[..taken]).await.map_err(failed)?;
+                chunk.drain(..taken);
                 left -= taken as u64;
             }
             file.flush().await.map_err(failed)?;
             let narinfo = self.0.join(format!("{}.narinfo", listed.digest()));
             fs::write(narinfo, listed.narinfo()).await.map_err(failed)?;
         }
-        if !part.is_empty() || next(&mut archives).await?.is_some() {
-            return Err(Fault::Wrong(
+        if !chunk.is_empty() || next(&mut archives).await?.is_some() {
+            return Err(FetchError::Mismatch(
                 "its copy is larger than the one that this host's configuration lists".to_owned(),
             ));
         }
         Ok(())
     }
 
-    fn cannot_write(&self, error: &io::Error) -> Fault {
-        Fault::Here(format!("cannot write to {}: {error}", self.0.display()))
+    fn cannot_write(&self, error: &io::Error) -> FetchError {
+        FetchError::Local(format!("cannot write to {}: {error}", self.0.display()))
     }
 }
 
@@ -83,8 +83,8 @@ impl Drop for Cache {
     }
 }
 
-async fn next(archives: &mut Archives) -> Result<Option<Vec<u8>>, Fault> {
-    let next = tokio::time::timeout(SILENCE, archives.next()).await;
-    let next = next.map_err(|_| Fault::Passing(format!("nothing came for {} s", SILENCE.as_secs())))?;
-    next.transpose().map_err(Fault::Passing)
+async fn next(archives: &mut Archives) -> Result<Option<Vec<u8>>, FetchError> {
+    let next = tokio::time::timeout(IDLE_TIMEOUT, archives.next()).await;
+    let next = next.map_err(|_| FetchError::Transient(format!("nothing came for {} s", IDLE_TIMEOUT.as_secs())))?;
+    next.transpose().map_err(FetchError::Transient)
 }

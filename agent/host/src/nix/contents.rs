@@ -11,10 +11,10 @@ use blixard_core::types::StorePath;
 const STORE: &str = "/nix/store/";
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Contents(BTreeMap<String, Listed>);
+pub struct Contents(BTreeMap<String, PathInfo>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listed {
+pub struct PathInfo {
     pub path: String,
     hash: String,
     /// The NAR size in bytes.
@@ -28,24 +28,24 @@ impl Contents {
     pub fn parse(text: &str) -> Result<Self, String> {
         let (mut lines, mut contents) = (text.lines(), BTreeMap::new());
         while let Some(path) = lines.find(|line| !line.is_empty()) {
-            let listed = Listed::parse(path, &mut lines).ok_or_else(|| format!("what it says of {path:?} is wrong"))?;
-            contents.insert(listed.path.clone(), listed);
+            let info = PathInfo::parse(path, &mut lines).ok_or_else(|| format!("what it says of {path:?} is wrong"))?;
+            contents.insert(info.path.clone(), info);
         }
         Ok(Self(contents))
     }
 
     /// Returns the closure of a path, dependencies first, or `None` if any path in it is not listed.
-    pub fn closure(&self, of: &StorePath) -> Option<Vec<&Listed>> {
-        let (mut begun, mut closure) = (BTreeSet::new(), Vec::new());
+    pub fn closure(&self, of: &StorePath) -> Option<Vec<&PathInfo>> {
+        let (mut visited, mut closure) = (BTreeSet::new(), Vec::new());
         // Each path is pushed twice. The second entry is popped after all its references.
-        let mut left = vec![(self.0.get(of.as_str())?, false)];
-        while let Some((listed, is_done)) = left.pop() {
+        let mut stack = vec![(self.0.get(of.as_str())?, false)];
+        while let Some((info, is_done)) = stack.pop() {
             if is_done {
-                closure.push(listed);
-            } else if begun.insert(&listed.path) {
-                left.push((listed, true));
-                for reference in &listed.references {
-                    left.push((self.0.get(reference)?, false));
+                closure.push(info);
+            } else if visited.insert(&info.path) {
+                stack.push((info, true));
+                for reference in &info.references {
+                    stack.push((self.0.get(reference)?, false));
                 }
             }
         }
@@ -53,7 +53,7 @@ impl Contents {
     }
 }
 
-impl Listed {
+impl PathInfo {
     fn parse(path: &str, lines: &mut Lines<'_>) -> Option<Self> {
         let (path, hash, size) = (path_of(path)?, lines.next()?, lines.next()?.parse().ok()?);
         let (_deriver, count) = (lines.next()?, lines.next()?.parse::<usize>().ok()?);
@@ -122,8 +122,8 @@ mod tests {
         paths.iter().map(one).collect()
     }
 
-    fn names(closure: Option<Vec<&Listed>>) -> Option<String> {
-        closure.map(|paths| paths.iter().map(|listed| listed.digest().chars().next().unwrap()).collect())
+    fn names(closure: Option<Vec<&PathInfo>>) -> Option<String> {
+        closure.map(|paths| paths.iter().map(|info| info.digest().chars().next().unwrap()).collect())
     }
 
     #[test]
@@ -149,9 +149,9 @@ mod tests {
             let names: Vec<_> = names.iter().map(|(name, to)| (*name, to.as_str())).collect();
             let contents = listed(&names);
             let closure = contents.closure(&path('0')).unwrap();
-            let paths: BTreeSet<_> = closure.iter().map(|listed| &listed.path).collect();
+            let paths: BTreeSet<_> = closure.iter().map(|info| &info.path).collect();
             prop_assert_eq!(paths.len(), closure.len());
-            prop_assert!(closure.iter().flat_map(|listed| &listed.references).all(|path| paths.contains(path)));
+            prop_assert!(closure.iter().flat_map(|info| &info.references).all(|path| paths.contains(path)));
 
             let mut text = text(&names).into_bytes();
             let at = cut.index(text.len());

@@ -16,160 +16,164 @@ use blixard_core::types::StorePath;
 use tokio::fs;
 use tokio::sync::{Mutex, MutexGuard};
 
-use super::archives::{Archives, Soon};
-use super::cache::{Cache, Fault};
-use super::contents::{Contents, Listed};
+use super::archives::{Archives, PeerFuture};
+use super::cache::{Cache, FetchError};
+use super::contents::{Contents, PathInfo};
 use super::program::Program;
-use super::roots::Meanwhile;
+use super::roots::TempRoots;
 
 /// Maximum size of a batch. A batch is on disk twice until the store has imported it.
-const AT_ONCE: u64 = 256 << 20;
+const MAX_BATCH_BYTES: u64 = 256 << 20;
 /// How long a peer is skipped for a runner after its copy did not match the list.
-const WRONG_FOR: Duration = Duration::from_secs(600);
+const MISMATCH_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 const STORE: &str = "/nix/store";
 
 /// The other hosts of the cluster, as sources of store paths.
-pub trait Others: Send + Sync {
+pub trait StorePeers: Send + Sync {
     /// Returns the names of the peers that can be queried.
-    fn names(&self) -> Soon<Vec<String>>;
+    fn names(&self) -> PeerFuture<Vec<String>>;
     /// Requests the archives of paths in a runner's closure from one peer.
-    fn read(&self, host: &str, runner: &StorePath, paths: &[String]) -> Soon<Archives>;
+    fn read(&self, host: &str, runner: &StorePath, paths: &[String]) -> PeerFuture<Archives>;
 }
 
 /// Fetches runners from peers.
-pub struct Copies {
+pub struct PeerFetcher {
     /// The file that lists all paths that may be fetched. See [`Contents`].
     list: PathBuf,
     /// The directory for downloads that are not yet in the store.
     dir: PathBuf,
-    others: OnceLock<Arc<dyn Others>>,
+    peers: OnceLock<Arc<dyn StorePeers>>,
     /// The lock also serialises fetches, because runners share most of their closure.
-    past: Mutex<Past>,
+    history: Mutex<FetchHistory>,
 }
 
 /// The outcomes of earlier fetches.
 #[derive(Default)]
-struct Past {
+struct FetchHistory {
     /// The hash of the list that they were verified against.
-    list: u64,
+    list_hash: u64,
     /// The time and reason of each mismatch, by host and runner.
-    wrong: BTreeMap<(String, StorePath), (Instant, String)>,
+    mismatches: BTreeMap<(String, StorePath), (Instant, String)>,
     failures: usize,
 }
 
-impl fmt::Debug for Copies {
+impl fmt::Debug for PeerFetcher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Copies").field("list", &self.list).finish_non_exhaustive()
     }
 }
 
-impl Copies {
+impl PeerFetcher {
     pub fn new(list: PathBuf, dir: PathBuf) -> Self {
-        Self { list, dir, others: OnceLock::new(), past: Mutex::default() }
+        Self { list, dir, peers: OnceLock::new(), history: Mutex::default() }
     }
 
     /// Enables fetching.
-    pub fn meet(&self, others: Arc<dyn Others>) {
+    pub fn set_peers(&self, peers: Arc<dyn StorePeers>) {
         // A second value would reach the same hosts.
-        let _ = self.others.set(others);
+        let _ = self.peers.set(peers);
     }
 
     /// Fetches a runner from the first peer that has it. The returned roots protect it until they are dropped.
     ///
     /// # Errors
     /// Returns a user-facing reason if no peer provided the runner.
-    pub async fn bring(
+    pub async fn fetch(
         &self,
         nix: &Program,
         roots: &Path,
         runner: &StorePath,
-        max_wait: Duration,
-    ) -> Result<Meanwhile, String> {
-        let Some(others) = self.others.get() else { return Err("this host isn't a member yet".to_owned()) };
+        timeout: Duration,
+    ) -> Result<TempRoots, String> {
+        let Some(peers) = self.peers.get() else { return Err("this host isn't a member yet".to_owned()) };
         let list = self.list.display();
         let text = fs::read_to_string(&self.list).await.map_err(|error| format!("cannot read {list}: {error}"))?;
         let contents = Contents::parse(&text).map_err(|wrong| format!("cannot use {list}: {wrong}"))?;
         let closure = contents
             .closure(runner)
             .ok_or("this host's configuration lists no such runner: switch it to the one that the other hosts have")?;
-        let past = self.past_of(&text).await;
+        let history = self.lock_history(&text).await;
         // Paths that are already present need a root too.
-        let kept = Meanwhile::keep(roots, closure.iter().map(|listed| listed.path.as_str()));
+        let kept = TempRoots::create(roots, closure.iter().map(|listed| listed.path.as_str()));
         let kept = kept.map_err(|error| format!("cannot keep what comes from a collector: {error}"))?;
-        let brought = self.ask_others(nix, others.as_ref(), runner, &closure, past);
-        match tokio::time::timeout(max_wait, brought).await {
-            Ok(brought) => brought.map(|()| kept),
-            Err(_) => Err(format!("not done within {} s", max_wait.as_secs())),
+        let fetched = self.try_peers(nix, peers.as_ref(), runner, &closure, history);
+        match tokio::time::timeout(timeout, fetched).await {
+            Ok(fetched) => fetched.map(|()| kept),
+            Err(_) => Err(format!("not done within {} s", timeout.as_secs())),
         }
     }
 
     /// Locks the history. Forgets expired mismatches, and all mismatches if the list has changed.
-    async fn past_of(&self, list: &str) -> MutexGuard<'_, Past> {
+    async fn lock_history(&self, list: &str) -> MutexGuard<'_, FetchHistory> {
         let mut hasher = DefaultHasher::new();
         list.hash(&mut hasher);
-        let mut past = self.past.lock().await;
-        if std::mem::replace(&mut past.list, hasher.finish()) != past.list {
-            past.wrong.clear();
+        let mut history = self.history.lock().await;
+        if std::mem::replace(&mut history.list_hash, hasher.finish()) != history.list_hash {
+            history.mismatches.clear();
         }
-        past.wrong.retain(|_, (at, _)| at.elapsed() < WRONG_FOR);
-        past
+        history.mismatches.retain(|_, (at, _)| at.elapsed() < MISMATCH_RETRY_INTERVAL);
+        history
     }
 
-    async fn ask_others(
+    async fn try_peers(
         &self,
         nix: &Program,
-        others: &dyn Others,
+        peers: &dyn StorePeers,
         runner: &StorePath,
-        closure: &[&Listed],
-        mut past: MutexGuard<'_, Past>,
+        closure: &[&PathInfo],
+        mut history: MutexGuard<'_, FetchHistory>,
     ) -> Result<(), String> {
         let mut reasons = Vec::new();
-        let mut names = others.names().await?;
+        let mut names = peers.names().await?;
         // Spread runners across peers, and start each retry with a different peer.
-        let first = runner.as_str().bytes().map(usize::from).sum::<usize>() + past.failures;
+        let first = runner.as_str().bytes().map(usize::from).sum::<usize>() + history.failures;
         let first = first % names.len().max(1);
         names.rotate_left(first);
         for host in names {
             let of = (host, runner.clone());
-            let reason = if let Some((_, reason)) = past.wrong.get(&of) {
+            let reason = if let Some((_, reason)) = history.mismatches.get(&of) {
                 reason.clone()
             } else {
                 // A previous peer may have sent some paths before it failed.
                 let missing = nix.missing(closure).await?;
-                match self.copy(nix, others, &of.0, runner, &missing).await {
+                match self.copy(nix, peers, &of.0, runner, &missing).await {
                     Ok(()) => return Ok(()),
-                    Err(Fault::Here(reason)) => return Err(reason),
-                    Err(Fault::Passing(reason)) => reason,
-                    Err(Fault::Wrong(reason)) => {
-                        past.wrong.insert(of.clone(), (Instant::now(), reason.clone()));
+                    Err(FetchError::Local(reason)) => return Err(reason),
+                    Err(FetchError::Transient(reason)) => reason,
+                    Err(FetchError::Mismatch(reason)) => {
+                        history.mismatches.insert(of.clone(), (Instant::now(), reason.clone()));
                         reason
                     }
                 }
             };
             reasons.push(format!("{}: {reason}", of.0));
         }
-        past.failures += 1;
+        history.failures += 1;
         Err(if reasons.is_empty() { "there is no other host".to_owned() } else { reasons.join("; ") })
     }
 
     async fn copy(
         &self,
         nix: &Program,
-        others: &dyn Others,
+        peers: &dyn StorePeers,
         host: &str,
         runner: &StorePath,
-        mut missing: &[&Listed],
-    ) -> Result<(), Fault> {
-        has_room(Path::new(STORE), missing)?;
+        mut missing: &[&PathInfo],
+    ) -> Result<(), FetchError> {
+        check_free_space(Path::new(STORE), missing)?;
         while !missing.is_empty() {
             let (batch, later) = missing.split_at(first_batch(missing));
             let paths: Vec<_> = batch.iter().map(|listed| listed.path.clone()).collect();
-            let archives = others.read(host, runner, &paths).await.map_err(Fault::Passing)?;
-            let cache = Cache::make(&self.dir)?;
-            has_room(cache.dir(), batch)?;
+            let archives = peers.read(host, runner, &paths).await.map_err(FetchError::Transient)?;
+            let cache = Cache::create(&self.dir)?;
+            check_free_space(cache.dir(), batch)?;
             cache.receive(archives, batch).await?;
             nix.substitute(&paths, cache.dir()).await.map_err(|complaint| {
-                if complaint.contains("hash mismatch") { Fault::Wrong(complaint) } else { Fault::Here(complaint) }
+                if complaint.contains("hash mismatch") {
+                    FetchError::Mismatch(complaint)
+                } else {
+                    FetchError::Local(complaint)
+                }
             })?;
             missing = later;
         }
@@ -178,17 +182,17 @@ impl Copies {
 }
 
 /// Returns the number of paths in the first batch, which is at least one.
-fn first_batch(missing: &[&Listed]) -> usize {
+fn first_batch(missing: &[&PathInfo]) -> usize {
     let mut sum = 0;
     let fits = missing.iter().take_while(|listed| {
         sum += listed.size;
-        sum <= AT_ONCE
+        sum <= MAX_BATCH_BYTES
     });
     fits.count().max(1)
 }
 
 /// Checks that `paths` fit on the disk before any is downloaded.
-fn has_room(at: &Path, paths: &[&Listed]) -> Result<(), Fault> {
+fn check_free_space(at: &Path, paths: &[&PathInfo]) -> Result<(), FetchError> {
     // If the free space is unknown, a full disk shows up as a write error.
     let Ok(disk) = rustix::fs::statvfs(at) else { return Ok(()) };
     let (needed, free) = (paths.iter().map(|listed| listed.size).sum::<u64>(), disk.f_bavail * disk.f_frsize);
@@ -197,7 +201,7 @@ fn has_room(at: &Path, paths: &[&Listed]) -> Result<(), Fault> {
         return Ok(());
     }
     let at = at.display();
-    Err(Fault::Here(format!(
+    Err(FetchError::Local(format!(
         "its copy takes {} MiB, and {at} has {} MiB free: make room there",
         mib(needed),
         mib(free)

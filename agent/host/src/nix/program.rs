@@ -7,45 +7,49 @@ use std::process::{Output, Stdio};
 use tokio::process::Command;
 
 use super::NixError;
-use super::contents::Listed;
+use super::contents::PathInfo;
 
 /// Maximum number of characters of standard error to include in an error.
-pub const MAX_COMPLAINT: usize = 1000;
+pub const MAX_STDERR_CHARS: usize = 1000;
 
 #[derive(Debug, Clone)]
 pub struct Program(pub PathBuf);
 
 /// The standard output of a successful command, or the error message of a failed one.
-pub type Said = Result<String, String>;
+pub type CommandResult = Result<String, String>;
 
 impl Program {
     /// # Errors
     /// [`NixError::Start`].
-    pub async fn ask(&self, arguments: &[&str]) -> Result<Said, NixError> {
+    pub async fn run(&self, arguments: &[&str]) -> Result<CommandResult, NixError> {
         let mut command = Command::new(&self.0);
         command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
         // Ignore root's own Nix configuration. Disable colour, because error messages end up in a status line.
         command.env("HOME", "/nonexistent").env("NO_COLOR", "1").env("TERM", "dumb");
         let output = command.output().await.map_err(|source| NixError::Start { source })?;
         let is_done = output.status.success();
-        Ok(if is_done { Ok(String::from_utf8_lossy(&output.stdout).into_owned()) } else { Err(complaint(&output)) })
+        Ok(if is_done {
+            Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        } else {
+            Err(failure_message(&output))
+        })
     }
 
     /// Like [`Self::run`], but reports both kinds of failure as a message.
-    async fn say(&self, arguments: &[&str]) -> Said {
-        self.ask(arguments).await.unwrap_or_else(|error| Err(blixard_sys::error_chain(&error)))
+    async fn output(&self, arguments: &[&str]) -> CommandResult {
+        self.run(arguments).await.unwrap_or_else(|error| Err(blixard_sys::error_chain(&error)))
     }
 
     /// Returns the closure of a path, one path per line.
-    pub async fn requisites(&self, path: &str) -> Said {
-        self.say(&["--query", "--requisites", path]).await
+    pub async fn requisites(&self, path: &str) -> CommandResult {
+        self.output(&["--query", "--requisites", path]).await
     }
 
     /// Returns the subset of `paths` that is not in the store.
-    pub async fn missing<'a>(&self, paths: &[&'a Listed]) -> Result<Vec<&'a Listed>, String> {
+    pub async fn missing<'a>(&self, paths: &[&'a PathInfo]) -> Result<Vec<&'a PathInfo>, String> {
         let mut arguments = vec!["--check-validity", "--print-invalid"];
         arguments.extend(paths.iter().map(|listed| listed.path.as_str()));
-        let printed = self.say(&arguments).await?;
+        let printed = self.output(&arguments).await?;
         let printed: BTreeSet<_> = printed.lines().collect();
         Ok(paths.iter().copied().filter(|listed| printed.contains(listed.path.as_str())).collect())
     }
@@ -57,18 +61,18 @@ impl Program {
         let mut arguments =
             vec!["--realise", "--quiet", "--option", "substitute", "true", "--option", "substituters", &cache];
         arguments.extend(paths.iter().map(String::as_str));
-        self.say(&arguments).await.map(drop)
+        self.output(&arguments).await.map(drop)
     }
 }
 
 /// Returns the tail of a command's standard error, or its exit status if that is empty.
-fn complaint(output: &Output) -> String {
+fn failure_message(output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stderr);
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let text = lines.join("; ").replace(":; ", ": ");
     if text.is_empty() {
         return output.status.to_string();
     }
-    let start = text.char_indices().rev().nth(MAX_COMPLAINT - 1).map_or(0, |(at, _)| at);
+    let start = text.char_indices().rev().nth(MAX_STDERR_CHARS - 1).map_or(0, |(at, _)| at);
     text[start..].to_owned()
 }

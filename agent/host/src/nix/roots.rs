@@ -11,16 +11,16 @@ use super::copies::remove;
 /// The subdirectory with the previous targets of roots.
 pub const EARLIER: &str = "earlier";
 /// How long a previous target is retained, so that a failed update can roll back without a substituter.
-const KEEPS_EARLIER: Duration = Duration::from_secs(24 * 60 * 60);
+const EARLIER_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The extension of the sibling directory with temporary roots.
 const INCOMING: &str = "incoming";
 
 /// Temporary GC roots that protect a closure while it is being fetched. Their targets need not exist yet.
-pub struct Meanwhile(PathBuf);
+pub struct TempRoots(PathBuf);
 
-impl Meanwhile {
-    pub fn keep<'a>(roots: &Path, paths: impl Iterator<Item = &'a str>) -> io::Result<Self> {
+impl TempRoots {
+    pub fn create<'a>(roots: &Path, paths: impl Iterator<Item = &'a str>) -> io::Result<Self> {
         static COPIES: AtomicU64 = AtomicU64::new(0);
         let number = COPIES.fetch_add(1, Ordering::Relaxed).to_string();
         let kept = Self(roots.with_extension(INCOMING).join(number));
@@ -32,7 +32,7 @@ impl Meanwhile {
     }
 }
 
-impl Drop for Meanwhile {
+impl Drop for TempRoots {
     fn drop(&mut self) {
         // The next agent removes any remainder.
         let _ = remove(&self.0);
@@ -40,7 +40,7 @@ impl Drop for Meanwhile {
 }
 
 /// Removes the temporary roots that a killed agent left behind.
-pub fn forget_incoming(roots: &Path) -> io::Result<()> {
+pub fn remove_incoming(roots: &Path) -> io::Result<()> {
     remove(&roots.with_extension(INCOMING))
 }
 
@@ -59,7 +59,7 @@ pub fn link(path: &Path, root: &Path) -> io::Result<()> {
 
 /// Retains the current target of `root` for `EARLIER_RETENTION`. If this fails, for example on a full disk, the path is
 /// merely collected sooner.
-pub fn keep_for_now(root: &Path) {
+pub fn retain_as_earlier(root: &Path) {
     let Ok(path) = fs::read_link(root) else { return };
     // Named after the store path, so all tasks that ran the same program share one link.
     let earlier = root.with_file_name(EARLIER).join(path.file_name().unwrap_or_default());
@@ -80,16 +80,16 @@ pub fn list(dir: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Removes the previous targets whose retention period has expired.
-pub fn forget_earlier(roots: &Path) -> io::Result<()> {
-    forget(&roots.join(EARLIER), KEEPS_EARLIER)
+pub fn expire_earlier(roots: &Path) -> io::Result<()> {
+    expire(&roots.join(EARLIER), EARLIER_RETENTION)
 }
 
 /// Removes the roots in `dir` that are older than `retention`.
-pub fn forget(dir: &Path, keeps: Duration) -> io::Result<()> {
+pub fn expire(dir: &Path, retention: Duration) -> io::Result<()> {
     for name in list(dir)? {
         let root = dir.join(name);
         // A clock that was set back only makes a root look younger.
-        if fs::symlink_metadata(&root)?.modified()?.elapsed().is_ok_and(|age| age >= keeps) {
+        if fs::symlink_metadata(&root)?.modified()?.elapsed().is_ok_and(|age| age >= retention) {
             fs::remove_file(root)?;
         }
     }

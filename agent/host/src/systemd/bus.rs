@@ -32,13 +32,13 @@ const MAX_CALLS: usize = 16;
 /// Capacity of the signal queue.
 const MAX_SIGNALS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 /// Maximum number of job events by which a waiter may lag.
-const MAX_ENDS: usize = 4096;
+const MAX_JOB_EVENTS: usize = 4096;
 /// Timeout for a call to systemd. Reloading 2,000 units takes a second.
-const MAX_ANSWER: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a job. It exceeds the longest stop timeout plus the kill that follows.
-const MAX_JOB: Duration = Duration::from_secs(MAX_STOP_TIMEOUT_SECONDS as u64 + 600);
+const JOB_TIMEOUT: Duration = Duration::from_secs(MAX_STOP_TIMEOUT_SECONDS as u64 + 600);
 /// Interval between attempts to reconnect to the bus.
-const RETRY: Duration = Duration::from_secs(1);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An error from a call to systemd.
 #[derive(Debug, thiserror::Error)]
@@ -46,11 +46,11 @@ pub enum BusError {
     #[error("cannot reach systemd on the system bus: is dbus running?")]
     Connect(#[source] Box<zbus::Error>),
     #[error("cannot reach systemd: the system bus has gone away; the agent connects again by itself")]
-    Gone,
+    Disconnected,
     #[error("cannot {method} through systemd")]
     Call { method: &'static str, source: Box<zbus::Error> },
-    #[error("cannot tell how a job ended: the bus went away, or it took more than {} s", MAX_JOB.as_secs())]
-    UnseenJob,
+    #[error("cannot tell how a job ended: the bus went away, or it took more than {} s", JOB_TIMEOUT.as_secs())]
+    JobResultUnknown,
 }
 
 impl BusError {
@@ -67,9 +67,9 @@ impl BusError {
 
 /// An event for callers that are waiting for a job.
 #[derive(Clone, Debug)]
-enum JobNews {
-    Ended { job: OwnedObjectPath, result: String },
-    Lost,
+enum JobEvent {
+    Finished { job: OwnedObjectPath, result: String },
+    ConnectionLost,
 }
 
 /// A connection to the system bus that reconnects automatically until it is dropped.
@@ -78,14 +78,14 @@ pub struct Bus {
     connection: watch::Receiver<Option<Connection>>,
     changes: watch::Receiver<u64>,
     touched: watch::Sender<u64>,
-    jobs: broadcast::Sender<JobNews>,
+    jobs: broadcast::Sender<JobEvent>,
     calls: Semaphore,
-    keeper: AbortHandle,
+    task: AbortHandle,
 }
 
 impl Drop for Bus {
     fn drop(&mut self) {
-        self.keeper.abort();
+        self.task.abort();
     }
 }
 
@@ -98,11 +98,11 @@ impl Bus {
         let first = open().await.map_err(|error| BusError::Connect(Box::new(error)))?;
         let (connection_tx, connection) = watch::channel(Some(first.0.clone()));
         let (changes_tx, changes) = watch::channel(0);
-        let (jobs, _) = broadcast::channel(MAX_ENDS);
+        let (jobs, _) = broadcast::channel(MAX_JOB_EVENTS);
         let touched = changes_tx.clone();
-        let keeper = Keeper { connection: connection_tx, changes: changes_tx, jobs: jobs.clone(), unit_prefixes };
-        let keeper = tokio::spawn(keeper.run(first)).abort_handle();
-        Ok(Self { connection, changes, touched, jobs, calls: Semaphore::new(MAX_CALLS), keeper })
+        let task = ConnectionTask { connection: connection_tx, changes: changes_tx, jobs: jobs.clone(), unit_prefixes };
+        let task = tokio::spawn(task.run(first)).abort_handle();
+        Ok(Self { connection, changes, touched, jobs, calls: Semaphore::new(MAX_CALLS), task })
     }
 
     /// Returns a counter that increases whenever a unit may have changed, and after each reconnect.
@@ -149,7 +149,7 @@ impl Bus {
         method: &'static str,
         body: &B,
     ) -> Result<String, BusError> {
-        self.begin_job(method, body).await?.end().await
+        self.begin_job(method, body).await?.wait().await
     }
 
     /// Calls a manager method that queues a job, and returns the job.
@@ -162,17 +162,17 @@ impl Bus {
         body: &B,
     ) -> Result<Job, BusError> {
         // Subscribe before the call, because the job may finish before the reply is read.
-        let news = self.jobs.subscribe();
-        Ok(Job { path: self.manager(method, body).await?, news })
+        let events = self.jobs.subscribe();
+        Ok(Job { path: self.manager(method, body).await?, events })
     }
 
     /// Keeps an idle unit loaded until the returned guard is dropped.
     ///
     /// # Errors
     /// [`BusError::Disconnected`], [`BusError::Call`].
-    pub async fn use_unit(&self, unit: &str) -> Result<Used, BusError> {
+    pub async fn ref_unit(&self, unit: &str) -> Result<UnitRef, BusError> {
         // Create the guard first, because the caller may cancel this future.
-        let used = Used { connection: self.connection.borrow().clone(), unit: unit.to_owned() };
+        let used = UnitRef { connection: self.connection.borrow().clone(), unit: unit.to_owned() };
         self.manager::<_, ()>("RefUnit", &(unit,)).await?;
         Ok(used)
     }
@@ -188,23 +188,23 @@ impl Bus {
         B: Serialize + DynamicType + Sync,
         R: DeserializeOwned + zbus::Type,
     {
-        let connection = self.connection.borrow().clone().ok_or(BusError::Gone)?;
+        let connection = self.connection.borrow().clone().ok_or(BusError::Disconnected)?;
         let _permit = self.calls.acquire().await.expect("nobody closes the semaphore");
-        let answer = connection.call_method(Some(SYSTEMD), path, Some(interface), method, body).await;
-        answer
-            .and_then(|answer| answer.body().deserialize())
+        let reply = connection.call_method(Some(SYSTEMD), path, Some(interface), method, body).await;
+        reply
+            .and_then(|reply| reply.body().deserialize())
             .map_err(|source| BusError::Call { method, source: Box::new(source) })
     }
 }
 
 /// A reference that keeps a unit loaded until it is dropped or the connection closes.
 #[derive(Debug)]
-pub struct Used {
+pub struct UnitRef {
     connection: Option<Connection>,
     unit: String,
 }
 
-impl Drop for Used {
+impl Drop for UnitRef {
     fn drop(&mut self) {
         let (Some(connection), Ok(runtime)) = (self.connection.take(), Handle::try_current()) else { return };
         let unit = std::mem::take(&mut self.unit);
@@ -222,7 +222,7 @@ impl Drop for Used {
 #[derive(Debug)]
 pub struct Job {
     path: OwnedObjectPath,
-    news: broadcast::Receiver<JobNews>,
+    events: broadcast::Receiver<JobEvent>,
 }
 
 impl Job {
@@ -230,17 +230,17 @@ impl Job {
     ///
     /// # Errors
     /// [`BusError::JobResultUnknown`] if the job may still be running.
-    pub async fn end(mut self) -> Result<String, BusError> {
+    pub async fn wait(mut self) -> Result<String, BusError> {
         let end = async {
             loop {
-                match self.news.recv().await {
-                    Ok(JobNews::Ended { job, result }) if job == self.path => return Ok(result),
-                    Ok(JobNews::Ended { .. }) => {}
-                    Ok(JobNews::Lost) | Err(_) => return Err(BusError::UnseenJob),
+                match self.events.recv().await {
+                    Ok(JobEvent::Finished { job, result }) if job == self.path => return Ok(result),
+                    Ok(JobEvent::Finished { .. }) => {}
+                    Ok(JobEvent::ConnectionLost) | Err(_) => return Err(BusError::JobResultUnknown),
                 }
             }
         };
-        tokio::time::timeout(MAX_JOB, end).await.unwrap_or(Err(BusError::UnseenJob))
+        tokio::time::timeout(JOB_TIMEOUT, end).await.unwrap_or(Err(BusError::JobResultUnknown))
     }
 }
 
@@ -248,7 +248,7 @@ type Signals = Select<MessageStream, MessageStream>;
 
 /// Opens a connection, and subscribes to signals before any other call.
 async fn open() -> zbus::Result<(Connection, Signals)> {
-    let connection = Builder::system().method_timeout(MAX_ANSWER).build().await?;
+    let connection = Builder::system().method_timeout(CALL_TIMEOUT).build().await?;
     let manager = signals().path(PATH).interface(MANAGER).build()?;
     let manager = MessageStream::for_match_rule(manager, &connection, Some(MAX_SIGNALS)).await?;
     let properties = MessageStream::for_match_rule(unit_changes()?, &connection, Some(MAX_SIGNALS)).await?;
@@ -267,20 +267,20 @@ fn unit_changes() -> zbus::Result<MatchRule<'static>> {
 }
 
 /// The task that owns the connection.
-struct Keeper {
+struct ConnectionTask {
     connection: watch::Sender<Option<Connection>>,
     changes: watch::Sender<u64>,
-    jobs: broadcast::Sender<JobNews>,
+    jobs: broadcast::Sender<JobEvent>,
     unit_prefixes: &'static [&'static str],
 }
 
-impl Keeper {
+impl ConnectionTask {
     async fn run(self, (connection, mut signals): (Connection, Signals)) {
         self.drain(&connection, &mut signals).await;
         loop {
             self.connection.send_replace(None);
             // There may be no waiters.
-            let _ = self.jobs.send(JobNews::Lost);
+            let _ = self.jobs.send(JobEvent::ConnectionLost);
             match open().await {
                 Ok((connection, mut signals)) => {
                     tracing::info!("connected to the system bus again");
@@ -290,7 +290,7 @@ impl Keeper {
                 }
                 Err(error) => tracing::warn!(%error, "the system bus is away"),
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RECONNECT_INTERVAL).await;
         }
     }
 
@@ -299,7 +299,7 @@ impl Keeper {
         loop {
             tokio::select! {
                 signal = signals.next() => match signal {
-                    Some(Ok(signal)) => self.hear(&signal),
+                    Some(Ok(signal)) => self.handle_signal(&signal),
                     Some(Err(error)) => tracing::debug!(%error, "a signal that can't be read"),
                     None => return,
                 },
@@ -308,7 +308,7 @@ impl Keeper {
         }
     }
 
-    fn hear(&self, signal: &Message) {
+    fn handle_signal(&self, signal: &Message) {
         let header = signal.header();
         let unit = match header.member().map(zbus::names::MemberName::as_str) {
             Some("JobRemoved") => {
@@ -316,7 +316,7 @@ impl Keeper {
                 else {
                     return;
                 };
-                let _ = self.jobs.send(JobNews::Ended { job, result });
+                let _ = self.jobs.send(JobEvent::Finished { job, result });
                 unit
             }
             Some("UnitNew" | "UnitRemoved") => match signal.body().deserialize::<(String, OwnedObjectPath)>() {
@@ -364,11 +364,11 @@ mod tests {
 
     #[test]
     fn a_unit_change_matches_one_signal() {
-        let is_heard = |interface| {
+        let is_matched = |interface| {
             let signal = Message::signal(format!("{UNITS}/web"), PROPERTIES, "PropertiesChanged");
             let signal = signal.build(&(interface, HashMap::<&str, Variant<'_>>::new(), [""; 0])).unwrap();
             unit_changes().unwrap().matches(&signal).unwrap()
         };
-        assert!(!is_heard("org.freedesktop.systemd1.Service") && is_heard(UNIT_INTERFACE));
+        assert!(!is_matched("org.freedesktop.systemd1.Service") && is_matched(UNIT_INTERFACE));
     }
 }

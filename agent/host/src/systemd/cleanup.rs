@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use blixard_core::types::InstanceId;
 
-use super::{Systemd, UnitsError, files_of};
+use super::{Systemd, UnitsError, file_error};
 use crate::guest::saved_files;
 use crate::run_dir;
 
@@ -21,7 +21,7 @@ impl<N> Systemd<N> {
     /// The copy in the run directory is what the cluster last confirmed. A reboot removes it.
     pub(super) fn is_save_unconfirmed(&self, instance: &InstanceId) -> bool {
         let disk = self.volumes.path(&instance.to_string()).join(saved_files::DISK);
-        let confirmed = saved_files::number(&self.run_dir.vm_files(instance)).unwrap_or_default();
+        let confirmed = saved_files::sequence_number(&self.run_dir.vm_files(instance)).unwrap_or_default();
         let is_unreadable =
             || saved_files::open(&disk).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
         saved_files::read(&disk, confirmed).is_some() || is_unreadable()
@@ -34,14 +34,14 @@ impl<N> Systemd<N> {
         let unit = format!("{PURGE_PREFIX}{instance}.service");
         match self.services.bus.job("StartUnit", &(&*unit, "replace")).await {
             Ok(result) if result == "done" => Ok(()),
-            Ok(result) => Err(UnitsError::Started { unit, result }),
+            Ok(result) => Err(UnitsError::StartFailed { unit, result }),
             Err(source) => Err(UnitsError::Start { unit, source }),
         }
     }
 
     pub(super) fn remove_run_files(&self, instance: &InstanceId) -> Result<(), UnitsError> {
         let mut own = self.run_files().filter(|(owner, _)| owner == instance);
-        own.try_for_each(|(_, path)| run_dir::remove(&path)).map_err(files_of(&instance.to_string()))
+        own.try_for_each(|(_, path)| run_dir::remove(&path)).map_err(file_error(&instance.to_string()))
     }
 
     /// Returns the files named `INSTANCE.*` in the run directory.

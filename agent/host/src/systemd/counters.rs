@@ -3,11 +3,11 @@
 
 use blixard_core::unit::Usage;
 
-use crate::fence::control_groups;
+use crate::fence::cgroup_root;
 
 /// Returns the counters of the cgroup at `group`. An exited unit has an empty path and no counters.
-pub fn of(group: &str) -> Usage {
-    let Some(group) = group.strip_prefix('/').map(|group| control_groups().join(group)) else {
+pub fn for_cgroup(group: &str) -> Usage {
+    let Some(group) = group.strip_prefix('/').map(|group| cgroup_root().join(group)) else {
         return Usage::default();
     };
     let [cpu, io] = ["cpu.stat", "io.stat"].map(|file| std::fs::read_to_string(group.join(file)).ok());
@@ -49,6 +49,6 @@ mod tests {
         let Usage { cpu_ns: processor_ns, read_bytes, written_bytes, .. } =
             read("usage_usec 5\nuser_usec 3\n", Some(io), |device| device == "254:0");
         assert_eq!([processor_ns, read_bytes, written_bytes], [5000, 120, 7].map(Some));
-        assert_eq!([read("", None, is_stacked), of("")], [Usage::default(); 2]);
+        assert_eq!([read("", None, is_stacked), for_cgroup("")], [Usage::default(); 2]);
     }
 }

@@ -9,7 +9,7 @@ use blixard_core::types::{InstanceId, StorePath};
 use blixard_core::unit::UnitPhase;
 
 use super::BusError;
-use super::switch::SystemError;
+use super::switch::LiveSwitchError;
 use crate::fence;
 use crate::nix::NixError;
 use crate::run_dir::FileError;
@@ -44,7 +44,7 @@ pub enum UnitsError {
     #[error("cannot remove the run-time limits of {unit} in {}", path.display())]
     RemoveLimits { unit: String, path: PathBuf, source: io::Error },
     #[error("cannot ask the fence about {unit}")]
-    AskFence { unit: String, source: fence::AskError },
+    FenceCall { unit: String, source: fence::FenceClientError },
     #[error("the fence refuses {unit}")]
     Refused {
         unit: String,
@@ -54,7 +54,7 @@ pub enum UnitsError {
     #[error("cannot start {unit}")]
     Start { unit: String, source: BusError },
     #[error("cannot start {unit}: its job ended as {result:?}; see: journalctl -u {unit}")]
-    Started { unit: String, result: String },
+    StartFailed { unit: String, result: String },
     #[error("cannot have systemd reboot this host")]
     Reboot { source: BusError },
     #[error("cannot ask systemd how much {unit} uses")]
@@ -73,7 +73,7 @@ pub enum UnitsError {
     NoPort { instance: InstanceId, at: SocketAddr, source: io::Error },
     /// The VM keeps running unchanged and must be restarted.
     #[error("the guest of {instance} can't take its new system while it runs")]
-    System { instance: InstanceId, source: SystemError },
+    LiveSwitch { instance: InstanceId, source: LiveSwitchError },
     #[error("cannot send a signal to {unit}")]
     Signal { unit: String, source: BusError },
     #[error("cannot {action} {instance}: see `journalctl -u {unit}` on its host")]
@@ -81,5 +81,5 @@ pub enum UnitsError {
     #[error("cannot stop {unit}")]
     Stop { unit: String, source: BusError },
     #[error("cannot stop {unit}: after its job ended as {result:?} it is {phase:?}; see: journalctl -u {unit}")]
-    Stopped { unit: String, result: String, phase: UnitPhase },
+    StopFailed { unit: String, result: String, phase: UnitPhase },
 }

@@ -14,9 +14,9 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 
 use super::UnitsError;
-use crate::guest::exec::Way;
+use crate::guest::exec::GuestStream;
 use crate::guest::network;
-use crate::nix::{Archives, NixError, Others};
+use crate::nix::{Archives, NixError, StorePeers};
 
 /// The units of one host.
 pub trait Units: Send + Sync + 'static {
@@ -60,12 +60,12 @@ pub trait Units: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the guest's address is unknown or the guest does not respond.
-    fn port(&self, vm: &VmUnit, port: u16) -> impl Future<Output = Result<Way, UnitsError>> + Send {
+    fn connect_port(&self, vm: &VmUnit, port: u16) -> impl Future<Output = Result<GuestStream, UnitsError>> + Send {
         network::connect(vm, port)
     }
 
     /// Returns the endpoints of a guest on this host.
-    fn ways(&self, _: &InstanceId) -> GuestAccess {
+    fn guest_access(&self, _: &InstanceId) -> GuestAccess {
         GuestAccess::default()
     }
 
@@ -104,7 +104,7 @@ pub trait Units: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the files cannot be written.
-    fn give_files(&self, _: &InstanceId, _: Option<&SavedFiles>) -> Result<(), UnitsError> {
+    fn stage_files(&self, _: &InstanceId, _: Option<&SavedFiles>) -> Result<(), UnitsError> {
         Ok(())
     }
 
@@ -153,13 +153,13 @@ pub trait Units: Send + Sync + 'static {
     }
 
     /// Enables fetching runners from other hosts.
-    fn meet(&self, _: Arc<dyn Others>) {}
+    fn set_peers(&self, _: Arc<dyn StorePeers>) {}
 
     /// Prefetches a runner into the store, where it is retained for a day.
     ///
     /// # Errors
     /// Fails if the runner cannot be realised.
-    fn bring(&self, _: &StorePath) -> impl Future<Output = Result<(), NixError>> + Send {
+    fn prefetch(&self, _: &StorePath) -> impl Future<Output = Result<(), NixError>> + Send {
         async { Ok(()) }
     }
 

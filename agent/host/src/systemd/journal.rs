@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use crate::systemd::{task_unit, vm_unit};
 
 /// Number of lines buffered for the consumer.
-const AHEAD: usize = 512;
+const MAX_QUEUED_LINES: usize = 512;
 
 const MACHINE_ID: &str = "/etc/machine-id";
 
@@ -34,12 +34,12 @@ pub enum JournalError {
 
 /// The instance or task that a line belongs to.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Source {
+pub enum LogSource {
     Instance(InstanceId),
     Task(TaskId),
 }
 
-impl Source {
+impl LogSource {
     /// Returns the possible unit names. An instance's unit depends on its failover policy at the time.
     fn units(&self) -> Vec<String> {
         match self {
@@ -49,7 +49,7 @@ impl Source {
     }
 }
 
-impl fmt::Display for Source {
+impl fmt::Display for LogSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Instance(id) => id.fmt(f),
@@ -60,8 +60,8 @@ impl fmt::Display for Source {
 
 /// A selection of journal lines.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Wanted {
-    pub sources: Vec<Source>,
+pub struct LogQuery {
+    pub sources: Vec<LogSource>,
     /// The earliest time to include, in Unix microseconds.
     pub since: u64,
     /// Limits the result to this many of the newest lines.
@@ -74,7 +74,7 @@ pub struct Wanted {
 pub struct Line {
     /// Unix time in microseconds.
     pub at: u64,
-    pub source: Source,
+    pub source: LogSource,
     pub text: String,
     /// Whether systemd wrote this line about the unit.
     pub by_systemd: bool,
@@ -98,19 +98,19 @@ impl Journal {
     ///
     /// # Errors
     /// `Machine` or `Start`. Other errors arrive on the channel, after the lines that were read.
-    pub fn read(&self, wanted: Wanted) -> Result<mpsc::Receiver<Result<Line, JournalError>>, JournalError> {
+    pub fn read(&self, query: LogQuery) -> Result<mpsc::Receiver<Result<Line, JournalError>>, JournalError> {
         let mut command = Command::new(&self.program);
         let machine = fs::read_to_string(&self.machine_id_file).map_err(JournalError::Machine)?;
         command
-            .args(wanted.arguments(machine.trim()))
+            .args(query.arguments(machine.trim()))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let child = command.kill_on_drop(true).spawn().map_err(JournalError::Start)?;
-        let (lines, read) = mpsc::channel(AHEAD);
+        let (lines, read) = mpsc::channel(MAX_QUEUED_LINES);
         tokio::spawn(async move {
             let all = tokio::select! {
-                all = pass_on(child, &wanted, &lines) => all,
+                all = forward_lines(child, &query, &lines) => all,
                 () = lines.closed() => return,
             };
             if let Err(error) = all {
@@ -123,20 +123,20 @@ impl Journal {
 }
 
 /// Forwards lines until `journalctl` exits.
-async fn pass_on(
+async fn forward_lines(
     mut child: Child,
-    wanted: &Wanted,
+    query: &LogQuery,
     to: &mpsc::Sender<Result<Line, JournalError>>,
 ) -> Result<(), JournalError> {
     let mut entries = BufReader::new(child.stdout.take().expect("it is a pipe")).lines();
     // With both a limit and a start time, the newest lines are known only after all have been read.
-    let most = wanted.newest.filter(|_| wanted.since > 0 && !wanted.follow).map(|lines| lines as usize);
+    let limit = query.newest.filter(|_| query.since > 0 && !query.follow).map(|lines| lines as usize);
     let mut newest = VecDeque::new();
     while let Some(entry) = entries.next_line().await.map_err(JournalError::Read)? {
-        let Some(line) = wanted.line(&entry) else { continue };
-        if let Some(most) = most {
+        let Some(line) = query.line(&entry) else { continue };
+        if let Some(limit) = limit {
             newest.push_back(line);
-            newest.drain(..newest.len().saturating_sub(most));
+            newest.drain(..newest.len().saturating_sub(limit));
         } else if to.send(Ok(line)).await.is_err() {
             return Ok(());
         }
@@ -154,7 +154,7 @@ async fn pass_on(
     Err(JournalError::Failed { complaint })
 }
 
-impl Wanted {
+impl LogQuery {
     fn arguments(&self, machine: &str) -> Vec<String> {
         // Without `--all`, long messages are null. Without `--merge`, `--follow` omits earlier boots; with it, entries
         // collected from other machines appear too, hence the machine id filter.
@@ -171,7 +171,7 @@ impl Wanted {
         arguments
     }
 
-    fn units(&self) -> impl Iterator<Item = (String, &Source)> {
+    fn units(&self) -> impl Iterator<Item = (String, &LogSource)> {
         self.sources.iter().flat_map(|source| source.units().into_iter().map(move |unit| (unit, source)))
     }
 
@@ -203,9 +203,9 @@ fn text(message: &Value) -> String {
 mod tests {
     use super::*;
 
-    fn wanted() -> Wanted {
-        let sources = ["web-0", "web-1"].map(|id| Source::Instance(id.parse().unwrap())).to_vec();
-        Wanted { sources, since: 1_700_000_000_500_000, newest: Some(7), follow: false }
+    fn wanted() -> LogQuery {
+        let sources = ["web-0", "web-1"].map(|id| LogSource::Instance(id.parse().unwrap())).to_vec();
+        LogQuery { sources, since: 1_700_000_000_500_000, newest: Some(7), follow: false }
     }
 
     #[test]

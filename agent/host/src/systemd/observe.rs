@@ -14,15 +14,15 @@ use zbus::OwnedObjectPath;
 
 use super::bus::{Bus, BusError};
 use super::{AUTO_PREFIX, TASK_PREFIX, UnitsError, VM_PREFIX, runners, switch};
-use crate::fence::{self, control_groups};
-use crate::launcher::backoff::{self, Ends};
-use crate::launcher::ready::UNNOTIFIED;
-use crate::net::bridge::Faults;
+use crate::fence::{self, cgroup_root};
+use crate::launcher::backoff::{self, RestartBackoff};
+use crate::launcher::ready::AWAITING_NOTIFICATION_STATUS;
+use crate::net::bridge::TapFaults;
 use crate::nix::NixStore;
-use crate::run_dir::{self, Installed, InstalledTask, Run, RunDir};
+use crate::run_dir::{self, InstalledTask, InstalledVm, RunDir, RunRecord};
 
 /// Time after its last exit before an active unit counts as running.
-const SETTLES_AFTER: Duration = Duration::from_secs(10);
+const MIN_STABLE_UPTIME: Duration = Duration::from_secs(10);
 
 pub const SERVICE_INTERFACE: &str = "org.freedesktop.systemd1.Service";
 
@@ -79,7 +79,7 @@ pub async fn observe(bus: &Bus, run_dir: &RunDir, nix: &impl NixStore) -> Result
     }
     read_vm_files(run_dir, &mut observed);
     observed.unnotified = unnotified(bus, &vms, &observed).await?;
-    observed.faults = read::<Faults>(&run_dir.taps()).unwrap_or_default();
+    observed.faults = read::<TapFaults>(&run_dir.taps()).unwrap_or_default();
     for (id, task) in &mut observed.tasks {
         task.installed = read::<InstalledTask>(&run_dir.task(*id)).map(|installed| installed.unit);
         task.last_exit = read::<ExitRecord>(&run_dir.task_exit(*id));
@@ -90,12 +90,12 @@ pub async fn observe(bus: &Bus, run_dir: &RunDir, nix: &impl NixStore) -> Result
 /// Adds each instance's data from the run directory.
 fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
     for (instance, vm) in &mut observed.vms {
-        vm.installed = read::<Installed>(&run_dir.vm(instance)).map(|installed| installed.unit);
+        vm.installed = read::<InstalledVm>(&run_dir.vm(instance)).map(|installed| installed.unit);
         let exit = run_dir.vm_exit(instance);
         vm.last_exit = read::<ExitRecord>(&exit);
-        vm.restarts = real_restarts(vm, read::<Run>(&run_dir.vm_run(instance).run()));
+        vm.restarts = real_restarts(vm, read::<RunRecord>(&run_dir.vm_run(instance).run()));
         let is_own = |last: ExitRecord| vm.installed.as_ref().is_some_and(|unit| unit.generation == last.generation);
-        if vm.phase == UnitPhase::Running && vm.last_exit.is_some_and(is_own) && is_fresh(&exit) {
+        if vm.phase == UnitPhase::Running && vm.last_exit.is_some_and(is_own) && exited_recently(&exit) {
             vm.phase = UnitPhase::Starting;
         }
         if matches!(vm.phase, UnitPhase::Running | UnitPhase::Starting) && run_dir.vm_paused(instance).exists() {
@@ -105,8 +105,10 @@ fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
             observed.unready.insert(instance.clone(), Unready { why, was_ready: true });
         }
         let now = backoff::now();
-        if let Some(ends) = read::<Ends>(&run_dir.vm_ends(instance)).filter(|ends| !ends.are_over(now)) {
-            let waits_seconds = if vm.phase == UnitPhase::Inactive { ends.left(now).as_secs() } else { 0 };
+        if let Some(ends) =
+            read::<RestartBackoff>(&run_dir.vm_backoff(instance)).filter(|ends| !ends.has_recovered(now))
+        {
+            let waits_seconds = if vm.phase == UnitPhase::Inactive { ends.remaining(now).as_secs() } else { 0 };
             observed
                 .crash_loops
                 .insert(instance.clone(), CrashLoop { exits: ends.in_a_row, backoff_seconds: waits_seconds });
@@ -116,7 +118,7 @@ fn read_vm_files(run_dir: &RunDir, observed: &mut Observed) {
 
 /// Returns the launcher's restart count. `run` is missing if an older launcher started the VM, or if the launcher was
 /// killed immediately. systemd's count is used then, unless it may include a refused start.
-fn real_restarts(vm: &ObservedVm, run: Option<Run>) -> u32 {
+fn real_restarts(vm: &ObservedVm, run: Option<RunRecord>) -> u32 {
     let Some(unit) = &vm.installed else { return vm.restarts };
     let is_final = |last: ExitRecord| last.generation == unit.generation && !unit.restart.restarts_after(&last.exit);
     match run {
@@ -134,7 +136,7 @@ pub async fn phase_of(bus: &Bus, unit: &OwnedObjectPath, active: &str, job: &str
         return Ok(phase);
     }
     match bus.property(unit, SERVICE_INTERFACE, "ControlGroup").await {
-        Ok(group) => Ok(emptied(&control_groups(), <&str>::try_from(&*group).unwrap_or_default())),
+        Ok(group) => Ok(inactive_phase(&cgroup_root(), <&str>::try_from(&*group).unwrap_or_default())),
         // The unit has been unloaded. systemd never unloads a unit that has processes.
         Err(error) if error.is_no_such_unit() => Ok(UnitPhase::Inactive),
         Err(error) => Err(error),
@@ -142,7 +144,7 @@ pub async fn phase_of(bus: &Bus, unit: &OwnedObjectPath, active: &str, job: &str
 }
 
 /// Returns the phase of a unit that systemd reports as inactive. `group` is empty once the cgroup is gone.
-fn emptied(control_groups: &Path, group: &str) -> UnitPhase {
+fn inactive_phase(control_groups: &Path, group: &str) -> UnitPhase {
     let is_empty = group.is_empty() || fence::is_empty(&control_groups.join(group.trim_start_matches('/')));
     if is_empty { UnitPhase::Inactive } else { UnitPhase::Stopping }
 }
@@ -173,7 +175,10 @@ async fn unnotified(
         if *phase == UnitPhase::Running && installed.is_some_and(|unit| unit.notifies && unit.ready.is_some()) {
             requests.push(async move {
                 match bus.property(object, SERVICE_INTERFACE, "StatusText").await {
-                    Ok(text) => Ok(matches!(<&str>::try_from(&*text), Ok(UNNOTIFIED)).then(|| instance.clone())),
+                    Ok(text) => {
+                        Ok(matches!(<&str>::try_from(&*text), Ok(AWAITING_NOTIFICATION_STATUS))
+                            .then(|| instance.clone()))
+                    }
                     Err(error) if error.is_no_such_unit() => Ok(None),
                     Err(source) => Err(UnitsError::List { source }),
                 }
@@ -212,9 +217,9 @@ fn owners<T: FromStr + Ord>(dir: &Path) -> Result<BTreeSet<T>, UnitsError> {
 
 /// Returns whether a unit exited so recently that it may exit again. Such a unit counts as starting; otherwise a VM in
 /// a crash loop would appear to be running in every other observation.
-fn is_fresh(exit: &Path) -> bool {
+fn exited_recently(exit: &Path) -> bool {
     let written = fs::metadata(exit).and_then(|file| file.modified());
-    written.is_ok_and(|written| written.elapsed().is_ok_and(|age| age < SETTLES_AFTER))
+    written.is_ok_and(|written| written.elapsed().is_ok_and(|age| age < MIN_STABLE_UPTIME))
 }
 
 /// Reads a run directory file. An unusable file counts as missing, so that the reconciler rewrites it.
@@ -256,7 +261,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let group = "/blixard.slice/blixard-vms.slice/blixard-vm@web-0.service";
         let dir = root.path().join(&group[1..]);
-        let phase = |group| emptied(root.path(), group);
+        let phase = |group| inactive_phase(root.path(), group);
         assert_eq!((phase(""), phase(group)), (UnitPhase::Inactive, UnitPhase::Inactive), "it was removed");
         fs::create_dir_all(&dir).unwrap();
         assert_eq!(phase(group), UnitPhase::Stopping, "what can't be read isn't empty");
@@ -269,10 +274,10 @@ mod tests {
     #[test]
     fn an_exit_is_recent_until_the_minimum_uptime_has_passed() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        assert!(is_fresh(file.path()));
-        file.as_file().set_modified(std::time::SystemTime::now() - SETTLES_AFTER).unwrap();
-        assert!(!is_fresh(file.path()));
-        assert!(!is_fresh(Path::new("/nowhere")), "it never ended");
+        assert!(exited_recently(file.path()));
+        file.as_file().set_modified(std::time::SystemTime::now() - MIN_STABLE_UPTIME).unwrap();
+        assert!(!exited_recently(file.path()));
+        assert!(!exited_recently(Path::new("/nowhere")), "it never ended");
     }
 
     #[test]
@@ -285,7 +290,7 @@ mod tests {
             let last_exit = Some(ExitRecord { generation, exit });
             ObservedVm { installed: Some(unit.clone()), restarts: 3, last_exit, ..unloaded_vm() }
         };
-        assert_eq!(real_restarts(&vm(Exit::Exited(0)), Some(Run { generation, runner, pid: 1, restarts: 2 })), 2);
+        assert_eq!(real_restarts(&vm(Exit::Exited(0)), Some(RunRecord { generation, runner, pid: 1, restarts: 2 })), 2);
         assert_eq!(real_restarts(&vm(Exit::Exited(0)), None), 0);
         assert_eq!(real_restarts(&vm(Exit::Exited(1)), None), 3);
     }
@@ -316,7 +321,7 @@ mod tests {
         fs::create_dir(run_dir.vms()).unwrap();
         fs::write(run_dir.vm(&web), "{").unwrap();
         assert_eq!(owners::<InstanceId>(&run_dir.vms()).unwrap(), BTreeSet::from([web.clone()]));
-        assert_eq!(read::<Installed>(&run_dir.vm(&web)), None);
+        assert_eq!(read::<InstalledVm>(&run_dir.vm(&web)), None);
         assert_eq!(owners::<TaskId>(&run_dir.tasks()).unwrap(), BTreeSet::new());
     }
 }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use blixard_core::types::InstanceId;
 use blixard_core::unit::GuestAccess;
 
-use super::{Systemd, UnitsError, files_of};
-use crate::guest::exec::{self, Connection, InsideError};
+use super::{Systemd, UnitsError, file_error};
+use crate::guest::exec::{self, Connection, ExecError};
 use crate::guest::network;
 use crate::nix::NixStore;
 use crate::run_dir;
@@ -16,7 +16,7 @@ use crate::run_dir;
 /// Timeout for a command that sets the guest's clock.
 const CLOCK_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a resume waits for the clock to be set. A slower guest gets it in the background.
-const CLOCK_WAIT: Duration = Duration::from_secs(5);
+const CLOCK_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<N: NixStore> Systemd<N> {
     pub(super) async fn set_paused(&self, instance: &InstanceId, paused: bool) -> Result<(), UnitsError> {
@@ -31,28 +31,28 @@ impl<N: NixStore> Systemd<N> {
         let was_paused = marker.exists();
         let noted = if paused { run_dir::write(&marker, &()) } else { run_dir::remove(&marker) };
         self.services.bus.touch();
-        let ways = network::ways(&self.run_dir, instance);
-        if was_paused && !paused && ways.login.exists() {
+        let access = network::guest_access(&self.run_dir, instance);
+        if was_paused && !paused && access.login.exists() {
             let instance = instance.clone();
             let setting = tokio::spawn(async move {
-                if let Err(error) = set_clock(&ways).await {
+                if let Err(error) = set_clock(&access).await {
                     tracing::warn!(%instance, %error, "cannot set the clock of a resumed guest");
                 }
             });
-            let _ = tokio::time::timeout(CLOCK_WAIT, setting).await;
+            let _ = tokio::time::timeout(CLOCK_SYNC_TIMEOUT, setting).await;
         }
-        noted.map_err(files_of(&unit))
+        noted.map_err(file_error(&unit))
     }
 }
 
 /// Sets the guest's wall clock to the host's. A hypervisor's pause may stop it, and nothing in the guest notices.
-async fn set_clock(ways: &GuestAccess) -> Result<(), InsideError> {
+async fn set_clock(access: &GuestAccess) -> Result<(), ExecError> {
     // The first login measures how late the second one's command will run.
     let began = Instant::now();
-    exec::run(ways, "true", CLOCK_COMMAND_TIMEOUT, Connection::Dedicated).await?;
+    exec::run(access, "true", CLOCK_COMMAND_TIMEOUT, Connection::Dedicated).await?;
     let then = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + began.elapsed();
     let step = step_command((then + Duration::from_millis(500)).as_secs());
-    exec::run(ways, &step, CLOCK_COMMAND_TIMEOUT, Connection::Dedicated).await
+    exec::run(access, &step, CLOCK_COMMAND_TIMEOUT, Connection::Dedicated).await
 }
 
 /// Returns a command that steps the clock to `seconds`, unless it is as close as this method can get.

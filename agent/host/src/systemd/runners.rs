@@ -15,47 +15,47 @@ use super::UnitsError;
 use crate::nix::{self, NixError, NixStore};
 
 /// Maximum number of concurrent `nix-store` processes that confirm runners. Each keeps one CPU busy.
-const MAX_ASKING: usize = 16;
+const MAX_CONCURRENT_CONFIRMS: usize = 16;
 const TASK_ROOT: &str = "task_";
-const AHEAD_ROOT: &str = "ahead_";
+const PREFETCH_ROOT: &str = "ahead_";
 const BOOTED_ROOT: &str = "booted_";
-const ASK_AGAIN: Duration = Duration::from_secs(10);
+const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for the store to confirm a runner that is present.
-const MAX_ANSWER: Duration = Duration::from_secs(10);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub struct Runners<N> {
     pub nix: N,
     /// One permit for each confirmation in progress.
-    asking: Semaphore,
+    confirm_permits: Semaphore,
     /// Interval between confirmations while a garbage collection is running.
-    pause: Duration,
+    retry_interval: Duration,
 }
 
 impl<N: NixStore> Runners<N> {
     pub fn new(nix: N) -> Self {
-        Self { nix, asking: Semaphore::new(MAX_ASKING), pause: ASK_AGAIN }
+        Self { nix, confirm_permits: Semaphore::new(MAX_CONCURRENT_CONFIRMS), retry_interval: CONFIRM_RETRY_INTERVAL }
     }
 
     /// Realises a VM's runner and adds its GC root.
     pub async fn prepare(&self, vm: &VmUnit) -> Result<(), UnitsError> {
         self.realise(vm).await?;
-        self.keep(vm).await
+        self.add_root(vm).await
     }
 
     /// Realises a runner before any VM here needs it. It is retained as long as a previously used runner.
-    pub async fn bring(&self, runner: &StorePath) -> Result<(), NixError> {
+    pub async fn prefetch(&self, runner: &StorePath) -> Result<(), NixError> {
         if !nix::is_complete(Path::new(runner.as_str())) {
             self.nix.realise(runner).await?;
         }
-        let root = format!("{AHEAD_ROOT}{}", runner.as_str().rsplit('/').next().unwrap_or_default());
+        let root = format!("{PREFETCH_ROOT}{}", runner.as_str().rsplit('/').next().unwrap_or_default());
         self.nix.add_root(&root, runner).await?;
         // The target of a removed root is retained for a day.
         self.nix.remove_root(&root).await
     }
 
     /// Adds the GC root for a runner that is in the store.
-    pub async fn keep(&self, vm: &VmUnit) -> Result<(), UnitsError> {
+    pub async fn add_root(&self, vm: &VmUnit) -> Result<(), UnitsError> {
         if !Path::new(vm.runner.as_str()).join("bin/microvm-run").exists() {
             return Err(UnitsError::NotARunner { instance: vm.instance.clone(), runner: vm.runner.clone() });
         }
@@ -77,19 +77,19 @@ impl<N: NixStore> Runners<N> {
                 let error = blixard_sys::error_chain(&error);
                 tracing::warn!(instance = %vm.instance, error, "a collector has taken a runner: it is brought again");
             }
-            tokio::time::sleep(self.pause).await;
+            tokio::time::sleep(self.retry_interval).await;
         }
         self.confirm(vm).await
     }
 
     async fn confirm(&self, vm: &VmUnit) -> Result<(), UnitsError> {
-        let _permit = self.asking.acquire().await.expect("nobody closes it");
+        let _permit = self.confirm_permits.acquire().await.expect("nobody closes it");
         let mut realised = std::pin::pin!(self.realise(vm));
-        match tokio::time::timeout(MAX_ANSWER, &mut realised).await {
+        match tokio::time::timeout(CONFIRM_TIMEOUT, &mut realised).await {
             Ok(Ok(())) => Ok(()),
             // The store reports a path as missing only once it is deleted, so the store itself is at fault here.
-            answer if is_there(vm) => {
-                let error = answer.ok().and_then(Result::err).map(|error| blixard_sys::error_chain(&error));
+            result if is_present(vm) => {
+                let error = result.ok().and_then(Result::err).map(|error| blixard_sys::error_chain(&error));
                 tracing::warn!(instance = %vm.instance, error, "the Nix store doesn't confirm a runner: is its daemon well?");
                 Ok(())
             }
@@ -100,7 +100,7 @@ impl<N: NixStore> Runners<N> {
     }
 
     /// Adds a GC root for the runner that a VM booted with, in addition to the root for its current runner.
-    pub async fn keep_booted(&self, instance: &InstanceId, booted: &StorePath) -> Result<(), UnitsError> {
+    pub async fn add_booted_root(&self, instance: &InstanceId, booted: &StorePath) -> Result<(), UnitsError> {
         let added = self.nix.add_root(&booted_root(instance), booted).await;
         added.map_err(|source| UnitsError::Roots { source })
     }
@@ -115,8 +115,8 @@ impl<N: NixStore> Runners<N> {
     /// fails as it would with any other missing program.
     pub async fn prepare_task(&self, task: &TaskUnit) {
         let Some(path) = task.command.first().and_then(|program| in_store(program)) else { return };
-        let is_there = nix::is_complete(Path::new(path.as_str()));
-        let realised = if is_there { Ok(()) } else { self.nix.realise(&path).await };
+        let is_present = nix::is_complete(Path::new(path.as_str()));
+        let realised = if is_present { Ok(()) } else { self.nix.realise(&path).await };
         let kept = match realised {
             Ok(()) => self.nix.add_root(&task_root(task.task), &path).await,
             Err(error) => Err(error),
@@ -158,7 +158,7 @@ fn in_store(program: &str) -> Option<StorePath> {
 }
 
 /// Returns whether a VM's runner appears to be in the store. Nix itself is queried after the VM has started.
-pub fn is_there(vm: &VmUnit) -> bool {
+pub fn is_present(vm: &VmUnit) -> bool {
     nix::is_complete(Path::new(vm.runner.as_str()))
 }
 
@@ -169,16 +169,16 @@ mod tests {
     use super::*;
 
     /// A store that reports a running collection for `polls_left` polls. Realising fails meanwhile, or always if lost.
-    struct Collected {
-        looks: AtomicUsize,
-        asked: AtomicUsize,
+    struct CollectingStore {
+        polls_left: AtomicUsize,
+        calls: AtomicUsize,
         is_collecting: AtomicBool,
         is_lost: bool,
     }
 
-    impl NixStore for Collected {
+    impl NixStore for CollectingStore {
         async fn realise(&self, path: &StorePath) -> Result<(), NixError> {
-            self.asked.fetch_add(1, Ordering::Relaxed);
+            self.calls.fetch_add(1, Ordering::Relaxed);
             if self.is_lost || self.is_collecting.load(Ordering::Relaxed) {
                 return Err(NixError::Realise { path: path.clone(), complaint: "it is not valid".to_owned() });
             }
@@ -194,7 +194,7 @@ mod tests {
             Ok(Vec::new())
         }
         fn is_collecting(&self) -> bool {
-            let left = self.looks.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+            let left = self.polls_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
             self.is_collecting.store(left.is_ok(), Ordering::Relaxed);
             left.is_ok()
         }
@@ -218,10 +218,10 @@ mod tests {
         let vm = VmUnit::new("web-0".parse().unwrap(), format!("/nix/store/{}-web-0", "a".repeat(32)).parse().unwrap());
         for (collecting, is_lost, asked) in [(0, false, 1), (2, false, 3), (2, true, 3)] {
             let (looks, asked_before, is_collecting) = (collecting.into(), 0.into(), false.into());
-            let nix = Collected { looks, asked: asked_before, is_collecting, is_lost };
-            let runners = Runners { pause: Duration::ZERO, ..Runners::new(nix) };
+            let nix = CollectingStore { polls_left: looks, calls: asked_before, is_collecting, is_lost };
+            let runners = Runners { retry_interval: Duration::ZERO, ..Runners::new(nix) };
             assert_eq!(runners.confirm_kept(&vm).await.is_err(), is_lost);
-            assert_eq!(runners.nix.asked.load(Ordering::Relaxed), asked);
+            assert_eq!(runners.nix.calls.load(Ordering::Relaxed), asked);
         }
     }
 }

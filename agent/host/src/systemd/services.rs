@@ -14,7 +14,7 @@ use super::observe::{self, SERVICE_INTERFACE};
 use super::{STOP_PREFIX, UNIT_INTERFACE, UnitsError, counters};
 
 /// Timeout for a task's cleanup, after which its exit record is read anyway.
-const MAX_SETTLE: Duration = Duration::from_secs(10);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub struct Services {
@@ -43,7 +43,7 @@ impl Services {
             Ok(self.bus.begin_job("StartUnit", &(unit, "fail")).await)
         };
         let limited = self.set_limits(unit, cpus, memory_max_mib);
-        let (used, limited, begun) = tokio::join!(biased; self.bus.use_unit(unit), limited, begun);
+        let (used, limited, begun) = tokio::join!(biased; self.bus.ref_unit(unit), limited, begun);
         let limited = used.map_err(|source| UnitsError::SetLimits { unit: unit.to_owned(), source }).and(limited);
         match begun {
             Ok(Ok(job)) => Ok((job, limited)),
@@ -76,18 +76,18 @@ impl Services {
 
     /// Requests a guest's shutdown and waits for it, if `should_request` accepts the unit's phase. The subsequent stop
     /// of the unit determines the outcome.
-    pub async fn ask_to_stop(
+    pub async fn request_shutdown(
         &self,
         unit: &str,
         instance: &InstanceId,
-        is_asked: impl FnOnce(UnitPhase) -> bool,
+        should_request: impl FnOnce(UnitPhase) -> bool,
     ) -> Result<(), UnitsError> {
         let failed = |source| UnitsError::Stop { unit: unit.to_owned(), source };
-        if !is_asked(self.phase(unit).await.map_err(failed)?) {
+        if !should_request(self.phase(unit).await.map_err(failed)?) {
             return Ok(());
         }
-        let asking = format!("{STOP_PREFIX}{instance}.service");
-        match self.bus.job("StartUnit", &(&*asking, "replace")).await {
+        let stop_unit = format!("{STOP_PREFIX}{instance}.service");
+        match self.bus.job("StartUnit", &(&*stop_unit, "replace")).await {
             Ok(result) if result == "done" => Ok(()),
             Ok(result) => {
                 tracing::warn!(unit, result, "a guest was not asked to stop, so its unit ends it");
@@ -101,7 +101,7 @@ impl Services {
     pub async fn stop(
         &self,
         unit: &str,
-        barred: impl Future<Output = Result<(), UnitsError>>,
+        prevent_restart: impl Future<Output = Result<(), UnitsError>>,
     ) -> Result<(), UnitsError> {
         let failed = |source| UnitsError::Stop { unit: unit.to_owned(), source };
         // During host shutdown, the unit already has a stop job, which waits until the host is drained.
@@ -111,17 +111,17 @@ impl Services {
         };
         let confirm = async || match self.phase(unit).await.map_err(failed)? {
             UnitPhase::Inactive => Ok(()),
-            phase => Err(UnitsError::Stopped { unit: unit.to_owned(), result: result.clone(), phase }),
+            phase => Err(UnitsError::StopFailed { unit: unit.to_owned(), result: result.clone(), phase }),
         };
         confirm().await?;
-        barred.await?;
+        prevent_restart.await?;
         confirm().await?;
-        self.forget_runs(unit).await.map_err(failed)?;
+        self.reset_failed(unit).await.map_err(failed)?;
         self.remove_limits(unit)
     }
 
     /// Resets a unit's failed state and restart counter, whether or not it is running.
-    pub async fn forget_runs(&self, unit: &str) -> Result<(), BusError> {
+    pub async fn reset_failed(&self, unit: &str) -> Result<(), BusError> {
         match self.bus.manager::<_, ()>("ResetFailedUnit", &(unit,)).await {
             Err(error) if !error.is_no_such_unit() => Err(error),
             _ => Ok(()),
@@ -134,12 +134,12 @@ impl Services {
         let settled = async {
             while matches!(self.phase(unit).await?, UnitPhase::Starting | UnitPhase::Stopping) {
                 if changes.changed().await.is_err() {
-                    return Err(BusError::Gone);
+                    return Err(BusError::Disconnected);
                 }
             }
             Ok(())
         };
-        tokio::time::timeout(MAX_SETTLE, settled).await.unwrap_or(Ok(()))
+        tokio::time::timeout(SETTLE_TIMEOUT, settled).await.unwrap_or(Ok(()))
     }
 
     /// Sends a signal to `whom` in a unit: its main process, or all.
@@ -155,7 +155,10 @@ impl Services {
             self.bus.property(&path, SERVICE_INTERFACE, "MemoryCurrent"),
             self.bus.property(&path, SERVICE_INTERFACE, "ControlGroup"),
         )?;
-        Ok(Usage { memory_bytes: measured(&memory), ..counters::of(<&str>::try_from(&*group).unwrap_or_default()) })
+        Ok(Usage {
+            memory_bytes: measured(&memory),
+            ..counters::for_cgroup(<&str>::try_from(&*group).unwrap_or_default())
+        })
     }
 
     async fn phase(&self, unit: &str) -> Result<UnitPhase, BusError> {
@@ -179,10 +182,10 @@ fn measured(value: &Variant<'_>) -> Option<u64> {
 }
 
 /// Waits for a unit's start job to finish.
-pub async fn started(unit: String, job: Job) -> Result<(), UnitsError> {
-    match job.end().await {
+pub async fn wait_for_start(unit: String, job: Job) -> Result<(), UnitsError> {
+    match job.wait().await {
         Ok(result) if result == "done" => Ok(()),
-        Ok(result) => Err(UnitsError::Started { unit, result }),
+        Ok(result) => Err(UnitsError::StartFailed { unit, result }),
         Err(source) => Err(UnitsError::Start { unit, source }),
     }
 }

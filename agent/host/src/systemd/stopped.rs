@@ -14,11 +14,11 @@ use blixard_core::unit::ExitRecord;
 const RETENTION: Duration = Duration::from_secs(3600);
 
 #[derive(Default, Debug)]
-pub struct Stopped(Mutex<BTreeMap<InstanceId, (Instant, ExitRecord)>>);
+pub struct RecentExits(Mutex<BTreeMap<InstanceId, (Instant, ExitRecord)>>);
 
-impl Stopped {
+impl RecentExits {
     /// Records an exit that has a cause. An exit without a cause may come from a refused restart.
-    pub fn note(&self, instance: &InstanceId, last: ExitRecord) {
+    pub fn record(&self, instance: &InstanceId, last: ExitRecord) {
         let Some(cause) = last.exit.cause() else { return };
         if cause.is_forced_stop() {
             tracing::warn!(%instance, %cause, "a VM did not shut down cleanly");

@@ -14,12 +14,12 @@ use blixard_core::types::{NodeEpoch, StorePath};
 use blixard_core::unit::VmUnit;
 use serde::{Deserialize, Serialize};
 
-use super::{Systemd, UnitsError, files_of, vm_unit};
-use crate::guest::exec::{self, Connection, InsideError, quoted};
+use super::{Systemd, UnitsError, file_error, vm_unit};
+use crate::guest::exec::{self, Connection, ExecError, quoted};
 use crate::guest::live_update::{self, NeedsRestart, Switch};
 use crate::guest::network;
 use crate::nix::NixStore;
-use crate::run_dir::{self, Installed, RunDir};
+use crate::run_dir::{self, InstalledVm, RunDir};
 
 /// Timeout for a switch, which includes stopping and starting the guest's services.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -28,11 +28,11 @@ const NEEDS_REBOOT: i32 = 100;
 
 /// Why an update requires a restart of the VM.
 #[derive(Debug, thiserror::Error)]
-pub enum SystemError {
+pub enum LiveSwitchError {
     #[error(transparent)]
     Impossible(#[from] NeedsRestart),
     #[error("the live switch did not complete: {0}")]
-    Incomplete(#[source] InsideError),
+    Incomplete(#[source] ExecError),
 }
 
 /// The last switch that has run in a guest since it booted.
@@ -57,13 +57,13 @@ impl<N: NixStore> Systemd<N> {
     /// Updates a running VM to the definition `vm` without a restart.
     pub(crate) async fn update_vm(&self, vm: &VmUnit, epoch: NodeEpoch) -> Result<(), UnitsError> {
         let unit = vm_unit(&vm.instance, vm.failover);
-        let installed = run_dir::read::<Installed>(&self.run_dir.vm(&vm.instance)).ok().flatten();
+        let installed = run_dir::read::<InstalledVm>(&self.run_dir.vm(&vm.instance)).ok().flatten();
         let before = installed.map(|installed| installed.unit).filter(|before| before.runner != vm.runner);
         if let Some(before) = &before {
             self.switch_system(vm, before).await?;
             // Earlier exits do not count against the new system.
             self.services
-                .forget_runs(&unit)
+                .reset_failed(&unit)
                 .await
                 .map_err(|source| UnitsError::Start { unit: unit.clone(), source })?;
         }
@@ -77,13 +77,13 @@ impl<N: NixStore> Systemd<N> {
     async fn switch_system(&self, vm: &VmUnit, before: &VmUnit) -> Result<(), UnitsError> {
         // A VM started by an older release has no such file, and still runs the system that it booted with.
         let path = self.run_dir.vm_booted(&vm.instance);
-        let files_of = |error| files_of(&vm.instance.to_string())(error);
-        let restart = |source: SystemError| UnitsError::System { instance: vm.instance.clone(), source };
+        let files_of = |error| file_error(&vm.instance.to_string())(error);
+        let restart = |source: LiveSwitchError| UnitsError::LiveSwitch { instance: vm.instance.clone(), source };
         let booted = run_dir::read::<StorePath>(&path).map_err(files_of)?.unwrap_or_else(|| before.runner.clone());
         run_dir::write(&path, &booted).map_err(files_of)?;
         // The guest loads kernel modules from the booted runner for as long as it runs.
-        self.runners.keep_booted(&vm.instance, &booted).await?;
-        self.runners.keep(vm).await?;
+        self.runners.add_booted_root(&vm.instance, &booted).await?;
+        self.runners.add_root(vm).await?;
         if !own_addresses(before).eq(own_addresses(vm)) {
             return Err(restart(NeedsRestart::BootOnly("its addresses").into()));
         }
@@ -91,14 +91,14 @@ impl<N: NixStore> Systemd<N> {
         let command = command(&switch.map_err(|why| restart(why.into()))?);
         let last = last_switch(&self.run_dir, vm);
         let is_rollback = last.as_ref().is_some_and(|last| last.from == vm.runner);
-        let ways = network::ways(&self.run_dir, &vm.instance);
-        let failure = match exec::run(&ways, &command, SWITCH_TIMEOUT, Connection::Dedicated).await {
+        let access = network::guest_access(&self.run_dir, &vm.instance);
+        let failure = match exec::run(&access, &command, SWITCH_TIMEOUT, Connection::Dedicated).await {
             Ok(()) => None,
             Err(error) if has_failed(&error) && !is_rollback => {
                 tracing::warn!(instance = %vm.instance, %error, "live switch failed");
                 Some(format!("the live switch failed: {error}"))
             }
-            Err(error) => return Err(restart(SystemError::Incomplete(error))),
+            Err(error) => return Err(restart(LiveSwitchError::Incomplete(error))),
         };
         let record = self.run_dir.vm_switch(&vm.instance);
         if is_rollback {
@@ -115,10 +115,10 @@ fn own_addresses(vm: &VmUnit) -> impl Iterator<Item = &String> {
 }
 
 /// Returns whether the switch ran and showed that the new system is faulty.
-fn has_failed(error: &InsideError) -> bool {
+fn has_failed(error: &ExecError) -> bool {
     match error {
-        InsideError::Failed { status, .. } => *status != NEEDS_REBOOT,
-        InsideError::TimedOut(_) => true,
+        ExecError::Failed { status, .. } => *status != NEEDS_REBOOT,
+        ExecError::TimedOut(_) => true,
         _ => false,
     }
 }

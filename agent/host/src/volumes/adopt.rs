@@ -11,7 +11,7 @@ use std::process::Command;
 use blixard_core::types::MAX_VM_NAME;
 
 use super::VolumesError;
-use super::staging::GatherError;
+use super::staging::StagingError;
 
 /// Why a VM was not adopted. It keeps running as before, unless the error says otherwise.
 #[derive(Debug, thiserror::Error)]
@@ -37,14 +37,14 @@ pub enum AdoptError {
     #[error("{unit} doesn't {verb}: see `journalctl -u {unit}`")]
     Unit { unit: String, verb: &'static str },
     #[error(transparent)]
-    Gather(GatherError),
+    Staging(StagingError),
     #[error(transparent)]
     Volumes(VolumesError),
     #[error(
         "this host's agent hasn't told the cluster of the volumes within a minute: see `journalctl -u blixard`, and switch only once \
          `blixard vm volumes` lists them"
     )]
-    Untold,
+    NotReported,
 }
 
 pub fn change_unit(verb: &'static str, unit: &str) -> Result<(), AdoptError> {

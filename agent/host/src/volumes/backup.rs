@@ -15,20 +15,20 @@ use blixard_sys::wall_clock::now;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinError, JoinHandle};
 
-use super::backup_store::{Backups, Unfinished};
-use super::copy::{CopyError, Progress, copy_pieces};
+use super::backup_store::{Backups, PartialBackup};
+use super::copy::{CopyError, Progress, copy_chunks};
 use super::qemu::snapshot::{Snapshot, SnapshotError};
 use super::{VolumeDir, VolumesError};
 use crate::fence::processes_of;
-use crate::run_dir::{self, Installed, RunDir};
+use crate::run_dir::{self, InstalledVm, RunDir};
 
 /// An error from a volume backup. Earlier backups are unaffected.
 #[derive(Debug, thiserror::Error)]
-pub enum NoBackup {
+pub enum VolumeBackupError {
     #[error("there is no directory {0}: is its disk mounted?")]
     NoDirectory(PathBuf),
     #[error("its volumes take {needed} MiB, and {path} has {free} MiB free")]
-    Room { path: PathBuf, needed: u64, free: u64 },
+    NoSpace { path: PathBuf, needed: u64, free: u64 },
     #[error("another backup or restore of it is under way")]
     Busy,
     #[error(
@@ -43,7 +43,7 @@ pub enum NoBackup {
     #[error("cannot write to {path}")]
     Write { path: PathBuf, source: io::Error },
     #[error("it isn't begun")]
-    Ended(#[source] io::Error),
+    Cancelled(#[source] io::Error),
     #[error(transparent)]
     Snapshot(SnapshotError),
     #[error(transparent)]
@@ -52,10 +52,10 @@ pub enum NoBackup {
 
 /// The state of an instance while its volumes are copied.
 #[derive(PartialEq, Eq, Debug)]
-enum Doing {
-    Rests,
+enum RunState {
+    Stopped,
     Paused,
-    Runs { runner: PathBuf, hypervisor: String },
+    Running { runner: PathBuf, hypervisor: String },
 }
 
 /// One backup run on this host.
@@ -69,109 +69,121 @@ pub struct Backup {
     pub next_within: Option<Duration>,
     pub progress: Progress,
     /// Set on SIGINT or SIGTERM. The backup's state in QEMU must be cleaned up before this process exits.
-    pub is_to_end: AtomicBool,
+    pub cancelled: AtomicBool,
 }
 
 impl Backup {
-    pub async fn wait_for(self: &Arc<Self>, instance: &InstanceId) -> Result<PathBuf, NoBackup> {
+    pub async fn run(self: &Arc<Self>, instance: &InstanceId) -> Result<PathBuf, VolumeBackupError> {
         let (host, of) = (Arc::clone(self), instance.clone());
         let mut copying = tokio::task::spawn_blocking(move || host.back_up(&of));
         let [mut interrupted, mut terminated] =
             [SignalKind::interrupt(), SignalKind::terminate()].map(|kind| signal(kind).expect("it can be caught"));
         let done = tokio::select! {
             done = &mut copying => done,
-            _ = interrupted.recv() => self.end(copying).await,
-            _ = terminated.recv() => self.end(copying).await,
+            _ = interrupted.recv() => self.cancel(copying).await,
+            _ = terminated.recv() => self.cancel(copying).await,
         };
         done.expect("copying doesn't panic")
     }
 
-    async fn end<T>(&self, copying: JoinHandle<T>) -> Result<T, JoinError> {
-        self.is_to_end.store(true, Ordering::Relaxed);
+    async fn cancel<T>(&self, copying: JoinHandle<T>) -> Result<T, JoinError> {
+        self.cancelled.store(true, Ordering::Relaxed);
         copying.await
     }
 
-    fn goes_on(&self) -> io::Result<()> {
-        if self.is_to_end.load(Ordering::Relaxed) { Err(io::Error::other("it was told to end")) } else { Ok(()) }
+    fn check_cancelled(&self) -> io::Result<()> {
+        if self.cancelled.load(Ordering::Relaxed) { Err(io::Error::other("it was told to end")) } else { Ok(()) }
     }
 
     /// Returns the directory of the new backup.
-    fn back_up(&self, instance: &InstanceId) -> Result<PathBuf, NoBackup> {
+    fn back_up(&self, instance: &InstanceId) -> Result<PathBuf, VolumeBackupError> {
         let name = instance.to_string();
         let at = Timestamp(now());
-        self.goes_on().map_err(NoBackup::Ended)?;
+        self.check_cancelled().map_err(VolumeBackupError::Cancelled)?;
         let due = self.next_within.map_or(Timestamp(0), |within| {
             Timestamp(at.0.saturating_add(u64::try_from(within.as_millis()).unwrap_or(u64::MAX)))
         });
         // Record the deadline first, so that an instance whose first backup fails is also reported.
         if due > Timestamp(0) {
-            self.volumes.note_backup(&name, None, due).map_err(NoBackup::Volumes)?;
+            self.volumes.record_backup(&name, None, due).map_err(VolumeBackupError::Volumes)?;
         }
         let directory = self.volumes.path(&name);
         let _lock = lock(&directory)?;
-        let images = self.volumes.images(&name).map_err(NoBackup::Volumes)?.unwrap_or_default();
+        let images = self.volumes.images(&name).map_err(VolumeBackupError::Volumes)?.unwrap_or_default();
         let to = &self.to;
-        self.check_room(instance)?;
-        let backups = Backups::of(to, instance);
-        let written = |source| NoBackup::Write { path: to.clone(), source };
+        self.check_free_space(instance)?;
+        let backups = Backups::new(to, instance);
+        let written = |source| VolumeBackupError::Write { path: to.clone(), source };
         let unfinished = backups.begin().map_err(written)?;
         self.copy(instance, &images, &unfinished)?;
         let made = unfinished.finish(at, instance, &self.node).map_err(written)?;
-        self.volumes.note_backup(&name, Some(at), due).map_err(NoBackup::Volumes)?;
+        self.volumes.record_backup(&name, Some(at), due).map_err(VolumeBackupError::Volumes)?;
         if let Some(keep) = self.keep {
             backups.prune(&self.node, keep.get()).map_err(written)?;
         }
         Ok(backups.path(&made))
     }
 
-    fn check_room(&self, instance: &InstanceId) -> Result<(), NoBackup> {
+    fn check_free_space(&self, instance: &InstanceId) -> Result<(), VolumeBackupError> {
         let to = &self.to;
         if !to.is_dir() {
-            return Err(NoBackup::NoDirectory(to.clone()));
+            return Err(VolumeBackupError::NoDirectory(to.clone()));
         }
-        let room =
-            rustix::fs::statvfs(to).map_err(|error| NoBackup::Read { path: to.clone(), source: error.into() })?;
+        let stat = rustix::fs::statvfs(to)
+            .map_err(|error| VolumeBackupError::Read { path: to.clone(), source: error.into() })?;
         let (needed, free) =
-            (self.volumes.taken(instance).unwrap_or_default(), room.f_bavail.saturating_mul(room.f_frsize));
+            (self.volumes.disk_usage(instance).unwrap_or_default(), stat.f_bavail.saturating_mul(stat.f_frsize));
         if needed > free {
-            return Err(NoBackup::Room { path: to.clone(), needed: needed >> 20, free: free >> 20 });
+            return Err(VolumeBackupError::NoSpace { path: to.clone(), needed: needed >> 20, free: free >> 20 });
         }
         Ok(())
     }
 
-    fn copy(&self, instance: &InstanceId, images: &BTreeSet<String>, to: &Unfinished<'_>) -> Result<(), NoBackup> {
+    fn copy(
+        &self,
+        instance: &InstanceId,
+        images: &BTreeSet<String>,
+        to: &PartialBackup<'_>,
+    ) -> Result<(), VolumeBackupError> {
         let directory = self.volumes.path(&instance.to_string());
-        let written = |source| NoBackup::Write { path: self.to.clone(), source };
-        let before = self.doing(instance);
+        let written = |source| VolumeBackupError::Write { path: self.to.clone(), source };
+        let before = self.run_state(instance);
         let socket;
         let snapshot = match &before {
-            Doing::Runs { runner, hypervisor } if hypervisor == "qemu" => {
-                socket = monitor_of(runner).unwrap_or_else(|| format!("{instance}.sock"));
-                Some(Snapshot::take(&directory, &socket).map_err(NoBackup::Snapshot)?)
+            RunState::Running { runner, hypervisor } if hypervisor == "qemu" => {
+                socket = monitor_socket(runner).unwrap_or_else(|| format!("{instance}.sock"));
+                Some(Snapshot::take(&directory, &socket).map_err(VolumeBackupError::Snapshot)?)
             }
-            Doing::Runs { hypervisor, .. } => {
-                return Err(NoBackup::Hypervisor { instance: instance.clone(), hypervisor: hypervisor.clone() });
+            RunState::Running { hypervisor, .. } => {
+                return Err(VolumeBackupError::Hypervisor {
+                    instance: instance.clone(),
+                    hypervisor: hypervisor.clone(),
+                });
             }
-            Doing::Rests | Doing::Paused => None,
+            RunState::Stopped | RunState::Paused => None,
         };
         let mut unchanged = Vec::new();
         for image in images {
             let path = directory.join(image);
-            let read = |source| NoBackup::Read { path: path.clone(), source };
+            let read = |source| VolumeBackupError::Read { path: path.clone(), source };
             let copied = to.create(image).map_err(written)?;
-            let disk =
-                snapshot.as_ref().map(|snapshot| snapshot.open(image)).transpose().map_err(NoBackup::Snapshot)?;
+            let disk = snapshot
+                .as_ref()
+                .map(|snapshot| snapshot.open(image))
+                .transpose()
+                .map_err(VolumeBackupError::Snapshot)?;
             let done = if let Some(mut disk) = disk.flatten() {
                 let bytes = disk.bytes;
-                let piece = |at, piece: &mut [u8]| self.goes_on().and_then(|()| disk.read(at, piece));
-                copy_pieces(bytes, piece, &copied, (self.progress)("copied", bytes))
+                let piece = |at, piece: &mut [u8]| self.check_cancelled().and_then(|()| disk.read(at, piece));
+                copy_chunks(bytes, piece, &copied, (self.progress)("copied", bytes))
             } else {
                 // The image is not in use.
                 let source = File::open(&path).map_err(read)?;
-                let about = source.metadata().map_err(read)?;
-                unchanged.push((path.clone(), about.modified().map_err(read)?));
-                let piece = |at, piece: &mut [u8]| self.goes_on().and_then(|()| source.read_exact_at(piece, at));
-                copy_pieces(about.len(), piece, &copied, (self.progress)("copied", about.len()))
+                let metadata = source.metadata().map_err(read)?;
+                unchanged.push((path.clone(), metadata.modified().map_err(read)?));
+                let piece =
+                    |at, piece: &mut [u8]| self.check_cancelled().and_then(|()| source.read_exact_at(piece, at));
+                copy_chunks(metadata.len(), piece, &copied, (self.progress)("copied", metadata.len()))
             };
             done.map_err(|error| match error {
                 CopyError::Source(source) => read(source),
@@ -181,40 +193,41 @@ impl Backup {
         let is_unchanged = |(path, at): &(PathBuf, SystemTime)| {
             fs::metadata(path).and_then(|file| file.modified()).is_ok_and(|now| now == *at)
         };
-        if self.doing(instance) == before && unchanged.iter().all(is_unchanged) {
+        if self.run_state(instance) == before && unchanged.iter().all(is_unchanged) {
             Ok(())
         } else {
-            Err(NoBackup::Changed)
+            Err(VolumeBackupError::Changed)
         }
     }
 
-    fn doing(&self, instance: &InstanceId) -> Doing {
+    fn run_state(&self, instance: &InstanceId) -> RunState {
         if processes_of(instance).is_empty() {
-            return Doing::Rests;
+            return RunState::Stopped;
         }
         if self.run_dir.vm_paused(instance).exists() {
-            return Doing::Paused;
+            return RunState::Paused;
         }
-        let installed = run_dir::read::<Installed>(&self.run_dir.vm(instance)).ok().flatten();
+        let installed = run_dir::read::<InstalledVm>(&self.run_dir.vm(instance)).ok().flatten();
         let runner = installed.map_or_else(PathBuf::new, |vm| PathBuf::from(vm.unit.runner.as_str()));
         let hypervisor = fs::read_to_string(runner.join("share/microvm/hypervisor")).unwrap_or_default();
-        Doing::Runs { runner, hypervisor: hypervisor.trim().to_owned() }
+        RunState::Running { runner, hypervisor: hypervisor.trim().to_owned() }
     }
 }
 
 /// Returns the name of the QMP socket in a runner's command line.
-fn monitor_of(runner: &Path) -> Option<String> {
+fn monitor_socket(runner: &Path) -> Option<String> {
     let script = fs::read_to_string(runner.join("bin/microvm-run")).ok()?;
-    let (_, behind) = script.split_once("-qmp")?.1.split_once("unix:")?;
-    behind.split([',', '\'', '"', ' ', '\n']).next().filter(|socket| !socket.contains('/')).map(str::to_owned)
+    let (_, rest) = script.split_once("-qmp")?.1.split_once("unix:")?;
+    rest.split([',', '\'', '"', ' ', '\n']).next().filter(|socket| !socket.contains('/')).map(str::to_owned)
 }
 
 /// Locks an instance against concurrent backups and restores until the returned file is closed.
-pub(super) fn lock(directory: &Path) -> Result<File, NoBackup> {
-    let opened = File::open(directory).map_err(|source| NoBackup::Read { path: directory.to_owned(), source })?;
+pub(super) fn lock(directory: &Path) -> Result<File, VolumeBackupError> {
+    let opened =
+        File::open(directory).map_err(|source| VolumeBackupError::Read { path: directory.to_owned(), source })?;
     match opened.try_lock() {
         Ok(()) => Ok(opened),
-        Err(TryLockError::WouldBlock) => Err(NoBackup::Busy),
-        Err(TryLockError::Error(source)) => Err(NoBackup::Read { path: directory.to_owned(), source }),
+        Err(TryLockError::WouldBlock) => Err(VolumeBackupError::Busy),
+        Err(TryLockError::Error(source)) => Err(VolumeBackupError::Read { path: directory.to_owned(), source }),
     }
 }

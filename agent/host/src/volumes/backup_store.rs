@@ -16,12 +16,12 @@ use blixard_core::types::{InstanceId, NodeName, Timestamp};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 
-const ABOUT: &str = "backup.json";
+const METADATA_FILE: &str = "backup.json";
 const UNFINISHED: &str = "unfinished";
 
 /// The contents of `backup.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct About {
+pub struct BackupMetadata {
     pub instance: InstanceId,
     pub node: NodeName,
     /// The size in bytes of each image, by name.
@@ -34,13 +34,13 @@ pub struct Backups(PathBuf);
 
 /// A backup in progress. It is removed on drop unless it was finished.
 #[derive(Debug)]
-pub struct Unfinished<'a> {
+pub struct PartialBackup<'a> {
     backups: &'a Backups,
     path: PathBuf,
 }
 
 impl Backups {
-    pub fn of(directory: &Path, instance: &InstanceId) -> Self {
+    pub fn new(directory: &Path, instance: &InstanceId) -> Self {
         Self(directory.join(instance.to_string()))
     }
 
@@ -61,7 +61,7 @@ impl Backups {
         let mut names = BTreeSet::new();
         for entry in entries {
             let Ok(name) = entry?.file_name().into_string() else { continue };
-            if is_time(&name) && self.path(&name).join(ABOUT).exists() {
+            if is_time(&name) && self.path(&name).join(METADATA_FILE).exists() {
                 names.insert(name);
             }
         }
@@ -72,15 +72,15 @@ impl Backups {
     ///
     /// # Errors
     /// Fails if the file is missing or invalid.
-    pub fn about(&self, name: &str) -> io::Result<About> {
-        Ok(serde_json::from_slice(&fs::read(self.path(name).join(ABOUT))?)?)
+    pub fn metadata(&self, name: &str) -> io::Result<BackupMetadata> {
+        Ok(serde_json::from_slice(&fs::read(self.path(name).join(METADATA_FILE))?)?)
     }
 
     /// Starts a backup. The target directory is never created, because its absence may mean an unmounted disk.
     ///
     /// # Errors
     /// Returns any file system error.
-    pub fn begin(&self) -> io::Result<Unfinished<'_>> {
+    pub fn begin(&self) -> io::Result<PartialBackup<'_>> {
         let path = self.0.join(UNFINISHED);
         if !self.0.exists() {
             fs::DirBuilder::new().mode(0o700).create(&self.0)?;
@@ -89,7 +89,7 @@ impl Backups {
             fs::remove_dir_all(&path)?;
         }
         fs::DirBuilder::new().mode(0o700).create(&path)?;
-        Ok(Unfinished { backups: self, path })
+        Ok(PartialBackup { backups: self, path })
     }
 
     /// Returns each host's backups, oldest first. A host that got the instance later started with different volumes.
@@ -99,7 +99,7 @@ impl Backups {
     pub fn by_node(&self) -> io::Result<BTreeMap<NodeName, Vec<String>>> {
         let mut all = BTreeMap::<_, Vec<_>>::new();
         for name in self.names()? {
-            all.entry(self.about(&name)?.node).or_default().push(name);
+            all.entry(self.metadata(&name)?.node).or_default().push(name);
         }
         Ok(all)
     }
@@ -113,14 +113,14 @@ impl Backups {
         old.truncate(old.len().saturating_sub(keep));
         for name in &old {
             // Remove the metadata first, so that a partly removed backup is not listed.
-            fs::remove_file(self.path(name).join(ABOUT))?;
+            fs::remove_file(self.path(name).join(METADATA_FILE))?;
             fs::remove_dir_all(self.path(name))?;
         }
         Ok(old)
     }
 }
 
-impl Unfinished<'_> {
+impl PartialBackup<'_> {
     /// Creates the file for an image.
     ///
     /// # Errors
@@ -140,8 +140,11 @@ impl Unfinished<'_> {
             let name = image.file_name().into_string().map_err(|_| io::ErrorKind::InvalidFilename)?;
             images.insert(name, image.metadata()?.len());
         }
-        let text = self.create(ABOUT)?;
-        serde_json::to_writer_pretty(&text, &About { instance: instance.clone(), node: node.clone(), images })?;
+        let text = self.create(METADATA_FILE)?;
+        serde_json::to_writer_pretty(
+            &text,
+            &BackupMetadata { instance: instance.clone(), node: node.clone(), images },
+        )?;
         text.sync_all()?;
         File::open(&self.path)?.sync_all()?;
         // Two backups may be made within one second.
@@ -153,7 +156,7 @@ impl Unfinished<'_> {
     }
 }
 
-impl Drop for Unfinished<'_> {
+impl Drop for PartialBackup<'_> {
     fn drop(&mut self) {
         // A finished backup has already been renamed. If the removal fails, the next backup retries it.
         _ = fs::remove_dir_all(&self.path);
@@ -190,7 +193,7 @@ mod tests {
     #[test]
     fn only_complete_backups_count_and_only_surplus_ones_are_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let backups = Backups::of(dir.path(), &"db-0".parse().unwrap());
+        let backups = Backups::new(dir.path(), &"db-0".parse().unwrap());
         assert!(backups.names().unwrap().is_empty());
         let made: Vec<_> = (1..=3).map(|day| make(&backups, 20_000 + day, "alpha")).collect();
         assert_eq!(made[0], "2024-10-05T00-00-00Z");
@@ -205,7 +208,7 @@ mod tests {
             assert_eq!(backups.prune(node, 2).unwrap(), [""; 0]);
         }
         assert_eq!(fs::read_dir(backups.path(".")).unwrap().count(), 2 + 3 + 1, "what is another's stays");
-        assert_eq!(backups.about(&made[2]).unwrap().images["data.img"], 5);
+        assert_eq!(backups.metadata(&made[2]).unwrap().images["data.img"], 5);
         assert_eq!([0, 1].map(|_| make(&backups, 20_004, "beta")), ["2024-10-08T00-00-00Z", "2024-10-08T00-00-01Z"]);
         assert!(!backups.path(UNFINISHED).exists());
         assert_eq!(backups.by_node().unwrap().into_values().map(|names| names.len()).collect::<Vec<_>>(), [2, 2]);

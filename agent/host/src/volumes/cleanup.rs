@@ -10,7 +10,7 @@ use std::{fs, io};
 use blixard_core::types::InstanceId;
 use rustix::fs::{FlockOperation, flock};
 
-use super::{BLOCK, GIVEN_UP, IMAGES, VolumeDir, is_image};
+use super::{BLOCK, GIVEN_UP, IMAGE_EXTENSIONS, VolumeDir, is_image};
 
 /// The directory in which the runner creates scratch volumes at each start.
 pub const SCRATCH: &str = ".scratch";
@@ -47,7 +47,7 @@ impl VolumeDir {
             let is_gone = fs::remove_dir(self.path(&name)).is_ok();
             // A note that lists images keeps the VM from starting with empty volumes.
             if is_gone && self.read_note(&name).is_some_and(|note| note.images.is_empty()) {
-                fs::remove_file(self.note(&name))?;
+                fs::remove_file(self.note_path(&name))?;
             }
         }
         Ok(())
@@ -105,7 +105,7 @@ impl VolumeDir {
 fn could_be_disk(name: &str, bytes: u64) -> bool {
     let extension = Path::new(name).extension().and_then(OsStr::to_str).unwrap_or_default();
     let is_whole_sectors = bytes > 0 && bytes.is_multiple_of(BLOCK);
-    is_image(name, bytes) || IMAGES.contains(&extension) || is_whole_sectors && extension != "log"
+    is_image(name, bytes) || IMAGE_EXTENSIONS.contains(&extension) || is_whole_sectors && extension != "log"
 }
 
 #[cfg(test)]
@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn purge_keeps_everything_that_could_be_a_volume() {
         let dir = tempfile::tempdir().unwrap();
-        let (volumes, db) = (VolumeDir::of(dir.path()), "db-0".parse().unwrap());
+        let (volumes, db) = (VolumeDir::new(dir.path()), "db-0".parse().unwrap());
         let kept = [("data.img", 9), ("new.img", 0), ("seed", 2048), ("root", (1 << 20) + 1), ("share/notes", 3)];
         let deleted = [(".saved-files", 32768), (".saved-files.generation", 1), ("login.pub", 4096), ("vm.log", 512)];
         for name in ["db-0", "db-0.given-up-1", "db-01", "db-1"] {
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn purge_does_not_follow_symlinks_and_removes_the_empty_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let (volumes, web) = (VolumeDir::of(dir.path()), "web-0".parse().unwrap());
+        let (volumes, web) = (VolumeDir::new(dir.path()), "web-0".parse().unwrap());
         write(&volumes.path("db-0").join("data.img"), 9);
         write(&volumes.path("web-0").join("web.pid"), 3);
         symlink("../db-0", volumes.path("web-0").join(SCRATCH)).unwrap();
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn scratch_volumes_are_not_listed_or_backed_up() {
         let dir = tempfile::tempdir().unwrap();
-        let volumes = VolumeDir::of(dir.path());
+        let volumes = VolumeDir::new(dir.path());
         write(&volumes.path("web-0").join(SCRATCH).join("overlay.img"), 1 << 20);
         assert_eq!(volumes.find().unwrap(), []);
         assert_eq!(volumes.images("web-0").unwrap(), Some(BTreeSet::new()));

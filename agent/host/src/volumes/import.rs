@@ -10,8 +10,8 @@ use rustix::fs::{AtFlags, CWD, linkat};
 
 use super::copy::{CopyError, Progress, copy, is_equal};
 use super::source_disk::{Disk, DiskError};
-use super::{VolumeDir, nameless};
-use crate::launcher::account::{AccountError, Ids};
+use super::{VolumeDir, anonymous_file};
+use crate::launcher::account::{AccountError, AccountIds};
 
 /// An error from a disk import. Nothing is left behind, unless the error says otherwise.
 #[derive(Debug, thiserror::Error)]
@@ -26,7 +26,7 @@ pub enum ImportError {
     #[error(
         "the cluster's feature level is 1, and it doesn't remember volumes yet: upgrade Blixard on all hosts first"
     )]
-    Forgetful,
+    FeatureLevelTooLow,
     #[error("{0} is there already: name another image by --image")]
     Exists(PathBuf),
     #[error(transparent)]
@@ -43,16 +43,16 @@ pub enum ImportError {
         "{0} is there, and this host's agent hasn't told the cluster within a minute: see `journalctl -u blixard`, and declare the VM \
          only once `blixard vm volumes` lists it"
     )]
-    Untold(PathBuf),
+    NotReported(PathBuf),
 }
 
 /// Copies the disk into an unnamed file, which disappears if this process exits. Returns the file and its size.
-pub fn bring_in(
+pub fn copy_disk(
     path: &Path,
     partition: Option<usize>,
     image: &str,
     target: &Path,
-    ids: &Ids,
+    ids: &AccountIds,
     progress: Progress,
 ) -> Result<(File, u64), ImportError> {
     let directory = target.parent().expect("it is in a directory");
@@ -60,10 +60,10 @@ pub fn bring_in(
         return Err(ImportError::Exists(target.to_owned()));
     }
     let failed = |source| ImportError::Write { path: target.to_owned(), source };
-    let nameless = || nameless(directory.parent().expect("it is below the data directory"));
+    let create_temp = || anonymous_file(directory.parent().expect("it is below the data directory"));
     // Create the parent directory but not the instance's, because an empty one could be mistaken for its volumes.
-    ids.make_dir(directory).and_then(|()| fs::remove_dir(directory)).or_else(is_filled).map_err(failed)?;
-    let Disk { file, from, bytes } = Disk::find(path, partition, &nameless).map_err(ImportError::Disk)?;
+    ids.make_dir(directory).and_then(|()| fs::remove_dir(directory)).or_else(ignore_not_empty).map_err(failed)?;
+    let Disk { file, from, bytes } = Disk::find(path, partition, &create_temp).map_err(ImportError::Disk)?;
     if !VolumeDir::is_volume(image, bytes) {
         return Err(ImportError::Image(image.to_owned()));
     }
@@ -71,7 +71,7 @@ pub fn bring_in(
         CopyError::Source(source) => ImportError::Read { path: path.to_owned(), source },
         CopyError::Copy(source) => failed(source),
     };
-    let copied = nameless().map_err(failed)?;
+    let copied = create_temp().map_err(failed)?;
     copy(&file, from, bytes, &copied, progress("copied", bytes)).map_err(of)?;
     if !is_equal(&file, from, bytes, &copied, progress("compared", bytes)).map_err(of)? {
         return Err(ImportError::Differs(path.to_owned()));
@@ -80,18 +80,18 @@ pub fn bring_in(
 }
 
 /// Ignores `DirectoryNotEmpty`: the instance may already have another disk.
-fn is_filled(error: io::Error) -> io::Result<()> {
+fn ignore_not_empty(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::DirectoryNotEmpty { Ok(()) } else { Err(error) }
 }
 
 /// Links the unnamed copy to `target`.
-pub fn keep(copied: &File, target: &Path, ids: &Ids) -> Result<(), ImportError> {
+pub fn persist(copied: &File, target: &Path, ids: &AccountIds) -> Result<(), ImportError> {
     let directory = target.parent().expect("it is in a directory");
     let own = PathBuf::from(format!("/proc/self/fd/{}", copied.as_raw_fd()));
     let keep = || -> io::Result<()> {
         ids.make_dir(directory)?;
         linkat(CWD, &own, CWD, target, AtFlags::SYMLINK_FOLLOW)?;
-        ids.own(target)?;
+        ids.chown(target)?;
         File::open(directory)?.sync_all()?;
         // The agent watches only this mtime, which is unchanged if the instance's directory already existed.
         File::open(directory.parent().expect("it is below that of all volumes"))?.set_modified(SystemTime::now())

@@ -5,10 +5,10 @@ use std::{fs, io};
 
 use blixard_core::types::InstanceId;
 
-use super::backup::{NoBackup, lock};
-use super::backup_store::{About, Backups};
+use super::backup::{VolumeBackupError, lock};
+use super::backup_store::{BackupMetadata, Backups};
 use super::copy::Progress;
-use super::staging::{GatherError, gather};
+use super::staging::{StagingError, stage_images};
 use super::{VolumeDir, VolumesError};
 use crate::run_dir::Account;
 
@@ -18,9 +18,9 @@ pub enum RestoreError {
     #[error("{from} has no backup of {name}{}", list(.known))]
     NoBackup { from: PathBuf, name: String, known: Vec<String> },
     #[error("several hosts have made backups of it: name one by --at. Their last ones are {last}")]
-    WhichBackup { last: String },
+    Ambiguous { last: String },
     #[error("{instance} is {state}: stop it first, by `blixard vm stop {vm}`", vm = .instance.vm)]
-    Runs { instance: InstanceId, state: String },
+    Running { instance: InstanceId, state: String },
     #[error("cannot read the backup in {path}: is this root?")]
     Read { path: PathBuf, source: io::Error },
     #[error("the backup in {path} isn't whole: {image} has {bytes} bytes, and had {noted}")]
@@ -28,16 +28,16 @@ pub enum RestoreError {
     #[error("the backup in {path} names {image:?}, which is no volume")]
     Image { path: PathBuf, image: String },
     #[error(transparent)]
-    Busy(NoBackup),
+    Busy(VolumeBackupError),
     #[error(transparent)]
-    Gather(GatherError),
+    Staging(StagingError),
     #[error(transparent)]
     Volumes(VolumesError),
     #[error(
         "{instance} has its volumes again, and this host's agent hasn't told the cluster within a minute: see `journalctl -u blixard`, \
          and start the VM only once `blixard vm volumes` lists them"
     )]
-    Untold { instance: InstanceId },
+    NotReported { instance: InstanceId },
 }
 
 pub fn choose(
@@ -50,7 +50,7 @@ pub fn choose(
     // The newest backup may contain the empty volumes with which the instance started on another host.
     if at.is_none() && by_node.len() > 1 {
         let last = by_node.iter().filter_map(|(node, names)| Some(format!("{} ({node})", names.last()?)));
-        return Err(RestoreError::WhichBackup { last: last.collect::<Vec<_>>().join(", ") });
+        return Err(RestoreError::Ambiguous { last: last.collect::<Vec<_>>().join(", ") });
     }
     let known: Vec<_> = by_node.into_values().flatten().collect();
     let chosen = at.map_or(known.last(), |at| known.iter().find(|name| *name == at)).cloned();
@@ -75,10 +75,10 @@ pub struct Restore<'a> {
 
 impl Restore<'_> {
     /// Copies a backup into a staging directory, and returns that directory.
-    pub fn bring_back(&self, backups: &Backups, backup: &str) -> Result<PathBuf, RestoreError> {
+    pub fn stage(&self, backups: &Backups, backup: &str) -> Result<PathBuf, RestoreError> {
         let from = backups.path(backup);
         let unread = |source| RestoreError::Read { path: from.clone(), source };
-        let About { images, .. } = backups.about(backup).map_err(unread)?;
+        let BackupMetadata { images, .. } = backups.metadata(backup).map_err(unread)?;
         let present = self.volumes.path(&self.instance.to_string());
         let _lock = present.exists().then(|| lock(&present)).transpose().map_err(RestoreError::Busy)?;
         for (image, noted) in &images {
@@ -90,7 +90,7 @@ impl Restore<'_> {
                 return Err(RestoreError::Size { path: from, image: image.clone(), bytes, noted: *noted });
             }
         }
-        gather(&self.volumes, &self.owner, self.instance, &from, images.keys(), self.progress)
-            .map_err(RestoreError::Gather)
+        stage_images(&self.volumes, &self.owner, self.instance, &from, images.keys(), self.progress)
+            .map_err(RestoreError::Staging)
     }
 }

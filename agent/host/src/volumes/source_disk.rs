@@ -15,8 +15,8 @@ const SECTOR: u64 = 512;
 /// Magic numbers of the formats that are converted, with their `qemu-img` names.
 const FORMATS: [(&[u8], &str); 2] = [(b"QFI\xfb", "qcow2"), (b"vhdxfile", "vhdx")];
 /// Magic numbers of formats that the operator must convert. Some reference other files, which would also be read.
-const OTHERS: [&[u8]; 4] = [b"KDMV", b"# Disk D", b"conectix", b"<<< "];
-const PACKED: [&[u8]; 5] = [&[0x1f, 0x8b], &[0x28, 0xb5, 0x2f, 0xfd], b"\x89LZO", b"\xfd7zXZ", b"PK\x03\x04"];
+const UNSUPPORTED: [&[u8]; 4] = [b"KDMV", b"# Disk D", b"conectix", b"<<< "];
+const COMPRESSED: [&[u8]; 5] = [&[0x1f, 0x8b], &[0x28, 0xb5, 0x2f, 0xfd], b"\x89LZO", b"\xfd7zXZ", b"PK\x03\x04"];
 
 /// Why a disk cannot become a volume.
 #[derive(Debug, thiserror::Error)]
@@ -28,11 +28,11 @@ pub enum DiskError {
     #[error("{0} is in a format that isn't brought in: convert it first, with `qemu-img convert -O raw`")]
     Format(PathBuf),
     #[error("{0} is compressed: unpack it first")]
-    Packed(PathBuf),
+    Compressed(PathBuf),
     #[error("{0} is a backup of Proxmox: unpack it with `vma extract` on a Proxmox host, and bring in the disks")]
     Backup(PathBuf),
     #[error("{path} needs another file, {other:?}: make it whole first, with `qemu-img convert`")]
-    Backed { path: PathBuf, other: String },
+    BackingFile { path: PathBuf, other: String },
     #[error("cannot run {0}: is it in the PATH? Nix has it: nix shell nixpkgs#{1}")]
     Program(&'static str, &'static str, #[source] io::Error),
     #[error("qemu-img can't read {path}: {words}")]
@@ -57,7 +57,7 @@ impl Disk {
     pub fn find(
         path: &Path,
         partition: Option<usize>,
-        nameless: &dyn Fn() -> io::Result<File>,
+        create_temp: &dyn Fn() -> io::Result<File>,
     ) -> Result<Self, DiskError> {
         let unread = |source| DiskError::Read { path: path.to_owned(), source };
         let mut file = File::open(path).map_err(unread)?;
@@ -65,7 +65,7 @@ impl Disk {
             if file.metadata().map_err(unread)?.file_type().is_block_device() {
                 return Err(DiskError::Format(path.to_owned()));
             }
-            let raw = nameless().map_err(unread)?;
+            let raw = create_temp().map_err(unread)?;
             convert(path, format, &raw)?;
             file = raw;
         }
@@ -73,7 +73,7 @@ impl Disk {
         if size == 0 {
             return Err(DiskError::Empty(path.to_owned()));
         }
-        let (from, bytes) = part(path, &file, size, partition)?;
+        let (from, bytes) = byte_range(path, &file, size, partition)?;
         has_file_system(path, &file, from, bytes)?;
         Ok(Self { file, from, bytes })
     }
@@ -87,10 +87,10 @@ fn format_of(path: &Path, file: &File) -> Result<Option<&'static str>, DiskError
     if begins(b"VMA\0") {
         return Err(DiskError::Backup(path.to_owned()));
     }
-    if PACKED.into_iter().any(begins) {
-        return Err(DiskError::Packed(path.to_owned()));
+    if COMPRESSED.into_iter().any(begins) {
+        return Err(DiskError::Compressed(path.to_owned()));
     }
-    if OTHERS.into_iter().any(begins) {
+    if UNSUPPORTED.into_iter().any(begins) {
         return Err(DiskError::Format(path.to_owned()));
     }
     Ok(FORMATS.into_iter().find(|(with, _)| begins(with)).map(|(_, format)| format))
@@ -116,11 +116,11 @@ fn convert(path: &Path, format: &'static str, to: &File) -> Result<(), DiskError
             Err(failed(String::from_utf8_lossy(&ended.stderr).into_owned()))
         }
     };
-    let told = run(Command::new("qemu-img").args(["info", "--output=json", "-f", format]).arg(path))?;
-    let info: Info = serde_json::from_slice(&told.stdout).map_err(|error| failed(error.to_string()))?;
+    let output = run(Command::new("qemu-img").args(["info", "--output=json", "-f", format]).arg(path))?;
+    let info: Info = serde_json::from_slice(&output.stdout).map_err(|error| failed(error.to_string()))?;
     let data_file = info.format_specific.and_then(|all| Some(all.pointer("/data/data-file")?.as_str()?.to_owned()));
     if let Some(other) = info.backing_filename.or(data_file) {
-        return Err(DiskError::Backed { path: path.to_owned(), other });
+        return Err(DiskError::BackingFile { path: path.to_owned(), other });
     }
     to.set_len(info.virtual_size).map_err(|source| DiskError::Read { path: path.to_owned(), source })?;
     // The file is unnamed, so pass it through /proc.
@@ -156,12 +156,12 @@ impl Partition {
 }
 
 /// Returns the offset and length of a partition, or of the whole disk.
-fn part(path: &Path, file: &File, size: u64, wanted: Option<usize>) -> Result<(u64, u64), DiskError> {
+fn byte_range(path: &Path, file: &File, size: u64, wanted: Option<usize>) -> Result<(u64, u64), DiskError> {
     let disk = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
-    let asked = Command::new("sfdisk").args(["--json", &disk]).stdin(Stdio::null()).output();
-    let asked = asked.map_err(|source| DiskError::Program("sfdisk", "util-linux", source))?;
+    let output = Command::new("sfdisk").args(["--json", &disk]).stdin(Stdio::null()).output();
+    let output = output.map_err(|source| DiskError::Program("sfdisk", "util-linux", source))?;
     // sfdisk fails if there is no partition table.
-    let table = serde_json::from_slice::<Partitions>(&asked.stdout).ok().map(|found| found.partitiontable);
+    let table = serde_json::from_slice::<Partitions>(&output.stdout).ok().map(|found| found.partitiontable);
     let sector = table.as_ref().and_then(|table| table.sectorsize).unwrap_or(SECTOR);
     let partitions = table.map(|table| table.partitions).unwrap_or_default();
     let line = |one: &Partition| {
@@ -187,15 +187,15 @@ fn has_file_system(path: &Path, file: &File, from: u64, bytes: u64) -> Result<()
     let disk = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
     let mut blkid = Command::new("blkid");
     blkid.args(["--probe", "--output", "export", "--offset", &from.to_string(), "--size", &bytes.to_string(), &disk]);
-    let told = blkid.stdin(Stdio::null()).output();
-    let told = told.map_err(|source| DiskError::Program("blkid", "util-linux", source))?;
-    let told = String::from_utf8_lossy(&told.stdout).into_owned();
-    let says = |key: &str| told.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().to_owned();
-    let way_on = match says("USAGE=").as_str() {
-        "raid" if says("TYPE=") == "LVM2_member" => "activate its volume group, and bring in its volumes one by one",
+    let output = blkid.stdin(Stdio::null()).output();
+    let output = output.map_err(|source| DiskError::Program("blkid", "util-linux", source))?;
+    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    let field = |key: &str| output.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().to_owned();
+    let way_on = match field("USAGE=").as_str() {
+        "raid" if field("TYPE=") == "LVM2_member" => "activate its volume group, and bring in its volumes one by one",
         "raid" => "assemble it, and bring in the device that it makes",
         "crypto" => "open it, and bring in the device behind it",
         _ => return Ok(()),
     };
-    Err(DiskError::NoFileSystem { path: path.to_owned(), kind: says("TYPE="), way_on })
+    Err(DiskError::NoFileSystem { path: path.to_owned(), kind: field("TYPE="), way_on })
 }

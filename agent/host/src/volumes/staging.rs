@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use blixard_core::types::InstanceId;
 
 use super::copy::Progress;
-use crate::launcher::account::{AccountError, Ids};
+use crate::launcher::account::{AccountError, AccountIds};
 use crate::run_dir::Account;
 use crate::volumes::VolumeDir;
 use crate::volumes::copy::{CopyError, copy};
 
 #[derive(Debug, thiserror::Error)]
-pub enum GatherError {
+pub enum StagingError {
     #[error("cannot read {path}")]
     Read { path: PathBuf, source: io::Error },
     #[error("cannot write {path}: is there room, and is this root?")]
@@ -23,24 +23,24 @@ pub enum GatherError {
 }
 
 /// Copies `images` from `from` into a staging directory next to the volume directories, which the agent ignores.
-pub fn gather<'a>(
+pub fn stage_images<'a>(
     volumes: &VolumeDir,
     owner: &Account,
     instance: &InstanceId,
     from: &Path,
     images: impl Iterator<Item = &'a String>,
     progress: Progress,
-) -> Result<PathBuf, GatherError> {
-    let ids = Ids::of(owner, None).map_err(GatherError::Account)?;
+) -> Result<PathBuf, StagingError> {
+    let ids = AccountIds::lookup(owner, None).map_err(StagingError::Account)?;
     let to = volumes.path(&format!(".gathered-{instance}"));
-    let unwritten = |source| GatherError::Write { path: to.clone(), source };
+    let unwritten = |source| StagingError::Write { path: to.clone(), source };
     if to.exists() {
         fs::remove_dir_all(&to).map_err(unwritten)?;
     }
     ids.make_dir(&to).map_err(unwritten)?;
     for image in images {
         let (from, path) = (from.join(image), to.join(image));
-        let unread = |source| GatherError::Read { path: from.clone(), source };
+        let unread = |source| StagingError::Read { path: from.clone(), source };
         let source = File::open(&from).map_err(unread)?;
         let bytes = source.metadata().map_err(unread)?.len();
         let target = File::create_new(&path).map_err(unwritten)?;
@@ -48,7 +48,7 @@ pub fn gather<'a>(
             CopyError::Source(source) => unread(source),
             CopyError::Copy(source) => unwritten(source),
         })?;
-        ids.own(&path).map_err(unwritten)?;
+        ids.chown(&path).map_err(unwritten)?;
     }
     Ok(to)
 }

@@ -9,7 +9,7 @@ use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::adopt::declaration::declaration;
 use blixard_host::volumes::adopt::source::{Source, SourceName};
 use blixard_host::volumes::adopt::{AdoptError, change_unit, systemctl};
-use blixard_host::volumes::staging::gather;
+use blixard_host::volumes::staging::stage_images;
 use clap::Args;
 
 use super::import::check;
@@ -46,7 +46,7 @@ pub async fn adopt(args: &AdoptArgs) -> Asked {
     check(changing, &instance, config.name().as_str()).await?;
     let declaration = declaration(&source, &vm, config.name());
     if !yes {
-        let to = VolumeDir::of(&config.node.data_dir).path(&instance.to_string());
+        let to = VolumeDir::new(&config.node.data_dir).path(&instance.to_string());
         return changing.answer.say(&plan(&source, name.as_ref(), &to, &declaration));
     }
     let unit = source.unit();
@@ -74,15 +74,16 @@ async fn copy_images(args: &AdoptArgs, config: &Config, instance: &InstanceId) -
     if source.images.is_empty() {
         return Ok(Vec::new());
     }
-    let (volumes, changing) = (VolumeDir::of(&config.node.data_dir), &args.changing);
-    let gathered = gather(&volumes, &config.vm_account(), instance, &source.directory, source.images.keys(), said);
-    let gathered = gathered.map_err(|error| AskError::Adopt(AdoptError::Gather(error)))?;
+    let (volumes, changing) = (VolumeDir::new(&config.node.data_dir), &args.changing);
+    let gathered =
+        stage_images(&volumes, &config.vm_account(), instance, &source.directory, source.images.keys(), said);
+    let gathered = gathered.map_err(|error| AskError::Adopt(AdoptError::Staging(error)))?;
     // The VM may have been declared in the meantime.
     check(changing, instance, config.name().as_str()).await?;
     let replaced = volumes.replace(&instance.to_string(), &gathered);
     replaced.map_err(|error| AskError::Adopt(AdoptError::Volumes(error)))?;
     let is_told = is_told(changing, instance, config.name()).await?;
-    is_told.then(|| source.images.into_keys().collect()).ok_or(AskError::Adopt(AdoptError::Untold))
+    is_told.then(|| source.images.into_keys().collect()).ok_or(AskError::Adopt(AdoptError::NotReported))
 }
 
 fn plan(source: &Source, name: Option<&VmName>, to: &Path, declaration: &str) -> String {

@@ -46,18 +46,18 @@ pub async fn back_up(args: BackupArgs) -> Asked {
     // Use a stale read, so that backups also work without a quorum.
     let instances = of_host(&args.changing, config.name(), &args.names, proto::Freshness::Stale).await?;
     let host = Arc::new(Backup {
-        volumes: VolumeDir::of(&config.node.data_dir),
+        volumes: VolumeDir::new(&config.node.data_dir),
         run_dir: RunDir::new(&config.node.run_dir),
         node: config.name().clone(),
         to: args.to,
         keep: args.keep,
         next_within: args.next_within,
         progress: said,
-        is_to_end: AtomicBool::new(false),
+        cancelled: AtomicBool::new(false),
     });
     let (mut made, mut failed) = (Vec::new(), BTreeMap::new());
     for instance in instances {
-        match host.wait_for(&instance).await {
+        match host.run(&instance).await {
             Ok(path) => {
                 answer.tell(&format!("{instance} is backed up in {}\n", path.display()))?;
                 made.push(path);

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use blixard_core::types::{InstanceId, VmName};
 use blixard_daemon::config::Config;
-use blixard_host::launcher::account::Ids;
+use blixard_host::launcher::account::AccountIds;
 use blixard_host::volumes::VolumeDir;
-use blixard_host::volumes::import::{ImportError, bring_in, keep};
+use blixard_host::volumes::import::{ImportError, copy_disk, persist};
 use blixard_proto::api as proto;
 use clap::Args;
 
@@ -43,15 +43,16 @@ pub async fn import(args: &ImportArgs) -> Asked {
     let config = Config::load(config).map_err(AskError::Config)?;
     let own = config.name().to_string();
     check(changing, &instance, &own).await?;
-    let volumes = VolumeDir::of(&config.node.data_dir);
+    let volumes = VolumeDir::new(&config.node.data_dir);
     let target = volumes.path(&instance.to_string()).join(image);
-    let ids = Ids::of(&config.vm_account(), None).map_err(|error| AskError::Import(ImportError::Account(error)))?;
-    let (copied, bytes) = bring_in(source, *partition, image, &target, &ids, said).map_err(AskError::Import)?;
+    let ids = AccountIds::lookup(&config.vm_account(), None)
+        .map_err(|error| AskError::Import(ImportError::Account(error)))?;
+    let (copied, bytes) = copy_disk(source, *partition, image, &target, &ids, said).map_err(AskError::Import)?;
     // The VM may have been declared in the meantime, and may be running or expect its volumes elsewhere.
     check(changing, &instance, &own).await?;
-    keep(&copied, &target, &ids).map_err(AskError::Import)?;
+    persist(&copied, &target, &ids).map_err(AskError::Import)?;
     if !is_told(changing, &instance, config.name()).await? {
-        return Err(AskError::Import(ImportError::Untold(target)));
+        return Err(AskError::Import(ImportError::NotReported(target)));
     }
     check(changing, &instance, &own).await?;
     let size = bytes.div_ceil(1 << 20);
@@ -71,7 +72,7 @@ pub async fn check(changing: &Changing, instance: &InstanceId, own: &str) -> Res
     let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
     let status = client.status(request).await.map_err(AskError::Refused)?.into_inner();
     if status.cluster.is_some_and(|cluster| cluster.feature_level < 2) {
-        return Err(AskError::Import(ImportError::Forgetful));
+        return Err(AskError::Import(ImportError::FeatureLevelTooLow));
     }
     let name = instance.to_string();
     match status.instances.into_iter().find(|shown| shown.name == name && !shown.node.is_empty()) {

@@ -43,20 +43,20 @@ pub async fn restore(args: &RestoreArgs) -> Asked {
     let instance = instance(changing, config.name(), name, from).await?;
     check(changing, &instance).await?;
     let host = Restore {
-        volumes: VolumeDir::of(&config.node.data_dir),
+        volumes: VolumeDir::new(&config.node.data_dir),
         owner: config.vm_account(),
         progress: said,
         instance: &instance,
     };
-    let backups = Backups::of(from, &instance);
+    let backups = Backups::new(from, &instance);
     let backup = choose(&backups, from, &instance, at.as_ref()).map_err(AskError::Restore)?;
-    let restored = host.bring_back(&backups, &backup).map_err(AskError::Restore)?;
+    let restored = host.stage(&backups, &backup).map_err(AskError::Restore)?;
     // The instance may have been started in the meantime.
     check(changing, &instance).await?;
     let aside = host.volumes.replace(&instance.to_string(), &restored);
     let aside = aside.map_err(|error| AskError::Restore(RestoreError::Volumes(error)))?;
     if !is_told(changing, &instance, config.name()).await? {
-        return Err(AskError::Restore(RestoreError::Untold { instance }));
+        return Err(AskError::Restore(RestoreError::NotReported { instance }));
     }
     let before = aside
         .map_or(String::new(), |aside| format!("; the earlier ones are in {}", host.volumes.path(&aside).display()));
@@ -67,7 +67,7 @@ pub async fn restore(args: &RestoreArgs) -> Asked {
 async fn instance(changing: &Changing, own: &NodeName, name: &str, from: &Path) -> Result<InstanceId, AskError> {
     let found = match of_host(changing, own, &[name.to_owned()], proto::Freshness::Linearizable).await {
         Err(AskError::NotHere(NotHere::Nowhere { .. })) => {
-            let has_backups = |id: &InstanceId| Backups::of(from, id).names().is_ok_and(|names| !names.is_empty());
+            let has_backups = |id: &InstanceId| Backups::new(from, id).names().is_ok_and(|names| !names.is_empty());
             let meant = [name.to_owned(), format!("{name}-0")].into_iter().filter_map(|name| name.parse().ok());
             meant.filter(has_backups).take(1).collect()
         }
@@ -101,7 +101,7 @@ async fn check(changing: &Changing, instance: &InstanceId) -> Result<(), AskErro
             _ => return Ok(()),
         };
         if state != "stopping" || begun.elapsed() > MAX_STOP {
-            return Err(AskError::Restore(RestoreError::Runs { instance: instance.clone(), state }));
+            return Err(AskError::Restore(RestoreError::Running { instance: instance.clone(), state }));
         }
         tokio::time::sleep(LOOK_AGAIN).await;
     }

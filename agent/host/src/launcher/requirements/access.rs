@@ -19,7 +19,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::launcher::account::{Ids, KVM};
+use crate::launcher::account::{AccountIds, KVM_GROUP};
 use crate::run_dir::Account;
 
 /// The socket in the run directory. Only root can connect to it.
@@ -65,7 +65,9 @@ pub fn serve() -> io::Result<()> {
 /// Runs the check in a separate thread, because Linux keeps credentials per thread and the switch cannot be undone.
 fn check(request: &Request) -> io::Result<BTreeSet<String>> {
     let as_user = || {
-        Ids::of(&request.account, Some(KVM)).and_then(|ids| ids.assume()).map_err(io::Error::other)?;
+        AccountIds::lookup(&request.account, Some(KVM_GROUP))
+            .and_then(|ids| ids.drop_privileges())
+            .map_err(io::Error::other)?;
         Ok(request.paths.iter().filter(|path| can_open(Path::new(path))).cloned().collect())
     };
     thread::scope(|scope| scope.spawn(as_user).join().expect("the check does not panic"))

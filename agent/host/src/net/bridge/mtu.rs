@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use crate::net::tap::{self, MAX_MTU, NET, TapError};
+use crate::net::tap::{self, MAX_MTU, SYS_CLASS_NET, TapError};
 
 /// The taps of VMs on each bridge.
-pub type Attached = BTreeMap<String, BTreeSet<String>>;
+pub type AttachedTaps = BTreeMap<String, BTreeSet<String>>;
 
 /// The inputs of the MTU decision for one bridge.
 #[derive(PartialEq, Eq, Debug)]
@@ -25,14 +25,14 @@ struct Bridge {
 
 /// Tracks the bridges whose MTU did not rise with their taps. Raising those taps again would cause endless link events.
 #[derive(Default)]
-pub struct Mtus(BTreeMap<String, Bridge>);
+pub struct MtuSync(BTreeMap<String, Bridge>);
 
-impl Mtus {
+impl MtuSync {
     /// Updates the taps of all bridges. Continues with the other bridges after a failure.
     ///
     /// # Errors
     /// The first tap whose MTU cannot be set.
-    pub fn sync(&mut self, attached: &Attached) -> Result<(), TapError> {
+    pub fn sync(&mut self, attached: &AttachedTaps) -> Result<(), TapError> {
         self.0.retain(|name, _| attached.contains_key(name));
         attached.iter().map(|(name, taps)| self.sync_bridge(name, taps)).fold(Ok(()), Result::and)
     }
@@ -55,7 +55,7 @@ impl Mtus {
 impl Bridge {
     /// Returns `None` if the bridge no longer exists.
     fn read(name: &str, taps: &BTreeSet<String>) -> Option<Self> {
-        let dir = Path::new(NET).join(name);
+        let dir = Path::new(SYS_CLASS_NET).join(name);
         let ports = fs::read_dir(dir.join("brif")).ok()?.filter_map(|port| port.ok()?.file_name().into_string().ok());
         Some(Self {
             index: fs::read_to_string(dir.join("ifindex")).ok()?.trim().parse().ok(),

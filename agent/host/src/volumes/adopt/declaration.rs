@@ -2,7 +2,7 @@
 
 use blixard_core::types::{NodeName, VmName};
 
-use super::runner::MachineId;
+use super::runner::GuestMachineId;
 use super::source::{PathChange, Source};
 
 /// The longest value of the option `hostName`.
@@ -32,8 +32,8 @@ pub fn declaration(source: &Source, vm: &VmName, host: &NodeName) -> String {
         steps.push(format!("Set hostName: {host_name:?} is not a DNS label, so the guest would be named {vm}-0."));
     }
     match &source.runner.machine_id {
-        Some(MachineId::Found(id)) => guest.push(machine_id(id)),
-        Some(MachineId::Assumed(id)) => {
+        Some(GuestMachineId::Found(id)) => guest.push(machine_id(id)),
+        Some(GuestMachineId::Assumed(id)) => {
             guest.push(machine_id(id));
             steps.push("Compare microvm.machineId with the guest's /etc/machine-id: it is an assumed default.".into());
         }

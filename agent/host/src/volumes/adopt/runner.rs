@@ -13,7 +13,7 @@ const STORE: &str = "/nix/store";
 
 /// A guest's machine id as 32 hexadecimal digits.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum MachineId {
+pub enum GuestMachineId {
     /// Read from the guest's system or from the runner.
     Found(String),
     /// The default of microvm.nix for the host name: the guest's system is only on its store disk.
@@ -23,7 +23,7 @@ pub enum MachineId {
 #[derive(Default, PartialEq, Eq, Debug)]
 pub struct Runner {
     pub host_name: Option<String>,
-    pub machine_id: Option<MachineId>,
+    pub machine_id: Option<GuestMachineId>,
     /// Volume images as declared: relative to the VM's directory, or absolute.
     pub images: Vec<String>,
     /// Sources of shares, except the Nix store.
@@ -59,9 +59,9 @@ impl Runner {
         let uuid = smbios.find_map(|(_, value)| field(value, "uuid=")).map(|uuid| uuid.replace('-', ""));
         let is_id = |id: &String| id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
         runner.machine_id = match etc("machine-id").filter(is_id).or(uuid.filter(is_id)) {
-            Some(id) => Some(MachineId::Found(id)),
+            Some(id) => Some(GuestMachineId::Found(id)),
             None if !systems.is_empty() => None,
-            None => runner.host_name.as_deref().map(|name| MachineId::Assumed(default_machine_id(name))),
+            None => runner.host_name.as_deref().map(|name| GuestMachineId::Assumed(default_machine_id(name))),
         };
         runner
     }

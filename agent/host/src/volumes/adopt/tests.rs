@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::AdoptError;
 use super::declaration::declaration;
-use super::runner::{MachineId, Runner};
+use super::runner::{GuestMachineId, Runner};
 use super::source::{Source, SourceName};
 
 const ID: &str = "5e1f0c2ab7d94e6f8a3b1c0d9e8f7a6b";
@@ -98,7 +98,7 @@ fn a_flake_vm_whose_system_is_not_on_the_host_keeps_its_identity() {
     let vm = Installed::with("");
     vm.write("flake", "git+file:///etc/nixos");
     // As microvm.nix evaluates it for `mx1`.
-    let default = MachineId::Assumed("19d64c3b524a7a9d0d196ed5df17c60c".to_owned());
+    let default = GuestMachineId::Assumed("19d64c3b524a7a9d0d196ed5df17c60c".to_owned());
     assert_eq!(vm.read().unwrap().runner.machine_id, Some(default));
     assert!(vm.declaration().contains("Compare microvm.machineId"));
 

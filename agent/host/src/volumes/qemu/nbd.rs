@@ -46,19 +46,19 @@ impl Export {
     ///
     /// # Errors
     /// Fails if the server returns an error or disconnects.
-    pub fn read(&mut self, at: u64, piece: &mut [u8]) -> io::Result<()> {
+    pub fn read(&mut self, at: u64, chunk: &mut [u8]) -> io::Result<()> {
         // The flags, the type (`NBD_CMD_READ`) and the cookie are all 0.
         let mut request = REQUEST.to_be_bytes().to_vec();
         request.extend([0; 12]);
         request.extend(at.to_be_bytes());
-        request.extend(u32::try_from(piece.len()).map_err(io::Error::other)?.to_be_bytes());
+        request.extend(u32::try_from(chunk.len()).map_err(io::Error::other)?.to_be_bytes());
         self.stream.write_all(&request)?;
         let mut reply = [0; 16];
         self.stream.read_exact(&mut reply)?;
         let [magic, error] = [0, 4].map(|at| u32::from_be_bytes(reply[at..at + 4].try_into().expect("four bytes")));
         match error.cast_signed() {
             _ if magic != REPLY => Err(io::ErrorKind::InvalidData.into()),
-            0 => self.stream.read_exact(piece),
+            0 => self.stream.read_exact(chunk),
             error => Err(io::Error::from_raw_os_error(error)),
         }
     }
@@ -88,11 +88,11 @@ mod tests {
             }
         });
         let mut export = Export::open(own, "disk").unwrap();
-        let mut piece = [0; 4];
-        export.read(7, &mut piece).unwrap();
-        assert_eq!((export.bytes, &piece), (512, b"data"));
-        assert_eq!(export.read(7, &mut piece).unwrap_err().raw_os_error(), Some(5));
+        let mut chunk = [0; 4];
+        export.read(7, &mut chunk).unwrap();
+        assert_eq!((export.bytes, &chunk), (512, b"data"));
+        assert_eq!(export.read(7, &mut chunk).unwrap_err().raw_os_error(), Some(5));
         serving.join().unwrap();
-        export.read(7, &mut piece).unwrap_err();
+        export.read(7, &mut chunk).unwrap_err();
     }
 }

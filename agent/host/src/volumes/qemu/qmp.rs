@@ -15,12 +15,12 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg}
 use serde_json::{Value, json};
 
 /// Timeout for a response. Another client may be served first.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub enum MonitorError {
     #[error("QEMU doesn't answer at {path}: has the VM ended?")]
-    Silent { path: PathBuf, source: io::Error },
+    Unreachable { path: PathBuf, source: io::Error },
     #[error("QEMU refuses {command}: {reason}")]
     Refused { command: String, reason: String },
 }
@@ -39,8 +39,8 @@ impl Monitor {
     pub fn connect(directory: &Path, socket: &str) -> Result<Self, MonitorError> {
         let path = directory.join(socket);
         match connect(directory, socket) {
-            Ok(stream) => Self::greet(stream, path),
-            Err(source) => Err(MonitorError::Silent { path, source }),
+            Ok(stream) => Self::handshake(stream, path),
+            Err(source) => Err(MonitorError::Unreachable { path, source }),
         }
     }
 
@@ -48,10 +48,10 @@ impl Monitor {
     ///
     /// # Errors
     /// `Unreachable`, `Refused`.
-    pub fn greet(stream: UnixStream, path: PathBuf) -> Result<Self, MonitorError> {
+    pub fn handshake(stream: UnixStream, path: PathBuf) -> Result<Self, MonitorError> {
         let mut monitor = Self { lines: BufReader::new(stream), path };
         monitor.read()?;
-        monitor.ask("qmp_capabilities", &json!({}))?;
+        monitor.execute("qmp_capabilities", &json!({}))?;
         Ok(monitor)
     }
 
@@ -59,7 +59,7 @@ impl Monitor {
     ///
     /// # Errors
     /// `Unreachable`, `Refused`.
-    pub fn ask(&mut self, command: &str, arguments: &Value) -> Result<Value, MonitorError> {
+    pub fn execute(&mut self, command: &str, arguments: &Value) -> Result<Value, MonitorError> {
         self.send(command, arguments, &[])
     }
 
@@ -67,28 +67,28 @@ impl Monitor {
     ///
     /// # Errors
     /// `Unreachable`, `Refused`.
-    pub fn lend(&mut self, number: usize, file: &File) -> Result<(), MonitorError> {
+    pub fn add_fd(&mut self, number: usize, file: &File) -> Result<(), MonitorError> {
         self.send("add-fd", &json!({ "fdset-id": number }), &[file.as_fd()]).map(drop)
     }
 
     fn send(&mut self, command: &str, arguments: &Value, files: &[BorrowedFd<'_>]) -> Result<Value, MonitorError> {
         let line = format!("{}\n", json!({ "execute": command, "arguments": arguments }));
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut beside = SendAncillaryBuffer::new(&mut space);
+        let mut ancillary = SendAncillaryBuffer::new(&mut space);
         if !files.is_empty() {
-            beside.push(SendAncillaryMessage::ScmRights(files));
+            ancillary.push(SendAncillaryMessage::ScmRights(files));
         }
         // A Unix stream socket accepts a short message in a single write.
-        let sent = sendmsg(self.lines.get_ref(), &[IoSlice::new(line.as_bytes())], &mut beside, SendFlags::NOSIGNAL);
-        sent.map_err(|error| self.silent(error.into()))?;
+        let sent = sendmsg(self.lines.get_ref(), &[IoSlice::new(line.as_bytes())], &mut ancillary, SendFlags::NOSIGNAL);
+        sent.map_err(|error| self.unreachable(error.into()))?;
         loop {
-            let answer = self.read()?;
-            if let Some(error) = answer.get("error") {
+            let response = self.read()?;
+            if let Some(error) = response.get("error") {
                 let reason = error["desc"].as_str().unwrap_or("it doesn't say why").to_owned();
                 return Err(MonitorError::Refused { command: command.to_owned(), reason });
             }
-            if let Some(answer) = answer.get("return") {
-                return Ok(answer.clone());
+            if let Some(response) = response.get("return") {
+                return Ok(response.clone());
             }
         }
     }
@@ -101,11 +101,11 @@ impl Monitor {
             Ok(_) => serde_json::from_str(&line).map_err(io::Error::from),
             Err(error) => Err(error),
         };
-        read.map_err(|source| self.silent(source))
+        read.map_err(|source| self.unreachable(source))
     }
 
-    fn silent(&self, source: io::Error) -> MonitorError {
-        MonitorError::Silent { path: self.path.clone(), source }
+    fn unreachable(&self, source: io::Error) -> MonitorError {
+        MonitorError::Unreachable { path: self.path.clone(), source }
     }
 }
 
@@ -116,7 +116,7 @@ impl Monitor {
 pub fn connect(directory: &Path, socket: &str) -> io::Result<UnixStream> {
     let directory = File::open(directory)?;
     let stream = UnixStream::connect(format!("/proc/self/fd/{}/{socket}", directory.as_raw_fd()))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     Ok(stream)
 }
 
@@ -127,24 +127,25 @@ mod tests {
     use super::*;
 
     /// Executes a command against a fake monitor that sends `lines`.
-    fn answered(lines: &str) -> Result<Value, MonitorError> {
+    fn response_to(lines: &str) -> Result<Value, MonitorError> {
         let (own, mut other) = UnixStream::pair().unwrap();
         other.write_all(format!("{{\"QMP\": {{}}}}\n{{\"return\": {{}}}}\n{lines}").as_bytes()).unwrap();
         other.shutdown(std::net::Shutdown::Write).unwrap();
-        Monitor::greet(own, "qmp".into())?.ask("query-jobs", &json!({}))
+        Monitor::handshake(own, "qmp".into())?.execute("query-jobs", &json!({}))
     }
 
     #[test]
     fn events_are_skipped_until_the_response() {
-        let answer = answered("{\"event\": \"JOB_STATUS_CHANGE\"}\n{\"return\": [1]}\n");
-        assert_eq!(answer.unwrap(), json!([1]));
+        let response = response_to("{\"event\": \"JOB_STATUS_CHANGE\"}\n{\"return\": [1]}\n");
+        assert_eq!(response.unwrap(), json!([1]));
     }
 
     #[test]
     fn a_refusal_is_distinguished_from_a_disconnect() {
-        let refused = answered("{\"error\": {\"class\": \"GenericError\", \"desc\": \"no such job\"}}\n").unwrap_err();
+        let refused =
+            response_to("{\"error\": {\"class\": \"GenericError\", \"desc\": \"no such job\"}}\n").unwrap_err();
         assert_eq!(refused.to_string(), "QEMU refuses query-jobs: no such job");
-        assert!(matches!(answered("").unwrap_err(), MonitorError::Silent { .. }));
-        assert!(matches!(answered("{\"ret").unwrap_err(), MonitorError::Silent { .. }));
+        assert!(matches!(response_to("").unwrap_err(), MonitorError::Unreachable { .. }));
+        assert!(matches!(response_to("{\"ret").unwrap_err(), MonitorError::Unreachable { .. }));
     }
 }

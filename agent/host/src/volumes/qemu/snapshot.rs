@@ -13,24 +13,24 @@ use serde_json::{Value, json};
 
 use super::nbd::Export;
 use super::qmp::{Monitor, MonitorError, connect};
-use crate::volumes::nameless;
+use crate::volumes::anonymous_file;
 
 /// Prefix of the QEMU jobs and block nodes that a backup creates.
-const OWN: &str = "blixard-backup-";
+const NAME_PREFIX: &str = "blixard-backup-";
 /// The NBD socket, relative to the VM's working directory, which is also QEMU's.
-const EXPORTS: &str = "backup.sock";
+const NBD_SOCKET: &str = "backup.sock";
 /// The id of the first fd set passed to QEMU.
-const FIRST_FILE: usize = 7420;
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const FIRST_FDSET: usize = 7420;
+const JOB_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     #[error(transparent)]
     Monitor(#[from] MonitorError),
     #[error("QEMU says what this release doesn't understand")]
-    Answer(#[from] serde_json::Error),
+    Response(#[from] serde_json::Error),
     #[error("cannot make a file beside the volumes")]
-    Spare(#[source] io::Error),
+    Overlay(#[source] io::Error),
     #[error("QEMU can't save what the guest changes: {0}")]
     Save(String),
     #[error("cannot read the disk from QEMU: has the VM ended?")]
@@ -91,7 +91,7 @@ impl<'a> Snapshot<'a> {
     /// `Read`.
     pub fn open(&self, image: &str) -> Result<Option<Export>, SnapshotError> {
         let Some(name) = self.exports.get(image) else { return Ok(None) };
-        let opened = connect(self.directory, EXPORTS).and_then(|stream| Export::open(stream, name));
+        let opened = connect(self.directory, NBD_SOCKET).and_then(|stream| Export::open(stream, name));
         opened.map(Some).map_err(SnapshotError::Read)
     }
 
@@ -101,26 +101,26 @@ impl<'a> Snapshot<'a> {
 
     fn begin(&self) -> Result<BTreeMap<String, String>, SnapshotError> {
         let mut monitor = self.monitor()?;
-        let drives: Vec<Drive> = serde_json::from_value(monitor.ask("query-block", &json!({}))?)?;
+        let drives: Vec<Drive> = serde_json::from_value(monitor.execute("query-block", &json!({}))?)?;
         let mut exports = BTreeMap::new();
         let mut actions = Vec::new();
         for (number, drive) in drives.into_iter().filter_map(|drive| drive.inserted).enumerate() {
             // Disks outside the working directory belong to the host.
             let Some(image) = self.image(&drive.file) else { continue };
-            let own = format!("{OWN}{number}");
-            self.add_spare(&mut monitor, number, &own, &drive)?;
+            let own = format!("{NAME_PREFIX}{number}");
+            self.add_overlay(&mut monitor, number, &own, &drive)?;
             let save = json!({
                 "job-id": own, "device": drive.node_name, "target": own, "sync": "none", "auto-dismiss": false
             });
             actions.push(json!({ "type": "blockdev-backup", "data": save }));
             exports.insert(image, own);
         }
-        monitor.ask("transaction", &json!({ "actions": actions }))?;
+        monitor.execute("transaction", &json!({ "actions": actions }))?;
         // QEMU does not replace a socket left by a killed VM.
-        _ = fs::remove_file(self.directory.join(EXPORTS));
-        monitor.ask("nbd-server-start", &json!({ "addr": { "type": "unix", "data": { "path": EXPORTS } } }))?;
+        _ = fs::remove_file(self.directory.join(NBD_SOCKET));
+        monitor.execute("nbd-server-start", &json!({ "addr": { "type": "unix", "data": { "path": NBD_SOCKET } } }))?;
         for own in exports.values() {
-            monitor.ask("block-export-add", &json!({ "type": "nbd", "id": own, "node-name": own, "name": own }))?;
+            monitor.execute("block-export-add", &json!({ "type": "nbd", "id": own, "node-name": own, "name": own }))?;
         }
         Ok(exports)
     }
@@ -132,7 +132,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// Adds an overlay that receives the old contents of overwritten blocks. Its unnamed file disappears with QEMU.
-    fn add_spare(
+    fn add_overlay(
         &self,
         monitor: &mut Monitor,
         number: usize,
@@ -140,24 +140,24 @@ impl<'a> Snapshot<'a> {
         drive: &Inserted,
     ) -> Result<(), SnapshotError> {
         let volumes = self.directory.parent().unwrap_or(self.directory);
-        let spare = nameless(volumes).map_err(SnapshotError::Spare)?;
-        let (set, file) = (FIRST_FILE + number, format!("{own}-file"));
-        monitor.lend(set, &spare)?;
+        let overlay = anonymous_file(volumes).map_err(SnapshotError::Overlay)?;
+        let (set, file) = (FIRST_FDSET + number, format!("{own}-file"));
+        monitor.add_fd(set, &overlay)?;
         let lent = format!("/dev/fdset/{set}");
-        monitor.ask("blockdev-add", &json!({ "driver": "file", "node-name": file, "filename": lent }))?;
+        monitor.execute("blockdev-add", &json!({ "driver": "file", "node-name": file, "filename": lent }))?;
         let format = json!({ "driver": "qcow2", "file": file, "size": drive.image.virtual_size });
-        monitor.ask("blockdev-create", &json!({ "job-id": own, "options": format }))?;
+        monitor.execute("blockdev-create", &json!({ "job-id": own, "options": format }))?;
         loop {
             let job = jobs(monitor)?.into_iter().find(|job| job.id == own);
             match job {
                 Some(Job { error: Some(error), .. }) => return Err(SnapshotError::Save(error)),
-                Some(job) if job.status != "concluded" => thread::sleep(LOOK_AGAIN),
+                Some(job) if job.status != "concluded" => thread::sleep(JOB_POLL_INTERVAL),
                 _ => break,
             }
         }
-        monitor.ask("job-dismiss", &json!({ "id": own }))?;
-        let spare = json!({ "driver": "qcow2", "node-name": own, "file": file, "backing": drive.node_name });
-        monitor.ask("blockdev-add", &spare)?;
+        monitor.execute("job-dismiss", &json!({ "id": own }))?;
+        let overlay = json!({ "driver": "qcow2", "node-name": own, "file": file, "backing": drive.node_name });
+        monitor.execute("blockdev-add", &overlay)?;
         Ok(())
     }
 
@@ -165,37 +165,37 @@ impl<'a> Snapshot<'a> {
     fn clear(&self) -> Result<(), SnapshotError> {
         let mut monitor = self.monitor()?;
         // This fails if no server is running.
-        _ = monitor.ask("nbd-server-stop", &json!({}));
+        _ = monitor.execute("nbd-server-stop", &json!({}));
         loop {
             let jobs = jobs(&mut monitor)?;
             for Job { id, status, .. } in &jobs {
                 match status.as_str() {
-                    "concluded" => monitor.ask("job-dismiss", &json!({ "id": id }))?,
+                    "concluded" => monitor.execute("job-dismiss", &json!({ "id": id }))?,
                     "aborting" | "null" => Value::Null,
-                    _ => monitor.ask("job-cancel", &json!({ "id": id }))?,
+                    _ => monitor.execute("job-cancel", &json!({ "id": id }))?,
                 };
             }
             if jobs.iter().all(|job| job.status == "concluded") {
                 break;
             }
-            thread::sleep(LOOK_AGAIN);
+            thread::sleep(JOB_POLL_INTERVAL);
         }
-        let nodes = monitor.ask("query-named-block-nodes", &json!({ "flat": true }))?;
+        let nodes = monitor.execute("query-named-block-nodes", &json!({ "flat": true }))?;
         let names = all(&nodes).iter().filter_map(|node| node["node-name"].as_str());
-        let mut names: Vec<_> = names.filter(|name| name.starts_with(OWN)).collect();
+        let mut names: Vec<_> = names.filter(|name| name.starts_with(NAME_PREFIX)).collect();
         // Delete each overlay node before its file node.
         names.sort_by_key(|name| name.len());
         for name in names {
-            monitor.ask("blockdev-del", &json!({ "node-name": name }))?;
+            monitor.execute("blockdev-del", &json!({ "node-name": name }))?;
         }
-        for set in all(&monitor.ask("query-fdsets", &json!({}))?) {
-            if set["fdset-id"].as_u64() >= Some(FIRST_FILE as u64) {
-                monitor.ask("remove-fd", &json!({ "fdset-id": set["fdset-id"] }))?;
+        for set in all(&monitor.execute("query-fdsets", &json!({}))?) {
+            if set["fdset-id"].as_u64() >= Some(FIRST_FDSET as u64) {
+                monitor.execute("remove-fd", &json!({ "fdset-id": set["fdset-id"] }))?;
             }
         }
         // QEMU pauses the guest if the overlay ran out of space.
-        if monitor.ask("query-status", &json!({}))?["status"] == "io-error" {
-            monitor.ask("cont", &json!({}))?;
+        if monitor.execute("query-status", &json!({}))?["status"] == "io-error" {
+            monitor.execute("cont", &json!({}))?;
         }
         Ok(())
     }
@@ -209,8 +209,8 @@ impl Drop for Snapshot<'_> {
 }
 
 fn jobs(monitor: &mut Monitor) -> Result<Vec<Job>, SnapshotError> {
-    let jobs: Vec<Job> = serde_json::from_value(monitor.ask("query-jobs", &json!({}))?)?;
-    Ok(jobs.into_iter().filter(|job| job.id.starts_with(OWN)).collect())
+    let jobs: Vec<Job> = serde_json::from_value(monitor.execute("query-jobs", &json!({}))?)?;
+    Ok(jobs.into_iter().filter(|job| job.id.starts_with(NAME_PREFIX)).collect())
 }
 
 fn all(list: &Value) -> &[Value] {
