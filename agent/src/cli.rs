@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use blixard_daemon::agent::{self, Traits};
+use blixard_daemon::agent::{self, AgentOptions};
 use blixard_host::launcher::LauncherArgs;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
@@ -294,7 +294,7 @@ pub fn run(cli: Cli) -> ExitCode {
     let remote = cli.remote.remote().filter(|_| !matches!(cli.command, Verb::Switching(_)));
     match cli.command {
         verb if remote.is_some() && verb.works_here() => finish(Err(error::AskError::OnlyHere)),
-        Verb::Agent { config } => agent::run(&config, Traits::of_this_machine(), agent::systemd),
+        Verb::Agent { config } => agent::run(&config, AgentOptions::for_this_machine(), agent::systemd),
         Verb::Gate(args) => blixard_host::launcher::run(&args),
         Verb::Fence(verb) => finish(fence::run(&verb)),
         Verb::Restore(args) => finish(backup::restore(&args)),

@@ -10,7 +10,7 @@ use blixard_core::command::{Reply, Request};
 use blixard_core::manifest::Manifest;
 use blixard_core::state::SESSION_WINDOW;
 use blixard_core::types::{ClientId, VmName};
-use blixard_daemon::agent::Traits;
+use blixard_daemon::agent::AgentOptions;
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::{ExplainRequest, Freshness, ManifestRequest, StatusReply};
 use blixard_testkit::channel::connect;
@@ -110,8 +110,11 @@ impl Cluster for Blixard {
 fn start(member: &mut Member, Setup { slow, timers }: Setup) {
     if let Some(Timers { election, heartbeat }) = timers {
         let ticks = |time: Duration| u16::try_from(time.as_millis() / TICK.as_millis()).expect("a timer takes seconds");
-        member.traits =
-            Traits { election_ticks: ticks(election), heartbeat_ticks: ticks(heartbeat), ..Traits::default() };
+        member.traits = AgentOptions {
+            election_ticks: ticks(election),
+            heartbeat_ticks: ticks(heartbeat),
+            ..AgentOptions::default()
+        };
     }
     member.process = Some(slow::start(member.command(), &member.log(), slow));
 }

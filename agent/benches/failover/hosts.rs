@@ -11,7 +11,7 @@ use blixard_core::fence::{FenceReply, FenceRequest, Stage};
 use blixard_core::reconcile::UnitChange;
 use blixard_core::types::{BootTime, LeaseTerms, NodeEpoch};
 use blixard_core::unit::{Observed, ObservedVm, UnitPhase, Usage, VmUnit};
-use blixard_daemon::agent::Traits;
+use blixard_daemon::agent::AgentOptions;
 use blixard_host::fence::{self, FenceSettings};
 use blixard_host::systemd::{Units, UnitsError, call_fence};
 use blixard_sys::boot_time;
@@ -49,7 +49,7 @@ pub fn be_host() -> Option<ExitCode> {
     let dir = PathBuf::from(std::env::var_os(AGENT)?);
     let units = || NotedUnits { dir: dir.clone(), observed: Mutex::default(), changes: watch::Sender::new(0) };
     let connect = |_| std::future::ready(Ok(units()));
-    Some(blixard_daemon::agent::run(&dir.join("config.toml"), Traits::default(), connect))
+    Some(blixard_daemon::agent::run(&dir.join("config.toml"), AgentOptions::default(), connect))
 }
 
 impl Host {

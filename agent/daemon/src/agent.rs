@@ -34,8 +34,8 @@ use tokio::sync::{mpsc, watch};
 
 use crate::api::{self, ApiError, Stage};
 use crate::config::{Config, ConfigError};
-use crate::enrollment::SeatError;
-use crate::reconciler::manifest_offer::Occasion;
+use crate::enrollment::EnrollmentError;
+use crate::reconciler::manifest_offer::OfferTrigger;
 use crate::telemetry::traces;
 use crate::{reconciler, telemetry, web};
 
@@ -57,13 +57,13 @@ mod role;
 mod watchdog;
 
 use data::Data;
-use machine::{Forbidden, MachineError};
+use machine::{MachineError, QuarantineReason};
 use role::Host;
 
 /// Exit status after a disk or data error: `EX_IOERR` from `sysexits.h`.
 pub const EXIT_DISK: u8 = 74;
 /// Timeout for downloading a runner.
-const REALISE: Duration = Duration::from_secs(1800);
+const RUNNER_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// A fatal agent error.
 #[derive(Debug, thiserror::Error)]
@@ -77,7 +77,7 @@ pub enum AgentError {
     )]
     MakeDir { path: PathBuf, source: std::io::Error },
     #[error("cannot open the log")]
-    OpenLog(#[source] WalError),
+    OpenWal(#[source] WalError),
     #[error("cannot open the store")]
     OpenStore(#[source] StoreError),
     #[error("cannot use this host's data")]
@@ -92,9 +92,9 @@ pub enum AgentError {
     #[error("cannot go on from the data in {path}")]
     Resume { path: PathBuf, source: StartError },
     #[error("cannot become a member of the cluster")]
-    Seat(#[source] SeatError),
+    Enrollment(#[source] EnrollmentError),
     #[error("cannot find out this machine's CPUs, memory and disk")]
-    Probe(#[source] InventoryError),
+    Inventory(#[source] InventoryError),
     #[error("cannot read or write the id of this boot")]
     Boot(#[source] FileError),
     #[error("cannot use this host's systemd")]
@@ -111,18 +111,18 @@ pub enum AgentError {
 
 impl AgentError {
     /// Returns whether a restart cannot help until an operator has repaired the disk or its data.
-    fn is_of_disk(&self) -> bool {
+    fn is_disk_error(&self) -> bool {
         match self {
             // Another running agent holds the lock and owns the API socket.
-            Self::OpenLog(WalError::Locked { .. }) | Self::OpenStore(StoreError::Locked { .. }) => false,
+            Self::OpenWal(WalError::Locked { .. }) | Self::OpenStore(StoreError::Locked { .. }) => false,
             Self::MakeDir { .. }
-            | Self::OpenLog(_)
+            | Self::OpenWal(_)
             | Self::OpenStore(_)
             | Self::Machine(_)
             | Self::StoreMissing { .. }
             | Self::Load { .. }
             | Self::Resume { .. }
-            | Self::Seat(SeatError::Keep(_) | SeatError::Decode { .. })
+            | Self::Enrollment(EnrollmentError::Persist(_) | EnrollmentError::Decode { .. })
             | Self::Node(_) => true,
             _ => false,
         }
@@ -132,7 +132,7 @@ impl AgentError {
 /// Runs the agent until a signal or an error stops it; the last log line gives the cause.
 ///
 /// `connect` is called once this host is a cluster member.
-pub fn run<U: Units, C>(config: &Path, traits: Traits, connect: impl Fn(Config) -> C) -> ExitCode
+pub fn run<U: Units, C>(config: &Path, options: AgentOptions, connect: impl Fn(Config) -> C) -> ExitCode
 where
     C: Future<Output = Result<U, UnitsError>>,
 {
@@ -146,14 +146,14 @@ where
     }));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("the system has threads to spare at start");
-    runtime.block_on(as_service(config, traits, connect))
+    runtime.block_on(run_service(config, options, connect))
 }
 
 /// Agent settings that are not user-configurable. Tests override them.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Traits {
+pub struct AgentOptions {
     /// The newest feature level that the agent supports.
-    pub understands: Level,
+    pub max_level: Level,
     /// Interval between state consistency checks, in ticks of [`server::TICK`]. Skipped if nothing has changed.
     pub check_ticks: u64,
     /// See [`Settings::election_ticks`].
@@ -165,18 +165,18 @@ pub struct Traits {
     pub machine: Option<MachineId>,
 }
 
-impl Traits {
+impl AgentOptions {
     /// Returns the default options with this machine's id.
-    pub fn of_this_machine() -> Self {
+    pub fn for_this_machine() -> Self {
         Self { machine: inventory::machine_id(), ..Self::default() }
     }
 }
 
-impl Default for Traits {
+impl Default for AgentOptions {
     /// Returns the production options, without a machine id.
     fn default() -> Self {
         Self {
-            understands: Level::NEWEST,
+            max_level: Level::NEWEST,
             check_ticks: 60_000,
             election_ticks: ELECTION_TICKS,
             heartbeat_ticks: HEARTBEAT_TICKS,
@@ -188,24 +188,24 @@ impl Default for Traits {
 
 /// A control message for a running agent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Told {
+pub enum Control {
     /// Transfer leadership and exit. Units keep running.
     Stop,
     /// Offer the manifest again.
     Reload,
 }
 
-async fn as_service<U: Units, C>(path: &Path, traits: Traits, connect: impl Fn(Config) -> C) -> ExitCode
+async fn run_service<U: Units, C>(path: &Path, options: AgentOptions, connect: impl Fn(Config) -> C) -> ExitCode
 where
     C: Future<Output = Result<U, UnitsError>>,
 {
     let config = match Config::load(path) {
         Ok(config) => config,
-        Err(error) => return failed(&AgentError::Config(error)),
+        Err(error) => return log_fatal(&AgentError::Config(error)),
     };
-    let mut told = match signals() {
-        Ok(told) => told,
-        Err(error) => return failed(&AgentError::Signals(error)),
+    let mut control = match signals() {
+        Ok(control) => control,
+        Err(error) => return log_fatal(&AgentError::Signals(error)),
     };
     let (run_dir, raft_dir) = (config.node.run_dir.clone(), config.raft_dir());
     let traced = config
@@ -214,21 +214,21 @@ where
         .map_or(Ok(()), |to| traces::start(to.endpoint.as_str(), "blixard-agent", config.name().as_str()));
     let warn = |error| tracing::warn!(error = blixard_sys::error_chain(&error), "traces are lost");
     traced.unwrap_or_else(warn);
-    let served = serve(config, traits, connect, &mut told).await;
+    let served = serve(config, options, connect, &mut control).await;
     traces::flush().await.unwrap_or_else(warn);
     let Err(error) = served else { return ExitCode::SUCCESS };
-    let status = failed(&error);
-    if error.is_of_disk() {
-        degraded::pause(&run_dir, &raft_dir, blixard_sys::error_chain(&error), &mut told).await;
+    let status = log_fatal(&error);
+    if error.is_disk_error() {
+        degraded::run(&run_dir, &raft_dir, blixard_sys::error_chain(&error), &mut control).await;
     }
     status
 }
 
 /// Logs a fatal error and returns its exit status.
-fn failed(error: &AgentError) -> ExitCode {
+fn log_fatal(error: &AgentError) -> ExitCode {
     // The error is part of the message: `journalctl` hides fields by default, and operators look for this line.
     tracing::error!("the agent ends: {}", blixard_sys::error_chain(error));
-    if error.is_of_disk() { ExitCode::from(EXIT_DISK) } else { ExitCode::FAILURE }
+    if error.is_disk_error() { ExitCode::from(EXIT_DISK) } else { ExitCode::FAILURE }
 }
 
 /// Reads this host's cluster secrets. Returns `None` if it joins without the secret.
@@ -237,24 +237,24 @@ fn secrets(config: &Config) -> Result<Option<Secrets>, SecretError> {
     config.cluster.secret_file.as_deref().map(|current| Secrets::read(current, next)).transpose()
 }
 
-/// Translates Unix signals into control messages. The channel closes after [`ControlSocket::Stop`].
-fn signals() -> Result<mpsc::Receiver<Told>, std::io::Error> {
+/// Translates Unix signals into control messages. The channel closes after [`Control::Stop`].
+fn signals() -> Result<mpsc::Receiver<Control>, std::io::Error> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let mut hang_up = signal(SignalKind::hangup())?;
-    let (tell, told) = mpsc::channel(8);
+    let (sender, control) = mpsc::channel(8);
     tokio::spawn(async move {
         loop {
-            let news = tokio::select! {
-                _ = terminate.recv() => Told::Stop,
-                _ = interrupt.recv() => Told::Stop,
-                _ = hang_up.recv() => Told::Reload,
+            let message = tokio::select! {
+                _ = terminate.recv() => Control::Stop,
+                _ = interrupt.recv() => Control::Stop,
+                _ = hang_up.recv() => Control::Reload,
             };
-            if tell.send(news).await.is_err() || news == Told::Stop {
+            if sender.send(message).await.is_err() || message == Control::Stop {
                 return;
             }
         }
     });
-    Ok(told)
+    Ok(control)
 }
 
 /// Connects to this host's systemd, with the unit settings from `config`.
@@ -277,7 +277,7 @@ pub async fn systemd(config: Config) -> Result<Systemd<NixCommand>, UnitsError> 
         tracing::warn!(%error, "cannot remove the rest of a copy, in {}", incoming.display());
     }
     let copies = list.map(|list| PeerFetcher::new(list, incoming));
-    Systemd::connect(settings, NixCommand::new(nix::ROOTS, REALISE, copies)).await
+    Systemd::connect(settings, NixCommand::new(nix::ROOTS, RUNNER_DOWNLOAD_TIMEOUT, copies)).await
 }
 
 /// Runs the agent until it is stopped or fails. `connect` is called once this host is a cluster member.
@@ -286,9 +286,9 @@ pub async fn systemd(config: Config) -> Result<Systemd<NixCommand>, UnitsError> 
 /// Returns the error that prevented startup or stopped the agent.
 pub async fn serve<U, C>(
     config: Config,
-    traits: Traits,
+    options: AgentOptions,
     connect: impl Fn(Config) -> C,
-    told: &mut mpsc::Receiver<Told>,
+    control: &mut mpsc::Receiver<Control>,
 ) -> Result<(), AgentError>
 where
     U: Units,
@@ -304,7 +304,7 @@ where
     synced.map_err(|source| AgentError::MakeDir { path: config.node.data_dir.clone(), source })?;
 
     let data = Data::open(raft_dir.clone())?;
-    machine::check(&data.dir, traits.machine.as_ref()).map_err(AgentError::Machine)?;
+    machine::check(&data.dir, options.machine.as_ref()).map_err(AgentError::Machine)?;
     let (stage, stages) = watch::channel(Stage::Starting);
     let socket = api::listen(&config.node.run_dir.join("api.sock")).map_err(AgentError::Api)?;
     let (stop_api, api_stopped) = tokio::sync::oneshot::channel::<()>();
@@ -315,20 +315,20 @@ where
         let _ = api_stopped.await;
     }));
     let watchdog = watchdog::start();
-    let mut host = Host { config, traits, secrets, stage, api: service, connect, units: None, watchdog };
-    let mut result = host.run(data, told).await;
+    let mut host = Host { config, options, secrets, stage, api: service, connect, units: None, watchdog };
+    let mut result = host.run(data, control).await;
     if let Err(AgentError::Node(NodeError::Removed { own, .. })) = &result {
-        host.clear(*own, told).await;
+        host.stop_all_units(*own, control).await;
     }
     let forbidden = match &result {
         // A restart would supersede the other agent in turn.
-        Err(AgentError::Node(NodeError::Superseded { .. })) => Some(Forbidden::Copied),
+        Err(AgentError::Node(NodeError::Superseded { .. })) => Some(QuarantineReason::Copied),
         // After a restart this server would vote before a leader could detect its outdated WAL again.
-        Err(AgentError::Node(NodeError::LostLog(_))) => Some(Forbidden::Outdated),
+        Err(AgentError::Node(NodeError::LostLog(_))) => Some(QuarantineReason::Outdated),
         _ => None,
     };
     if let Some(why) = forbidden {
-        result = machine::forbid(&raft_dir, why).map_err(AgentError::Machine).and(result);
+        result = machine::quarantine(&raft_dir, why).map_err(AgentError::Machine).and(result);
     }
     let _ = stop_api.send(());
     drop(host);
@@ -339,7 +339,7 @@ where
 }
 
 /// Offers the manifest. Aborts any earlier offer, so that an old manifest is never proposed after a new one.
-fn offer(config: &Config, handle: &Handle, occasion: Occasion, offering: &mut tokio::task::JoinSet<()>) {
+fn offer(config: &Config, handle: &Handle, occasion: OfferTrigger, offering: &mut tokio::task::JoinSet<()>) {
     let Some(file) = config.manifest.clone() else { return };
     let (handle, marker) = (handle.clone(), config.last_offer());
     offering.abort_all();
@@ -359,13 +359,13 @@ fn make_dir(path: &Path, mode: u32) -> Result<(), AgentError> {
 }
 
 /// Sends a notification to systemd, if the agent runs under it.
-fn notify(news: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(news) {
+fn notify(message: &[NotifyState<'_>]) {
+    if let Err(error) = sd_notify::notify(message) {
         tracing::warn!(%error, "cannot tell systemd the agent's state");
     }
 }
 
 /// Waits for a stop. Reloads are ignored, because the files are read later anyway.
-async fn stopped(told: &mut mpsc::Receiver<Told>) {
-    while told.recv().await == Some(Told::Reload) {}
+async fn wait_for_stop(control: &mut mpsc::Receiver<Control>) {
+    while control.recv().await == Some(Control::Reload) {}
 }

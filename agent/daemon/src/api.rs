@@ -41,14 +41,14 @@ mod tasks;
 mod users;
 pub mod view;
 
-pub use auth::{Credential, Door};
+pub use auth::{AuthenticatedApi, Credential};
 use blixard_proto::api as proto;
 pub use caller::Caller;
-use instance::OF_ONE_HOST;
-pub use instance::{GuestStream, Instances, Soon};
-pub use local_facts::{Own, Ports};
-pub use routing::Front;
-use routing::is_one;
+use instance::HOST_SCOPED_RPCS;
+pub use instance::{GuestStream, HostFuture, Instances};
+pub use local_facts::{MemberStatus, PortStatus};
+pub use routing::ApiRouter;
+use routing::is_rpc_in;
 use status::status;
 
 /// Maximum request size: the largest manifest plus framing.
@@ -107,8 +107,8 @@ pub async fn serve(
 pub struct Service {
     stage: watch::Receiver<Stage>,
     instances: Arc<OnceLock<Box<dyn Instances>>>,
-    ports: watch::Sender<Ports>,
-    turns: concurrency::Turns,
+    ports: watch::Sender<PortStatus>,
+    limiter: concurrency::RequestLimiter,
     inner: proto::api_server::ApiServer<Api>,
 }
 
@@ -127,54 +127,54 @@ impl Service {
             runtime,
         };
         let inner = proto::api_server::ApiServer::new(api).max_decoding_message_size(MAX_REQUEST_BYTES);
-        Self { stage, instances, ports, turns: concurrency::Turns::default(), inner }
+        Self { stage, instances, ports, limiter: concurrency::RequestLimiter::default(), inner }
     }
 
     /// Enables requests about this host's instances.
-    pub fn reach(&self, instances: Box<dyn Instances>) {
+    pub fn set_instances(&self, instances: Box<dyn Instances>) {
         // A second value would refer to the same units.
         let _ = self.instances.set(instances);
     }
 
     /// Handles a request from another host. Rejects it if this host is a worker and would have to forward it.
-    pub async fn answer_member(&self, mut question: ApiRequest) -> ApiResponse {
-        let is_of_one_host = is_one(OF_ONE_HOST, &question);
-        if is_of_one_host && unmark_for_host(&mut question) {
-            return self.answer_here(question).await;
+    pub async fn handle_peer_request(&self, mut request: ApiRequest) -> ApiResponse {
+        let is_host_scoped = is_rpc_in(HOST_SCOPED_RPCS, &request);
+        if is_host_scoped && unmark_for_host(&mut request) {
+            return self.handle_locally(request).await;
         }
         let stage = self.stage.borrow().clone();
         match stage {
             Stage::Worker(_) => routing::not_here("this host is no server".to_owned()).into_http(),
-            Stage::Member(handle) if is_of_one_host => match routing::read(question).await {
-                Ok(question) => self.answer_of_one_host(&handle, question).await,
+            Stage::Member(handle) if is_host_scoped => match routing::buffer_request(request).await {
+                Ok(request) => self.handle_host_scoped(&handle, request).await,
                 Err(status) => status.into_http(),
             },
-            Stage::Starting | Stage::Waiting(_) | Stage::Member(_) | Stage::Changing | Stage::Broken(_) => {
-                self.answer_here(question).await
+            Stage::Starting | Stage::Waiting(_) | Stage::Member(_) | Stage::ChangingRole | Stage::Failed(_) => {
+                self.handle_locally(request).await
             }
         }
     }
 
-    async fn answer(&self, question: ReplayRequest) -> ApiResponse {
-        let (head, body) = question.into_parts();
+    async fn handle_buffered(&self, request: ReplayRequest) -> ApiResponse {
+        let (head, body) = request.into_parts();
         let (body, answered) = body.attempt();
-        let answer = self.answer_here(http::Request::from_parts(head, body)).await;
-        if !answer.headers().contains_key(NOT_HERE) {
+        let response = self.handle_locally(http::Request::from_parts(head, body)).await;
+        if !response.headers().contains_key(NOT_HERE) {
             answered.commit();
         }
-        answer
+        response
     }
 
-    async fn answer_here(&self, question: ApiRequest) -> ApiResponse {
-        let caller = Caller::read(question.headers());
-        match Caller::serve(caller, tower::Service::call(&mut self.inner.clone(), question)).await {
-            Ok(answer) => answer,
+    async fn handle_locally(&self, request: ApiRequest) -> ApiResponse {
+        let caller = Caller::read(request.headers());
+        match Caller::serve(caller, tower::Service::call(&mut self.inner.clone(), request)).await {
+            Ok(response) => response,
         }
     }
 }
 
 /// Returns the response for a request that was interrupted by agent shutdown.
-pub fn silence() -> ApiResponse {
+pub fn shutdown_response() -> ApiResponse {
     Status::cancelled("the agent stops").into_http()
 }
 
@@ -189,9 +189,9 @@ pub enum Stage {
     /// This host is a worker and forwards requests to a server.
     Worker(Handle),
     /// This host is changing between the server and worker roles.
-    Changing,
+    ChangingRole,
     /// The agent has failed. The text gives the cause.
-    Broken(String),
+    Failed(String),
 }
 
 impl Stage {
@@ -201,8 +201,8 @@ impl Stage {
             Self::Member(handle) | Self::Worker(handle) => return Ok(handle.clone()),
             Self::Starting => "this host is not a member yet: the agent is starting".to_owned(),
             Self::Waiting(reason) => format!("this host is not a member yet: {reason}"),
-            Self::Changing => "this host is becoming a server, or ceases to be one".to_owned(),
-            Self::Broken(reason) => format!("this host's agent has stopped: {reason}"),
+            Self::ChangingRole => "this host is becoming a server, or ceases to be one".to_owned(),
+            Self::Failed(reason) => format!("this host's agent has stopped: {reason}"),
         };
         Err(routing::not_here(reason))
     }
@@ -213,7 +213,7 @@ pub struct Api {
     secrets: Option<Secrets>,
     /// Unset until the agent has connected to systemd.
     instances: Arc<OnceLock<Box<dyn Instances>>>,
-    ports: watch::Receiver<Ports>,
+    ports: watch::Receiver<PortStatus>,
     examining: Arc<Semaphore>,
     runtime: tokio::runtime::Handle,
 }

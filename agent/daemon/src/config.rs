@@ -176,7 +176,7 @@ impl Config {
     pub fn check(path: &Path) -> Result<Self, ConfigError> {
         let text = read(path)?;
         let config = Self::parse(path, &text)?;
-        config.unreachable().map_or(Ok(config), |fault| Err(located(path, &text, fault)))
+        config.unusable_address().map_or(Ok(config), |fault| Err(located(path, &text, fault)))
     }
 
     fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
@@ -201,7 +201,7 @@ impl Config {
     }
 
     /// Returns this host's name and advertised address.
-    pub fn own(&self) -> Server {
+    pub fn advertised(&self) -> Server {
         let declared =
             |address: &Spanned<Address>| Server { name: self.name().clone(), address: address.get_ref().clone() };
         let own = self.listed().cloned().or_else(|| self.node.address.as_ref().map(declared));
@@ -224,7 +224,7 @@ impl Config {
 
     /// Returns the resources available to instances: the machine's or its overrides, minus the reserve. CPU overcommit
     /// is not applied.
-    pub fn offered(&self, machine: Resources) -> Resources {
+    pub fn allocatable(&self, machine: Resources) -> Resources {
         let own = &self.resources;
         let total = Resources {
             cpus: own.cpus.unwrap_or(machine.cpus),
@@ -365,16 +365,19 @@ secret_file = "/run/secret"
     fn unset_options_have_their_documented_defaults() {
         let config = parse(GOOD).unwrap();
         assert_eq!(config.node.listen.to_string(), "[::]:7420");
-        assert_eq!(config.own().to_string(), "alpha@192.168.1.1:7420");
+        assert_eq!(config.advertised().to_string(), "alpha@192.168.1.1:7420");
         let machine = Resources { cpus: 4, memory_mib: 4096, disk_mib: 2048 };
-        assert_eq!(config.offered(machine), Resources { cpus: 4, memory_mib: 3584, disk_mib: 1024 });
+        assert_eq!(config.allocatable(machine), Resources { cpus: 4, memory_mib: 3584, disk_mib: 1024 });
     }
 
     #[test]
     fn an_unlisted_host_sets_its_address_and_may_be_a_worker() {
         let delta = "name = \"delta\"\naddress = \"delta.lan:7420\"\nrole = \"worker\"";
         let config = parse(&GOOD.replace("name = \"alpha\"", delta)).unwrap();
-        assert_eq!((config.own().to_string().as_str(), config.role()), ("delta@delta.lan:7420", NodeRole::Worker));
+        assert_eq!(
+            (config.advertised().to_string().as_str(), config.role()),
+            ("delta@delta.lan:7420", NodeRole::Worker)
+        );
         assert_eq!(parse(GOOD).unwrap().role(), NodeRole::Auto);
     }
 
@@ -407,7 +410,7 @@ secret_file = "/run/secret"
     fn configured_resources_override_detected_ones() {
         let text = format!("{GOOD}\n[resources]\ncpus = 2\nmemory_mib = 1000\n[resources.reserve]\nmemory_mib = 100\n");
         let machine = Resources { cpus: 4, memory_mib: 4096, disk_mib: 2048 };
-        let offered = parse(&text).unwrap().offered(machine);
+        let offered = parse(&text).unwrap().allocatable(machine);
         assert_eq!(offered, Resources { cpus: 2, memory_mib: 900, disk_mib: 1024 });
     }
 
@@ -424,7 +427,7 @@ secret_file = "/run/secret"
     #[test]
     fn load_accepts_an_address_that_check_rejects() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        for (from, to, told) in [
+        for (from, to, expected) in [
             (
                 "beta@[fd00::2]:7420",
                 "beta@0.0.0.0:7420",
@@ -435,7 +438,7 @@ secret_file = "/run/secret"
             std::fs::write(file.path(), GOOD.replace(from, to)).unwrap();
             assert!(Config::load(file.path()).is_ok(), "{to}");
             let error = Config::check(file.path()).unwrap_err().to_string();
-            assert!(error.contains(told), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 

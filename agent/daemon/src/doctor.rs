@@ -65,14 +65,14 @@ pub struct Host {
     node: proto::Node,
     facts: proto::Examination,
     /// Lower and upper bounds of the host's clock offset from this machine. The round trip accounts for the range.
-    ahead_ms: (i64, i64),
+    clock_offset_ms: (i64, i64),
 }
 
 pub struct Cluster {
     hosts: Vec<Result<Host, (proto::Node, Status)>>,
     volumes: Vec<proto::Volumes>,
     /// The median of the hosts' clock offsets, and the median MTU of each bridge.
-    ahead_ms: (i64, i64),
+    clock_offset_ms: (i64, i64),
     mtus: BTreeMap<String, u32>,
     /// The feature level and version numbers of the newest agent.
     newest: (u64, Vec<u64>),
@@ -80,9 +80,9 @@ pub struct Cluster {
 
 impl Host {
     /// Creates a host from its examination and the local times of the request and the response.
-    pub fn new(node: proto::Node, facts: proto::Examination, asked_at: u64, heard_at: u64) -> Self {
+    pub fn new(node: proto::Node, facts: proto::Examination, asked_at: u64, received_at: u64) -> Self {
         let ahead = |own: u64, here: u64| own.wrapping_sub(here).cast_signed();
-        Self { ahead_ms: (ahead(facts.answered_at, heard_at), ahead(facts.asked_at, asked_at)), node, facts }
+        Self { clock_offset_ms: (ahead(facts.answered_at, received_at), ahead(facts.asked_at, asked_at)), node, facts }
     }
 
     fn release(&self) -> (u64, Vec<u64>) {
@@ -98,7 +98,7 @@ impl Cluster {
             mtus.entry(bridge.name.clone()).or_default().push(bridge.mtu);
         }
         Self {
-            ahead_ms: median(examined().map(|host| host.ahead_ms).collect()),
+            clock_offset_ms: median(examined().map(|host| host.clock_offset_ms).collect()),
             mtus: mtus.into_iter().map(|(name, all)| (name, median(all))).collect(),
             newest: examined().map(Host::release).max().unwrap_or_default(),
             hosts,
@@ -203,8 +203,10 @@ fn tenths(thousandths: u64) -> String {
 
 /// Checks clock skew. Leases do not depend on wall clocks, but certificates, schedules and log ordering do.
 fn clock(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
-    let (ahead, behind) =
-        (host.ahead_ms.0.saturating_sub(cluster.ahead_ms.1), cluster.ahead_ms.0.saturating_sub(host.ahead_ms.1));
+    let (ahead, behind) = (
+        host.clock_offset_ms.0.saturating_sub(cluster.clock_offset_ms.1),
+        cluster.clock_offset_ms.0.saturating_sub(host.clock_offset_ms.1),
+    );
     let skew = u64::try_from(ahead.max(behind)).unwrap_or_default();
     let found = match (skew, ahead > 0) {
         (..100, _) => "its clock agrees with those of the other hosts".to_owned(),

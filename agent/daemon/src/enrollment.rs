@@ -21,36 +21,36 @@ use serde::{Deserialize, Serialize};
 use crate::config::Config;
 
 /// The bootstrap server's Raft id. Every new server starts with it as the only voter and learns the rest from the log.
-pub const FOUNDER: RaftId = RaftId(1);
+pub const BOOTSTRAP_RAFT_ID: RaftId = RaftId(1);
 /// Retry intervals for joining: with the cluster secret, and without it.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
-const ASK_MEMBERS_AGAIN: Duration = Duration::from_secs(10);
+const SECRET_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const CREDENTIAL_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A member's persisted identity and role.
 #[derive(Debug, Clone)]
-pub struct Seat {
+pub struct Enrollment {
     pub identity: NodeIdentity,
     /// The Raft id of a server; `None` for a worker.
     pub raft: Option<RaftId>,
     /// The most recent Raft id of this host. Raft ids are never reused.
-    pub spent: RaftId,
+    pub last_raft_id: RaftId,
     /// The last known servers, which are contacted before the state is available.
     pub members: Directory,
     /// The cluster's first command, on the bootstrap host only.
-    pub founding: Option<Command>,
+    pub bootstrap_command: Option<Command>,
 }
 
 /// Why a host could not enrol or load its enrollment.
 #[derive(Debug, thiserror::Error)]
-pub enum SeatError {
+pub enum EnrollmentError {
     #[error("cannot read this host's identity from {path}: it was {NEWER_AGENT_HINT}")]
     Decode { path: PathBuf },
     #[error("cannot read this host's identity")]
     Identity(#[source] IdentityError),
     #[error("cannot store this host's identity")]
-    Keep(#[source] StoreError),
+    Persist(#[source] StoreError),
     #[error("cannot make the cluster's authority")]
-    Found(#[source] AuthorityError),
+    Bootstrap(#[source] AuthorityError),
     #[error(transparent)]
     TwoClusters(TwoClusters),
     #[error(
@@ -67,12 +67,12 @@ pub enum SeatError {
 
 /// The stored form of an enrollment: first only the key, then the full record.
 #[derive(Serialize, Deserialize)]
-enum Kept {
+enum StoredEnrollment {
     /// The key of a joining host, stored so that it retries with the same identity after a crash.
-    Asking {
+    Joining {
         key: Vec<u8>,
     },
-    Seated(Box<Seated>),
+    Enrolled(Box<EnrollmentRecord>),
     /// Like `Joining`, for a former member of `cluster` in the given epoch.
     Rejoining {
         key: Vec<u8>,
@@ -81,74 +81,76 @@ enum Kept {
     },
 }
 
-impl Kept {
-    fn read(config: &Config, bytes: &[u8]) -> Result<Self, SeatError> {
+impl StoredEnrollment {
+    fn read(config: &Config, bytes: &[u8]) -> Result<Self, EnrollmentError> {
         // Errors name only the Raft directory, because the volumes next to it should be kept.
         let path = || config.raft_dir();
-        match postcard::from_bytes(bytes).map_err(|_| SeatError::Decode { path: path() })? {
-            Self::Seated(seated) if seated.name != *config.name() => {
-                Err(SeatError::OtherName { path: path(), kept: seated.name.to_string() })
+        match postcard::from_bytes(bytes).map_err(|_| EnrollmentError::Decode { path: path() })? {
+            Self::Enrolled(record) if record.name != *config.name() => {
+                Err(EnrollmentError::OtherName { path: path(), kept: record.name.to_string() })
             }
-            kept => Ok(kept),
+            stored => Ok(stored),
         }
     }
 }
 
 #[derive(Serialize, Deserialize)]
-struct Seated {
+struct EnrollmentRecord {
     name: blixard_core::types::NodeName,
     identity: NodeIdentity,
     raft: Option<RaftId>,
-    spent: RaftId,
+    last_raft_id: RaftId,
     members: Vec<(NodeId, Member)>,
-    founding: Option<Command>,
+    bootstrap_command: Option<Command>,
 }
 
-impl Seat {
+impl Enrollment {
     /// Loads the stored enrollment, or creates one. An uninitialised host retries until it can join or bootstrap a
     /// cluster, using the secret or else its key or token. `on_wait` receives the reason for each retry.
     ///
     /// # Errors
     /// Fails if retrying cannot help.
-    pub async fn take(
+    pub async fn load_or_enroll(
         config: &Config,
         secrets: Option<&Secrets>,
         store: &mut Store,
-        kept: Option<Vec<u8>>,
+        stored: Option<Vec<u8>>,
         understands: Level,
-        tell: impl Fn(String),
-    ) -> Result<Self, SeatError> {
-        let decode = |key: &[u8]| NodeKey::decode(key).map_err(SeatError::Identity);
-        let (key, was_in) = match kept.map(|bytes| Kept::read(config, &bytes)).transpose()? {
-            Some(Kept::Seated(seated)) => return Ok(seated.into_seat()),
-            Some(Kept::Asking { key }) => (decode(&key)?, None),
-            Some(Kept::Rejoining { key, was_in, .. }) => (decode(&key)?, Some(was_in)),
+        on_wait: impl Fn(String),
+    ) -> Result<Self, EnrollmentError> {
+        let decode = |key: &[u8]| NodeKey::decode(key).map_err(EnrollmentError::Identity);
+        let (key, was_in) = match stored.map(|bytes| StoredEnrollment::read(config, &bytes)).transpose()? {
+            Some(StoredEnrollment::Enrolled(record)) => return Ok(record.into_enrollment()),
+            Some(StoredEnrollment::Joining { key }) => (decode(&key)?, None),
+            Some(StoredEnrollment::Rejoining { key, was_in, .. }) => (decode(&key)?, Some(was_in)),
             None => {
-                let key = NodeKey::generate().map_err(SeatError::Identity)?;
-                store.set_identity(&encode(&Kept::Asking { key: key.encode() })).map_err(SeatError::Keep)?;
+                let key = NodeKey::generate().map_err(EnrollmentError::Identity)?;
+                store
+                    .set_identity(&encode(&StoredEnrollment::Joining { key: key.encode() }))
+                    .map_err(EnrollmentError::Persist)?;
                 (key, None)
             }
         };
-        let asking = JoinParams {
-            own: config.own(),
+        let join_request = JoinParams {
+            own: config.advertised(),
             key,
             previous_epoch: was_in,
             supported_level: understands,
             role: config.role(),
         };
-        let seat = Self::ask(config, secrets, &asking, tell).await?;
-        seat.keep(config, store)?;
-        Ok(seat)
+        let enrollment = Self::enroll(config, secrets, &join_request, on_wait).await?;
+        enrollment.persist(config, store)?;
+        Ok(enrollment)
     }
 
     /// Decodes a stored enrollment. Returns `None` if the host is not a member yet.
     ///
     /// # Errors
     /// Fails if the record is unreadable or belongs to another host.
-    pub fn of_kept(config: &Config, kept: &[u8]) -> Result<Option<Self>, SeatError> {
-        Ok(match Kept::read(config, kept)? {
-            Kept::Seated(seated) => Some(seated.into_seat()),
-            Kept::Asking { .. } | Kept::Rejoining { .. } => None,
+    pub fn decode(config: &Config, stored: &[u8]) -> Result<Option<Self>, EnrollmentError> {
+        Ok(match StoredEnrollment::read(config, stored)? {
+            StoredEnrollment::Enrolled(record) => Some(record.into_enrollment()),
+            StoredEnrollment::Joining { .. } | StoredEnrollment::Rejoining { .. } => None,
         })
     }
 
@@ -156,18 +158,20 @@ impl Seat {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn keep_to_rejoin(&self, store: &mut Store) -> Result<(), SeatError> {
+    pub fn persist_for_rejoin(&self, store: &mut Store) -> Result<(), EnrollmentError> {
         let NodeIdentity { cluster, epoch: was_in, .. } = self.identity;
-        let key = self.identity.key().map_err(SeatError::Identity)?.encode();
-        store.set_identity(&encode(&Kept::Rejoining { key, cluster, was_in })).map_err(SeatError::Keep)
+        let key = self.identity.key().map_err(EnrollmentError::Identity)?.encode();
+        store
+            .set_identity(&encode(&StoredEnrollment::Rejoining { key, cluster, was_in }))
+            .map_err(EnrollmentError::Persist)
     }
 
     /// Returns the cluster that a stored record is enrolled in or rejoining; `None` if it is joining or unreadable.
-    pub fn cluster_of(kept: &[u8]) -> Option<ClusterId> {
-        match postcard::from_bytes(kept).ok()? {
-            Kept::Seated(seated) => Some(seated.identity.cluster),
-            Kept::Rejoining { cluster, .. } => Some(cluster),
-            Kept::Asking { .. } => None,
+    pub fn stored_cluster(stored: &[u8]) -> Option<ClusterId> {
+        match postcard::from_bytes(stored).ok()? {
+            StoredEnrollment::Enrolled(record) => Some(record.identity.cluster),
+            StoredEnrollment::Rejoining { cluster, .. } => Some(cluster),
+            StoredEnrollment::Joining { .. } => None,
         }
     }
 
@@ -175,79 +179,81 @@ impl Seat {
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub fn keep(&self, config: &Config, store: &mut Store) -> Result<(), SeatError> {
-        store.set_identity(&self.encode(config)).map_err(SeatError::Keep)
+    pub fn persist(&self, config: &Config, store: &mut Store) -> Result<(), EnrollmentError> {
+        store.set_identity(&self.encode(config)).map_err(EnrollmentError::Persist)
     }
 
     /// Encodes the enrollment for the store.
     pub fn encode(&self, config: &Config) -> Vec<u8> {
-        encode(&Kept::Seated(Box::new(Seated::new(config, self))))
+        encode(&StoredEnrollment::Enrolled(Box::new(EnrollmentRecord::new(config, self))))
     }
 
     /// Returns this enrollment as a server with the Raft id `raft`.
     #[must_use]
-    pub fn enlisted(self, raft: RaftId) -> Self {
-        Self { raft: Some(raft), spent: raft, ..self }
+    pub fn promoted(self, raft: RaftId) -> Self {
+        Self { raft: Some(raft), last_raft_id: raft, ..self }
     }
 
     /// Returns this enrollment as a worker, with `members` as the last known servers.
     #[must_use]
-    pub fn dismissed(self, members: Directory) -> Self {
-        Self { raft: None, members, founding: None, ..self }
+    pub fn demoted(self, members: Directory) -> Self {
+        Self { raft: None, members, bootstrap_command: None, ..self }
     }
 
     /// Decodes a stored enrollment without validation. Returns `None` if it is incomplete or unreadable.
-    pub fn of(kept: &[u8]) -> Option<Self> {
-        match postcard::from_bytes(kept).ok()? {
-            Kept::Seated(seated) => Some(seated.into_seat()),
-            Kept::Asking { .. } | Kept::Rejoining { .. } => None,
+    pub fn decode_unchecked(stored: &[u8]) -> Option<Self> {
+        match postcard::from_bytes(stored).ok()? {
+            StoredEnrollment::Enrolled(record) => Some(record.into_enrollment()),
+            StoredEnrollment::Joining { .. } | StoredEnrollment::Rejoining { .. } => None,
         }
     }
 
-    async fn ask(
+    async fn enroll(
         config: &Config,
         secrets: Option<&Secrets>,
-        asking: &JoinParams,
-        tell: impl Fn(String),
-    ) -> Result<Self, SeatError> {
-        let mut told = String::new();
+        join_request: &JoinParams,
+        on_wait: impl Fn(String),
+    ) -> Result<Self, EnrollmentError> {
+        let mut last_reason = String::new();
         loop {
-            let (asked, again) = match secrets {
-                Some(secrets) => (Self::ask_by_secret(config, secrets, asking).await?, ASK_AGAIN),
-                None => (Self::ask_members(config, asking).await, ASK_MEMBERS_AGAIN),
+            let (attempt, retry_interval) = match secrets {
+                Some(secrets) => (Self::try_with_secret(config, secrets, join_request).await?, SECRET_RETRY_INTERVAL),
+                None => (Self::try_with_credential(config, join_request).await, CREDENTIAL_RETRY_INTERVAL),
             };
-            let waiting = match asked {
-                ControlFlow::Break(seat) => return Ok(seat),
+            let waiting = match attempt {
+                ControlFlow::Break(enrollment) => return Ok(enrollment),
                 ControlFlow::Continue(waiting) => waiting,
             };
-            if waiting != told {
+            if waiting != last_reason {
                 tracing::warn!(reason = waiting, "this host is not a member yet");
-                told.clone_from(&waiting);
+                last_reason.clone_from(&waiting);
             }
-            tell(waiting);
-            tokio::time::sleep(again).await;
+            on_wait(waiting);
+            tokio::time::sleep(retry_interval).await;
         }
     }
 
     /// Makes one attempt to join or bootstrap with the cluster secret. Returns the enrollment, or the reason to retry.
-    async fn ask_by_secret(
+    async fn try_with_secret(
         config: &Config,
         secrets: &Secrets,
-        asking: &JoinParams,
-    ) -> Result<ControlFlow<Self, String>, SeatError> {
-        let answers = probe_servers(config.servers(), secrets, config.name()).await;
-        let servers = match decide(&answers).map_err(SeatError::TwoClusters)? {
-            BootstrapDecision::Bootstrap if asking.previous_epoch.is_some() => {
+        join_request: &JoinParams,
+    ) -> Result<ControlFlow<Self, String>, EnrollmentError> {
+        let responses = probe_servers(config.servers(), secrets, config.name()).await;
+        let servers = match decide(&responses).map_err(EnrollmentError::TwoClusters)? {
+            BootstrapDecision::Bootstrap if join_request.previous_epoch.is_some() => {
                 let reason = "this host rejoins its cluster, and no server that answers is in a cluster";
                 return Ok(ControlFlow::Continue(reason.to_owned()));
             }
-            BootstrapDecision::Bootstrap => return Self::found(config, secrets, asking).map(ControlFlow::Break),
+            BootstrapDecision::Bootstrap => {
+                return Self::bootstrap(config, secrets, join_request).map(ControlFlow::Break);
+            }
             BootstrapDecision::Wait(reason) => return Ok(ControlFlow::Continue(reason)),
             BootstrapDecision::Join(servers) => servers,
         };
         let mut failures = Vec::new();
         for server in servers {
-            match join(&server, secrets, asking).await {
+            match join(&server, secrets, join_request).await {
                 Ok(joined) => return Ok(ControlFlow::Break(joined.into())),
                 Err(error) => failures.push(blixard_sys::error_chain(&error)),
             }
@@ -256,16 +262,16 @@ impl Seat {
     }
 
     /// Like [`Self::try_with_secret`], for a host without the secret. It joins through a member and never bootstraps.
-    async fn ask_members(config: &Config, asking: &JoinParams) -> ControlFlow<Self, String> {
-        let credential = match Credential::read(config) {
+    async fn try_with_credential(config: &Config, join_request: &JoinParams) -> ControlFlow<Self, String> {
+        let credential = match JoinCredential::read(config) {
             Ok(credential) => credential,
             Err(reason) => return ControlFlow::Continue(reason),
         };
         let mut failures = Vec::new();
         for server in config.servers().iter().filter(|server| server.name != *config.name()) {
             let joined = match &credential {
-                Credential::Token(token) => redeem(server, token, asking).await,
-                Credential::Key(key, anchor) => join_declared(server, key, *anchor, asking).await,
+                JoinCredential::Token(token) => redeem(server, token, join_request).await,
+                JoinCredential::Key(key, anchor) => join_declared(server, key, *anchor, join_request).await,
             };
             match joined {
                 Ok(joined) => return ControlFlow::Break(joined.into()),
@@ -280,17 +286,17 @@ impl Seat {
         ControlFlow::Continue(failures.join("; "))
     }
 
-    fn found(config: &Config, secrets: &Secrets, asking: &JoinParams) -> Result<Self, SeatError> {
-        let JoinParams { own, key, supported_level: understands, role, .. } = asking;
-        let authority = Authority::create(pki::generate_cluster_id()).map_err(SeatError::Found)?;
-        let (cluster, epoch, node, raft) = (authority.cluster(), ClusterEpoch::FIRST, NodeId(1), FOUNDER);
-        let request = key.request().map_err(SeatError::Identity)?;
-        let issued = authority.issue_with_own_ca(&request, epoch, node).map_err(SeatError::Found)?;
+    fn bootstrap(config: &Config, secrets: &Secrets, join_request: &JoinParams) -> Result<Self, EnrollmentError> {
+        let JoinParams { own, key, supported_level: understands, role, .. } = join_request;
+        let authority = Authority::create(pki::generate_cluster_id()).map_err(EnrollmentError::Bootstrap)?;
+        let (cluster, epoch, node, raft) = (authority.cluster(), ClusterEpoch::FIRST, NodeId(1), BOOTSTRAP_RAFT_ID);
+        let request = key.request().map_err(EnrollmentError::Identity)?;
+        let issued = authority.issue_with_own_ca(&request, epoch, node).map_err(EnrollmentError::Bootstrap)?;
         let identity = key.identify(cluster, epoch, node, issued);
         let first = NewNode {
             name: own.name.clone(),
             address: own.address.clone(),
-            key: Authority::key_of(&request).map_err(SeatError::Found)?,
+            key: Authority::key_of(&request).map_err(EnrollmentError::Bootstrap)?,
             understands: *understands,
             role: *role,
         };
@@ -298,11 +304,11 @@ impl Seat {
         let member = Member { name: own.name.clone(), address: own.address.clone(), raft };
         tracing::info!(%cluster, "this host founds the cluster");
         Ok(Self {
-            identity: identity.map_err(SeatError::Identity)?,
+            identity: identity.map_err(EnrollmentError::Identity)?,
             raft,
-            spent: FOUNDER,
+            last_raft_id: BOOTSTRAP_RAFT_ID,
             members: Directory::of([(node, member)]),
-            founding: Some(Command::Bootstrap {
+            bootstrap_command: Some(Command::Bootstrap {
                 cluster,
                 ca_certificate: authority.certificate().to_vec(),
                 sealed_ca_key: authority.seal(secrets.current()),
@@ -316,13 +322,13 @@ impl Seat {
     ///
     /// # Errors
     /// [`EnrollmentError::OtherCluster`] if one does.
-    pub async fn check_cluster(&self, config: &Config, secrets: Option<&Secrets>) -> Result<(), SeatError> {
+    pub async fn check_cluster(&self, config: &Config, secrets: Option<&Secrets>) -> Result<(), EnrollmentError> {
         // Without the secret, responses cannot be authenticated. Other clusters' certificates are rejected anyway.
         let Some(secrets) = secrets else { return Ok(()) };
-        for (server, answer) in probe_servers(config.servers(), secrets, config.name()).await {
-            match answer {
+        for (server, response) in probe_servers(config.servers(), secrets, config.name()).await {
+            match response {
                 ProbeResult::Member(found) if found != self.identity.cluster => {
-                    return Err(SeatError::OtherCluster {
+                    return Err(EnrollmentError::OtherCluster {
                         path: config.raft_dir(),
                         own: self.identity.cluster,
                         other: server.to_string(),
@@ -340,12 +346,12 @@ impl Seat {
 }
 
 /// The token or key that a host without the cluster secret joins with.
-enum Credential {
+enum JoinCredential {
     Token(JoinToken),
     Key(HostKey, TrustAnchor),
 }
 
-impl Credential {
+impl JoinCredential {
     /// Reads the credential. Called on every attempt, because an operator may have replaced the file.
     fn read(config: &Config) -> Result<Self, String> {
         let key = config.node.key_file.as_ref().zip(config.cluster.authority);
@@ -361,31 +367,37 @@ impl Credential {
     }
 }
 
-impl From<Joined> for Seat {
+impl From<Joined> for Enrollment {
     fn from(joined: Joined) -> Self {
         let Joined { identity, raft, members } = joined;
-        Self { identity, raft, spent: raft.unwrap_or_default(), members, founding: None }
+        Self { identity, raft, last_raft_id: raft.unwrap_or_default(), members, bootstrap_command: None }
     }
 }
 
-impl Seated {
-    fn new(config: &Config, seat: &Seat) -> Self {
+impl EnrollmentRecord {
+    fn new(config: &Config, enrollment: &Enrollment) -> Self {
         Self {
             name: config.name().clone(),
-            identity: seat.identity.clone(),
-            raft: seat.raft,
-            spent: seat.spent,
-            members: seat.members.members().map(|(node, member)| (node, member.clone())).collect(),
-            founding: seat.founding.clone(),
+            identity: enrollment.identity.clone(),
+            raft: enrollment.raft,
+            last_raft_id: enrollment.last_raft_id,
+            members: enrollment.members.members().map(|(node, member)| (node, member.clone())).collect(),
+            bootstrap_command: enrollment.bootstrap_command.clone(),
         }
     }
 
-    fn into_seat(self) -> Seat {
+    fn into_enrollment(self) -> Enrollment {
         let members = Directory::of(self.members);
-        Seat { identity: self.identity, raft: self.raft, spent: self.spent, members, founding: self.founding }
+        Enrollment {
+            identity: self.identity,
+            raft: self.raft,
+            last_raft_id: self.last_raft_id,
+            members,
+            bootstrap_command: self.bootstrap_command,
+        }
     }
 }
 
-fn encode(kept: &Kept) -> Vec<u8> {
-    postcard::to_stdvec(kept).expect("a seat has no part that postcard refuses")
+fn encode(stored: &StoredEnrollment) -> Vec<u8> {
+    postcard::to_stdvec(stored).expect("a seat has no part that postcard refuses")
 }

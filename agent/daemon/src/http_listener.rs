@@ -23,17 +23,17 @@ const MAX_CONNECTIONS: (usize, usize) = (512, 64);
 const MAX_STREAMS: u32 = 128;
 const MAX_HEAD_BYTES: u16 = 32 << 10;
 /// The HTTP/2 connection flow-control window.
-const WINDOW: u32 = 256 << 10;
+const WINDOW_BYTES: u32 = 256 << 10;
 /// How long an unauthenticated connection accepts requests, and the grace period for its last responses.
-const STRANGER_LIFETIME: Duration = Duration::from_secs(40);
-const LAST_ANSWER: Duration = Duration::from_secs(10);
+const UNAUTHENTICATED_LIFETIME: Duration = Duration::from_secs(40);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an authenticated connection accepts requests. Open streams continue afterwards.
-const KNOWN_LIFETIME: Duration = Duration::from_secs(3600);
-const PING_EVERY: Duration = Duration::from_secs(20);
+const AUTHENTICATED_LIFETIME: Duration = Duration::from_secs(3600);
+const PING_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Marks a response to an authenticated client, which extends the lifetime of its connection.
 #[derive(Clone, Copy)]
-pub struct Known;
+pub struct Authenticated;
 
 /// Calls `serve` for each connection within the limits. Dropping the future closes all connections.
 pub async fn accept<F>(listener: TcpListener, serve: impl Fn(TcpStream) -> F)
@@ -60,18 +60,18 @@ where
 }
 
 /// Serves HTTP/1.1 or HTTP/2 on one connection, adding `extensions` to each request.
-pub async fn answer(
+pub async fn serve_connection(
     connection: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     routes: Router,
-    facts: http::Extensions,
+    extensions: http::Extensions,
 ) {
-    let is_known = Arc::new(AtomicBool::new(false));
+    let is_authenticated = Arc::new(AtomicBool::new(false));
     let service = service_fn(|mut request: http::Request<Incoming>| {
-        request.extensions_mut().extend(facts.clone());
-        let (answer, is_known) = (routes.clone().oneshot(request), is_known.clone());
+        request.extensions_mut().extend(extensions.clone());
+        let (response, is_authenticated) = (routes.clone().oneshot(request), is_authenticated.clone());
         async move {
-            answer.await.inspect(|answer| {
-                is_known.fetch_or(answer.extensions().get::<Known>().is_some(), Ordering::Relaxed);
+            response.await.inspect(|response| {
+                is_authenticated.fetch_or(response.extensions().get::<Authenticated>().is_some(), Ordering::Relaxed);
             })
         }
     });
@@ -82,18 +82,18 @@ pub async fn answer(
         .timer(TokioTimer::new())
         .max_concurrent_streams(MAX_STREAMS)
         .max_header_list_size(MAX_HEAD_BYTES.into())
-        .initial_connection_window_size(WINDOW)
-        .keep_alive_interval(PING_EVERY);
+        .initial_connection_window_size(WINDOW_BYTES)
+        .keep_alive_interval(PING_INTERVAL);
     let mut served = std::pin::pin!(builder.serve_connection(TokioIo::new(connection), service));
     // Connection errors are ignored: they concern only the client.
-    if timeout(STRANGER_LIFETIME, &mut served).await.is_ok() {
+    if timeout(UNAUTHENTICATED_LIFETIME, &mut served).await.is_ok() {
         return;
     }
-    if is_known.load(Ordering::Relaxed) && timeout(KNOWN_LIFETIME, &mut served).await.is_ok() {
+    if is_authenticated.load(Ordering::Relaxed) && timeout(AUTHENTICATED_LIFETIME, &mut served).await.is_ok() {
         return;
     }
     served.as_mut().graceful_shutdown();
-    if timeout(LAST_ANSWER, &mut served).await.is_err() && is_known.load(Ordering::Relaxed) {
+    if timeout(DRAIN_TIMEOUT, &mut served).await.is_err() && is_authenticated.load(Ordering::Relaxed) {
         drop(served.await);
     }
 }
@@ -109,8 +109,8 @@ mod tests {
     async fn an_address_at_its_connection_limit_does_not_block_others() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        tokio::spawn(accept(listener, |tcp| answer(tcp, Router::new(), http::Extensions::new())));
-        let ask = async |from: &str| {
+        tokio::spawn(accept(listener, |tcp| serve_connection(tcp, Router::new(), http::Extensions::new())));
+        let get = async |from: &str| {
             let socket = TcpSocket::new_v4()?;
             socket.bind(from.parse().unwrap())?;
             let mut tcp = socket.connect(address).await?;
@@ -119,9 +119,9 @@ mod tests {
         };
         let mut open = Vec::new();
         for _ in 0..MAX_CONNECTIONS.1 {
-            open.push(ask("127.0.0.2:0").await.unwrap());
+            open.push(get("127.0.0.2:0").await.unwrap());
         }
-        assert!(ask("127.0.0.2:0").await.is_err());
-        assert!(ask("127.0.0.3:0").await.is_ok());
+        assert!(get("127.0.0.2:0").await.is_err());
+        assert!(get("127.0.0.3:0").await.is_ok());
     }
 }

@@ -18,73 +18,73 @@ use http::{StatusCode, header};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use crate::api::{Front, Service};
+use crate::api::{ApiRouter, Service};
 
 mod cluster;
 mod host;
 mod scrape;
 
-use scrape::Sheet;
+use scrape::Scrape;
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// Timeout for collecting one group of metrics. The default scrape timeout of Prometheus is 10 s.
-const PATIENCE: Duration = Duration::from_secs(5);
+const COLLECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-struct Scraped {
+struct ScrapeState {
     api: Service,
     host: NodeName,
     /// Serialises scrapes, so that they cannot occupy both runtime threads.
-    turn: Semaphore,
+    permit: Semaphore,
 }
 
 /// Returns the routes for `/metrics` and `/health`.
 pub fn routes(api: Service, host: NodeName) -> Router {
-    let scraped = Arc::new(Scraped { api: api.clone(), host, turn: Semaphore::new(1) });
+    let scraped = Arc::new(ScrapeState { api: api.clone(), host, permit: Semaphore::new(1) });
     Router::new().route("/metrics", get(scrape)).with_state(scraped).merge(health(api))
 }
 
 /// Returns the `/health` route: is this agent a member with a leader? It is unauthenticated, so it reveals no names.
 pub fn health(api: Service) -> Router {
-    let answer = async |State(api): State<Service>| match api.own() {
-        Ok(own) if own.standing.has_quorum() => (StatusCode::OK, "ok\n"),
+    let handler = async |State(api): State<Service>| match api.member_status() {
+        Ok(own) if own.raft_status.has_quorum() => (StatusCode::OK, "ok\n"),
         Ok(_) => (StatusCode::SERVICE_UNAVAILABLE, "this host knows no leader: see `blixard status`\n"),
         Err(_) => (StatusCode::SERVICE_UNAVAILABLE, "this host is no member now: see `blixard status`\n"),
     };
-    Router::new().route("/health", get(answer)).with_state(api)
+    Router::new().route("/health", get(handler)).with_state(api)
 }
 
-async fn scrape(State(scraped): State<Arc<Scraped>>) -> Response {
-    let _turn = scraped.turn.acquire().await;
-    let (own, name) = (scraped.api.own().ok(), scraped.host.as_str());
-    let client = || ApiClient::new(Front::new(scraped.api.clone())).max_decoding_message_size(MAX_REPLY_BYTES);
-    let leads = own.as_ref().is_some_and(|own| own.leads);
-    let (uses, cluster) = tokio::join!(
-        in_time(async {
+async fn scrape(State(scraped): State<Arc<ScrapeState>>) -> Response {
+    let _turn = scraped.permit.acquire().await;
+    let (own, name) = (scraped.api.member_status().ok(), scraped.host.as_str());
+    let client = || ApiClient::new(ApiRouter::new(scraped.api.clone())).max_decoding_message_size(MAX_REPLY_BYTES);
+    let leads = own.as_ref().is_some_and(|own| own.is_leader);
+    let (usage, cluster) = tokio::join!(
+        with_timeout(async {
             Ok(client().measure_host(proto::MeasureHostRequest { host: name.to_owned() }).await?.into_inner())
         }),
-        in_time(async { if leads { picture(client()).await.map(Some) } else { Ok(None) } }),
+        with_timeout(async { if leads { cluster_metrics(client()).await.map(Some) } else { Ok(None) } }),
     );
-    let mut sheet = Sheet::default();
-    host::agent(&mut sheet, name, own.as_ref(), uses.is_some() && cluster.is_some());
-    if let Some(uses) = uses {
-        host::uses(&mut sheet, name, &uses);
+    let mut output = Scrape::default();
+    host::agent(&mut output, name, own.as_ref(), usage.is_some() && cluster.is_some());
+    if let Some(usage) = usage {
+        host::usage(&mut output, name, &usage);
     }
-    if let Some(picture) = cluster.flatten() {
-        picture.enter(&mut sheet);
+    if let Some(metrics) = cluster.flatten() {
+        metrics.record(&mut output);
     }
-    ([(header::CONTENT_TYPE, OPEN_METRICS)], sheet.encode()).into_response()
+    ([(header::CONTENT_TYPE, OPEN_METRICS)], output.encode()).into_response()
 }
 
-async fn in_time<T>(part: impl Future<Output = Result<T, Status>>) -> Option<T> {
-    let part = tokio::time::timeout(PATIENCE, part)
+async fn with_timeout<T>(part: impl Future<Output = Result<T, Status>>) -> Option<T> {
+    let part = tokio::time::timeout(COLLECT_TIMEOUT, part)
         .await
         .unwrap_or_else(|_| Err(Status::deadline_exceeded("it took too long")));
     part.inspect_err(|error| tracing::warn!(error = error.message(), "a part of the metrics is left out")).ok()
 }
 
-async fn picture(mut client: ApiClient<Front>) -> Result<cluster::Picture, Status> {
+async fn cluster_metrics(mut client: ApiClient<ApiRouter>) -> Result<cluster::ClusterMetrics, Status> {
     let freshness = Freshness::Stale.into();
-    Ok(cluster::Picture {
+    Ok(cluster::ClusterMetrics {
         status: client.status(proto::StatusRequest { freshness }).await?.into_inner(),
         volumes: client.list_volumes(proto::ListVolumesRequest { freshness }).await?.into_inner().volumes,
         losses: client.foresee_loss(proto::ForeseeLossRequest::default()).await?.into_inner().losses,

@@ -33,17 +33,17 @@ use attempts::{Attempt, Attempts, Outcome};
 use cleanup::{Cleanup, HasDeparted};
 use lease::HeldLease;
 use start_order::StartOrder;
-use start_timeout::Starts;
+use start_timeout::StartTimers;
 
 /// Interval between full resyncs. It is long because notifications are reliable and observing hundreds of VMs is slow.
-const RESYNC: Duration = Duration::from_secs(300);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Resync interval while a unit is starting or stopping. systemd sends no notification when a process that outlived its
 /// unit exits, or when a restarted unit has been running for a while.
-const RESYNC_CHANGING: Duration = Duration::from_secs(10);
+const TRANSITION_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum interval between scans of the volume directories.
-const LOOK_FOR_VOLUMES: Duration = Duration::from_secs(5);
+const VOLUME_SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying a failed operation.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Registers this host with the cluster, retrying until it succeeds. `command` builds a current
 /// [`Command::RegisterNode`] for each attempt.
@@ -55,7 +55,7 @@ pub async fn register(handle: &Handle, command: impl Fn() -> Command) -> Command
         // fails, there is no quorum for the registration either.
         let _ = handle.barrier().await;
         let sent = command();
-        match handle.propose(sent.clone()).await.map(|answer| answer.reply) {
+        match handle.propose(sent.clone()).await.map(|response| response.reply) {
             Ok(Reply::Refused(why)) => tracing::warn!(error = why, "this host could not register as a worker"),
             Ok(_) => {
                 tracing::info!(node = %handle.node(), "registered as a worker");
@@ -63,7 +63,7 @@ pub async fn register(handle: &Handle, command: impl Fn() -> Command) -> Command
             }
             Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "this host has not registered yet"),
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -71,7 +71,7 @@ pub async fn register(handle: &Handle, command: impl Fn() -> Command) -> Command
 ///
 /// Changes nothing until this node has applied everything acknowledged before the agent started, because an older state
 /// may lack VMs that legitimately run here.
-pub async fn work<U: Units>(
+pub async fn run<U: Units>(
     handle: Handle,
     units: Arc<U>,
     held: watch::Receiver<HeldLease>,
@@ -85,39 +85,39 @@ pub async fn work<U: Units>(
             Err(error) => {
                 let error = blixard_sys::error_chain(&error);
                 tracing::warn!(error, "units are left as they are until the cluster answers");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
     tracing::info!("this node is up to date: its units follow its placements from now on");
     let guests = Arc::clone(&units);
     let checks = HealthChecks::new(Arc::new(move |instance| guests.guest_access(instance)));
-    let mut worker = Worker {
+    let mut worker = Reconciler {
         changes: handle.assignments(),
-        news: units.changes(),
+        unit_changes: units.changes(),
         cleanup: Cleanup::new(Arc::clone(&units), has_departed),
         order,
-        held,
+        lease: held,
         handle,
         units,
         attempts: Attempts::default(),
         volumes: None,
-        look_at: Instant::now(),
-        answers: checks.changes(),
+        next_volume_scan: Instant::now(),
+        health_changes: checks.changes(),
         checks,
-        reboots_at: None,
+        reboot_requested_at: None,
         killed: BTreeMap::new(),
-        starts: Starts::default(),
+        starts: StartTimers::default(),
     };
     worker.run().await;
 }
 
 /// Stops all units on a host that was removed from the cluster.
-pub async fn clear<U: Units>(own: NodeId, units: &Arc<U>) {
-    let (mut attempts, mut news) = (Attempts::default(), units.changes());
+pub async fn stop_all<U: Units>(own: NodeId, units: &Arc<U>) {
+    let (mut attempts, mut update) = (Attempts::default(), units.changes());
     loop {
-        news.mark_unchanged();
-        let mut wait = PAUSE;
+        update.mark_unchanged();
+        let mut wait = RETRY_DELAY;
         match units.observe().await {
             Ok(observed) => {
                 let stops = reconcile::reconcile(own, &State::default(), &observed, &attempts.known());
@@ -125,8 +125,8 @@ pub async fn clear<U: Units>(own: NodeId, units: &Arc<U>) {
                     return cleanup::purge_all(units.as_ref()).await;
                 }
                 let mut changing = JoinSet::new();
-                begin(attempts.choose(stops, &observed, |_| true), |_| None, units, &mut changing);
-                changing.join_all().await.into_iter().for_each(|tried| attempts.note(tried));
+                spawn_attempts(attempts.choose(stops, &observed, |_| true), |_| None, units, &mut changing);
+                changing.join_all().await.into_iter().for_each(|tried| attempts.record(tried));
                 wait = attempts
                     .next_retry()
                     .map_or(Duration::ZERO, |retry| retry.saturating_duration_since(Instant::now()));
@@ -139,12 +139,12 @@ pub async fn clear<U: Units>(own: NodeId, units: &Arc<U>) {
             }
         }
         // Also wake up if a unit exits on its own.
-        let _ = tokio::time::timeout(wait, news.changed()).await;
+        let _ = tokio::time::timeout(wait, update.changed()).await;
     }
 }
 
 /// Starts all attempts concurrently, because a guest may take minutes to start or stop.
-fn begin<U: Units>(
+fn spawn_attempts<U: Units>(
     chosen: Vec<Attempt>,
     trace_of: impl Fn(&InstanceId) -> Option<TraceParent>,
     units: &Arc<U>,
@@ -152,59 +152,59 @@ fn begin<U: Units>(
 ) {
     for attempt in chosen {
         let (units, trace) = (Arc::clone(units), attempt.instance().and_then(|id| trace_of(&id)));
-        changing.spawn(async move { attempt.make(units.as_ref(), trace).await });
+        changing.spawn(async move { attempt.run(units.as_ref(), trace).await });
     }
 }
 
 /// Returns once volume directories have been added or removed, for example by an operator.
-async fn another_directory<U: Units>(units: &U) {
+async fn volume_directories_changed<U: Units>(units: &U) {
     let before = units.directories_changed_at();
     while units.directories_changed_at() == before {
-        tokio::time::sleep(LOOK_FOR_VOLUMES).await;
+        tokio::time::sleep(VOLUME_SCAN_INTERVAL).await;
     }
 }
 
-struct Worker<U> {
+struct Reconciler<U> {
     handle: Handle,
     units: Arc<U>,
     /// Notifies of changes to this node's placements.
     changes: watch::Receiver<u64>,
     /// Notifies of changes to the units.
-    news: watch::Receiver<u64>,
+    unit_changes: watch::Receiver<u64>,
     /// This node's lease.
-    held: watch::Receiver<HeldLease>,
+    lease: watch::Receiver<HeldLease>,
     attempts: Attempts,
     order: StartOrder,
     cleanup: Cleanup<U>,
     /// The volume directories from the last successful scan; `None` before the first.
     volumes: Option<Vec<VolumeDirectory>>,
     /// The time of the next volume scan.
-    look_at: Instant,
+    next_volume_scan: Instant,
     /// The health checks of the guests that declare them.
     checks: HealthChecks,
     /// Notifies of changes to health check results.
-    answers: watch::Receiver<u64>,
+    health_changes: watch::Receiver<u64>,
     /// The time of the last reboot request to systemd.
-    reboots_at: Option<Instant>,
+    reboot_requested_at: Option<Instant>,
     /// The VMs killed for failing their liveness checks, with the reason, until they run again.
     killed: BTreeMap<InstanceId, String>,
-    starts: Starts,
+    starts: StartTimers,
 }
 
-impl<U: Units> Worker<U> {
+impl<U: Units> Reconciler<U> {
     async fn run(&mut self) {
         let mut changing = JoinSet::new();
         let mut reporting: JoinSet<()> = JoinSet::new();
-        let (mut is_first, mut is_news) = (true, true);
+        let (mut is_first, mut had_event) = (true, true);
         loop {
             self.changes.mark_unchanged();
-            self.news.mark_unchanged();
-            let armed = self.held.borrow_and_update().epoch;
+            self.unit_changes.mark_unchanged();
+            let armed = self.lease.borrow_and_update().epoch;
             let began = Instant::now();
-            self.look_for_volumes().await;
+            self.scan_volumes().await;
             let again = match self.units.observe().await.map(|observed| Observed { armed, ..observed }) {
                 Ok(mut observed) => {
-                    self.answers.mark_unchanged();
+                    self.health_changes.mark_unchanged();
                     let node = self.handle.node();
                     let checks = |state: &State| {
                         (
@@ -212,12 +212,12 @@ impl<U: Units> Worker<U> {
                             reconcile::liveness_checks(node, state, &observed),
                         )
                     };
-                    let Ok((checks, lives)) = self.handle.read(|state, _| checks(state)) else {
+                    let Ok((checks, liveness)) = self.handle.read(|state, _| checks(state)) else {
                         // The agent is shutting down.
                         return;
                     };
                     self.checks.set_targets(checks);
-                    self.checks.liveness.set_targets(lives);
+                    self.checks.liveness.set_targets(liveness);
                     // A failed live switch takes precedence over the check.
                     observed.unready = self.checks.unready().into_iter().chain(observed.unready).collect();
                     self.kill_dead(&mut observed);
@@ -231,7 +231,7 @@ impl<U: Units> Worker<U> {
                     let tasks = observed.tasks.values().map(|task| task.phase);
                     let mut phases = observed.vms.values().map(|vm| vm.phase).chain(tasks);
                     let is_changing = |phase| matches!(phase, UnitPhase::Stopping | UnitPhase::Starting);
-                    let again = if phases.any(is_changing) { RESYNC_CHANGING } else { RESYNC };
+                    let again = if phases.any(is_changing) { TRANSITION_RESYNC_INTERVAL } else { RESYNC_INTERVAL };
                     let again = self.starts.next_deadline(Instant::now()).map_or(again, |left| again.min(left));
                     let waits =
                         observed.crash_loops.values().map(|failing| failing.backoff_seconds).filter(|left| *left > 0);
@@ -239,25 +239,25 @@ impl<U: Units> Worker<U> {
                 }
                 Err(error) => {
                     tracing::warn!(error = blixard_sys::error_chain(&error), "units are left as they are for now");
-                    PAUSE
+                    RETRY_DELAY
                 }
             };
             let resync = Instant::now() + again;
             let wake =
                 self.attempts.next_retry().into_iter().chain(self.order.next_deadline(began)).fold(resync, Ord::min);
             // Rescan after any event, because a VM that has just started creates its volumes.
-            let wake = if is_news { wake.min(self.look_at) } else { wake };
-            is_news = true;
+            let wake = if had_event { wake.min(self.next_volume_scan) } else { wake };
+            had_event = true;
             tokio::select! {
-                Some(tried) = changing.join_next() => self.attempts.note(tried.expect("a change doesn't panic")),
+                Some(tried) = changing.join_next() => self.attempts.record(tried.expect("a change doesn't panic")),
                 () = self.cleanup.drive() => {}
                 Some(_) = reporting.join_next() => {}
                 changed = self.changes.changed() => if changed.is_err() { return },
-                changed = self.news.changed() => if changed.is_err() { return },
-                changed = self.held.changed() => if changed.is_err() { return },
-                Ok(()) = self.answers.changed() => {}
-                () = another_directory(self.units.as_ref()) => self.look_at = Instant::now(),
-                () = tokio::time::sleep_until(wake.into()) => is_news = false,
+                changed = self.unit_changes.changed() => if changed.is_err() { return },
+                changed = self.lease.changed() => if changed.is_err() { return },
+                Ok(()) = self.health_changes.changed() => {}
+                () = volume_directories_changed(self.units.as_ref()) => self.next_volume_scan = Instant::now(),
+                () = tokio::time::sleep_until(wake.into()) => had_event = false,
             }
         }
     }
@@ -282,10 +282,10 @@ impl<U: Units> Worker<U> {
 
     /// Reboots this host at the cluster's request. If systemd refuses, a later pass retries.
     fn reboot(&mut self) {
-        if self.reboots_at.is_some_and(|asked| asked.elapsed() < RESYNC_CHANGING) {
+        if self.reboot_requested_at.is_some_and(|requested_at| requested_at.elapsed() < TRANSITION_RESYNC_INTERVAL) {
             return;
         }
-        self.reboots_at = Some(Instant::now());
+        self.reboot_requested_at = Some(Instant::now());
         tracing::warn!("this host reboots now: it is its turn, and nothing runs on it any more");
         let units = Arc::clone(&self.units);
         tokio::spawn(async move {
@@ -295,12 +295,12 @@ impl<U: Units> Worker<U> {
         });
     }
 
-    async fn look_for_volumes(&mut self) {
+    async fn scan_volumes(&mut self) {
         let now = Instant::now();
-        if now < self.look_at {
+        if now < self.next_volume_scan {
             return;
         }
-        self.look_at = now + LOOK_FOR_VOLUMES;
+        self.next_volume_scan = now + VOLUME_SCAN_INTERVAL;
         match self.units.directories().await {
             Ok(found) => self.volumes = Some(found),
             Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "this host's volumes are not known"),
@@ -338,7 +338,7 @@ impl<U: Units> Worker<U> {
             self.reboot();
         }
         if actions.iter().any(|action| matches!(action.change, UnitChange::SetAside(..))) {
-            self.look_at = Instant::now();
+            self.next_volume_scan = Instant::now();
         }
         let priority_of = |id: &InstanceId| self.handle.read(|state, _| state.priority_of(&id.vm)).unwrap_or_default();
         self.order.hold_back(&mut actions, (observed, &known), priority_of, Instant::now());
@@ -350,13 +350,13 @@ impl<U: Units> Worker<U> {
                 && saved_files::is_pending(&self.handle, &*self.units, &report.instance)
         };
         let unsaved: Vec<_> = vms.extract_if(.., is_unsaved).map(|report| report.instance).collect();
-        saved_files::give(&self.handle, self.units.as_ref());
+        saved_files::stage(&self.handle, self.units.as_ref());
         let trace_of = |id: &InstanceId| self.handle.read(|state, _| state.trace_of(id, now())).ok().flatten();
-        begin(chosen, trace_of, &self.units, changing);
+        spawn_attempts(chosen, trace_of, &self.units, changing);
         if !reporting.is_empty() {
             return;
         }
-        let news = if returns {
+        let update = if returns {
             Some(Command::ReturnNode { node })
         } else if !(vms.is_empty() && tasks.is_empty()) {
             self.attempts.report(&tasks);
@@ -364,22 +364,22 @@ impl<U: Units> Worker<U> {
         } else {
             volumes
         };
-        if news.is_some() || !unsaved.is_empty() {
-            reporting.spawn(report(self.handle.clone(), Arc::clone(&self.units), news, unsaved));
+        if update.is_some() || !unsaved.is_empty() {
+            reporting.spawn(report(self.handle.clone(), Arc::clone(&self.units), update, unsaved));
         }
     }
 }
 
 /// Proposes `update`, then the final saves of the `unsaved` instances. A later step reports their stops.
-async fn report<U: Units>(handle: Handle, units: Arc<U>, news: Option<Command>, unsaved: Vec<InstanceId>) {
-    if let Some(news) = news
-        && let Err(error) = handle.propose(news).await
+async fn report<U: Units>(handle: Handle, units: Arc<U>, update: Option<Command>, unsaved: Vec<InstanceId>) {
+    if let Some(update) = update
+        && let Err(error) = handle.propose(update).await
     {
         tracing::warn!(error = blixard_sys::error_chain(&error), "the cluster has not heard this host's report");
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
-    saved_files::take(&handle, units.as_ref(), &unsaved).await;
+    saved_files::upload(&handle, units.as_ref(), &unsaved).await;
     if unsaved.iter().any(|id| saved_files::is_pending(&handle, units.as_ref(), id)) {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

@@ -17,8 +17,8 @@ use http::{HeaderMap, HeaderValue, StatusCode, header};
 use tonic::transport::server::UdsConnectInfo;
 use tonic::{Code, Status};
 
-use crate::api::{Credential, Door, Service};
-use crate::http_listener::Known;
+use crate::api::{AuthenticatedApi, Credential, Service};
+use crate::http_listener::Authenticated;
 
 mod actions;
 mod console;
@@ -38,25 +38,26 @@ pub fn routes(api: Service, host: NodeName) -> Router {
     let own = api.clone();
     let authorities = async move || match own.identity() {
         Some(identity) => Ok(identity.authorities_pem()),
-        None => Err(Refusal(Status::unavailable("this host is not a member of a cluster yet"))),
+        None => Err(WebError(Status::unavailable("this host is not a member of a cluster yet"))),
     };
-    let admit = middleware::from_fn_with_state((api, host), admit);
+    let admit = middleware::from_fn_with_state((api, host), authenticate);
     let page = Router::new()
         .route("/page/live", get(live::follow))
         .route("/page/hosts/{name}", get(details::host))
         .route("/page/instances/{name}", get(details::instance))
         .route("/page/instances/{name}/log", get(details::log))
         .route("/page/instances/{name}/console", get(console::open))
-        .route("/page/consoles/{id}", post(console::type_keys))
+        .route("/page/consoles/{id}", post(console::send_input))
         .route("/page/actions", post(actions::act))
         .with_state(console::Consoles::default())
         .route_layer(admit.clone())
         .route("/", get(document::page))
         .route(CA_PATH, get(authorities))
         .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
-        .layer(middleware::map_response(confine));
-    let call =
-        async |Extension(door): Extension<Door>, call: Request| door.answer(call.map(tonic::body::Body::new)).await;
+        .layer(middleware::map_response(add_security_headers));
+    let call = async |Extension(caller_api): Extension<AuthenticatedApi>, call: Request| {
+        caller_api.handle(call.map(tonic::body::Body::new)).await
+    };
     page.route(&format!("{API}{{call}}"), post(call).route_layer(admit)).with_state(())
 }
 
@@ -66,30 +67,30 @@ pub fn bearer(headers: &HeaderMap) -> Option<&str> {
 }
 
 /// Attaches the caller's [`AuthenticatedApi`] to a request. Rejects unauthenticated clients before reading the body.
-async fn admit(State((api, host)): State<(Service, NodeName)>, mut request: Request, next: Next) -> Response {
-    let facts = request.extensions();
-    let account = facts.get::<UdsConnectInfo>().and_then(|socket| socket.peer_cred);
+async fn authenticate(State((api, host)): State<(Service, NodeName)>, mut request: Request, next: Next) -> Response {
+    let extensions = request.extensions();
+    let account = extensions.get::<UdsConnectInfo>().and_then(|socket| socket.peer_cred);
     let password = || CredentialHash::Password(password_hash(bearer(request.headers()).unwrap_or_default()));
     let sudo_user = request.headers().get(SUDO_USER).and_then(|name| name.to_str().ok()).map(str::to_owned);
     let credential = match account {
         Some(account) => Credential::Local { uid: account.uid(), host, sudo_user },
-        None => Credential::User(facts.get().copied().unwrap_or_else(password)),
+        None => Credential::User(extensions.get().copied().unwrap_or_else(password)),
     };
-    let door = Door::new(api, credential);
+    let caller_api = AuthenticatedApi::new(api, credential);
     if account.is_none()
-        && let Err(refusal) = door.caller(Freshness::Stale).await
+        && let Err(refusal) = caller_api.caller(Freshness::Stale).await
     {
         return if request.uri().path().starts_with(API) {
             refusal.into_http()
         } else {
-            Refusal(refusal).into_response()
+            WebError(refusal).into_response()
         };
     }
-    request.extensions_mut().insert(door);
-    (Extension(Known), next.run(request).await).into_response()
+    request.extensions_mut().insert(caller_api);
+    (Extension(Authenticated), next.run(request).await).into_response()
 }
 
-async fn confine(mut response: Response) -> Response {
+async fn add_security_headers(mut response: Response) -> Response {
     let headers = [
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
@@ -100,15 +101,15 @@ async fn confine(mut response: Response) -> Response {
 }
 
 /// An API error as the web UI receives it: an HTTP status and a plain-text message.
-struct Refusal(Status);
+struct WebError(Status);
 
-impl From<Status> for Refusal {
+impl From<Status> for WebError {
     fn from(status: Status) -> Self {
         Self(status)
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for WebError {
     fn into_response(self) -> Response {
         let status = match self.0.code() {
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,

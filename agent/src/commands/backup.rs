@@ -100,7 +100,7 @@ impl Drop for Unfinished {
 
 pub fn restore(args: &RestoreArgs) -> Asked {
     let config = args.offline.config()?;
-    let restorable = recovery::examine_backup(&args.file, config, Level::NEWEST).map_err(AskError::Recovery)?;
+    let restorable = recovery::load_backup(&args.file, config, Level::NEWEST).map_err(AskError::Recovery)?;
     if let Some((_, member)) = restorable.state().node_named(restorable.name()).filter(|_| !args.replace) {
         let (name, address) = (member.name.clone(), member.address.clone());
         return Err(AskError::Recovery(RecoveryError::Begin(BeginEpochError::NameTaken { name, address })));

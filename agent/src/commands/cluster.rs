@@ -210,7 +210,7 @@ async fn print_certificates(reading: &Reading) -> Asked {
 }
 
 fn recover(args: &RecoverArgs) -> Asked {
-    let survivor = recovery::examine(args.offline.config()?, Level::NEWEST).map_err(AskError::Recovery)?;
+    let survivor = recovery::load_survivor(args.offline.config()?, Level::NEWEST).map_err(AskError::Recovery)?;
     let cluster = survivor.cluster();
     let answer = args.offline.answer;
     answer.tell(&warning(&survivor))?;
@@ -244,7 +244,11 @@ fn warning(survivor: &Survivor) -> String {
     }
     text += ".\nDo it only if a majority of the servers is lost for good: what they acknowledged since is lost with them.\n";
     text += &absent(state, |id, _| id != node);
-    let _ = writeln!(text, "\nWhat runs on {name} runs on. Its data as it is stays in {}.", survivor.kept().display());
+    let _ = writeln!(
+        text,
+        "\nWhat runs on {name} runs on. Its data as it is stays in {}.",
+        survivor.archive_dir().display()
+    );
     text
 }
 

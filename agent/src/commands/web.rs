@@ -14,7 +14,7 @@ use axum::routing::{any, get};
 use axum::{Extension, Router};
 use blixard_cluster::pki::user::{generate_password, password_hash};
 use blixard_core::types::Hash;
-use blixard_daemon::http_listener::{self, Known};
+use blixard_daemon::http_listener::{self, Authenticated};
 use blixard_daemon::web::bearer;
 use clap::Args;
 use http::{StatusCode, header};
@@ -78,7 +78,10 @@ pub async fn web(WebArgs { port, changing }: &WebArgs) -> Asked {
         .route("/", document)
         .route("/page/{*rest}", any(admit))
         .with_state(Passage { agent, key: Arc::new(Mutex::new(key)) });
-    http_listener::accept(listener, |tcp| http_listener::answer(tcp, routes.clone(), http::Extensions::new())).await;
+    http_listener::accept(listener, |tcp| {
+        http_listener::serve_connection(tcp, routes.clone(), http::Extensions::new())
+    })
+    .await;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -103,7 +106,7 @@ async fn admit(State(passage): State<Passage>, request: Request) -> Response {
         return (StatusCode::UNAUTHORIZED, "this link was used, or is too old: run `blixard web` again")
             .into_response();
     }
-    (Extension(Known), pass_on(passage.agent, request).await).into_response()
+    (Extension(Authenticated), pass_on(passage.agent, request).await).into_response()
 }
 
 async fn pass_on(agent: Connection, request: Request) -> Response {

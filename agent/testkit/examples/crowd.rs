@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use blixard_daemon::agent::{self, Traits};
+use blixard_daemon::agent::{self, AgentOptions};
 use blixard_daemon::config::Config;
 use blixard_testkit::fake_units::FakeUnits;
 use tokio::sync::mpsc;
@@ -17,7 +17,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         runtime.spawn(async move {
             let (_tell, mut told) = mpsc::channel(1);
             // Use a long election timeout, because the servers share their CPUs with all other hosts.
-            let traits = Traits { election_ticks: 200, ..Traits::default() };
+            let traits = AgentOptions { election_ticks: 200, ..AgentOptions::default() };
             let connect = move |_| std::future::ready(Ok(units.clone()));
             if let Err(error) = agent::serve(config, traits, connect, &mut told).await {
                 eprintln!("an agent has ended: {}", blixard_sys::error_chain(&error));

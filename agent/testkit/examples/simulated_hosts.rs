@@ -16,7 +16,7 @@ use blixard_cluster::pki::{Authority, ExpectedPeer, Issued, NodeIdentity, NodeKe
 use blixard_cluster::store::Store;
 use blixard_core::command::{Command, CommandResponse, Entry, InstancePhase, NewNode, NodeInfo, Reply, VmReport};
 use blixard_core::types::{Generation, Hash, Hypervisor, Labels, Level, NodeId, NodeRole, Resources, Timestamp};
-use blixard_daemon::enrollment::Seat;
+use blixard_daemon::enrollment::Enrollment;
 use blixard_proto::api::{Freshness, Instance, StatusRequest};
 use blixard_proto::peer as proto;
 use blixard_testkit::channel::{call, connect, connect_from};
@@ -67,7 +67,7 @@ async fn main() {
     let setup: Setup = serde_json::from_reader(std::io::stdin()).expect("standard input has the setup");
     let store = Store::open(&setup.store).expect("the copy is a store").expect("the copy exists");
     let stored = store.identity().expect("the copy is readable").expect("the server has joined");
-    let identity = Seat::of(&stored).expect("the identity is intact").identity;
+    let identity = Enrollment::decode_unchecked(&stored).expect("the identity is intact").identity;
     let tls = client_config(&identity);
     let mut servers =
         Servers { channels: setup.servers.iter().map(|address| connect(*address, tls.clone())).collect(), leader: 0 };

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use blixard_cluster::store::StoreError;
 use blixard_cluster::wal::WalError;
-use blixard_daemon::agent::{AgentError, Told, Traits};
+use blixard_daemon::agent::{AgentError, AgentOptions, Control};
 use blixard_daemon::config::Config;
 use blixard_proto::api as proto;
 use tokio::sync::mpsc;
@@ -56,7 +56,7 @@ pub struct Host {
     pub level_after: u32,
     /// Additional TOML tables for the configuration.
     pub tables: String,
-    pub traits: Traits,
+    pub traits: AgentOptions,
     pub units: FakeUnits,
 }
 
@@ -81,7 +81,7 @@ impl Host {
             authority: false,
             level_after: 0,
             tables: String::new(),
-            traits: Traits::default(),
+            traits: AgentOptions::default(),
             units: FakeUnits::default(),
         })
     }
@@ -145,7 +145,7 @@ impl Host {
 
 /// An agent that runs until it is stopped or the test ends.
 pub struct Agent {
-    tell: mpsc::Sender<Told>,
+    tell: mpsc::Sender<Control>,
     running: JoinHandle<Result<(), AgentError>>,
     api: Api,
     /// Directory of the WAL and the store.
@@ -158,7 +158,7 @@ pub struct Api {
 }
 
 impl Agent {
-    pub async fn tell(&self, told: Told) {
+    pub async fn tell(&self, told: Control) {
         self.tell.send(told).await.expect("the agent runs");
     }
 
@@ -169,7 +169,7 @@ impl Agent {
         let ended = ended.expect("the agent doesn't panic");
         let has_files = !matches!(
             ended,
-            Err(AgentError::OpenLog(WalError::Locked { .. }) | AgentError::OpenStore(StoreError::Locked { .. }))
+            Err(AgentError::OpenWal(WalError::Locked { .. }) | AgentError::OpenStore(StoreError::Locked { .. }))
         );
         if has_files {
             // After a fatal error, a thread may still be writing. A real process exit would stop it.
@@ -181,7 +181,7 @@ impl Agent {
 
     /// Stops the agent, unless it has already exited, and returns its result.
     pub async fn end(self) -> Result<(), String> {
-        let _ = self.tell.send(Told::Stop).await;
+        let _ = self.tell.send(Control::Stop).await;
         self.ended().await
     }
 

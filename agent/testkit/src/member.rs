@@ -12,8 +12,8 @@ use blixard_core::command::{Command as Change, CommandResponse, Entry, Request};
 use blixard_core::reconcile::UnitChange;
 use blixard_core::types::Timestamp;
 use blixard_core::unit::{Observed, Usage, VmUnit};
-use blixard_daemon::agent::Traits;
-use blixard_daemon::enrollment::Seat;
+use blixard_daemon::agent::AgentOptions;
+use blixard_daemon::enrollment::Enrollment;
 use blixard_host::systemd::{Units, UnitsError};
 use blixard_proto::api::{StatusReply, StatusRequest};
 use blixard_proto::peer as proto;
@@ -41,7 +41,7 @@ pub struct Member {
     pub name: &'static str,
     pub address: SocketAddr,
     pub dir: PathBuf,
-    pub traits: Traits,
+    pub traits: AgentOptions,
     pub process: Option<Process>,
 }
 
@@ -82,7 +82,7 @@ pub fn be_member() -> Option<ExitCode> {
         let ticks = std::env::var(variable).expect("whoever starts it says so");
         ticks.parse().expect("it is a number")
     });
-    let traits = Traits { election_ticks, heartbeat_ticks, ..Traits::default() };
+    let traits = AgentOptions { election_ticks, heartbeat_ticks, ..AgentOptions::default() };
     Some(blixard_daemon::agent::run(config.as_ref(), traits, async |_| Ok(NoUnits::default())))
 }
 
@@ -97,7 +97,7 @@ impl Member {
     }
 
     pub fn new(dir: &Path, name: &'static str) -> Self {
-        Self { name, address: free_address(), dir: dir.join(name), traits: Traits::default(), process: None }
+        Self { name, address: free_address(), dir: dir.join(name), traits: AgentOptions::default(), process: None }
     }
 
     /// Creates the member's directory with a configuration that lists `servers`.
@@ -143,7 +143,7 @@ impl Member {
     pub fn command(&self) -> Command {
         let mut command = Command::new(std::env::current_exe().expect("a program knows its own path"));
         command.args(MEMBER_ARGUMENTS).env(CONFIG, self.dir.join("config.toml"));
-        let Traits { election_ticks, heartbeat_ticks, .. } = self.traits;
+        let AgentOptions { election_ticks, heartbeat_ticks, .. } = self.traits;
         command.envs(TICKS.into_iter().zip([election_ticks, heartbeat_ticks].map(|ticks| ticks.to_string())));
         // The server logs to its own file, not to the journal.
         command.env_remove("JOURNAL_STREAM").env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
@@ -177,7 +177,7 @@ impl Member {
     fn identity(&self) -> NodeIdentity {
         let store = Store::open(&self.dir.join("data/raft/state.redb")).expect("it is a store");
         let kept = store.expect("it was made").identity().expect("it can be read").expect("it is a member");
-        Seat::of(&kept).map(|seat| seat.identity).expect("it is a member")
+        Enrollment::decode_unchecked(&kept).map(|seat| seat.identity).expect("it is a member")
     }
 }
 

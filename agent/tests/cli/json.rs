@@ -34,7 +34,7 @@ async fn status_as_json_has_the_shape_of_the_committed_example() {
     assert_eq!(run(&["apply", &next, "--socket", &socket]).0, 0);
     let idle = ["vm", "create", "idle", "--runner", &runner("idle-0"), "--vcpus", "1", "--memory", "100", "--stopped"];
     assert_eq!(run(&[&idle as &[_], &["--socket", &socket]].concat()).0, 0);
-    agent.tell(blixard_daemon::agent::Told::Reload).await;
+    agent.tell(blixard_daemon::agent::Control::Reload).await;
     agent.sees("a held manifest", |status| !status.held.is_empty()).await;
 
     let (code, out, err) = run(&["status", "--json", "--socket", &socket]);

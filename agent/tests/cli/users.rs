@@ -115,7 +115,7 @@ async fn each_rpc_is_denied_to_insufficient_roles_and_unauthenticated_clients() 
         let channel = channel(alpha.port, user::client(Path::new(&alpha.add(role.as_str()))).unwrap());
         for call in &calls {
             let is_refused = knock(&channel, call).await == Code::PermissionDenied;
-            assert_eq!(is_refused, !permissions::calls_of(role).contains(call), "{role}: {call}");
+            assert_eq!(is_refused, !permissions::allowed_rpcs(role).contains(call), "{role}: {call}");
         }
         alpha.here(&format!("user rm {role}"));
         for call in &calls {
@@ -289,10 +289,10 @@ async fn user_add_never_overwrites_a_file_and_leaves_none_on_failure() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_user_raises_the_feature_level_but_an_audited_action_does_not() {
     let [mut host] = Host::blank(["alpha"]);
-    (host.traits.understands, host.level_after) = (Level(5), 3600);
+    (host.traits.max_level, host.level_after) = (Level(5), 3600);
     let [Open { mut host, agent, .. }] = start([host]).await;
     agent.stop().await;
-    host.traits.understands = Level::NEWEST;
+    host.traits.max_level = Level::NEWEST;
     let [alpha] = start([host]).await;
     let level = async || alpha.agent.is_healthy().await.cluster.unwrap().feature_level;
     alpha.here("node cordon alpha");

@@ -11,7 +11,7 @@ use blixard_cluster::transport::Transport;
 use blixard_core::types::Hash;
 
 use super::data;
-use super::inbound::Inward;
+use super::inbound::InboundHandler;
 use crate::api::Service;
 
 /// File name of the DER certificate, stored next to the node's certificate.
@@ -24,7 +24,7 @@ pub struct ApiCertificate {
     pub dir: PathBuf,
     pub clock: Clock,
     pub api: Service,
-    pub inward: Arc<Inward>,
+    pub inbound: Arc<InboundHandler>,
     pub transport: Arc<Transport>,
 }
 
@@ -44,7 +44,7 @@ impl ApiCertificate {
                 Ok(next) => {
                     (certificate, delay) = (next.issued.certificate.clone(), RETRY_DELAY.0);
                     self.publish(Some(next));
-                    if let Err(error) = data::write_whole(&self.dir, FILE, &certificate) {
+                    if let Err(error) = data::write_atomic(&self.dir, FILE, &certificate) {
                         tracing::warn!(%error, "cannot store the API certificate");
                     }
                     tokio::time::sleep(CHECK_INTERVAL).await;
@@ -73,7 +73,7 @@ impl ApiCertificate {
         let request = node.api_request().map_err(|error| blixard_sys::error_chain(&error))?;
         let issuer = Hash::of(&node.issued.authorities[0]);
         let accept = |certificate| node.for_api(certificate, self.clock);
-        match self.inward.reissue(&request, issuer).ok().and_then(|certificate| accept(certificate).ok()) {
+        match self.inbound.reissue(&request, issuer).ok().and_then(|certificate| accept(certificate).ok()) {
             Some(identity) => Ok(identity),
             None => self.transport.renew(node, &request, issuer, accept).await,
         }

@@ -23,14 +23,14 @@ pub fn file(run_dir: &Path) -> PathBuf {
 /// Fails if the run directory cannot be read or written.
 pub fn boot(run_dir: &Path) -> Result<Hash, FileError> {
     let path = file(run_dir);
-    if let Some(drawn) = run_dir::read(&path)? {
-        return Ok(drawn);
+    if let Some(id) = run_dir::read(&path)? {
+        return Ok(id);
     }
-    let mut drawn = [0; 32];
-    getrandom(&mut drawn, GetRandomFlags::empty()).expect("so few bytes can always be had");
-    let drawn = Hash::from_bytes(drawn);
-    run_dir::write(&path, &drawn)?;
-    Ok(drawn)
+    let mut id = [0; 32];
+    getrandom(&mut id, GetRandomFlags::empty()).expect("so few bytes can always be had");
+    let id = Hash::from_bytes(id);
+    run_dir::write(&path, &id)?;
+    Ok(id)
 }
 
 #[cfg(test)]

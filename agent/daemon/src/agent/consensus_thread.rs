@@ -7,12 +7,12 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
 /// The consensus thread. Dropping it cancels all of its tasks.
-pub struct ServerThread {
+pub struct ConsensusThread {
     runtime: Handle,
     _running: oneshot::Sender<()>,
 }
 
-impl ServerThread {
+impl ConsensusThread {
     pub fn start() -> Self {
         let runtime = Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("the system has descriptors to spare at start");

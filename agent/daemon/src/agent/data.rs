@@ -11,28 +11,28 @@ use blixard_core::driver::{Membership, Recovered};
 use blixard_core::state::{State, StateLoader};
 
 use super::AgentError;
-use crate::enrollment::{FOUNDER, Seat};
+use crate::enrollment::{BOOTSTRAP_RAFT_ID, Enrollment};
 
 /// File names in the data directory.
 pub const STORE: &str = "state.redb";
-pub const LOG: &str = "log";
+pub const WAL: &str = "log";
 /// Timeout and polling interval for a store lock that is about to be released.
-const PATIENCE: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(20);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A host's on-disk data at startup.
 pub struct Data {
     pub dir: PathBuf,
     pub store: Store,
     /// The encoded enrollment from the store.
-    pub kept: Option<Vec<u8>>,
+    pub enrollment: Option<Vec<u8>>,
     /// `None` on a host that is not a server.
     pub replica: Option<Replica>,
 }
 
 /// A server's WAL and state. Empty on a host that has not joined yet.
 pub struct Replica {
-    pub log: Wal,
+    pub wal: Wal,
     pub recovered: Recovered,
     pub state: State,
 }
@@ -41,12 +41,12 @@ impl Data {
     /// # Errors
     /// Fails if any part is unreadable; nothing is skipped.
     pub fn open(dir: PathBuf) -> Result<Self, AgentError> {
-        let (path, log) = (dir.join(STORE), dir.join(LOG));
+        let (path, log) = (dir.join(STORE), dir.join(WAL));
         let unfinished = || Store::remove_unfinished(&FsStoreDir::new(&path)).map_err(AgentError::OpenStore);
         // Lock before touching anything, because another agent may have the files open. A worker has only a store,
         // which has its own lock.
         let locked = (log.exists() || !path.exists()).then(|| wal::WalDir::open(&log)).transpose();
-        let locked = locked.map_err(AgentError::OpenLog)?;
+        let locked = locked.map_err(AgentError::OpenWal)?;
         if locked.is_some() {
             // The unfinished file may have filled the disk, and opening the WAL requires free space.
             unfinished()?;
@@ -55,12 +55,13 @@ impl Data {
         if locked.is_none() {
             unfinished()?;
         }
-        let kept = store.as_ref().map(Store::identity).transpose().map_err(AgentError::OpenStore)?.flatten();
-        let is_server = kept.as_deref().and_then(Seat::of).is_none_or(|seat| seat.raft.is_some());
+        let record = store.as_ref().map(Store::identity).transpose().map_err(AgentError::OpenStore)?.flatten();
+        let is_server =
+            record.as_deref().and_then(Enrollment::decode_unchecked).is_none_or(|enrollment| enrollment.raft.is_some());
         match store {
-            Some(store) if !is_server => Self::without_replica(dir, store, kept, locked),
+            Some(store) if !is_server => Self::without_replica(dir, store, record, locked),
             store => {
-                let locked = locked.map_or_else(|| wal::WalDir::open(&log), Ok).map_err(AgentError::OpenLog)?;
+                let locked = locked.map_or_else(|| wal::WalDir::open(&log), Ok).map_err(AgentError::OpenWal)?;
                 Self::with_replica(dir, &path, store, locked)
             }
         }
@@ -70,14 +71,14 @@ impl Data {
     fn without_replica(
         dir: PathBuf,
         mut store: Store,
-        kept: Option<Vec<u8>>,
+        record: Option<Vec<u8>>,
         log: Option<wal::WalDir>,
     ) -> Result<Self, AgentError> {
-        if let Some(kept) = kept.as_ref().filter(|_| !store.is_uninitialised()) {
-            store = store.reset(kept).map_err(AgentError::OpenStore)?;
+        if let Some(record) = record.as_ref().filter(|_| !store.is_uninitialised()) {
+            store = store.reset(record).map_err(AgentError::OpenStore)?;
         }
-        log.map_or(Ok(()), wal::WalDir::remove).map_err(AgentError::OpenLog)?;
-        Ok(Self { dir, store, kept, replica: None })
+        log.map_or(Ok(()), wal::WalDir::remove).map_err(AgentError::OpenWal)?;
+        Ok(Self { dir, store, enrollment: record, replica: None })
     }
 
     fn with_replica(dir: PathBuf, path: &Path, store: Option<Store>, locked: wal::WalDir) -> Result<Self, AgentError> {
@@ -91,7 +92,7 @@ impl Data {
             let stored = store.map(read).transpose();
             (opened.join().expect("it doesn't panic"), stored)
         });
-        let (mut log, mut replay) = opened.map_err(AgentError::OpenLog)?;
+        let (mut log, mut replay) = opened.map_err(AgentError::OpenWal)?;
         let (store, loaded) = match stored.map_err(AgentError::OpenStore)? {
             Some(stored) => stored,
             // A new store would make this a new host, which could bootstrap a cluster on the old host's WAL.
@@ -101,7 +102,7 @@ impl Data {
         let Loaded { rows, checkpoint, installed, identity } = loaded;
         let state = rows.finish().map_err(|source| AgentError::Load { path: path.to_owned(), source })?;
         if installed {
-            log.restart_after_snapshot(&mut replay, checkpoint.position).map_err(AgentError::OpenLog)?;
+            log.restart_after_snapshot(&mut replay, checkpoint.position).map_err(AgentError::OpenWal)?;
         }
         // An uninitialised store has no membership.
         let membership = Some(checkpoint.membership).filter(|servers| !servers.voters.is_empty());
@@ -109,36 +110,38 @@ impl Data {
             base: replay.base,
             entries: replay.entries,
             hard_state: replay.hard_state,
-            membership: membership.unwrap_or_else(|| Membership::bootstrapped_by(FOUNDER)),
+            membership: membership.unwrap_or_else(|| Membership::bootstrapped_by(BOOTSTRAP_RAFT_ID)),
             applied: checkpoint.position.index,
         };
-        Ok(Self { dir, store, kept: identity, replica: Some(Replica { log, recovered, state }) })
+        Ok(Self { dir, store, enrollment: identity, replica: Some(Replica { wal: log, recovered, state }) })
     }
 
     /// Removes the WAL of a joining host, which is not a server until the cluster promotes it.
     ///
     /// # Errors
     /// Fails if the WAL cannot be removed.
-    pub fn give_up_replica(&mut self) -> Result<(), AgentError> {
-        self.replica.take().map_or(Ok(()), |replica| replica.log.destroy()).map_err(AgentError::OpenLog)
+    pub fn discard_replica(&mut self) -> Result<(), AgentError> {
+        self.replica.take().map_or(Ok(()), |replica| replica.wal.destroy()).map_err(AgentError::OpenWal)
     }
 
     /// Resets the data for a role change, keeping only the given enrollment.
     ///
     /// # Errors
     /// Fails on a disk error, or if the store's lock is not released in time.
-    pub async fn begin_anew(dir: PathBuf, seat: &[u8]) -> Result<Self, AgentError> {
+    pub async fn reset(dir: PathBuf, enrollment: &[u8]) -> Result<Self, AgentError> {
         let path = dir.join(STORE);
         let since = Instant::now();
         // A thread that reads a snapshot for a follower may briefly outlive the event loop.
         let store = loop {
             match Store::open(&path) {
-                Err(StoreError::Locked { .. }) if since.elapsed() < PATIENCE => tokio::time::sleep(LOOK).await,
+                Err(StoreError::Locked { .. }) if since.elapsed() < LOCK_TIMEOUT => {
+                    tokio::time::sleep(LOCK_POLL_INTERVAL).await
+                }
                 store => break store.map_err(AgentError::OpenStore)?,
             }
         };
         let store = store.ok_or(AgentError::StoreMissing { path })?;
-        drop(store.reset(seat).map_err(AgentError::OpenStore)?);
+        drop(store.reset(enrollment).map_err(AgentError::OpenStore)?);
         Self::open(dir)
     }
 }
@@ -147,7 +150,7 @@ impl Data {
 ///
 /// # Errors
 /// Fails on a disk error.
-pub fn write_whole(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+pub fn write_atomic(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let (path, unfinished) = (dir.join(name), dir.join(format!("{name}.unfinished")));
     let mut file = File::create(&unfinished)?;
     file.write_all(bytes)?;

@@ -12,28 +12,28 @@ use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
 use tonic::service::Routes;
 
-use super::{Told, notify, stopped, watchdog};
+use super::{Control, notify, wait_for_stop, watchdog};
 use crate::api::{self, Stage};
 
 /// How long the agent stays in degraded mode, unless it is stopped or space is freed.
-const PAUSE: Duration = Duration::from_secs(30);
+const DEGRADED_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between free space checks.
-const LOOK: Duration = Duration::from_millis(200);
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum free space: enough for a start, which rewrites the newest WAL segment, and for a checkpoint that does not
 /// install a snapshot.
-const ROOM_BYTES: u64 = 16 << 20;
+const MIN_FREE_BYTES: u64 = 16 << 20;
 
 /// Serves `reason` until [`DEGRADED_TIMEOUT`] expires, the agent is stopped, or the full disk of `dir` has space again.
-pub async fn pause(run_dir: &Path, dir: &Path, reason: String, told: &mut mpsc::Receiver<Told>) {
+pub async fn run(run_dir: &Path, dir: &Path, reason: String, control: &mut mpsc::Receiver<Control>) {
     notify(&[NotifyState::Status(&reason)]);
     let _fed = watchdog::start();
-    let (_stage, stages) = watch::channel(Stage::Broken(reason));
-    let answer = async {
+    let (_stage, stages) = watch::channel(Stage::Failed(reason));
+    let serving = async {
         let served = match api::listen(&run_dir.join("api.sock")) {
             Ok(socket) => {
                 api::serve(
                     socket,
-                    Routes::new(api::Front::new(api::Service::new(stages, None))),
+                    Routes::new(api::ApiRouter::new(api::Service::new(stages, None))),
                     std::future::pending(),
                 )
                 .await
@@ -49,19 +49,19 @@ pub async fn pause(run_dir: &Path, dir: &Path, reason: String, told: &mut mpsc::
         std::future::pending::<()>().await;
     };
     tokio::select! {
-        () = stopped(told) => {}
-        () = tokio::time::sleep(PAUSE) => {}
-        () = room(dir) => tracing::info!("the disk has room again: the agent ends, and systemd starts it again"),
-        () = answer => {}
+        () = wait_for_stop(control) => {}
+        () = tokio::time::sleep(DEGRADED_TIMEOUT) => {}
+        () = wait_for_space(dir) => tracing::info!("the disk has room again: the agent ends, and systemd starts it again"),
+        () = serving => {}
     }
 }
 
 /// Returns once the disk of `dir` has free space after having been full.
-async fn room(dir: &Path) {
-    let (mut room, mut looks) = (Room::default(), tokio::time::interval(LOOK));
+async fn wait_for_space(dir: &Path) {
+    let (mut tracker, mut samples) = (SpaceTracker::default(), tokio::time::interval(SPACE_POLL_INTERVAL));
     loop {
-        looks.tick().await;
-        if room.is_back(inventory::free_bytes(dir).ok()) {
+        samples.tick().await;
+        if tracker.has_recovered(inventory::free_bytes(dir).ok()) {
             return;
         }
     }
@@ -69,18 +69,18 @@ async fn room(dir: &Path) {
 
 /// Tracks whether a disk has been full since degraded mode began.
 #[derive(Default)]
-struct Room {
-    lacked: bool,
+struct SpaceTracker {
+    was_full: bool,
 }
 
-impl Room {
+impl SpaceTracker {
     /// Returns whether the disk has space after having been full. `free_bytes` is `None` if it is unknown.
     ///
     /// Returns false for a disk that was never full, because its fault is something else.
-    fn is_back(&mut self, free_bytes: Option<u64>) -> bool {
-        let has_room = free_bytes.is_some_and(|free| free >= ROOM_BYTES);
-        self.lacked |= free_bytes.is_some() && !has_room;
-        self.lacked && has_room
+    fn has_recovered(&mut self, free_bytes: Option<u64>) -> bool {
+        let has_space = free_bytes.is_some_and(|free| free >= MIN_FREE_BYTES);
+        self.was_full |= free_bytes.is_some() && !has_space;
+        self.was_full && has_space
     }
 }
 
@@ -89,21 +89,21 @@ mod tests {
     use super::*;
 
     /// Returns the index of the first sample that ends degraded mode.
-    fn over(looks: &[Option<u64>]) -> Option<usize> {
-        let mut room = Room::default();
-        looks.iter().position(|free_bytes| room.is_back(*free_bytes))
+    fn recovered_at(samples: &[Option<u64>]) -> Option<usize> {
+        let mut tracker = SpaceTracker::default();
+        samples.iter().position(|free_bytes| tracker.has_recovered(*free_bytes))
     }
 
     #[test]
     fn freed_space_ends_degraded_mode() {
-        assert_eq!(over(&[Some(0), Some(ROOM_BYTES - 1), None, Some(ROOM_BYTES)]), Some(3));
-        assert_eq!(over(&[Some(ROOM_BYTES), Some(0), Some(u64::MAX)]), Some(2));
+        assert_eq!(recovered_at(&[Some(0), Some(MIN_FREE_BYTES - 1), None, Some(MIN_FREE_BYTES)]), Some(3));
+        assert_eq!(recovered_at(&[Some(MIN_FREE_BYTES), Some(0), Some(u64::MAX)]), Some(2));
     }
 
     #[test]
     fn a_disk_that_was_never_full_or_has_unknown_space_stays_degraded() {
-        assert_eq!(over(&[Some(ROOM_BYTES), Some(u64::MAX), Some(ROOM_BYTES)]), None);
-        assert_eq!(over(&[None, Some(ROOM_BYTES), None, Some(ROOM_BYTES)]), None);
-        assert_eq!(over(&[None, None]), None);
+        assert_eq!(recovered_at(&[Some(MIN_FREE_BYTES), Some(u64::MAX), Some(MIN_FREE_BYTES)]), None);
+        assert_eq!(recovered_at(&[None, Some(MIN_FREE_BYTES), None, Some(MIN_FREE_BYTES)]), None);
+        assert_eq!(recovered_at(&[None, None]), None);
     }
 }

@@ -19,21 +19,21 @@ use tokio::time::Instant;
 use crate::api;
 
 /// Dispatches inbound transport requests to the local node, once it has started.
-pub struct Inward {
+pub struct InboundHandler {
     secrets: Option<Secrets>,
     clock: Clock,
     /// The cluster id from the stored enrollment, so that peers do not see a starting member as uninitialised.
-    kept: Option<ClusterId>,
+    stored_cluster: Option<ClusterId>,
     node: OnceLock<(Handle, ClusterId)>,
     /// This host's API, which is served on `runtime` and not on the consensus thread.
     api: api::Service,
     runtime: tokio::runtime::Handle,
 }
 
-impl Inward {
+impl InboundHandler {
     /// Must be called within a tokio runtime.
-    pub fn new(secrets: Option<Secrets>, clock: Clock, kept: Option<ClusterId>, api: api::Service) -> Self {
-        Self { secrets, clock, kept, node: OnceLock::new(), api, runtime: tokio::runtime::Handle::current() }
+    pub fn new(secrets: Option<Secrets>, clock: Clock, stored_cluster: Option<ClusterId>, api: api::Service) -> Self {
+        Self { secrets, clock, stored_cluster, node: OnceLock::new(), api, runtime: tokio::runtime::Handle::current() }
     }
 
     /// Unseals a CA key with this host's cluster secrets.
@@ -108,7 +108,7 @@ impl Inward {
             handle.barrier().await.map_err(|error| text(&error))?;
             // A server validates the credential before proposing, so guessed tokens or keys cost the cluster nothing.
             // A worker cannot, because it has neither the tokens nor the manifest.
-            let known = handle.read(|state, standing| match (standing.raft, &credential) {
+            let known = handle.read(|state, raft_status| match (raft_status.raft, &credential) {
                 (Some(_), Credential::Token { id, secret, expires }) => {
                     state.find_token(*id, secret, *expires, now()).map(|_| ())
                 }
@@ -125,8 +125,8 @@ impl Inward {
                 Command::RedeemToken { token: id, secret, expires, host: new, was_in }
             }
         };
-        let answer = handle.propose(command).await.map_err(|error| text(&error))?;
-        let (node, raft) = match answer.reply {
+        let response = handle.propose(command).await.map_err(|error| text(&error))?;
+        let (node, raft) = match response.reply {
             Reply::Admitted { node, raft } => (node, raft),
             Reply::Refused(why) => return Err(why),
             reply => return Err(format!("unexpected answer: {reply:?}")),
@@ -146,7 +146,7 @@ impl Inward {
 }
 
 #[tonic::async_trait]
-impl Inbound for Inward {
+impl Inbound for InboundHandler {
     fn step(&self, messages: Vec<Message>) {
         if let Some((handle, _)) = self.node.get() {
             handle.step(messages);
@@ -191,8 +191,8 @@ impl Inbound for Inward {
 
     async fn follow(&self, from: NodeId) -> Result<AssignmentStream, PeerRefusal> {
         let (handle, _) = self.node.get().ok_or_else(|| PeerRefusal("this host is starting: try again".to_owned()))?;
-        let told = handle.assignments_of(from, &self.runtime).await;
-        told.map_err(|error| PeerRefusal(blixard_sys::error_chain(&error)))
+        let assignments = handle.assignments_of(from, &self.runtime).await;
+        assignments.map_err(|error| PeerRefusal(blixard_sys::error_chain(&error)))
     }
 
     fn beat(&self, from: NodeId, agent: AgentInfo) -> Beat {
@@ -220,15 +220,15 @@ impl Inbound for Inward {
         self.node.get().map(|(node, ..)| node.lagging()).unwrap_or_default()
     }
 
-    async fn api(&self, question: ApiRequest) -> ApiResponse {
+    async fn api(&self, request: ApiRequest) -> ApiResponse {
         let api = self.api.clone();
-        let answered = self.runtime.spawn(async move { api.answer_member(question).await });
+        let response = self.runtime.spawn(async move { api.handle_peer_request(request).await });
         // The task fails if the runtime is shutting down.
-        answered.await.unwrap_or_else(|_| api::silence())
+        response.await.unwrap_or_else(|_| api::shutdown_response())
     }
 
     fn cluster(&self) -> Option<ClusterId> {
-        self.node.get().map(|(_, cluster)| *cluster).or(self.kept)
+        self.node.get().map(|(_, cluster)| *cluster).or(self.stored_cluster)
     }
 
     async fn forward(&self, from: NodeId, command: Vec<u8>, deadline: Instant) -> Result<Vec<u8>, ForwardError> {
@@ -267,6 +267,6 @@ async fn propose(handle: &Handle, from: NodeId, entry: &[u8], deadline: Instant)
     if entry.command.required_sender().is_some_and(|speaker| speaker != from) {
         return Err(refused(format!("node {from} speaks for another node")));
     }
-    let answer = handle.propose_on_leader(entry.command, entry.request, deadline).await?;
-    Ok(format::encode_row(&answer))
+    let response = handle.propose_on_leader(entry.command, entry.request, deadline).await?;
+    Ok(format::encode_row(&response))
 }

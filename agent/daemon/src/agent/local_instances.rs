@@ -15,27 +15,27 @@ use blixard_host::systemd::Units;
 use blixard_proto::api as proto;
 use blixard_sys::error_chain;
 
-use crate::api::{GuestStream, Instances, Soon};
+use crate::api::{GuestStream, HostFuture, Instances};
 use crate::config::Config;
 use crate::reconciler::lease;
 
-pub struct Reached<U> {
+pub struct LocalInstances<U> {
     pub units: Arc<U>,
     pub config: Config,
 }
 
-impl<U: Units> Instances for Reached<U> {
-    fn measure(&self, vm: VmUnit) -> Soon<Usage> {
+impl<U: Units> Instances for LocalInstances<U> {
+    fn measure(&self, vm: VmUnit) -> HostFuture<Usage> {
         let units = self.units.clone();
         Box::pin(async move { units.usage(&vm).await.map_err(|error| error_chain(&error)) })
     }
 
-    fn pause(&self, vm: VmUnit, paused: bool) -> Soon<()> {
+    fn pause(&self, vm: VmUnit, paused: bool) -> HostFuture<()> {
         let units = self.units.clone();
         Box::pin(async move { units.pause(&vm, paused).await.map_err(|error| error_chain(&error)) })
     }
 
-    fn console(&self, instance: InstanceId) -> Soon<GuestStream> {
+    fn console(&self, instance: InstanceId) -> HostFuture<GuestStream> {
         let units = self.units.clone();
         Box::pin(async move {
             let console = units.console(&instance).await.map_err(|error| error_chain(&error))?;
@@ -43,7 +43,7 @@ impl<U: Units> Instances for Reached<U> {
         })
     }
 
-    fn port(&self, vm: VmUnit, port: u16) -> Soon<GuestStream> {
+    fn port(&self, vm: VmUnit, port: u16) -> HostFuture<GuestStream> {
         let units = self.units.clone();
         Box::pin(async move { units.connect_port(&vm, port).await.map_err(|error| error_chain(&error)) })
     }
@@ -57,12 +57,12 @@ impl<U: Units> Instances for Reached<U> {
         self.units.archives(runner, paths).map_err(|error| error_chain(&error))
     }
 
-    fn bring(&self, runner: StorePath) -> Soon<()> {
+    fn fetch_runner(&self, runner: StorePath) -> HostFuture<()> {
         let units = self.units.clone();
         Box::pin(async move { units.prefetch(&runner).await.map_err(|error| error_chain(&error)) })
     }
 
-    fn live(&self) -> Soon<Vec<InstanceId>> {
+    fn active(&self) -> HostFuture<Vec<InstanceId>> {
         let units = self.units.clone();
         Box::pin(async move {
             let observed = units.observe().await.map_err(|error| error_chain(&error))?;
@@ -70,7 +70,7 @@ impl<U: Units> Instances for Reached<U> {
         })
     }
 
-    fn examine(&self, bridges: Vec<String>) -> Soon<proto::Examination> {
+    fn examine(&self, bridges: Vec<String>) -> HostFuture<proto::Examination> {
         let config = self.config.clone();
         Box::pin(async move {
             let fence_level = lease::level(&config.node.run_dir).await.map_or(0, |level| level.0);
@@ -79,7 +79,7 @@ impl<U: Units> Instances for Reached<U> {
         })
     }
 
-    fn host(&self) -> Soon<HostUsage> {
+    fn host_usage(&self) -> HostFuture<HostUsage> {
         let data_dir = self.config.node.data_dir.clone();
         Box::pin(async move { inventory::usage(&data_dir).map_err(|error| error_chain(&error)) })
     }

@@ -23,7 +23,7 @@ const OUTDATED: &str = "none, as its log is lost";
 
 /// Why a host's data must not be used until an operator intervenes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Forbidden {
+pub enum QuarantineReason {
     /// Another agent has the same identity. An operator must choose one of the two.
     Copied,
     /// The WAL lacks entries that this server acknowledged. Restarting without a leader to detect this would violate
@@ -39,7 +39,7 @@ pub enum MachineError {
          directory away, and this host joins as a new node; if the disk was moved here, and the other machine is off \
          for good, remove {file}"
     )]
-    Elsewhere { dir: PathBuf, file: PathBuf, made_on: String, this: MachineId },
+    WrongMachine { dir: PathBuf, file: PathBuf, made_on: String, this: MachineId },
     #[error(
         "two hosts have run an agent with the data in {dir}: on one of them, move that directory away, and it joins as \
          a new node; on the other, remove {file}, and it goes on as before"
@@ -67,18 +67,18 @@ pub enum MachineError {
 /// Fails if the data must not be used here, or on a disk error.
 pub fn check(dir: &Path, machine: Option<&MachineId>) -> Result<(), MachineError> {
     let file = dir.join(FILE);
-    let kept = match std::fs::read_to_string(&file) {
-        Ok(kept) => Some(kept.trim_end().to_owned()),
+    let recorded = match std::fs::read_to_string(&file) {
+        Ok(recorded) => Some(recorded.trim_end().to_owned()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(source) => return Err(MachineError::Read { path: file, source }),
     };
-    match (kept, machine) {
-        (Some(kept), _) if kept == COPIED => Err(MachineError::Copied { dir: dir.to_owned(), file }),
-        (Some(kept), _) if kept == OUTDATED => Err(MachineError::Outdated { dir: dir.to_owned() }),
+    match (recorded, machine) {
+        (Some(recorded), _) if recorded == COPIED => Err(MachineError::Copied { dir: dir.to_owned(), file }),
+        (Some(recorded), _) if recorded == OUTDATED => Err(MachineError::Outdated { dir: dir.to_owned() }),
         // Machine ids contain no spaces, so this is an unknown marker.
-        (Some(kept), _) if kept.contains(' ') => Err(MachineError::Unknown { file }),
+        (Some(recorded), _) if recorded.contains(' ') => Err(MachineError::Unknown { file }),
         (Some(made_on), Some(this)) if made_on != this.as_str() => {
-            Err(MachineError::Elsewhere { dir: dir.to_owned(), file, made_on, this: this.clone() })
+            Err(MachineError::WrongMachine { dir: dir.to_owned(), file, made_on, this: this.clone() })
         }
         (None, Some(this)) => write(dir, this.as_str()),
         _ => Ok(()),
@@ -89,18 +89,18 @@ pub fn check(dir: &Path, machine: Option<&MachineId>) -> Result<(), MachineError
 ///
 /// # Errors
 /// Fails on a disk error.
-pub fn forbid(dir: &Path, why: Forbidden) -> Result<(), MachineError> {
+pub fn quarantine(dir: &Path, why: QuarantineReason) -> Result<(), MachineError> {
     write(
         dir,
         match why {
-            Forbidden::Copied => COPIED,
-            Forbidden::Outdated => OUTDATED,
+            QuarantineReason::Copied => COPIED,
+            QuarantineReason::Outdated => OUTDATED,
         },
     )
 }
 
 fn write(dir: &Path, line: &str) -> Result<(), MachineError> {
-    let written = data::write_whole(dir, FILE, format!("{line}\n").as_bytes());
+    let written = data::write_atomic(dir, FILE, format!("{line}\n").as_bytes());
     written.map_err(|source| MachineError::Write { path: dir.join(FILE), source })
 }
 
@@ -144,7 +144,7 @@ mod tests {
         for own in [None, Some(machine('7'))] {
             let dir = tempfile::tempdir().unwrap();
             check(dir.path(), own.as_ref()).unwrap();
-            forbid(dir.path(), Forbidden::Copied).unwrap();
+            quarantine(dir.path(), QuarantineReason::Copied).unwrap();
             let refused = check(dir.path(), own.as_ref()).unwrap_err().to_string();
             let file = dir.path().join(FILE);
             assert!(refused.contains(&format!("remove {}", file.display())), "{refused}");
@@ -158,7 +158,7 @@ mod tests {
         for own in [None, Some(machine('7'))] {
             let dir = tempfile::tempdir().unwrap();
             check(dir.path(), own.as_ref()).unwrap();
-            forbid(dir.path(), Forbidden::Outdated).unwrap();
+            quarantine(dir.path(), QuarantineReason::Outdated).unwrap();
             for _ in 0..2 {
                 let refused = check(dir.path(), own.as_ref()).unwrap_err().to_string();
                 assert!(refused.contains("earlier time") && refused.contains("blixard node replace"), "{refused}");

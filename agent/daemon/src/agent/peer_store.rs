@@ -13,42 +13,44 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tonic::{Code, Status};
 
-use crate::api::{Front, Service};
+use crate::api::{ApiRouter, Service};
 use crate::reconciler::cleanup::HasDeparted;
 
-pub struct Others {
+pub struct PeerStore {
     own: String,
-    api: ApiClient<Front>,
+    api: ApiClient<ApiRouter>,
 }
 
-impl Others {
+impl PeerStore {
     /// Creates a client for all hosts except `own`.
-    pub fn of(own: &NodeName, api: &Service) -> Self {
-        let api = ApiClient::new(Front::new(api.clone())).max_decoding_message_size(MAX_REPLY_BYTES);
+    pub fn new(own: &NodeName, api: &Service) -> Self {
+        let api = ApiClient::new(ApiRouter::new(api.clone())).max_decoding_message_size(MAX_REPLY_BYTES);
         Self { own: own.to_string(), api }
     }
 }
 
-impl RunnerFetcher for Others {
+impl RunnerFetcher for PeerStore {
     fn fetch(&self, host: &NodeName, runner: &StorePath) -> BoxFuture<'static, ()> {
         let request = BringRunnerRequest { host: host.to_string(), runner: runner.to_string() };
         let (host, mut api) = (host.clone(), self.api.clone());
         async move {
-            let brought = async { api.bring_runner(request).await?.into_inner().message().await };
-            if let Err(error) = brought.await {
-                tracing::warn!(%host, error = say(&error), "a runner isn't brought ahead of its instance");
+            let fetched = async { api.bring_runner(request).await?.into_inner().message().await };
+            if let Err(error) = fetched.await {
+                tracing::warn!(%host, error = error_message(&error), "a runner isn't brought ahead of its instance");
             }
         }
         .boxed()
     }
 }
 
-impl nix::StorePeers for Others {
+impl nix::StorePeers for PeerStore {
     fn names(&self) -> PeerFuture<Vec<String>> {
         let (own, mut api) = (self.own.clone(), self.api.clone());
         async move {
-            let status =
-                api.status(StatusRequest { freshness: Freshness::Stale.into() }).await.map_err(|error| say(&error))?;
+            let status = api
+                .status(StatusRequest { freshness: Freshness::Stale.into() })
+                .await
+                .map_err(|error| error_message(&error))?;
             let nodes = status.into_inner().nodes.into_iter();
             Ok(nodes.filter(|node| node.alive && node.name != own).map(|node| node.name).collect())
         }
@@ -59,8 +61,8 @@ impl nix::StorePeers for Others {
         let request = ReadStoreRequest { host: host.to_owned(), runner: runner.to_string(), paths: paths.to_vec() };
         let mut api = self.api.clone();
         async move {
-            let parts = api.read_store(request).await.map_err(|error| say(&error))?.into_inner();
-            Ok(parts.map(|part| part.map(|part| part.data).map_err(|error| say(&error))).boxed())
+            let parts = api.read_store(request).await.map_err(|error| error_message(&error))?.into_inner();
+            Ok(parts.map(|part| part.map(|part| part.data).map_err(|error| error_message(&error))).boxed())
         }
         .boxed()
     }
@@ -68,7 +70,7 @@ impl nix::StorePeers for Others {
 
 /// Looks instances up through the API, because a worker's state has only the instances that are placed on it.
 pub fn has_departed(own: &NodeName, api: &Service) -> HasDeparted {
-    let Others { own, api } = Others::of(own, api);
+    let PeerStore { own, api } = PeerStore::new(own, api);
     Arc::new(move |id: &InstanceId| {
         let (own, mut api, name) = (own.clone(), api.clone(), id.to_string());
         async move {
@@ -85,6 +87,6 @@ pub fn has_departed(own: &NodeName, api: &Service) -> HasDeparted {
     })
 }
 
-fn say(status: &Status) -> String {
+fn error_message(status: &Status) -> String {
     status.message().to_owned()
 }

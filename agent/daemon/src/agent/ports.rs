@@ -24,24 +24,24 @@ use crate::config::Config;
 use crate::{http_listener, metrics};
 
 /// Interval for retrying a failed bind and for reloading the browser certificate.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
-struct Ports {
+struct PortServer {
     api: Service,
     host: NodeName,
     /// The TLS configuration from the last successful load of the configured certificate.
-    given: watch::Sender<Option<Arc<ServerConfig>>>,
+    configured_tls: watch::Sender<Option<Arc<ServerConfig>>>,
 }
 
 /// Serves the ports until the returned tasks are stopped.
 pub fn open(config: &Config, api: &Service, for_users: &Router) -> JoinSet<()> {
-    let ports = Ports { api: api.clone(), host: config.name().clone(), given: watch::Sender::default() };
+    let ports = PortServer { api: api.clone(), host: config.name().clone(), configured_tls: watch::Sender::default() };
     let mut tasks = JoinSet::new();
     if let Some(web) = config.web.clone() {
         if let Some(files) = web.certificate_file.zip(web.key_file) {
-            tasks.spawn(ports.clone().follow_certificate(files));
+            tasks.spawn(ports.clone().reload_certificate(files));
         }
         let (ports, routes) = (ports.clone(), for_users.clone().merge(metrics::health(api.clone())));
         tasks.spawn(async move {
@@ -53,45 +53,47 @@ pub fn open(config: &Config, api: &Service, for_users: &Router) -> JoinSet<()> {
         let routes = metrics::routes(api.clone(), config.name().clone());
         tasks.spawn(async move {
             let listener = ports.listen("metrics.listen", metrics.listen.into_inner()).await;
-            http_listener::accept(listener, |tcp| http_listener::answer(tcp, routes.clone(), http::Extensions::new()))
-                .await;
+            http_listener::accept(listener, |tcp| {
+                http_listener::serve_connection(tcp, routes.clone(), http::Extensions::new())
+            })
+            .await;
         });
     }
     tasks
 }
 
-impl Ports {
+impl PortServer {
     async fn listen(&self, key: &'static str, address: SocketAddr) -> TcpListener {
         loop {
             let bound = transport::bind(address).await;
             let fault =
                 |error| format!("{} can't listen on {address}: {error}; free the port, or change {key}", self.host);
-            self.tell(key, bound.as_ref().err().map(fault));
+            self.set_fault(key, bound.as_ref().err().map(fault));
             if let Ok(listener) = bound {
                 return listener;
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Reloads the certificate periodically, so that a renewal requires no restart.
-    async fn follow_certificate(self, (certificate, key): (PathBuf, PathBuf)) {
+    async fn reload_certificate(self, (certificate, key): (PathBuf, PathBuf)) {
         loop {
             let read = user_port::from_pem_files(&certificate, &key);
             let fault = |error| {
                 format!("{} can't use its certificate for browsers: {}", self.host, blixard_sys::error_chain(error))
             };
-            self.tell("web.certificate_file", read.as_ref().err().map(|error| fault(error)));
+            self.set_fault("web.certificate_file", read.as_ref().err().map(|error| fault(error)));
             if let Ok((tls, expires)) = read {
-                self.given.send_replace(Some(tls));
+                self.configured_tls.send_replace(Some(tls));
                 self.api.ports().send_modify(|ports| ports.certificate_expires = expires);
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Records or clears the fault of the setting `key`. New faults are logged.
-    fn tell(&self, key: &'static str, fault: Option<String>) {
+    fn set_fault(&self, key: &'static str, fault: Option<String>) {
         self.api.ports().send_modify(|ports| match fault {
             Some(error) if ports.faults.get(key) != Some(&error) => {
                 tracing::error!(error, "a port isn't served as it is configured");
@@ -108,7 +110,8 @@ impl Ports {
         // HTTP starts with a method name, TLS with byte 22. Browsers try plain HTTP when `HOST:PORT` is typed.
         if first[0].is_ascii_uppercase() {
             let refusal = (StatusCode::BAD_REQUEST, "This port speaks only TLS: begin the address with https://\n");
-            return http_listener::answer(tcp, Router::new().fallback(refusal), http::Extensions::new()).await;
+            return http_listener::serve_connection(tcp, Router::new().fallback(refusal), http::Extensions::new())
+                .await;
         }
         let handshake = async {
             let begun = LazyConfigAcceptor::new(Acceptor::default(), tcp).await.ok()?;
@@ -117,15 +120,15 @@ impl Ports {
                 let for_api = for_api.filter(|_| !user_port::needs_node_certificate(&begun.client_hello()));
                 user_port::for_api_clients(&*for_api.or_else(|| self.api.identity())?)
             } else {
-                self.given.borrow().clone().or_else(|| user_port::for_browsers(&*self.api.identity()?))
+                self.configured_tls.borrow().clone().or_else(|| user_port::for_browsers(&*self.api.identity()?))
             };
             begun.into_stream(tls?).await.ok()
         };
         let Ok(Some(stream)) = timeout_at(deadline, handshake).await else { return };
-        let mut facts = http::Extensions::new();
+        let mut extensions = http::Extensions::new();
         if let Some([certificate, ..]) = stream.get_ref().1.peer_certificates() {
-            facts.insert(CredentialHash::Certificate(Hash::of(certificate)));
+            extensions.insert(CredentialHash::Certificate(Hash::of(certificate)));
         }
-        http_listener::answer(stream, routes, facts).await;
+        http_listener::serve_connection(stream, routes, extensions).await;
     }
 }

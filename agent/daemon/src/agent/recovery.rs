@@ -26,21 +26,21 @@ use rustix::fs::{CWD, RenameFlags};
 use super::data::{self, Data, Replica};
 use super::{AgentError, make_dir, secrets};
 use crate::config::Config;
-use crate::enrollment::{Seat, SeatError};
+use crate::enrollment::{Enrollment, EnrollmentError};
 
 /// Why a recovery or restore failed. The host's data is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
     #[error("there is no cluster's data in {path}: check node.data_dir, and run this on a server of the cluster")]
-    Blank { path: PathBuf },
+    Uninitialised { path: PathBuf },
     #[error("this host is no server, so it has no copy of the cluster's state: run this on a server")]
-    NoServer,
+    NotAServer,
     #[error(transparent)]
     Open(AgentError),
     #[error("cannot read the cluster secret: name a file that has it with --secret-file")]
     Secret(#[source] SecretError),
     #[error("cannot read this host's identity")]
-    Seat(#[source] SeatError),
+    Enrollment(#[source] EnrollmentError),
     #[error("this host is configured without the cluster secret: name a file that has it with --secret-file")]
     NoSecret,
     #[error("cannot issue this host's certificate with the cluster secret")]
@@ -53,7 +53,7 @@ pub enum RecoveryError {
         "{path} has data of a cluster, and a backup is restored on a host that is in none: move that directory away, \
          or restore on another host"
     )]
-    NotBlank { path: PathBuf },
+    AlreadyInitialised { path: PathBuf },
     #[error(
         "this host is configured as a worker, and a restored cluster begins with this host as its only server: restore \
          on another host, or set node.role to auto"
@@ -71,9 +71,9 @@ pub enum RecoveryError {
         "{path} is there already: it has this host's data of an earlier epoch, or was left by a try that was cut \
          short; move it away"
     )]
-    Kept { path: PathBuf },
+    ArchiveExists { path: PathBuf },
     #[error("cannot write the new log")]
-    WriteLog(#[source] WalError),
+    WriteWal(#[source] WalError),
     #[error("cannot write the new store")]
     WriteStore(#[source] StoreError),
     #[error("cannot make the new data in {path}: see that its disk works and has room")]
@@ -89,7 +89,7 @@ pub struct Survivor {
     /// Held open so that no agent can lock them.
     _files: (Wal, Store),
     recovered: Recovered,
-    seat: Seat,
+    enrollment: Enrollment,
     raft: RaftId,
     /// The state with the whole WAL applied.
     state: State,
@@ -100,11 +100,11 @@ pub struct Survivor {
 ///
 /// # Errors
 /// Fails if an agent is running, or if the data is unsuitable for recovery.
-pub fn examine(config: Config, understands: Level) -> Result<Survivor, RecoveryError> {
+pub fn load_survivor(config: Config, understands: Level) -> Result<Survivor, RecoveryError> {
     let secrets = read_secrets(&config)?;
-    let (Data { dir, store, replica, .. }, seat) = open(&config)?;
-    let (replica, raft) = replica.zip(seat.raft).ok_or(RecoveryError::NoServer)?;
-    let Replica { log, recovered, mut state } = replica;
+    let (Data { dir, store, replica, .. }, enrollment) = open(&config)?;
+    let (replica, raft) = replica.zip(enrollment.raft).ok_or(RecoveryError::NotAServer)?;
+    let Replica { wal: log, recovered, mut state } = replica;
     for (Position { index, term }, command) in recovered.unapplied() {
         let entry = Entry::decode(command).map_err(|source| RecoveryError::Decode { index, source })?;
         state.apply(index, Term(term), &entry);
@@ -112,21 +112,21 @@ pub fn examine(config: Config, understands: Level) -> Result<Survivor, RecoveryE
     if let Some(level) = state.level().filter(|level| *level > understands) {
         return Err(RecoveryError::Unfit(NodeError::TooOld { level, understands }));
     }
-    if let Some(diverged) = state.divergence(seat.identity.node) {
+    if let Some(diverged) = state.divergence(enrollment.identity.node) {
         return Err(RecoveryError::Unfit(NodeError::Diverged(diverged)));
     }
-    let cluster = state.cluster().ok_or_else(|| RecoveryError::Blank { path: dir.clone() })?;
+    let cluster = state.cluster().ok_or_else(|| RecoveryError::Uninitialised { path: dir.clone() })?;
     let authority = Authority::unseal(&cluster.sealed_ca_key, &secrets).map_err(RecoveryError::Issue)?;
-    Ok(Survivor { config, dir, _files: (log, store), recovered, seat, raft, state, authority })
+    Ok(Survivor { config, dir, _files: (log, store), recovered, enrollment, raft, state, authority })
 }
 
 impl Survivor {
     pub fn cluster(&self) -> ClusterId {
-        self.seat.identity.cluster
+        self.enrollment.identity.cluster
     }
 
     pub fn node(&self) -> NodeId {
-        self.seat.identity.node
+        self.enrollment.identity.node
     }
 
     pub fn state(&self) -> &State {
@@ -135,13 +135,13 @@ impl Survivor {
 
     /// Returns the index of the last log entry and the number of entries not known to be committed.
     pub fn entries(&self) -> (u64, u64) {
-        let anew = self.recovered.force_new_group(self.raft);
-        (anew.applied - 1, self.recovered.uncommitted())
+        let restarted = self.recovered.force_new_group(self.raft);
+        (restarted.applied - 1, self.recovered.uncommitted())
     }
 
     /// Returns the directory that holds the old data after recovery.
-    pub fn kept(&self) -> PathBuf {
-        kept(&self.dir, self.seat.identity.epoch)
+    pub fn archive_dir(&self) -> PathBuf {
+        kept(&self.dir, self.enrollment.identity.epoch)
     }
 
     /// Turns the data into a single-node cluster and returns the new epoch.
@@ -149,16 +149,16 @@ impl Survivor {
     /// # Errors
     /// On failure, this host's data is unchanged.
     pub fn recover(mut self) -> Result<ClusterEpoch, RecoveryError> {
-        let kept = self.kept();
+        let kept = self.archive_dir();
         let begun =
-            self.state.begin_epoch(EpochOrigin::Recovered, InitialNode::Survivor(self.node()), draw_tag(), now());
+            self.state.begin_epoch(EpochOrigin::Recovered, InitialNode::Survivor(self.node()), random_tag(), now());
         let ids = begun.map_err(RecoveryError::Begin)?;
-        let key = self.seat.identity.key().map_err(RecoveryError::Identity)?;
+        let key = self.enrollment.identity.key().map_err(RecoveryError::Identity)?;
         let Self { config, dir, recovered, state, authority, .. } = &self;
-        let seat = seat_of(state, authority, &key, ids)?;
-        let begun = Begun { state, seat: &seat, recovered: recovered.force_new_group(ids.1) };
-        take_place(config, dir, &kept, |log, store| begun.write(config, log, store))?;
-        Ok(seat.identity.epoch)
+        let enrollment = first_enrollment(state, authority, &key, ids)?;
+        let begun = EpochData { state, enrollment: &enrollment, recovered: recovered.force_new_group(ids.1) };
+        replace_data(config, dir, &kept, |log, store| begun.write(config, log, store))?;
+        Ok(enrollment.identity.epoch)
     }
 }
 
@@ -176,7 +176,7 @@ pub struct Restorable {
 /// # Errors
 /// Fails if this host is a cluster member or is configured as a worker, or if the backup is incomplete, was written by
 /// a newer agent, or requires a different secret.
-pub fn examine_backup(file: &Path, config: Config, understands: Level) -> Result<Restorable, RecoveryError> {
+pub fn load_backup(file: &Path, config: Config, understands: Level) -> Result<Restorable, RecoveryError> {
     if config.role() == NodeRole::Worker {
         return Err(RecoveryError::Worker);
     }
@@ -185,8 +185,8 @@ pub fn examine_backup(file: &Path, config: Config, understands: Level) -> Result
     make_dir(&config.node.data_dir, 0o755).map_err(RecoveryError::Open)?;
     make_dir(&dir, 0o700).map_err(RecoveryError::Open)?;
     let data = Data::open(dir).map_err(RecoveryError::Open)?;
-    if data.kept.as_deref().and_then(Seat::cluster_of).is_some() {
-        return Err(RecoveryError::NotBlank { path: data.dir });
+    if data.enrollment.as_deref().and_then(Enrollment::stored_cluster).is_some() {
+        return Err(RecoveryError::AlreadyInitialised { path: data.dir });
     }
     let failed = |source| RecoveryError::Backup { path: file.to_owned(), source };
     let (mut loading, mut level) = (StateLoader::default(), Level(0));
@@ -242,7 +242,7 @@ impl Restorable {
     pub fn restore(mut self, replaces: bool) -> Result<ClusterEpoch, RecoveryError> {
         let key = NodeKey::generate().map_err(RecoveryError::Identity)?;
         let request = key.request().map_err(RecoveryError::Identity)?;
-        let own = self.config.own();
+        let own = self.config.advertised();
         let host = NewNode {
             name: own.name.clone(),
             address: own.address.clone(),
@@ -251,31 +251,33 @@ impl Restorable {
             role: self.config.role(),
         };
         let beginner = InitialNode::Newcomer { host: &host, replaces };
-        let ids =
-            self.state.begin_epoch(EpochOrigin::Restored, beginner, draw_tag(), now()).map_err(RecoveryError::Begin)?;
+        let ids = self
+            .state
+            .begin_epoch(EpochOrigin::Restored, beginner, random_tag(), now())
+            .map_err(RecoveryError::Begin)?;
         let Self { config, data, head, state, authority } = &self;
-        let seat = seat_of(state, authority, &key, ids)?;
+        let enrollment = first_enrollment(state, authority, &key, ids)?;
         let recovered = Recovered { base: head.position, ..Recovered::default() }.force_new_group(ids.1);
         let blank = data.dir.with_extension("blank");
-        let begun = Begun { state, seat: &seat, recovered };
-        take_place(config, &data.dir, &blank, |log, store| begun.write(config, log, store))?;
+        let begun = EpochData { state, enrollment: &enrollment, recovered };
+        replace_data(config, &data.dir, &blank, |log, store| begun.write(config, log, store))?;
         fs::remove_dir_all(&blank).map_err(|source| RecoveryError::Write { path: blank, source })?;
-        Ok(seat.identity.epoch)
+        Ok(enrollment.identity.epoch)
     }
 }
 
 /// The initial data of a node in a new epoch.
-struct Begun<'a> {
+struct EpochData<'a> {
     state: &'a State,
-    seat: &'a Seat,
+    enrollment: &'a Enrollment,
     recovered: Recovered,
 }
 
-impl Begun<'_> {
+impl EpochData<'_> {
     fn write(&self, config: &Config, log: &mut Wal, store: &mut Store) -> Result<(), RecoveryError> {
-        let Self { state, seat, recovered } = self;
-        log.restart(recovered.base, &recovered.hard_state).map_err(RecoveryError::WriteLog)?;
-        seat.keep(config, store).map_err(RecoveryError::Seat)?;
+        let Self { state, enrollment, recovered } = self;
+        log.restart(recovered.base, &recovered.hard_state).map_err(RecoveryError::WriteWal)?;
+        enrollment.persist(config, store).map_err(RecoveryError::Enrollment)?;
         let committed = store.commit(&state.all_rows(), &recovered.checkpoint(), recovered.commit());
         committed.map_err(RecoveryError::WriteStore)
     }
@@ -286,55 +288,68 @@ impl Begun<'_> {
 /// # Errors
 /// Fails if an agent is running, or if this host is not a cluster member.
 pub fn rejoin(config: &Config) -> Result<PathBuf, RecoveryError> {
-    let (data, seat) = open(config)?;
-    let kept = kept(&data.dir, seat.identity.epoch);
-    take_place(config, &data.dir, &kept, |_, store| seat.keep_to_rejoin(store).map_err(RecoveryError::Seat))?;
+    let (data, enrollment) = open(config)?;
+    let kept = kept(&data.dir, enrollment.identity.epoch);
+    replace_data(config, &data.dir, &kept, |_, store| {
+        enrollment.persist_for_rejoin(store).map_err(RecoveryError::Enrollment)
+    })?;
     Ok(kept)
 }
 
 /// Opens the data and enrollment of a cluster member.
-fn open(config: &Config) -> Result<(Data, Seat), RecoveryError> {
+fn open(config: &Config) -> Result<(Data, Enrollment), RecoveryError> {
     let dir = config.raft_dir();
-    let blank = || RecoveryError::Blank { path: dir.clone() };
+    let blank = || RecoveryError::Uninitialised { path: dir.clone() };
     if !dir.join(data::STORE).exists() {
         return Err(blank());
     }
     let data = Data::open(dir.clone()).map_err(RecoveryError::Open)?;
-    let seat = data.kept.as_ref().map(|kept| Seat::of_kept(config, kept)).transpose().map_err(RecoveryError::Seat)?;
-    Ok((data, seat.flatten().ok_or_else(blank)?))
+    let enrollment = data
+        .enrollment
+        .as_ref()
+        .map(|kept| Enrollment::decode(config, kept))
+        .transpose()
+        .map_err(RecoveryError::Enrollment)?;
+    Ok((data, enrollment.flatten().ok_or_else(blank)?))
 }
 
 fn read_secrets(config: &Config) -> Result<Secrets, RecoveryError> {
     secrets(config).map_err(RecoveryError::Secret)?.ok_or(RecoveryError::NoSecret)
 }
 
-fn draw_tag() -> u32 {
+fn random_tag() -> u32 {
     u32::from_be_bytes(pki::random())
 }
 
 /// Creates the enrollment of the first node of the state's epoch.
-fn seat_of(
+fn first_enrollment(
     state: &State,
     authority: &Authority,
     key: &NodeKey,
     (node, raft): (NodeId, RaftId),
-) -> Result<Seat, RecoveryError> {
+) -> Result<Enrollment, RecoveryError> {
     let epoch = state.cluster().expect("it has begun anew").epoch;
     let request = key.request().map_err(RecoveryError::Identity)?;
     let issued = authority.issue_with_own_ca(&request, epoch, node).map_err(RecoveryError::Issue)?;
     let identity = key.identify(authority.cluster(), epoch, node, issued).map_err(RecoveryError::Identity)?;
-    Ok(Seat { identity, raft: Some(raft), spent: raft, members: directory_of(state), founding: None })
+    Ok(Enrollment {
+        identity,
+        raft: Some(raft),
+        last_raft_id: raft,
+        members: directory_of(state),
+        bootstrap_command: None,
+    })
 }
 
 /// Replaces `dir` with new data and moves the old data to `kept`. `fill` receives an empty WAL and an empty store.
-fn take_place(
+fn replace_data(
     config: &Config,
     dir: &Path,
     kept: &Path,
     fill: impl FnOnce(&mut Wal, &mut Store) -> Result<(), RecoveryError>,
 ) -> Result<(), RecoveryError> {
     if kept.exists() {
-        return Err(RecoveryError::Kept { path: kept.to_owned() });
+        return Err(RecoveryError::ArchiveExists { path: kept.to_owned() });
     }
     let unfinished = dir.with_extension("unfinished");
     let failed = |source| RecoveryError::Write { path: unfinished.clone(), source };
@@ -344,7 +359,7 @@ fn take_place(
     }
     make_dir(&unfinished, 0o700).map_err(RecoveryError::Open)?;
     // Both stay locked until the swap is complete, so that no agent opens the data meanwhile.
-    let (mut log, _) = Wal::open(&unfinished.join(data::LOG)).map_err(RecoveryError::WriteLog)?;
+    let (mut log, _) = Wal::open(&unfinished.join(data::WAL)).map_err(RecoveryError::WriteWal)?;
     let mut store = Store::create(&unfinished.join(data::STORE)).map_err(RecoveryError::WriteStore)?;
     fill(&mut log, &mut store)?;
     let sync = |dir: &Path| File::open(dir)?.sync_all();

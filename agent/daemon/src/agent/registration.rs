@@ -18,31 +18,31 @@ use super::boot::boot;
 use super::file_access::{self, Readable};
 use super::peer_store::has_departed;
 use super::role::Host;
-use crate::api::Ports;
+use crate::api::PortStatus;
 use crate::reconciler;
 use crate::reconciler::lease::HeldLease;
 use crate::reconciler::start_order::StartOrder;
 
 /// Interval between checks of whether this host meets the needs of VMs.
-const LOOK: Duration = Duration::from_secs(5);
+const NEEDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the agent checks whether the host's addresses have changed.
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-pub fn start_worker<U: Units, F>(
+pub fn start_reconciler<U: Units, F>(
     Host { config, secrets, api, .. }: &Host<U, F>,
     handle: &Handle,
     (units, (mut held, registered)): (Arc<U>, (watch::Receiver<HeldLease>, watch::Sender<bool>)),
     tasks: &mut JoinSet<()>,
 ) -> Result<(), AgentError> {
-    let machine = inventory::machine(&config.node.data_dir).map_err(AgentError::Probe)?;
+    let machine = inventory::machine(&config.node.data_dir).map_err(AgentError::Inventory)?;
     let offered = NodeInfo {
         kvm: machine.kvm,
         hypervisors: config.resources.hypervisors.clone().unwrap_or_else(|| machine.hypervisors.into_iter().collect()),
         labels: config.node.labels.clone(),
-        ..NodeInfo::new(config.offered(machine.resources), &machine.system)
+        ..NodeInfo::new(config.allocatable(machine.resources), &machine.system)
     };
     let (own, address, role, secrets) =
-        (handle.clone(), config.own().address, config.role(), secrets.as_ref().map(Secrets::ids));
+        (handle.clone(), config.advertised().address, config.role(), secrets.as_ref().map(Secrets::ids));
     let boot = boot(&config.node.run_dir).map_err(AgentError::Boot)?;
     let mut ports = api.ports().subscribe();
     let (node, fences, served) = (handle.node(), held.clone(), ports.clone());
@@ -53,7 +53,7 @@ pub fn start_worker<U: Units, F>(
     tasks.spawn(file_access::monitor(handle.clone(), config.node.run_dir.clone(), account, results));
     let (checked, has_departed) = (readable.clone(), has_departed(config.name(), api));
     // Builds the registration from the host's state at the time of the call.
-    let registering = move || {
+    let registration = move || {
         let HeldLease { no_fence, fence, .. } = fences.borrow().clone();
         let understands = own.registered_level();
         let has = file_access::met(&own, &checked.borrow());
@@ -67,19 +67,21 @@ pub fn start_worker<U: Units, F>(
     let (own, holds) = (handle.clone(), held.clone());
     tasks.spawn(async move {
         // Register before arming the fence: by then, a command about the previous boot is applied or rejected.
-        let mut said = reconciler::register(&own, &registering).await;
+        let mut accepted = reconciler::register(&own, &registration).await;
         let order = own.read(|state, _| StartOrder::new(state, node)).unwrap_or_default();
         registered.send_replace(true);
         let again = async {
-            while next_registration(&own, &mut held, &mut ports, &mut readable, &watched, &registering, &said).await {
-                said = reconciler::register(&own, &registering).await;
+            while next_registration(&own, &mut held, &mut ports, &mut readable, &watched, &registration, &accepted)
+                .await
+            {
+                accepted = reconciler::register(&own, &registration).await;
             }
         };
         #[cfg(feature = "next-level")]
-        let again = async { tokio::join!(again, reconciler::upgrade_probe::greet(&own)) };
+        let again = async { tokio::join!(again, reconciler::upgrade_probe::run(&own)) };
         tokio::join!(
-            reconciler::saved_files::follow(own.clone(), units.clone()),
-            reconciler::work(own.clone(), units, holds, order, has_departed),
+            reconciler::saved_files::upload_periodically(own.clone(), units.clone()),
+            reconciler::run(own.clone(), units, holds, order, has_departed),
             again
         );
     });
@@ -90,11 +92,11 @@ pub fn start_worker<U: Units, F>(
 async fn next_registration(
     own: &Handle,
     held: &mut watch::Receiver<HeldLease>,
-    ports: &mut watch::Receiver<Ports>,
+    ports: &mut watch::Receiver<PortStatus>,
     readable: &mut watch::Receiver<Readable>,
     run_dir: &RunDir,
-    registering: impl Fn() -> Command,
-    said: &Command,
+    registration: impl Fn() -> Command,
+    accepted: &Command,
 ) -> bool {
     let mut revisions = own.changes();
     loop {
@@ -108,7 +110,7 @@ async fn next_registration(
                 tokio::time::sleep(ADDRESS_INTERVAL).await;
             }
         };
-        if registering() != *said {
+        if registration() != *accepted {
             return true;
         }
         // Once registered at its newest level, the agent need not watch the cluster's level.
@@ -118,16 +120,16 @@ async fn next_registration(
             let mut revisions = own.changes();
             while own.read(|state, _| state.needs() == &needs).unwrap_or(false) && revisions.changed().await.is_ok() {}
         };
-        let news = tokio::select! {
-            news = held.changed() => news,
-            news = ports.changed() => news,
-            news = readable.changed() => news,
-            news = revisions.changed(), if may_rise => news,
+        let changed = tokio::select! {
+            changed = held.changed() => changed,
+            changed = ports.changed() => changed,
+            changed = readable.changed() => changed,
+            changed = revisions.changed(), if may_rise => changed,
             () = other_needs => Ok(()),
             () = other_addresses => Ok(()),
-            () = tokio::time::sleep(LOOK), if !needs.is_empty() => Ok(()),
+            () = tokio::time::sleep(NEEDS_CHECK_INTERVAL), if !needs.is_empty() => Ok(()),
         };
-        if news.is_err() {
+        if changed.is_err() {
             return false;
         }
     }

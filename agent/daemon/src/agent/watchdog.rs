@@ -7,29 +7,29 @@ use sd_notify::NotifyState;
 use tokio::sync::watch;
 
 /// The node whose liveness is checked; `None` while the agent waits for other hosts.
-type Asked = Option<Handle>;
+type MonitoredNode = Option<Handle>;
 
 /// Feeds systemd's watchdog, if the unit has one, until the returned sender is dropped.
-pub fn start() -> watch::Sender<Asked> {
-    let (asked, mut asking) = watch::channel(None::<Handle>);
+pub fn start() -> watch::Sender<MonitoredNode> {
+    let (sender, mut receiver) = watch::channel(None::<Handle>);
     if let Some(limit) = sd_notify::watchdog_enabled() {
         tokio::spawn(async move {
             let mut beats = tokio::time::interval((limit / 3).max(Duration::from_millis(100)));
             loop {
                 tokio::select! {
                     _ = beats.tick() => {}
-                    gone = asking.wait_for(|_| false) => if gone.is_err() { return },
+                    gone = receiver.wait_for(|_| false) => if gone.is_err() { return },
                 }
-                let handle = asking.borrow().clone();
-                let answers = match handle {
+                let handle = receiver.borrow().clone();
+                let is_responsive = match handle {
                     Some(handle) => handle.is_responsive().await,
                     None => true,
                 };
-                if answers {
+                if is_responsive {
                     super::notify(&[NotifyState::Watchdog]);
                 }
             }
         });
     }
-    asked
+    sender
 }

@@ -22,17 +22,17 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::caller::Caller;
-use super::concurrency::Turns;
-use super::routing::read;
-use super::{Front, Service, parse, permissions};
+use super::concurrency::RequestLimiter;
+use super::routing::buffer_request;
+use super::{ApiRouter, Service, parse, permissions};
 use crate::telemetry::traces::{self, Span};
 
 /// Interval between user lookups on an open stream. Bounds how long a stream outlives its user.
-const LOOK_AGAIN: Duration = Duration::from_secs(2);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long user lookups may fail before the request or stream is rejected.
-const UNSURE: Duration = Duration::from_secs(15);
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for receiving a user's complete request.
-const SEND_WITHIN: Duration = Duration::from_secs(60);
+const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The credential that identifies a caller.
 #[derive(Clone, Debug)]
@@ -48,15 +48,15 @@ pub enum Credential {
 
 /// The API as seen by one caller, with authentication and authorisation.
 #[derive(Clone)]
-pub struct Door {
-    front: Front,
-    turns: Turns,
+pub struct AuthenticatedApi {
+    router: ApiRouter,
+    limiter: RequestLimiter,
     credential: Credential,
 }
 
-impl Door {
+impl AuthenticatedApi {
     pub fn new(api: Service, credential: Credential) -> Self {
-        Self { turns: api.turns.clone(), front: Front::new(api), credential }
+        Self { limiter: api.limiter.clone(), router: ApiRouter::new(api), credential }
     }
 
     pub fn client(&self) -> ApiClient<Self> {
@@ -70,13 +70,13 @@ impl Door {
     pub async fn caller(&self, freshness: Freshness) -> Result<Caller, Status> {
         let (hash, is_password) = match &self.credential {
             Credential::Local { uid, host, sudo_user } => {
-                return Ok(Caller::of_account(*uid, host, sudo_user.as_deref()));
+                return Ok(Caller::from_account(*uid, host, sudo_user.as_deref()));
             }
             Credential::User(CredentialHash::Certificate(hash)) => (hash, false),
             Credential::User(CredentialHash::Password(hash)) => (hash, true),
         };
         let request = IdentifyRequest { freshness: freshness.into(), hash: hash.to_string(), is_password };
-        let user = timeout(UNSURE, ApiClient::new(self.front.clone()).identify(request)).await;
+        let user = timeout(IDENTIFY_TIMEOUT, ApiClient::new(self.router.clone()).identify(request)).await;
         let user = user
             .map_err(|_| Status::unavailable("no server has said in time who you are: try another host"))??
             .into_inner();
@@ -84,77 +84,80 @@ impl Door {
     }
 
     /// Authorises and handles a request, or returns the rejection.
-    pub async fn answer(self, question: ApiRequest) -> ApiResponse {
-        self.admit(question).await.unwrap_or_else(Status::into_http)
+    pub async fn handle(self, request: ApiRequest) -> ApiResponse {
+        self.authorise(request).await.unwrap_or_else(Status::into_http)
     }
 
-    async fn admit(self, question: ApiRequest) -> Result<ApiResponse, Status> {
+    async fn authorise(self, request: ApiRequest) -> Result<ApiResponse, Status> {
         let mut caller = self.caller(Freshness::Stale).await?;
-        let least = permissions::least_role(call_of(&question));
-        let only_looks = least == Some(UserRole::Viewer);
-        let (mut question, turn) = if let Credential::User(_) = self.credential {
-            caller.needs(least, format_args!("the call {}", call_of(&question)))?;
-            let turn = self.turns.take(&caller.person).await?;
-            let whole = timeout(SEND_WITHIN, read(question.map(|body| self.while_known(body, Err)))).await;
-            let whole = whole
+        let least = permissions::minimum_role(rpc_name(&request));
+        let is_read_only = least == Some(UserRole::Viewer);
+        let (mut request, permit) = if let Credential::User(_) = self.credential {
+            caller.require_role(least, format_args!("the call {}", rpc_name(&request)))?;
+            let permit = self.limiter.acquire(&caller.person).await?;
+            let buffered =
+                timeout(REQUEST_BODY_TIMEOUT, buffer_request(request.map(|body| self.until_revoked(body, Err)))).await;
+            let buffered = buffered
                 .map_err(|_| Status::deadline_exceeded("the call wasn't sent in time, so nothing was changed"))??;
             // Check after reading the body: a request could otherwise be completed after its user's removal.
-            if !only_looks {
+            if !is_read_only {
                 self.caller(Freshness::Linearizable).await?;
             }
-            (whole, Some(turn))
+            (buffered, Some(permit))
         } else {
-            (read(question).await?, None)
+            (buffer_request(request).await?, None)
         };
-        let parent = question.headers().get(traces::HEADER).and_then(|value| traces::read_header(value.to_str().ok()?));
+        let parent = request.headers().get(traces::HEADER).and_then(|value| traces::read_header(value.to_str().ok()?));
         // The web UI polls constantly, so viewer RPCs do not start traces.
-        let span = (parent.is_some() || !only_looks).then(|| Span::begin(call_of(&question), parent)).flatten();
+        let span = (parent.is_some() || !is_read_only).then(|| Span::begin(rpc_name(&request), parent)).flatten();
         let span = span.map(|span| span.with("user.name", &caller.person));
         caller.trace = span.as_ref().map_or(parent, Span::as_parent);
-        caller.write(question.headers_mut());
+        caller.write(request.headers_mut());
 
-        let answer = self.front.clone().answer(question).await.unwrap_or_else(Status::into_http);
-        match (Status::from_header_map(answer.headers()), span, turn) {
+        let response = self.router.clone().route(request).await.unwrap_or_else(Status::into_http);
+        match (Status::from_header_map(response.headers()), span, permit) {
             (Some(refusal), Some(span), _) => span.fail(refusal.message()),
-            (None, _, Some(turn)) => {
-                return Ok(answer.map(|body| self.while_known(turn.keep_for(body), |refusal| trailers(&refusal))));
+            (None, _, Some(permit)) => {
+                return Ok(
+                    response.map(|body| self.until_revoked(permit.attach_to(body), |refusal| trailers(&refusal)))
+                );
             }
             _ => {}
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Wraps `body` so that it finishes with the frame from `end` once the user is removed or expires.
     ///
     /// A separate task reads and drops the body, so that a client that stops reading holds no resources.
-    fn while_known(&self, mut body: Body, end: fn(Status) -> Piece) -> Body {
-        let (door, (pieces, read)) = (self.clone(), mpsc::channel(1));
+    fn until_revoked(&self, mut body: Body, end: fn(Status) -> FrameResult) -> Body {
+        let (api, (frames, read)) = (self.clone(), mpsc::channel(1));
         tokio::spawn(async move {
-            let to = pieces.clone();
+            let to = frames.clone();
             let passing = async move {
-                while let Some(piece) = body.frame().await
-                    && to.send(piece).await.is_ok()
+                while let Some(frame) = body.frame().await
+                    && to.send(frame).await.is_ok()
                 {}
             };
             let refusal = tokio::select! {
                 () = passing => return,
-                () = pieces.closed() => return,
-                refusal = door.removal() => refusal,
+                () = frames.closed() => return,
+                refusal = api.revoked() => refusal,
             };
             // The receiver may already be gone.
-            let _ = pieces.send(end(refusal)).await;
+            let _ = frames.send(end(refusal)).await;
         });
         Body::new(StreamBody::new(ReceiverStream::new(read)))
     }
 
     /// Returns once the user no longer exists, or no server has confirmed the user for [`IDENTIFY_TIMEOUT`].
-    async fn removal(self) -> Status {
+    async fn revoked(self) -> Status {
         let mut known_at = Instant::now();
         loop {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(RECHECK_INTERVAL).await;
             match self.caller(Freshness::Stale).await {
                 Ok(_) => known_at = Instant::now(),
-                Err(refusal) if refusal.code() == Code::Unauthenticated || known_at.elapsed() > UNSURE => {
+                Err(refusal) if refusal.code() == Code::Unauthenticated || known_at.elapsed() > IDENTIFY_TIMEOUT => {
                     return refusal;
                 }
                 Err(_) => {}
@@ -163,19 +166,19 @@ impl Door {
     }
 }
 
-type Piece = Result<Frame<Bytes>, Status>;
+type FrameResult = Result<Frame<Bytes>, Status>;
 
-fn call_of<B>(question: &http::Request<B>) -> &str {
-    question.uri().path().strip_prefix(API).unwrap_or_default()
+fn rpc_name<B>(request: &http::Request<B>) -> &str {
+    request.uri().path().strip_prefix(API).unwrap_or_default()
 }
 
 /// Returns the trailers that abort a response that has already started.
-fn trailers(refusal: &Status) -> Piece {
+fn trailers(refusal: &Status) -> FrameResult {
     let mut trailers = http::HeaderMap::new();
     refusal.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
 }
 
-impl tower::Service<ApiRequest> for Door {
+impl tower::Service<ApiRequest> for AuthenticatedApi {
     type Response = ApiResponse;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
@@ -184,7 +187,7 @@ impl tower::Service<ApiRequest> for Door {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, question: ApiRequest) -> Self::Future {
-        self.clone().answer(question).map(Ok).boxed()
+    fn call(&mut self, request: ApiRequest) -> Self::Future {
+        self.clone().handle(request).map(Ok).boxed()
     }
 }

@@ -10,8 +10,8 @@ use tonic::Status;
 
 use crate::telemetry::traces;
 
-const PERSON: &str = "blixard-person";
-const ROLE: &str = "blixard-role";
+const USER_HEADER: &str = "blixard-person";
+const ROLE_HEADER: &str = "blixard-role";
 
 tokio::task_local! {
     /// The caller of the current request; `None` for a host's own requests.
@@ -29,7 +29,7 @@ pub struct Caller {
 impl Caller {
     /// Returns the caller for a local account, named from `/etc/passwd` if possible. `sudo_user` is trusted only from
     /// root.
-    pub(super) fn of_account(uid: u32, host: &NodeName, sudo_user: Option<&str>) -> Self {
+    pub(super) fn from_account(uid: u32, host: &NodeName, sudo_user: Option<&str>) -> Self {
         let listed = || account_name(&std::fs::read_to_string("/etc/passwd").ok()?, uid);
         let name = match (uid, sudo_user) {
             (0, Some(name)) if is_plain(name) && name != "root" => format!("{name} as root"),
@@ -40,7 +40,7 @@ impl Caller {
     }
 
     /// Rejects a caller whose role is below `least`. If `least` is `None`, rejects every caller.
-    pub(super) fn needs(&self, least: Option<UserRole>, wanted: impl Display) -> Result<(), Status> {
+    pub(super) fn require_role(&self, least: Option<UserRole>, wanted: impl Display) -> Result<(), Status> {
         let Self { person, role, .. } = self;
         match least {
             Some(least) if least <= *role => Ok(()),
@@ -55,8 +55,8 @@ impl Caller {
     pub(super) fn write(&self, headers: &mut HeaderMap) {
         let value = |text: &str| HeaderValue::from_str(text).expect("names are plain");
         headers.remove(http::header::AUTHORIZATION);
-        headers.insert(PERSON, value(&self.person));
-        headers.insert(ROLE, HeaderValue::from_static(self.role.as_str()));
+        headers.insert(USER_HEADER, value(&self.person));
+        headers.insert(ROLE_HEADER, HeaderValue::from_static(self.role.as_str()));
         match self.trace {
             Some(trace) => headers.insert(traces::HEADER, value(&traces::header(trace))),
             None => headers.remove(traces::HEADER),
@@ -66,12 +66,12 @@ impl Caller {
     pub(super) fn read(headers: &HeaderMap) -> Option<Self> {
         let header = |name| headers.get(name)?.to_str().ok();
         let trace = header(traces::HEADER).and_then(traces::read_header);
-        Some(Self { person: header(PERSON)?.to_owned(), role: header(ROLE)?.parse().ok()?, trace })
+        Some(Self { person: header(USER_HEADER)?.to_owned(), role: header(ROLE_HEADER)?.parse().ok()?, trace })
     }
 
     /// Runs a future with [`Self::current`] set to `caller`.
-    pub(super) async fn serve<T>(caller: Option<Self>, answer: impl Future<Output = T>) -> T {
-        CALLER.scope(caller, answer).await
+    pub(super) async fn serve<T>(caller: Option<Self>, future: impl Future<Output = T>) -> T {
+        CALLER.scope(caller, future).await
     }
 
     pub(super) fn current() -> Option<Self> {
@@ -97,7 +97,7 @@ mod tests {
     fn account_names_are_used_only_if_printable() {
         let passwd = "root:x:0:0::/root:/bin/sh\ndeploy:x:1000:1001::/:\nb\u{1b}d:x:1001:100::/:\n";
         assert_eq!([1000, 1001, 100].map(|uid| account_name(passwd, uid)), [Some("deploy".to_owned()), None, None]);
-        let by_sudo = |name| Caller::of_account(0, &"alpha".parse().unwrap(), Some(name)).person;
+        let by_sudo = |name| Caller::from_account(0, &"alpha".parse().unwrap(), Some(name)).person;
         assert_eq!(["deploy", "root", "a: drain b"].map(by_sudo), ["deploy as root@alpha", "root@alpha", "root@alpha"]);
     }
 }

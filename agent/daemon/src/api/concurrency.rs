@@ -11,57 +11,58 @@ use tonic::body::Body;
 /// Maximum open requests: in total, and per user. A connection between hosts has 64 streams, and root needs some.
 const MAX_CALLS: (usize, usize) = (56, 32);
 /// Timeout for acquiring a permit. Requests queue because `blixard top` queries all hosts at once.
-const PATIENCE: Duration = Duration::from_secs(5);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Counts the open requests of each user.
 #[derive(Clone, Default)]
-pub(super) struct Turns(watch::Sender<BTreeMap<String, usize>>);
+pub(super) struct RequestLimiter(watch::Sender<BTreeMap<String, usize>>);
 
 /// A permit for one open request, released on drop.
-pub(super) struct Turn {
-    turns: Turns,
+pub(super) struct Permit {
+    limiter: RequestLimiter,
     user: String,
 }
 
-impl Turns {
-    pub async fn take(&self, user: &str) -> Result<Turn, Status> {
+impl RequestLimiter {
+    pub async fn acquire(&self, user: &str) -> Result<Permit, Status> {
         let mut changes = self.0.subscribe();
         let taken = async {
-            while !self.0.send_if_modified(|open| enter(open, user)) {
+            while !self.0.send_if_modified(|open| try_acquire(open, user)) {
                 changes.changed().await.expect("this has the sender");
             }
-            Turn { turns: self.clone(), user: user.to_owned() }
+            Permit { limiter: self.clone(), user: user.to_owned() }
         };
         let (all, own) = MAX_CALLS;
         let refusal = |_| {
             format!("this host takes {own} open calls of one user, and {all} of all: close pages, logs or consoles")
         };
-        tokio::time::timeout(PATIENCE, taken).await.map_err(refusal).map_err(Status::resource_exhausted)
+        tokio::time::timeout(ACQUIRE_TIMEOUT, taken).await.map_err(refusal).map_err(Status::resource_exhausted)
     }
 }
 
 /// Counts one more request for `user` if the limits allow it, and returns whether they did.
-fn enter(open: &mut BTreeMap<String, usize>, user: &str) -> bool {
-    let has_room = open.values().sum::<usize>() < MAX_CALLS.0 && open.get(user).is_none_or(|own| *own < MAX_CALLS.1);
-    if has_room {
+fn try_acquire(open: &mut BTreeMap<String, usize>, user: &str) -> bool {
+    let has_capacity =
+        open.values().sum::<usize>() < MAX_CALLS.0 && open.get(user).is_none_or(|own| *own < MAX_CALLS.1);
+    if has_capacity {
         *open.entry(user.to_owned()).or_default() += 1;
     }
-    has_room
+    has_capacity
 }
 
-impl Turn {
+impl Permit {
     /// Wraps a response body so that it holds this permit until it is dropped.
-    pub fn keep_for(self, answer: Body) -> Body {
-        Body::new(answer.map_frame(move |frame| {
+    pub fn attach_to(self, body: Body) -> Body {
+        Body::new(body.map_frame(move |frame| {
             let _kept = &self;
             frame
         }))
     }
 }
 
-impl Drop for Turn {
+impl Drop for Permit {
     fn drop(&mut self) {
-        self.turns.0.send_modify(|open| {
+        self.limiter.0.send_modify(|open| {
             *open.get_mut(&self.user).expect("it was counted") -= 1;
             open.retain(|_, calls| *calls > 0);
         });

@@ -28,7 +28,7 @@ pub(super) fn show_certificate(
 }
 
 impl Api {
-    pub(super) async fn draw_token(
+    pub(super) async fn generate_token(
         &self,
         request: proto::CreateTokenRequest,
     ) -> Result<proto::CreateTokenReply, Status> {
@@ -82,7 +82,7 @@ impl Api {
     /// Returns the command that reseals the CA keys with the next cluster secret.
     pub(super) fn reseal(&self) -> Result<Command, Status> {
         let read = |state: &State, node| (state.cluster().cloned(), state.name_of(node));
-        let (cluster, own) = self.read(|state, standing| read(state, standing.node))?;
+        let (cluster, own) = self.read(|state, raft_status| read(state, raft_status.node))?;
         let cluster = cluster.ok_or_else(|| Status::unavailable("the cluster is being founded"))?;
         let secrets = self.secrets()?;
         let is_done = |secret: &ClusterSecret| cluster.secret() == Some(secret.id());

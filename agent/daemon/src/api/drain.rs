@@ -9,7 +9,7 @@ use tonic::Status;
 use super::{Api, parse};
 
 impl Api {
-    pub(super) async fn open_or_close(
+    pub(super) async fn change_availability(
         &self,
         request: proto::SetAvailabilityRequest,
     ) -> Result<proto::SetAvailabilityReply, Status> {

@@ -13,10 +13,10 @@ use tonic::Status;
 use super::{Api, to_status};
 
 /// Maximum events scanned per state read, which blocks applying entries.
-const AT_ONCE: usize = 500;
+const PAGE_SIZE: usize = 500;
 
 /// The filter of an events request. An empty name matches everything.
-struct About {
+struct EventFilter {
     /// The name of a VM or of an instance.
     vm: String,
     node: String,
@@ -25,10 +25,10 @@ struct About {
 /// A cursor that has delivered all events up to `after`.
 struct Reader {
     handle: Handle,
-    news: watch::Receiver<u64>,
+    changes: watch::Receiver<u64>,
     after: u64,
     follow: bool,
-    about: Arc<About>,
+    filter: Arc<EventFilter>,
     runtime: tokio::runtime::Handle,
 }
 
@@ -47,11 +47,11 @@ impl Api {
         });
         let after = after.max(skipped?);
         let reader = Reader {
-            news: handle.changes(),
+            changes: handle.changes(),
             handle,
             after,
             follow,
-            about: Arc::new(About { vm, node }),
+            filter: Arc::new(EventFilter { vm, node }),
             runtime: self.runtime.clone(),
         };
         Ok(stream::unfold(Some(reader), |reader| async move { reader?.next().await }))
@@ -63,8 +63,8 @@ impl Reader {
     async fn next(mut self) -> Option<(Result<proto::EventsReply, Status>, Option<Self>)> {
         loop {
             // Spawn, because a stream for another host is otherwise polled on the consensus thread.
-            let (handle, after, about) = (self.handle.clone(), self.after, self.about.clone());
-            let page = self.runtime.spawn(async move { handle.read(|state, _| page(state, after, &about)) });
+            let (handle, after, filter) = (self.handle.clone(), self.after, self.filter.clone());
+            let page = self.runtime.spawn(async move { handle.read(|state, _| page(state, after, &filter)) });
             let page = page.await.unwrap_or(Err(ProposeError::Stopped));
             match page.unwrap_or_else(|error| Err(to_status(&error))) {
                 Err(status) => return Some((Err(status), None)),
@@ -73,13 +73,13 @@ impl Reader {
                     return Some((Ok(reply), Some(self)));
                 }
                 Ok(_) if !self.follow => return None,
-                Ok(_) => self.news.changed().await.ok()?,
+                Ok(_) => self.changes.changed().await.ok()?,
             }
         }
     }
 }
 
-impl About {
+impl EventFilter {
     fn includes(&self, event: &Event) -> bool {
         let is_of_instance = event.instance().is_some_and(|id| id.vm.as_str() == self.vm || id.to_string() == self.vm);
         let is_of_vm = is_of_instance || event.vm().is_some_and(|vm| vm.as_str() == self.vm);
@@ -89,7 +89,7 @@ impl About {
 }
 
 /// Scans at most [`PAGE_SIZE`] events after number `after` and returns those that match the filter.
-fn page(state: &State, after: u64, about: &About) -> Result<proto::EventsReply, Status> {
+fn page(state: &State, after: u64, filter: &EventFilter) -> Result<proto::EventsReply, Status> {
     if let Some(oldest) = state.oldest_event().filter(|oldest| (1..oldest - 1).contains(&after)) {
         return Err(Status::out_of_range(format!(
             "the events {} to {} are no longer kept: ask for those after {}",
@@ -99,9 +99,9 @@ fn page(state: &State, after: u64, about: &About) -> Result<proto::EventsReply, 
         )));
     }
     let mut reply = proto::EventsReply { events: Vec::new(), until: after };
-    for (number, event) in state.events_after(after).take(AT_ONCE) {
+    for (number, event) in state.events_after(after).take(PAGE_SIZE) {
         reply.until = number;
-        if about.includes(&event) {
+        if filter.includes(&event) {
             reply.events.push(proto::Event {
                 number,
                 index: event.index,
@@ -126,7 +126,7 @@ mod tests {
 
     use super::*;
 
-    const ALL: About = About { vm: String::new(), node: String::new() };
+    const ALL: EventFilter = EventFilter { vm: String::new(), node: String::new() };
 
     /// Returns a state with the given number of events, one per entry.
     fn after(events: u64) -> State {
@@ -154,13 +154,13 @@ mod tests {
         let state = after(1200);
         let (mut numbers, mut until) = (Vec::new(), 0);
         while let Some(page) = Some(page(&state, until, &ALL).unwrap()).filter(|page| page.until > until) {
-            assert!(page.events.len() <= AT_ONCE);
+            assert!(page.events.len() <= PAGE_SIZE);
             numbers.extend(page.events.iter().map(|event| event.number));
             until = page.until;
         }
         assert_eq!(numbers, (1..=1200).collect::<Vec<_>>());
-        let nobody = page(&state, 0, &About { node: "beta".to_owned(), ..ALL }).unwrap();
-        assert_eq!((nobody.events.len(), nobody.until), (0, AT_ONCE as u64), "it has looked that far");
+        let nobody = page(&state, 0, &EventFilter { node: "beta".to_owned(), ..ALL }).unwrap();
+        assert_eq!((nobody.events.len(), nobody.until), (0, PAGE_SIZE as u64), "it has looked that far");
     }
 
     #[test]

@@ -11,7 +11,7 @@ use super::Api;
 
 impl Api {
     /// Predicts the loss of node `name`, or of each node if it is empty. Entries may be applied between nodes.
-    pub(super) async fn losses(&self, name: &str) -> Result<proto::ForeseeLossReply, Status> {
+    pub(super) async fn predict_losses(&self, name: &str) -> Result<proto::ForeseeLossReply, Status> {
         let (mut foresight, nodes) = self.read(|state, _| {
             let named = state.nodes().iter().filter(|(_, node)| name.is_empty() || node.name.as_str() == name);
             (LossEstimator::new(state), named.map(|(id, node)| (*id, node.name.to_string())).collect::<Vec<_>>())
@@ -20,7 +20,7 @@ impl Api {
         let mut losses = Vec::new();
         for (id, node) in nodes {
             let LossEstimate { moved, stranded, waiting } = self.read(|state, _| foresight.estimate(state, id))?;
-            let ends_quorum = self.read(|state, standing| ends_quorum(state, standing, id))?;
+            let ends_quorum = self.read(|state, raft_status| breaks_quorum(state, raft_status, id))?;
             losses.push(proto::Loss {
                 node,
                 moved: names(moved),
@@ -34,10 +34,10 @@ impl Api {
     }
 }
 
-fn ends_quorum(state: &State, standing: &RaftStatus, gone: NodeId) -> bool {
+fn breaks_quorum(state: &State, raft_status: &RaftStatus, gone: NodeId) -> bool {
     let is_voter =
-        state.nodes().get(&gone).and_then(|node| node.raft).is_some_and(|raft| standing.voters.contains(&raft));
-    let voters = standing.voters.iter().filter_map(|raft| Some(state.node_of_raft(*raft)?.0));
+        state.nodes().get(&gone).and_then(|node| node.raft).is_some_and(|raft| raft_status.voters.contains(&raft));
+    let voters = raft_status.voters.iter().filter_map(|raft| Some(state.node_of_raft(*raft)?.0));
     let left = voters.filter(|node| *node != gone && state.is_alive(*node));
-    is_voter && left.count() <= standing.voters.len() / 2
+    is_voter && left.count() <= raft_status.voters.len() / 2
 }

@@ -23,11 +23,11 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
 use tonic::Status;
 
-use super::routing::{is_one, pass_on};
+use super::routing::{forward_to_server, is_rpc_in};
 use super::{Api, Service, parse, to_status};
 
 /// RPCs that a single host handles. The first field of each request names the host or one of its instances.
-pub const OF_ONE_HOST: &[&str] = &[
+pub const HOST_SCOPED_RPCS: &[&str] = &[
     "Attach",
     "BringRunner",
     "Examine",
@@ -38,70 +38,70 @@ pub const OF_ONE_HOST: &[&str] = &[
     "ReadStore",
     "SetInstancePaused",
 ];
-const OF_NAMED_HOST: &[&str] = &["BringRunner", "Examine", "Logs", "MeasureHost", "ReadStore"];
+const NAMED_HOST_RPCS: &[&str] = &["BringRunner", "Examine", "Logs", "MeasureHost", "ReadStore"];
 /// Timeouts for the start of a response: from a server, and from the target host.
-pub const SERVER_PATIENCE: Duration = Duration::from_millis(1500);
-const HOST_PATIENCE: Duration = Duration::from_secs(1);
+pub const SERVER_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
+const HOST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The future result of a host operation.
-pub type Soon<T> = BoxFuture<'static, Result<T, String>>;
+pub type HostFuture<T> = BoxFuture<'static, Result<T, String>>;
 
 /// A stream of chunks, which an error terminates.
-pub type Parts = BoxStream<'static, Result<Vec<u8>, String>>;
+pub type ChunkStream = BoxStream<'static, Result<Vec<u8>, String>>;
 
 /// Operations on this host and its instances. Error messages include the remedy.
 pub trait Instances: Send + Sync {
     /// Returns an instance's resource usage.
-    fn measure(&self, vm: VmUnit) -> Soon<Usage>;
+    fn measure(&self, vm: VmUnit) -> HostFuture<Usage>;
     /// Pauses or resumes an instance.
-    fn pause(&self, vm: VmUnit, paused: bool) -> Soon<()>;
+    fn pause(&self, vm: VmUnit, paused: bool) -> HostFuture<()>;
     /// Opens an instance's serial console.
-    fn console(&self, instance: InstanceId) -> Soon<GuestStream>;
+    fn console(&self, instance: InstanceId) -> HostFuture<GuestStream>;
     /// Connects to a TCP port of an instance's guest.
-    fn port(&self, vm: VmUnit, port: u16) -> Soon<GuestStream>;
+    fn port(&self, vm: VmUnit, port: u16) -> HostFuture<GuestStream>;
     /// Returns the private key for logging in to an instance's guest, if the guest allows cluster logins.
     ///
     /// # Errors
     /// Fails if the instance has no key.
     fn login(&self, instance: &InstanceId) -> Result<String, String>;
     /// Fetches a runner into this host's Nix store, where it is kept for a day.
-    fn bring(&self, runner: StorePath) -> Soon<()>;
+    fn fetch_runner(&self, runner: StorePath) -> HostFuture<()>;
     /// Returns this host's resource usage.
-    fn host(&self) -> Soon<HostUsage>;
+    fn host_usage(&self) -> HostFuture<HostUsage>;
     /// Collects the machine's diagnostics, including those of `bridges` that exist on this host.
-    fn examine(&self, bridges: Vec<String>) -> Soon<proto::Examination>;
+    fn examine(&self, bridges: Vec<String>) -> HostFuture<proto::Examination>;
     /// Returns the instances with active units on this host.
-    fn live(&self) -> Soon<Vec<InstanceId>>;
+    fn active(&self) -> HostFuture<Vec<InstanceId>>;
     /// Streams the archives of store paths in a runner's closure.
     ///
     /// # Errors
     /// Fails if the runner is not on this host.
-    fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<Parts, String>;
+    fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<ChunkStream, String>;
 }
 
 /// Forwards a request to `to`, and fails if the response does not start within `limit`.
-pub async fn ask(
+pub async fn forward_with_timeout(
     handle: &Handle,
     to: NodeId,
-    question: ReplayRequest,
+    request: ReplayRequest,
     limit: Duration,
 ) -> Result<ApiResponse, ProxyError> {
     let late = |_| Err(ProxyError::NoResponse { to, reason: format!("nothing came within {} s", limit.as_secs_f32()) });
-    tokio::time::timeout(limit, handle.proxy(to, question)).await.unwrap_or_else(late)
+    tokio::time::timeout(limit, handle.proxy(to, request)).await.unwrap_or_else(late)
 }
 
 /// The target of a host-scoped request.
-enum Subject {
+enum Target {
     Host(NodeName),
     Instance(InstanceId),
 }
 
-impl Subject {
-    fn of(question: &ReplayRequest) -> Result<Self, Status> {
-        let message = question.body().message();
+impl Target {
+    fn from_request(request: &ReplayRequest) -> Result<Self, Status> {
+        let message = request.body().message();
         // These message types have only the first field, so they can decode the other requests too.
         let unreadable = |error: prost::DecodeError| Status::invalid_argument(error.to_string());
-        if is_one(OF_NAMED_HOST, question) {
+        if is_rpc_in(NAMED_HOST_RPCS, request) {
             let host = proto::MeasureHostRequest::decode(message).map_err(unreadable)?.host;
             return parse(&host).map(Self::Host);
         }
@@ -137,23 +137,23 @@ impl Subject {
 
 impl Service {
     /// Handles a host-scoped request locally, or forwards it to its target host.
-    pub async fn answer_of_one_host(&self, handle: &Handle, question: ReplayRequest) -> ApiResponse {
-        self.find_answer(handle, question).await.unwrap_or_else(Status::into_http)
+    pub async fn handle_host_scoped(&self, handle: &Handle, request: ReplayRequest) -> ApiResponse {
+        self.route_host_scoped(handle, request).await.unwrap_or_else(Status::into_http)
     }
 
-    async fn find_answer(&self, handle: &Handle, mut question: ReplayRequest) -> Result<ApiResponse, Status> {
-        let subject = Subject::of(&question)?;
-        let known = handle.read(|state, standing| (standing.raft.is_some(), subject.host(state)));
+    async fn route_host_scoped(&self, handle: &Handle, mut request: ReplayRequest) -> Result<ApiResponse, Status> {
+        let target = Target::from_request(&request)?;
+        let known = handle.read(|state, raft_status| (raft_status.raft.is_some(), target.host(state)));
         let (node, name) = match known.map_err(|error| to_status(&error))? {
-            (_, Some((node, _))) if node == handle.node() => return Ok(self.answer(question).await),
+            (_, Some((node, _))) if node == handle.node() => return Ok(self.handle_buffered(request).await),
             (true, Some(found)) => found,
-            (true, None) => return Err(subject.unknown()),
+            (true, None) => return Err(target.unknown()),
             // A worker knows only its own instances.
-            (false, _) => return pass_on(handle, question).await,
+            (false, _) => return forward_to_server(handle, request).await,
         };
-        mark_for_host(&mut question);
-        let prefix = subject.prefix(&name);
-        ask(handle, node, question, HOST_PATIENCE).await.map_err(|error| match error {
+        mark_for_host(&mut request);
+        let prefix = target.prefix(&name);
+        forward_with_timeout(handle, node, request, HOST_RESPONSE_TIMEOUT).await.map_err(|error| match error {
             // Not `Unimplemented`: a host that forwarded the request would conclude that this host is outdated.
             ProxyError::Unimplemented { .. } => Status::failed_precondition(format!(
                 "{prefix} runs an older Blixard that doesn't know this question: upgrade {name}"
@@ -168,14 +168,14 @@ impl Service {
 impl Api {
     /// Returns the resource usage of a local instance.
     pub(super) async fn usage(&self, instance: &str) -> Result<Usage, Status> {
-        let unit = self.unit_here(instance)?;
+        let unit = self.local_unit(instance)?;
         self.instances()?.measure(unit).await.map_err(Status::unavailable)
     }
 
     /// Returns the resource usage of this host and its instances.
-    pub(super) async fn uses(&self) -> Result<proto::MeasureHostReply, Status> {
-        let units = self.read(|state, standing| {
-            let here = state.placed_on(standing.node).filter_map(|id| state.instances().get(id)?.placement.as_ref());
+    pub(super) async fn host_usage(&self) -> Result<proto::MeasureHostReply, Status> {
+        let units = self.read(|state, raft_status| {
+            let here = state.placed_on(raft_status.node).filter_map(|id| state.instances().get(id)?.placement.as_ref());
             here.filter(|placement| !placement.stopping).map(|placement| placement.unit.clone()).collect::<Vec<_>>()
         })?;
         let instances = self.instances()?;
@@ -203,7 +203,7 @@ impl Api {
                 written_bytes,
             }
         });
-        let host = instances.host().await.map_err(Status::unavailable)?;
+        let host = instances.host_usage().await.map_err(Status::unavailable)?;
         Ok(proto::MeasureHostReply {
             at_ns: host.at_ns,
             cpus: host.cpus,
@@ -228,22 +228,22 @@ impl Api {
     }
 
     /// Fetches a runner into this host's Nix store. The stream yields the result on completion.
-    pub(super) fn bring(
+    pub(super) fn fetch_runner(
         &self,
         request: &proto::BringRunnerRequest,
     ) -> Result<impl Stream<Item = Result<proto::BringRunnerReply, Status>> + use<>, Status> {
-        let brought = self.instances()?.bring(parse(&request.runner)?);
-        let reply = brought.map(|brought| brought.map(|()| proto::BringRunnerReply {}).map_err(Status::unavailable));
+        let fetched = self.instances()?.fetch_runner(parse(&request.runner)?);
+        let reply = fetched.map(|fetched| fetched.map(|()| proto::BringRunnerReply {}).map_err(Status::unavailable));
         Ok(reply.into_stream())
     }
 
     /// Returns the unit of an instance that is placed on this host.
-    pub(super) fn unit_here(&self, instance: &str) -> Result<VmUnit, Status> {
+    pub(super) fn local_unit(&self, instance: &str) -> Result<VmUnit, Status> {
         let instance: InstanceId = parse(instance)?;
-        let unit = self.read(|state, standing| {
+        let unit = self.read(|state, raft_status| {
             let placement = state.instances().get(&instance).and_then(|known| known.placement.as_ref());
-            let unit = placement.filter(|placement| placement.node == standing.node).map(|here| here.unit.clone());
-            unit.ok_or_else(|| format!("{instance} is not on {} any more: ask again", state.name_of(standing.node)))
+            let unit = placement.filter(|placement| placement.node == raft_status.node).map(|here| here.unit.clone());
+            unit.ok_or_else(|| format!("{instance} is not on {} any more: ask again", state.name_of(raft_status.node)))
         })?;
         unit.map_err(Status::failed_precondition)
     }

@@ -17,18 +17,18 @@ use futures_util::{FutureExt as _, Stream};
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::instance::ask;
+use super::instance::forward_with_timeout;
 use super::{Api, Service, to_status};
 
 /// Timeout for a reachability probe of a server.
-const REACH: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum concurrent examinations. Each writes to the WAL's disk and continues after its caller disconnects.
 pub(super) const MAX_EXAMINATIONS: usize = 4;
 
 /// The status of the user and metrics ports. Their faults never stop the agent, because its lease would expire.
 #[derive(Clone, Debug, Default)]
-pub struct Ports {
+pub struct PortStatus {
     /// The fault and remedy for each failing setting.
     pub faults: BTreeMap<&'static str, String>,
     /// The expiry of the configured browser certificate.
@@ -38,9 +38,9 @@ pub struct Ports {
 }
 
 /// This host's status as a cluster member.
-pub struct Own {
-    pub standing: RaftStatus,
-    pub leads: bool,
+pub struct MemberStatus {
+    pub raft_status: RaftStatus,
+    pub is_leader: bool,
     pub certificate_expires: Option<Timestamp>,
     pub lease: Option<Margin>,
 }
@@ -48,11 +48,11 @@ pub struct Own {
 impl Service {
     /// # Errors
     /// Fails with the reason if this host is not currently a member.
-    pub fn own(&self) -> Result<Own, Status> {
+    pub fn member_status(&self) -> Result<MemberStatus, Status> {
         let handle = self.stage.borrow().handle()?;
-        Ok(Own {
-            standing: handle.read(|_, standing| standing.clone()).map_err(|error| to_status(&error))?,
-            leads: handle.is_leader(),
+        Ok(MemberStatus {
+            raft_status: handle.read(|_, raft_status| raft_status.clone()).map_err(|error| to_status(&error))?,
+            is_leader: handle.is_leader(),
             certificate_expires: handle.certificate().map(|certificate| certificate.expires),
             lease: margin(&handle),
         })
@@ -63,7 +63,7 @@ impl Service {
         self.stage.borrow().handle().ok()?.transport().identity()
     }
 
-    pub fn ports(&self) -> &watch::Sender<Ports> {
+    pub fn ports(&self) -> &watch::Sender<PortStatus> {
         &self.ports
     }
 }
@@ -72,15 +72,15 @@ impl Api {
     /// Examines this host. The result is a stream, because it may take longer than the timeout for a response to start.
     pub(super) fn examination(&self) -> Result<impl Stream<Item = Result<proto::Examination, Status>> + use<>, Status> {
         let (asked_at, handle, ports) = (now().0, self.handle()?, self.ports.borrow().clone());
-        let (bridges, placed) = self.read(|state, standing| (bridges(state), placed_here(state, standing)))?;
-        let (machine, live) = (self.instances()?.examine(bridges), self.instances()?.live());
-        let turn = self.examining.clone().try_acquire_owned();
-        let turn = turn.map_err(|_| {
+        let (bridges, placed) = self.read(|state, raft_status| (bridges(state), placed_here(state, raft_status)))?;
+        let (machine, live) = (self.instances()?.examine(bridges), self.instances()?.active());
+        let permit = self.examining.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| {
             Status::resource_exhausted("earlier examinations of this host still go on: its disk may hang")
         })?;
         let examined = async move {
-            let _turn = turn;
-            let (machine, live, unreached) = tokio::join!(machine, live, unreached(&handle));
+            let _turn = permit;
+            let (machine, live, unreached) = tokio::join!(machine, live, unreachable_servers(&handle));
             // An instance that was placed or unplaced during the examination is not an orphan.
             let placed_now = handle.read(placed_here).map_err(|error| to_status(&error))?;
             let live = live.map_err(Status::unavailable)?;
@@ -113,8 +113,8 @@ fn margin(handle: &Handle) -> Option<Margin> {
     handle.margins().borrow().minimum(boot_time::now())
 }
 
-fn placed_here(state: &State, standing: &RaftStatus) -> Vec<InstanceId> {
-    state.placed_on(standing.node).cloned().collect()
+fn placed_here(state: &State, raft_status: &RaftStatus) -> Vec<InstanceId> {
+    state.placed_on(raft_status.node).cloned().collect()
 }
 
 /// Returns the bridges that any VM needs.
@@ -124,12 +124,12 @@ fn bridges(state: &State) -> Vec<String> {
 }
 
 /// Returns the servers that this host cannot reach. Followers do not otherwise communicate until the leader is lost.
-async fn unreached(handle: &Handle) -> Vec<proto::Verdict> {
+async fn unreachable_servers(handle: &Handle) -> Vec<proto::Verdict> {
     let fault = async |server: NodeId| {
         // No agent implements this RPC, so a rejection proves that the server is reachable.
-        let question =
+        let request =
             http::Request::post(format!("{API}Nothing")).body(ReplayBody::complete(hyper::body::Bytes::new()));
-        match ask(handle, server, question.expect("the path is one"), REACH).await {
+        match forward_with_timeout(handle, server, request.expect("the path is one"), PROBE_TIMEOUT).await {
             Ok(_) | Err(ProxyError::Unimplemented { .. }) => None,
             Err(ProxyError::NotSent { reason, .. } | ProxyError::NoResponse { reason, .. }) => {
                 Some(proto::Verdict { node: handle.read(|state, _| state.name_of(server)).ok()?, obstacle: reason })

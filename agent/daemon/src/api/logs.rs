@@ -10,7 +10,7 @@ use tonic::Status;
 use super::{Api, Caller, parse, permissions};
 
 /// Maximum lines per message.
-const AT_ONCE: usize = 500;
+const MAX_LINES_PER_MESSAGE: usize = 500;
 /// Maximum instances and tasks per request. Each adds arguments to the `journalctl` command line.
 const MAX_SOURCES: usize = 1000;
 
@@ -26,7 +26,7 @@ impl Api {
         }
         let (role, many) = permissions::MANY_LINES;
         if let Some(caller) = Caller::current().filter(|_| newest > Some(many)) {
-            caller.needs(Some(role), format_args!("--lines above {many}"))?;
+            caller.require_role(Some(role), format_args!("--lines above {many}"))?;
         }
         let instances = instances.iter().map(|instance| parse(instance).map(LogSource::Instance));
         let sources = instances.chain(tasks.iter().map(|task| parse(task).map(LogSource::Task)));
@@ -34,7 +34,7 @@ impl Api {
         let _running = self.runtime.enter();
         let lines = Journal::default().read(LogQuery { sources, since, newest, follow });
         let lines = ReceiverStream::new(lines.map_err(|error| failed(&error))?);
-        Ok(lines.ready_chunks(AT_ONCE).flat_map(|lines| tokio_stream::iter(replies(lines))))
+        Ok(lines.ready_chunks(MAX_LINES_PER_MESSAGE).flat_map(|lines| tokio_stream::iter(replies(lines))))
     }
 }
 

@@ -23,19 +23,19 @@ impl Api {
     }
 
     /// Returns node `name` if it has a pending manifest. An empty name selects the only node that has one.
-    pub(super) async fn find_held(&self, name: &str) -> Result<NodeId, Status> {
+    pub(super) async fn find_pending(&self, name: &str) -> Result<NodeId, Status> {
         self.await_fresh(proto::Freshness::Linearizable).await?;
-        let mut held: Vec<(NodeId, String)> = self.read(|state, _| {
+        let mut pending: Vec<(NodeId, String)> = self.read(|state, _| {
             let name_of = |node: &NodeId| state.nodes().get(node).map(|member| member.name.to_string());
             state.pending_manifests().keys().map(|node| (*node, name_of(node).unwrap_or_default())).collect()
         })?;
-        held.sort_by(|(_, one), (_, other)| one.cmp(other));
-        let wanted = |(_, held): &&(NodeId, String)| name.is_empty() || *held == name;
-        let mut matching = held.iter().filter(wanted);
+        pending.sort_by(|(_, one), (_, other)| one.cmp(other));
+        let wanted = |(_, pending): &&(NodeId, String)| name.is_empty() || *pending == name;
+        let mut matching = pending.iter().filter(wanted);
         match (matching.next(), matching.next()) {
             (Some((node, _)), None) => Ok(*node),
             (Some(_), Some(_)) => {
-                let names = held.iter().map(|(_, name)| name.as_str()).collect::<Vec<_>>().join(", ");
+                let names = pending.iter().map(|(_, name)| name.as_str()).collect::<Vec<_>>().join(", ");
                 Err(Status::failed_precondition(format!("manifests of {names} are held: name one host")))
             }
             (None, _) if name.is_empty() => Err(Status::failed_precondition("no manifest is held")),

@@ -3,7 +3,7 @@
 use blixard_core::types::UserRole::{self, Admin, Operator, Viewer};
 
 /// The RPCs, grouped by the minimum role that may call them. `None` marks RPCs that only hosts may call.
-const RIGHTS: [(Option<UserRole>, &[&str]); 4] = [
+const PERMISSIONS: [(Option<UserRole>, &[&str]); 4] = [
     (
         Some(Viewer),
         &[
@@ -74,13 +74,13 @@ pub const ABANDON_VOLUMES: UserRole = Admin;
 pub const MANY_LINES: (UserRole, u32) = (Admin, 10_000);
 
 /// Returns the minimum role for an RPC, or `None` if it is host-only or unknown.
-pub fn least_role(call: &str) -> Option<UserRole> {
-    RIGHTS.iter().find(|(_, calls)| calls.contains(&call))?.0
+pub fn minimum_role(call: &str) -> Option<UserRole> {
+    PERMISSIONS.iter().find(|(_, calls)| calls.contains(&call))?.0
 }
 
 /// Returns the RPCs that `role` may call.
-pub fn calls_of(role: UserRole) -> Vec<&'static str> {
-    let allowed = RIGHTS.iter().filter(|(least, _)| least.is_some_and(|least| least <= role));
+pub fn allowed_rpcs(role: UserRole) -> Vec<&'static str> {
+    let allowed = PERMISSIONS.iter().filter(|(least, _)| least.is_some_and(|least| least <= role));
     allowed.flat_map(|(_, calls)| calls.iter().copied()).collect()
 }
 
@@ -97,7 +97,7 @@ pub mod tests {
 
     #[test]
     fn each_rpc_is_in_the_table_once() {
-        let (mut listed, mut all) = (RIGHTS.map(|(_, calls)| calls).concat(), calls().collect::<Vec<_>>());
+        let (mut listed, mut all) = (PERMISSIONS.map(|(_, calls)| calls).concat(), calls().collect::<Vec<_>>());
         listed.sort_unstable();
         all.sort_unstable();
         assert_eq!(listed, all);
@@ -106,7 +106,7 @@ pub mod tests {
     #[test]
     fn the_docs_have_the_same_table() {
         let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/users.md")).unwrap();
-        for (role, calls) in RIGHTS {
+        for (role, calls) in PERMISSIONS {
             let begin = format!("| {} |", role.map_or("no user", UserRole::as_str));
             let row = page.lines().find(|line| line.starts_with(&begin)).expect(&begin);
             assert!(row.ends_with(&format!("| {} |", calls.join(", "))), "{row}");

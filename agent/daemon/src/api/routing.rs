@@ -15,12 +15,12 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::server::NamedService;
 
-use super::instance::{OF_ONE_HOST, SERVER_PATIENCE, ask};
+use super::instance::{HOST_SCOPED_RPCS, SERVER_RESPONSE_TIMEOUT, forward_with_timeout};
 use super::{Api, MAX_REQUEST_BYTES, Service, Stage};
 
 /// RPCs that only propose a command. The node handle does that from any host, exactly once even if a connection
 /// breaks.
-const PROPOSALS: &[&str] = &[
+const PROPOSAL_RPCS: &[&str] = &[
     "AddUser",
     "Apply",
     "CreateToken",
@@ -38,7 +38,7 @@ const PROPOSALS: &[&str] = &[
     "SteerRollout",
 ];
 /// RPCs that are read-only or idempotent, and therefore safe to retry.
-const READS: &[&str] = &[
+const IDEMPOTENT_RPCS: &[&str] = &[
     "Backup",
     "BringRunner",
     "Events",
@@ -63,32 +63,32 @@ const READS: &[&str] = &[
 ];
 
 /// RPCs that stream in both directions.
-const TWO_WAY: &[&str] = &["Attach"];
+const BIDIRECTIONAL_RPCS: &[&str] = &["Attach"];
 /// RPCs that only the leader handles.
-const OF_LEADERS: &[&str] = &["TransferLeader"];
+const LEADER_RPCS: &[&str] = &["TransferLeader"];
 
-pub fn is_one<B>(verbs: &[&str], question: &http::Request<B>) -> bool {
-    question.uri().path().rsplit('/').next().is_some_and(|verb| verbs.contains(&verb))
+pub fn is_rpc_in<B>(rpcs: &[&str], request: &http::Request<B>) -> bool {
+    request.uri().path().rsplit('/').next().is_some_and(|rpc| rpcs.contains(&rpc))
 }
 
 /// The API with request routing. Used after authentication, and directly for the agent's own requests.
 #[derive(Clone)]
-pub struct Front {
+pub struct ApiRouter {
     stage: watch::Receiver<Stage>,
-    here: Service,
+    local: Service,
 }
 
-impl Front {
+impl ApiRouter {
     pub fn new(here: Service) -> Self {
-        Self { stage: here.stage.clone(), here }
+        Self { stage: here.stage.clone(), local: here }
     }
 }
 
-impl NamedService for Front {
+impl NamedService for ApiRouter {
     const NAME: &'static str = ApiServer::<Api>::NAME;
 }
 
-impl tower::Service<ApiRequest> for Front {
+impl tower::Service<ApiRequest> for ApiRouter {
     type Response = ApiResponse;
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
@@ -97,72 +97,78 @@ impl tower::Service<ApiRequest> for Front {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, question: ApiRequest) -> Self::Future {
-        let front = self.clone();
-        async move { Ok(async { front.answer(read(question).await?).await }.await.unwrap_or_else(Status::into_http)) }
-            .boxed()
+    fn call(&mut self, request: ApiRequest) -> Self::Future {
+        let router = self.clone();
+        async move {
+            Ok(async { router.route(buffer_request(request).await?).await }.await.unwrap_or_else(Status::into_http))
+        }
+        .boxed()
     }
 }
 
-impl Front {
+impl ApiRouter {
     /// Routes a request. The request waits while the agent is starting or changing role.
-    pub(super) async fn answer(mut self, asked: ReplayRequest) -> Result<ApiResponse, Status> {
+    pub(super) async fn route(mut self, buffered: ReplayRequest) -> Result<ApiResponse, Status> {
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
         loop {
             let stage = self.stage.borrow_and_update().clone();
-            let question = asked.clone();
-            let answered = match &stage {
-                Stage::Member(handle) | Stage::Worker(handle) if is_one(OF_ONE_HOST, &question) => {
-                    self.here.answer_of_one_host(handle, question).await
+            let request = buffered.clone();
+            let response = match &stage {
+                Stage::Member(handle) | Stage::Worker(handle) if is_rpc_in(HOST_SCOPED_RPCS, &request) => {
+                    self.local.handle_host_scoped(handle, request).await
                 }
-                Stage::Worker(handle) if !is_one(PROPOSALS, &question) => pass_on(handle, question).await?,
-                Stage::Member(handle) if is_one(OF_LEADERS, &question) && !handle.is_leader() => {
-                    pass_on(handle, question).await?
+                Stage::Worker(handle) if !is_rpc_in(PROPOSAL_RPCS, &request) => {
+                    forward_to_server(handle, request).await?
                 }
-                _ => self.here.answer(question).await,
+                Stage::Member(handle) if is_rpc_in(LEADER_RPCS, &request) && !handle.is_leader() => {
+                    forward_to_server(handle, request).await?
+                }
+                _ => self.local.handle_buffered(request).await,
             };
-            let may_change = !matches!(stage, Stage::Waiting(_) | Stage::Broken(_));
-            if !may_change || !answered.headers().contains_key(NOT_HERE) {
-                return Ok(answered);
+            let may_change = !matches!(stage, Stage::Waiting(_) | Stage::Failed(_));
+            if !may_change || !response.headers().contains_key(NOT_HERE) {
+                return Ok(response);
             }
             match tokio::time::timeout_at(deadline, self.stage.changed()).await {
                 Ok(Ok(())) => {}
                 // The agent is shutting down, or the deadline has passed.
-                Ok(Err(_)) | Err(_) => return Ok(answered),
+                Ok(Err(_)) | Err(_) => return Ok(response),
             }
         }
     }
 }
 
 /// Buffers a request so that it can be retried: the whole body, or the start of a bidirectional stream.
-pub async fn read(question: ApiRequest) -> Result<ReplayRequest, Status> {
-    let goes_on = is_one(TWO_WAY, &question);
-    let (head, body) = question.into_parts();
-    let question = if goes_on {
+pub async fn buffer_request(request: ApiRequest) -> Result<ReplayRequest, Status> {
+    let is_bidirectional = is_rpc_in(BIDIRECTIONAL_RPCS, &request);
+    let (head, body) = request.into_parts();
+    let request = if is_bidirectional {
         ReplayBody::buffer_first_message(body, MAX_REQUEST_BYTES).await?
     } else {
         let body = Limited::new(body, MAX_REQUEST_BYTES).collect().await;
         ReplayBody::complete(body.map_err(|error| Status::out_of_range(error.to_string()))?.to_bytes())
     };
-    Ok(http::Request::from_parts(head, question))
+    Ok(http::Request::from_parts(head, request))
 }
 
 /// Forwards a request to each server in turn and returns the first response.
-pub async fn pass_on(handle: &Handle, question: ReplayRequest) -> Result<ApiResponse, Status> {
+pub async fn forward_to_server(handle: &Handle, request: ReplayRequest) -> Result<ApiResponse, Status> {
     let mut reasons = Vec::new();
     for server in handle.servers() {
-        let answer = if is_one(OF_ONE_HOST, &question) {
-            ask(handle, server, question.clone(), SERVER_PATIENCE).await
+        let response = if is_rpc_in(HOST_SCOPED_RPCS, &request) {
+            forward_with_timeout(handle, server, request.clone(), SERVER_RESPONSE_TIMEOUT).await
         } else {
-            handle.proxy(server, question.clone()).await
+            handle.proxy(server, request.clone()).await
         };
-        match answer {
-            Ok(answer) => return Ok(answer),
+        match response {
+            Ok(response) => return Ok(response),
             Err(error @ (ProxyError::NotSent { .. } | ProxyError::Unimplemented { .. })) => {
                 reasons.push(error.to_string())
             }
             // The RPC is safe to retry.
-            Err(error @ ProxyError::NoResponse { .. }) if is_one(READS, &question) => reasons.push(error.to_string()),
+            Err(error @ ProxyError::NoResponse { .. }) if is_rpc_in(IDEMPOTENT_RPCS, &request) => {
+                reasons.push(error.to_string())
+            }
             Err(error @ ProxyError::NoResponse { .. }) => {
                 let unknown = "the outcome is unknown, so check it before you try again";
                 return Err(Status::deadline_exceeded(format!("{error}: {unknown}")));
@@ -186,10 +192,10 @@ mod tests {
 
     #[test]
     fn every_rpc_is_classified_for_retries() {
-        let verbs = crate::api::permissions::tests::calls();
+        let rpcs = crate::api::permissions::tests::calls();
         // The remaining RPCs perform a lookup and then propose a command.
-        let known = [PROPOSALS, READS, TWO_WAY, OF_LEADERS].concat();
-        let others: Vec<_> = verbs.filter(|verb| !known.contains(verb)).collect();
+        let known = [PROPOSAL_RPCS, IDEMPOTENT_RPCS, BIDIRECTIONAL_RPCS, LEADER_RPCS].concat();
+        let others: Vec<_> = rpcs.filter(|rpc| !known.contains(rpc)).collect();
         assert_eq!(
             others,
             [

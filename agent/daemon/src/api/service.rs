@@ -55,8 +55,10 @@ impl proto::api_server::Api for Api {
         request: Request<proto::ListManifestsRequest>,
     ) -> Result<Response<proto::ListManifestsReply>, Status> {
         self.await_fresh(request.into_inner().freshness()).await?;
-        let reply =
-            self.read(|state, _| proto::ListManifestsReply { heads: view::heads(state), held: view::held(state) });
+        let reply = self.read(|state, _| proto::ListManifestsReply {
+            heads: view::manifest_history(state),
+            held: view::pending_manifests(state),
+        });
         Ok(Response::new(reply?))
     }
 
@@ -64,7 +66,7 @@ impl proto::api_server::Api for Api {
         &self,
         request: Request<proto::AcceptManifestRequest>,
     ) -> Result<Response<proto::ApplyReply>, Status> {
-        let node = self.find_held(&request.into_inner().node).await?;
+        let node = self.find_pending(&request.into_inner().node).await?;
         self.change_manifest(Command::AcceptManifest { node }).await
     }
 
@@ -173,7 +175,7 @@ impl proto::api_server::Api for Api {
         &self,
         request: Request<proto::SetAvailabilityRequest>,
     ) -> Result<Response<proto::SetAvailabilityReply>, Status> {
-        self.open_or_close(request.into_inner()).await.map(Response::new)
+        self.change_availability(request.into_inner()).await.map(Response::new)
     }
 
     async fn r#move(&self, request: Request<proto::MoveRequest>) -> Result<Response<proto::MoveReply>, Status> {
@@ -184,7 +186,7 @@ impl proto::api_server::Api for Api {
         &self,
         request: Request<proto::CreateTokenRequest>,
     ) -> Result<Response<proto::CreateTokenReply>, Status> {
-        self.draw_token(request.into_inner()).await.map(Response::new)
+        self.generate_token(request.into_inner()).await.map(Response::new)
     }
 
     async fn list_tokens(
@@ -244,11 +246,11 @@ impl proto::api_server::Api for Api {
 
     async fn backup(&self, request: Request<proto::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
         self.await_fresh(request.into_inner().freshness()).await?;
-        let pieces = self.handle()?.backup().await.map_err(|error| to_status(&error))?;
-        self.note(audit::of_cluster("back up the cluster"));
-        let pieces = ReceiverStream::new(pieces)
-            .map(|piece| piece.map(|bytes| proto::BackupPiece { bytes }).map_err(Status::internal));
-        Ok(Response::new(Box::pin(pieces)))
+        let chunks = self.handle()?.backup().await.map_err(|error| to_status(&error))?;
+        self.record_action(audit::cluster_action("back up the cluster"));
+        let chunks = ReceiverStream::new(chunks)
+            .map(|chunk| chunk.map(|bytes| proto::BackupPiece { bytes }).map_err(Status::internal));
+        Ok(Response::new(Box::pin(chunks)))
     }
 
     async fn list_volumes(
@@ -272,7 +274,7 @@ impl proto::api_server::Api for Api {
         }
         let node = handle.transfer_leadership(to).await.map_err(Status::failed_precondition)?;
         let leader = self.read(|state, _| state.nodes().get(&node).map(|member| member.name.to_string()))?;
-        self.note(audit::of_cluster("change the leader"));
+        self.record_action(audit::cluster_action("change the leader"));
         Ok(Response::new(proto::TransferLeaderReply { leader: leader.unwrap_or_default() }))
     }
 
@@ -331,7 +333,7 @@ impl proto::api_server::Api for Api {
         &self,
         request: Request<proto::BringRunnerRequest>,
     ) -> Result<Response<Self::BringRunnerStream>, Status> {
-        Ok(Response::new(Box::pin(self.bring(request.get_ref())?)))
+        Ok(Response::new(Box::pin(self.fetch_runner(request.get_ref())?)))
     }
 
     type ReadStoreStream = Pin<Box<dyn Stream<Item = Result<proto::ReadStoreReply, Status>> + Send>>;
@@ -349,16 +351,16 @@ impl proto::api_server::Api for Api {
         &self,
         request: Request<Streaming<proto::AttachRequest>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        Ok(Response::new(Box::pin(self.way_into(request.into_inner()).await?)))
+        Ok(Response::new(Box::pin(self.attach_stream(request.into_inner()).await?)))
     }
 
     async fn login_key(
         &self,
         request: Request<proto::LoginKeyRequest>,
     ) -> Result<Response<proto::LoginKeyReply>, Status> {
-        let unit = self.unit_here(&request.into_inner().instance)?;
+        let unit = self.local_unit(&request.into_inner().instance)?;
         let private_key = self.instances()?.login(&unit.instance).map_err(Status::failed_precondition)?;
-        self.note(audit::of_instance("take the key to log in to", &unit.instance));
+        self.record_action(audit::instance_action("take the key to log in to", &unit.instance));
         Ok(Response::new(proto::LoginKeyReply { private_key }))
     }
 
@@ -367,7 +369,7 @@ impl proto::api_server::Api for Api {
         request: Request<proto::SetInstancePausedRequest>,
     ) -> Result<Response<proto::SetInstancePausedReply>, Status> {
         let proto::SetInstancePausedRequest { instance, paused } = request.into_inner();
-        let unit = self.unit_here(&instance)?;
+        let unit = self.local_unit(&instance)?;
         let stops = self.read(|state, _| {
             let placement = state.instances().get(&unit.instance).and_then(|known| known.placement.as_ref());
             placement.is_none_or(|placement| placement.stopping)
@@ -375,9 +377,9 @@ impl proto::api_server::Api for Api {
         if paused && stops {
             return Err(Status::failed_precondition(format!("{instance} is being stopped")));
         }
-        let deed = audit::of_instance(if paused { "pause" } else { "resume" }, &unit.instance);
+        let record = audit::instance_action(if paused { "pause" } else { "resume" }, &unit.instance);
         self.instances()?.pause(unit, paused).await.map_err(Status::failed_precondition)?;
-        self.note(deed);
+        self.record_action(record);
         Ok(Response::new(proto::SetInstancePausedReply {}))
     }
 
@@ -385,7 +387,7 @@ impl proto::api_server::Api for Api {
         &self,
         _: Request<proto::MeasureHostRequest>,
     ) -> Result<Response<proto::MeasureHostReply>, Status> {
-        Ok(Response::new(self.uses().await?))
+        Ok(Response::new(self.host_usage().await?))
     }
 
     async fn measure(&self, request: Request<proto::MeasureRequest>) -> Result<Response<proto::MeasureReply>, Status> {
@@ -394,7 +396,7 @@ impl proto::api_server::Api for Api {
     }
 
     async fn add_user(&self, request: Request<proto::AddUserRequest>) -> Result<Response<proto::AddUserReply>, Status> {
-        self.enter_user(request.into_inner()).await.map(Response::new)
+        self.create_user(request.into_inner()).await.map(Response::new)
     }
 
     async fn list_users(
@@ -408,7 +410,7 @@ impl proto::api_server::Api for Api {
         &self,
         request: Request<proto::RemoveUserRequest>,
     ) -> Result<Response<proto::RemoveUserReply>, Status> {
-        self.forget_user(&request.into_inner().name).await.map(Response::new)
+        self.delete_user(&request.into_inner().name).await.map(Response::new)
     }
 
     async fn identify(&self, request: Request<proto::IdentifyRequest>) -> Result<Response<proto::User>, Status> {
@@ -419,7 +421,7 @@ impl proto::api_server::Api for Api {
         &self,
         request: Request<proto::ForeseeLossRequest>,
     ) -> Result<Response<proto::ForeseeLossReply>, Status> {
-        self.losses(&request.into_inner().node).await.map(Response::new)
+        self.predict_losses(&request.into_inner().node).await.map(Response::new)
     }
 
     type ExamineStream = Pin<Box<dyn Stream<Item = Result<proto::Examination, Status>> + Send>>;

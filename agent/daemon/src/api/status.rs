@@ -9,20 +9,20 @@ use blixard_proto::api as proto;
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::{Ports, credentials, to_status, view};
+use super::{PortStatus, credentials, to_status, view};
 
 /// Maximum time for which one read may block state changes, once it has covered `MIN_PAGE_SIZE` instances.
-const LOOK: Duration = Duration::from_millis(2);
-const AT_ONCE: usize = 200;
+const MAX_READ_TIME: Duration = Duration::from_millis(2);
+const MIN_PAGE_SIZE: usize = 200;
 
 /// Returns the full status. A read blocks applying entries, so instances are read in pages with a yield in between.
 /// Later pages may therefore be newer than the index in the reply.
-pub(super) async fn status(handle: &Handle, ports: &watch::Receiver<Ports>) -> Result<proto::StatusReply, Status> {
+pub(super) async fn status(handle: &Handle, ports: &watch::Receiver<PortStatus>) -> Result<proto::StatusReply, Status> {
     let page_after = |state: &State, after: Option<&InstanceId>| {
-        let until = Instant::now() + LOOK;
-        view::page(state, after, |count| count < AT_ONCE || Instant::now() < until)
+        let until = Instant::now() + MAX_READ_TIME;
+        view::page(state, after, |count| count < MIN_PAGE_SIZE || Instant::now() < until)
     };
-    let first = handle.read(|state, standing| (view::overview(state, standing), page_after(state, None)));
+    let first = handle.read(|state, raft_status| (view::overview(state, raft_status), page_after(state, None)));
     let (mut reply, mut page) = first.map_err(|error| to_status(&error))?;
     if reply.cluster.as_ref().is_some_and(|cluster| !cluster.quorum) {
         reply.problems.extend(handle.recovery_hint());
@@ -36,12 +36,12 @@ pub(super) async fn status(handle: &Handle, ports: &watch::Receiver<Ports>) -> R
         }
         reply.problems.extend(problem);
     }
-    let straying = handle.lagging();
-    if !straying.is_empty() {
+    let lagging = handle.lagging();
+    if !lagging.is_empty() {
         for node in reply.nodes.iter_mut().filter(|node| node.alive) {
-            node.out_of_sync |= straying.contains(&NodeId(node.id));
+            node.out_of_sync |= lagging.contains(&NodeId(node.id));
         }
-        let problems = handle.read(|state, _| view::straying(state, &straying));
+        let problems = handle.read(|state, _| view::lagging(state, &lagging));
         reply.problems.extend(problems.map_err(|error| to_status(&error))?);
     }
     if let Some(certificate) = handle.certificate() {

@@ -10,7 +10,7 @@ use tonic::Status;
 use super::{Api, parse};
 
 impl Api {
-    pub(super) async fn enter_user(&self, request: proto::AddUserRequest) -> Result<proto::AddUserReply, Status> {
+    pub(super) async fn create_user(&self, request: proto::AddUserRequest) -> Result<proto::AddUserReply, Status> {
         let proto::User { name, role, expires } = request.user.unwrap_or_default();
         let (certificate, password) = (parse(&request.certificate)?, parse(&request.password)?);
         let user = User { role: parse(&role)?, certificate, password, expires: Timestamp(expires) };
@@ -18,7 +18,7 @@ impl Api {
         Ok(proto::AddUserReply {})
     }
 
-    pub(super) async fn forget_user(&self, name: &str) -> Result<proto::RemoveUserReply, Status> {
+    pub(super) async fn delete_user(&self, name: &str) -> Result<proto::RemoveUserReply, Status> {
         let name = parse(name)?;
         // Check first: the leader would raise the feature level for the command before rejecting it.
         self.await_fresh(proto::Freshness::Linearizable).await?;
@@ -31,7 +31,7 @@ impl Api {
 
     pub(super) async fn users(&self, request: proto::ListUsersRequest) -> Result<proto::ListUsersReply, Status> {
         self.await_fresh(request.freshness()).await?;
-        self.read(|state, _| proto::ListUsersReply { users: state.users().iter().map(shown).collect() })
+        self.read(|state, _| proto::ListUsersReply { users: state.users().iter().map(user_view).collect() })
     }
 
     pub(super) async fn find_user(&self, request: proto::IdentifyRequest) -> Result<proto::User, Status> {
@@ -42,7 +42,7 @@ impl Api {
             (CredentialHash::Certificate(hash), "certificate")
         };
         self.await_fresh(request.freshness()).await?;
-        match self.read(|state, _| state.user_by_credential(proof).map(shown))? {
+        match self.read(|state, _| state.user_by_credential(proof).map(user_view))? {
             Some(user) if user.expires > now().0 => Ok(user),
             Some(proto::User { name, role, .. }) => Err(Status::unauthenticated(format!(
                 "the user {name} has expired: an admin runs `blixard user rm {name}`, and \
@@ -56,6 +56,6 @@ impl Api {
     }
 }
 
-fn shown((name, user): (&UserName, &User)) -> proto::User {
+fn user_view((name, user): (&UserName, &User)) -> proto::User {
     proto::User { name: name.to_string(), role: user.role.to_string(), expires: user.expires.0 }
 }

@@ -21,48 +21,48 @@ mod volumes;
 
 pub use instances::{Page, explain, page};
 use nodes::node;
+pub use problems::lagging;
 use problems::problems;
-pub use problems::straying;
 pub use tasks::tasks;
 pub use volumes::volumes;
 
 /// Maximum nodes named in a pending reason, so that status does not grow as nodes × instances. `explain` lists all.
-const MAX_NAMED: usize = 10;
+const MAX_NAMED_NODES: usize = 10;
 
 /// Returns the status without the instances, which are paged separately.
-pub fn overview(state: &State, standing: &RaftStatus) -> proto::StatusReply {
-    let nodes: Vec<_> = state.nodes().iter().map(|(id, member)| node(state, standing, *id, member)).collect();
+pub fn overview(state: &State, raft_status: &RaftStatus) -> proto::StatusReply {
+    let nodes: Vec<_> = state.nodes().iter().map(|(id, member)| node(state, raft_status, *id, member)).collect();
     proto::StatusReply {
-        problems: problems(state, standing, &nodes),
-        cluster: Some(cluster(state, standing)),
+        problems: problems(state, raft_status, &nodes),
+        cluster: Some(cluster(state, raft_status)),
         nodes,
         instances: Vec::new(),
-        held: held(state),
+        held: pending_manifests(state),
         rollouts: rollouts::rollouts(state),
         reboots: rollouts::reboots(state),
     }
 }
 
-fn cluster(state: &State, standing: &RaftStatus) -> proto::Cluster {
-    let leader = standing.leader.and_then(|raft| state.node_of_raft(raft));
+fn cluster(state: &State, raft_status: &RaftStatus) -> proto::Cluster {
+    let leader = raft_status.leader.and_then(|raft| state.node_of_raft(raft));
     let renewal = state.cluster().and_then(|cluster| cluster.epoch_origin);
     proto::Cluster {
         id: state.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
         leader: leader.map(|(_, node)| node.name.to_string()).unwrap_or_default(),
-        term: standing.term.0,
-        quorum: standing.has_quorum(),
-        servers: count(standing.voters.len()),
-        applied: standing.applied,
-        answered_by: state.name_of(standing.node),
+        term: raft_status.term.0,
+        quorum: raft_status.has_quorum(),
+        servers: count(raft_status.voters.len()),
+        applied: raft_status.applied,
+        answered_by: state.name_of(raft_status.node),
         confirmed: false,
         feature_level: state.level().unwrap_or_default().0,
         checked_at: state.consistency_check().map_or(0, |check| check.at),
         checked_equal: state.consistency_check().map_or(0, |check| count(check.agreeing_servers())),
         epoch: state.cluster().map_or(0, |cluster| cluster.epoch.number),
-        renewal: renewal.map_or("", |(how, _)| renewal_word(how)).to_owned(),
+        renewal: renewal.map_or("", |(how, _)| renewal_label(how)).to_owned(),
         renewed_at: renewal.map_or(0, |(_, at)| at.0),
         certificate_expires: 0,
-        takeover: failover::takeover(state).to_owned(),
+        takeover: failover::status_label(state).to_owned(),
         upgrade: None,
         authority: state.cluster().and_then(anchor_of).map_or_else(String::new, |anchor| anchor.to_string()),
     }
@@ -77,7 +77,7 @@ fn amount(free: u64, total: u64) -> Option<proto::Amount> {
     Some(proto::Amount { free, total })
 }
 
-fn renewal_word(how: EpochOrigin) -> &'static str {
+fn renewal_label(how: EpochOrigin) -> &'static str {
     match how {
         EpochOrigin::Recovered => "recovered",
         EpochOrigin::Restored => "restored",
@@ -103,11 +103,11 @@ fn pending_reason(state: &State, verdicts: &[(NodeId, Option<UnfitReason>)]) -> 
     let each = verdicts
         .iter()
         .filter_map(|(node, obstacle)| Some(format!("{}: {}", state.name_of(*node), obstacle.as_ref()?)));
-    let more = (verdicts.len() > MAX_NAMED).then(|| format!("and {} more", verdicts.len() - MAX_NAMED));
-    format!("no node will do: {}", each.take(MAX_NAMED).chain(more).collect::<Vec<_>>().join(" · "))
+    let more = (verdicts.len() > MAX_NAMED_NODES).then(|| format!("and {} more", verdicts.len() - MAX_NAMED_NODES));
+    format!("no node will do: {}", each.take(MAX_NAMED_NODES).chain(more).collect::<Vec<_>>().join(" · "))
 }
 
-pub fn held(state: &State) -> Vec<proto::Held> {
+pub fn pending_manifests(state: &State) -> Vec<proto::Held> {
     let held = state.pending_manifests().iter().map(|(node, held)| proto::Held {
         node: state.name_of(*node),
         hash: held.manifest.hash().to_string(),
@@ -117,7 +117,7 @@ pub fn held(state: &State) -> Vec<proto::Held> {
     held.collect()
 }
 
-pub fn heads(state: &State) -> Vec<proto::Head> {
+pub fn manifest_history(state: &State) -> Vec<proto::Head> {
     let heads = state.manifests().values().map(|record| proto::Head {
         hash: record.hash.to_string(),
         at: record.at.0,

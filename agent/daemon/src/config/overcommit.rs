@@ -67,7 +67,7 @@ mod tests {
              [resources]\n{resources}"
         );
         let config = Config::parse(Path::new("config.toml"), &text)?;
-        let offered = config.offered(Resources { cpus: 6, memory_mib: 4608, disk_mib: 2048 });
+        let offered = config.allocatable(Resources { cpus: 6, memory_mib: 4608, disk_mib: 2048 });
         Ok(config.resources.overcommit().apply(Level(level), NodeInfo::new(offered, "x86_64-linux")))
     }
 

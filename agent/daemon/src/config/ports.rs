@@ -102,14 +102,14 @@ mod tests {
         };
         parse("[web]\nlisten = '[::]:7421'\n[metrics]\nlisten = '[::]:7422'\n[traces]\nendpoint = 'http://otel:4317/'")
             .unwrap();
-        for (more, said) in [
+        for (more, expected) in [
             ("[web]\nlisten = '0.0.0.0:7420'", "line 7, web.listen: node.listen has the port 7420"),
             ("[web]\nlisten = '[::]:1'\n[metrics]\nlisten = '[::]:1'", "metrics.listen: web.listen has"),
             ("[web]\nlisten = '[::]:1'\nkey_file = '/k'", "set both"),
             ("[traces]\nendpoint = 'https://otel:4317'", "without TLS"),
             ("[traces]\nendpoint = 'http://otel:4318/v1/traces'", "OTLP over gRPC"),
         ] {
-            assert!(parse(more).is_err_and(|error| error.contains(said)), "{more}: {:?}", parse(more).err());
+            assert!(parse(more).is_err_and(|error| error.contains(expected)), "{more}: {:?}", parse(more).err());
         }
     }
 }

@@ -9,7 +9,7 @@ pub type Fault = (usize, &'static str, String);
 
 impl Config {
     /// Returns the first configured address that other hosts cannot connect to.
-    pub(super) fn unreachable(&self) -> Option<Fault> {
+    pub(super) fn unusable_address(&self) -> Option<Fault> {
         let of = |address: &Address| Some(format!("nobody reaches a host at {address}: {}", address.fault()?));
         let span = self.cluster.servers.span().start;
         let listed = self.servers().iter().find_map(|server| Some((span, "cluster.servers", of(&server.address)?)));
@@ -30,7 +30,7 @@ impl Config {
                 return Err((span, "cluster.servers", format!("{} is the address of two hosts", server.address)));
             }
         }
-        if let Some(reason) = self.wrong_credential() {
+        if let Some(reason) = self.credential_error() {
             return Err((span, "cluster", reason.to_owned()));
         }
         match (self.listed(), &self.node.address) {
@@ -65,7 +65,7 @@ impl Config {
     }
 
     /// Returns the error in this host's join credential settings, if any.
-    fn wrong_credential(&self) -> Option<&'static str> {
+    fn credential_error(&self) -> Option<&'static str> {
         let Cluster { secret_file, next_secret_file, token_file, authority, .. } = &self.cluster;
         let key_file = &self.node.key_file;
         match [secret_file, token_file, key_file].into_iter().flatten().count() {

@@ -3,7 +3,7 @@ use super::*;
 
 const NOW: u64 = 1_800_000_000_000;
 
-fn well(name: &str) -> Host {
+fn healthy(name: &str) -> Host {
     let worker = Some(proto::Worker { kvm: true, ..proto::Worker::default() });
     let uplinks = [("eth0".to_owned(), 1500)].into();
     let facts = proto::Examination {
@@ -36,8 +36,11 @@ fn well(name: &str) -> Host {
 }
 
 /// Returns the warnings and faults of a cluster of two healthy hosts and `gamma`.
-fn wrong(gamma: Result<Host, (proto::Node, Status)>, volumes: Vec<proto::Volumes>) -> Vec<(&'static str, Severity)> {
-    let mut findings = Cluster::new(vec![Ok(well("alpha")), Ok(well("beta")), gamma], volumes).findings();
+fn failing_checks(
+    gamma: Result<Host, (proto::Node, Status)>,
+    volumes: Vec<proto::Volumes>,
+) -> Vec<(&'static str, Severity)> {
+    let mut findings = Cluster::new(vec![Ok(healthy("alpha")), Ok(healthy("beta")), gamma], volumes).findings();
     findings.retain(|finding| finding.severity > Severity::Ok);
     for finding in &findings {
         assert!(finding.host == "gamma" && finding.fix.as_ref().is_some_and(|fix| !fix.is_empty()), "{finding:?}");
@@ -49,8 +52,8 @@ fn wrong(gamma: Result<Host, (proto::Node, Status)>, volumes: Vec<proto::Volumes
 fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
     type Flaw = fn(&mut Host);
     let flaws: [(&str, Severity, Flaw); 29] = [
-        ("clock", Warning, |host| host.ahead_ms = (2000, 2010)),
-        ("clock", Fault, |host| host.ahead_ms = (-90_000, -89_990)),
+        ("clock", Warning, |host| host.clock_offset_ms = (2000, 2010)),
+        ("clock", Fault, |host| host.clock_offset_ms = (-90_000, -89_990)),
         ("watchdog", Warning, |host| host.facts.wants_watchdog = false),
         ("watchdog", Warning, |host| host.facts.watchdogs = vec![SOFTDOG.to_owned()]),
         ("watchdog", Warning, |host| host.facts.watchdogs.clear()),
@@ -79,26 +82,29 @@ fn each_flaw_is_one_finding_of_its_host_with_a_fix() {
         ("lease", Warning, |host| host.facts.lease.as_mut().unwrap().least_ms = 3000),
         ("orphans", Fault, |host| host.facts.orphans.push("web-0".to_owned())),
     ];
-    assert_eq!(wrong(Ok(well("gamma")), Vec::new()), []);
+    assert_eq!(failing_checks(Ok(healthy("gamma")), Vec::new()), []);
     for (check, severity, flaw) in flaws {
-        let mut gamma = well("gamma");
+        let mut gamma = healthy("gamma");
         flaw(&mut gamma);
-        assert_eq!(wrong(Ok(gamma), Vec::new()), [(check, severity)]);
+        assert_eq!(failing_checks(Ok(gamma), Vec::new()), [(check, severity)]);
     }
     let volumes =
         |state: &str| proto::Volumes { node: "gamma".to_owned(), state: state.to_owned(), ..proto::Volumes::default() };
-    assert_eq!(wrong(Ok(well("gamma")), vec![volumes("used"), volumes("given-up")]), [("orphans", Warning)]);
+    assert_eq!(
+        failing_checks(Ok(healthy("gamma")), vec![volumes("used"), volumes("given-up")]),
+        [("orphans", Warning)]
+    );
 }
 
 #[test]
 fn a_slow_response_is_not_mistaken_for_clock_skew() {
-    let Host { node, facts, .. } = well("gamma");
-    assert_eq!(wrong(Ok(Host::new(node, facts, NOW - 5000, NOW + 10)), Vec::new()), []);
+    let Host { node, facts, .. } = healthy("gamma");
+    assert_eq!(failing_checks(Ok(Host::new(node, facts, NOW - 5000, NOW + 10)), Vec::new()), []);
 }
 
 #[test]
 fn a_host_that_is_not_examined_is_a_finding() {
-    let refused = |status| wrong(Err((well("gamma").node, status)), Vec::new());
+    let refused = |status| failing_checks(Err((healthy("gamma").node, status)), Vec::new());
     assert_eq!(refused(Status::unavailable("silent")), [("ports", Fault)]);
     assert_eq!(refused(Status::failed_precondition("gamma runs an older Blixard")), [("versions", Warning)]);
 }

@@ -2,22 +2,22 @@
 
 use blixard_proto::api::{self as proto, Amount, Worker};
 
-use super::scrape::{Sheet, number, of_host, of_instance};
+use super::scrape::{Scrape, host_labels, instance_labels, number};
 
 const MIB: f64 = 1_048_576.0;
 
 #[derive(Default)]
-pub struct Picture {
+pub struct ClusterMetrics {
     pub status: proto::StatusReply,
     pub volumes: Vec<proto::Volumes>,
     pub losses: Vec<proto::Loss>,
 }
 
-impl Picture {
-    pub fn enter(&self, sheet: &mut Sheet) {
+impl ClusterMetrics {
+    pub fn record(&self, scrape: &mut Scrape) {
         let status = &self.status;
-        sheet
-            .about(&status.cluster, |_| Vec::new())
+        scrape
+            .rows(&status.cluster, |_| Vec::new())
             .add("blixard_cluster_problems", "Problems in the status.", |_| number(status.problems.len()))
             .add("blixard_cluster_servers", "Servers that vote.", |cluster| number(cluster.servers))
             .add("blixard_cluster_spare_servers", "Servers that may still be lost.", |cluster| {
@@ -25,16 +25,16 @@ impl Picture {
             })
             .add("blixard_cluster_term", "Grows with each election.", |cluster| number(cluster.term))
             .add("blixard_cluster_feature_level", "Feature level.", |cluster| number(cluster.feature_level));
-        self.enter_hosts(sheet);
-        self.enter_vms(sheet);
+        self.record_hosts(scrape);
+        self.record_vms(scrape);
     }
 
-    fn enter_hosts(&self, sheet: &mut Sheet) {
+    fn record_hosts(&self, scrape: &mut Scrape) {
         let amount = |node: &proto::Node, of: fn(&Worker) -> Option<Amount>| node.worker.as_ref().and_then(of);
         let (cpus, memory) =
             (|node| amount(node, |worker| worker.cpus), |node| amount(node, |worker| worker.memory_mib));
-        sheet
-            .about(&self.status.nodes, |node| of_host(&node.name))
+        scrape
+            .rows(&self.status.nodes, |node| host_labels(&node.name))
             .add("blixard_host_up", "Whether it answers.", |node| number(node.alive))
             .add("blixard_host_open", "Whether VMs may be placed on it.", |node| {
                 number(node.availability == "active" && !node.leaving)
@@ -51,8 +51,8 @@ impl Picture {
             .add("blixard_host_memory_free_bytes", "Memory that isn't promised.", |node| {
                 Some(number(memory(node)?.free) * MIB)
             });
-        sheet
-            .about(&self.losses, |loss| of_host(&loss.node))
+        scrape
+            .rows(&self.losses, |loss| host_labels(&loss.node))
             .add("blixard_host_loss_stranded_vms", "VMs that would find no other host.", |loss| {
                 number(loss.stranded.len())
             })
@@ -61,23 +61,23 @@ impl Picture {
             });
     }
 
-    fn enter_vms(&self, sheet: &mut Sheet) {
+    fn record_vms(&self, scrape: &mut Scrape) {
         let instances = &self.status.instances;
-        sheet
-            .about(instances, |vm| {
-                [of_instance(&vm.name), of_host(&vm.node), vec![("state", vm.state.clone())]].concat()
+        scrape
+            .rows(instances, |vm| {
+                [instance_labels(&vm.name), host_labels(&vm.node), vec![("state", vm.state.clone())]].concat()
             })
             .add("blixard_vm_state", "Always 1.", |_| 1.0);
-        sheet
-            .about(instances, |vm| of_instance(&vm.name))
+        scrape
+            .rows(instances, |vm| instance_labels(&vm.name))
             .add("blixard_vm_down", "Whether it is to run, and doesn't.", |vm| number(vm.is_down()))
             .add("blixard_vm_restarts_total", "Restarts by systemd.", |vm| number(vm.restarts))
             .add("blixard_vm_cpus", "CPUs that it is promised.", |vm| number(vm.vcpus))
             .add("blixard_vm_memory_promised_bytes", "Memory that it is promised.", |vm| number(vm.memory_mib) * MIB);
         let seconds = |at: u64| (at > 0).then(|| number(at) / 1e3);
-        sheet
-            .about(self.volumes.iter().filter(|volumes| volumes.state == "used"), |volumes| {
-                [of_instance(&volumes.instance), of_host(&volumes.node)].concat()
+        scrape
+            .rows(self.volumes.iter().filter(|volumes| volumes.state == "used"), |volumes| {
+                [instance_labels(&volumes.instance), host_labels(&volumes.node)].concat()
             })
             .add("blixard_vm_backup_timestamp_seconds", "Its last backup.", |volumes| seconds(volumes.backed_up))
             .add("blixard_vm_backup_due_timestamp_seconds", "Its next backup is late from then on.", |volumes| {
@@ -116,9 +116,9 @@ mod tests {
             ..proto::Volumes::default()
         });
         let status = proto::StatusReply { cluster, nodes, ..proto::StatusReply::default() };
-        let mut sheet = Sheet::default();
-        Picture { status, volumes: volumes.to_vec(), losses: Vec::new() }.enter(&mut sheet);
-        let text = sheet.encode();
+        let mut scrape = Scrape::default();
+        ClusterMetrics { status, volumes: volumes.to_vec(), losses: Vec::new() }.record(&mut scrape);
+        let text = scrape.encode();
         let lines = |name| text.lines().filter(|line| line.starts_with(name)).collect::<Vec<_>>();
         assert_eq!(lines("blixard_cluster_spare"), ["blixard_cluster_spare_servers 0.0"]);
         assert_eq!(lines("blixard_host_out")[2], r#"blixard_host_out_of_sync{host="c"} 1.0"#);

@@ -2,26 +2,28 @@
 
 use blixard_proto::api as proto;
 
-use super::scrape::{Sheet, number, of_host, of_instance};
-use crate::api::Own;
+use super::scrape::{Scrape, host_labels, instance_labels, number};
+use crate::api::MemberStatus;
 
 /// Adds the agent's metrics. `own` is `None` while the host is not a member.
-pub fn agent(sheet: &mut Sheet, host: &str, own: Option<&Own>, is_whole: bool) {
+pub fn agent(scrape: &mut Scrape, host: &str, own: Option<&MemberStatus>, is_complete: bool) {
     let version = vec![("version", env!("CARGO_PKG_VERSION").to_owned())];
-    sheet
-        .about([()], |()| [of_host(host), version.clone()].concat())
-        .add("blixard_agent_version", "Always 1.", |()| 1.0);
-    sheet
-        .about([own], |_| of_host(host))
-        .add("blixard_agent_scrape_whole", "Whether no part of these metrics is left out.", |_| number(is_whole))
+    scrape.rows([()], |()| [host_labels(host), version.clone()].concat()).add(
+        "blixard_agent_version",
+        "Always 1.",
+        |()| 1.0,
+    );
+    scrape
+        .rows([own], |_| host_labels(host))
+        .add("blixard_agent_scrape_whole", "Whether no part of these metrics is left out.", |_| number(is_complete))
         .add("blixard_agent_has_leader", "Whether it knows a leader.", |own| {
-            number(own.is_some_and(|own| own.standing.has_quorum()))
+            number(own.is_some_and(|own| own.raft_status.has_quorum()))
         })
-        .add("blixard_agent_is_leader", "Whether it leads.", |own| number(own.is_some_and(|own| own.leads)));
-    sheet
-        .about(own, |_| of_host(host))
+        .add("blixard_agent_is_leader", "Whether it leads.", |own| number(own.is_some_and(|own| own.is_leader)));
+    scrape
+        .rows(own, |_| host_labels(host))
         .add("blixard_agent_applied_index", "Last log entry in the state of a server.", |own| {
-            own.standing.raft.map(|_| number(own.standing.applied))
+            own.raft_status.raft.map(|_| number(own.raft_status.applied))
         })
         .add("blixard_agent_certificate_expiry_timestamp_seconds", "End of its certificate.", |own| {
             own.certificate_expires.map(|at| number(at.0) / 1e3)
@@ -33,17 +35,19 @@ pub fn agent(sheet: &mut Sheet, host: &str, own: Option<&Own>, is_whole: bool) {
         );
 }
 
-pub fn uses(sheet: &mut Sheet, host: &str, uses: &proto::MeasureHostReply) {
-    sheet
-        .about([uses], |_| of_host(host))
-        .add("blixard_machine_cpus", "Processors.", |uses| number(uses.cpus))
-        .add("blixard_machine_cpu_seconds_total", "Processor time used.", |uses| number(uses.busy_ns) / 1e9)
-        .add("blixard_machine_memory_bytes", "Memory.", |uses| number(uses.memory_bytes))
-        .add("blixard_machine_memory_free_bytes", "Memory available.", |uses| number(uses.free_memory_bytes))
-        .add("blixard_machine_disk_bytes", "Size of the data directory's file system.", |uses| number(uses.disk_bytes))
-        .add("blixard_machine_disk_free_bytes", "Room left on it.", |uses| number(uses.free_disk_bytes));
-    sheet
-        .about(&uses.instances, |vm| [of_instance(&vm.instance), of_host(host)].concat())
+pub fn usage(scrape: &mut Scrape, host: &str, usage: &proto::MeasureHostReply) {
+    scrape
+        .rows([usage], |_| host_labels(host))
+        .add("blixard_machine_cpus", "Processors.", |usage| number(usage.cpus))
+        .add("blixard_machine_cpu_seconds_total", "Processor time used.", |usage| number(usage.busy_ns) / 1e9)
+        .add("blixard_machine_memory_bytes", "Memory.", |usage| number(usage.memory_bytes))
+        .add("blixard_machine_memory_free_bytes", "Memory available.", |usage| number(usage.free_memory_bytes))
+        .add("blixard_machine_disk_bytes", "Size of the data directory's file system.", |usage| {
+            number(usage.disk_bytes)
+        })
+        .add("blixard_machine_disk_free_bytes", "Room left on it.", |usage| number(usage.free_disk_bytes));
+    scrape
+        .rows(&usage.instances, |vm| [instance_labels(&vm.instance), host_labels(host)].concat())
         .add("blixard_vm_cpu_seconds_total", "Processor time used.", |vm| vm.processor_ns.map(|ns| number(ns) / 1e9))
         .add("blixard_vm_memory_bytes", "Memory in use.", |vm| vm.memory_bytes.map(number))
         .add("blixard_vm_disk_bytes", "Room that its volumes take.", |vm| vm.disk_bytes.map(number))

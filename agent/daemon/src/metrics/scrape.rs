@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 pub type Labels = Vec<(&'static str, String)>;
 
 #[derive(Debug, Default)]
-pub struct Sheet(Vec<Family>);
+pub struct Scrape(Vec<Family>);
 
 #[derive(Debug)]
 struct Family {
@@ -22,13 +22,13 @@ struct Family {
 
 /// The labelled items that a group of metrics describes.
 pub struct Rows<'a, T> {
-    sheet: &'a mut Sheet,
+    scrape: &'a mut Scrape,
     rows: Vec<(Labels, T)>,
 }
 
-impl Sheet {
-    pub fn about<T>(&mut self, things: impl IntoIterator<Item = T>, labels: impl Fn(&T) -> Labels) -> Rows<'_, T> {
-        Rows { sheet: self, rows: things.into_iter().map(|thing| (labels(&thing), thing)).collect() }
+impl Scrape {
+    pub fn rows<T>(&mut self, items: impl IntoIterator<Item = T>, labels: impl Fn(&T) -> Labels) -> Rows<'_, T> {
+        Rows { scrape: self, rows: items.into_iter().map(|item| (labels(&item), item)).collect() }
     }
 
     pub fn encode(self) -> String {
@@ -47,13 +47,13 @@ impl<T> Rows<'_, T> {
         help: &'static str,
         value: impl Fn(&T) -> V,
     ) -> &mut Self {
-        let samples = self.rows.iter().filter_map(|(labels, thing)| Some((labels.clone(), value(thing).into()?)));
-        self.sheet.0.push(Family { name, help, samples: samples.collect() });
+        let samples = self.rows.iter().filter_map(|(labels, item)| Some((labels.clone(), value(item).into()?)));
+        self.scrape.0.push(Family { name, help, samples: samples.collect() });
         self
     }
 }
 
-impl Collector for Sheet {
+impl Collector for Scrape {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         for Family { name, help, samples } in self.0.iter().filter(|family| !family.samples.is_empty()) {
             let counted = name.strip_suffix("_total");
@@ -76,18 +76,18 @@ pub fn number(count: impl TryInto<u64>) -> f64 {
     count.try_into().unwrap_or(u64::MAX) as f64
 }
 
-pub fn of_host(host: &str) -> Labels {
+pub fn host_labels(host: &str) -> Labels {
     vec![("host", host.to_owned())]
 }
 
 /// Returns the labels of an instance. Prometheus reserves the `instance` label for the scrape target.
-pub fn of_instance(instance: &str) -> Labels {
+pub fn instance_labels(instance: &str) -> Labels {
     let (vm, replica) = instance.rsplit_once('-').unwrap_or((instance, ""));
     vec![("vm", vm.to_owned()), ("replica", replica.to_owned())]
 }
 
 #[cfg(test)]
-impl Sheet {
+impl Scrape {
     pub fn names(&self) -> impl Iterator<Item = String> {
         self.0.iter().map(|family| family.name.to_owned())
     }

@@ -6,11 +6,11 @@ mod released;
 
 #[test]
 fn the_docs_list_every_metric_and_rules_and_dashboard_use_no_other() {
-    let mut sheet = Sheet::default();
-    host::agent(&mut sheet, "alpha", None, true);
-    host::uses(&mut sheet, "alpha", &proto::MeasureHostReply::default());
-    cluster::Picture::default().enter(&mut sheet);
-    let names: BTreeSet<_> = sheet.names().collect();
+    let mut scrape = Scrape::default();
+    host::agent(&mut scrape, "alpha", None, true);
+    host::usage(&mut scrape, "alpha", &proto::MeasureHostReply::default());
+    cluster::ClusterMetrics::default().record(&mut scrape);
+    let names: BTreeSet<_> = scrape.names().collect();
     let named_in = |path: &str| -> BTreeSet<String> {
         let text = std::fs::read_to_string(format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap();
         let words = text.split(|letter: char| !letter.is_alphanumeric() && letter != '_');

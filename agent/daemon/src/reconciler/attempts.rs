@@ -13,12 +13,12 @@ use tokio::sync::oneshot;
 use crate::telemetry::traces::Span;
 
 /// Delay before a failed change is retried.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The attempts of this host, at most one for each instance or task.
 #[derive(Default)]
 pub struct Attempts {
-    under_way: BTreeMap<String, UnderWay>,
+    in_progress: BTreeMap<String, InProgress>,
     /// Runners that were fetched into the Nix store, by instance name.
     prepared: BTreeMap<String, StorePath>,
     failed: BTreeMap<String, Failure>,
@@ -28,7 +28,7 @@ pub struct Attempts {
     restarts: BTreeMap<InstanceId, (Generation, String)>,
 }
 
-enum UnderWay {
+enum InProgress {
     /// Units are being changed. If the last change starts or live-updates a VM, it may take as long as the guest does.
     /// Dropping the sender abandons that wait, so that a stop can interrupt the change.
     Change { started: Option<(VmUnit, oneshot::Sender<()>)> },
@@ -60,20 +60,20 @@ enum Work {
 pub enum Outcome {
     Changed,
     Prepared(StorePath),
-    GivenUp,
+    Cancelled,
     Failed(Box<UnitChange>, String),
     /// The VM must restart to use its new runner.
-    Restarts(InstanceId, Generation, String),
+    RestartRequired(InstanceId, Generation, String),
 }
 
 impl Attempts {
     /// Returns the attempt state that reconciliation and reports depend on.
     pub fn known(&self) -> reconcile::KnownAttempts {
         let message = |(name, failure): (&String, &Failure)| (name.clone(), failure.message.clone());
-        let lacks = |(_, under_way): &(&String, &UnderWay)| matches!(under_way, UnderWay::Preparation { .. });
+        let lacks = |(_, in_progress): &(&String, &InProgress)| matches!(in_progress, InProgress::Preparation { .. });
         reconcile::KnownAttempts {
-            fetching: self.under_way.iter().filter(lacks).map(|(name, _)| name.clone()).collect(),
-            in_progress: self.under_way.keys().cloned().collect(),
+            fetching: self.in_progress.iter().filter(lacks).map(|(name, _)| name.clone()).collect(),
+            in_progress: self.in_progress.keys().cloned().collect(),
             failures: self.failed.iter().map(message).collect(),
             claimed: self.claimed.clone(),
             restarts: self.restarts.clone(),
@@ -112,11 +112,11 @@ impl Attempts {
             let starts = vm.and_then(|vm| vm.installed.as_ref()).is_some_and(|unit| unit.generation == *generation);
             starts || wanted.contains(&instance.to_string())
         });
-        self.under_way.retain(|name, under_way| {
+        self.in_progress.retain(|name, in_progress| {
             let actions = grouped.get(name).map(Vec::as_slice).unwrap_or_default();
             let wanted = started(actions).map(|(unit, _)| unit);
-            match under_way {
-                UnderWay::Change { started } => {
+            match in_progress {
+                InProgress::Change { started } => {
                     // An instance without actions is in its desired state, so its start continues.
                     let is_stopped = actions.iter().any(|action| action.change.is_stop());
                     // A start that still waits for its stop is not abandoned for one whose runner is not fetched yet.
@@ -125,7 +125,7 @@ impl Attempts {
                     started.take_if(|(unit, _)| is_stopped && wanted.is_none_or(|next| gives_way(unit, next)));
                     true
                 }
-                UnderWay::Preparation { runner, .. } => wanted.is_some_and(|unit| unit.runner == *runner),
+                InProgress::Preparation { runner, .. } => wanted.is_some_and(|unit| unit.runner == *runner),
             }
         });
         let now = Instant::now();
@@ -143,34 +143,34 @@ impl Attempts {
         now: Instant,
     ) -> Option<Attempt> {
         let too_soon = self.failed.get(&name).is_some_and(|failure| {
-            now < failure.at + RETRY && actions.iter().any(|action| action.change == failure.change)
+            now < failure.at + RETRY_DELAY && actions.iter().any(|action| action.change == failure.change)
         });
-        if too_soon || self.under_way.contains_key(&name) {
+        if too_soon || self.in_progress.contains_key(&name) {
             return None;
         }
         let unprepared =
             started(&actions).filter(|(unit, _)| self.prepared.get(&name) != Some(&unit.runner) && !is_prepared(unit));
-        let (under_way, work) = if let Some((unit, change)) = unprepared {
+        let (in_progress, work) = if let Some((unit, change)) = unprepared {
             let (wanted, dropped) = oneshot::channel();
             let runner = unit.runner.clone();
             (
-                UnderWay::Preparation { runner, _wanted: wanted },
+                InProgress::Preparation { runner, _wanted: wanted },
                 Work::Prepare(unit.clone(), Box::new(change.clone()), dropped),
             )
         } else {
             let (wanted, dropped) = oneshot::channel();
             let started = started(&actions).map(|(unit, _)| (unit.clone(), wanted));
-            (UnderWay::Change { started }, Work::Change(actions, dropped))
+            (InProgress::Change { started }, Work::Change(actions, dropped))
         };
-        self.under_way.insert(name.clone(), under_way);
+        self.in_progress.insert(name.clone(), in_progress);
         Some(Attempt { name, work })
     }
 
     /// Records the outcome of an attempt.
-    pub fn note(&mut self, (name, outcome): (String, Outcome)) {
+    pub fn record(&mut self, (name, outcome): (String, Outcome)) {
         match outcome {
             // Any attempt now in progress under this name is a newer one.
-            Outcome::GivenUp => return,
+            Outcome::Cancelled => return,
             Outcome::Changed => {
                 self.failed.remove(&name);
                 self.prepared.remove(&name);
@@ -182,17 +182,17 @@ impl Attempts {
                 self.prepared.remove(&name);
                 self.failed.insert(name.clone(), Failure { change: *change, message, at: Instant::now() });
             }
-            Outcome::Restarts(instance, generation, why) => {
+            Outcome::RestartRequired(instance, generation, why) => {
                 self.restarts.insert(instance, (generation, why));
             }
         }
-        self.under_way.remove(&name);
+        self.in_progress.remove(&name);
     }
 
     /// Returns the time of the next retry of a failed change.
     pub fn next_retry(&self) -> Option<Instant> {
-        let idle = self.failed.iter().filter(|(name, _)| !self.under_way.contains_key(*name));
-        idle.map(|(_, failure)| failure.at + RETRY).min()
+        let idle = self.failed.iter().filter(|(name, _)| !self.in_progress.contains_key(*name));
+        idle.map(|(_, failure)| failure.at + RETRY_DELAY).min()
     }
 }
 
@@ -207,7 +207,7 @@ impl Attempt {
     }
 
     /// Runs the attempt as part of `trace`.
-    pub async fn make<U: Units>(self, units: &U, trace: Option<TraceParent>) -> (String, Outcome) {
+    pub async fn run<U: Units>(self, units: &U, trace: Option<TraceParent>) -> (String, Outcome) {
         let Self { name, work } = self;
         let outcome = match work {
             Work::Prepare(unit, change, dropped) => tokio::select! {
@@ -215,7 +215,7 @@ impl Attempt {
                     Ok(()) => Outcome::Prepared(unit.runner),
                     Err(error) => failed(&name, *change, &error),
                 },
-                _ = dropped => Outcome::GivenUp,
+                _ = dropped => Outcome::Cancelled,
             },
             Work::Change(actions, dropped) => perform(&name, actions, dropped, units, trace).await,
         };
@@ -248,7 +248,7 @@ async fn perform<U: Units>(
                     why,
                     "a VM restarts, since its guest can't take its new system while it runs"
                 );
-                return Outcome::Restarts(instance, unit.generation, why);
+                return Outcome::RestartRequired(instance, unit.generation, why);
             }
             (Err(error), change) => return failed(name, change, &error),
         }
@@ -368,7 +368,7 @@ mod tests {
         let chosen = choose(&mut attempts, vec![stop("web-0"), start("new")]);
         let [Attempt { work: Work::Prepare(unit, ..), .. }] = &chosen[..] else { panic!("it is to be prepared first") };
         assert_eq!(attempts.known().fetching, attempts.known().in_progress);
-        attempts.note(("web-0".to_owned(), Outcome::Prepared(unit.runner.clone())));
+        attempts.record(("web-0".to_owned(), Outcome::Prepared(unit.runner.clone())));
         let chosen = choose(&mut attempts, vec![stop("web-0"), start("new")]);
         assert!(matches!(&chosen[..], [Attempt { work: Work::Change(actions, _), .. }] if actions.len() == 2));
     }
@@ -391,7 +391,7 @@ mod tests {
         assert!(dropped.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Empty));
         assert_eq!(choose(&mut attempts, vec![start("new")]).len(), 1);
         assert!(dropped.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Closed));
-        attempts.note(("web-0".to_owned(), Outcome::GivenUp));
+        attempts.record(("web-0".to_owned(), Outcome::Cancelled));
         assert!(attempts.known().in_progress.contains("web-0"), "the other one goes on");
     }
 
@@ -424,7 +424,7 @@ mod tests {
         let failure = Failure { change: stop("web-0").change, message: "no".to_owned(), at: Instant::now() };
         attempts.failed.insert("web-0".to_owned(), failure);
         assert!(attempts.next_retry().is_some());
-        attempts.under_way.insert("web-0".to_owned(), UnderWay::Change { started: None });
+        attempts.in_progress.insert("web-0".to_owned(), InProgress::Change { started: None });
         assert_eq!(attempts.next_retry(), None);
     }
 
@@ -432,7 +432,7 @@ mod tests {
     fn a_required_restart_is_tracked_until_it_completes() {
         let mut attempts = Attempts::default();
         let (id, why) = ("web-0".parse::<InstanceId>().unwrap(), "another kernel".to_owned());
-        attempts.note(("web-0".to_owned(), Outcome::Restarts(id.clone(), Generation(1), why)));
+        attempts.record(("web-0".to_owned(), Outcome::RestartRequired(id.clone(), Generation(1), why)));
         let UnitChange::StartVm(unit, ..) = start("new").change else { unreachable!() };
         let mut seen = |phase, actions| {
             let vm = ObservedVm { phase, installed: Some(unit.clone()), restarts: 0, last_exit: None };

@@ -19,9 +19,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// Delay after a step that had no effect.
-const PAUSE: Duration = Duration::from_millis(250);
+const IDLE_INTERVAL: Duration = Duration::from_millis(250);
 /// Polling interval for a fence that is unreachable or cannot be armed.
-const LOOK: Duration = Duration::from_secs(2);
+const FENCE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The lease that this host's fence holds, or why it has none.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -38,7 +38,7 @@ pub struct HeldLease {
 ///
 /// `machine` is the hash of this machine's id, if it has one. The fence is armed only after this boot is registered,
 /// because registering a new boot ends the previous epoch.
-pub async fn keep(
+pub async fn spawn_renewer(
     handle: Handle,
     run_dir: &Path,
     machine: Option<Hash>,
@@ -48,13 +48,14 @@ pub async fn keep(
     let run_dir = run_dir.to_owned();
     let fence = level(&run_dir).await.unwrap_or(Level::OLDEST);
     let known = status(&run_dir).await;
-    let known = known.map_or_else(|error| none(&error, fence), |status| held(&status, fence, boot_time::now()));
+    let known =
+        known.map_or_else(|error| without_fence(&error, fence), |status| held(&status, fence, boot_time::now()));
     let (held, holds) = watch::channel(known);
-    tasks.spawn(Keeper { handle, run_dir, machine, is_registered, held }.run());
+    tasks.spawn(LeaseRenewer { handle, run_dir, machine, is_registered, held }.run());
     holds
 }
 
-struct Keeper {
+struct LeaseRenewer {
     handle: Handle,
     run_dir: PathBuf,
     machine: Option<Hash>,
@@ -63,27 +64,31 @@ struct Keeper {
     held: watch::Sender<HeldLease>,
 }
 
-impl Keeper {
+impl LeaseRenewer {
     async fn run(self) {
-        let mut complaints = Complaints::default();
+        let mut throttle = LogThrottle::default();
         loop {
-            let pause = match self.step().await {
-                Ok(pause) => {
-                    complaints.end();
-                    pause
+            let delay = match self.step().await {
+                Ok(delay) => {
+                    throttle.reset();
+                    delay
                 }
                 Err(error) => {
                     let reason = blixard_sys::error_chain(&error);
                     // No warning while the lease is still held, because a retry may succeed in time.
                     if self.held.borrow().epoch.is_none() {
-                        complaints.about(&reason);
+                        throttle.warn(&reason);
                     } else {
                         tracing::debug!(error = reason, "this node's lease is not looked after for now");
                     }
-                    if matches!(error, StepError::Ask(_) | StepError::Unable(_)) { LOOK } else { PAUSE }
+                    if matches!(error, StepError::FenceRequest(_) | StepError::Unable(_)) {
+                        FENCE_POLL_INTERVAL
+                    } else {
+                        IDLE_INTERVAL
+                    }
                 }
             };
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
         }
     }
 
@@ -93,7 +98,7 @@ impl Keeper {
         let status = match status(&self.run_dir).await {
             Ok(status) => status,
             Err(error) => {
-                self.hold(none(&error, fence));
+                self.publish(without_fence(&error, fence));
                 return Err(error);
             }
         };
@@ -101,7 +106,7 @@ impl Keeper {
             // The fence may have just started, possibly from a different release.
             fence = level(&self.run_dir).await?;
         }
-        self.hold(held(&status, fence, boot_time::now()));
+        self.publish(held(&status, fence, boot_time::now()));
         if let Stage::Unable(unable) = status.stage {
             return Err(StepError::Unable(unable));
         }
@@ -110,26 +115,26 @@ impl Keeper {
         let lease = lease.map_err(|_| StepError::Stopped)?;
         // The epoch is unknown until this node has its own record. An armed fence stays armed.
         if lease.is_none() && !matches!(status.stage, Stage::Armed { .. }) {
-            return Ok(PAUSE);
+            return Ok(IDLE_INTERVAL);
         }
         match next_step(&lease.unwrap_or_default(), &status) {
-            RenewalStep::Wait => Ok(PAUSE),
-            RenewalStep::Arm { .. } if !*self.is_registered.borrow() => Ok(PAUSE),
+            RenewalStep::Wait => Ok(IDLE_INTERVAL),
+            RenewalStep::Arm { .. } if !*self.is_registered.borrow() => Ok(IDLE_INTERVAL),
             RenewalStep::Arm { expected, nonce } => {
                 let mut changes = self.handle.changes();
                 changes.mark_unchanged();
                 let arm = Command::Arm { node: own, expected, nonce, machine: self.machine };
-                let answer = self.handle.propose(arm).await;
-                let reply = answer.map_err(|error| StepError::Arm(blixard_sys::error_chain(&error)))?.reply;
+                let response = self.handle.propose(arm).await;
+                let reply = response.map_err(|error| StepError::Arm(blixard_sys::error_chain(&error)))?.reply;
                 if let Reply::Refused(why) = reply {
                     return Err(StepError::Arm(why));
                 }
                 // The response may arrive before this node's state has the new epoch.
-                let _ = tokio::time::timeout(PAUSE, changes.changed()).await;
+                let _ = tokio::time::timeout(IDLE_INTERVAL, changes.changed()).await;
                 Ok(Duration::ZERO)
             }
             RenewalStep::ArmFence { nonce, epoch, terms } => {
-                self.tell(FenceRequest::Arm { nonce, epoch, terms }).await?;
+                self.send_to_fence(FenceRequest::Arm { nonce, epoch, terms }).await?;
                 tracing::info!(%epoch, "this node's fence is armed");
                 Ok(Duration::ZERO)
             }
@@ -147,20 +152,20 @@ impl Keeper {
         // The lease counts from the send time, because the leader may have confirmed it at any later point.
         let sent = boot_time::now();
         self.handle.renew_lease(epoch).await.map_err(|error| StepError::Renew(error.to_string()))?;
-        self.tell(FenceRequest::Renewed { epoch, sent }).await?;
+        self.send_to_fence(FenceRequest::Renewed { epoch, sent }).await?;
         let fence = self.held.borrow().fence;
-        self.hold(HeldLease { no_fence: None, epoch: Some(epoch), fence });
+        self.publish(HeldLease { no_fence: None, epoch: Some(epoch), fence });
         Ok(terms.renew().saturating_sub(sent.until(boot_time::now())))
     }
 
-    async fn tell(&self, request: FenceRequest) -> Result<(), StepError> {
-        match call_fence(&self.run_dir, request).await.map_err(StepError::Ask)? {
+    async fn send_to_fence(&self, request: FenceRequest) -> Result<(), StepError> {
+        match call_fence(&self.run_dir, request).await.map_err(StepError::FenceRequest)? {
             fence::FenceReply::Refused(refusal) => Err(StepError::Refused(refusal)),
             _ => Ok(()),
         }
     }
 
-    fn hold(&self, held: HeldLease) {
+    fn publish(&self, held: HeldLease) {
         self.held.send_if_modified(|before| {
             *before != held && {
                 *before = held;
@@ -174,7 +179,7 @@ impl Keeper {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StepError {
     #[error("cannot keep this node's lease")]
-    Ask(#[source] FenceClientError),
+    FenceRequest(#[source] FenceClientError),
     #[error("this host's fence can't be armed")]
     Unable(#[source] fence::Unable),
     #[error("this host's fence refuses the lease that the cluster has granted")]
@@ -189,23 +194,23 @@ pub(crate) enum StepError {
 
 /// Suppresses repeated warnings about the same lease error.
 #[derive(Default)]
-struct Complaints(Option<String>);
+struct LogThrottle(Option<String>);
 
-impl Complaints {
-    fn about(&mut self, error: &str) {
+impl LogThrottle {
+    fn warn(&mut self, error: &str) {
         if self.0.as_deref() != Some(error) {
             tracing::warn!(error, "no automatic VM can start on this node for now");
             self.0 = Some(error.to_owned());
         }
     }
 
-    fn end(&mut self) {
+    fn reset(&mut self) {
         self.0 = None;
     }
 }
 
 async fn status(run_dir: &Path) -> Result<FenceStatus, StepError> {
-    match call_fence(run_dir, FenceRequest::Status).await.map_err(StepError::Ask)? {
+    match call_fence(run_dir, FenceRequest::Status).await.map_err(StepError::FenceRequest)? {
         fence::FenceReply::Status(status) => Ok(status),
         fence::FenceReply::Refused(refusal) => Err(StepError::Refused(refusal)),
         fence::FenceReply::Done | fence::FenceReply::Level(_) => {
@@ -216,7 +221,7 @@ async fn status(run_dir: &Path) -> Result<FenceStatus, StepError> {
 
 /// Returns the newest feature level that this host's fence supports.
 pub(crate) async fn level(run_dir: &Path) -> Result<Level, StepError> {
-    match call_fence(run_dir, FenceRequest::Level).await.map_err(StepError::Ask)? {
+    match call_fence(run_dir, FenceRequest::Level).await.map_err(StepError::FenceRequest)? {
         fence::FenceReply::Level(level) => Ok(level),
         _ => Ok(Level::OLDEST),
     }
@@ -234,9 +239,9 @@ fn held(status: &FenceStatus, fence: Level, now: BootTime) -> HeldLease {
 }
 
 /// Returns the lease state of a host whose fence is unreachable.
-fn none(error: &StepError, fence: Level) -> HeldLease {
+fn without_fence(error: &StepError, fence: Level) -> HeldLease {
     let why = match error {
-        StepError::Ask(source) => blixard_sys::error_chain(source),
+        StepError::FenceRequest(source) => blixard_sys::error_chain(source),
         error => blixard_sys::error_chain(error),
     };
     HeldLease { no_fence: Some(why), epoch: None, fence }

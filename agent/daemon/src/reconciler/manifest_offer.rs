@@ -24,7 +24,7 @@ pub enum OfferError {
 
 /// The event that triggers an offer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Occasion {
+pub enum OfferTrigger {
     /// The agent started: at boot, after a crash, or because a NixOS switch restarted it.
     Start,
     /// The agent was reloaded.
@@ -32,29 +32,29 @@ pub enum Occasion {
 }
 
 /// The manifest that this host declares.
-struct Carried {
+struct DeclaredManifest {
     manifest: Manifest,
     hash: Hash,
     /// Whether the system was just activated with this manifest, as opposed to booted.
     activated: bool,
     /// The hash of the last manifest offered since boot.
-    before: Option<String>,
+    previous_hash: Option<String>,
     /// The log index at which that earlier manifest was current; 0 if it never was.
-    headed: u64,
+    current_index: u64,
 }
 
 /// Offers the manifest, retrying until the cluster responds. An invalid manifest is logged and skipped.
-pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, occasion: Occasion) {
+pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger: OfferTrigger) {
     // An earlier offer may have been aborted while it waited for a feature level.
     handle.set_awaited_level(None);
-    let carried = match read(file, marker, occasion) {
+    let declared = match read(file, marker, trigger) {
         Ok(read) => read,
         Err(error) => return tracing::error!(error = blixard_sys::error_chain(&error), "the manifest is not offered"),
     };
-    let hash = carried.hash;
-    handle.await_level(format::level_of(&carried.manifest)).await;
-    let headed = loop {
-        match propose(handle, file, &carried).await {
+    let hash = declared.hash;
+    handle.await_level(format::level_of(&declared.manifest)).await;
+    let current_index = loop {
+        match propose(handle, file, &declared).await {
             Ok(CommandResponse { reply: Reply::Manifest { result: ManifestReply::Held, .. }, .. }) => {
                 tracing::warn!(manifest = hash.short(), "the manifest is held: see `blixard manifest ls`");
                 break 0;
@@ -69,11 +69,11 @@ pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, occasion
             }
             Err(error) => {
                 tracing::warn!(error = blixard_sys::error_chain(&error), "the manifest has not been offered yet");
-                tokio::time::sleep(super::PAUSE).await;
+                tokio::time::sleep(super::RETRY_DELAY).await;
             }
         }
     };
-    let noted = std::fs::write(headed_beside(marker), headed.to_string());
+    let noted = std::fs::write(index_file(marker), current_index.to_string());
     if let Err(source) = noted.and_then(|()| std::fs::write(marker, hash.to_string())) {
         let error = OfferError::Mark { path: marker.to_owned(), source };
         tracing::warn!(error = blixard_sys::error_chain(&error), "the next start looks like a boot");
@@ -81,33 +81,37 @@ pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, occasion
 }
 
 /// Returns the path of the file that holds the log index at which the marker's manifest was current.
-fn headed_beside(marker: &Path) -> PathBuf {
+fn index_file(marker: &Path) -> PathBuf {
     marker.with_extension("entry")
 }
 
 /// Proposes the manifest once. Switching a host from the current manifest to an earlier one is a deliberate rollback;
 /// a host that declared some other manifest has merely missed an update.
-async fn propose(handle: &Handle, file: &ManifestFile, carried: &Carried) -> Result<CommandResponse, ProposeError> {
-    let Carried { manifest, activated, before, headed, .. } = carried;
-    let (mut authority, mut headed) = (file.authority.unwrap_or_default(), *headed);
-    let known = before.as_deref().filter(|_| file.authority.is_none() && *activated && !upgrades_itself());
+async fn propose(
+    handle: &Handle,
+    file: &ManifestFile,
+    declared: &DeclaredManifest,
+) -> Result<CommandResponse, ProposeError> {
+    let DeclaredManifest { manifest, activated, previous_hash: before, current_index, .. } = declared;
+    let (mut authority, mut current_index) = (file.authority.unwrap_or_default(), *current_index);
+    let known = before.as_deref().filter(|_| file.authority.is_none() && *activated && !is_auto_upgrading());
     match known {
-        None => headed = 0,
+        None => current_index = 0,
         // A cluster at the oldest level must be told explicitly to make the manifest current. If another manifest
         // becomes current between this read and the offer, the offer replaces it.
         Some(before) if handle.read(|state, _| state.level())? <= Some(Level::OLDEST) => {
             handle.barrier().await?;
-            (authority, headed) = (head_entry(handle, before)?.is_some(), 0);
+            (authority, current_index) = (current_manifest_index(handle, before)?.is_some(), 0);
         }
         // An operator may have made it current again since the last offer. Only servers know that.
-        Some(before) => headed = head_entry(handle, before)?.unwrap_or(headed),
+        Some(before) => current_index = current_manifest_index(handle, before)?.unwrap_or(current_index),
     }
-    let from = ManifestOrigin::Host { node: handle.node(), activated: *activated, authority, carried: headed };
+    let from = ManifestOrigin::Host { node: handle.node(), activated: *activated, authority, carried: current_index };
     handle.propose(Command::OfferManifest { manifest: manifest.clone(), from }).await
 }
 
 /// Returns the log index that made the manifest `hash` current, if this host knows it to be current.
-fn head_entry(handle: &Handle, hash: &str) -> Result<Option<u64>, ProposeError> {
+fn current_manifest_index(handle: &Handle, hash: &str) -> Result<Option<u64>, ProposeError> {
     handle.read(|state, _| {
         let head = state.manifests().last_key_value();
         head.filter(|(_, head)| head.hash.to_string() == hash).map(|(entry, _)| *entry)
@@ -115,7 +119,7 @@ fn head_entry(handle: &Handle, hash: &str) -> Result<Option<u64>, ProposeError> 
 }
 
 /// Returns whether `system.autoUpgrade` is running. Its switches are never deliberate rollbacks.
-fn upgrades_itself() -> bool {
+fn is_auto_upgrading() -> bool {
     !fence::is_empty(&fence::cgroup_root().join("system.slice/nixos-upgrade.service"))
 }
 
@@ -123,20 +127,20 @@ fn upgrades_itself() -> bool {
 ///
 /// The marker holds the hash of the last manifest offered since boot. A start with a different manifest therefore means
 /// that a NixOS switch restarted the agent, and a start with the same manifest is a plain restart.
-fn read(file: &ManifestFile, marker: &Path, occasion: Occasion) -> Result<Carried, OfferError> {
+fn read(file: &ManifestFile, marker: &Path, trigger: OfferTrigger) -> Result<DeclaredManifest, OfferError> {
     let path = || file.path.clone();
     let json = std::fs::read(&file.path).map_err(|source| OfferError::Read { path: path(), source })?;
     let manifest = Manifest::parse(&json).map_err(|source| OfferError::Parse { path: path(), source })?;
     let hash = manifest.hash();
     let before = std::fs::read_to_string(marker).ok().map(|before| before.trim().to_owned());
-    let headed = std::fs::read_to_string(headed_beside(marker)).ok().and_then(|entry| entry.trim().parse().ok());
+    let current_index = std::fs::read_to_string(index_file(marker)).ok().and_then(|entry| entry.trim().parse().ok());
     let another = before.as_ref().is_some_and(|before| *before != hash.to_string());
-    Ok(Carried {
+    Ok(DeclaredManifest {
         manifest,
         hash,
-        activated: occasion == Occasion::Reload || another,
-        before,
-        headed: headed.unwrap_or_default(),
+        activated: trigger == OfferTrigger::Reload || another,
+        previous_hash: before,
+        current_index: current_index.unwrap_or_default(),
     })
 }
 
@@ -150,19 +154,20 @@ mod tests {
         let file = ManifestFile { path: dir.path().join("manifest.json"), authority: None, store_paths: None };
         let marker = dir.path().join("offered");
         std::fs::write(&file.path, r#"{ "version": 1, "vms": {} }"#).unwrap();
-        let activated = |occasion| read(&file, &marker, occasion).unwrap().activated;
-        assert!(!activated(Occasion::Start), "a boot");
-        assert!(activated(Occasion::Reload));
-        std::fs::write(&marker, read(&file, &marker, Occasion::Start).unwrap().manifest.hash().to_string()).unwrap();
-        assert!(!activated(Occasion::Start), "a crash and restart");
+        let activated = |trigger| read(&file, &marker, trigger).unwrap().activated;
+        assert!(!activated(OfferTrigger::Start), "a boot");
+        assert!(activated(OfferTrigger::Reload));
+        std::fs::write(&marker, read(&file, &marker, OfferTrigger::Start).unwrap().manifest.hash().to_string())
+            .unwrap();
+        assert!(!activated(OfferTrigger::Start), "a crash and restart");
         std::fs::write(&marker, "another").unwrap();
-        assert!(activated(Occasion::Start), "a switch that restarted the agent");
+        assert!(activated(OfferTrigger::Start), "a switch that restarted the agent");
     }
 
     #[test]
     fn a_read_error_names_the_manifest_path() {
         let file = ManifestFile { path: "/nowhere/manifest.json".into(), authority: None, store_paths: None };
-        let error = read(&file, Path::new("/nowhere/offered"), Occasion::Start).err().unwrap();
+        let error = read(&file, Path::new("/nowhere/offered"), OfferTrigger::Start).err().unwrap();
         assert!(error.to_string().contains("/nowhere/manifest.json"));
     }
 }

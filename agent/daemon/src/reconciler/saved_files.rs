@@ -9,12 +9,12 @@ use blixard_core::types::{InstanceId, Level};
 use blixard_host::systemd::Units;
 
 /// Interval between checks for new saves.
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The first feature level that supports saved files.
-const SINCE: Level = Level(5);
+const MIN_LEVEL: Level = Level(5);
 
 /// Stages exactly the cluster's saved files for the instances placed on this host.
-pub fn give<U: Units>(handle: &Handle, units: &U) {
+pub fn stage<U: Units>(handle: &Handle, units: &U) {
     let given = handle.read(|state, _| {
         let placed = state.placed_on(handle.node()).map(|id| (id, state.saved_files().get(id)));
         let others = placed.filter(|(id, saved)| !units.has_files(id, saved.map(|saved| saved.number)));
@@ -28,23 +28,23 @@ pub fn give<U: Units>(handle: &Handle, units: &U) {
 }
 
 /// Uploads the saves of local guests periodically until the agent stops.
-pub async fn follow<U: Units>(handle: Handle, units: Arc<U>) {
+pub async fn upload_periodically<U: Units>(handle: Handle, units: Arc<U>) {
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(placed) = handle.read(|state, _| state.placed_on(handle.node()).cloned().collect::<Vec<_>>()) else {
             return;
         };
-        take(&handle, units.as_ref(), &placed).await;
+        upload(&handle, units.as_ref(), &placed).await;
     }
 }
 
 /// Sends the new saves of `guests` to the cluster.
-pub async fn take<U: Units>(handle: &Handle, units: &U, guests: &[InstanceId]) {
+pub async fn upload<U: Units>(handle: &Handle, units: &U, guests: &[InstanceId]) {
     for id in guests {
         let Some(saved) = newer_save(handle, units, id) else { continue };
         let bytes = saved.archive.len();
         match handle.propose(Command::SaveFiles { node: handle.node(), instance: id.clone(), saved }).await {
-            Ok(answer) => tracing::info!(instance = %id, bytes, reply = ?answer.reply, "a guest has saved files"),
+            Ok(response) => tracing::info!(instance = %id, bytes, reply = ?response.reply, "a guest has saved files"),
             Err(error) => {
                 tracing::warn!(error = blixard_sys::error_chain(&error), instance = %id, "the files of a guest aren't saved yet");
             }
@@ -62,7 +62,7 @@ pub fn is_pending<U: Units>(handle: &Handle, units: &U, id: &InstanceId) -> bool
 fn newer_save<U: Units>(handle: &Handle, units: &U, id: &InstanceId) -> Option<SavedFiles> {
     let known = handle.read(|state, _| {
         let number = state.saved_files().get(id).map_or(0, |saved| saved.number);
-        (state.level() >= Some(SINCE)).then_some(number)
+        (state.level() >= Some(MIN_LEVEL)).then_some(number)
     });
     units.saved_files(id, known.ok()??)
 }

@@ -15,9 +15,9 @@ use blixard_host::systemd::Units;
 const KILL_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub struct Starts(BTreeMap<InstanceId, Start>);
+pub struct StartTimers(BTreeMap<InstanceId, StartTimer>);
 
-struct Start {
+struct StartTimer {
     /// The restart count, which distinguishes this run from the next.
     restarts: u32,
     since: Instant,
@@ -25,13 +25,13 @@ struct Start {
     killed_at: Option<Instant>,
 }
 
-impl Start {
+impl StartTimer {
     fn kill_at(&self) -> Option<Instant> {
         self.timeout.map(|timeout| self.killed_at.map_or(self.since + timeout, |at| at + KILL_INTERVAL))
     }
 }
 
-impl Starts {
+impl StartTimers {
     /// Updates the timers from the result of [`starting`](blixard_core::reconcile::starting): marks slow starts in
     /// `observed`, and kills guests that have exceeded their timeouts.
     pub fn enforce<U: Units>(
@@ -65,7 +65,7 @@ impl Starts {
             let Some(vm) = observed.vms.get(&id) else { continue };
             let known = before.remove(&id).filter(|start| start.restarts == vm.restarts);
             let (since, killed_at) = known.map_or((now, None), |start| (start.since, start.killed_at));
-            let mut start = Start { restarts: vm.restarts, since, timeout, killed_at };
+            let mut start = StartTimer { restarts: vm.restarts, since, timeout, killed_at };
             if start.kill_at().is_some_and(|at| at <= now) {
                 start.killed_at = Some(now);
                 overdue.extend(vm.installed.clone());
@@ -81,7 +81,7 @@ impl Starts {
 
     /// Returns the time until the next start becomes slow or overdue.
     pub fn next_deadline(&self, now: Instant) -> Option<Duration> {
-        let deadlines = |start: &Start| [Some(start.since + SLOW_START).filter(|at| *at > now), start.kill_at()];
+        let deadlines = |start: &StartTimer| [Some(start.since + SLOW_START).filter(|at| *at > now), start.kill_at()];
         self.0.values().flat_map(deadlines).flatten().min().map(|at| at.saturating_duration_since(now))
     }
 }
@@ -96,7 +96,7 @@ mod tests {
     fn a_start_is_slow_after_five_minutes_and_killed_after_its_timeout() {
         let runner = format!("/nix/store/{}-web-0", "a".repeat(32)).parse().unwrap();
         let (unit, began) = (VmUnit::new("web-0".parse().unwrap(), runner), Instant::now());
-        let mut starts = Starts::default();
+        let mut starts = StartTimers::default();
         // Returns whether the start is slow, whether it is killed, and the seconds until the next deadline.
         let mut look = |second, restarts, timeout: Option<u64>| {
             let vm =

@@ -6,7 +6,7 @@ use blixard_core::command::Command;
 use blixard_core::types::Level;
 
 /// Waits for the level, counts the earlier probes, and proposes this agent's probe.
-pub async fn greet(handle: &Handle) {
+pub async fn run(handle: &Handle) {
     let mut changes = handle.changes();
     while handle.read(|state, _| state.level() < Some(Level::NEWEST)).unwrap_or(false) {
         if changes.changed().await.is_err() {

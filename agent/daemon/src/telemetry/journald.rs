@@ -11,7 +11,7 @@ use tracing_subscriber::layer::{Context, Layer};
 
 const SOCKET: &str = "/run/systemd/journal/socket";
 /// Maximum length of a field value. The kernel rejects datagrams larger than the socket buffer.
-const MAX_TEXT: usize = 32 << 10;
+const MAX_VALUE_BYTES: usize = 32 << 10;
 
 /// Writes each event to journald.
 pub struct Journald(UnixDatagram);
@@ -82,7 +82,7 @@ impl Entry {
 
 /// Appends a field. A multi-line value requires a length prefix.
 fn put(entry: &mut Vec<u8>, name: &str, value: &str) {
-    let value = &value.as_bytes()[..value.len().min(MAX_TEXT)];
+    let value = &value.as_bytes()[..value.len().min(MAX_VALUE_BYTES)];
     entry.extend_from_slice(name.as_bytes());
     if value.contains(&b'\n') {
         entry.push(b'\n');

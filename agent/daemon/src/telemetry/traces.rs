@@ -20,7 +20,7 @@ use opentelemetry_sdk::trace::SdkTracerProvider;
 /// The W3C Trace Context header that identifies the caller's span.
 pub const HEADER: &str = "traceparent";
 /// Timeout for exporting spans. It also bounds how long the collector can delay process exit.
-const PATIENCE: Duration = Duration::from_secs(1);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 static PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
 
@@ -37,7 +37,7 @@ pub enum TraceError {
 /// # Errors
 /// Fails if the exporter cannot be built. An unreachable collector is not an error; spans are dropped.
 pub fn start(endpoint: &str, service: &'static str, host: &str) -> Result<(), TraceError> {
-    let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).with_timeout(PATIENCE).build();
+    let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).with_timeout(EXPORT_TIMEOUT).build();
     let exporter = exporter.map_err(|source| TraceError::Start { endpoint: endpoint.to_owned(), source })?;
     let resource =
         Resource::builder().with_service_name(service).with_attribute(KeyValue::new("host.name", host.to_owned()));

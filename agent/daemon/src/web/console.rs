@@ -16,9 +16,9 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::Refusal;
+use super::WebError;
 use super::json_lines::UNBUFFERED;
-use crate::api::Door;
+use crate::api::AuthenticatedApi;
 
 /// The input channel of each open console, by a random id known only to the client that opened it.
 #[derive(Clone, Default)]
@@ -34,13 +34,13 @@ impl Consoles {
 
 pub(super) async fn open(
     State(consoles): State<Consoles>,
-    Extension(door): Extension<Door>,
+    Extension(api): Extension<AuthenticatedApi>,
     Path(instance): Path<String>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, WebError> {
     let (keys, typed) = mpsc::channel(4);
     let request =
         tokio_stream::once(AttachRequest { instance, ..AttachRequest::default() }).chain(ReceiverStream::new(typed));
-    let output = door.client().attach(request).await?.into_inner();
+    let output = api.client().attach(request).await?.into_inner();
     let id = Hash::from_bytes(random());
     consoles.open().insert(id, keys.downgrade());
     let output = output.map(move |reply| {
@@ -52,12 +52,12 @@ pub(super) async fn open(
     Ok((headers, Body::from_stream(output)).into_response())
 }
 
-pub(super) async fn type_keys(
+pub(super) async fn send_input(
     State(consoles): State<Consoles>,
     Path(id): Path<Hash>,
     data: Bytes,
-) -> Result<(), Refusal> {
-    let closed = || Refusal(Status::not_found("the console is closed"));
+) -> Result<(), WebError> {
+    let closed = || WebError(Status::not_found("the console is closed"));
     let keys = consoles.open().get(&id).and_then(mpsc::WeakSender::upgrade).ok_or_else(closed)?;
     keys.send(AttachRequest { data: data.into(), ..AttachRequest::default() }).await.map_err(|_| closed())
 }

@@ -12,53 +12,55 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use super::Refusal;
+use super::WebError;
 use super::json_lines::{self, line};
-use crate::api::Door;
+use crate::api::AuthenticatedApi;
 
 /// Maximum events in a history, and the initial number of log lines.
-const HISTORY: usize = 100;
+const MAX_HISTORY_EVENTS: usize = 100;
 const LOG_LINES: u32 = 300;
 
-pub(super) async fn host(Extension(door): Extension<Door>, Path(name): Path<NodeName>) -> Result<Json<Value>, Refusal> {
-    let history =
-        history(&door, EventsRequest { node: name.to_string(), ..EventsRequest::default() }, |_| true).await?;
-    let foreseen = door.client().foresee_loss(proto::ForeseeLossRequest { node: name.to_string() }).await?;
+pub(super) async fn host(
+    Extension(api): Extension<AuthenticatedApi>,
+    Path(name): Path<NodeName>,
+) -> Result<Json<Value>, WebError> {
+    let history = history(&api, EventsRequest { node: name.to_string(), ..EventsRequest::default() }, |_| true).await?;
+    let foreseen = api.client().foresee_loss(proto::ForeseeLossRequest { node: name.to_string() }).await?;
     Ok(Json(json!({ "history": history, "loss": foreseen.into_inner().losses.pop() })))
 }
 
 pub(super) async fn instance(
-    Extension(door): Extension<Door>,
+    Extension(api): Extension<AuthenticatedApi>,
     Path(id): Path<InstanceId>,
-) -> Result<Json<Value>, Refusal> {
+) -> Result<Json<Value>, WebError> {
     let name = id.to_string();
     // Include events about the whole VM, such as updates.
     let is_own = |event: &proto::Event| event.instance == name || !event.vm.is_empty();
-    let history = history(&door, EventsRequest { vm: id.vm.to_string(), ..EventsRequest::default() }, is_own).await?;
+    let history = history(&api, EventsRequest { vm: id.vm.to_string(), ..EventsRequest::default() }, is_own).await?;
     // Both are optional: a removed instance still has a history, and an unreachable host reports no usage.
-    let explained = explain(&door, &name).await.ok();
-    let uses = door.client().measure(proto::MeasureRequest { instance: name }).await.ok();
+    let explained = explain(&api, &name).await.ok();
+    let uses = api.client().measure(proto::MeasureRequest { instance: name }).await.ok();
     Ok(Json(json!({ "history": history, "explained": explained, "uses": uses.map(tonic::Response::into_inner) })))
 }
 
-pub(super) async fn explain(door: &Door, instance: &str) -> Result<proto::Explained, Status> {
+pub(super) async fn explain(api: &AuthenticatedApi, instance: &str) -> Result<proto::Explained, Status> {
     let request = proto::ExplainRequest { vm: instance.to_owned(), freshness: Freshness::Stale.into() };
-    let mut all = door.client().explain(request).await?.into_inner().instances.into_iter();
+    let mut all = api.client().explain(request).await?.into_inner().instances.into_iter();
     let own = all.find(|explained| explained.instance.as_ref().is_some_and(|shown| shown.name == instance));
     own.ok_or_else(|| Status::not_found(format!("there is no instance {instance}")))
 }
 
 async fn history(
-    door: &Door,
+    api: &AuthenticatedApi,
     about: EventsRequest,
     is_wanted: impl Fn(&proto::Event) -> bool,
 ) -> Result<Vec<proto::Event>, Status> {
     let mut replies =
-        door.client().events(EventsRequest { freshness: Freshness::Stale.into(), ..about }).await?.into_inner();
+        api.client().events(EventsRequest { freshness: Freshness::Stale.into(), ..about }).await?.into_inner();
     let mut events = Vec::new();
     while let Some(reply) = replies.message().await? {
         events.extend(reply.events.into_iter().filter(&is_wanted));
-        events.drain(..events.len().saturating_sub(HISTORY));
+        events.drain(..events.len().saturating_sub(MAX_HISTORY_EVENTS));
     }
     Ok(events)
 }
@@ -71,11 +73,11 @@ pub(super) struct Journal {
 
 /// Streams an instance's log from one host's journal, with terminal escape sequences removed.
 pub(super) async fn log(
-    Extension(door): Extension<Door>,
+    Extension(api): Extension<AuthenticatedApi>,
     Path(name): Path<String>,
     Query(Journal { host, follow }): Query<Journal>,
     headers: HeaderMap,
-) -> Result<Response, Refusal> {
+) -> Result<Response, WebError> {
     let request = proto::LogsRequest {
         host,
         instances: vec![name],
@@ -83,12 +85,12 @@ pub(super) async fn log(
         follow,
         ..proto::LogsRequest::default()
     };
-    let replies = door.client().logs(request).await?.into_inner().map(|reply| {
+    let replies = api.client().logs(request).await?.into_inner().map(|reply| {
         let mut lines = reply?.lines;
         for line in &mut lines {
             line.text = strip_str(&line.text).to_string();
         }
         Ok(line(&json!({ "lines": lines })))
     });
-    Ok(json_lines::answer(&headers, replies.boxed()))
+    Ok(json_lines::response(&headers, replies.boxed()))
 }

@@ -11,7 +11,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::{HeaderMap, header};
 
-use super::json_lines::takes_gzip;
+use super::json_lines::accepts_gzip;
 
 macro_rules! embed {
     ($($name:literal),*) => { concat!($(include_str!(concat!("../../ui/", $name))),*) };
@@ -66,7 +66,7 @@ fn without_imports(modules: &str) -> String {
 
 pub async fn page(request: HeaderMap) -> Response {
     let headers = [(header::CONTENT_TYPE, "text/html; charset=utf-8"), (header::CONTENT_SECURITY_POLICY, &PAGE.policy)];
-    if takes_gzip(&request) {
+    if accepts_gzip(&request) {
         (headers, [(header::CONTENT_ENCODING, "gzip")], PAGE.gzip.as_slice()).into_response()
     } else {
         (headers, PAGE.html.as_str()).into_response()

@@ -23,29 +23,29 @@ pub fn line(value: &impl Serialize) -> Vec<u8> {
     line
 }
 
-pub fn takes_gzip(request: &HeaderMap) -> bool {
+pub fn accepts_gzip(request: &HeaderMap) -> bool {
     let accepted = request.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok()).unwrap_or_default();
     accepted.split(',').any(|encoding| encoding.trim() == "gzip")
 }
 
 /// Returns a response that streams `lines`. The first error ends it with a line `{"error": "…"}`.
-pub fn answer(request: &HeaderMap, lines: Lines) -> Response {
-    let packer = takes_gzip(request).then(|| GzEncoder::new(Vec::new(), Compression::new(2)));
-    let encoding = packer.as_ref().map(|_| [(header::CONTENT_ENCODING, "gzip")]);
-    let pieces = stream::unfold(Some((lines, packer)), async |open| {
-        let (mut lines, mut packer) = open?;
-        let (mut piece, is_last) = match lines.next().await {
+pub fn response(request: &HeaderMap, lines: Lines) -> Response {
+    let encoder = accepts_gzip(request).then(|| GzEncoder::new(Vec::new(), Compression::new(2)));
+    let encoding = encoder.as_ref().map(|_| [(header::CONTENT_ENCODING, "gzip")]);
+    let pieces = stream::unfold(Some((lines, encoder)), async |open| {
+        let (mut lines, mut encoder) = open?;
+        let (mut chunk, is_last) = match lines.next().await {
             Some(Ok(line)) => (line, false),
             Some(Err(error)) => (line(&serde_json::json!({ "error": error.message() })), true),
             None => (Vec::new(), true),
         };
-        if let Some(packer) = &mut packer {
+        if let Some(encoder) = &mut encoder {
             let written =
-                packer.write_all(&piece).and_then(|()| if is_last { packer.try_finish() } else { packer.flush() });
+                encoder.write_all(&chunk).and_then(|()| if is_last { encoder.try_finish() } else { encoder.flush() });
             written.expect("memory takes any bytes");
-            piece = std::mem::take(packer.get_mut());
+            chunk = std::mem::take(encoder.get_mut());
         }
-        Some((Ok::<_, Infallible>(piece), (!is_last).then_some((lines, packer))))
+        Some((Ok::<_, Infallible>(chunk), (!is_last).then_some((lines, encoder))))
     });
     ([("content-type", "application/x-ndjson"), UNBUFFERED], encoding, Body::from_stream(pieces.fuse())).into_response()
 }

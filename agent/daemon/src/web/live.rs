@@ -18,24 +18,24 @@ use serde_json::json;
 use tokio::sync::Notify;
 use tonic::Status;
 
-use super::Refusal;
+use super::WebError;
 use super::json_lines::{self, line};
-use crate::api::{Door, permissions};
+use crate::api::{AuthenticatedApi, permissions};
 
 /// The number of recent events sent initially.
-const EVENTS: u32 = 200;
+const INITIAL_EVENTS: u32 = 200;
 /// Limits on the number of problems and the length of a reason. A VM's detail view shows more.
 const MAX_PROBLEMS: usize = 200;
 const MAX_REASON_CHARS: usize = 400;
 /// The delay between status reads for each host and instance, and the bounds of the total delay.
-const PAUSE_PER_ROW: Duration = Duration::from_millis(1);
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(30));
+const DELAY_PER_ROW: Duration = Duration::from_millis(1);
+const DELAY_BOUNDS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(30));
 /// The additional delay if no event arrives.
-const QUIET: Duration = Duration::from_secs(2);
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A status update that includes only the hosts and instances that changed.
 #[derive(Serialize)]
-struct News<'a> {
+struct StatusUpdate<'a> {
     /// The agent's time, so that ages are correct even if the browser's clock is wrong.
     now: u64,
     /// The maximum time until the next status read. The web UI warns if no update arrives.
@@ -55,44 +55,51 @@ struct Difference<'a, T> {
     gone: Vec<&'a str>,
 }
 
-pub(super) async fn follow(Extension(door): Extension<Door>, headers: HeaderMap) -> Result<Response, Refusal> {
-    let caller = door.caller(Freshness::Stale).await?;
-    let visitor = json!({ "visitor": { "name": caller.person, "role": caller.role, "calls": permissions::calls_of(caller.role) } });
+pub(super) async fn follow(
+    Extension(api): Extension<AuthenticatedApi>,
+    headers: HeaderMap,
+) -> Result<Response, WebError> {
+    let caller = api.caller(Freshness::Stale).await?;
+    let visitor = json!({ "visitor": { "name": caller.person, "role": caller.role, "calls": permissions::allowed_rpcs(caller.role) } });
     let freshness = Freshness::Stale.into();
-    let request = proto::EventsRequest { follow: true, newest: EVENTS, freshness, ..proto::EventsRequest::default() };
+    let request =
+        proto::EventsRequest { follow: true, newest: INITIAL_EVENTS, freshness, ..proto::EventsRequest::default() };
     let happened = Arc::new(Notify::new());
     let wake = happened.clone();
-    let events = door.client().events(request).await?.into_inner().map(move |reply| {
+    let events = api.client().events(request).await?.into_inner().map(move |reply| {
         wake.notify_one();
         Ok(line(&json!({ "events": reply?.events })))
     });
     let events =
         events.chain(stream::iter([Err(Status::unavailable("the agent has stopped, or has another role now"))]));
-    let statuses = stream::try_unfold(None, move |before| next(door.clone(), happened.clone(), before));
-    Ok(json_lines::answer(&headers, stream::iter([Ok(line(&visitor))]).chain(stream::select(statuses, events)).boxed()))
+    let statuses = stream::try_unfold(None, move |before| next(api.clone(), happened.clone(), before));
+    Ok(json_lines::response(
+        &headers,
+        stream::iter([Ok(line(&visitor))]).chain(stream::select(statuses, events)).boxed(),
+    ))
 }
 
 /// Waits until the next status is due, and returns its update line and the status itself.
 async fn next(
-    door: Door,
+    api: AuthenticatedApi,
     happened: Arc<Notify>,
     before: Option<proto::StatusReply>,
 ) -> Result<Option<(Vec<u8>, Option<proto::StatusReply>)>, Status> {
     if let Some(before) = &before {
-        tokio::time::sleep(pause(before)).await;
-        let _ = tokio::time::timeout(QUIET, happened.notified()).await;
+        tokio::time::sleep(poll_delay(before)).await;
+        let _ = tokio::time::timeout(IDLE_INTERVAL, happened.notified()).await;
     }
     let request = proto::StatusRequest { freshness: Freshness::Stale.into() };
-    let (before, mut status) = (before.unwrap_or_default(), door.client().status(request).await?.into_inner());
+    let (before, mut status) = (before.unwrap_or_default(), api.client().status(request).await?.into_inner());
     status.problems.iter_mut().for_each(shorten);
     for instance in &mut status.instances {
         shorten(&mut instance.reason);
         // Store hashes compress badly, and only the detail view shows them.
         instance.runner.clear();
     }
-    let news = line(&News {
+    let update = line(&StatusUpdate {
         now: now().0,
-        next_ms: (pause(&status) + QUIET).as_millis(),
+        next_ms: (poll_delay(&status) + IDLE_INTERVAL).as_millis(),
         cluster: &status.cluster,
         problems: &status.problems[..status.problems.len().min(MAX_PROBLEMS)],
         problem_count: status.problems.len(),
@@ -101,12 +108,12 @@ async fn next(
         hosts: difference(&before.nodes, &status.nodes, |node| &node.name),
         instances: difference(&before.instances, &status.instances, |instance| &instance.name),
     });
-    Ok(Some((news, Some(status))))
+    Ok(Some((update, Some(status))))
 }
 
-fn pause(status: &proto::StatusReply) -> Duration {
+fn poll_delay(status: &proto::StatusReply) -> Duration {
     let rows = u32::try_from(status.nodes.len() + status.instances.len()).unwrap_or(u32::MAX);
-    (PAUSE_PER_ROW * rows).clamp(PAUSE.0, PAUSE.1)
+    (DELAY_PER_ROW * rows).clamp(DELAY_BOUNDS.0, DELAY_BOUNDS.1)
 }
 
 fn shorten(text: &mut String) {

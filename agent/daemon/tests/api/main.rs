@@ -1,7 +1,7 @@
 //! Tests the API over its Unix socket: responses and error codes.
 
 use blixard_core::manifest::MAX_BYTES;
-use blixard_daemon::agent::Told;
+use blixard_daemon::agent::Control;
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Host, manifest, runner, wait_for};
 use tokio_stream::StreamExt as _;
@@ -18,7 +18,7 @@ async fn an_invalid_manifest_is_an_invalid_argument_with_its_json_path() {
     agent.is_healthy().await;
     let mut client = agent.client().await;
     let web = |more: &str| manifest(&[("web", more)]);
-    for (json, told) in [
+    for (json, text) in [
         (b"not json".to_vec(), "line 1"),
         (web(r#", "memory": 7"#), "vms.web.memory"),
         (web(r#", "diskMiB": "much""#), "vms.web.diskMiB"),
@@ -28,9 +28,9 @@ async fn an_invalid_manifest_is_an_invalid_argument_with_its_json_path() {
         (web(&format!(r#", "memoryOverheadMiB": {}"#, u64::MAX)), "vms.web"),
     ] {
         for refused in [client.apply(request(json.clone())).await.err(), client.plan(request(json)).await.err()] {
-            let refused = refused.expect(told);
-            assert_eq!(refused.code(), Code::InvalidArgument, "{told}: {refused}");
-            assert!(refused.message().contains(told), "{told}: {refused}");
+            let refused = refused.expect(text);
+            assert_eq!(refused.code(), Code::InvalidArgument, "{text}: {refused}");
+            assert!(refused.message().contains(text), "{text}: {refused}");
         }
     }
     let heads = client.list_manifests(proto::ListManifestsRequest::default()).await.unwrap().into_inner().heads;
@@ -107,15 +107,15 @@ async fn a_host_that_has_not_joined_reports_what_it_waits_for() {
     let mut client = agent.client().await;
     let refused = wait_for("the servers that are missing", async || {
         let refused = client.status(proto::StatusRequest::default()).await.unwrap_err();
-        let told = refused.message();
-        if told.contains("alpha") && told.contains("gamma") { Ok(refused) } else { Err(told.to_owned()) }
+        let text = refused.message();
+        if text.contains("alpha") && text.contains("gamma") { Ok(refused) } else { Err(text.to_owned()) }
     })
     .await;
     assert_eq!(refused.code(), Code::Unavailable);
     assert!(refused.message().contains("not a member yet"), "{refused}");
     assert_eq!(client.apply(request(manifest(&[]))).await.unwrap_err().code(), Code::Unavailable);
     // There is nothing to reload yet, and a reload must not stop the agent.
-    agent.tell(Told::Reload).await;
+    agent.tell(Control::Reload).await;
     // The first server in the list completes a majority.
     let first = alpha.start();
     first.sees("both hosts", |status| status.nodes.len() == 2).await;
@@ -160,8 +160,8 @@ async fn explain_accepts_a_vm_name_or_an_instance_name() {
     {
         let request = proto::ExplainRequest { vm: name.to_owned(), ..Default::default() };
         let explained = client.explain(request).await.unwrap().into_inner().instances;
-        let told: Vec<_> = explained.into_iter().map(|one| one.instance.unwrap().name).collect();
-        assert_eq!(told, wanted, "{name}");
+        let text: Vec<_> = explained.into_iter().map(|one| one.instance.unwrap().name).collect();
+        assert_eq!(text, wanted, "{name}");
     }
 }
 

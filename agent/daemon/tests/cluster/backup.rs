@@ -10,7 +10,7 @@ use blixard_proto::api as proto;
 use blixard_testkit::agents::{Api, Host, manifest, runner};
 
 use super::removal::remove;
-use super::{apply, cluster, no_vm_runs_twice, node, sees_running, sees_servers, start};
+use super::{apply, assert_no_vm_runs_twice, cluster, node, start, wait_for_running, wait_for_servers};
 
 /// Takes a backup through `agent`, writes it to `dir/name`, and verifies it.
 pub async fn backup(agent: &Api, dir: &Path, name: &str) -> PathBuf {
@@ -28,7 +28,7 @@ pub async fn backup(agent: &Api, dir: &Path, name: &str) -> PathBuf {
 
 /// Restores a backup as a single-host cluster. Returns the new epoch.
 pub fn restore(host: &Host, file: &Path, replaces: bool) -> Result<u64, String> {
-    let examined = recovery::examine_backup(file, host.config(), Level::NEWEST);
+    let examined = recovery::load_backup(file, host.config(), Level::NEWEST);
     let restored = examined.and_then(|restorable| restorable.restore(replaces));
     restored.map(|epoch| epoch.number).map_err(|error| blixard_sys::error_chain(&error))
 }
@@ -64,7 +64,7 @@ async fn a_backup_from_any_server_has_all_acknowledged_writes_in_order() {
         let file = backup(agent, dir.path(), &format!("{at}")).await;
         let ended = written.load(Ordering::SeqCst);
         let [delta] = Host::blank(["delta"]);
-        let restorable = recovery::examine_backup(&file, delta.config(), Level::NEWEST).unwrap();
+        let restorable = recovery::load_backup(&file, delta.config(), Level::NEWEST).unwrap();
         assert_eq!(restorable.head().by.as_str(), hosts[at].name);
         let names: Vec<String> = restorable.state().instances().keys().map(ToString::to_string).collect();
         let expected: Vec<String> = (0..names.len()).map(|count| format!("vm-{count:04}x-0")).collect();
@@ -80,11 +80,11 @@ async fn a_backup_is_restored_onto_new_hosts_that_start_nothing_before_the_old_o
     let old = Host::blank(["alpha", "beta"]);
     let agents = old.each_ref().map(Host::start);
     for agent in &agents {
-        sees_servers(agent, 1, 2).await;
+        wait_for_servers(agent, 1, 2).await;
     }
     // The backup is requested through the worker.
     apply(&agents[0], manifest(&[("a", ""), ("b", "")])).await.unwrap();
-    sees_running(&agents[0], 2).await;
+    wait_for_running(&agents[0], 2).await;
     let dir = tempfile::tempdir().unwrap();
     let file = backup(&agents[1], dir.path(), "backup").await;
     for agent in agents {
@@ -110,9 +110,9 @@ async fn a_backup_is_restored_onto_new_hosts_that_start_nothing_before_the_old_o
         host.units.change(|held| held.observed.vms.clear());
     }
     remove(&delta, "beta", true).await.unwrap();
-    sees_servers(&alpha, 1, 2).await;
-    sees_running(&alpha, 2).await;
-    no_vm_runs_twice(&new);
+    wait_for_servers(&alpha, 1, 2).await;
+    wait_for_running(&alpha, 2).await;
+    assert_no_vm_runs_twice(&new);
 
     // A restore never overwrites existing cluster data.
     delta.stop().await;
@@ -129,15 +129,15 @@ async fn a_truncated_or_incompatible_backup_is_refused_and_leaves_no_data() {
     agent.is_healthy().await;
     let dir = tempfile::tempdir().unwrap();
     let file = backup(&agent, dir.path(), "backup").await;
-    let whole = std::fs::read(&file).unwrap();
+    let bytes = std::fs::read(&file).unwrap();
 
     let half = dir.path().join("half");
-    std::fs::write(&half, &whole[..whole.len() / 2]).unwrap();
+    std::fs::write(&half, &bytes[..bytes.len() / 2]).unwrap();
     let refused = restore(&beta, &half, false).unwrap_err();
     assert!(refused.contains("half") && refused.contains("cut short"), "{refused}");
     let missing = restore(&beta, &dir.path().join("missing"), false).unwrap_err();
     assert!(missing.contains("missing"), "{missing}");
-    let newer = recovery::examine_backup(&file, beta.config(), Level(0)).err().expect("it is refused").to_string();
+    let newer = recovery::load_backup(&file, beta.config(), Level(0)).err().expect("it is refused").to_string();
     assert!(
         newer.contains(&format!("feature level {}, and this agent understands 0 at most", Level::NEWEST)),
         "{newer}"

@@ -7,22 +7,22 @@ use blixard_cluster::pki::{Clock, NodeIdentity};
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Api, Host, wait_for};
 
-use super::removal::{falls_silent, is_told, remove};
-use super::tokens::{create_token, founder_of, with_token};
-use super::{cluster, sees_servers, sees_whole, start, waits_for};
+use super::removal::{assert_exits_as_removed, remove, wait_until_unreachable};
+use super::tokens::{bootstrap_with_token, create_token, with_token};
+use super::{cluster, start, wait_for_all_servers, wait_for_join_error, wait_for_servers};
 
-fn later(hosts: &mut [Host], days: u64) {
+fn advance_clocks(hosts: &mut [Host], days: u64) {
     for host in hosts {
         host.traits.clock = Clock { ahead: Duration::from_secs(days * 24 * 3600) };
     }
 }
 
-fn renewed(host: &Host) -> PathBuf {
+fn certificate_path(host: &Host) -> PathBuf {
     host.dir.path().join("data/raft/certificate")
 }
 
-async fn has_renewed(host: &Host) -> Vec<u8> {
-    let read = async || std::fs::read(renewed(host)).map_err(|error| error.to_string());
+async fn wait_for_renewal(host: &Host) -> Vec<u8> {
+    let read = async || std::fs::read(certificate_path(host)).map_err(|error| error.to_string());
     wait_for("a renewed certificate", read).await
 }
 
@@ -36,43 +36,43 @@ async fn stop<const N: usize>(agents: [Agent; N]) {
 async fn certificates_are_renewed_before_expiry_without_disruption() {
     let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
     stop(start(&hosts).await).await;
-    assert!(hosts.iter().all(|host| !renewed(host).exists()));
-    later(&mut hosts, 62);
+    assert!(hosts.iter().all(|host| !certificate_path(host).exists()));
+    advance_clocks(&mut hosts, 62);
     let agents = start(&hosts).await;
-    let before = cluster(&sees_whole(&agents[0], 3).await).clone();
+    let before = cluster(&wait_for_all_servers(&agents[0], 3).await).clone();
     let mut certificates = Vec::new();
     for host in &hosts {
-        certificates.push(has_renewed(host).await);
+        certificates.push(wait_for_renewal(host).await);
     }
-    let after = cluster(&sees_whole(&agents[0], 3).await).clone();
+    let after = cluster(&wait_for_all_servers(&agents[0], 3).await).clone();
     assert_eq!((before.leader, before.term), (after.leader, after.term));
     stop(agents).await;
     // The original certificates have expired. The renewed ones are used, and not renewed again before they are due.
-    later(&mut hosts, 100);
+    advance_clocks(&mut hosts, 100);
     let agents = start(&hosts).await;
     for (host, certificate) in hosts.iter().zip(&certificates) {
-        assert_eq!(has_renewed(host).await, *certificate);
+        assert_eq!(wait_for_renewal(host).await, *certificate);
     }
     stop(agents).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_renewal_is_reported_with_its_reason_until_it_succeeds() {
-    let (mut alpha, agent, [mut beta]) = founder_of(["beta"]).await;
+    let (mut alpha, agent, [mut beta]) = bootstrap_with_token(["beta"]).await;
     let other = beta.start();
-    let first = cluster(&sees_servers(&other, 1, 2).await).certificate_expires;
+    let first = cluster(&wait_for_servers(&other, 1, 2).await).certificate_expires;
     stop([agent, other]).await;
     for host in [&mut alpha, &mut beta] {
-        later(std::slice::from_mut(host), 80);
+        advance_clocks(std::slice::from_mut(host), 80);
     }
     let other = beta.start();
-    let is_told = |status: &proto::StatusReply| {
+    let is_reported = |status: &proto::StatusReply| {
         let is_of_it = |problem: &String| problem.contains("the certificate of beta expires in 9 days");
         status.problems.iter().any(|problem| is_of_it(problem) && problem.contains("no cluster secret"))
     };
-    assert_eq!(cluster(&other.sees("why it can't be renewed", is_told).await).certificate_expires, first);
+    assert_eq!(cluster(&other.sees("why it can't be renewed", is_reported).await).certificate_expires, first);
     let agent = alpha.start();
-    let renewed = cluster(&sees_servers(&other, 1, 2).await).certificate_expires;
+    let renewed = cluster(&wait_for_servers(&other, 1, 2).await).certificate_expires;
     assert!(renewed > first + 70 * 24 * 3600 * 1000, "{renewed} {first}");
     stop([agent, other]).await;
 }
@@ -80,39 +80,39 @@ async fn a_failed_renewal_is_reported_with_its_reason_until_it_succeeds() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_starts_unaided_after_all_certificates_have_expired() {
     // A host without the cluster secret cannot sign its own certificate.
-    let (mut alpha, agent, [mut beta]) = founder_of(["beta"]).await;
+    let (mut alpha, agent, [mut beta]) = bootstrap_with_token(["beta"]).await;
     let other = beta.start();
-    sees_servers(&other, 1, 2).await;
+    wait_for_servers(&other, 1, 2).await;
     stop([agent, other]).await;
     for host in [&mut alpha, &mut beta] {
-        later(std::slice::from_mut(host), 1000);
+        advance_clocks(std::slice::from_mut(host), 1000);
     }
     let agents = [beta.start(), alpha.start()];
     for agent in &agents {
-        sees_servers(agent, 1, 2).await;
+        wait_for_servers(agent, 1, 2).await;
     }
     // An unreadable certificate is treated as missing.
     stop(agents).await;
-    std::fs::write(renewed(&beta), "damaged").unwrap();
+    std::fs::write(certificate_path(&beta), "damaged").unwrap();
     let agents = [alpha.start(), beta.start()];
-    sees_servers(&agents[1], 1, 2).await;
+    wait_for_servers(&agents[1], 1, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_host_learns_of_its_removal_despite_an_expired_certificate() {
-    let (mut alpha, agent, [mut beta]) = founder_of(["beta"]).await;
+    let (mut alpha, agent, [mut beta]) = bootstrap_with_token(["beta"]).await;
     let other = beta.start();
-    sees_servers(&other, 1, 2).await;
+    wait_for_servers(&other, 1, 2).await;
     other.stop().await;
-    falls_silent(&agent, "beta").await;
+    wait_until_unreachable(&agent, "beta").await;
     remove(&agent, "beta", true).await.unwrap();
     agent.stop().await;
     for host in [&mut alpha, &mut beta] {
-        later(std::slice::from_mut(host), 1000);
+        advance_clocks(std::slice::from_mut(host), 1000);
     }
     let agent = alpha.start();
-    is_told(beta.start()).await;
-    sees_whole(&agent, 1).await;
+    assert_exits_as_removed(beta.start()).await;
+    wait_for_all_servers(&agent, 1).await;
 }
 
 pub async fn rotate(agent: &Api, given: Option<proto::GivenAuthority>) -> Result<(), tonic::Status> {
@@ -120,12 +120,12 @@ pub async fn rotate(agent: &Api, given: Option<proto::GivenAuthority>) -> Result
 }
 
 /// Waits until a host's stored identity trusts exactly one authority, other than `except`, and returns it.
-async fn trusts_one(host: &Host, but: &[Vec<u8>]) -> Vec<Vec<u8>> {
+async fn wait_for_single_authority(host: &Host, except: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let read = async || {
-        let bytes = std::fs::read(renewed(host)).map_err(|error| error.to_string())?;
+        let bytes = std::fs::read(certificate_path(host)).map_err(|error| error.to_string())?;
         let kept: NodeIdentity = postcard::from_bytes(&bytes).map_err(|error| error.to_string())?;
         let trusted = kept.issued.authorities;
-        if trusted.len() == 1 && trusted != but { Ok(trusted) } else { Err(format!("{} of them", trusted.len())) }
+        if trusted.len() == 1 && trusted != except { Ok(trusted) } else { Err(format!("{} of them", trusted.len())) }
     };
     wait_for("one other authority", read).await
 }
@@ -136,11 +136,11 @@ async fn the_authority_is_rotated_without_disruption() {
     let [alpha, beta, gamma] = start(&hosts).await;
     let [worker] = with_token(["delta"], &hosts[0], &create_token(&alpha).await.token);
     let delta = worker.start();
-    if cluster(&sees_servers(&alpha, 3, 4).await).leader != "alpha" {
+    if cluster(&wait_for_servers(&alpha, 3, 4).await).leader != "alpha" {
         let request = proto::TransferLeaderRequest { name: "alpha".to_owned() };
         alpha.client().await.transfer_leader(request).await.unwrap();
     }
-    let before = cluster(&sees_servers(&alpha, 3, 4).await).clone();
+    let before = cluster(&wait_for_servers(&alpha, 3, 4).await).clone();
     let old_token = create_token(&alpha).await.token;
     // Only a host with the cluster secret can create an authority.
     let error = rotate(&delta, None).await.unwrap_err();
@@ -150,17 +150,17 @@ async fn the_authority_is_rotated_without_disruption() {
     beta.stop().await;
     rotate(&alpha, None).await.unwrap();
     let waits = "waits for beta to trust the new one";
-    let said = |status: &proto::StatusReply| status.problems.iter().any(|problem| problem.contains(waits));
-    gamma.sees("for whom it waits", said).await;
+    let is_reported = |status: &proto::StatusReply| status.problems.iter().any(|problem| problem.contains(waits));
+    gamma.sees("for whom it waits", is_reported).await;
     let error = rotate(&alpha, None).await.unwrap_err();
     assert!(error.message().contains("being rotated"), "{error}");
     let beta = hosts[1].start();
     let mut trusted = Vec::new();
     for host in hosts.iter().chain([&worker]) {
-        trusted.push(trusts_one(host, &[]).await);
+        trusted.push(wait_for_single_authority(host, &[]).await);
     }
     assert!(trusted.iter().all(|one| *one == trusted[0]));
-    let after = cluster(&sees_servers(&alpha, 3, 4).await).clone();
+    let after = cluster(&wait_for_servers(&alpha, 3, 4).await).clone();
     assert_eq!((before.leader, before.term), (after.leader, after.term));
 
     // The cluster restarts from disk, and joining hosts receive only the new authority.
@@ -168,12 +168,12 @@ async fn the_authority_is_rotated_without_disruption() {
     let [alpha, beta, gamma] = hosts.each_ref().map(Host::start);
     let delta = worker.start();
     for agent in [&alpha, &beta, &gamma, &delta] {
-        sees_servers(agent, 3, 4).await;
+        wait_for_servers(agent, 3, 4).await;
     }
     let [late] = with_token(["late"], &hosts[0], &old_token);
-    waits_for(&late.start(), &["authority", "blixard token create"]).await;
+    wait_for_join_error(&late.start(), &["authority", "blixard token create"]).await;
     let [late] = with_token(["late"], &hosts[0], &create_token(&delta).await.token);
-    sees_servers(&late.start(), 3, 5).await;
+    wait_for_servers(&late.start(), 3, 5).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -183,19 +183,19 @@ async fn a_certificate_that_expired_while_the_authority_was_being_rotated_is_ren
     gamma.stop().await;
     rotate(&alpha, None).await.unwrap();
     let waits = "waits for gamma to trust the new one";
-    let is_said = |status: &proto::StatusReply| status.problems.iter().any(|problem| problem.contains(waits));
+    let is_reported = |status: &proto::StatusReply| status.problems.iter().any(|problem| problem.contains(waits));
     for agent in [&alpha, &beta] {
-        agent.sees("that only gamma is waited for", is_said).await;
+        agent.sees("that only gamma is waited for", is_reported).await;
     }
     stop([alpha, beta]).await;
     // beta's state says to trust both authorities, but it has only its original certificate.
-    std::fs::remove_file(renewed(&hosts[1])).unwrap();
-    later(&mut hosts, 100);
+    std::fs::remove_file(certificate_path(&hosts[1])).unwrap();
+    advance_clocks(&mut hosts, 100);
     let [alpha, beta] = [hosts[0].start(), hosts[1].start()];
     for agent in [&alpha, &beta] {
-        agent.sees("a quorum of the two", |status| cluster(status).quorum && is_said(status)).await;
+        agent.sees("a quorum of the two", |status| cluster(status).quorum && is_reported(status)).await;
     }
-    has_renewed(&hosts[1]).await;
+    wait_for_renewal(&hosts[1]).await;
     stop([alpha, beta]).await;
 }
 
@@ -214,9 +214,9 @@ async fn a_user_supplied_authority_issues_the_certificates() {
     let error = rotate(&alpha, given(&other)).await.unwrap_err();
     assert!(error.message().contains("belong together"), "{error}");
     rotate(&alpha, given(&key)).await.unwrap();
-    assert_eq!(trusts_one(&host, &[]).await, [certificate.der().to_vec()]);
+    assert_eq!(wait_for_single_authority(&host, &[]).await, [certificate.der().to_vec()]);
     let error = rotate(&alpha, given(&key)).await.unwrap_err();
     assert!(error.message().contains("already"), "{error}");
     let [late] = with_token(["late"], &host, &create_token(&alpha).await.token);
-    sees_servers(&late.start(), 1, 2).await;
+    wait_for_servers(&late.start(), 1, 2).await;
 }

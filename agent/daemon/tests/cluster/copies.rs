@@ -3,12 +3,12 @@
 use std::process::Command;
 
 use blixard_core::types::Level;
-use blixard_daemon::agent::{Traits, recovery};
+use blixard_daemon::agent::{AgentOptions, recovery};
 use blixard_host::inventory::MachineId;
 use blixard_testkit::agents::{FakeUnits, Host, manifest};
 
-use super::removal::{falls_silent, remove};
-use super::{apply, cluster, leader, no_vm_runs_twice, node, sees_running, sees_whole, start};
+use super::removal::{remove, wait_until_unreachable};
+use super::{apply, assert_no_vm_runs_twice, cluster, leader, node, start, wait_for_all_servers, wait_for_running};
 
 fn machine(last: char) -> Option<MachineId> {
     MachineId::parse(&format!("4c4c4544-0042-4a10-8056-b3c04f4e353{last}"))
@@ -65,7 +65,7 @@ async fn a_survivors_disk_can_be_recovered_in_any_machine() {
     agent.is_healthy().await;
     agent.stop().await;
     alpha.traits.machine = machine('2');
-    recovery::examine(alpha.config(), Level::NEWEST).unwrap().recover().unwrap();
+    recovery::load_survivor(alpha.config(), Level::NEWEST).unwrap().recover().unwrap();
     alpha.start().is_healthy().await;
 }
 
@@ -74,25 +74,25 @@ async fn of_two_agents_with_cloned_data_the_first_exits_until_an_operator_choose
     for of_leader in [false, true] {
         let hosts = Host::blank(["alpha", "beta", "gamma"]);
         let mut agents = start(&hosts).await.map(Some);
-        let at = leader(&sees_whole(agents[0].as_ref().unwrap(), 3).await, &hosts);
-        let (twice, other) = if of_leader { (at, (at + 1) % 3) } else { ((at + 1) % 3, at) };
-        agents[twice].take().unwrap().stop().await;
-        let copied = copy_of(&hosts[twice]);
-        let original = hosts[twice].start();
-        sees_whole(&original, 3).await;
-        let id = node(&sees_whole(agents[other].as_ref().unwrap(), 3).await, hosts[twice].name).id;
+        let at = leader(&wait_for_all_servers(agents[0].as_ref().unwrap(), 3).await, &hosts);
+        let (cloned, other) = if of_leader { (at, (at + 1) % 3) } else { ((at + 1) % 3, at) };
+        agents[cloned].take().unwrap().stop().await;
+        let copied = copy_of(&hosts[cloned]);
+        let original = hosts[cloned].start();
+        wait_for_all_servers(&original, 3).await;
+        let id = node(&wait_for_all_servers(agents[other].as_ref().unwrap(), 3).await, hosts[cloned].name).id;
 
         let copy = copied.start();
-        let ended = original.ended().await.unwrap_err();
+        let error = original.ended().await.unwrap_err();
         for word in [
             &format!("node {id}"),
             "copy of the data of this host",
             "move raft/ in one of the two data directories away",
         ] {
-            assert!(ended.contains(word), "{word}: {ended}");
+            assert!(error.contains(word), "{word}: {error}");
         }
-        let refused = hosts[twice].start().ended().await.unwrap_err();
-        let file = hosts[twice].dir.path().join("data/raft/machine").display().to_string();
+        let refused = hosts[cloned].start().ended().await.unwrap_err();
+        let file = hosts[cloned].dir.path().join("data/raft/machine").display().to_string();
         assert!(
             refused.contains("two hosts have run an agent") && refused.contains(&format!("remove {file}")),
             "{refused}"
@@ -103,7 +103,7 @@ async fn of_two_agents_with_cloned_data_the_first_exits_until_an_operator_choose
         // The copy may lack entries that the original has acknowledged since, and may have exited for that reason.
         let _ = copy.end().await;
         std::fs::remove_file(file).unwrap();
-        sees_whole(&hosts[twice].start(), 3).await;
+        wait_for_all_servers(&hosts[cloned].start(), 3).await;
     }
 }
 
@@ -112,42 +112,42 @@ async fn a_server_with_rolled_back_data_exits_and_a_reinstalled_host_replaces_it
     let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
     for host in &mut hosts {
         // Only the leader knows what was acknowledged to it, so it must stay leader even on a busy machine.
-        host.traits = Traits { election_ticks: 300, ..host.traits.clone() };
+        host.traits = AgentOptions { election_ticks: 300, ..host.traits.clone() };
     }
     let mut agents = start(&hosts).await.map(Some);
-    let at = leader(&sees_whole(agents[0].as_ref().unwrap(), 3).await, &hosts);
+    let at = leader(&wait_for_all_servers(agents[0].as_ref().unwrap(), 3).await, &hosts);
     let back = (at + 1) % 3;
     agents[back].take().unwrap().stop().await;
     let earlier = copy_of(&hosts[back]);
     let agent = hosts[back].start();
-    let id = node(&sees_whole(&agent, 3).await, hosts[back].name).id;
+    let id = node(&wait_for_all_servers(&agent, 3).await, hosts[back].name).id;
     apply(&agent, manifest(&[("a", ""), ("b", ""), ("c", "")])).await.unwrap();
-    sees_running(&agent, 3).await;
+    wait_for_running(&agent, 3).await;
     agent.stop().await;
 
     let [now, then] = [&hosts[back], &earlier].map(|host| host.dir.path().join("data"));
     std::fs::remove_dir_all(&now).unwrap();
     std::fs::rename(then, &now).unwrap();
-    let asked = hosts[back].units.held().asked.clone();
+    let actions = hosts[back].units.held().asked.clone();
     // After the first detection, the server refuses to start on its own, without contacting the leader.
     let dir = now.join("raft").display().to_string();
     for from in ["this server has acknowledged its log", &*dir, &*dir] {
-        let ended = hosts[back].start().ended().await.unwrap_err();
+        let error = hosts[back].start().ended().await.unwrap_err();
         for word in [from, "put back to an earlier time", "blixard node replace"] {
-            assert!(ended.contains(word), "{word}: {ended}");
+            assert!(error.contains(word), "{word}: {error}");
         }
     }
-    assert_eq!(hosts[back].units.held().asked, asked, "what runs there was left alone");
+    assert_eq!(hosts[back].units.held().asked, actions, "what runs there was left alone");
 
-    let leads = agents[at].as_ref().unwrap();
-    apply(leads, manifest(&[("a", ""), ("b", ""), ("c", ""), ("d", "")])).await.unwrap();
-    falls_silent(leads, hosts[back].name).await;
+    let leader_agent = agents[at].as_ref().unwrap();
+    apply(leader_agent, manifest(&[("a", ""), ("b", ""), ("c", ""), ("d", "")])).await.unwrap();
+    wait_until_unreachable(leader_agent, hosts[back].name).await;
     // Do what `blixard node replace` does, and then reinstall the host.
-    remove(leads, hosts[back].name, true).await.unwrap();
+    remove(leader_agent, hosts[back].name, true).await.unwrap();
     hosts[back].dir = tempfile::tempdir().unwrap();
     hosts[back].units = FakeUnits::default();
-    let anew = hosts[back].start();
-    assert!(node(&sees_whole(&anew, 3).await, hosts[back].name).id > id);
-    sees_running(&anew, 4).await;
-    no_vm_runs_twice(&hosts);
+    let reinstalled = hosts[back].start();
+    assert!(node(&wait_for_all_servers(&reinstalled, 3).await, hosts[back].name).id > id);
+    wait_for_running(&reinstalled, 4).await;
+    assert_no_vm_runs_twice(&hosts);
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use blixard_proto::api::StatusRequest;
 use blixard_testkit::agents::{Host, manifest};
 
-use super::{apply, cluster, sees_running};
+use super::{apply, cluster, wait_for_running};
 
 /// Returns a stopped host whose data has several applied manifests.
 async fn host_with_data() -> Host {
@@ -14,7 +14,7 @@ async fn host_with_data() -> Host {
     agent.is_healthy().await;
     for name in ["a", "b", "c"] {
         apply(&agent, manifest(&[(name, "")])).await.unwrap();
-        sees_running(&agent, 1).await;
+        wait_for_running(&agent, 1).await;
     }
     agent.stop().await;
     alpha
@@ -28,7 +28,7 @@ fn store(host: &Host) -> PathBuf {
 }
 
 /// Returns the path of a segment of a host's WAL.
-pub fn log(host: &Host) -> PathBuf {
+pub fn wal_segment(host: &Host) -> PathBuf {
     let files = std::fs::read_dir(host.dir.path().join("data/raft/log")).unwrap();
     let mut files = files.map(|file| file.unwrap().path());
     files.find(|path| path.extension().is_some_and(|end| end == "log")).expect("the log has a segment")
@@ -37,7 +37,7 @@ pub fn log(host: &Host) -> PathBuf {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_store_or_wal_is_reported_with_the_fix_and_left_unchanged() {
     let alpha = host_with_data().await;
-    let (store, log) = (store(&alpha), log(&alpha));
+    let (store, log) = (store(&alpha), wal_segment(&alpha));
     let flipped = |bytes: &[u8]| {
         let mut bytes = bytes.to_vec();
         let middle = bytes.len() / 2;
@@ -57,8 +57,8 @@ async fn a_corrupt_store_or_wal_is_reported_with_the_fix_and_left_unchanged() {
         (&log, "foreign", foreign),
     ];
     for (path, damage, make) in cases {
-        let whole = std::fs::read(path).unwrap();
-        std::fs::write(path, make(&whole)).unwrap();
+        let original = std::fs::read(path).unwrap();
+        std::fs::write(path, make(&original)).unwrap();
         let refused = alpha.start().ended().await.expect_err(damage);
         // A WAL truncated at a record boundary is valid but too short for the store, so the error names the directory.
         let named = refused.contains(&path.display().to_string())
@@ -66,12 +66,12 @@ async fn a_corrupt_store_or_wal_is_reported_with_the_fix_and_left_unchanged() {
         assert!(named, "{} {damage}: {refused}", path.display());
         let fix = ["move raft/ in the data directory away", "cluster"].iter().any(|word| refused.contains(word));
         assert!(fix, "{} {damage}: {refused}", path.display());
-        std::fs::write(path, &whole).unwrap();
+        std::fs::write(path, &original).unwrap();
     }
     // The failed starts caused no further damage.
     let agent = alpha.start();
-    sees_running(&agent, 1).await;
-    assert_eq!(alpha.units.held().asked.iter().filter(|asked| *asked == "start c-0").count(), 1);
+    wait_for_running(&agent, 1).await;
+    assert_eq!(alpha.units.held().asked.iter().filter(|action| *action == "start c-0").count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -84,7 +84,7 @@ async fn a_missing_store_or_wal_is_reported_and_no_second_cluster_is_bootstrappe
         id
     };
     let away = alpha.dir.path().join("away");
-    for path in [store(&alpha), log(&alpha)] {
+    for path in [store(&alpha), wal_segment(&alpha)] {
         std::fs::rename(&path, &away).unwrap();
         let refused = alpha.start().ended().await.expect_err("half of its data is missing");
         assert!(refused.contains(&alpha.dir.path().join("data/raft").display().to_string()), "{refused}");

@@ -4,12 +4,12 @@ use blixard_proto::api::{ConfirmDeadRequest, ResumeTakeoverRequest, StatusReply}
 use blixard_testkit::agents::{Api, FakeUnits, Host, manifest};
 use tonic::Code;
 
-use super::removal::falls_silent;
-use super::{apply, instance, leader, no_vm_runs_twice, node, sees_running, start};
+use super::removal::wait_until_unreachable;
+use super::{apply, assert_no_vm_runs_twice, instance, leader, node, start, wait_for_running};
 
-async fn confirm_dead(asked: &Api, name: &str) -> Result<(), tonic::Status> {
+async fn confirm_dead(api: &Api, name: &str) -> Result<(), tonic::Status> {
     let request = ConfirmDeadRequest { name: name.to_owned(), abandon_volumes: false };
-    asked.client().await.confirm_dead(request).await.map(|_| ())
+    api.client().await.confirm_dead(request).await.map(|_| ())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -17,27 +17,27 @@ async fn instances_of_a_node_confirmed_dead_start_elsewhere_and_stay_there_when_
     let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     apply(agents[0].as_ref().unwrap(), manifest(&[("a", ""), ("b", ""), ("c", "")])).await.unwrap();
-    let status = sees_running(agents[0].as_ref().unwrap(), 3).await;
+    let status = wait_for_running(agents[0].as_ref().unwrap(), 3).await;
     let at = leader(&status, &hosts);
     let (lost, name) = ((at + 1) % 3, hosts[(at + 1) % 3].name);
-    let asked = agents[at].take().unwrap();
-    let lives = confirm_dead(&asked, name).await.unwrap_err();
-    assert!(lives.message().contains(&format!("{name} answers, so it isn't dead")), "{lives}");
-    assert_eq!(confirm_dead(&asked, "delta").await.unwrap_err().code(), Code::NotFound);
-    let free = asked.client().await.resume_takeover(ResumeTakeoverRequest {}).await.unwrap_err();
+    let api = agents[at].take().unwrap();
+    let alive_error = confirm_dead(&api, name).await.unwrap_err();
+    assert!(alive_error.message().contains(&format!("{name} answers, so it isn't dead")), "{alive_error}");
+    assert_eq!(confirm_dead(&api, "delta").await.unwrap_err().code(), Code::NotFound);
+    let free = api.client().await.resume_takeover(ResumeTakeoverRequest {}).await.unwrap_err();
     assert!(free.message().contains("takeover is not frozen"), "{free}");
 
     // Simulate a power-off.
     agents[lost].take().unwrap().stop().await;
     hosts[lost].units = FakeUnits::default();
-    falls_silent(&asked, name).await;
+    wait_until_unreachable(&api, name).await;
     let unknown = |status: &StatusReply| status.instances.iter().filter(|vm| vm.state == "unknown").count() == 1;
-    let status = asked.sees("an instance that may run", unknown).await;
-    let its = status.instances.iter().find(|vm| vm.node == name).unwrap().name.clone();
-    assert!(instance(&status, &its).unwrap().reason.contains(&format!("`blixard node confirm-dead {name}`")));
-    confirm_dead(&asked, name).await.unwrap();
-    let status = sees_running(&asked, 3).await;
-    assert_ne!(instance(&status, &its).unwrap().node, name);
+    let status = api.sees("an instance that may run", unknown).await;
+    let instance_name = status.instances.iter().find(|vm| vm.node == name).unwrap().name.clone();
+    assert!(instance(&status, &instance_name).unwrap().reason.contains(&format!("`blixard node confirm-dead {name}`")));
+    confirm_dead(&api, name).await.unwrap();
+    let status = wait_for_running(&api, 3).await;
+    assert_ne!(instance(&status, &instance_name).unwrap().node, name);
     assert_eq!(node(&status, name).lease, "dead");
     assert!(status.problems.contains(&format!(
         "node {name} was confirmed dead: `blixard node remove {name} --dead` removes it from the cluster"
@@ -45,7 +45,7 @@ async fn instances_of_a_node_confirmed_dead_start_elsewhere_and_stay_there_when_
 
     let back = hosts[lost].start();
     let status = back.is_healthy().await;
-    assert_ne!(instance(&status, &its).unwrap().node, name);
+    assert_ne!(instance(&status, &instance_name).unwrap().node, name);
     assert_eq!(hosts[lost].units.held().asked, [""; 0], "what it ran is others' now");
-    no_vm_runs_twice(&hosts);
+    assert_no_vm_runs_twice(&hosts);
 }

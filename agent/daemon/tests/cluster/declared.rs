@@ -4,9 +4,9 @@ use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Api, Host, manifest};
 
 use super::certificates::rotate;
-use super::removal::{falls_silent, remove};
+use super::removal::{remove, wait_until_unreachable};
 use super::tokens::{create_token, with_token};
-use super::{apply, cluster, node, sees_running, sees_servers, waits_for};
+use super::{apply, cluster, node, wait_for_join_error, wait_for_running, wait_for_servers};
 
 /// A host's private key in PEM, and its public key in the manifest's format.
 struct Key {
@@ -23,11 +23,11 @@ impl Key {
 }
 
 /// Bootstraps a single-host cluster. Returns the host, its agent and the cluster's authority.
-async fn founded() -> (Host, Agent, String) {
-    let [founder] = Host::blank(["alpha"]);
-    let alpha = founder.start();
+async fn bootstrap_cluster() -> (Host, Agent, String) {
+    let [bootstrap_host] = Host::blank(["alpha"]);
+    let alpha = bootstrap_host.start();
     let authority = cluster(&alpha.is_healthy().await).authority.clone();
-    (founder, alpha, authority)
+    (bootstrap_host, alpha, authority)
 }
 
 /// Returns the host beta, which joins through `by` with `key`.
@@ -47,60 +47,61 @@ async fn declare(agent: &Api, key: Option<&Key>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_declared_host_joins_with_its_key_runs_vms_and_no_longer_needs_the_key() {
-    let (founder, alpha, authority) = founded().await;
+    let (bootstrap_host, alpha, authority) = bootstrap_cluster().await;
     let key = Key::generate();
     declare(&alpha, Some(&key)).await;
-    let host = beta(&founder, &key, &authority);
+    let host = beta(&bootstrap_host, &key, &authority);
     let agent = host.start();
-    sees_running(&agent, 1).await;
+    wait_for_running(&agent, 1).await;
     agent.stop().await;
     // After joining, neither the key file nor the declaration matters.
     declare(&alpha, Some(&Key::generate())).await;
     let [host] = [Host { key: Some(("nothing".to_owned(), authority)), ..host }];
     let agent = host.start();
-    sees_servers(&agent, 1, 2).await;
-    sees_running(&agent, 1).await;
+    wait_for_servers(&agent, 1, 2).await;
+    wait_for_running(&agent, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_with_an_undeclared_key_reports_what_to_declare_and_then_joins() {
-    let (founder, alpha, authority) = founded().await;
+    let (bootstrap_host, alpha, authority) = bootstrap_cluster().await;
     let key = Key::generate();
-    let host = beta(&founder, &key, &authority);
+    let host = beta(&bootstrap_host, &key, &authority);
     let agent = host.start();
-    waits_for(&agent, &["alpha@", "no key for beta", &format!("nodes.beta.publicKey to {}", key.public)]).await;
+    wait_for_join_error(&agent, &["alpha@", "no key for beta", &format!("nodes.beta.publicKey to {}", key.public)])
+        .await;
     declare(&alpha, Some(&Key::generate())).await;
-    waits_for(&agent, &["another key for beta", &key.public, "node.key_file"]).await;
-    assert_eq!(sees_nodes(&alpha).await, ["alpha"]);
+    wait_for_join_error(&agent, &["another key for beta", &key.public, "node.key_file"]).await;
+    assert_eq!(node_names(&alpha).await, ["alpha"]);
     declare(&alpha, Some(&key)).await;
-    sees_running(&agent, 1).await;
-    assert_eq!(sees_nodes(&alpha).await, ["alpha", "beta"]);
+    wait_for_running(&agent, 1).await;
+    assert_eq!(node_names(&alpha).await, ["alpha", "beta"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reinstalled_declared_host_joins_as_a_new_node_once_the_old_one_is_removed() {
-    let (founder, alpha, authority) = founded().await;
+    let (bootstrap_host, alpha, authority) = bootstrap_cluster().await;
     let key = Key::generate();
     declare(&alpha, Some(&key)).await;
-    let lost = beta(&founder, &key, &authority);
+    let lost = beta(&bootstrap_host, &key, &authority);
     let agent = lost.start();
-    assert_eq!(node(&sees_running(&agent, 1).await, "beta").id, 2);
+    assert_eq!(node(&wait_for_running(&agent, 1).await, "beta").id, 2);
     agent.stop().await;
-    let host = beta(&founder, &key, &authority);
+    let host = beta(&bootstrap_host, &key, &authority);
     let agent = host.start();
-    waits_for(&agent, &["the name beta is taken", "blixard node replace beta"]).await;
-    falls_silent(&alpha, "beta").await;
+    wait_for_join_error(&agent, &["the name beta is taken", "blixard node replace beta"]).await;
+    wait_until_unreachable(&alpha, "beta").await;
     remove(&alpha, "beta", true).await.unwrap();
-    assert_eq!(node(&sees_running(&agent, 1).await, "beta").id, 3);
+    assert_eq!(node(&wait_for_running(&agent, 1).await, "beta").id, 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_with_a_declared_key_cannot_join_by_any_other_method() {
-    let (founder, alpha, authority) = founded().await;
+    let (bootstrap_host, alpha, authority) = bootstrap_cluster().await;
     declare(&alpha, Some(&Key::generate())).await;
     let token = create_token(&alpha).await.token;
-    let by_key = beta(&founder, &Key::generate(), &authority);
-    let [by_token] = with_token(["beta"], &founder, &token);
+    let by_key = beta(&bootstrap_host, &Key::generate(), &authority);
+    let [by_token] = with_token(["beta"], &bootstrap_host, &token);
     let [blank] = Host::blank(["beta"]);
     let by_secret = Host { servers: by_key.servers.clone(), ..blank };
     for (host, words) in [
@@ -109,18 +110,18 @@ async fn a_host_with_a_declared_key_cannot_join_by_any_other_method() {
         (by_key, ["another key for beta", "node.key_file"]),
     ] {
         let agent = host.start();
-        waits_for(&agent, &words).await;
+        wait_for_join_error(&agent, &words).await;
         agent.stop().await;
     }
-    assert_eq!(sees_nodes(&alpha).await, ["alpha"]);
+    assert_eq!(node_names(&alpha).await, ["alpha"]);
     declare(&alpha, None).await;
-    let [unused] = with_token(["beta"], &founder, &token);
-    sees_running(&Host { zone: "b", ..unused }.start(), 1).await;
+    let [unused] = with_token(["beta"], &bootstrap_host, &token);
+    wait_for_running(&Host { zone: "b", ..unused }.start(), 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_with_the_wrong_authority_or_an_invalid_key_reports_it() {
-    let (founder, alpha, authority) = founded().await;
+    let (bootstrap_host, alpha, authority) = bootstrap_cluster().await;
     let key = Key::generate();
     declare(&alpha, Some(&key)).await;
     let (id, hash) = authority.split_once(':').unwrap();
@@ -129,26 +130,30 @@ async fn a_host_with_the_wrong_authority_or_an_invalid_key_reports_it() {
     for (authority, words) in
         [(other, ["alpha@", "blixard cluster authority"]), (foreign, [id, "cluster.authority is of"])]
     {
-        waits_for(&beta(&founder, &key, &authority).start(), &words).await;
+        wait_for_join_error(&beta(&bootstrap_host, &key, &authority).start(), &words).await;
     }
     let without = Key { pem: key.public.clone(), ..key };
-    waits_for(&beta(&founder, &without, &authority).start(), &["/key holds no Ed25519", "openssl genpkey"]).await;
-    assert_eq!(sees_nodes(&alpha).await, ["alpha"]);
+    wait_for_join_error(
+        &beta(&bootstrap_host, &without, &authority).start(),
+        &["/key holds no Ed25519", "openssl genpkey"],
+    )
+    .await;
+    assert_eq!(node_names(&alpha).await, ["alpha"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_configured_with_a_replaced_authority_needs_the_new_one() {
-    let (founder, alpha, old) = founded().await;
+    let (bootstrap_host, alpha, old) = bootstrap_cluster().await;
     let key = Key::generate();
     rotate(&alpha, None).await.unwrap();
     let is_over = |status: &proto::StatusReply| cluster(status).authority != old && status.problems.is_empty();
     let new = cluster(&alpha.sees("another authority", is_over).await).authority.clone();
     declare(&alpha, Some(&key)).await;
-    waits_for(&beta(&founder, &key, &old).start(), &["alpha@", "blixard cluster authority"]).await;
-    sees_running(&beta(&founder, &key, &new).start(), 1).await;
+    wait_for_join_error(&beta(&bootstrap_host, &key, &old).start(), &["alpha@", "blixard cluster authority"]).await;
+    wait_for_running(&beta(&bootstrap_host, &key, &new).start(), 1).await;
 }
 
-async fn sees_nodes(agent: &Api) -> Vec<String> {
+async fn node_names(agent: &Api) -> Vec<String> {
     let status = agent.sees("all of its nodes", |status| !status.nodes.is_empty()).await;
     status.nodes.into_iter().map(|node| node.name).collect()
 }

@@ -1,19 +1,19 @@
 //! The consistency check: servers compare their states, and a server that has diverged exits.
 
-use blixard_daemon::agent::Traits;
+use blixard_daemon::agent::AgentOptions;
 use blixard_testkit::agents::{Host, manifest};
 use redb::{Database, ReadableTable as _, TableDefinition};
 
-use super::{apply, cluster, sees_running, start};
+use super::{apply, cluster, start, wait_for_running};
 
 /// Returns hosts whose servers compare their states every second.
-fn watchful() -> [Host; 3] {
-    let traits = Traits { check_ticks: 100, ..Traits::default() };
+fn hosts_with_frequent_checks() -> [Host; 3] {
+    let traits = AgentOptions { check_ticks: 100, ..AgentOptions::default() };
     Host::blank(["alpha", "beta", "gamma"]).map(|host| Host { traits: traits.clone(), ..host })
 }
 
 /// Changes the last task id in an otherwise intact store, so that the state no longer matches the log.
-fn alter(host: &Host) {
+fn corrupt_state(host: &Host) {
     let counters = TableDefinition::<&[u8], &[u8]>::new("counters");
     let database = Database::open(host.dir.path().join("data/raft/state.redb")).unwrap();
     let transaction = database.begin_write().unwrap();
@@ -28,12 +28,12 @@ fn alter(host: &Host) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn servers_with_the_same_log_have_the_same_state() {
-    let hosts = watchful();
+    let hosts = hosts_with_frequent_checks();
     let agents = start(&hosts).await;
     let mut checked_at = 0;
     for name in ["a", "b", "c"] {
         apply(&agents[1], manifest(&[(name, "")])).await.unwrap();
-        sees_running(&agents[0], 1).await;
+        wait_for_running(&agents[0], 1).await;
         let equal = |status: &_| cluster(status).checked_at > checked_at && cluster(status).checked_equal == 3;
         checked_at = cluster(&agents[2].sees("another comparison", equal).await).checked_at;
     }
@@ -41,12 +41,12 @@ async fn servers_with_the_same_log_have_the_same_state() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_diverged_server_exits_and_the_others_continue() {
-    let hosts = watchful();
+    let hosts = hosts_with_frequent_checks();
     let [alpha, beta, gamma] = start(&hosts).await;
     apply(&alpha, manifest(&[("web", "")])).await.unwrap();
-    sees_running(&alpha, 1).await;
+    wait_for_running(&alpha, 1).await;
     gamma.stop().await;
-    alter(&hosts[2]);
+    corrupt_state(&hosts[2]);
     for _ in 0..2 {
         // After a restart it exits again immediately, because the failed check is in its log.
         let stopped = hosts[2].start().ended().await.unwrap_err();
@@ -54,10 +54,10 @@ async fn a_diverged_server_exits_and_the_others_continue() {
             assert!(stopped.contains(part), "{stopped}");
         }
     }
-    let told = |status: &blixard_proto::api::StatusReply| {
+    let is_reported = |status: &blixard_proto::api::StatusReply| {
         status.problems.iter().any(|problem| problem.contains("gamma has stopped: its state after log entry"))
     };
-    beta.sees("what is wrong with gamma", told).await;
+    beta.sees("what is wrong with gamma", is_reported).await;
     // Until gamma is known to be down, the scheduler may still place instances on it.
     alpha.sees("that gamma is down", |status| !super::node(status, "gamma").alive).await;
     apply(&alpha, manifest(&[("other", "")])).await.unwrap();

@@ -3,7 +3,7 @@
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Api, Host, manifest};
 
-use super::{apply, instance, leader, sees_running, sees_servers};
+use super::{apply, instance, leader, wait_for_running, wait_for_servers};
 
 /// Returns all events after the event number `after`.
 async fn history(api: &Api, after: u64) -> Vec<proto::Event> {
@@ -16,7 +16,7 @@ async fn history(api: &Api, after: u64) -> Vec<proto::Event> {
     events
 }
 
-fn of(events: &[proto::Event], instance: &str) -> Vec<String> {
+fn instance_events(events: &[proto::Event], instance: &str) -> Vec<String> {
     let of_it = events.iter().filter(|event| event.instance == instance);
     of_it.map(|event| format!("{} {}", event.kind, event.node)).collect()
 }
@@ -29,23 +29,23 @@ async fn every_host_serves_the_same_history_and_a_worker_resumes_it_from_another
     }
     let mut agents = hosts.each_ref().map(|host| Some(host.start()));
     let delta = agents[3].take().unwrap();
-    sees_servers(&delta, 3, 4).await;
+    wait_for_servers(&delta, 3, 4).await;
     apply(&delta, manifest(&[("web", "")])).await.unwrap();
-    let status = sees_running(&delta, 1).await;
+    let status = wait_for_running(&delta, 1).await;
     let home = instance(&status, "web-0").unwrap().node.clone();
-    let told = history(&delta, 0).await;
-    assert_eq!(told.iter().filter(|event| event.kind == "joined").count(), 4);
-    assert_eq!(of(&told, "web-0"), [format!("placed {home}"), format!("started {home}")]);
+    let initial = history(&delta, 0).await;
+    assert_eq!(initial.iter().filter(|event| event.kind == "joined").count(), 4);
+    assert_eq!(instance_events(&initial, "web-0"), [format!("placed {home}"), format!("started {home}")]);
     for agent in agents.iter().flatten() {
-        assert_eq!(history(agent, 0).await[..told.len()], told);
+        assert_eq!(history(agent, 0).await[..initial.len()], initial);
     }
 
-    let after = told.last().unwrap().number;
+    let after = initial.last().unwrap().number;
     let request = proto::EventsRequest { after, follow: true, vm: "more".to_owned(), ..Default::default() };
     let mut followed = delta.client().await.events(request).await.unwrap().into_inner();
     apply(&delta, manifest(&[("web", ""), ("more", "")])).await.unwrap();
     let (mut events, mut until) = (Vec::new(), after);
-    while of(&events, "more-0").len() < 2 {
+    while instance_events(&events, "more-0").len() < 2 {
         let reply = followed.message().await.unwrap().expect("it goes on");
         assert!(reply.until > until, "it is told how far it was looked");
         until = reply.until;

@@ -4,7 +4,10 @@ use blixard_proto::api as proto;
 use blixard_testkit::agents::{Host, manifest, manifest_of};
 use blixard_testkit::client::Client;
 
-use super::{PATIENCE, apply, cluster, leader, no_vm_runs_twice, node, sees_running, sees_whole, start};
+use super::{
+    REQUEST_TIMEOUT, apply, assert_no_vm_runs_twice, cluster, leader, node, start, wait_for_all_servers,
+    wait_for_running,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_uninitialised_hosts_form_one_cluster_in_any_start_order() {
@@ -20,7 +23,7 @@ async fn three_uninitialised_hosts_form_one_cluster_in_any_start_order() {
         }
         let mut ids = Vec::new();
         for agent in &agents {
-            let status = sees_whole(agent, 3).await;
+            let status = wait_for_all_servers(agent, 3).await;
             ids.push(cluster(&status).id.clone());
             for host in &hosts {
                 let shown = node(&status, host.name);
@@ -45,8 +48,8 @@ async fn a_single_host_bootstraps_a_cluster_and_accepts_a_proposal_immediately()
     let begin = std::time::Instant::now();
     assert_eq!(apply(&agent, manifest(&[("web", "")])).await.unwrap().result, "applied");
     let took = begin.elapsed();
-    assert!(took < PATIENCE, "{took:?}");
-    let status = sees_running(&agent, 1).await;
+    assert!(took < REQUEST_TIMEOUT, "{took:?}");
+    let status = wait_for_running(&agent, 1).await;
     assert_eq!(cluster(&status).servers, 1);
     assert_eq!(hosts[0].units.held().asked, ["start web-0"]);
 }
@@ -80,9 +83,9 @@ async fn a_proposal_on_any_node_returns_its_outcome() {
         assert!(refused.message().contains("no command"), "{refused}");
     }
     for agent in &agents {
-        sees_whole(agent, 3).await;
+        wait_for_all_servers(agent, 3).await;
     }
-    no_vm_runs_twice(&hosts);
+    assert_no_vm_runs_twice(&hosts);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -90,8 +93,8 @@ async fn replicas_spread_over_the_hosts_and_each_runs_once() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let agents = start(&hosts).await;
     apply(&agents[2], manifest(&[("a", ""), ("b", ""), ("c", "")])).await.unwrap();
-    let status = sees_running(&agents[0], 3).await;
-    no_vm_runs_twice(&hosts);
+    let status = wait_for_running(&agents[0], 3).await;
+    assert_no_vm_runs_twice(&hosts);
     for vm in &status.instances {
         let host = hosts.iter().find(|host| host.name == vm.node).unwrap();
         assert!(host.units.held().asked.contains(&format!("start {}", vm.name)));
@@ -111,21 +114,21 @@ async fn a_server_follows_a_leader_that_joined_while_it_was_down() {
     }
     let [alpha, beta, gone] = [0, 1, 2].map(|at| hosts[at].start());
     for agent in [&alpha, &beta, &gone] {
-        sees_whole(agent, 3).await;
+        wait_for_all_servers(agent, 3).await;
     }
     apply(&alpha, manifest_of(r#""servers": 5"#, &[])).await.unwrap();
     gone.stop().await;
     let mut agents = [Some(alpha), Some(beta), Some(hosts[3].start()), Some(hosts[4].start())];
     let at = [0, 1, 3, 4];
-    let mut leads = 0;
+    let mut leader_index = 0;
     // A stopping leader transfers leadership to any of the other three servers.
     for _ in 0..20 {
         let all_vote = |status: &proto::StatusReply| cluster(status).servers == 5 && !cluster(status).leader.is_empty();
-        leads = leader(&agents[2].as_ref().unwrap().sees("a leader of five", all_vote).await, &hosts);
-        let Some(leader) = at.iter().position(|at| *at == leads && leads < 3) else { break };
+        leader_index = leader(&agents[2].as_ref().unwrap().sees("a leader of five", all_vote).await, &hosts);
+        let Some(leader) = at.iter().position(|at| *at == leader_index && leader_index < 3) else { break };
         agents[leader].take().unwrap().stop().await;
-        agents[leader] = Some(hosts[leads].start());
+        agents[leader] = Some(hosts[leader_index].start());
     }
-    assert!(leads >= 3, "one of the new ones leads sooner or later");
-    sees_whole(&hosts[2].start(), 5).await;
+    assert!(leader_index >= 3, "one of the new ones leads sooner or later");
+    wait_for_all_servers(&hosts[2].start(), 5).await;
 }

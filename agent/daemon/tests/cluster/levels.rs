@@ -6,25 +6,25 @@ use blixard_core::command::{Command, Entry, ManifestOrigin};
 use blixard_core::driver::LogStore as _;
 use blixard_core::manifest::Manifest;
 use blixard_core::types::{Level, Timestamp};
-use blixard_daemon::agent::Traits;
+use blixard_daemon::agent::AgentOptions;
 use blixard_proto::api::{Node, StatusReply, StatusRequest, Upgrade};
 use blixard_testkit::agents::{Agent, Host, manifest, wait_for};
 use raft::eraftpb::{self, HardState};
 
-use super::{apply, cluster, sees_running, sees_whole, start};
+use super::{apply, cluster, start, wait_for_all_servers, wait_for_running};
 
 const NEWEST: Level = Level::NEWEST;
 
 /// An agent that supports only feature level 0.
-fn older() -> Traits {
-    Traits { understands: Level(0), check_ticks: 1000, ..Traits::default() }
+fn older() -> AgentOptions {
+    AgentOptions { max_level: Level(0), check_ticks: 1000, ..AgentOptions::default() }
 }
 
-fn newer() -> Traits {
-    Traits { check_ticks: 1000, ..Traits::default() }
+fn newer() -> AgentOptions {
+    AgentOptions { check_ticks: 1000, ..AgentOptions::default() }
 }
 
-fn of_older_agents() -> [Host; 3] {
+fn hosts_with_older_agents() -> [Host; 3] {
     let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
     for host in &mut hosts {
         host.traits = older();
@@ -32,11 +32,11 @@ fn of_older_agents() -> [Host; 3] {
     hosts
 }
 
-async fn sees_level(agent: &Agent, level: u64) {
+async fn wait_for_level(agent: &Agent, level: u64) {
     agent.sees("the level", |status| cluster(status).feature_level == level).await;
 }
 
-async fn is_told_to_upgrade(host: &Host) {
+async fn assert_upgrade_required(host: &Host) {
     let refused = host.start().ended().await.unwrap_err();
     let why = format!("the cluster is at feature level {NEWEST}, and this agent understands 0 at most");
     assert!(refused.contains(&why), "{refused}");
@@ -45,9 +45,9 @@ async fn is_told_to_upgrade(host: &Host) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_level_rises_when_the_last_agent_is_upgraded_and_older_agents_exit() {
-    let mut hosts = of_older_agents();
+    let mut hosts = hosts_with_older_agents();
     let [alpha, beta, gamma] = start(&hosts).await;
-    sees_level(&alpha, 0).await;
+    wait_for_level(&alpha, 0).await;
 
     beta.stop().await;
     hosts[1].traits = newer();
@@ -61,28 +61,32 @@ async fn the_level_rises_when_the_last_agent_is_upgraded_and_older_agents_exit()
     for agent in [&beta, &gamma] {
         let waits = |upgrade: &Upgrade| (upgrade.level, &*upgrade.waits_for) == (NEWEST.0, &["alpha".to_owned()]);
         agent.sees("for whom it waits", |status| cluster(status).upgrade.as_ref().is_some_and(waits)).await;
-        assert_eq!(cluster(&sees_whole(agent, 3).await).feature_level, 0, "alpha would not understand the next one");
+        assert_eq!(
+            cluster(&wait_for_all_servers(agent, 3).await).feature_level,
+            0,
+            "alpha would not understand the next one"
+        );
     }
     alpha.stop().await;
     hosts[0].traits = newer();
     let alpha = hosts[0].start();
     for agent in [&alpha, &beta, &gamma] {
-        sees_level(agent, NEWEST.0).await;
+        wait_for_level(agent, NEWEST.0).await;
     }
 
     gamma.stop().await;
     hosts[2].traits = older();
-    is_told_to_upgrade(&hosts[2]).await;
+    assert_upgrade_required(&hosts[2]).await;
 
     apply(&alpha, manifest(&[("web", "")])).await.unwrap();
-    sees_running(&beta, 1).await;
+    wait_for_running(&beta, 1).await;
     hosts[2].traits = newer();
-    sees_whole(&hosts[2].start(), 3).await;
+    wait_for_all_servers(&hosts[2].start(), 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hosts_can_downgrade_until_the_level_rises_and_status_shows_the_deadline() {
-    let mut hosts = of_older_agents();
+    let mut hosts = hosts_with_older_agents();
     for host in &mut hosts {
         host.level_after = 3600;
     }
@@ -92,14 +96,14 @@ async fn hosts_can_downgrade_until_the_level_rises_and_status_shows_the_deadline
         }
         let agents = start(&hosts).await;
         for agent in &agents {
-            let rises = traits.understands == NEWEST;
+            let rises = traits.max_level == NEWEST;
             let in_an_hour = |upgrade: &Upgrade| {
                 let left = upgrade.rises_at.saturating_sub(now().0);
                 upgrade.waits_for.is_empty() && (3_500_000..=3_600_000).contains(&left)
             };
-            let is_said =
+            let is_reported =
                 |status: &StatusReply| cluster(status).upgrade.as_ref().map(in_an_hour) == rises.then_some(true);
-            let status = agent.sees("until when there is a way back", is_said).await;
+            let status = agent.sees("until when there is a way back", is_reported).await;
             assert_eq!(cluster(&status).feature_level, 0);
         }
         for agent in agents {
@@ -114,29 +118,29 @@ async fn an_uninitialised_host_with_an_older_agent_must_upgrade_to_join() {
     alpha.servers.pop();
     beta.traits = older();
     let running = alpha.start();
-    sees_level(&running, NEWEST.0).await;
+    wait_for_level(&running, NEWEST.0).await;
     let waiting = beta.start();
     let mut client = waiting.client().await;
     wait_for("the reason", async || {
-        let told = client.status(StatusRequest::default()).await.unwrap_err();
+        let error = client.status(StatusRequest::default()).await.unwrap_err();
         let why = format!("the agent of beta is too old: the cluster is at feature level {NEWEST}");
-        let is_told = told.message().contains(&why);
-        if is_told { Ok(()) } else { Err(told.message().to_owned()) }
+        let has_reason = error.message().contains(&why);
+        if has_reason { Ok(()) } else { Err(error.message().to_owned()) }
     })
     .await;
 }
 
-fn open_log(host: &Host) -> (Wal, Replay) {
+fn open_wal(host: &Host) -> (Wal, Replay) {
     Wal::open(&host.dir.path().join("data/raft/log")).unwrap()
 }
 
 /// Writes two entries to a host's WAL after index `after`, as if a quorum had committed them.
-fn commit(host: &Host, behind: u64, commands: [Vec<u8>; 2]) {
-    let (mut log, replay) = open_log(host);
+fn commit(host: &Host, after: u64, commands: [Vec<u8>; 2]) {
+    let (mut log, replay) = open_wal(host);
     let HardState { term, vote, .. } = replay.hard_state;
     let entry = |(index, data)| eraftpb::Entry { index, term, data, ..eraftpb::Entry::default() };
-    let entries: Vec<_> = (behind + 1..).zip(commands).map(entry).collect();
-    log.write(&entries, Some(&HardState { term, vote, commit: behind + 2 })).unwrap();
+    let entries: Vec<_> = (after + 1..).zip(commands).map(entry).collect();
+    log.write(&entries, Some(&HardState { term, vote, commit: after + 2 })).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -150,7 +154,7 @@ async fn an_agent_exits_at_a_log_entry_of_a_newer_version_and_applies_nothing_af
     let readable = Entry { at: Timestamp(0), decided_in: None, request: None, command }.encode();
     let mut newer = readable.clone();
     newer[0] = u8::try_from(NEWEST.0 + 1).unwrap();
-    let last = open_log(&alpha).1.entries.last().expect("it is not cut yet").index;
+    let last = open_wal(&alpha).1.entries.last().expect("it is not cut yet").index;
     commit(&alpha, last, [newer, readable.clone()]);
     for _ in 0..2 {
         let stopped = alpha.start().ended().await.unwrap_err();
@@ -160,7 +164,7 @@ async fn an_agent_exits_at_a_log_entry_of_a_newer_version_and_applies_nothing_af
     assert_eq!(alpha.units.held().asked, Vec::<String>::new());
     // With the unreadable entry replaced by an empty one, the next entry is applied.
     commit(&alpha, last, [Vec::new(), readable]);
-    sees_running(&alpha.start(), 1).await;
+    wait_for_running(&alpha.start(), 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -170,7 +174,7 @@ async fn servers_and_workers_overcommit_once_the_level_rises_without_a_restart()
         // Appended to the `[resources]` table.
         (host.traits, host.tables) = (newer(), "cpu_overcommit = 4\n".to_owned());
     }
-    hosts[0].traits.understands = Level(6);
+    hosts[0].traits.max_level = Level(6);
     hosts[2].role = "worker";
     let all_offer = |vcpus: u64| {
         move |status: &StatusReply| {
@@ -180,7 +184,7 @@ async fn servers_and_workers_overcommit_once_the_level_rises_without_a_restart()
     };
     let [alpha, beta, _gamma] = hosts.each_ref().map(Host::start);
     beta.sees("the capacity of level 6", all_offer(4)).await;
-    sees_level(&beta, 6).await;
+    wait_for_level(&beta, 6).await;
     alpha.stop().await;
     hosts[0].traits = newer();
     let _alpha = hosts[0].start();

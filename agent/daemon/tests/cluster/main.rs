@@ -36,33 +36,33 @@ use blixard_testkit::agents::{Agent, Api, Host, wait_for};
 use tonic::Code;
 
 /// The timeout of a proposal or read, as stated in their error messages.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Starts all hosts, and waits until each reports a healthy cluster in which all are servers.
 async fn start<const N: usize>(hosts: &[Host; N]) -> [Agent; N] {
     let agents = hosts.each_ref().map(Host::start);
     for agent in &agents {
-        sees_whole(agent, N).await;
+        wait_for_all_servers(agent, N).await;
     }
     agents
 }
 
-async fn sees_whole(agent: &Api, servers: usize) -> proto::StatusReply {
-    sees_servers(agent, servers, servers).await
+async fn wait_for_all_servers(agent: &Api, servers: usize) -> proto::StatusReply {
+    wait_for_servers(agent, servers, servers).await
 }
 
 /// Waits until the cluster is healthy and has this many voting servers and nodes.
-async fn sees_servers(agent: &Api, servers: usize, nodes: usize) -> proto::StatusReply {
-    let whole = |status: &proto::StatusReply| {
+async fn wait_for_servers(agent: &Api, servers: usize, nodes: usize) -> proto::StatusReply {
+    let is_healthy = |status: &proto::StatusReply| {
         let voters = status.cluster.as_ref().is_some_and(|cluster| cluster.servers as usize == servers);
         let is_known = |problem: &String| servers == 2 && problem.contains("the loss of either of the 2 servers");
         voters && status.nodes.len() == nodes && status.problems.iter().all(is_known)
     };
-    agent.sees("a whole and healthy cluster", whole).await
+    agent.sees("a whole and healthy cluster", is_healthy).await
 }
 
 /// Waits until the reason why a host has not joined contains all of `words`, and returns the reason.
-async fn waits_for(api: &Api, words: &[&str]) -> String {
+async fn wait_for_join_error(api: &Api, words: &[&str]) -> String {
     let mut client = api.client().await;
     wait_for(&format!("{words:?}"), async || match client.status(proto::StatusRequest::default()).await {
         Ok(reply) => panic!("it became a member: {:?}", reply.into_inner()),
@@ -80,7 +80,7 @@ async fn apply(agent: &Api, json: Vec<u8>) -> Result<proto::ApplyReply, tonic::S
 }
 
 /// Waits until there are exactly `count` instances and all are running.
-async fn sees_running(agent: &Api, count: usize) -> proto::StatusReply {
+async fn wait_for_running(agent: &Api, count: usize) -> proto::StatusReply {
     let run = |status: &proto::StatusReply| {
         status.instances.len() == count && status.instances.iter().all(|vm| vm.state == "running")
     };
@@ -106,7 +106,7 @@ fn leader<const N: usize>(status: &proto::StatusReply, hosts: &[Host; N]) -> usi
 }
 
 /// Asserts that no instance is active on more than one host.
-fn no_vm_runs_twice<const N: usize>(hosts: &[Host; N]) {
+fn assert_no_vm_runs_twice<const N: usize>(hosts: &[Host; N]) {
     let mut running: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for host in hosts {
         for (instance, vm) in &host.units.held().observed.vms {

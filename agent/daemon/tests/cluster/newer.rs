@@ -18,7 +18,7 @@ fn overwrite(file: &Path, at: usize, with: &[u8]) {
 }
 
 /// Writes a row to the store's `meta` table.
-fn put(dir: &Path, row: &str, value: &[u8]) {
+fn put_meta_row(dir: &Path, row: &str, value: &[u8]) {
     let database = Database::open(dir.join("state.redb")).unwrap();
     let transaction = database.begin_write().unwrap();
     transaction.open_table(TableDefinition::<&str, &[u8]>::new("meta")).unwrap().insert(row, value).unwrap();
@@ -43,14 +43,14 @@ fn append_unknown_record(dir: &Path) {
 const CHANGES: [(&str, Change); 9] = [
     ("another format of the log", |dir| overwrite(&segment(dir), 8, &[2])),
     ("another kind of record in the log", append_unknown_record),
-    ("another format of the store", |dir| put(dir, "format", &2_u32.to_le_bytes())),
+    ("another format of the store", |dir| put_meta_row(dir, "format", &2_u32.to_le_bytes())),
     ("another layout of the store's file", |dir| {
         for version_at in [64, 192] {
             overwrite(&dir.join("state.redb"), version_at, &[4]);
         }
     }),
-    ("another checkpoint", |dir| put(dir, "checkpoint", &[0xff])),
-    ("another seat", |dir| put(dir, "identity", &[9])),
+    ("another checkpoint", |dir| put_meta_row(dir, "checkpoint", &[0xff])),
+    ("another seat", |dir| put_meta_row(dir, "identity", &[9])),
     ("another format of a snapshot", |dir| {
         std::fs::write(dir.join("state.redb.snapshot"), b"blixard snapshot\n\x02\0\0\0").unwrap();
     }),

@@ -6,15 +6,15 @@ use blixard_core::types::Level;
 use blixard_proto::api::StatusReply;
 use blixard_testkit::agents::{Host, free_address};
 
-use super::{cluster, sees_whole};
+use super::{cluster, wait_for_all_servers};
 
-fn take_port(host: &mut Host) -> TcpListener {
+fn occupy_metrics_port(host: &mut Host) -> TcpListener {
     let address = free_address();
     host.tables = format!("[metrics]\nlisten = \"{address}\"\n");
     TcpListener::bind(address).unwrap()
 }
 
-fn names_beta(status: &StatusReply) -> bool {
+fn reports_beta_conflict(status: &StatusReply) -> bool {
     matches!(&status.problems[..], [problem] if problem.starts_with("beta can't listen on"))
 }
 
@@ -24,10 +24,10 @@ async fn every_host_reports_a_workers_port_conflict_until_the_port_is_free() {
     alpha.servers.pop();
     beta.servers.pop();
     beta.role = "worker";
-    let taken = take_port(&mut beta);
+    let taken = occupy_metrics_port(&mut beta);
     let agents = [alpha.start(), beta.start()];
     for agent in &agents {
-        agent.sees("the fault", names_beta).await;
+        agent.sees("the fault", reports_beta_conflict).await;
     }
     drop(taken);
     for agent in &agents {
@@ -38,12 +38,12 @@ async fn every_host_reports_a_workers_port_conflict_until_the_port_is_free() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_with_a_port_conflict_registers_at_an_older_level_and_reports_it_once_the_level_rises() {
     let [mut alpha, mut beta, gamma] = Host::blank(["alpha", "beta", "gamma"]);
-    alpha.traits.understands = Level(5);
-    let _taken = take_port(&mut beta);
+    alpha.traits.max_level = Level(5);
+    let _taken = occupy_metrics_port(&mut beta);
     let (older, newer, _third) = (alpha.start(), beta.start(), gamma.start());
-    assert_eq!(cluster(&sees_whole(&older, 3).await).feature_level, 5);
-    newer.sees("its own fault", names_beta).await;
+    assert_eq!(cluster(&wait_for_all_servers(&older, 3).await).feature_level, 5);
+    newer.sees("its own fault", reports_beta_conflict).await;
     older.stop().await;
-    alpha.traits.understands = Level::NEWEST;
-    alpha.start().sees("the fault", names_beta).await;
+    alpha.traits.max_level = Level::NEWEST;
+    alpha.start().sees("the fault", reports_beta_conflict).await;
 }

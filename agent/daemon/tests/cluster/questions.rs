@@ -7,7 +7,7 @@ use blixard_proto::api::{MeasureReply, MeasureRequest};
 use blixard_testkit::agents::{Api, Host, manifest};
 use tonic::{Code, Status};
 
-use super::{apply, sees_running, sees_servers};
+use super::{apply, wait_for_running, wait_for_servers};
 
 async fn measure(api: &Api, instance: &str) -> Result<Option<u64>, Status> {
     let reply = api.client().await.measure(MeasureRequest { instance: instance.to_owned() }).await?;
@@ -26,24 +26,24 @@ async fn an_instance_request_is_routed_to_its_host_or_fails_with_the_reason() {
         host.units.held().usage = Usage { memory_bytes: Some(memory), cpu_ns: Some(memory * 10), ..Usage::default() };
     }
     let [alpha, beta, gamma] = hosts.each_ref().map(Host::start);
-    sees_servers(&alpha, 1, 3).await;
+    wait_for_servers(&alpha, 1, 3).await;
     let zones = ["alpha", "beta", "gamma"].map(|zone| format!(r#", "requires": {{ "zone": "{zone}" }}"#));
     apply(&beta, manifest(&[("a", &zones[0]), ("b", &zones[1]), ("c", &zones[2])])).await.unwrap();
-    sees_running(&alpha, 3).await;
-    for asked in [&alpha, &beta, &gamma] {
+    wait_for_running(&alpha, 3).await;
+    for api in [&alpha, &beta, &gamma] {
         for (instance, memory) in [("a-0", 1), ("b-0", 2), ("c-0", 3)] {
-            assert_eq!(measure(asked, instance).await.unwrap(), Some(memory), "{instance}");
+            assert_eq!(measure(api, instance).await.unwrap(), Some(memory), "{instance}");
         }
-        let nowhere = measure(asked, "d-0").await.unwrap_err();
-        let told = "d-0 is on no host: see why with `blixard explain d-0`";
-        assert_eq!((nowhere.code(), nowhere.message()), (Code::FailedPrecondition, told));
-        assert_eq!(measure(asked, "../d").await.unwrap_err().code(), Code::InvalidArgument);
+        let nowhere = measure(api, "d-0").await.unwrap_err();
+        let expected = "d-0 is on no host: see why with `blixard explain d-0`";
+        assert_eq!((nowhere.code(), nowhere.message()), (Code::FailedPrecondition, expected));
+        assert_eq!(measure(api, "../d").await.unwrap_err().code(), Code::InvalidArgument);
     }
 
     let is_refused = async |why: &str| {
-        for asked in [&alpha, &beta] {
+        for api in [&alpha, &beta] {
             let begun = Instant::now();
-            let refused = measure(asked, "c-0").await.unwrap_err();
+            let refused = measure(api, "c-0").await.unwrap_err();
             assert!(refused.message().starts_with("c-0 is on gamma, which can't be asked: "), "{refused}");
             assert!(
                 refused.message().ends_with(&format!("{why}; see `systemctl status blixard` on gamma")),

@@ -3,14 +3,17 @@
 use std::time::Instant;
 
 use blixard_core::unit::{ObservedVm, UnitPhase};
-use blixard_daemon::agent::Traits;
+use blixard_daemon::agent::AgentOptions;
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Host, manifest, wait_for};
 use tokio::task::JoinHandle;
 use tonic::Code;
 
-use super::damage::log;
-use super::{PATIENCE, apply, cluster, instance, leader, no_vm_runs_twice, sees_running, sees_whole, start};
+use super::damage::wal_segment;
+use super::{
+    REQUEST_TIMEOUT, apply, assert_no_vm_runs_twice, cluster, instance, leader, start, wait_for_all_servers,
+    wait_for_running,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_proposals_and_reads_fail_clearly_and_status_reports_it() {
@@ -30,15 +33,15 @@ async fn without_a_quorum_proposals_and_reads_fail_clearly_and_status_reports_it
     let refused = alpha.client().await.explain(explain).await.unwrap_err();
     assert_eq!(refused.code(), Code::DeadlineExceeded, "{refused}");
     assert!(refused.message().contains("no quorum"), "{refused}");
-    assert!(begin.elapsed() < 4 * PATIENCE, "{:?}", begin.elapsed());
+    assert!(begin.elapsed() < 4 * REQUEST_TIMEOUT, "{:?}", begin.elapsed());
     // After a while, the status names the unreachable servers, and explains how to recover without them.
-    let way_out = |text: &str| {
+    let has_recovery_hint = |text: &str| {
         let lost = ["beta (", "gamma ("].iter().all(|name| text.contains(name));
         lost && text.contains("of 3 servers alpha answers") && text.contains("`blixard cluster recover`")
     };
-    alpha.sees("the way out", |status| status.problems.iter().any(|problem| way_out(problem))).await;
+    alpha.sees("the way out", |status| status.problems.iter().any(|problem| has_recovery_hint(problem))).await;
     let refused = apply(&alpha, manifest(&[("web", "")])).await.unwrap_err();
-    assert!(way_out(refused.message()), "{refused}");
+    assert!(has_recovery_hint(refused.message()), "{refused}");
     assert!(!cluster(&status).confirmed, "nobody could confirm it");
 
     // Stale reads are still served from this node's local state.
@@ -66,9 +69,9 @@ async fn without_a_quorum_proposals_and_reads_fail_clearly_and_status_reports_it
     assert_eq!(apply(&beta, manifest(&[("web", "")])).await.unwrap().result, "applied");
     let gamma = hosts[2].start();
     for agent in [&alpha, &beta, &gamma] {
-        sees_whole(agent, 3).await;
+        wait_for_all_servers(agent, 3).await;
     }
-    no_vm_runs_twice(&hosts);
+    assert_no_vm_runs_twice(&hosts);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -83,15 +86,15 @@ async fn an_agent_waiting_for_a_quorum_shuts_down_on_request() {
     alpha.stop().await;
 }
 
-pub type Change = JoinHandle<Result<tonic::Response<proto::ApplyReply>, tonic::Status>>;
+pub type PendingApply = JoinHandle<Result<tonic::Response<proto::ApplyReply>, tonic::Status>>;
 
 /// Returns the hosts, the index and agent of a leader whose followers have stopped, and a proposal that is only in the
 /// leader's log. The leader keeps its role for longer than the proposal timeout.
-pub async fn left_alone() -> ([Host; 3], usize, Agent, Change) {
-    let traits = Traits { election_ticks: 3000, ..Traits::default() };
+pub async fn leader_without_followers() -> ([Host; 3], usize, Agent, PendingApply) {
+    let traits = AgentOptions { election_ticks: 3000, ..AgentOptions::default() };
     let hosts = Host::blank(["alpha", "beta", "gamma"]).map(|host| Host { traits: traits.clone(), ..host });
     let mut agents = start(&hosts).await.map(Some);
-    let at = leader(&sees_whole(agents[0].as_ref().unwrap(), 3).await, &hosts);
+    let at = leader(&wait_for_all_servers(agents[0].as_ref().unwrap(), 3).await, &hosts);
     let [alone, first, second] = [at, (at + 1) % 3, (at + 2) % 3].map(|at| agents[at].take().unwrap());
     tokio::join!(first.stop(), second.stop());
     let mut client = alone.client().await;
@@ -100,7 +103,7 @@ pub async fn left_alone() -> ([Host; 3], usize, Agent, Change) {
         client.apply(request).await
     });
     wait_for("the change in the log", async || {
-        let log = std::fs::read(log(&hosts[at])).unwrap();
+        let log = std::fs::read(wal_segment(&hosts[at])).unwrap();
         if log.windows(6).any(|bytes| bytes == b"lonely") { Ok(()) } else { Err(format!("{} bytes", log.len())) }
     })
     .await;
@@ -108,31 +111,31 @@ pub async fn left_alone() -> ([Host; 3], usize, Agent, Change) {
 }
 
 #[track_caller]
-fn is_unknown(told: &tonic::Status) {
-    assert_eq!(told.code(), Code::DeadlineExceeded, "{told}");
-    assert!(told.message().contains("the outcome is unknown"), "{told}");
+fn assert_outcome_unknown(error: &tonic::Status) {
+    assert_eq!(error.code(), Code::DeadlineExceeded, "{error}");
+    assert!(error.message().contains("the outcome is unknown"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_proposal_that_times_out_has_an_unknown_outcome_and_may_commit_later() {
-    let (hosts, at, alone, change) = left_alone().await;
-    is_unknown(&change.await.unwrap().unwrap_err());
+    let (hosts, at, alone, change) = leader_without_followers().await;
+    assert_outcome_unknown(&change.await.unwrap().unwrap_err());
     let _follower = hosts[(at + 1) % 3].start();
     alone.sees("the change", |status| instance(status, "lonely-0").is_some()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_proposal_in_flight_at_shutdown_has_an_unknown_outcome() {
-    let (_hosts, _, alone, change) = left_alone().await;
+    let (_hosts, _, alone, change) = leader_without_followers().await;
     alone.stop().await;
-    is_unknown(&change.await.unwrap().unwrap_err());
+    assert_outcome_unknown(&change.await.unwrap().unwrap_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_transfers_leadership_before_shutting_down() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
-    let status = sees_whole(agents[0].as_ref().unwrap(), 3).await;
+    let status = wait_for_all_servers(agents[0].as_ref().unwrap(), 3).await;
     let (at, term) = (leader(&status, &hosts), cluster(&status).term);
     let follower = (at + 1) % 3;
     agents[at].take().unwrap().stop().await;
@@ -154,24 +157,24 @@ async fn a_leader_transfers_leadership_before_shutting_down() {
 async fn leadership_is_transferred_to_the_named_server_from_any_host() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
-    let transfer = async |asked: &Agent, name: &str| {
+    let transfer = async |via: &Agent, name: &str| {
         let request = proto::TransferLeaderRequest { name: name.to_owned() };
-        asked.client().await.transfer_leader(request).await.map(|reply| reply.into_inner().leader)
+        via.client().await.transfer_leader(request).await.map(|reply| reply.into_inner().leader)
     };
-    let at = leader(&sees_whole(agents[0].as_ref().unwrap(), 3).await, &hosts);
+    let at = leader(&wait_for_all_servers(agents[0].as_ref().unwrap(), 3).await, &hosts);
     // Send the request to the leader, to the target, and to a third server.
-    for (asks, leads) in [(at, (at + 1) % 3), ((at + 2) % 3, (at + 2) % 3), (at, (at + 1) % 3)] {
-        let agent = agents[asks].as_ref().unwrap();
-        assert_eq!(transfer(agent, hosts[leads].name).await.unwrap(), hosts[leads].name);
-        agent.sees("the new leader", |status| cluster(status).leader == hosts[leads].name).await;
+    for (via_index, leader_index) in [(at, (at + 1) % 3), ((at + 2) % 3, (at + 2) % 3), (at, (at + 1) % 3)] {
+        let agent = agents[via_index].as_ref().unwrap();
+        assert_eq!(transfer(agent, hosts[leader_index].name).await.unwrap(), hosts[leader_index].name);
+        agent.sees("the new leader", |status| cluster(status).leader == hosts[leader_index].name).await;
     }
-    let (leads, stays, stops) = ((at + 1) % 3, at, (at + 2) % 3);
-    let agent = agents[leads].as_ref().unwrap();
-    let refused = transfer(agent, hosts[leads].name).await.unwrap_err();
+    let (leader_index, stays, stops) = ((at + 1) % 3, at, (at + 2) % 3);
+    let agent = agents[leader_index].as_ref().unwrap();
+    let refused = transfer(agent, hosts[leader_index].name).await.unwrap_err();
     assert!(refused.message().contains("leads already"), "{refused}");
     assert_eq!(transfer(agent, "delta").await.unwrap_err().code(), Code::NotFound);
     agents[stops].take().unwrap().stop().await;
-    let agent = agents[leads].as_ref().unwrap();
+    let agent = agents[leader_index].as_ref().unwrap();
     agent
         .sees("its silence", |status| status.nodes.iter().any(|node| node.name == hosts[stops].name && !node.alive))
         .await;
@@ -185,7 +188,7 @@ async fn after_a_restart_no_unit_changes_before_the_cluster_confirms_the_state()
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let [alpha, beta, gamma] = start(&hosts).await;
     apply(&gamma, manifest(&[("a", ""), ("b", ""), ("c", "")])).await.unwrap();
-    let status = sees_running(&gamma, 3).await;
+    let status = wait_for_running(&gamma, 3).await;
     let own = status.instances.iter().find(|vm| vm.node == "gamma").expect("replicas are spread").name.clone();
     gamma.stop().await;
     // Meanwhile, the other servers commit a change that gamma misses.
@@ -196,23 +199,23 @@ async fn after_a_restart_no_unit_changes_before_the_cluster_confirms_the_state()
     beta.stop().await;
 
     // With its stale state, gamma would stop the stray VM and start the removed one.
-    let held = || hosts[2].units.held();
+    let units = || hosts[2].units.held();
     let stray = || "stray-0".parse().unwrap();
-    let vm = held().observed.vms.remove(&own.parse().unwrap()).unwrap();
-    held().observed.vms.insert(stray(), ObservedVm { phase: UnitPhase::Running, ..vm });
-    held().asked.clear();
+    let vm = units().observed.vms.remove(&own.parse().unwrap()).unwrap();
+    units().observed.vms.insert(stray(), ObservedVm { phase: UnitPhase::Running, ..vm });
+    units().asked.clear();
     let gamma = hosts[2].start();
     for _ in 0..2 {
         // Each response takes as long as the read timeout.
         let status = gamma.sees("no quorum", |status| !cluster(status).quorum).await;
         assert!(instance(&status, &own).is_some(), "it knows no better");
-        assert_eq!(held().asked, Vec::<String>::new());
+        assert_eq!(units().asked, Vec::<String>::new());
     }
     let _alpha = hosts[0].start();
     gamma.sees("the decision", |status| instance(status, &own).is_none() && cluster(status).quorum).await;
     wait_for("the stray to be stopped", async || {
-        if held().observed.vms.is_empty() { Ok(()) } else { Err(format!("{:?}", held().observed.vms)) }
+        if units().observed.vms.is_empty() { Ok(()) } else { Err(format!("{:?}", units().observed.vms)) }
     })
     .await;
-    assert!(!held().asked.contains(&format!("start {own}")), "{:?}", held().asked);
+    assert!(!units().asked.contains(&format!("start {own}")), "{:?}", units().asked);
 }

@@ -6,35 +6,38 @@ use blixard_daemon::agent::recovery::{self, RecoveryError};
 use blixard_testkit::agents::{Agent, Api, Host, manifest, wait_for};
 
 use super::removal::remove;
-use super::{apply, cluster, instance, leader, no_vm_runs_twice, node, sees_running, sees_servers, sees_whole, start};
+use super::{
+    apply, assert_no_vm_runs_twice, cluster, instance, leader, node, start, wait_for_all_servers, wait_for_running,
+    wait_for_servers,
+};
 
 /// Recovers a single-host cluster from this host's data. Returns the new epoch.
 fn recover(host: &Host) -> u64 {
-    recovery::examine(host.config(), Level::NEWEST).unwrap().recover().unwrap().number
+    recovery::load_survivor(host.config(), Level::NEWEST).unwrap().recover().unwrap().number
 }
 
 fn units(host: &Host) -> Vec<String> {
     host.units.held().observed.vms.keys().map(ToString::to_string).collect()
 }
 
-async fn is_absent(agent: &Api, names: &[&str]) {
+async fn wait_until_absent(agent: &Api, names: &[&str]) {
     agent
         .sees("who is absent", |status| {
             let is_absent = |name: &&str| node(status, name).role == "absent";
-            let told =
+            let report =
                 status.problems.iter().any(|problem| problem.contains("recovered") && problem.contains(names[0]));
-            cluster(status).quorum && told && names.iter().all(is_absent)
+            cluster(status).quorum && report && names.iter().all(is_absent)
         })
         .await;
 }
 
 /// Starts three hosts with one VM each, and stops the first two agents.
-async fn lost() -> ([Host; 3], [Option<Agent>; 3]) {
+async fn cluster_without_quorum() -> ([Host; 3], [Option<Agent>; 3]) {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     apply(agents[0].as_ref().unwrap(), manifest(&[("a", ""), ("b", ""), ("c", "")])).await.unwrap();
     for agent in agents.iter().flatten() {
-        sees_running(agent, 3).await;
+        wait_for_running(agent, 3).await;
     }
     for agent in &mut agents[..2] {
         agent.take().unwrap().stop().await;
@@ -44,11 +47,11 @@ async fn lost() -> ([Host; 3], [Option<Agent>; 3]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoined() {
-    let (hosts, [.., gamma]) = lost().await;
+    let (hosts, [.., gamma]) = cluster_without_quorum().await;
     assert_eq!(recover(&hosts[1]), 2);
     hosts[1].units.held().asked.clear();
     let beta = hosts[1].start();
-    is_absent(&beta, &["alpha", "gamma"]).await;
+    wait_until_absent(&beta, &["alpha", "gamma"]).await;
     let before = units(&hosts[1]);
     assert_eq!(before.len(), 1);
     let declared = manifest(&[("a", ""), ("b", ""), ("c", ""), ("d", "")]);
@@ -60,17 +63,17 @@ async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoine
     // A member of the old epoch is refused, and its VMs keep running.
     let old = units(&hosts[2]);
     let gamma = gamma.unwrap();
-    let is_told = |status: &blixard_proto::api::StatusReply| {
+    let is_reported = |status: &blixard_proto::api::StatusReply| {
         status.problems.iter().any(|problem| problem.contains("epoch 2-") && problem.contains("blixard cluster rejoin"))
     };
-    let id = node(&gamma.sees("how to rejoin", is_told).await, "gamma").id;
-    is_absent(&beta, &["gamma"]).await;
+    let id = node(&gamma.sees("how to rejoin", is_reported).await, "gamma").id;
+    wait_until_absent(&beta, &["gamma"]).await;
     gamma.stop().await;
     assert_eq!(units(&hosts[2]), old);
 
     remove(&beta, "alpha", true).await.unwrap();
     hosts[0].units.change(|held| held.observed.vms.clear());
-    is_absent(&beta, &["gamma"]).await;
+    wait_until_absent(&beta, &["gamma"]).await;
     assert_eq!(hosts[1].units.held().asked, Vec::<String>::new(), "gamma may run it");
 
     // gamma runs a VM that the survivor does not know. That VM is stopped, and the VMs placed on gamma keep running.
@@ -82,14 +85,14 @@ async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoine
     });
     recovery::rejoin(&hosts[2].config()).unwrap();
     let gamma = hosts[2].start();
-    sees_servers(&gamma, 1, 2).await;
-    sees_running(&beta, 4).await;
-    let asked = hosts[2].units.held().asked.clone();
-    assert_eq!(asked[0], "stop stray-0", "{asked:?}");
-    assert!(old.iter().all(|id| !asked.iter().any(|asked| asked.ends_with(id))), "{old:?} {asked:?}");
-    assert!(before.iter().all(|id| !hosts[1].units.held().asked.iter().any(|asked| asked.ends_with(id))));
-    no_vm_runs_twice(&hosts);
-    let status = sees_servers(&beta, 1, 2).await;
+    wait_for_servers(&gamma, 1, 2).await;
+    wait_for_running(&beta, 4).await;
+    let actions = hosts[2].units.held().asked.clone();
+    assert_eq!(actions[0], "stop stray-0", "{actions:?}");
+    assert!(old.iter().all(|id| !actions.iter().any(|actions| actions.ends_with(id))), "{old:?} {actions:?}");
+    assert!(before.iter().all(|id| !hosts[1].units.held().asked.iter().any(|actions| actions.ends_with(id))));
+    assert_no_vm_runs_twice(&hosts);
+    let status = wait_for_servers(&beta, 1, 2).await;
     assert_eq!((cluster(&status).epoch, &*cluster(&status).renewal), (2, "recovered"));
     assert_eq!(node(&status, "gamma").id, id, "it is the node that it was");
 
@@ -97,17 +100,17 @@ async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoine
     let mut hosts = hosts;
     hosts[0].dir = tempfile::tempdir().unwrap();
     let alpha = hosts[0].start();
-    sees_whole(&alpha, 3).await;
+    wait_for_all_servers(&alpha, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_of_an_earlier_epoch_rejoins_after_each_recovery() {
-    let (hosts, [.., gamma]) = lost().await;
+    let (hosts, [.., gamma]) = cluster_without_quorum().await;
     gamma.unwrap().stop().await;
     for epoch in 2..4 {
         assert_eq!(recover(&hosts[0]), epoch);
         let alpha = hosts[0].start();
-        is_absent(&alpha, &["beta", "gamma"]).await;
+        wait_until_absent(&alpha, &["beta", "gamma"]).await;
         for host in &hosts[1..] {
             let kept = recovery::rejoin(&host.config()).unwrap();
             assert!(
@@ -117,8 +120,8 @@ async fn a_node_of_an_earlier_epoch_rejoins_after_each_recovery() {
         }
         let (beta, gamma) = (hosts[1].start(), hosts[2].start());
         for agent in [&alpha, &beta, &gamma] {
-            assert_eq!(cluster(&sees_whole(agent, 3).await).epoch, epoch);
-            sees_running(agent, 3).await;
+            assert_eq!(cluster(&wait_for_all_servers(agent, 3).await).epoch, epoch);
+            wait_for_running(agent, 3).await;
         }
         for agent in [alpha, beta, gamma] {
             agent.stop().await;
@@ -129,19 +132,19 @@ async fn a_node_of_an_earlier_epoch_rejoins_after_each_recovery() {
     let (_alpha, _beta, gamma) = (hosts[0].start(), hosts[1].start(), hosts[2].start());
     let mut client = gamma.client().await;
     wait_for("the reason", async || {
-        let told = client.status(blixard_proto::api::StatusRequest::default()).await.unwrap_err();
-        let is_told = told.message().contains("this very epoch") && told.message().contains("node replace");
-        if is_told { Ok(()) } else { Err(told.message().to_owned()) }
+        let report = client.status(blixard_proto::api::StatusRequest::default()).await.unwrap_err();
+        let is_reported = report.message().contains("this very epoch") && report.message().contains("node replace");
+        if is_reported { Ok(()) } else { Err(report.message().to_owned()) }
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn uncommitted_entries_in_the_survivors_log_are_kept() {
-    let (hosts, at, alone, change) = super::quorum::left_alone().await;
+    let (hosts, at, alone, change) = super::quorum::leader_without_followers().await;
     change.await.unwrap().unwrap_err();
     alone.stop().await;
-    let survivor = recovery::examine(hosts[at].config(), Level::NEWEST).unwrap();
+    let survivor = recovery::load_survivor(hosts[at].config(), Level::NEWEST).unwrap();
     let (last, uncommitted) = survivor.entries();
     assert!(uncommitted > 0 && last > uncommitted, "{uncommitted} of {last}");
     survivor.recover().unwrap();
@@ -155,7 +158,7 @@ async fn uncommitted_entries_in_the_survivors_log_are_kept() {
 async fn an_impossible_recovery_is_refused_and_changes_nothing() {
     let [mut alpha, beta] = Host::blank(["alpha", "beta"]);
     alpha.servers.pop();
-    let refused = |host: &Host, understands| match recovery::examine(host.config(), understands) {
+    let refused = |host: &Host, understands| match recovery::load_survivor(host.config(), understands) {
         Ok(_) => panic!("it was not refused"),
         Err(error) => blixard_sys::error_chain(&error),
     };
@@ -173,9 +176,9 @@ async fn an_impossible_recovery_is_refused_and_changes_nothing() {
     assert!(foreign.contains("sealed with another cluster secret"), "{foreign}");
     alpha.secret = beta.secret;
     std::fs::create_dir(alpha.dir.path().join("data/raft.epoch-1")).unwrap();
-    let kept = recovery::examine(alpha.config(), Level::NEWEST).unwrap().recover();
+    let kept = recovery::load_survivor(alpha.config(), Level::NEWEST).unwrap().recover();
     assert!(
-        matches!(&kept, Err(error @ RecoveryError::Kept { .. }) if error.to_string().contains("cut short")),
+        matches!(&kept, Err(error @ RecoveryError::ArchiveExists { .. }) if error.to_string().contains("cut short")),
         "{kept:?}"
     );
     // A host that has not joined yet has nothing to recover.

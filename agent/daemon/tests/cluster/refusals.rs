@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use blixard_proto::api as proto;
 use blixard_testkit::agents::Host;
 
-use super::{cluster, node, sees_servers, start, waits_for};
+use super::{cluster, node, start, wait_for_join_error, wait_for_servers};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reinstalled_host_is_refused_its_old_name_and_does_not_bootstrap() {
@@ -15,13 +15,13 @@ async fn a_reinstalled_host_is_refused_its_old_name_and_does_not_bootstrap() {
     alpha.stop().await;
     std::fs::remove_dir_all(hosts[0].dir.path().join("data")).unwrap();
     let again = hosts[0].start();
-    waits_for(&again, &["alpha", "taken by another host", "blixard node replace alpha"]).await;
+    wait_for_join_error(&again, &["alpha", "taken by another host", "blixard node replace alpha"]).await;
     // It does not bootstrap while the other servers are unreachable either.
     again.stop().await;
     beta.stop().await;
     gamma.stop().await;
     let again = hosts[0].start();
-    waits_for(&again, &["1 of 3", "beta", "gamma"]).await;
+    wait_for_join_error(&again, &["1 of 3", "beta", "gamma"]).await;
     assert!(hosts[0].units.held().asked.is_empty());
 }
 
@@ -62,14 +62,14 @@ async fn a_host_with_the_wrong_secret_neither_bootstraps_nor_joins_and_names_the
     hosts[1].secret = "another secret of thirty-two bytes";
     let agents = hosts.each_ref().map(Host::start);
     for agent in &agents {
-        waits_for(agent, &["cluster.secret_file"]).await;
+        wait_for_join_error(agent, &["cluster.secret_file"]).await;
     }
     let [alpha, beta] = agents;
     beta.stop().await;
     hosts[1].secret = hosts[0].secret;
     let beta = hosts[1].start();
     for agent in [&alpha, &beta] {
-        sees_servers(agent, 1, 2).await;
+        wait_for_servers(agent, 1, 2).await;
     }
     // A host that joins later with the wrong secret is refused too.
     beta.stop().await;
@@ -77,7 +77,7 @@ async fn a_host_with_the_wrong_secret_neither_bootstraps_nor_joins_and_names_the
     gamma.servers.splice(0..0, hosts[0].servers.clone());
     gamma.secret = "another secret of thirty-two bytes";
     let agent = gamma.start();
-    waits_for(&agent, &["cluster.secret_file", "alpha"]).await;
+    wait_for_join_error(&agent, &["cluster.secret_file", "alpha"]).await;
     agent.stop().await;
     assert_eq!(alpha.client().await.status(proto::StatusRequest::default()).await.unwrap().into_inner().nodes.len(), 2);
 }
@@ -97,7 +97,7 @@ async fn a_mismatched_server_list_is_reported() {
     hosts[1].servers.swap(0, 1);
     let (alpha, beta) = (hosts[0].start(), hosts[1].start());
     for agent in [&alpha, &beta] {
-        waits_for(agent, &["lists other servers", "same order"]).await;
+        wait_for_join_error(agent, &["lists other servers", "same order"]).await;
     }
 }
 

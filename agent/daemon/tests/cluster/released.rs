@@ -12,7 +12,7 @@ use blixard_core::manifest::Manifest;
 use blixard_core::state::{Owner, RolloutPhase, RowChange, State, StateLoader, Table};
 use blixard_core::types::{Exit, Failover, Level, Priority, RaftId, Term, Timestamp, TokenId, UserRole, VmName};
 use blixard_daemon::agent::recovery;
-use blixard_daemon::enrollment::Seat;
+use blixard_daemon::enrollment::Enrollment;
 use blixard_host::run_dir::{self, InstalledVm};
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_store::Backups;
@@ -31,24 +31,24 @@ fn releases() -> Vec<PathBuf> {
 }
 
 /// Returns the fixture directory of the first release.
-fn first() -> PathBuf {
+fn first_release() -> PathBuf {
     Path::new(RELEASES).join("1")
 }
 
 /// Returns the fixture directory of the release with feature level 6.
-fn sixth() -> PathBuf {
+fn level_6_release() -> PathBuf {
     Path::new(RELEASES).join("6")
 }
 
 /// Returns an uninitialised host with the fixture cluster's secret.
-fn blank(name: &'static str) -> Host {
+fn uninitialised_host(name: &'static str) -> Host {
     let [host] = Host::blank([name]);
     Host { secret: "only-for-tests-0123456789abcdef0123456789abcdef", ..host }
 }
 
 /// Returns a host with a copy of the named server's data.
 fn host(release: &Path, name: &'static str) -> Host {
-    let host = blank(name);
+    let host = uninitialised_host(name);
     let data = host.dir.path().join("data");
     std::fs::create_dir(&data).unwrap();
     let copied = Process::new("cp").arg("-r").args([release.join(name), data.join("raft")]).status().unwrap();
@@ -56,7 +56,7 @@ fn host(release: &Path, name: &'static str) -> Host {
     host
 }
 
-fn open_log(host: &Host) -> (Wal, Replay) {
+fn open_wal(host: &Host) -> (Wal, Replay) {
     Wal::open(&host.dir.path().join("data/raft/log")).unwrap()
 }
 
@@ -85,10 +85,10 @@ impl Rows {
     }
 
     /// Asserts equality. Prints only the keys that differ, because the full set is too large to read.
-    fn are(&self, expected: &Self, whose: &str) {
+    fn assert_matches(&self, expected: &Self, source: &str) {
         let keys = self.0.keys().chain(expected.0.keys());
         let others: BTreeSet<_> = keys.filter(|key| self.0.get(key) != expected.0.get(key)).collect();
-        assert!(others.is_empty(), "{whose}: {others:02x?}");
+        assert!(others.is_empty(), "{source}: {others:02x?}");
     }
 }
 
@@ -106,9 +106,9 @@ fn released(release: &Path) -> [(&'static str, Rows, Position); 3] {
 /// Old and new servers in one cluster compare their states byte for byte.
 #[test]
 fn released_rows_round_trip_byte_for_byte() {
-    for (whose, rows, _) in releases().iter().flat_map(|release| released(release)) {
-        assert!(rows.0.len() > 30, "{whose} has {} rows", rows.0.len());
-        Rows::of(&rows.state()).are(&rows, whose);
+    for (source, rows, _) in releases().iter().flat_map(|release| released(release)) {
+        assert!(rows.0.len() > 30, "{source} has {} rows", rows.0.len());
+        Rows::of(&rows.state()).assert_matches(&rows, source);
     }
 }
 
@@ -116,21 +116,21 @@ fn released_rows_round_trip_byte_for_byte() {
 fn replaying_a_released_log_yields_the_released_rows() {
     for release in releases() {
         // beta's log starts at the cluster's first entry, and contains all entries of the other servers.
-        let (_, Replay { base, entries, .. }) = open_log(&host(&release, "beta"));
+        let (_, Replay { base, entries, .. }) = open_wal(&host(&release, "beta"));
         assert_eq!(base, Position::default());
         let log = Recovered { base, entries, ..Recovered::default() };
-        for (whose, rows, position) in released(&release) {
+        for (source, rows, position) in released(&release) {
             let mut state = State::default();
             for (Position { index, term }, command) in log.unapplied().filter(|(at, _)| *at <= position) {
                 state.apply(index, Term(term), &Entry::decode(command).unwrap());
             }
-            Rows::of(&state).are(&rows, whose);
+            Rows::of(&state).assert_matches(&rows, source);
         }
     }
 }
 
 /// Asserts that the state has everything that was declared, submitted and created in the first release.
-fn is_whole(state: &State) {
+fn assert_first_release_state(state: &State) {
     let names: Vec<String> = state.instances().keys().map(ToString::to_string).collect();
     assert_eq!(names, ["db-0", "db-1", "solo-0", "web-0", "web-1"]);
     let vm = |name: &str| {
@@ -151,7 +151,7 @@ fn is_whole(state: &State) {
     // The hash that the released agent computed.
     let head = state.current_manifest().unwrap().hash;
     assert_eq!(head.to_string(), "580d64ced0e311b8987ae39f2ef77a379c53bd5a2f08e31657ae699449e25ceb");
-    let manifest = Manifest::parse(&std::fs::read(first().join("manifest.json")).unwrap()).unwrap();
+    let manifest = Manifest::parse(&std::fs::read(first_release().join("manifest.json")).unwrap()).unwrap();
     assert_eq!(manifest.hash(), head);
     assert_eq!(state.current_manifest().unwrap().manifest.as_ref(), Some(&manifest));
 
@@ -161,10 +161,10 @@ fn is_whole(state: &State) {
 }
 
 /// Asserts that the state has everything that was created in the release with feature level 6.
-fn is_whole_at_level_6(state: &State) {
+fn assert_level_6_state(state: &State) {
     let names: Vec<String> = state.instances().keys().map(ToString::to_string).collect();
     assert_eq!(names, ["app-0", "db-0", "solo-0", "web-0", "web-1"]);
-    let manifest = Manifest::parse(&std::fs::read(sixth().join("manifest.json")).unwrap()).unwrap();
+    let manifest = Manifest::parse(&std::fs::read(level_6_release().join("manifest.json")).unwrap()).unwrap();
     assert_eq!(manifest.hash().short(), "197cbeaa038e");
     assert_eq!(state.current_manifest().unwrap().manifest.as_ref(), Some(&manifest));
     assert_eq!(state.pending_manifests().len(), 1);
@@ -191,10 +191,14 @@ fn is_whole_at_level_6(state: &State) {
 #[test]
 fn servers_and_the_backup_of_level_6_keep_all_data() {
     for name in SERVERS {
-        is_whole_at_level_6(recovery::examine(host(&sixth(), name).config(), Level::NEWEST).unwrap().state());
+        assert_level_6_state(
+            recovery::load_survivor(host(&level_6_release(), name).config(), Level::NEWEST).unwrap().state(),
+        );
     }
-    let backup = sixth().join("beta.backup");
-    is_whole_at_level_6(recovery::examine_backup(&backup, blank("alpha").config(), Level::NEWEST).unwrap().state());
+    let backup = level_6_release().join("beta.backup");
+    assert_level_6_state(
+        recovery::load_backup(&backup, uninitialised_host("alpha").config(), Level::NEWEST).unwrap().state(),
+    );
 }
 
 #[test]
@@ -202,9 +206,9 @@ fn the_files_of_a_host_of_level_6_are_read() {
     let (dir, db) = (tempfile::tempdir().unwrap(), "db-0".parse().unwrap());
     let copy = |name: &str, to: PathBuf| {
         std::fs::create_dir_all(to.parent().unwrap()).unwrap();
-        std::fs::copy(sixth().join("host").join(name), to).unwrap();
+        std::fs::copy(level_6_release().join("host").join(name), to).unwrap();
     };
-    let installed: InstalledVm = run_dir::read(&sixth().join("host/installed-vm.json")).unwrap().unwrap();
+    let installed: InstalledVm = run_dir::read(&level_6_release().join("host/installed-vm.json")).unwrap().unwrap();
     assert_eq!((installed.unit.instance.to_string().as_str(), installed.unit.failover), ("web-0", Failover::Automatic));
     assert_eq!(installed.unit.addresses.unwrap().own, ["192.168.1.200/24 fd00::/64"]);
 
@@ -223,12 +227,14 @@ fn the_files_of_a_host_of_level_6_are_read() {
 #[test]
 fn servers_and_the_backup_of_the_first_release_keep_all_data() {
     for name in SERVERS {
-        let survivor = recovery::examine(host(&first(), name).config(), Level::NEWEST).unwrap();
+        let survivor = recovery::load_survivor(host(&first_release(), name).config(), Level::NEWEST).unwrap();
         assert!(survivor.cluster().to_string().starts_with("9461f712"));
-        is_whole(survivor.state());
+        assert_first_release_state(survivor.state());
     }
-    let backup = first().join("beta.backup");
-    is_whole(recovery::examine_backup(&backup, blank("alpha").config(), Level::NEWEST).unwrap().state());
+    let backup = first_release().join("beta.backup");
+    assert_first_release_state(
+        recovery::load_backup(&backup, uninitialised_host("alpha").config(), Level::NEWEST).unwrap().state(),
+    );
 }
 
 /// A server without a transport, because the addresses in the data belong to hosts that no longer exist.
@@ -243,9 +249,9 @@ struct Server {
 
 impl Server {
     fn start(host: Host) -> Self {
-        let (log, Replay { base, entries, hard_state }) = open_log(&host);
+        let (log, Replay { base, entries, hard_state }) = open_wal(&host);
         let Loaded { rows, checkpoint, identity, .. } = open_store(&host).load::<StateLoader>().unwrap();
-        let id = Seat::of(&identity.unwrap()).and_then(|seat| seat.raft).expect("it was a server");
+        let id = Enrollment::decode_unchecked(&identity.unwrap()).and_then(|seat| seat.raft).expect("it was a server");
         let (membership, applied) = (checkpoint.membership, checkpoint.position.index);
         let recovered = Recovered { base, entries, hard_state, membership, applied };
         let driver = Driver::new(Settings::new(id, 7), recovered).unwrap();
@@ -253,7 +259,7 @@ impl Server {
     }
 
     /// Processes all pending Raft work, and returns the outgoing messages.
-    fn turns(&mut self) -> Vec<Message> {
+    fn process_ready(&mut self) -> Vec<Message> {
         let mut messages = Vec::new();
         while let Some(turn) = self.driver.next_batch() {
             messages.extend(turn.send);
@@ -276,11 +282,11 @@ impl Server {
 }
 
 /// Ticks both servers until one leads and both have applied the same entries past `index`. Returns the leader's index.
-fn agree(servers: &mut [Server; 2], index: u64) -> usize {
+fn converge(servers: &mut [Server; 2], index: u64) -> usize {
     for _ in 0..MAX_TICKS {
         for at in 0..2 {
             servers[at].driver.tick();
-            for message in servers[at].turns() {
+            for message in servers[at].process_ready() {
                 // Messages to the third server are dropped.
                 if let Some(to) = servers.iter_mut().find(|server| server.id.0 == message.to) {
                     to.driver.step(message).unwrap();
@@ -299,24 +305,24 @@ fn agree(servers: &mut [Server; 2], index: u64) -> usize {
 
 #[test]
 fn two_released_servers_resume_as_a_quorum_and_stay_consistent() {
-    resume_as_quorum(&first(), is_whole, "db");
-    resume_as_quorum(&sixth(), is_whole_at_level_6, "solo");
+    resume_as_quorum(&first_release(), assert_first_release_state, "db");
+    resume_as_quorum(&level_6_release(), assert_level_6_state, "solo");
 }
 
 /// Starts both servers of a release, checks their states, and starts a `stopped` VM.
-fn resume_as_quorum(release: &Path, is_whole: fn(&State), stopped: &str) {
+fn resume_as_quorum(release: &Path, assert_state: fn(&State), stopped: &str) {
     let mut servers = SERVERS.map(|name| Server::start(host(release, name)));
     let last = servers.iter().map(|server| server.driver.status().last_index).max().unwrap();
-    let leader = agree(&mut servers, last);
+    let leader = converge(&mut servers, last);
     for server in &servers {
-        is_whole(&server.state);
+        assert_state(&server.state);
     }
     let vm: VmName = stopped.parse().unwrap();
     let command = Command::SetVmRunning { name: vm.clone(), running: true };
     let entry = Entry { at: Timestamp(1_800_000_000_000), decided_in: None, request: None, command };
     let proposed = servers[leader].driver.propose(entry.encode()).unwrap();
-    agree(&mut servers, proposed.index - 1);
+    converge(&mut servers, proposed.index - 1);
     assert!(servers.iter().all(|server| server.state.vm(&vm).unwrap().running));
     let [one, other] = servers.each_ref().map(|server| Rows::of(&server.state));
-    one.are(&other, "beta and gamma");
+    one.assert_matches(&other, "beta and gamma");
 }

@@ -3,7 +3,9 @@
 use blixard_proto::api::{RunTaskRequest, StatusReply};
 use blixard_testkit::agents::{Host, manifest};
 
-use super::{apply, cluster, instance, leader, no_vm_runs_twice, node, sees_running, sees_whole, start};
+use super::{
+    apply, assert_no_vm_runs_twice, cluster, instance, leader, node, start, wait_for_all_servers, wait_for_running,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_agent_keeps_its_node_id_and_does_not_touch_its_vms() {
@@ -11,20 +13,20 @@ async fn a_restarted_agent_keeps_its_node_id_and_does_not_touch_its_vms() {
     let mut agents = start(&hosts).await.map(Some);
     let first = agents[0].as_ref().unwrap();
     apply(first, manifest(&[("a", ""), ("b", ""), ("c", "")])).await.unwrap();
-    let before = sees_running(first, 3).await;
+    let before = wait_for_running(first, 3).await;
     let placed = |status: &StatusReply| {
         status.instances.iter().map(|vm| (vm.name.clone(), vm.node.clone(), vm.generation)).collect::<Vec<_>>()
     };
     for (host, agent) in hosts.iter().zip(&mut agents) {
         agent.take().unwrap().stop().await;
         let again = agent.insert(host.start());
-        let after = sees_whole(again, 3).await;
+        let after = wait_for_all_servers(again, 3).await;
         assert_eq!(cluster(&after).id, cluster(&before).id);
         assert_eq!(node(&after, host.name).id, node(&before, host.name).id);
         assert_eq!(placed(&after), placed(&before));
         assert_eq!(host.units.held().asked.len(), 1, "{:?}", host.units.held().asked);
     }
-    no_vm_runs_twice(&hosts);
+    assert_no_vm_runs_twice(&hosts);
 }
 
 /// Returns whether a host's WAL still has its first segment.
@@ -33,7 +35,7 @@ fn has_its_first_segment(host: &Host) -> bool {
 }
 
 /// Returns a task request near the size limit that no host has the capacity to run.
-fn large() -> RunTaskRequest {
+fn large_task() -> RunTaskRequest {
     RunTaskRequest { command: vec!["x".repeat(60_000)], cpus: 1_000_000, memory_mib: 1, ..Default::default() }
 }
 
@@ -44,13 +46,13 @@ async fn a_host_that_lags_behind_the_compacted_log_gets_a_snapshot() {
     gamma.stop().await;
     let (mut client, mut tasks) = (alpha.client().await, 0);
     while has_its_first_segment(&hosts[0]) || has_its_first_segment(&hosts[1]) {
-        client.run_task(large()).await.unwrap();
+        client.run_task(large_task()).await.unwrap();
         tasks += 1;
         assert!(tasks < 1_000, "the log is never cut");
     }
     let head = apply(&alpha, manifest(&[("web", "")])).await.unwrap().hash;
     let gamma = hosts[2].start();
-    sees_running(&gamma, 1).await;
+    wait_for_running(&gamma, 1).await;
     let all_alive = |status: &StatusReply| status.nodes.iter().filter(|node| node.alive).count() == 3;
     gamma.sees("that all are alive", all_alive).await;
     let heads = gamma.client().await.list_manifests(super::proto::ListManifestsRequest::default()).await.unwrap();
@@ -62,8 +64,8 @@ async fn a_host_that_lags_behind_the_compacted_log_gets_a_snapshot() {
     apply(&gamma, manifest(&[("web", ""), ("db", "")])).await.unwrap();
     gamma.stop().await;
     let (_beta, gamma) = (hosts[1].start(), hosts[2].start());
-    sees_running(&gamma, 2).await;
-    no_vm_runs_twice(&hosts);
+    wait_for_running(&gamma, 2).await;
+    assert_no_vm_runs_twice(&hosts);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -78,7 +80,7 @@ async fn changed_capacity_and_labels_take_effect_after_a_restart() {
     hosts[0].zone = "b";
     hosts[0].cpus = 9;
     let agent = hosts[0].start();
-    let status = sees_running(&agent, 1).await;
+    let status = wait_for_running(&agent, 1).await;
     let worker = node(&status, "alpha").worker.as_ref().unwrap();
     assert_eq!(worker.labels["zone"], "b");
     let amounts = [worker.cpus, worker.memory_mib, worker.disk_mib].map(|amount| amount.map(|a| (a.free, a.total)));
@@ -89,15 +91,15 @@ async fn changed_capacity_and_labels_take_effect_after_a_restart() {
 async fn a_restarted_server_rejoins_without_an_election() {
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
-    let status = sees_whole(agents[0].as_ref().unwrap(), 3).await;
+    let status = wait_for_all_servers(agents[0].as_ref().unwrap(), 3).await;
     let (at, term) = (leader(&status, &hosts), cluster(&status).term);
     for back in [(at + 1) % 3, (at + 2) % 3] {
         agents[back].take().unwrap().stop().await;
         let name = format!("vm{back}");
         apply(agents[at].as_ref().unwrap(), manifest(&[(&name, "")])).await.unwrap();
         let again = hosts[back].start();
-        sees_whole(&again, 3).await;
-        let status = sees_running(&again, 1).await;
+        wait_for_all_servers(&again, 3).await;
+        let status = wait_for_running(&again, 1).await;
         assert!(instance(&status, &format!("{name}-0")).is_some(), "it has what it missed");
         assert_eq!((leader(&status, &hosts), cluster(&status).term), (at, term));
         agents[back] = Some(again);

@@ -10,10 +10,13 @@ use tokio::time::MissedTickBehavior;
 use tonic::Code;
 
 use super::removal::remove;
-use super::{apply, cluster, instance, no_vm_runs_twice, node, sees_running, sees_servers, sees_whole, start};
+use super::{
+    apply, assert_no_vm_runs_twice, cluster, instance, node, start, wait_for_all_servers, wait_for_running,
+    wait_for_servers,
+};
 
 /// Returns a VM that only the host in `zone` may run.
-fn of_zone(name: &str, zone: &str) -> (String, String) {
+fn vm_in_zone(name: &str, zone: &str) -> (String, String) {
     (name.to_owned(), format!(r#", "requires": {{ "zone": "{zone}" }}"#))
 }
 
@@ -32,39 +35,39 @@ fn hosts<const N: usize>(names: [&'static str; N]) -> [Host; N] {
     hosts
 }
 
-async fn has_role(asked: &Api, name: &str, role: &str) -> StatusReply {
+async fn wait_for_role(asked: &Api, name: &str, role: &str) -> StatusReply {
     let is_it = |status: &StatusReply| status.nodes.iter().any(|node| node.name == name && node.role == role);
     asked.sees(&format!("{name} as a {role}"), is_it).await
 }
 
 /// Starts three servers and a worker, with one VM on the worker.
-async fn three_and_one(cluster: &str) -> ([Host; 4], [Option<Agent>; 4]) {
+async fn three_servers_and_worker(cluster: &str) -> ([Host; 4], [Option<Agent>; 4]) {
     let hosts = hosts(["alpha", "beta", "gamma", "delta"]);
     let [alpha, beta, gamma] = [0, 1, 2].map(|at| hosts[at].start());
     for agent in [&alpha, &beta, &gamma] {
-        sees_whole(agent, 3).await;
+        wait_for_all_servers(agent, 3).await;
     }
     let delta = hosts[3].start();
-    sees_servers(&delta, 3, 4).await;
-    apply(&delta, declared(cluster, &[of_zone("own", "delta")])).await.unwrap();
-    sees_running(&alpha, 1).await;
+    wait_for_servers(&delta, 3, 4).await;
+    apply(&delta, declared(cluster, &[vm_in_zone("own", "delta")])).await.unwrap();
+    wait_for_running(&alpha, 1).await;
     (hosts, [Some(alpha), Some(beta), Some(gamma), Some(delta)])
 }
 
-fn asked_of(host: &Host) -> Vec<String> {
+fn unit_actions(host: &Host) -> Vec<String> {
     host.units.held().asked.clone()
 }
 
-fn has_log(host: &Host) -> bool {
+fn has_wal(host: &Host) -> bool {
     host.dir.path().join("data/raft/log").exists()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fourth_host_is_a_worker_that_has_no_wal_runs_vms_and_serves_requests() {
-    let (hosts, agents) = three_and_one("").await;
+    let (hosts, agents) = three_servers_and_worker("").await;
     let [alpha, .., delta] = agents.each_ref().map(|agent| agent.as_ref().unwrap());
-    let status = has_role(delta, "delta", "worker").await;
-    assert_eq!((instance(&status, "own-0").unwrap().node.as_str(), has_log(&hosts[3])), ("delta", false));
+    let status = wait_for_role(delta, "delta", "worker").await;
+    assert_eq!((instance(&status, "own-0").unwrap().node.as_str(), has_wal(&hosts[3])), ("delta", false));
     assert_ne!(cluster(&status).answered_by, "delta");
     // A worker serves every request as a server does, including streams and errors.
     let mut client = delta.client().await;
@@ -72,47 +75,47 @@ async fn a_fourth_host_is_a_worker_that_has_no_wal_runs_vms_and_serves_requests(
     assert_eq!(client.explain(unknown).await.unwrap_err().code(), Code::NotFound);
     let mut watched = client.watch_status(proto::StatusRequest::default()).await.unwrap().into_inner();
     let first = watched.message().await.unwrap().unwrap();
-    apply(alpha, declared("", &[of_zone("own", "delta"), of_zone("more", "delta")])).await.unwrap();
+    apply(alpha, declared("", &[vm_in_zone("own", "delta"), vm_in_zone("more", "delta")])).await.unwrap();
     let mut seen = first;
     while seen.instances.len() < 2 {
         seen = watched.message().await.unwrap().unwrap();
     }
-    sees_running(delta, 2).await;
+    wait_for_running(delta, 2).await;
     // A VM that is no longer declared stops on the worker.
-    apply(delta, declared("", &[of_zone("more", "delta")])).await.unwrap();
+    apply(delta, declared("", &[vm_in_zone("more", "delta")])).await.unwrap();
     delta.sees("one VM", |status| status.instances.len() == 1).await;
-    assert_eq!(asked_of(&hosts[3]), ["start own-0", "start more-0", "stop own-0"]);
+    assert_eq!(unit_actions(&hosts[3]), ["start own-0", "start more-0", "stop own-0"]);
     let second = hosts[3].start().ended().await.unwrap_err();
     assert!(second.contains("another agent has it open"), "{second}");
-    no_vm_runs_twice(&hosts);
+    assert_no_vm_runs_twice(&hosts);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_replaces_a_lost_server_which_returns_as_a_worker() {
-    let (hosts, mut agents) = three_and_one(r#""replaceServersAfterSeconds": 10"#).await;
+    let (hosts, mut agents) = three_servers_and_worker(r#""replaceServersAfterSeconds": 10"#).await;
     agents[2].take().unwrap().stop().await;
     let [alpha, _, _, delta] = agents.each_ref().map(Option::as_ref);
     let (alpha, delta) = (alpha.unwrap(), delta.unwrap());
-    has_role(alpha, "delta", "follower").await;
+    wait_for_role(alpha, "delta", "follower").await;
     let replaced = |status: &StatusReply| cluster(status).servers == 3 && node(status, "gamma").role == "worker";
     let status = alpha.sees("gamma's vote gone", replaced).await;
     assert!(!node(&status, "gamma").alive);
-    assert!(has_log(&hosts[3]));
+    assert!(has_wal(&hosts[3]));
     // The promotion did not affect delta's VM.
-    assert_eq!(asked_of(&hosts[3]), ["start own-0"]);
+    assert_eq!(unit_actions(&hosts[3]), ["start own-0"]);
     assert_eq!(
         instance(&delta.sees("its VM", |status| !status.instances.is_empty()).await, "own-0").unwrap().state,
         "running"
     );
 
     let gamma = hosts[2].start();
-    let status = sees_servers(&gamma, 3, 4).await;
+    let status = wait_for_servers(&gamma, 3, 4).await;
     assert_eq!(node(&status, "gamma").role, "worker");
-    wait_for("its log to be gone", async || if has_log(&hosts[2]) { Err("it is there".to_owned()) } else { Ok(()) })
+    wait_for("its log to be gone", async || if has_wal(&hosts[2]) { Err("it is there".to_owned()) } else { Ok(()) })
         .await;
-    apply(&gamma, declared("", &[of_zone("own", "delta"), of_zone("third", "gamma")])).await.unwrap();
-    sees_running(&gamma, 2).await;
-    no_vm_runs_twice(&hosts);
+    apply(&gamma, declared("", &[vm_in_zone("own", "delta"), vm_in_zone("third", "gamma")])).await.unwrap();
+    wait_for_running(&gamma, 2).await;
+    assert_no_vm_runs_twice(&hosts);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -123,17 +126,17 @@ async fn no_write_is_lost_while_scaling_from_one_host_to_five_servers_and_back()
         host.servers.truncate(1);
     }
     let alpha = hosts[0].start();
-    sees_whole(&alpha, 1).await;
+    wait_for_all_servers(&alpha, 1).await;
     // Limit and pace the writes during each change, because at most 1000 tasks may be pending.
-    let (written, room) = (AtomicU32::new(0), Semaphore::new(0));
-    let begin_change = || room.add_permits(60);
+    let (written, permits) = (AtomicU32::new(0), Semaphore::new(0));
+    let begin_change = || permits.add_permits(60);
     let writes = async {
         let mut client = alpha.client().await;
         let mut pace = tokio::time::interval(Duration::from_millis(10));
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             pace.tick().await;
-            room.acquire().await.unwrap().forget();
+            permits.acquire().await.unwrap().forget();
             let command = vec![format!("write-{}", written.load(Ordering::Relaxed))];
             // More CPUs than any host has, so the task stays pending.
             client
@@ -148,9 +151,9 @@ async fn no_write_is_lost_while_scaling_from_one_host_to_five_servers_and_back()
         for (at, servers) in (1..5).zip([1, 3, 3, 3]) {
             begin_change();
             agents.push(hosts[at].start());
-            sees_servers(&alpha, servers, at + 1).await;
+            wait_for_servers(&alpha, servers, at + 1).await;
         }
-        let vms = names.map(|name| of_zone(&format!("vm-{name}"), name));
+        let vms = names.map(|name| vm_in_zone(&format!("vm-{name}"), name));
         for servers in [5, 3, 1, 3, 5, 3] {
             begin_change();
             apply(&agents[3], declared(&format!(r#""servers": {servers}"#), &vms)).await.unwrap();
@@ -162,16 +165,16 @@ async fn no_write_is_lost_while_scaling_from_one_host_to_five_servers_and_back()
                 agent.sees(&format!("{servers} servers"), is_so).await;
             }
         }
-        sees_running(&alpha, 5).await;
+        wait_for_running(&alpha, 5).await;
         for host in &hosts {
-            assert_eq!(asked_of(host).len(), 1, "{}: {:?}", host.name, asked_of(host));
+            assert_eq!(unit_actions(host).len(), 1, "{}: {:?}", host.name, unit_actions(host));
         }
-        no_vm_runs_twice(&hosts);
+        assert_no_vm_runs_twice(&hosts);
         apply(&alpha, declared(r#""servers": 3"#, &[])).await.unwrap();
         for (at, servers) in (1..5).rev().zip([3, 3, 2, 1]) {
             begin_change();
             remove(&alpha, hosts[at].name, false).await.unwrap();
-            sees_servers(&alpha, servers, at).await;
+            wait_for_servers(&alpha, servers, at).await;
         }
     };
     tokio::select! {
@@ -189,15 +192,15 @@ async fn no_write_is_lost_while_scaling_from_one_host_to_five_servers_and_back()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_reconfigured_as_a_worker_is_demoted_and_replaced() {
-    let (mut hosts, mut agents) = three_and_one("").await;
-    let before = has_role(agents[0].as_ref().unwrap(), "delta", "worker").await;
+    let (mut hosts, mut agents) = three_servers_and_worker("").await;
+    let before = wait_for_role(agents[0].as_ref().unwrap(), "delta", "worker").await;
     agents[1].take().unwrap().stop().await;
     hosts[1].role = "worker";
     let beta = hosts[1].start();
-    let status = has_role(&beta, "beta", "worker").await;
+    let status = wait_for_role(&beta, "beta", "worker").await;
     assert_eq!(node(&status, "beta").id, node(&before, "beta").id);
-    sees_servers(&beta, 3, 4).await;
-    assert_eq!(asked_of(&hosts[3]), ["start own-0"]);
+    wait_for_servers(&beta, 3, 4).await;
+    assert_eq!(unit_actions(&hosts[3]), ["start own-0"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -205,15 +208,15 @@ async fn a_worker_reconnects_when_all_servers_that_it_knew_have_become_workers()
     let mut hosts = hosts(["alpha", "beta", "gamma", "delta", "epsilon", "zeta", "eta"]);
     hosts[6].role = "worker";
     let mut agents = Vec::from([0, 1, 2].map(|at| Some(hosts[at].start())));
-    sees_whole(agents[0].as_ref().unwrap(), 3).await;
+    wait_for_all_servers(agents[0].as_ref().unwrap(), 3).await;
     agents.extend([3, 4, 5, 6].map(|at| Some(hosts[at].start())));
-    sees_servers(agents[6].as_ref().unwrap(), 3, 7).await;
+    wait_for_servers(agents[6].as_ref().unwrap(), 3, 7).await;
     agents[6].take().unwrap().stop().await;
     for at in [2, 1] {
         agents[at].take().unwrap().stop().await;
         hosts[at].role = "worker";
         agents[at] = Some(hosts[at].start());
-        has_role(agents[3].as_ref().unwrap(), hosts[at].name, "worker").await;
+        wait_for_role(agents[3].as_ref().unwrap(), hosts[at].name, "worker").await;
         let three = |status: &StatusReply| cluster(status).servers == 3;
         agents[3].as_ref().unwrap().sees("three servers", three).await;
     }
@@ -226,44 +229,44 @@ async fn a_worker_reconnects_when_all_servers_that_it_knew_have_become_workers()
     asked.sees("alpha gone", gone).await;
 
     let eta = hosts[6].start();
-    sees_servers(&eta, 3, 6).await;
-    apply(&eta, declared("", &[of_zone("own", "eta")])).await.unwrap();
-    sees_running(&eta, 1).await;
+    wait_for_servers(&eta, 3, 6).await;
+    apply(&eta, declared("", &[vm_in_zone("own", "eta")])).await.unwrap();
+    wait_for_running(&eta, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_reconnects_through_configured_servers_when_all_known_servers_are_gone() {
-    let [founder, mut other, mut worker] = Host::blank(["alpha", "beta", "gamma"]);
-    (other.servers, worker.servers) = (founder.servers[..2].to_vec(), founder.servers[..1].to_vec());
+    let [bootstrap_host, mut other, mut worker] = Host::blank(["alpha", "beta", "gamma"]);
+    (other.servers, worker.servers) = (bootstrap_host.servers[..2].to_vec(), bootstrap_host.servers[..1].to_vec());
     worker.role = "worker";
-    let [founder] = [Host { servers: founder.servers[..1].to_vec(), ..founder }];
-    let (alpha, gamma) = (founder.start(), worker.start());
-    sees_servers(&gamma, 1, 2).await;
+    let [bootstrap_host] = [Host { servers: bootstrap_host.servers[..1].to_vec(), ..bootstrap_host }];
+    let (alpha, gamma) = (bootstrap_host.start(), worker.start());
+    wait_for_servers(&gamma, 1, 2).await;
     gamma.stop().await;
     let beta = other.start();
-    has_role(&beta, "beta", "learner").await;
+    wait_for_role(&beta, "beta", "learner").await;
     remove(&beta, "alpha", false).await.unwrap();
     alpha.ended().await.unwrap_err();
     worker.servers = other.servers[1..].to_vec();
-    sees_servers(&worker.start(), 1, 2).await;
+    wait_for_servers(&worker.start(), 1, 2).await;
 }
 
 /// Starts six hosts, and stops the server gamma. Returns once gamma has been replaced as a server.
 async fn without_gamma() -> ([Host; 6], [Agent; 5]) {
     let hosts = hosts(["alpha", "beta", "gamma", "delta", "epsilon", "zeta"]);
     let [alpha, beta, gamma] = [0, 1, 2].map(|at| hosts[at].start());
-    sees_whole(&alpha, 3).await;
+    wait_for_all_servers(&alpha, 3).await;
     let [delta, epsilon, zeta] = [3, 4, 5].map(|at| hosts[at].start());
-    sees_servers(&delta, 3, 6).await;
-    apply(&delta, declared(r#""replaceServersAfterSeconds": 10"#, &[of_zone("own", "gamma")])).await.unwrap();
-    sees_running(&delta, 1).await;
+    wait_for_servers(&delta, 3, 6).await;
+    apply(&delta, declared(r#""replaceServersAfterSeconds": 10"#, &[vm_in_zone("own", "gamma")])).await.unwrap();
+    wait_for_running(&delta, 1).await;
     gamma.stop().await;
-    has_role(&delta, "gamma", "worker").await;
+    wait_for_role(&delta, "gamma", "worker").await;
     (hosts, [alpha, beta, delta, epsilon, zeta])
 }
 
 /// Waits until the cluster has `nodes` nodes, three of which are servers.
-async fn are_left(asked: &Api, nodes: usize) {
+async fn wait_for_node_count(asked: &Api, nodes: usize) {
     let is_left = |status: &StatusReply| cluster(status).servers == 3 && status.nodes.len() == nodes;
     asked.sees("those that are left", is_left).await;
 }
@@ -274,13 +277,13 @@ async fn a_server_returns_as_a_worker_when_none_of_its_known_peers_is_a_server()
     beta.stop().await;
     hosts[1].role = "worker";
     let _beta = hosts[1].start();
-    has_role(&delta, "beta", "worker").await;
+    wait_for_role(&delta, "beta", "worker").await;
     remove(&delta, "alpha", false).await.unwrap();
-    are_left(&delta, 5).await;
+    wait_for_node_count(&delta, 5).await;
 
     let gamma = hosts[2].start();
-    sees_servers(&gamma, 3, 5).await;
-    assert_eq!(asked_of(&hosts[2]), ["start own-0"]);
+    wait_for_servers(&gamma, 3, 5).await;
+    assert_eq!(unit_actions(&hosts[2]), ["start own-0"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -288,31 +291,31 @@ async fn a_server_returns_as_a_worker_through_configured_servers_when_all_known_
     let (mut hosts, [alpha, beta, _delta, epsilon, _zeta]) = without_gamma().await;
     for (left, name, agent) in [(5, "beta", beta), (4, "alpha", alpha)] {
         remove(&epsilon, name, false).await.unwrap();
-        are_left(&epsilon, left).await;
+        wait_for_node_count(&epsilon, left).await;
         agent.ended().await.unwrap_err();
     }
     hosts[2].servers = [3, 4].map(|at| format!("{}@{}", hosts[at].name, hosts[at].address)).to_vec();
     let gamma = hosts[2].start();
-    sees_servers(&gamma, 3, 4).await;
-    assert_eq!(asked_of(&hosts[2]), ["start own-0"]);
+    wait_for_servers(&gamma, 3, 4).await;
+    assert_eq!(unit_actions(&hosts[2]), ["start own-0"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_worker_stops_its_vms_and_exits() {
-    let (hosts, mut agents) = three_and_one("").await;
+    let (hosts, mut agents) = three_servers_and_worker("").await;
     let delta = agents[3].take().unwrap();
     let request = proto::RemoveNodeRequest { name: "delta".to_owned(), dead: false, abandon_volumes: false };
     agents[0].as_ref().unwrap().client().await.remove_node(request).await.unwrap();
     let ended = delta.ended().await.unwrap_err();
     assert!(ended.contains("was removed from the cluster"), "{ended}");
-    assert_eq!(asked_of(&hosts[3]), ["start own-0", "stop own-0"]);
+    assert_eq!(unit_actions(&hosts[3]), ["start own-0", "stop own-0"]);
     let again = hosts[3].start().ended().await.unwrap_err();
     assert!(again.contains("was removed from the cluster"), "{again}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_a_worker_keeps_its_units_and_reports_the_cause() {
-    let (hosts, mut agents) = three_and_one("").await;
+    let (hosts, mut agents) = three_servers_and_worker("").await;
     for at in [0, 1] {
         agents[at].take().unwrap().stop().await;
     }
@@ -323,8 +326,8 @@ async fn without_a_quorum_a_worker_keeps_its_units_and_reports_the_cause() {
     let refused = apply(&delta, manifest(&[])).await.unwrap_err();
     assert!(refused.message().contains("majority"), "{refused}");
     agents[2].take().unwrap().stop().await;
-    let question = proto::ExplainRequest { vm: "own".to_owned(), ..Default::default() };
-    let refused = delta.client().await.explain(question).await.unwrap_err();
+    let request = proto::ExplainRequest { vm: "own".to_owned(), ..Default::default() };
+    let refused = delta.client().await.explain(request).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
     assert!(refused.message().contains("no server has answered") && refused.message().contains("node 1"), "{refused}");
     assert!(begin.elapsed() < Duration::from_secs(60), "{:?}", begin.elapsed());
@@ -332,12 +335,12 @@ async fn without_a_quorum_a_worker_keeps_its_units_and_reports_the_cause() {
     delta.stop().await;
     let delta = hosts[3].start();
     assert_eq!(apply(&delta, manifest(&[])).await.unwrap_err().code(), Code::Unavailable);
-    assert_eq!(asked_of(&hosts[3]), ["start own-0"]);
+    assert_eq!(unit_actions(&hosts[3]), ["start own-0"]);
     let back = [hosts[0].start(), hosts[1].start()];
-    sees_servers(&delta, 3, 4).await;
+    wait_for_servers(&delta, 3, 4).await;
     apply(&delta, manifest(&[])).await.unwrap();
     wait_for("the VM to stop", async || {
-        let asked = asked_of(&hosts[3]);
+        let asked = unit_actions(&hosts[3]);
         if asked.len() == 2 { Ok(()) } else { Err(format!("{asked:?}")) }
     })
     .await;
@@ -346,17 +349,17 @@ async fn without_a_quorum_a_worker_keeps_its_units_and_reports_the_cause() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_hosts_either_may_be_removed() {
-    for goes in [0, 1] {
+    for removed in [0, 1] {
         let hosts = Host::blank(["alpha", "beta"]);
         let agents = hosts.each_ref().map(Host::start);
         for agent in &agents {
-            sees_servers(agent, 1, 2).await;
+            wait_for_servers(agent, 1, 2).await;
         }
-        let stays = &agents[1 - goes];
+        let stays = &agents[1 - removed];
         let request =
-            proto::RemoveNodeRequest { name: hosts[goes].name.to_owned(), dead: false, abandon_volumes: false };
+            proto::RemoveNodeRequest { name: hosts[removed].name.to_owned(), dead: false, abandon_volumes: false };
         stays.client().await.remove_node(request).await.unwrap();
-        sees_servers(stays, 1, 1).await;
+        wait_for_servers(stays, 1, 1).await;
     }
     let _ = start(&Host::blank(["alone"])).await;
 }

@@ -7,7 +7,7 @@ use blixard_testkit::agents::{Agent, Api, Host};
 use tonic::Code;
 
 use super::backup::{backup, restore};
-use super::{sees_servers, start, waits_for};
+use super::{start, wait_for_join_error, wait_for_servers};
 
 const NEW: &str = "a new secret of thirty-two bytes, at least";
 
@@ -16,14 +16,14 @@ async fn rotate(agent: &Api) -> Result<u64, tonic::Status> {
     Ok(rotated.into_inner().index)
 }
 
-async fn is_refused(agent: &Api, words: &[&str]) {
+async fn assert_rotation_refused(agent: &Api, words: &[&str]) {
     let refused = rotate(agent).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     assert!(words.iter().all(|word| refused.message().contains(word)), "{}", refused.message());
 }
 
 /// Waits until the status lists exactly these problems, each identified by substrings.
-async fn says<const N: usize>(agent: &Api, problems: [&[&str]; N]) {
+async fn wait_for_problems<const N: usize>(agent: &Api, problems: [&[&str]; N]) {
     let is_it = |problem: &String, words: &[&str]| words.iter().all(|word| problem.contains(word));
     agent
         .sees(&format!("{problems:?}"), |status| {
@@ -51,18 +51,23 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
     let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
     let old = hosts[0].secret;
     let mut agents = start(&hosts).await.map(Some);
-    is_refused(agents[0].as_ref().unwrap(), &["has no next cluster secret", "nextClusterSecretFile"]).await;
+    assert_rotation_refused(agents[0].as_ref().unwrap(), &["has no next cluster secret", "nextClusterSecretFile"])
+        .await;
     for at in 0..3 {
         hosts[at].next_secret = Some(NEW);
         switch(&hosts[at], &mut agents[at]).await;
         let agent = agents[at].as_ref().unwrap();
         match at {
-            0 => says(agent, [&["can't be rotated yet: alpha has", "beta", "gamma", " lacks it"]]).await,
-            1 => says(agent, [&["can't be rotated yet", "and gamma lacks it"]]).await,
-            _ => says(agent, [&["can be rotated, by `blixard cluster rotate-secret`"]]).await,
+            0 => wait_for_problems(agent, [&["can't be rotated yet: alpha has", "beta", "gamma", " lacks it"]]).await,
+            1 => wait_for_problems(agent, [&["can't be rotated yet", "and gamma lacks it"]]).await,
+            _ => wait_for_problems(agent, [&["can be rotated, by `blixard cluster rotate-secret`"]]).await,
         }
         if at < 2 {
-            is_refused(agent, &["not every server has said that it has this next cluster secret", "gamma"]).await;
+            assert_rotation_refused(
+                agent,
+                &["not every server has said that it has this next cluster secret", "gamma"],
+            )
+            .await;
         }
     }
 
@@ -70,19 +75,31 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
     let alpha = || agents[0].as_ref().unwrap();
     let (mut delta, epsilon) = (joiner("delta", old, &hosts), joiner("epsilon", NEW, &hosts));
     let mut workers = [Some(delta.start()), Some(epsilon.start()), None];
-    says(alpha(), [&["epsilon can't sign"], &["can be rotated", "delta lacks it, and can't sign from then on"]]).await;
+    wait_for_problems(
+        alpha(),
+        [&["epsilon can't sign"], &["can be rotated", "delta lacks it, and can't sign from then on"]],
+    )
+    .await;
     rotate(alpha()).await.unwrap();
-    says(alpha(), [&["delta can't sign", "cluster.secret_file"], &["was rotated", "alpha", "beta", "gamma"]]).await;
-    is_refused(alpha(), &["that is done", "make it the current one"]).await;
+    wait_for_problems(
+        alpha(),
+        [&["delta can't sign", "cluster.secret_file"], &["was rotated", "alpha", "beta", "gamma"]],
+    )
+    .await;
+    assert_rotation_refused(alpha(), &["that is done", "make it the current one"]).await;
     // A new authority's key is sealed with the secret that opens the existing one, not with this host's current secret.
     let request = proto::RotateAuthorityRequest { given: None };
     alpha().client().await.rotate_authority(request).await.unwrap();
-    says(alpha(), [&["delta can't sign", "cluster.secret_file"], &["was rotated", "alpha", "beta", "gamma"]]).await;
+    wait_for_problems(
+        alpha(),
+        [&["delta can't sign", "cluster.secret_file"], &["was rotated", "alpha", "beta", "gamma"]],
+    )
+    .await;
 
     // No host can join with the old, possibly compromised secret.
     let mut late = joiner("zeta", old, &hosts);
     let refused = late.start();
-    waits_for(&refused, &["the cluster secret was rotated", "cluster.secret_file"]).await;
+    wait_for_join_error(&refused, &["the cluster secret was rotated", "cluster.secret_file"]).await;
     refused.stop().await;
     late.secret = NEW;
     for at in 0..3 {
@@ -90,9 +107,9 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
         switch(&hosts[at], &mut agents[at]).await;
         let agent = agents[at].as_ref().unwrap();
         match at {
-            0 => says(agent, [&["delta can't sign"], &["was rotated", "beta", "gamma"]]).await,
-            1 => says(agent, [&["delta can't sign"], &["was rotated", "on gamma"]]).await,
-            _ => says(agent, [&["delta can't sign"]]).await,
+            0 => wait_for_problems(agent, [&["delta can't sign"], &["was rotated", "beta", "gamma"]]).await,
+            1 => wait_for_problems(agent, [&["delta can't sign"], &["was rotated", "on gamma"]]).await,
+            _ => wait_for_problems(agent, [&["delta can't sign"]]).await,
         }
         // Joining works while only some servers have switched.
         if at == 0 {
@@ -101,13 +118,13 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
         }
     }
     let refused = joiner("eta", old, &hosts);
-    waits_for(&refused.start(), &["did not prove the cluster secret", "after it was rotated"]).await;
+    wait_for_join_error(&refused.start(), &["did not prove the cluster secret", "after it was rotated"]).await;
 
     // A host that missed the whole rotation only needs the new secret.
     delta.secret = NEW;
     switch(&delta, &mut workers[0]).await;
     for agent in agents.iter().chain(&workers).flatten() {
-        sees_servers(agent, 3, 6).await;
+        wait_for_servers(agent, 3, 6).await;
     }
 }
 
@@ -117,11 +134,11 @@ async fn recovery_and_restore_require_the_secret_that_sealed_the_data() {
     let old = alpha.secret;
     alpha.next_secret = Some(NEW);
     let agent = alpha.start();
-    says(&agent, [&["can be rotated"]]).await;
+    wait_for_problems(&agent, [&["can be rotated"]]).await;
     let file = backup(&agent, alpha.dir.path(), "backup").await;
     rotate(&agent).await.unwrap();
     agent.stop().await;
-    let examine = |host: &Host| match recovery::examine(host.config(), Level::NEWEST) {
+    let examine = |host: &Host| match recovery::load_survivor(host.config(), Level::NEWEST) {
         Ok(_) => String::new(),
         Err(error) => blixard_sys::error_chain(&error),
     };
@@ -138,5 +155,6 @@ async fn recovery_and_restore_require_the_secret_that_sealed_the_data() {
     (beta.secret, beta.next_secret) = (old, Some(NEW));
     restore(&beta, &file, false).unwrap();
     let agent = beta.start();
-    says(&agent, [&["node alpha does not answer"], &["may still run on alpha"], &["can be rotated"]]).await;
+    wait_for_problems(&agent, [&["node alpha does not answer"], &["may still run on alpha"], &["can be rotated"]])
+        .await;
 }

@@ -5,7 +5,7 @@ use blixard_core::types::Timestamp;
 use blixard_proto::api as proto;
 use blixard_testkit::agents::{Agent, Api, Host};
 
-use super::{cluster, sees_servers, sees_whole, waits_for};
+use super::{cluster, wait_for_all_servers, wait_for_join_error, wait_for_servers};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -26,12 +26,12 @@ pub fn with_token<const N: usize>(names: [&'static str; N], by: &Host, token: &s
 }
 
 /// Bootstraps a single-host cluster, and returns it with hosts that share one of its join tokens.
-pub async fn founder_of<const N: usize>(names: [&'static str; N]) -> (Host, Agent, [Host; N]) {
-    let [founder] = Host::blank(["alpha"]);
-    let alpha = founder.start();
+pub async fn bootstrap_with_token<const N: usize>(names: [&'static str; N]) -> (Host, Agent, [Host; N]) {
+    let [bootstrap_host] = Host::blank(["alpha"]);
+    let alpha = bootstrap_host.start();
     alpha.is_healthy().await;
-    let hosts = with_token(names, &founder, &create_token(&alpha).await.token);
-    (founder, alpha, hosts)
+    let hosts = with_token(names, &bootstrap_host, &create_token(&alpha).await.token);
+    (bootstrap_host, alpha, hosts)
 }
 
 async fn states(agent: &Api) -> Vec<(String, String)> {
@@ -42,35 +42,36 @@ async fn states(agent: &Api) -> Vec<(String, String)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_joins_with_a_token_and_no_longer_needs_it() {
-    let (_founder, alpha, [host]) = founder_of(["beta"]).await;
+    let (_founder, alpha, [host]) = bootstrap_with_token(["beta"]).await;
     let beta = host.start();
-    sees_servers(&beta, 1, 2).await;
+    wait_for_servers(&beta, 1, 2).await;
     assert_eq!(states(&alpha).await, [("used".to_owned(), "beta".to_owned())]);
     beta.stop().await;
     // After joining, the content of the token file does not matter.
     let [host] = [Host { token: Some("nothing".to_owned()), ..host }];
-    sees_servers(&host.start(), 1, 2).await;
+    wait_for_servers(&host.start(), 1, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_admits_one_of_two_hosts_and_the_error_names_that_host() {
-    let (founder, alpha, hosts) = founder_of(["beta", "gamma"]).await;
+    let (bootstrap_host, alpha, hosts) = bootstrap_with_token(["beta", "gamma"]).await;
     let agents = hosts.each_ref().map(Host::start);
-    let status = sees_servers(&alpha, 1, 2).await;
+    let status = wait_for_servers(&alpha, 1, 2).await;
     let joined = hosts.iter().position(|host| status.nodes.iter().any(|node| node.name == host.name)).unwrap();
-    waits_for(&agents[1 - joined], &["was used already, by", hosts[joined].name, "blixard token create"]).await;
-    assert_eq!(sees_servers(&agents[joined], 1, 2).await.nodes.len(), 2);
+    wait_for_join_error(&agents[1 - joined], &["was used already, by", hosts[joined].name, "blixard token create"])
+        .await;
+    assert_eq!(wait_for_servers(&agents[joined], 1, 2).await.nodes.len(), 2);
     // With its own token, the host joins without a restart, because it rereads the file.
-    let [other] = with_token([hosts[1 - joined].name], &founder, &create_token(&alpha).await.token);
+    let [other] = with_token([hosts[1 - joined].name], &bootstrap_host, &create_token(&alpha).await.token);
     std::fs::write(hosts[1 - joined].dir.path().join("token"), other.token.unwrap()).unwrap();
-    sees_whole(&agents[1 - joined], 3).await;
+    wait_for_all_servers(&agents[1 - joined], 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_invalid_token_is_refused_with_the_reason() {
-    let [founder] = Host::blank(["alpha"]);
+    let [bootstrap_host] = Host::blank(["alpha"]);
     let [other] = Host::blank(["omega"]);
-    let (alpha, omega) = (founder.start(), other.start());
+    let (alpha, omega) = (bootstrap_host.start(), other.start());
     let id = cluster(&alpha.is_healthy().await).id.clone();
     omega.is_healthy().await;
     let revoked = create_token(&alpha).await;
@@ -90,39 +91,39 @@ async fn an_invalid_token_is_refused_with_the_reason() {
         (good[..good.len() - 1].to_owned(), ["/token", "no valid join token"]),
         (foreign, [&id, "cluster.token_file"]),
     ] {
-        let [host] = with_token(["beta"], &founder, &token);
+        let [host] = with_token(["beta"], &bootstrap_host, &token);
         let beta = host.start();
-        waits_for(&beta, &words).await;
+        wait_for_join_error(&beta, &words).await;
     }
-    assert_eq!(sees_whole(&alpha, 1).await.nodes.len(), 1);
+    assert_eq!(wait_for_all_servers(&alpha, 1).await.nodes.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_that_joined_with_a_token_cannot_admit_others() {
-    let (founder, alpha, [host]) = founder_of(["beta"]).await;
+    let (bootstrap_host, alpha, [host]) = bootstrap_with_token(["beta"]).await;
     let beta = host.start();
-    sees_servers(&beta, 1, 2).await;
+    wait_for_servers(&beta, 1, 2).await;
     let unused = create_token(&beta).await.token;
-    let [mut late] = with_token(["gamma"], &founder, &unused);
+    let [mut late] = with_token(["gamma"], &bootstrap_host, &unused);
     late.servers[0] = format!("beta@{}", host.address);
     let gamma = late.start();
-    waits_for(&gamma, &["beta", "has no cluster secret"]).await;
+    wait_for_join_error(&gamma, &["beta", "has no cluster secret"]).await;
     assert_eq!(states(&alpha).await.last().unwrap().0, "unused", "it is not used up by that");
     gamma.stop().await;
-    late.servers.insert(0, founder.servers[0].clone());
-    sees_whole(&late.start(), 3).await;
+    late.servers.insert(0, bootstrap_host.servers[0].clone());
+    wait_for_all_servers(&late.start(), 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_with_a_worker_token_is_a_worker_regardless_of_its_configured_role() {
-    let [founder] = Host::blank(["alpha"]);
-    let alpha = founder.start();
+    let [bootstrap_host] = Host::blank(["alpha"]);
+    let alpha = bootstrap_host.start();
     alpha.is_healthy().await;
     let request = |role: &str| proto::CreateTokenRequest { ttl_ms: HOUR_MS, role: role.to_owned() };
     let refused = alpha.client().await.create_token(request("king")).await.unwrap_err();
     assert!(refused.message().contains("auto, server or worker"), "{refused}");
     let token = alpha.client().await.create_token(request("worker")).await.unwrap().into_inner().token;
-    let [mut host] = with_token(["beta"], &founder, &token);
+    let [mut host] = with_token(["beta"], &bootstrap_host, &token);
     host.role = "server";
     let beta = host.start();
     let registered =

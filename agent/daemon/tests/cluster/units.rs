@@ -5,7 +5,7 @@ use blixard_core::unit::UnitPhase;
 use blixard_proto::api::{ListTasksRequest, RunTaskRequest, StatusReply, Task};
 use blixard_testkit::agents::{Api, Host, manifest, wait_for};
 
-use super::{apply, instance, sees_running, start};
+use super::{apply, instance, start, wait_for_running};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_vm_that_cannot_start_is_shown_as_failed_with_the_reason_and_retried() {
@@ -20,7 +20,7 @@ async fn a_vm_that_cannot_start_is_shown_as_failed_with_the_reason_and_retried()
     assert!(status.problems.iter().any(|problem| problem.contains("web-0") && problem.contains("no such kernel")));
 
     hosts[0].units.held().broken = None;
-    let status = sees_running(&agent, 1).await;
+    let status = wait_for_running(&agent, 1).await;
     assert_eq!((&*instance(&status, "web-0").unwrap().reason, &*status.problems), ("", &[][..]));
 }
 
@@ -30,7 +30,7 @@ async fn a_vm_that_exits_without_a_restart_policy_shows_its_exit_and_stays_stopp
     let [agent] = start(&hosts).await;
     let json = manifest(&[("bad", r#", "restart": "never""#), ("good", r#", "restart": "on-failure""#)]);
     apply(&agent, json.clone()).await.unwrap();
-    sees_running(&agent, 2).await;
+    wait_for_running(&agent, 2).await;
     hosts[0].units.end_vm("bad-0", Exit::Exited(3));
     hosts[0].units.end_vm("good-0", Exit::Exited(0));
     let ended = |status: &StatusReply| {
@@ -48,10 +48,10 @@ async fn a_vm_that_exits_without_a_restart_policy_shows_its_exit_and_stays_stopp
     agent.sees("both ended", ended).await;
     apply(&agent, manifest(&[("bad", r#", "restart": "never""#)])).await.unwrap();
     agent.sees("one VM", |status| status.instances.len() == 1).await;
-    let mut asked = hosts[0].units.held().asked.clone();
+    let mut actions = hosts[0].units.held().asked.clone();
     // The VMs are started concurrently.
-    asked.sort();
-    assert_eq!(asked, ["start bad-0", "start good-0", "stop good-0"]);
+    actions.sort();
+    assert_eq!(actions, ["start bad-0", "start good-0", "stop good-0"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -59,7 +59,7 @@ async fn systemd_restarts_are_counted_and_a_restarting_vm_is_shown_as_starting()
     let hosts = Host::blank(["alpha"]);
     let [agent] = start(&hosts).await;
     apply(&agent, manifest(&[("web", "")])).await.unwrap();
-    sees_running(&agent, 1).await;
+    wait_for_running(&agent, 1).await;
     let shown = |phase, restarts| {
         hosts[0].units.change(|held| {
             let vm = held.observed.vms.values_mut().next().unwrap();
@@ -84,7 +84,7 @@ async fn run_task(api: &Api, command: &str, cpus: u32) -> String {
     api.client().await.run_task(request).await.unwrap().into_inner().task
 }
 
-async fn sees_task(api: &Api, name: &str, state: &str) -> Task {
+async fn wait_for_task(api: &Api, name: &str, state: &str) -> Task {
     let mut client = api.client().await;
     wait_for(&format!("{name} to be {state}"), async || {
         let tasks =
@@ -104,14 +104,14 @@ async fn a_task_runs_once_and_its_exit_status_is_kept() {
     for (name, exit, state, status) in
         [(&good, Exit::Exited(0), "done", Some(0)), (&bad, Exit::Exited(7), "failed", Some(7))]
     {
-        sees_task(&agent, name, "running").await;
+        wait_for_task(&agent, name, "running").await;
         units.end_task(name, exit).await;
-        assert_eq!(sees_task(&agent, name, state).await.status, status);
+        assert_eq!(wait_for_task(&agent, name, state).await.status, status);
     }
     let killed = run_task(&agent, "sleep", 1).await;
-    sees_task(&agent, &killed, "running").await;
+    wait_for_task(&agent, &killed, "running").await;
     units.end_task(&killed, Exit::Killed(9)).await;
-    let task = sees_task(&agent, &killed, "failed").await;
+    let task = wait_for_task(&agent, &killed, "failed").await;
     assert_eq!((&*task.exit, task.status), ("killed by signal 9", None));
     wait_for("the units to be gone", async || {
         if units.held().observed.tasks.is_empty() { Ok(()) } else { Err(format!("{:?}", units.held().observed)) }
@@ -119,13 +119,13 @@ async fn a_task_runs_once_and_its_exit_status_is_kept() {
     .await;
 
     let too_large = run_task(&agent, "true", 5).await;
-    let waiting = sees_task(&agent, &too_large, "pending").await;
+    let waiting = wait_for_task(&agent, &too_large, "pending").await;
     assert!(waiting.reason.contains("CPU"), "{}", waiting.reason);
 
     agent.stop().await;
     let agent = hosts[0].start();
-    assert_eq!(sees_task(&agent, &bad, "failed").await.status, Some(7));
-    let starts = units.held().asked.iter().filter(|asked| asked.starts_with("start")).count();
+    assert_eq!(wait_for_task(&agent, &bad, "failed").await.status, Some(7));
+    let starts = units.held().asked.iter().filter(|actions| actions.starts_with("start")).count();
     assert_eq!(starts, 3, "{:?}", units.held().asked);
 }
 
@@ -135,6 +135,6 @@ async fn a_task_that_cannot_start_fails_with_the_reason() {
     let [agent] = start(&hosts).await;
     hosts[0].units.held().broken = Some("no such template".to_owned());
     let name = run_task(&agent, "true", 1).await;
-    let task = sees_task(&agent, &name, "failed").await;
+    let task = wait_for_task(&agent, &name, "failed").await;
     assert!(task.reason.contains("no such template"), "{task:?}");
 }

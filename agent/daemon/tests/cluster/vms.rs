@@ -4,7 +4,7 @@ use blixard_proto::api::{Presence, PutVmRequest, RemoveVmRequest, SetVmRunningRe
 use blixard_testkit::agents::{Agent, Api, Host, manifest, runner, wait_for};
 use tonic::Code;
 
-use super::{apply, instance, no_vm_runs_twice, sees_running, start};
+use super::{apply, assert_no_vm_runs_twice, instance, start, wait_for_running};
 
 fn scratch(must: Presence) -> PutVmRequest {
     let json = format!(
@@ -21,12 +21,12 @@ async fn set_running(api: &Api, running: bool) {
 }
 
 /// Returns the unit actions for `scratch-0` on all hosts, in no particular order across hosts.
-fn asked<const N: usize>(hosts: &[Host; N]) -> Vec<String> {
+fn unit_actions<const N: usize>(hosts: &[Host; N]) -> Vec<String> {
     let all = hosts.iter().flat_map(|host| host.units.held().asked.clone());
-    all.filter(|asked| asked.ends_with(" scratch-0")).collect()
+    all.filter(|actions| actions.ends_with(" scratch-0")).collect()
 }
 
-async fn is_nowhere<const N: usize>(hosts: &[Host; N]) {
+async fn wait_until_unit_removed<const N: usize>(hosts: &[Host; N]) {
     wait_for("its unit to be gone", async || {
         let name = "scratch-0".parse().unwrap();
         let where_it_is = hosts.iter().find(|host| host.units.held().observed.vms.contains_key(&name));
@@ -40,34 +40,34 @@ async fn a_cli_owned_vm_starts_stops_and_is_removed_independently_of_manifests()
     let hosts = Host::blank(["alpha", "beta", "gamma"]);
     let agents: [Agent; 3] = start(&hosts).await;
     agents[0].client().await.put_vm(scratch(Presence::Absent)).await.unwrap();
-    sees_running(&agents[1], 1).await;
+    wait_for_running(&agents[1], 1).await;
     for vms in [&[("web", "")] as &[_], &[("db", "")]] {
         apply(&agents[2], manifest(vms)).await.unwrap();
-        let status = sees_running(&agents[0], 2).await;
+        let status = wait_for_running(&agents[0], 2).await;
         let scratch = instance(&status, "scratch-0").expect("no manifest touches it");
         assert_eq!((&*scratch.owner, scratch.generation), ("cli", 1));
     }
-    assert_eq!(asked(&hosts), ["start scratch-0"]);
+    assert_eq!(unit_actions(&hosts), ["start scratch-0"]);
 
     set_running(&agents[1], false).await;
     let stopped = |status: &StatusReply| {
         status.problems.is_empty() && instance(status, "scratch-0").is_some_and(|vm| vm.state == "stopped")
     };
     agents[2].sees("a stopped VM and no problem", stopped).await;
-    is_nowhere(&hosts).await;
+    wait_until_unit_removed(&hosts).await;
     apply(&agents[2], manifest(&[("web", "")])).await.unwrap();
     agents[2].sees("a stopped VM and no problem", stopped).await;
 
     set_running(&agents[2], true).await;
-    sees_running(&agents[0], 2).await;
-    no_vm_runs_twice(&hosts);
+    wait_for_running(&agents[0], 2).await;
+    assert_no_vm_runs_twice(&hosts);
     let remove = RemoveVmRequest { name: "scratch".to_owned() };
     agents[0].client().await.remove_vm(remove.clone()).await.unwrap();
-    sees_running(&agents[1], 1).await;
-    is_nowhere(&hosts).await;
-    let mut asked = asked(&hosts);
-    asked.sort();
-    assert_eq!(asked, ["start scratch-0", "start scratch-0", "stop scratch-0", "stop scratch-0"]);
+    wait_for_running(&agents[1], 1).await;
+    wait_until_unit_removed(&hosts).await;
+    let mut actions = unit_actions(&hosts);
+    actions.sort();
+    assert_eq!(actions, ["start scratch-0", "start scratch-0", "stop scratch-0", "stop scratch-0"]);
     let refused = agents[1].client().await.remove_vm(remove).await.unwrap_err();
     assert!(refused.code() == Code::FailedPrecondition && refused.message().contains("no VM scratch"), "{refused}");
 }
@@ -86,7 +86,7 @@ async fn only_one_of_several_concurrent_creates_succeeds() {
     let refused = |result: &&Result<_, _>| matches!(result, Err(Code::FailedPrecondition));
     assert_eq!(results.iter().filter(refused).count(), 5, "{results:?}");
     agents[0].client().await.put_vm(scratch(Presence::Present)).await.unwrap();
-    sees_running(&agents[0], 1).await;
+    wait_for_running(&agents[0], 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -96,12 +96,13 @@ async fn an_invalid_vm_is_an_invalid_argument_that_names_the_field() {
     let mut client = agent.client().await;
     let good = scratch(Presence::Any);
     let text = String::from_utf8(good.json.clone()).unwrap();
-    for (from, to, told) in [("vcpus", "vcpu", "vcpu"), ("\"vcpus\": 1", "\"vcpus\": -1", "vcpus"), ("{", "", "line 1")]
+    for (from, to, expected) in
+        [("vcpus", "vcpu", "vcpu"), ("\"vcpus\": 1", "\"vcpus\": -1", "vcpus"), ("{", "", "line 1")]
     {
         let json = text.replacen(from, to, 1).into_bytes();
         let refused = client.put_vm(PutVmRequest { json, ..good.clone() }).await.unwrap_err();
         assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
-        assert!(refused.message().contains("the VM is wrong at") && refused.message().contains(told), "{refused}");
+        assert!(refused.message().contains("the VM is wrong at") && refused.message().contains(expected), "{refused}");
     }
     let refused = client.put_vm(PutVmRequest { name: "../x".to_owned(), ..good }).await.unwrap_err();
     assert!(refused.code() == Code::InvalidArgument && refused.message().contains("../x"), "{refused}");

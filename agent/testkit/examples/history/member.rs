@@ -12,7 +12,7 @@ use blixard_cluster::store::Store;
 use blixard_core::command::{self, Command, Entry, Reply, Request};
 use blixard_core::state::SESSION_WINDOW;
 use blixard_core::types::{ClientId, Timestamp};
-use blixard_daemon::enrollment::Seat;
+use blixard_daemon::enrollment::Enrollment;
 use blixard_history::{Answer, Change, Presence};
 use blixard_proto::peer as proto;
 use fastrand::Rng;
@@ -45,7 +45,9 @@ pub fn identity(store: &Path) -> Result<NodeIdentity, String> {
     let kept = opened.ok_or_else(|| format!("{} is not there", store.display()))?.identity();
     let identity = kept.map_err(|error| failed(&error))?;
     let identity = identity.ok_or_else(|| format!("{} is of no member", store.display()))?;
-    Seat::of(&identity).map(|seat| seat.identity).ok_or_else(|| format!("{} keeps a damaged identity", store.display()))
+    Enrollment::decode_unchecked(&identity)
+        .map(|seat| seat.identity)
+        .ok_or_else(|| format!("{} keeps a damaged identity", store.display()))
 }
 
 pub struct Client {

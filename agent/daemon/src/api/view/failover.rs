@@ -17,7 +17,7 @@ pub fn lease(member: &Node) -> &'static str {
 }
 
 /// Returns the label for the cluster's failover state.
-pub fn takeover(state: &State) -> &'static str {
+pub fn status_label(state: &State) -> &'static str {
     match state.failover_state() {
         FailoverState::Enabled => "free",
         FailoverState::Frozen { .. } => "frozen",
@@ -45,7 +45,7 @@ pub fn unfenced(state: &State, nodes: &[proto::Node]) -> impl Iterator<Item = St
 }
 
 /// Returns whether an instance is known to have stopped permanently on its unreachable node.
-pub fn is_over(state: &State, placement: &Placement) -> bool {
+pub fn is_known_stopped(state: &State, placement: &Placement) -> bool {
     let phase = state.nodes().get(&placement.node).map(|node| node.lease.phase);
     match phase {
         Some(EpochPhase::ConfirmedDead) => true,
@@ -75,18 +75,19 @@ pub fn failover(state: &State, placement: Option<&Placement>, spec: Option<&VmSp
 /// Describes an instance's failover: what happens when its node is lost, why, and at what cost.
 pub fn explained(state: &State, placement: Option<&Placement>, spec: Option<&VmSpec>) -> String {
     let node = placement.and_then(|placement| state.nodes().get(&placement.node));
-    let anew = spec.and_then(|spec| state.manual_failover_reason(spec));
+    let manual_cause = spec.and_then(|spec| state.manual_failover_reason(spec));
     match failover(state, placement, spec) {
         None => String::new(),
-        Some(Failover::Manual) if anew == Some(ManualFailoverReason::Pinned) => {
+        Some(Failover::Manual) if manual_cause == Some(ManualFailoverReason::Pinned) => {
             format!("no failover, {}: if that is lost, the instance starts nowhere else", pinned(spec))
         }
         Some(Failover::Automatic) => {
             let armed = node.and_then(|node| node.lease.arming()).map(|arming| arming.terms);
             let terms = armed.unwrap_or(state.settings().lease);
             let (lease, wait) = (terms.lease().as_secs_f64(), terms.wait().as_secs_f64());
-            let later = anew.map(|anew| format!("; manual from its next placement on, {}", because(anew)));
-            if anew == Some(ManualFailoverReason::Pinned) {
+            let later = manual_cause
+                .map(|manual_cause| format!("; manual from its next placement on, {}", manual_reason(manual_cause)));
+            if manual_cause == Some(ManualFailoverReason::Pinned) {
                 return format!(
                     "no failover, {}: if that is silent for {lease} s, the instance is stopped there, and waits{}",
                     pinned(spec),
@@ -100,8 +101,8 @@ pub fn explained(state: &State, placement: Option<&Placement>, spec: Option<&VmS
             )
         }
         Some(Failover::Manual) => {
-            let why = match (placement, anew) {
-                (_, Some(anew)) => because(anew),
+            let why = match (placement, manual_cause) {
+                (_, Some(manual_cause)) => manual_reason(manual_cause),
                 (Some(_), None) if spec.is_some() => {
                     "until its next placement, which `blixard vm move` brings about".to_owned()
                 }
@@ -120,11 +121,11 @@ pub fn explained(state: &State, placement: Option<&Placement>, spec: Option<&VmS
 fn pinned(spec: Option<&VmSpec>) -> String {
     match spec.map(|spec| spec.uses.join(", ")) {
         Some(used) if !used.is_empty() => format!("since it uses things of one node ({used})"),
-        _ => because(ManualFailoverReason::Pinned),
+        _ => manual_reason(ManualFailoverReason::Pinned),
     }
 }
 
-fn because(why: ManualFailoverReason) -> String {
+fn manual_reason(why: ManualFailoverReason) -> String {
     match why {
         ManualFailoverReason::Declared => "as it is declared".to_owned(),
         ManualFailoverReason::LocalState => "since its volumes are on one node".to_owned(),
@@ -163,7 +164,7 @@ mod tests {
                 };
                 let (address, node) = (first.address.clone(), NodeId(id));
                 let (cluster_id, ca_certificate, sealed_ca_key) = (ClusterId::from_bytes([7; 16]), vec![1], vec![2]);
-                cluster.say(if id == 1 {
+                cluster.apply(if id == 1 {
                     Command::Bootstrap { cluster: cluster_id, ca_certificate, sealed_ca_key, first, listed_servers: 1 }
                 } else {
                     Command::Admit(first)
@@ -172,7 +173,7 @@ mod tests {
                 let (hypervisors, no_fence) = (vec![Hypervisor::Qemu], (!fence).then(|| "it has none".to_owned()));
                 let worker = NodeInfo { hypervisors, no_fence, ..NodeInfo::new(resources, "x86_64-linux") };
                 let (understands, role, secrets) = (Level(1), NodeRole::Auto, None);
-                cluster.say(Command::RegisterNode {
+                cluster.apply(Command::RegisterNode {
                     node,
                     address,
                     understands,
@@ -183,14 +184,14 @@ mod tests {
                 });
                 if fence {
                     let (expected, nonce) = (NodeEpoch(0), Nonce([1; 16]));
-                    cluster.say(Command::Arm { node, expected, nonce, machine: None });
+                    cluster.apply(Command::Arm { node, expected, nonce, machine: None });
                 }
             }
             cluster
         }
 
         #[track_caller]
-        fn say(&mut self, command: Command) {
+        fn apply(&mut self, command: Command) {
             self.1 += 1;
             let decided_in = command.is_decision().then_some(Term(1));
             let entry = Entry { at: Timestamp(self.1), decided_in, request: None, command };
@@ -199,14 +200,14 @@ mod tests {
         }
 
         fn declare(&mut self, spec: VmSpec) {
-            self.say(Command::PutVm { name: "web".parse().unwrap(), spec, running: true, must: None });
+            self.apply(Command::PutVm { name: "web".parse().unwrap(), spec, running: true, must: None });
         }
 
         /// Declares the VM and runs it on node `on`.
         fn running(&mut self, spec: VmSpec, on: u64) {
             self.declare(spec);
             let (node, generation) = (NodeId(on), Generation(1));
-            self.say(Command::Place { instance: "web-0".parse().unwrap(), node, generation });
+            self.apply(Command::Place { instance: "web-0".parse().unwrap(), node, generation });
             self.report(InstancePhase::Running);
         }
 
@@ -215,7 +216,7 @@ mod tests {
             let report =
                 VmReport { instance, generation, phase, restarts: 0, message: String::new(), ends: 0, last_exit: None };
             let node = self.placement().unwrap().node;
-            self.say(Command::Report { node, vms: vec![report], tasks: vec![] });
+            self.apply(Command::Report { node, vms: vec![report], tasks: vec![] });
         }
 
         fn placement(&self) -> Option<&Placement> {
@@ -289,32 +290,32 @@ mod tests {
             told.starts_with("manual failover, until its next placement, which `blixard vm move` brings about: "),
             "{told}"
         );
-        cluster.say(Command::RemoveVm { name: "web".parse().unwrap() });
+        cluster.apply(Command::RemoveVm { name: "web".parse().unwrap() });
         assert!(cluster.explained().starts_with("manual failover, as it was placed: "));
     }
 
     #[test]
     fn an_instance_on_an_unreachable_node_shows_what_it_waits_for() {
-        let silent = Command::SetNodeAlive { node: NodeId(1), alive: false };
+        let mark_unreachable = Command::SetNodeAlive { node: NodeId(1), alive: false };
         let mut cluster = Cluster::of(3, true);
         cluster.running(manual(), 1);
-        cluster.say(silent.clone());
+        cluster.apply(mark_unreachable.clone());
         let (state, reason) = cluster.shown();
         assert_eq!(state, "unknown");
         assert!(reason.ends_with("if node1 is dead, say so with `blixard node confirm-dead node1`"), "{reason}");
 
         let mut cluster = Cluster::of(3, true);
         cluster.running(spec(), 1);
-        cluster.say(silent);
+        cluster.apply(mark_unreachable);
         let (state, reason) = cluster.shown();
         assert!(state == "unknown" && reason.ends_with("until its lease there has ended"), "{reason}");
-        assert_eq!((takeover(&cluster.0), frozen(&cluster.0)), ("free", None));
-        cluster.say(Command::SetFailoverFrozen { is_frozen: true });
+        assert_eq!((status_label(&cluster.0), frozen(&cluster.0)), ("free", None));
+        cluster.apply(Command::SetFailoverFrozen { is_frozen: true });
         assert!(cluster.shown().1.ends_with("and takeover is frozen"));
         let problem = frozen(&cluster.0).unwrap();
-        assert!(takeover(&cluster.0) == "frozen" && problem.contains("`blixard cluster resume`"), "{problem}");
-        cluster.say(Command::ResumeFailover);
-        assert_eq!((takeover(&cluster.0), frozen(&cluster.0)), ("resumed", None));
+        assert!(status_label(&cluster.0) == "frozen" && problem.contains("`blixard cluster resume`"), "{problem}");
+        cluster.apply(Command::ResumeFailover);
+        assert_eq!((status_label(&cluster.0), frozen(&cluster.0)), ("resumed", None));
     }
 
     #[test]
@@ -323,11 +324,11 @@ mod tests {
             let mut cluster = Cluster::of(3, true);
             cluster.running(spec, 1);
             cluster.report(InstancePhase::Ended(Exit::Exited(0)));
-            cluster.say(Command::SetNodeAlive { node: NodeId(1), alive: false });
+            cluster.apply(Command::SetNodeAlive { node: NodeId(1), alive: false });
             assert_eq!(cluster.shown().0, "unknown");
-            cluster.say(Command::Fence { node: NodeId(1), epoch: NodeEpoch(1) });
+            cluster.apply(Command::Fence { node: NodeId(1), epoch: NodeEpoch(1) });
             assert_eq!(cluster.shown().0, shown);
-            cluster.say(Command::ConfirmDead { node: NodeId(1), abandon_volumes: false });
+            cluster.apply(Command::ConfirmDead { node: NodeId(1), abandon_volumes: false });
             assert_eq!(cluster.shown().0, "stopped");
         }
     }
@@ -350,10 +351,10 @@ mod tests {
         assert_eq!(word(&Cluster::of(1, false)), "none");
         let mut cluster = Cluster::of(3, true);
         assert_eq!(word(&cluster), "armed");
-        cluster.say(Command::SetNodeAlive { node: NodeId(1), alive: false });
-        cluster.say(Command::Fence { node: NodeId(1), epoch: NodeEpoch(1) });
+        cluster.apply(Command::SetNodeAlive { node: NodeId(1), alive: false });
+        cluster.apply(Command::Fence { node: NodeId(1), epoch: NodeEpoch(1) });
         assert_eq!(word(&cluster), "fenced");
-        cluster.say(Command::ConfirmDead { node: NodeId(1), abandon_volumes: false });
+        cluster.apply(Command::ConfirmDead { node: NodeId(1), abandon_volumes: false });
         assert_eq!(word(&cluster), "dead");
     }
 }

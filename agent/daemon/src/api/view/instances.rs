@@ -22,7 +22,7 @@ pub struct Page {
 }
 
 /// Returns the page following `after`, or the first page. `has_budget` gets the page's length and may end the page.
-pub fn page(state: &State, after: Option<&InstanceId>, may_go_on: impl Fn(usize) -> bool) -> Page {
+pub fn page(state: &State, after: Option<&InstanceId>, has_budget: impl Fn(usize) -> bool) -> Page {
     let capacity = Capacity::new(state);
     let reserved = state.reserved_addresses();
     let mut reasons = Reasons::default();
@@ -32,11 +32,11 @@ pub fn page(state: &State, after: Option<&InstanceId>, may_go_on: impl Fn(usize)
         let mut shown = instance(state, id, inner);
         explain_pending(state, &capacity, id, &mut shown, &mut reasons);
         page.problems.extend(problem_of(&shown));
-        page.problems.extend(behind(state, &capacity, id, inner));
-        page.problems.extend(off_network(state, id, inner));
+        page.problems.extend(outdated_problem(state, &capacity, id, inner));
+        page.problems.extend(network_problem(state, id, inner));
         page.problems.extend(addresses::conflicts(state, &reserved, id, inner));
         page.instances.push(shown);
-        if !may_go_on(page.instances.len()) {
+        if !has_budget(page.instances.len()) {
             page.last = Some(id.clone());
             break;
         }
@@ -46,14 +46,14 @@ pub fn page(state: &State, after: Option<&InstanceId>, may_go_on: impl Fn(usize)
 
 /// Appends the next batch of instances that match `name`, a VM or an instance. Returns whether more may follow.
 pub fn explain(state: &State, name: &str, known: &mut Vec<proto::Explained>) -> bool {
-    const AT_ONCE: usize = 16;
+    const BATCH_SIZE: usize = 16;
     let before = known.len();
     let capacity = Capacity::new(state);
     // A name can be both: `web-0` is the first instance of `web`, and may also be a VM.
     let (vm, one) = (name.parse::<VmName>().ok(), name.parse::<InstanceId>().ok());
     let one = one.iter().filter_map(|id| state.instances().get_key_value(id));
     let named = one.chain(vm.iter().flat_map(|vm| state.instances_of(vm)));
-    let explained = named.skip(before).take(AT_ONCE).map(|(id, inner)| {
+    let explained = named.skip(before).take(BATCH_SIZE).map(|(id, inner)| {
         let own = inner.placement.as_ref().map(|placement| placement.node);
         let verdicts = state.desired_spec(id).map(|spec| capacity.explain(state, id, &spec)).unwrap_or_default();
         // Skip the instance's current node, where it already consumes capacity.
@@ -70,7 +70,7 @@ pub fn explain(state: &State, name: &str, known: &mut Vec<proto::Explained>) -> 
         proto::Explained { instance: Some(instance), verdicts, failover }
     });
     known.extend(explained);
-    known.len() == before + AT_ONCE
+    known.len() == before + BATCH_SIZE
 }
 
 fn instance(state: &State, id: &InstanceId, inner: &Instance) -> proto::Instance {
@@ -113,7 +113,7 @@ fn instance(state: &State, id: &InstanceId, inner: &Instance) -> proto::Instance
 fn shown_state(state: &State, id: &InstanceId, inner: &Instance, vm: Option<&Vm>) -> (&'static str, Timestamp, String) {
     let Some(placement) = &inner.placement else {
         if let Some(end) = vm.and_then(|vm| inner.final_exit(id, &vm.spec)) {
-            let (shown, reason) = shown_end(end.exit, String::new());
+            let (shown, reason) = shown_exit(end.exit, String::new());
             return (shown, end.at, reason);
         }
         let stopped = vm.is_some_and(|vm| !vm.running);
@@ -121,15 +121,15 @@ fn shown_state(state: &State, id: &InstanceId, inner: &Instance, vm: Option<&Vm>
         let how = inner.last_exit().filter(|_| stopped).map(|exit| format!("{exit}; {how}")).unwrap_or(how);
         return (if stopped { "stopped" } else { "pending" }, Timestamp(0), how);
     };
-    let silent = state.node_liveness(placement.node).filter(|status| !status.alive);
-    if let Some(status) = silent.filter(|_| !failover::is_over(state, placement)) {
+    let unreachable = state.node_liveness(placement.node).filter(|status| !status.alive);
+    if let Some(status) = unreachable.filter(|_| !failover::is_known_stopped(state, placement)) {
         return ("unknown", status.since, failover::unknown(state, placement));
     }
     let (shown, reason) = shown_phase(placement, vm);
     if placement.stopping && inner.target_node() == Some(placement.node) {
         return (shown, placement.phase_since, "it starts again there".to_owned());
     }
-    let reason = if reason.is_empty() { nodes::kept(state, id, placement).unwrap_or_default() } else { reason };
+    let reason = if reason.is_empty() { nodes::drain_reason(state, id, placement).unwrap_or_default() } else { reason };
     (shown, placement.phase_since, reason)
 }
 
@@ -149,11 +149,11 @@ fn shown_phase(placement: &Placement, vm: Option<&Vm>) -> (&'static str, String)
         InstancePhase::Unready => ("unready", message),
         InstancePhase::Paused => ("paused", "a person has paused it".to_owned()),
         InstancePhase::Stopped => ("stopped", message),
-        InstancePhase::Ended(exit) => shown_end(exit, message),
+        InstancePhase::Ended(exit) => shown_exit(exit, message),
     }
 }
 
-fn shown_end(exit: Exit, message: String) -> (&'static str, String) {
+fn shown_exit(exit: Exit, message: String) -> (&'static str, String) {
     match exit {
         Exit::Exited(0) if message.is_empty() => ("stopped", "it ended by itself".to_owned()),
         // Below feature level 7, the message has the cause.
@@ -195,7 +195,7 @@ fn problem_of(instance: &proto::Instance) -> Option<String> {
 }
 
 /// Returns a problem if an instance still runs its previous declaration, because the new one cannot be placed.
-fn behind(state: &State, capacity: &Capacity, id: &InstanceId, inner: &Instance) -> Option<String> {
+fn outdated_problem(state: &State, capacity: &Capacity, id: &InstanceId, inner: &Instance) -> Option<String> {
     let placement = inner.placement.as_ref().filter(|_| state.is_outdated(id))?;
     let spec = state.desired_spec(id)?;
     let obstacle = match capacity.change(state, id, placement, &spec)? {
@@ -212,7 +212,7 @@ fn behind(state: &State, capacity: &Capacity, id: &InstanceId, inner: &Instance)
 }
 
 /// Returns a problem if an instance is running but disconnected from the network.
-fn off_network(state: &State, id: &InstanceId, inner: &Instance) -> Option<String> {
+fn network_problem(state: &State, id: &InstanceId, inner: &Instance) -> Option<String> {
     let placement = inner.placement.as_ref()?;
     let is_off = placement.phase == InstancePhase::Running && !placement.message.is_empty();
     is_off.then(|| format!("{id} is off the network of {}: {}", state.name_of(placement.node), placement.message))

@@ -8,12 +8,12 @@ use blixard_proto::api as proto;
 
 use super::{amount, count, failover};
 
-pub fn node(state: &State, standing: &RaftStatus, id: NodeId, member: &Node) -> proto::Node {
+pub fn node(state: &State, raft_status: &RaftStatus, id: NodeId, member: &Node) -> proto::Node {
     let role = match member.raft {
         _ if state.absent().get(&id) == Some(&Absence::Away) => "absent",
         None => "worker",
-        Some(raft) if standing.leader == Some(raft) => "leader",
-        Some(raft) if standing.voters.contains(&raft) => "follower",
+        Some(raft) if raft_status.leader == Some(raft) => "leader",
+        Some(raft) if raft_status.voters.contains(&raft) => "follower",
         Some(_) => "learner",
     };
     let status = state.node_liveness(id);
@@ -50,7 +50,7 @@ pub fn node(state: &State, standing: &RaftStatus, id: NodeId, member: &Node) -> 
 }
 
 /// Returns why an instance is still on a node that is being drained.
-pub fn kept(state: &State, id: &InstanceId, placement: &Placement) -> Option<String> {
+pub fn drain_reason(state: &State, id: &InstanceId, placement: &Placement) -> Option<String> {
     // Check the node first, because few of the instances are on a draining node.
     let other = state.is_evacuating(placement.node).then(|| eviction_blocker(state, id))??;
     Some(format!("it leaves {} once {other} runs", state.name_of(placement.node)))

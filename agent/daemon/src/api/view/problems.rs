@@ -5,11 +5,11 @@ use blixard_core::state::{Divergence, Node, State};
 use blixard_core::types::{Availability, NodeId};
 use blixard_proto::api as proto;
 
-use super::{absent_names, failover, renewal_word, rollouts, secret, volumes};
+use super::{absent_names, failover, renewal_label, rollouts, secret, volumes};
 
-pub fn problems(state: &State, standing: &RaftStatus, nodes: &[proto::Node]) -> Vec<String> {
+pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) -> Vec<String> {
     let mut problems = Vec::new();
-    if !standing.has_quorum() {
+    if !raft_status.has_quorum() {
         problems.push("there is no leader: a majority of the servers has to be up and reach each other".to_owned());
     }
     for node in nodes.iter().filter(|node| !node.alive) {
@@ -23,7 +23,7 @@ pub fn problems(state: &State, standing: &RaftStatus, nodes: &[proto::Node]) -> 
             _ => format!("node {name} does not answer: start it, or remove it if it is gone for good (`blixard node remove {name} --dead`)"),
         });
     }
-    if standing.voters.len() == 2 && state.cluster().is_some_and(|cluster| cluster.listed_servers > 2) {
+    if raft_status.voters.len() == 2 && state.cluster().is_some_and(|cluster| cluster.listed_servers > 2) {
         problems.push(
             "the loss of either of the 2 servers would stop the cluster: let another host join it, or make one of them a worker"
                 .to_owned(),
@@ -40,7 +40,7 @@ pub fn problems(state: &State, standing: &RaftStatus, nodes: &[proto::Node]) -> 
         problems.push(format!("node {} has not registered yet", node.name));
     }
     problems.extend(failover::unfenced(state, nodes));
-    problems.extend(port_faults(state, standing.node));
+    problems.extend(port_faults(state, raft_status.node));
     problems.extend(diverged(state));
     problems.extend(rotating(state));
     problems.extend(absent(state));
@@ -68,7 +68,7 @@ pub fn problems(state: &State, standing: &RaftStatus, nodes: &[proto::Node]) -> 
 }
 
 /// Returns a problem for each server that is reachable but not following the leader.
-pub fn straying(state: &State, nodes: &[NodeId]) -> Vec<String> {
+pub fn lagging(state: &State, nodes: &[NodeId]) -> Vec<String> {
     let members = nodes.iter().filter(|node| state.is_alive(**node)).filter_map(|node| state.nodes().get(node));
     let problem = |member: &Node| {
         format!(
@@ -121,6 +121,6 @@ fn absent(state: &State) -> Option<String> {
     Some(format!(
         "the cluster was {}, and VMs may still run on {names}: nothing is started until each of these hosts has \
          rejoined (run `blixard cluster rejoin` on it) or is removed as dead (`blixard node remove NAME --dead`)",
-        renewal_word(how)
+        renewal_label(how)
     ))
 }

@@ -15,7 +15,7 @@ pub fn rollouts(state: &State) -> Vec<proto::Rollout> {
         };
         proto::Rollout {
             vm: vm.to_string(),
-            state: word(rollout.phase).to_owned(),
+            state: phase_label(rollout.phase).to_owned(),
             replicas: count(replicas),
             ready: count(state.instances_of(vm).filter(ready).count()),
             since: rollout.started_at.0,
@@ -37,7 +37,7 @@ pub fn reboots(state: &State) -> Option<proto::Reboots> {
     })
 }
 
-fn word(phase: RolloutPhase) -> &'static str {
+fn phase_label(phase: RolloutPhase) -> &'static str {
     match phase {
         RolloutPhase::Waiting => "waiting",
         RolloutPhase::OnRestart => "on-restart",

@@ -71,7 +71,7 @@ mod tests {
     const WRONG: SecretId = SecretId([4; 8]);
 
     /// Returns the problems of a cluster sealed with `OLD`, given the secrets of its two servers and one worker.
-    fn told(nodes: [(SecretId, Option<SecretId>); 3]) -> String {
+    fn problems_text(nodes: [(SecretId, Option<SecretId>); 3]) -> String {
         let (mut state, term) = (State::default(), Term(1));
         let mut apply = |decided_in, command| {
             state.apply(1, term, &Entry { at: Timestamp(1), decided_in, request: None, command });
@@ -107,19 +107,20 @@ mod tests {
 
     #[test]
     fn secret_problems_name_each_host_and_its_required_action() {
-        assert_eq!(told([(OLD, None); 3]), "");
+        assert_eq!(problems_text([(OLD, None); 3]), "");
         assert!(
-            told([(OLD, Some(NEW)), (OLD, None), (OLD, None)]).contains("alpha has the next one, and beta lacks it")
+            problems_text([(OLD, Some(NEW)), (OLD, None), (OLD, None)])
+                .contains("alpha has the next one, and beta lacks it")
         );
-        assert!(told([(OLD, Some(NEW)); 3]).contains("`blixard cluster rotate-secret`"));
+        assert!(problems_text([(OLD, Some(NEW)); 3]).contains("`blixard cluster rotate-secret`"));
         assert!(
-            told([(OLD, Some(NEW)), (OLD, Some(WRONG)), (OLD, None)])
+            problems_text([(OLD, Some(NEW)), (OLD, Some(WRONG)), (OLD, None)])
                 .contains("alpha, beta have different next secrets")
         );
-        let ready = told([(OLD, Some(NEW)), (OLD, Some(NEW)), (OLD, None)]);
+        let ready = problems_text([(OLD, Some(NEW)), (OLD, Some(NEW)), (OLD, None)]);
         assert!(ready.contains("rotate-secret`: every server has") && ready.contains("; gamma lacks it"), "{ready}");
         // After the rotation, the current secret of each host is the former next one.
-        let done = told([(NEW, Some(OLD)), (OLD, None), (WRONG, None)]);
+        let done = problems_text([(NEW, Some(OLD)), (OLD, None), (WRONG, None)]);
         assert!(done.contains("make the next one") && done.contains("on alpha"), "{done}");
         assert!(done.starts_with("gamma can't sign: cluster.secret_file there"), "{done}");
         assert_eq!(done.lines().count(), 2);

@@ -10,7 +10,7 @@ pub fn volumes(state: &State) -> Vec<proto::Volumes> {
         node: state.name_of(node),
         directory: directory.name.clone(),
         instance: instance(&directory.name).to_owned(),
-        state: word(state, node, directory).to_owned(),
+        state: state_label(state, node, directory).to_owned(),
         backed_up: directory.backed_up.0,
         backup_due: directory.backup_due.0,
     });
@@ -22,7 +22,9 @@ pub fn volumes(state: &State) -> Vec<proto::Volumes> {
 /// Returns a problem for each VM whose backup is overdue.
 pub fn late_backups(state: &State, now: Timestamp) -> impl Iterator<Item = String> {
     let is_late = move |(node, directory): &(NodeId, &VolumeDirectory)| {
-        directory.backup_due > Timestamp(0) && directory.backup_due < now && word(state, *node, directory) == "used"
+        directory.backup_due > Timestamp(0)
+            && directory.backup_due < now
+            && state_label(state, *node, directory) == "used"
     };
     state.directories().filter(is_late).map(|(node, VolumeDirectory { name, backed_up, .. })| {
         let last = if *backed_up == Timestamp(0) { "has no backup" } else { "has no new backup" };
@@ -49,7 +51,7 @@ fn instance(directory: &str) -> &str {
     directory.split('.').next().unwrap_or_default()
 }
 
-fn word(state: &State, node: NodeId, directory: &VolumeDirectory) -> &'static str {
+fn state_label(state: &State, node: NodeId, directory: &VolumeDirectory) -> &'static str {
     let Ok(id) = directory.name.parse::<InstanceId>() else { return "given-up" };
     let is_own = state.instances().get(&id).is_some_and(|instance| instance.volumes_on() == Some(node));
     match state.retained_volumes(&id) {

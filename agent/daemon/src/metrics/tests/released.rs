@@ -8,16 +8,16 @@ use blixard_core::lease::margin::Margin;
 use blixard_core::types::{NodeId, RaftId, Term, Timestamp};
 use blixard_proto::api as proto;
 
-use crate::api::Own;
-use crate::metrics::cluster::Picture;
+use crate::api::MemberStatus;
+use crate::metrics::cluster::ClusterMetrics;
 use crate::metrics::host;
-use crate::metrics::scrape::Sheet;
+use crate::metrics::scrape::Scrape;
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/cli/released/metrics.txt");
 
 /// Returns a scrape in which every metric has a sample.
 fn scrape() -> String {
-    let standing = RaftStatus {
+    let raft_status = RaftStatus {
         node: NodeId(1),
         raft: Some(RaftId(1)),
         leader: Some(RaftId(1)),
@@ -28,7 +28,7 @@ fn scrape() -> String {
         applied: 1,
     };
     let lease = Some(Margin { left: Duration::ZERO, usual: Duration::ZERO });
-    let own = Own { standing, leads: true, certificate_expires: Some(Timestamp(1)), lease };
+    let own = MemberStatus { raft_status, is_leader: true, certificate_expires: Some(Timestamp(1)), lease };
     let instances = vec![proto::InstanceUse {
         instance: "web-0".to_owned(),
         processor_ns: Some(1),
@@ -49,11 +49,11 @@ fn scrape() -> String {
     };
     let volumes = proto::Volumes { state: "used".to_owned(), backed_up: 1, backup_due: 1, ..proto::Volumes::default() };
 
-    let mut sheet = Sheet::default();
-    host::agent(&mut sheet, "alpha", Some(&own), true);
-    host::uses(&mut sheet, "alpha", &proto::MeasureHostReply { instances, ..proto::MeasureHostReply::default() });
-    Picture { status, volumes: vec![volumes], losses: vec![proto::Loss::default()] }.enter(&mut sheet);
-    sheet.encode()
+    let mut output = Scrape::default();
+    host::agent(&mut output, "alpha", Some(&own), true);
+    host::usage(&mut output, "alpha", &proto::MeasureHostReply { instances, ..proto::MeasureHostReply::default() });
+    ClusterMetrics { status, volumes: vec![volumes], losses: vec![proto::Loss::default()] }.record(&mut output);
+    output.encode()
 }
 
 /// Returns a line for each sample, such as `blixard_host_up: gauge, host`.
