@@ -47,11 +47,11 @@ impl Row {
     }
 
     pub fn at_most(self, gate: f64, goal: f64) -> Self {
-        Self { target: Some(Target::AtMost { gate, goal }), ..self }
+        Self { target: Some(Target::AtMost { threshold: gate, goal }), ..self }
     }
 
     pub fn at_least(self, gate: f64, goal: f64) -> Self {
-        Self { target: Some(Target::AtLeast { gate, goal }), ..self }
+        Self { target: Some(Target::AtLeast { threshold: gate, goal }), ..self }
     }
 
     /// Sets a goal for the maximum of the first series.

@@ -38,7 +38,7 @@ impl Cluster for Blixard {
     async fn start(dir: &Path, setup: Setup) -> Self {
         let [first, second, third, ..] = NAMES;
         let mut members = Member::write(dir, [first, second, third]);
-        let identity = Member::found(&mut members, |member| start(member, setup)).await;
+        let identity = Member::bootstrap(&mut members, |member| start(member, setup)).await;
         Self { dir: dir.to_owned(), setup, members: members.into(), identity }
     }
 
@@ -69,7 +69,7 @@ impl Cluster for Blixard {
 
     async fn term(&self) -> u64 {
         let has_leader = |status: &StatusReply| status.cluster.as_ref().is_some_and(|all| !all.leader.is_empty());
-        self.members[0].sees("a leader", has_leader).await.cluster.map_or(0, |cluster| cluster.term)
+        self.members[0].wait_for_status("a leader", has_leader).await.cluster.map_or(0, |cluster| cluster.term)
     }
 
     fn clients(&self, member: usize, clients: usize, connections: usize) -> Vec<Client> {

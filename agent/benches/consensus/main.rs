@@ -32,7 +32,7 @@ mod writes;
 use beside::{Round, Row};
 use blixard_cluster::Blixard;
 use blixard_testkit::bench_report::Samples;
-use blixard_testkit::machine_load::{Conditions, Watch};
+use blixard_testkit::machine_load::{Conditions, LoadMonitor};
 use cluster::{Cluster, Setup};
 use etcd::Etcd;
 
@@ -186,7 +186,7 @@ async fn alternate<P: Part>(part: &P, rounds: usize) -> bool {
 }
 
 async fn run<C: Cluster, P: Part>(part: &P) -> (Samples, Conditions) {
-    let watch = Watch::begin();
+    let watch = LoadMonitor::begin();
     let dir = tempfile::tempdir().expect("a temporary folder can be made");
     let mut cluster = C::start(dir.path(), part.setup()).await;
     let samples = part.run(&mut cluster).await;

@@ -22,7 +22,7 @@ mod takeover;
 mod workers;
 
 use blixard_testkit::bench_report::Samples;
-use blixard_testkit::machine_load::Watch;
+use blixard_testkit::machine_load::LoadMonitor;
 use row::{Round, Row};
 
 #[derive(Parser)]
@@ -105,7 +105,7 @@ async fn repeat<P: Part>(part: &P, rounds: usize) -> bool {
     let mut measured = Vec::new();
     for round in 1..=rounds {
         eprintln!("{}: round {round} of {rounds}", part.title());
-        let watch = Watch::begin();
+        let watch = LoadMonitor::begin();
         let dir = tempfile::tempdir().expect("a temporary folder can be made");
         let samples = part.run(dir.path()).await;
         measured.push(Round { samples, conditions: watch.end() });

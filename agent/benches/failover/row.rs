@@ -31,15 +31,15 @@ impl Row {
 
     /// Sets a target for the median over all rounds.
     pub fn median_at_most(self, gate: f64, goal: f64) -> Self {
-        self.with(Judged::Median, Target::AtMost { gate, goal })
+        self.with(Judged::Median, Target::AtMost { threshold: gate, goal })
     }
 
     pub fn each_at_most(self, gate: f64, goal: f64) -> Self {
-        self.with(Judged::Most, Target::AtMost { gate, goal })
+        self.with(Judged::Most, Target::AtMost { threshold: gate, goal })
     }
 
     pub fn each_at_least(self, gate: f64, goal: f64) -> Self {
-        self.with(Judged::Least, Target::AtLeast { gate, goal })
+        self.with(Judged::Least, Target::AtLeast { threshold: gate, goal })
     }
 
     fn with(mut self, judged: Judged, target: Target) -> Self {

@@ -26,7 +26,7 @@ impl Servers {
             command.env("BLIXARD_LOG", "info,blixard_cluster::server::ticker=debug");
             member.process = Some(Process::start(command, &member.log()));
         };
-        let identity = Member::found(&mut members, start).await;
+        let identity = Member::bootstrap(&mut members, start).await;
         let servers = Self { members, identity };
         servers.declare(&format!(r#"{{ "version": 1, "cluster": {{ "lease": {lease} }}, "vms": {{}} }}"#)).await;
         servers
@@ -44,7 +44,7 @@ impl Servers {
     pub async fn leader(&self) -> usize {
         let leads = |status: &StatusReply| status.cluster.as_ref().map(|cluster| cluster.leader.clone());
         let has_leader = |status: &StatusReply| leads(status).is_some_and(|leader| !leader.is_empty());
-        let leader = leads(&self.members[0].sees("a leader", has_leader).await);
+        let leader = leads(&self.members[0].wait_for_status("a leader", has_leader).await);
         let is_leader = |member: &Member| Some(member.name) == leader.as_deref();
         self.members.iter().position(is_leader).expect("a server leads")
     }

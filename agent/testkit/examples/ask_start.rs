@@ -29,21 +29,23 @@ const SYSTEMD: &str = "org.freedesktop.systemd1";
 const PATH: &str = "/org/freedesktop/systemd1";
 const INTERFACE: &str = "org.freedesktop.systemd1.Manager";
 
-type Done<T = ()> = Result<T, Box<dyn Error>>;
+type AnyResult<T = ()> = Result<T, Box<dyn Error>>;
 
 /// An open connection to the system under test.
-enum Asked {
+enum Backend {
     Blixard(Client),
     Etcd(Channel),
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Done {
+async fn main() -> AnyResult {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let (mut asked, instance, times) = match &arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["blixard", instance, times] => (Asked::Blixard(client::connect(Path::new(SOCKET)).await?), *instance, *times),
+    let (mut backend, instance, times) = match &arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["blixard", instance, times] => {
+            (Backend::Blixard(client::connect(Path::new(SOCKET)).await?), *instance, *times)
+        }
         ["etcd", instance, times, endpoint] => {
-            (Asked::Etcd(Endpoint::from_shared((*endpoint).to_owned())?.connect().await?), *instance, *times)
+            (Backend::Etcd(Endpoint::from_shared((*endpoint).to_owned())?.connect().await?), *instance, *times)
         }
         _ => return Err("usage: ask_start blixard|etcd INSTANCE TIMES [ENDPOINT]".into()),
     };
@@ -52,10 +54,10 @@ async fn main() -> Done {
     let bus = Connection::system().await?;
     bus.call_method(Some(SYSTEMD), PATH, Some(INTERFACE), "Subscribe", &()).await?;
     for _ in 0..times.parse()? {
-        asked.stop(&instance, &unit).await?;
+        backend.stop(&instance, &unit).await?;
         let mut jobs = ended_jobs(&bus, &unit).await?;
         let begun = Duration::try_from(clock_gettime(ClockId::Monotonic))?;
-        asked.start(&instance, &unit).await?;
+        backend.start(&instance, &unit).await?;
         await_start(&mut jobs).await?;
         let took = active_since(&unit)?.checked_sub(begun).ok_or("the unit has not started since")?;
         println!("{:.3}", took.as_secs_f64() * 1e3);
@@ -63,8 +65,8 @@ async fn main() -> Done {
     Ok(())
 }
 
-impl Asked {
-    async fn start(&mut self, instance: &InstanceId, unit: &str) -> Done {
+impl Backend {
+    async fn start(&mut self, instance: &InstanceId, unit: &str) -> AnyResult {
         match self {
             Self::Blixard(client) => set_running(client, instance, true).await,
             Self::Etcd(channel) => {
@@ -75,7 +77,7 @@ impl Asked {
     }
 
     /// Stops the VM and waits until nothing remains that would delay the next start.
-    async fn stop(&mut self, instance: &InstanceId, unit: &str) -> Done {
+    async fn stop(&mut self, instance: &InstanceId, unit: &str) -> AnyResult {
         match self {
             Self::Blixard(client) => {
                 // Until the cluster has learned of the last start, its status still reflects the previous stop.
@@ -88,12 +90,12 @@ impl Asked {
     }
 }
 
-async fn set_running(client: &mut Client, instance: &InstanceId, running: bool) -> Done {
+async fn set_running(client: &mut Client, instance: &InstanceId, running: bool) -> AnyResult {
     client.set_vm_running(proto::SetVmRunningRequest { name: instance.vm.to_string(), running }).await?;
     Ok(())
 }
 
-async fn await_state(client: &mut Client, instance: &InstanceId, state: &str) -> Done {
+async fn await_state(client: &mut Client, instance: &InstanceId, state: &str) -> AnyResult {
     let name = instance.to_string();
     let mut statuses = client.watch_status(proto::StatusRequest::default()).await?.into_inner();
     while let Some(status) = statuses.message().await? {
@@ -106,19 +108,19 @@ async fn await_state(client: &mut Client, instance: &InstanceId, state: &str) ->
 
 /// Subscribes to the unit's completed jobs. Both variants use systemd's signal, because a status stream would keep the
 /// agent busy while the unit starts.
-async fn ended_jobs(bus: &Connection, unit: &str) -> Done<MessageStream> {
+async fn ended_jobs(bus: &Connection, unit: &str) -> AnyResult<MessageStream> {
     let rule = MatchRule::builder().msg_type(Type::Signal).sender(SYSTEMD).path(PATH).interface(INTERFACE);
     let rule = rule.member("JobRemoved").arg(2, unit).build()?.into_owned();
     Ok(MessageStream::for_match_rule(rule, bus, None).await?)
 }
 
-async fn await_start(jobs: &mut MessageStream) -> Done {
+async fn await_start(jobs: &mut MessageStream) -> AnyResult {
     let ended = jobs.next().await.ok_or("the system bus has gone away")??;
     let (_, _, unit, result): (u32, OwnedObjectPath, String, String) = ended.body().deserialize()?;
     if result == "done" { Ok(()) } else { Err(format!("{unit} does not start: {result}").into()) }
 }
 
-async fn put(channel: &Channel, key: &str) -> Done {
+async fn put(channel: &Channel, key: &str) -> AnyResult {
     let mut client = Grpc::new(channel.clone());
     client.ready().await?;
     let request = PutRequest { key: key.into(), value: vec![7; 256] };
@@ -127,13 +129,13 @@ async fn put(channel: &Channel, key: &str) -> Done {
     Ok(())
 }
 
-fn systemctl(verb: &str, unit: &str) -> Done {
+fn systemctl(verb: &str, unit: &str) -> AnyResult {
     let ended = Command::new("systemctl").args([verb, unit]).status()?;
     if ended.success() { Ok(()) } else { Err(format!("{unit} does not {verb}").into()) }
 }
 
 /// Returns the monotonic time at which the unit became active.
-fn active_since(unit: &str) -> Done<Duration> {
+fn active_since(unit: &str) -> AnyResult<Duration> {
     let show = ["show", "--property=ActiveEnterTimestampMonotonic", "--value", unit];
     let output = Command::new("systemctl").args(show).output()?;
     Ok(Duration::from_micros(String::from_utf8(output.stdout)?.trim().parse()?))

@@ -35,7 +35,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     arm(&run_dir).await?;
     for _ in 0..times.parse()? {
         for side in ["agent", "systemctl"] {
-            tell(&run_dir, FenceRequest::Renewed { epoch: EPOCH, sent: boot_time::now() }).await?;
+            send_to_fence(&run_dir, FenceRequest::Renewed { epoch: EPOCH, sent: boot_time::now() }).await?;
             // A stopped VM never restarts with the same generation.
             vm.generation = Generation(vm.generation.0 + 1);
             let begun = if side == "agent" {
@@ -69,13 +69,13 @@ fn active_since(unit: &str) -> Result<Duration, Box<dyn Error>> {
 async fn arm(run_dir: &Path) -> Result<(), Box<dyn Error>> {
     match call_fence(run_dir, FenceRequest::Status).await? {
         FenceReply::Status(FenceStatus { stage: Stage::Idle { nonce }, .. }) => {
-            tell(run_dir, FenceRequest::Arm { nonce, epoch: EPOCH, terms: LeaseTerms::RELAXED }).await
+            send_to_fence(run_dir, FenceRequest::Arm { nonce, epoch: EPOCH, terms: LeaseTerms::RELAXED }).await
         }
         other => Err(format!("the fence does not wait to be armed: {other:?}").into()),
     }
 }
 
-async fn tell(run_dir: &Path, request: FenceRequest) -> Result<(), Box<dyn Error>> {
+async fn send_to_fence(run_dir: &Path, request: FenceRequest) -> Result<(), Box<dyn Error>> {
     match call_fence(run_dir, request).await? {
         FenceReply::Done => Ok(()),
         other => Err(format!("the fence refuses: {other:?}").into()),

@@ -23,12 +23,12 @@ const MAX_WAIT: Duration = Duration::from_secs(90);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Polls until the closure succeeds. On timeout, panics with the last value seen.
-pub async fn wait_for<T>(what: &str, mut look: impl AsyncFnMut() -> Result<T, String>) -> T {
+pub async fn wait_for<T>(what: &str, mut poll: impl AsyncFnMut() -> Result<T, String>) -> T {
     let begin = Instant::now();
     let mut polls = tokio::time::interval(POLL);
     loop {
         polls.tick().await;
-        match look().await {
+        match poll().await {
             Ok(found) => return found,
             Err(seen) => assert!(begin.elapsed() < MAX_WAIT, "waited {MAX_WAIT:?} for {what}; last seen: {seen}"),
         }
@@ -62,7 +62,7 @@ pub struct Host {
 
 impl Host {
     /// Returns uninitialised hosts that list each other as servers, in this order.
-    pub fn blank<const N: usize>(names: [&'static str; N]) -> [Self; N] {
+    pub fn uninitialised<const N: usize>(names: [&'static str; N]) -> [Self; N] {
         let addresses = names.map(|_| free_address());
         let servers: Vec<String> = names.iter().zip(addresses).map(|(name, at)| format!("{name}@{at}")).collect();
         let mut addresses = addresses.into_iter();
@@ -101,7 +101,7 @@ impl Host {
         let Self { name, address, servers, zone, role, cpus, authority, level_after, tables, .. } = self;
         let is_listed = servers.iter().any(|server| server.starts_with(&format!("{name}@")));
         let reached = if is_listed { String::new() } else { format!("address = \"{address}\"\n") };
-        let carried = if self.manifest().exists() {
+        let manifest_table = if self.manifest().exists() {
             format!("[manifest]\npath = \"{dir}/manifest.json\"\nauthority = {authority}\n")
         } else {
             String::new()
@@ -125,7 +125,7 @@ impl Host {
              role = \"{role}\"\n{reached}{of_node}labels = {{ zone = \"{zone}\" }}\n\
              [cluster]\nservers = {servers:?}\nraise_level_after_seconds = {level_after}\n{of_cluster}{next}\
              [resources]\ncpus = {cpus}\nmemory_mib = 4096\ndisk_mib = 2048\nhypervisors = [\"qemu\"]\n\
-             reserve = {{ memory_mib = 96, disk_mib = 48 }}\n{carried}{tables}"
+             reserve = {{ memory_mib = 96, disk_mib = 48 }}\n{manifest_table}{tables}"
         );
         let path = self.dir.path().join("config.toml");
         std::fs::write(&path, text).unwrap();
@@ -139,13 +139,13 @@ impl Host {
         let connect = move |_| std::future::ready(Ok(units.clone()));
         let running =
             tokio::spawn(async move { blixard_daemon::agent::serve(config, traits, connect, &mut told).await });
-        Agent { tell, running, api: self.api(), data: self.dir.path().join("data/raft") }
+        Agent { send: tell, running, api: self.api(), data: self.dir.path().join("data/raft") }
     }
 }
 
 /// An agent that runs until it is stopped or the test ends.
 pub struct Agent {
-    tell: mpsc::Sender<Control>,
+    send: mpsc::Sender<Control>,
     running: JoinHandle<Result<(), AgentError>>,
     api: Api,
     /// Directory of the WAL and the store.
@@ -158,12 +158,12 @@ pub struct Api {
 }
 
 impl Agent {
-    pub async fn tell(&self, told: Control) {
-        self.tell.send(told).await.expect("the agent runs");
+    pub async fn send(&self, told: Control) {
+        self.send.send(told).await.expect("the agent runs");
     }
 
     /// Waits until the agent has exited and released its files, and returns its result.
-    pub async fn ended(self) -> Result<(), String> {
+    pub async fn wait_for_exit(self) -> Result<(), String> {
         let Self { running, data, .. } = self;
         let ended = tokio::time::timeout(MAX_WAIT, running).await.expect("the agent ends in time");
         let ended = ended.expect("the agent doesn't panic");
@@ -180,13 +180,13 @@ impl Agent {
     }
 
     /// Stops the agent, unless it has already exited, and returns its result.
-    pub async fn end(self) -> Result<(), String> {
-        let _ = self.tell.send(Control::Stop).await;
-        self.ended().await
+    pub async fn shut_down(self) -> Result<(), String> {
+        let _ = self.send.send(Control::Stop).await;
+        self.wait_for_exit().await
     }
 
     pub async fn stop(self) {
-        self.end().await.expect("an agent that is told to stops without an error");
+        self.shut_down().await.expect("an agent that is told to stops without an error");
     }
 }
 
@@ -216,7 +216,11 @@ impl Api {
     }
 
     /// Waits until the agent's status satisfies `wanted`, and returns that status.
-    pub async fn sees(&self, what: &str, wanted: impl Fn(&proto::StatusReply) -> bool) -> proto::StatusReply {
+    pub async fn wait_for_status(
+        &self,
+        what: &str,
+        wanted: impl Fn(&proto::StatusReply) -> bool,
+    ) -> proto::StatusReply {
         let mut client = self.client().await;
         wait_for(what, async || match client.status(proto::StatusRequest::default()).await {
             Ok(reply) if wanted(reply.get_ref()) => Ok(reply.into_inner()),
@@ -226,8 +230,8 @@ impl Api {
         .await
     }
 
-    pub async fn is_healthy(&self) -> proto::StatusReply {
-        self.sees("a healthy cluster", |status| status.problems.is_empty() && !status.nodes.is_empty()).await
+    pub async fn wait_until_healthy(&self) -> proto::StatusReply {
+        self.wait_for_status("a healthy cluster", |status| status.problems.is_empty() && !status.nodes.is_empty()).await
     }
 }
 

@@ -23,23 +23,23 @@ impl Samples {
 /// The threshold that a result must meet, and the goal.
 #[derive(Clone, Copy, Debug)]
 pub enum Target {
-    AtMost { gate: f64, goal: f64 },
-    AtLeast { gate: f64, goal: f64 },
+    AtMost { threshold: f64, goal: f64 },
+    AtLeast { threshold: f64, goal: f64 },
 }
 
 impl Target {
     /// Returns whether `number` meets the threshold, and a description of the result.
     pub fn verdict(self, number: f64) -> (bool, String) {
-        let (sign, gate, goal, holds, reaches) = match self {
-            Self::AtMost { gate, goal } => ("≤", gate, goal, number <= gate, number <= goal),
-            Self::AtLeast { gate, goal } => ("≥", gate, goal, number >= gate, number >= goal),
+        let (sign, gate, goal, passes, reaches) = match self {
+            Self::AtMost { threshold: gate, goal } => ("≤", gate, goal, number <= gate, number <= goal),
+            Self::AtLeast { threshold: gate, goal } => ("≥", gate, goal, number >= gate, number >= goal),
         };
-        let verdict = match (holds, reaches) {
+        let verdict = match (passes, reaches) {
             (false, _) => "MISSES THE GATE",
             (true, false) => "holds",
             (true, true) => "reaches the goal",
         };
-        (holds, format!("   gate {sign} {gate:.2}, goal {sign} {goal:.2}: {verdict}"))
+        (passes, format!("   gate {sign} {gate:.2}, goal {sign} {goal:.2}: {verdict}"))
     }
 }
 

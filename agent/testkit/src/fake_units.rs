@@ -13,39 +13,39 @@ use crate::agents::wait_for;
 /// One host's fake units. Clones share the state.
 #[derive(Clone, Default)]
 pub struct FakeUnits {
-    held: Arc<Mutex<HeldUnits>>,
+    state: Arc<Mutex<FakeUnitsState>>,
     changes: Arc<watch::Sender<u64>>,
 }
 
 /// State of a host's fake units.
 #[derive(Default)]
-pub struct HeldUnits {
+pub struct FakeUnitsState {
     pub observed: Observed,
     /// Every requested change, such as `start web-0`.
-    pub asked: Vec<String>,
+    pub requests: Vec<String>,
     /// If set, starts fail with this result.
     pub broken: Option<String>,
     /// Resource usage reported for each running unit.
     pub usage: Usage,
     /// Whether usage queries hang.
-    pub is_silent: bool,
+    pub usage_hangs: bool,
 }
 
 impl FakeUnits {
-    pub fn held(&self) -> MutexGuard<'_, HeldUnits> {
-        self.held.lock().unwrap()
+    pub fn state(&self) -> MutexGuard<'_, FakeUnitsState> {
+        self.state.lock().unwrap()
     }
 
     /// Changes the state from outside and notifies the agent.
-    pub fn change(&self, change: impl FnOnce(&mut HeldUnits)) {
-        change(&mut self.held());
+    pub fn change(&self, change: impl FnOnce(&mut FakeUnitsState)) {
+        change(&mut self.state());
         self.changes.send_modify(|count| *count += 1);
     }
 }
 
 impl Units for FakeUnits {
     async fn observe(&self) -> Result<Observed, UnitsError> {
-        Ok(self.held().observed.clone())
+        Ok(self.state().observed.clone())
     }
 
     fn is_prepared(&self, _unit: &VmUnit) -> bool {
@@ -57,19 +57,19 @@ impl Units for FakeUnits {
     }
 
     async fn perform(&self, change: &UnitChange) -> Result<(), UnitsError> {
-        let mut held = self.held();
-        let (verb, broken) = (change.verb(), held.broken.clone());
+        let mut state = self.state();
+        let (verb, broken) = (change.verb(), state.broken.clone());
         let name = match change {
             UnitChange::StopVm(instance) | UnitChange::SetAside(instance, _) => instance.to_string(),
             UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) => unit.instance.to_string(),
             UnitChange::StopTask(task) => task.to_string(),
             UnitChange::StartTask(unit) => unit.task.to_string(),
         };
-        held.asked.push(format!("{verb} {name}"));
+        state.requests.push(format!("{verb} {name}"));
         if let (Some(result), "start") = (broken, verb) {
             return Err(UnitsError::StartFailed { unit: name, result });
         }
-        let Observed { vms, tasks, .. } = &mut held.observed;
+        let Observed { vms, tasks, .. } = &mut state.observed;
         match change.clone() {
             UnitChange::StopVm(instance) => drop(vms.remove(&instance)),
             UnitChange::StartVm(unit, ..) | UnitChange::UpdateVm(unit, _) => {
@@ -84,17 +84,17 @@ impl Units for FakeUnits {
                 tasks.insert(unit.task, ObservedTask { phase, installed: Some(unit), last_exit: None });
             }
         }
-        drop(held);
+        drop(state);
         self.changes.send_modify(|count| *count += 1);
         Ok(())
     }
 
     async fn usage(&self, vm: &VmUnit) -> Result<Usage, UnitsError> {
-        if self.held().is_silent {
+        if self.state().usage_hangs {
             std::future::pending::<()>().await;
         }
-        let held = self.held();
-        Ok(if held.observed.vms.contains_key(&vm.instance) { held.usage } else { Usage::default() })
+        let state = self.state();
+        Ok(if state.observed.vms.contains_key(&vm.instance) { state.usage } else { Usage::default() })
     }
 
     fn changes(&self) -> watch::Receiver<u64> {
@@ -104,9 +104,9 @@ impl Units for FakeUnits {
 
 impl FakeUnits {
     /// Simulates a VM process that exits and is not restarted by systemd.
-    pub fn end_vm(&self, name: &str, exit: Exit) {
-        self.change(|held| {
-            let vm = held.observed.vms.get_mut(&name.parse().unwrap()).expect("it runs");
+    pub fn exit_vm(&self, name: &str, exit: Exit) {
+        self.change(|state| {
+            let vm = state.observed.vms.get_mut(&name.parse().unwrap()).expect("it runs");
             let generation = vm.installed.as_ref().expect("it was installed").generation;
             vm.phase = UnitPhase::Inactive;
             vm.last_exit = Some(ExitRecord { generation, exit });
@@ -114,15 +114,15 @@ impl FakeUnits {
     }
 
     /// Simulates a task's exit. Waits for the unit first, because a task is reported as running before the unit exists.
-    pub async fn end_task(&self, name: &str, exit: Exit) {
+    pub async fn exit_task(&self, name: &str, exit: Exit) {
         let id = name.parse().unwrap();
         wait_for("the task's unit", async || {
-            let observed = self.held().observed.clone();
+            let observed = self.state().observed.clone();
             observed.tasks.contains_key(&id).then_some(()).ok_or_else(|| format!("{observed:?}"))
         })
         .await;
-        self.change(|held| {
-            let task = held.observed.tasks.get_mut(&id).expect("nothing else ends it");
+        self.change(|state| {
+            let task = state.observed.tasks.get_mut(&id).expect("nothing else ends it");
             task.phase = UnitPhase::Inactive;
             task.last_exit = Some(ExitRecord { generation: Generation(0), exit });
         });

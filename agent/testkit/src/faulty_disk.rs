@@ -18,7 +18,7 @@ struct Content {
 }
 
 #[derive(Clone)]
-enum Naming {
+enum DirOp {
     Create(String, usize),
     Rename(String, String),
     Remove(String),
@@ -30,9 +30,9 @@ struct Image {
     live: BTreeMap<String, usize>,
     durable: BTreeMap<String, usize>,
     /// Changes in `live` that are not in `durable` yet, in order.
-    unsynced: Vec<Naming>,
+    unsynced: Vec<DirOp>,
     /// Number of writes that still succeed, and the fault that follows.
-    ahead: Option<(usize, Fault)>,
+    next_fault: Option<(usize, Fault)>,
     writes: usize,
     salt: u64,
 }
@@ -43,22 +43,22 @@ pub enum Fault {
     /// The power fails: this write and all later ones fail.
     PowerCut,
     /// This write and all later ones fail with the given `errno`.
-    Lasting(i32),
+    Permanent(i32),
     /// Only this write fails, with the given `errno`.
     Once(i32),
 }
 
 impl Image {
     /// Counts one write, and fails if a fault is due.
-    fn spend(&mut self) -> io::Result<()> {
+    fn count_write(&mut self) -> io::Result<()> {
         self.writes += 1;
-        match &mut self.ahead {
+        match &mut self.next_fault {
             None => Ok(()),
             Some((0, fault)) => Err(match *fault {
                 Fault::PowerCut => io::Error::other("the power is gone"),
-                Fault::Lasting(error) => io::Error::from_raw_os_error(error),
+                Fault::Permanent(error) => io::Error::from_raw_os_error(error),
                 Fault::Once(error) => {
-                    self.ahead = None;
+                    self.next_fault = None;
                     io::Error::from_raw_os_error(error)
                 }
             }),
@@ -69,36 +69,36 @@ impl Image {
         }
     }
 
-    fn name(&mut self, naming: Naming) {
-        apply(&mut self.live, &naming);
-        self.unsynced.push(naming);
+    fn name(&mut self, op: DirOp) {
+        apply(&mut self.live, &op);
+        self.unsynced.push(op);
     }
 }
 
-fn apply(names: &mut BTreeMap<String, usize>, naming: &Naming) {
-    match naming {
-        Naming::Create(name, content) => {
+fn apply(names: &mut BTreeMap<String, usize>, op: &DirOp) {
+    match op {
+        DirOp::Create(name, content) => {
             names.insert(name.clone(), *content);
         }
-        Naming::Rename(from, to) => {
+        DirOp::Rename(from, to) => {
             let content = names.remove(from).expect("it is there");
             names.insert(to.clone(), content);
         }
-        Naming::Remove(name) => {
+        DirOp::Remove(name) => {
             names.remove(name).expect("it is there");
         }
     }
 }
 
 #[derive(Clone, Default)]
-pub struct Power(Arc<Mutex<Image>>);
+pub struct FaultyDisk(Arc<Mutex<Image>>);
 
-pub struct PowerFile {
-    disk: Power,
+pub struct FaultyFile {
+    disk: FaultyDisk,
     content: usize,
 }
 
-impl Power {
+impl FaultyDisk {
     fn image(&self) -> MutexGuard<'_, Image> {
         self.0.lock().unwrap()
     }
@@ -110,12 +110,12 @@ impl Power {
 
     /// Injects `fault` after `writes` more writes.
     pub fn fail_after(&self, writes: usize, fault: Fault) {
-        self.image().ahead = Some((writes, fault));
+        self.image().next_fault = Some((writes, fault));
     }
 
     /// Counts a write to another simulated file on this disk, and fails if a fault is due.
-    pub fn spend(&self) -> io::Result<()> {
-        self.image().spend()
+    pub fn count_write(&self) -> io::Result<()> {
+        self.image().count_write()
     }
 
     pub fn writes(&self) -> usize {
@@ -124,11 +124,11 @@ impl Power {
 
     /// Returns the disk after a power cut: all synced data and a random part of the rest.
     #[must_use]
-    pub fn back(&self, random: &mut Random) -> Self {
+    pub fn after_power_cut(&self, random: &mut Random) -> Self {
         let image = self.image();
         let mut names = image.durable.clone();
-        for naming in &image.unsynced[..random.index(image.unsynced.len() + 1)] {
-            apply(&mut names, naming);
+        for op in &image.unsynced[..random.index(image.unsynced.len() + 1)] {
+            apply(&mut names, op);
         }
         let contents: Vec<Content> = image.contents.iter().map(|content| survivor(content, random)).collect();
         let salt = image.salt;
@@ -157,8 +157,8 @@ fn survivor(content: &Content, random: &mut Random) -> Content {
     Content { live: bytes.clone(), durable: bytes }
 }
 
-impl Disk for Power {
-    type File = PowerFile;
+impl Disk for FaultyDisk {
+    type File = FaultyFile;
 
     fn names(&self) -> io::Result<Vec<String>> {
         Ok(self.image().live.keys().cloned().collect())
@@ -167,27 +167,27 @@ impl Disk for Power {
         let image = self.image();
         Ok(image.contents[image.live[name]].live.clone())
     }
-    fn create(&self, name: &str) -> io::Result<PowerFile> {
+    fn create(&self, name: &str) -> io::Result<FaultyFile> {
         let mut image = self.image();
-        image.spend()?;
+        image.count_write()?;
         let content = image.contents.len();
         image.contents.push(Content::default());
-        image.name(Naming::Create(name.to_owned(), content));
-        Ok(PowerFile { disk: self.clone(), content })
+        image.name(DirOp::Create(name.to_owned(), content));
+        Ok(FaultyFile { disk: self.clone(), content })
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.spend()?;
-        self.image().name(Naming::Rename(from.to_owned(), to.to_owned()));
+        self.count_write()?;
+        self.image().name(DirOp::Rename(from.to_owned(), to.to_owned()));
         Ok(())
     }
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.spend()?;
-        self.image().name(Naming::Remove(name.to_owned()));
+        self.count_write()?;
+        self.image().name(DirOp::Remove(name.to_owned()));
         Ok(())
     }
     fn sync(&self) -> io::Result<()> {
         let mut image = self.image();
-        image.spend()?;
+        image.count_write()?;
         image.durable = image.live.clone();
         image.unsynced.clear();
         Ok(())
@@ -202,12 +202,12 @@ impl Disk for Power {
     }
 }
 
-impl DiskFile for PowerFile {
+impl DiskFile for FaultyFile {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         let mut image = self.disk.image();
         // After a power cut here, `survivor` decides which bytes remain.
         image.contents[self.content].live.extend(bytes);
-        let spent = image.spend();
+        let spent = image.count_write();
         if spent.as_ref().is_err_and(|error| error.raw_os_error().is_some()) {
             // A full disk writes only part of the data.
             let live = &mut image.contents[self.content].live;
@@ -217,7 +217,7 @@ impl DiskFile for PowerFile {
     }
     fn sync(&mut self) -> io::Result<()> {
         let mut image = self.disk.image();
-        image.spend()?;
+        image.count_write()?;
         let content = &mut image.contents[self.content];
         content.durable = content.live.clone();
         Ok(())

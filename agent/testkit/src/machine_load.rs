@@ -22,13 +22,13 @@ pub struct Conditions {
 }
 
 /// Monitors the conditions for the duration of a measurement.
-pub struct Watch {
+pub struct LoadMonitor {
     begun: Instant,
     fdatasync: Duration,
     foreign: Duration,
 }
 
-impl Watch {
+impl LoadMonitor {
     pub fn begin() -> Self {
         Self { fdatasync: fdatasync(&std::env::temp_dir()), begun: Instant::now(), foreign: foreign_cpu() }
     }
@@ -74,13 +74,13 @@ fn foreign_cpu() -> Duration {
         .map(|(_, ticks)| ticks)
         .sum();
     let own = 4;
-    in_time(busy.saturating_sub(ticks_of(getpid(), own)))
+    ticks_to_duration(busy.saturating_sub(ticks_of(getpid(), own)))
 }
 
 /// Returns a process's user and system CPU time.
 pub fn cpu_of(process: Pid) -> Duration {
     let own = 2;
-    in_time(ticks_of(process, own))
+    ticks_to_duration(ticks_of(process, own))
 }
 
 /// Sums the first `fields` of `utime`, `stime`, `cutime` and `cstime`.
@@ -90,7 +90,7 @@ fn ticks_of(process: Pid, fields: usize) -> u64 {
     all[11..11 + fields].iter().map(|ticks| ticks.parse::<u64>().expect("a number of ticks")).sum()
 }
 
-fn in_time(ticks: u64) -> Duration {
+fn ticks_to_duration(ticks: u64) -> Duration {
     Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 

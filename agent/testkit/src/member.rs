@@ -116,16 +116,16 @@ impl Member {
     }
 
     /// Bootstraps a cluster of `members` using `start`, and returns an identity for its clients.
-    pub async fn found(members: &mut [Self], start: impl Fn(&mut Self)) -> NodeIdentity {
+    pub async fn bootstrap(members: &mut [Self], start: impl Fn(&mut Self)) -> NodeIdentity {
         let servers = members.len();
         // Wait until all are voters: with a learner among them, losing one server could cost the quorum.
-        let is_whole = |status: &StatusReply| {
+        let is_complete = |status: &StatusReply| {
             let voters = status.cluster.as_ref().map_or(0, |cluster| cluster.servers as usize);
             status.problems.is_empty() && status.nodes.len() == servers && voters == servers
         };
         members.iter_mut().for_each(&start);
         for member in &*members {
-            member.sees("all servers", is_whole).await;
+            member.wait_for_status("all servers", is_complete).await;
         }
         // Clients use the last member's identity. Stop that member so that its store can be read.
         let last = members.last_mut().expect("a cluster has servers");
@@ -134,7 +134,7 @@ impl Member {
         let identity = last.identity();
         start(last);
         for member in &*members {
-            member.sees("a whole and healthy cluster", is_whole).await;
+            member.wait_for_status("a whole and healthy cluster", is_complete).await;
         }
         identity
     }
@@ -155,7 +155,7 @@ impl Member {
     }
 
     /// Waits until the server's status satisfies `wanted`, and returns that status.
-    pub async fn sees(&self, what: &str, wanted: impl Fn(&StatusReply) -> bool) -> StatusReply {
+    pub async fn wait_for_status(&self, what: &str, wanted: impl Fn(&StatusReply) -> bool) -> StatusReply {
         let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
         loop {
             polls.tick().await;

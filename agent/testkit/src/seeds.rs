@@ -13,17 +13,17 @@ fn number_in(variable: &str) -> Option<u64> {
 ///
 /// Returns the number of seeds run, or `None` if `BLIXARD_SEED` selects a single seed, which says nothing about
 /// coverage.
-pub fn live_through<W>(part: u64, default: u64, live: impl Fn(u64) -> W, mut count: impl FnMut(W)) -> Option<u64> {
+pub fn run_seeds<W>(part: u64, default: u64, simulate: impl Fn(u64) -> W, mut count: impl FnMut(W)) -> Option<u64> {
     if let Some(seed) = number_in("BLIXARD_SEED") {
         if part == 0 {
-            live(seed);
+            simulate(seed);
         }
         return None;
     }
     let seeds = number_in("BLIXARD_SEEDS").unwrap_or(default) / PARTS;
     for seed in (0..seeds).map(|number| number * PARTS + part) {
-        let lived = std::panic::catch_unwind(AssertUnwindSafe(|| live(seed)));
-        count(lived.unwrap_or_else(|cause| {
+        let result = std::panic::catch_unwind(AssertUnwindSafe(|| simulate(seed)));
+        count(result.unwrap_or_else(|cause| {
             eprintln!("BLIXARD_SEED={seed} lives through it again");
             std::panic::resume_unwind(cause)
         }));

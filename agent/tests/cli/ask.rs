@@ -19,9 +19,9 @@ pub struct Asked {
 
 impl Asked {
     pub async fn start() -> Self {
-        let [host] = Host::blank(["alpha"]);
+        let [host] = Host::uninitialised(["alpha"]);
         let agent = host.start();
-        agent.is_healthy().await;
+        agent.wait_until_healthy().await;
         let socket = host.dir.path().join("run/api.sock").display().to_string();
         Self { host, agent, socket }
     }
@@ -32,7 +32,7 @@ impl Asked {
         agent.stop().await;
         meanwhile(&host);
         let agent = host.start();
-        agent.sees("a leader", |status| status.cluster.as_ref().is_some_and(|cluster| cluster.quorum)).await;
+        agent.wait_for_status("a leader", |status| status.cluster.as_ref().is_some_and(|cluster| cluster.quorum)).await;
         Self { host, agent, socket }
     }
 
@@ -132,7 +132,7 @@ fn the_outcome_is_reported_as_unknown_if_the_agent_exits_before_responding() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_that_has_not_joined_reports_what_it_is_waiting_for() {
-    let [_alpha, beta] = Host::blank(["alpha", "beta"]);
+    let [_alpha, beta] = Host::uninitialised(["alpha", "beta"]);
     let agent = beta.start();
     let _ = agent.client().await;
     let socket = beta.dir.path().join("run/api.sock").display().to_string();
@@ -176,7 +176,7 @@ fn permission_denied_on_the_socket_names_the_required_group() {
 async fn status_exits_with_0_when_healthy_and_with_1_and_the_problem_otherwise() {
     let asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
-    asked.agent.is_healthy().await;
+    asked.agent.wait_until_healthy().await;
     let out = asked.ok(&["status"]);
     assert!(out.starts_with("cluster ") && out.contains("healthy") && out.contains("leader alpha"), "{out}");
     assert_eq!(row(&out, "web-0")[1..3], ["running", "alpha"]);
@@ -195,7 +195,7 @@ async fn status_exits_with_0_when_healthy_and_with_1_and_the_problem_otherwise()
 async fn nodes_and_vms_are_listed_and_shown_and_unknown_ones_refused() {
     let asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", r#", "diskMiB": 7"#)])]);
-    asked.agent.is_healthy().await;
+    asked.agent.wait_until_healthy().await;
     assert_eq!(row(&asked.ok(&["node", "ls"]), "alpha")[1..3], ["leader", "alive"]);
     let node = asked.ok(&["node", "show", "alpha"]);
     assert_eq!(row(&node, "labels"), ["labels", "zone=a"]);
@@ -231,7 +231,7 @@ async fn the_only_server_is_neither_removed_nor_replaced() {
 async fn read_commands_accept_the_stale_flag() {
     let asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
-    asked.agent.is_healthy().await;
+    asked.agent.wait_until_healthy().await;
     for verb in [
         &["node", "ls"] as &[_],
         &["node", "show", "alpha"],
@@ -255,7 +255,7 @@ async fn read_commands_accept_the_stale_flag() {
 async fn plan_predicts_apply_and_explain_gives_the_reasons() {
     let asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", ""), ("db", "")])]);
-    asked.agent.is_healthy().await;
+    asked.agent.wait_until_healthy().await;
     let next = asked.manifest(&[("web", ""), ("wide", r#", "requires": { "zone": "b" }"#)]);
     let plan = asked.ok(&["plan", &next]);
     assert_eq!((row(&plan, "stop")[1], row(&plan, "start")[1]), ("db-0", "wide-0"));
@@ -295,7 +295,7 @@ async fn manifests_are_listed_accepted_and_rolled_back() {
     assert_eq!(states, [false, true, false], "{list}");
     assert!(asked.ok(&["manifest", "rollback"]).ends_with("is the head now\n"));
     assert_eq!(asked.ok(&["manifest", "ls"]).lines().count(), 4);
-    asked.agent.sees("the first again", |status| status.instances.iter().any(|vm| vm.vm == "one")).await;
+    asked.agent.wait_for_status("the first again", |status| status.instances.iter().any(|vm| vm.vm == "one")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -304,7 +304,7 @@ async fn a_task_is_submitted_verbatim_and_its_exit_status_is_listed() {
     let name = asked.ok(&["task", "run", "--cpu", "2", "--memory", "64", "--", "sh", "-c", "exit 7"]);
     let name = name.trim();
     wait_for("the task's unit", async || {
-        let tasks = asked.host.units.held().observed.tasks.clone();
+        let tasks = asked.host.units.state().observed.tasks.clone();
         let installed = tasks.values().find_map(|task| task.installed.clone()).ok_or("no task")?;
         assert_eq!(installed.command, ["sh", "-c", "exit 7"]);
         assert_eq!((installed.cpus, installed.memory_max_mib, &*installed.task.to_string()), (2, 64, name));

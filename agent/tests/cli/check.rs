@@ -8,7 +8,7 @@ use super::{refusal, run, write};
 
 #[tokio::test]
 async fn a_valid_config_passes_with_a_summary() {
-    let [alpha, _beta] = Host::blank(["alpha", "beta"]);
+    let [alpha, _beta] = Host::uninitialised(["alpha", "beta"]);
     alpha.config();
     let path = alpha.dir.path().join("config.toml").display().to_string();
     let (code, out, err) = run(&["check-config", &path]);

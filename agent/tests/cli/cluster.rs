@@ -12,7 +12,7 @@ use super::{blixard, refusal, run, told};
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_authority_prints_only_the_trust_anchor() {
     let asked = Asked::start().await;
-    let cluster = asked.agent.is_healthy().await.cluster.unwrap();
+    let cluster = asked.agent.wait_until_healthy().await.cluster.unwrap();
     let printed = asked.ok(&["cluster", "authority"]);
     let anchor: TrustAnchor = printed.trim_end().parse().unwrap();
     assert_eq!((anchor.cluster.to_string(), printed), (cluster.id, format!("{anchor}\n")));
@@ -21,7 +21,7 @@ async fn cluster_authority_prints_only_the_trust_anchor() {
 #[tokio::test(flavor = "multi_thread")]
 async fn recover_describes_its_effect_and_requires_the_cluster_id() {
     let Asked { host, agent, .. } = Asked::start().await;
-    let status = agent.is_healthy().await;
+    let status = agent.wait_until_healthy().await;
     let cluster = &status.cluster.unwrap().id[..8];
     let config = host.dir.path().join("config.toml").display().to_string();
     let locked = refusal(&["cluster", "recover", "--config", &config], 1);
@@ -43,7 +43,7 @@ async fn recover_describes_its_effect_and_requires_the_cluster_id() {
     assert_eq!((code, &*err), (0, ""), "{out}");
     assert!(out.contains(&format!("Type {cluster}")) && out.contains("is in epoch 2: start the agent"), "{out}");
     let agent = host.start();
-    let status = agent.is_healthy().await;
+    let status = agent.wait_until_healthy().await;
     assert_eq!(status.cluster.unwrap().epoch, 2);
     agent.stop().await;
 
@@ -79,10 +79,10 @@ async fn backup_never_overwrites_or_leaves_partial_files_and_restore_requires_th
     assert!(nowhere.contains("check that its directory exists"), "{nowhere}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing unfinished is left");
 
-    let [host] = Host::blank(["delta"]);
+    let [host] = Host::uninitialised(["delta"]);
     host.config();
     let config = host.dir.path().join("config.toml").display().to_string();
-    let status = asked.agent.is_healthy().await;
+    let status = asked.agent.wait_until_healthy().await;
     let cluster = &status.cluster.unwrap().id[..8];
     let restore = |confirm| run(&["restore", &file, "--config", &config, "--confirm", confirm]);
     let (code, out, err) = restore("");

@@ -21,7 +21,7 @@ fn words<'a>(event: &'a Value, fields: [&str; 3]) -> [&'a str; 3] {
 async fn runs(asked: &Asked, name: &str) {
     let instance = format!("{name}-0");
     let runs = |status: &StatusReply| status.instances.iter().any(|vm| vm.name == instance && vm.state == "running");
-    asked.agent.sees("a running VM", runs).await;
+    asked.agent.wait_for_status("a running VM", runs).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -82,7 +82,7 @@ async fn follow_delivers_each_event_exactly_once_across_an_agent_restart() {
     hear(["started", "db-0"]);
     asked.agent.stop().await;
     asked.agent = asked.host.start();
-    asked.agent.is_healthy().await;
+    asked.agent.wait_until_healthy().await;
     asked.ok(&["apply", &asked.manifest(&[("again", "")])]);
     hear(["started", "again-0"]);
     let numbers: Vec<_> = heard.iter().map(|event| event["number"].as_u64().unwrap()).collect();

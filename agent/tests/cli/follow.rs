@@ -22,7 +22,7 @@ pub async fn exit_of(mut child: Child) -> (i32, String) {
 async fn with_vm() -> Asked {
     let asked = Asked::start().await;
     asked.ok(&["vm", "create", "web", "--runner", &runner("web-0"), "--vcpus", "1", "--memory", "100", "--no-kvm"]);
-    asked.agent.sees("a running VM", |status| status.instances.iter().any(|vm| vm.state == "running")).await;
+    asked.agent.wait_for_status("a running VM", |status| status.instances.iter().any(|vm| vm.state == "running")).await;
     asked
 }
 

@@ -24,10 +24,10 @@ fn go_down(asked: &Asked, system: &str, job: &str) -> (i32, String, String) {
 async fn a_host_is_drained_only_when_it_shuts_down() {
     let asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
-    asked.agent.sees("a VM", |status| status.instances.iter().all(|vm| vm.state == "running")).await;
+    asked.agent.wait_for_status("a VM", |status| status.instances.iter().all(|vm| vm.state == "running")).await;
     let (code, out, err) = go_down(&asked, "running", "reboot.target");
     assert_eq!((code, &*out, &*err), (0, "this host isn't going down: what it runs runs on\n", ""));
-    asked.agent.is_healthy().await;
+    asked.agent.wait_until_healthy().await;
 
     let (code, out, err) = go_down(&asked, "stopping", "reboot.target");
     assert_eq!((code, &*err), (0, ""), "{out}");
@@ -40,17 +40,17 @@ async fn a_host_is_drained_only_when_it_shuts_down() {
     let asked = asked.restart(|_| {}).await;
     assert_eq!(row(&asked.ok(&["node", "ls"]), "alpha")[2], "rebooting", "its agent alone has started again");
     let asked = asked.restart(|host| std::fs::remove_file(host.dir.path().join("run/boot.json")).unwrap()).await;
-    asked.agent.is_healthy().await;
+    asked.agent.wait_until_healthy().await;
 
     let (code, _, err) = go_down(&asked, "stopping", "soft-reboot.target");
     assert_eq!((code, &*err), (0, ""));
     assert_eq!(row(&asked.ok(&["node", "ls"]), "alpha")[2], "rebooting");
     let asked = asked.restart(|_| {}).await;
-    asked.agent.is_healthy().await;
+    asked.agent.wait_until_healthy().await;
 
     asked.ok(&["task", "run", "--cpu", "1", "--memory", "1", "--", "/bin/endless"]);
     let is_held = |status: &StatusReply| status.nodes.iter().all(|node| node.held == 2);
-    asked.agent.sees("a task", is_held).await;
+    asked.agent.wait_for_status("a task", is_held).await;
     let (code, _, err) = go_down(&asked, "stopping", "reboot.target");
     assert!(code == 1 && err.contains("alpha is not empty after 1 s"), "{err}");
 }

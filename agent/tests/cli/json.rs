@@ -22,10 +22,12 @@ fn shape(value: &Value) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_as_json_has_the_shape_of_the_committed_example() {
-    let [alpha] = Host::blank(["alpha"]);
+    let [alpha] = Host::uninitialised(["alpha"]);
     std::fs::write(alpha.manifest(), manifest(&[("web", "")])).unwrap();
     let agent = alpha.start();
-    agent.sees("the carried manifest", |status| status.instances.iter().any(|vm| vm.state == "running")).await;
+    agent
+        .wait_for_status("the carried manifest", |status| status.instances.iter().any(|vm| vm.state == "running"))
+        .await;
     let dir = alpha.dir.path();
     let socket = dir.join("run/api.sock").display().to_string();
     let next = manifest(&[("big", r#", "memoryOverheadMiB": 8000"#), ("web", r#", "updatePolicy": "manual""#)]);
@@ -34,8 +36,8 @@ async fn status_as_json_has_the_shape_of_the_committed_example() {
     assert_eq!(run(&["apply", &next, "--socket", &socket]).0, 0);
     let idle = ["vm", "create", "idle", "--runner", &runner("idle-0"), "--vcpus", "1", "--memory", "100", "--stopped"];
     assert_eq!(run(&[&idle as &[_], &["--socket", &socket]].concat()).0, 0);
-    agent.tell(blixard_daemon::agent::Control::Reload).await;
-    agent.sees("a held manifest", |status| !status.held.is_empty()).await;
+    agent.send(blixard_daemon::agent::Control::Reload).await;
+    agent.wait_for_status("a held manifest", |status| !status.held.is_empty()).await;
 
     let (code, out, err) = run(&["status", "--json", "--socket", &socket]);
     assert_eq!((code, &*err), (1, ""));
@@ -63,10 +65,12 @@ async fn status_as_json_has_the_shape_of_the_committed_example() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_commands_print_the_documented_fields() {
-    let [alpha] = Host::blank(["alpha"]);
+    let [alpha] = Host::uninitialised(["alpha"]);
     std::fs::write(alpha.manifest(), manifest(&[("web", "")])).unwrap();
     let agent = alpha.start();
-    agent.sees("the carried manifest", |status| status.instances.iter().any(|vm| vm.state == "running")).await;
+    agent
+        .wait_for_status("the carried manifest", |status| status.instances.iter().any(|vm| vm.state == "running"))
+        .await;
     let dir = alpha.dir.path();
     let socket = dir.join("run/api.sock").display().to_string();
     let next = write(dir, "next.json", manifest(&[]));

@@ -41,7 +41,7 @@ async fn start<const N: usize>(hosts: [Host; N]) -> [Open; N] {
         Open { agent: host.start(), host, port }
     });
     for open in &all {
-        open.agent.sees("all hosts", |status| status.nodes.len() == N && status.problems.is_empty()).await;
+        open.agent.wait_for_status("all hosts", |status| status.nodes.len() == N && status.problems.is_empty()).await;
     }
     all
 }
@@ -107,7 +107,7 @@ async fn knock(channel: &Channel, call: &str) -> Code {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_rpc_is_denied_to_insufficient_roles_and_unauthenticated_clients() {
-    let [alpha] = start(Host::blank(["alpha"])).await;
+    let [alpha] = start(Host::uninitialised(["alpha"])).await;
     let proto = include_str!("../../proto/api.proto").lines();
     let calls: Vec<_> =
         proto.filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next()).chain(["Later"]).collect();
@@ -128,7 +128,7 @@ async fn each_rpc_is_denied_to_insufficient_roles_and_unauthenticated_clients() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_forwards_a_request_with_the_users_name_and_role() {
-    let mut hosts = Host::blank(["alpha", "beta"]);
+    let mut hosts = Host::uninitialised(["alpha", "beta"]);
     hosts[1].role = "worker";
     for host in &mut hosts {
         host.servers.truncate(1);
@@ -165,7 +165,7 @@ async fn a_worker_forwards_a_request_with_the_users_name_and_role() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removing_a_user_closes_their_stream_and_an_expired_user_is_rejected() {
-    let [alpha] = start(Host::blank(["alpha"])).await;
+    let [alpha] = start(Host::uninitialised(["alpha"])).await;
     let viewer = alpha.add("viewer");
     let mut command = blixard();
     command.env("BLIXARD_HOST", alpha.port.to_string()).env("BLIXARD_IDENTITY", &viewer).args(["events", "--follow"]);
@@ -186,7 +186,7 @@ async fn removing_a_user_closes_their_stream_and_an_expired_user_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_followed_log_ends_with_an_error_when_its_user_is_removed() {
-    let [alpha] = start(Host::blank(["alpha"])).await;
+    let [alpha] = start(Host::uninitialised(["alpha"])).await;
     alpha.here(&format!("vm create web --runner {} --vcpus 1 --memory 100 --no-kvm", runner("web-0")));
     let mut command = blixard();
     command.env("BLIXARD_HOST", alpha.port.to_string()).env("BLIXARD_IDENTITY", alpha.add("viewer"));
@@ -211,14 +211,14 @@ async fn names_shown(port: SocketAddr, tls: ClientConfig) -> Result<usize, Strin
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_without_the_secret_serves_stock_clients_and_released_command_lines() {
-    let [alpha] = start(Host::blank(["alpha"])).await;
+    let [alpha] = start(Host::uninitialised(["alpha"])).await;
     let request = proto::CreateTokenRequest { ttl_ms: 3_600_000, role: String::new() };
     let token = alpha.agent.client().await.create_token(request).await.unwrap().into_inner().token;
-    let ([mut beta], port) = (Host::blank(["beta"]), free_address());
+    let ([mut beta], port) = (Host::uninitialised(["beta"]), free_address());
     beta.servers.insert(0, alpha.host.servers[0].clone());
     (beta.token, beta.tables) = (Some(token), format!("[web]\nlisten = \"{port}\"\n"));
     let agent = beta.start();
-    agent.sees("both hosts", |status| status.nodes.len() == 2).await;
+    agent.wait_for_status("both hosts", |status| status.nodes.len() == 2).await;
 
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(alpha.here("cluster authority --pem").as_bytes()).unwrap()).unwrap();
@@ -235,10 +235,10 @@ async fn a_host_without_the_secret_serves_stock_clients_and_released_command_lin
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_a_user_is_limited_to_stale_viewer_reads() {
-    let [alpha, beta, gamma] = start(Host::blank(["alpha", "beta", "gamma"])).await;
+    let [alpha, beta, gamma] = start(Host::uninitialised(["alpha", "beta", "gamma"])).await;
     alpha
         .agent
-        .sees("three servers", |status| status.cluster.as_ref().is_some_and(|cluster| cluster.servers == 3))
+        .wait_for_status("three servers", |status| status.cluster.as_ref().is_some_and(|cluster| cluster.servers == 3))
         .await;
     let admin = alpha.add("admin");
     assert_eq!(alpha.ask(&admin, "user ls").0, 0);
@@ -250,7 +250,7 @@ async fn without_a_quorum_a_user_is_limited_to_stale_viewer_reads() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_users_certificate_opens_no_other_port_and_trusts_no_other_authority() {
-    let ([alpha], [other]) = tokio::join!(start(Host::blank(["alpha"])), start(Host::blank(["other"])));
+    let ([alpha], [other]) = tokio::join!(start(Host::uninitialised(["alpha"])), start(Host::uninitialised(["other"])));
     let admin = alpha.add("admin");
     let mut between_hosts = ApiClient::new(channel(alpha.host.address, user::client(Path::new(&admin)).unwrap()));
     let refused = between_hosts.status(proto::StatusRequest::default()).await.unwrap_err();
@@ -263,7 +263,7 @@ async fn a_users_certificate_opens_no_other_port_and_trusts_no_other_authority()
 
     let before = alpha.here("cluster authority");
     alpha.here("cluster rotate-ca");
-    alpha.agent.is_healthy().await;
+    alpha.agent.wait_until_healthy().await;
     alpha.refuses(&admin, "status", "behind `Cluster:` in the file");
     std::fs::write(&admin, std::fs::read_to_string(&admin).unwrap().replace(&before, &alpha.here("cluster authority")))
         .unwrap();
@@ -272,7 +272,7 @@ async fn a_users_certificate_opens_no_other_port_and_trusts_no_other_authority()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn user_add_never_overwrites_a_file_and_leaves_none_on_failure() {
-    let [alpha] = start(Host::blank(["alpha"])).await;
+    let [alpha] = start(Host::uninitialised(["alpha"])).await;
     let admin = alpha.add("admin");
     alpha.refuses(&admin, &format!("user add second --role viewer --out {admin}"), "so no user was added");
     alpha.refuses(&admin, &format!("user add admin --role viewer --out {admin}.2"), "there is a user admin already");
@@ -288,13 +288,13 @@ async fn user_add_never_overwrites_a_file_and_leaves_none_on_failure() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_user_raises_the_feature_level_but_an_audited_action_does_not() {
-    let [mut host] = Host::blank(["alpha"]);
+    let [mut host] = Host::uninitialised(["alpha"]);
     (host.traits.max_level, host.level_after) = (Level(5), 3600);
     let [Open { mut host, agent, .. }] = start([host]).await;
     agent.stop().await;
     host.traits.max_level = Level::NEWEST;
     let [alpha] = start([host]).await;
-    let level = async || alpha.agent.is_healthy().await.cluster.unwrap().feature_level;
+    let level = async || alpha.agent.wait_until_healthy().await.cluster.unwrap().feature_level;
     alpha.here("node cordon alpha");
     alpha.agent.client().await.remove_user(proto::RemoveUserRequest { name: "nobody".to_owned() }).await.unwrap_err();
     assert_eq!((level().await, alpha.orders().len()), (5, 0));
@@ -304,7 +304,7 @@ async fn the_first_user_raises_the_feature_level_but_an_audited_action_does_not(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_completed_after_its_users_removal_is_rejected() {
-    let [alpha] = start(Host::blank(["alpha"])).await;
+    let [alpha] = start(Host::uninitialised(["alpha"])).await;
     let channel = channel(alpha.port, user::client(Path::new(&alpha.add("admin"))).unwrap());
     let message = proto::CreateTokenRequest { ttl_ms: 600_000, role: String::new() }.encode_to_vec();
     let frame = [&[0, 0, 0, 0, u8::try_from(message.len()).unwrap()], &message[..]].concat();
@@ -326,7 +326,7 @@ async fn a_request_completed_after_its_users_removal_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_limit_on_open_calls_is_per_user() {
-    let [alpha] = start(Host::blank(["alpha"])).await;
+    let [alpha] = start(Host::uninitialised(["alpha"])).await;
     let (viewer, operator) = (alpha.add("viewer"), alpha.add("operator"));
     let (mut client, mut open) =
         (ApiClient::new(channel(alpha.port, user::client(Path::new(&viewer)).unwrap())), Vec::new());

@@ -20,7 +20,7 @@ async fn a_vm_is_created_stopped_started_and_removed_and_listed_with_its_owner()
     let asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
     assert_eq!(asked.ok(&create("scratch", &runner("scratch-0"), &[])), "scratch is created\n");
-    asked.agent.is_healthy().await;
+    asked.agent.wait_until_healthy().await;
     let listed = |state: &str| {
         let list = asked.ok(&["vm", "ls"]);
         assert_eq!(row(&list, "web-0")[1..3], ["running", "alpha"]);
@@ -31,7 +31,7 @@ async fn a_vm_is_created_stopped_started_and_removed_and_listed_with_its_owner()
     let stopped =
         |status: &StatusReply| status.problems.is_empty() && status.instances.iter().any(|vm| vm.state == "stopped");
     assert_eq!(asked.ok(&["vm", "stop", "scratch"]), "scratch is being stopped\n");
-    asked.agent.sees("a stopped VM", stopped).await;
+    asked.agent.wait_for_status("a stopped VM", stopped).await;
     listed("stopped");
     assert!(asked.ok(&["status"]).contains("healthy"), "one that is stopped is no problem");
     let told = asked.ok(&["explain", "scratch"]);
@@ -39,10 +39,10 @@ async fn a_vm_is_created_stopped_started_and_removed_and_listed_with_its_owner()
     let shown = asked.ok(&["vm", "show", "scratch"]);
     assert_eq!((row(&shown, "owner"), row(&shown, "runner")[1]), (vec!["owner", "cli"], &*runner("scratch-0")));
     assert_eq!(asked.ok(&["vm", "start", "scratch"]), "scratch is being started\n");
-    asked.agent.is_healthy().await;
+    asked.agent.wait_until_healthy().await;
     listed("running");
     assert_eq!(asked.ok(&["vm", "rm", "scratch"]), "scratch is removed; what runs of it is being stopped\n");
-    asked.agent.sees("one VM", |status| status.instances.len() == 1).await;
+    asked.agent.wait_for_status("one VM", |status| status.instances.len() == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -72,11 +72,11 @@ async fn every_flag_of_create_reaches_the_unit() {
     let all = ["vm", "create", "wide", "--vcpus", "2", "--memory", "100", "--no-kvm", "--runner", &first];
     asked.ok(&[&all as &[_], &more].concat());
     let both = |status: &StatusReply| status.instances.iter().filter(|vm| vm.state == "running").count() == 2;
-    let status = asked.agent.sees("both replicas", both).await;
+    let status = asked.agent.wait_for_status("both replicas", both).await;
     assert!(status.instances.iter().all(|vm| vm.disk_mib == 9), "{:?}", status.instances);
     let shown = asked.ok(&["vm", "show", "wide-0"]);
     assert_eq!((row(&shown, "failover")[1], row(&shown, "priority")[1]), ("manual", "900"));
-    let held = asked.host.units.held();
+    let held = asked.host.units.state();
     for (vm, runner) in held.observed.vms.values().zip([first, second]) {
         let unit = vm.installed.as_ref().unwrap();
         assert_eq!((unit.cpus, unit.memory_max_mib, unit.notifies), (2, 107 + 1 + 64, true));
@@ -86,13 +86,14 @@ async fn every_flag_of_create_reaches_the_unit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn vm_show_prints_resource_usage_or_why_it_is_unknown() {
-    let [mut alpha, mut beta] = Host::blank(["alpha", "beta"]);
+    let [mut alpha, mut beta] = Host::uninitialised(["alpha", "beta"]);
     (beta.role, beta.zone) = ("worker", "b");
-    beta.units.held().usage = Usage { memory_bytes: Some(300 << 20), cpu_ns: Some(61_000_000_000), ..Usage::default() };
+    beta.units.state().usage =
+        Usage { memory_bytes: Some(300 << 20), cpu_ns: Some(61_000_000_000), ..Usage::default() };
     alpha.servers.truncate(1);
     beta.servers.truncate(1);
     let (agent, other) = (alpha.start(), beta.start());
-    agent.sees("two hosts", |status| status.nodes.len() == 2 && status.problems.is_empty()).await;
+    agent.wait_for_status("two hosts", |status| status.nodes.len() == 2 && status.problems.is_empty()).await;
     let socket = alpha.dir.path().join("run/api.sock").display().to_string();
     let ok = |arguments: &[&str]| {
         let (code, out, err) = run(&[arguments, &["--socket", &socket]].concat());
@@ -101,7 +102,7 @@ async fn vm_show_prints_resource_usage_or_why_it_is_unknown() {
     };
     ok(&create("web", &runner("web-0"), &["--label", "zone=b"]));
     ok(&create("idle", &runner("idle-0"), &["--stopped"]));
-    agent.sees("a running VM", |status| status.instances.iter().any(|vm| vm.state == "running")).await;
+    agent.wait_for_status("a running VM", |status| status.instances.iter().any(|vm| vm.state == "running")).await;
     let json = |name: &str| -> Value {
         let shown: Value = serde_json::from_str(&ok(&["vm", "show", name, "--json"])).unwrap();
         shown["vms"][0].clone()
@@ -116,7 +117,7 @@ async fn vm_show_prints_resource_usage_or_why_it_is_unknown() {
         assert!(!ok(unasked).contains("uses"));
     }
     assert_eq!(uses(&json("idle")), [Value::Null, Value::Null, Value::Null]);
-    beta.units.held().usage = Usage::default();
+    beta.units.state().usage = Usage::default();
     assert!(ok(&["vm", "show", "web"]).contains("memory not measured, processor time not measured\n"));
 
     other.stop().await;
@@ -220,7 +221,7 @@ fn is_refused(arguments: &[&str], value: &str, example: &str) {
 async fn cordon_drain_and_uncordon_report_the_resulting_state() {
     let asked = Asked::start().await;
     asked.ok(&["apply", &asked.manifest(&[("web", ""), ("db", r#", "diskMiB": 1"#)])]);
-    asked.agent.sees("two VMs", |status| status.instances.iter().all(|vm| vm.state == "running")).await;
+    asked.agent.wait_for_status("two VMs", |status| status.instances.iter().all(|vm| vm.state == "running")).await;
     let told = asked.ok(&["node", "cordon", "alpha"]);
     assert_eq!(told, "alpha is cordoned: nothing more is placed there, and its VMs run on\n");
     assert_eq!(row(&asked.ok(&["node", "ls"]), "alpha")[2], "cordoned");
@@ -235,12 +236,12 @@ async fn cordon_drain_and_uncordon_report_the_resulting_state() {
     let told = asked.ok(&["explain", "web"]);
     assert!(told.contains("alpha: is drained"), "{told}");
     assert_eq!(asked.ok(&["node", "uncordon", "alpha"]), "alpha is used again\n");
-    asked.agent.is_healthy().await;
+    asked.agent.wait_until_healthy().await;
 
     // A drain waits for running tasks, up to its timeout.
     asked.ok(&["task", "run", "--cpu", "1", "--memory", "1", "--", "/bin/endless"]);
     let is_held = |status: &StatusReply| status.nodes.iter().all(|node| node.held == 3);
-    asked.agent.sees("a task", is_held).await;
+    asked.agent.wait_for_status("a task", is_held).await;
     let (code, out, err) = asked.run(&["node", "drain", "alpha", "--timeout", "1s"]);
     assert!(code == 1 && out.contains("and 1 task"), "{out}");
     assert!(err.contains("not empty after 1 s") && err.contains("blixard node uncordon alpha"), "{err}");

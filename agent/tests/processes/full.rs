@@ -110,11 +110,12 @@ fn end(member: &mut Member) {
 async fn a_leader_that_cannot_write_reports_it_and_stops_while_the_others_continue() {
     let place = tempfile::tempdir().unwrap();
     let mut members = Member::write(place.path(), ["alpha", "beta", "gamma"]);
-    let identity = Member::found(&mut members, start_limitable).await;
+    let identity = Member::bootstrap(&mut members, start_limitable).await;
     let mut writers = Writers::start(CLIENTS, &members, &identity);
     writers.acknowledge(100).await;
     let has_leader = |status: &StatusReply| status.cluster.as_ref().is_some_and(|cluster| !cluster.leader.is_empty());
-    let leader = members[0].sees("a leader", has_leader).await.cluster.expect("it was looked at just now").leader;
+    let leader =
+        members[0].wait_for_status("a leader", has_leader).await.cluster.expect("it was looked at just now").leader;
     let full = members.iter().position(|member| member.name == leader).expect("it is one of them");
 
     let len = fs::metadata(newest_segment(&members[full])).unwrap().len();
@@ -129,7 +130,7 @@ async fn a_leader_that_cannot_write_reports_it_and_stops_while_the_others_contin
     end(&mut members[full]);
 
     start(&mut members[full]);
-    members[full].sees("a healthy cluster", |status| status.problems.is_empty()).await;
+    members[full].wait_for_status("a healthy cluster", |status| status.problems.is_empty()).await;
     writers.acknowledge(100).await;
     let (expected, _) = writers.end().await;
     agree(&members, &expected).await;
@@ -182,7 +183,7 @@ async fn a_full_or_read_only_disk_stops_an_agent_until_it_is_fixed_and_the_agent
     let place = tempfile::tempdir().unwrap();
     let mut members = Member::write(place.path(), ["alpha"]);
     let disk = Small::mount(&members[0].dir.join("data"), 16);
-    let identity = Member::found(&mut members, start).await;
+    let identity = Member::bootstrap(&mut members, start).await;
     let mut writers = Writers::start(CLIENTS, &members, &identity);
     let [alpha] = &mut members;
     for round in 0..3 {
@@ -224,7 +225,7 @@ async fn an_agent_stopped_by_a_full_disk_exits_as_soon_as_space_is_free() {
     let place = tempfile::tempdir().unwrap();
     let mut members = Member::write(place.path(), ["alpha"]);
     let disk = Small::mount(&members[0].dir.join("data"), 64);
-    let identity = Member::found(&mut members, start).await;
+    let identity = Member::bootstrap(&mut members, start).await;
     let mut writers = Writers::start(CLIENTS, &members, &identity);
     writers.acknowledge(100).await;
     disk.fill();
@@ -244,7 +245,7 @@ async fn an_agent_stopped_by_a_full_disk_exits_as_soon_as_space_is_free() {
 async fn a_host_without_space_for_a_snapshot_stops_and_installs_it_once_space_is_free() {
     let place = tempfile::tempdir().unwrap();
     let mut members = Member::write(place.path(), ["alpha", "beta", "gamma"]);
-    Member::found(&mut members, start_limitable).await;
+    Member::bootstrap(&mut members, start_limitable).await;
     members[2].process = None;
     let first = |member: &Member| member.dir.join("data/raft/log/0000000000000001.log");
     let mut client = client::connect(&members[0].dir.join("run/api.sock")).await.unwrap();
@@ -279,7 +280,8 @@ async fn a_host_without_space_for_a_snapshot_stops_and_installs_it_once_space_is
         end(&mut members[2]);
     }
     start(&mut members[2]);
-    let opened = members[2].sees("a healthy node", |status| status.cluster.as_ref().is_some_and(|all| all.confirmed));
+    let opened =
+        members[2].wait_for_status("a healthy node", |status| status.cluster.as_ref().is_some_and(|all| all.confirmed));
     opened.await;
     let mut client = client::connect(&members[2].dir.join("run/api.sock")).await.unwrap();
     let found = client.list_tasks(ListTasksRequest::default()).await.unwrap().into_inner().tasks.len();
@@ -290,7 +292,7 @@ async fn a_host_without_space_for_a_snapshot_stops_and_installs_it_once_space_is
     // The agent removes a leftover partial snapshot when it opens its data.
     fs::write(&incoming, "half of a snapshot").unwrap();
     start(&mut members[2]);
-    members[2].sees("a node", |_| true).await;
+    members[2].wait_for_status("a node", |_| true).await;
     assert!(!incoming.exists());
 }
 
@@ -298,7 +300,7 @@ async fn a_host_without_space_for_a_snapshot_stops_and_installs_it_once_space_is
 async fn an_agent_with_a_corrupt_wal_or_store_names_the_file_and_leaves_it_unchanged() {
     let place = tempfile::tempdir().unwrap();
     let mut members = Member::write(place.path(), ["alpha"]);
-    Member::found(&mut members, start).await;
+    Member::bootstrap(&mut members, start).await;
     let [alpha] = &mut members;
     alpha.process = None;
     for path in [newest_segment(alpha), alpha.dir.join("data/raft/state.redb")] {
@@ -316,5 +318,5 @@ async fn an_agent_with_a_corrupt_wal_or_store_names_the_file_and_leaves_it_uncha
         fs::write(&path, &whole).unwrap();
     }
     start(alpha);
-    alpha.sees("a healthy cluster", |status| status.problems.is_empty()).await;
+    alpha.wait_for_status("a healthy cluster", |status| status.problems.is_empty()).await;
 }

@@ -116,7 +116,7 @@ async fn repeatedly_killed_servers_apply_every_acknowledged_write_exactly_once()
 async fn kill(place: &Path, kills: u64, seed: u64) {
     let begun = Instant::now();
     let mut members = Member::write(place, ["alpha", "beta", "gamma"]);
-    let identity = Member::found(&mut members, start).await;
+    let identity = Member::bootstrap(&mut members, start).await;
     let before = agree(&members, &BTreeSet::new()).await;
     let mut writers = Writers::start(CLIENTS, &members, &identity);
     writers.acknowledge(1).await;

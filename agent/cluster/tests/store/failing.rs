@@ -85,7 +85,7 @@ fn a_failing_disk_loses_nothing(fault: fn(i32) -> Fault) {
 
 #[test]
 fn a_permanent_disk_failure_stops_the_server_and_loses_nothing() {
-    a_failing_disk_loses_nothing(Fault::Lasting);
+    a_failing_disk_loses_nothing(Fault::Permanent);
 }
 
 #[test]

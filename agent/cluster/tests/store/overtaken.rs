@@ -9,7 +9,7 @@ use blixard_core::NEWER_AGENT_HINT;
 use blixard_core::driver::{Checkpoint, Driver, LogStore as _, Membership, Position, Recovered, Settings};
 use blixard_core::state::{RowChange, Table};
 use blixard_core::types::RaftId;
-use blixard_testkit::faulty_disk::{Fault, Power};
+use blixard_testkit::faulty_disk::{Fault, FaultyDisk};
 use blixard_testkit::random::Random;
 use raft::eraftpb::{Entry, HardState};
 
@@ -146,13 +146,13 @@ fn a_snapshot_without_its_store_is_rejected() {
 
 /// The disk of a follower.
 struct Machine {
-    power: Power,
+    power: FaultyDisk,
     home: Home,
 }
 
 /// A follower with an open WAL and store.
 struct Follower {
-    log: Wal<Power>,
+    log: Wal<FaultyDisk>,
     store: Store<Home>,
     replay: Replay,
     loaded: Loaded,
@@ -194,7 +194,7 @@ fn applied_since() -> Vec<RowChange> {
 impl Machine {
     /// Returns a machine whose store and WAL end before the snapshot.
     fn behind() -> Self {
-        let power = Power::default();
+        let power = FaultyDisk::default();
         let home = Home::new(&power);
         let mut store = Store::create_in(home.clone()).unwrap();
         store.set_identity(b"beta").unwrap();
@@ -205,7 +205,7 @@ impl Machine {
     }
 
     fn after_power_cut(&self, random: &mut Random) -> Self {
-        let power = self.power.back(random);
+        let power = self.power.after_power_cut(random);
         let home = self.home.after_power_cut(&power, random);
         Self { power, home }
     }
@@ -352,14 +352,14 @@ fn no_power_cut_loses_a_snapshot_or_later_acknowledged_entries() {
 
 #[test]
 fn no_disk_error_loses_a_snapshot_or_later_acknowledged_entries() {
-    no_failure_loses_a_snapshot(|failing| Fault::Lasting([libc::ENOSPC, libc::EIO, libc::EROFS][failing % 3]));
+    no_failure_loses_a_snapshot(|failing| Fault::Permanent([libc::ENOSPC, libc::EIO, libc::EROFS][failing % 3]));
 }
 
 #[test]
 fn a_store_found_at_startup_survives_a_power_cut() {
     let (mut failing, mut created) = (0, false);
     while !created {
-        let power = Power::default();
+        let power = FaultyDisk::default();
         let home = Home::new(&power);
         power.cut_after(failing);
         created = Store::create_in(home.clone()).is_ok();
@@ -367,7 +367,7 @@ fn a_store_found_at_startup_survives_a_power_cut() {
         let found = Store::open_in(home.clone()).unwrap().is_some();
         for seed in 0..8 {
             let mut random = Random::new(seed << 20 ^ failing as u64);
-            let power = power.back(&mut random);
+            let power = power.after_power_cut(&mut random);
             let again = Store::open_in(home.after_power_cut(&power, &mut random)).unwrap().is_some();
             assert!(again || !found, "write {failing}, seed {seed}: it was there, and is gone");
         }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use blixard_cluster::store::{StoreDir, StoreFile};
-use blixard_testkit::faulty_disk::{Power, SECTOR};
+use blixard_testkit::faulty_disk::{FaultyDisk, SECTOR};
 use blixard_testkit::random::Random;
 use redb::StorageBackend;
 
@@ -28,7 +28,7 @@ enum Change {
 #[derive(Clone)]
 pub struct FaultyStoreDir {
     names: Arc<Mutex<Names>>,
-    power: Power,
+    power: FaultyDisk,
 }
 
 #[derive(Default)]
@@ -58,13 +58,13 @@ fn apply(names: &mut BTreeMap<StoreFile, FaultyStoreFile>, op: DirOp) {
 }
 
 impl FaultyStoreDir {
-    pub fn new(power: &Power) -> Self {
+    pub fn new(power: &FaultyDisk) -> Self {
         Self { names: Arc::default(), power: power.clone() }
     }
 
     /// Returns the directory after a power cut: all synced directory operations and a random prefix of the rest. Each
     /// file is recovered likewise.
-    pub fn after_power_cut(&self, power: &Power, random: &mut Random) -> Self {
+    pub fn after_power_cut(&self, power: &FaultyDisk, random: &mut Random) -> Self {
         let names = self.names.lock().unwrap();
         let mut live = names.durable.clone();
         for op in &names.unsynced[..random.index(names.unsynced.len() + 1)] {
@@ -78,7 +78,7 @@ impl FaultyStoreDir {
     }
 
     fn name(&self, op: DirOp) -> io::Result<()> {
-        self.power.spend()?;
+        self.power.count_write()?;
         let mut names = self.names.lock().unwrap();
         apply(&mut names.live, op.clone());
         names.unsynced.push(op);
@@ -110,7 +110,7 @@ impl StoreDir for FaultyStoreDir {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.power.spend()?;
+        self.power.count_write()?;
         let mut names = self.names.lock().unwrap();
         names.durable = names.live.clone();
         names.unsynced.clear();
@@ -126,11 +126,11 @@ impl StoreDir for FaultyStoreDir {
 #[derive(Clone)]
 pub struct FaultyStoreFile {
     image: Arc<Mutex<Image>>,
-    power: Power,
+    power: FaultyDisk,
 }
 
 impl FaultyStoreFile {
-    pub fn new(power: &Power) -> Self {
+    pub fn new(power: &FaultyDisk) -> Self {
         Self { image: Arc::default(), power: power.clone() }
     }
 
@@ -139,7 +139,7 @@ impl FaultyStoreFile {
     }
 
     /// Returns the file after a power cut: all synced data, plus an arbitrary subset of the unsynced sectors.
-    pub fn after_power_cut(&self, power: &Power, random: &mut Random) -> Self {
+    pub fn after_power_cut(&self, power: &FaultyDisk, random: &mut Random) -> Self {
         let image = self.image();
         let mut bytes = image.durable.clone();
         let keeps = random.index(4);
@@ -186,7 +186,7 @@ impl StorageBackend for FaultyStoreFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut image = self.image();
         let len = usize::try_from(len).unwrap();
-        let spent = self.power.spend();
+        let spent = self.power.count_write();
         // An operation that fails with an OS error, unlike one hit by a power cut, has no effect.
         if !spent.as_ref().is_err_and(|error| error.raw_os_error().is_some()) {
             image.unsynced.push(Change::Length(len));
@@ -196,7 +196,7 @@ impl StorageBackend for FaultyStoreFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.power.spend()?;
+        self.power.count_write()?;
         let image = &mut *self.image();
         image.durable.clone_from(&image.live);
         image.unsynced.clear();
@@ -206,7 +206,7 @@ impl StorageBackend for FaultyStoreFile {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut image = self.image();
         let from = usize::try_from(offset).unwrap();
-        let spent = self.power.spend();
+        let spent = self.power.count_write();
         // After a power cut here, recovery decides which bytes survive. A full disk writes only part of the data.
         let is_full = spent.as_ref().is_err_and(|error| error.raw_os_error().is_some());
         let data = if is_full { &data[..data.len() / 2] } else { data };

@@ -10,7 +10,7 @@ use blixard_core::driver::{Checkpoint, Content, Driver, Membership, Position, Re
 use blixard_core::manifest::VmSpec;
 use blixard_core::state::{RowChange, State, StateLoader, Table};
 use blixard_core::types::{ClusterId, Hash, Hypervisor, Level, RaftId, Term, Timestamp};
-use blixard_testkit::faulty_disk::Power;
+use blixard_testkit::faulty_disk::FaultyDisk;
 use blixard_testkit::random::Random;
 
 use super::pages::FaultyStoreDir;
@@ -25,14 +25,14 @@ const CHECKPOINT_EVERY: u64 = 5;
 
 /// The disk of one server.
 pub struct Machine {
-    pub power: Power,
+    pub power: FaultyDisk,
     place: FaultyStoreDir,
 }
 
 /// A single-server cluster, driven synchronously without threads.
 pub struct Server {
     driver: Driver,
-    log: Wal<Power>,
+    log: Wal<FaultyDisk>,
     store: Store<FaultyStoreDir>,
     pub state: State,
     applied: Position,
@@ -46,14 +46,14 @@ pub struct Acknowledged(pub u64);
 
 impl Machine {
     fn new() -> Self {
-        let power = Power::default();
+        let power = FaultyDisk::default();
         let place = FaultyStoreDir::new(&power);
         Store::create_in(place.clone()).unwrap();
         Self { power, place }
     }
 
     pub fn after_power_cut(&self, random: &mut Random) -> Self {
-        let power = self.power.back(random);
+        let power = self.power.after_power_cut(random);
         let place = self.place.after_power_cut(&power, random);
         Self { power, place }
     }

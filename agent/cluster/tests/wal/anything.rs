@@ -6,7 +6,7 @@ use std::panic::AssertUnwindSafe;
 use blixard_cluster::wal::{Disk, DiskFile, Replay, Wal};
 use blixard_core::driver::{Driver, LogStore, Membership, Position, Recovered, Settings, wire};
 use blixard_core::types::RaftId;
-use blixard_testkit::faulty_disk::Power;
+use blixard_testkit::faulty_disk::FaultyDisk;
 use blixard_testkit::random::Random;
 use raft::eraftpb::{Entry, HardState};
 
@@ -25,12 +25,12 @@ fn try_all(run: fn(&mut Random)) {
     }
 }
 
-fn put(disk: &Power, sequence: u64, bytes: &[u8]) {
+fn put(disk: &FaultyDisk, sequence: u64, bytes: &[u8]) {
     disk.create(&format!("{sequence:016x}.log")).unwrap().append(bytes).unwrap();
 }
 
 /// Opens the WAL. If that succeeds, asserts that it has no gaps and that reopening gives the same contents.
-fn opened(disk: &Power) -> Option<(Wal<Power>, Replay)> {
+fn opened(disk: &FaultyDisk) -> Option<(Wal<FaultyDisk>, Replay)> {
     let (log, replay) = Wal::open_on(disk.clone(), SEGMENT_BYTES).ok()?;
     let mut before = replay.base;
     for entry in &replay.entries {
@@ -46,7 +46,7 @@ fn opened(disk: &Power) -> Option<(Wal<Power>, Replay)> {
 #[test]
 fn a_corrupt_wal_yields_only_written_entries_or_is_rejected() {
     try_all(|random| {
-        let disk = Power::default();
+        let disk = FaultyDisk::default();
         let (mut log, _) = Wal::open_on(disk.clone(), SEGMENT_BYTES).unwrap();
         let mut written = BTreeSet::new();
         let mut last = 0;
@@ -143,7 +143,7 @@ fn arbitrary_contents_with_valid_checksums_never_panic() {
     let (mut opens, mut starts) = (0, 0);
     for case in 0..CASES {
         let mut random = Random::new(case);
-        let disk = Power::default();
+        let disk = FaultyDisk::default();
         let mut base = Position { index: number(&mut random, 0), term: number(&mut random, 1) };
         for sequence in 1..=1 + random.index(3) as u64 {
             let mut last = base.index;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use blixard_cluster::wal::{Replay, Wal, WalDir, WalError};
 use blixard_core::driver::{LogStore, Position};
-use blixard_testkit::faulty_disk::{Fault, Power};
+use blixard_testkit::faulty_disk::{Fault, FaultyDisk};
 use blixard_testkit::random::Random;
 use raft::eraftpb::{Entry, HardState};
 
@@ -215,7 +215,7 @@ fn a_file_where_the_directory_should_be_is_an_error_that_names_it() {
 
 #[test]
 fn all_writes_are_rejected_after_a_failed_write() {
-    let power = Power::default();
+    let power = FaultyDisk::default();
     let (mut log, _) = Wal::open_on(power.clone(), 1_000).unwrap();
     log.write(&entries(1..=1, 1), Some(&hard_state(1, 0))).unwrap();
     power.fail_after(1, Fault::Once(libc::EIO));
@@ -228,9 +228,9 @@ fn all_writes_are_rejected_after_a_failed_write() {
 fn a_full_disk_at_any_write_is_reported_and_loses_nothing() {
     let mut met = 0;
     for failing in 0.. {
-        let power = Power::default();
+        let power = FaultyDisk::default();
         let (mut log, _) = Wal::open_on(power.clone(), 500).unwrap();
-        power.fail_after(failing, Fault::Lasting(libc::ENOSPC));
+        power.fail_after(failing, Fault::Permanent(libc::ENOSPC));
         let refused = (1..=20).find_map(|index| Some((index, log.write(&[entry(index, 1)], None).err()?)));
         let Some((refused, error)) = refused else { break };
         let message = blixard_sys::error_chain(&error);
@@ -284,7 +284,7 @@ impl Model {
 
 /// Randomly appends, overwrites, commits and releases until a write fails. `model` tracks the acknowledged writes; the
 /// error also includes the attempted write.
-fn work(log: &mut Wal<Power>, model: &mut Model, random: &mut Random, steps: usize) -> Result<(), Model> {
+fn work(log: &mut Wal<FaultyDisk>, model: &mut Model, random: &mut Random, steps: usize) -> Result<(), Model> {
     for _ in 0..steps {
         let last = model.entries.len() as u64;
         let HardState { term, commit, .. } = model.hard_state;
@@ -325,23 +325,23 @@ fn work(log: &mut Wal<Power>, model: &mut Model, random: &mut Random, steps: usi
 fn no_power_cut_loses_what_was_acknowledged() {
     let (mut cuts, mut half_done) = (0, 0);
     for seed in 0..4 {
-        let power = Power::default();
+        let power = FaultyDisk::default();
         let (mut log, _) = Wal::open_on(power.clone(), 1_500).unwrap();
         let opened = power.writes();
         work(&mut log, &mut Model::default(), &mut Random::new(seed), 120).unwrap();
         let writes = power.writes() - opened;
         for cut in 0..writes {
-            let power = Power::default();
+            let power = FaultyDisk::default();
             let (mut log, _) = Wal::open_on(power.clone(), 1_500).unwrap();
             power.cut_after(cut);
             let mut model = Model::default();
             let attempted = work(&mut log, &mut model, &mut Random::new(seed), 120).unwrap_err();
             let mut random = Random::new(seed ^ (cut as u64) << 20);
-            let mut disk = power.back(&mut random);
+            let mut disk = power.after_power_cut(&mut random);
             // The power may fail again while the WAL is being opened.
             disk.cut_after(random.index(8));
             if Wal::open_on(disk.clone(), 1_500).is_err() {
-                disk = disk.back(&mut random);
+                disk = disk.after_power_cut(&mut random);
             }
             disk.cut_after(usize::MAX);
             let (_, replay) =

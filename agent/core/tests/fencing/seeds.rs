@@ -1,6 +1,6 @@
 //! Runs the simulation with many seeds in parallel.
 
-use blixard_testkit::seeds::live_through;
+use blixard_testkit::seeds::run_seeds;
 
 use super::faults::simulate;
 use super::invariants::Checker;
@@ -12,7 +12,7 @@ const SEEDS: u64 = 100;
 #[expect(clippy::disallowed_macros, reason = "a seed that failed is of no use where nobody sees it")]
 fn run_shard(part: u64) {
     let mut all = Checker::new(part);
-    let lived = live_through(part, SEEDS, |seed| simulate(seed, Mutation::None), |world| all.add(&world.facts));
+    let lived = run_seeds(part, SEEDS, |seed| simulate(seed, Mutation::None), |world| all.add(&world.facts));
     let Some(seeds) = lived else { return };
     eprintln!("{seeds} histories: {all:?}");
     let Checker { starts, refused, stops, armed, fenced, .. } = all;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_testkit::seeds::live_through;
+use blixard_testkit::seeds::run_seeds;
 
 use super::disk::Failed;
 use super::faults::simulate;
@@ -53,7 +53,7 @@ fn run_shard(part: u64) {
         counts.overtaken.asked += asked;
         counts.overtaken.crashes += crashes;
     };
-    let lived = live_through(part, SEEDS, |seed| simulate(seed, Mutation::None), count);
+    let lived = run_seeds(part, SEEDS, |seed| simulate(seed, Mutation::None), count);
     let Some(seeds) = lived else { return };
     eprintln!("{seeds} histories: {counts:?}");
     let Counts { acknowledged, elections, crashes, jumps, snapshots, changes, reads, overtaken, .. } = counts;

@@ -13,9 +13,9 @@ fn request(json: impl Into<Vec<u8>>) -> proto::ManifestRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_invalid_manifest_is_an_invalid_argument_with_its_json_path() {
-    let [alpha] = Host::blank(["alpha"]);
+    let [alpha] = Host::uninitialised(["alpha"]);
     let agent = alpha.start();
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
     let mut client = agent.client().await;
     let web = |more: &str| manifest(&[("web", more)]);
     for (json, text) in [
@@ -39,9 +39,9 @@ async fn an_invalid_manifest_is_an_invalid_argument_with_its_json_path() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_oversized_message_is_refused_and_the_agent_keeps_running() {
-    let [alpha] = Host::blank(["alpha"]);
+    let [alpha] = Host::uninitialised(["alpha"]);
     let agent = alpha.start();
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
     for bytes in [MAX_BYTES + 1, 50 << 20] {
         let refused = agent.client().await.apply(request(vec![b' '; bytes])).await.unwrap_err();
         assert!([Code::OutOfRange, Code::InvalidArgument].contains(&refused.code()), "{refused}");
@@ -53,14 +53,14 @@ async fn an_oversized_message_is_refused_and_the_agent_keeps_running() {
     let refused = agent.client().await.run_task(task).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     assert!(refused.message().contains("65536 bytes"), "{refused}");
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_status_watch_streams_changes_until_the_agent_stops() {
-    let [alpha] = Host::blank(["alpha"]);
+    let [alpha] = Host::uninitialised(["alpha"]);
     let agent = alpha.start();
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
     let mut client = agent.client().await;
     let mut watched = client.watch_status(proto::StatusRequest::default()).await.unwrap().into_inner();
     let first = watched.next().await.expect("one at once").unwrap();
@@ -76,7 +76,7 @@ async fn a_status_watch_streams_changes_until_the_agent_stops() {
         // A unit that changes state on its own also triggers an update.
         alpha.units.change(|held| held.observed.vms.values_mut().for_each(|vm| vm.restarts = 1));
     }
-    assert_eq!(alpha.units.held().asked, ["start web-0"]);
+    assert_eq!(alpha.units.state().requests, ["start web-0"]);
     agent.stop().await;
     wait_for("the end of the stream", async || match watched.next().await {
         None | Some(Err(_)) => Ok(()),
@@ -87,7 +87,7 @@ async fn a_status_watch_streams_changes_until_the_agent_stops() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_waits_while_the_agent_starts() {
-    let [alpha] = Host::blank(["alpha"]);
+    let [alpha] = Host::uninitialised(["alpha"]);
     for start in 0..3 {
         let agent = alpha.start();
         agent
@@ -102,7 +102,7 @@ async fn a_request_waits_while_the_agent_starts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_that_has_not_joined_reports_what_it_waits_for() {
-    let [alpha, beta, _gamma] = Host::blank(["alpha", "beta", "gamma"]);
+    let [alpha, beta, _gamma] = Host::uninitialised(["alpha", "beta", "gamma"]);
     let agent = beta.start();
     let mut client = agent.client().await;
     let refused = wait_for("the servers that are missing", async || {
@@ -115,18 +115,18 @@ async fn a_host_that_has_not_joined_reports_what_it_waits_for() {
     assert!(refused.message().contains("not a member yet"), "{refused}");
     assert_eq!(client.apply(request(manifest(&[]))).await.unwrap_err().code(), Code::Unavailable);
     // There is nothing to reload yet, and a reload must not stop the agent.
-    agent.tell(Control::Reload).await;
+    agent.send(Control::Reload).await;
     // The first server in the list completes a majority.
     let first = alpha.start();
-    first.sees("both hosts", |status| status.nodes.len() == 2).await;
-    agent.sees("both hosts", |status| status.nodes.len() == 2).await;
+    first.wait_for_status("both hosts", |status| status.nodes.len() == 2).await;
+    agent.wait_for_status("both hosts", |status| status.nodes.len() == 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_objects_are_not_found_and_failed_preconditions_give_a_reason() {
-    let [alpha] = Host::blank(["alpha"]);
+    let [alpha] = Host::uninitialised(["alpha"]);
     let agent = alpha.start();
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
     let mut client = agent.client().await;
     let refused =
         client.explain(proto::ExplainRequest { vm: "nope".to_owned(), ..Default::default() }).await.unwrap_err();
@@ -150,9 +150,9 @@ async fn missing_objects_are_not_found_and_failed_preconditions_give_a_reason() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn explain_accepts_a_vm_name_or_an_instance_name() {
-    let [alpha] = Host::blank(["alpha"]);
+    let [alpha] = Host::uninitialised(["alpha"]);
     let agent = alpha.start();
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
     let mut client = agent.client().await;
     let vms = manifest(&[("we", ""), ("web", ""), ("web-0", ""), ("web-00", "")]);
     client.apply(request(vms)).await.unwrap();
@@ -167,27 +167,29 @@ async fn explain_accepts_a_vm_name_or_an_instance_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_plan_lists_changes_without_applying_them() {
-    let [alpha] = Host::blank(["alpha"]);
+    let [alpha] = Host::uninitialised(["alpha"]);
     let agent = alpha.start();
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
     let mut client = agent.client().await;
     client.apply(request(manifest(&[("db", ""), ("mail", ""), ("web", "")]))).await.unwrap();
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
     let next = manifest(&[("mail", r#", "diskMiB": 1"#), ("web", ""), ("wiki", "")]);
     let plan = client.plan(request(next.clone())).await.unwrap().into_inner();
     let planned: Vec<_> = plan.planned.iter().map(|planned| (&*planned.instance, &*planned.action)).collect();
     assert_eq!((planned, plan.unchanged), (vec![("db-0", "stop"), ("mail-0", "update"), ("wiki-0", "start")], 1));
     let running = |name: &str| {
-        let held = alpha.units.held();
+        let held = alpha.units.state();
         held.observed.vms.keys().any(|instance| instance.to_string() == name)
     };
     assert!(running("db-0") && !running("wiki-0"));
 
     client.apply(request(next)).await.unwrap();
-    agent.sees("three VMs", |status| status.problems.is_empty() && !running("db-0") && running("wiki-0")).await;
+    agent
+        .wait_for_status("three VMs", |status| status.problems.is_empty() && !running("db-0") && running("wiki-0"))
+        .await;
     let runners = alpha
         .units
-        .held()
+        .state()
         .observed
         .vms
         .values()

@@ -45,7 +45,7 @@ fn vm(name: &str) -> proto::PutVmRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_from_any_server_has_all_acknowledged_writes_in_order() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let agents = start(&hosts).await;
     let dir = tempfile::tempdir().unwrap();
     let written = Arc::new(AtomicUsize::new(0));
@@ -63,7 +63,7 @@ async fn a_backup_from_any_server_has_all_acknowledged_writes_in_order() {
         let begun = written.load(Ordering::SeqCst);
         let file = backup(agent, dir.path(), &format!("{at}")).await;
         let ended = written.load(Ordering::SeqCst);
-        let [delta] = Host::blank(["delta"]);
+        let [delta] = Host::uninitialised(["delta"]);
         let restorable = recovery::load_backup(&file, delta.config(), Level::NEWEST).unwrap();
         assert_eq!(restorable.head().by.as_str(), hosts[at].name);
         let names: Vec<String> = restorable.state().instances().keys().map(ToString::to_string).collect();
@@ -77,7 +77,7 @@ async fn a_backup_from_any_server_has_all_acknowledged_writes_in_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_is_restored_onto_new_hosts_that_start_nothing_before_the_old_ones_are_dead() {
-    let old = Host::blank(["alpha", "beta"]);
+    let old = Host::uninitialised(["alpha", "beta"]);
     let agents = old.each_ref().map(Host::start);
     for agent in &agents {
         wait_for_servers(agent, 1, 2).await;
@@ -92,7 +92,7 @@ async fn a_backup_is_restored_onto_new_hosts_that_start_nothing_before_the_old_o
     }
 
     // New hosts, one of which reuses an old host's name.
-    let mut new = Host::blank(["alpha", "delta"]);
+    let mut new = Host::uninitialised(["alpha", "delta"]);
     new[1].role = "worker";
     let refused = restore(&new[1], &file, false).unwrap_err();
     assert!(refused.contains("configured as a worker") && refused.contains("node.role"), "{refused}");
@@ -102,10 +102,10 @@ async fn a_backup_is_restored_onto_new_hosts_that_start_nothing_before_the_old_o
     assert_eq!(restore(&new[0], &file, true).unwrap(), 2);
     let (alpha, delta) = (new[0].start(), new[1].start());
     let is_back = |status: &proto::StatusReply| cluster(status).renewal == "restored" && status.nodes.len() == 3;
-    let status = delta.sees("the cluster", is_back).await;
+    let status = delta.wait_for_status("the cluster", is_back).await;
     assert_eq!((node(&status, "alpha").id, &*node(&status, "beta").role), (3, "absent"));
     assert!(status.instances.iter().all(|vm| vm.state != "running"), "{:?}", status.instances);
-    assert!(new.iter().all(|host| host.units.held().asked.is_empty()));
+    assert!(new.iter().all(|host| host.units.state().requests.is_empty()));
     for host in &old {
         host.units.change(|held| held.observed.vms.clear());
     }
@@ -122,11 +122,11 @@ async fn a_backup_is_restored_onto_new_hosts_that_start_nothing_before_the_old_o
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_truncated_or_incompatible_backup_is_refused_and_leaves_no_data() {
-    let [mut alpha, mut beta] = Host::blank(["alpha", "beta"]);
+    let [mut alpha, mut beta] = Host::uninitialised(["alpha", "beta"]);
     alpha.servers.pop();
     beta.servers.remove(0);
     let agent = alpha.start();
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
     let dir = tempfile::tempdir().unwrap();
     let file = backup(&agent, dir.path(), "backup").await;
     let bytes = std::fs::read(&file).unwrap();
@@ -155,8 +155,8 @@ async fn a_truncated_or_incompatible_backup_is_refused_and_leaves_no_data() {
     assert_eq!(restore(&beta, &file, false).unwrap(), 2);
     assert!(!beta.dir.path().join("data/raft.blank").exists());
     let restored = beta.start();
-    let status = restored.sees("the cluster", |status| cluster(status).quorum).await;
+    let status = restored.wait_for_status("the cluster", |status| cluster(status).quorum).await;
     assert_eq!((cluster(&status).epoch, &*node(&status, "alpha").role), (2, "absent"));
     // The original cluster continues in its own epoch, independently of the restored one.
-    assert_eq!(cluster(&agent.is_healthy().await).epoch, 1);
+    assert_eq!(cluster(&agent.wait_until_healthy().await).epoch, 1);
 }

@@ -34,7 +34,7 @@ async fn stop<const N: usize>(agents: [Agent; N]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_are_renewed_before_expiry_without_disruption() {
-    let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     stop(start(&hosts).await).await;
     assert!(hosts.iter().all(|host| !certificate_path(host).exists()));
     advance_clocks(&mut hosts, 62);
@@ -70,7 +70,10 @@ async fn a_failed_renewal_is_reported_with_its_reason_until_it_succeeds() {
         let is_of_it = |problem: &String| problem.contains("the certificate of beta expires in 9 days");
         status.problems.iter().any(|problem| is_of_it(problem) && problem.contains("no cluster secret"))
     };
-    assert_eq!(cluster(&other.sees("why it can't be renewed", is_reported).await).certificate_expires, first);
+    assert_eq!(
+        cluster(&other.wait_for_status("why it can't be renewed", is_reported).await).certificate_expires,
+        first
+    );
     let agent = alpha.start();
     let renewed = cluster(&wait_for_servers(&other, 1, 2).await).certificate_expires;
     assert!(renewed > first + 70 * 24 * 3600 * 1000, "{renewed} {first}");
@@ -132,7 +135,7 @@ async fn wait_for_single_authority(host: &Host, except: &[Vec<u8>]) -> Vec<Vec<u
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_authority_is_rotated_without_disruption() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let [alpha, beta, gamma] = start(&hosts).await;
     let [worker] = with_token(["delta"], &hosts[0], &create_token(&alpha).await.token);
     let delta = worker.start();
@@ -151,7 +154,7 @@ async fn the_authority_is_rotated_without_disruption() {
     rotate(&alpha, None).await.unwrap();
     let waits = "waits for beta to trust the new one";
     let is_reported = |status: &proto::StatusReply| status.problems.iter().any(|problem| problem.contains(waits));
-    gamma.sees("for whom it waits", is_reported).await;
+    gamma.wait_for_status("for whom it waits", is_reported).await;
     let error = rotate(&alpha, None).await.unwrap_err();
     assert!(error.message().contains("being rotated"), "{error}");
     let beta = hosts[1].start();
@@ -178,14 +181,14 @@ async fn the_authority_is_rotated_without_disruption() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_certificate_that_expired_while_the_authority_was_being_rotated_is_renewed_without_a_quorum() {
-    let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let [alpha, beta, gamma] = start(&hosts).await;
     gamma.stop().await;
     rotate(&alpha, None).await.unwrap();
     let waits = "waits for gamma to trust the new one";
     let is_reported = |status: &proto::StatusReply| status.problems.iter().any(|problem| problem.contains(waits));
     for agent in [&alpha, &beta] {
-        agent.sees("that only gamma is waited for", is_reported).await;
+        agent.wait_for_status("that only gamma is waited for", is_reported).await;
     }
     stop([alpha, beta]).await;
     // beta's state says to trust both authorities, but it has only its original certificate.
@@ -193,7 +196,7 @@ async fn a_certificate_that_expired_while_the_authority_was_being_rotated_is_ren
     advance_clocks(&mut hosts, 100);
     let [alpha, beta] = [hosts[0].start(), hosts[1].start()];
     for agent in [&alpha, &beta] {
-        agent.sees("a quorum of the two", |status| cluster(status).quorum && is_reported(status)).await;
+        agent.wait_for_status("a quorum of the two", |status| cluster(status).quorum && is_reported(status)).await;
     }
     wait_for_renewal(&hosts[1]).await;
     stop([alpha, beta]).await;
@@ -201,9 +204,9 @@ async fn a_certificate_that_expired_while_the_authority_was_being_rotated_is_ren
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_supplied_authority_issues_the_certificates() {
-    let [host] = Host::blank(["alpha"]);
+    let [host] = Host::uninitialised(["alpha"]);
     let alpha = host.start();
-    alpha.is_healthy().await;
+    alpha.wait_until_healthy().await;
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);

@@ -16,7 +16,7 @@ fn machine(last: char) -> Option<MachineId> {
 
 /// Returns a host with the same name and server list, and a copy of the data.
 pub fn copy_of(host: &Host) -> Host {
-    let [copied] = Host::blank([host.name]);
+    let [copied] = Host::uninitialised([host.name]);
     let [from, to] = [host, &copied].map(|host| host.dir.path().join("data"));
     assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
     Host { servers: host.servers.clone(), ..copied }
@@ -24,55 +24,55 @@ pub fn copy_of(host: &Host) -> Host {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_from_another_machine_is_refused_with_both_machine_ids() {
-    let [mut alpha] = Host::blank(["alpha"]);
+    let [mut alpha] = Host::uninitialised(["alpha"]);
     alpha.traits.machine = machine('1');
     let agent = alpha.start();
-    let id = cluster(&agent.is_healthy().await).id.clone();
+    let id = cluster(&agent.wait_until_healthy().await).id.clone();
     agent.stop().await;
     let mut copied = copy_of(&alpha);
     copied.traits.machine = machine('2');
-    let refused = copied.start().ended().await.unwrap_err();
+    let refused = copied.start().wait_for_exit().await.unwrap_err();
     let path = copied.dir.path().join("data/raft").display().to_string();
     let [made_on, this] = [&alpha, &copied].map(|host| host.traits.machine.clone().unwrap().to_string());
     for word in [&*made_on, &this, &path, "move that directory away", "remove"] {
         assert!(refused.contains(word), "{word}: {refused}");
     }
-    assert_eq!(cluster(&alpha.start().is_healthy().await).id, id);
+    assert_eq!(cluster(&alpha.start().wait_until_healthy().await).id, id);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_moved_disk_is_accepted_once_its_machine_file_is_removed() {
-    let [mut alpha] = Host::blank(["alpha"]);
+    let [mut alpha] = Host::uninitialised(["alpha"]);
     alpha.traits.machine = machine('1');
     let agent = alpha.start();
-    let id = cluster(&agent.is_healthy().await).id.clone();
+    let id = cluster(&agent.wait_until_healthy().await).id.clone();
     agent.stop().await;
     alpha.traits.machine = machine('2');
-    alpha.start().ended().await.unwrap_err();
+    alpha.start().wait_for_exit().await.unwrap_err();
     std::fs::remove_file(alpha.dir.path().join("data/raft/machine")).unwrap();
     let agent = alpha.start();
-    assert_eq!(cluster(&agent.is_healthy().await).id, id);
+    assert_eq!(cluster(&agent.wait_until_healthy().await).id, id);
     agent.stop().await;
     alpha.traits.machine = machine('1');
-    alpha.start().ended().await.unwrap_err();
+    alpha.start().wait_for_exit().await.unwrap_err();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_survivors_disk_can_be_recovered_in_any_machine() {
-    let [mut alpha] = Host::blank(["alpha"]);
+    let [mut alpha] = Host::uninitialised(["alpha"]);
     alpha.traits.machine = machine('1');
     let agent = alpha.start();
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
     agent.stop().await;
     alpha.traits.machine = machine('2');
     recovery::load_survivor(alpha.config(), Level::NEWEST).unwrap().recover().unwrap();
-    alpha.start().is_healthy().await;
+    alpha.start().wait_until_healthy().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_agents_with_cloned_data_the_first_exits_until_an_operator_chooses() {
     for of_leader in [false, true] {
-        let hosts = Host::blank(["alpha", "beta", "gamma"]);
+        let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
         let mut agents = start(&hosts).await.map(Some);
         let at = leader(&wait_for_all_servers(agents[0].as_ref().unwrap(), 3).await, &hosts);
         let (cloned, other) = if of_leader { (at, (at + 1) % 3) } else { ((at + 1) % 3, at) };
@@ -83,7 +83,7 @@ async fn of_two_agents_with_cloned_data_the_first_exits_until_an_operator_choose
         let id = node(&wait_for_all_servers(agents[other].as_ref().unwrap(), 3).await, hosts[cloned].name).id;
 
         let copy = copied.start();
-        let error = original.ended().await.unwrap_err();
+        let error = original.wait_for_exit().await.unwrap_err();
         for word in [
             &format!("node {id}"),
             "copy of the data of this host",
@@ -91,7 +91,7 @@ async fn of_two_agents_with_cloned_data_the_first_exits_until_an_operator_choose
         ] {
             assert!(error.contains(word), "{word}: {error}");
         }
-        let refused = hosts[cloned].start().ended().await.unwrap_err();
+        let refused = hosts[cloned].start().wait_for_exit().await.unwrap_err();
         let file = hosts[cloned].dir.path().join("data/raft/machine").display().to_string();
         assert!(
             refused.contains("two hosts have run an agent") && refused.contains(&format!("remove {file}")),
@@ -101,7 +101,7 @@ async fn of_two_agents_with_cloned_data_the_first_exits_until_an_operator_choose
         // The other servers continue, and accept the copy that the operator chooses.
         apply(agents[other].as_ref().unwrap(), manifest(&[("a", "")])).await.unwrap();
         // The copy may lack entries that the original has acknowledged since, and may have exited for that reason.
-        let _ = copy.end().await;
+        let _ = copy.shut_down().await;
         std::fs::remove_file(file).unwrap();
         wait_for_all_servers(&hosts[cloned].start(), 3).await;
     }
@@ -109,7 +109,7 @@ async fn of_two_agents_with_cloned_data_the_first_exits_until_an_operator_choose
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_with_rolled_back_data_exits_and_a_reinstalled_host_replaces_it() {
-    let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     for host in &mut hosts {
         // Only the leader knows what was acknowledged to it, so it must stay leader even on a busy machine.
         host.traits = AgentOptions { election_ticks: 300, ..host.traits.clone() };
@@ -128,16 +128,16 @@ async fn a_server_with_rolled_back_data_exits_and_a_reinstalled_host_replaces_it
     let [now, then] = [&hosts[back], &earlier].map(|host| host.dir.path().join("data"));
     std::fs::remove_dir_all(&now).unwrap();
     std::fs::rename(then, &now).unwrap();
-    let actions = hosts[back].units.held().asked.clone();
+    let actions = hosts[back].units.state().requests.clone();
     // After the first detection, the server refuses to start on its own, without contacting the leader.
     let dir = now.join("raft").display().to_string();
     for from in ["this server has acknowledged its log", &*dir, &*dir] {
-        let error = hosts[back].start().ended().await.unwrap_err();
+        let error = hosts[back].start().wait_for_exit().await.unwrap_err();
         for word in [from, "put back to an earlier time", "blixard node replace"] {
             assert!(error.contains(word), "{word}: {error}");
         }
     }
-    assert_eq!(hosts[back].units.held().asked, actions, "what runs there was left alone");
+    assert_eq!(hosts[back].units.state().requests, actions, "what runs there was left alone");
 
     let leader_agent = agents[at].as_ref().unwrap();
     apply(leader_agent, manifest(&[("a", ""), ("b", ""), ("c", ""), ("d", "")])).await.unwrap();

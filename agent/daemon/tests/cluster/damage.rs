@@ -9,9 +9,9 @@ use super::{apply, cluster, wait_for_running};
 
 /// Returns a stopped host whose data has several applied manifests.
 async fn host_with_data() -> Host {
-    let [alpha] = Host::blank(["alpha"]);
+    let [alpha] = Host::uninitialised(["alpha"]);
     let agent = alpha.start();
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
     for name in ["a", "b", "c"] {
         apply(&agent, manifest(&[(name, "")])).await.unwrap();
         wait_for_running(&agent, 1).await;
@@ -59,7 +59,7 @@ async fn a_corrupt_store_or_wal_is_reported_with_the_fix_and_left_unchanged() {
     for (path, damage, make) in cases {
         let original = std::fs::read(path).unwrap();
         std::fs::write(path, make(&original)).unwrap();
-        let refused = alpha.start().ended().await.expect_err(damage);
+        let refused = alpha.start().wait_for_exit().await.expect_err(damage);
         // A WAL truncated at a record boundary is valid but too short for the store, so the error names the directory.
         let named = refused.contains(&path.display().to_string())
             || refused.contains(&path.parent().unwrap().parent().unwrap().display().to_string());
@@ -71,7 +71,7 @@ async fn a_corrupt_store_or_wal_is_reported_with_the_fix_and_left_unchanged() {
     // The failed starts caused no further damage.
     let agent = alpha.start();
     wait_for_running(&agent, 1).await;
-    assert_eq!(alpha.units.held().asked.iter().filter(|action| *action == "start c-0").count(), 1);
+    assert_eq!(alpha.units.state().requests.iter().filter(|action| *action == "start c-0").count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -79,44 +79,44 @@ async fn a_missing_store_or_wal_is_reported_and_no_second_cluster_is_bootstrappe
     let alpha = host_with_data().await;
     let id = {
         let agent = alpha.start();
-        let id = cluster(&agent.is_healthy().await).id.clone();
+        let id = cluster(&agent.wait_until_healthy().await).id.clone();
         agent.stop().await;
         id
     };
     let away = alpha.dir.path().join("away");
     for path in [store(&alpha), wal_segment(&alpha)] {
         std::fs::rename(&path, &away).unwrap();
-        let refused = alpha.start().ended().await.expect_err("half of its data is missing");
+        let refused = alpha.start().wait_for_exit().await.expect_err("half of its data is missing");
         assert!(refused.contains(&alpha.dir.path().join("data/raft").display().to_string()), "{refused}");
         assert!(refused.contains("put the store back") || refused.contains("put back the one"), "{refused}");
         std::fs::rename(&away, &path).unwrap();
     }
-    assert_eq!(cluster(&alpha.start().is_healthy().await).id, id);
+    assert_eq!(cluster(&alpha.start().wait_until_healthy().await).id, id);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_agent_on_the_same_data_is_refused_and_the_first_continues() {
-    let [mut alpha] = Host::blank(["alpha"]);
+    let [mut alpha] = Host::uninitialised(["alpha"]);
     let agent = alpha.start();
-    let id = cluster(&agent.is_healthy().await).id.clone();
-    let refused = alpha.start().ended().await.unwrap_err();
+    let id = cluster(&agent.wait_until_healthy().await).id.clone();
+    let refused = alpha.start().wait_for_exit().await.unwrap_err();
     assert!(refused.contains("another agent has it open"), "{refused}");
     assert!(refused.contains(&alpha.dir.path().join("data/raft").display().to_string()), "{refused}");
     // The second agent has not removed the first agent's socket.
-    assert_eq!(cluster(&agent.is_healthy().await).id, id);
+    assert_eq!(cluster(&agent.wait_until_healthy().await).id, id);
     agent.client().await.status(StatusRequest::default()).await.unwrap();
     alpha.cpus = 5;
     agent.stop().await;
-    assert_eq!(cluster(&alpha.start().is_healthy().await).id, id);
+    assert_eq!(cluster(&alpha.start().wait_until_healthy().await).id, id);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_data_or_run_directory_that_cannot_be_created_is_named() {
     for directory in ["data", "run"] {
-        let [alpha] = Host::blank(["alpha"]);
+        let [alpha] = Host::uninitialised(["alpha"]);
         let path = alpha.dir.path().join(directory);
         std::fs::write(&path, "a file in its place").unwrap();
-        let refused = alpha.start().ended().await.unwrap_err();
+        let refused = alpha.start().wait_for_exit().await.unwrap_err();
         assert!(refused.contains(&path.display().to_string()) && refused.contains("configuration"), "{refused}");
     }
 }

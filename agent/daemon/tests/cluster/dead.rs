@@ -14,7 +14,7 @@ async fn confirm_dead(api: &Api, name: &str) -> Result<(), tonic::Status> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn instances_of_a_node_confirmed_dead_start_elsewhere_and_stay_there_when_it_returns() {
-    let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     apply(agents[0].as_ref().unwrap(), manifest(&[("a", ""), ("b", ""), ("c", "")])).await.unwrap();
     let status = wait_for_running(agents[0].as_ref().unwrap(), 3).await;
@@ -32,7 +32,7 @@ async fn instances_of_a_node_confirmed_dead_start_elsewhere_and_stay_there_when_
     hosts[lost].units = FakeUnits::default();
     wait_until_unreachable(&api, name).await;
     let unknown = |status: &StatusReply| status.instances.iter().filter(|vm| vm.state == "unknown").count() == 1;
-    let status = api.sees("an instance that may run", unknown).await;
+    let status = api.wait_for_status("an instance that may run", unknown).await;
     let instance_name = status.instances.iter().find(|vm| vm.node == name).unwrap().name.clone();
     assert!(instance(&status, &instance_name).unwrap().reason.contains(&format!("`blixard node confirm-dead {name}`")));
     confirm_dead(&api, name).await.unwrap();
@@ -44,8 +44,8 @@ async fn instances_of_a_node_confirmed_dead_start_elsewhere_and_stay_there_when_
     )));
 
     let back = hosts[lost].start();
-    let status = back.is_healthy().await;
+    let status = back.wait_until_healthy().await;
     assert_ne!(instance(&status, &instance_name).unwrap().node, name);
-    assert_eq!(hosts[lost].units.held().asked, [""; 0], "what it ran is others' now");
+    assert_eq!(hosts[lost].units.state().requests, [""; 0], "what it ran is others' now");
     assert_no_vm_runs_twice(&hosts);
 }

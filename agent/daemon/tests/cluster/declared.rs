@@ -24,15 +24,15 @@ impl Key {
 
 /// Bootstraps a single-host cluster. Returns the host, its agent and the cluster's authority.
 async fn bootstrap_cluster() -> (Host, Agent, String) {
-    let [bootstrap_host] = Host::blank(["alpha"]);
+    let [bootstrap_host] = Host::uninitialised(["alpha"]);
     let alpha = bootstrap_host.start();
-    let authority = cluster(&alpha.is_healthy().await).authority.clone();
+    let authority = cluster(&alpha.wait_until_healthy().await).authority.clone();
     (bootstrap_host, alpha, authority)
 }
 
 /// Returns the host beta, which joins through `by` with `key`.
 fn beta(by: &Host, key: &Key, authority: &str) -> Host {
-    let [host] = Host::blank(["beta"]);
+    let [host] = Host::uninitialised(["beta"]);
     let servers = by.servers.iter().chain(&host.servers).cloned().collect();
     Host { servers, key: Some((key.pem.clone(), authority.to_owned())), zone: "b", ..host }
 }
@@ -102,7 +102,7 @@ async fn a_host_with_a_declared_key_cannot_join_by_any_other_method() {
     let token = create_token(&alpha).await.token;
     let by_key = beta(&bootstrap_host, &Key::generate(), &authority);
     let [by_token] = with_token(["beta"], &bootstrap_host, &token);
-    let [blank] = Host::blank(["beta"]);
+    let [blank] = Host::uninitialised(["beta"]);
     let by_secret = Host { servers: by_key.servers.clone(), ..blank };
     for (host, words) in [
         (by_secret, ["a key for beta", "is let in by that alone"]),
@@ -147,13 +147,13 @@ async fn a_host_configured_with_a_replaced_authority_needs_the_new_one() {
     let key = Key::generate();
     rotate(&alpha, None).await.unwrap();
     let is_over = |status: &proto::StatusReply| cluster(status).authority != old && status.problems.is_empty();
-    let new = cluster(&alpha.sees("another authority", is_over).await).authority.clone();
+    let new = cluster(&alpha.wait_for_status("another authority", is_over).await).authority.clone();
     declare(&alpha, Some(&key)).await;
     wait_for_join_error(&beta(&bootstrap_host, &key, &old).start(), &["alpha@", "blixard cluster authority"]).await;
     wait_for_running(&beta(&bootstrap_host, &key, &new).start(), 1).await;
 }
 
 async fn node_names(agent: &Api) -> Vec<String> {
-    let status = agent.sees("all of its nodes", |status| !status.nodes.is_empty()).await;
+    let status = agent.wait_for_status("all of its nodes", |status| !status.nodes.is_empty()).await;
     status.nodes.into_iter().map(|node| node.name).collect()
 }

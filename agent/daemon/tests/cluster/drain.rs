@@ -14,7 +14,7 @@ async fn set_availability(agent: &Api, name: &str, availability: proto::Availabi
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drained_node_is_emptied_and_stays_empty_until_it_is_reactivated() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let agents = start(&hosts).await;
     let names = ["a", "b", "c", "d", "e", "f"];
     apply(&agents[0], manifest(&names.map(|name| (name, "")))).await.unwrap();
@@ -24,13 +24,13 @@ async fn a_drained_node_is_emptied_and_stays_empty_until_it_is_reactivated() {
         let beta = node(status, "beta");
         beta.held == 0 && status.instances.iter().all(|vm| vm.state == "running" && vm.node != "beta")
     };
-    let status = agents[1].sees("an empty node and six VMs elsewhere", is_empty).await;
+    let status = agents[1].wait_for_status("an empty node and six VMs elsewhere", is_empty).await;
     assert_eq!(node(&status, "beta").availability, "draining");
     assert_no_vm_runs_twice(&hosts);
-    assert!(hosts[1].units.held().observed.vms.values().all(|vm| vm.phase == UnitPhase::Inactive));
+    assert!(hosts[1].units.state().observed.vms.values().all(|vm| vm.phase == UnitPhase::Inactive));
     // The drained host stopped each instance that moved away.
-    let stopped = hosts[1].units.held().asked.iter().filter(|action| action.starts_with("stop")).count();
-    assert_eq!(stopped, 2, "{:?}", hosts[1].units.held().asked);
+    let stopped = hosts[1].units.state().requests.iter().filter(|action| action.starts_with("stop")).count();
+    assert_eq!(stopped, 2, "{:?}", hosts[1].units.state().requests);
 
     apply(&agents[0], manifest(&[("a", ""), ("g", ""), ("h", "")])).await.unwrap();
     let status = wait_for_running(&agents[0], 3).await;
@@ -44,7 +44,7 @@ async fn a_drained_node_is_emptied_and_stays_empty_until_it_is_reactivated() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_instance_is_moved_to_the_requested_node() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let agents = start(&hosts).await;
     apply(&agents[0], manifest(&[("web", "")])).await.unwrap();
     let from = instance(&wait_for_running(&agents[0], 1).await, "web-0").unwrap().node.clone();
@@ -58,7 +58,7 @@ async fn an_instance_is_moved_to_the_requested_node() {
     let is_there = |status: &proto::StatusReply| {
         instance(status, "web-0").is_some_and(|vm| vm.node == to && vm.state == "running" && vm.generation == 2)
     };
-    agents[1].sees("it to run there", is_there).await;
+    agents[1].wait_for_status("it to run there", is_there).await;
     assert_no_vm_runs_twice(&hosts);
     for (to, instance, expected) in [
         (to, "web-0", "already"),
@@ -73,7 +73,7 @@ async fn an_instance_is_moved_to_the_requested_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn volumes_are_not_abandoned_for_a_move_to_an_unfit_node() {
-    let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     hosts[1].zone = "b";
     let agents = start(&hosts).await;
     let zone = hosts[0].zone;

@@ -9,7 +9,7 @@ use super::{apply, cluster, start, wait_for_running};
 /// Returns hosts whose servers compare their states every second.
 fn hosts_with_frequent_checks() -> [Host; 3] {
     let traits = AgentOptions { check_ticks: 100, ..AgentOptions::default() };
-    Host::blank(["alpha", "beta", "gamma"]).map(|host| Host { traits: traits.clone(), ..host })
+    Host::uninitialised(["alpha", "beta", "gamma"]).map(|host| Host { traits: traits.clone(), ..host })
 }
 
 /// Changes the last task id in an otherwise intact store, so that the state no longer matches the log.
@@ -35,7 +35,7 @@ async fn servers_with_the_same_log_have_the_same_state() {
         apply(&agents[1], manifest(&[(name, "")])).await.unwrap();
         wait_for_running(&agents[0], 1).await;
         let equal = |status: &_| cluster(status).checked_at > checked_at && cluster(status).checked_equal == 3;
-        checked_at = cluster(&agents[2].sees("another comparison", equal).await).checked_at;
+        checked_at = cluster(&agents[2].wait_for_status("another comparison", equal).await).checked_at;
     }
 }
 
@@ -49,7 +49,7 @@ async fn a_diverged_server_exits_and_the_others_continue() {
     corrupt_state(&hosts[2]);
     for _ in 0..2 {
         // After a restart it exits again immediately, because the failed check is in its log.
-        let stopped = hosts[2].start().ended().await.unwrap_err();
+        let stopped = hosts[2].start().wait_for_exit().await.unwrap_err();
         for part in ["that of 2 other server(s)", "move raft/ in the data directory away, start the agent"] {
             assert!(stopped.contains(part), "{stopped}");
         }
@@ -57,9 +57,12 @@ async fn a_diverged_server_exits_and_the_others_continue() {
     let is_reported = |status: &blixard_proto::api::StatusReply| {
         status.problems.iter().any(|problem| problem.contains("gamma has stopped: its state after log entry"))
     };
-    beta.sees("what is wrong with gamma", is_reported).await;
+    beta.wait_for_status("what is wrong with gamma", is_reported).await;
     // Until gamma is known to be down, the scheduler may still place instances on it.
-    alpha.sees("that gamma is down", |status| !super::node(status, "gamma").alive).await;
+    alpha.wait_for_status("that gamma is down", |status| !super::node(status, "gamma").alive).await;
     apply(&alpha, manifest(&[("other", "")])).await.unwrap();
-    beta.sees("the next VM", |status| super::instance(status, "other-0").is_some_and(|vm| vm.state == "running")).await;
+    beta.wait_for_status("the next VM", |status| {
+        super::instance(status, "other-0").is_some_and(|vm| vm.state == "running")
+    })
+    .await;
 }

@@ -23,7 +23,7 @@ fn instance_events(events: &[proto::Event], instance: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_host_serves_the_same_history_and_a_worker_resumes_it_from_another_server() {
-    let mut hosts = Host::blank(["alpha", "beta", "gamma", "delta"]);
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma", "delta"]);
     for host in &mut hosts {
         host.servers.truncate(3);
     }
@@ -57,7 +57,7 @@ async fn every_host_serves_the_same_history_and_a_worker_resumes_it_from_another
     let stopped = leader(&status, &hosts);
     agents[stopped].take().unwrap().stop().await;
     drop(followed);
-    delta.sees("its silence", |status| status.nodes.iter().any(|node| !node.alive)).await;
+    delta.wait_for_status("its silence", |status| status.nodes.iter().any(|node| !node.alive)).await;
     let rest = history(&delta, until).await;
     assert_eq!(rest.first().map(|event| event.number), Some(until + 1));
     let silent = rest.iter().find(|event| event.kind == "silent").expect("it is silent");

@@ -12,7 +12,7 @@ use super::{
 #[tokio::test(flavor = "multi_thread")]
 async fn three_uninitialised_hosts_form_one_cluster_in_any_start_order() {
     for order in [[0, 1, 2], [2, 1, 0], [1, 2, 0]] {
-        let hosts = Host::blank(["alpha", "beta", "gamma"]);
+        let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
         let mut agents = Vec::new();
         for at in order {
             let agent = hosts[at].start();
@@ -43,7 +43,7 @@ async fn three_uninitialised_hosts_form_one_cluster_in_any_start_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_host_bootstraps_a_cluster_and_accepts_a_proposal_immediately() {
-    let hosts = Host::blank(["alpha"]);
+    let hosts = Host::uninitialised(["alpha"]);
     let [agent] = start(&hosts).await;
     let begin = std::time::Instant::now();
     assert_eq!(apply(&agent, manifest(&[("web", "")])).await.unwrap().result, "applied");
@@ -51,12 +51,12 @@ async fn a_single_host_bootstraps_a_cluster_and_accepts_a_proposal_immediately()
     assert!(took < REQUEST_TIMEOUT, "{took:?}");
     let status = wait_for_running(&agent, 1).await;
     assert_eq!(cluster(&status).servers, 1);
-    assert_eq!(hosts[0].units.held().asked, ["start web-0"]);
+    assert_eq!(hosts[0].units.state().requests, ["start web-0"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_proposal_on_any_node_returns_its_outcome() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let agents = start(&hosts).await;
     for (agent, name) in agents.iter().zip(["a", "b", "c"]) {
         let json = manifest(&[(name, "")]);
@@ -90,25 +90,25 @@ async fn a_proposal_on_any_node_returns_its_outcome() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_spread_over_the_hosts_and_each_runs_once() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let agents = start(&hosts).await;
     apply(&agents[2], manifest(&[("a", ""), ("b", ""), ("c", "")])).await.unwrap();
     let status = wait_for_running(&agents[0], 3).await;
     assert_no_vm_runs_twice(&hosts);
     for vm in &status.instances {
         let host = hosts.iter().find(|host| host.name == vm.node).unwrap();
-        assert!(host.units.held().asked.contains(&format!("start {}", vm.name)));
+        assert!(host.units.state().requests.contains(&format!("start {}", vm.name)));
     }
     // A VM that is no longer declared is stopped, on whichever host it is.
     apply(&agents[1], manifest(&[("b", "")])).await.unwrap();
-    agents[0].sees("one VM", |status| status.instances.len() == 1).await;
-    let left: usize = hosts.iter().map(|host| host.units.held().observed.vms.len()).sum();
+    agents[0].wait_for_status("one VM", |status| status.instances.len() == 1).await;
+    let left: usize = hosts.iter().map(|host| host.units.state().observed.vms.len()).sum();
     assert_eq!(left, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_follows_a_leader_that_joined_while_it_was_down() {
-    let mut hosts = Host::blank(["alpha", "beta", "gamma", "delta", "epsilon"]);
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma", "delta", "epsilon"]);
     for host in &mut hosts[..3] {
         host.servers.truncate(3);
     }
@@ -124,7 +124,7 @@ async fn a_server_follows_a_leader_that_joined_while_it_was_down() {
     // A stopping leader transfers leadership to any of the other three servers.
     for _ in 0..20 {
         let all_vote = |status: &proto::StatusReply| cluster(status).servers == 5 && !cluster(status).leader.is_empty();
-        leader_index = leader(&agents[2].as_ref().unwrap().sees("a leader of five", all_vote).await, &hosts);
+        leader_index = leader(&agents[2].as_ref().unwrap().wait_for_status("a leader of five", all_vote).await, &hosts);
         let Some(leader) = at.iter().position(|at| *at == leader_index && leader_index < 3) else { break };
         agents[leader].take().unwrap().stop().await;
         agents[leader] = Some(hosts[leader_index].start());

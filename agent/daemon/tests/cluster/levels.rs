@@ -25,7 +25,7 @@ fn newer() -> AgentOptions {
 }
 
 fn hosts_with_older_agents() -> [Host; 3] {
-    let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     for host in &mut hosts {
         host.traits = older();
     }
@@ -33,11 +33,11 @@ fn hosts_with_older_agents() -> [Host; 3] {
 }
 
 async fn wait_for_level(agent: &Agent, level: u64) {
-    agent.sees("the level", |status| cluster(status).feature_level == level).await;
+    agent.wait_for_status("the level", |status| cluster(status).feature_level == level).await;
 }
 
 async fn assert_upgrade_required(host: &Host) {
-    let refused = host.start().ended().await.unwrap_err();
+    let refused = host.start().wait_for_exit().await.unwrap_err();
     let why = format!("the cluster is at feature level {NEWEST}, and this agent understands 0 at most");
     assert!(refused.contains(&why), "{refused}");
     assert!(refused.contains("upgrade this one"), "{refused}");
@@ -57,10 +57,10 @@ async fn the_level_rises_when_the_last_agent_is_upgraded_and_older_agents_exit()
     let gamma = hosts[2].start();
     // One registration reports both the label and the supported level.
     let is_registered = |node: &Node| node.worker.as_ref().is_some_and(|worker| worker.labels["zone"] == "b");
-    gamma.sees("the newer gamma", |status| status.nodes.iter().any(is_registered)).await;
+    gamma.wait_for_status("the newer gamma", |status| status.nodes.iter().any(is_registered)).await;
     for agent in [&beta, &gamma] {
         let waits = |upgrade: &Upgrade| (upgrade.level, &*upgrade.waits_for) == (NEWEST.0, &["alpha".to_owned()]);
-        agent.sees("for whom it waits", |status| cluster(status).upgrade.as_ref().is_some_and(waits)).await;
+        agent.wait_for_status("for whom it waits", |status| cluster(status).upgrade.as_ref().is_some_and(waits)).await;
         assert_eq!(
             cluster(&wait_for_all_servers(agent, 3).await).feature_level,
             0,
@@ -103,7 +103,7 @@ async fn hosts_can_downgrade_until_the_level_rises_and_status_shows_the_deadline
             };
             let is_reported =
                 |status: &StatusReply| cluster(status).upgrade.as_ref().map(in_an_hour) == rises.then_some(true);
-            let status = agent.sees("until when there is a way back", is_reported).await;
+            let status = agent.wait_for_status("until when there is a way back", is_reported).await;
             assert_eq!(cluster(&status).feature_level, 0);
         }
         for agent in agents {
@@ -114,7 +114,7 @@ async fn hosts_can_downgrade_until_the_level_rises_and_status_shows_the_deadline
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_uninitialised_host_with_an_older_agent_must_upgrade_to_join() {
-    let [mut alpha, mut beta] = Host::blank(["alpha", "beta"]);
+    let [mut alpha, mut beta] = Host::uninitialised(["alpha", "beta"]);
     alpha.servers.pop();
     beta.traits = older();
     let running = alpha.start();
@@ -145,9 +145,9 @@ fn commit(host: &Host, after: u64, commands: [Vec<u8>; 2]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_exits_at_a_log_entry_of_a_newer_version_and_applies_nothing_after_it() {
-    let [alpha] = Host::blank(["alpha"]);
+    let [alpha] = Host::uninitialised(["alpha"]);
     let agent = alpha.start();
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
     agent.stop().await;
     let manifest = Manifest::parse(&manifest(&[("web", "")])).unwrap();
     let command = Command::OfferManifest { manifest, from: ManifestOrigin::User("a test".to_owned()) };
@@ -157,11 +157,11 @@ async fn an_agent_exits_at_a_log_entry_of_a_newer_version_and_applies_nothing_af
     let last = open_wal(&alpha).1.entries.last().expect("it is not cut yet").index;
     commit(&alpha, last, [newer, readable.clone()]);
     for _ in 0..2 {
-        let stopped = alpha.start().ended().await.unwrap_err();
+        let stopped = alpha.start().wait_for_exit().await.unwrap_err();
         assert!(stopped.contains(&format!("cannot go on at log entry {}", last + 1)), "{stopped}");
         assert!(stopped.contains(blixard_core::NEWER_AGENT_HINT), "{stopped}");
     }
-    assert_eq!(alpha.units.held().asked, Vec::<String>::new());
+    assert_eq!(alpha.units.state().requests, Vec::<String>::new());
     // With the unreadable entry replaced by an empty one, the next entry is applied.
     commit(&alpha, last, [Vec::new(), readable]);
     wait_for_running(&alpha.start(), 1).await;
@@ -169,7 +169,7 @@ async fn an_agent_exits_at_a_log_entry_of_a_newer_version_and_applies_nothing_af
 
 #[tokio::test(flavor = "multi_thread")]
 async fn servers_and_workers_overcommit_once_the_level_rises_without_a_restart() {
-    let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     for host in &mut hosts {
         // Appended to the `[resources]` table.
         (host.traits, host.tables) = (newer(), "cpu_overcommit = 4\n".to_owned());
@@ -183,10 +183,10 @@ async fn servers_and_workers_overcommit_once_the_level_rises_without_a_restart()
         }
     };
     let [alpha, beta, _gamma] = hosts.each_ref().map(Host::start);
-    beta.sees("the capacity of level 6", all_offer(4)).await;
+    beta.wait_for_status("the capacity of level 6", all_offer(4)).await;
     wait_for_level(&beta, 6).await;
     alpha.stop().await;
     hosts[0].traits = newer();
     let _alpha = hosts[0].start();
-    beta.sees("the overcommit", all_offer(16)).await;
+    beta.wait_for_status("the overcommit", all_offer(16)).await;
 }

@@ -58,7 +58,7 @@ async fn wait_for_servers(agent: &Api, servers: usize, nodes: usize) -> proto::S
         let is_known = |problem: &String| servers == 2 && problem.contains("the loss of either of the 2 servers");
         voters && status.nodes.len() == nodes && status.problems.iter().all(is_known)
     };
-    agent.sees("a whole and healthy cluster", is_healthy).await
+    agent.wait_for_status("a whole and healthy cluster", is_healthy).await
 }
 
 /// Waits until the reason why a host has not joined contains all of `words`, and returns the reason.
@@ -84,7 +84,7 @@ async fn wait_for_running(agent: &Api, count: usize) -> proto::StatusReply {
     let run = |status: &proto::StatusReply| {
         status.instances.len() == count && status.instances.iter().all(|vm| vm.state == "running")
     };
-    agent.sees("running VMs", run).await
+    agent.wait_for_status("running VMs", run).await
 }
 
 fn cluster(status: &proto::StatusReply) -> &proto::Cluster {
@@ -109,7 +109,7 @@ fn leader<const N: usize>(status: &proto::StatusReply, hosts: &[Host; N]) -> usi
 fn assert_no_vm_runs_twice<const N: usize>(hosts: &[Host; N]) {
     let mut running: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for host in hosts {
-        for (instance, vm) in &host.units.held().observed.vms {
+        for (instance, vm) in &host.units.state().observed.vms {
             if vm.phase != UnitPhase::Inactive {
                 running.entry(instance.to_string()).or_default().push(host.name);
             }

@@ -12,7 +12,7 @@ async fn wait_for_vms(agent: &Agent, vms: &[&str], pending: usize) -> StatusRepl
         let declared = status.instances.iter().filter(|vm| vm.state != "stopping").map(|vm| vm.vm.as_str());
         declared.eq(vms.iter().copied()) && status.held.len() == pending
     };
-    agent.sees(&format!("{vms:?} and {pending} held"), wanted).await
+    agent.wait_for_status(&format!("{vms:?} and {pending} held"), wanted).await
 }
 
 fn write_host_manifest(host: &Host, vm: &str) {
@@ -21,27 +21,27 @@ fn write_host_manifest(host: &Host, vm: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hosts_manifest_is_applied_at_start_and_on_reload() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     write_host_manifest(&hosts[1], "a");
     let agents = start(&hosts).await;
     wait_for_vms(&agents[0], &["a"], 0).await;
     write_host_manifest(&hosts[1], "b");
-    agents[1].tell(Control::Reload).await;
+    agents[1].send(Control::Reload).await;
     wait_for_vms(&agents[2], &["b"], 0).await;
     // Reloading the same manifest changes nothing.
-    agents[1].tell(Control::Reload).await;
+    agents[1].send(Control::Reload).await;
     wait_for_all_servers(&agents[1], 3).await;
     wait_for_vms(&agents[1], &["b"], 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_previously_current_manifest_stays_pending_until_a_user_accepts_it() {
-    let hosts = Host::blank(["alpha"]);
+    let hosts = Host::uninitialised(["alpha"]);
     write_host_manifest(&hosts[0], "a");
     let [agent] = start(&hosts).await;
     wait_for_vms(&agent, &["a"], 0).await;
     apply(&agent, manifest_of(r#""servers": 1"#, &[("b", "")])).await.unwrap();
-    agent.tell(Control::Reload).await;
+    agent.send(Control::Reload).await;
     let status = wait_for_vms(&agent, &["b"], 1).await;
     let pending = &status.held[0];
     assert_eq!(pending.node, "alpha");
@@ -62,7 +62,7 @@ async fn a_previously_current_manifest_stays_pending_until_a_user_accepts_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_authoritative_host_reapplies_an_old_manifest_on_reload_but_not_at_boot() {
-    let [mut alpha] = Host::blank(["alpha"]);
+    let [mut alpha] = Host::uninitialised(["alpha"]);
     alpha.authority = true;
     write_host_manifest(&alpha, "a");
     let agent = alpha.start();
@@ -80,27 +80,27 @@ async fn an_authoritative_host_reapplies_an_old_manifest_on_reload_but_not_at_bo
     }
     let agent = alpha.start();
     wait_for_vms(&agent, &["b"], 1).await;
-    agent.tell(Control::Reload).await;
+    agent.send(Control::Reload).await;
     wait_for_vms(&agent, &["a"], 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_invalid_host_manifest_changes_nothing_and_the_next_valid_one_is_applied() {
-    let hosts = Host::blank(["alpha"]);
+    let hosts = Host::uninitialised(["alpha"]);
     write_host_manifest(&hosts[0], "a");
     let [agent] = start(&hosts).await;
     wait_for_vms(&agent, &["a"], 0).await;
     std::fs::write(hosts[0].manifest(), r#"{ "version": 1, "vms": { "b": { "runers": [] } } }"#).unwrap();
-    agent.tell(Control::Reload).await;
+    agent.send(Control::Reload).await;
     wait_for_vms(&agent, &["a"], 0).await;
     std::fs::remove_file(hosts[0].manifest()).unwrap();
-    agent.tell(Control::Reload).await;
+    agent.send(Control::Reload).await;
     wait_for_vms(&agent, &["a"], 0).await;
     write_host_manifest(&hosts[0], "c");
-    agent.tell(Control::Reload).await;
+    agent.send(Control::Reload).await;
     wait_for_vms(&agent, &["c"], 0).await;
     wait_for("the units to follow", async || {
-        let running: Vec<_> = hosts[0].units.held().observed.vms.keys().map(ToString::to_string).collect();
+        let running: Vec<_> = hosts[0].units.state().observed.vms.keys().map(ToString::to_string).collect();
         if running == ["c-0"] { Ok(()) } else { Err(format!("{running:?}")) }
     })
     .await;

@@ -67,14 +67,14 @@ const CHANGES: [(&str, Change); 9] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_of_a_newer_agent_is_reported_as_such_and_not_as_corrupt() {
-    let [alpha] = Host::blank(["alpha"]);
+    let [alpha] = Host::uninitialised(["alpha"]);
     let agent = alpha.start();
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
     agent.stop().await;
     for (newer, change) in CHANGES {
         let copied = copy_of(&alpha);
         change(&copied.dir.path().join("data/raft"));
-        let refused = copied.start().ended().await.expect_err(newer);
+        let refused = copied.start().wait_for_exit().await.expect_err(newer);
         assert!(refused.contains("written by a newer agent; upgrade this one"), "{newer}: {refused}");
         assert!(!refused.contains("away") && !refused.contains("damaged"), "{newer}: {refused}");
     }

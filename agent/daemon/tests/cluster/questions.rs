@@ -18,12 +18,12 @@ async fn measure(api: &Api, instance: &str) -> Result<Option<u64>, Status> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_instance_request_is_routed_to_its_host_or_fails_with_the_reason() {
-    let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     for (host, memory) in hosts.iter_mut().zip(1..) {
         host.servers.truncate(1);
         host.zone = host.name;
         host.role = if host.name == "alpha" { "auto" } else { "worker" };
-        host.units.held().usage = Usage { memory_bytes: Some(memory), cpu_ns: Some(memory * 10), ..Usage::default() };
+        host.units.state().usage = Usage { memory_bytes: Some(memory), cpu_ns: Some(memory * 10), ..Usage::default() };
     }
     let [alpha, beta, gamma] = hosts.each_ref().map(Host::start);
     wait_for_servers(&alpha, 1, 3).await;
@@ -52,7 +52,7 @@ async fn an_instance_request_is_routed_to_its_host_or_fails_with_the_reason() {
             assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
         }
     };
-    hosts[2].units.held().is_silent = true;
+    hosts[2].units.state().usage_hangs = true;
     is_refused("nothing came within 1 s").await;
     gamma.stop().await;
     is_refused("").await;

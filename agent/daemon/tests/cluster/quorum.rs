@@ -17,11 +17,11 @@ use super::{
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_proposals_and_reads_fail_clearly_and_status_reports_it() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let [alpha, beta, gamma] = start(&hosts).await;
     beta.stop().await;
     gamma.stop().await;
-    let status = alpha.sees("no quorum", |status| !cluster(status).quorum).await;
+    let status = alpha.wait_for_status("no quorum", |status| !cluster(status).quorum).await;
     assert_eq!((&*cluster(&status).leader, cluster(&status).servers), ("", 3));
     assert!(status.problems.iter().any(|problem| problem.contains("no leader")), "{:?}", status.problems);
 
@@ -39,7 +39,9 @@ async fn without_a_quorum_proposals_and_reads_fail_clearly_and_status_reports_it
         let lost = ["beta (", "gamma ("].iter().all(|name| text.contains(name));
         lost && text.contains("of 3 servers alpha answers") && text.contains("`blixard cluster recover`")
     };
-    alpha.sees("the way out", |status| status.problems.iter().any(|problem| has_recovery_hint(problem))).await;
+    alpha
+        .wait_for_status("the way out", |status| status.problems.iter().any(|problem| has_recovery_hint(problem)))
+        .await;
     let refused = apply(&alpha, manifest(&[("web", "")])).await.unwrap_err();
     assert!(has_recovery_hint(refused.message()), "{refused}");
     assert!(!cluster(&status).confirmed, "nobody could confirm it");
@@ -64,7 +66,7 @@ async fn without_a_quorum_proposals_and_reads_fail_clearly_and_status_reports_it
 
     // A second server restores the quorum. The refused proposal never took effect.
     let beta = hosts[1].start();
-    let status = beta.sees("a quorum", |status| cluster(status).quorum && cluster(status).confirmed).await;
+    let status = beta.wait_for_status("a quorum", |status| cluster(status).quorum && cluster(status).confirmed).await;
     assert_eq!(status.instances, []);
     assert_eq!(apply(&beta, manifest(&[("web", "")])).await.unwrap().result, "applied");
     let gamma = hosts[2].start();
@@ -76,13 +78,13 @@ async fn without_a_quorum_proposals_and_reads_fail_clearly_and_status_reports_it
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_waiting_for_a_quorum_shuts_down_on_request() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     for agent in start(&hosts).await {
         agent.stop().await;
     }
     // Both the reconciler and the node's registration are waiting for the cluster.
     let alpha = hosts[0].start();
-    alpha.sees("no quorum", |status| !cluster(status).quorum).await;
+    alpha.wait_for_status("no quorum", |status| !cluster(status).quorum).await;
     alpha.stop().await;
 }
 
@@ -92,7 +94,7 @@ pub type PendingApply = JoinHandle<Result<tonic::Response<proto::ApplyReply>, to
 /// leader's log. The leader keeps its role for longer than the proposal timeout.
 pub async fn leader_without_followers() -> ([Host; 3], usize, Agent, PendingApply) {
     let traits = AgentOptions { election_ticks: 3000, ..AgentOptions::default() };
-    let hosts = Host::blank(["alpha", "beta", "gamma"]).map(|host| Host { traits: traits.clone(), ..host });
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]).map(|host| Host { traits: traits.clone(), ..host });
     let mut agents = start(&hosts).await.map(Some);
     let at = leader(&wait_for_all_servers(agents[0].as_ref().unwrap(), 3).await, &hosts);
     let [alone, first, second] = [at, (at + 1) % 3, (at + 2) % 3].map(|at| agents[at].take().unwrap());
@@ -121,7 +123,7 @@ async fn a_proposal_that_times_out_has_an_unknown_outcome_and_may_commit_later()
     let (hosts, at, alone, change) = leader_without_followers().await;
     assert_outcome_unknown(&change.await.unwrap().unwrap_err());
     let _follower = hosts[(at + 1) % 3].start();
-    alone.sees("the change", |status| instance(status, "lonely-0").is_some()).await;
+    alone.wait_for_status("the change", |status| instance(status, "lonely-0").is_some()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -133,7 +135,7 @@ async fn a_proposal_in_flight_at_shutdown_has_an_unknown_outcome() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_transfers_leadership_before_shutting_down() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     let status = wait_for_all_servers(agents[0].as_ref().unwrap(), 3).await;
     let (at, term) = (leader(&status, &hosts), cluster(&status).term);
@@ -149,13 +151,13 @@ async fn a_leader_transfers_leadership_before_shutting_down() {
     }
     assert!(terms.iter().any(|seen| *seen > term), "{terms:?} after {term}");
     let agent = agents[follower].as_ref().unwrap();
-    agent.sees("another leader", |status| cluster(status).quorum && leader(status, &hosts) != at).await;
+    agent.wait_for_status("another leader", |status| cluster(status).quorum && leader(status, &hosts) != at).await;
     assert_eq!(apply(agent, manifest(&[("web", "")])).await.unwrap().result, "applied");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_is_transferred_to_the_named_server_from_any_host() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     let transfer = async |via: &Agent, name: &str| {
         let request = proto::TransferLeaderRequest { name: name.to_owned() };
@@ -166,7 +168,7 @@ async fn leadership_is_transferred_to_the_named_server_from_any_host() {
     for (via_index, leader_index) in [(at, (at + 1) % 3), ((at + 2) % 3, (at + 2) % 3), (at, (at + 1) % 3)] {
         let agent = agents[via_index].as_ref().unwrap();
         assert_eq!(transfer(agent, hosts[leader_index].name).await.unwrap(), hosts[leader_index].name);
-        agent.sees("the new leader", |status| cluster(status).leader == hosts[leader_index].name).await;
+        agent.wait_for_status("the new leader", |status| cluster(status).leader == hosts[leader_index].name).await;
     }
     let (leader_index, stays, stops) = ((at + 1) % 3, at, (at + 2) % 3);
     let agent = agents[leader_index].as_ref().unwrap();
@@ -176,7 +178,9 @@ async fn leadership_is_transferred_to_the_named_server_from_any_host() {
     agents[stops].take().unwrap().stop().await;
     let agent = agents[leader_index].as_ref().unwrap();
     agent
-        .sees("its silence", |status| status.nodes.iter().any(|node| node.name == hosts[stops].name && !node.alive))
+        .wait_for_status("its silence", |status| {
+            status.nodes.iter().any(|node| node.name == hosts[stops].name && !node.alive)
+        })
         .await;
     let refused = transfer(agent, hosts[stops].name).await.unwrap_err();
     assert!(refused.message().contains("does not answer"), "{refused}");
@@ -185,7 +189,7 @@ async fn leadership_is_transferred_to_the_named_server_from_any_host() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_restart_no_unit_changes_before_the_cluster_confirms_the_state() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let [alpha, beta, gamma] = start(&hosts).await;
     apply(&gamma, manifest(&[("a", ""), ("b", ""), ("c", "")])).await.unwrap();
     let status = wait_for_running(&gamma, 3).await;
@@ -199,23 +203,23 @@ async fn after_a_restart_no_unit_changes_before_the_cluster_confirms_the_state()
     beta.stop().await;
 
     // With its stale state, gamma would stop the stray VM and start the removed one.
-    let units = || hosts[2].units.held();
+    let units = || hosts[2].units.state();
     let stray = || "stray-0".parse().unwrap();
     let vm = units().observed.vms.remove(&own.parse().unwrap()).unwrap();
     units().observed.vms.insert(stray(), ObservedVm { phase: UnitPhase::Running, ..vm });
-    units().asked.clear();
+    units().requests.clear();
     let gamma = hosts[2].start();
     for _ in 0..2 {
         // Each response takes as long as the read timeout.
-        let status = gamma.sees("no quorum", |status| !cluster(status).quorum).await;
+        let status = gamma.wait_for_status("no quorum", |status| !cluster(status).quorum).await;
         assert!(instance(&status, &own).is_some(), "it knows no better");
-        assert_eq!(units().asked, Vec::<String>::new());
+        assert_eq!(units().requests, Vec::<String>::new());
     }
     let _alpha = hosts[0].start();
-    gamma.sees("the decision", |status| instance(status, &own).is_none() && cluster(status).quorum).await;
+    gamma.wait_for_status("the decision", |status| instance(status, &own).is_none() && cluster(status).quorum).await;
     wait_for("the stray to be stopped", async || {
         if units().observed.vms.is_empty() { Ok(()) } else { Err(format!("{:?}", units().observed.vms)) }
     })
     .await;
-    assert!(!units().asked.contains(&format!("start {own}")), "{:?}", units().asked);
+    assert!(!units().requests.contains(&format!("start {own}")), "{:?}", units().requests);
 }

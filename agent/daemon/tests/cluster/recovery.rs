@@ -17,12 +17,12 @@ fn recover(host: &Host) -> u64 {
 }
 
 fn units(host: &Host) -> Vec<String> {
-    host.units.held().observed.vms.keys().map(ToString::to_string).collect()
+    host.units.state().observed.vms.keys().map(ToString::to_string).collect()
 }
 
 async fn wait_until_absent(agent: &Api, names: &[&str]) {
     agent
-        .sees("who is absent", |status| {
+        .wait_for_status("who is absent", |status| {
             let is_absent = |name: &&str| node(status, name).role == "absent";
             let report =
                 status.problems.iter().any(|problem| problem.contains("recovered") && problem.contains(names[0]));
@@ -33,7 +33,7 @@ async fn wait_until_absent(agent: &Api, names: &[&str]) {
 
 /// Starts three hosts with one VM each, and stops the first two agents.
 async fn cluster_without_quorum() -> ([Host; 3], [Option<Agent>; 3]) {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     apply(agents[0].as_ref().unwrap(), manifest(&[("a", ""), ("b", ""), ("c", "")])).await.unwrap();
     for agent in agents.iter().flatten() {
@@ -49,7 +49,7 @@ async fn cluster_without_quorum() -> ([Host; 3], [Option<Agent>; 3]) {
 async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoined() {
     let (hosts, [.., gamma]) = cluster_without_quorum().await;
     assert_eq!(recover(&hosts[1]), 2);
-    hosts[1].units.held().asked.clear();
+    hosts[1].units.state().requests.clear();
     let beta = hosts[1].start();
     wait_until_absent(&beta, &["alpha", "gamma"]).await;
     let before = units(&hosts[1]);
@@ -58,7 +58,7 @@ async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoine
     apply(&beta, declared).await.unwrap();
     let reason = |status: &blixard_proto::api::StatusReply| instance(status, "d-0").map(|d| d.reason.clone());
     let held = |status: &_| reason(status).is_some_and(|reason| reason.contains("may still run on alpha, gamma"));
-    beta.sees("why it waits", held).await;
+    beta.wait_for_status("why it waits", held).await;
 
     // A member of the old epoch is refused, and its VMs keep running.
     let old = units(&hosts[2]);
@@ -66,7 +66,7 @@ async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoine
     let is_reported = |status: &blixard_proto::api::StatusReply| {
         status.problems.iter().any(|problem| problem.contains("epoch 2-") && problem.contains("blixard cluster rejoin"))
     };
-    let id = node(&gamma.sees("how to rejoin", is_reported).await, "gamma").id;
+    let id = node(&gamma.wait_for_status("how to rejoin", is_reported).await, "gamma").id;
     wait_until_absent(&beta, &["gamma"]).await;
     gamma.stop().await;
     assert_eq!(units(&hosts[2]), old);
@@ -74,23 +74,23 @@ async fn a_survivor_starts_nothing_until_every_other_node_is_dead_or_has_rejoine
     remove(&beta, "alpha", true).await.unwrap();
     hosts[0].units.change(|held| held.observed.vms.clear());
     wait_until_absent(&beta, &["gamma"]).await;
-    assert_eq!(hosts[1].units.held().asked, Vec::<String>::new(), "gamma may run it");
+    assert_eq!(hosts[1].units.state().requests, Vec::<String>::new(), "gamma may run it");
 
     // gamma runs a VM that the survivor does not know. That VM is stopped, and the VMs placed on gamma keep running.
     let stray = || "stray-0".parse().unwrap();
     hosts[2].units.change(|held| {
         let vm = held.observed.vms.values().next().unwrap().clone();
         held.observed.vms.insert(stray(), ObservedVm { phase: UnitPhase::Running, ..vm });
-        held.asked.clear();
+        held.requests.clear();
     });
     recovery::rejoin(&hosts[2].config()).unwrap();
     let gamma = hosts[2].start();
     wait_for_servers(&gamma, 1, 2).await;
     wait_for_running(&beta, 4).await;
-    let actions = hosts[2].units.held().asked.clone();
+    let actions = hosts[2].units.state().requests.clone();
     assert_eq!(actions[0], "stop stray-0", "{actions:?}");
     assert!(old.iter().all(|id| !actions.iter().any(|actions| actions.ends_with(id))), "{old:?} {actions:?}");
-    assert!(before.iter().all(|id| !hosts[1].units.held().asked.iter().any(|actions| actions.ends_with(id))));
+    assert!(before.iter().all(|id| !hosts[1].units.state().requests.iter().any(|actions| actions.ends_with(id))));
     assert_no_vm_runs_twice(&hosts);
     let status = wait_for_servers(&beta, 1, 2).await;
     assert_eq!((cluster(&status).epoch, &*cluster(&status).renewal), (2, "recovered"));
@@ -149,14 +149,14 @@ async fn uncommitted_entries_in_the_survivors_log_are_kept() {
     assert!(uncommitted > 0 && last > uncommitted, "{uncommitted} of {last}");
     survivor.recover().unwrap();
     let agent = hosts[at].start();
-    let status = agent.sees("the change", |status| instance(status, "lonely-0").is_some()).await;
-    assert_eq!(leader(&agent.sees("a leader", |status| cluster(status).quorum).await, &hosts), at);
+    let status = agent.wait_for_status("the change", |status| instance(status, "lonely-0").is_some()).await;
+    assert_eq!(leader(&agent.wait_for_status("a leader", |status| cluster(status).quorum).await, &hosts), at);
     assert!(cluster(&status).applied > last);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_impossible_recovery_is_refused_and_changes_nothing() {
-    let [mut alpha, beta] = Host::blank(["alpha", "beta"]);
+    let [mut alpha, beta] = Host::uninitialised(["alpha", "beta"]);
     alpha.servers.pop();
     let refused = |host: &Host, understands| match recovery::load_survivor(host.config(), understands) {
         Ok(_) => panic!("it was not refused"),
@@ -166,7 +166,7 @@ async fn an_impossible_recovery_is_refused_and_changes_nothing() {
     assert!(refused(&alpha, Level::NEWEST).contains("there is no cluster's data in"));
     assert!(!raft(&alpha).exists());
     let agent = alpha.start();
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
     let locked = refused(&alpha, Level::NEWEST);
     assert!(locked.contains("another agent has it open; stop that one first"), "{locked}");
     agent.stop().await;
@@ -187,25 +187,25 @@ async fn an_impossible_recovery_is_refused_and_changes_nothing() {
     waiting.stop().await;
     assert!(refused(&beta, Level::NEWEST).contains("there is no cluster's data in"));
     let agent = alpha.start();
-    assert_eq!(cluster(&agent.is_healthy().await).epoch, 1);
+    assert_eq!(cluster(&agent.wait_until_healthy().await).epoch, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_recovery_leaves_either_the_old_or_the_new_cluster() {
-    let [mut alpha, _] = Host::blank(["alpha", "beta"]);
+    let [mut alpha, _] = Host::uninitialised(["alpha", "beta"]);
     alpha.servers.pop();
     let agent = alpha.start();
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
     agent.stop().await;
     // Simulate a crash before the new data is complete. The final swap is atomic.
     let unfinished = alpha.dir.path().join("data/raft.unfinished");
     std::fs::create_dir(&unfinished).unwrap();
     std::fs::write(unfinished.join("state.redb"), b"half a store").unwrap();
     let agent = alpha.start();
-    assert_eq!(cluster(&agent.is_healthy().await).epoch, 1);
+    assert_eq!(cluster(&agent.wait_until_healthy().await).epoch, 1);
     agent.stop().await;
     assert_eq!(recover(&alpha), 2);
     assert!(!unfinished.exists());
     let agent = alpha.start();
-    assert_eq!(cluster(&agent.is_healthy().await).epoch, 2);
+    assert_eq!(cluster(&agent.wait_until_healthy().await).epoch, 2);
 }

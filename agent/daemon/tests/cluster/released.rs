@@ -42,7 +42,7 @@ fn level_6_release() -> PathBuf {
 
 /// Returns an uninitialised host with the fixture cluster's secret.
 fn uninitialised_host(name: &'static str) -> Host {
-    let [host] = Host::blank([name]);
+    let [host] = Host::uninitialised([name]);
     Host { secret: "only-for-tests-0123456789abcdef0123456789abcdef", ..host }
 }
 

@@ -15,7 +15,7 @@ pub async fn remove(api: &Api, name: &str, dead: bool) -> Result<RemoveNodeReply
 
 /// Asserts that the agent exits with an error saying that its host was removed.
 pub async fn assert_exits_as_removed(agent: Agent) {
-    let error = agent.ended().await.unwrap_err();
+    let error = agent.wait_for_exit().await.unwrap_err();
     assert!(
         error.contains("was removed from the cluster") && error.contains("move raft/ in its data directory away"),
         "{error}"
@@ -23,12 +23,12 @@ pub async fn assert_exits_as_removed(agent: Agent) {
 }
 
 pub async fn wait_until_unreachable(api: &Api, name: &str) {
-    api.sees("that it is silent", |status| !node(status, name).alive).await;
+    api.wait_for_status("that it is silent", |status| !node(status, name).alive).await;
 }
 
 /// Starts three hosts with one VM each. Also returns the leader's index.
 async fn start_three_hosts() -> ([Host; 3], [Option<Agent>; 3], usize) {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let agents = start(&hosts).await;
     apply(&agents[0], manifest(&[("a", ""), ("b", ""), ("c", "")])).await.unwrap();
     let status = wait_for_running(&agents[0], 3).await;
@@ -49,7 +49,7 @@ async fn a_removed_node_hands_over_its_vms_and_its_vote_and_exits() {
         assert!(status.nodes.iter().all(|node| node.id != id));
         wait_for_running(api, 3).await;
         assert_no_vm_runs_twice(&hosts);
-        assert!(hosts[removed].units.held().observed.vms.is_empty());
+        assert!(hosts[removed].units.state().observed.vms.is_empty());
         // The agent exits with the same error on every restart.
         assert_exits_as_removed(hosts[removed].start()).await;
     }
@@ -74,7 +74,7 @@ async fn removing_a_dead_node_starts_its_vms_elsewhere() {
     }
     wait_for_all_servers(api, 2).await;
     wait_for_running(api, 3).await;
-    assert!(!hosts[dead].units.held().observed.vms.is_empty(), "it ran on, whatever that person thought");
+    assert!(!hosts[dead].units.state().observed.vms.is_empty(), "it ran on, whatever that person thought");
     assert_exits_as_removed(hosts[dead].start()).await;
     assert_no_vm_runs_twice(&hosts);
 
@@ -105,5 +105,5 @@ async fn a_removal_that_would_break_the_quorum_is_refused() {
     assert!(nobody.code() == Code::NotFound && nobody.message().contains("blixard node ls"), "{nobody}");
     let _silent = hosts[unreachable].start();
     let all = |status: &StatusReply| cluster(status).servers == 3 && instance(status, "a-0").is_some();
-    api.sees("that all are there still", all).await;
+    api.wait_for_status("that all are there still", all).await;
 }

@@ -9,7 +9,7 @@ use super::{
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_agent_keeps_its_node_id_and_does_not_touch_its_vms() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     let first = agents[0].as_ref().unwrap();
     apply(first, manifest(&[("a", ""), ("b", ""), ("c", "")])).await.unwrap();
@@ -24,7 +24,7 @@ async fn a_restarted_agent_keeps_its_node_id_and_does_not_touch_its_vms() {
         assert_eq!(cluster(&after).id, cluster(&before).id);
         assert_eq!(node(&after, host.name).id, node(&before, host.name).id);
         assert_eq!(placed(&after), placed(&before));
-        assert_eq!(host.units.held().asked.len(), 1, "{:?}", host.units.held().asked);
+        assert_eq!(host.units.state().requests.len(), 1, "{:?}", host.units.state().requests);
     }
     assert_no_vm_runs_twice(&hosts);
 }
@@ -41,7 +41,7 @@ fn large_task() -> RunTaskRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_that_lags_behind_the_compacted_log_gets_a_snapshot() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let [alpha, beta, gamma] = start(&hosts).await;
     gamma.stop().await;
     let (mut client, mut tasks) = (alpha.client().await, 0);
@@ -54,7 +54,7 @@ async fn a_host_that_lags_behind_the_compacted_log_gets_a_snapshot() {
     let gamma = hosts[2].start();
     wait_for_running(&gamma, 1).await;
     let all_alive = |status: &StatusReply| status.nodes.iter().filter(|node| node.alive).count() == 3;
-    gamma.sees("that all are alive", all_alive).await;
+    gamma.wait_for_status("that all are alive", all_alive).await;
     let heads = gamma.client().await.list_manifests(super::proto::ListManifestsRequest::default()).await.unwrap();
     assert_eq!(heads.into_inner().heads.last().unwrap().hash, head);
     assert!(!has_its_first_segment(&hosts[2]), "it was brought there entry by entry");
@@ -70,11 +70,11 @@ async fn a_host_that_lags_behind_the_compacted_log_gets_a_snapshot() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changed_capacity_and_labels_take_effect_after_a_restart() {
-    let mut hosts = Host::blank(["alpha"]);
+    let mut hosts = Host::uninitialised(["alpha"]);
     let [agent] = start(&hosts).await;
     apply(&agent, manifest(&[("web", r#", "requires": { "zone": "b" }, "diskMiB": 1000"#)])).await.unwrap();
     let lacks_label = |status: &StatusReply| status.problems.iter().any(|problem| problem.contains("zone"));
-    agent.sees("that no node has the label", lacks_label).await;
+    agent.wait_for_status("that no node has the label", lacks_label).await;
     agent.stop().await;
 
     hosts[0].zone = "b";
@@ -89,7 +89,7 @@ async fn changed_capacity_and_labels_take_effect_after_a_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_server_rejoins_without_an_election() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let mut agents = start(&hosts).await.map(Some);
     let status = wait_for_all_servers(agents[0].as_ref().unwrap(), 3).await;
     let (at, term) = (leader(&status, &hosts), cluster(&status).term);

@@ -27,7 +27,7 @@ fn declared(cluster: &str, vms: &[(String, String)]) -> Vec<u8> {
 
 /// Returns hosts that all list the first three as servers. Each host's zone is its name.
 fn hosts<const N: usize>(names: [&'static str; N]) -> [Host; N] {
-    let mut hosts = Host::blank(names);
+    let mut hosts = Host::uninitialised(names);
     for host in &mut hosts {
         host.servers.truncate(3);
         host.zone = host.name;
@@ -37,7 +37,7 @@ fn hosts<const N: usize>(names: [&'static str; N]) -> [Host; N] {
 
 async fn wait_for_role(asked: &Api, name: &str, role: &str) -> StatusReply {
     let is_it = |status: &StatusReply| status.nodes.iter().any(|node| node.name == name && node.role == role);
-    asked.sees(&format!("{name} as a {role}"), is_it).await
+    asked.wait_for_status(&format!("{name} as a {role}"), is_it).await
 }
 
 /// Starts three servers and a worker, with one VM on the worker.
@@ -55,7 +55,7 @@ async fn three_servers_and_worker(cluster: &str) -> ([Host; 4], [Option<Agent>; 
 }
 
 fn unit_actions(host: &Host) -> Vec<String> {
-    host.units.held().asked.clone()
+    host.units.state().requests.clone()
 }
 
 fn has_wal(host: &Host) -> bool {
@@ -83,9 +83,9 @@ async fn a_fourth_host_is_a_worker_that_has_no_wal_runs_vms_and_serves_requests(
     wait_for_running(delta, 2).await;
     // A VM that is no longer declared stops on the worker.
     apply(delta, declared("", &[vm_in_zone("more", "delta")])).await.unwrap();
-    delta.sees("one VM", |status| status.instances.len() == 1).await;
+    delta.wait_for_status("one VM", |status| status.instances.len() == 1).await;
     assert_eq!(unit_actions(&hosts[3]), ["start own-0", "start more-0", "stop own-0"]);
-    let second = hosts[3].start().ended().await.unwrap_err();
+    let second = hosts[3].start().wait_for_exit().await.unwrap_err();
     assert!(second.contains("another agent has it open"), "{second}");
     assert_no_vm_runs_twice(&hosts);
 }
@@ -98,13 +98,13 @@ async fn a_worker_replaces_a_lost_server_which_returns_as_a_worker() {
     let (alpha, delta) = (alpha.unwrap(), delta.unwrap());
     wait_for_role(alpha, "delta", "follower").await;
     let replaced = |status: &StatusReply| cluster(status).servers == 3 && node(status, "gamma").role == "worker";
-    let status = alpha.sees("gamma's vote gone", replaced).await;
+    let status = alpha.wait_for_status("gamma's vote gone", replaced).await;
     assert!(!node(&status, "gamma").alive);
     assert!(has_wal(&hosts[3]));
     // The promotion did not affect delta's VM.
     assert_eq!(unit_actions(&hosts[3]), ["start own-0"]);
     assert_eq!(
-        instance(&delta.sees("its VM", |status| !status.instances.is_empty()).await, "own-0").unwrap().state,
+        instance(&delta.wait_for_status("its VM", |status| !status.instances.is_empty()).await, "own-0").unwrap().state,
         "running"
     );
 
@@ -162,7 +162,7 @@ async fn no_write_is_lost_while_scaling_from_one_host_to_five_servers_and_back()
                 cluster(status).servers == servers && of_role("worker") == 5 - servers as usize
             };
             for agent in agents.iter().chain([&alpha]) {
-                agent.sees(&format!("{servers} servers"), is_so).await;
+                agent.wait_for_status(&format!("{servers} servers"), is_so).await;
             }
         }
         wait_for_running(&alpha, 5).await;
@@ -218,7 +218,7 @@ async fn a_worker_reconnects_when_all_servers_that_it_knew_have_become_workers()
         agents[at] = Some(hosts[at].start());
         wait_for_role(agents[3].as_ref().unwrap(), hosts[at].name, "worker").await;
         let three = |status: &StatusReply| cluster(status).servers == 3;
-        agents[3].as_ref().unwrap().sees("three servers", three).await;
+        agents[3].as_ref().unwrap().wait_for_status("three servers", three).await;
     }
     // The bootstrap host cannot be configured as a worker, so remove it.
     let asked = agents[3].as_ref().unwrap();
@@ -226,7 +226,7 @@ async fn a_worker_reconnects_when_all_servers_that_it_knew_have_become_workers()
     asked.client().await.remove_node(request).await.unwrap();
     let gone =
         |status: &StatusReply| cluster(status).servers == 3 && status.nodes.iter().all(|node| node.name != "alpha");
-    asked.sees("alpha gone", gone).await;
+    asked.wait_for_status("alpha gone", gone).await;
 
     let eta = hosts[6].start();
     wait_for_servers(&eta, 3, 6).await;
@@ -236,7 +236,7 @@ async fn a_worker_reconnects_when_all_servers_that_it_knew_have_become_workers()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_reconnects_through_configured_servers_when_all_known_servers_are_gone() {
-    let [bootstrap_host, mut other, mut worker] = Host::blank(["alpha", "beta", "gamma"]);
+    let [bootstrap_host, mut other, mut worker] = Host::uninitialised(["alpha", "beta", "gamma"]);
     (other.servers, worker.servers) = (bootstrap_host.servers[..2].to_vec(), bootstrap_host.servers[..1].to_vec());
     worker.role = "worker";
     let [bootstrap_host] = [Host { servers: bootstrap_host.servers[..1].to_vec(), ..bootstrap_host }];
@@ -246,7 +246,7 @@ async fn a_worker_reconnects_through_configured_servers_when_all_known_servers_a
     let beta = other.start();
     wait_for_role(&beta, "beta", "learner").await;
     remove(&beta, "alpha", false).await.unwrap();
-    alpha.ended().await.unwrap_err();
+    alpha.wait_for_exit().await.unwrap_err();
     worker.servers = other.servers[1..].to_vec();
     wait_for_servers(&worker.start(), 1, 2).await;
 }
@@ -268,7 +268,7 @@ async fn without_gamma() -> ([Host; 6], [Agent; 5]) {
 /// Waits until the cluster has `nodes` nodes, three of which are servers.
 async fn wait_for_node_count(asked: &Api, nodes: usize) {
     let is_left = |status: &StatusReply| cluster(status).servers == 3 && status.nodes.len() == nodes;
-    asked.sees("those that are left", is_left).await;
+    asked.wait_for_status("those that are left", is_left).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -292,7 +292,7 @@ async fn a_server_returns_as_a_worker_through_configured_servers_when_all_known_
     for (left, name, agent) in [(5, "beta", beta), (4, "alpha", alpha)] {
         remove(&epsilon, name, false).await.unwrap();
         wait_for_node_count(&epsilon, left).await;
-        agent.ended().await.unwrap_err();
+        agent.wait_for_exit().await.unwrap_err();
     }
     hosts[2].servers = [3, 4].map(|at| format!("{}@{}", hosts[at].name, hosts[at].address)).to_vec();
     let gamma = hosts[2].start();
@@ -306,10 +306,10 @@ async fn a_removed_worker_stops_its_vms_and_exits() {
     let delta = agents[3].take().unwrap();
     let request = proto::RemoveNodeRequest { name: "delta".to_owned(), dead: false, abandon_volumes: false };
     agents[0].as_ref().unwrap().client().await.remove_node(request).await.unwrap();
-    let ended = delta.ended().await.unwrap_err();
+    let ended = delta.wait_for_exit().await.unwrap_err();
     assert!(ended.contains("was removed from the cluster"), "{ended}");
     assert_eq!(unit_actions(&hosts[3]), ["start own-0", "stop own-0"]);
-    let again = hosts[3].start().ended().await.unwrap_err();
+    let again = hosts[3].start().wait_for_exit().await.unwrap_err();
     assert!(again.contains("was removed from the cluster"), "{again}");
 }
 
@@ -320,7 +320,7 @@ async fn without_a_quorum_a_worker_keeps_its_units_and_reports_the_cause() {
         agents[at].take().unwrap().stop().await;
     }
     let delta = agents[3].take().unwrap();
-    let status = delta.sees("no quorum", |status| !cluster(status).quorum).await;
+    let status = delta.wait_for_status("no quorum", |status| !cluster(status).quorum).await;
     assert_eq!(cluster(&status).answered_by, "gamma");
     let begin = Instant::now();
     let refused = apply(&delta, manifest(&[])).await.unwrap_err();
@@ -350,7 +350,7 @@ async fn without_a_quorum_a_worker_keeps_its_units_and_reports_the_cause() {
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_hosts_either_may_be_removed() {
     for removed in [0, 1] {
-        let hosts = Host::blank(["alpha", "beta"]);
+        let hosts = Host::uninitialised(["alpha", "beta"]);
         let agents = hosts.each_ref().map(Host::start);
         for agent in &agents {
             wait_for_servers(agent, 1, 2).await;
@@ -361,5 +361,5 @@ async fn of_two_hosts_either_may_be_removed() {
         stays.client().await.remove_node(request).await.unwrap();
         wait_for_servers(stays, 1, 1).await;
     }
-    let _ = start(&Host::blank(["alone"])).await;
+    let _ = start(&Host::uninitialised(["alone"])).await;
 }

@@ -26,7 +26,7 @@ async fn assert_rotation_refused(agent: &Api, words: &[&str]) {
 async fn wait_for_problems<const N: usize>(agent: &Api, problems: [&[&str]; N]) {
     let is_it = |problem: &String, words: &[&str]| words.iter().all(|word| problem.contains(word));
     agent
-        .sees(&format!("{problems:?}"), |status| {
+        .wait_for_status(&format!("{problems:?}"), |status| {
             status.problems.len() == N && status.problems.iter().zip(problems).all(|(seen, words)| is_it(seen, words))
         })
         .await;
@@ -34,7 +34,7 @@ async fn wait_for_problems<const N: usize>(agent: &Api, problems: [&[&str]; N]) 
 
 /// Returns a worker with this secret.
 fn joiner(name: &'static str, secret: &'static str, servers: &[Host]) -> Host {
-    let [mut host] = Host::blank([name]);
+    let [mut host] = Host::uninitialised([name]);
     host.servers.clone_from(&servers[0].servers);
     (host.secret, host.role) = (secret, "worker");
     host
@@ -48,7 +48,7 @@ async fn switch(host: &Host, agent: &mut Option<Agent>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
-    let mut hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let mut hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let old = hosts[0].secret;
     let mut agents = start(&hosts).await.map(Some);
     assert_rotation_refused(agents[0].as_ref().unwrap(), &["has no next cluster secret", "nextClusterSecretFile"])
@@ -114,7 +114,7 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
         // Joining works while only some servers have switched.
         if at == 0 {
             workers[2] = Some(late.start());
-            agent.sees("zeta", |status| status.nodes.len() == 6).await;
+            agent.wait_for_status("zeta", |status| status.nodes.len() == 6).await;
         }
     }
     let refused = joiner("eta", old, &hosts);
@@ -130,7 +130,7 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recovery_and_restore_require_the_secret_that_sealed_the_data() {
-    let [mut alpha] = Host::blank(["alpha"]);
+    let [mut alpha] = Host::uninitialised(["alpha"]);
     let old = alpha.secret;
     alpha.next_secret = Some(NEW);
     let agent = alpha.start();
@@ -148,7 +148,7 @@ async fn recovery_and_restore_require_the_secret_that_sealed_the_data() {
     alpha.secret = NEW;
     assert_eq!(examine(&alpha), "");
 
-    let [mut beta] = Host::blank(["beta"]);
+    let [mut beta] = Host::uninitialised(["beta"]);
     beta.secret = NEW;
     let refused = restore(&beta, &file, false).unwrap_err();
     assert!(refused.contains("sealed with another cluster secret"), "{refused}");

@@ -16,7 +16,7 @@ pub async fn create_token(agent: &Api) -> proto::CreateTokenReply {
 
 /// Returns hosts that join through `by` with `token`.
 pub fn with_token<const N: usize>(names: [&'static str; N], by: &Host, token: &str) -> [Host; N] {
-    let mut hosts = Host::blank(names);
+    let mut hosts = Host::uninitialised(names);
     for host in &mut hosts {
         let own = host.servers.iter().find(|server| server.starts_with(host.name)).cloned();
         host.servers = by.servers.iter().take(1).cloned().chain(own).collect();
@@ -27,9 +27,9 @@ pub fn with_token<const N: usize>(names: [&'static str; N], by: &Host, token: &s
 
 /// Bootstraps a single-host cluster, and returns it with hosts that share one of its join tokens.
 pub async fn bootstrap_with_token<const N: usize>(names: [&'static str; N]) -> (Host, Agent, [Host; N]) {
-    let [bootstrap_host] = Host::blank(["alpha"]);
+    let [bootstrap_host] = Host::uninitialised(["alpha"]);
     let alpha = bootstrap_host.start();
-    alpha.is_healthy().await;
+    alpha.wait_until_healthy().await;
     let hosts = with_token(names, &bootstrap_host, &create_token(&alpha).await.token);
     (bootstrap_host, alpha, hosts)
 }
@@ -69,11 +69,11 @@ async fn a_token_admits_one_of_two_hosts_and_the_error_names_that_host() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_invalid_token_is_refused_with_the_reason() {
-    let [bootstrap_host] = Host::blank(["alpha"]);
-    let [other] = Host::blank(["omega"]);
+    let [bootstrap_host] = Host::uninitialised(["alpha"]);
+    let [other] = Host::uninitialised(["omega"]);
     let (alpha, omega) = (bootstrap_host.start(), other.start());
-    let id = cluster(&alpha.is_healthy().await).id.clone();
-    omega.is_healthy().await;
+    let id = cluster(&alpha.wait_until_healthy().await).id.clone();
+    omega.wait_until_healthy().await;
     let revoked = create_token(&alpha).await;
     let request = proto::RevokeTokenRequest { id: revoked.id.clone() };
     alpha.client().await.revoke_token(request).await.unwrap();
@@ -116,9 +116,9 @@ async fn a_host_that_joined_with_a_token_cannot_admit_others() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_with_a_worker_token_is_a_worker_regardless_of_its_configured_role() {
-    let [bootstrap_host] = Host::blank(["alpha"]);
+    let [bootstrap_host] = Host::uninitialised(["alpha"]);
     let alpha = bootstrap_host.start();
-    alpha.is_healthy().await;
+    alpha.wait_until_healthy().await;
     let request = |role: &str| proto::CreateTokenRequest { ttl_ms: HOUR_MS, role: role.to_owned() };
     let refused = alpha.client().await.create_token(request("king")).await.unwrap_err();
     assert!(refused.message().contains("auto, server or worker"), "{refused}");
@@ -128,6 +128,6 @@ async fn a_host_with_a_worker_token_is_a_worker_regardless_of_its_configured_rol
     let beta = host.start();
     let registered =
         |status: &proto::StatusReply| status.nodes.iter().any(|node| node.name == "beta" && node.worker.is_some());
-    let status = beta.sees("it to register", registered).await;
+    let status = beta.wait_for_status("it to register", registered).await;
     assert_eq!(status.nodes.iter().map(|node| node.role.as_str()).collect::<Vec<_>>(), ["leader", "worker"]);
 }

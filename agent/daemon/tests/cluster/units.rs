@@ -9,35 +9,35 @@ use super::{apply, instance, start, wait_for_running};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_vm_that_cannot_start_is_shown_as_failed_with_the_reason_and_retried() {
-    let hosts = Host::blank(["alpha"]);
+    let hosts = Host::uninitialised(["alpha"]);
     let [agent] = start(&hosts).await;
-    hosts[0].units.held().broken = Some("no such kernel".to_owned());
+    hosts[0].units.state().broken = Some("no such kernel".to_owned());
     apply(&agent, manifest(&[("web", "")])).await.unwrap();
     let failed = |status: &StatusReply| instance(status, "web-0").is_some_and(|vm| vm.state == "failed");
-    let status = agent.sees("a failed VM", failed).await;
+    let status = agent.wait_for_status("a failed VM", failed).await;
     let vm = instance(&status, "web-0").unwrap();
     assert!(vm.reason.contains("no such kernel"), "{}", vm.reason);
     assert!(status.problems.iter().any(|problem| problem.contains("web-0") && problem.contains("no such kernel")));
 
-    hosts[0].units.held().broken = None;
+    hosts[0].units.state().broken = None;
     let status = wait_for_running(&agent, 1).await;
     assert_eq!((&*instance(&status, "web-0").unwrap().reason, &*status.problems), ("", &[][..]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_vm_that_exits_without_a_restart_policy_shows_its_exit_and_stays_stopped() {
-    let hosts = Host::blank(["alpha"]);
+    let hosts = Host::uninitialised(["alpha"]);
     let [agent] = start(&hosts).await;
     let json = manifest(&[("bad", r#", "restart": "never""#), ("good", r#", "restart": "on-failure""#)]);
     apply(&agent, json.clone()).await.unwrap();
     wait_for_running(&agent, 2).await;
-    hosts[0].units.end_vm("bad-0", Exit::Exited(3));
-    hosts[0].units.end_vm("good-0", Exit::Exited(0));
+    hosts[0].units.exit_vm("bad-0", Exit::Exited(3));
+    hosts[0].units.exit_vm("good-0", Exit::Exited(0));
     let ended = |status: &StatusReply| {
         let state = |name| instance(status, name).map(|vm| vm.state.as_str());
         (state("bad-0"), state("good-0")) == (Some("failed"), Some("stopped"))
     };
-    let status = agent.sees("both ended", ended).await;
+    let status = agent.wait_for_status("both ended", ended).await;
     assert_eq!(instance(&status, "bad-0").unwrap().reason, "exit status 3");
     assert_eq!(instance(&status, "good-0").unwrap().reason, "it ended by itself");
     assert_eq!(status.problems, ["bad-0 is failed: exit status 3"], "one that ended well is no problem");
@@ -45,10 +45,10 @@ async fn a_vm_that_exits_without_a_restart_policy_shows_its_exit_and_stays_stopp
     // An agent restart does not start them either.
     agent.stop().await;
     let agent = hosts[0].start();
-    agent.sees("both ended", ended).await;
+    agent.wait_for_status("both ended", ended).await;
     apply(&agent, manifest(&[("bad", r#", "restart": "never""#)])).await.unwrap();
-    agent.sees("one VM", |status| status.instances.len() == 1).await;
-    let mut actions = hosts[0].units.held().asked.clone();
+    agent.wait_for_status("one VM", |status| status.instances.len() == 1).await;
+    let mut actions = hosts[0].units.state().requests.clone();
     // The VMs are started concurrently.
     actions.sort();
     assert_eq!(actions, ["start bad-0", "start good-0", "stop good-0"]);
@@ -56,7 +56,7 @@ async fn a_vm_that_exits_without_a_restart_policy_shows_its_exit_and_stays_stopp
 
 #[tokio::test(flavor = "multi_thread")]
 async fn systemd_restarts_are_counted_and_a_restarting_vm_is_shown_as_starting() {
-    let hosts = Host::blank(["alpha"]);
+    let hosts = Host::uninitialised(["alpha"]);
     let [agent] = start(&hosts).await;
     apply(&agent, manifest(&[("web", "")])).await.unwrap();
     wait_for_running(&agent, 1).await;
@@ -70,13 +70,13 @@ async fn systemd_restarts_are_counted_and_a_restarting_vm_is_shown_as_starting()
         let wanted = |status: &StatusReply| {
             instance(status, "web-0").is_some_and(|vm| vm.state == state && vm.restarts == restarts)
         };
-        agent.sees(state, wanted).await;
+        agent.wait_for_status(state, wanted).await;
     };
     shown(UnitPhase::Starting, 1);
     sees("starting", 1).await;
     shown(UnitPhase::Running, 1);
     sees("running", 1).await;
-    assert_eq!(hosts[0].units.held().asked, ["start web-0"]);
+    assert_eq!(hosts[0].units.state().requests, ["start web-0"]);
 }
 
 async fn run_task(api: &Api, command: &str, cpus: u32) -> String {
@@ -97,7 +97,7 @@ async fn wait_for_task(api: &Api, name: &str, state: &str) -> Task {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_task_runs_once_and_its_exit_status_is_kept() {
-    let hosts = Host::blank(["alpha"]);
+    let hosts = Host::uninitialised(["alpha"]);
     let [agent] = start(&hosts).await;
     let units = &hosts[0].units;
     let (good, bad) = (run_task(&agent, "true", 1).await, run_task(&agent, "false", 1).await);
@@ -105,16 +105,16 @@ async fn a_task_runs_once_and_its_exit_status_is_kept() {
         [(&good, Exit::Exited(0), "done", Some(0)), (&bad, Exit::Exited(7), "failed", Some(7))]
     {
         wait_for_task(&agent, name, "running").await;
-        units.end_task(name, exit).await;
+        units.exit_task(name, exit).await;
         assert_eq!(wait_for_task(&agent, name, state).await.status, status);
     }
     let killed = run_task(&agent, "sleep", 1).await;
     wait_for_task(&agent, &killed, "running").await;
-    units.end_task(&killed, Exit::Killed(9)).await;
+    units.exit_task(&killed, Exit::Killed(9)).await;
     let task = wait_for_task(&agent, &killed, "failed").await;
     assert_eq!((&*task.exit, task.status), ("killed by signal 9", None));
     wait_for("the units to be gone", async || {
-        if units.held().observed.tasks.is_empty() { Ok(()) } else { Err(format!("{:?}", units.held().observed)) }
+        if units.state().observed.tasks.is_empty() { Ok(()) } else { Err(format!("{:?}", units.state().observed)) }
     })
     .await;
 
@@ -125,15 +125,15 @@ async fn a_task_runs_once_and_its_exit_status_is_kept() {
     agent.stop().await;
     let agent = hosts[0].start();
     assert_eq!(wait_for_task(&agent, &bad, "failed").await.status, Some(7));
-    let starts = units.held().asked.iter().filter(|actions| actions.starts_with("start")).count();
-    assert_eq!(starts, 3, "{:?}", units.held().asked);
+    let starts = units.state().requests.iter().filter(|actions| actions.starts_with("start")).count();
+    assert_eq!(starts, 3, "{:?}", units.state().requests);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_task_that_cannot_start_fails_with_the_reason() {
-    let hosts = Host::blank(["alpha"]);
+    let hosts = Host::uninitialised(["alpha"]);
     let [agent] = start(&hosts).await;
-    hosts[0].units.held().broken = Some("no such template".to_owned());
+    hosts[0].units.state().broken = Some("no such template".to_owned());
     let name = run_task(&agent, "true", 1).await;
     let task = wait_for_task(&agent, &name, "failed").await;
     assert!(task.reason.contains("no such template"), "{task:?}");

@@ -22,14 +22,14 @@ async fn set_running(api: &Api, running: bool) {
 
 /// Returns the unit actions for `scratch-0` on all hosts, in no particular order across hosts.
 fn unit_actions<const N: usize>(hosts: &[Host; N]) -> Vec<String> {
-    let all = hosts.iter().flat_map(|host| host.units.held().asked.clone());
+    let all = hosts.iter().flat_map(|host| host.units.state().requests.clone());
     all.filter(|actions| actions.ends_with(" scratch-0")).collect()
 }
 
 async fn wait_until_unit_removed<const N: usize>(hosts: &[Host; N]) {
     wait_for("its unit to be gone", async || {
         let name = "scratch-0".parse().unwrap();
-        let where_it_is = hosts.iter().find(|host| host.units.held().observed.vms.contains_key(&name));
+        let where_it_is = hosts.iter().find(|host| host.units.state().observed.vms.contains_key(&name));
         where_it_is.map_or(Ok(()), |host| Err(format!("it is on {}", host.name)))
     })
     .await;
@@ -37,7 +37,7 @@ async fn wait_until_unit_removed<const N: usize>(hosts: &[Host; N]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cli_owned_vm_starts_stops_and_is_removed_independently_of_manifests() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let agents: [Agent; 3] = start(&hosts).await;
     agents[0].client().await.put_vm(scratch(Presence::Absent)).await.unwrap();
     wait_for_running(&agents[1], 1).await;
@@ -53,10 +53,10 @@ async fn a_cli_owned_vm_starts_stops_and_is_removed_independently_of_manifests()
     let stopped = |status: &StatusReply| {
         status.problems.is_empty() && instance(status, "scratch-0").is_some_and(|vm| vm.state == "stopped")
     };
-    agents[2].sees("a stopped VM and no problem", stopped).await;
+    agents[2].wait_for_status("a stopped VM and no problem", stopped).await;
     wait_until_unit_removed(&hosts).await;
     apply(&agents[2], manifest(&[("web", "")])).await.unwrap();
-    agents[2].sees("a stopped VM and no problem", stopped).await;
+    agents[2].wait_for_status("a stopped VM and no problem", stopped).await;
 
     set_running(&agents[2], true).await;
     wait_for_running(&agents[0], 2).await;
@@ -74,7 +74,7 @@ async fn a_cli_owned_vm_starts_stops_and_is_removed_independently_of_manifests()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_one_of_several_concurrent_creates_succeeds() {
-    let hosts = Host::blank(["alpha", "beta", "gamma"]);
+    let hosts = Host::uninitialised(["alpha", "beta", "gamma"]);
     let agents = start(&hosts).await;
     let mut attempts = tokio::task::JoinSet::new();
     for agent in agents.iter().chain(&agents) {
@@ -91,7 +91,7 @@ async fn only_one_of_several_concurrent_creates_succeeds() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_invalid_vm_is_an_invalid_argument_that_names_the_field() {
-    let hosts = Host::blank(["alpha"]);
+    let hosts = Host::uninitialised(["alpha"]);
     let [agent] = start(&hosts).await;
     let mut client = agent.client().await;
     let good = scratch(Presence::Any);

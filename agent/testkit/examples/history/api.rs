@@ -29,7 +29,7 @@ impl Client {
     }
 
     /// Sends a request and returns the response, or `None` if the outcome is unknown.
-    pub async fn ask(&mut self, ask: &Ask) -> Option<Answer> {
+    pub async fn send(&mut self, ask: &Ask) -> Option<Answer> {
         // Take the connection, so that cancelling this call also closes it.
         let mut connection = self.connection.take()?;
         let answer = match ask {

@@ -16,15 +16,15 @@ use crate::{api, member, vm};
 /// Number of registers in use at a time.
 const REGISTERS: u64 = 6;
 /// Lifetime of a register before new ones replace it. Keeps the linearizability search tractable.
-const LIFE_SECS: u64 = 1;
+const REGISTER_LIFETIME_SECS: u64 = 1;
 /// Minimum interval between the requests of one client.
-const PACE: Duration = Duration::from_millis(12);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(12);
 /// Ticks that a client waits after an unknown outcome. Each unknown outcome doubles the cost of the search.
-const CALM_TICKS: usize = 25;
+const BACKOFF_TICKS: usize = 25;
 /// Request timeouts to choose from, in milliseconds. The agents themselves time out after five seconds.
-const PATIENCE_MS: [u64; 3] = [300, 1500, 6000];
+const REQUEST_TIMEOUTS_MS: [u64; 3] = [300, 1500, 6000];
 /// How long clients wait for their last responses after the run ends.
-const LAST_PATIENCE: Duration = Duration::from_secs(1);
+const FINAL_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for each request of the final phase.
 const MAX_WAIT: Duration = Duration::from_secs(120);
 
@@ -80,14 +80,14 @@ pub async fn run(options: &Options) -> Result<(), String> {
     for socket in &options.agents {
         for _ in 0..options.clients {
             number += 1;
-            clients.spawn(hand_out(number).ask_agent(api::Client::of(socket)));
+            clients.spawn(hand_out(number).run_on_agent(api::Client::of(socket)));
         }
     }
     for identity in identity.iter().flat_map(|identity| (0..options.member_clients).map(move |_| identity)) {
         number += 1;
         let mut client = hand_out(number);
         let members = member::Client::of(identity, &options.members, client.rng.fork());
-        clients.spawn(client.ask_members(members));
+        clients.spawn(client.run_on_members(members));
     }
     while let Some(ended) = clients.join_next().await {
         ended.map_err(|error| format!("a client ended: {error}"))?;
@@ -96,7 +96,7 @@ pub async fn run(options: &Options) -> Result<(), String> {
 }
 
 fn pace() -> Interval {
-    let mut pace = interval(PACE);
+    let mut pace = interval(REQUEST_INTERVAL);
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
     pace
 }
@@ -112,7 +112,7 @@ struct Client {
 }
 
 impl Client {
-    async fn ask_agent(mut self, mut agent: api::Client) {
+    async fn run_on_agent(mut self, mut agent: api::Client) {
         while Instant::now() < self.end {
             self.pace.tick().await;
             if !agent.is_connected().await {
@@ -120,32 +120,32 @@ impl Client {
             }
             let id = self.recorder.draw();
             let ask = if self.rng.u8(..3) == 0 { self.choose_read() } else { self.choose_change(id) };
-            let patience = Duration::from_millis(self.rng.choice(PATIENCE_MS).expect("there are some"));
-            let patience = patience.min(self.left());
+            let request_timeout = Duration::from_millis(self.rng.choice(REQUEST_TIMEOUTS_MS).expect("there are some"));
+            let request_timeout = request_timeout.min(self.left());
             self.recorder.asked(id, self.number, &ask);
-            match timeout(patience, agent.ask(&ask)).await.ok().flatten() {
+            match timeout(request_timeout, agent.send(&ask)).await.ok().flatten() {
                 Some(answer) => self.recorder.answered(id, answer),
-                None => self.calm().await,
+                None => self.back_off().await,
             }
         }
     }
 
-    async fn ask_members(mut self, mut members: member::Client) {
+    async fn run_on_members(mut self, mut members: member::Client) {
         while Instant::now() < self.end {
             self.pace.tick().await;
             let id = self.recorder.draw();
             let ask = self.choose_change(id);
             let Ask::Change { register, change } = &ask else { continue };
             self.recorder.asked(id, self.number, &ask);
-            let answer = timeout(self.left(), members.ask(register, *change)).await.ok().flatten();
+            let answer = timeout(self.left(), members.send(register, *change)).await.ok().flatten();
             let is_certain = answer.as_ref().is_some_and(|answer| *answer != Answer::Nothing);
             match answer {
                 Some(answer) => self.recorder.answered(id, answer),
-                None => self.calm().await,
+                None => self.back_off().await,
             }
             if is_certain
                 && self.rng.u8(..4) == 0
-                && let Some(answer) = members.ask_again(register, *change).await
+                && let Some(answer) = members.resend(register, *change).await
             {
                 self.recorder.answered(id, answer);
             }
@@ -154,18 +154,18 @@ impl Client {
 
     /// Returns the time remaining to wait for a response.
     fn left(&self) -> Duration {
-        (self.end + LAST_PATIENCE).saturating_duration_since(Instant::now())
+        (self.end + FINAL_RESPONSE_TIMEOUT).saturating_duration_since(Instant::now())
     }
 
-    async fn calm(&mut self) {
-        for _ in 0..CALM_TICKS {
+    async fn back_off(&mut self) {
+        for _ in 0..BACKOFF_TICKS {
             self.pace.tick().await;
         }
     }
 
     /// Picks a register that is in use, or was just before.
     fn choose_register(&mut self) -> String {
-        let life = self.begun.elapsed().as_secs() / LIFE_SECS;
+        let life = self.begun.elapsed().as_secs() / REGISTER_LIFETIME_SECS;
         let life = life.saturating_sub(u64::from(self.rng.u8(..5) == 0));
         let number = self.rng.u64(..REGISTERS);
         self.name(life, number)
@@ -179,7 +179,7 @@ impl Client {
         if self.rng.bool() {
             return Ask::Read { registers: vec![self.choose_register()] };
         }
-        let life = self.begun.elapsed().as_secs() / LIFE_SECS;
+        let life = self.begun.elapsed().as_secs() / REGISTER_LIFETIME_SECS;
         let lives = life.saturating_sub(1)..=life;
         let registers = lives.flat_map(|life| (0..REGISTERS).map(move |number| (life, number)));
         Ask::Read { registers: registers.map(|(life, number)| self.name(life, number)).collect() }
@@ -187,7 +187,7 @@ impl Client {
 
     fn choose_change(&mut self, id: u64) -> Ask {
         let register = self.choose_register();
-        let value = Value { content: vm::LEAST_CONTENT + id, running: self.rng.bool() };
+        let value = Value { content: vm::MIN_CONTENT + id, running: self.rng.bool() };
         let change = match self.rng.u8(..10) {
             0..3 => Change::Put { value, must: Some(Presence::Absent) },
             3..5 => Change::Put { value, must: None },
@@ -223,22 +223,22 @@ pub async fn close(options: &CloseOptions) -> Result<(), String> {
     for socket in &options.agents {
         let id = recorder.draw();
         recorder.asked(id, 0, &all);
-        recorder.answered(id, insist(&mut api::Client::of(socket), &all).await?);
+        recorder.answered(id, retry_until_response(&mut api::Client::of(socket), &all).await?);
     }
     let mut agent = api::Client::of(&options.agents[0]);
     for register in registers {
-        insist(&mut agent, &Ask::Change { register, change: Change::Remove }).await?;
+        retry_until_response(&mut agent, &Ask::Change { register, change: Change::Remove }).await?;
     }
     Ok(())
 }
 
 /// Retries a request until it gets a definite response.
-async fn insist(agent: &mut api::Client, ask: &Ask) -> Result<Answer, String> {
+async fn retry_until_response(agent: &mut api::Client, ask: &Ask) -> Result<Answer, String> {
     let (begun, mut pace) = (Instant::now(), pace());
     loop {
         pace.tick().await;
         if agent.is_connected().await {
-            match agent.ask(ask).await {
+            match agent.send(ask).await {
                 None | Some(Answer::Nothing) => {}
                 Some(answer) => return Ok(answer),
             }

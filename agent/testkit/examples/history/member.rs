@@ -31,9 +31,9 @@ use crate::vm;
 /// Maximum number of attempts per request.
 const ATTEMPTS: usize = 60;
 /// Timeout of one attempt, in milliseconds. Often too short on purpose, so that a retry overlaps the earlier attempt.
-const ATTEMPT_MS: std::ops::Range<u64> = 20..700;
+const ATTEMPT_TIMEOUT_MS: std::ops::Range<u64> = 20..700;
 /// Delay after a rejected attempt.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Reads the member identity that the clients present from a copy of that member's store.
 ///
@@ -73,13 +73,13 @@ impl Client {
         let request = Request::new(client, 0, 0, SESSION_WINDOW);
         let tls =
             Arc::new(member_client(identity, ExpectedPeer::AnyMember).expect("it was read from a member's store"));
-        let mut pauses = interval(PAUSE);
+        let mut pauses = interval(RETRY_DELAY);
         pauses.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self { addresses: addresses.to_vec(), tls, channels: BTreeMap::new(), request, pauses, rng }
     }
 
     /// Submits a change and returns the response, or `None` if the outcome is unknown.
-    pub async fn ask(&mut self, register: &str, change: Change) -> Option<Answer> {
+    pub async fn send(&mut self, register: &str, change: Change) -> Option<Answer> {
         self.request.sequence += 1;
         self.request.acknowledged = self.request.sequence;
         let mut certain = true;
@@ -87,7 +87,7 @@ impl Client {
             match self.attempt(register, change).await {
                 Attempt::Answered(answer) => {
                     self.request.until = answer.index + SESSION_WINDOW;
-                    return understand(&answer);
+                    return convert_answer(&answer);
                 }
                 Attempt::Unknown => certain = false,
                 Attempt::Refused => _ = self.pauses.tick().await,
@@ -97,17 +97,17 @@ impl Client {
     }
 
     /// Resends the last request as if its response had been lost, and returns the response, if any.
-    pub async fn ask_again(&mut self, register: &str, change: Change) -> Option<Answer> {
+    pub async fn resend(&mut self, register: &str, change: Change) -> Option<Answer> {
         match self.attempt(register, change).await {
-            Attempt::Answered(answer) => understand(&answer),
+            Attempt::Answered(answer) => convert_answer(&answer),
             Attempt::Refused | Attempt::Unknown => None,
         }
     }
 
     async fn attempt(&mut self, register: &str, change: Change) -> Attempt {
         let address = self.addresses[self.rng.usize(..self.addresses.len())];
-        let patience = Duration::from_millis(self.rng.u64(ATTEMPT_MS));
-        let Ok(Some(channel)) = timeout(patience, self.channel(address)).await else { return Attempt::Refused };
+        let attempt_timeout = Duration::from_millis(self.rng.u64(ATTEMPT_TIMEOUT_MS));
+        let Ok(Some(channel)) = timeout(attempt_timeout, self.channel(address)).await else { return Attempt::Refused };
         let entry = Entry {
             at: Timestamp(0),
             decided_in: None,
@@ -115,7 +115,7 @@ impl Client {
             command: command_of(register, change),
         };
         let request = proto::ForwardRequest { command: entry.encode(), timeout_ms: 5000 };
-        let Ok(Ok(reply)) = timeout(patience, call(channel, request)).await else {
+        let Ok(Ok(reply)) = timeout(attempt_timeout, call(channel, request)).await else {
             self.channels.remove(&address);
             return Attempt::Unknown;
         };
@@ -173,7 +173,7 @@ fn command_of(register: &str, change: Change) -> Command {
 }
 
 /// Converts a response. Returns `None` if the state no longer remembers the request's outcome.
-fn understand(answer: &command::CommandResponse) -> Option<Answer> {
+fn convert_answer(answer: &command::CommandResponse) -> Option<Answer> {
     match &answer.reply {
         Reply::Done => Some(Answer::Done { index: answer.index }),
         Reply::Refused(_) => Some(Answer::Refused { index: Some(answer.index) }),

@@ -15,7 +15,7 @@ pub fn spec(register: &str, content: u64) -> VmSpec {
 }
 
 /// Smallest value written. Larger than the disk of any host.
-pub const LEAST_CONTENT: u64 = 1 << 40;
+pub const MIN_CONTENT: u64 = 1 << 40;
 
 /// Returns the text with which the state rejects this change because of the register's value.
 pub fn refusal(change: Change) -> &'static str {

@@ -10,7 +10,7 @@ use blixard_core::types::{Failover, Generation, Level, NodeId};
 use super::bytes::Bytes;
 use crate::samples::{MANIFEST, TERM, entry, offer, samples};
 
-const MOST_ENTRIES: u64 = 100;
+const MAX_ENTRIES: u64 = 100;
 
 /// Applies a log of corrupted entries and checks that those that still decode do no harm.
 ///
@@ -21,21 +21,20 @@ pub fn entries(bytes: &[u8]) {
     let mut state = State::default();
     let mut rows = BTreeMap::new();
     let samples = samples();
-    for index in 1..=MOST_ENTRIES {
+    for index in 1..=MAX_ENTRIES {
         // Apply the bootstrap entries intact first, so that there is a state to corrupt.
         let founding = usize::try_from(index - 1).ok().filter(|place| *place < 5);
         let sample = founding.map_or_else(|| bytes.one_of(&samples), |place| samples[place].clone());
         let mut encoded = sample.encode();
         if founding.is_none() && bytes.happens(160) {
-            bytes.damage(&mut encoded);
+            bytes.corrupt(&mut encoded);
         }
         if bytes.happens(4) {
             encoded = bytes.take(255).to_vec();
         }
         if let Ok(entry) = Entry::decode(&encoded) {
             assert_eq!(Entry::decode(&entry.encode()).expect("it was encoded just now"), entry);
-            for RowChange { table, key, value } in what_is_refused_leaves_the_state_as_it_was(&mut state, index, &entry)
-            {
+            for RowChange { table, key, value } in apply_and_check_rejection(&mut state, index, &entry) {
                 match value {
                     Some(value) => rows.insert((table, key), value.to_vec()),
                     None => rows.remove(&(table, key)),
@@ -46,11 +45,11 @@ pub fn entries(bytes: &[u8]) {
             break;
         }
     }
-    rows_are_the_state_or_are_refused(&state, rows, &mut bytes);
+    check_row_loading(&state, rows, &mut bytes);
 }
 
 /// Loads the rows as from a snapshot, first intact and then corrupted.
-fn rows_are_the_state_or_are_refused(state: &State, rows: BTreeMap<(Table, Vec<u8>), Vec<u8>>, bytes: &mut Bytes) {
+fn check_row_loading(state: &State, rows: BTreeMap<(Table, Vec<u8>), Vec<u8>>, bytes: &mut Bytes) {
     let RowChange { table, key, value } = state.sessions_row();
     let sessions = value.map(|value| (table, key, value.to_vec()));
     let mut rows: Vec<_> = rows.into_iter().map(|((table, key), value)| (table, key, value)).chain(sessions).collect();
@@ -60,12 +59,12 @@ fn rows_are_the_state_or_are_refused(state: &State, rows: BTreeMap<(Table, Vec<u
         let place = bytes.below(rows.len());
         let (_, key, value) = &mut rows[place];
         let what = if bytes.happens(64) { key } else { value };
-        bytes.damage(what);
+        bytes.corrupt(what);
         drop(State::from_rows(rows.clone()));
     }
 }
 
-fn what_is_refused_leaves_the_state_as_it_was(state: &mut State, index: u64, entry: &Entry) -> Vec<RowChange> {
+fn apply_and_check_rejection(state: &mut State, index: u64, entry: &Entry) -> Vec<RowChange> {
     let before = state.clone();
     let outcome = state.apply(index, TERM, entry);
     // A rejection of a client request is stored for retries.
@@ -81,7 +80,7 @@ fn what_is_refused_leaves_the_state_as_it_was(state: &mut State, index: u64, ent
 /// Panics if an invariant is violated.
 pub fn manifest(bytes: &[u8]) {
     let mut damaged = MANIFEST.as_bytes().to_vec();
-    Bytes::new(bytes).damage(&mut damaged);
+    Bytes::new(bytes).corrupt(&mut damaged);
     for json in [bytes, &damaged] {
         if let Ok(manifest) = Manifest::parse(json) {
             manifest.validate().expect("it was parsed");

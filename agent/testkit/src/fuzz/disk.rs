@@ -28,7 +28,7 @@ impl Disk {
     }
 
     /// Returns the disk of an uninitialised server.
-    pub fn blank(membership: Membership) -> Self {
+    pub fn uninitialised(membership: Membership) -> Self {
         Self { checkpoint: Checkpoint { membership, ..Checkpoint::default() }, ..Self::default() }
     }
 

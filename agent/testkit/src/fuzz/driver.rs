@@ -11,11 +11,11 @@ use raft::eraftpb::MessageType;
 
 use super::bytes::Bytes;
 use super::disk::Disk;
-use super::invariants::Facts;
+use super::invariants::Invariants;
 use super::malformed::{self, OWN, View};
 
 /// Maximum number of steps per case. Longer cases are slower and find nothing more.
-const MOST_STEPS: usize = 300;
+const MAX_STEPS: usize = 300;
 
 /// Event counts, which show whether a case exercised enough behaviour.
 #[derive(Default, Debug)]
@@ -32,7 +32,7 @@ pub struct Counts {
 struct Server {
     driver: Driver,
     disk: Disk,
-    facts: Facts,
+    facts: Invariants,
     waiting: Vec<Write>,
     /// A pending checkpoint. The store accepts it only once its commit index is durable in the WAL (`recorded`).
     recording: Option<Checkpoint>,
@@ -54,15 +54,15 @@ struct Server {
 pub fn run(bytes: &[u8]) -> Counts {
     let mut bytes = Bytes::new(bytes);
     let mut server = Server::begin(&mut bytes);
-    for _ in 0..MOST_STEPS {
+    for _ in 0..MAX_STEPS {
         if bytes.is_empty() {
             break;
         }
-        server.live(&mut bytes);
+        server.random_step(&mut bytes);
     }
     // Whatever it received, the server must be able to restart from what it wrote.
     server.restart();
-    server.turns();
+    server.process_ready();
     server.counts.terms_led += server.facts.terms_led();
     server.counts
 }
@@ -91,21 +91,21 @@ impl Server {
         };
         let role = bytes.below(7);
         let disk = match role {
-            0 => Disk::blank(Membership::bootstrapped_by(RaftId(2))),
+            0 => Disk::uninitialised(Membership::bootstrapped_by(RaftId(2))),
             1 => Disk::of(of(&[2, 3], &[OWN])),
             2 => Disk::of(of(&[OWN], &[2, 3])),
             _ => Disk::of(of(&[OWN, 2, 3], &[4])),
         };
-        let mut server = Self::start(disk, Facts::default(), 0);
-        server.turns();
+        let mut server = Self::start(disk, Invariants::default(), 0);
+        server.process_ready();
         if role >= 2 {
             server.persist();
-            server.stand(role);
+            server.campaign(role);
         }
         server
     }
 
-    fn start(mut disk: Disk, mut facts: Facts, boots: u64) -> Self {
+    fn start(mut disk: Disk, mut facts: Invariants, boots: u64) -> Self {
         let recovered = disk.recovered();
         facts.started(&disk);
         let mut driver = Driver::new(settings(boots), recovered).expect("it wrote this itself");
@@ -131,7 +131,7 @@ impl Server {
     }
 
     /// Makes the server a candidate or a leader if `role` requires it. Roles from 3 up start as voting followers.
-    fn stand(&mut self, role: usize) {
+    fn campaign(&mut self, role: usize) {
         let kinds = [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse];
         if role > 3 {
             (0..10).for_each(|_| self.driver.tick());
@@ -153,20 +153,21 @@ impl Server {
 
     fn settle(&mut self) {
         for _ in 0..3 {
-            self.turns();
+            self.process_ready();
             self.persist();
-            self.keep();
+            self.write_checkpoint();
         }
     }
 
     fn restart(&mut self) {
-        let blank = Self::start(Disk::blank(Membership::bootstrapped_by(RaftId(OWN))), Facts::default(), 0);
+        let blank =
+            Self::start(Disk::uninitialised(Membership::bootstrapped_by(RaftId(OWN))), Invariants::default(), 0);
         let Self { disk, facts, boots, counts, .. } = std::mem::replace(self, blank);
         *self = Self { counts, ..Self::start(disk, facts, boots + 1) };
     }
 
     /// Performs one step chosen by the input.
-    fn live(&mut self, bytes: &mut Bytes) {
+    fn random_step(&mut self, bytes: &mut Bytes) {
         if self.fetching.is_some() && bytes.happens(96) {
             self.fetched();
         }
@@ -179,9 +180,9 @@ impl Server {
                 }
             }
             16..=18 => (0..=bytes.below(12)).for_each(|_| self.driver.tick()),
-            19 => self.turns(),
+            19 => self.process_ready(),
             20..=22 => self.persist(),
-            23 => self.keep(),
+            23 => self.write_checkpoint(),
             24 => drop(self.driver.propose(vec![5; 1 + bytes.below(100)])),
             25 => drop(self.driver.read_index()),
             26 => self.begin_checkpoint(),
@@ -198,7 +199,7 @@ impl Server {
         }
         // Several messages may arrive before the next ready batch is processed.
         if !bytes.happens(64) {
-            self.turns();
+            self.process_ready();
         }
         self.facts.check(&self.driver.status());
     }
@@ -214,11 +215,11 @@ impl Server {
         match self.driver.step(message.clone()) {
             Ok(()) => {
                 self.counts.taken += 1;
-                self.facts.heard(&before, &self.disk, &message);
+                self.facts.received(&before, &self.disk, &message);
             }
             Err(refused) => {
                 self.counts.refused += 1;
-                Facts::a_refused_message_changes_nothing(&before, &self.driver.status(), &refused);
+                Invariants::check_rejection_has_no_effect(&before, &self.driver.status(), &refused);
                 if matches!(refused, RefusedMessage::LostLog(_)) {
                     self.counts.lost += 1;
                     self.restart();
@@ -243,11 +244,11 @@ impl Server {
                     self.facts.replaced(&status);
                 }
             }
-            Err(refused) => Facts::a_refused_message_changes_nothing(&before, &self.driver.status(), &refused),
+            Err(refused) => Invariants::check_rejection_has_no_effect(&before, &self.driver.status(), &refused),
         }
     }
 
-    fn turns(&mut self) {
+    fn process_ready(&mut self) {
         loop {
             if let Some(install) = self.installing.take() {
                 if !self.waiting.is_empty() || self.recording.is_some() {
@@ -259,7 +260,7 @@ impl Server {
             let Some(ReadyBatch { send, install, write, committed, .. }) = self.driver.next_batch() else { break };
             self.send(&send);
             self.waiting.extend(write);
-            Facts::what_is_committed_is_on_disk(&committed, &self.disk);
+            Invariants::check_committed_is_durable(&committed, &self.disk);
             for entry in committed {
                 let index = entry.position.index;
                 assert_eq!(index, self.applied.index + 1, "an entry was skipped, or came twice");
@@ -303,7 +304,7 @@ impl Server {
     }
 
     /// Writes the pending checkpoint to the store if its commit index is durable.
-    fn keep(&mut self) {
+    fn write_checkpoint(&mut self) {
         if let Some(checkpoint) = self.recording.take_if(|_| self.recorded) {
             (self.disk.checkpoint, self.disk.installed) = (checkpoint.clone(), false);
             let needed = self.driver.checkpointed(checkpoint);

@@ -12,7 +12,7 @@ use super::disk::Disk;
 use super::malformed::OWN;
 
 #[derive(Default)]
-pub struct Facts {
+pub struct Invariants {
     /// The servers that voted for this one, by term.
     granted: BTreeMap<u64, BTreeSet<RaftId>>,
     /// The server that this one voted for, by term.
@@ -29,7 +29,7 @@ pub struct Facts {
     acknowledged: (u64, u64),
 }
 
-impl Facts {
+impl Invariants {
     /// Records that the server starts from `disk`.
     pub fn started(&mut self, disk: &Disk) {
         (self.term, self.commit, self.soft) = (disk.log.hard_state.term, 0, None);
@@ -56,24 +56,24 @@ impl Facts {
     }
 
     /// Records and checks a message that was passed to Raft. `before` is the status before the message.
-    pub fn heard(&mut self, before: &Status, disk: &Disk, message: &Message) {
+    pub fn received(&mut self, before: &Status, disk: &Disk, message: &Message) {
         assert_eq!(message.to, OWN, "{message:?}");
-        Self::only_a_leader_is_obeyed(before, message);
-        self.nobody_is_followed_who_takes_back_what_is_committed(before, disk, message);
-        self.nobody_is_believed_who_knows_of_more_than_was_acknowledged(before, message);
+        Self::check_sender_is_leader(before, message);
+        self.check_committed_entries_unchanged(before, disk, message);
+        self.check_commit_within_acknowledged(before, message);
         if message.msg_type == i32::from(MessageType::MsgRequestVoteResponse) && !message.reject {
             self.granted.entry(message.term).or_default().insert(RaftId(message.from));
         }
     }
 
-    fn only_a_leader_is_obeyed(before: &Status, message: &Message) {
+    fn check_sender_is_leader(before: &Status, message: &Message) {
         let orders = [MessageType::MsgReadIndexResp, MessageType::MsgTimeoutNow].map(i32::from);
         if orders.contains(&message.msg_type) && message.term >= before.term {
             assert_eq!(before.soft.leader, Some(RaftId(message.from)), "{message:?}");
         }
     }
 
-    fn nobody_is_followed_who_takes_back_what_is_committed(&self, before: &Status, disk: &Disk, message: &Message) {
+    fn check_committed_entries_unchanged(&self, before: &Status, disk: &Disk, message: &Message) {
         if message.term < before.term || message.msg_type != i32::from(MessageType::MsgAppend) {
             return;
         }
@@ -85,7 +85,7 @@ impl Facts {
         }
     }
 
-    fn nobody_is_believed_who_knows_of_more_than_was_acknowledged(&mut self, before: &Status, message: &Message) {
+    fn check_commit_within_acknowledged(&mut self, before: &Status, message: &Message) {
         if message.term < before.term {
             return;
         }
@@ -100,18 +100,18 @@ impl Facts {
 
     /// Checks the status invariants after a step.
     pub fn check(&mut self, status: &Status) {
-        Self::what_is_applied_is_committed_and_what_is_committed_is_there(status);
-        self.nobody_takes_the_place_of_a_leader_within_its_term(status);
-        self.who_leads_was_voted_for_by_a_majority(status);
-        self.terms_and_commits_never_go_back(status);
+        Self::check_index_order(status);
+        self.check_one_leader_per_term(status);
+        self.check_leader_has_majority(status);
+        self.check_term_and_commit_monotonic(status);
     }
 
-    fn what_is_applied_is_committed_and_what_is_committed_is_there(status: &Status) {
+    fn check_index_order(status: &Status) {
         let Status { applied, commit, last_index, .. } = *status;
         assert!(applied <= commit && commit <= last_index, "{status:?}");
     }
 
-    fn nobody_takes_the_place_of_a_leader_within_its_term(&mut self, status: &Status) {
+    fn check_one_leader_per_term(&mut self, status: &Status) {
         let known = self.soft.and_then(|soft| soft.leader).filter(|_| self.term == status.term);
         if let (Some(before), Some(now)) = (known, status.soft.leader) {
             assert_eq!(before, now, "a second leader of term {}", status.term);
@@ -120,7 +120,7 @@ impl Facts {
         assert_eq!(leads, status.soft.leader == Some(RaftId(OWN)), "{status:?}");
     }
 
-    fn who_leads_was_voted_for_by_a_majority(&mut self, status: &Status) {
+    fn check_leader_has_majority(&mut self, status: &Status) {
         let led = self.soft.is_some_and(|soft| soft.role == Role::Leader) && self.term == status.term;
         if status.soft.role == Role::Leader && !led {
             let voters = &status.membership.voters;
@@ -132,17 +132,17 @@ impl Facts {
         }
     }
 
-    fn terms_and_commits_never_go_back(&mut self, status: &Status) {
+    fn check_term_and_commit_monotonic(&mut self, status: &Status) {
         assert!(status.term >= self.term, "term {} after {}", status.term, self.term);
         assert!(status.commit >= self.commit, "commit {} after {}", status.commit, self.commit);
         (self.term, self.commit, self.soft) = (status.term, status.commit, Some(status.soft));
     }
 
-    pub fn a_refused_message_changes_nothing(before: &Status, after: &Status, refused: &RefusedMessage) {
+    pub fn check_rejection_has_no_effect(before: &Status, after: &Status, refused: &RefusedMessage) {
         assert_eq!(before, after, "{refused}");
     }
 
-    pub fn what_is_committed_is_on_disk(committed: &[Committed], disk: &Disk) {
+    pub fn check_committed_is_durable(committed: &[Committed], disk: &Disk) {
         for Committed { position, .. } in committed {
             let term = disk.log.term_at(position.index);
             assert_eq!(
@@ -157,13 +157,13 @@ impl Facts {
     /// Checks the messages that the server sends.
     pub fn sent(&mut self, messages: &[Message], disk: &Disk) {
         for message in messages {
-            self.a_vote_is_given_once_and_from_disk(message, disk);
-            Self::what_is_sent_is_of_a_shape_that_is_taken(message);
-            Self::a_snapshot_is_announced_only_of_what_can_be_read(message, disk);
+            self.check_vote_unique_and_durable(message, disk);
+            Self::check_message_well_formed(message);
+            Self::check_snapshot_readable(message, disk);
         }
     }
 
-    fn a_vote_is_given_once_and_from_disk(&mut self, message: &Message, disk: &Disk) {
+    fn check_vote_unique_and_durable(&mut self, message: &Message, disk: &Disk) {
         if message.msg_type == i32::from(MessageType::MsgRequestVoteResponse) && !message.reject {
             let vote = *self.votes.entry(message.term).or_insert(message.to);
             assert_eq!(vote, message.to, "a second vote in term {}", message.term);
@@ -173,14 +173,14 @@ impl Facts {
         }
     }
 
-    fn a_snapshot_is_announced_only_of_what_can_be_read(message: &Message, disk: &Disk) {
+    fn check_snapshot_readable(message: &Message, disk: &Disk) {
         if let Some(checkpoint) = announced_snapshot(message) {
             let known = &disk.checkpoint;
             assert!(!disk.installed && checkpoint == *known, "{message:?}, and there is {known:?}");
         }
     }
 
-    fn what_is_sent_is_of_a_shape_that_is_taken(message: &Message) {
+    fn check_message_well_formed(message: &Message) {
         assert_eq!(message.from, OWN, "it is sent in another's name: {message:?}");
         assert_ne!(message.to, OWN, "{message:?}");
         let message = wire::decode_message(&wire::encode_message(message)).expect("it was encoded just now");

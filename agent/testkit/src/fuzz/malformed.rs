@@ -43,21 +43,21 @@ pub fn message(bytes: &mut Bytes, view: &View) -> Option<Message> {
     if bytes.happens(8) {
         return wire::decode_message(bytes.take(255)).ok();
     }
-    let mut message = likely(bytes, view);
+    let mut message = plausible(bytes, view);
     if bytes.happens(128) {
         for _ in 0..=bytes.below(2) {
-            twist(&mut message, bytes, view);
+            mutate(&mut message, bytes, view);
         }
     }
     let mut encoded = wire::encode_message(&message);
     if bytes.happens(16) {
-        bytes.damage(&mut encoded);
+        bytes.corrupt(&mut encoded);
     }
     wire::decode_message(&encoded).ok()
 }
 
 /// Generates a message that a correct server might send.
-fn likely(bytes: &mut Bytes, view: &View) -> Message {
+fn plausible(bytes: &mut Bytes, view: &View) -> Message {
     let Status { term, commit, last_index, .. } = *view.status;
     let kind = bytes.one_of(&KINDS);
     let ahead = u64::from(bytes.happens(64));
@@ -137,8 +137,8 @@ fn snapshot(bytes: &mut Bytes, status: &Status) -> Snapshot {
 }
 
 /// Mutates one field of the message.
-fn twist(message: &mut Message, bytes: &mut Bytes, view: &View) {
-    let number = strange(bytes, view.status);
+fn mutate(message: &mut Message, bytes: &mut Bytes, view: &View) {
+    let number = boundary_value(bytes, view.status);
     match bytes.below(16) {
         0 => message.msg_type = i32::from(bytes.byte()) % 24 - 2,
         1 => message.from = bytes.one_of(&[0, OWN, 9, number]),
@@ -172,7 +172,7 @@ fn twist(message: &mut Message, bytes: &mut Bytes, view: &View) {
 }
 
 /// Returns a boundary value.
-fn strange(bytes: &mut Bytes, status: &Status) -> u64 {
+fn boundary_value(bytes: &mut Bytes, status: &Status) -> u64 {
     let near = bytes.one_of(&[0, status.term, status.commit, status.applied, status.last_index, 1 << 35, u64::MAX / 2]);
     match bytes.below(6) {
         0 => near,

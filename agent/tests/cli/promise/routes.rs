@@ -22,11 +22,11 @@ const CALL: &str = "/blixard.api.v1.Api/Status";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn released_routes_are_still_served() {
-    let [mut host] = Host::blank(["alpha"]);
+    let [mut host] = Host::uninitialised(["alpha"]);
     let (web, metrics) = (free_address(), free_address());
     host.tables = format!("[web]\nlisten = \"{web}\"\n[metrics]\nlisten = \"{metrics}\"\n");
     let agent = host.start();
-    agent.is_healthy().await;
+    agent.wait_until_healthy().await;
     let socket = host.dir.path().join("run/api.sock");
     let mut add_user = blixard();
     add_user.args(["user", "add", "ada", "--role", "admin", "--socket"]).arg(&socket).current_dir(&host.dir);
