@@ -13,7 +13,7 @@ use crate::commands::{
     top, user, vm, volume, web,
 };
 use crate::hooks::{activation, fence, scheduled_task, shutdown_drain};
-use crate::options::{Answer, Changing, Reading};
+use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::{client, error, help, trace};
 
 /// Run the microVMs that a Nix flake declares on a cluster of NixOS hosts, each exactly once
@@ -27,7 +27,7 @@ use crate::{client, error, help, trace};
 #[command(name = "blixard", version, max_term_width = 100)]
 pub struct Cli {
     #[command(subcommand)]
-    command: Verb,
+    command: Command,
     #[command(flatten)]
     remote: remote::RemoteArgs,
     /// The command without its arguments, such as `blixard vm move`.
@@ -44,28 +44,28 @@ impl Cli {
     /// Parses this process's arguments. Exits on a usage error or a request for help.
     pub fn read() -> Self {
         let matches = command().try_get_matches().unwrap_or_else(|error| {
-            if let Some(verb) = help::meant(&Cli::command(), &error) {
+            if let Some(subcommand) = help::ungrouped_command(&Cli::command(), &error) {
                 eprintln!(
-                    "error: there is no command `{verb}`: did you mean {}?",
-                    help::longer(&Cli::command(), &verb).join(" or ")
+                    "error: there is no command `{subcommand}`: did you mean {}?",
+                    help::full_commands(&Cli::command(), &subcommand).join(" or ")
                 );
                 std::process::exit(2);
             }
-            if let Some(option) = help::misplaced(&error) {
+            if let Some(option) = help::misplaced_option(&error) {
                 eprintln!("error: {option} stands before the command: blixard {option} … COMMAND");
                 std::process::exit(2);
             }
             error.exit()
         });
-        let verbs = std::iter::successors(Some(("blixard", &matches)), |(_, matches)| matches.subcommand());
-        let name = verbs.map(|(verb, _)| verb).collect::<Vec<_>>().join(" ");
+        let subcommands = std::iter::successors(Some(("blixard", &matches)), |(_, matches)| matches.subcommand());
+        let name = subcommands.map(|(subcommand, _)| subcommand).collect::<Vec<_>>().join(" ");
         Self { name, ..Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()) }
     }
 }
 
 /// In the order of `help::GROUPS`.
 #[derive(Subcommand, Debug)]
-enum Verb {
+enum Command {
     /// Show the cluster, its hosts and VMs, and what is wrong
     ///
     /// The exit status is 0 if all is well, 1 if something is wrong, and 2 if no agent answers.
@@ -79,7 +79,7 @@ Examples:
         #[arg(long)]
         watch: bool,
         #[command(flatten)]
-        reading: Reading,
+        reading: ReadOptions,
     },
     /// Say why a VM runs where it does, or why it doesn't run
     #[command(after_long_help = "\
@@ -90,7 +90,7 @@ Examples:
         /// Name of a VM, or of one instance of it, such as web-0
         vm: String,
         #[command(flatten)]
-        reading: Reading,
+        reading: ReadOptions,
     },
     /// List what has happened to VMs and hosts, and why
     ///
@@ -153,13 +153,13 @@ Examples:
     Doctor(doctor::DoctorArgs),
     /// List, create, start, stop, restart, update, move or remove VMs
     #[command(subcommand)]
-    Vm(vm::VmVerb),
+    Vm(vm::VmCommand),
     /// Back up, restore or bring in the volumes of VMs
     #[command(subcommand)]
-    Volume(volume::VolumeVerb),
+    Volume(volume::VolumeCommand),
     /// Run, list or cancel tasks: commands that run once, on one host
     #[command(subcommand)]
-    Task(task::TaskVerb),
+    Task(task::TaskCommand),
     /// Show what applying a manifest would change, and why
     #[command(after_long_help = "\
 Examples:
@@ -168,7 +168,7 @@ Examples:
         /// A manifest in JSON, as the NixOS module writes it
         file: PathBuf,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// Make the cluster run what a manifest declares
     ///
@@ -181,28 +181,28 @@ Examples:
         /// A manifest in JSON, as the NixOS module writes it
         file: PathBuf,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// List manifests, accept a held one, or roll back
     #[command(subcommand)]
-    Manifest(manifest::ManifestVerb),
+    Manifest(manifest::ManifestCommand),
     /// List, show, cordon, drain, remove or replace hosts
     ///
     /// A node is a host as a member of the cluster.
     #[command(subcommand)]
-    Node(node::NodeVerb),
+    Node(node::NodeCommand),
     /// Reboot all hosts, one after the other
     #[command(subcommand)]
-    Rollout(rollout::RolloutVerb),
+    Rollout(rollout::RolloutCommand),
     /// Create, list or revoke the tokens by which hosts join
     #[command(subcommand)]
-    Token(token::TokenVerb),
+    Token(token::TokenCommand),
     /// Add, list or remove the users of the page and of --host
     #[command(subcommand)]
-    User(user::UserVerb),
+    User(user::UserCommand),
     /// Change the leader, rotate secrets, or recover the cluster
     #[command(subcommand)]
-    Cluster(cluster::ClusterVerb),
+    Cluster(cluster::ClusterCommand),
     /// Write the state of the cluster to a file
     ///
     /// The cluster goes on meanwhile. The file is read back and checked before it gets its name. Its secrets are of no
@@ -228,7 +228,7 @@ Examples:
         /// A configuration in TOML, such as /etc/blixard/config.toml
         file: PathBuf,
         #[command(flatten)]
-        answer: Answer,
+        answer: OutputFormat,
     },
     /// Check a manifest file, and say where it is wrong
     #[command(after_long_help = "\
@@ -238,7 +238,7 @@ Examples:
         /// A manifest in JSON, as the NixOS module writes it
         file: PathBuf,
         #[command(flatten)]
-        answer: Answer,
+        answer: OutputFormat,
     },
     /// Run the agent of this host, as blixard.service does
     ///
@@ -256,19 +256,19 @@ Examples:
     Gate(LauncherArgs),
     /// Run or end the fence of this host: for blixard-fence.service only
     #[command(hide = true, subcommand)]
-    Fence(fence::FenceVerb),
+    Fence(fence::FenceCommand),
     /// Connect standard input and output with a port of a guest: for ssh only
     #[command(hide = true)]
-    Way(ssh::WayArgs),
+    Way(ssh::ProxyArgs),
     /// Submit a scheduled task if it is due: for its timer only
     #[command(hide = true)]
-    Due(scheduled_task::DueArgs),
+    Due(scheduled_task::ScheduledTaskArgs),
     /// Empty this host if its system is going down: for blixard-drain.service only
     #[command(hide = true)]
-    GoingDown(shutdown_drain::GoingDownArgs),
+    GoingDown(shutdown_drain::ShutdownDrainArgs),
     /// Say whether a switch changes the cluster's VMs: for the activation of a NixOS system only
     #[command(hide = true)]
-    Switching(activation::SwitchingArgs),
+    Switching(activation::ActivationArgs),
     /// Write the man pages and shell completions: for the Nix package only
     #[command(hide = true)]
     Manual {
@@ -277,13 +277,16 @@ Examples:
     },
 }
 
-impl Verb {
+impl Command {
     /// Returns whether the command changes local files or units, and so cannot be used with `--host`.
-    fn works_here(&self) -> bool {
-        use crate::commands::cluster::ClusterVerb::{Recover, Rejoin};
+    fn is_local_only(&self) -> bool {
+        use crate::commands::cluster::ClusterCommand::{Recover, Rejoin};
         matches!(
             self,
-            Self::Restore(_) | Self::Volume(_) | Self::Vm(vm::VmVerb::Adopt(_)) | Self::Cluster(Recover(_) | Rejoin(_))
+            Self::Restore(_)
+                | Self::Volume(_)
+                | Self::Vm(vm::VmCommand::Adopt(_))
+                | Self::Cluster(Recover(_) | Rejoin(_))
         )
     }
 }
@@ -291,66 +294,66 @@ impl Verb {
 /// Runs a command. Each command's help describes its exit status.
 pub fn run(cli: Cli) -> ExitCode {
     // The activation script may have inherited BLIXARD_HOST from the user.
-    let remote = cli.remote.remote().filter(|_| !matches!(cli.command, Verb::Switching(_)));
+    let remote = cli.remote.remote().filter(|_| !matches!(cli.command, Command::Switching(_)));
     match cli.command {
-        verb if remote.is_some() && verb.works_here() => finish(Err(error::AskError::OnlyHere)),
-        Verb::Agent { config } => agent::run(&config, AgentOptions::for_this_machine(), agent::systemd),
-        Verb::Gate(args) => blixard_host::launcher::run(&args),
-        Verb::Fence(verb) => finish(fence::run(&verb)),
-        Verb::Restore(args) => finish(backup::restore(&args)),
-        Verb::CheckConfig { file, answer } => finish(check::check_config(&file, answer)),
-        Verb::CheckManifest { file, answer } => finish(check::check_manifest(&file, answer)),
-        Verb::Manual { directory } => finish(manual::write(&directory, &command())),
-        verb => {
+        subcommand if remote.is_some() && subcommand.is_local_only() => finish(Err(error::CliError::LocalOnly)),
+        Command::Agent { config } => agent::run(&config, AgentOptions::for_this_machine(), agent::systemd),
+        Command::Gate(args) => blixard_host::launcher::run(&args),
+        Command::Fence(subcommand) => finish(fence::run(&subcommand)),
+        Command::Restore(args) => finish(backup::restore(&args)),
+        Command::CheckConfig { file, answer } => finish(check::check_config(&file, answer)),
+        Command::CheckManifest { file, answer } => finish(check::check_manifest(&file, answer)),
+        Command::Manual { directory } => finish(manual::write(&directory, &command())),
+        subcommand => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.expect("a runtime of one thread needs nothing that could be missing");
             finish(runtime.block_on(trace::run(&cli.name, async |trace| {
-                client::Route { remote, trace }.take();
-                ask(verb).await
+                client::Route { remote, trace }.install();
+                dispatch(subcommand).await
             })))
         }
     }
 }
 
-async fn ask(verb: Verb) -> Result<ExitCode, error::AskError> {
-    match verb {
-        Verb::Status { watch, reading } => status::status(&reading, watch).await,
-        Verb::Backup(args) => backup::backup(&args).await,
-        Verb::Node(verb) => node::ask(verb).await,
-        Verb::GoingDown(args) => shutdown_drain::ask(&args).await,
-        Verb::Switching(args) => activation::ask(&args).await,
-        Verb::Token(verb) => token::ask(verb).await,
-        Verb::Cluster(verb) => cluster::ask(&verb).await,
-        Verb::Vm(verb) => vm::ask(verb).await,
-        Verb::Volume(verb) => volume::ask(verb).await,
-        Verb::Apply { file, changing } => manifest::apply(&changing, &file).await,
-        Verb::Plan { file, changing } => manifest::plan(&changing, &file).await,
-        Verb::Explain { vm, reading } => status::explain(&reading, &vm).await,
-        Verb::Events(args) => follow::for_reader(events::events(&args)).await,
-        Verb::Logs(args) => follow::for_reader(logs::logs(&args)).await,
-        Verb::Console(args) => follow::for_reader(console::console(&args)).await,
-        Verb::Ssh(args) => ssh::ssh(&args).await,
-        Verb::Way(args) => follow::for_reader(ssh::way(&args)).await,
-        Verb::Top(args) => follow::for_reader(top::top(&args)).await,
-        Verb::Web(args) => web::web(&args).await,
-        Verb::Doctor(args) => doctor::doctor(&args).await,
-        Verb::User(verb) => user::ask(verb).await,
-        Verb::Manifest(verb) => manifest::ask(verb).await,
-        Verb::Task(verb) => task::ask(verb).await,
-        Verb::Due(args) => scheduled_task::submit(&args).await,
-        Verb::Rollout(verb) => rollout::ask(verb).await,
-        Verb::Agent { .. }
-        | Verb::Gate(_)
-        | Verb::Fence(_)
-        | Verb::Restore(_)
-        | Verb::CheckConfig { .. }
-        | Verb::CheckManifest { .. }
-        | Verb::Manual { .. } => unreachable!("these ask no agent"),
+async fn dispatch(subcommand: Command) -> Result<ExitCode, error::CliError> {
+    match subcommand {
+        Command::Status { watch, reading } => status::status(&reading, watch).await,
+        Command::Backup(args) => backup::backup(&args).await,
+        Command::Node(subcommand) => node::run(subcommand).await,
+        Command::GoingDown(args) => shutdown_drain::run(&args).await,
+        Command::Switching(args) => activation::run(&args).await,
+        Command::Token(subcommand) => token::run(subcommand).await,
+        Command::Cluster(subcommand) => cluster::run(&subcommand).await,
+        Command::Vm(subcommand) => vm::run(subcommand).await,
+        Command::Volume(subcommand) => volume::run(subcommand).await,
+        Command::Apply { file, changing } => manifest::apply(&changing, &file).await,
+        Command::Plan { file, changing } => manifest::plan(&changing, &file).await,
+        Command::Explain { vm, reading } => status::explain(&reading, &vm).await,
+        Command::Events(args) => follow::run_until_stdout_closed(events::events(&args)).await,
+        Command::Logs(args) => follow::run_until_stdout_closed(logs::logs(&args)).await,
+        Command::Console(args) => follow::run_until_stdout_closed(console::console(&args)).await,
+        Command::Ssh(args) => ssh::ssh(&args).await,
+        Command::Way(args) => follow::run_until_stdout_closed(ssh::proxy(&args)).await,
+        Command::Top(args) => follow::run_until_stdout_closed(top::top(&args)).await,
+        Command::Web(args) => web::web(&args).await,
+        Command::Doctor(args) => doctor::doctor(&args).await,
+        Command::User(subcommand) => user::run(subcommand).await,
+        Command::Manifest(subcommand) => manifest::run(subcommand).await,
+        Command::Task(subcommand) => task::run(subcommand).await,
+        Command::Due(args) => scheduled_task::submit(&args).await,
+        Command::Rollout(subcommand) => rollout::run(subcommand).await,
+        Command::Agent { .. }
+        | Command::Gate(_)
+        | Command::Fence(_)
+        | Command::Restore(_)
+        | Command::CheckConfig { .. }
+        | Command::CheckManifest { .. }
+        | Command::Manual { .. } => unreachable!("these ask no agent"),
     }
 }
 
 /// Prints an error once, with its causes.
-fn finish(result: Result<ExitCode, error::AskError>) -> ExitCode {
+fn finish(result: Result<ExitCode, error::CliError>) -> ExitCode {
     result.unwrap_or_else(|error| {
         eprintln!("error: {}", blixard_sys::error_chain(&error));
         error.exit_code()
@@ -364,36 +367,46 @@ mod tests {
     use super::*;
 
     /// Returns the arguments that have no help text, each with its command.
-    fn unsaid(command: &clap::Command) -> Vec<String> {
+    fn undocumented_arguments(command: &clap::Command) -> Vec<String> {
         let own = command.get_arguments().filter(|argument| argument.get_help().is_none());
         let own = own.map(|argument| format!("{} {}", command.get_name(), argument.get_id()));
-        let verbs = command.get_subcommands().filter(|verb| !verb.is_hide_set());
-        own.chain(verbs.flat_map(unsaid)).collect()
+        let subcommands = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+        own.chain(subcommands.flat_map(undocumented_arguments)).collect()
     }
 
     /// Returns the visible leaf commands under `command`.
-    fn verbs(command: &clap::Command) -> Vec<&clap::Command> {
-        let shown = command.get_subcommands().filter(|verb| !verb.is_hide_set());
-        shown.flat_map(|verb| if verb.has_subcommands() { verbs(verb) } else { vec![verb] }).collect()
+    fn leaf_commands(command: &clap::Command) -> Vec<&clap::Command> {
+        let shown = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+        shown
+            .flat_map(
+                |subcommand| if subcommand.has_subcommands() { leaf_commands(subcommand) } else { vec![subcommand] },
+            )
+            .collect()
     }
 
     #[test]
     fn every_command_has_an_example_and_json_output() {
         let command = Cli::command();
-        let verbs = verbs(&command);
+        let subcommands = leaf_commands(&command);
         let without = |has: &dyn Fn(&clap::Command) -> bool| {
-            verbs.iter().filter(|verb| !has(verb)).map(|verb| verb.get_name()).collect::<Vec<_>>()
+            subcommands
+                .iter()
+                .filter(|subcommand| !has(subcommand))
+                .map(|subcommand| subcommand.get_name())
+                .collect::<Vec<_>>()
         };
-        assert_eq!(without(&|verb| verb.get_after_long_help().is_some()), [""; 0]);
-        let has_json = |verb: &clap::Command| verb.get_arguments().any(|argument| argument.get_id() == "json");
+        assert_eq!(without(&|subcommand| subcommand.get_after_long_help().is_some()), [""; 0]);
+        let has_json =
+            |subcommand: &clap::Command| subcommand.get_arguments().any(|argument| argument.get_id() == "json");
         assert_eq!(without(&has_json), ["console", "ssh", "agent"], "the guest's, or the agent's own log");
     }
 
     #[test]
     fn every_command_and_argument_has_help() {
         let command = Cli::command();
-        assert_eq!(unsaid(&command), [""; 0]);
-        let all = |command: &clap::Command| command.get_subcommands().all(|verb| verb.get_about().is_some());
+        assert_eq!(undocumented_arguments(&command), [""; 0]);
+        let all =
+            |command: &clap::Command| command.get_subcommands().all(|subcommand| subcommand.get_about().is_some());
         assert!(all(&command) && command.get_subcommands().all(all));
     }
 }

@@ -30,7 +30,7 @@ pub enum ConnectError {
     #[error("the agent's socket {path} is not open to you: be root, or a member of the group blixard")]
     Denied { path: PathBuf, source: std::io::Error },
     #[error("cannot talk to the agent at {path}")]
-    Talk { path: PathBuf, source: tonic::transport::Error },
+    Transport { path: PathBuf, source: tonic::transport::Error },
     #[error("--socket names one agent, and --host or BLIXARD_HOST another: leave one of them out")]
     TwoAgents,
     #[error(transparent)]
@@ -48,17 +48,20 @@ static ROUTE: OnceLock<Route> = OnceLock::new();
 
 impl Route {
     /// Sets the route for all calls. Has no effect once a route is in use.
-    pub fn take(self) {
+    pub fn install(self) {
         ROUTE.get_or_init(|| self);
     }
 
-    pub fn taken() -> &'static Self {
+    pub fn current() -> &'static Self {
         ROUTE.get_or_init(Self::default)
     }
 
     /// Returns the agent's address or socket path, for messages.
-    pub fn place(socket: &Path) -> String {
-        Self::taken().remote.as_ref().map_or_else(|| socket.display().to_string(), |remote| remote.address.to_string())
+    pub fn describe(socket: &Path) -> String {
+        Self::current()
+            .remote
+            .as_ref()
+            .map_or_else(|| socket.display().to_string(), |remote| remote.address.to_string())
     }
 }
 
@@ -75,18 +78,18 @@ pub async fn connect(socket: &Path) -> Result<Client, ConnectError> {
 
 /// Like [`connect`], but for arbitrary HTTP requests. The connection is re-established after an agent restart.
 pub async fn connection(socket: &Path) -> Result<Connection, ConnectError> {
-    let channel = match &Route::taken().remote {
+    let channel = match &Route::current().remote {
         Some(_) if socket != Path::new(SOCKET) => return Err(ConnectError::TwoAgents),
         Some(remote) => remote.channel().await.map_err(ConnectError::Remote)?,
         None => local(socket).await?,
     };
-    Ok(InterceptedService::new(channel, |request| Ok(introduce(request))))
+    Ok(InterceptedService::new(channel, |request| Ok(add_headers(request))))
 }
 
 /// Adds the trace context and the user who invoked sudo to a request.
-fn introduce(mut request: Request<()>) -> Request<()> {
+fn add_headers(mut request: Request<()>) -> Request<()> {
     let headers =
-        [(traces::HEADER, Route::taken().trace.map(traces::header)), (SUDO_USER, std::env::var("SUDO_USER").ok())];
+        [(traces::HEADER, Route::current().trace.map(traces::header)), (SUDO_USER, std::env::var("SUDO_USER").ok())];
     for (name, value) in headers {
         if let Some(value) = value.and_then(|value| value.parse().ok()) {
             request.metadata_mut().insert(name, value);
@@ -102,5 +105,5 @@ async fn local(path: &Path) -> Result<Channel, ConnectError> {
         ErrorKind::PermissionDenied => ConnectError::Denied { path: own(), source },
         _ => ConnectError::Absent { path: own(), source },
     })?;
-    blixard_proto::unix::connect(path).await.map_err(|source| ConnectError::Talk { path: own(), source })
+    blixard_proto::unix::connect(path).await.map_err(|source| ConnectError::Transport { path: own(), source })
 }

@@ -16,7 +16,7 @@ use crate::client::{ConnectError, Route};
 
 /// An error from a CLI command.
 #[derive(Debug, thiserror::Error)]
-pub enum AskError {
+pub enum CliError {
     #[error(transparent)]
     Connect(ConnectError),
     #[error(transparent)]
@@ -27,13 +27,13 @@ pub enum AskError {
     ReadAuthority { path: PathBuf, source: std::io::Error },
     #[error("{path}")]
     Manifest { path: PathBuf, source: ManifestError },
-    #[error("{}", refusal(.0))]
-    Refused(tonic::Status),
+    #[error("{}", rpc_message(.0))]
+    Rpc(tonic::Status),
     #[error(
         "the agent at {} has stopped: see `journalctl -u blixard`, or start it with `systemctl start blixard`",
-        Route::place(path)
+        Route::describe(path)
     )]
-    Ended { path: PathBuf },
+    AgentStopped { path: PathBuf },
     #[error("there is no {kind} {name:?}: see `blixard {kind} ls`")]
     Unknown { kind: &'static str, name: String },
     #[error("{name} was removed")]
@@ -43,9 +43,9 @@ pub enum AskError {
     #[error("cannot find out when the task is due next: is systemd-analyze in the PATH?")]
     Calendar(#[source] std::io::Error),
     #[error("{vm} has several instances: name one of {names}")]
-    WhichInstance { vm: String, names: String },
+    AmbiguousInstance { vm: String, names: String },
     #[error("--label {key} is given twice: a host has one value for each label")]
-    LabelTwice { key: String },
+    DuplicateLabel { key: String },
     #[error(transparent)]
     Backup(BackupError),
     #[error(transparent)]
@@ -53,7 +53,7 @@ pub enum AskError {
     #[error(transparent)]
     Import(ImportError),
     #[error(transparent)]
-    NotHere(NotHere),
+    NotLocal(NotLocal),
     #[error(transparent)]
     Restore(RestoreError),
     #[error(transparent)]
@@ -69,9 +69,9 @@ pub enum AskError {
     #[error(
         "this command works on the files of the host that it runs on: run it there, without --host or BLIXARD_HOST"
     )]
-    OnlyHere,
+    LocalOnly,
     #[error("the agent at {agent} serves no page: it is of an earlier release, or has stopped; see `blixard status`")]
-    NoPage { agent: String },
+    NoWebUi { agent: String },
     #[error("cannot listen for the browser: choose another --port")]
     Listen(#[source] std::io::Error),
     #[error("cannot read what was typed")]
@@ -86,16 +86,16 @@ pub enum AskError {
     #[error("cannot ask systemd whether this host is going down: is systemctl in the PATH?")]
     Systemctl(#[source] std::io::Error),
     #[error("{0}")]
-    Overtaken(String),
+    Aborted(String),
     #[error("cannot write the man pages and shell completions to {path}")]
     Manual { path: PathBuf, source: std::io::Error },
     #[error("cannot write to standard output")]
     Print(#[source] std::io::Error),
 }
 
-pub type Asked = Result<ExitCode, AskError>;
+pub type CliResult = Result<ExitCode, CliError>;
 
-impl AskError {
+impl CliError {
     /// Returns 2 if the agent is unreachable or not a cluster member, and 1 otherwise.
     pub fn exit_code(&self) -> ExitCode {
         ExitCode::from(if self.is_unreachable() { 2 } else { 1 })
@@ -104,20 +104,20 @@ impl AskError {
     /// Returns whether the agent is unreachable or not a cluster member.
     pub fn is_unreachable(&self) -> bool {
         match self {
-            Self::Connect(_) | Self::Ended { .. } => true,
-            Self::Refused(status) => has_ended(status) || status.code() == tonic::Code::Unavailable,
+            Self::Connect(_) | Self::AgentStopped { .. } => true,
+            Self::Rpc(status) => is_transport_error(status) || status.code() == tonic::Code::Unavailable,
             _ => false,
         }
     }
 }
 
 /// Returns whether the connection broke. A status sent by the agent has no local error source.
-fn has_ended(status: &tonic::Status) -> bool {
+fn is_transport_error(status: &tonic::Status) -> bool {
     std::error::Error::source(status).is_some()
 }
 
-fn refusal(status: &tonic::Status) -> &str {
-    if has_ended(status) {
+fn rpc_message(status: &tonic::Status) -> &str {
+    if is_transport_error(status) {
         return "the agent ended before it answered, so it is unknown whether anything was changed: see `blixard status` first";
     }
     if status.code() == tonic::Code::Unimplemented && status.message().is_empty() {
@@ -139,9 +139,9 @@ pub enum BackupError {
 
 /// Why an instance has no volumes on this host.
 #[derive(Debug, thiserror::Error)]
-pub enum NotHere {
+pub enum NotLocal {
     #[error("the volumes of {name} are on {node}: run this there")]
     Elsewhere { name: String, node: String },
     #[error("{name} has no volumes: `blixard vm volumes` lists all")]
-    Nowhere { name: String },
+    NotFound { name: String },
 }

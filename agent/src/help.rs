@@ -18,11 +18,11 @@ const GROUPS: [(&str, &[&str]); 5] = [
 pub fn with_overview(command: Command) -> Command {
     let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
     let mut help = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
-    for (purpose, verbs) in GROUPS {
+    for (purpose, names) in GROUPS {
         let _ = writeln!(help, "\n{header}{purpose}:{header:#}");
-        for verb in verbs {
-            let about = command.find_subcommand(verb).and_then(Command::get_about).map(ToString::to_string);
-            let _ = writeln!(help, "  {literal}{verb:<14}{literal:#}  {}", about.unwrap_or_default());
+        for name in names {
+            let about = command.find_subcommand(name).and_then(Command::get_about).map(ToString::to_string);
+            let _ = writeln!(help, "  {literal}{name:<14}{literal:#}  {}", about.unwrap_or_default());
         }
     }
     let _ = write!(help, "\n{header}Options:{header:#}\n{{options}}\n\n");
@@ -31,22 +31,22 @@ pub fn with_overview(command: Command) -> Command {
 }
 
 /// Returns the unknown command in `error`, if some group has a subcommand with that name.
-pub fn meant(command: &Command, error: &clap::Error) -> Option<String> {
-    let Some(ContextValue::String(verb)) = error.get(ContextKind::InvalidSubcommand) else { return None };
-    (!longer(command, verb).is_empty()).then(|| verb.clone())
+pub fn ungrouped_command(command: &Command, error: &clap::Error) -> Option<String> {
+    let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else { return None };
+    (!full_commands(command, name).is_empty()).then(|| name.clone())
 }
 
 /// Returns the global option in `error`, if it was given after the command.
-pub fn misplaced(error: &clap::Error) -> Option<&str> {
+pub fn misplaced_option(error: &clap::Error) -> Option<&str> {
     let Some(ContextValue::String(option)) = error.get(ContextKind::InvalidArg) else { return None };
     matches!(option.as_str(), "--host" | "--identity").then_some(option)
 }
 
 /// Returns the full commands whose last word is `name`.
-pub fn longer(command: &Command, verb: &str) -> Vec<String> {
+pub fn full_commands(command: &Command, name: &str) -> Vec<String> {
     let groups =
-        command.get_subcommands().filter(|group| !group.is_hide_set() && group.find_subcommand(verb).is_some());
-    groups.map(|group| format!("`blixard {} {verb}`", group.get_name())).collect()
+        command.get_subcommands().filter(|group| !group.is_hide_set() && group.find_subcommand(name).is_some());
+    groups.map(|group| format!("`blixard {} {name}`", group.get_name())).collect()
 }
 
 #[cfg(test)]
@@ -58,19 +58,19 @@ mod tests {
     fn a_subcommand_without_its_group_is_suggested() {
         let error = command().try_get_matches_from(["blixard", "restart", "web"]).unwrap_err();
         assert_eq!(
-            meant(&command(), &error).map(|verb| longer(&command(), &verb)),
+            ungrouped_command(&command(), &error).map(|name| full_commands(&command(), &name)),
             Some(vec!["`blixard vm restart`".to_owned()])
         );
         let error = command().try_get_matches_from(["blixard", "statsu"]).unwrap_err();
-        assert_eq!(meant(&command(), &error), None);
+        assert_eq!(ungrouped_command(&command(), &error), None);
     }
 
     #[test]
     fn every_visible_command_is_in_one_group_in_order_and_on_one_line() {
         let mut command = command();
         let shown: Vec<_> =
-            command.get_subcommands().filter(|verb| !verb.is_hide_set()).map(Command::get_name).collect();
-        assert_eq!(GROUPS.map(|(_, verbs)| verbs).concat(), shown);
+            command.get_subcommands().filter(|name| !name.is_hide_set()).map(Command::get_name).collect();
+        assert_eq!(GROUPS.map(|(_, names)| names).concat(), shown);
         let help = command.render_help().to_string();
         assert!(help.lines().all(|line| !line.starts_with("  ") || line.chars().count() <= 80), "{help}");
     }

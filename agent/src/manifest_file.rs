@@ -4,12 +4,12 @@ use std::path::Path;
 
 use blixard_core::manifest::{MAX_BYTES, Manifest, ManifestError, strip_bom};
 
-use crate::error::AskError;
+use crate::error::CliError;
 
 /// Returns a manifest file's bytes and the parsed manifest.
-pub fn read_manifest(path: &Path) -> Result<(Vec<u8>, Manifest), AskError> {
-    let failed = |source| AskError::ReadManifest { path: path.to_owned(), source };
-    let wrong = |source| AskError::Manifest { path: path.to_owned(), source };
+pub fn read_manifest(path: &Path) -> Result<(Vec<u8>, Manifest), CliError> {
+    let failed = |source| CliError::ReadManifest { path: path.to_owned(), source };
+    let wrong = |source| CliError::Manifest { path: path.to_owned(), source };
     let size = std::fs::metadata(path).map_err(failed)?.len();
     let bytes = usize::try_from(size).unwrap_or(usize::MAX);
     if bytes > MAX_BYTES {

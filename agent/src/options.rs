@@ -6,7 +6,7 @@ use blixard_proto::api::Freshness;
 use clap::Args;
 use serde_json::Value;
 
-use crate::error::{AskError, Asked};
+use crate::error::{CliError, CliResult};
 use crate::output::stdout::{print, write_out};
 
 pub const SOCKET: &str = "/run/blixard/api.sock";
@@ -21,7 +21,7 @@ pub struct Socket {
 
 /// The form of the answer.
 #[derive(Args, Debug, Clone, Copy)]
-pub struct Answer {
+pub struct OutputFormat {
     /// Print JSON, in the stable format that docs/formats.md describes
     #[arg(long)]
     pub json: bool,
@@ -29,9 +29,9 @@ pub struct Answer {
 
 /// The source, the freshness and the form of a read.
 #[derive(Args, Debug, Clone)]
-pub struct Reading {
+pub struct ReadOptions {
     #[command(flatten)]
-    pub answer: Answer,
+    pub answer: OutputFormat,
     /// Take what this host's agent knows, without asking the other servers: it may be out of date
     #[arg(long)]
     pub stale: bool,
@@ -41,37 +41,37 @@ pub struct Reading {
 
 /// The agent that has the cluster change something, and the form of its answer.
 #[derive(Args, Debug, Clone)]
-pub struct Changing {
+pub struct WriteOptions {
     #[command(flatten)]
-    pub answer: Answer,
+    pub answer: OutputFormat,
     #[command(flatten)]
     pub socket: Socket,
 }
 
-impl Answer {
+impl OutputFormat {
     pub const TEXT: Self = Self { json: false };
 
     /// Prints a command's result message.
-    pub fn say(self, sentence: &str) -> Asked {
-        self.give(sentence, || serde_json::json!({ "message": sentence }))
+    pub fn print_message(self, message: &str) -> CliResult {
+        self.print_result(message, || serde_json::json!({ "message": message }))
     }
 
     /// Prints a progress message, to standard error with `--json`. Returns whether standard output is still open.
-    pub fn tell(self, text: &str) -> Result<bool, AskError> {
+    pub fn print_progress(self, text: &str) -> Result<bool, CliError> {
         if !self.json {
-            return write_out(text).map(|goes_on| goes_on.is_continue());
+            return write_out(text).map(|flow| flow.is_continue());
         }
         eprint!("{text}");
         Ok(true)
     }
 
     /// Prints `text`, or with `--json` the JSON value.
-    pub fn give(self, text: &str, json: impl FnOnce() -> Value) -> Asked {
+    pub fn print_result(self, text: &str, json: impl FnOnce() -> Value) -> CliResult {
         print(&if self.json { format!("{}\n", json()) } else { format!("{text}\n") })
     }
 }
 
-impl Reading {
+impl ReadOptions {
     pub fn freshness(&self) -> Freshness {
         if self.stale { Freshness::Stale } else { Freshness::Linearizable }
     }
@@ -81,7 +81,7 @@ impl Reading {
     }
 }
 
-impl Changing {
+impl WriteOptions {
     pub fn path(&self) -> &Path {
         &self.socket.socket
     }

@@ -5,13 +5,13 @@ use blixard_daemon::config::Collector;
 use blixard_daemon::telemetry::traces::{self, Span};
 use blixard_sys::error_chain;
 
-use crate::error::Asked;
+use crate::error::CliResult;
 
 /// The environment variable that names the collector.
 const VARIABLE: &str = "BLIXARD_TRACES";
 
 /// Runs a command, in a span if tracing is enabled. A failure to export the trace does not affect the result.
-pub async fn run(name: &str, command: impl AsyncFnOnce(Option<TraceParent>) -> Asked) -> Asked {
+pub async fn run(name: &str, command: impl AsyncFnOnce(Option<TraceParent>) -> CliResult) -> CliResult {
     let warn = |why: String| eprintln!("warning: {VARIABLE}: {why}");
     start().unwrap_or_else(warn);
     let span = Span::begin(name, None);

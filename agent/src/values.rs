@@ -33,7 +33,7 @@ pub fn size_mib(text: &str) -> Result<u64, String> {
         }
         _ => None,
     };
-    let size = unit_mib.and_then(|unit| times(number, unit));
+    let size = unit_mib.and_then(|unit| multiply_exact(number, unit));
     size.ok_or_else(|| "write a size in whole MiB, as 512M, 1.5G or 2T".to_owned())
 }
 
@@ -52,7 +52,7 @@ fn split(text: &str) -> (&str, &str) {
 }
 
 /// Multiplies a decimal number by `unit`. Returns `None` unless the product is an integer.
-fn times(number: &str, unit: u128) -> Option<u64> {
+fn multiply_exact(number: &str, unit: u128) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
     let divisor = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;

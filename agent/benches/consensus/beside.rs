@@ -25,33 +25,33 @@ pub struct Row {
 }
 
 struct Side {
-    shown: &'static str,
+    label: &'static str,
     system: System,
     what: String,
 }
 
 impl Row {
     /// Compares the same metric between Blixard and etcd.
-    pub fn beside_etcd(what: impl Into<String>, unit: &'static str) -> Self {
+    pub fn versus_etcd(what: impl Into<String>, unit: &'static str) -> Self {
         let what = what.into();
         let sides = [("blixard", System::Blixard), ("etcd", System::Etcd)];
-        let sides = sides.map(|(shown, system)| Side { shown, system, what: what.clone() });
+        let sides = sides.map(|(label, system)| Side { label, system, what: what.clone() });
         Self { what, unit, sides, target: None, worst: None }
     }
 
     /// Compares two metrics of one system.
     pub fn within(what: &str, unit: &'static str, system: System, sides: [(&'static str, &str); 2]) -> Self {
-        let sides = sides.map(|(shown, what)| Side { shown, system, what: what.to_owned() });
+        let sides = sides.map(|(label, what)| Side { label, system, what: what.to_owned() });
         let system = if system == System::Blixard { "blixard" } else { "etcd" };
         Self { what: format!("{what} ({system})"), unit, sides, target: None, worst: None }
     }
 
-    pub fn at_most(self, gate: f64, goal: f64) -> Self {
-        Self { target: Some(Target::AtMost { threshold: gate, goal }), ..self }
+    pub fn at_most(self, threshold: f64, goal: f64) -> Self {
+        Self { target: Some(Target::AtMost { threshold, goal }), ..self }
     }
 
-    pub fn at_least(self, gate: f64, goal: f64) -> Self {
-        Self { target: Some(Target::AtLeast { threshold: gate, goal }), ..self }
+    pub fn at_least(self, threshold: f64, goal: f64) -> Self {
+        Self { target: Some(Target::AtLeast { threshold, goal }), ..self }
     }
 
     /// Sets a goal for the maximum of the first series.
@@ -70,7 +70,7 @@ impl Row {
         let [one, other] = [(&self.sides[0], first.concat()), (&self.sides[1], second.concat())];
         println!("{}, {}", self.what, self.unit);
         for (side, all) in [&one, &other] {
-            print_numbers(side.shown, all);
+            print_numbers(side.label, all);
         }
         let (low, high) = bounds(&ratios);
         let verdict = self.target.map(|target| target.verdict(ratio));
@@ -99,9 +99,9 @@ impl Side {
 /// Prints all rows. Returns whether every measured threshold is met.
 pub fn print(title: &str, rows: &[Row], rounds: &[Round]) -> bool {
     println!("\n{title}");
-    let holds = rows.iter().filter(|row| !row.print(rounds)).count() == 0;
+    let passed = rows.iter().filter(|row| !row.print(rounds)).count() == 0;
     print_conditions(rounds.iter().flat_map(|round| [&round.blixard.1, &round.etcd.1]));
-    holds
+    passed
 }
 
 /// Divides `one` by `other`, treating 0/0 as 0.

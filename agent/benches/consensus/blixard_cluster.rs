@@ -53,7 +53,7 @@ impl Cluster for Blixard {
     /// Finds the leader by trying a write, because a status would list all VMs, of which there may be many.
     async fn leader(&self) -> usize {
         let mut clients: Vec<_> = (0..self.members.len()).map(|member| self.client(member)).collect();
-        let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+        let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
         loop {
             polls.tick().await;
             let mut refusals = Vec::new();
@@ -63,7 +63,7 @@ impl Cluster for Blixard {
                     Err(refusal) => refusals.push(refusal),
                 }
             }
-            assert!(begun.elapsed() < MAX_WAIT, "nobody takes a write: {refusals:?}");
+            assert!(started.elapsed() < MAX_WAIT, "nobody takes a write: {refusals:?}");
         }
     }
 
@@ -89,11 +89,11 @@ impl Cluster for Blixard {
         let name = |key| format!("declared{key:05}").parse::<VmName>().expect("a label");
         let vms: BTreeMap<_, _> = (0..count).map(|key| (name(key), spec(&format!("{key:05}-{revision}")))).collect();
         let json = serde_json::to_vec(&Manifest::new(vms).expect("it is valid")).expect("it is plain data");
-        let begun = Instant::now();
+        let started = Instant::now();
         let request = ManifestRequest { json, from: "the bench".to_owned() };
         let applied = clients[0].local.apply(request).await.expect("a manifest can be applied").into_inner();
         assert_eq!(applied.result, "applied", "it is another one each time");
-        begun.elapsed()
+        started.elapsed()
     }
 
     /// Adds a server that lists the others and itself. It becomes a learner: it receives the log but does not vote.
@@ -101,9 +101,9 @@ impl Cluster for Blixard {
         let number = self.members.len();
         self.members.push(Member::new(&self.dir, NAMES[number]));
         self.members[number].write_config(&self.members);
-        let begun = Instant::now();
+        let started = Instant::now();
         self.start_member(number);
-        (number, begun)
+        (number, started)
     }
 }
 
@@ -142,9 +142,9 @@ impl cluster::Client for Client {
         self.request.acknowledged = self.request.sequence;
         let command = encode(self.request.clone(), put(&vm(key), None));
         assert!(command.len() >= BYTES, "{} bytes", command.len());
-        let answer = forward(&self.channel, command).await??;
-        self.request.until = answer.index + SESSION_WINDOW;
-        if answer.reply == Reply::Done { Ok(()) } else { Err(format!("{:?}", answer.reply)) }
+        let response = forward(&self.channel, command).await??;
+        self.request.until = response.index + SESSION_WINDOW;
+        if response.reply == Reply::Done { Ok(()) } else { Err(format!("{:?}", response.reply)) }
     }
 
     async fn read(&mut self, key: u32) -> Result<bool, String> {

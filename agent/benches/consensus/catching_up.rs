@@ -10,7 +10,7 @@ use crate::beside::{Row, System};
 use crate::cluster::Cluster;
 use crate::failover::MARKS;
 use crate::load::{Load, Sample, WARM_UP};
-use crate::memory::{forget_peak_of, memory_of};
+use crate::memory::{memory_of, reset_peak};
 
 pub struct Joins {
     pub vms: u32,
@@ -23,7 +23,7 @@ impl Joins {
     const LOADED: &str = "a blank fifth one, while 16 clients write";
     /// Median and 99th percentile write latency, before the member starts and while it catches up.
     const BEFORE: [&str; 2] = ["p50 before it starts", "p99 before it starts"];
-    const MEANWHILE: [&str; 2] = ["p50 while it catches up", "p99 while it catches up"];
+    const DURING: [&str; 2] = ["p50 while it catches up", "p99 while it catches up"];
     const MEMORY: &str = "the leader's memory meanwhile, more than before";
 }
 
@@ -33,41 +33,41 @@ impl Part for Joins {
     }
 
     fn rows(&self) -> Vec<Row> {
-        let [p50, p99] = [0, 1].map(|at| [("meanwhile", Self::MEANWHILE[at]), ("before", Self::BEFORE[at])]);
+        let [p50, p99] = [0, 1].map(|at| [("meanwhile", Self::DURING[at]), ("before", Self::BEFORE[at])]);
         vec![
-            Row::beside_etcd(Self::IDLE, "ms").at_most(0.8, 0.40).worst(500.0),
-            Row::beside_etcd(Self::LOADED, "ms"),
+            Row::versus_etcd(Self::IDLE, "ms").at_most(0.8, 0.40).worst(500.0),
+            Row::versus_etcd(Self::LOADED, "ms"),
             Row::within("the leader's write p50 while a member catches up", "µs", System::Blixard, p50)
                 .at_most(2.0, 1.5),
             Row::within("the leader's write p50 while a member catches up", "µs", System::Etcd, p50),
             Row::within("the leader's write p99 while a member catches up", "µs", System::Blixard, p99)
                 .at_most(3.0, 1.5),
             Row::within("the leader's write p99 while a member catches up", "µs", System::Etcd, p99),
-            Row::beside_etcd(Self::MEMORY, "MB").worst(8.0),
+            Row::versus_etcd(Self::MEMORY, "MB").worst(8.0),
         ]
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
         let mut samples = Samples::default();
         cluster.fill(0..self.vms).await;
-        let (blank, begun) = cluster.join().await;
-        cluster.holds(blank, self.vms - 1).await;
-        samples.add(Self::IDLE, millis(begun.elapsed()));
+        let (new_member, started) = cluster.join().await;
+        cluster.wait_for_key(new_member, self.vms - 1).await;
+        samples.add(Self::IDLE, millis(started.elapsed()));
 
         let leader = cluster.leader().await;
         let load = Load::start(cluster.clients(leader, 16, 4));
         let quiet = Instant::now() + WARM_UP;
         pause(WARM_UP + self.duration).await;
-        forget_peak_of(cluster.pid(leader));
+        reset_peak(cluster.pid(leader));
         let before = memory_of(cluster.pid(leader)).now;
-        let (blank, begun) = cluster.join().await;
-        cluster.holds(blank, self.vms - 1).await;
+        let (new_member, started) = cluster.join().await;
+        cluster.wait_for_key(new_member, self.vms - 1).await;
         let end = Instant::now();
-        samples.add(Self::LOADED, millis(end - begun));
+        samples.add(Self::LOADED, millis(end - started));
         samples.add(Self::MEMORY, memory_of(cluster.pid(leader)).peak - before);
-        let answered = load.end().await;
-        for (names, from, to) in [(Self::BEFORE, quiet, begun), (Self::MEANWHILE, begun, end)] {
-            let Sample { p50, p99, .. } = Sample::between(&answered, from, to);
+        let completed = load.end().await;
+        for (names, from, to) in [(Self::BEFORE, quiet, started), (Self::DURING, started, end)] {
+            let Sample { p50, p99, .. } = Sample::between(&completed, from, to);
             names.into_iter().zip([p50, p99]).for_each(|(name, latency)| samples.add(name, micros(latency)));
         }
         samples
@@ -89,7 +89,7 @@ impl Part for Restarts {
     }
 
     fn rows(&self) -> Vec<Row> {
-        vec![Row::beside_etcd(Self::TOOK, "ms").at_most(0.7, 0.25)]
+        vec![Row::versus_etcd(Self::TOOK, "ms").at_most(0.7, 0.25)]
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
@@ -154,10 +154,10 @@ async fn restarts<C: Cluster>(cluster: &mut C, kills: usize, marks: u32) -> Vec<
         let follower = (leader + 1) % cluster.processes().count();
         cluster.kill(follower);
         cluster.fill(mark..mark + 1).await;
-        let begun = Instant::now();
+        let started = Instant::now();
         cluster.start_member(follower);
-        cluster.holds(follower, mark).await;
-        took.push(millis(begun.elapsed()));
+        cluster.wait_for_key(follower, mark).await;
+        took.push(millis(started.elapsed()));
     }
     took
 }

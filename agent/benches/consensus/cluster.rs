@@ -9,7 +9,7 @@ use blixard_testkit::member::MAX_WAIT;
 use blixard_testkit::process::Process;
 use rustix::process::Pid;
 
-use crate::load::{PATIENCE, RETRY, fill};
+use crate::load::{REQUEST_TIMEOUT, RETRY_INTERVAL, fill};
 
 /// Member names, including those of members that join later.
 pub const NAMES: [&str; 5] = ["alpha", "beta", "gamma", "delta", "epsilon"];
@@ -74,15 +74,15 @@ pub trait Cluster: Sized {
     }
 
     /// Waits until `member` has the VM with this key locally.
-    async fn holds(&self, member: usize, key: u32) {
-        let (begun, mut client) = (Instant::now(), self.client(member));
+    async fn wait_for_key(&self, member: usize, key: u32) {
+        let (started, mut client) = (Instant::now(), self.client(member));
         loop {
-            let seen = tokio::time::timeout(PATIENCE, client.read(key)).await;
+            let seen = tokio::time::timeout(REQUEST_TIMEOUT, client.read(key)).await;
             if matches!(seen, Ok(Ok(true))) {
                 return;
             }
-            assert!(begun.elapsed() < MAX_WAIT, "member {member} has no VM {key}; last answer: {seen:?}");
-            pause(RETRY).await;
+            assert!(started.elapsed() < MAX_WAIT, "member {member} has no VM {key}; last answer: {seen:?}");
+            pause(RETRY_INTERVAL).await;
         }
     }
 

@@ -10,12 +10,12 @@ use blixard_testkit::machine_load::pause;
 use crate::Part;
 use crate::beside::Row;
 use crate::cluster::{Cluster, Setup};
-use crate::load::Persistent;
+use crate::load::RetryingClients;
 
 /// Number of busy-looping threads per CPU.
 const HOGS: usize = 4;
 /// Timeout for each write.
-const PATIENCE: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const SLOW: Duration = Duration::from_millis(20);
 
 pub struct Elections {
@@ -34,8 +34,8 @@ impl Part for Elections {
 
     fn rows(&self) -> Vec<Row> {
         vec![
-            Row::beside_etcd(Self::CHANGES, "in all").at_most(1.0, 0.0).worst(0.0),
-            Row::beside_etcd(Self::WRITES, "a second"),
+            Row::versus_etcd(Self::CHANGES, "in all").at_most(1.0, 0.0).worst(0.0),
+            Row::versus_etcd(Self::WRITES, "a second"),
         ]
     }
 
@@ -44,7 +44,7 @@ impl Part for Elections {
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
-        let mut clients = Persistent::start(cluster, PATIENCE);
+        let mut clients = RetryingClients::start(cluster, WRITE_TIMEOUT);
         let (before, hogs) = (cluster.term().await, Hogs::start());
         clients.count();
         pause(self.duration).await;
@@ -62,13 +62,13 @@ struct Hogs(Arc<AtomicBool>);
 
 impl Hogs {
     fn start() -> Self {
-        let ends = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
         let processors = std::thread::available_parallelism().expect("the system knows its processors").get();
         for _ in 0..HOGS * processors {
-            let ends = ends.clone();
-            std::thread::spawn(move || while !ends.load(Ordering::Relaxed) {});
+            let stop = stop.clone();
+            std::thread::spawn(move || while !stop.load(Ordering::Relaxed) {});
         }
-        Self(ends)
+        Self(stop)
     }
 }
 

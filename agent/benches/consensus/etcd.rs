@@ -58,7 +58,7 @@ impl Etcd {
 
     /// Waits until a majority responds and agrees on a leader among them. Returns the leader and their statuses.
     async fn agreed(&self) -> (usize, Vec<StatusResponse>) {
-        let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+        let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
         loop {
             polls.tick().await;
             let (mut statuses, mut leader) = (Vec::new(), None);
@@ -73,7 +73,7 @@ impl Etcd {
             if let (true, Some(leader)) = (is_agreed && statuses.len() * 2 > self.hosts.len(), leader) {
                 return (leader, statuses);
             }
-            assert!(begun.elapsed() < MAX_WAIT, "etcd has no leader after {MAX_WAIT:?}: {statuses:?}");
+            assert!(started.elapsed() < MAX_WAIT, "etcd has no leader after {MAX_WAIT:?}: {statuses:?}");
         }
     }
 }
@@ -86,9 +86,9 @@ impl Cluster for Etcd {
         let tls = Arc::new(Credentials::write(dir, hosts[0].client.ip()).client());
         let mut cluster = Self { dir: dir.to_owned(), setup, hosts, tls };
         (0..FIRST).for_each(|member| cluster.start_member(member));
-        let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+        let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
         while cluster.agreed().await.1.len() < FIRST {
-            assert!(begun.elapsed() < MAX_WAIT, "a member of etcd does not come up");
+            assert!(started.elapsed() < MAX_WAIT, "a member of etcd does not come up");
             polls.tick().await;
         }
         cluster
@@ -127,9 +127,9 @@ impl Cluster for Etcd {
 
     /// Uses one put per VM.
     async fn declare(&self, clients: Vec<Client>, count: u32, _revision: u32) -> Duration {
-        let begun = Instant::now();
+        let started = Instant::now();
         assert_eq!(fill(clients, 0..count).await, count, "a put failed");
-        begun.elapsed()
+        started.elapsed()
     }
 
     /// Adds the member as a voter immediately, like `etcdctl member add`.
@@ -139,16 +139,16 @@ impl Cluster for Etcd {
         let host = &self.hosts[number];
         let leader = self.client(self.leader().await);
         let request = MemberAddRequest { peers: vec![format!("https://{}", host.peer)] };
-        let (asked, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+        let (requested, mut polls) = (Instant::now(), tokio::time::interval(POLL));
         let add = || call::<_, MemberAddResponse>(&leader.channel, "/etcdserverpb.Cluster/MemberAdd", request.clone());
         // etcd refuses until the members have been connected for a while.
         while let Err(refusal) = add().await {
-            assert!(asked.elapsed() < MAX_WAIT, "no member can be added: {refusal}");
+            assert!(requested.elapsed() < MAX_WAIT, "no member can be added: {refusal}");
             polls.tick().await;
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         self.start_member(number);
-        (number, begun)
+        (number, started)
     }
 }
 

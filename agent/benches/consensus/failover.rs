@@ -8,13 +8,13 @@ use blixard_testkit::machine_load::pause;
 use crate::Part;
 use crate::beside::Row;
 use crate::cluster::{Cluster, Setup, Timers};
-use crate::load::{PATIENCE, Persistent};
+use crate::load::{REQUEST_TIMEOUT, RetryingClients};
 
 /// Settling time after a member has restarted.
 const SETTLE: Duration = Duration::from_secs(1);
 
 /// The defaults in `etcd --help`.
-pub const TIMERS_OF_ETCD: Timers = Timers { election: Duration::from_secs(1), heartbeat: Duration::from_millis(100) };
+pub const ETCD_TIMERS: Timers = Timers { election: Duration::from_secs(1), heartbeat: Duration::from_millis(100) };
 
 pub struct Kills {
     pub kills: usize,
@@ -36,7 +36,7 @@ impl Part for Kills {
     }
 
     fn rows(&self) -> Vec<Row> {
-        let row = Row::beside_etcd(Self::TOOK, "ms");
+        let row = Row::versus_etcd(Self::TOOK, "ms");
         vec![match self.timers {
             None => row.at_most(0.35, 0.20).worst(500.0),
             Some(_) => row.at_most(1.1, 0.9),
@@ -48,14 +48,14 @@ impl Part for Kills {
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
-        let (mut samples, mut clients) = (Samples::default(), Persistent::start(cluster, PATIENCE));
+        let (mut samples, mut clients) = (Samples::default(), RetryingClients::start(cluster, REQUEST_TIMEOUT));
         for kill in (0..).take(self.kills) {
             pause(SETTLE).await;
             let leader = cluster.leader().await;
             let event = Instant::now();
             cluster.kill(leader);
             samples.add(Self::TOOK, millis(clients.first_after(event).await - event));
-            come_back(cluster, leader, kill).await;
+            restart_and_catch_up(cluster, leader, kill).await;
         }
         samples
     }
@@ -75,11 +75,11 @@ impl Part for Stops {
     }
 
     fn rows(&self) -> Vec<Row> {
-        vec![Row::beside_etcd(Self::GAP, "ms").at_most(1.0, 1.0).worst(10.0)]
+        vec![Row::versus_etcd(Self::GAP, "ms").at_most(1.0, 1.0).worst(10.0)]
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
-        let (mut samples, mut clients) = (Samples::default(), Persistent::start(cluster, PATIENCE));
+        let (mut samples, mut clients) = (Samples::default(), RetryingClients::start(cluster, REQUEST_TIMEOUT));
         for stop in (0..).take(self.stops) {
             pause(SETTLE).await;
             let leader = cluster.leader().await;
@@ -87,7 +87,7 @@ impl Part for Stops {
             let event = Instant::now();
             cluster.stop(leader);
             samples.add(Self::GAP, millis(clients.longest_gap(event, SETTLE).await));
-            come_back(cluster, leader, stop).await;
+            restart_and_catch_up(cluster, leader, stop).await;
         }
         samples
     }
@@ -108,12 +108,12 @@ impl Part for Crashes {
     }
 
     fn rows(&self) -> Vec<Row> {
-        vec![Row::beside_etcd(Self::TOOK, "ms").at_most(1.0, 0.4)]
+        vec![Row::versus_etcd(Self::TOOK, "ms").at_most(1.0, 0.4)]
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
         cluster.fill(0..self.vms).await;
-        let (mut samples, mut clients) = (Samples::default(), Persistent::start(cluster, PATIENCE));
+        let (mut samples, mut clients) = (Samples::default(), RetryingClients::start(cluster, REQUEST_TIMEOUT));
         for _ in 0..self.kills {
             clients.first_after(Instant::now()).await;
             pause(SETTLE).await;
@@ -131,9 +131,9 @@ impl Part for Crashes {
 pub const MARKS: u32 = 1_000_000;
 
 /// Restarts a member and waits until it has caught up.
-async fn come_back<C: Cluster>(cluster: &mut C, member: usize, number: u32) {
+async fn restart_and_catch_up<C: Cluster>(cluster: &mut C, member: usize, number: u32) {
     let mark = MARKS + number;
     cluster.fill(mark..mark + 1).await;
     cluster.start_member(member);
-    cluster.holds(member, mark).await;
+    cluster.wait_for_key(member, mark).await;
 }

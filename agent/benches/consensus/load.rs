@@ -19,13 +19,13 @@ pub const BYTES: usize = 256;
 /// How long clients write before measurement starts.
 pub const WARM_UP: Duration = Duration::from_millis(500);
 /// Request timeout while members stop and start.
-pub const PATIENCE: Duration = Duration::from_millis(50);
-pub const RETRY: Duration = Duration::from_millis(2);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(50);
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The timing of a completed request.
 #[derive(Clone, Copy, Debug)]
-pub struct Answered {
-    pub asked: Instant,
+pub struct Completion {
+    pub started: Instant,
     pub at: Instant,
 }
 
@@ -39,9 +39,9 @@ pub struct Sample {
 
 impl Sample {
     /// Summarises the requests that started and completed between `begin` and `end`.
-    pub fn between(answered: &[Answered], begin: Instant, end: Instant) -> Self {
-        let counts = answered.iter().filter(|one| one.asked >= begin && one.at <= end);
-        let mut latencies: Vec<_> = counts.map(|one| one.at - one.asked).collect();
+    pub fn between(completed: &[Completion], begin: Instant, end: Instant) -> Self {
+        let counts = completed.iter().filter(|one| one.started >= begin && one.at <= end);
+        let mut latencies: Vec<_> = counts.map(|one| one.at - one.started).collect();
         assert!(!latencies.is_empty(), "nothing was answered within {:?}", end - begin);
         latencies.sort_unstable();
         Self {
@@ -54,32 +54,32 @@ impl Sample {
 
 /// Clients that write keys in sequence. A failed write panics.
 pub struct Load {
-    clients: JoinSet<Vec<Answered>>,
-    ends: Arc<AtomicBool>,
+    clients: JoinSet<Vec<Completion>>,
+    stop: Arc<AtomicBool>,
 }
 
 impl Load {
     pub fn start<C: Client>(clients: Vec<C>) -> Self {
-        let (next, ends) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicBool::new(false)));
+        let (next, stop) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicBool::new(false)));
         let clients = clients.into_iter().map(|mut client| {
-            let (next, ends) = (next.clone(), ends.clone());
+            let (next, stop) = (next.clone(), stop.clone());
             async move {
-                let mut answered = Vec::new();
-                while !ends.load(Ordering::Relaxed) {
-                    let asked = Instant::now();
+                let mut completed = Vec::new();
+                while !stop.load(Ordering::Relaxed) {
+                    let started = Instant::now();
                     let key = next.fetch_add(1, Ordering::Relaxed) % KEYS;
                     client.write(key).await.unwrap_or_else(|error| panic!("a write failed: {error}"));
-                    answered.push(Answered { asked, at: Instant::now() });
+                    completed.push(Completion { started, at: Instant::now() });
                 }
-                answered
+                completed
             }
         });
-        Self { clients: clients.collect(), ends }
+        Self { clients: clients.collect(), stop }
     }
 
     /// Stops the clients and returns all completed requests.
-    pub async fn end(self) -> Vec<Answered> {
-        self.ends.store(true, Ordering::Relaxed);
+    pub async fn end(self) -> Vec<Completion> {
+        self.stop.store(true, Ordering::Relaxed);
         self.clients.join_all().await.concat()
     }
 }
@@ -89,8 +89,8 @@ pub async fn run<C: Client>(clients: Vec<C>, duration: Duration) -> (Sample, usi
     let load = Load::start(clients);
     let begin = Instant::now() + WARM_UP;
     pause(WARM_UP + duration).await;
-    let answered = load.end().await;
-    (Sample::between(&answered, begin, begin + duration), answered.len())
+    let completed = load.end().await;
+    (Sample::between(&completed, begin, begin + duration), completed.len())
 }
 
 /// Writes each key once, stopping at the first failure. All keys below the returned one are written.
@@ -117,48 +117,48 @@ pub async fn fill<C: Client>(clients: Vec<C>, keys: Range<u32>) -> u32 {
 /// Reads keys in sequence with one client for `duration`.
 pub async fn read<C: Client>(mut client: C, keys: Range<u32>, duration: Duration) -> Sample {
     let begin = Instant::now() + WARM_UP;
-    let mut answered = Vec::new();
+    let mut completed = Vec::new();
     for key in keys.cycle() {
-        let asked = Instant::now();
-        if asked > begin + duration {
+        let started = Instant::now();
+        if started > begin + duration {
             break;
         }
         assert_eq!(client.read(key).await, Ok(true), "VM {key} was written");
-        answered.push(Answered { asked, at: Instant::now() });
+        completed.push(Completion { started, at: Instant::now() });
     }
-    Sample::between(&answered, begin, begin + duration)
+    Sample::between(&completed, begin, begin + duration)
 }
 
 /// One client per member that writes continuously and retries on every error.
-pub struct Persistent {
-    answers: mpsc::UnboundedReceiver<Answered>,
+pub struct RetryingClients {
+    completions: mpsc::UnboundedReceiver<Completion>,
     _clients: JoinSet<()>,
 }
 
-impl Persistent {
+impl RetryingClients {
     /// Starts the clients with the given request timeout.
-    pub fn start<C: Cluster>(cluster: &mut C, patience: Duration) -> Self {
-        let (tell, answers) = mpsc::unbounded_channel();
+    pub fn start<C: Cluster>(cluster: &mut C, timeout: Duration) -> Self {
+        let (sender, completions) = mpsc::unbounded_channel();
         let clients = (0..cluster.processes().count()).zip(0..).map(|(member, key)| {
-            let (tell, mut client) = (tell.clone(), cluster.client(member));
+            let (sender, mut client) = (sender.clone(), cluster.client(member));
             async move {
                 loop {
-                    let asked = Instant::now();
-                    match tokio::time::timeout(patience, client.write(key)).await {
-                        Ok(Ok(())) => _ = tell.send(Answered { asked, at: Instant::now() }),
-                        Ok(Err(_)) | Err(_) => pause(RETRY).await,
+                    let started = Instant::now();
+                    match tokio::time::timeout(timeout, client.write(key)).await {
+                        Ok(Ok(())) => _ = sender.send(Completion { started, at: Instant::now() }),
+                        Ok(Err(_)) | Err(_) => pause(RETRY_INTERVAL).await,
                     }
                 }
             }
         });
-        Self { _clients: clients.collect(), answers }
+        Self { _clients: clients.collect(), completions }
     }
 
     /// Returns the completion time of the first write that started after `event`.
     pub async fn first_after(&mut self, event: Instant) -> Instant {
         loop {
-            let Answered { asked, at } = self.next().await;
-            if asked >= event {
+            let Completion { started, at } = self.next().await;
+            if started >= event {
                 return at;
             }
         }
@@ -168,19 +168,19 @@ impl Persistent {
     pub async fn longest_gap(&mut self, event: Instant, longer: Duration) -> Duration {
         let (end, mut last, mut longest) = (Instant::now() + longer, event, Duration::ZERO);
         while last < end {
-            let Answered { at, .. } = self.next().await;
+            let Completion { at, .. } = self.next().await;
             (longest, last) = (longest.max(at.saturating_duration_since(last)), last.max(at));
         }
         longest
     }
 
-    async fn next(&mut self) -> Answered {
-        let answered = tokio::time::timeout(MAX_WAIT, self.answers.recv()).await;
-        answered.expect("a write is answered again").expect("the clients go on")
+    async fn next(&mut self) -> Completion {
+        let completed = tokio::time::timeout(MAX_WAIT, self.completions.recv()).await;
+        completed.expect("a write is answered again").expect("the clients go on")
     }
 
     /// Returns the number of writes completed since the previous call.
     pub fn count(&mut self) -> usize {
-        std::iter::from_fn(|| self.answers.try_recv().ok()).count()
+        std::iter::from_fn(|| self.completions.try_recv().ok()).count()
     }
 }

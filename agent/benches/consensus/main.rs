@@ -115,13 +115,13 @@ trait Part {
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    if let [verb, program, arguments @ ..] = &arguments[..]
-        && verb == slow::VERB
+    if let [subcommand, program, arguments @ ..] = &arguments[..]
+        && subcommand == slow::SUBCOMMAND
     {
-        slow::become_slow(program, arguments);
+        slow::exec_with_filter(program, arguments);
     }
-    if let Some(ended) = blixard_testkit::member::be_member() {
-        return ended;
+    if let Some(exit_code) = blixard_testkit::member::be_member() {
+        return exit_code;
     }
     let options = Options::parse();
     let Some(version) = Etcd::version() else {
@@ -132,11 +132,11 @@ fn main() -> ExitCode {
     println!("{} rounds; medians, and [least to most]", options.rounds);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("the system has threads to spare");
-    let mut holds = true;
+    let mut passed = true;
     for part in &options.parts {
-        holds &= runtime.block_on(options.measure(*part));
+        passed &= runtime.block_on(options.measure(*part));
     }
-    if holds { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 impl Options {
@@ -147,18 +147,18 @@ impl Options {
         match part {
             PartName::Writes => {
                 let delay = Some(Duration::from_micros(self.slow)).filter(|delay| !delay.is_zero());
-                let mut holds = true;
+                let mut passed = true;
                 for slow in [None].into_iter().filter(|_| !self.only_slow).chain(delay.map(Some)) {
                     let clients = self.clients.clone();
-                    holds &= alternate(&writes::Writes { clients, duration, slow }, rounds).await;
+                    passed &= alternate(&writes::Writes { clients, duration, slow }, rounds).await;
                 }
-                holds
+                passed
             }
             PartName::Manifest => alternate(&requests::OneManifest { times: kills }, rounds).await,
             PartName::Reads => alternate(&requests::Reads { vms, duration }, rounds).await,
             PartName::Kills => alternate(&failover::Kills { kills, timers: None }, rounds).await,
             PartName::Timers => {
-                let timers = Some(failover::TIMERS_OF_ETCD);
+                let timers = Some(failover::ETCD_TIMERS);
                 alternate(&failover::Kills { kills, timers }, rounds).await
             }
             PartName::Stops => alternate(&failover::Stops { stops: kills }, rounds).await,

@@ -34,10 +34,10 @@ impl Part for Memory {
 
     fn rows(&self) -> Vec<Row> {
         vec![
-            Row::beside_etcd(Self::IDLE, "MB").at_most(0.8, 0.45),
-            Row::beside_etcd(Self::PEAK, "MB").at_most(0.6, 0.30),
-            Row::beside_etcd(Self::FULL, "MB"),
-            Row::beside_etcd(Self::AGAIN, "MB").at_most(0.6, 0.40),
+            Row::versus_etcd(Self::IDLE, "MB").at_most(0.8, 0.45),
+            Row::versus_etcd(Self::PEAK, "MB").at_most(0.6, 0.30),
+            Row::versus_etcd(Self::FULL, "MB"),
+            Row::versus_etcd(Self::AGAIN, "MB").at_most(0.6, 0.40),
             Row::within("more than idle", "bytes", System::Blixard, [("a VM", Self::PER_VM), ("record", Self::RECORD)])
                 .at_most(3.0, 1.5),
             Row::within("more than idle", "bytes", System::Etcd, [("a key", Self::PER_VM), ("record", Self::RECORD)]),
@@ -61,7 +61,7 @@ impl Part for Memory {
         samples.add(Self::RECORD, BYTES as f64);
         cluster.stop(leader);
         cluster.start_member(leader);
-        cluster.holds(leader, self.vms - 1).await;
+        cluster.wait_for_key(leader, self.vms - 1).await;
         pause(SETTLE).await;
         samples.add(Self::AGAIN, memory_of(cluster.pid(leader)).now);
         samples
@@ -87,6 +87,6 @@ pub fn memory_of(process: Pid) -> Resident {
 }
 
 /// Resets the peak to the current usage.
-pub fn forget_peak_of(process: Pid) {
+pub fn reset_peak(process: Pid) {
     std::fs::write(format!("/proc/{process}/clear_refs"), "5").expect("a child's peak can be forgotten");
 }

@@ -24,7 +24,7 @@ impl Part for OneManifest {
     }
 
     fn rows(&self) -> Vec<Row> {
-        vec![Row::beside_etcd(Self::TOOK, "ms").at_most(0.5, 0.1)]
+        vec![Row::versus_etcd(Self::TOOK, "ms").at_most(0.5, 0.1)]
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
@@ -57,13 +57,13 @@ impl Part for Reads {
     }
 
     fn rows(&self) -> Vec<Row> {
-        vec![Row::beside_etcd(Self::P50, "µs").at_most(0.7, 0.45), Row::beside_etcd(Self::P99, "µs")]
+        vec![Row::versus_etcd(Self::P50, "µs").at_most(0.7, 0.45), Row::versus_etcd(Self::P99, "µs")]
     }
 
     async fn run<C: Cluster>(&self, cluster: &mut C) -> Samples {
         cluster.fill(0..self.vms).await;
         let member = 0;
-        cluster.holds(member, self.vms - 1).await;
+        cluster.wait_for_key(member, self.vms - 1).await;
         let sample = load::read(cluster.client(member), 0..self.vms, self.duration).await;
         let mut samples = Samples::default();
         samples.add(Self::P50, micros(sample.p50));

@@ -22,7 +22,7 @@ use rustix::net::{
 };
 
 /// The subcommand with which the benchmark re-executes itself to wrap the slowed program.
-pub const VERB: &str = "with-slow-sync";
+pub const SUBCOMMAND: &str = "with-slow-sync";
 /// Maximum number of sync calls per program that are delayed concurrently.
 const THREADS: usize = 8;
 const SYNCS: [libc::c_long; 4] = [libc::SYS_fsync, libc::SYS_fdatasync, libc::SYS_sync_file_range, libc::SYS_msync];
@@ -32,7 +32,7 @@ pub fn start(mut command: Command, log: &Path, slow: Option<Duration>) -> Proces
     let supervisor = slow.map(|delay| SlowSync::wrap(&mut command, delay));
     let process = Process::start(command, log);
     if let Some(supervisor) = supervisor {
-        supervisor.attend();
+        supervisor.supervise();
     }
     process
 }
@@ -48,23 +48,23 @@ impl SlowSync {
     fn wrap(command: &mut Command, delay: Duration) -> Self {
         let (socket, theirs) = UnixStream::pair().expect("the system has a socket to spare");
         let mut bench = Command::new(std::env::current_exe().expect("the bench knows its own path"));
-        bench.arg(VERB).stdin(Stdio::from(OwnedFd::from(theirs)));
+        bench.arg(SUBCOMMAND).stdin(Stdio::from(OwnedFd::from(theirs)));
         *command = wrap(bench, command);
         Self { socket, delay }
     }
 
     /// Receives the seccomp listener from the program and delays its sync calls until it exits.
-    fn attend(self) {
+    fn supervise(self) {
         let listener = Arc::new(receive(&self.socket));
         for _ in 0..THREADS {
             let (listener, delay) = (listener.clone(), self.delay);
-            std::thread::spawn(move || hold(&listener, delay));
+            std::thread::spawn(move || delay_syncs(&listener, delay));
         }
     }
 }
 
 /// Runs in the child: installs the filter, sends the listener to the parent and executes `program`.
-pub fn become_slow(program: &str, arguments: &[String]) -> ! {
+pub fn exec_with_filter(program: &str, arguments: &[String]) -> ! {
     rustix::thread::set_no_new_privs(true).expect("a program may give privileges up");
     send(&install());
     let error = Command::new(program).args(arguments).stdin(Stdio::null()).exec();
@@ -116,7 +116,7 @@ fn receive(socket: &UnixStream) -> OwnedFd {
 }
 
 /// Resumes each sync call after `delay`. Returns when the program has exited.
-fn hold(listener: &OwnedFd, delay: Duration) {
+fn delay_syncs(listener: &OwnedFd, delay: Duration) {
     // Otherwise the kernel may round each delay up by 50 µs.
     let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1000));
     loop {
@@ -134,8 +134,8 @@ fn hold(listener: &OwnedFd, delay: Duration) {
             continue;
         }
         std::thread::sleep(delay);
-        let go_on = u32::try_from(libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE).expect("it is one bit");
-        let response = libc::seccomp_notif_resp { id: request.id, val: 0, error: 0, flags: go_on };
+        let resume = u32::try_from(libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE).expect("it is one bit");
+        let response = libc::seccomp_notif_resp { id: request.id, val: 0, error: 0, flags: resume };
         // SAFETY: the kernel reads one `seccomp_notif_resp` from the pointer. A failure means the caller has exited.
         unsafe { libc::ioctl(listener.as_raw_fd(), SEND, &raw const response) };
     }

@@ -59,7 +59,7 @@ impl Part for Writes {
     fn rows(&self) -> Vec<Row> {
         let all = LOADS.iter().flat_map(|(clients, _)| Measure::ALL.map(|measure| (*clients, measure)));
         let row = |(clients, measure): (usize, Measure)| {
-            let row = Row::beside_etcd(measure.of(clients), measure.unit());
+            let row = Row::versus_etcd(measure.of(clients), measure.unit());
             match (self.slow.is_some(), clients, measure) {
                 (false, 1, Measure::P50) => row.at_most(0.80, 0.50),
                 (false, 1, Measure::P99) => row.at_most(0.80, 0.45),

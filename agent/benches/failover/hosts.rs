@@ -27,7 +27,7 @@ use crate::servers::Servers;
 const AGENT: &str = "BLIXARD_HOST_AGENT";
 const FENCE: &str = "BLIXARD_HOST_FENCE";
 /// Interval at which conditions are polled.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A host's directory, and its processes while they run.
 pub struct Host {
@@ -36,7 +36,7 @@ pub struct Host {
 }
 
 /// Runs the agent or fence if [`Host::start`] started this process, and returns its exit status. Otherwise `None`.
-pub fn be_host() -> Option<ExitCode> {
+pub fn run_if_host() -> Option<ExitCode> {
     if let Some(dir) = std::env::var_os(FENCE).map(PathBuf::from) {
         let settings = FenceSettings {
             socket: fence::socket_path(&dir.join("run")),
@@ -47,7 +47,7 @@ pub fn be_host() -> Option<ExitCode> {
         return Some(fence::run(settings).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS));
     }
     let dir = PathBuf::from(std::env::var_os(AGENT)?);
-    let units = || NotedUnits { dir: dir.clone(), observed: Mutex::default(), changes: watch::Sender::new(0) };
+    let units = || FakeUnits { dir: dir.clone(), observed: Mutex::default(), changes: watch::Sender::new(0) };
     let connect = |_| std::future::ready(Ok(units()));
     Some(blixard_daemon::agent::run(&dir.join("config.toml"), AgentOptions::default(), connect))
 }
@@ -120,39 +120,39 @@ impl Host {
 }
 
 /// Polls until the closure returns a value.
-pub async fn until<T>(what: &str, look: impl Fn() -> Option<T>) -> T {
-    let begun = Instant::now();
+pub async fn until<T>(what: &str, poll: impl Fn() -> Option<T>) -> T {
+    let started = Instant::now();
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(begun.elapsed() < MAX_WAIT, "waited {MAX_WAIT:?} for {what}");
-        pause(LOOK).await;
+        assert!(started.elapsed() < MAX_WAIT, "waited {MAX_WAIT:?} for {what}");
+        pause(POLL_INTERVAL).await;
     }
 }
 
 /// Fake units that run as soon as they are started and disappear with the agent.
-struct NotedUnits {
+struct FakeUnits {
     dir: PathBuf,
     observed: Mutex<Observed>,
     changes: watch::Sender<u64>,
 }
 
-impl NotedUnits {
+impl FakeUnits {
     async fn allow(&self, vm: &VmUnit, epoch: NodeEpoch) {
         let (instance, generation) = (vm.instance.clone(), vm.generation);
         let allowed = call_fence(&self.dir.join("run"), FenceRequest::Allow { epoch, instance, generation }).await;
         assert!(matches!(allowed, Ok(FenceReply::Done)), "the fence doesn't let {} start: {allowed:?}", vm.instance);
     }
 
-    fn note(&self, vm: &VmUnit) {
+    fn record_start(&self, vm: &VmUnit) {
         let line = format!("{} {}\n", vm.instance, boot_time::now().0);
         let noted = File::options().create(true).append(true).open(self.dir.join("starts"));
         noted.and_then(|mut file| file.write_all(line.as_bytes())).expect("the folder can be written");
     }
 }
 
-impl Units for NotedUnits {
+impl Units for FakeUnits {
     async fn observe(&self) -> Result<Observed, UnitsError> {
         Ok(self.observed.lock().expect("nothing panics while it holds this lock").clone())
     }
@@ -172,7 +172,7 @@ impl Units for NotedUnits {
         let vms = &mut self.observed.lock().expect("nothing panics while it holds this lock").vms;
         match change {
             UnitChange::StartVm(vm, ..) | UnitChange::UpdateVm(vm, _) => {
-                self.note(vm);
+                self.record_start(vm);
                 let phase = UnitPhase::Running;
                 let seen = ObservedVm { phase, installed: Some(vm.clone()), restarts: 0, last_exit: None };
                 vms.insert(vm.instance.clone(), seen);

@@ -71,18 +71,18 @@ trait Part {
 }
 
 fn main() -> ExitCode {
-    if let Some(ended) = blixard_testkit::member::be_member().or_else(hosts::be_host) {
-        return ended;
+    if let Some(exit_code) = blixard_testkit::member::be_member().or_else(hosts::run_if_host) {
+        return exit_code;
     }
     let options = Options::parse();
     println!("3 servers on loopback, with TLS; {} rounds; medians, and [least to most]", options.rounds);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("the system has threads to spare");
-    let mut holds = true;
+    let mut passed = true;
     for part in &options.parts {
-        holds &= runtime.block_on(options.measure(*part));
+        passed &= runtime.block_on(options.measure(*part));
     }
-    if holds { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 impl Options {
@@ -95,7 +95,7 @@ impl Options {
                 repeat(&heartbeats::Heartbeats { hosts: hosts.unwrap_or(5000), duration }, rounds).await
             }
             PartName::Manifest => repeat(&manifest::Large { hosts: hosts.unwrap_or(1000), vms }, rounds).await,
-            PartName::Takeover => repeat(&takeover::Takeover { losses }, rounds).await,
+            PartName::Takeover => repeat(&takeover::Failover { losses }, rounds).await,
         }
     }
 }

@@ -11,17 +11,17 @@ pub struct Round {
 
 /// The statistic that is compared with the threshold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Judged {
+enum Statistic {
     Median,
-    Most,
-    Least,
+    Max,
+    Min,
 }
 
 /// One metric and its targets.
 pub struct Row {
     what: &'static str,
     unit: &'static str,
-    targets: Vec<(Judged, Target)>,
+    targets: Vec<(Statistic, Target)>,
 }
 
 impl Row {
@@ -30,20 +30,20 @@ impl Row {
     }
 
     /// Sets a target for the median over all rounds.
-    pub fn median_at_most(self, gate: f64, goal: f64) -> Self {
-        self.with(Judged::Median, Target::AtMost { threshold: gate, goal })
+    pub fn median_at_most(self, threshold: f64, goal: f64) -> Self {
+        self.with(Statistic::Median, Target::AtMost { threshold, goal })
     }
 
-    pub fn each_at_most(self, gate: f64, goal: f64) -> Self {
-        self.with(Judged::Most, Target::AtMost { threshold: gate, goal })
+    pub fn each_at_most(self, threshold: f64, goal: f64) -> Self {
+        self.with(Statistic::Max, Target::AtMost { threshold, goal })
     }
 
-    pub fn each_at_least(self, gate: f64, goal: f64) -> Self {
-        self.with(Judged::Least, Target::AtLeast { threshold: gate, goal })
+    pub fn each_at_least(self, threshold: f64, goal: f64) -> Self {
+        self.with(Statistic::Min, Target::AtLeast { threshold, goal })
     }
 
-    fn with(mut self, judged: Judged, target: Target) -> Self {
-        self.targets.push((judged, target));
+    fn with(mut self, statistic: Statistic, target: Target) -> Self {
+        self.targets.push((statistic, target));
         self
     }
 
@@ -56,25 +56,25 @@ impl Row {
         }
         println!("{}, {}", self.what, self.unit);
         print_numbers("all", &numbers);
-        let mut all_hold = true;
-        for (judged, target) in &self.targets {
-            let (shown, number) = match judged {
-                Judged::Median => ("median", median(&numbers)),
-                Judged::Most => ("most", bounds(&numbers).1),
-                Judged::Least => ("least", bounds(&numbers).0),
+        let mut all_passed = true;
+        for (statistic, target) in &self.targets {
+            let (shown, number) = match statistic {
+                Statistic::Median => ("median", median(&numbers)),
+                Statistic::Max => ("most", bounds(&numbers).1),
+                Statistic::Min => ("least", bounds(&numbers).0),
             };
-            let (holds, verdict) = target.verdict(number);
+            let (passed, verdict) = target.verdict(number);
             println!("    {shown:<10} {:>10}{verdict}", show(number));
-            all_hold &= holds;
+            all_passed &= passed;
         }
-        all_hold
+        all_passed
     }
 }
 
 /// Prints all rows. Returns whether every measured threshold is met.
 pub fn print(title: &str, rows: &[Row], rounds: &[Round]) -> bool {
     println!("\n{title}");
-    let holds = rows.iter().filter(|row| !row.print(rounds)).count() == 0;
+    let passed = rows.iter().filter(|row| !row.print(rounds)).count() == 0;
     print_conditions(rounds.iter().map(|round| &round.conditions));
-    holds
+    passed
 }

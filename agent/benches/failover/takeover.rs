@@ -18,17 +18,17 @@ const HOSTS: u32 = 20;
 /// Name of the VM in the single-VM measurement.
 const ONE: &str = "one";
 
-pub struct Takeover {
+pub struct Failover {
     pub losses: usize,
 }
 
-impl Takeover {
+impl Failover {
     const ONE: &str = "its only VM is started elsewhere, after the end of its lease";
     const FIRST: &str = "the first of 200 VMs is started elsewhere";
     const LAST: &str = "the last of 200 VMs is, on one of 20 hosts";
 }
 
-impl Part for Takeover {
+impl Part for Failover {
     fn title(&self) -> String {
         format!("{} losses of a host with one VM a round, and one of a host with {VMS}", self.losses)
     }

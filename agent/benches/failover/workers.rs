@@ -29,7 +29,7 @@ use crate::servers::Servers;
 /// Number of workers that join concurrently.
 const JOINING: usize = 16;
 /// As on real hosts: the renewal timeout, and how many renewals may fail before another server is tried.
-const MAX_ANSWER: Duration = Duration::from_secs(1);
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_MISSES: usize = 4;
 
 /// A lease renewal stream to one server.
@@ -56,12 +56,12 @@ struct Link {
 }
 
 impl Link {
-    fn asked(&self) -> &Channel {
+    fn current(&self) -> &Channel {
         &self.servers[self.at]
     }
 
     /// Switches to the next server.
-    fn pass(&mut self) {
+    fn advance(&mut self) {
         self.at = (self.at + 1) % self.servers.len();
     }
 }
@@ -89,8 +89,8 @@ impl Workers {
             running.spawn(worker.renew(calls.clone(), period));
         }
         let mut following = stream::iter(followed).map(follow).buffer_unordered(JOINING);
-        while let Some(told) = following.next().await {
-            running.spawn(hear(told));
+        while let Some(assignments) = following.next().await {
+            running.spawn(drain(assignments));
         }
         Self { calls, _running: running }
     }
@@ -113,14 +113,14 @@ impl Worker {
         let Reply::Admitted { node, .. } = commands.forward(&mut by, Command::Admit(new)).await else {
             panic!("host {number} is not admitted");
         };
-        let tls = credentials(&identity(&servers.identity, by.asked(), &key, node, request).await);
+        let tls = credentials(&identity(&servers.identity, by.current(), &key, node, request).await);
         let channel = |member: &Member| connect_from(address(number), member.address, tls.clone());
         let mut link = Link { servers: servers.members.iter().map(channel).collect(), at: by.at };
         commands.forward(&mut link, register(node, reached)).await;
         let nonce = Nonce(random());
         commands.forward(&mut link, Command::Arm { node, expected: NodeEpoch(0), nonce, machine: None }).await;
         link.at = usize::try_from(node.0).expect("it is small") % servers.members.len();
-        let followed = link.asked().clone();
+        let followed = link.current().clone();
         // Close unused connections, as real hosts do.
         link = Link { servers: servers.members.iter().map(channel).collect(), ..link };
         link.servers[link.at] = followed.clone();
@@ -128,7 +128,7 @@ impl Worker {
         if link.at == by.at {
             let others = servers.members.len() - 1;
             let turns = usize::try_from(node.0).expect("it is small") / servers.members.len() % others;
-            (0..=turns).for_each(|_| link.pass());
+            (0..=turns).for_each(|_| link.advance());
         }
         Self { followed, link, epoch: NodeEpoch(1) }
     }
@@ -140,8 +140,8 @@ impl Worker {
         let (mut renewals, mut misses) = (None, 0);
         loop {
             due.tick().await;
-            let asked = tokio::time::timeout(MAX_ANSWER, self.ask(renewals.take())).await;
-            let (count, after) = match asked {
+            let response = tokio::time::timeout(RENEWAL_TIMEOUT, self.renew_once(renewals.take())).await;
+            let (count, after) = match response {
                 Ok(Ok((kept, lease_reply::Result::Granted(_)))) => {
                     renewals = Some(kept);
                     (&calls.granted, 0)
@@ -155,16 +155,16 @@ impl Worker {
             count.fetch_add(1, Ordering::Relaxed);
             misses = after % MAX_MISSES;
             if after == MAX_MISSES {
-                self.link.pass();
+                self.link.advance();
             }
         }
     }
 
     /// Renews the lease once, reusing the previous stream if there is one.
-    async fn ask(&self, last: Option<Renewals>) -> Result<(Renewals, lease_reply::Result), String> {
+    async fn renew_once(&self, last: Option<Renewals>) -> Result<(Renewals, lease_reply::Result), String> {
         let (requests, mut replies) = match last {
             Some(last) => last,
-            None => self.begin_to_renew().await?,
+            None => self.open_lease_stream().await?,
         };
         let request = LeaseRequest { epoch: self.epoch.0, agent: None };
         requests.send(request).await.map_err(|error| error.to_string())?;
@@ -173,8 +173,8 @@ impl Worker {
         Ok(((requests, replies), result))
     }
 
-    async fn begin_to_renew(&self) -> Result<Renewals, String> {
-        let mut client = ready(self.link.asked()).await?;
+    async fn open_lease_stream(&self) -> Result<Renewals, String> {
+        let mut client = ready(self.link.current()).await?;
         let (requests, to_send) = mpsc::channel(1);
         let path = PathAndQuery::from_static("/blixard.peer.v1.Peer/Lease");
         let request = tonic::Request::new(ReceiverStream::new(to_send));
@@ -185,26 +185,26 @@ impl Worker {
 
 /// Opens the assignment stream. Like a real host, retries while the server has too many handshakes in progress.
 async fn follow(server: Channel) -> Streaming<FollowReply> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
-        match ask_to_follow(&server).await {
-            Ok(told) => return told,
-            Err(error) => assert!(begun.elapsed() < MAX_WAIT, "no server tells a host what to do: {error}"),
+        match open_follow_stream(&server).await {
+            Ok(assignments) => return assignments,
+            Err(error) => assert!(started.elapsed() < MAX_WAIT, "no server tells a host what to do: {error}"),
         }
         pause(POLL).await;
     }
 }
 
-async fn ask_to_follow(server: &Channel) -> Result<Streaming<FollowReply>, String> {
+async fn open_follow_stream(server: &Channel) -> Result<Streaming<FollowReply>, String> {
     let mut client = ready(server).await?;
     let (path, codec) = (PathAndQuery::from_static("/blixard.peer.v1.Peer/Follow"), tonic_prost::ProstCodec::default());
-    let told = client.server_streaming(tonic::Request::new(FollowRequest {}), path, codec).await;
-    told.map(tonic::Response::into_inner).map_err(|status| status.to_string())
+    let assignments = client.server_streaming(tonic::Request::new(FollowRequest {}), path, codec).await;
+    assignments.map(tonic::Response::into_inner).map_err(|status| status.to_string())
 }
 
 /// Drains the assignment stream, which never carries a change.
-async fn hear(mut told: Streaming<FollowReply>) {
-    while told.message().await.expect("a server goes on").is_some() {}
+async fn drain(mut assignments: Streaming<FollowReply>) {
+    while assignments.message().await.expect("a server goes on").is_some() {}
 }
 
 /// Sends one host's commands to the cluster in sequence.
@@ -222,9 +222,9 @@ impl Commands<'_> {
         let (client, sequence) = (self.client, self.sequence);
         let until = self.applied.load(Ordering::Relaxed) + SESSION_WINDOW;
         let request = Request::new(client, sequence, sequence, until);
-        let (begun, command) = (Instant::now(), encode(request, command));
+        let (started, command) = (Instant::now(), encode(request, command));
         loop {
-            match forward(link.asked(), command.clone()).await {
+            match forward(link.current(), command.clone()).await {
                 Ok(Ok(CommandResponse { reply: Reply::Refused(why), .. }) | Err(why)) => {
                     panic!("a host is refused: {why}")
                 }
@@ -232,10 +232,10 @@ impl Commands<'_> {
                     self.applied.fetch_max(index, Ordering::Relaxed);
                     return reply;
                 }
-                Err(error) => assert!(begun.elapsed() < MAX_WAIT, "the leader takes nothing of a host: {error}"),
+                Err(error) => assert!(started.elapsed() < MAX_WAIT, "the leader takes nothing of a host: {error}"),
             }
             pause(POLL).await;
-            link.pass();
+            link.advance();
         }
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tonic::{Code, Status};
 
 use super::Client;
-use crate::error::AskError;
+use crate::error::CliError;
 
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for the last output of a removed VM.
@@ -19,7 +19,7 @@ pub const LAST_OUTPUT_DELAY: Duration = Duration::from_secs(1);
 pub const BROKEN_PIPE: u8 = 128 + 13;
 
 /// Resolves when the reader closes standard output, even if nothing is written. Never resolves for a regular file.
-pub async fn reader_gone() {
+pub async fn stdout_closed() {
     let (gone, is_gone) = oneshot::channel();
     // The thread exits with the process. Registering the descriptor with tokio would require making it non-blocking.
     std::thread::spawn(move || {
@@ -37,17 +37,19 @@ pub async fn reader_gone() {
 }
 
 /// Runs `work` to completion. Returns `None` if standard output is closed first.
-pub async fn while_read<T>(work: impl Future<Output = T>) -> Option<T> {
+pub async fn until_stdout_closed<T>(work: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
         result = work => Some(result),
-        () = reader_gone() => None,
+        () = stdout_closed() => None,
     }
 }
 
 /// Runs a command whose only purpose is its output, and treats a closed standard output as success.
-pub async fn for_reader(command: impl Future<Output = Result<ExitCode, AskError>>) -> Result<ExitCode, AskError> {
-    while_read(Box::pin(command)).await.unwrap_or(Ok(ExitCode::SUCCESS))
+pub async fn run_until_stdout_closed(
+    command: impl Future<Output = Result<ExitCode, CliError>>,
+) -> Result<ExitCode, CliError> {
+    until_stdout_closed(Box::pin(command)).await.unwrap_or(Ok(ExitCode::SUCCESS))
 }
 
 /// Returns whether the user has expired or was removed, in which case a retry cannot succeed.
@@ -59,7 +61,7 @@ pub fn is_revoked(status: &Status) -> bool {
 ///
 /// # Errors
 /// The user has expired or was removed. Other failures are retried.
-pub async fn removal(mut client: Client, name: &str, mut has_existed: bool) -> Result<(), AskError> {
+pub async fn wait_for_removal(mut client: Client, name: &str, mut has_existed: bool) -> Result<(), CliError> {
     // One instance stands in for its VM, because explaining all replicas is expensive.
     let mut probe = name.to_owned();
     loop {
@@ -71,7 +73,7 @@ pub async fn removal(mut client: Client, name: &str, mut has_existed: bool) -> R
         match found {
             Ok(instance) => (probe, has_existed) = (instance, true),
             Err(status) if status.code() == Code::NotFound && has_existed => return Ok(()),
-            Err(status) if is_revoked(&status) => return Err(AskError::Refused(status)),
+            Err(status) if is_revoked(&status) => return Err(CliError::Rpc(status)),
             Err(_) => {}
         }
         tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;

@@ -3,20 +3,20 @@
 use blixard_proto::api as proto;
 
 use crate::client::{Client, connect};
-use crate::error::AskError;
-use crate::options::Reading;
+use crate::error::CliError;
+use crate::options::ReadOptions;
 
-pub async fn get_status(reading: &Reading) -> Result<proto::StatusReply, AskError> {
-    let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+pub async fn get_status(reading: &ReadOptions) -> Result<proto::StatusReply, CliError> {
+    let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
     let request = proto::StatusRequest { freshness: reading.freshness().into() };
-    let reply = client.status(request).await.map_err(AskError::Refused)?;
+    let reply = client.status(request).await.map_err(CliError::Rpc)?;
     Ok(reply.into_inner())
 }
 
 /// Returns the instance called `name`, or all instances of the VM called `name`.
-pub fn named(instances: Vec<proto::Instance>, name: &str) -> Result<Vec<proto::Instance>, AskError> {
+pub fn named(instances: Vec<proto::Instance>, name: &str) -> Result<Vec<proto::Instance>, CliError> {
     let named: Vec<_> = instances.into_iter().filter(|vm| vm.vm == name || vm.name == name).collect();
-    if named.is_empty() { Err(AskError::Unknown { kind: "vm", name: name.to_owned() }) } else { Ok(named) }
+    if named.is_empty() { Err(CliError::Unknown { kind: "vm", name: name.to_owned() }) } else { Ok(named) }
 }
 
 /// Like [`named`], but fetches the instances from the cluster.
@@ -24,18 +24,18 @@ pub async fn find(
     client: &mut Client,
     name: &str,
     freshness: proto::Freshness,
-) -> Result<Vec<proto::Instance>, AskError> {
+) -> Result<Vec<proto::Instance>, CliError> {
     let request = proto::StatusRequest { freshness: freshness.into() };
-    let status = client.status(request).await.map_err(AskError::Refused)?.into_inner();
+    let status = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
     named(status.instances, name)
 }
 
 /// Returns the instance called `name`, or the only instance of the VM called `name`.
-pub async fn only_instance(client: &mut Client, name: &str) -> Result<proto::Instance, AskError> {
+pub async fn only_instance(client: &mut Client, name: &str) -> Result<proto::Instance, CliError> {
     let mut found = find(client, name, proto::Freshness::Stale).await?;
     if found.len() > 1 {
         let names: Vec<_> = found.into_iter().map(|instance| instance.name).collect();
-        return Err(AskError::WhichInstance { vm: name.to_owned(), names: names.join(", ") });
+        return Err(CliError::AmbiguousInstance { vm: name.to_owned(), names: names.join(", ") });
     }
     Ok(found.remove(0))
 }

@@ -20,7 +20,7 @@ use tower::ServiceExt as _;
 
 /// The default of `services.blixard.web.port`.
 const PORT: u16 = 7421;
-const PATIENCE: Duration = Duration::from_secs(10);
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args, Debug)]
 pub struct RemoteArgs {
@@ -47,7 +47,7 @@ pub enum RemoteError {
     #[error(transparent)]
     Identity(UserError),
     #[error("cannot reach {address}: the host has to be up, with services.blixard.web enabled and its port open")]
-    Reach { address: Address, source: io::Error },
+    Unreachable { address: Address, source: io::Error },
     #[error("{address} doesn't answer as the port for users of a member does: see `blixard status` there")]
     Handshake { address: Address, source: io::Error },
     #[error("{address} is a host of another cluster than {identity} is for: name the right file with --identity")]
@@ -62,19 +62,19 @@ pub enum RemoteError {
     #[error(
         "{address} has ended the connection: the port for users is {PORT} by default, and not the one between hosts"
     )]
-    Talk { address: Address, source: tonic::transport::Error },
+    Transport { address: Address, source: tonic::transport::Error },
 }
 
 impl RemoteArgs {
     pub fn remote(self) -> Option<Remote> {
-        let usual = || {
+        let default_path = || {
             let named = std::env::var_os("XDG_CONFIG_HOME").filter(|dir| !dir.is_empty()).map(PathBuf::from);
             named
                 .unwrap_or_else(|| std::env::home_dir().unwrap_or_default().join(".config"))
                 .join("blixard/identity.pem")
         };
         let identity = self.identity.or_else(|| std::env::var_os("BLIXARD_IDENTITY").map(PathBuf::from));
-        Some(Remote { address: self.host?, identity: identity.unwrap_or_else(usual) })
+        Some(Remote { address: self.host?, identity: identity.unwrap_or_else(default_path) })
     }
 }
 
@@ -92,24 +92,26 @@ impl Remote {
                 }
             }
         });
-        let endpoint =
-            Endpoint::from_static("http://agent").http2_keep_alive_interval(PATIENCE).keep_alive_timeout(PATIENCE);
+        let endpoint = Endpoint::from_static("http://agent")
+            .http2_keep_alive_interval(NETWORK_TIMEOUT)
+            .keep_alive_timeout(NETWORK_TIMEOUT);
         let channel = endpoint.connect_with_connector(connector).await;
-        let refused = |source| RemoteError::Talk { address: self.address.clone(), source };
+        let refused = |source| RemoteError::Transport { address: self.address.clone(), source };
         let channel = channel.map_err(refused)?;
         // In TLS 1.3, a client learns only from the first response that its certificate was rejected.
-        let question = http::Request::get("/health").body(tonic::body::Body::empty()).expect("the path is one");
-        channel.clone().oneshot(question).await.map_err(refused)?;
+        let request = http::Request::get("/health").body(tonic::body::Body::empty()).expect("the path is one");
+        channel.clone().oneshot(request).await.map_err(refused)?;
         Ok(channel)
     }
 
     async fn open(&self, tls: &TlsConnector) -> Result<TlsStream<TcpStream>, RemoteError> {
         let Self { address, identity } = self.clone();
-        let tcp =
-            in_time(TcpStream::connect(address.as_str())).await.and_then(|tcp| tcp.set_nodelay(true).map(|()| tcp));
-        let tcp = tcp.map_err(|source| RemoteError::Reach { address: address.clone(), source })?;
+        let tcp = with_timeout(TcpStream::connect(address.as_str()))
+            .await
+            .and_then(|tcp| tcp.set_nodelay(true).map(|()| tcp));
+        let tcp = tcp.map_err(|source| RemoteError::Unreachable { address: address.clone(), source })?;
         let name = ServerName::try_from(API_NAME).expect("it is a DNS name");
-        in_time(tls.connect(name, tcp)).await.map_err(|source| match refusal(&source) {
+        with_timeout(tls.connect(name, tcp)).await.map_err(|source| match refusal(&source) {
             Some(PeerError::OtherCluster { .. }) => RemoteError::OtherCluster { address, identity },
             Some(PeerError::OtherAuthority) => RemoteError::OtherAuthority { address, identity },
             Some(source) => RemoteError::Untrusted { address, source },
@@ -118,8 +120,8 @@ impl Remote {
     }
 }
 
-async fn in_time<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    tokio::time::timeout(PATIENCE, step).await?
+async fn with_timeout<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::time::timeout(NETWORK_TIMEOUT, step).await?
 }
 
 /// Parses a host with an optional port, or the URL of its web UI.

@@ -7,44 +7,44 @@ use blixard_proto::api as proto;
 use tokio_stream::StreamExt as _;
 
 use super::Client;
-use super::follow::reader_gone;
-use crate::error::{AskError, Asked};
-use crate::options::Answer;
+use super::follow::stdout_closed;
+use crate::error::{CliError, CliResult};
+use crate::options::OutputFormat;
 
 /// The progress of an operation.
-pub enum Left {
-    Nothing,
+pub enum WaitState {
+    Done,
     /// Still in progress, with a description of what remains.
-    Still(String),
+    Pending(String),
     /// The operation can no longer complete, with the reason.
-    Never(String),
+    Failed(String),
 }
 
 /// Watches the cluster status and prints `progress` until the operation completes, then prints `done`.
 pub async fn watch(
-    left: impl Fn(&proto::StatusReply) -> Left,
+    progress: impl Fn(&proto::StatusReply) -> WaitState,
     mut client: Client,
     socket: &Path,
-    answer: Answer,
+    answer: OutputFormat,
     done: impl Fn(&proto::StatusReply) -> String,
-) -> Asked {
+) -> CliResult {
     let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
-    let mut replies = client.watch_status(request).await.map_err(AskError::Refused)?.into_inner();
-    let mut said = String::new();
-    let mut gone = std::pin::pin!(reader_gone());
+    let mut replies = client.watch_status(request).await.map_err(CliError::Rpc)?.into_inner();
+    let mut last_message = String::new();
+    let mut gone = std::pin::pin!(stdout_closed());
     while let Some(reply) =
         tokio::select! { biased; reply = replies.next() => reply, () = &mut gone => return Ok(ExitCode::SUCCESS) }
     {
-        let status = reply.map_err(AskError::Refused)?;
-        let now = match left(&status) {
-            Left::Nothing => return answer.say(&done(&status)),
-            Left::Never(why) => return Err(AskError::Overtaken(why)),
-            Left::Still(now) => now,
+        let status = reply.map_err(CliError::Rpc)?;
+        let now = match progress(&status) {
+            WaitState::Done => return answer.print_message(&done(&status)),
+            WaitState::Failed(why) => return Err(CliError::Aborted(why)),
+            WaitState::Pending(now) => now,
         };
-        if now != said && !answer.tell(&format!("{now}\n"))? {
+        if now != last_message && !answer.print_progress(&format!("{now}\n"))? {
             return Ok(ExitCode::SUCCESS);
         }
-        said = now;
+        last_message = now;
     }
-    Err(AskError::Ended { path: socket.to_owned() })
+    Err(CliError::AgentStopped { path: socket.to_owned() })
 }

@@ -14,19 +14,19 @@ use blixard_sys::duration::age;
 use clap::Args;
 use rustix::fs::{CWD, RenameFlags};
 
-use super::cluster::{Offline, absent, confirm, short};
+use super::cluster::{OfflineArgs, absent_hosts_warning, confirm, short_id};
 use crate::client::connect;
-use crate::error::{AskError, Asked, BackupError};
-use crate::options::Reading;
+use crate::error::{BackupError, CliError, CliResult};
+use crate::options::ReadOptions;
 use crate::output::text;
-use crate::output::text::look;
+use crate::output::text::current_style;
 
 #[derive(Args, Debug)]
 pub struct BackupArgs {
     /// Name of the file; no file is overwritten
     file: PathBuf,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadOptions,
 }
 
 #[derive(Args, Debug)]
@@ -34,7 +34,7 @@ pub struct RestoreArgs {
     /// File that `blixard backup` has written
     file: PathBuf,
     #[command(flatten)]
-    offline: Offline,
+    offline: OfflineArgs,
     /// Take the place of the host of this name in the backup: it must be off, and its volumes are lost
     #[arg(long)]
     replace: bool,
@@ -43,25 +43,25 @@ pub struct RestoreArgs {
     confirm: Option<String>,
 }
 
-pub async fn backup(args: &BackupArgs) -> Asked {
+pub async fn backup(args: &BackupArgs) -> CliResult {
     let BackupArgs { file, reading } = args;
-    let failed = |source| AskError::Backup(BackupError::Write { path: file.clone(), source });
+    let failed = |source| CliError::Backup(BackupError::Write { path: file.clone(), source });
     if file.exists() {
-        return Err(AskError::Backup(BackupError::Exists { path: file.clone() }));
+        return Err(CliError::Backup(BackupError::Exists { path: file.clone() }));
     }
-    let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+    let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
     let request = proto::BackupRequest { freshness: reading.freshness().into() };
-    let mut pieces = client.backup(request).await.map_err(AskError::Refused)?.into_inner();
-    let unfinished = Unfinished::beside(file).map_err(failed)?;
+    let mut pieces = client.backup(request).await.map_err(CliError::Rpc)?.into_inner();
+    let unfinished = PartialFile::next_to(file).map_err(failed)?;
     let mut out = &unfinished.file;
-    while let Some(piece) = pieces.message().await.map_err(AskError::Refused)? {
+    while let Some(piece) = pieces.message().await.map_err(CliError::Rpc)? {
         out.write_all(&piece.bytes).map_err(failed)?;
     }
     unfinished.file.sync_all().map_err(failed)?;
-    let head = recovery::verify(&unfinished.path).map_err(|error| AskError::Backup(BackupError::Verify(error)))?;
+    let head = recovery::verify(&unfinished.path).map_err(|error| CliError::Backup(BackupError::Verify(error)))?;
     let bytes = unfinished.file.metadata().map_err(failed)?.len();
-    unfinished.take_name(file).map_err(failed)?;
-    reading.answer.say(&format!(
+    unfinished.persist(file).map_err(failed)?;
+    reading.answer.print_message(&format!(
         "{}: all up to log entry {}, {bytes} bytes, read back and whole",
         file.display(),
         head.position.index
@@ -69,13 +69,13 @@ pub async fn backup(args: &BackupArgs) -> Asked {
 }
 
 /// A partly written file, which is removed on drop.
-struct Unfinished {
+struct PartialFile {
     path: PathBuf,
     file: File,
 }
 
-impl Unfinished {
-    fn beside(file: &Path) -> io::Result<Self> {
+impl PartialFile {
+    fn next_to(file: &Path) -> io::Result<Self> {
         let mut path = file.as_os_str().to_owned();
         path.push(format!(".{}.unfinished", std::process::id()));
         let path = PathBuf::from(path);
@@ -84,34 +84,36 @@ impl Unfinished {
     }
 
     /// Renames the file to `name` and syncs the directory. Fails if `name` exists.
-    fn take_name(&self, name: &Path) -> io::Result<()> {
+    fn persist(&self, name: &Path) -> io::Result<()> {
         rustix::fs::renameat_with(CWD, &self.path, CWD, name, RenameFlags::NOREPLACE)?;
         let directory = name.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         File::open(directory)?.sync_all()
     }
 }
 
-impl Drop for Unfinished {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         // After `persist`, there is nothing to remove.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-pub fn restore(args: &RestoreArgs) -> Asked {
+pub fn restore(args: &RestoreArgs) -> CliResult {
     let config = args.offline.config()?;
-    let restorable = recovery::load_backup(&args.file, config, Level::NEWEST).map_err(AskError::Recovery)?;
+    let restorable = recovery::load_backup(&args.file, config, Level::NEWEST).map_err(CliError::Recovery)?;
     if let Some((_, member)) = restorable.state().node_named(restorable.name()).filter(|_| !args.replace) {
         let (name, address) = (member.name.clone(), member.address.clone());
-        return Err(AskError::Recovery(RecoveryError::Begin(BeginEpochError::NameTaken { name, address })));
+        return Err(CliError::Recovery(RecoveryError::Begin(BeginEpochError::NameTaken { name, address })));
     }
     let cluster = restorable.cluster();
     let answer = args.offline.answer;
-    answer.tell(&warning(&restorable))?;
+    answer.print_progress(&warning(&restorable))?;
     confirm(cluster, args.confirm.as_deref(), answer)?;
-    let epoch = restorable.restore(args.replace).map_err(AskError::Recovery)?;
-    let (cluster, epoch) = (short(cluster), epoch.number);
-    answer.say(&format!("cluster {cluster} is in epoch {epoch}: start the agent, with `systemctl start blixard`"))
+    let epoch = restorable.restore(args.replace).map_err(CliError::Recovery)?;
+    let (cluster, epoch) = (short_id(cluster), epoch.number);
+    answer.print_message(&format!(
+        "cluster {cluster} is in epoch {epoch}: start the agent, with `systemctl start blixard`"
+    ))
 }
 
 fn warning(restorable: &Restorable) -> String {
@@ -120,13 +122,13 @@ fn warning(restorable: &Restorable) -> String {
         "This makes {name} a cluster alone, with the backup of cluster {} that {} made {} ago: all up to log entry {}, {}.\n\
          Do it only if that cluster is lost for good: what it acknowledged since is lost with it, and where it isn't, there \
          are two.\n",
-        short(restorable.cluster()),
+        short_id(restorable.cluster()),
         head.by,
-        age(look().now.saturating_sub(head.taken_at.0)),
+        age(current_style().now.saturating_sub(head.taken_at.0)),
         head.position.index,
         text::count(state.instances().len(), "instance"),
     );
-    text += &absent(state, |_, member| member.name != *name);
+    text += &absent_hosts_warning(state, |_, member| member.name != *name);
     if state.node_named(name).is_some() {
         let _ = writeln!(
             text,

@@ -7,29 +7,29 @@ use blixard_core::manifest::ManifestError;
 use blixard_daemon::config::Config;
 use blixard_host::launcher;
 
-use crate::error::AskError;
+use crate::error::CliError;
 use crate::manifest_file::read_manifest;
-use crate::options::Answer;
+use crate::options::OutputFormat;
 use crate::output::text;
 
-pub fn check_config(file: &Path, answer: Answer) -> Result<ExitCode, AskError> {
-    let config = Config::check(file).map_err(AskError::Config)?;
+pub fn check_config(file: &Path, answer: OutputFormat) -> Result<ExitCode, CliError> {
+    let config = Config::check(file).map_err(CliError::Config)?;
     let servers = text::count(config.servers().len(), "server");
-    answer.say(&format!("{}: configures {}, one of {servers}", file.display(), config.name()))
+    answer.print_message(&format!("{}: configures {}, one of {servers}", file.display(), config.name()))
 }
 
-pub fn check_manifest(file: &Path, answer: Answer) -> Result<ExitCode, AskError> {
+pub fn check_manifest(file: &Path, answer: OutputFormat) -> Result<ExitCode, CliError> {
     let (_, manifest) = read_manifest(file)?;
     for (vm, spec) in &manifest.vms {
         for (replica, runner) in spec.runners.iter().enumerate() {
             // The runners exist where the manifest is built, but may be absent elsewhere.
             if let Some(reason) = launcher::runner::unsupported_reason(Path::new(runner.as_str()), spec) {
                 let source = ManifestError::Invalid { path: format!("vms.{vm}.runners[{replica}]"), reason };
-                return Err(AskError::Manifest { path: file.to_owned(), source });
+                return Err(CliError::Manifest { path: file.to_owned(), source });
             }
         }
     }
-    answer.say(&format!(
+    answer.print_message(&format!(
         "{}: {}, {}, {}",
         file.display(),
         text::count(manifest.vms.len(), "VM"),

@@ -16,14 +16,14 @@ use tower::ServiceExt as _;
 
 use crate::client::lookup::get_status;
 use crate::client::{connect, connection};
-use crate::error::{AskError, Asked};
-use crate::options::{Answer, Changing, Reading};
+use crate::error::{CliError, CliResult};
+use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 
 /// Length of the abbreviated cluster id, as `status` shows it.
-const SHORT: usize = 8;
+const SHORT_ID_LEN: usize = 8;
 
 #[derive(Subcommand, Debug)]
-pub enum ClusterVerb {
+pub enum ClusterCommand {
     /// Make another server the leader, and wait until it leads
     #[command(after_long_help = "\
 Examples:
@@ -33,7 +33,7 @@ Examples:
         /// Name of the server; without it, the most up-to-date one
         name: Option<NodeName>,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// Resume failover that is frozen because many hosts fell silent
     ///
@@ -42,7 +42,7 @@ Examples:
     #[command(after_long_help = "\
 Examples:
   blixard cluster resume")]
-    Resume(Changing),
+    Resume(WriteOptions),
     /// Print the fingerprint of the cluster for a host that joins by its own key
     ///
     /// It is the value of `services.blixard.settings.cluster.authority` on that host.
@@ -55,7 +55,7 @@ Examples:
         #[arg(long)]
         pem: bool,
         #[command(flatten)]
-        reading: Reading,
+        reading: ReadOptions,
     },
     /// Replace the cluster secret by the next one
     ///
@@ -64,7 +64,7 @@ Examples:
     #[command(after_long_help = "\
 Examples:
   blixard cluster rotate-secret")]
-    RotateSecret(Changing),
+    RotateSecret(WriteOptions),
     /// Replace the certificate authority of the cluster
     ///
     /// Nothing is interrupted: all hosts trust both authorities until each has a certificate of the new one. The
@@ -82,7 +82,7 @@ Examples:
         #[arg(long, value_name = "FILE", requires = "certificate")]
         key: Option<PathBuf>,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// Start the cluster anew on this host, after most servers are lost for good
     ///
@@ -104,13 +104,13 @@ Examples:
   systemctl stop blixard
   blixard cluster rejoin
   systemctl start blixard")]
-    Rejoin(Offline),
+    Rejoin(OfflineArgs),
 }
 
 #[derive(Args, Debug)]
 pub struct RecoverArgs {
     #[command(flatten)]
-    offline: Offline,
+    offline: OfflineArgs,
     /// ID of the cluster, as `blixard status` shows it; without it, the command asks for the ID
     #[arg(long, value_name = "CLUSTER")]
     confirm: Option<String>,
@@ -118,7 +118,7 @@ pub struct RecoverArgs {
 
 /// The arguments of verbs that run while no agent does.
 #[derive(Args, Debug)]
-pub struct Offline {
+pub struct OfflineArgs {
     /// Configuration of this host
     #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
     config: PathBuf,
@@ -126,12 +126,12 @@ pub struct Offline {
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
     #[command(flatten)]
-    pub answer: Answer,
+    pub answer: OutputFormat,
 }
 
-impl Offline {
-    pub fn config(&self) -> Result<Config, AskError> {
-        let mut config = Config::load(&self.config).map_err(AskError::Config)?;
+impl OfflineArgs {
+    pub fn config(&self) -> Result<Config, CliError> {
+        let mut config = Config::load(&self.config).map_err(CliError::Config)?;
         if let Some(file) = &self.secret_file {
             (config.cluster.secret_file, config.cluster.next_secret_file) = (Some(file.clone()), None);
         }
@@ -139,61 +139,60 @@ impl Offline {
     }
 }
 
-pub async fn ask(verb: &ClusterVerb) -> Asked {
-    match verb {
-        ClusterVerb::Authority { pem: true, reading } => print_certificates(reading).await,
-        ClusterVerb::Authority { pem: false, reading } => {
+pub async fn run(command: &ClusterCommand) -> CliResult {
+    match command {
+        ClusterCommand::Authority { pem: true, reading } => print_certificates(reading).await,
+        ClusterCommand::Authority { pem: false, reading } => {
             let authority = get_status(reading).await?.cluster.unwrap_or_default().authority;
             if authority.is_empty() {
-                return Err(AskError::Refused(Status::unavailable("the cluster is being founded: try again")));
+                return Err(CliError::Rpc(Status::unavailable("the cluster is being founded: try again")));
             }
-            reading.answer.give(&authority, || serde_json::json!({ "authority": authority }))
+            reading.answer.print_result(&authority, || serde_json::json!({ "authority": authority }))
         }
-        ClusterVerb::Resume(changing) => {
-            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
-            client.resume_takeover(proto::ResumeTakeoverRequest {}).await.map_err(AskError::Refused)?;
-            changing.answer.say("failover is resumed")
+        ClusterCommand::Resume(changing) => {
+            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+            client.resume_takeover(proto::ResumeTakeoverRequest {}).await.map_err(CliError::Rpc)?;
+            changing.answer.print_message("failover is resumed")
         }
-        ClusterVerb::TransferLeader { name, changing } => {
-            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+        ClusterCommand::TransferLeader { name, changing } => {
+            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
             let name = name.as_ref().map(ToString::to_string).unwrap_or_default();
             let request = proto::TransferLeaderRequest { name };
-            let leader = client.transfer_leader(request).await.map_err(AskError::Refused)?.into_inner().leader;
-            changing.answer.give(&format!("{leader} is the leader"), || serde_json::json!({ "leader": leader }))
+            let leader = client.transfer_leader(request).await.map_err(CliError::Rpc)?.into_inner().leader;
+            changing.answer.print_result(&format!("{leader} is the leader"), || serde_json::json!({ "leader": leader }))
         }
-        ClusterVerb::RotateCa { certificate, key, changing } => {
+        ClusterCommand::RotateCa { certificate, key, changing } => {
             let given = certificate.as_ref().zip(key.as_ref()).map(|(certificate, key)| {
                 Ok(proto::GivenAuthority { certificate: read(certificate)?, key: read(key)? })
             });
             let given = given.transpose()?;
-            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
-            client.rotate_authority(proto::RotateAuthorityRequest { given }).await.map_err(AskError::Refused)?;
+            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+            client.rotate_authority(proto::RotateAuthorityRequest { given }).await.map_err(CliError::Rpc)?;
             let message =
                 "the certificate authority is being rotated: `blixard status` names the hosts that it waits for";
-            changing.answer.say(message)
+            changing.answer.print_message(message)
         }
-        ClusterVerb::RotateSecret(changing) => {
-            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
-            client.rotate_secret(proto::RotateSecretRequest {}).await.map_err(AskError::Refused)?;
-            changing.answer.say(
+        ClusterCommand::RotateSecret(changing) => {
+            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+            client.rotate_secret(proto::RotateSecretRequest {}).await.map_err(CliError::Rpc)?;
+            changing.answer.print_message(
                 "the next secret is in force: name it in cluster.secret_file on every host, and leave cluster.next_secret_file \
                  out; `blixard status` names the hosts that are left",
             )
         }
-        ClusterVerb::Recover(args) => recover(args),
-        ClusterVerb::Rejoin(offline) => rejoin(offline),
+        ClusterCommand::Recover(args) => recover(args),
+        ClusterCommand::Rejoin(offline) => rejoin(offline),
     }
 }
 
-fn read(path: &Path) -> Result<String, AskError> {
-    std::fs::read_to_string(path).map_err(|source| AskError::ReadAuthority { path: path.to_owned(), source })
+fn read(path: &Path) -> Result<String, CliError> {
+    std::fs::read_to_string(path).map_err(|source| CliError::ReadAuthority { path: path.to_owned(), source })
 }
 
-async fn print_certificates(reading: &Reading) -> Asked {
+async fn print_certificates(reading: &ReadOptions) -> CliResult {
     const MAX_BYTES: usize = 1 << 20;
-    let failed =
-        |reason: &str| AskError::Refused(Status::unavailable(format!("cannot get the CA certificate: {reason}")));
-    let agent = connection(reading.path()).await.map_err(AskError::Connect)?;
+    let failed = |reason: &str| CliError::Rpc(Status::unavailable(format!("cannot get the CA certificate: {reason}")));
+    let agent = connection(reading.path()).await.map_err(CliError::Connect)?;
     let request = http::Request::get(CA_PATH).body(tonic::body::Body::empty()).expect("the path is valid");
     let response = agent.oneshot(request).await.map_err(|error| failed(&error.to_string()))?;
     let status = response.status();
@@ -201,31 +200,31 @@ async fn print_certificates(reading: &Reading) -> Asked {
     let body = body.map_err(|error| failed(&error.to_string()))?;
     let text = String::from_utf8_lossy(&body);
     if text.is_empty() {
-        return Err(AskError::Refused(Status::unimplemented("")));
+        return Err(CliError::Rpc(Status::unimplemented("")));
     }
     if !status.is_success() {
         return Err(failed(&text));
     }
-    reading.answer.give(text.trim_end(), || serde_json::json!({ "pem": text }))
+    reading.answer.print_result(text.trim_end(), || serde_json::json!({ "pem": text }))
 }
 
-fn recover(args: &RecoverArgs) -> Asked {
-    let survivor = recovery::load_survivor(args.offline.config()?, Level::NEWEST).map_err(AskError::Recovery)?;
+fn recover(args: &RecoverArgs) -> CliResult {
+    let survivor = recovery::load_survivor(args.offline.config()?, Level::NEWEST).map_err(CliError::Recovery)?;
     let cluster = survivor.cluster();
     let answer = args.offline.answer;
-    answer.tell(&warning(&survivor))?;
+    answer.print_progress(&warning(&survivor))?;
     confirm(cluster, args.confirm.as_deref(), answer)?;
-    let epoch = survivor.recover().map_err(AskError::Recovery)?;
-    answer.say(&format!(
+    let epoch = survivor.recover().map_err(CliError::Recovery)?;
+    answer.print_message(&format!(
         "cluster {} is in epoch {}: start the agent, with `systemctl start blixard`",
-        short(cluster),
+        short_id(cluster),
         epoch.number
     ))
 }
 
-fn rejoin(offline: &Offline) -> Asked {
-    let kept = recovery::rejoin(&offline.config()?).map_err(AskError::Recovery)?;
-    offline.answer.say(&format!(
+fn rejoin(offline: &OfflineArgs) -> CliResult {
+    let kept = recovery::rejoin(&offline.config()?).map_err(CliError::Recovery)?;
+    offline.answer.print_message(&format!(
         "what this host had of the cluster is in {}: start the agent, with `systemctl start blixard`, and it rejoins",
         kept.display()
     ))
@@ -237,13 +236,13 @@ fn warning(survivor: &Survivor) -> String {
     let (last, uncommitted) = survivor.entries();
     let mut text = format!(
         "This makes {name} a cluster alone, with what it has of cluster {}: all up to log entry {last}",
-        short(survivor.cluster()),
+        short_id(survivor.cluster()),
     );
     if uncommitted > 0 {
         let _ = write!(text, ", of which a majority may never have had the last {uncommitted}");
     }
     text += ".\nDo it only if a majority of the servers is lost for good: what they acknowledged since is lost with them.\n";
-    text += &absent(state, |id, _| id != node);
+    text += &absent_hosts_warning(state, |id, _| id != node);
     let _ = writeln!(
         text,
         "\nWhat runs on {name} runs on. Its data as it is stays in {}.",
@@ -253,7 +252,7 @@ fn warning(survivor: &Survivor) -> String {
 }
 
 /// Lists the hosts that will be marked absent, and the consequences. Returns an empty string if there are none.
-pub fn absent(state: &State, is_other: impl Fn(NodeId, &Node) -> bool) -> String {
+pub fn absent_hosts_warning(state: &State, is_other: impl Fn(NodeId, &Node) -> bool) -> String {
     let mut others = state.nodes().iter().filter(|(id, member)| is_other(**id, member)).peekable();
     if others.peek().is_none() {
         return String::new();
@@ -269,19 +268,19 @@ pub fn absent(state: &State, is_other: impl Fn(NodeId, &Node) -> bool) -> String
 }
 
 /// Requires the user to confirm by giving the cluster id.
-pub fn confirm(cluster: ClusterId, given: Option<&str>, answer: Answer) -> Result<(), AskError> {
-    let short = short(cluster);
+pub fn confirm(cluster: ClusterId, given: Option<&str>, answer: OutputFormat) -> Result<(), CliError> {
+    let short = short_id(cluster);
     let mut named = given.unwrap_or_default().to_owned();
     if given.is_none() {
-        answer.tell(&format!("\nType {short}, the cluster's name, to go on: "))?;
-        std::io::stdin().lock().read_line(&mut named).map_err(AskError::Confirm)?;
+        answer.print_progress(&format!("\nType {short}, the cluster's name, to go on: "))?;
+        std::io::stdin().lock().read_line(&mut named).map_err(CliError::Confirm)?;
     }
-    if named.trim().len() >= SHORT && cluster.to_string().starts_with(named.trim()) {
+    if named.trim().len() >= SHORT_ID_LEN && cluster.to_string().starts_with(named.trim()) {
         return Ok(());
     }
-    Err(AskError::NotConfirmed { cluster: short })
+    Err(CliError::NotConfirmed { cluster: short })
 }
 
-pub fn short(cluster: ClusterId) -> String {
-    cluster.to_string().chars().take(SHORT).collect()
+pub fn short_id(cluster: ClusterId) -> String {
+    cluster.to_string().chars().take(SHORT_ID_LEN).collect()
 }

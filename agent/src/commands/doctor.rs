@@ -13,16 +13,16 @@ use futures_util::stream::{self, StreamExt as _};
 use tonic::Status;
 
 use crate::client::{Client, connect};
-use crate::error::{AskError, Asked};
-use crate::options::Changing;
+use crate::error::{CliError, CliResult};
+use crate::options::WriteOptions;
 use crate::output::table::{Colour, paint, wants_colour};
 use crate::output::text::count;
 
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_HOSTS: usize = 16;
 /// Timeout for one host, whose disk may hang.
-const PATIENCE: Duration = Duration::from_secs(10);
+const EXAMINE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of hosts listed for one finding.
-const NAMED: usize = 8;
+const MAX_NAMED_HOSTS: usize = 8;
 
 #[derive(Args, Debug)]
 pub struct DoctorArgs {
@@ -30,19 +30,19 @@ pub struct DoctorArgs {
     #[arg(value_name = "HOST")]
     hosts: Vec<NodeName>,
     #[command(flatten)]
-    changing: Changing,
+    changing: WriteOptions,
 }
 
-pub async fn doctor(DoctorArgs { hosts, changing }: &DoctorArgs) -> Asked {
-    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+pub async fn doctor(DoctorArgs { hosts, changing }: &DoctorArgs) -> CliResult {
+    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
     let freshness = proto::Freshness::Stale.into();
-    let status = client.status(proto::StatusRequest { freshness }).await.map_err(AskError::Refused)?.into_inner();
+    let status = client.status(proto::StatusRequest { freshness }).await.map_err(CliError::Rpc)?.into_inner();
     if let Some(name) = hosts.iter().find(|name| status.nodes.iter().all(|node| node.name != name.as_str())) {
-        return Err(AskError::Unknown { kind: "node", name: name.to_string() });
+        return Err(CliError::Unknown { kind: "node", name: name.to_string() });
     }
-    let volumes = client.list_volumes(proto::ListVolumesRequest { freshness }).await.map_err(AskError::Refused)?;
+    let volumes = client.list_volumes(proto::ListVolumesRequest { freshness }).await.map_err(CliError::Rpc)?;
     // Query all hosts, because clocks, MTUs and versions are compared across hosts.
-    let examined = stream::iter(status.nodes).map(|node| examine(client.clone(), node)).buffered(AT_ONCE);
+    let examined = stream::iter(status.nodes).map(|node| examine(client.clone(), node)).buffered(MAX_CONCURRENT_HOSTS);
     let mut findings = Cluster::new(examined.collect().await, volumes.into_inner().volumes).findings();
     findings.retain(|finding| hosts.is_empty() || hosts.iter().any(|name| name.as_str() == finding.host));
 
@@ -51,15 +51,15 @@ pub async fn doctor(DoctorArgs { hosts, changing }: &DoctorArgs) -> Asked {
     if !status.problems.is_empty() {
         let _ = write!(text, "; `blixard status` lists {}", count(status.problems.len(), "problem"));
     }
-    changing.answer.give(&text, || serde_json::json!({ "healthy": is_healthy, "findings": findings }))?;
+    changing.answer.print_result(&text, || serde_json::json!({ "healthy": is_healthy, "findings": findings }))?;
     Ok(if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 async fn examine(mut client: Client, node: proto::Node) -> Result<Host, (proto::Node, Status)> {
-    let (request, asked_at) = (proto::ExamineRequest { host: node.name.clone() }, now());
-    let asked = async { client.examine(request).await?.into_inner().message().await };
-    match tokio::time::timeout(PATIENCE, asked).await {
-        Ok(Ok(Some(facts))) => Ok(Host::new(node, facts, asked_at, now())),
+    let (request, requested_at) = (proto::ExamineRequest { host: node.name.clone() }, now());
+    let response = async { client.examine(request).await?.into_inner().message().await };
+    match tokio::time::timeout(EXAMINE_TIMEOUT, response).await {
+        Ok(Ok(Some(facts))) => Ok(Host::new(node, facts, requested_at, now())),
         Ok(Err(refusal)) => Err((node, refusal)),
         Ok(Ok(None)) | Err(_) => {
             Err((node, Status::deadline_exceeded("its agent has begun to look, and doesn't finish")))
@@ -71,26 +71,30 @@ async fn examine(mut client: Client, node: proto::Node) -> Result<Host, (proto::
 fn report(findings: &[Finding], shows_all: bool, coloured: bool) -> String {
     let mut text = String::new();
     for (check, passed, _) in CHECKS {
-        let mut say = |severity: Severity, said: &str| {
+        let mut write_line = |severity: Severity, message: &str| {
             let (word, colour) = match severity {
                 Severity::Ok => ("ok", Colour::Good),
                 Severity::Warning => ("warning", Colour::Waiting),
                 Severity::Fault => ("fault", Colour::Bad),
             };
-            let _ = writeln!(text, "{}  {check:<12}  {said}", paint(&format!("{word:<7}"), colour, coloured));
+            let _ = writeln!(text, "{}  {check:<12}  {message}", paint(&format!("{word:<7}"), colour, coloured));
         };
         let mut shown: Vec<_> = findings.iter().filter(|finding| finding.check == check).collect();
         let was_made = !shown.is_empty();
         shown.retain(|finding| shows_all || finding.severity > Severity::Ok);
         if was_made && shown.is_empty() {
-            say(Severity::Ok, passed);
+            write_line(Severity::Ok, passed);
         }
         shown.sort_by_key(|finding| (std::cmp::Reverse(finding.severity), &finding.found, &finding.host));
         for same in shown.chunk_by(|one, other| (&one.found, &one.fix) == (&other.found, &other.fix)) {
-            let hosts: Vec<_> = same.iter().take(NAMED).map(|finding| finding.host.as_str()).collect();
-            let more = if same.len() > NAMED { format!(" and {} more", same.len() - NAMED) } else { String::new() };
+            let hosts: Vec<_> = same.iter().take(MAX_NAMED_HOSTS).map(|finding| finding.host.as_str()).collect();
+            let more = if same.len() > MAX_NAMED_HOSTS {
+                format!(" and {} more", same.len() - MAX_NAMED_HOSTS)
+            } else {
+                String::new()
+            };
             let fix = same[0].fix.as_ref().map(|fix| format!("\n{:23}fix: {fix}", "")).unwrap_or_default();
-            say(same[0].severity, &format!("{}{more}: {}{fix}", hosts.join(", "), same[0].found));
+            write_line(same[0].severity, &format!("{}{more}: {}{fix}", hosts.join(", "), same[0].found));
         }
     }
     let number = |severity| findings.iter().filter(|finding| finding.severity == severity).count();

@@ -10,15 +10,15 @@ use serde::Serialize;
 use time::OffsetDateTime;
 
 use crate::client::connect;
-use crate::client::follow::{LAST_OUTPUT_DELAY, exists, removal};
-use crate::error::{AskError, Asked};
-use crate::options::Reading;
+use crate::client::follow::{LAST_OUTPUT_DELAY, exists, wait_for_removal};
+use crate::error::{CliError, CliResult};
+use crate::options::ReadOptions;
 use crate::output::stdout::write_out;
 use crate::output::table::{Colour, paint, wants_colour};
 
 /// How long `--follow` tries to reconnect to an agent that has exited, for example during an upgrade.
-const PATIENCE: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Args, Debug)]
 pub struct EventsArgs {
@@ -35,7 +35,7 @@ pub struct EventsArgs {
     #[arg(long, value_name = "NUMBER", default_value_t = 0, hide_default_value = true)]
     after: u64,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadOptions,
 }
 
 /// The JSON format of an event. It is stable: fields are added, never renamed or removed.
@@ -53,12 +53,12 @@ struct Event<'a> {
 }
 
 /// Prints events. With `--follow --vm`, exits when the VM is removed.
-pub async fn events(args: &EventsArgs) -> Asked {
+pub async fn events(args: &EventsArgs) -> CliResult {
     let Some(vm) = args.vm.as_ref().filter(|_| args.follow) else { return print(args).await };
-    let mut client = connect(args.reading.path()).await.map_err(AskError::Connect)?;
+    let mut client = connect(args.reading.path()).await.map_err(CliError::Connect)?;
     let has_existed = exists(&mut client, vm).await;
     let removed = async {
-        removal(client, vm, has_existed).await?;
+        wait_for_removal(client, vm, has_existed).await?;
         tokio::time::sleep(LAST_OUTPUT_DELAY).await;
         eprintln!("{vm} was removed");
         Ok(ExitCode::SUCCESS)
@@ -70,25 +70,27 @@ pub async fn events(args: &EventsArgs) -> Asked {
 }
 
 /// With `--follow`, this reconnects and continues after the last event.
-async fn print(args: &EventsArgs) -> Asked {
+async fn print(args: &EventsArgs) -> CliResult {
     let mut after = args.after;
-    let mut heard: Option<Instant> = None;
+    let mut last_contact: Option<Instant> = None;
     loop {
-        let error = match read(args, &mut after, &mut heard).await {
+        let error = match read(args, &mut after, &mut last_contact).await {
             Err(error) if args.follow && error.is_unreachable() => error,
             ended => return ended,
         };
-        match heard {
-            Some(heard) if heard.elapsed() < PATIENCE => tokio::time::sleep(LOOK_EVERY).await,
+        match last_contact {
+            Some(last_contact) if last_contact.elapsed() < RECONNECT_TIMEOUT => {
+                tokio::time::sleep(RECONNECT_INTERVAL).await
+            }
             _ => return Err(error),
         }
     }
 }
 
 /// Prints the events after number `after` until the stream ends, and advances `after`.
-async fn read(args: &EventsArgs, after: &mut u64, heard: &mut Option<Instant>) -> Asked {
+async fn read(args: &EventsArgs, after: &mut u64, last_contact: &mut Option<Instant>) -> CliResult {
     let EventsArgs { follow, vm, node, reading, .. } = args;
-    let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+    let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
     let request = proto::EventsRequest {
         after: *after,
         follow: *follow,
@@ -97,14 +99,14 @@ async fn read(args: &EventsArgs, after: &mut u64, heard: &mut Option<Instant>) -
         node: node.as_ref().map(ToString::to_string).unwrap_or_default(),
         freshness: reading.freshness().into(),
     };
-    let mut replies = client.events(request).await.map_err(AskError::Refused)?.into_inner();
-    *heard = Some(Instant::now());
+    let mut replies = client.events(request).await.map_err(CliError::Rpc)?.into_inner();
+    *last_contact = Some(Instant::now());
     let mut is_any = false;
     loop {
         let reply = replies.message().await;
         // Update this even if the stream broke: the reconnect timeout starts now, however old the last event is.
-        *heard = Some(Instant::now());
-        let Some(reply) = reply.map_err(AskError::Refused)? else { break };
+        *last_contact = Some(Instant::now());
+        let Some(reply) = reply.map_err(CliError::Rpc)? else { break };
         let lines: String =
             reply.events.iter().map(|event| line(event, args.reading.answer.json, wants_colour())).collect();
         (*after, is_any) = (reply.until, is_any || !lines.is_empty());
@@ -115,7 +117,7 @@ async fn read(args: &EventsArgs, after: &mut u64, heard: &mut Option<Instant>) -
     if !follow && !is_any && (vm.is_some() || node.is_some()) {
         eprintln!("no event is kept of that name: `blixard vm ls` and `blixard node ls` list those that there are");
     }
-    if *follow { Err(AskError::Ended { path: reading.path().to_owned() }) } else { Ok(ExitCode::SUCCESS) }
+    if *follow { Err(CliError::AgentStopped { path: reading.path().to_owned() }) } else { Ok(ExitCode::SUCCESS) }
 }
 
 fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
@@ -138,17 +140,17 @@ fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {
         "lost" | "ended" | "silent" | "fenced" | "dead" | "frozen" => Colour::Bad,
         _ => Colour::Waiting,
     };
-    let said = match (&**person, &**reason) {
+    let description = match (&**person, &**reason) {
         (_, "") => about,
         ("", reason) => format!("{about}: {reason}"),
         // An audit entry already names its subject.
         (_, order) => format!("by {order}"),
     };
-    format!("{}  {}  {said}\n", moment(*at), paint(&format!("{kind:<10}"), colour, coloured))
+    format!("{}  {}  {description}\n", format_time(*at), paint(&format!("{kind:<10}"), colour, coloured))
 }
 
 /// Formats a Unix time in milliseconds as UTC, to the second.
-pub fn moment(at: u64) -> String {
+pub fn format_time(at: u64) -> String {
     let time = i64::try_from(at / 1000).ok().and_then(|at| OffsetDateTime::from_unix_timestamp(at).ok());
     let time = time.unwrap_or(OffsetDateTime::UNIX_EPOCH);
     let ((year, month, day), (hour, minute, second)) = (time.to_calendar_date(), time.to_hms());

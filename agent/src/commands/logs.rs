@@ -12,22 +12,22 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::events::moment;
-use crate::client::follow::{LAST_OUTPUT_DELAY, is_revoked, removal};
+use super::events::format_time;
+use crate::client::follow::{LAST_OUTPUT_DELAY, is_revoked, wait_for_removal};
 use crate::client::{Client, connect};
-use crate::error::{AskError, Asked};
+use crate::error::{CliError, CliResult};
 use crate::options::Socket;
 use crate::output::stdout::write_out;
 use crate::values::duration;
 
 /// Number of lines printed if neither `--lines` nor `--since` is given.
-const NEWEST: u32 = 100;
+const DEFAULT_LINES: u32 = 100;
 /// With `--follow`, how long lines are buffered so that lines from different hosts can be sorted.
-const SORT_FOR: Duration = Duration::from_millis(300);
+const SORT_WINDOW: Duration = Duration::from_millis(300);
 /// Tolerated clock skew between hosts.
-const SKEW: Duration = Duration::from_secs(60);
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 /// Interval between retries after a request to a host failed or its stream broke.
-const ASK_AGAIN: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
 pub struct LogsArgs {
@@ -59,7 +59,7 @@ struct Line<'a> {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Written {
+struct HostLine {
     /// Unix time in microseconds.
     at: u64,
     host: String,
@@ -68,8 +68,8 @@ struct Written {
 }
 
 /// A message from a reader task.
-enum News {
-    Lines(Vec<Written>),
+enum LogUpdate {
+    Lines(Vec<HostLine>),
     /// A host's lines are unavailable, at least for now.
     Missing {
         host: String,
@@ -86,7 +86,7 @@ enum News {
 }
 
 /// The hosts that may have lines of a VM.
-struct Places {
+struct Locations {
     /// The current and former instances on each host, as far as the retained events show.
     hosts: BTreeMap<String, BTreeSet<String>>,
     last_event: u64,
@@ -94,34 +94,34 @@ struct Places {
 }
 
 /// Reads the journals of several hosts, each in its own task.
-struct Reading {
+struct LogReader {
     client: Client,
     follow: bool,
     newest: Option<u32>,
     /// The instances whose lines are read, by host.
-    places: BTreeMap<String, BTreeSet<String>>,
-    news: mpsc::Sender<News>,
+    locations: BTreeMap<String, BTreeSet<String>>,
+    updates: mpsc::Sender<LogUpdate>,
     tasks: JoinSet<()>,
 }
 
 /// Prints a VM's log, and with `--follow` keeps streaming it.
-pub async fn logs(args: &LogsArgs) -> Asked {
-    let mut client = connect(&args.socket.socket).await.map_err(AskError::Connect)?;
-    let Places { hosts, last_event, is_removed } = places(&mut client, &args.vm).await?;
+pub async fn logs(args: &LogsArgs) -> CliResult {
+    let mut client = connect(&args.socket.socket).await.map_err(CliError::Connect)?;
+    let Locations { hosts, last_event, is_removed } = locations(&mut client, &args.vm).await?;
     let is_followed = args.follow && !is_removed;
-    let (news, heard) = mpsc::channel(64);
-    let newest = args.lines.or_else(|| args.since.is_none().then_some(NEWEST));
+    let (updates, receiver) = mpsc::channel(64);
+    let newest = args.lines.or_else(|| args.since.is_none().then_some(DEFAULT_LINES));
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let since = args.since.map_or(0, |time| micros(now.saturating_sub(time)));
-    let mut reading =
-        Reading { client, follow: is_followed, newest, places: BTreeMap::new(), news, tasks: JoinSet::new() };
+    let mut reader =
+        LogReader { client, follow: is_followed, newest, locations: BTreeMap::new(), updates, tasks: JoinSet::new() };
     for (host, instances) in hosts {
-        reading.begin(host, &instances, since, newest);
+        reader.begin(host, &instances, since, newest);
     }
     let code = if is_followed {
-        follow(reading, heard, args, last_event).await
+        follow(reader, receiver, args, last_event).await
     } else {
-        print_all(reading, heard, args).await
+        print_all(reader, receiver, args).await
     }?;
     if args.follow && is_removed {
         eprintln!("{} was removed", args.vm);
@@ -135,7 +135,7 @@ fn micros(time: Duration) -> u64 {
 
 /// Finds the hosts that may have lines of a VM.
 /// Uses stale reads, because logs are needed most when there is no quorum.
-async fn places(client: &mut Client, vm: &str) -> Result<Places, AskError> {
+async fn locations(client: &mut Client, vm: &str) -> Result<Locations, CliError> {
     let mut places: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let mut note = |host: String, instance: String| {
         if !host.is_empty() && !instance.is_empty() {
@@ -144,9 +144,9 @@ async fn places(client: &mut Client, vm: &str) -> Result<Places, AskError> {
     };
     let freshness = proto::Freshness::Stale.into();
     let request = proto::EventsRequest { vm: vm.to_owned(), freshness, ..proto::EventsRequest::default() };
-    let mut events = client.events(request).await.map_err(AskError::Refused)?.into_inner();
+    let mut events = client.events(request).await.map_err(CliError::Rpc)?.into_inner();
     let mut last = 0;
-    while let Some(reply) = events.message().await.map_err(AskError::Refused)? {
+    while let Some(reply) = events.message().await.map_err(CliError::Rpc)? {
         last = reply.until;
         reply.events.into_iter().for_each(|event| note(event.node, event.instance));
     }
@@ -160,45 +160,45 @@ async fn places(client: &mut Client, vm: &str) -> Result<Places, AskError> {
         }
         // A VM that was removed may have left lines.
         Err(_) if !places.is_empty() => {}
-        Err(status) => return Err(AskError::Refused(status)),
+        Err(status) => return Err(CliError::Rpc(status)),
     }
-    Ok(Places { hosts: places, last_event: last, is_removed })
+    Ok(Locations { hosts: places, last_event: last, is_removed })
 }
 
-impl Reading {
+impl LogReader {
     /// Starts reading those of `instances` that are not yet being read from `host`.
     fn begin(&mut self, host: String, instances: &BTreeSet<String>, since: u64, newest: Option<u32>) {
-        let read = self.places.entry(host.clone()).or_default();
+        let read = self.locations.entry(host.clone()).or_default();
         let instances: Vec<_> = instances.difference(read).cloned().collect();
         if instances.is_empty() {
             return;
         }
         read.extend(instances.iter().cloned());
         let request = proto::LogsRequest { host, instances, since, newest, follow: self.follow, tasks: Vec::new() };
-        self.tasks.spawn(read_host(self.client.clone(), request, self.news.clone()));
+        self.tasks.spawn(read_host(self.client.clone(), request, self.updates.clone()));
     }
 }
 
 /// Reads one host's lines. With `--follow`, reconnects whenever the stream ends.
-async fn read_host(mut client: Client, mut request: proto::LogsRequest, news: mpsc::Sender<News>) {
-    let mut said = String::new();
+async fn read_host(mut client: Client, mut request: proto::LogsRequest, updates: mpsc::Sender<LogUpdate>) {
+    let mut last_reason = String::new();
     loop {
-        let why = match read_once(&mut client, &mut request, &news).await {
+        let why = match read_once(&mut client, &mut request, &updates).await {
             Ok(()) => "its answer has ended".to_owned(),
-            Err(status) if is_revoked(&status) => return drop(news.send(News::Revoked(status)).await),
+            Err(status) if is_revoked(&status) => return drop(updates.send(LogUpdate::Revoked(status)).await),
             Err(status) => status.message().to_owned(),
         };
         let ended = !request.follow && why == "its answer has ended";
-        if !ended && why != said {
-            said.clone_from(&why);
-            if news.send(News::Missing { host: request.host.clone(), why }).await.is_err() {
+        if !ended && why != last_reason {
+            last_reason.clone_from(&why);
+            if updates.send(LogUpdate::Missing { host: request.host.clone(), why }).await.is_err() {
                 return;
             }
         }
         if !request.follow {
             return;
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -206,7 +206,7 @@ async fn read_host(mut client: Client, mut request: proto::LogsRequest, news: mp
 async fn read_once(
     client: &mut Client,
     request: &mut proto::LogsRequest,
-    news: &mpsc::Sender<News>,
+    updates: &mpsc::Sender<LogUpdate>,
 ) -> Result<(), tonic::Status> {
     let mut replies = client.logs(request.clone()).await?.into_inner();
     while let Some(reply) = replies.message().await? {
@@ -215,9 +215,9 @@ async fn read_once(
         let host = &request.host;
         let written = |line: proto::LogLine| {
             let proto::LogLine { at, instance, text, .. } = line;
-            Written { at, host: host.clone(), instance, text }
+            HostLine { at, host: host.clone(), instance, text }
         };
-        if news.send(News::Lines(reply.lines.into_iter().map(written).collect())).await.is_err() {
+        if updates.send(LogUpdate::Lines(reply.lines.into_iter().map(written).collect())).await.is_err() {
             return Ok(());
         }
     }
@@ -225,16 +225,16 @@ async fn read_once(
 }
 
 /// Prints all lines once every host has responded.
-async fn print_all(reading: Reading, mut heard: mpsc::Receiver<News>, args: &LogsArgs) -> Asked {
-    let Reading { newest, news, mut tasks, .. } = reading;
-    drop(news);
+async fn print_all(reader: LogReader, mut receiver: mpsc::Receiver<LogUpdate>, args: &LogsArgs) -> CliResult {
+    let LogReader { newest, updates, mut tasks, .. } = reader;
+    drop(updates);
     let (mut lines, mut missing) = (Vec::new(), Vec::new());
-    while let Some(news) = heard.recv().await {
-        match news {
-            News::Lines(more) => lines.extend(more),
-            News::Missing { host, why } => missing.push((host, why)),
-            News::Revoked(status) => return Err(AskError::Refused(status)),
-            News::Placed { .. } => {}
+    while let Some(updates) = receiver.recv().await {
+        match updates {
+            LogUpdate::Lines(more) => lines.extend(more),
+            LogUpdate::Missing { host, why } => missing.push((host, why)),
+            LogUpdate::Revoked(status) => return Err(CliError::Rpc(status)),
+            LogUpdate::Placed { .. } => {}
         }
     }
     while tasks.join_next().await.is_some() {}
@@ -244,36 +244,41 @@ async fn print_all(reading: Reading, mut heard: mpsc::Receiver<News>, args: &Log
     for (host, why) in &missing {
         warn(host, why);
     }
-    let is_whole = missing.is_empty() || printed.is_break();
-    Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let is_complete = missing.is_empty() || printed.is_break();
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Prints lines as they arrive, sorted within a short window, until the VM is removed and its last lines are printed.
-async fn follow(mut reading: Reading, mut heard: mpsc::Receiver<News>, args: &LogsArgs, last: u64) -> Asked {
-    reading.tasks.spawn(watch_places(reading.client.clone(), args.vm.clone(), last, reading.news.clone()));
-    let (mut waiting, mut due) = (Vec::new(), tokio::time::interval(SORT_FOR));
-    let mut surplus = reading.newest;
-    let mut removed = std::pin::pin!(removal(reading.client.clone(), &args.vm, true));
+async fn follow(
+    mut reader: LogReader,
+    mut receiver: mpsc::Receiver<LogUpdate>,
+    args: &LogsArgs,
+    last: u64,
+) -> CliResult {
+    reader.tasks.spawn(watch_placements(reader.client.clone(), args.vm.clone(), last, reader.updates.clone()));
+    let (mut waiting, mut due) = (Vec::new(), tokio::time::interval(SORT_WINDOW));
+    let mut surplus = reader.newest;
+    let mut removed = std::pin::pin!(wait_for_removal(reader.client.clone(), &args.vm, true));
     // Set once the VM is removed: the time at which the last lines arrived.
     let mut quiet_since = None;
     loop {
         tokio::select! {
             removed = &mut removed, if quiet_since.is_none() => quiet_since = Some(removed.map(|()| Instant::now())?),
-            news = heard.recv() => match news.expect("this has a sender, too") {
-                News::Lines(lines) => {
+            updates = receiver.recv() => match updates.expect("this has a sender, too") {
+                LogUpdate::Lines(lines) => {
                     waiting.extend(lines);
                     quiet_since = quiet_since.map(|_| Instant::now());
                 }
-                News::Revoked(status) => return Err(AskError::Refused(status)),
-                News::Missing { host, why } => warn(&host, &why),
-                News::Placed { host, instance, at } => reading.begin(host, &BTreeSet::from([instance]), at, None),
+                LogUpdate::Revoked(status) => return Err(CliError::Rpc(status)),
+                LogUpdate::Missing { host, why } => warn(&host, &why),
+                LogUpdate::Placed { host, instance, at } => reader.begin(host, &BTreeSet::from([instance]), at, None),
             },
             _ = due.tick() => {
-                waiting.sort_by_key(|line: &Written| line.at);
+                waiting.sort_by_key(|line: &HostLine| line.at);
                 // Each host has sent the full number of old lines, so trim the merged result.
                 let newest = surplus.take_if(|_| !waiting.is_empty()).map_or(waiting.len(), |newest| newest as usize);
                 let text: String =
-                    waiting[waiting.len().saturating_sub(newest)..].iter().map(|line: &Written| line.show(args.json)).collect();
+                    waiting[waiting.len().saturating_sub(newest)..].iter().map(|line: &HostLine| line.show(args.json)).collect();
                 waiting.clear();
                 if write_out(&text)? == ControlFlow::Break(()) {
                     return Ok(ExitCode::SUCCESS);
@@ -288,7 +293,7 @@ async fn follow(mut reading: Reading, mut heard: mpsc::Receiver<News>, args: &Lo
 }
 
 /// Reports new placements of the VM's instances.
-async fn watch_places(mut client: Client, vm: String, mut after: u64, news: mpsc::Sender<News>) {
+async fn watch_placements(mut client: Client, vm: String, mut after: u64, updates: mpsc::Sender<LogUpdate>) {
     let freshness = proto::Freshness::Stale.into();
     loop {
         let (vm, node) = (vm.clone(), String::new());
@@ -298,14 +303,14 @@ async fn watch_places(mut client: Client, vm: String, mut after: u64, news: mpsc
             while let Ok(Some(reply)) = replies.message().await {
                 after = reply.until;
                 for proto::Event { at, instance, node: host, .. } in reply.events {
-                    let at = (at * 1000).saturating_sub(micros(SKEW));
-                    if !host.is_empty() && news.send(News::Placed { host, instance, at }).await.is_err() {
+                    let at = (at * 1000).saturating_sub(micros(MAX_CLOCK_SKEW));
+                    if !host.is_empty() && updates.send(LogUpdate::Placed { host, instance, at }).await.is_err() {
                         return;
                     }
                 }
             }
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -319,7 +324,7 @@ pub fn plain(line: &str) -> String {
     line.chars().filter(|character| *character == '\t' || !character.is_control()).collect()
 }
 
-impl Written {
+impl HostLine {
     /// Formats the line as JSON, or as text without control characters.
     fn show(&self, as_json: bool) -> String {
         let Self { at, host: node, instance, text } = self;
@@ -328,7 +333,7 @@ impl Written {
             return serde_json::to_string(&line).expect("a line has only text and a number") + "\n";
         }
         let millis = at / 1000;
-        let second = moment(millis);
+        let second = format_time(millis);
         let second = second.trim_end_matches('Z');
         let lines = text.lines().chain(text.is_empty().then_some(""));
         let head = format!("{second}.{:03}Z  {instance} on {node}  ", millis % 1000);
@@ -342,7 +347,7 @@ mod tests {
 
     #[test]
     fn a_line_shows_time_instance_and_host_without_control_characters() {
-        let line = |text: &str| Written {
+        let line = |text: &str| HostLine {
             at: 1_700_000_000_123_456,
             host: "beta".to_owned(),
             instance: "web-0".to_owned(),

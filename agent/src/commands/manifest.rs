@@ -6,15 +6,15 @@ use blixard_proto::api as proto;
 use clap::Subcommand;
 
 use crate::client::connect;
-use crate::error::{AskError, Asked};
+use crate::error::{CliError, CliResult};
 use crate::manifest_file::read_manifest;
-use crate::options::{Answer, Changing, Reading};
+use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::output::stdout::print;
-use crate::output::text::look;
+use crate::output::text::current_style;
 use crate::output::{json, text};
 
 #[derive(Subcommand, Debug)]
-pub enum ManifestVerb {
+pub enum ManifestCommand {
     /// List the manifests that were applied, the newest last, and those that are held
     ///
     /// The cluster runs the newest one: the head. It holds back a manifest that was head before, if a host brings it
@@ -25,7 +25,7 @@ Examples:
   blixard manifest ls --json | jq '.held'")]
     Ls {
         #[command(flatten)]
-        reading: Reading,
+        reading: ReadOptions,
     },
     /// Apply a manifest that is held
     #[command(after_long_help = "\
@@ -37,7 +37,7 @@ Examples:
         #[arg(value_name = "HOST")]
         node: Option<String>,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// Apply the manifest that was the head before this one
     #[command(after_long_help = "\
@@ -45,58 +45,58 @@ Examples:
   blixard manifest rollback")]
     Rollback {
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
 }
 
-pub async fn ask(verb: ManifestVerb) -> Asked {
-    match verb {
-        ManifestVerb::Ls { reading } => {
-            let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+pub async fn run(command: ManifestCommand) -> CliResult {
+    match command {
+        ManifestCommand::Ls { reading } => {
+            let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
             let request = proto::ListManifestsRequest { freshness: reading.freshness().into() };
-            let reply = client.list_manifests(request).await.map_err(AskError::Refused)?.into_inner();
-            print(&if reading.answer.json { json::manifests(reply) } else { text::manifests(&reply, look()) })
+            let reply = client.list_manifests(request).await.map_err(CliError::Rpc)?.into_inner();
+            print(&if reading.answer.json { json::manifests(reply) } else { text::manifests(&reply, current_style()) })
         }
-        ManifestVerb::Accept { node, changing } => {
-            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+        ManifestCommand::Accept { node, changing } => {
+            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
             let request = proto::AcceptManifestRequest { node: node.unwrap_or_default() };
-            let reply = client.accept_manifest(request).await.map_err(AskError::Refused)?;
-            applied(changing.answer, reply.get_ref())
+            let reply = client.accept_manifest(request).await.map_err(CliError::Rpc)?;
+            print_applied(changing.answer, reply.get_ref())
         }
-        ManifestVerb::Rollback { changing } => {
-            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
-            let request = proto::RollBackManifestRequest { from: who() };
-            let reply = client.roll_back_manifest(request).await.map_err(AskError::Refused)?;
-            applied(changing.answer, reply.get_ref())
+        ManifestCommand::Rollback { changing } => {
+            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+            let request = proto::RollBackManifestRequest { from: requester() };
+            let reply = client.roll_back_manifest(request).await.map_err(CliError::Rpc)?;
+            print_applied(changing.answer, reply.get_ref())
         }
     }
 }
 
-pub async fn apply(changing: &Changing, file: &Path) -> Asked {
+pub async fn apply(changing: &WriteOptions, file: &Path) -> CliResult {
     let (json, _) = read_manifest(file)?;
-    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
-    let request = proto::ManifestRequest { json, from: who() };
-    let reply = client.apply(request).await.map_err(AskError::Refused)?;
-    applied(changing.answer, reply.get_ref())
+    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+    let request = proto::ManifestRequest { json, from: requester() };
+    let reply = client.apply(request).await.map_err(CliError::Rpc)?;
+    print_applied(changing.answer, reply.get_ref())
 }
 
-pub async fn plan(changing: &Changing, file: &Path) -> Asked {
+pub async fn plan(changing: &WriteOptions, file: &Path) -> CliResult {
     let (json, _) = read_manifest(file)?;
-    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
-    let request = proto::ManifestRequest { json, from: who() };
-    let reply = client.plan(request).await.map_err(AskError::Refused)?.into_inner();
-    print(&if changing.answer.json { json::plan(reply) } else { text::plan(&reply, look()) })
+    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+    let request = proto::ManifestRequest { json, from: requester() };
+    let reply = client.plan(request).await.map_err(CliError::Rpc)?.into_inner();
+    print(&if changing.answer.json { json::plan(reply) } else { text::plan(&reply, current_style()) })
 }
 
-fn applied(answer: Answer, reply: &proto::ApplyReply) -> Asked {
+fn print_applied(answer: OutputFormat, reply: &proto::ApplyReply) -> CliResult {
     let short = reply.hash.get(..12).unwrap_or(&reply.hash);
-    let was_head = reply.result == "equal";
-    let text = format!("manifest {short} {}", if was_head { "was the head already" } else { "is the head now" });
-    answer.give(&text, || serde_json::json!({ "hash": reply.hash, "changed": !was_head }))
+    let was_current = reply.result == "equal";
+    let text = format!("manifest {short} {}", if was_current { "was the head already" } else { "is the head now" });
+    answer.print_result(&text, || serde_json::json!({ "hash": reply.hash, "changed": !was_current }))
 }
 
 /// Returns `USER at HOST` for the manifest history.
-fn who() -> String {
+fn requester() -> String {
     let user = std::env::var("SUDO_USER").or_else(|_| std::env::var("USER")).unwrap_or_else(|_| "root".to_owned());
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     format!("{user} at {host}")

@@ -9,15 +9,15 @@ use clap_complete::Shell;
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, roman};
 
-use crate::error::{AskError, Asked};
+use crate::error::{CliError, CliResult};
 
 const NAME: &str = "blixard";
 
 /// Writes a man page for each command, and a completion script for each shell.
-pub fn write(directory: &Path, all: &Command) -> Asked {
-    let failed = |source| AskError::Manual { path: directory.to_owned(), source };
+pub fn write(directory: &Path, all: &Command) -> CliResult {
+    let failed = |source| CliError::Manual { path: directory.to_owned(), source };
     fs::create_dir_all(directory).map_err(failed)?;
-    let mut command = for_people(all);
+    let mut command = without_hidden(all);
     for shell in [Shell::Bash, Shell::Fish, Shell::Zsh] {
         clap_complete::generate_to(shell, &mut command, NAME, directory).map_err(failed)?;
     }
@@ -26,8 +26,8 @@ pub fn write(directory: &Path, all: &Command) -> Asked {
 }
 
 /// Returns the command line without hidden commands, which completions would otherwise offer.
-fn for_people(all: &Command) -> Command {
-    let shown = all.get_subcommands().filter(|verb| !verb.is_hide_set()).cloned();
+fn without_hidden(all: &Command) -> Command {
+    let shown = all.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).cloned();
     let about = all.get_about().cloned().unwrap_or_default();
     let long_about = all.get_long_about().cloned().unwrap_or_default();
     let command = Command::new(NAME).version(env!("CARGO_PKG_VERSION")).about(about).long_about(long_about);
@@ -35,8 +35,8 @@ fn for_people(all: &Command) -> Command {
 }
 
 fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
-    for verb in command.get_subcommands() {
-        write_pages(verb, directory)?;
+    for subcommand in command.get_subcommands() {
+        write_pages(subcommand, directory)?;
     }
     let examples = command.get_after_long_help().map(ToString::to_string).unwrap_or_default();
     let command = command.clone().after_long_help(None::<&'static str>);

@@ -9,22 +9,22 @@ use blixard_proto::api as proto;
 use clap::{Args, Subcommand};
 
 use crate::client::lookup::get_status;
-use crate::client::wait::{Left, watch};
+use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
-use crate::error::{AskError, Asked};
-use crate::options::{Answer, Changing, Reading};
+use crate::error::{CliError, CliResult};
+use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::output::stdout::print;
-use crate::output::text::look;
+use crate::output::text::current_style;
 use crate::output::{json, text};
 use crate::values::duration;
 
 /// Timeout for seeing a quorum. It leaves ample time for a leader election.
-const ELECTION: Duration = Duration::from_secs(1);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 const NO_QUORUM: &str = "there is no quorum to move anything";
 
 #[derive(Subcommand, Debug)]
-pub enum NodeVerb {
+pub enum NodeCommand {
     /// List hosts, with what is free on each
     #[command(after_long_help = "\
 Examples:
@@ -32,7 +32,7 @@ Examples:
   blixard node ls --json | jq -r '.nodes[].address'")]
     Ls {
         #[command(flatten)]
-        reading: Reading,
+        reading: ReadOptions,
     },
     /// Show a host, its labels and its VMs
     #[command(after_long_help = "\
@@ -42,7 +42,7 @@ Examples:
         /// Name of the host
         name: String,
         #[command(flatten)]
-        reading: Reading,
+        reading: ReadOptions,
     },
     /// Place nothing more on a host; its VMs run on
     #[command(after_long_help = "\
@@ -53,7 +53,7 @@ Examples:
         /// Name of the host
         name: NodeName,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// Use a host again that was cordoned or drained
     ///
@@ -65,7 +65,7 @@ Examples:
         /// Name of the host
         name: NodeName,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// Take the VMs off a host, and wait until it is empty
     ///
@@ -123,7 +123,7 @@ pub struct DrainArgs {
     #[arg(long, conflicts_with = "timeout")]
     no_wait: bool,
     #[command(flatten)]
-    changing: Changing,
+    changing: WriteOptions,
 }
 
 #[derive(Args, Debug)]
@@ -134,7 +134,7 @@ pub struct ConfirmDeadArgs {
     #[arg(long)]
     abandon_volumes: bool,
     #[command(flatten)]
-    changing: Changing,
+    changing: WriteOptions,
 }
 
 #[derive(Args, Debug)]
@@ -153,7 +153,7 @@ pub struct RemoveArgs {
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
-    changing: Changing,
+    changing: WriteOptions,
 }
 
 #[derive(Args, Debug)]
@@ -164,40 +164,42 @@ pub struct ReplaceArgs {
     #[arg(long)]
     abandon_volumes: bool,
     #[command(flatten)]
-    changing: Changing,
+    changing: WriteOptions,
 }
 
-pub async fn ask(verb: NodeVerb) -> Asked {
-    match verb {
-        NodeVerb::Ls { reading } => {
+pub async fn run(command: NodeCommand) -> CliResult {
+    match command {
+        NodeCommand::Ls { reading } => {
             let nodes = get_status(&reading).await?.nodes;
-            print(&if reading.answer.json { json::nodes(nodes) } else { text::nodes(&nodes, look()) })
+            print(&if reading.answer.json { json::nodes(nodes) } else { text::nodes(&nodes, current_style()) })
         }
-        NodeVerb::Show { name, reading } => show_one(&reading, &name).await,
-        NodeVerb::Cordon { name, changing } => {
+        NodeCommand::Show { name, reading } => show_one(&reading, &name).await,
+        NodeCommand::Cordon { name, changing } => {
             set_availability(&name, changing.path(), proto::Availability::Cordoned, false).await?;
-            changing.answer.say(&format!("{name} is cordoned: nothing more is placed there, and its VMs run on"))
+            changing
+                .answer
+                .print_message(&format!("{name} is cordoned: nothing more is placed there, and its VMs run on"))
         }
-        NodeVerb::Uncordon { name, changing } => {
+        NodeCommand::Uncordon { name, changing } => {
             set_availability(&name, changing.path(), proto::Availability::Active, false).await?;
-            changing.answer.say(&format!("{name} is used again"))
+            changing.answer.print_message(&format!("{name} is used again"))
         }
-        NodeVerb::Drain(args) => drain(&args).await,
-        NodeVerb::ConfirmDead(args) => confirm_dead(&args).await,
-        NodeVerb::Remove(args) => remove(&args).await,
-        NodeVerb::Replace(args) => replace(&args).await,
+        NodeCommand::Drain(args) => drain(&args).await,
+        NodeCommand::ConfirmDead(args) => confirm_dead(&args).await,
+        NodeCommand::Remove(args) => remove(&args).await,
+        NodeCommand::Replace(args) => replace(&args).await,
     }
 }
 
-async fn show_one(reading: &Reading, name: &str) -> Asked {
+async fn show_one(reading: &ReadOptions, name: &str) -> CliResult {
     let reply = get_status(reading).await?;
     let node = reply.nodes.iter().find(|node| node.name == name);
-    let node = node.ok_or_else(|| AskError::Unknown { kind: "node", name: name.to_owned() })?;
+    let node = node.ok_or_else(|| CliError::Unknown { kind: "node", name: name.to_owned() })?;
     if reading.answer.json {
         let here = reply.instances.iter().filter(|instance| instance.node == name).cloned().collect();
         return print(&json::node(node.clone(), here));
     }
-    print(&text::node(node, &reply.instances, look()))
+    print(&text::node(node, &reply.instances, current_style()))
 }
 
 async fn set_availability(
@@ -205,57 +207,62 @@ async fn set_availability(
     socket: &Path,
     availability: proto::Availability,
     abandon_volumes: bool,
-) -> Result<Client, AskError> {
-    let mut client = connect(socket).await.map_err(AskError::Connect)?;
+) -> Result<Client, CliError> {
+    let mut client = connect(socket).await.map_err(CliError::Connect)?;
     let (name, availability) = (name.to_string(), availability.into());
     let request = proto::SetAvailabilityRequest { name, availability, abandon_volumes };
-    client.set_availability(request).await.map_err(AskError::Refused)?;
+    client.set_availability(request).await.map_err(CliError::Rpc)?;
     Ok(client)
 }
 
-async fn drain(args: &DrainArgs) -> Asked {
+async fn drain(args: &DrainArgs) -> CliResult {
     let DrainArgs { name, abandon_volumes, until_boot, timeout, no_wait, changing } = args;
     let wanted = if *until_boot { proto::Availability::Rebooting } else { proto::Availability::Draining };
     let client = set_availability(name, changing.path(), wanted, *abandon_volumes).await?;
     if *no_wait {
-        return changing.answer.say(&format!("{name} is being drained"));
+        return changing.answer.print_message(&format!("{name} is being drained"));
     }
-    let watched =
-        watch(|status| left_on(name, status), client, changing.path(), changing.answer, |status| emptied(name, status));
+    let watched = watch(
+        |status| drain_progress(name, status),
+        client,
+        changing.path(),
+        changing.answer,
+        |status| drain_summary(name, status),
+    );
     let Some(limit) = timeout else { return watched.await };
-    let too_long = |_| AskError::NotDrained { name: name.to_string(), seconds: limit.as_secs() };
+    let too_long = |_| CliError::NotDrained { name: name.to_string(), seconds: limit.as_secs() };
     tokio::time::timeout(*limit, watched).await.map_err(too_long)?
 }
 
 /// Drains a node until its next boot, provided that there is a quorum. The inner error means that the wait was
 /// interrupted and can be retried.
-pub async fn empty_until_boot(name: &NodeName, socket: &Path) -> Result<Asked, AskError> {
+pub async fn drain_until_boot(name: &NodeName, socket: &Path) -> Result<CliResult, CliError> {
     // Without a quorum, a proposal would block for longer and delay the shutdown.
-    let without_quorum = |_| Err(AskError::Overtaken(NO_QUORUM.to_owned()));
-    tokio::time::timeout(ELECTION, see_quorum(socket)).await.unwrap_or_else(without_quorum)?;
+    let without_quorum = |_| Err(CliError::Aborted(NO_QUORUM.to_owned()));
+    tokio::time::timeout(QUORUM_TIMEOUT, wait_for_quorum(socket)).await.unwrap_or_else(without_quorum)?;
     let client = set_availability(name, socket, proto::Availability::Rebooting, false).await?;
-    let left = |status: &proto::StatusReply| match &status.cluster {
-        Some(cluster) if cluster.quorum => left_on(name, status),
-        _ => Left::Never(NO_QUORUM.to_owned()),
+    let progress = |status: &proto::StatusReply| match &status.cluster {
+        Some(cluster) if cluster.quorum => drain_progress(name, status),
+        _ => WaitState::Failed(NO_QUORUM.to_owned()),
     };
-    Ok(watch(left, client, socket, Answer::TEXT, |status| emptied(name, status)).await)
+    Ok(watch(progress, client, socket, OutputFormat::TEXT, |status| drain_summary(name, status)).await)
 }
 
 /// Waits until the local agent reports a quorum.
-async fn see_quorum(socket: &Path) -> Result<(), AskError> {
+async fn wait_for_quorum(socket: &Path) -> Result<(), CliError> {
     let request = proto::StatusRequest { freshness: proto::Freshness::Stale.into() };
-    let mut client = connect(socket).await.map_err(AskError::Connect)?;
-    let mut replies = client.watch_status(request).await.map_err(AskError::Refused)?.into_inner();
-    while let Some(reply) = replies.message().await.map_err(AskError::Refused)? {
+    let mut client = connect(socket).await.map_err(CliError::Connect)?;
+    let mut replies = client.watch_status(request).await.map_err(CliError::Rpc)?.into_inner();
+    while let Some(reply) = replies.message().await.map_err(CliError::Rpc)? {
         if reply.cluster.is_some_and(|cluster| cluster.quorum) {
             return Ok(());
         }
     }
-    Err(AskError::Ended { path: socket.to_owned() })
+    Err(CliError::AgentStopped { path: socket.to_owned() })
 }
 
 /// Returns the final message of a drain, preceded by all pending instances, whichever host they were on.
-fn emptied(name: &NodeName, status: &proto::StatusReply) -> String {
+fn drain_summary(name: &NodeName, status: &proto::StatusReply) -> String {
     let waits =
         |instance: &&proto::Instance| instance.state == "pending" && instance.reason != proto::ABOUT_TO_BE_PLACED;
     let waiting = status.instances.iter().filter(waits);
@@ -264,21 +271,21 @@ fn emptied(name: &NodeName, status: &proto::StatusReply) -> String {
 }
 
 /// Returns the progress of a drain.
-fn left_on(name: &NodeName, status: &proto::StatusReply) -> Left {
+fn drain_progress(name: &NodeName, status: &proto::StatusReply) -> WaitState {
     let Some(member) = status.nodes.iter().find(|member| member.name == name.as_str()) else {
-        return Left::Never(format!("{name} is not in the cluster any more"));
+        return WaitState::Failed(format!("{name} is not in the cluster any more"));
     };
     if !matches!(&*member.availability, "draining" | "rebooting") {
-        return Left::Never(format!(
+        return WaitState::Failed(format!(
             "{name} isn't being drained any more: a person has made it {}",
             member.availability
         ));
     }
-    held_by(member, status).map_or(Left::Nothing, Left::Still)
+    remaining_workloads(member, status).map_or(WaitState::Done, WaitState::Pending)
 }
 
 /// Describes the instances and tasks that remain on a draining node and why, or returns `None` if it is empty.
-fn held_by(member: &proto::Node, status: &proto::StatusReply) -> Option<String> {
+fn remaining_workloads(member: &proto::Node, status: &proto::StatusReply) -> Option<String> {
     let there: Vec<_> = status.instances.iter().filter(|instance| instance.node == member.name).collect();
     let tasks = (member.held as usize).saturating_sub(there.len());
     let held = format!("{} and {}", text::count(there.len(), "instance"), text::count(tasks, "task"));
@@ -289,45 +296,47 @@ fn held_by(member: &proto::Node, status: &proto::StatusReply) -> Option<String> 
     (member.held > 0).then_some(text)
 }
 
-async fn confirm_dead(args: &ConfirmDeadArgs) -> Asked {
+async fn confirm_dead(args: &ConfirmDeadArgs) -> CliResult {
     let ConfirmDeadArgs { name, abandon_volumes, changing } = args;
-    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
     let request = proto::ConfirmDeadRequest { name: name.to_string(), abandon_volumes: *abandon_volumes };
-    client.confirm_dead(request).await.map_err(AskError::Refused)?;
+    client.confirm_dead(request).await.map_err(CliError::Rpc)?;
     let but =
         if *abandon_volumes { "" } else { ", except those with volumes there and those that are to run there alone" };
-    changing.answer.say(&format!("{name} is confirmed dead: its VMs start elsewhere{but}"))
+    changing.answer.print_message(&format!("{name} is confirmed dead: its VMs start elsewhere{but}"))
 }
 
-async fn remove(args: &RemoveArgs) -> Asked {
+async fn remove(args: &RemoveArgs) -> CliResult {
     let RemoveArgs { name, dead, abandon_volumes, no_wait, changing } = args;
-    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
     let request = proto::RemoveNodeRequest { name: name.to_string(), dead: *dead, abandon_volumes: *abandon_volumes };
-    let node = client.remove_node(request).await.map_err(AskError::Refused)?.into_inner().node;
+    let node = client.remove_node(request).await.map_err(CliError::Rpc)?.into_inner().node;
     if *no_wait {
-        return changing.answer.say(&format!("{name} is being removed"));
+        return changing.answer.print_message(&format!("{name} is being removed"));
     }
-    let left = |status: &proto::StatusReply| {
-        let Some(member) = status.nodes.iter().find(|member| member.id == node) else { return Left::Nothing };
-        Left::Still(held_by(member, status).unwrap_or_else(|| format!("{name} is empty, and is about to leave")))
+    let progress = |status: &proto::StatusReply| {
+        let Some(member) = status.nodes.iter().find(|member| member.id == node) else { return WaitState::Done };
+        WaitState::Pending(
+            remaining_workloads(member, status).unwrap_or_else(|| format!("{name} is empty, and is about to leave")),
+        )
     };
-    watch(left, client, changing.path(), changing.answer, |_| format!("{name} is removed")).await
+    watch(progress, client, changing.path(), changing.answer, |_| format!("{name} is removed")).await
 }
 
-async fn replace(args: &ReplaceArgs) -> Asked {
+async fn replace(args: &ReplaceArgs) -> CliResult {
     let ReplaceArgs { name, abandon_volumes, changing } = args;
-    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
     let request = proto::RemoveNodeRequest { name: name.to_string(), dead: true, abandon_volumes: *abandon_volumes };
-    let old = client.remove_node(request).await.map_err(AskError::Refused)?.into_inner().node;
-    let left = |status: &proto::StatusReply| {
+    let old = client.remove_node(request).await.map_err(CliError::Rpc)?.into_inner().node;
+    let progress = |status: &proto::StatusReply| {
         let new = status.nodes.iter().find(|member| member.name == name.as_str() && member.id != old);
         match new.map(|member| &member.worker) {
-            None => Left::Still(format!("the old {name} is removed; waiting until the new one joins")),
-            Some(None) => Left::Still(format!("the new {name} has joined; waiting until it says what it has")),
-            Some(Some(_)) => Left::Nothing,
+            None => WaitState::Pending(format!("the old {name} is removed; waiting until the new one joins")),
+            Some(None) => WaitState::Pending(format!("the new {name} has joined; waiting until it says what it has")),
+            Some(Some(_)) => WaitState::Done,
         }
     };
-    watch(left, client, changing.path(), changing.answer, |_| format!("{name} is replaced")).await
+    watch(progress, client, changing.path(), changing.answer, |_| format!("{name} is replaced")).await
 }
 
 #[cfg(test)]
@@ -344,9 +353,12 @@ mod tests {
         let instances = vec![instance("web-0", "alpha", "it stays"), instance("web-1", "beta", "")];
         let status = proto::StatusReply { instances, ..proto::StatusReply::default() };
         let text = "alpha still has 1 instance and 1 task; web-0 is running: it stays";
-        assert_eq!(held_by(&member(2), &status).as_deref(), Some(text));
+        assert_eq!(remaining_workloads(&member(2), &status).as_deref(), Some(text));
         let nothing = proto::StatusReply::default();
-        assert_eq!(held_by(&member(1), &nothing).as_deref(), Some("alpha still has 0 instances and 1 task"));
-        assert_eq!(held_by(&member(0), &nothing), None);
+        assert_eq!(
+            remaining_workloads(&member(1), &nothing).as_deref(),
+            Some("alpha still has 0 instances and 1 task")
+        );
+        assert_eq!(remaining_workloads(&member(0), &nothing), None);
     }
 }

@@ -4,11 +4,11 @@ use blixard_proto::api as proto;
 use clap::Subcommand;
 
 use crate::client::connect;
-use crate::error::{AskError, Asked};
-use crate::options::Changing;
+use crate::error::{CliError, CliResult};
+use crate::options::WriteOptions;
 
 #[derive(Subcommand, Debug)]
-pub enum RolloutVerb {
+pub enum RolloutCommand {
     /// Reboot all hosts, or those that are named, one after the other
     ///
     /// Each host is emptied first, and the next one waits until it is back and the VMs run again. The command returns at
@@ -23,7 +23,7 @@ Examples:
         #[arg(value_name = "HOST")]
         hosts: Vec<String>,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// Let no other host reboot
     ///
@@ -33,26 +33,28 @@ Examples:
   blixard rollout end")]
     End {
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
 }
 
-pub async fn ask(verb: RolloutVerb) -> Asked {
-    match verb {
-        RolloutVerb::Reboot { hosts, changing } => {
-            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+pub async fn run(command: RolloutCommand) -> CliResult {
+    match command {
+        RolloutCommand::Reboot { hosts, changing } => {
+            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
             let which = if hosts.is_empty() {
                 "all hosts reboot".to_owned()
             } else {
                 format!("to reboot: {}", hosts.join(", "))
             };
-            client.begin_reboots(proto::BeginRebootsRequest { nodes: hosts }).await.map_err(AskError::Refused)?;
-            changing.answer.say(&format!("{which}, one after the other: `blixard status` shows how far they are"))
+            client.begin_reboots(proto::BeginRebootsRequest { nodes: hosts }).await.map_err(CliError::Rpc)?;
+            changing
+                .answer
+                .print_message(&format!("{which}, one after the other: `blixard status` shows how far they are"))
         }
-        RolloutVerb::End { changing } => {
-            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
-            client.end_reboots(proto::EndRebootsRequest {}).await.map_err(AskError::Refused)?;
-            changing.answer.say("no other host reboots")
+        RolloutCommand::End { changing } => {
+            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+            client.end_reboots(proto::EndRebootsRequest {}).await.map_err(CliError::Rpc)?;
+            changing.answer.print_message("no other host reboots")
         }
     }
 }

@@ -15,10 +15,10 @@ use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::console::{open, read_keys};
-use crate::client::follow::{BROKEN_PIPE, reader_gone, removal};
+use crate::client::follow::{BROKEN_PIPE, stdout_closed, wait_for_removal};
 use crate::client::lookup::only_instance;
 use crate::client::{Route, connect};
-use crate::error::{AskError, Asked};
+use crate::error::{CliError, CliResult};
 use crate::options::Socket;
 
 /// How long ssh gets to report the remote command's exit status after standard output is closed.
@@ -39,7 +39,7 @@ pub struct SshArgs {
 }
 
 #[derive(Args, Debug)]
-pub struct WayArgs {
+pub struct ProxyArgs {
     instance: String,
     port: u16,
     #[command(flatten)]
@@ -47,24 +47,24 @@ pub struct WayArgs {
 }
 
 /// Runs ssh with [`proxy`] as its `ProxyCommand`.
-pub async fn ssh(args: &SshArgs) -> Asked {
+pub async fn ssh(args: &SshArgs) -> CliResult {
     let SshArgs { name, port, socket, command } = args;
     let (user, name) = name.rsplit_once('@').unwrap_or(("root", name));
-    let mut client = connect(&socket.socket).await.map_err(AskError::Connect)?;
+    let mut client = connect(&socket.socket).await.map_err(CliError::Connect)?;
     let instance = only_instance(&mut client, name).await?.name;
-    let own = std::env::current_exe().map_err(AskError::Ssh)?;
-    let way = format!("{} way --socket {} {instance} {port}", quoted(&own), quoted(&socket.socket));
+    let own = std::env::current_exe().map_err(CliError::Ssh)?;
+    let proxy_command = format!("{} way --socket {} {instance} {port}", quoted(&own), quoted(&socket.socket));
     // Without a cluster login key, ssh falls back to the user's own keys.
     let key = match client.login_key(proto::LoginKeyRequest { instance: instance.clone() }).await {
-        Ok(reply) if user == "root" => Some(hold(&reply.into_inner().private_key).map_err(AskError::Ssh)?),
+        Ok(reply) if user == "root" => Some(key_memfd(&reply.into_inner().private_key).map_err(CliError::Ssh)?),
         _ => None,
     };
     let mut ssh = Command::new("ssh");
-    if let Some(remote) = &Route::taken().remote {
+    if let Some(remote) = &Route::current().remote {
         ssh.env("BLIXARD_HOST", remote.address.as_str()).env("BLIXARD_IDENTITY", &remote.identity);
     }
     // The cluster already authenticates the path to the guest. A guest without volumes gets new host keys at each boot.
-    ssh.args(["-o", &format!("ProxyCommand={way}"), "-o", "StrictHostKeyChecking=no"])
+    ssh.args(["-o", &format!("ProxyCommand={proxy_command}"), "-o", "StrictHostKeyChecking=no"])
         .args(["-o", "UserKnownHostsFile=/dev/null", "-o", "LogLevel=ERROR"])
         // A killed guest does not close the connection, so time the session out after 30 s.
         .args(["-o", "ServerAliveInterval=10"])
@@ -74,18 +74,18 @@ pub async fn ssh(args: &SshArgs) -> Asked {
         // The user's ssh-agent may hold more keys than the guest allows attempts, and this key is useless later.
         ssh.args(["-o", "IdentitiesOnly=yes", "-o", "AddKeysToAgent=no"]);
     }
-    let mut running = ssh.args(["--", &instance]).args(command).kill_on_drop(true).spawn().map_err(AskError::Ssh)?;
+    let mut running = ssh.args(["--", &instance]).args(command).kill_on_drop(true).spawn().map_err(CliError::Ssh)?;
     let [mut terminated, mut hung_up] =
-        [signal(SignalKind::terminate()).map_err(AskError::Ssh)?, signal(SignalKind::hangup()).map_err(AskError::Ssh)?];
+        [signal(SignalKind::terminate()).map_err(CliError::Ssh)?, signal(SignalKind::hangup()).map_err(CliError::Ssh)?];
     let unread = async {
-        reader_gone().await;
+        stdout_closed().await;
         tokio::time::sleep(EXIT_GRACE).await;
     };
     let ended = tokio::select! {
-        ended = running.wait() => ended.map_err(AskError::Ssh)?,
+        ended = running.wait() => ended.map_err(CliError::Ssh)?,
         // ssh is killed when its handle is dropped.
         () = unread => return Ok(ExitCode::from(BROKEN_PIPE)),
-        removed = removal(client, &instance, true) => return removed.and(Err(AskError::Removed { name: instance.clone() })),
+        removed = wait_for_removal(client, &instance, true) => return removed.and(Err(CliError::Removed { name: instance.clone() })),
         _ = terminated.recv() => return Ok(ExitCode::from(128 + 15)),
         _ = hung_up.recv() => return Ok(ExitCode::from(128 + 1)),
     };
@@ -94,7 +94,7 @@ pub async fn ssh(args: &SshArgs) -> Asked {
 }
 
 /// Writes `key` to a memfd. ssh closes inherited descriptors, so it opens the file through `/proc`.
-fn hold(key: &str) -> io::Result<OwnedFd> {
+fn key_memfd(key: &str) -> io::Result<OwnedFd> {
     let file = memfd_create("login", MemfdFlags::CLOEXEC)?;
     // ssh refuses a key that others may read.
     fchmod(&file, Mode::RUSR | Mode::WUSR)?;
@@ -108,20 +108,20 @@ fn quoted(path: &Path) -> String {
 }
 
 /// Connects standard input and output to a TCP port of a guest.
-pub async fn way(args: &WayArgs) -> Asked {
-    let mut client = connect(&args.socket.socket).await.map_err(AskError::Connect)?;
-    let (typed, mut output) = open(&mut client, &args.instance, args.port).await.map_err(AskError::Refused)?;
+pub async fn proxy(args: &ProxyArgs) -> CliResult {
+    let mut client = connect(&args.socket.socket).await.map_err(CliError::Connect)?;
+    let (input, mut output) = open(&mut client, &args.instance, args.port).await.map_err(CliError::Rpc)?;
     let mut keys = read_keys();
     tokio::spawn(async move {
         while let Some(data) = keys.recv().await {
-            if typed.send(proto::AttachRequest { data, ..proto::AttachRequest::default() }).await.is_err() {
+            if input.send(proto::AttachRequest { data, ..proto::AttachRequest::default() }).await.is_err() {
                 return;
             }
         }
     });
-    while let Some(proto::AttachReply { data }) = output.message().await.map_err(AskError::Refused)? {
+    while let Some(proto::AttachReply { data }) = output.message().await.map_err(CliError::Rpc)? {
         let mut out = io::stdout().lock();
-        out.write_all(&data).and_then(|()| out.flush()).map_err(AskError::Print)?;
+        out.write_all(&data).and_then(|()| out.flush()).map_err(CliError::Print)?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -133,8 +133,8 @@ mod tests {
     #[test]
     fn any_path_is_quoted_as_one_shell_word() {
         let path = "/run/it's 100% $(mine)";
-        let said = quoted(Path::new(path)).replace("%%", "%");
-        let printed = std::process::Command::new("sh").args(["-c", &format!("printf %s {said}")]).output().unwrap();
+        let word = quoted(Path::new(path)).replace("%%", "%");
+        let printed = std::process::Command::new("sh").args(["-c", &format!("printf %s {word}")]).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&printed.stdout), path);
     }
 }

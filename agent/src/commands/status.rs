@@ -6,34 +6,34 @@ use blixard_proto::api as proto;
 use tokio_stream::StreamExt as _;
 
 use crate::client::connect;
-use crate::client::follow::reader_gone;
-use crate::error::{AskError, Asked};
-use crate::options::Reading;
+use crate::client::follow::stdout_closed;
+use crate::error::{CliError, CliResult};
+use crate::options::ReadOptions;
 use crate::output::stdout::{print, write_out};
-use crate::output::text::look;
+use crate::output::text::current_style;
 use crate::output::{json, table, text};
 
-pub async fn status(reading: &Reading, watch: bool) -> Asked {
+pub async fn status(reading: &ReadOptions, watch: bool) -> CliResult {
     let as_json = reading.answer.json;
-    let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+    let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
     let request = proto::StatusRequest { freshness: reading.freshness().into() };
     if !watch {
-        let reply = client.status(request).await.map_err(AskError::Refused)?.into_inner();
+        let reply = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
         let code = exit_code(&reply);
         print(&status_text(reply, as_json))?;
         return Ok(code);
     }
-    let mut replies = client.watch_status(request).await.map_err(AskError::Refused)?.into_inner();
-    let (mut gone, mut code) = (std::pin::pin!(reader_gone()), ExitCode::SUCCESS);
+    let mut replies = client.watch_status(request).await.map_err(CliError::Rpc)?.into_inner();
+    let (mut gone, mut code) = (std::pin::pin!(stdout_closed()), ExitCode::SUCCESS);
     while let Some(reply) = tokio::select! { reply = replies.next() => reply, () = &mut gone => return Ok(code) } {
-        let reply = reply.map_err(AskError::Refused)?;
+        let reply = reply.map_err(CliError::Rpc)?;
         code = exit_code(&reply);
         let clear = if !as_json && table::wants_colour() { "\u{1b}[2J\u{1b}[H" } else { "" };
         if write_out(&format!("{clear}{}", status_text(reply, as_json)))?.is_break() {
             return Ok(code);
         }
     }
-    Err(AskError::Ended { path: reading.path().to_owned() })
+    Err(CliError::AgentStopped { path: reading.path().to_owned() })
 }
 
 fn status_text(reply: proto::StatusReply, as_json: bool) -> String {
@@ -41,7 +41,7 @@ fn status_text(reply: proto::StatusReply, as_json: bool) -> String {
         let json = serde_json::to_string(&json::Status::from(reply)).expect("a status has only text and numbers");
         json + "\n"
     } else {
-        text::status(&reply, look())
+        text::status(&reply, current_style())
     }
 }
 
@@ -49,9 +49,9 @@ fn exit_code(reply: &proto::StatusReply) -> ExitCode {
     if reply.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) }
 }
 
-pub async fn explain(reading: &Reading, vm: &str) -> Asked {
-    let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+pub async fn explain(reading: &ReadOptions, vm: &str) -> CliResult {
+    let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
     let request = proto::ExplainRequest { vm: vm.to_owned(), freshness: reading.freshness().into() };
-    let reply = client.explain(request).await.map_err(AskError::Refused)?.into_inner();
-    print(&if reading.answer.json { json::explained(reply) } else { text::explained(&reply, look()) })
+    let reply = client.explain(request).await.map_err(CliError::Rpc)?.into_inner();
+    print(&if reading.answer.json { json::explained(reply) } else { text::explained(&reply, current_style()) })
 }

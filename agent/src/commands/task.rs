@@ -9,27 +9,27 @@ use blixard_proto::api as proto;
 use clap::{Args, Subcommand};
 
 use super::logs::plain;
-use crate::client::follow::{BROKEN_PIPE, for_reader, while_read};
+use crate::client::follow::{BROKEN_PIPE, run_until_stdout_closed, until_stdout_closed};
 use crate::client::{Client, connect};
-use crate::error::{AskError, Asked};
-use crate::options::{Answer, Changing, Reading};
+use crate::error::{CliError, CliResult};
+use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::output::stdout::{print, write_out};
-use crate::output::text::look;
+use crate::output::text::current_style;
 use crate::output::{json, text};
 use crate::values::{duration, label, size_mib};
 
 /// The exit status for a task that has none.
 const NO_STATUS: u8 = 125;
 /// Interval between polls while waiting for a task.
-const LOOK_AGAIN: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a task's output may take to reach the journal after the task exits.
-const SETTLES: Duration = Duration::from_millis(500);
+const JOURNAL_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum number of tasks listed without `--all`.
-const NEWEST: u32 = 1000;
+const DEFAULT_LIST_LIMIT: u32 = 1000;
 
 #[derive(Subcommand, Debug)]
-pub enum TaskVerb {
+pub enum TaskCommand {
     /// Run a command once, on one host with room for it
     ///
     /// The command prints the ID of the task. With --wait it prints the task's output instead, once that has ended, and
@@ -49,7 +49,7 @@ Examples:
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// List tasks, and how they ended
     #[command(after_long_help = "\
@@ -61,7 +61,7 @@ Examples:
         #[arg(long)]
         all: bool,
         #[command(flatten)]
-        reading: Reading,
+        reading: ReadOptions,
     },
     /// Print what a task has written, whichever host runs it
     #[command(after_long_help = "\
@@ -93,7 +93,7 @@ pub struct OneTask {
     /// ID of the task, such as task-7, or its name, for the newest of that name
     task: String,
     #[command(flatten)]
-    changing: Changing,
+    changing: WriteOptions,
 }
 
 /// A task, and its terms.
@@ -135,74 +135,76 @@ impl TaskArgs {
     }
 }
 
-pub async fn ask(verb: TaskVerb) -> Asked {
-    let socket = match &verb {
-        TaskVerb::Run { changing, .. } => changing.path().to_owned(),
-        TaskVerb::Ls { reading, .. } => reading.path().to_owned(),
-        TaskVerb::Logs(one) | TaskVerb::Wait(one) | TaskVerb::Cancel(one) | TaskVerb::Rm(one) => {
+pub async fn run(command: TaskCommand) -> CliResult {
+    let socket = match &command {
+        TaskCommand::Run { changing, .. } => changing.path().to_owned(),
+        TaskCommand::Ls { reading, .. } => reading.path().to_owned(),
+        TaskCommand::Logs(one) | TaskCommand::Wait(one) | TaskCommand::Cancel(one) | TaskCommand::Rm(one) => {
             one.changing.path().to_owned()
         }
     };
-    let mut client = connect(&socket).await.map_err(AskError::Connect)?;
-    match verb {
-        TaskVerb::Run { name, task, wait, changing: Changing { answer, .. } } => {
+    let mut client = connect(&socket).await.map_err(CliError::Connect)?;
+    match command {
+        TaskCommand::Run { name, task, wait, changing: WriteOptions { answer, .. } } => {
             let request = task.request(name.map(String::from).unwrap_or_default(), None);
-            let name = client.run_task(request).await.map_err(AskError::Refused)?.into_inner().task;
+            let name = client.run_task(request).await.map_err(CliError::Rpc)?.into_inner().task;
             if !wait {
-                return answer.give(&name, || serde_json::json!({ "task": name }));
+                return answer.print_result(&name, || serde_json::json!({ "task": name }));
             }
-            let Some(ended) = while_read(await_end(&mut client, &name)).await.transpose()? else {
+            let Some(finished) = until_stdout_closed(wait_for_exit(&mut client, &name)).await.transpose()? else {
                 return Ok(ExitCode::from(BROKEN_PIPE));
             };
             if answer.json {
-                return over(ended, answer);
+                return finish(finished, answer);
             }
-            tokio::time::sleep(SETTLES).await;
-            print_output(&mut client, &ended, answer).await?;
-            Ok(status_of(&ended))
+            tokio::time::sleep(JOURNAL_DELAY).await;
+            print_output(&mut client, &finished, answer).await?;
+            Ok(status_of(&finished))
         }
-        TaskVerb::Ls { all, reading } => {
-            let newest = if all { 0 } else { NEWEST };
+        TaskCommand::Ls { all, reading } => {
+            let newest = if all { 0 } else { DEFAULT_LIST_LIMIT };
             let request =
                 proto::ListTasksRequest { freshness: reading.freshness().into(), newest, ..Default::default() };
-            let reply = client.list_tasks(request).await.map_err(AskError::Refused)?.into_inner();
-            print(&if reading.answer.json { json::tasks(reply.tasks) } else { text::tasks(&reply, look()) })
+            let reply = client.list_tasks(request).await.map_err(CliError::Rpc)?.into_inner();
+            print(&if reading.answer.json { json::tasks(reply.tasks) } else { text::tasks(&reply, current_style()) })
         }
-        TaskVerb::Logs(OneTask { task, changing }) => {
+        TaskCommand::Logs(OneTask { task, changing }) => {
             let known = find(&mut client, &task).await?;
-            for_reader(print_output(&mut client, &known, changing.answer)).await
+            run_until_stdout_closed(print_output(&mut client, &known, changing.answer)).await
         }
-        TaskVerb::Wait(OneTask { task, changing }) => match while_read(await_end(&mut client, &task)).await {
-            Some(ended) => over(ended?, changing.answer),
-            None => Ok(ExitCode::from(BROKEN_PIPE)),
-        },
-        TaskVerb::Cancel(OneTask { task, changing }) => {
-            let task = find(&mut client, &task).await?.name;
-            client.cancel_task(proto::CancelTaskRequest { task: task.clone() }).await.map_err(AskError::Refused)?;
-            changing.answer.say(&format!("{task} is cancelled"))
+        TaskCommand::Wait(OneTask { task, changing }) => {
+            match until_stdout_closed(wait_for_exit(&mut client, &task)).await {
+                Some(finished) => finish(finished?, changing.answer),
+                None => Ok(ExitCode::from(BROKEN_PIPE)),
+            }
         }
-        TaskVerb::Rm(OneTask { task, changing }) => {
+        TaskCommand::Cancel(OneTask { task, changing }) => {
             let task = find(&mut client, &task).await?.name;
-            client.remove_task(proto::RemoveTaskRequest { task: task.clone() }).await.map_err(AskError::Refused)?;
-            changing.answer.say(&format!("{task} is removed"))
+            client.cancel_task(proto::CancelTaskRequest { task: task.clone() }).await.map_err(CliError::Rpc)?;
+            changing.answer.print_message(&format!("{task} is cancelled"))
+        }
+        TaskCommand::Rm(OneTask { task, changing }) => {
+            let task = find(&mut client, &task).await?.name;
+            client.remove_task(proto::RemoveTaskRequest { task: task.clone() }).await.map_err(CliError::Rpc)?;
+            changing.answer.print_message(&format!("{task} is removed"))
         }
     }
 }
 
 /// Returns the task with this ID, or the newest task with this name.
-async fn find(client: &mut Client, wanted: &str) -> Result<proto::Task, AskError> {
+async fn find(client: &mut Client, wanted: &str) -> Result<proto::Task, CliError> {
     let id = wanted.parse::<TaskId>().map_or_else(|_| wanted.to_owned(), |id| id.to_string());
     let freshness = proto::Freshness::Linearizable.into();
     let request = proto::ListTasksRequest { freshness, task: id.clone(), newest: 1 };
-    let tasks = client.list_tasks(request).await.map_err(AskError::Refused)?.into_inner().tasks;
+    let tasks = client.list_tasks(request).await.map_err(CliError::Rpc)?.into_inner().tasks;
     // An older agent ignores the filter and returns all tasks.
     let known = tasks.into_iter().rfind(|task| task.name == id || task.title == id);
-    known.ok_or_else(|| AskError::Unknown { kind: "task", name: wanted.to_owned() })
+    known.ok_or_else(|| CliError::Unknown { kind: "task", name: wanted.to_owned() })
 }
 
 /// Waits until a task and all its retries have finished. While it cannot be placed, prints each new reason once.
-async fn await_end(client: &mut Client, wanted: &str) -> Result<proto::Task, AskError> {
-    let (mut name, mut said) = (find(client, wanted).await?.name, String::new());
+async fn wait_for_exit(client: &mut Client, wanted: &str) -> Result<proto::Task, CliError> {
+    let (mut name, mut last_reason) = (find(client, wanted).await?.name, String::new());
     loop {
         let task = find(client, &name).await?;
         if !task.again.is_empty() {
@@ -214,16 +216,16 @@ async fn await_end(client: &mut Client, wanted: &str) -> Result<proto::Task, Ask
             return Ok(task);
         }
         let is_about_to_run = task.reason.is_empty() || task.reason == proto::ABOUT_TO_BE_PLACED;
-        if !is_about_to_run && task.reason != said {
+        if !is_about_to_run && task.reason != last_reason {
             eprintln!("{name} waits: {}", task.reason);
-            said = task.reason;
+            last_reason = task.reason;
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the task's exit status, and with `--json` also prints the task.
-fn over(task: proto::Task, answer: Answer) -> Asked {
+fn finish(task: proto::Task, answer: OutputFormat) -> CliResult {
     let status = status_of(&task);
     if answer.json {
         print(&json::tasks(vec![task]))?;
@@ -240,20 +242,20 @@ fn status_of(task: &proto::Task) -> ExitCode {
     ExitCode::from(NO_STATUS)
 }
 
-async fn print_output(client: &mut Client, task: &proto::Task, answer: Answer) -> Asked {
+async fn print_output(client: &mut Client, task: &proto::Task, answer: OutputFormat) -> CliResult {
     if task.node.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
     let host = task.node.clone();
     let request = proto::LogsRequest { host, tasks: vec![task.name.clone()], ..proto::LogsRequest::default() };
-    let mut replies = client.logs(request).await.map_err(AskError::Refused)?.into_inner();
-    let is_for_people = std::io::stdout().is_terminal();
+    let mut replies = client.logs(request).await.map_err(CliError::Rpc)?.into_inner();
+    let is_terminal = std::io::stdout().is_terminal();
     let shown = |line: &proto::LogLine| match () {
-        () if answer.json => json::written(task, line),
-        () if is_for_people => plain(&line.text),
+        () if answer.json => json::task_log_line(task, line),
+        () if is_terminal => plain(&line.text),
         () => line.text.clone(),
     };
-    while let Some(reply) = replies.message().await.map_err(AskError::Refused)? {
+    while let Some(reply) = replies.message().await.map_err(CliError::Rpc)? {
         let own = reply.lines.iter().filter(|line| !line.by_systemd);
         let text: String = own.flat_map(|line| [shown(line), "\n".to_owned()]).collect();
         if write_out(&text)?.is_break() {

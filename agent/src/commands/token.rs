@@ -7,15 +7,15 @@ use blixard_proto::api as proto;
 use clap::Subcommand;
 
 use crate::client::connect;
-use crate::error::{AskError, Asked};
-use crate::options::{Changing, Reading};
+use crate::error::{CliError, CliResult};
+use crate::options::{ReadOptions, WriteOptions};
 use crate::output::stdout::print;
-use crate::output::text::look;
+use crate::output::text::current_style;
 use crate::output::{json, text};
 use crate::values::{duration, one_of};
 
 #[derive(Subcommand, Debug)]
-pub enum TokenVerb {
+pub enum TokenCommand {
     /// Create a token with which one host can join, and print it
     ///
     /// The host needs no cluster secret then. Put the token into the file that `services.blixard.clusterTokenFile`
@@ -32,7 +32,7 @@ Examples:
         #[arg(long, value_parser = one_of::<NodeRole>(["auto", "server", "worker"]))]
         role: Option<NodeRole>,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// List tokens, and which host has joined with each
     #[command(after_long_help = "\
@@ -40,7 +40,7 @@ Examples:
   blixard token ls")]
     Ls {
         #[command(flatten)]
-        reading: Reading,
+        reading: ReadOptions,
     },
     /// Revoke a token, so that no host can join with it
     #[command(after_long_help = "\
@@ -51,31 +51,31 @@ Examples:
         /// ID of the token, as `blixard token ls` shows it
         id: TokenId,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
 }
 
-pub async fn ask(verb: TokenVerb) -> Asked {
-    match verb {
-        TokenVerb::Create { ttl, role, changing } => {
-            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+pub async fn run(command: TokenCommand) -> CliResult {
+    match command {
+        TokenCommand::Create { ttl, role, changing } => {
+            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
             let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
             let request =
                 proto::CreateTokenRequest { ttl_ms, role: role.map_or_else(String::new, |role| role.to_string()) };
-            let reply = client.create_token(request).await.map_err(AskError::Refused)?.into_inner();
-            changing.answer.give(&reply.token, || serde_json::json!({ "token": reply.token }))
+            let reply = client.create_token(request).await.map_err(CliError::Rpc)?.into_inner();
+            changing.answer.print_result(&reply.token, || serde_json::json!({ "token": reply.token }))
         }
-        TokenVerb::Ls { reading } => {
-            let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+        TokenCommand::Ls { reading } => {
+            let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
             let request = proto::ListTokensRequest { freshness: reading.freshness().into() };
-            let reply = client.list_tokens(request).await.map_err(AskError::Refused)?.into_inner();
-            print(&if reading.answer.json { json::tokens(reply.tokens) } else { text::tokens(&reply, look()) })
+            let reply = client.list_tokens(request).await.map_err(CliError::Rpc)?.into_inner();
+            print(&if reading.answer.json { json::tokens(reply.tokens) } else { text::tokens(&reply, current_style()) })
         }
-        TokenVerb::Revoke { id, changing } => {
-            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+        TokenCommand::Revoke { id, changing } => {
+            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
             let request = proto::RevokeTokenRequest { id: id.to_string() };
-            client.revoke_token(request).await.map_err(AskError::Refused)?;
-            changing.answer.say(&format!("{id} is revoked: no host can join with it"))
+            client.revoke_token(request).await.map_err(CliError::Rpc)?;
+            changing.answer.print_message(&format!("{id} is revoked: no host can join with it"))
         }
     }
 }

@@ -12,13 +12,13 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 
 use crate::client::{Client, connect};
-use crate::error::{AskError, Asked};
+use crate::error::{CliError, CliResult};
 use crate::options::Socket;
 use crate::output::stdout::{print, write_out};
 use crate::output::table::{Cell, Colour, render};
 
 /// Interval between samples. CPU and network usage are averages over this interval.
-const EVERY: Duration = Duration::from_secs(2);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Clears the terminal and moves the cursor to the first line.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
@@ -35,11 +35,11 @@ pub struct TopArgs {
 }
 
 /// The response of each host, by name.
-type Look = BTreeMap<String, Result<proto::MeasureHostReply, String>>;
+type Sample = BTreeMap<String, Result<proto::MeasureHostReply, String>>;
 
 #[derive(Serialize, Default, Clone, PartialEq, Debug)]
 #[serde(rename_all = "camelCase")]
-struct Uses {
+struct UsageRow {
     /// The name of a host or an instance.
     name: String,
     /// The host of an instance.
@@ -68,18 +68,18 @@ struct Total {
     free_disk_bytes: u64,
 }
 
-pub async fn top(args: &TopArgs) -> Asked {
-    let mut client = connect(&args.socket.socket).await.map_err(AskError::Connect)?;
-    let goes_on = !args.once && !args.json && std::io::stdout().is_terminal();
-    let mut before = look(&mut client).await?;
+pub async fn top(args: &TopArgs) -> CliResult {
+    let mut client = connect(&args.socket.socket).await.map_err(CliError::Connect)?;
+    let is_continuous = !args.once && !args.json && std::io::stdout().is_terminal();
+    let mut before = sample(&mut client).await?;
     loop {
-        tokio::time::sleep(EVERY).await;
-        let now = look(&mut client).await?;
-        let (hosts, vms) = uses(&before, &now);
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        let now = sample(&mut client).await?;
+        let (hosts, vms) = usage_between(&before, &now);
         if args.json {
             return print(&(serde_json::json!({ "hosts": hosts, "vms": vms }).to_string() + "\n"));
         }
-        if !goes_on {
+        if !is_continuous {
             return print(&tables(&hosts, &vms, false));
         }
         if write_out(&format!("{CLEAR}{}", tables(&hosts, &vms, true)))?.is_break() {
@@ -89,60 +89,60 @@ pub async fn top(args: &TopArgs) -> Asked {
     }
 }
 
-async fn look(client: &mut Client) -> Result<Look, AskError> {
+async fn sample(client: &mut Client) -> Result<Sample, CliError> {
     let request = proto::StatusRequest { freshness: proto::Freshness::Stale.into() };
-    let status = client.status(request).await.map_err(AskError::Refused)?.into_inner();
-    let mut asked = JoinSet::new();
+    let status = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
+    let mut requests = JoinSet::new();
     for node in status.nodes {
         let mut client = client.clone();
-        asked.spawn(async move {
-            let answer = client.measure_host(proto::MeasureHostRequest { host: node.name.clone() }).await;
-            (node.name, answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned()))
+        requests.spawn(async move {
+            let reply = client.measure_host(proto::MeasureHostRequest { host: node.name.clone() }).await;
+            (node.name, reply.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned()))
         });
     }
-    Ok(asked.join_all().await.into_iter().collect())
+    Ok(requests.join_all().await.into_iter().collect())
 }
 
 /// Returns the usage of hosts and of instances between two samples, busiest first.
-fn uses(before: &Look, now: &Look) -> (Vec<Uses>, Vec<Uses>) {
+fn usage_between(before: &Sample, now: &Sample) -> (Vec<UsageRow>, Vec<UsageRow>) {
     let (mut hosts, mut vms) = (Vec::new(), Vec::new());
-    for (node, answer) in now {
+    for (node, reply) in now {
         let name = node.clone();
-        let answer = match answer {
-            Ok(answer) => answer,
+        let reply = match reply {
+            Ok(reply) => reply,
             Err(why) => {
-                hosts.push(Uses { name, why: Some(why.clone()), ..Uses::default() });
+                hosts.push(UsageRow { name, why: Some(why.clone()), ..UsageRow::default() });
                 continue;
             }
         };
         let earlier = before.get(node).and_then(|earlier| earlier.as_ref().ok());
         // A host's counters reset if it rebooted between the samples.
-        let time = earlier.and_then(|earlier| answer.at_ns.checked_sub(earlier.at_ns)).filter(|time| *time > 0);
+        let time = earlier.and_then(|earlier| reply.at_ns.checked_sub(earlier.at_ns)).filter(|time| *time > 0);
         #[expect(clippy::cast_precision_loss, reason = "a share of a processor needs no ten digits")]
         let cpus = |before: u64, now: u64| Some(now.checked_sub(before)? as f64 / time? as f64);
         let rate = |before: u64, now: u64| {
             u64::try_from(u128::from(now.checked_sub(before)?) * 1_000_000_000 / u128::from(time?)).ok()
         };
-        hosts.push(Uses {
+        hosts.push(UsageRow {
             name,
             node: None,
-            cpus: earlier.and_then(|earlier| cpus(earlier.busy_ns, answer.busy_ns)),
-            memory_bytes: Some(answer.memory_bytes.saturating_sub(answer.free_memory_bytes)),
-            disk_bytes: Some(answer.disk_bytes.saturating_sub(answer.free_disk_bytes)),
-            received_bytes_per_second: earlier.and_then(|earlier| rate(earlier.received_bytes, answer.received_bytes)),
-            sent_bytes_per_second: earlier.and_then(|earlier| rate(earlier.sent_bytes, answer.sent_bytes)),
+            cpus: earlier.and_then(|earlier| cpus(earlier.busy_ns, reply.busy_ns)),
+            memory_bytes: Some(reply.memory_bytes.saturating_sub(reply.free_memory_bytes)),
+            disk_bytes: Some(reply.disk_bytes.saturating_sub(reply.free_disk_bytes)),
+            received_bytes_per_second: earlier.and_then(|earlier| rate(earlier.received_bytes, reply.received_bytes)),
+            sent_bytes_per_second: earlier.and_then(|earlier| rate(earlier.sent_bytes, reply.sent_bytes)),
             total: Some(Total {
-                cpus: answer.cpus,
-                memory_bytes: answer.memory_bytes,
-                disk_bytes: answer.disk_bytes,
-                free_disk_bytes: answer.free_disk_bytes,
+                cpus: reply.cpus,
+                memory_bytes: reply.memory_bytes,
+                disk_bytes: reply.disk_bytes,
+                free_disk_bytes: reply.free_disk_bytes,
             }),
             why: None,
         });
-        for vm in &answer.instances {
+        for vm in &reply.instances {
             let earlier =
                 earlier.and_then(|earlier| earlier.instances.iter().find(|earlier| earlier.instance == vm.instance));
-            vms.push(Uses {
+            vms.push(UsageRow {
                 name: vm.instance.clone(),
                 node: Some(node.clone()),
                 cpus: earlier.and_then(|earlier| cpus(earlier.processor_ns?, vm.processor_ns?)),
@@ -151,12 +151,12 @@ fn uses(before: &Look, now: &Look) -> (Vec<Uses>, Vec<Uses>) {
                 received_bytes_per_second: earlier
                     .and_then(|earlier| rate(earlier.received_bytes?, vm.received_bytes?)),
                 sent_bytes_per_second: earlier.and_then(|earlier| rate(earlier.sent_bytes?, vm.sent_bytes?)),
-                ..Uses::default()
+                ..UsageRow::default()
             });
         }
     }
-    let busiest = |a: &Uses, b: &Uses| {
-        let of = |uses: &Uses| uses.cpus.unwrap_or(-1.0);
+    let busiest = |a: &UsageRow, b: &UsageRow| {
+        let of = |usage: &UsageRow| usage.cpus.unwrap_or(-1.0);
         of(b).total_cmp(&of(a)).then(b.memory_bytes.cmp(&a.memory_bytes)).then_with(|| a.name.cmp(&b.name))
     };
     hosts.sort_by(busiest);
@@ -164,12 +164,12 @@ fn uses(before: &Look, now: &Look) -> (Vec<Uses>, Vec<Uses>) {
     (hosts, vms)
 }
 
-fn tables(hosts: &[Uses], vms: &[Uses], coloured: bool) -> String {
-    let host = |uses: &Uses| -> Vec<Cell> {
-        let Some(total) = &uses.total else {
-            let why = uses.why.clone().unwrap_or_default();
+fn tables(hosts: &[UsageRow], vms: &[UsageRow], coloured: bool) -> String {
+    let host = |usage: &UsageRow| -> Vec<Cell> {
+        let Some(total) = &usage.total else {
+            let why = usage.why.clone().unwrap_or_default();
             return vec![
-                uses.name.as_str().into(),
+                usage.name.as_str().into(),
                 Cell::new("-", Colour::Bad),
                 "".into(),
                 "".into(),
@@ -178,23 +178,23 @@ fn tables(hosts: &[Uses], vms: &[Uses], coloured: bool) -> String {
             ];
         };
         vec![
-            uses.name.as_str().into(),
-            format!("{} of {}", decimal(uses.cpus), total.cpus).into(),
-            format!("{} of {}", size(uses.memory_bytes), size(Some(total.memory_bytes))).into(),
-            format!("{} of {}", size(uses.disk_bytes), size(Some(total.disk_bytes))).into(),
-            rate(uses.received_bytes_per_second).into(),
-            rate(uses.sent_bytes_per_second).into(),
+            usage.name.as_str().into(),
+            format!("{} of {}", decimal(usage.cpus), total.cpus).into(),
+            format!("{} of {}", size(usage.memory_bytes), size(Some(total.memory_bytes))).into(),
+            format!("{} of {}", size(usage.disk_bytes), size(Some(total.disk_bytes))).into(),
+            rate(usage.received_bytes_per_second).into(),
+            rate(usage.sent_bytes_per_second).into(),
         ]
     };
-    let vm = |uses: &Uses| -> Vec<Cell> {
+    let vm = |usage: &UsageRow| -> Vec<Cell> {
         vec![
-            uses.name.as_str().into(),
-            uses.node.as_deref().unwrap_or_default().into(),
-            decimal(uses.cpus).into(),
-            size(uses.memory_bytes).into(),
-            size(uses.disk_bytes).into(),
-            rate(uses.received_bytes_per_second).into(),
-            rate(uses.sent_bytes_per_second).into(),
+            usage.name.as_str().into(),
+            usage.node.as_deref().unwrap_or_default().into(),
+            decimal(usage.cpus).into(),
+            size(usage.memory_bytes).into(),
+            size(usage.disk_bytes).into(),
+            rate(usage.received_bytes_per_second).into(),
+            rate(usage.sent_bytes_per_second).into(),
         ]
     };
     let mut text = render(
@@ -232,7 +232,7 @@ fn rate(bytes: Option<u64>) -> String {
 mod tests {
     use super::*;
 
-    fn answer(at: u64, busy: u64, received: u64) -> Look {
+    fn sample_at(at: u64, busy: u64, received: u64) -> Sample {
         let vm = |instance: &str, processor_ns| proto::InstanceUse {
             read_bytes: None,
             written_bytes: None,
@@ -243,7 +243,7 @@ mod tests {
             received_bytes: Some(received),
             sent_bytes: None,
         };
-        let answer = proto::MeasureHostReply {
+        let reply = proto::MeasureHostReply {
             at_ns: at * 1_000_000_000,
             cpus: 4,
             busy_ns: busy * 1_000_000_000,
@@ -252,19 +252,19 @@ mod tests {
             instances: vec![vm("db-0", Some(0)), vm("web-0", Some(busy * 500_000_000))],
             ..proto::MeasureHostReply::default()
         };
-        [("alpha".to_owned(), Ok(answer)), ("beta".to_owned(), Err("it is off".to_owned()))].into()
+        [("alpha".to_owned(), Ok(reply)), ("beta".to_owned(), Err("it is off".to_owned()))].into()
     }
 
     #[test]
     fn usage_is_the_difference_between_two_samples() {
-        let (hosts, vms) = uses(&answer(100, 50, 0), &answer(102, 53, 40_000));
-        let seen: Vec<_> = hosts.iter().chain(&vms).map(|uses| (&*uses.name, uses.cpus)).collect();
+        let (hosts, vms) = usage_between(&sample_at(100, 50, 0), &sample_at(102, 53, 40_000));
+        let seen: Vec<_> = hosts.iter().chain(&vms).map(|usage| (&*usage.name, usage.cpus)).collect();
         assert_eq!(seen, [("alpha", Some(1.5)), ("beta", None), ("web-0", Some(0.75)), ("db-0", Some(0.0))]);
         let text = tables(&hosts, &vms, false);
         for words in ["1.5 of 4", "4096 MiB of 64 GiB", "it is off", "20 kB/s", "96 MiB", "5 MiB"] {
             assert!(text.contains(words), "{words}: {text}");
         }
-        let (hosts, _) = uses(&answer(100, 50, 0), &answer(5, 1, 0));
+        let (hosts, _) = usage_between(&sample_at(100, 50, 0), &sample_at(5, 1, 0));
         assert_eq!(hosts[0].cpus, None, "it has booted in between");
     }
 }

@@ -15,18 +15,18 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use tonic::{Code, Status};
 
-use super::events::moment;
+use super::events::format_time;
 use crate::client::connect;
-use crate::error::{AskError, Asked};
-use crate::options::{Changing, Reading};
+use crate::error::{CliError, CliResult};
+use crate::options::{ReadOptions, WriteOptions};
 use crate::output::table::{Cell, Colour, render};
-use crate::output::text::look;
+use crate::output::text::current_style;
 use crate::values::{duration, one_of};
 
 const MAX_TTL: Duration = Duration::from_secs(3650 * 24 * 3600);
 
 #[derive(Subcommand, Debug)]
-pub enum UserVerb {
+pub enum UserCommand {
     /// Add a user, and write the file with the user's secrets
     ///
     /// The file has a certificate for `blixard --host`, and a password for the page. The cluster keeps only their hashes.
@@ -42,7 +42,7 @@ Examples:
   blixard user ls")]
     Ls {
         #[command(flatten)]
-        reading: Reading,
+        reading: ReadOptions,
     },
     /// Remove a user; open pages and consoles of the user end
     #[command(after_long_help = "\
@@ -52,7 +52,7 @@ Examples:
         /// Name of the user
         name: UserName,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
 }
 
@@ -70,35 +70,34 @@ pub struct AddArgs {
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     #[command(flatten)]
-    changing: Changing,
+    changing: WriteOptions,
 }
 
-pub async fn ask(verb: UserVerb) -> Asked {
-    match verb {
-        UserVerb::Add(args) => add(args).await,
-        UserVerb::Ls { reading } => list(&reading).await,
-        UserVerb::Rm { name, changing } => {
-            let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
-            client.remove_user(proto::RemoveUserRequest { name: name.to_string() }).await.map_err(AskError::Refused)?;
-            changing.answer.say(&format!("{name} is removed"))
+pub async fn run(command: UserCommand) -> CliResult {
+    match command {
+        UserCommand::Add(args) => add(args).await,
+        UserCommand::Ls { reading } => list(&reading).await,
+        UserCommand::Rm { name, changing } => {
+            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+            client.remove_user(proto::RemoveUserRequest { name: name.to_string() }).await.map_err(CliError::Rpc)?;
+            changing.answer.print_message(&format!("{name} is removed"))
         }
     }
 }
 
-async fn add(AddArgs { name, role, ttl, out, changing }: AddArgs) -> Asked {
-    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
-    let status = client.status(proto::StatusRequest::default()).await.map_err(AskError::Refused)?.into_inner();
+async fn add(AddArgs { name, role, ttl, out, changing }: AddArgs) -> CliResult {
+    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+    let status = client.status(proto::StatusRequest::default()).await.map_err(CliError::Rpc)?.into_inner();
     let cluster = status.cluster.unwrap_or_default().authority.parse();
-    let cluster =
-        cluster.map_err(|_| AskError::Refused(Status::unavailable("the cluster is being founded: try again")))?;
+    let cluster = cluster.map_err(|_| CliError::Rpc(Status::unavailable("the cluster is being founded: try again")))?;
     let UserSecrets { file, password, certificate } =
-        UserSecrets::generate(&name, cluster, ttl).map_err(AskError::User)?;
+        UserSecrets::generate(&name, cluster, ttl).map_err(CliError::User)?;
 
     // Write the file first. Otherwise a failure could leave a user whose secrets nobody has.
     let path = out.unwrap_or_else(|| format!("{name}.pem").into());
     let created = File::options().write(true).create_new(true).mode(0o600).open(&path);
     let written = created.and_then(|mut created| created.write_all(file.as_bytes()).and_then(|()| created.sync_all()));
-    written.map_err(|source| AskError::WriteIdentity { path: path.clone(), source })?;
+    written.map_err(|source| CliError::WriteIdentity { path: path.clone(), source })?;
 
     let expires = now() + ttl.as_secs() * 1000;
     let user = Some(proto::User { name: name.to_string(), role: role.to_string(), expires });
@@ -112,7 +111,7 @@ async fn add(AddArgs { name, role, ttl, out, changing }: AddArgs) -> Asked {
         if matches!(refusal.code(), Code::FailedPrecondition | Code::PermissionDenied | Code::Unimplemented) {
             let _ = fs::remove_file(&path);
         }
-        return Err(AskError::Refused(refusal));
+        return Err(CliError::Rpc(refusal));
     }
     let file = path.display().to_string();
     let text = format!(
@@ -120,23 +119,23 @@ async fn add(AddArgs { name, role, ttl, out, changing }: AddArgs) -> Asked {
          It works on each host with services.blixard.web.enable:\n  \
          command line:  blixard --host HOST --identity {file} status\n  \
          page:          https://HOST:7421, with the password in the file",
-        moment(expires)
+        format_time(expires)
     );
-    changing.answer.give(&text, || json!({ "name": name, "role": role, "expires": expires, "file": file }))
+    changing.answer.print_result(&text, || json!({ "name": name, "role": role, "expires": expires, "file": file }))
 }
 
-async fn list(reading: &Reading) -> Asked {
-    let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+async fn list(reading: &ReadOptions) -> CliResult {
+    let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
     let request = proto::ListUsersRequest { freshness: reading.freshness().into() };
-    let (users, look) = (client.list_users(request).await.map_err(AskError::Refused)?.into_inner().users, look());
+    let (users, style) = (client.list_users(request).await.map_err(CliError::Rpc)?.into_inner().users, current_style());
     let row = |user: &proto::User| {
         let left =
-            user.expires.checked_sub(look.now).map_or(Cell::new("expired", Colour::Bad), |left| age(left).into());
+            user.expires.checked_sub(style.now).map_or(Cell::new("expired", Colour::Bad), |left| age(left).into());
         vec![user.name.as_str().into(), user.role.as_str().into(), left]
     };
-    let table = render(&["USER", "ROLE", "EXPIRES IN"], &users.iter().map(row).collect::<Vec<_>>(), look.coloured);
+    let table = render(&["USER", "ROLE", "EXPIRES IN"], &users.iter().map(row).collect::<Vec<_>>(), style.coloured);
     let shape = |user: &proto::User| json!({ "name": user.name, "role": user.role, "expires": user.expires });
-    reading.answer.give(table.trim_end(), || json!({ "users": users.iter().map(shape).collect::<Vec<_>>() }))
+    reading.answer.print_result(table.trim_end(), || json!({ "users": users.iter().map(shape).collect::<Vec<_>>() }))
 }
 
 fn ttl(text: &str) -> Result<Duration, String> {

@@ -17,19 +17,19 @@ use migrate::{MoveArgs, move_one};
 use super::volume::adopt::{AdoptArgs, adopt};
 use crate::client::lookup::{find, get_status, named};
 use crate::client::{Client, connect};
-use crate::error::{AskError, Asked};
-use crate::options::{Changing, Reading};
+use crate::error::{CliError, CliResult};
+use crate::options::{ReadOptions, WriteOptions};
 use crate::output::stdout::print;
-use crate::output::text::look;
-use crate::output::usage::Uses;
+use crate::output::text::current_style;
+use crate::output::usage::InstanceUsage;
 use crate::output::{json, text};
 use crate::values::{duration, label, one_of, size_mib};
 
 /// Timeout for measuring an instance's resource usage.
-const MAX_MEASURE: Duration = Duration::from_secs(2);
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Subcommand, Debug)]
-pub enum VmVerb {
+pub enum VmCommand {
     /// List the instances of all VMs
     #[command(after_long_help = "\
 Examples:
@@ -37,7 +37,7 @@ Examples:
   blixard vm ls --json | jq -r '.vms[].instance'")]
     Ls {
         #[command(flatten)]
-        reading: Reading,
+        reading: ReadOptions,
     },
     /// Show a VM, and how much memory and processor time it uses
     #[command(after_long_help = "\
@@ -48,7 +48,7 @@ Examples:
         /// Name of a VM, or of one instance of it, such as web-0
         name: String,
         #[command(flatten)]
-        reading: Reading,
+        reading: ReadOptions,
     },
     /// List the volumes of VMs, and the host that has each
     ///
@@ -60,7 +60,7 @@ Examples:
   ssh alpha rm -r /var/lib/blixard/vms/db-0.given-up-1")]
     Volumes {
         #[command(flatten)]
-        reading: Reading,
+        reading: ReadOptions,
     },
     /// Take a VM of microvm.nix' host module over, with its volumes
     ///
@@ -88,7 +88,7 @@ Examples:
         /// Name of the VM
         name: VmName,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// Stop a VM until `blixard vm start`
     ///
@@ -101,7 +101,7 @@ Examples:
         /// Name of the VM
         name: VmName,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// Stop an instance and start it again on the same host, and wait until it runs
     ///
@@ -123,7 +123,7 @@ Examples:
         /// Name of a VM, or of one instance of it, such as web-0
         name: String,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// Have a paused VM go on
     #[command(after_long_help = "\
@@ -133,7 +133,7 @@ Examples:
         /// Name of a VM, or of one instance of it, such as web-0
         name: String,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// Have a VM take its newest declaration
     ///
@@ -146,7 +146,7 @@ Examples:
         /// Name of the VM
         name: VmName,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// Have a VM go back to its earlier declaration
     ///
@@ -159,7 +159,7 @@ Examples:
         /// Name of the VM
         name: VmName,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
     /// Move an instance to another host, and wait until it runs there
     ///
@@ -178,7 +178,7 @@ Examples:
         /// Name of the VM
         name: VmName,
         #[command(flatten)]
-        changing: Changing,
+        changing: WriteOptions,
     },
 }
 
@@ -255,7 +255,7 @@ pub struct CreateArgs {
     #[arg(long)]
     stopped: bool,
     #[command(flatten)]
-    changing: Changing,
+    changing: WriteOptions,
 }
 
 fn timeout_seconds(text: &str) -> Result<NonZeroU16, String> {
@@ -264,11 +264,11 @@ fn timeout_seconds(text: &str) -> Result<NonZeroU16, String> {
 }
 
 impl CreateArgs {
-    fn spec(&self) -> Result<VmSpec, AskError> {
+    fn spec(&self) -> Result<VmSpec, CliError> {
         let mut requires = Labels::new();
         for (key, value) in &self.labels {
             if requires.insert(key.clone(), value.clone()).is_some() {
-                return Err(AskError::LabelTwice { key: key.clone() });
+                return Err(CliError::DuplicateLabel { key: key.clone() });
             }
         }
         Ok(VmSpec {
@@ -292,110 +292,112 @@ impl CreateArgs {
     }
 }
 
-pub async fn ask(verb: VmVerb) -> Asked {
-    match verb {
-        VmVerb::Ls { reading } => list(&reading).await,
-        VmVerb::Show { name, reading } => show(&reading, &name).await,
-        VmVerb::Volumes { reading } => volumes(&reading).await,
-        VmVerb::Adopt(args) => adopt(&args).await,
-        VmVerb::Create(args) => create(&args).await,
-        VmVerb::Start { name, changing } => set_running(&changing, &name, true).await,
-        VmVerb::Stop { name, changing } => set_running(&changing, &name, false).await,
-        VmVerb::Restart(args) => restart::restart(&args).await,
-        VmVerb::Pause { name, changing } => pause(&changing, &name, true).await,
-        VmVerb::Resume { name, changing } => pause(&changing, &name, false).await,
-        VmVerb::Update { name, changing } => steer(&changing, &name, false).await,
-        VmVerb::Rollback { name, changing } => steer(&changing, &name, true).await,
-        VmVerb::Move(args) => move_one(&args).await,
-        VmVerb::Rm { name, changing } => remove(&changing, &name).await,
+pub async fn run(command: VmCommand) -> CliResult {
+    match command {
+        VmCommand::Ls { reading } => list(&reading).await,
+        VmCommand::Show { name, reading } => show(&reading, &name).await,
+        VmCommand::Volumes { reading } => volumes(&reading).await,
+        VmCommand::Adopt(args) => adopt(&args).await,
+        VmCommand::Create(args) => create(&args).await,
+        VmCommand::Start { name, changing } => set_running(&changing, &name, true).await,
+        VmCommand::Stop { name, changing } => set_running(&changing, &name, false).await,
+        VmCommand::Restart(args) => restart::restart(&args).await,
+        VmCommand::Pause { name, changing } => pause(&changing, &name, true).await,
+        VmCommand::Resume { name, changing } => pause(&changing, &name, false).await,
+        VmCommand::Update { name, changing } => update_or_roll_back(&changing, &name, false).await,
+        VmCommand::Rollback { name, changing } => update_or_roll_back(&changing, &name, true).await,
+        VmCommand::Move(args) => move_one(&args).await,
+        VmCommand::Rm { name, changing } => remove(&changing, &name).await,
     }
 }
 
-async fn list(reading: &Reading) -> Asked {
+async fn list(reading: &ReadOptions) -> CliResult {
     let instances = get_status(reading).await?.instances;
-    print(&if reading.answer.json { json::instances(instances) } else { text::instances(&instances, look()) })
+    print(&if reading.answer.json { json::instances(instances) } else { text::instances(&instances, current_style()) })
 }
 
-async fn show(reading: &Reading, name: &str) -> Asked {
+async fn show(reading: &ReadOptions, name: &str) -> CliResult {
     let named = named(get_status(reading).await?.instances, name)?;
-    let uses = measure(reading, &named).await?;
-    print(&if reading.answer.json { json::vms(named, uses) } else { text::vm(&named, &uses, look()) })
+    let usage = measure(reading, &named).await?;
+    print(&if reading.answer.json { json::vms(named, usage) } else { text::vm(&named, &usage, current_style()) })
 }
 
 /// Queries the usage of all instances concurrently.
-async fn measure(reading: &Reading, named: &[proto::Instance]) -> Result<Vec<Uses>, AskError> {
+async fn measure(reading: &ReadOptions, named: &[proto::Instance]) -> Result<Vec<InstanceUsage>, CliError> {
     let runs = |vm: &proto::Instance| !vm.node.is_empty() && !matches!(vm.state.as_str(), "stopped" | "failed");
     if reading.stale || !named.iter().any(runs) {
         return Ok(vec![None; named.len()]);
     }
-    let client = connect(reading.path()).await.map_err(AskError::Connect)?;
-    let asked = named.iter().map(|vm| runs(vm).then(|| tokio::spawn(measure_one(client.clone(), vm.name.clone()))));
-    let asked: Vec<_> = asked.collect();
-    let mut uses = Vec::new();
-    for asked in asked {
-        uses.push(match asked {
-            Some(answer) => Some(answer.await.expect("asking doesn't panic")),
+    let client = connect(reading.path()).await.map_err(CliError::Connect)?;
+    let pending = named.iter().map(|vm| runs(vm).then(|| tokio::spawn(measure_one(client.clone(), vm.name.clone()))));
+    let pending: Vec<_> = pending.collect();
+    let mut usage = Vec::new();
+    for pending in pending {
+        usage.push(match pending {
+            Some(task) => Some(task.await.expect("asking doesn't panic")),
             None => None,
         });
     }
-    Ok(uses)
+    Ok(usage)
 }
 
 async fn measure_one(mut client: Client, instance: String) -> Result<proto::MeasureReply, String> {
-    match tokio::time::timeout(MAX_MEASURE, client.measure(proto::MeasureRequest { instance })).await {
+    match tokio::time::timeout(MEASURE_TIMEOUT, client.measure(proto::MeasureRequest { instance })).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
             Err("this host's agent is older than this command: restart it with `systemctl restart blixard`".to_owned())
         }
         Ok(Err(status)) => Err(status.message().to_owned()),
-        Err(_) => Err(format!("no answer within {} s", MAX_MEASURE.as_secs())),
+        Err(_) => Err(format!("no answer within {} s", MEASURE_TIMEOUT.as_secs())),
     }
 }
 
-async fn volumes(reading: &Reading) -> Asked {
-    let mut client = connect(reading.path()).await.map_err(AskError::Connect)?;
+async fn volumes(reading: &ReadOptions) -> CliResult {
+    let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
     let request = proto::ListVolumesRequest { freshness: reading.freshness().into() };
-    let volumes = client.list_volumes(request).await.map_err(AskError::Refused)?.into_inner().volumes;
-    print(&if reading.answer.json { json::volumes(volumes) } else { text::volumes(&volumes, look()) })
+    let volumes = client.list_volumes(request).await.map_err(CliError::Rpc)?.into_inner().volumes;
+    print(&if reading.answer.json { json::volumes(volumes) } else { text::volumes(&volumes, current_style()) })
 }
 
-async fn create(args: &CreateArgs) -> Asked {
+async fn create(args: &CreateArgs) -> CliResult {
     let json = serde_json::to_vec(&args.spec()?).expect("a VM has only text and numbers");
-    let mut client = connect(args.changing.path()).await.map_err(AskError::Connect)?;
+    let mut client = connect(args.changing.path()).await.map_err(CliError::Connect)?;
     let must = proto::Presence::Absent.into();
     let request = proto::PutVmRequest { name: args.name.to_string(), json, running: !args.stopped, must };
-    client.put_vm(request).await.map_err(AskError::Refused)?;
+    client.put_vm(request).await.map_err(CliError::Rpc)?;
     let but = if args.stopped { ", and is stopped" } else { "" };
-    args.changing.answer.say(&format!("{} is created{but}", args.name))
+    args.changing.answer.print_message(&format!("{} is created{but}", args.name))
 }
 
-async fn set_running(changing: &Changing, name: &VmName, running: bool) -> Asked {
-    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+async fn set_running(changing: &WriteOptions, name: &VmName, running: bool) -> CliResult {
+    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
     let request = proto::SetVmRunningRequest { name: name.to_string(), running };
-    client.set_vm_running(request).await.map_err(AskError::Refused)?;
-    changing.answer.say(&format!("{name} is being {}", if running { "started" } else { "stopped" }))
+    client.set_vm_running(request).await.map_err(CliError::Rpc)?;
+    changing.answer.print_message(&format!("{name} is being {}", if running { "started" } else { "stopped" }))
 }
 
 /// Sends one request per instance, because each host handles only its own instances.
-async fn pause(changing: &Changing, name: &str, paused: bool) -> Asked {
-    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+async fn pause(changing: &WriteOptions, name: &str, paused: bool) -> CliResult {
+    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
     for proto::Instance { name: instance, .. } in find(&mut client, name, proto::Freshness::Linearizable).await? {
         let request = proto::SetInstancePausedRequest { instance: instance.clone(), paused };
-        client.set_instance_paused(request).await.map_err(AskError::Refused)?;
-        changing.answer.say(&format!("{instance} {}", if paused { "is paused" } else { "goes on" }))?;
+        client.set_instance_paused(request).await.map_err(CliError::Rpc)?;
+        changing.answer.print_message(&format!("{instance} {}", if paused { "is paused" } else { "goes on" }))?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn steer(changing: &Changing, vm: &VmName, back: bool) -> Asked {
-    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
-    client.steer_rollout(proto::SteerRolloutRequest { vm: vm.to_string(), back }).await.map_err(AskError::Refused)?;
+async fn update_or_roll_back(changing: &WriteOptions, vm: &VmName, back: bool) -> CliResult {
+    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+    client.steer_rollout(proto::SteerRolloutRequest { vm: vm.to_string(), back }).await.map_err(CliError::Rpc)?;
     let to = if back { "goes back to its earlier declaration" } else { "takes its newest declaration" };
-    changing.answer.say(&format!("{vm} {to}, one instance after the other: `blixard status` shows how far it is"))
+    changing
+        .answer
+        .print_message(&format!("{vm} {to}, one instance after the other: `blixard status` shows how far it is"))
 }
 
-async fn remove(changing: &Changing, name: &VmName) -> Asked {
-    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
-    client.remove_vm(proto::RemoveVmRequest { name: name.to_string() }).await.map_err(AskError::Refused)?;
-    changing.answer.say(&format!("{name} is removed; what runs of it is being stopped"))
+async fn remove(changing: &WriteOptions, name: &VmName) -> CliResult {
+    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+    client.remove_vm(proto::RemoveVmRequest { name: name.to_string() }).await.map_err(CliError::Rpc)?;
+    changing.answer.print_message(&format!("{name} is removed; what runs of it is being stopped"))
 }

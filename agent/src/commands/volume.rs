@@ -14,15 +14,15 @@ use blixard_proto::api as proto;
 use clap::Subcommand;
 
 use crate::client::connect;
-use crate::error::{AskError, Asked, NotHere};
-use crate::options::Changing;
+use crate::error::{CliError, CliResult, NotLocal};
+use crate::options::WriteOptions;
 
 /// Interval between polls of the cluster, and the timeout for the agent to report a volume.
-const LOOK_AGAIN: Duration = Duration::from_millis(250);
-const MAX_WAIT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Subcommand, Debug)]
-pub enum VolumeVerb {
+pub enum VolumeCommand {
     /// Bring in the disk of another machine, for a VM that isn't declared yet
     ///
     /// It becomes a volume on this host. Declare the VM afterwards, with a volume of that name: it starts on this host, with the
@@ -52,39 +52,39 @@ Examples:
     Restore(restore::RestoreArgs),
 }
 
-pub async fn ask(verb: VolumeVerb) -> Asked {
-    match verb {
-        VolumeVerb::Import(args) => import::import(&args).await,
-        VolumeVerb::Backup(args) => backup::back_up(args).await,
-        VolumeVerb::Restore(args) => restore::restore(&args).await,
+pub async fn run(command: VolumeCommand) -> CliResult {
+    match command {
+        VolumeCommand::Import(args) => import::import(&args).await,
+        VolumeCommand::Backup(args) => backup::back_up(args).await,
+        VolumeCommand::Restore(args) => restore::restore(&args).await,
     }
 }
 
 /// Returns the cluster's volumes, except abandoned ones.
-async fn all(changing: &Changing, freshness: proto::Freshness) -> Result<Vec<proto::Volumes>, AskError> {
-    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+async fn list_volumes(changing: &WriteOptions, freshness: proto::Freshness) -> Result<Vec<proto::Volumes>, CliError> {
+    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
     let request = proto::ListVolumesRequest { freshness: freshness.into() };
-    let mut known = client.list_volumes(request).await.map_err(AskError::Refused)?.into_inner().volumes;
+    let mut known = client.list_volumes(request).await.map_err(CliError::Rpc)?.into_inner().volumes;
     known.retain(|volumes| volumes.state != "given-up");
     Ok(known)
 }
 
 /// Returns the cluster's records of an instance's volumes.
-async fn known(changing: &Changing, instance: &InstanceId) -> Result<Vec<proto::Volumes>, AskError> {
-    let (mut known, name) = (all(changing, proto::Freshness::Linearizable).await?, instance.to_string());
+async fn volumes_of(changing: &WriteOptions, instance: &InstanceId) -> Result<Vec<proto::Volumes>, CliError> {
+    let (mut known, name) = (list_volumes(changing, proto::Freshness::Linearizable).await?, instance.to_string());
     known.retain(|volumes| volumes.instance == name);
     Ok(known)
 }
 
 /// Returns the instances that match `names` (of VMs or instances) and have their volumes on this host. If `names` is
 /// empty, returns all instances that use volumes here.
-async fn of_host(
-    changing: &Changing,
+async fn local_instances(
+    changing: &WriteOptions,
     own: &NodeName,
     names: &[String],
     freshness: proto::Freshness,
-) -> Result<Vec<InstanceId>, AskError> {
-    let known = all(changing, freshness).await?;
+) -> Result<Vec<InstanceId>, CliError> {
+    let known = list_volumes(changing, freshness).await?;
     let is_here = |volumes: &&proto::Volumes| volumes.node == own.as_str();
     let id = |volumes: &proto::Volumes| volumes.instance.parse::<InstanceId>().ok();
     if names.is_empty() {
@@ -104,28 +104,28 @@ async fn of_host(
             let elsewhere = known.iter().find(is_meant).map(|volumes| volumes.node.clone());
             let name = name.clone();
             let why =
-                elsewhere.map_or(NotHere::Nowhere { name: name.clone() }, |node| NotHere::Elsewhere { name, node });
-            return Err(AskError::NotHere(why));
+                elsewhere.map_or(NotLocal::NotFound { name: name.clone() }, |node| NotLocal::Elsewhere { name, node });
+            return Err(CliError::NotLocal(why));
         }
     }
     Ok(found.into_iter().collect())
 }
 
 /// Waits for the agent to report an instance's volumes on this host. Returns `false` after `REPORT_TIMEOUT`.
-async fn is_told(changing: &Changing, instance: &InstanceId, own: &NodeName) -> Result<bool, AskError> {
-    changing.answer.tell("waiting until the cluster knows the volume\n")?;
+async fn wait_until_reported(changing: &WriteOptions, instance: &InstanceId, own: &NodeName) -> Result<bool, CliError> {
+    changing.answer.print_progress("waiting until the cluster knows the volume\n")?;
     let begun = Instant::now();
-    while !known(changing, instance).await?.iter().any(|volumes| volumes.node == own.as_str()) {
-        if begun.elapsed() > MAX_WAIT {
+    while !volumes_of(changing, instance).await?.iter().any(|volumes| volumes.node == own.as_str()) {
+        if begun.elapsed() > REPORT_TIMEOUT {
             return Ok(false);
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(true)
 }
 
 /// Returns a callback that prints a percentage if standard error is a terminal.
-fn said(done: &'static str, bytes: u64) -> Box<dyn FnMut(u64)> {
+fn progress_reporter(done: &'static str, bytes: u64) -> Box<dyn FnMut(u64)> {
     let (is_shown, mut last) = (io::stderr().is_terminal(), 0);
     Box::new(move |so_far| {
         let percent = so_far.saturating_mul(100) / bytes.max(1);

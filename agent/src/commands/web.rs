@@ -23,11 +23,11 @@ use tonic::body::Body;
 use tower::ServiceExt as _;
 
 use crate::client::{Connection, Route, connection};
-use crate::error::{AskError, Asked};
-use crate::options::Changing;
+use crate::error::{CliError, CliResult};
+use crate::options::WriteOptions;
 
-const USUAL_PORT: u16 = 7423;
-const LINK_LASTS: Duration = Duration::from_secs(600);
+const DEFAULT_PORT: u16 = 7423;
+const LINK_TTL: Duration = Duration::from_secs(600);
 
 #[derive(Args, Debug)]
 pub struct WebArgs {
@@ -35,7 +35,7 @@ pub struct WebArgs {
     #[arg(long)]
     port: Option<u16>,
     #[command(flatten)]
-    changing: Changing,
+    changing: WriteOptions,
 }
 
 /// The hash of the only valid key.
@@ -46,38 +46,38 @@ enum Key {
 }
 
 #[derive(Clone)]
-struct Passage {
+struct ProxyState {
     agent: Connection,
     key: Arc<Mutex<Key>>,
 }
 
 /// Serves the web UI until the process is terminated.
-pub async fn web(WebArgs { port, changing }: &WebArgs) -> Asked {
-    let agent = connection(changing.path()).await.map_err(AskError::Connect)?;
-    let page = pass_on(agent.clone(), Request::default()).await;
+pub async fn web(WebArgs { port, changing }: &WebArgs) -> CliResult {
+    let agent = connection(changing.path()).await.map_err(CliError::Connect)?;
+    let page = forward(agent.clone(), Request::default()).await;
     if !page.headers().contains_key(header::CONTENT_SECURITY_POLICY) {
-        return Err(AskError::NoPage { agent: Route::place(changing.path()) });
+        return Err(CliError::NoWebUi { agent: Route::describe(changing.path()) });
     }
-    let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, port.unwrap_or(USUAL_PORT))).await {
+    let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, port.unwrap_or(DEFAULT_PORT))).await {
         Err(_) if port.is_none() => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await,
         bound => bound,
     };
-    let listener = listener.map_err(AskError::Listen)?;
-    let (address, link_key) = (listener.local_addr().map_err(AskError::Listen)?, generate_password());
+    let listener = listener.map_err(CliError::Listen)?;
+    let (address, link_key) = (listener.local_addr().map_err(CliError::Listen)?, generate_password());
     let link = format!("http://{address}/#link={link_key}");
-    changing.answer.give(&link, || serde_json::json!({ "link": link }))?;
+    changing.answer.print_result(&link, || serde_json::json!({ "link": link }))?;
     eprintln!(
         "Open this link within 10 minutes; it works once. The page is served until you press Ctrl-C.\n\
          From another machine, forward the port first: ssh -L {}:{address} THIS-HOST",
         address.port()
     );
-    let key = Key::Link { hash: password_hash(&link_key), until: Instant::now() + LINK_LASTS };
+    let key = Key::Link { hash: password_hash(&link_key), until: Instant::now() + LINK_TTL };
     // The HTML document is public. gRPC calls are not forwarded.
-    let document = get(async |State(passage): State<Passage>, request: Request| pass_on(passage.agent, request).await);
+    let document = get(async |State(proxy): State<ProxyState>, request: Request| forward(proxy.agent, request).await);
     let routes = Router::new()
         .route("/", document)
-        .route("/page/{*rest}", any(admit))
-        .with_state(Passage { agent, key: Arc::new(Mutex::new(key)) });
+        .route("/page/{*rest}", any(authenticate))
+        .with_state(ProxyState { agent, key: Arc::new(Mutex::new(key)) });
     http_listener::accept(listener, |tcp| {
         http_listener::serve_connection(tcp, routes.clone(), http::Extensions::new())
     })
@@ -98,24 +98,24 @@ impl Key {
     }
 }
 
-async fn admit(State(passage): State<Passage>, request: Request) -> Response {
+async fn authenticate(State(proxy): State<ProxyState>, request: Request) -> Response {
     let link = request.headers().get("blixard-link").and_then(|key| key.to_str().ok()).map(password_hash);
     let admits =
-        |own| passage.key.lock().expect("nothing panics while it holds this lock").admits(own, link, Instant::now());
+        |own| proxy.key.lock().expect("nothing panics while it holds this lock").admits(own, link, Instant::now());
     if !bearer(request.headers()).map(password_hash).is_some_and(admits) {
         return (StatusCode::UNAUTHORIZED, "this link was used, or is too old: run `blixard web` again")
             .into_response();
     }
-    (Extension(Authenticated), pass_on(passage.agent, request).await).into_response()
+    (Extension(Authenticated), forward(proxy.agent, request).await).into_response()
 }
 
-async fn pass_on(agent: Connection, request: Request) -> Response {
+async fn forward(agent: Connection, request: Request) -> Response {
     let (mut head, body) = request.into_parts();
     let kept = [header::ACCEPT_ENCODING, header::CONTENT_TYPE].into_iter();
     head.headers = kept.filter_map(|name| Some((name.clone(), head.headers.remove(name)?))).collect();
     head.version = http::Version::HTTP_2;
     match agent.oneshot(http::Request::from_parts(head, Body::new(body))).await {
-        Ok(answer) => answer.into_response(),
+        Ok(response) => response.into_response(),
         Err(error) => {
             (StatusCode::BAD_GATEWAY, format!("the agent doesn't answer: {}", blixard_sys::error_chain(&error)))
                 .into_response()
@@ -130,11 +130,11 @@ mod tests {
     #[test]
     fn a_link_admits_one_browser_before_it_expires() {
         let (link, now) = (password_hash("link"), Instant::now());
-        let mut key = Key::Link { hash: link, until: now + LINK_LASTS };
+        let mut key = Key::Link { hash: link, until: now + LINK_TTL };
         let [first, second] = ["first", "second"].map(password_hash);
         assert!(!key.admits(link, None, now) && !key.admits(first, Some(first), now));
-        assert!(!key.admits(first, Some(link), now + LINK_LASTS));
-        assert!(key.admits(first, Some(link), now) && key.admits(first, None, now + LINK_LASTS));
+        assert!(!key.admits(first, Some(link), now + LINK_TTL));
+        assert!(key.admits(first, Some(link), now) && key.admits(first, None, now + LINK_TTL));
         assert!(!key.admits(second, Some(link), now) && !key.admits(link, None, now));
     }
 }

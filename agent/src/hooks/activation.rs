@@ -9,14 +9,14 @@ use blixard_proto::api as proto;
 use clap::Args;
 
 use crate::client::connect;
-use crate::error::Asked;
+use crate::error::CliResult;
 use crate::manifest_file::read_manifest;
 
 /// Maximum time by which this check may delay activation.
-const PATIENCE: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
-pub struct SwitchingArgs {
+pub struct ActivationArgs {
     /// Configuration that this host switches to
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
@@ -24,14 +24,14 @@ pub struct SwitchingArgs {
 
 /// Warns if the new manifest will stay pending. Prints nothing if that cannot be determined, and never fails the
 /// activation.
-pub async fn ask(args: &SwitchingArgs) -> Asked {
-    if let Ok(Some(held)) = tokio::time::timeout(PATIENCE, will_be_held(args)).await {
-        eprintln!("blixard: {held}");
+pub async fn run(args: &ActivationArgs) -> CliResult {
+    if let Ok(Some(warning)) = tokio::time::timeout(CHECK_TIMEOUT, pending_warning(args)).await {
+        eprintln!("blixard: {warning}");
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn will_be_held(args: &SwitchingArgs) -> Option<String> {
+async fn pending_warning(args: &ActivationArgs) -> Option<String> {
     let config = Config::load(&args.config).ok()?;
     let manifest = config.manifest.as_ref()?;
     let hash = read_manifest(&manifest.path).ok()?.1.hash().to_string();
@@ -39,9 +39,9 @@ async fn will_be_held(args: &SwitchingArgs) -> Option<String> {
     let heads = client.list_manifests(proto::ListManifestsRequest::default()).await.ok()?.into_inner().heads;
     let head = heads.last().filter(|head| head.hash != hash)?;
     let was_head = heads.iter().any(|head| head.hash == hash);
-    let carried = std::fs::read_to_string(config.last_offer()).unwrap_or_default();
+    let last_offered = std::fs::read_to_string(config.last_offer()).unwrap_or_default();
     // This mirrors the decision of the agent and the cluster when the manifest is offered.
-    let is_taken = manifest.authority.unwrap_or_else(|| carried.trim() == head.hash);
+    let is_taken = manifest.authority.unwrap_or_else(|| last_offered.trim() == head.hash);
     (was_head && !is_taken).then(|| {
         format!(
             "this system's VMs are those of an earlier configuration, and the cluster goes on with its present one. If these \

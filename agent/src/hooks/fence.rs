@@ -9,10 +9,10 @@ use blixard_host::fence::{self, FenceSettings};
 use blixard_host::inventory;
 use clap::Subcommand;
 
-use crate::error::AskError;
+use crate::error::CliError;
 
 #[derive(Subcommand, Debug)]
-pub enum FenceVerb {
+pub enum FenceCommand {
     /// Be this host's fence (`ExecStart=`)
     Run {
         /// Configuration of this host
@@ -28,10 +28,10 @@ pub enum FenceVerb {
 }
 
 /// Runs or stops the fence. Returns when the fence has exited.
-pub fn run(verb: &FenceVerb) -> Result<ExitCode, AskError> {
-    match verb {
-        FenceVerb::Run { config } => {
-            let config = Config::load(config).map_err(AskError::Config)?;
+pub fn run(command: &FenceCommand) -> Result<ExitCode, CliError> {
+    match command {
+        FenceCommand::Run { config } => {
+            let config = Config::load(config).map_err(CliError::Config)?;
             let is_allowed = config.fence.allow_virtual_hosts;
             fence::run(FenceSettings {
                 socket: fence::socket_path(&config.node.run_dir),
@@ -39,12 +39,12 @@ pub fn run(verb: &FenceVerb) -> Result<ExitCode, AskError> {
                 watchdog: config.fence.watchdog,
                 hypervisor: inventory::hypervisor().filter(|_| !is_allowed),
             })
-            .map_err(AskError::Fence)?;
+            .map_err(CliError::Fence)?;
         }
-        FenceVerb::End { config } => {
-            let config = Config::load(config).map_err(AskError::Config)?;
+        FenceCommand::End { config } => {
+            let config = Config::load(config).map_err(CliError::Config)?;
             fence::send_request(&fence::socket_path(&config.node.run_dir), &FenceRequest::End)
-                .map_err(AskError::EndFence)?;
+                .map_err(CliError::EndFence)?;
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -9,14 +9,14 @@ use clap::Args;
 
 use crate::client::{Client, connect};
 use crate::commands::task::TaskArgs;
-use crate::error::{AskError, Asked};
+use crate::error::{CliError, CliResult};
 use crate::options::Socket;
 
 /// Tolerated clock skew within which all hosts agree on an occurrence.
-const SKEW: Duration = Duration::from_secs(60);
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 #[derive(Args, Debug)]
-pub struct DueArgs {
+pub struct ScheduledTaskArgs {
     /// Name of the task
     name: TaskName,
     /// Times at which it runs, as in `OnCalendar=` of its timer
@@ -32,21 +32,21 @@ pub struct DueArgs {
 }
 
 /// Submits the task, unless another host has already submitted this occurrence.
-pub async fn submit(args: &DueArgs) -> Asked {
-    let DueArgs { name, calendar, waits, task, socket } = args;
-    let mut client = connect(&socket.socket).await.map_err(AskError::Connect)?;
+pub async fn submit(args: &ScheduledTaskArgs) -> CliResult {
+    let ScheduledTaskArgs { name, calendar, waits, task, socket } = args;
+    let mut client = connect(&socket.socket).await.map_err(CliError::Connect)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let last = last_occasion(&mut client, name).await?;
-    let occasion = match last {
+    let last = last_occurrence(&mut client, name).await?;
+    let occurrence = match last {
         Some(last) => next(calendar, last)?.filter(|next| *next <= now),
         None => Some(now),
     };
-    let Some(occasion) = occasion else {
+    let Some(occurrence) = occurrence else {
         println!("{name} was submitted already, perhaps by another host");
         return Ok(ExitCode::SUCCESS);
     };
     // If several occurrences were missed, run only the newest.
-    let mut at = occasion.max(now.saturating_sub(SKEW));
+    let mut at = occurrence.max(now.saturating_sub(MAX_CLOCK_SKEW));
     while let Some(next) = next(calendar, at)?.filter(|next| *next <= now) {
         at = next;
     }
@@ -54,18 +54,18 @@ pub async fn submit(args: &DueArgs) -> Asked {
     match client.run_task(task.request(name.to_string(), Some(due))).await {
         Ok(reply) => println!("{name} is submitted as {}", reply.into_inner().task),
         // Another host was faster.
-        Err(_) if last_occasion(&mut client, name).await? != last => {
+        Err(_) if last_occurrence(&mut client, name).await? != last => {
             println!("{name} was submitted by another host");
         }
-        Err(status) => return Err(AskError::Refused(status)),
+        Err(status) => return Err(CliError::Rpc(status)),
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn last_occasion(client: &mut Client, name: &TaskName) -> Result<Option<Duration>, AskError> {
+async fn last_occurrence(client: &mut Client, name: &TaskName) -> Result<Option<Duration>, CliError> {
     let freshness = proto::Freshness::Linearizable.into();
     let request = proto::ListTasksRequest { freshness, newest: 1, ..proto::ListTasksRequest::default() };
-    let occasions = client.list_tasks(request).await.map_err(AskError::Refused)?.into_inner().occasions;
+    let occasions = client.list_tasks(request).await.map_err(CliError::Rpc)?.into_inner().occasions;
     Ok(occasions.get(&name.to_string()).map(|at| Duration::from_millis(*at)))
 }
 
@@ -74,22 +74,22 @@ fn millis(time: Duration) -> u64 {
 }
 
 /// Returns the first occurrence after `after`, if any. systemd evaluates `calendar`, so the result matches its timer.
-fn next(calendar: &str, after: Duration) -> Result<Option<Duration>, AskError> {
+fn next(calendar: &str, after: Duration) -> Result<Option<Duration>, CliError> {
     let output = Command::new("systemd-analyze")
         .args(["calendar", &format!("--base-time=@{}", after.as_secs()), "--", calendar])
         .env("LC_ALL", "C")
         .output()
-        .map_err(AskError::Calendar)?;
+        .map_err(CliError::Calendar)?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(AskError::Calendar(std::io::Error::other(said)));
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(CliError::Calendar(std::io::Error::other(stderr)));
     }
-    Ok(read(&String::from_utf8_lossy(&output.stdout)))
+    Ok(parse_next_elapse(&String::from_utf8_lossy(&output.stdout)))
 }
 
 /// Parses the output of `systemd-analyze calendar`, which adds a UTC line if the host uses another time zone.
-fn read(answer: &str) -> Option<Duration> {
-    let line = |name: &str| answer.lines().find_map(|line| line.trim().strip_prefix(name));
+fn parse_next_elapse(output: &str) -> Option<Duration> {
+    let line = |name: &str| output.lines().find_map(|line| line.trim().strip_prefix(name));
     let text = line("(in UTC):").or_else(|| line("Next elapse:"))?.trim();
     // "Mon 2026-12-21 03:00:00 UTC", perhaps with a fraction of the second.
     let mut words = text.split(' ').skip(1);
@@ -110,16 +110,16 @@ mod tests {
 
     #[test]
     fn the_next_occurrence_is_parsed_from_systemd_output() {
-        let answer = "  Original form: *-*-* 03:00\nNormalized form: *-*-* 03:00:00\n";
+        let output = "  Original form: *-*-* 03:00\nNormalized form: *-*-* 03:00:00\n";
         let at = Some(Duration::from_secs(1_766_372_400));
-        let of = |rest: &str| read(&format!("{answer}{rest}"));
+        let of = |rest: &str| parse_next_elapse(&format!("{output}{rest}"));
         assert_eq!(of("    Next elapse: Mon 2025-12-22 03:00:00 UTC\n       From now: 2h left\n"), at);
         assert_eq!(
             of("    Next elapse: Mon 2025-12-22 04:00:00 CET\n       (in UTC): Mon 2025-12-22 03:00:00 UTC\n"),
             at
         );
         assert_eq!(of("    Next elapse: never\n"), None);
-        assert_eq!(read(""), None);
+        assert_eq!(parse_next_elapse(""), None);
     }
 
     #[test]

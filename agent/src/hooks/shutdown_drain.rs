@@ -12,20 +12,20 @@ use blixard_proto::api as proto;
 use clap::Args;
 
 use crate::client::connect;
-use crate::client::wait::{Left, watch};
-use crate::commands::node::empty_until_boot;
-use crate::error::{AskError, Asked};
-use crate::options::Answer;
+use crate::client::wait::{WaitState, watch};
+use crate::commands::node::drain_until_boot;
+use crate::error::{CliError, CliResult};
+use crate::options::OutputFormat;
 use crate::output::stdout::print;
 use crate::values::duration;
 
 /// Time within which a server that is shutting down becomes unreachable.
-const GONE_BY: Duration = Duration::from_secs(10);
+const SHUTDOWN_DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between drain attempts, which gives another server time to take over.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Args, Debug)]
-pub struct GoingDownArgs {
+pub struct ShutdownDrainArgs {
     /// Configuration of this host
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
@@ -37,25 +37,25 @@ pub struct GoingDownArgs {
 /// Drains this host, but only during a system shutdown: merely stopping the unit must not move VMs.
 ///
 /// Gives up if there is no quorum. Remaining VMs then stop with the host.
-pub async fn ask(args: &GoingDownArgs) -> Asked {
+pub async fn run(args: &ShutdownDrainArgs) -> CliResult {
     if !is_system_stopping()? {
         return print("this host isn't going down: what it runs runs on\n");
     }
     let begun = Instant::now();
-    let config = Config::load(&args.config).map_err(AskError::Config)?;
+    let config = Config::load(&args.config).map_err(CliError::Config)?;
     let socket = config.node.run_dir.join("api.sock");
-    let emptied = async {
+    let drained = async {
         loop {
             // The wait is interrupted if the queried server also shuts down or loses its quorum. Another may have one.
-            match empty_until_boot(config.name(), &socket).await? {
+            match drain_until_boot(config.name(), &socket).await? {
                 Ok(code) => return Ok(code),
                 Err(error) => eprintln!("{}", blixard_sys::error_chain(&error)),
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };
-    let too_long = |_| AskError::NotDrained { name: config.name().to_string(), seconds: args.timeout.as_secs() };
-    let emptied = tokio::time::timeout(args.timeout, emptied).await.map_err(too_long);
+    let too_long = |_| CliError::NotDrained { name: config.name().to_string(), seconds: args.timeout.as_secs() };
+    let drained = tokio::time::timeout(args.timeout, drained).await.map_err(too_long);
     if keeps_run_directory() {
         // Make the next start look like a boot to the cluster: the host is uncordoned, and its manifest does not count
         // as a new switch.
@@ -69,26 +69,34 @@ pub async fn ask(args: &GoingDownArgs) -> Asked {
     if is_rebooting() && tokio::time::timeout(left, await_turn(config.name(), &socket)).await.is_err() {
         eprintln!("this host reboots though other servers are away: the time to wait for them is over");
     }
-    emptied?
+    drained?
 }
 
 /// Waits while so many other servers are rebooting that losing this one would cost the cluster its quorum.
 async fn await_turn(name: &NodeName, socket: &Path) {
     let left = |by_id| {
-        move |status: &proto::StatusReply| ahead(name.as_str(), by_id, status).map_or(Left::Nothing, Left::Still)
+        move |status: &proto::StatusReply| {
+            blocking_servers(name.as_str(), by_id, status).map_or(WaitState::Done, WaitState::Pending)
+        }
     };
     // Without an agent, there is nothing to wait for.
     let Ok(client) = connect(socket).await else { return };
     let done = |_: &proto::StatusReply| format!("{name} may go down");
     // Another rebooting server may already be shutting down. One that is still up after this time is also waiting.
-    if tokio::time::timeout(GONE_BY, watch(left(false), client.clone(), socket, Answer::TEXT, done)).await.is_err() {
-        let _ = watch(left(true), client, socket, Answer::TEXT, done).await;
+    if tokio::time::timeout(
+        SHUTDOWN_DETECTION_TIMEOUT,
+        watch(left(false), client.clone(), socket, OutputFormat::TEXT, done),
+    )
+    .await
+    .is_err()
+    {
+        let _ = watch(left(true), client, socket, OutputFormat::TEXT, done).await;
     }
 }
 
 /// Describes the servers that this one must wait for, if any: those that are down or about to reboot. With `by_id`, a
 /// server that is about to reboot goes first only if its id is lower.
-fn ahead(name: &str, by_id: bool, status: &proto::StatusReply) -> Option<String> {
+fn blocking_servers(name: &str, by_id: bool, status: &proto::StatusReply) -> Option<String> {
     let is_server = |node: &&proto::Node| matches!(&*node.role, "leader" | "follower");
     let servers: Vec<_> = status.nodes.iter().filter(is_server).collect();
     let own = servers.iter().find(|node| node.name == name)?;
@@ -109,7 +117,7 @@ fn is_rebooting() -> bool {
 }
 
 /// Returns whether systemd is shutting down or rebooting.
-fn is_system_stopping() -> Result<bool, AskError> {
+fn is_system_stopping() -> Result<bool, CliError> {
     // Ignore the exit status, which is 0 only in the state "running".
     Ok(systemctl(&["is-system-running"])? == "stopping")
 }
@@ -119,9 +127,9 @@ fn keeps_run_directory() -> bool {
     systemctl(&["list-jobs", "--no-legend", "soft-reboot.target"]).is_ok_and(|jobs| jobs.contains("soft-reboot.target"))
 }
 
-fn systemctl(args: &[&str]) -> Result<String, AskError> {
-    let asked = Command::new("systemctl").args(args).output().map_err(AskError::Systemctl)?;
-    Ok(String::from_utf8_lossy(&asked.stdout).trim().to_owned())
+fn systemctl(args: &[&str]) -> Result<String, CliError> {
+    let output = Command::new("systemctl").args(args).output().map_err(CliError::Systemctl)?;
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 #[cfg(test)]
@@ -129,7 +137,7 @@ mod tests {
     use super::*;
 
     /// Returns the server that each server waits for. Each letter is a server: `u` up, `r` rebooting, `s` unreachable.
-    fn ahead_of(servers: &str, by_id: bool) -> Vec<Option<String>> {
+    fn blockers_of(servers: &str, by_id: bool) -> Vec<Option<String>> {
         let node = |(id, state): (u64, char)| proto::Node {
             id,
             name: format!("node{id}"),
@@ -140,23 +148,23 @@ mod tests {
         };
         let nodes: Vec<_> = (1..).zip(servers.chars()).map(node).collect();
         let status = proto::StatusReply { nodes: nodes.clone(), ..proto::StatusReply::default() };
-        let waits = nodes.iter().map(|node| ahead(&node.name, by_id, &status));
+        let waits = nodes.iter().map(|node| blocking_servers(&node.name, by_id, &status));
         waits.map(|why| Some(why?.split(' ').nth(3).unwrap().to_owned())).collect()
     }
 
     #[test]
     fn servers_that_reboot_simultaneously_take_turns() {
         let of = |names: [&str; 3]| names.map(|name| Some(name.to_owned()).filter(|name| !name.is_empty())).to_vec();
-        assert_eq!(ahead_of("rrr", true), of(["", "node1", "node1"]));
-        assert_eq!(ahead_of("srr", true), of(["", "node1", "node1"]));
-        assert_eq!(ahead_of("urr", true), of(["", "", "node2"]));
-        assert_eq!(ahead_of("rus", true)[0], Some("node3".to_owned()), "one is away already");
+        assert_eq!(blockers_of("rrr", true), of(["", "node1", "node1"]));
+        assert_eq!(blockers_of("srr", true), of(["", "node1", "node1"]));
+        assert_eq!(blockers_of("urr", true), of(["", "", "node2"]));
+        assert_eq!(blockers_of("rus", true)[0], Some("node3".to_owned()), "one is away already");
         assert_eq!(
-            ahead_of("rru", false)[..2],
+            blockers_of("rru", false)[..2],
             [Some("node2".to_owned()), Some("node1".to_owned())],
             "it may be gone in a moment"
         );
-        assert_eq!(ahead_of("rr", true), [None, None], "either one stops the cluster");
-        assert_eq!(ahead_of("rrrrr", true)[..3], of(["", "", "node1"]), "five servers bear the loss of two");
+        assert_eq!(blockers_of("rr", true), [None, None], "either one stops the cluster");
+        assert_eq!(blockers_of("rrrrr", true)[..3], of(["", "", "node1"]), "five servers bear the loss of two");
     }
 }

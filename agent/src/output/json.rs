@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use blixard_proto::api as proto;
 use serde::Serialize;
 
-use crate::output::usage::Uses;
+use crate::output::usage::InstanceUsage;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -17,7 +17,7 @@ pub struct Status {
     cluster: Cluster,
     nodes: Vec<Node>,
     vms: Vec<Vm>,
-    held: Vec<Held>,
+    held: Vec<PendingManifest>,
     /// The VMs with an incomplete rollout.
     updates: Vec<Update>,
     /// The rolling reboot; null if none is in progress.
@@ -205,8 +205,8 @@ struct MeasuredVm {
 }
 
 /// Renders instances with their resource usage as one line.
-pub fn vms(instances: Vec<proto::Instance>, uses: Vec<Uses>) -> String {
-    let measured = |(instance, uses): (proto::Instance, Uses)| {
+pub fn vms(instances: Vec<proto::Instance>, uses: Vec<InstanceUsage>) -> String {
+    let measured = |(instance, uses): (proto::Instance, InstanceUsage)| {
         let (usage, no_usage) = match uses.transpose() {
             Ok(usage) => (usage.unwrap_or_default(), None),
             Err(why) => (proto::MeasureReply::default(), Some(why)),
@@ -259,7 +259,7 @@ pub fn tasks(tasks: Vec<proto::Task>) -> String {
 }
 
 #[derive(Serialize)]
-struct Held {
+struct PendingManifest {
     node: String,
     hash: String,
     /// Unix time in milliseconds.
@@ -295,7 +295,7 @@ impl From<proto::StatusReply> for Status {
             },
             nodes: reply.nodes.into_iter().map(Node::from).collect(),
             vms: reply.instances.into_iter().map(Vm::from).collect(),
-            held: reply.held.into_iter().map(Held::from).collect(),
+            held: reply.held.into_iter().map(PendingManifest::from).collect(),
             updates: reply.rollouts.into_iter().map(Update::from).collect(),
             reboots: reply.reboots.map(Reboots::from),
         }
@@ -358,7 +358,7 @@ impl From<proto::Instance> for Vm {
     }
 }
 
-impl From<proto::Held> for Held {
+impl From<proto::Held> for PendingManifest {
     fn from(held: proto::Held) -> Self {
         Self { node: held.node, hash: held.hash, since: held.since, diff: held.diff }
     }
@@ -441,7 +441,7 @@ pub fn manifests(reply: proto::ListManifestsReply) -> String {
         serde_json::json!({ "hash": hash, "since": at, "from": from, "diff": diff })
     };
     let heads: Vec<_> = reply.heads.into_iter().map(of).collect();
-    let held: Vec<_> = reply.held.into_iter().map(Held::from).collect();
+    let held: Vec<_> = reply.held.into_iter().map(PendingManifest::from).collect();
     line_of(&serde_json::json!({ "heads": heads, "held": held }))
 }
 
@@ -455,7 +455,7 @@ pub fn tokens(tokens: Vec<proto::Token>) -> String {
 }
 
 /// Renders one line of a task's output, without a trailing newline.
-pub fn written(task: &proto::Task, line: &proto::LogLine) -> String {
+pub fn task_log_line(task: &proto::Task, line: &proto::LogLine) -> String {
     serde_json::json!({ "at": line.at, "task": task.name, "node": task.node, "text": line.text }).to_string()
 }
 

@@ -4,18 +4,18 @@ use std::io::Write as _;
 use std::ops::ControlFlow;
 use std::process::ExitCode;
 
-use crate::error::{AskError, Asked};
+use crate::error::{CliError, CliResult};
 
-pub fn print(text: &str) -> Asked {
+pub fn print(text: &str) -> CliResult {
     write_out(text).map(|_| ExitCode::SUCCESS)
 }
 
 /// Writes `text`. Returns `Break` if the reader has closed the pipe, as `head` does.
-pub fn write_out(text: &str) -> Result<ControlFlow<()>, AskError> {
+pub fn write_out(text: &str) -> Result<ControlFlow<()>, CliError> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(ControlFlow::Break(())),
-        Err(error) => Err(AskError::Print(error)),
+        Err(error) => Err(CliError::Print(error)),
         Ok(()) => Ok(ControlFlow::Continue(())),
     }
 }

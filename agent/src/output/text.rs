@@ -7,23 +7,23 @@ use blixard_sys::duration::age;
 use blixard_sys::wall_clock::now;
 
 use super::table::{Cell, Colour, paint, render, wants_colour};
-use crate::output::usage::Uses;
+use crate::output::usage::InstanceUsage;
 
 /// The inputs to rendering other than the reply.
 #[derive(Clone, Copy)]
-pub struct Look {
+pub struct Style {
     /// Unix time in milliseconds.
     pub now: u64,
     pub coloured: bool,
 }
 
-impl Look {
+impl Style {
     fn since(self, since: u64) -> String {
         if since == 0 { "-".to_owned() } else { age(self.now.saturating_sub(since)) }
     }
 }
 
-pub fn status(reply: &proto::StatusReply, look: Look) -> String {
+pub fn status(reply: &proto::StatusReply, style: Style) -> String {
     let cluster = reply.cluster.clone().unwrap_or_default();
     let mut text = String::new();
     let (word, colour) = if reply.problems.is_empty() { ("healthy", Colour::Good) } else { ("degraded", Colour::Bad) };
@@ -31,34 +31,34 @@ pub fn status(reply: &proto::StatusReply, look: Look) -> String {
     let quorum = if cluster.quorum { "quorum" } else { "no quorum" };
     let renewed = match cluster.renewal.as_str() {
         "" => String::new(),
-        how => format!(", epoch {} ({how} {} ago)", cluster.epoch, look.since(cluster.renewed_at)),
+        how => format!(", epoch {} ({how} {} ago)", cluster.epoch, style.since(cluster.renewed_at)),
     };
     let _ = writeln!(
         text,
         "cluster {}  {}  {leader}, term {}, {} servers, {quorum}{renewed}",
         cluster.id.get(..8).unwrap_or("?"),
-        paint(word, colour, look.coloured),
+        paint(word, colour, style.coloured),
         cluster.term,
         cluster.servers,
     );
     if let Some(upgrade) = &cluster.upgrade {
-        let _ = writeln!(text, "{}", self::upgrade(upgrade, cluster.feature_level, look));
+        let _ = writeln!(text, "{}", self::upgrade(upgrade, cluster.feature_level, style));
     }
-    let _ = write!(text, "\n{}", nodes(&reply.nodes, look));
+    let _ = write!(text, "\n{}", nodes(&reply.nodes, style));
     if !reply.instances.is_empty() {
-        let _ = write!(text, "\n{}", instances(&reply.instances, look));
+        let _ = write!(text, "\n{}", instances(&reply.instances, style));
     }
     if !reply.rollouts.is_empty() {
-        let _ = writeln!(text, "\n{}", paint("updates", Colour::Waiting, look.coloured));
+        let _ = writeln!(text, "\n{}", paint("updates", Colour::Waiting, style.coloured));
         for rollout in &reply.rollouts {
             let _ = writeln!(text, "  {}: {}", rollout.vm, self::rollout(rollout));
         }
     }
     if let Some(reboots) = &reply.reboots {
-        let _ = writeln!(text, "\n{}\n  {}", paint("reboots", Colour::Waiting, look.coloured), self::reboots(reboots));
+        let _ = writeln!(text, "\n{}\n  {}", paint("reboots", Colour::Waiting, style.coloured), self::reboots(reboots));
     }
     if !reply.problems.is_empty() {
-        let _ = writeln!(text, "\n{}", paint("problems", Colour::Bad, look.coloured));
+        let _ = writeln!(text, "\n{}", paint("problems", Colour::Bad, style.coloured));
         for problem in &reply.problems {
             let _ = writeln!(text, "  {problem}");
         }
@@ -91,10 +91,10 @@ fn rollout(rollout: &proto::Rollout) -> String {
     }
 }
 
-fn upgrade(upgrade: &proto::Upgrade, now: u64, look: Look) -> String {
+fn upgrade(upgrade: &proto::Upgrade, now: u64, style: Style) -> String {
     let proto::Upgrade { level, waits_for, rises_at } = upgrade;
     if waits_for.is_empty() {
-        let left = age(rises_at.saturating_sub(look.now));
+        let left = age(rises_at.saturating_sub(style.now));
         return format!(
             "feature level {now}, {level} within {left}: until then hosts can go back to the release before"
         );
@@ -104,16 +104,16 @@ fn upgrade(upgrade: &proto::Upgrade, now: u64, look: Look) -> String {
     format!("feature level {now}, {level} once Blixard is upgraded on {}{more}", shown.join(", "))
 }
 
-pub fn nodes(nodes: &[proto::Node], look: Look) -> String {
-    let rows: Vec<Vec<Cell>> = nodes.iter().map(|node| node_row(node, look)).collect();
+pub fn nodes(nodes: &[proto::Node], style: Style) -> String {
+    let rows: Vec<Vec<Cell>> = nodes.iter().map(|node| node_row(node, style)).collect();
     render(
         &["NODE", "ROLE", "STATE", "FOR", "LEASE", "CPUS FREE", "MEMORY FREE", "DISK FREE", "ADDRESS"],
         &rows,
-        look.coloured,
+        style.coloured,
     )
 }
 
-fn node_row(node: &proto::Node, look: Look) -> Vec<Cell> {
+fn node_row(node: &proto::Node, style: Style) -> Vec<Cell> {
     let worker = node.worker.clone().unwrap_or_default();
     let amount = |amount: Option<proto::Amount>, unit: &str| match amount {
         // Nothing can be placed on an unreachable node, so its capacity is hidden.
@@ -137,7 +137,7 @@ fn node_row(node: &proto::Node, look: Look) -> Vec<Cell> {
         node.name.as_str().into(),
         node.role.as_str().into(),
         state,
-        look.since(node.since).into(),
+        style.since(node.since).into(),
         lease,
         amount(worker.cpus, "").into(),
         amount(worker.memory_mib, " MiB").into(),
@@ -146,14 +146,14 @@ fn node_row(node: &proto::Node, look: Look) -> Vec<Cell> {
     ]
 }
 
-pub fn instances(instances: &[proto::Instance], look: Look) -> String {
+pub fn instances(instances: &[proto::Instance], style: Style) -> String {
     let has_addresses = instances.iter().any(|instance| !instance.addresses.is_empty());
     let row = |instance: &proto::Instance| -> Vec<Cell> {
         let mut row = vec![
             instance.name.as_str().into(),
             Cell::new(instance.state.as_str(), colour_of(&instance.state)),
             or_dash(&instance.node).into(),
-            look.since(instance.since).into(),
+            style.since(instance.since).into(),
             instance.restarts.to_string().into(),
             or_dash(&instance.owner).into(),
         ];
@@ -165,7 +165,7 @@ pub fn instances(instances: &[proto::Instance], look: Look) -> String {
     let mut header = vec!["VM", "STATE", "NODE", "FOR", "RESTARTS", "OWNER"];
     header.extend(has_addresses.then_some("ADDRESSES"));
     header.push("REASON");
-    render(&header, &rows, look.coloured)
+    render(&header, &rows, style.coloured)
 }
 
 fn or_dash(text: &str) -> &str {
@@ -181,9 +181,9 @@ fn colour_of(state: &str) -> Colour {
     }
 }
 
-pub fn node(node: &proto::Node, instances: &[proto::Instance], look: Look) -> String {
+pub fn node(node: &proto::Node, instances: &[proto::Instance], style: Style) -> String {
     let worker = node.worker.clone().unwrap_or_default();
-    let mut text = nodes(std::slice::from_ref(node), look);
+    let mut text = nodes(std::slice::from_ref(node), style);
     let labels = worker.labels.iter().map(|(key, value)| format!("{key}={value}"));
     let mut labels: Vec<String> = labels.collect();
     labels.sort();
@@ -200,7 +200,7 @@ pub fn node(node: &proto::Node, instances: &[proto::Instance], look: Look) -> St
     }
     let here: Vec<_> = instances.iter().filter(|instance| instance.node == node.name).cloned().collect();
     if !here.is_empty() {
-        let _ = write!(text, "\n{}", self::instances(&here, look));
+        let _ = write!(text, "\n{}", self::instances(&here, style));
     }
     text
 }
@@ -210,13 +210,14 @@ pub fn count(of: usize, thing: &str) -> String {
     format!("{of} {thing}{}", if of == 1 { "" } else { "s" })
 }
 
-pub fn vm(named: &[proto::Instance], uses: &[Uses], look: Look) -> String {
-    let mut text = instances(named, look);
-    for (instance, uses) in named.iter().zip(uses) {
-        let uses = uses.as_ref().map_or_else(String::new, |uses| format!("\n  uses        {}", self::uses(uses)));
+pub fn vm(named: &[proto::Instance], usage: &[InstanceUsage], style: Style) -> String {
+    let mut text = instances(named, style);
+    for (instance, usage) in named.iter().zip(usage) {
+        let usage =
+            usage.as_ref().map_or_else(String::new, |usage| format!("\n  uses        {}", self::usage_summary(usage)));
         let _ = writeln!(
             text,
-            "\n{}\n  runner      {}\n  takes       {}, {} MiB memory, {} MiB disk{uses}\n  generation  {}\n  owner       {}\n  \
+            "\n{}\n  runner      {}\n  takes       {}, {} MiB memory, {} MiB disk{usage}\n  generation  {}\n  owner       {}\n  \
              failover    {}\n  priority    {}\n  addresses   {}",
             instance.name,
             instance.runner,
@@ -233,8 +234,8 @@ pub fn vm(named: &[proto::Instance], uses: &[Uses], look: Look) -> String {
     text
 }
 
-fn uses(uses: &Result<proto::MeasureReply, String>) -> String {
-    let (memory, time) = match uses {
+fn usage_summary(usage: &Result<proto::MeasureReply, String>) -> String {
+    let (memory, time) = match usage {
         Ok(proto::MeasureReply { memory_bytes, processor_ns }) => (memory_bytes, processor_ns),
         Err(why) => return format!("not known: {why}"),
     };
@@ -246,14 +247,14 @@ fn uses(uses: &Result<proto::MeasureReply, String>) -> String {
     format!("{memory}, {time}")
 }
 
-pub fn explained(reply: &proto::ExplainReply, look: Look) -> String {
+pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
     let mut text = String::new();
     for explained in &reply.instances {
         let instance = explained.instance.clone().unwrap_or_default();
-        let state = paint(&instance.state, colour_of(&instance.state), look.coloured);
+        let state = paint(&instance.state, colour_of(&instance.state), style.coloured);
         let place = if instance.node.is_empty() { String::new() } else { format!(" on {}", instance.node) };
         let since =
-            if instance.since == 0 { String::new() } else { format!(", since {} ago", look.since(instance.since)) };
+            if instance.since == 0 { String::new() } else { format!(", since {} ago", style.since(instance.since)) };
         let _ = writeln!(text, "{} is {state}{place}{since}", instance.name);
         let _ = writeln!(
             text,
@@ -295,7 +296,7 @@ pub fn explained(reply: &proto::ExplainReply, look: Look) -> String {
     text
 }
 
-pub fn plan(reply: &proto::PlanReply, look: Look) -> String {
+pub fn plan(reply: &proto::PlanReply, style: Style) -> String {
     let row = |planned: &proto::Planned| -> Vec<Cell> {
         let colour = match planned.action.as_str() {
             "start" => Colour::Good,
@@ -307,7 +308,7 @@ pub fn plan(reply: &proto::PlanReply, look: Look) -> String {
     let rows: Vec<Vec<Cell>> = reply.planned.iter().map(row).collect();
     let mut text = String::new();
     if !rows.is_empty() {
-        text = render(&["ACTION", "VM", "WHY"], &rows, look.coloured);
+        text = render(&["ACTION", "VM", "WHY"], &rows, style.coloured);
     }
     for line in &reply.settings {
         let _ = writeln!(text, "{line}");
@@ -316,7 +317,7 @@ pub fn plan(reply: &proto::PlanReply, look: Look) -> String {
     text
 }
 
-pub fn manifests(reply: &proto::ListManifestsReply, look: Look) -> String {
+pub fn manifests(reply: &proto::ListManifestsReply, style: Style) -> String {
     let short = |hash: &str| hash.get(..12).unwrap_or(hash).to_owned();
     let last = reply.heads.len().saturating_sub(1);
     let rows: Vec<Vec<Cell>> = reply
@@ -329,7 +330,7 @@ pub fn manifests(reply: &proto::ListManifestsReply, look: Look) -> String {
             vec![
                 short(&head.hash).into(),
                 state,
-                look.since(head.at).into(),
+                style.since(head.at).into(),
                 head.from.as_str().into(),
                 head.diff.len().to_string().into(),
             ]
@@ -338,13 +339,13 @@ pub fn manifests(reply: &proto::ListManifestsReply, look: Look) -> String {
             vec![
                 short(&held.hash).into(),
                 Cell::new("held", Colour::Waiting),
-                look.since(held.since).into(),
+                style.since(held.since).into(),
                 held.node.as_str().into(),
                 held.diff.len().to_string().into(),
             ]
         }))
         .collect();
-    let mut text = render(&["MANIFEST", "STATE", "AGE", "FROM", "CHANGES"], &rows, look.coloured);
+    let mut text = render(&["MANIFEST", "STATE", "AGE", "FROM", "CHANGES"], &rows, style.coloured);
     for held in &reply.held {
         let _ = writeln!(text, "\n{} carries {}; accepting it would change:", held.node, short(&held.hash));
         for line in &held.diff {
@@ -354,9 +355,9 @@ pub fn manifests(reply: &proto::ListManifestsReply, look: Look) -> String {
     text
 }
 
-pub fn tokens(reply: &proto::ListTokensReply, look: Look) -> String {
+pub fn tokens(reply: &proto::ListTokensReply, style: Style) -> String {
     let row = |token: &proto::Token| -> Vec<Cell> {
-        let left = token.expires.saturating_sub(look.now);
+        let left = token.expires.saturating_sub(style.now);
         let (state, colour) = match token.state.as_str() {
             "unused" if left > 0 => ("unused", Colour::Good),
             "unused" => ("expired", Colour::Faint),
@@ -366,41 +367,41 @@ pub fn tokens(reply: &proto::ListTokensReply, look: Look) -> String {
         vec![
             token.id.as_str().into(),
             Cell::new(state, colour),
-            look.since(token.created).into(),
+            style.since(token.created).into(),
             until.into(),
             or_dash(&token.role).into(),
             or_dash(&token.node).into(),
         ]
     };
     let rows: Vec<Vec<Cell>> = reply.tokens.iter().map(row).collect();
-    render(&["TOKEN", "STATE", "AGE", "EXPIRES IN", "ROLE", "NODE"], &rows, look.coloured)
+    render(&["TOKEN", "STATE", "AGE", "EXPIRES IN", "ROLE", "NODE"], &rows, style.coloured)
 }
 
-pub fn volumes(volumes: &[proto::Volumes], look: Look) -> String {
+pub fn volumes(volumes: &[proto::Volumes], style: Style) -> String {
     let row = |volumes: &proto::Volumes| -> Vec<Cell> {
         let colour = if volumes.state == "used" { Colour::Good } else { Colour::Faint };
         vec![
             volumes.directory.as_str().into(),
             volumes.node.as_str().into(),
             Cell::new(&volumes.state, colour),
-            look.since(volumes.backed_up).into(),
+            style.since(volumes.backed_up).into(),
         ]
     };
     let rows: Vec<Vec<Cell>> = volumes.iter().map(row).collect();
-    render(&["DIRECTORY", "NODE", "STATE", "LAST BACKUP"], &rows, look.coloured)
+    render(&["DIRECTORY", "NODE", "STATE", "LAST BACKUP"], &rows, style.coloured)
 }
 
-pub fn tasks(reply: &proto::ListTasksReply, look: Look) -> String {
+pub fn tasks(reply: &proto::ListTasksReply, style: Style) -> String {
     let has_titles = reply.tasks.iter().any(|task| !task.title.is_empty());
     let row = |task: &proto::Task| -> Vec<Cell> {
-        let told = if task.exit.is_empty() { &task.reason } else { &task.exit };
+        let result = if task.exit.is_empty() { &task.reason } else { &task.exit };
         let again = if task.again.is_empty() { String::new() } else { format!(", run again as {}", task.again) };
         let mut row = vec![
             task.name.as_str().into(),
             Cell::new(task.state.as_str(), colour_of(&task.state)),
             or_dash(&task.node).into(),
-            look.since(task.since).into(),
-            format!("{told}{again}").into(),
+            style.since(task.since).into(),
+            format!("{result}{again}").into(),
             task.command.join(" ").into(),
         ];
         if has_titles {
@@ -413,9 +414,9 @@ pub fn tasks(reply: &proto::ListTasksReply, look: Look) -> String {
         head.insert(1, "NAME");
     }
     let rows: Vec<Vec<Cell>> = reply.tasks.iter().map(row).collect();
-    render(&head, &rows, look.coloured)
+    render(&head, &rows, style.coloured)
 }
 
-pub fn look() -> Look {
-    Look { now: now(), coloured: wants_colour() }
+pub fn current_style() -> Style {
+    Style { now: now(), coloured: wants_colour() }
 }

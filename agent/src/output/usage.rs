@@ -3,4 +3,4 @@
 use blixard_proto::api as proto;
 
 /// An instance's usage, or why it is unavailable. `None` if the instance is not running or its host was not queried.
-pub type Uses = Option<Result<proto::MeasureReply, String>>;
+pub type InstanceUsage = Option<Result<proto::MeasureReply, String>>;

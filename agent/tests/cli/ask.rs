@@ -8,16 +8,16 @@ use std::process::Stdio;
 use blixard_core::types::Exit;
 use blixard_testkit::agents::{Agent, Host, manifest, runner, wait_for};
 
-use super::{blixard, refusal, run, told, write};
+use super::{blixard, decode_output, expect_error, run, write};
 
 /// An in-process single-node cluster. The CLI runs as a separate process.
-pub struct Asked {
+pub struct Fixture {
     pub host: Host,
     pub agent: Agent,
     socket: String,
 }
 
-impl Asked {
+impl Fixture {
     pub async fn start() -> Self {
         let [host] = Host::uninitialised(["alpha"]);
         let agent = host.start();
@@ -27,17 +27,17 @@ impl Asked {
     }
 
     /// Restarts the agent, calling `while_stopped` in between.
-    pub async fn restart(self, meanwhile: impl FnOnce(&Host)) -> Self {
+    pub async fn restart(self, while_stopped: impl FnOnce(&Host)) -> Self {
         let Self { host, agent, socket } = self;
         agent.stop().await;
-        meanwhile(&host);
+        while_stopped(&host);
         let agent = host.start();
         agent.wait_for_status("a leader", |status| status.cluster.as_ref().is_some_and(|cluster| cluster.quorum)).await;
         Self { host, agent, socket }
     }
 
     pub fn run(&self, arguments: &[&str]) -> (i32, String, String) {
-        told(&self.command(arguments).output().unwrap())
+        decode_output(&self.command(arguments).output().unwrap())
     }
 
     pub fn command(&self, arguments: &[&str]) -> std::process::Command {
@@ -81,7 +81,7 @@ fn without_an_agent_every_command_exits_with_2_and_a_one_line_hint() {
     let stale = dir.path().join("stale.sock");
     drop(UnixListener::bind(&stale).unwrap());
     for socket in ["/nowhere/api.sock", stale.to_str().unwrap()] {
-        for verb in [
+        for subcommand in [
             &["status"] as &[_],
             &["status", "--json"],
             &["status", "--watch"],
@@ -107,9 +107,9 @@ fn without_an_agent_every_command_exits_with_2_and_a_one_line_hint() {
             &["manifest", "ls"],
             &["task", "ls"],
         ] {
-            let told = refusal(&[verb, &["--socket", socket]].concat(), 2);
-            assert_eq!(told.lines().count(), 1, "{told}");
-            assert!(told.contains(socket) && told.contains("systemctl start blixard"), "{told}");
+            let message = expect_error(&[subcommand, &["--socket", socket]].concat(), 2);
+            assert_eq!(message.lines().count(), 1, "{message}");
+            assert!(message.contains(socket) && message.contains("systemctl start blixard"), "{message}");
         }
     }
 }
@@ -121,8 +121,8 @@ fn the_outcome_is_reported_as_unknown_if_the_agent_exits_before_responding() {
     let listener = UnixListener::bind(&socket).unwrap();
     let ends = std::thread::spawn(move || {
         // The first connection only checks that the socket has a listener.
-        let asks = |mut asked: UnixStream| asked.read_exact(&mut [0; 24]).is_ok();
-        assert!(listener.incoming().take(2).any(|asked| asks(asked.unwrap())));
+        let asks = |mut fixture: UnixStream| fixture.read_exact(&mut [0; 24]).is_ok();
+        assert!(listener.incoming().take(2).any(|fixture| asks(fixture.unwrap())));
     });
     let (code, out, err) = run(&["vm", "rm", "web", "--socket", socket.to_str().unwrap()]);
     ends.join().unwrap();
@@ -137,8 +137,8 @@ async fn an_agent_that_has_not_joined_reports_what_it_is_waiting_for() {
     let _ = agent.client().await;
     let socket = beta.dir.path().join("run/api.sock").display().to_string();
     wait_for("what it waits for", async || {
-        let told = refusal(&["status", "--socket", &socket], 2);
-        if told.contains("not a member yet") && told.contains("alpha") { Ok(()) } else { Err(told) }
+        let message = expect_error(&["status", "--socket", &socket], 2);
+        if message.contains("not a member yet") && message.contains("alpha") { Ok(()) } else { Err(message) }
     })
     .await;
 }
@@ -167,24 +167,24 @@ fn permission_denied_on_the_socket_names_the_required_group() {
         command.uid(65534).gid(65534);
     }
     let output = command.arg("status").arg("--socket").arg(&socket).output().unwrap();
-    let (code, out, err) = told(&output);
+    let (code, out, err) = decode_output(&output);
     assert_eq!((code, &*out), (2, ""), "{err}");
     assert!(err.contains("be root, or a member of the group blixard") && err.lines().count() == 1, "{err}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_exits_with_0_when_healthy_and_with_1_and_the_problem_otherwise() {
-    let asked = Asked::start().await;
-    asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
-    asked.agent.wait_until_healthy().await;
-    let out = asked.ok(&["status"]);
+    let fixture = Fixture::start().await;
+    fixture.ok(&["apply", &fixture.manifest(&[("web", "")])]);
+    fixture.agent.wait_until_healthy().await;
+    let out = fixture.ok(&["status"]);
     assert!(out.starts_with("cluster ") && out.contains("healthy") && out.contains("leader alpha"), "{out}");
     assert_eq!(row(&out, "web-0")[1..3], ["running", "alpha"]);
     assert_eq!(row(&out, "alpha")[1..3], ["leader", "alive"]);
 
-    asked.ok(&["apply", &asked.manifest(&[("big", r#", "memoryOverheadMiB": 8000"#), ("web", "")])]);
-    for verb in [&["status"] as &[_], &["status", "--json"]] {
-        let (code, out, err) = asked.run(verb);
+    fixture.ok(&["apply", &fixture.manifest(&[("big", r#", "memoryOverheadMiB": 8000"#), ("web", "")])]);
+    for subcommand in [&["status"] as &[_], &["status", "--json"]] {
+        let (code, out, err) = fixture.run(subcommand);
         assert_eq!((code, &*err), (1, ""), "{out}");
         assert!(out.contains("big-0 is pending: no node will do: alpha: "), "{out}");
         assert!(out.contains("8101 MiB"), "{out}");
@@ -193,46 +193,46 @@ async fn status_exits_with_0_when_healthy_and_with_1_and_the_problem_otherwise()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_and_vms_are_listed_and_shown_and_unknown_ones_refused() {
-    let asked = Asked::start().await;
-    asked.ok(&["apply", &asked.manifest(&[("web", r#", "diskMiB": 7"#)])]);
-    asked.agent.wait_until_healthy().await;
-    assert_eq!(row(&asked.ok(&["node", "ls"]), "alpha")[1..3], ["leader", "alive"]);
-    let node = asked.ok(&["node", "show", "alpha"]);
+    let fixture = Fixture::start().await;
+    fixture.ok(&["apply", &fixture.manifest(&[("web", r#", "diskMiB": 7"#)])]);
+    fixture.agent.wait_until_healthy().await;
+    assert_eq!(row(&fixture.ok(&["node", "ls"]), "alpha")[1..3], ["leader", "alive"]);
+    let node = fixture.ok(&["node", "show", "alpha"]);
     assert_eq!(row(&node, "labels"), ["labels", "zone=a"]);
     assert_eq!(row(&node, "hypervisors"), ["hypervisors", "qemu"]);
     assert!(node.contains("web-0") && node.contains("3/4"), "{node}");
-    assert_eq!(row(&asked.ok(&["vm", "ls"]), "web-0")[1..3], ["running", "alpha"]);
+    assert_eq!(row(&fixture.ok(&["vm", "ls"]), "web-0")[1..3], ["running", "alpha"]);
     for name in ["web", "web-0"] {
-        let vm = asked.ok(&["vm", "show", name]);
+        let vm = fixture.ok(&["vm", "show", name]);
         assert!(vm.contains(&runner("web-0")) && vm.contains("1 CPU, 229 MiB memory, 7 MiB disk"), "{vm}");
     }
-    for (verb, hint) in [
+    for (subcommand, hint) in [
         (["node", "show", "beta"], "there is no node \"beta\": see `blixard node ls`"),
         (["vm", "show", "web-1"], "there is no vm \"web-1\": see `blixard vm ls`"),
     ] {
-        let told = asked.fails(&verb);
-        assert!(told.contains(hint), "{told}");
+        let message = fixture.fails(&subcommand);
+        assert!(message.contains(hint), "{message}");
     }
-    assert!(asked.fails(&["explain", "nope"]).contains("\"nope\": see `blixard vm ls`"));
+    assert!(fixture.fails(&["explain", "nope"]).contains("\"nope\": see `blixard vm ls`"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_only_server_is_neither_removed_nor_replaced() {
-    let asked = Asked::start().await;
-    for verb in ["remove", "replace"] {
-        let told = asked.fails(&["node", verb, "alpha"]);
-        assert!(told.contains("alpha is the only server"), "{told}");
-        let told = asked.fails(&["node", verb, "beta"]);
-        assert!(told.contains("there is no node beta: see `blixard node ls`"), "{told}");
+    let fixture = Fixture::start().await;
+    for subcommand in ["remove", "replace"] {
+        let message = fixture.fails(&["node", subcommand, "alpha"]);
+        assert!(message.contains("alpha is the only server"), "{message}");
+        let message = fixture.fails(&["node", subcommand, "beta"]);
+        assert!(message.contains("there is no node beta: see `blixard node ls`"), "{message}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn read_commands_accept_the_stale_flag() {
-    let asked = Asked::start().await;
-    asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
-    asked.agent.wait_until_healthy().await;
-    for verb in [
+    let fixture = Fixture::start().await;
+    fixture.ok(&["apply", &fixture.manifest(&[("web", "")])]);
+    fixture.agent.wait_until_healthy().await;
+    for subcommand in [
         &["node", "ls"] as &[_],
         &["node", "show", "alpha"],
         &["vm", "ls"],
@@ -241,10 +241,10 @@ async fn read_commands_accept_the_stale_flag() {
         &["manifest", "ls"],
         &["task", "ls"],
     ] {
-        asked.ok(&[verb, &["--stale"]].concat());
+        fixture.ok(&[subcommand, &["--stale"]].concat());
     }
     let confirmed = |arguments: &[&str]| {
-        let status: serde_json::Value = serde_json::from_str(&asked.ok(arguments)).unwrap();
+        let status: serde_json::Value = serde_json::from_str(&fixture.ok(arguments)).unwrap();
         status["cluster"]["confirmed"].as_bool().unwrap()
     };
     assert!(confirmed(&["status", "--json"]));
@@ -253,72 +253,72 @@ async fn read_commands_accept_the_stale_flag() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plan_predicts_apply_and_explain_gives_the_reasons() {
-    let asked = Asked::start().await;
-    asked.ok(&["apply", &asked.manifest(&[("web", ""), ("db", "")])]);
-    asked.agent.wait_until_healthy().await;
-    let next = asked.manifest(&[("web", ""), ("wide", r#", "requires": { "zone": "b" }"#)]);
-    let plan = asked.ok(&["plan", &next]);
+    let fixture = Fixture::start().await;
+    fixture.ok(&["apply", &fixture.manifest(&[("web", ""), ("db", "")])]);
+    fixture.agent.wait_until_healthy().await;
+    let next = fixture.manifest(&[("web", ""), ("wide", r#", "requires": { "zone": "b" }"#)]);
+    let plan = fixture.ok(&["plan", &next]);
     assert_eq!((row(&plan, "stop")[1], row(&plan, "start")[1]), ("db-0", "wide-0"));
     assert!(plan.ends_with("2 changed, 1 as they are\n"), "{plan}");
-    assert!(asked.ok(&["vm", "ls"]).contains("db-0"), "a plan changes nothing");
+    assert!(fixture.ok(&["vm", "ls"]).contains("db-0"), "a plan changes nothing");
 
-    let out = asked.ok(&["apply", &next]);
+    let out = fixture.ok(&["apply", &next]);
     assert!(out.starts_with("manifest ") && out.ends_with(" is the head now\n"), "{out}");
-    assert!(asked.ok(&["apply", &next]).ends_with("was the head already\n"));
-    assert!(asked.ok(&["plan", &next]).ends_with("0 changed, 2 as they are\n"));
+    assert!(fixture.ok(&["apply", &next]).ends_with("was the head already\n"));
+    assert!(fixture.ok(&["plan", &next]).ends_with("0 changed, 2 as they are\n"));
     let key = "MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=";
     let nodes = format!(r#"{{ "nodes": {{ "beta": {{ "publicKey": "{key}" }} }}, "#);
     let settings = std::fs::read_to_string(&next).unwrap().replacen('{', &nodes, 1);
     let settings = settings.replace(r#""cluster": {"#, r#""cluster": { "servers": 5"#);
-    let settings = write(asked.host.dir.path(), "settings.json", settings);
+    let settings = write(fixture.host.dir.path(), "settings.json", settings);
     let lines = "change the cluster: servers 3 → 5\nadd the key of beta\n0 changed, 2 as they are\n";
-    assert_eq!(asked.ok(&["plan", &settings]), lines);
-    let why = asked.ok(&["explain", "web"]);
+    assert_eq!(fixture.ok(&["plan", &settings]), lines);
+    let why = fixture.ok(&["explain", "web"]);
     assert!(why.starts_with("web-0 is running on alpha"), "{why}");
     assert!(why.contains("\n  manual failover, since there are fewer than 3 servers (1): "), "{why}");
-    assert!(asked.fails(&["node", "confirm-dead", "alpha"]).contains("alpha answers, so it isn't dead"));
-    assert!(asked.fails(&["cluster", "resume"]).contains("takeover is not frozen"));
-    let why = asked.ok(&["explain", "wide-0"]);
+    assert!(fixture.fails(&["node", "confirm-dead", "alpha"]).contains("alpha answers, so it isn't dead"));
+    assert!(fixture.fails(&["cluster", "resume"]).contains("takeover is not frozen"));
+    let why = fixture.ok(&["explain", "wide-0"]);
     assert!(why.starts_with("wide-0 is pending\n") && why.contains("alpha: ") && why.contains("zone"), "{why}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn manifests_are_listed_accepted_and_rolled_back() {
-    let asked = Asked::start().await;
-    assert!(asked.fails(&["manifest", "rollback"]).contains("no earlier manifest"));
-    assert!(asked.fails(&["manifest", "accept"]).contains("no manifest is held"));
+    let fixture = Fixture::start().await;
+    assert!(fixture.fails(&["manifest", "rollback"]).contains("no earlier manifest"));
+    assert!(fixture.fails(&["manifest", "accept"]).contains("no manifest is held"));
     for vm in ["one", "two"] {
-        asked.ok(&["apply", &asked.manifest(&[(vm, "")])]);
+        fixture.ok(&["apply", &fixture.manifest(&[(vm, "")])]);
     }
-    let list = asked.ok(&["manifest", "ls"]);
+    let list = fixture.ok(&["manifest", "ls"]);
     let states: Vec<_> = list.lines().map(|line| line.contains("was head")).collect();
     assert_eq!(states, [false, true, false], "{list}");
-    assert!(asked.ok(&["manifest", "rollback"]).ends_with("is the head now\n"));
-    assert_eq!(asked.ok(&["manifest", "ls"]).lines().count(), 4);
-    asked.agent.wait_for_status("the first again", |status| status.instances.iter().any(|vm| vm.vm == "one")).await;
+    assert!(fixture.ok(&["manifest", "rollback"]).ends_with("is the head now\n"));
+    assert_eq!(fixture.ok(&["manifest", "ls"]).lines().count(), 4);
+    fixture.agent.wait_for_status("the first again", |status| status.instances.iter().any(|vm| vm.vm == "one")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_task_is_submitted_verbatim_and_its_exit_status_is_listed() {
-    let asked = Asked::start().await;
-    let name = asked.ok(&["task", "run", "--cpu", "2", "--memory", "64", "--", "sh", "-c", "exit 7"]);
+    let fixture = Fixture::start().await;
+    let name = fixture.ok(&["task", "run", "--cpu", "2", "--memory", "64", "--", "sh", "-c", "exit 7"]);
     let name = name.trim();
     wait_for("the task's unit", async || {
-        let tasks = asked.host.units.state().observed.tasks.clone();
+        let tasks = fixture.host.units.state().observed.tasks.clone();
         let installed = tasks.values().find_map(|task| task.installed.clone()).ok_or("no task")?;
         assert_eq!(installed.command, ["sh", "-c", "exit 7"]);
         assert_eq!((installed.cpus, installed.memory_max_mib, &*installed.task.to_string()), (2, 64, name));
         Ok(())
     })
     .await;
-    asked.host.units.change(|held| {
+    fixture.host.units.change(|held| {
         let task = held.observed.tasks.values_mut().next().unwrap();
         task.phase = blixard_core::unit::UnitPhase::Inactive;
         let generation = blixard_core::types::Generation(0);
         task.last_exit = Some(blixard_core::unit::ExitRecord { generation, exit: Exit::Exited(7) });
     });
     wait_for("its result", async || {
-        let list = asked.ok(&["task", "ls"]);
+        let list = fixture.ok(&["task", "ls"]);
         let row = row(&list, name);
         if row[1] == "failed" && list.contains("exit status 7") { Ok(()) } else { Err(list) }
     })
@@ -326,59 +326,59 @@ async fn a_task_is_submitted_verbatim_and_its_exit_status_is_listed() {
     for wrong in [&["task", "run", "--memory", "64"] as &[_], &["task", "run", "--memory", "lots", "--", "true"]] {
         assert_eq!(run(wrong).0, 2, "clap refuses what is no command line");
     }
-    assert!(asked.fails(&["task", "run", "--memory", "0", "--", "true"]).contains("at least 1 CPU and 1 MiB"));
+    assert!(fixture.fails(&["task", "run", "--memory", "0", "--", "true"]).contains("at least 1 CPU and 1 MiB"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_invalid_or_oversized_manifest_is_rejected_without_side_effects() {
-    let asked = Asked::start().await;
-    let large = asked.host.dir.path().join("large.json");
+    let fixture = Fixture::start().await;
+    let large = fixture.host.dir.path().join("large.json");
     std::fs::File::create(&large).unwrap().set_len(50 << 20).unwrap();
-    let wrong = asked.manifest(&[("web", r#", "colour": "red""#)]);
-    for verb in ["apply", "plan"] {
-        assert!(asked.fails(&[verb, large.to_str().unwrap()]).contains("52428800 bytes"));
-        assert!(asked.fails(&[verb, &wrong]).contains("vms.web.colour"));
-        assert!(asked.fails(&[verb, "/nowhere.json"]).contains("/nowhere.json"));
+    let wrong = fixture.manifest(&[("web", r#", "colour": "red""#)]);
+    for subcommand in ["apply", "plan"] {
+        assert!(fixture.fails(&[subcommand, large.to_str().unwrap()]).contains("52428800 bytes"));
+        assert!(fixture.fails(&[subcommand, &wrong]).contains("vms.web.colour"));
+        assert!(fixture.fails(&[subcommand, "/nowhere.json"]).contains("/nowhere.json"));
     }
-    assert_eq!(asked.ok(&["manifest", "ls"]).lines().count(), 1, "only the header");
+    assert_eq!(fixture.ok(&["manifest", "ls"]).lines().count(), 1, "only the header");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_closed_pipe_causes_a_silent_exit() {
-    let asked = Asked::start().await;
-    for verb in [&["status"] as &[_], &["node", "ls"]] {
-        let mut child = asked.command(verb).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let fixture = Fixture::start().await;
+    for subcommand in [&["status"] as &[_], &["node", "ls"]] {
+        let mut child = fixture.command(subcommand).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         drop(child.stdout.take());
-        let (_, _, err) = told(&child.wait_with_output().unwrap());
+        let (_, _, err) = decode_output(&child.wait_with_output().unwrap());
         assert_eq!(err, "");
     }
     // `status --watch` also exits, at the latest on its first failed write.
     let mut child =
-        asked.command(&["status", "--watch"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        fixture.command(&["status", "--watch"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut out = child.stdout.take().unwrap();
     out.read_exact(&mut [0; 8]).unwrap();
     drop(out);
     let mut count = 0;
     wait_for("the end of the watch", async || {
         count += 1;
-        asked.ok(&["apply", &asked.manifest(&[(&format!("vm-{count}"), "")])]);
+        fixture.ok(&["apply", &fixture.manifest(&[(&format!("vm-{count}"), "")])]);
         child.try_wait().unwrap().map(|_| ()).ok_or_else(|| format!("it runs after {count} changes"))
     })
     .await;
-    assert_eq!(told(&child.wait_with_output().unwrap()).2, "");
+    assert_eq!(decode_output(&child.wait_with_output().unwrap()).2, "");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_prints_each_change_and_exits_when_the_agent_stops() {
-    let asked = Asked::start().await;
-    let mut watch = asked.command(&["status", "--watch", "--json"]);
+    let fixture = Fixture::start().await;
+    let mut watch = fixture.command(&["status", "--watch", "--json"]);
     let mut child = watch.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     assert!(lines.next().unwrap().unwrap().contains(r#""vms":[]"#));
-    asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
+    fixture.ok(&["apply", &fixture.manifest(&[("web", "")])]);
     let running = lines.by_ref().map(Result::unwrap).find(|line| line.contains(r#""state":"running""#));
     assert!(running.is_some(), "it ended before the VM ran");
-    asked.agent.stop().await;
-    let (code, _, err) = told(&child.wait_with_output().unwrap());
+    fixture.agent.stop().await;
+    let (code, _, err) = decode_output(&child.wait_with_output().unwrap());
     assert!(code == 2 && err.lines().count() == 1, "{code}: {err}");
 }

@@ -4,7 +4,7 @@ use std::fs::File;
 
 use blixard_testkit::agents::{Host, manifest, runner};
 
-use super::{refusal, run, write};
+use super::{expect_error, run, write};
 
 #[tokio::test]
 async fn a_valid_config_passes_with_a_summary() {
@@ -38,13 +38,13 @@ fn an_invalid_config_is_rejected_with_its_line_and_key() {
         ("[cluster]", "cluster", ["line 3", "config.toml"]),
     ] {
         let path = write(dir.path(), "config.toml", good.replacen(from, to, 1));
-        let told = refusal(&["check-config", &path], 1);
-        assert!(words.iter().all(|word| told.contains(word)) && told.contains(&path), "{to}: {told}");
+        let message = expect_error(&["check-config", &path], 1);
+        assert!(words.iter().all(|word| message.contains(word)) && message.contains(&path), "{to}: {message}");
     }
-    let told = refusal(&["check-config", "/nowhere/config.toml"], 1);
-    assert!(told.contains("/nowhere/config.toml") && told.contains("No such file"), "{told}");
+    let message = expect_error(&["check-config", "/nowhere/config.toml"], 1);
+    assert!(message.contains("/nowhere/config.toml") && message.contains("No such file"), "{message}");
     let path = write(dir.path(), "binary", [0xff, 0xfe]);
-    assert!(refusal(&["check-config", &path], 1).contains(&path));
+    assert!(expect_error(&["check-config", &path], 1).contains(&path));
 }
 
 #[test]
@@ -115,9 +115,9 @@ fn an_invalid_manifest_is_rejected_with_its_json_path() {
     let dir = tempfile::tempdir().unwrap();
     for (json, words) in cases {
         let path = write(dir.path(), "manifest.json", &json);
-        let told = refusal(&["check-manifest", &path], 1);
-        assert!(words.iter().all(|word| told.contains(word)) && told.contains(&path), "{words:?}: {told}");
-        assert!(told.len() < 1500, "it quotes too much: {} bytes", told.len());
+        let message = expect_error(&["check-manifest", &path], 1);
+        assert!(words.iter().all(|word| message.contains(word)) && message.contains(&path), "{words:?}: {message}");
+        assert!(message.len() < 1500, "it quotes too much: {} bytes", message.len());
     }
 }
 
@@ -126,9 +126,9 @@ fn an_oversized_manifest_is_rejected_without_being_read() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("manifest.json");
     File::create(&path).unwrap().set_len(100 << 20).unwrap();
-    let told = refusal(&["check-manifest", path.to_str().unwrap()], 1);
-    assert!(told.contains("104857600 bytes") && told.contains("4194304"), "{told}");
-    let told = refusal(&["check-manifest", "/nowhere/manifest.json"], 1);
-    assert!(told.contains("/nowhere/manifest.json"), "{told}");
-    assert!(refusal(&["check-manifest", dir.path().to_str().unwrap()], 1).contains("directory"));
+    let message = expect_error(&["check-manifest", path.to_str().unwrap()], 1);
+    assert!(message.contains("104857600 bytes") && message.contains("4194304"), "{message}");
+    let message = expect_error(&["check-manifest", "/nowhere/manifest.json"], 1);
+    assert!(message.contains("/nowhere/manifest.json"), "{message}");
+    assert!(expect_error(&["check-manifest", dir.path().to_str().unwrap()], 1).contains("directory"));
 }

@@ -6,25 +6,25 @@ use std::process::Stdio;
 use blixard_core::types::TrustAnchor;
 use blixard_testkit::agents::Host;
 
-use super::ask::Asked;
-use super::{blixard, refusal, run, told};
+use super::ask::Fixture;
+use super::{blixard, decode_output, expect_error, run};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_authority_prints_only_the_trust_anchor() {
-    let asked = Asked::start().await;
-    let cluster = asked.agent.wait_until_healthy().await.cluster.unwrap();
-    let printed = asked.ok(&["cluster", "authority"]);
+    let fixture = Fixture::start().await;
+    let cluster = fixture.agent.wait_until_healthy().await.cluster.unwrap();
+    let printed = fixture.ok(&["cluster", "authority"]);
     let anchor: TrustAnchor = printed.trim_end().parse().unwrap();
     assert_eq!((anchor.cluster.to_string(), printed), (cluster.id, format!("{anchor}\n")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recover_describes_its_effect_and_requires_the_cluster_id() {
-    let Asked { host, agent, .. } = Asked::start().await;
+    let Fixture { host, agent, .. } = Fixture::start().await;
     let status = agent.wait_until_healthy().await;
     let cluster = &status.cluster.unwrap().id[..8];
     let config = host.dir.path().join("config.toml").display().to_string();
-    let locked = refusal(&["cluster", "recover", "--config", &config], 1);
+    let locked = expect_error(&["cluster", "recover", "--config", &config], 1);
     assert!(locked.contains("another agent has it open; stop that one first"), "{locked}");
     agent.stop().await;
 
@@ -35,11 +35,11 @@ async fn recover_describes_its_effect_and_requires_the_cluster_id() {
         assert!(out.contains("raft.epoch-1"), "{out}");
         assert!(err.contains("nothing was changed") && err.contains(cluster), "{err}");
     }
-    let mut asked = blixard();
-    asked.args(["cluster", "recover", "--config", &config]);
-    let mut asked = asked.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    asked.stdin.take().unwrap().write_all(format!("{cluster}\n").as_bytes()).unwrap();
-    let (code, out, err) = told(&asked.wait_with_output().unwrap());
+    let mut fixture = blixard();
+    fixture.args(["cluster", "recover", "--config", &config]);
+    let mut fixture = fixture.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    fixture.stdin.take().unwrap().write_all(format!("{cluster}\n").as_bytes()).unwrap();
+    let (code, out, err) = decode_output(&fixture.wait_with_output().unwrap());
     assert_eq!((code, &*err), (0, ""), "{out}");
     assert!(out.contains(&format!("Type {cluster}")) && out.contains("is in epoch 2: start the agent"), "{out}");
     let agent = host.start();
@@ -49,7 +49,7 @@ async fn recover_describes_its_effect_and_requires_the_cluster_id() {
 
     let secret = host.dir.path().join("another");
     std::fs::rename(host.dir.path().join("secret"), &secret).unwrap();
-    let missing = refusal(&["cluster", "recover", "--config", &config, "--confirm", cluster], 1);
+    let missing = expect_error(&["cluster", "recover", "--config", &config, "--confirm", cluster], 1);
     assert!(missing.contains("--secret-file"), "{missing}");
     let secret = secret.display().to_string();
     let named = ["cluster", "recover", "--config", &config, "--confirm", cluster, "--secret-file", &secret];
@@ -57,32 +57,32 @@ async fn recover_describes_its_effect_and_requires_the_cluster_id() {
     let (code, out, err) = run(&["cluster", "rejoin", "--config", &config]);
     assert_eq!((code, &*err), (0, ""));
     assert!(out.contains("raft.epoch-3") && out.contains("it rejoins"), "{out}");
-    let blank = refusal(&["cluster", "rejoin", "--config", &config], 1);
+    let blank = expect_error(&["cluster", "rejoin", "--config", &config], 1);
     assert!(blank.contains("there is no cluster's data in"), "{blank}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_never_overwrites_or_leaves_partial_files_and_restore_requires_the_cluster_id() {
-    let asked = Asked::start().await;
+    let fixture = Fixture::start().await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("backup").display().to_string();
-    let told = asked.ok(&["backup", &file]);
+    let output = fixture.ok(&["backup", &file]);
     assert!(
-        told.starts_with(&format!("{file}: all up to log entry ")) && told.contains("read back and whole"),
-        "{told}"
+        output.starts_with(&format!("{file}: all up to log entry ")) && output.contains("read back and whole"),
+        "{output}"
     );
     let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&file).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o600);
-    let taken = asked.fails(&["backup", &file]);
+    let taken = fixture.fails(&["backup", &file]);
     assert!(taken.contains("is there already"), "{taken}");
-    let nowhere = asked.fails(&["backup", &dir.path().join("no/backup").display().to_string()]);
+    let nowhere = fixture.fails(&["backup", &dir.path().join("no/backup").display().to_string()]);
     assert!(nowhere.contains("check that its directory exists"), "{nowhere}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing unfinished is left");
 
     let [host] = Host::uninitialised(["delta"]);
     host.config();
     let config = host.dir.path().join("config.toml").display().to_string();
-    let status = asked.agent.wait_until_healthy().await;
+    let status = fixture.agent.wait_until_healthy().await;
     let cluster = &status.cluster.unwrap().id[..8];
     let restore = |confirm| run(&["restore", &file, "--config", &config, "--confirm", confirm]);
     let (code, out, err) = restore("");
@@ -96,6 +96,6 @@ async fn backup_never_overwrites_or_leaves_partial_files_and_restore_requires_th
     let (code, out, err) = restore(cluster);
     assert_eq!((code, &*err), (0, ""), "{out}");
     assert!(out.contains("is in epoch 2: start the agent"), "{out}");
-    let again = refusal(&["restore", &file, "--config", &config, "--confirm", cluster], 1);
+    let again = expect_error(&["restore", &file, "--config", &config, "--confirm", cluster], 1);
     assert!(again.contains("a backup is restored on a host that is in none"), "{again}");
 }

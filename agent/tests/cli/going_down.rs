@@ -4,12 +4,12 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use blixard_proto::api::StatusReply;
 
-use super::ask::{Asked, row};
-use super::{blixard, told, write};
+use super::ask::{Fixture, row};
+use super::{blixard, decode_output, write};
 
 /// Runs `blixard going-down` with a fake `systemctl` that reports the state `system` and the queued `job`.
-fn go_down(asked: &Asked, system: &str, job: &str) -> (i32, String, String) {
-    let dir = asked.host.dir.path();
+fn run_shutdown_hook(fixture: &Fixture, system: &str, job: &str) -> (i32, String, String) {
+    let dir = fixture.host.dir.path();
     let script = format!(
         "#!/bin/sh\ncase \"$*\" in is-system-running) echo {system}; exit 1 ;; list-jobs*{job}) echo 7 {job} start waiting ;; esac\n"
     );
@@ -17,40 +17,40 @@ fn go_down(asked: &Asked, system: &str, job: &str) -> (i32, String, String) {
     std::fs::set_permissions(systemctl, std::fs::Permissions::from_mode(0o755)).unwrap();
     let mut command = blixard();
     command.env("PATH", format!("{}:/usr/bin:/bin", dir.display())).args(["going-down", "--timeout", "1s", "--config"]);
-    told(&command.arg(dir.join("config.toml")).output().unwrap())
+    decode_output(&command.arg(dir.join("config.toml")).output().unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_is_drained_only_when_it_shuts_down() {
-    let asked = Asked::start().await;
-    asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
-    asked.agent.wait_for_status("a VM", |status| status.instances.iter().all(|vm| vm.state == "running")).await;
-    let (code, out, err) = go_down(&asked, "running", "reboot.target");
+    let fixture = Fixture::start().await;
+    fixture.ok(&["apply", &fixture.manifest(&[("web", "")])]);
+    fixture.agent.wait_for_status("a VM", |status| status.instances.iter().all(|vm| vm.state == "running")).await;
+    let (code, out, err) = run_shutdown_hook(&fixture, "running", "reboot.target");
     assert_eq!((code, &*out, &*err), (0, "this host isn't going down: what it runs runs on\n", ""));
-    asked.agent.wait_until_healthy().await;
+    fixture.agent.wait_until_healthy().await;
 
-    let (code, out, err) = go_down(&asked, "stopping", "reboot.target");
+    let (code, out, err) = run_shutdown_hook(&fixture, "stopping", "reboot.target");
     assert_eq!((code, &*err), (0, ""), "{out}");
     assert!(out.ends_with("alpha is empty\n"), "{out}");
-    assert_eq!(row(&asked.ok(&["node", "ls"]), "alpha")[2], "rebooting");
-    let (code, out, _) = asked.run(&["status"]);
+    assert_eq!(row(&fixture.ok(&["node", "ls"]), "alpha")[2], "rebooting");
+    let (code, out, _) = fixture.run(&["status"]);
     assert!(code == 1 && out.contains("node alpha has not booted since it was drained for that"), "{out}");
-    assert!(asked.ok(&["explain", "web"]).contains("alpha: is drained until its host has booted"));
+    assert!(fixture.ok(&["explain", "web"]).contains("alpha: is drained until its host has booted"));
 
-    let asked = asked.restart(|_| {}).await;
-    assert_eq!(row(&asked.ok(&["node", "ls"]), "alpha")[2], "rebooting", "its agent alone has started again");
-    let asked = asked.restart(|host| std::fs::remove_file(host.dir.path().join("run/boot.json")).unwrap()).await;
-    asked.agent.wait_until_healthy().await;
+    let fixture = fixture.restart(|_| {}).await;
+    assert_eq!(row(&fixture.ok(&["node", "ls"]), "alpha")[2], "rebooting", "its agent alone has started again");
+    let fixture = fixture.restart(|host| std::fs::remove_file(host.dir.path().join("run/boot.json")).unwrap()).await;
+    fixture.agent.wait_until_healthy().await;
 
-    let (code, _, err) = go_down(&asked, "stopping", "soft-reboot.target");
+    let (code, _, err) = run_shutdown_hook(&fixture, "stopping", "soft-reboot.target");
     assert_eq!((code, &*err), (0, ""));
-    assert_eq!(row(&asked.ok(&["node", "ls"]), "alpha")[2], "rebooting");
-    let asked = asked.restart(|_| {}).await;
-    asked.agent.wait_until_healthy().await;
+    assert_eq!(row(&fixture.ok(&["node", "ls"]), "alpha")[2], "rebooting");
+    let fixture = fixture.restart(|_| {}).await;
+    fixture.agent.wait_until_healthy().await;
 
-    asked.ok(&["task", "run", "--cpu", "1", "--memory", "1", "--", "/bin/endless"]);
+    fixture.ok(&["task", "run", "--cpu", "1", "--memory", "1", "--", "/bin/endless"]);
     let is_held = |status: &StatusReply| status.nodes.iter().all(|node| node.held == 2);
-    asked.agent.wait_for_status("a task", is_held).await;
-    let (code, _, err) = go_down(&asked, "stopping", "reboot.target");
+    fixture.agent.wait_for_status("a task", is_held).await;
+    let (code, _, err) = run_shutdown_hook(&fixture, "stopping", "reboot.target");
     assert!(code == 1 && err.contains("alpha is not empty after 1 s"), "{err}");
 }

@@ -74,13 +74,13 @@ async fn other_commands_print_the_documented_fields() {
     let dir = alpha.dir.path();
     let socket = dir.join("run/api.sock").display().to_string();
     let next = write(dir, "next.json", manifest(&[]));
-    let answer = |verb: &str| -> Value {
-        let words: Vec<_> = verb.split(' ').chain(["--json", "--socket", &socket]).collect();
+    let run_json = |subcommand: &str| -> Value {
+        let words: Vec<_> = subcommand.split(' ').chain(["--json", "--socket", &socket]).collect();
         let (code, out, err) = run(&words);
-        assert_eq!((code, &*err, out.lines().count()), (0, "", 1), "{verb}: {out}");
+        assert_eq!((code, &*err, out.lines().count()), (0, "", 1), "{subcommand}: {out}");
         serde_json::from_str(&out).unwrap()
     };
-    for (verb, fields) in [
+    for (subcommand, fields) in [
         ("vm ls", "/vms/0/instance = web-0"),
         ("node ls", "/nodes/0/name = alpha"),
         ("node show alpha", "/vms/0/node = alpha"),
@@ -93,9 +93,9 @@ async fn other_commands_print_the_documented_fields() {
         ("node cordon alpha", "/message"),
     ] {
         let (pointer, wanted) = fields.split_once(" = ").unwrap_or((fields, ""));
-        let found = answer(verb).pointer(pointer).and_then(Value::as_str).map(str::to_owned);
-        assert!(found.as_ref().is_some_and(|found| wanted.is_empty() || found == wanted), "{verb}: {found:?}");
+        let found = run_json(subcommand).pointer(pointer).and_then(Value::as_str).map(str::to_owned);
+        assert!(found.as_ref().is_some_and(|found| wanted.is_empty() || found == wanted), "{subcommand}: {found:?}");
     }
-    assert_eq!(answer(&format!("plan {next}"))["changes"][0]["action"], "stop");
-    assert_eq!([&next, &next].map(|file| answer(&format!("apply {file}"))["changed"].clone()), [true, false]);
+    assert_eq!(run_json(&format!("plan {next}"))["changes"][0]["action"], "stop");
+    assert_eq!([&next, &next].map(|file| run_json(&format!("apply {file}"))["changed"].clone()), [true, false]);
 }

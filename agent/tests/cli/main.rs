@@ -29,16 +29,16 @@ fn blixard() -> Command {
 
 /// Runs `blixard` and returns its exit status, standard output and standard error.
 fn run(arguments: &[&str]) -> (i32, String, String) {
-    told(&blixard().args(arguments).output().expect("the program can be started"))
+    decode_output(&blixard().args(arguments).output().expect("the program can be started"))
 }
 
-fn told(output: &Output) -> (i32, String, String) {
+fn decode_output(output: &Output) -> (i32, String, String) {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("it prints text");
     (output.status.code().expect("no signal ends it"), text(&output.stdout), text(&output.stderr))
 }
 
 /// Asserts that the command exits with `status` and prints only an error. Returns standard error.
-fn refusal(arguments: &[&str], status: i32) -> String {
+fn expect_error(arguments: &[&str], status: i32) -> String {
     let (code, out, err) = run(arguments);
     assert_eq!((code, &*out), (status, ""), "{arguments:?}: {err}");
     assert!(err.starts_with("error: "), "{arguments:?}: {err}");

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use super::{refusal, run, write};
+use super::{expect_error, run, write};
 
 #[test]
 fn each_visible_command_has_a_man_page_and_completions() {
@@ -42,6 +42,7 @@ fn the_error_for_an_unwritable_directory_names_the_path() {
     let dir = tempfile::tempdir().unwrap();
     let file = write(dir.path(), "file", "");
     assert!(
-        refusal(&["manual", &file], 1).contains(&format!("cannot write the man pages and shell completions to {file}"))
+        expect_error(&["manual", &file], 1)
+            .contains(&format!("cannot write the man pages and shell completions to {file}"))
     );
 }

@@ -7,42 +7,43 @@ use std::path::PathBuf;
 use blixard_host::inventory::system;
 use clap::{Arg, ArgAction, Command};
 
-const MARK: &str =
+const MARKER: &str =
     "<!-- Written by `BLIXARD_WRITE=1 cargo test -p blixard --test cli page`: change agent/src/cli instead. -->\n";
 /// An option shared by at least this many commands is documented once, under "Common options".
-const COMMON: usize = 10;
+const COMMON_OPTION_THRESHOLD: usize = 10;
 
 #[test]
 fn the_cli_reference_is_up_to_date() {
     let path: PathBuf = [env!("CARGO_MANIFEST_DIR"), "../docs/command-line.md"].iter().collect();
     let page = std::fs::read_to_string(&path).expect("the page is there");
-    let (head, written) = page.split_once(MARK).expect("the mark is in the page");
-    let today = reference();
+    let (head, written) = page.split_once(MARKER).expect("the mark is in the page");
+    let generated = reference();
     if std::env::var_os("BLIXARD_WRITE").is_some() {
-        std::fs::write(&path, format!("{head}{MARK}{today}")).unwrap();
+        std::fs::write(&path, format!("{head}{MARKER}{generated}")).unwrap();
         return;
     }
-    let differs = today.lines().zip(written.lines()).find(|(today, written)| today != written);
-    let told = "docs/command-line.md is out of date: write it anew with `BLIXARD_WRITE=1 cargo test -p blixard --test cli page`";
-    assert!(today == written, "{told}\n{differs:#?}");
+    let differs = generated.lines().zip(written.lines()).find(|(generated, written)| generated != written);
+    let text = "docs/command-line.md is out of date: write it anew with `BLIXARD_WRITE=1 cargo test -p blixard --test cli page`";
+    assert!(generated == written, "{text}\n{differs:#?}");
 }
 
 /// Renders all commands and their arguments as Markdown.
 fn reference() -> String {
     let mut root = blixard::cli::command().disable_help_subcommand(true);
     root.build();
-    let commands = all(&root);
+    let commands = visible_subcommands(&root);
     let mut uses: BTreeMap<String, usize> = BTreeMap::new();
     for argument in commands.iter().flat_map(arguments) {
         *uses.entry(row(argument)).or_default() += 1;
     }
-    let is_common = |argument: &Arg| uses[&row(argument)] >= COMMON;
+    let is_common = |argument: &Arg| uses[&row(argument)] >= COMMON_OPTION_THRESHOLD;
     let mut text = "\n| command | summary |\n| --- | --- |\n".to_owned();
     for command in commands.iter().filter(|command| !command.has_subcommands()) {
         let name = name(command);
         let _ = writeln!(text, "| [`{name}`](#{}) | {} |", name.replace(' ', "-"), summary(command));
     }
-    let mut common: Vec<_> = uses.iter().filter(|(_, count)| **count >= COMMON).map(|(row, _)| row.as_str()).collect();
+    let mut common: Vec<_> =
+        uses.iter().filter(|(_, count)| **count >= COMMON_OPTION_THRESHOLD).map(|(row, _)| row.as_str()).collect();
     common.sort_unstable();
     let _ = write!(text, "\n## Common options\n\n{HEADER}{}", common.concat());
     for mut command in commands {
@@ -76,9 +77,9 @@ fn section(command: &mut Command, is_common: &impl Fn(&Arg) -> bool, text: &mut 
 }
 
 /// Returns the visible subcommands of `command` recursively, parents first.
-fn all(command: &Command) -> Vec<Command> {
-    let shown = command.get_subcommands().filter(|verb| !verb.is_hide_set());
-    shown.flat_map(|verb| [vec![verb.clone()], all(verb)].concat()).collect()
+fn visible_subcommands(command: &Command) -> Vec<Command> {
+    let shown = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+    shown.flat_map(|subcommand| [vec![subcommand.clone()], visible_subcommands(subcommand)].concat()).collect()
 }
 
 fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {
@@ -121,7 +122,7 @@ fn row(argument: &Arg) -> String {
     let short = argument.get_short().map(|short| format!(", `-{short}`")).unwrap_or_default();
     let help = argument.get_long_help().or_else(|| argument.get_help()).expect("each has one").to_string();
     // clap cannot express a default that depends on other arguments, so the help text states it.
-    let (help, told) = help.strip_suffix(']').and_then(|help| help.split_once(" [default: ")).unwrap_or((&help, ""));
+    let (help, text) = help.strip_suffix(']').and_then(|help| help.split_once(" [default: ")).unwrap_or((&help, ""));
     let mut help = linked(&help.replace("\n\n", ". "));
     let values: Vec<_> = argument.get_possible_values().iter().map(|value| format!("`{}`", value.get_name())).collect();
     if takes_values && !values.is_empty() {
@@ -132,7 +133,7 @@ fn row(argument: &Arg) -> String {
         _ if argument.is_required_set() => "required".to_owned(),
         Some(value) if value == system() => "of this host".to_owned(),
         Some(value) => format!("`{value}`"),
-        None => told.to_owned(),
+        None => text.to_owned(),
     };
     let again = if matches!(argument.get_action(), ArgAction::Append) { " …" } else { "" };
     format!("| `{}`{again}{short} | {default} | {help} |\n", spelling(argument))

@@ -16,13 +16,13 @@ mod rendered;
 mod routes;
 
 /// Maps the user-visible name of each interface item to the facts about the item.
-type Offer = BTreeMap<String, Vec<String>>;
+type Interface = BTreeMap<String, Vec<String>>;
 
 /// The fact that marks an argument or option as required.
-const GIVEN: &str = "must be given";
+const REQUIRED: &str = "must be given";
 
 /// Returns whether `fact` constrains the user. Later versions may drop a constraint but must not add one.
-fn is_demand(fact: &str) -> bool {
+fn is_constraint(fact: &str) -> bool {
     fact.starts_with("must ") || fact.starts_with("may ")
 }
 
@@ -39,62 +39,72 @@ fn is_release() -> bool {
 }
 
 /// Panics if the current interface is incompatible with the one recorded in `file`. Updates `file` for a release.
-fn keep(file: &str, today: &Offer) {
+fn assert_compatible(file: &str, current: &Interface) {
     let lines = released(file);
     let facts = |facts: &str| facts.split(", ").map(str::to_owned).collect();
     let things = lines.lines().map(|line| line.split_once(": ").expect("a line is `NAME: FACT, FACT`"));
-    fail(file, &broken(&things.map(|(name, of)| (name.to_owned(), facts(of))).collect(), today));
+    assert_no_breaking_changes(
+        file,
+        &breaking_changes(&things.map(|(name, of)| (name.to_owned(), facts(of))).collect(), current),
+    );
     if is_release() {
-        let lines: Vec<_> = today.iter().map(|(name, facts)| format!("{name}: {}\n", facts.join(", "))).collect();
+        let lines: Vec<_> = current.iter().map(|(name, facts)| format!("{name}: {}\n", facts.join(", "))).collect();
         std::fs::write(path(file), lines.concat()).unwrap();
     }
 }
 
-fn fail(file: &str, broken: &[String]) {
+fn assert_no_breaking_changes(file: &str, broken: &[String]) {
     assert!(broken.is_empty(), "promises of a release are broken ({file}):\n  {}\n", broken.join("\n  "));
 }
 
-fn broken(released: &Offer, today: &Offer) -> Vec<String> {
+fn breaking_changes(released: &Interface, current: &Interface) -> Vec<String> {
     let mut found = Vec::new();
     for (name, facts) in released {
-        let Some(now) = today.get(name) else {
+        let Some(now) = current.get(name) else {
             found.push(format!("{name} is gone, and a release had it"));
             continue;
         };
-        let lost = facts.iter().filter(|fact| !is_demand(fact) && !now.contains(fact));
+        let lost = facts.iter().filter(|fact| !is_constraint(fact) && !now.contains(fact));
         found.extend(lost.map(|fact| format!("{name} was {fact} in a release, and is {}", now.join(", "))));
-        let demands = now.iter().filter(|fact| is_demand(fact) && !facts.contains(fact));
-        found.extend(demands.map(|demand| format!("{name} {demand}, and in a release it was not so")));
+        let constraints = now.iter().filter(|fact| is_constraint(fact) && !facts.contains(fact));
+        found.extend(constraints.map(|demand| format!("{name} {demand}, and in a release it was not so")));
     }
-    let is_asked = |(name, facts): &(&String, &Vec<String>)| {
+    let is_newly_required = |(name, facts): &(&String, &Vec<String>)| {
         // A required argument of a new command is not a breaking change.
         let above = std::iter::successors(Some(name.as_str()), |name| Some(name.rsplit_once([' ', '.'])?.0));
-        let owner = above.skip(1).find(|name| today.contains_key(*name));
-        let is_new = !released.contains_key(*name) && facts.iter().any(|fact| fact == GIVEN);
+        let owner = above.skip(1).find(|name| current.contains_key(*name));
+        let is_new = !released.contains_key(*name) && facts.iter().any(|fact| fact == REQUIRED);
         is_new && owner.is_none_or(|owner| released.contains_key(owner))
     };
-    let asked = today.iter().filter(is_asked).map(|(name, _)| format!("{name} {GIVEN}, and a release did without it"));
-    found.into_iter().chain(asked).collect()
+    let newly_required = current
+        .iter()
+        .filter(is_newly_required)
+        .map(|(name, _)| format!("{name} {REQUIRED}, and a release did without it"));
+    found.into_iter().chain(newly_required).collect()
 }
 
 #[test]
 fn only_compatible_additions_are_accepted() {
-    let offer = |lines: &[(&str, &[&str])]| -> Offer {
+    let interface = |lines: &[(&str, &[&str])]| -> Interface {
         lines
             .iter()
             .map(|(name, facts)| ((*name).to_owned(), facts.iter().map(ToString::to_string).collect()))
             .collect()
     };
-    let released = offer(&[("vm rm", &["command"]), ("vm rm --at", &["value", "default 1", GIVEN])]);
+    let released = interface(&[("vm rm", &["command"]), ("vm rm --at", &["value", "default 1", REQUIRED])]);
     let count = |more: &[(&str, &[&str])]| {
-        let mut today = released.clone();
-        today.extend(offer(more));
-        broken(&released, &today).len()
+        let mut current = released.clone();
+        current.extend(interface(more));
+        breaking_changes(&released, &current).len()
     };
     assert_eq!(count(&[("vm rm --at", &["value", "default 1", "or \"x\""]), ("vm rm --new", &["flag"])]), 0);
-    assert_eq!(count(&[("vm add", &["command"]), ("vm add --at", &["value", GIVEN])]), 0, "of a command that is new");
-    assert_eq!(count(&[("vm rm --new", &["value", GIVEN])]), 1);
+    assert_eq!(
+        count(&[("vm add", &["command"]), ("vm add --at", &["value", REQUIRED])]),
+        0,
+        "of a command that is new"
+    );
+    assert_eq!(count(&[("vm rm --new", &["value", REQUIRED])]), 1);
     assert_eq!(count(&[("vm rm --at", &["value", "default 2"])]), 1);
     assert_eq!(count(&[("vm rm", &["command", "may not be"])]), 1);
-    assert_eq!(broken(&released, &Offer::new()).len(), 2);
+    assert_eq!(breaking_changes(&released, &Interface::new()).len(), 2);
 }

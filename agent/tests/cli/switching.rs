@@ -2,36 +2,36 @@
 
 use blixard_core::manifest::Manifest;
 
-use super::ask::Asked;
-use super::{blixard, told};
+use super::ask::Fixture;
+use super::{blixard, decode_output};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn switching_to_an_earlier_manifest_warns_unless_it_rolls_the_cluster_back() {
-    let asked = Asked::start().await;
-    let config = asked.host.dir.path().join("config.toml");
+    let fixture = Fixture::start().await;
+    let config = fixture.host.dir.path().join("config.toml");
     let switch = || {
         let mut command = blixard();
-        told(&command.args(["switching", "--config"]).arg(&config).output().unwrap())
+        decode_output(&command.args(["switching", "--config"]).arg(&config).output().unwrap())
     };
-    let carry = |vm: &str| {
-        let manifest = asked.manifest(&[(vm, "")]);
+    let declare = |vm: &str| {
+        let manifest = fixture.manifest(&[(vm, "")]);
         let text = std::fs::read_to_string(&config).unwrap();
         let text = text.split("[manifest]").next().unwrap().trim_end().to_owned();
         std::fs::write(&config, format!("{text}\n[manifest]\npath = \"{manifest}\"\n")).unwrap();
     };
-    carry("one");
+    declare("one");
     assert_eq!(switch(), (0, String::new(), String::new()), "nobody has seen it");
     for vm in ["one", "two"] {
-        asked.ok(&["apply", &asked.manifest(&[(vm, "")])]);
+        fixture.ok(&["apply", &fixture.manifest(&[(vm, "")])]);
     }
     assert_eq!(switch(), (0, String::new(), String::new()), "it is the head");
-    carry("one");
+    declare("one");
     let (code, out, err) = switch();
     assert_eq!((code, &*out), (0, ""));
     assert!(err.contains("blixard manifest accept alpha"), "{err}");
-    let head = std::fs::read(asked.manifest(&[("two", "")])).unwrap();
-    let head = Manifest::parse(&head).unwrap().hash().to_string();
-    std::fs::write(asked.host.dir.path().join("run/offered"), head).unwrap();
-    carry("one");
+    let current = std::fs::read(fixture.manifest(&[("two", "")])).unwrap();
+    let current = Manifest::parse(&current).unwrap().hash().to_string();
+    std::fs::write(fixture.host.dir.path().join("run/offered"), current).unwrap();
+    declare("one");
     assert_eq!(switch(), (0, String::new(), String::new()), "this host brings it back");
 }

@@ -24,21 +24,21 @@ use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
-use super::follow::{exit_of, spawn};
-use super::{blixard, refusal, run, told};
+use super::follow::{spawn, wait_for_exit};
+use super::{blixard, decode_output, expect_error, run};
 
 /// A host with the user port enabled.
-struct Open {
+struct UserPortHost {
     host: Host,
     port: SocketAddr,
     agent: Agent,
 }
 
-async fn start<const N: usize>(hosts: [Host; N]) -> [Open; N] {
+async fn start<const N: usize>(hosts: [Host; N]) -> [UserPortHost; N] {
     let all = hosts.map(|mut host| {
         let port = free_address();
         host.tables = format!("[web]\nlisten = \"{port}\"\n");
-        Open { agent: host.start(), host, port }
+        UserPortHost { agent: host.start(), host, port }
     });
     for open in &all {
         open.agent.wait_for_status("all hosts", |status| status.nodes.len() == N && status.problems.is_empty()).await;
@@ -46,38 +46,38 @@ async fn start<const N: usize>(hosts: [Host; N]) -> [Open; N] {
     all
 }
 
-impl Open {
+impl UserPortHost {
     /// Runs a command over the local socket, asserts that it succeeds and returns standard output.
-    fn here(&self, command: &str) -> String {
+    fn run_local(&self, command: &str) -> String {
         let socket = self.host.dir.path().join("run/api.sock");
         let output =
             blixard().args(command.split(' ')).arg("--socket").arg(socket).current_dir(&self.host.dir).output();
-        let (code, out, err) = told(&output.unwrap());
+        let (code, out, err) = decode_output(&output.unwrap());
         assert_eq!(code, 0, "{command}: {err}");
         out
     }
 
     /// Adds a user named after `role` and returns the path of the identity file.
-    fn add(&self, role: &str) -> String {
-        self.here(&format!("user add {role} --role {role}"));
+    fn add_user(&self, role: &str) -> String {
+        self.run_local(&format!("user add {role} --role {role}"));
         format!("{}/{role}.pem", self.host.dir.path().display())
     }
 
     /// Runs a command as a remote user. Returns the exit status and standard output followed by standard error.
-    fn ask(&self, identity: &str, command: &str) -> (i32, String) {
+    fn run_as(&self, identity: &str, command: &str) -> (i32, String) {
         let port = self.port.to_string();
         let (code, out, err) =
             run(&[vec!["--host", &port, "--identity", identity], command.split(' ').collect()].concat());
         (code, out + &err)
     }
 
-    fn refuses(&self, identity: &str, command: &str, words: &str) {
-        let (code, said) = self.ask(identity, command);
-        assert!(code != 0 && said.contains(words), "{command}: {code}: {said}");
+    fn assert_fails(&self, identity: &str, command: &str, words: &str) {
+        let (code, output) = self.run_as(identity, command);
+        assert!(code != 0 && output.contains(words), "{command}: {code}: {output}");
     }
 
-    fn orders(&self) -> Vec<String> {
-        let events = self.here("events --json");
+    fn audited_actions(&self) -> Vec<String> {
+        let events = self.run_local("events --json");
         let events = events.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
         events
             .filter(|event| event["person"].is_string())
@@ -99,10 +99,10 @@ fn channel(port: SocketAddr, tls: ClientConfig) -> Channel {
 }
 
 /// Calls an RPC with an empty body, which has no side effects, and returns the status code.
-async fn knock(channel: &Channel, call: &str) -> Code {
+async fn probe_rpc(channel: &Channel, call: &str) -> Code {
     let request = http::Request::post(format!("/blixard.api.v1.Api/{call}")).body(tonic::body::Body::empty());
-    let answer = channel.clone().oneshot(request.unwrap()).await.unwrap();
-    tonic::Status::from_header_map(answer.headers()).expect(call).code()
+    let response = channel.clone().oneshot(request.unwrap()).await.unwrap();
+    tonic::Status::from_header_map(response.headers()).expect(call).code()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -112,18 +112,22 @@ async fn each_rpc_is_denied_to_insufficient_roles_and_unauthenticated_clients() 
     let calls: Vec<_> =
         proto.filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next()).chain(["Later"]).collect();
     for role in UserRole::ALL {
-        let channel = channel(alpha.port, user::client(Path::new(&alpha.add(role.as_str()))).unwrap());
+        let channel = channel(alpha.port, user::client(Path::new(&alpha.add_user(role.as_str()))).unwrap());
         for call in &calls {
-            let is_refused = knock(&channel, call).await == Code::PermissionDenied;
+            let is_refused = probe_rpc(&channel, call).await == Code::PermissionDenied;
             assert_eq!(is_refused, !permissions::allowed_rpcs(role).contains(call), "{role}: {call}");
         }
-        alpha.here(&format!("user rm {role}"));
+        alpha.run_local(&format!("user rm {role}"));
         for call in &calls {
-            assert_eq!(knock(&channel, call).await, Code::Unauthenticated, "the connection was open before: {call}");
+            assert_eq!(
+                probe_rpc(&channel, call).await,
+                Code::Unauthenticated,
+                "the connection was open before: {call}"
+            );
         }
     }
     let anonymous = channel(alpha.port, blixard_cluster::pki::unverified_client());
-    assert_eq!(knock(&anonymous, "Status").await, Code::Unauthenticated);
+    assert_eq!(probe_rpc(&anonymous, "Status").await, Code::Unauthenticated);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -134,16 +138,16 @@ async fn a_worker_forwards_a_request_with_the_users_name_and_role() {
         host.servers.truncate(1);
     }
     let [alpha, beta] = start(hosts).await;
-    let (viewer, operator) = (beta.add("viewer"), alpha.add("operator"));
-    assert_eq!(beta.ask(&viewer, "status").0, 0);
-    beta.refuses(
+    let (viewer, operator) = (beta.add_user("viewer"), alpha.add_user("operator"));
+    assert_eq!(beta.run_as(&viewer, "status").0, 0);
+    beta.assert_fails(
         &viewer,
         "node cordon beta",
         "viewer has the role viewer, and the call SetAvailability takes the role operator",
     );
-    beta.refuses(&operator, "node drain beta --abandon-volumes", "giving up volumes takes the role admin");
-    beta.refuses(&operator, "volume backup --to /nowhere", "run it there");
-    assert_eq!(beta.ask(&operator, "node cordon beta").0, 0);
+    beta.assert_fails(&operator, "node drain beta --abandon-volumes", "giving up volumes takes the role admin");
+    beta.assert_fails(&operator, "volume backup --to /nowhere", "run it there");
+    assert_eq!(beta.run_as(&operator, "node cordon beta").0, 0);
 
     let mut client = ApiClient::new(channel(beta.port, user::client(Path::new(&operator)).unwrap()));
     for abandon_volumes in [true, false] {
@@ -158,49 +162,49 @@ async fn a_worker_forwards_a_request_with_the_users_name_and_role() {
         let refused = client.set_availability(request).await.err().map(|status| status.code());
         assert_eq!(refused, abandon_volumes.then_some(Code::PermissionDenied), "a user's own word doesn't count");
     }
-    let orders = alpha.orders();
-    assert!(orders[0].ends_with("@beta: add the user viewer as viewer"), "{orders:?}");
-    assert_eq!(orders[2..], ["operator: cordon beta", "operator: uncordon beta"]);
+    let actions = alpha.audited_actions();
+    assert!(actions[0].ends_with("@beta: add the user viewer as viewer"), "{actions:?}");
+    assert_eq!(actions[2..], ["operator: cordon beta", "operator: uncordon beta"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removing_a_user_closes_their_stream_and_an_expired_user_is_rejected() {
     let [alpha] = start(Host::uninitialised(["alpha"])).await;
-    let viewer = alpha.add("viewer");
+    let viewer = alpha.add_user("viewer");
     let mut command = blixard();
     command.env("BLIXARD_HOST", alpha.port.to_string()).env("BLIXARD_IDENTITY", &viewer).args(["events", "--follow"]);
     let mut following = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     assert!(BufReader::new(following.stdout.as_mut().unwrap()).lines().next().is_some());
-    alpha.here("user rm viewer");
+    alpha.run_local("user rm viewer");
     wait_for("its end", async || following.try_wait().unwrap().ok_or("it runs".to_owned())).await;
-    let (code, _, err) = told(&following.wait_with_output().unwrap());
+    let (code, _, err) = decode_output(&following.wait_with_output().unwrap());
     assert!(code == 1 && err.contains("no user of this cluster has this certificate"), "{code}: {err}");
 
-    alpha.here("user add brief --role viewer --ttl 1s");
+    alpha.run_local("user add brief --role viewer --ttl 1s");
     wait_for("its expiry", async || {
-        Some(alpha.here("user ls")).filter(|list| list.contains("expired")).ok_or(String::new())
+        Some(alpha.run_local("user ls")).filter(|list| list.contains("expired")).ok_or(String::new())
     })
     .await;
-    alpha.refuses(&viewer.replace("viewer", "brief"), "status", "the user brief has expired");
+    alpha.assert_fails(&viewer.replace("viewer", "brief"), "status", "the user brief has expired");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_followed_log_ends_with_an_error_when_its_user_is_removed() {
     let [alpha] = start(Host::uninitialised(["alpha"])).await;
-    alpha.here(&format!("vm create web --runner {} --vcpus 1 --memory 100 --no-kvm", runner("web-0")));
+    alpha.run_local(&format!("vm create web --runner {} --vcpus 1 --memory 100 --no-kvm", runner("web-0")));
     let mut command = blixard();
-    command.env("BLIXARD_HOST", alpha.port.to_string()).env("BLIXARD_IDENTITY", alpha.add("viewer"));
+    command.env("BLIXARD_HOST", alpha.port.to_string()).env("BLIXARD_IDENTITY", alpha.add_user("viewer"));
     command.args(["logs", "web", "--follow"]);
     let following = spawn(command);
     // Running another command to completion gives the first one time to start following.
-    assert_eq!(alpha.ask(&alpha.add("admin"), "explain web").0, 0);
-    alpha.here("user rm viewer");
-    let (code, err) = exit_of(following).await;
+    assert_eq!(alpha.run_as(&alpha.add_user("admin"), "explain web").0, 0);
+    alpha.run_local("user rm viewer");
+    let (code, err) = wait_for_exit(following).await;
     assert!(code == 1 && err.contains("error: no user of this cluster has this certificate"), "{code}: {err}");
 }
 
 /// Returns the number of subject alternative names in the certificate that a client gets.
-async fn names_shown(port: SocketAddr, tls: ClientConfig) -> Result<usize, String> {
+async fn subject_alt_name_count(port: SocketAddr, tls: ClientConfig) -> Result<usize, String> {
     let tcp = tokio::net::TcpStream::connect(port).await.unwrap();
     let tls = tokio_rustls::TlsConnector::from(Arc::new(tls)).connect(API_NAME.try_into().unwrap(), tcp).await;
     let tls = tls.map_err(|error| error.to_string())?;
@@ -221,15 +225,18 @@ async fn a_host_without_the_secret_serves_stock_clients_and_released_command_lin
     agent.wait_for_status("both hosts", |status| status.nodes.len() == 2).await;
 
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(alpha.here("cluster authority --pem").as_bytes()).unwrap()).unwrap();
+    roots.add(CertificateDer::from_pem_slice(alpha.run_local("cluster authority --pem").as_bytes()).unwrap()).unwrap();
     let mut provider = rustls::crypto::ring::default_provider();
     provider.cipher_suites.reverse();
     let stock = ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions().unwrap();
     let stock = stock.with_root_certificates(roots).with_no_client_auth();
-    assert_eq!(wait_for("a certificate that verifies", async || names_shown(port, stock.clone()).await).await, 2);
-    let own = user::client(Path::new(&alpha.add("viewer"))).unwrap();
-    assert_eq!(names_shown(port, own).await, Ok(1), "released versions accept only the node's URI");
-    let refused = knock(&channel(port, stock), "Status").await;
+    assert_eq!(
+        wait_for("a certificate that verifies", async || subject_alt_name_count(port, stock.clone()).await).await,
+        2
+    );
+    let own = user::client(Path::new(&alpha.add_user("viewer"))).unwrap();
+    assert_eq!(subject_alt_name_count(port, own).await, Ok(1), "released versions accept only the node's URI");
+    let refused = probe_rpc(&channel(port, stock), "Status").await;
     assert_eq!(refused, Code::Unauthenticated, "a client without a certificate needs a password");
 }
 
@@ -240,103 +247,113 @@ async fn without_a_quorum_a_user_is_limited_to_stale_viewer_reads() {
         .agent
         .wait_for_status("three servers", |status| status.cluster.as_ref().is_some_and(|cluster| cluster.servers == 3))
         .await;
-    let admin = alpha.add("admin");
-    assert_eq!(alpha.ask(&admin, "user ls").0, 0);
+    let admin = alpha.add_user("admin");
+    assert_eq!(alpha.run_as(&admin, "user ls").0, 0);
     beta.agent.stop().await;
     gamma.agent.stop().await;
-    assert_eq!(alpha.ask(&admin, "node ls --stale").0, 0);
-    alpha.refuses(&admin, "user ls --stale", "no quorum confirmed");
+    assert_eq!(alpha.run_as(&admin, "node ls --stale").0, 0);
+    alpha.assert_fails(&admin, "user ls --stale", "no quorum confirmed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_users_certificate_opens_no_other_port_and_trusts_no_other_authority() {
     let ([alpha], [other]) = tokio::join!(start(Host::uninitialised(["alpha"])), start(Host::uninitialised(["other"])));
-    let admin = alpha.add("admin");
+    let admin = alpha.add_user("admin");
     let mut between_hosts = ApiClient::new(channel(alpha.host.address, user::client(Path::new(&admin)).unwrap()));
     let refused = between_hosts.status(proto::StatusRequest::default()).await.unwrap_err();
     assert!(std::error::Error::source(&refused).is_some(), "the connection itself is refused: {refused:?}");
     assert!(
-        refusal(&["--host", &alpha.host.address.to_string(), "--identity", &admin, "status"], 2)
+        expect_error(&["--host", &alpha.host.address.to_string(), "--identity", &admin, "status"], 2)
             .contains("not the one between hosts")
     );
-    other.refuses(&admin, "status", "is a host of another cluster");
+    other.assert_fails(&admin, "status", "is a host of another cluster");
 
-    let before = alpha.here("cluster authority");
-    alpha.here("cluster rotate-ca");
+    let before = alpha.run_local("cluster authority");
+    alpha.run_local("cluster rotate-ca");
     alpha.agent.wait_until_healthy().await;
-    alpha.refuses(&admin, "status", "behind `Cluster:` in the file");
-    std::fs::write(&admin, std::fs::read_to_string(&admin).unwrap().replace(&before, &alpha.here("cluster authority")))
-        .unwrap();
-    assert_eq!(alpha.ask(&admin, "status").0, 0);
+    alpha.assert_fails(&admin, "status", "behind `Cluster:` in the file");
+    std::fs::write(
+        &admin,
+        std::fs::read_to_string(&admin).unwrap().replace(&before, &alpha.run_local("cluster authority")),
+    )
+    .unwrap();
+    assert_eq!(alpha.run_as(&admin, "status").0, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn user_add_never_overwrites_a_file_and_leaves_none_on_failure() {
     let [alpha] = start(Host::uninitialised(["alpha"])).await;
-    let admin = alpha.add("admin");
-    alpha.refuses(&admin, &format!("user add second --role viewer --out {admin}"), "so no user was added");
-    alpha.refuses(&admin, &format!("user add admin --role viewer --out {admin}.2"), "there is a user admin already");
+    let admin = alpha.add_user("admin");
+    alpha.assert_fails(&admin, &format!("user add second --role viewer --out {admin}"), "so no user was added");
+    alpha.assert_fails(
+        &admin,
+        &format!("user add admin --role viewer --out {admin}.2"),
+        "there is a user admin already",
+    );
     assert!(!Path::new(&format!("{admin}.2")).exists());
     assert_eq!(std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&admin).unwrap()) & 0o777, 0o600);
-    alpha.refuses(&admin, "status --socket /run/other.sock", "leave one of them out");
-    assert!(refusal(&["--identity", &admin, "status"], 2).contains("--host"), "root would ask in the user's place");
-    assert!(refusal(&["status", "--host", "alpha"], 2).contains("before the command"));
+    alpha.assert_fails(&admin, "status --socket /run/other.sock", "leave one of them out");
+    assert!(
+        expect_error(&["--identity", &admin, "status"], 2).contains("--host"),
+        "root would ask in the user's place"
+    );
+    assert!(expect_error(&["status", "--host", "alpha"], 2).contains("before the command"));
     let closed = free_address().to_string();
-    assert!(refusal(&["--host", &closed, "--identity", &admin, "status"], 2).contains("services.blixard.web"));
-    assert!(refusal(&["--host", &closed, "--identity", "/dev/zero", "status"], 2).contains("is no identity"));
+    assert!(expect_error(&["--host", &closed, "--identity", &admin, "status"], 2).contains("services.blixard.web"));
+    assert!(expect_error(&["--host", &closed, "--identity", "/dev/zero", "status"], 2).contains("is no identity"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_user_raises_the_feature_level_but_an_audited_action_does_not() {
     let [mut host] = Host::uninitialised(["alpha"]);
     (host.traits.max_level, host.level_after) = (Level(5), 3600);
-    let [Open { mut host, agent, .. }] = start([host]).await;
+    let [UserPortHost { mut host, agent, .. }] = start([host]).await;
     agent.stop().await;
     host.traits.max_level = Level::NEWEST;
     let [alpha] = start([host]).await;
     let level = async || alpha.agent.wait_until_healthy().await.cluster.unwrap().feature_level;
-    alpha.here("node cordon alpha");
+    alpha.run_local("node cordon alpha");
     alpha.agent.client().await.remove_user(proto::RemoveUserRequest { name: "nobody".to_owned() }).await.unwrap_err();
-    assert_eq!((level().await, alpha.orders().len()), (5, 0));
-    alpha.add("viewer");
-    assert_eq!((level().await, alpha.orders().len()), (6, 1));
+    assert_eq!((level().await, alpha.audited_actions().len()), (5, 0));
+    alpha.add_user("viewer");
+    assert_eq!((level().await, alpha.audited_actions().len()), (6, 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_completed_after_its_users_removal_is_rejected() {
     let [alpha] = start(Host::uninitialised(["alpha"])).await;
-    let channel = channel(alpha.port, user::client(Path::new(&alpha.add("admin"))).unwrap());
+    let channel = channel(alpha.port, user::client(Path::new(&alpha.add_user("admin"))).unwrap());
     let message = proto::CreateTokenRequest { ttl_ms: 600_000, role: String::new() }.encode_to_vec();
     let frame = [&[0, 0, 0, 0, u8::try_from(message.len()).unwrap()], &message[..]].concat();
     let (unfinished, pieces) = tokio::sync::mpsc::channel::<std::io::Result<_>>(1);
     unfinished.send(Ok(frame)).await.unwrap();
     let body = tonic::body::Body::new(axum::body::Body::from_stream(ReceiverStream::new(pieces)));
-    let answer = tokio::spawn(
+    let response = tokio::spawn(
         channel.clone().oneshot(http::Request::post("/blixard.api.v1.Api/CreateToken").body(body).unwrap()),
     );
     drop(unfinished.reserve().await);
     // This call follows the unfinished one on the same connection, so the server has received both.
     ApiClient::new(channel).list_users(proto::ListUsersRequest::default()).await.unwrap();
-    alpha.here("user rm admin");
+    alpha.run_local("user rm admin");
     drop(unfinished);
-    let refusal = tonic::Status::from_header_map(answer.await.unwrap().unwrap().headers());
+    let refusal = tonic::Status::from_header_map(response.await.unwrap().unwrap().headers());
     assert!(refusal.is_some_and(|refusal| refusal.message().contains("no user of this cluster")));
-    assert_eq!(alpha.here("token ls --json").trim(), r#"{"tokens":[]}"#);
+    assert_eq!(alpha.run_local("token ls --json").trim(), r#"{"tokens":[]}"#);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_limit_on_open_calls_is_per_user() {
     let [alpha] = start(Host::uninitialised(["alpha"])).await;
-    let (viewer, operator) = (alpha.add("viewer"), alpha.add("operator"));
+    let (viewer, operator) = (alpha.add_user("viewer"), alpha.add_user("operator"));
     let (mut client, mut open) =
         (ApiClient::new(channel(alpha.port, user::client(Path::new(&viewer)).unwrap())), Vec::new());
     for _ in 0..32 {
         open.push(client.watch_status(proto::StatusRequest::default()).await.unwrap());
     }
-    alpha.refuses(&viewer, "status", "32 open calls of one user");
-    assert_eq!(alpha.ask(&operator, "status").0, 0);
+    alpha.assert_fails(&viewer, "status", "32 open calls of one user");
+    assert_eq!(alpha.run_as(&operator, "status").0, 0);
     open.pop();
-    assert_eq!(alpha.ask(&viewer, "status").0, 0);
+    assert_eq!(alpha.run_as(&viewer, "status").0, 0);
     let (host, instances) = ("alpha".to_owned(), vec!["web-0".to_owned()]);
     let refused = client
         .logs(proto::LogsRequest { host, instances, newest: Some(10_001), ..proto::LogsRequest::default() })

@@ -6,7 +6,7 @@ use blixard_proto::api::StatusReply;
 use blixard_testkit::agents::{Host, runner};
 use serde_json::{Value, json};
 
-use super::ask::{Asked, row};
+use super::ask::{Fixture, row};
 use super::run;
 
 /// Returns the arguments of `vm create` for `name`, followed by `more`.
@@ -17,12 +17,12 @@ fn create<'a>(name: &'a str, runner: &'a str, more: &[&'a str]) -> Vec<&'a str> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_vm_is_created_stopped_started_and_removed_and_listed_with_its_owner() {
-    let asked = Asked::start().await;
-    asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
-    assert_eq!(asked.ok(&create("scratch", &runner("scratch-0"), &[])), "scratch is created\n");
-    asked.agent.wait_until_healthy().await;
+    let fixture = Fixture::start().await;
+    fixture.ok(&["apply", &fixture.manifest(&[("web", "")])]);
+    assert_eq!(fixture.ok(&create("scratch", &runner("scratch-0"), &[])), "scratch is created\n");
+    fixture.agent.wait_until_healthy().await;
     let listed = |state: &str| {
-        let list = asked.ok(&["vm", "ls"]);
+        let list = fixture.ok(&["vm", "ls"]);
         assert_eq!(row(&list, "web-0")[1..3], ["running", "alpha"]);
         assert_eq!(row(&list, "web-0").last(), Some(&"manifest"));
         assert_eq!((row(&list, "scratch-0")[1], row(&list, "scratch-0").contains(&"cli")), (state, true), "{list}");
@@ -30,24 +30,27 @@ async fn a_vm_is_created_stopped_started_and_removed_and_listed_with_its_owner()
     listed("running");
     let stopped =
         |status: &StatusReply| status.problems.is_empty() && status.instances.iter().any(|vm| vm.state == "stopped");
-    assert_eq!(asked.ok(&["vm", "stop", "scratch"]), "scratch is being stopped\n");
-    asked.agent.wait_for_status("a stopped VM", stopped).await;
+    assert_eq!(fixture.ok(&["vm", "stop", "scratch"]), "scratch is being stopped\n");
+    fixture.agent.wait_for_status("a stopped VM", stopped).await;
     listed("stopped");
-    assert!(asked.ok(&["status"]).contains("healthy"), "one that is stopped is no problem");
-    let told = asked.ok(&["explain", "scratch"]);
-    assert!(told.starts_with("scratch-0 is stopped\n") && told.contains("`blixard vm start scratch`"), "{told}");
-    let shown = asked.ok(&["vm", "show", "scratch"]);
+    assert!(fixture.ok(&["status"]).contains("healthy"), "one that is stopped is no problem");
+    let message = fixture.ok(&["explain", "scratch"]);
+    assert!(
+        message.starts_with("scratch-0 is stopped\n") && message.contains("`blixard vm start scratch`"),
+        "{message}"
+    );
+    let shown = fixture.ok(&["vm", "show", "scratch"]);
     assert_eq!((row(&shown, "owner"), row(&shown, "runner")[1]), (vec!["owner", "cli"], &*runner("scratch-0")));
-    assert_eq!(asked.ok(&["vm", "start", "scratch"]), "scratch is being started\n");
-    asked.agent.wait_until_healthy().await;
+    assert_eq!(fixture.ok(&["vm", "start", "scratch"]), "scratch is being started\n");
+    fixture.agent.wait_until_healthy().await;
     listed("running");
-    assert_eq!(asked.ok(&["vm", "rm", "scratch"]), "scratch is removed; what runs of it is being stopped\n");
-    asked.agent.wait_for_status("one VM", |status| status.instances.len() == 1).await;
+    assert_eq!(fixture.ok(&["vm", "rm", "scratch"]), "scratch is removed; what runs of it is being stopped\n");
+    fixture.agent.wait_for_status("one VM", |status| status.instances.len() == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_flag_of_create_reaches_the_unit() {
-    let asked = Asked::start().await;
+    let fixture = Fixture::start().await;
     let (first, second) = (runner("wide-0"), runner("wide-1"));
     let more = [
         &second,
@@ -70,13 +73,13 @@ async fn every_flag_of_create_reaches_the_unit() {
         "0",
     ];
     let all = ["vm", "create", "wide", "--vcpus", "2", "--memory", "100", "--no-kvm", "--runner", &first];
-    asked.ok(&[&all as &[_], &more].concat());
+    fixture.ok(&[&all as &[_], &more].concat());
     let both = |status: &StatusReply| status.instances.iter().filter(|vm| vm.state == "running").count() == 2;
-    let status = asked.agent.wait_for_status("both replicas", both).await;
+    let status = fixture.agent.wait_for_status("both replicas", both).await;
     assert!(status.instances.iter().all(|vm| vm.disk_mib == 9), "{:?}", status.instances);
-    let shown = asked.ok(&["vm", "show", "wide-0"]);
+    let shown = fixture.ok(&["vm", "show", "wide-0"]);
     assert_eq!((row(&shown, "failover")[1], row(&shown, "priority")[1]), ("manual", "900"));
-    let held = asked.host.units.state();
+    let held = fixture.host.units.state();
     for (vm, runner) in held.observed.vms.values().zip([first, second]) {
         let unit = vm.installed.as_ref().unwrap();
         assert_eq!((unit.cpus, unit.memory_max_mib, unit.notifies), (2, 107 + 1 + 64, true));
@@ -122,59 +125,65 @@ async fn vm_show_prints_resource_usage_or_why_it_is_unknown() {
 
     other.stop().await;
     let shown = ok(&["vm", "show", "web"]);
-    let told = "\n  uses        not known: web-0 is on beta, which can't be asked: ";
-    assert!(shown.contains(told) && shown.contains(&runner("web-0")), "{shown}");
+    let message = "\n  uses        not known: web-0 is on beta, which can't be asked: ";
+    assert!(shown.contains(message) && shown.contains(&runner("web-0")), "{shown}");
     assert!(json("web")["noUsage"].as_str().unwrap().starts_with("web-0 is on beta"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_vm_stays_pending_if_no_host_has_its_label() {
-    let asked = Asked::start().await;
-    asked.ok(&create("far", &runner("far-0"), &["--label", "zone=b", "--label", "rack=1"]));
-    let (code, out, _) = asked.run(&["status"]);
+    let fixture = Fixture::start().await;
+    fixture.ok(&create("far", &runner("far-0"), &["--label", "zone=b", "--label", "rack=1"]));
+    let (code, out, _) = fixture.run(&["status"]);
     assert!(code == 1 && out.contains("far-0 is pending: no node will do: alpha: has no label rack"), "{out}");
     let twice = create("twice", "/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-t", &["--label", "a=1", "--label", "a=2"]);
-    assert!(asked.fails(&twice).contains("--label a is given twice"));
+    assert!(fixture.fails(&twice).contains("--label a is given twice"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_operations_on_declared_or_unknown_vms_fail_with_a_hint() {
-    let asked = Asked::start().await;
-    asked.ok(&["apply", &asked.manifest(&[("web", "")])]);
-    asked.ok(&create("scratch", &runner("scratch-0"), &[]));
-    assert!(asked.fails(&["vm", "rm", "web"]).contains("the manifest alone decides"));
-    for verb in ["start", "stop", "rm"] {
-        assert!(asked.fails(&["vm", verb, "nope"]).contains("there is no VM nope: see `blixard vm ls`"), "{verb}");
-        let told = asked.fails(&["vm", verb, "web-0"]);
-        assert!(told.contains("web-0 is an instance of the VM web: name the VM"), "{told}");
+    let fixture = Fixture::start().await;
+    fixture.ok(&["apply", &fixture.manifest(&[("web", "")])]);
+    fixture.ok(&create("scratch", &runner("scratch-0"), &[]));
+    assert!(fixture.fails(&["vm", "rm", "web"]).contains("the manifest alone decides"));
+    for subcommand in ["start", "stop", "rm"] {
+        assert!(
+            fixture.fails(&["vm", subcommand, "nope"]).contains("there is no VM nope: see `blixard vm ls`"),
+            "{subcommand}"
+        );
+        let message = fixture.fails(&["vm", subcommand, "web-0"]);
+        assert!(message.contains("web-0 is an instance of the VM web: name the VM"), "{message}");
     }
-    for (name, runner, told) in [
+    for (name, runner, message) in [
         ("web", runner("web-1"), "the manifest alone decides"),
         ("scratch", runner("scratch-1"), "there is a VM scratch already"),
         ("other", runner("web-0"), "is the runner of web"),
     ] {
-        assert!(asked.fails(&create(name, &runner, &[])).contains(told), "{told}");
+        assert!(fixture.fails(&create(name, &runner, &[])).contains(message), "{message}");
     }
-    let none = asked.fails(&["vm", "create", "none", "--runner", &runner("n"), "--vcpus", "0", "--memory", "1"]);
+    let none = fixture.fails(&["vm", "create", "none", "--runner", &runner("n"), "--vcpus", "0", "--memory", "1"]);
     assert!(none.contains("the VM is wrong at vms.none.vcpus: 0 vCPUs"), "{none}");
-    let stuck = asked.fails(&create("stuck", &runner("stuck-0"), &["--min-available", "1"]));
+    let stuck = fixture.fails(&create("stuck", &runner("stuck-0"), &["--min-available", "1"]));
     assert!(stuck.contains("vms.stuck.minAvailable: 1 of 1 replicas: at most 0"), "{stuck}");
 
-    let mine = asked.manifest(&[("scratch", ""), ("web", "")]);
-    for verb in ["apply", "plan"] {
-        let told = asked.fails(&[verb, &mine]);
-        assert!(told.contains("the manifest declares scratch") && told.contains("blixard vm rm scratch"), "{told}");
+    let mine = fixture.manifest(&[("scratch", ""), ("web", "")]);
+    for subcommand in ["apply", "plan"] {
+        let message = fixture.fails(&[subcommand, &mine]);
+        assert!(
+            message.contains("the manifest declares scratch") && message.contains("blixard vm rm scratch"),
+            "{message}"
+        );
     }
-    let other = asked.manifest(&[("web", r#", "diskMiB": 1"#)]);
-    let plan = asked.ok(&["plan", &other]);
+    let other = fixture.manifest(&[("web", r#", "diskMiB": 1"#)]);
+    let plan = fixture.ok(&["plan", &other]);
     assert!(!plan.contains("scratch") && plan.ends_with("1 changed, 0 as they are\n"), "{plan}");
-    assert_eq!(asked.ok(&["vm", "stop", "web"]), "web is being stopped\n");
+    assert_eq!(fixture.ok(&["vm", "stop", "web"]), "web is being stopped\n");
 }
 
 #[test]
 fn invalid_vm_arguments_are_usage_errors() {
     let good = create("web", "/nix/store/0c6kzph7l0dcbfmjap64f0czdafn3b7x-web", &[]);
-    for (wrong, told) in [
+    for (wrong, message) in [
         (&["--hypervisor", "xen"] as &[_], "cloud-hypervisor"),
         (&["--restart", "sometimes"], "on-failure"),
         (&["--label", "zone"], "KEY=VALUE"),
@@ -182,7 +191,7 @@ fn invalid_vm_arguments_are_usage_errors() {
         (&["--runner", "/tmp/web"], "/tmp/web"),
     ] {
         let (code, _, err) = run(&[&good as &[_], wrong].concat());
-        assert!(code == 2 && err.contains(told), "{wrong:?}: {err}");
+        assert!(code == 2 && err.contains(message), "{wrong:?}: {err}");
     }
     for name in ["../x", "", "UP", "a.b"] {
         assert_eq!(run(&["vm", "start", name]).0, 2, "{name:?}");
@@ -196,21 +205,25 @@ fn an_invalid_size_or_duration_is_rejected_with_its_value_and_an_example() {
     let task = ["task", "run", "--memory"];
     for size in ["64MB", "0.5M", "1.0001G", "-5", "-5G", "99999999999999T", "1K", "much"] {
         for flag in ["--memory", "--memory-overhead", "--disk"] {
-            is_refused(&[&vm as &[_], &[flag, size]].concat(), size, if size == "64MB" { "64MiB" } else { "1.5G" });
+            assert_invalid_value(
+                &[&vm as &[_], &[flag, size]].concat(),
+                size,
+                if size == "64MB" { "64MiB" } else { "1.5G" },
+            );
         }
-        is_refused(
+        assert_invalid_value(
             &[&task as &[_], &[size, "--", "true"]].concat(),
             size,
             if size == "64MB" { "64MiB" } else { "1.5G" },
         );
     }
     for time in ["1w", "-5m", "1.5h", "soon"] {
-        is_refused(&["node", "drain", "alpha", "--timeout", time], time, "10m");
-        is_refused(&["token", "create", "--ttl", time], time, "10m");
+        assert_invalid_value(&["node", "drain", "alpha", "--timeout", time], time, "10m");
+        assert_invalid_value(&["token", "create", "--ttl", time], time, "10m");
     }
 }
 
-fn is_refused(arguments: &[&str], value: &str, example: &str) {
+fn assert_invalid_value(arguments: &[&str], value: &str, example: &str) {
     let (code, out, err) = run(arguments);
     assert_eq!((code, &*out), (2, ""), "{arguments:?}");
     let wanted = format!("error: invalid value '{value}' for '--");
@@ -219,32 +232,32 @@ fn is_refused(arguments: &[&str], value: &str, example: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cordon_drain_and_uncordon_report_the_resulting_state() {
-    let asked = Asked::start().await;
-    asked.ok(&["apply", &asked.manifest(&[("web", ""), ("db", r#", "diskMiB": 1"#)])]);
-    asked.agent.wait_for_status("two VMs", |status| status.instances.iter().all(|vm| vm.state == "running")).await;
-    let told = asked.ok(&["node", "cordon", "alpha"]);
-    assert_eq!(told, "alpha is cordoned: nothing more is placed there, and its VMs run on\n");
-    assert_eq!(row(&asked.ok(&["node", "ls"]), "alpha")[2], "cordoned");
-    assert!(asked.ok(&["status"]).contains("healthy"), "a person wants it so");
-    let told = asked.fails(&["vm", "move", "web-0", "--to", "alpha"]);
-    assert!(told.contains("web-0 is on alpha already"), "{told}");
+    let fixture = Fixture::start().await;
+    fixture.ok(&["apply", &fixture.manifest(&[("web", ""), ("db", r#", "diskMiB": 1"#)])]);
+    fixture.agent.wait_for_status("two VMs", |status| status.instances.iter().all(|vm| vm.state == "running")).await;
+    let message = fixture.ok(&["node", "cordon", "alpha"]);
+    assert_eq!(message, "alpha is cordoned: nothing more is placed there, and its VMs run on\n");
+    assert_eq!(row(&fixture.ok(&["node", "ls"]), "alpha")[2], "cordoned");
+    assert!(fixture.ok(&["status"]).contains("healthy"), "a person wants it so");
+    let message = fixture.fails(&["vm", "move", "web-0", "--to", "alpha"]);
+    assert!(message.contains("web-0 is on alpha already"), "{message}");
 
-    let told = asked.ok(&["node", "drain", "alpha"]);
+    let message = fixture.ok(&["node", "drain", "alpha"]);
     let waits = "\nweb-0 runs nowhere: no node will do: alpha: is drained\nalpha is empty\n";
-    assert!(told.ends_with(waits), "{told}");
-    assert_eq!(row(&asked.ok(&["node", "ls"]), "alpha")[2], "drained");
-    let told = asked.ok(&["explain", "web"]);
-    assert!(told.contains("alpha: is drained"), "{told}");
-    assert_eq!(asked.ok(&["node", "uncordon", "alpha"]), "alpha is used again\n");
-    asked.agent.wait_until_healthy().await;
+    assert!(message.ends_with(waits), "{message}");
+    assert_eq!(row(&fixture.ok(&["node", "ls"]), "alpha")[2], "drained");
+    let message = fixture.ok(&["explain", "web"]);
+    assert!(message.contains("alpha: is drained"), "{message}");
+    assert_eq!(fixture.ok(&["node", "uncordon", "alpha"]), "alpha is used again\n");
+    fixture.agent.wait_until_healthy().await;
 
     // A drain waits for running tasks, up to its timeout.
-    asked.ok(&["task", "run", "--cpu", "1", "--memory", "1", "--", "/bin/endless"]);
+    fixture.ok(&["task", "run", "--cpu", "1", "--memory", "1", "--", "/bin/endless"]);
     let is_held = |status: &StatusReply| status.nodes.iter().all(|node| node.held == 3);
-    asked.agent.wait_for_status("a task", is_held).await;
-    let (code, out, err) = asked.run(&["node", "drain", "alpha", "--timeout", "1s"]);
+    fixture.agent.wait_for_status("a task", is_held).await;
+    let (code, out, err) = fixture.run(&["node", "drain", "alpha", "--timeout", "1s"]);
     assert!(code == 1 && out.contains("and 1 task"), "{out}");
     assert!(err.contains("not empty after 1 s") && err.contains("blixard node uncordon alpha"), "{err}");
-    asked.ok(&["node", "uncordon", "alpha"]);
-    assert_eq!(asked.ok(&["node", "drain", "alpha", "--no-wait"]), "alpha is being drained\n");
+    fixture.ok(&["node", "uncordon", "alpha"]);
+    assert_eq!(fixture.ok(&["node", "drain", "alpha", "--no-wait"]), "alpha is being drained\n");
 }

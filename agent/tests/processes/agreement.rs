@@ -9,8 +9,8 @@ use blixard_testkit::member::{MAX_WAIT, Member, POLL};
 use crate::writer::names;
 
 /// Waits until all servers report the same healthy status and returns it. Asserts that its VMs are `expected`.
-pub async fn agree(members: &[Member], expected: &BTreeSet<String>) -> StatusReply {
-    let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+pub async fn wait_for_convergence(members: &[Member], expected: &BTreeSet<String>) -> StatusReply {
+    let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
     loop {
         polls.tick().await;
         let mut shown = Vec::new();
@@ -24,13 +24,13 @@ pub async fn agree(members: &[Member], expected: &BTreeSet<String>) -> StatusRep
                 status
             }));
         }
-        let is_well = |status: &StatusReply| status.problems.is_empty() && status.nodes.len() == members.len();
-        if shown[0].as_ref().is_ok_and(is_well) && shown.iter().all(|other| *other == shown[0]) {
+        let is_healthy = |status: &StatusReply| status.problems.is_empty() && status.nodes.len() == members.len();
+        if shown[0].as_ref().is_ok_and(is_healthy) && shown.iter().all(|other| *other == shown[0]) {
             let status = shown.swap_remove(0).expect("it was looked at just now");
             let found: BTreeSet<_> = names(&status).map(str::to_owned).collect();
             assert_eq!(found, *expected, "what all servers have isn't what was acknowledged");
             return status;
         }
-        assert!(begun.elapsed() < MAX_WAIT, "the servers don't agree; last seen: {shown:#?}");
+        assert!(started.elapsed() < MAX_WAIT, "the servers don't agree; last seen: {shown:#?}");
     }
 }

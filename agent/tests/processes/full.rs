@@ -14,14 +14,14 @@ use blixard_testkit::process::Process;
 use blixard_testkit::wrapper::wrap;
 use rustix::process::{Resource, Rlimit, WaitId, WaitIdOptions, geteuid, prlimit, waitid};
 
-use crate::agreement::agree;
+use crate::agreement::wait_for_convergence;
 use crate::start;
 use crate::writer::Writers;
 
 /// The exit status of an agent that stopped because of a disk error.
-const DISK: i32 = 74;
+const EXIT_DISK: i32 = 74;
 /// How long a degraded agent keeps reporting its error before it exits, if the cause persists.
-const PAUSE: Duration = Duration::from_secs(30);
+const DEGRADED_TIMEOUT: Duration = Duration::from_secs(30);
 const CLIENTS: u32 = 4;
 
 /// Starts a server after running `script` in its shell. `SIGXFSZ` is ignored, so a write past the size limit fails.
@@ -36,7 +36,7 @@ fn start_limitable(member: &mut Member) {
 }
 
 /// Limits the size of the files that the running server writes to `bytes`.
-fn limit(member: &Member, bytes: u64) {
+fn limit_file_size(member: &Member, bytes: u64) {
     let pid = member.process.as_ref().expect("it runs").pid();
     let limit = Rlimit { current: Some(bytes), maximum: None };
     prlimit(Some(pid), Resource::Fsize, limit).expect("a child may be limited");
@@ -51,14 +51,14 @@ fn newest_segment(member: &Member) -> PathBuf {
 }
 
 /// Waits until the agent is degraded and returns the error from its status RPC.
-async fn told(member: &Member) -> String {
-    let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+async fn wait_until_degraded(member: &Member) -> String {
+    let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
     loop {
         polls.tick().await;
         match member.status().await {
-            Err(told) if told.contains("agent has stopped") => return told,
+            Err(message) if message.contains("agent has stopped") => return message,
             seen => assert!(
-                begun.elapsed() < MAX_WAIT,
+                started.elapsed() < MAX_WAIT,
                 "{} has not stopped for its disk; last seen: {seen:?}; its journal:\n{}",
                 member.name,
                 fs::read_to_string(member.log()).expect("it writes a log")
@@ -68,11 +68,11 @@ async fn told(member: &Member) -> String {
 }
 
 /// Waits until the agent is degraded by a disk error. Asserts that the RPC, the CLI and the log all report `why`.
-async fn stopped(member: &Member, why: &str) -> String {
-    let told = told(member).await;
+async fn wait_for_disk_error(member: &Member, why: &str) -> String {
+    let message = wait_until_degraded(member).await;
     let data = member.dir.join("data");
-    assert!(told.contains(why) && told.contains(&data.display().to_string()), "{told}");
-    assert!(told.contains("works") && told.contains("has room"), "{told}");
+    assert!(message.contains(why) && message.contains(&data.display().to_string()), "{message}");
+    assert!(message.contains("works") && message.contains("has room"), "{message}");
     let Output { status, stdout, stderr } = Command::new(env!("CARGO_BIN_EXE_blixard"))
         .args(["status", "--socket"])
         .arg(member.dir.join("run/api.sock"))
@@ -80,66 +80,66 @@ async fn stopped(member: &Member, why: &str) -> String {
         .expect("the program can be started");
     let stderr = String::from_utf8_lossy(&stderr);
     assert_eq!((status.code(), &*stdout, stderr.lines().count()), (Some(2), &b""[..], 1), "{stderr}");
-    assert!(stderr.contains(&told), "{stderr}");
+    assert!(stderr.contains(&message), "{stderr}");
     let journal = fs::read_to_string(member.log()).expect("it writes a log");
-    let said =
+    let logged =
         journal.lines().rfind(|line| line.contains("ERROR") && line.contains("the agent ends: ") && line.contains(why));
-    assert!(said.is_some_and(|line| line.contains("has room")), "{journal}");
-    told
+    assert!(logged.is_some_and(|line| line.contains("has room")), "{journal}");
+    message
 }
 
 /// Waits until the agent exits on its own, well before `DEGRADED_TIMEOUT`.
-async fn ends(member: &mut Member) {
-    let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+async fn wait_for_exit(member: &mut Member) {
+    let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
     let pid = member.process.as_ref().expect("it says why it has stopped").pid();
     let look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     while waitid(WaitId::Pid(pid), look).expect("a child can be looked at").is_none() {
-        assert!(begun.elapsed() < PAUSE / 2, "{} still only says why it has stopped", member.name);
+        assert!(started.elapsed() < DEGRADED_TIMEOUT / 2, "{} still only says why it has stopped", member.name);
         polls.tick().await;
     }
-    end(member);
+    terminate(member);
 }
 
 /// Terminates a degraded agent and asserts that it exits with `EXIT_DISK`.
-fn end(member: &mut Member) {
-    let ended = member.process.take().expect("it says why it has stopped").stop();
-    assert_eq!(ended.code(), Some(DISK), "{}: {ended}", member.name);
+fn terminate(member: &mut Member) {
+    let exit_status = member.process.take().expect("it says why it has stopped").stop();
+    assert_eq!(exit_status.code(), Some(EXIT_DISK), "{}: {exit_status}", member.name);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_cannot_write_reports_it_and_stops_while_the_others_continue() {
-    let place = tempfile::tempdir().unwrap();
-    let mut members = Member::write(place.path(), ["alpha", "beta", "gamma"]);
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = Member::write(dir.path(), ["alpha", "beta", "gamma"]);
     let identity = Member::bootstrap(&mut members, start_limitable).await;
     let mut writers = Writers::start(CLIENTS, &members, &identity);
-    writers.acknowledge(100).await;
+    writers.wait_for_writes(100).await;
     let has_leader = |status: &StatusReply| status.cluster.as_ref().is_some_and(|cluster| !cluster.leader.is_empty());
     let leader =
         members[0].wait_for_status("a leader", has_leader).await.cluster.expect("it was looked at just now").leader;
     let full = members.iter().position(|member| member.name == leader).expect("it is one of them");
 
     let len = fs::metadata(newest_segment(&members[full])).unwrap().len();
-    limit(&members[full], len + 10_000);
-    stopped(&members[full], "File too large").await;
-    writers.acknowledge(100).await;
+    limit_file_size(&members[full], len + 10_000);
+    wait_for_disk_error(&members[full], "File too large").await;
+    writers.wait_for_writes(100).await;
 
     // The cause is not fixed yet: after a restart the agent reports the same error and keeps its data.
-    end(&mut members[full]);
+    terminate(&mut members[full]);
     start_after(&mut members[full], "ulimit -S -f 16");
-    stopped(&members[full], "File too large").await;
-    end(&mut members[full]);
+    wait_for_disk_error(&members[full], "File too large").await;
+    terminate(&mut members[full]);
 
     start(&mut members[full]);
     members[full].wait_for_status("a healthy cluster", |status| status.problems.is_empty()).await;
-    writers.acknowledge(100).await;
-    let (expected, _) = writers.end().await;
-    agree(&members, &expected).await;
+    writers.wait_for_writes(100).await;
+    let (expected, _) = writers.stop().await;
+    wait_for_convergence(&members, &expected).await;
 }
 
 /// A small tmpfs, unmounted on drop.
-struct Small(PathBuf);
+struct Tmpfs(PathBuf);
 
-impl Small {
+impl Tmpfs {
     fn mount(path: &Path, mib: u32) -> Self {
         fs::create_dir_all(path).unwrap();
         mount(&["-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs"], path);
@@ -158,12 +158,12 @@ impl Small {
         }
     }
 
-    fn make_room(&self) {
+    fn free_space(&self) {
         fs::remove_file(self.0.join("filler")).unwrap();
     }
 }
 
-impl Drop for Small {
+impl Drop for Tmpfs {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
@@ -180,38 +180,38 @@ async fn a_full_or_read_only_disk_stops_an_agent_until_it_is_fixed_and_the_agent
         eprintln!("not run: only root can mount a small file system");
         return;
     }
-    let place = tempfile::tempdir().unwrap();
-    let mut members = Member::write(place.path(), ["alpha"]);
-    let disk = Small::mount(&members[0].dir.join("data"), 16);
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = Member::write(dir.path(), ["alpha"]);
+    let disk = Tmpfs::mount(&members[0].dir.join("data"), 16);
     let identity = Member::bootstrap(&mut members, start).await;
     let mut writers = Writers::start(CLIENTS, &members, &identity);
     let [alpha] = &mut members;
     for round in 0..3 {
-        writers.acknowledge(100).await;
+        writers.wait_for_writes(100).await;
         disk.fill();
-        stopped(alpha, "No space left on device").await;
+        wait_for_disk_error(alpha, "No space left on device").await;
         let acknowledged = writers.acknowledged();
-        end(alpha);
+        terminate(alpha);
         start(alpha);
-        let told = stopped(alpha, "No space left on device").await;
-        assert!(told.contains("/data/raft/log/"), "the log opens first: {told}");
-        end(alpha);
+        let message = wait_for_disk_error(alpha, "No space left on device").await;
+        assert!(message.contains("/data/raft/log/"), "the log opens first: {message}");
+        terminate(alpha);
         assert_eq!(writers.acknowledged(), acknowledged, "round {round}: something was acknowledged meanwhile");
-        disk.make_room();
+        disk.free_space();
         start(alpha);
     }
-    writers.acknowledge(100).await;
-    let (expected, _) = writers.end().await;
+    writers.wait_for_writes(100).await;
+    let (expected, _) = writers.stop().await;
     let stopped_well = alpha.process.take().expect("it runs").stop();
     assert!(stopped_well.success(), "{stopped_well}");
 
     disk.remount("ro");
     start(alpha);
-    stopped(alpha, "Read-only file system").await;
-    end(alpha);
+    wait_for_disk_error(alpha, "Read-only file system").await;
+    terminate(alpha);
     disk.remount("rw");
     start(alpha);
-    agree(&members, &expected).await;
+    wait_for_convergence(&members, &expected).await;
     members[0].process = None;
     drop(disk);
 }
@@ -222,29 +222,29 @@ async fn an_agent_stopped_by_a_full_disk_exits_as_soon_as_space_is_free() {
         eprintln!("not run: only root can mount a small file system");
         return;
     }
-    let place = tempfile::tempdir().unwrap();
-    let mut members = Member::write(place.path(), ["alpha"]);
-    let disk = Small::mount(&members[0].dir.join("data"), 64);
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = Member::write(dir.path(), ["alpha"]);
+    let disk = Tmpfs::mount(&members[0].dir.join("data"), 64);
     let identity = Member::bootstrap(&mut members, start).await;
     let mut writers = Writers::start(CLIENTS, &members, &identity);
-    writers.acknowledge(100).await;
+    writers.wait_for_writes(100).await;
     disk.fill();
-    stopped(&members[0], "No space left on device").await;
+    wait_for_disk_error(&members[0], "No space left on device").await;
 
-    disk.make_room();
-    ends(&mut members[0]).await;
+    disk.free_space();
+    wait_for_exit(&mut members[0]).await;
     start(&mut members[0]);
-    writers.acknowledge(100).await;
-    let (expected, _) = writers.end().await;
-    agree(&members, &expected).await;
+    writers.wait_for_writes(100).await;
+    let (expected, _) = writers.stop().await;
+    wait_for_convergence(&members, &expected).await;
     members[0].process = None;
     drop(disk);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_without_space_for_a_snapshot_stops_and_installs_it_once_space_is_free() {
-    let place = tempfile::tempdir().unwrap();
-    let mut members = Member::write(place.path(), ["alpha", "beta", "gamma"]);
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = Member::write(dir.path(), ["alpha", "beta", "gamma"]);
     Member::bootstrap(&mut members, start_limitable).await;
     members[2].process = None;
     let first = |member: &Member| member.dir.join("data/raft/log/0000000000000001.log");
@@ -264,20 +264,20 @@ async fn a_host_without_space_for_a_snapshot_stops_and_installs_it_once_space_is
     for _ in 0..2 {
         let len = fs::metadata(members[2].dir.join("data/raft/state.redb")).unwrap().len();
         start_limitable(&mut members[2]);
-        limit(&members[2], len + 100_000);
-        let told = stopped(&members[2], "File too large").await;
-        assert!(told.contains("snapshot"), "{told}");
+        limit_file_size(&members[2], len + 100_000);
+        let message = wait_for_disk_error(&members[2], "File too large").await;
+        assert!(message.contains("snapshot"), "{message}");
         assert!(incoming.exists(), "there is what it could keep of it");
-        end(&mut members[2]);
+        terminate(&mut members[2]);
     }
     // With a higher limit the snapshot is received, but writing its rows to the tables fails.
     let snapshot = members[2].dir.join("data/raft/state.redb.snapshot");
     for _ in 0..2 {
         start_limitable(&mut members[2]);
-        limit(&members[2], u64::try_from(tasks).unwrap() * 60_000 + 200_000);
-        let told = stopped(&members[2], "File too large").await;
-        assert!(told.contains("state.redb") && snapshot.exists(), "{told}");
-        end(&mut members[2]);
+        limit_file_size(&members[2], u64::try_from(tasks).unwrap() * 60_000 + 200_000);
+        let message = wait_for_disk_error(&members[2], "File too large").await;
+        assert!(message.contains("state.redb") && snapshot.exists(), "{message}");
+        terminate(&mut members[2]);
     }
     start(&mut members[2]);
     let opened =
@@ -298,24 +298,24 @@ async fn a_host_without_space_for_a_snapshot_stops_and_installs_it_once_space_is
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_with_a_corrupt_wal_or_store_names_the_file_and_leaves_it_unchanged() {
-    let place = tempfile::tempdir().unwrap();
-    let mut members = Member::write(place.path(), ["alpha"]);
+    let dir = tempfile::tempdir().unwrap();
+    let mut members = Member::write(dir.path(), ["alpha"]);
     Member::bootstrap(&mut members, start).await;
     let [alpha] = &mut members;
     alpha.process = None;
     for path in [newest_segment(alpha), alpha.dir.join("data/raft/state.redb")] {
-        let whole = fs::read(&path).unwrap();
-        let mut damaged = whole.clone();
+        let original = fs::read(&path).unwrap();
+        let mut damaged = original.clone();
         let first_record = 64;
         damaged[first_record] ^= 1;
         fs::write(&path, &damaged).unwrap();
         start(alpha);
-        let told = told(alpha).await;
-        assert!(told.contains(&path.display().to_string()) && told.contains("damaged"), "{told}");
-        assert!(told.contains("move raft/ in the data directory away"), "{told}");
-        end(alpha);
+        let message = wait_until_degraded(alpha).await;
+        assert!(message.contains(&path.display().to_string()) && message.contains("damaged"), "{message}");
+        assert!(message.contains("move raft/ in the data directory away"), "{message}");
+        terminate(alpha);
         assert_eq!(fs::read(&path).unwrap(), damaged, "{} is left as it is", path.display());
-        fs::write(&path, &whole).unwrap();
+        fs::write(&path, &original).unwrap();
     }
     start(alpha);
     alpha.wait_for_status("a healthy cluster", |status| status.problems.is_empty()).await;

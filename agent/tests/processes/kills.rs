@@ -9,21 +9,21 @@ use blixard_testkit::client;
 use blixard_testkit::member::{MAX_WAIT, Member, POLL};
 use blixard_testkit::random::Random;
 
-use crate::agreement::agree;
+use crate::agreement::wait_for_convergence;
 use crate::start;
 use crate::writer::Writers;
 
 /// Number of concurrent writers.
 const CLIENTS: u32 = 6;
 /// Number of kills if `BLIXARD_KILLS` is unset.
-const KILLS: u64 = 20;
+const DEFAULT_KILLS: u64 = 20;
 /// Upper bound on the writes awaited in one step between kills.
-const WRITES: usize = 150;
+const MAX_WRITES: usize = 150;
 
 /// When to kill next.
-enum Moment {
+enum KillPoint {
     /// Immediately, early in the startup of the most recently started server.
-    AtOnce,
+    Immediately,
     /// Once the most recently started server has opened its WAL and store.
     Opened,
     /// After this many more acknowledged writes. A restarting server may be at any stage by then.
@@ -59,20 +59,20 @@ impl Cluster {
         None
     }
 
-    fn moment(&mut self) -> Moment {
+    fn next_kill_point(&mut self) -> KillPoint {
         match self.random.index(8) {
-            0 => Moment::AtOnce,
-            1 => Moment::Opened,
-            2 | 3 => Moment::After(self.random.index(10) as u64),
-            _ => Moment::After(self.random.index(WRITES) as u64),
+            0 => KillPoint::Immediately,
+            1 => KillPoint::Opened,
+            2 | 3 => KillPoint::After(self.random.index(10) as u64),
+            _ => KillPoint::After(self.random.index(MAX_WRITES) as u64),
         }
     }
 
-    async fn wait(&self, moment: Moment, writers: &mut Writers) {
-        match moment {
-            Moment::AtOnce => {}
-            Moment::Opened => opened(&self.members[self.latest]).await,
-            Moment::After(more) => writers.acknowledge(more).await,
+    async fn wait(&self, kill_point: KillPoint, writers: &mut Writers) {
+        match kill_point {
+            KillPoint::Immediately => {}
+            KillPoint::Opened => wait_until_opened(&self.members[self.latest]).await,
+            KillPoint::After(more) => writers.wait_for_writes(more).await,
         }
     }
 
@@ -83,10 +83,10 @@ impl Cluster {
 }
 
 /// Waits until the server's API socket accepts connections, which means that it has opened its WAL and store.
-async fn opened(member: &Member) {
-    let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+async fn wait_until_opened(member: &Member) {
+    let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
     while let Err(seen) = client::connect(&member.dir.join("run/api.sock")).await {
-        assert!(begun.elapsed() < MAX_WAIT, "{} doesn't open its data; last seen: {seen}", member.name);
+        assert!(started.elapsed() < MAX_WAIT, "{} doesn't open its data; last seen: {seen}", member.name);
         polls.tick().await;
     }
 }
@@ -106,55 +106,55 @@ fn from_environment(variable: &str, otherwise: impl FnOnce() -> u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repeatedly_killed_servers_apply_every_acknowledged_write_exactly_once() {
-    let kills = from_environment("BLIXARD_KILLS", || KILLS);
+    let kills = from_environment("BLIXARD_KILLS", || DEFAULT_KILLS);
     let seed = from_environment("BLIXARD_SEED", || u64::from_be_bytes(blixard_cluster::pki::random()));
     println!("{kills} kills, seed {seed}");
-    let place = tempfile::tempdir().unwrap();
-    kill(place.path(), kills, seed).await;
+    let dir = tempfile::tempdir().unwrap();
+    kill(dir.path(), kills, seed).await;
 }
 
-async fn kill(place: &Path, kills: u64, seed: u64) {
-    let begun = Instant::now();
-    let mut members = Member::write(place, ["alpha", "beta", "gamma"]);
+async fn kill(dir: &Path, kills: u64, seed: u64) {
+    let started = Instant::now();
+    let mut members = Member::write(dir, ["alpha", "beta", "gamma"]);
     let identity = Member::bootstrap(&mut members, start).await;
-    let before = agree(&members, &BTreeSet::new()).await;
+    let before = wait_for_convergence(&members, &BTreeSet::new()).await;
     let mut writers = Writers::start(CLIENTS, &members, &identity);
-    writers.acknowledge(1).await;
+    writers.wait_for_writes(1).await;
     let mut cluster = Cluster { members, random: Random::new(seed), latest: 2 };
     let mut killed = 0;
     while killed < kills {
-        let moment = cluster.moment();
-        cluster.wait(moment, &mut writers).await;
+        let kill_point = cluster.next_kill_point();
+        cluster.wait(kill_point, &mut writers).await;
         let mut victims = cluster.victims().await;
         for victim in &victims {
             cluster.members[*victim].process = None;
             killed += 1;
             if killed % 100 == 0 {
-                println!("{killed} kills, {} writes acknowledged, {:?}", writers.acknowledged(), begun.elapsed());
+                println!("{killed} kills, {} writes acknowledged, {:?}", writers.acknowledged(), started.elapsed());
             }
         }
         if victims.len() == 1 && cluster.random.index(2) == 0 {
             // Let the other two servers make progress before the restart.
-            let more = cluster.random.index(WRITES) as u64;
-            writers.acknowledge(more).await;
+            let more = cluster.random.index(MAX_WRITES) as u64;
+            writers.wait_for_writes(more).await;
         }
         while !victims.is_empty() {
             let next = cluster.random.index(victims.len());
             cluster.start(victims.swap_remove(next));
         }
     }
-    writers.acknowledge(WRITES as u64).await;
+    writers.wait_for_writes(MAX_WRITES as u64).await;
     let acknowledged = writers.acknowledged();
-    let (expected, counts) = writers.end().await;
+    let (expected, counts) = writers.stop().await;
     for member in &mut cluster.members {
         member.process = None;
     }
     cluster.members.iter_mut().for_each(start);
-    let after = agree(&cluster.members, &expected).await;
+    let after = wait_for_convergence(&cluster.members, &expected).await;
     assert_eq!(ids(&after), ids(&before), "they aren't the same servers any more");
-    println!("seed {seed}: {killed} kills, {acknowledged} writes acknowledged, {counts:?}, {:?}", begun.elapsed());
+    println!("seed {seed}: {killed} kills, {acknowledged} writes acknowledged, {counts:?}, {:?}", started.elapsed());
     for member in &mut cluster.members {
-        let ended = member.process.take().expect("all run").stop();
-        assert!(ended.success(), "{}: {ended}", member.name);
+        let exit_status = member.process.take().expect("all run").stop();
+        assert!(exit_status.success(), "{}: {exit_status}", member.name);
     }
 }

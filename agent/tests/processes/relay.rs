@@ -10,20 +10,20 @@ fn the_relay_forwards_only_readiness_and_keeps_running() {
     let dir = tempfile::tempdir().unwrap();
     let systemd = UnixDatagram::bind(dir.path().join("systemd")).unwrap();
     systemd.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-    let (runner, heard) = UnixDatagram::pair().unwrap();
+    let (runner, relay_input) = UnixDatagram::pair().unwrap();
     let mut relay = Command::new(env!("CARGO_BIN_EXE_blixard"))
         .args(["gate", "relay"])
         .env("NOTIFY_SOCKET", dir.path().join("systemd"))
-        .stdin(OwnedFd::from(heard))
+        .stdin(OwnedFd::from(relay_input))
         .spawn()
         .unwrap();
     runner.send(b"STATUS=boots\nMAINPID=1").unwrap();
     runner.send(b"STATUS=up\nREADY=1\nSTOPPING=1").unwrap();
-    let mut told = [0; 100];
-    let length = systemd.recv(&mut told).unwrap();
+    let mut notification = [0; 100];
+    let length = systemd.recv(&mut notification).unwrap();
     // The relay clears its own status text.
-    let told = String::from_utf8_lossy(&told[..length]);
-    assert_eq!(told.trim_end(), "STATUS=\nREADY=1", "and nothing else that a guest says");
+    let notification = String::from_utf8_lossy(&notification[..length]);
+    assert_eq!(notification.trim_end(), "STATUS=\nREADY=1", "and nothing else that a guest says");
     assert!(relay.try_wait().unwrap().is_none(), "systemd looks up who has sent it once it has read it");
     relay.kill().unwrap();
     relay.wait().unwrap();

@@ -19,14 +19,14 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 /// Maximum number of VMs per client. At the limit, the client's next write removes its oldest VM.
-const KEPT: usize = 24;
+const MAX_VMS: usize = 24;
 /// Number of writes between a client's verification reads.
-const READ_EVERY: u64 = 20;
+const WRITES_PER_READ: u64 = 20;
 
 /// A group of clients that write until they are stopped.
 pub struct Writers {
     tasks: JoinSet<Writer>,
-    ending: watch::Sender<bool>,
+    stopping: watch::Sender<bool>,
     shared: Arc<Shared>,
 }
 
@@ -43,7 +43,7 @@ struct Shared {
 #[derive(Default, Clone, Copy, Debug)]
 pub struct Counts {
     /// Attempts that failed or had an unknown outcome, after which the same request was sent again.
-    pub asked_again: u64,
+    pub retries: u64,
     /// Linearizable reads that returned exactly the acknowledged writes.
     pub reads: u64,
 }
@@ -54,19 +54,19 @@ struct Writer {
     channels: Vec<Channel>,
     sockets: Vec<PathBuf>,
     /// Index of the server to try first.
-    at: usize,
+    server: usize,
     request: Request,
     /// Log index of the client's last write.
-    last: u64,
+    last_index: u64,
     /// Sequence numbers of the writes that created the client's existing VMs, oldest first.
-    there: VecDeque<u64>,
+    vms: VecDeque<u64>,
     shared: Arc<Shared>,
 }
 
 impl Writers {
     /// Starts `clients` writers, each of which uses whichever server responds.
     pub fn start(clients: u32, members: &[Member], identity: &NodeIdentity) -> Self {
-        let (ending, is_ending) = watch::channel(false);
+        let (ending, is_stopping) = watch::channel(false);
         let shared = Arc::<Shared>::default();
         let tls = credentials(identity);
         let mut tasks = JoinSet::new();
@@ -76,15 +76,15 @@ impl Writers {
                 number,
                 channels: members.iter().map(|member| connect(member.address, tls.clone())).collect(),
                 sockets: members.iter().map(|member| member.dir.join("run/api.sock")).collect(),
-                at: 0,
+                server: 0,
                 request: Request::new(client, 0, 1, SESSION_WINDOW),
-                last: 0,
-                there: VecDeque::new(),
+                last_index: 0,
+                vms: VecDeque::new(),
                 shared: shared.clone(),
             };
-            tasks.spawn(writer.work(is_ending.clone()));
+            tasks.spawn(writer.run(is_stopping.clone()));
         }
-        Self { tasks, ending, shared }
+        Self { tasks, stopping: ending, shared }
     }
 
     pub fn acknowledged(&self) -> u64 {
@@ -92,7 +92,7 @@ impl Writers {
     }
 
     /// Waits until `more` additional writes are acknowledged.
-    pub async fn acknowledge(&mut self, more: u64) {
+    pub async fn wait_for_writes(&mut self, more: u64) {
         let wanted = self.acknowledged() + more;
         let mut acknowledged = self.shared.acknowledged.subscribe();
         let reached = async { acknowledged.wait_for(|count| *count >= wanted).await.is_ok() };
@@ -106,23 +106,23 @@ impl Writers {
     }
 
     /// Stops each client after its current write. Returns the names of the VMs that must exist, and the totals.
-    pub async fn end(mut self) -> (BTreeSet<String>, Counts) {
-        self.ending.send_replace(true);
-        let mut there = BTreeSet::new();
+    pub async fn stop(mut self) -> (BTreeSet<String>, Counts) {
+        self.stopping.send_replace(true);
+        let mut expected = BTreeSet::new();
         while let Some(writer) = self.tasks.join_next().await {
-            there.extend(writer.expect("a client ends well").names());
+            expected.extend(writer.expect("a client ends well").names());
         }
         let counts = *self.shared.counts.lock().unwrap();
-        (there, counts)
+        (expected, counts)
     }
 }
 
 impl Writer {
-    async fn work(mut self, is_ending: watch::Receiver<bool>) -> Self {
-        while !*is_ending.borrow() {
+    async fn run(mut self, is_stopping: watch::Receiver<bool>) -> Self {
+        while !*is_stopping.borrow() {
             self.request.sequence += 1;
             let sequence = self.request.sequence;
-            let oldest = self.there.front().filter(|_| self.there.len() >= KEPT).copied();
+            let oldest = self.vms.front().filter(|_| self.vms.len() >= MAX_VMS).copied();
             let command = match oldest {
                 Some(oldest) => Command::RemoveVm { name: self.name(oldest).parse().expect("a label") },
                 None => put(&self.name(sequence), Some(Presence::Absent)),
@@ -130,12 +130,12 @@ impl Writer {
             let answer = self.write(&command).await;
             self.check(&command, &answer);
             match oldest {
-                Some(_) => drop(self.there.pop_front()),
-                None => self.there.push_back(sequence),
+                Some(_) => drop(self.vms.pop_front()),
+                None => self.vms.push_back(sequence),
             }
             self.request.acknowledged = sequence + 1;
             self.shared.acknowledged.send_modify(|count| *count += 1);
-            if sequence.is_multiple_of(READ_EVERY) {
+            if sequence.is_multiple_of(WRITES_PER_READ) {
                 self.read().await;
             }
         }
@@ -144,17 +144,17 @@ impl Writer {
 
     /// Sends the same request to each server in turn until one responds.
     async fn write(&mut self, command: &Command) -> CommandResponse {
-        let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+        let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
         loop {
-            let seen = match forward(&self.channels[self.at], encode(self.request.clone(), command.clone())).await {
+            let seen = match forward(&self.channels[self.server], encode(self.request.clone(), command.clone())).await {
                 // These clients send only valid requests.
                 Ok(answer) => return answer.unwrap_or_else(|why| panic!("a write was refused: {why}")),
                 Err(seen) => seen,
             };
-            assert!(begun.elapsed() < MAX_WAIT, "{command:?} has no answer; last seen: {seen}");
-            self.shared.counts.lock().unwrap().asked_again += 1;
-            self.at = (self.at + 1) % self.channels.len();
-            if self.at == 0 {
+            assert!(started.elapsed() < MAX_WAIT, "{command:?} has no answer; last seen: {seen}");
+            self.shared.counts.lock().unwrap().retries += 1;
+            self.server = (self.server + 1) % self.channels.len();
+            if self.server == 0 {
                 polls.tick().await;
             }
         }
@@ -164,8 +164,8 @@ impl Writer {
     fn check(&mut self, command: &Command, answer: &CommandResponse) {
         let own = (self.number, self.request.sequence);
         assert_eq!(answer.reply, Reply::Done, "{own:?} at {}: {command:?}", answer.index);
-        assert!(answer.index > self.last, "{own:?} at {}, after a write at {}", answer.index, self.last);
-        self.last = answer.index;
+        assert!(answer.index > self.last_index, "{own:?} at {}, after a write at {}", answer.index, self.last_index);
+        self.last_index = answer.index;
         self.request.until = answer.index + SESSION_WINDOW;
         let other = self.shared.entries.lock().unwrap().insert(answer.index, own);
         assert_eq!(other, None, "{own:?} and another write have the same log entry {}", answer.index);
@@ -173,14 +173,14 @@ impl Writer {
 
     /// Performs a linearizable read on any available server and asserts that it matches the acknowledged writes.
     async fn read(&mut self) {
-        let (begun, mut polls) = (Instant::now(), tokio::time::interval(POLL));
+        let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
         let status = loop {
-            let seen = match confirmed(&self.sockets[self.at]).await {
+            let seen = match linearizable_status(&self.sockets[self.server]).await {
                 Ok(status) => break status,
                 Err(seen) => seen,
             };
-            assert!(begun.elapsed() < MAX_WAIT, "nobody confirms a read; last seen: {seen}");
-            self.at = (self.at + 1) % self.sockets.len();
+            assert!(started.elapsed() < MAX_WAIT, "nobody confirms a read; last seen: {seen}");
+            self.server = (self.server + 1) % self.sockets.len();
             polls.tick().await;
         };
         let own = format!("c{}-", self.number);
@@ -194,12 +194,12 @@ impl Writer {
     }
 
     fn names(&self) -> BTreeSet<String> {
-        self.there.iter().map(|sequence| self.name(*sequence)).collect()
+        self.vms.iter().map(|sequence| self.name(*sequence)).collect()
     }
 }
 
 /// Returns the status from a linearizable read, or the reason the read failed.
-async fn confirmed(socket: &Path) -> Result<StatusReply, String> {
+async fn linearizable_status(socket: &Path) -> Result<StatusReply, String> {
     let mut client = client::connect(socket).await.map_err(|error| blixard_sys::error_chain(&error))?;
     let request = StatusRequest { freshness: Freshness::Linearizable.into() };
     let status = client.status(request).await.map_err(|status| status.message().to_owned())?.into_inner();

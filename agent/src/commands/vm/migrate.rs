@@ -7,13 +7,13 @@ use blixard_proto::api as proto;
 use clap::Args;
 
 use crate::client::lookup::only_instance;
-use crate::client::wait::{Left, watch};
+use crate::client::wait::{WaitState, watch};
 use crate::client::{Client, connect};
-use crate::error::{AskError, Asked};
-use crate::options::Changing;
+use crate::error::{CliError, CliResult};
+use crate::options::WriteOptions;
 
 /// Delay before telling the user that the runner is being fetched.
-const QUIET: Duration = Duration::from_secs(2);
+const NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
 pub struct MoveArgs {
@@ -29,66 +29,66 @@ pub struct MoveArgs {
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
-    changing: Changing,
+    changing: WriteOptions,
 }
 
-pub(super) async fn move_one(args: &MoveArgs) -> Asked {
+pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
     let MoveArgs { instance, to, abandon_volumes, no_wait, changing } = args;
-    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
     let found = only_instance(&mut client, instance).await?;
     let (name, abandon_volumes) = (found.name.clone(), *abandon_volumes);
     if !no_wait {
-        bring_runner(&mut client, found, to).await?;
+        prefetch_runner(&mut client, found, to).await?;
     }
     let request = proto::MoveRequest { instance: name.clone(), to: to.to_string(), abandon_volumes };
-    let generation = client.r#move(request).await.map_err(AskError::Refused)?.into_inner().generation;
+    let generation = client.r#move(request).await.map_err(CliError::Rpc)?.into_inner().generation;
     if *no_wait {
-        return changing.answer.say(&format!("{name} is being moved to {to}"));
+        return changing.answer.print_message(&format!("{name} is being moved to {to}"));
     }
-    let left = |status: &proto::StatusReply| left_to_move(&name, to.as_str(), generation, status);
-    watch(left, client, changing.path(), changing.answer, |_| format!("{name} runs on {to}")).await
+    let progress = |status: &proto::StatusReply| move_progress(&name, to.as_str(), generation, status);
+    watch(progress, client, changing.path(), changing.answer, |_| format!("{name} runs on {to}")).await
 }
 
 /// Prefetches the runner on the target host, because the instance is down from the move until it has booted there.
-async fn bring_runner(client: &mut Client, moved: proto::Instance, to: &NodeName) -> Result<(), AskError> {
+async fn prefetch_runner(client: &mut Client, moved: proto::Instance, to: &NodeName) -> Result<(), CliError> {
     let proto::Instance { name: instance, state, node, runner, .. } = moved;
     if state != "running" || node == to.as_str() {
         return Ok(());
     }
     // If the host is unreachable or too old, leave any error to the move itself.
     let request = proto::BringRunnerRequest { host: to.to_string(), runner };
-    let Ok(asked) = client.bring_runner(request).await else { return Ok(()) };
-    let mut asked = asked.into_inner();
-    let mut brought = std::pin::pin!(asked.message());
-    let brought = if let Ok(brought) = tokio::time::timeout(QUIET, &mut brought).await {
-        brought
+    let Ok(response) = client.bring_runner(request).await else { return Ok(()) };
+    let mut response = response.into_inner();
+    let mut fetched = std::pin::pin!(response.message());
+    let fetched = if let Ok(fetched) = tokio::time::timeout(NOTICE_DELAY, &mut fetched).await {
+        fetched
     } else {
         eprintln!("{to} gets the runner of {instance}, which runs on meanwhile");
-        brought.await
+        fetched.await
     };
     let why = |status: tonic::Status| {
         let why = format!("{to} can't get the runner of {instance}, which runs on: {}", status.message());
-        AskError::Refused(tonic::Status::new(status.code(), why))
+        CliError::Rpc(tonic::Status::new(status.code(), why))
     };
-    brought.map(drop).map_err(why)
+    fetched.map(drop).map_err(why)
 }
 
 /// Returns the progress of a move to `to` that was requested while the instance had `generation`.
-pub(super) fn left_to_move(name: &str, to: &str, generation: u64, status: &proto::StatusReply) -> Left {
+pub(super) fn move_progress(name: &str, to: &str, generation: u64, status: &proto::StatusReply) -> WaitState {
     let shown = status.instances.iter().find(|shown| shown.name == name);
     let Some(shown) = shown.filter(|shown| shown.state != "stopped" || !shown.node.is_empty()) else {
-        return Left::Never(format!("{name} is not to run any more"));
+        return WaitState::Failed(format!("{name} is not to run any more"));
     };
     let proto::Instance { node, state, reason, .. } = shown;
     let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
-    let still = Left::Still(format!("{name} is {state}{why}"));
+    let still = WaitState::Pending(format!("{name} is {state}{why}"));
     match state.as_str() {
         // The generation also changes if the instance is placed again before the move takes effect.
         "stopping" | "pending" => still,
         _ if shown.generation <= generation => still,
-        _ if node != to => Left::Never(format!("{to} won't do any more for {name}, which is on {node} now")),
-        "running" => Left::Nothing,
-        "stopped" | "failed" => Left::Never(format!("{name} is on {to}, and is {state} there{why}")),
+        _ if node != to => WaitState::Failed(format!("{to} won't do any more for {name}, which is on {node} now")),
+        "running" => WaitState::Done,
+        "stopped" | "failed" => WaitState::Failed(format!("{name} is on {to}, and is {state} there{why}")),
         _ => still,
     }
 }
@@ -99,23 +99,23 @@ mod tests {
 
     #[test]
     fn a_move_is_awaited_until_it_completes_or_fails() {
-        let left = |generation, node: &str, state: &str| {
+        let progress = |generation, node: &str, state: &str| {
             let (name, node, state) = ("web-0".to_owned(), node.to_owned(), state.to_owned());
             let shown = proto::Instance { name, node, state, generation, ..proto::Instance::default() };
             let status = proto::StatusReply { instances: vec![shown], ..proto::StatusReply::default() };
-            match left_to_move("web-0", "beta", 3, &status) {
-                Left::Nothing => "done".to_owned(),
-                Left::Still(text) => text,
-                Left::Never(why) => format!("never: {why}"),
+            match move_progress("web-0", "beta", 3, &status) {
+                WaitState::Done => "done".to_owned(),
+                WaitState::Pending(text) => text,
+                WaitState::Failed(why) => format!("never: {why}"),
             }
         };
-        assert_eq!(left(3, "alpha", "stopping"), "web-0 is stopping");
-        assert_eq!(left(4, "alpha", "stopping"), "web-0 is stopping", "it was placed anew before it was stopped");
-        assert_eq!(left(3, "", "pending"), "web-0 is pending");
-        assert_eq!(left(4, "beta", "starting"), "web-0 is starting");
-        assert_eq!(left(4, "beta", "running"), "done");
-        assert_eq!(left(4, "gamma", "starting"), "never: beta won't do any more for web-0, which is on gamma now");
-        assert_eq!(left(3, "", "stopped"), "never: web-0 is not to run any more");
-        assert_eq!(left(4, "beta", "failed"), "never: web-0 is on beta, and is failed there");
+        assert_eq!(progress(3, "alpha", "stopping"), "web-0 is stopping");
+        assert_eq!(progress(4, "alpha", "stopping"), "web-0 is stopping", "it was placed anew before it was stopped");
+        assert_eq!(progress(3, "", "pending"), "web-0 is pending");
+        assert_eq!(progress(4, "beta", "starting"), "web-0 is starting");
+        assert_eq!(progress(4, "beta", "running"), "done");
+        assert_eq!(progress(4, "gamma", "starting"), "never: beta won't do any more for web-0, which is on gamma now");
+        assert_eq!(progress(3, "", "stopped"), "never: web-0 is not to run any more");
+        assert_eq!(progress(4, "beta", "failed"), "never: web-0 is on beta, and is failed there");
     }
 }

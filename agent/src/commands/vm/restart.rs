@@ -6,50 +6,52 @@ use std::time::Duration;
 use blixard_proto::api as proto;
 use clap::Args;
 
-use super::migrate::left_to_move;
+use super::migrate::move_progress;
 use crate::client::lookup::find;
 use crate::client::wait::watch;
 use crate::client::{Client, connect};
-use crate::error::{AskError, Asked};
-use crate::options::Changing;
+use crate::error::{CliError, CliResult};
+use crate::options::WriteOptions;
 
 /// How long an instance must run before the next is restarted. systemd considers a hypervisor started before the guest
 /// has booted.
-const BETWEEN: Duration = Duration::from_secs(30);
+const RESTART_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Args, Debug)]
 pub struct RestartArgs {
     /// Name of a VM, or of one instance of it, such as web-0
     name: String,
     #[command(flatten)]
-    changing: Changing,
+    changing: WriteOptions,
 }
 
-pub async fn restart(args: &RestartArgs) -> Asked {
-    let mut client = connect(args.changing.path()).await.map_err(AskError::Connect)?;
+pub async fn restart(args: &RestartArgs) -> CliResult {
+    let mut client = connect(args.changing.path()).await.map_err(CliError::Connect)?;
     let named = find(&mut client, &args.name, proto::Freshness::Linearizable).await?;
     if let Some(stopped) = named.iter().find(|instance| instance.state == "stopped" && instance.node.is_empty()) {
-        return Err(AskError::Overtaken(format!(
+        return Err(CliError::Aborted(format!(
             "{} is stopped: `blixard vm start {}` starts it",
             stopped.name, stopped.vm
         )));
     }
     for (place, proto::Instance { name: instance, .. }) in named.iter().enumerate() {
         if place > 0 {
-            args.changing.answer.tell(&format!("{instance} is next, in {} s\n", BETWEEN.as_secs()))?;
-            tokio::time::sleep(BETWEEN).await;
+            args.changing
+                .answer
+                .print_progress(&format!("{instance} is next, in {} s\n", RESTART_INTERVAL.as_secs()))?;
+            tokio::time::sleep(RESTART_INTERVAL).await;
         }
         restart_one(client.clone(), args, instance).await?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn restart_one(mut client: Client, args: &RestartArgs, instance: &str) -> Asked {
+async fn restart_one(mut client: Client, args: &RestartArgs, instance: &str) -> CliResult {
     let request = proto::RestartInstanceRequest { instance: instance.to_owned() };
-    let generation = client.restart_instance(request).await.map_err(AskError::Refused)?.into_inner().generation;
-    let left = |status: &proto::StatusReply| {
+    let generation = client.restart_instance(request).await.map_err(CliError::Rpc)?.into_inner().generation;
+    let progress = |status: &proto::StatusReply| {
         let node = status.instances.iter().find(|shown| shown.name == instance).map(|shown| shown.node.clone());
-        left_to_move(instance, &node.unwrap_or_default(), generation, status)
+        move_progress(instance, &node.unwrap_or_default(), generation, status)
     };
-    watch(left, client, args.changing.path(), args.changing.answer, |_| format!("{instance} runs again")).await
+    watch(progress, client, args.changing.path(), args.changing.answer, |_| format!("{instance} runs again")).await
 }

@@ -12,10 +12,10 @@ use blixard_host::volumes::adopt::{AdoptError, change_unit, systemctl};
 use blixard_host::volumes::staging::stage_images;
 use clap::Args;
 
-use super::import::check;
-use super::{is_told, said};
-use crate::error::{AskError, Asked};
-use crate::options::Changing;
+use super::import::ensure_unused;
+use super::{progress_reporter, wait_until_reported};
+use crate::error::{CliError, CliResult};
+use crate::options::WriteOptions;
 
 #[derive(Args, Debug)]
 pub struct AdoptArgs {
@@ -34,56 +34,62 @@ pub struct AdoptArgs {
     #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
     config: PathBuf,
     #[command(flatten)]
-    changing: Changing,
+    changing: WriteOptions,
 }
 
-pub async fn adopt(args: &AdoptArgs) -> Asked {
+pub async fn adopt(args: &AdoptArgs) -> CliResult {
     let AdoptArgs { vm: old, name, yes, from, config, changing } = args;
-    let config = Config::load(config).map_err(AskError::Config)?;
-    let source = Source::read(from, old).map_err(AskError::Adopt)?;
-    let vm = name.clone().map_or_else(|| old.in_cluster(), Ok).map_err(AskError::Adopt)?;
+    let config = Config::load(config).map_err(CliError::Config)?;
+    let source = Source::read(from, old).map_err(CliError::Adopt)?;
+    let vm = name.clone().map_or_else(|| old.in_cluster(), Ok).map_err(CliError::Adopt)?;
     let instance = InstanceId { vm: vm.clone(), replica: 0 };
-    check(changing, &instance, config.name().as_str()).await?;
+    ensure_unused(changing, &instance, config.name().as_str()).await?;
     let declaration = declaration(&source, &vm, config.name());
     if !yes {
         let to = VolumeDir::new(&config.node.data_dir).path(&instance.to_string());
-        return changing.answer.say(&plan(&source, name.as_ref(), &to, &declaration));
+        return changing.answer.print_message(&plan(&source, name.as_ref(), &to, &declaration));
     }
     let unit = source.unit();
-    let was_active = systemctl("is-active", &unit).map_err(AskError::Adopt)?;
-    change_unit("stop", &unit).map_err(AskError::Adopt)?;
+    let was_active = systemctl("is-active", &unit).map_err(CliError::Adopt)?;
+    change_unit("stop", &unit).map_err(CliError::Adopt)?;
     let adopted = copy_images(args, &config, &instance).await;
     if adopted.is_err() && was_active {
-        changing.answer.tell(&format!("{unit} is started again\n"))?;
-        change_unit("start", &unit).map_err(AskError::Adopt)?;
+        changing.answer.print_progress(&format!("{unit} is started again\n"))?;
+        change_unit("start", &unit).map_err(CliError::Adopt)?;
     }
     let copied = match adopted?.as_slice() {
         [] => "it has no images to copy".to_owned(),
         images => format!("its volumes are copied ({})", images.join(", ").escape_debug()),
     };
     let (old, declaration) = (old.as_str(), declaration.trim_end());
-    changing
-        .answer
-        .say(&format!("{old} has stopped, and {copied}. Declare it now, and switch this host:\n\n{declaration}"))
+    changing.answer.print_message(&format!(
+        "{old} has stopped, and {copied}. Declare it now, and switch this host:\n\n{declaration}"
+    ))
 }
 
 /// Copies the images of the stopped VM and waits until they are reported to the cluster. Returns their names.
-async fn copy_images(args: &AdoptArgs, config: &Config, instance: &InstanceId) -> Result<Vec<String>, AskError> {
+async fn copy_images(args: &AdoptArgs, config: &Config, instance: &InstanceId) -> Result<Vec<String>, CliError> {
     // Read the directory again, because it could change while the VM was running.
-    let source = Source::read(&args.from, &args.vm).map_err(AskError::Adopt)?;
+    let source = Source::read(&args.from, &args.vm).map_err(CliError::Adopt)?;
     if source.images.is_empty() {
         return Ok(Vec::new());
     }
     let (volumes, changing) = (VolumeDir::new(&config.node.data_dir), &args.changing);
-    let gathered =
-        stage_images(&volumes, &config.vm_account(), instance, &source.directory, source.images.keys(), said);
-    let gathered = gathered.map_err(|error| AskError::Adopt(AdoptError::Staging(error)))?;
+    let staged = stage_images(
+        &volumes,
+        &config.vm_account(),
+        instance,
+        &source.directory,
+        source.images.keys(),
+        progress_reporter,
+    );
+    let staged = staged.map_err(|error| CliError::Adopt(AdoptError::Staging(error)))?;
     // The VM may have been declared in the meantime.
-    check(changing, instance, config.name().as_str()).await?;
-    let replaced = volumes.replace(&instance.to_string(), &gathered);
-    replaced.map_err(|error| AskError::Adopt(AdoptError::Volumes(error)))?;
-    let is_told = is_told(changing, instance, config.name()).await?;
-    is_told.then(|| source.images.into_keys().collect()).ok_or(AskError::Adopt(AdoptError::NotReported))
+    ensure_unused(changing, instance, config.name().as_str()).await?;
+    let replaced = volumes.replace(&instance.to_string(), &staged);
+    replaced.map_err(|error| CliError::Adopt(AdoptError::Volumes(error)))?;
+    let is_reported = wait_until_reported(changing, instance, config.name()).await?;
+    is_reported.then(|| source.images.into_keys().collect()).ok_or(CliError::Adopt(AdoptError::NotReported))
 }
 
 fn plan(source: &Source, name: Option<&VmName>, to: &Path, declaration: &str) -> String {

@@ -15,9 +15,9 @@ use blixard_host::volumes::backup::Backup;
 use blixard_proto::api as proto;
 use clap::Args;
 
-use super::{of_host, said};
-use crate::error::{AskError, Asked};
-use crate::options::Changing;
+use super::{local_instances, progress_reporter};
+use crate::error::{CliError, CliResult};
+use crate::options::WriteOptions;
 use crate::values::duration;
 
 #[derive(Args, Debug)]
@@ -37,14 +37,14 @@ pub struct BackupArgs {
     #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
     config: PathBuf,
     #[command(flatten)]
-    changing: Changing,
+    changing: WriteOptions,
 }
 
-pub async fn back_up(args: BackupArgs) -> Asked {
-    let config = Config::load(&args.config).map_err(AskError::Config)?;
+pub async fn back_up(args: BackupArgs) -> CliResult {
+    let config = Config::load(&args.config).map_err(CliError::Config)?;
     let answer = args.changing.answer;
     // Use a stale read, so that backups also work without a quorum.
-    let instances = of_host(&args.changing, config.name(), &args.names, proto::Freshness::Stale).await?;
+    let instances = local_instances(&args.changing, config.name(), &args.names, proto::Freshness::Stale).await?;
     let host = Arc::new(Backup {
         volumes: VolumeDir::new(&config.node.data_dir),
         run_dir: RunDir::new(&config.node.run_dir),
@@ -52,14 +52,14 @@ pub async fn back_up(args: BackupArgs) -> Asked {
         to: args.to,
         keep: args.keep,
         next_within: args.next_within,
-        progress: said,
+        progress: progress_reporter,
         cancelled: AtomicBool::new(false),
     });
     let (mut made, mut failed) = (Vec::new(), BTreeMap::new());
     for instance in instances {
         match host.run(&instance).await {
             Ok(path) => {
-                answer.tell(&format!("{instance} is backed up in {}\n", path.display()))?;
+                answer.print_progress(&format!("{instance} is backed up in {}\n", path.display()))?;
                 made.push(path);
             }
             // Continue with the other instances.
@@ -71,7 +71,7 @@ pub async fn back_up(args: BackupArgs) -> Asked {
         }
     }
     let sentence = format!("{} of {} instances are backed up", made.len(), made.len() + failed.len());
-    let is_whole = failed.is_empty();
-    answer.give(&sentence, || serde_json::json!({ "backups": made, "failed": failed }))?;
-    Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let is_complete = failed.is_empty();
+    answer.print_result(&sentence, || serde_json::json!({ "backups": made, "failed": failed }))?;
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

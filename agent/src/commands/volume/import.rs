@@ -10,10 +10,10 @@ use blixard_host::volumes::import::{ImportError, copy_disk, persist};
 use blixard_proto::api as proto;
 use clap::Args;
 
-use super::{is_told, known, said};
+use super::{progress_reporter, volumes_of, wait_until_reported};
 use crate::client::connect;
-use crate::error::{AskError, Asked};
-use crate::options::Changing;
+use crate::error::{CliError, CliResult};
+use crate::options::WriteOptions;
 
 #[derive(Args, Debug)]
 pub struct ImportArgs {
@@ -34,45 +34,46 @@ pub struct ImportArgs {
     #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
     config: PathBuf,
     #[command(flatten)]
-    changing: Changing,
+    changing: WriteOptions,
 }
 
-pub async fn import(args: &ImportArgs) -> Asked {
+pub async fn import(args: &ImportArgs) -> CliResult {
     let ImportArgs { vm, source, image, partition, replica, config, changing } = args;
     let instance = InstanceId { vm: vm.clone(), replica: *replica };
-    let config = Config::load(config).map_err(AskError::Config)?;
+    let config = Config::load(config).map_err(CliError::Config)?;
     let own = config.name().to_string();
-    check(changing, &instance, &own).await?;
+    ensure_unused(changing, &instance, &own).await?;
     let volumes = VolumeDir::new(&config.node.data_dir);
     let target = volumes.path(&instance.to_string()).join(image);
     let ids = AccountIds::lookup(&config.vm_account(), None)
-        .map_err(|error| AskError::Import(ImportError::Account(error)))?;
-    let (copied, bytes) = copy_disk(source, *partition, image, &target, &ids, said).map_err(AskError::Import)?;
+        .map_err(|error| CliError::Import(ImportError::Account(error)))?;
+    let (copied, bytes) =
+        copy_disk(source, *partition, image, &target, &ids, progress_reporter).map_err(CliError::Import)?;
     // The VM may have been declared in the meantime, and may be running or expect its volumes elsewhere.
-    check(changing, &instance, &own).await?;
-    persist(&copied, &target, &ids).map_err(AskError::Import)?;
-    if !is_told(changing, &instance, config.name()).await? {
-        return Err(AskError::Import(ImportError::NotReported(target)));
+    ensure_unused(changing, &instance, &own).await?;
+    persist(&copied, &target, &ids).map_err(CliError::Import)?;
+    if !wait_until_reported(changing, &instance, config.name()).await? {
+        return Err(CliError::Import(ImportError::NotReported(target)));
     }
-    check(changing, &instance, &own).await?;
+    ensure_unused(changing, &instance, &own).await?;
     let size = bytes.div_ceil(1 << 20);
     changing
         .answer
-        .say(&format!("{instance} has {image} of {size} MiB on {own}: declare {vm} now, and it starts there"))
+        .print_message(&format!("{instance} has {image} of {size} MiB on {own}: declare {vm} now, and it starts there"))
 }
 
 /// Checks that an instance has never run and has no volumes on another host.
-pub async fn check(changing: &Changing, instance: &InstanceId, own: &str) -> Result<(), AskError> {
-    let taken = |node: String| Err(AskError::Import(ImportError::Taken { instance: instance.to_string(), node }));
+pub async fn ensure_unused(changing: &WriteOptions, instance: &InstanceId, own: &str) -> Result<(), CliError> {
+    let taken = |node: String| Err(CliError::Import(ImportError::Taken { instance: instance.to_string(), node }));
     let is_other = |volumes: &proto::Volumes| volumes.node != own || volumes.state != "kept";
-    if let Some(other) = known(changing, instance).await?.into_iter().find(is_other) {
+    if let Some(other) = volumes_of(changing, instance).await?.into_iter().find(is_other) {
         return taken(other.node);
     }
-    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
     let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
-    let status = client.status(request).await.map_err(AskError::Refused)?.into_inner();
+    let status = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
     if status.cluster.is_some_and(|cluster| cluster.feature_level < 2) {
-        return Err(AskError::Import(ImportError::FeatureLevelTooLow));
+        return Err(CliError::Import(ImportError::FeatureLevelTooLow));
     }
     let name = instance.to_string();
     match status.instances.into_iter().find(|shown| shown.name == name && !shown.node.is_empty()) {

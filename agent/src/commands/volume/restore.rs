@@ -12,13 +12,13 @@ use blixard_host::volumes::restore::{Restore, RestoreError, choose};
 use blixard_proto::api as proto;
 use clap::Args;
 
-use super::{LOOK_AGAIN, is_told, of_host, said};
+use super::{POLL_INTERVAL, local_instances, progress_reporter, wait_until_reported};
 use crate::client::connect;
-use crate::error::{AskError, Asked, NotHere};
-use crate::options::Changing;
+use crate::error::{CliError, CliResult, NotLocal};
+use crate::options::WriteOptions;
 
 /// Timeout for an instance that is stopping.
-const MAX_STOP: Duration = Duration::from_secs(300);
+const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Args, Debug)]
 pub struct RestoreArgs {
@@ -34,39 +34,44 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
     config: PathBuf,
     #[command(flatten)]
-    changing: Changing,
+    changing: WriteOptions,
 }
 
-pub async fn restore(args: &RestoreArgs) -> Asked {
+pub async fn restore(args: &RestoreArgs) -> CliResult {
     let RestoreArgs { name, from, at, config, changing } = args;
-    let config = Config::load(config).map_err(AskError::Config)?;
-    let instance = instance(changing, config.name(), name, from).await?;
-    check(changing, &instance).await?;
+    let config = Config::load(config).map_err(CliError::Config)?;
+    let instance = resolve_instance(changing, config.name(), name, from).await?;
+    ensure_stopped(changing, &instance).await?;
     let host = Restore {
         volumes: VolumeDir::new(&config.node.data_dir),
         owner: config.vm_account(),
-        progress: said,
+        progress: progress_reporter,
         instance: &instance,
     };
     let backups = Backups::new(from, &instance);
-    let backup = choose(&backups, from, &instance, at.as_ref()).map_err(AskError::Restore)?;
-    let restored = host.stage(&backups, &backup).map_err(AskError::Restore)?;
+    let backup = choose(&backups, from, &instance, at.as_ref()).map_err(CliError::Restore)?;
+    let restored = host.stage(&backups, &backup).map_err(CliError::Restore)?;
     // The instance may have been started in the meantime.
-    check(changing, &instance).await?;
+    ensure_stopped(changing, &instance).await?;
     let aside = host.volumes.replace(&instance.to_string(), &restored);
-    let aside = aside.map_err(|error| AskError::Restore(RestoreError::Volumes(error)))?;
-    if !is_told(changing, &instance, config.name()).await? {
-        return Err(AskError::Restore(RestoreError::NotReported { instance }));
+    let aside = aside.map_err(|error| CliError::Restore(RestoreError::Volumes(error)))?;
+    if !wait_until_reported(changing, &instance, config.name()).await? {
+        return Err(CliError::Restore(RestoreError::NotReported { instance }));
     }
     let before = aside
         .map_or(String::new(), |aside| format!("; the earlier ones are in {}", host.volumes.path(&aside).display()));
-    changing.answer.say(&format!("{instance} has the volumes of {backup}{before}"))
+    changing.answer.print_message(&format!("{instance} has the volumes of {backup}{before}"))
 }
 
 /// Resolves `name` to exactly one instance, whose volumes are on this host or on no host.
-async fn instance(changing: &Changing, own: &NodeName, name: &str, from: &Path) -> Result<InstanceId, AskError> {
-    let found = match of_host(changing, own, &[name.to_owned()], proto::Freshness::Linearizable).await {
-        Err(AskError::NotHere(NotHere::Nowhere { .. })) => {
+async fn resolve_instance(
+    changing: &WriteOptions,
+    own: &NodeName,
+    name: &str,
+    from: &Path,
+) -> Result<InstanceId, CliError> {
+    let found = match local_instances(changing, own, &[name.to_owned()], proto::Freshness::Linearizable).await {
+        Err(CliError::NotLocal(NotLocal::NotFound { .. })) => {
             let has_backups = |id: &InstanceId| Backups::new(from, id).names().is_ok_and(|names| !names.is_empty());
             let meant = [name.to_owned(), format!("{name}-0")].into_iter().filter_map(|name| name.parse().ok());
             meant.filter(has_backups).take(1).collect()
@@ -77,22 +82,22 @@ async fn instance(changing: &Changing, own: &NodeName, name: &str, from: &Path) 
         [instance] => Ok(instance.clone()),
         [] => {
             let (from, name) = (from.to_owned(), name.to_owned());
-            Err(AskError::Restore(RestoreError::NoBackup { from, name, known: Vec::new() }))
+            Err(CliError::Restore(RestoreError::NoBackup { from, name, known: Vec::new() }))
         }
         several => {
             let names: Vec<_> = several.iter().map(ToString::to_string).collect();
-            Err(AskError::WhichInstance { vm: name.to_owned(), names: names.join(", ") })
+            Err(CliError::AmbiguousInstance { vm: name.to_owned(), names: names.join(", ") })
         }
     }
 }
 
 /// Checks that an instance is neither running nor about to run. Waits if it is stopping.
-async fn check(changing: &Changing, instance: &InstanceId) -> Result<(), AskError> {
-    let mut client = connect(changing.path()).await.map_err(AskError::Connect)?;
+async fn ensure_stopped(changing: &WriteOptions, instance: &InstanceId) -> Result<(), CliError> {
+    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
     let (name, begun) = (instance.to_string(), Instant::now());
     loop {
         let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
-        let status = client.status(request).await.map_err(AskError::Refused)?.into_inner();
+        let status = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
         let shown = status.instances.into_iter().find(|shown| shown.name == name);
         let state = match shown {
             Some(shown) if shown.state != "stopped" => shown.state,
@@ -100,9 +105,9 @@ async fn check(changing: &Changing, instance: &InstanceId) -> Result<(), AskErro
             _ if !processes_of(instance).is_empty() => "stopping".to_owned(),
             _ => return Ok(()),
         };
-        if state != "stopping" || begun.elapsed() > MAX_STOP {
-            return Err(AskError::Restore(RestoreError::Running { instance: instance.clone(), state }));
+        if state != "stopping" || begun.elapsed() > STOP_TIMEOUT {
+            return Err(CliError::Restore(RestoreError::Running { instance: instance.clone(), state }));
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

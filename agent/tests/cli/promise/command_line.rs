@@ -5,30 +5,32 @@ use blixard::cli::Cli;
 use blixard_host::inventory::system;
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
 
-use super::{GIVEN, Offer, is_demand, keep};
+use super::{Interface, REQUIRED, assert_compatible, is_constraint};
 
 #[test]
 fn released_command_lines_are_still_valid() {
     let mut command = Cli::command();
     command.build();
-    let mut offer = Offer::new();
-    add(&command, "blixard", &mut offer);
-    keep("command-line.txt", &offer);
+    let mut interface = Interface::new();
+    add(&command, "blixard", &mut interface);
+    assert_compatible("command-line.txt", &interface);
 }
 
-fn add(command: &Command, name: &str, offer: &mut Offer) {
-    offer.insert(name.to_owned(), vec!["command".to_owned()]);
+fn add(command: &Command, name: &str, interface: &mut Interface) {
+    interface.insert(name.to_owned(), vec!["command".to_owned()]);
     for argument in command.get_arguments().filter(|argument| argument.get_id() != "help") {
         let facts = facts(command, argument);
         for (position, spelling) in spellings(argument).iter().enumerate() {
             // Constraints apply to the first spelling only: an alias is not required separately.
-            let own = facts.iter().filter(|fact| position == 0 || !is_demand(fact));
-            offer.insert(format!("{name} {spelling}"), own.cloned().collect());
+            let own = facts.iter().filter(|fact| position == 0 || !is_constraint(fact));
+            interface.insert(format!("{name} {spelling}"), own.cloned().collect());
         }
     }
-    for verb in command.get_subcommands().filter(|verb| !verb.is_hide_set() && verb.get_name() != "help") {
-        for verb_name in verb.get_all_aliases().chain([verb.get_name()]) {
-            add(verb, &format!("{name} {verb_name}"), offer);
+    for subcommand in
+        command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set() && subcommand.get_name() != "help")
+    {
+        for subcommand_name in subcommand.get_all_aliases().chain([subcommand.get_name()]) {
+            add(subcommand, &format!("{name} {subcommand_name}"), interface);
         }
     }
 }
@@ -54,8 +56,8 @@ fn facts(command: &Command, argument: &Arg) -> Vec<String> {
     let defaults =
         argument.get_default_values().iter().map(|value| value.to_string_lossy().replace(&system(), "SYSTEM"));
     facts.extend(defaults.map(|value| format!("default {value}")));
-    let demands = [(argument.is_required_set(), GIVEN), (argument.is_last_set(), "must be behind --")];
-    facts.extend(demands.into_iter().filter(|(is_so, _)| *is_so).map(|(_, demand)| demand.to_owned()));
+    let constraints = [(argument.is_required_set(), REQUIRED), (argument.is_last_set(), "must be behind --")];
+    facts.extend(constraints.into_iter().filter(|(is_so, _)| *is_so).map(|(_, demand)| demand.to_owned()));
     [facts, conflicts(command, argument)].concat()
 }
 

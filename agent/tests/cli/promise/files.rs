@@ -10,14 +10,14 @@ use blixard_daemon::config::{Config, ConfigError};
 use serde_json::Value;
 
 use super::super::write;
-use super::{fail, is_release, released};
+use super::{assert_no_breaking_changes, is_release, released};
 
 /// Parses a file's text and returns the `Debug` form of the result, or the error for a rejected key or value.
-type Read = fn(&str) -> Result<String, String>;
+type Parser = fn(&str) -> Result<String, String>;
 
 #[test]
 fn released_config_keys_keep_their_meaning() {
-    keep_reading("config.txt", "", |text| {
+    assert_still_parses("config.txt", "", |text| {
         let dir = tempfile::tempdir().unwrap();
         match Config::load(Path::new(&write(dir.path(), "config.toml", text))) {
             Ok(config) => Ok(format!("{config:#?}")),
@@ -30,14 +30,14 @@ fn released_config_keys_keep_their_meaning() {
 
 #[test]
 fn released_manifest_keys_keep_their_meaning() {
-    keep_reading("manifest.txt", "version = 1", |text| {
+    assert_still_parses("manifest.txt", "version = 1", |text| {
         let json: Value = toml::from_str(text).map_err(|error| error.to_string())?;
         let manifest = Manifest::parse(json.to_string().as_bytes());
         manifest.map(|manifest| format!("{manifest:#?}")).map_err(|error| error.to_string())
     });
 }
 
-fn keep_reading(file: &str, first: &str, read: Read) {
+fn assert_still_parses(file: &str, first: &str, read: Parser) {
     let lines = released(file);
     let key = |line: &str| line.split(" = ").next().map(str::to_owned);
     let with = |line: &str| {
@@ -53,13 +53,13 @@ fn keep_reading(file: &str, first: &str, read: Read) {
         Ok(read) if line.ends_with("# default") && read != without => Some(format!("`{line}` of a release is another")),
         Ok(_) => None,
     });
-    fail(file, &broken.collect::<Vec<_>>());
+    assert_no_breaking_changes(file, &broken.collect::<Vec<_>>());
 
-    let mut promised = Vec::new();
-    lines.lines().for_each(|line| flatten("", &toml::from_str(line).unwrap(), &mut promised));
+    let mut released_keys = Vec::new();
+    lines.lines().for_each(|line| flatten("", &toml::from_str(line).unwrap(), &mut released_keys));
     let mut known = Vec::new();
-    find(&|line| read(&format!("{first}\n{line}")).err().unwrap_or_default(), "", &mut known);
-    let is_new = |key: &&String| !promised.iter().any(|line| line.starts_with(*key));
+    discover_keys(&|line| read(&format!("{first}\n{line}")).err().unwrap_or_default(), "", &mut known);
+    let is_new = |key: &&String| !released_keys.iter().any(|line| line.starts_with(*key));
     let fresh: Vec<_> = known.iter().filter(is_new).map(String::as_str).collect();
     assert!(fresh.len() < known.len(), "a refusal doesn't name the keys any more: {known:?}");
     assert!(fresh.is_empty() || !is_release(), "{file} wants a line for each of these:\n  {}\n", fresh.join("\n  "));
@@ -76,10 +76,11 @@ fn flatten(name: &str, value: &Value, lines: &mut Vec<String>) {
 }
 
 /// Collects all keys under `below`, and each value of enum keys, from the "expected …" lists in parse errors.
-fn find(refusal: &dyn Fn(&str) -> String, below: &str, known: &mut Vec<String>) {
+fn discover_keys(parse_error: &dyn Fn(&str) -> String, below: &str, known: &mut Vec<String>) {
     let named = |line: String, what: &str| -> Vec<String> {
-        let refusal = refusal(&line);
-        let names = refusal.split_once(&format!("unknown {what} `wrong`, expected ")).map_or("", |(_, names)| names);
+        let parse_error = parse_error(&line);
+        let names =
+            parse_error.split_once(&format!("unknown {what} `wrong`, expected ")).map_or("", |(_, names)| names);
         names.lines().next().unwrap_or_default().split('`').skip(1).step_by(2).map(str::to_owned).collect()
     };
     // A map accepts any name, so also look for keys under a sample entry.
@@ -88,7 +89,7 @@ fn find(refusal: &dyn Fn(&str) -> String, below: &str, known: &mut Vec<String>) 
         .map(|below| named(format!("{below}wrong = 1"), "field").into_iter().map(|key| below.clone() + &key).collect());
     for key in keys.into_iter().find(|keys: &Vec<_>| !keys.is_empty()).unwrap_or_default() {
         let count = known.len();
-        find(refusal, &format!("{key}."), known);
+        discover_keys(parse_error, &format!("{key}."), known);
         known.extend(named(format!("{key} = \"wrong\""), "variant").iter().map(|value| format!("{key} = \"{value}\"")));
         if known.len() == count {
             known.push(format!("{key} ="));

@@ -6,10 +6,10 @@ use std::process::Command;
 
 use serde::Deserialize;
 
-use super::{Offer, is_release, keep};
+use super::{Interface, assert_compatible, is_release};
 
 #[derive(Deserialize)]
-struct Thing {
+struct InterfaceItem {
     name: String,
     facts: Vec<String>,
 }
@@ -28,6 +28,6 @@ fn released_module_options_and_flake_outputs_are_compatible() {
         output => output.unwrap(),
     };
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let things: Vec<Thing> = serde_json::from_slice(&output.stdout).unwrap();
-    keep("module.txt", &things.into_iter().map(|thing| (thing.name, thing.facts)).collect::<Offer>());
+    let items: Vec<InterfaceItem> = serde_json::from_slice(&output.stdout).unwrap();
+    assert_compatible("module.txt", &items.into_iter().map(|item| (item.name, item.facts)).collect::<Interface>());
 }

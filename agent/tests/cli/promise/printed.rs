@@ -14,12 +14,12 @@ use protox::prost_reflect::{DynamicMessage, Kind, MapKey, MessageDescriptor, Val
 use serde_json::Value;
 use tokio::net::UnixListener;
 
-use super::super::{blixard, run, told, write};
+use super::super::{blixard, decode_output, run, write};
 use super::protocols::protocols;
-use super::{Offer, fail, keep};
+use super::{Interface, assert_compatible, assert_no_breaking_changes};
 
 /// The only source file that defines the names of the event kinds.
-const HAPPENING: &str = include_str!("../../../core/src/state/events/kind.rs");
+const EVENT_KIND_SOURCE: &str = include_str!("../../../core/src/state/events/kind.rs");
 
 /// Commands that print JSON, with their arguments. `vm stop` represents those that print only a message.
 const JSON: &[(&str, &[&str])] = &[
@@ -47,72 +47,75 @@ const JSON: &[(&str, &[&str])] = &[
 /// The commands in `json.txt`: the tidy test checks that docs/formats.md has a row for each of their fields.
 const BY_FIELD: [&str; 4] = ["events", "status", "task ls", "vm show"];
 /// Commands that print JSON only if the agent's response is not empty.
-const JSON_OF_ONE: &[(&str, &[&str])] = &[("cluster authority", &[]), ("top", &[])];
+const JSON_IF_NONEMPTY: &[(&str, &[&str])] = &[("cluster authority", &[]), ("top", &[])];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn released_json_output_is_compatible() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut fields, mut failed) = (Offer::new(), Vec::new());
+    let (mut fields, mut failed) = (Interface::new(), Vec::new());
     let manifest = write(dir.path(), "manifest.json", r#"{ "version": 1, "vms": {} }"#);
-    for (socket, name) in stand_ins(dir.path()).iter().zip(["<name>", ""]) {
-        for (verb, arguments) in JSON.iter().chain(JSON_OF_ONE.iter().filter(|_| !name.is_empty())) {
+    for (socket, name) in start_mock_agents(dir.path()).iter().zip(["<name>", ""]) {
+        for (subcommand, arguments) in JSON.iter().chain(JSON_IF_NONEMPTY.iter().filter(|_| !name.is_empty())) {
             let filled = arguments.iter().map(|argument| match *argument {
                 "NAME" => name,
                 "MANIFEST" => &manifest,
                 argument => argument,
             });
             let mut command = blixard();
-            command.args(verb.split(' ')).args(["--json", "--socket", socket]).args(filled).current_dir(&dir);
-            let (_, out, err) = told(&command.output().unwrap());
+            command.args(subcommand.split(' ')).args(["--json", "--socket", socket]).args(filled).current_dir(&dir);
+            let (_, out, err) = decode_output(&command.output().unwrap());
             match out.lines().next() {
-                Some(first) => add(verb, &serde_json::from_str(first).unwrap(), &mut fields),
-                None => failed.push(format!("`{verb}` prints nothing for {name:?}: {err}")),
+                Some(first) => add(subcommand, &serde_json::from_str(first).unwrap(), &mut fields),
+                None => failed.push(format!("`{subcommand}` prints nothing for {name:?}: {err}")),
             }
         }
     }
-    fail("json.txt", &failed);
-    let texts = HAPPENING.lines().filter_map(|line| line.split_once("=> \"")?.1.strip_suffix("\","));
+    assert_no_breaking_changes("json.txt", &failed);
+    let texts = EVENT_KIND_SOURCE.lines().filter_map(|line| line.split_once("=> \"")?.1.strip_suffix("\","));
     let kinds = texts.filter(|text| !text.contains(' ')).map(|kind| format!("events.kind.{kind}"));
     fields.extend(kinds.map(|kind| (kind, vec!["word".to_owned()])));
     let (by_field, others) =
         fields.into_iter().partition(|(name, _)| BY_FIELD.contains(&name.split('.').next().unwrap()));
-    keep("json.txt", &by_field);
-    keep("json-others.txt", &others);
+    assert_compatible("json.txt", &by_field);
+    assert_compatible("json-others.txt", &others);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn released_exit_statuses_keep_their_meaning() {
     let dir = tempfile::tempdir().unwrap();
-    let [troubled, well] = stand_ins(dir.path());
+    let [unhealthy, healthy] = start_mock_agents(dir.path());
     let wrong = write(dir.path(), "config.toml", "");
-    let end = |arguments: &[&str]| run(arguments).0;
-    let ends = [
-        ("blixard agent, its configuration is wrong", end(&["agent", "--config", &wrong])),
+    let exit_status = |arguments: &[&str]| run(arguments).0;
+    let statuses = [
+        ("blixard agent, its configuration is wrong", exit_status(&["agent", "--config", &wrong])),
         ("blixard agent, its disk is full or broken", blixard_daemon::agent::EXIT_DISK.into()),
-        ("blixard check-manifest, the file is wrong", end(&["check-manifest", &wrong])),
-        ("blixard check-config, the file is wrong", end(&["check-config", &wrong])),
-        ("blixard doctor, no agent answers", end(&["doctor", "--socket", "/nowhere"])),
-        ("blixard vm show, the VM is unknown", end(&["vm", "show", "nobody", "--socket", &well])),
-        ("blixard vm stop, it is accepted", end(&["vm", "stop", "web", "--socket", &well])),
-        ("blixard vm stop, the command line is wrong", end(&["vm", "stop", "--wrong"])),
-        ("blixard status, all is well", end(&["status", "--socket", &well])),
-        ("blixard status, no agent answers", end(&["status", "--socket", "/nowhere"])),
-        ("blixard status, something isn't well", end(&["status", "--socket", &troubled])),
+        ("blixard check-manifest, the file is wrong", exit_status(&["check-manifest", &wrong])),
+        ("blixard check-config, the file is wrong", exit_status(&["check-config", &wrong])),
+        ("blixard doctor, no agent answers", exit_status(&["doctor", "--socket", "/nowhere"])),
+        ("blixard vm show, the VM is unknown", exit_status(&["vm", "show", "nobody", "--socket", &healthy])),
+        ("blixard vm stop, it is accepted", exit_status(&["vm", "stop", "web", "--socket", &healthy])),
+        ("blixard vm stop, the command line is wrong", exit_status(&["vm", "stop", "--wrong"])),
+        ("blixard status, all is well", exit_status(&["status", "--socket", &healthy])),
+        ("blixard status, no agent answers", exit_status(&["status", "--socket", "/nowhere"])),
+        ("blixard status, something isn't well", exit_status(&["status", "--socket", &unhealthy])),
     ];
-    keep("exit-status.txt", &ends.map(|(when, status)| (when.to_owned(), vec![status.to_string()])).into());
+    assert_compatible(
+        "exit-status.txt",
+        &statuses.map(|(when, status)| (when.to_owned(), vec![status.to_string()])).into(),
+    );
 }
 
 /// Starts two mock agents and returns their sockets. The first sets every response field, the second a minimum.
-fn stand_ins(dir: &Path) -> [String; 2] {
+fn start_mock_agents(dir: &Path) -> [String; 2] {
     [true, false].map(|is_full| {
         let path = dir.join(format!("{is_full}.sock"));
-        tokio::spawn(answer(UnixListener::bind(&path).unwrap(), is_full));
+        tokio::spawn(serve_samples(UnixListener::bind(&path).unwrap(), is_full));
         path.display().to_string()
     })
 }
 
 /// Records the JSON type of `value` and of every nested value.
-fn add(name: &str, value: &Value, offer: &mut Offer) {
+fn add(name: &str, value: &Value, interface: &mut Interface) {
     let kind = match value {
         Value::Null => "may be null",
         Value::Bool(_) => "bool",
@@ -120,31 +123,31 @@ fn add(name: &str, value: &Value, offer: &mut Offer) {
         Value::String(_) => "text",
         Value::Array(elements) => {
             for element in elements {
-                add(&format!("{name}.*"), element, offer);
+                add(&format!("{name}.*"), element, interface);
             }
             "list"
         }
         Value::Object(fields) => {
             for (field, value) in fields {
-                add(&format!("{name}.{field}"), value, offer);
+                add(&format!("{name}.{field}"), value, interface);
             }
             "object"
         }
     };
-    let kinds = offer.entry(name.to_owned()).or_default();
+    let kinds = interface.entry(name.to_owned()).or_default();
     if !kinds.iter().any(|known| known == kind) {
         kinds.push(kind.to_owned());
     }
 }
 
 /// Responds to every RPC with a sample message.
-async fn answer(listener: UnixListener, is_full: bool) {
+async fn serve_samples(listener: UnixListener, is_full: bool) {
     while let Ok((stream, _)) = listener.accept().await {
         let service = service_fn(move |request: http::Request<Incoming>| async move {
-            let asked = request.uri().path().trim_start_matches('/').replace('/', ".");
+            let rpc_name = request.uri().path().trim_start_matches('/').replace('/', ".");
             let protocols = protocols();
             let mut methods = protocols.services().flat_map(|service| service.methods().collect::<Vec<_>>());
-            let method = methods.find(|method| method.full_name() == asked).expect("it is in api.proto");
+            let method = methods.find(|method| method.full_name() == rpc_name).expect("it is in api.proto");
             let message = sample(&method.output(), is_full).encode_to_vec();
             // A gRPC message is prefixed with a compression flag and its length.
             let length = u32::try_from(message.len()).expect("it is short").to_be_bytes();

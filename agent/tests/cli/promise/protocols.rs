@@ -4,7 +4,7 @@ use std::path::Path;
 
 use protox::prost_reflect::{Cardinality, DescriptorPool, FieldDescriptor};
 
-use super::{Offer, keep};
+use super::{Interface, assert_compatible};
 
 pub fn protocols() -> DescriptorPool {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto");
@@ -17,24 +17,24 @@ pub fn protocols() -> DescriptorPool {
 #[test]
 fn released_protobuf_definitions_are_compatible() {
     let pool = protocols();
-    let mut offer = Offer::new();
+    let mut interface = Interface::new();
     for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
         let streamed = |is_stream| if is_stream { "stream of " } else { "" };
         let takes = format!("given {}{}", streamed(method.is_client_streaming()), method.input().full_name());
         let returns = format!("answered {}{}", streamed(method.is_server_streaming()), method.output().full_name());
-        offer.insert(method.full_name().to_owned(), vec![takes, returns]);
+        interface.insert(method.full_name().to_owned(), vec![takes, returns]);
     }
     for message in pool.all_messages() {
-        offer.insert(message.full_name().to_owned(), vec!["message".to_owned()]);
-        offer.extend(message.fields().map(|field| (field.full_name().to_owned(), facts(&field))));
+        interface.insert(message.full_name().to_owned(), vec!["message".to_owned()]);
+        interface.extend(message.fields().map(|field| (field.full_name().to_owned(), facts(&field))));
     }
     for value in pool.all_enums().flat_map(|of| of.values().collect::<Vec<_>>()) {
-        offer.insert(
+        interface.insert(
             format!("{}.{}", value.parent_enum().full_name(), value.name()),
             vec![format!("number {}", value.number())],
         );
     }
-    keep("protocols.txt", &offer);
+    assert_compatible("protocols.txt", &interface);
 }
 
 fn facts(field: &FieldDescriptor) -> Vec<String> {

@@ -13,8 +13,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
-use super::super::{blixard, told};
-use super::{Offer, keep, released};
+use super::super::{blixard, decode_output};
+use super::{Interface, assert_compatible, released};
 
 const FILE: &str = "routes.txt";
 /// One RPC represents the gRPC service, whose methods are listed in `protocols.txt`.
@@ -30,7 +30,7 @@ async fn released_routes_are_still_served() {
     let socket = host.dir.path().join("run/api.sock");
     let mut add_user = blixard();
     add_user.args(["user", "add", "ada", "--role", "admin", "--socket"]).arg(&socket).current_dir(&host.dir);
-    let (status, _, error) = told(&add_user.output().unwrap());
+    let (status, _, error) = decode_output(&add_user.output().unwrap());
     assert_eq!(status, 0, "{error}");
     let tls =
         TlsConnector::from(Arc::new(blixard_cluster::pki::user::client(&host.dir.path().join("ada.pem")).unwrap()));
@@ -38,28 +38,28 @@ async fn released_routes_are_still_served() {
     let connect =
         async |port| wait_for("the port", async || TcpStream::connect(port).await.map_err(|e| e.to_string())).await;
 
-    let mut offer = served("socket", UnixStream::connect(&socket).await.unwrap()).await;
-    offer.extend(served("web", tls.connect(name, connect(web).await).await.unwrap()).await);
-    offer.extend(served("metrics", connect(metrics).await).await);
-    keep(FILE, &offer);
+    let mut interface = served("socket", UnixStream::connect(&socket).await.unwrap()).await;
+    interface.extend(served("web", tls.connect(name, connect(web).await).await.unwrap()).await);
+    interface.extend(served("metrics", connect(metrics).await).await);
+    assert_compatible(FILE, &interface);
 }
 
 /// Returns the routes that a listener serves, with the methods from the `Allow` header of each 405 response.
-async fn served(listener: &str, stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Offer {
+async fn served(listener: &str, stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Interface {
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
     let (mut client, connection) = handshake.await.unwrap();
     tokio::spawn(connection);
-    let mut offer = Offer::new();
+    let mut interface = Interface::new();
     for path in paths() {
         let uri = format!("http://agent{}", path.replace(['{', '}'], ""));
         let request = Request::builder().method(Method::TRACE).uri(uri).body(Empty::<Bytes>::new()).unwrap();
         let response = client.send_request(request).await.unwrap();
         if response.status() == StatusCode::METHOD_NOT_ALLOWED {
             let methods = response.headers()[header::ALLOW].to_str().unwrap().split(',');
-            offer.insert(format!("{listener} {path}"), methods.map(str::to_owned).collect());
+            interface.insert(format!("{listener} {path}"), methods.map(str::to_owned).collect());
         }
     }
-    offer
+    interface
 }
 
 /// Returns the paths to probe: the released paths and those in the source, because a router cannot list its routes.
