@@ -13,6 +13,7 @@ use crate::Part;
 use crate::row::Row;
 use crate::servers::Servers;
 use crate::workers::Workers;
+use blixard_cluster::server::TICK;
 
 /// Settling time before the manifest is applied.
 const SETTLE: Duration = Duration::from_secs(10);
@@ -64,8 +65,8 @@ impl Part for Large {
         samples.add(Self::ALL, begun.elapsed().as_secs_f64() * 1e3);
         for (member, logged) in servers.members.iter().zip(logged) {
             let log = &log(member)[logged..];
-            samples.add(Self::LATE, most(log, "late_us="));
-            samples.add(Self::WORK, most(log, "work_us="));
+            samples.add(Self::LATE, most(log, "late_ticks=") * TICK.as_secs_f64() * 1e3);
+            samples.add(Self::WORK, most(log, "work_us=") / 1e3);
         }
         samples.add(Self::TERMS, (term(leader).await - before) as f64);
         drop(workers);
@@ -96,9 +97,9 @@ fn log(member: &Member) -> String {
     std::fs::read_to_string(member.log()).expect("it has a log")
 }
 
-/// Returns the maximum of `field` in the log messages about late ticks, in milliseconds.
+/// Returns the maximum of `field` in the log messages about late ticks.
 fn most(log: &str, field: &str) -> f64 {
     let late = log.lines().filter(|line| line.contains("raft's clock stood still"));
     let numbers = late.filter_map(|line| line.split(field).nth(1)?.split(' ').next()?.parse::<f64>().ok());
-    numbers.fold(0.0, f64::max) / 1e3
+    numbers.fold(0.0, f64::max)
 }
