@@ -14,8 +14,8 @@
 //!
 //! ```compile_fail,E0451
 //! # use blixard_core::driver::Durable;
-//! fn nothing_is_durable_but_by_a_write(number: u64) -> Durable {
-//!     Durable { number, ..todo!() }
+//! fn forge(first: u64) -> Durable {
+//!     Durable { first, ..todo!() }
 //! }
 //! ```
 
