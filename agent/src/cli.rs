@@ -79,7 +79,7 @@ Examples:
         #[arg(long)]
         watch: bool,
         #[command(flatten)]
-        reading: ReadOptions,
+        options: ReadOptions,
     },
     /// Say why a VM runs where it does, or why it doesn't run
     #[command(after_long_help = "\
@@ -90,7 +90,7 @@ Examples:
         /// Name of a VM, or of one instance of it, such as web-0
         vm: String,
         #[command(flatten)]
-        reading: ReadOptions,
+        options: ReadOptions,
     },
     /// List what has happened to VMs and hosts, and why
     ///
@@ -168,7 +168,7 @@ Examples:
         /// A manifest in JSON, as the NixOS module writes it
         file: PathBuf,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// Make the cluster run what a manifest declares
     ///
@@ -181,7 +181,7 @@ Examples:
         /// A manifest in JSON, as the NixOS module writes it
         file: PathBuf,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// List manifests, accept a held one, or roll back
     #[command(subcommand)]
@@ -228,7 +228,7 @@ Examples:
         /// A configuration in TOML, such as /etc/blixard/config.toml
         file: PathBuf,
         #[command(flatten)]
-        answer: OutputFormat,
+        output: OutputFormat,
     },
     /// Check a manifest file, and say where it is wrong
     #[command(after_long_help = "\
@@ -238,7 +238,7 @@ Examples:
         /// A manifest in JSON, as the NixOS module writes it
         file: PathBuf,
         #[command(flatten)]
-        answer: OutputFormat,
+        output: OutputFormat,
     },
     /// Run the agent of this host, as blixard.service does
     ///
@@ -301,8 +301,8 @@ pub fn run(cli: Cli) -> ExitCode {
         Command::Gate(args) => blixard_host::launcher::run(&args),
         Command::Fence(subcommand) => finish(fence::run(&subcommand)),
         Command::Restore(args) => finish(backup::restore(&args)),
-        Command::CheckConfig { file, answer } => finish(check::check_config(&file, answer)),
-        Command::CheckManifest { file, answer } => finish(check::check_manifest(&file, answer)),
+        Command::CheckConfig { file, output } => finish(check::check_config(&file, output)),
+        Command::CheckManifest { file, output } => finish(check::check_manifest(&file, output)),
         Command::Manual { directory } => finish(manual::write(&directory, &command())),
         subcommand => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -317,7 +317,7 @@ pub fn run(cli: Cli) -> ExitCode {
 
 async fn dispatch(subcommand: Command) -> Result<ExitCode, error::CliError> {
     match subcommand {
-        Command::Status { watch, reading } => status::status(&reading, watch).await,
+        Command::Status { watch, options } => status::status(&options, watch).await,
         Command::Backup(args) => backup::backup(&args).await,
         Command::Node(subcommand) => node::run(subcommand).await,
         Command::GoingDown(args) => shutdown_drain::run(&args).await,
@@ -326,9 +326,9 @@ async fn dispatch(subcommand: Command) -> Result<ExitCode, error::CliError> {
         Command::Cluster(subcommand) => cluster::run(&subcommand).await,
         Command::Vm(subcommand) => vm::run(subcommand).await,
         Command::Volume(subcommand) => volume::run(subcommand).await,
-        Command::Apply { file, changing } => manifest::apply(&changing, &file).await,
-        Command::Plan { file, changing } => manifest::plan(&changing, &file).await,
-        Command::Explain { vm, reading } => status::explain(&reading, &vm).await,
+        Command::Apply { file, options } => manifest::apply(&options, &file).await,
+        Command::Plan { file, options } => manifest::plan(&options, &file).await,
+        Command::Explain { vm, options } => status::explain(&options, &vm).await,
         Command::Events(args) => follow::run_until_stdout_closed(events::events(&args)).await,
         Command::Logs(args) => follow::run_until_stdout_closed(logs::logs(&args)).await,
         Command::Console(args) => follow::run_until_stdout_closed(console::console(&args)).await,

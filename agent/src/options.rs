@@ -31,7 +31,7 @@ pub struct OutputFormat {
 #[derive(Args, Debug, Clone)]
 pub struct ReadOptions {
     #[command(flatten)]
-    pub answer: OutputFormat,
+    pub output: OutputFormat,
     /// Take what this host's agent knows, without asking the other servers: it may be out of date
     #[arg(long)]
     pub stale: bool,
@@ -43,7 +43,7 @@ pub struct ReadOptions {
 #[derive(Args, Debug, Clone)]
 pub struct WriteOptions {
     #[command(flatten)]
-    pub answer: OutputFormat,
+    pub output: OutputFormat,
     #[command(flatten)]
     pub socket: Socket,
 }

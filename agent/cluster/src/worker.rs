@@ -195,7 +195,7 @@ impl Worker {
             }
             if has_leader {
                 wait_for_heartbeat_due(self.notifications.renewals.subscribe(), HEARTBEAT_INTERVAL, |leader| {
-                    self.set_leader_node(leader)
+                    self.set_leader_node(leader);
                 })
                 .await;
             } else {

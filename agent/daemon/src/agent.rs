@@ -58,7 +58,7 @@ mod watchdog;
 
 use data::Data;
 use machine::{MachineError, QuarantineReason};
-use role::Host;
+use role::HostContext;
 
 /// Exit status after a disk or data error: `EX_IOERR` from `sysexits.h`.
 pub const EXIT_DISK: u8 = 74;
@@ -315,7 +315,7 @@ where
         let _ = api_stopped.await;
     }));
     let watchdog = watchdog::start();
-    let mut host = Host { config, options, secrets, stage, api: service, connect, units: None, watchdog };
+    let mut host = HostContext { config, options, secrets, stage, api: service, connect, units: None, watchdog };
     let mut result = host.run(data, control).await;
     if let Err(AgentError::Node(NodeError::Removed { own, .. })) = &result {
         host.stop_all_units(*own, control).await;

@@ -23,7 +23,7 @@ use validation::Fault;
 #[serde(deny_unknown_fields)]
 pub struct Config {
     pub node: Node,
-    pub cluster: Cluster,
+    pub cluster: ClusterConfig,
     #[serde(default)]
     pub resources: ResourceOverrides,
     #[serde(default)]
@@ -66,7 +66,7 @@ pub struct Node {
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Cluster {
+pub struct ClusterConfig {
     servers: Spanned<Vec<Server>>,
     /// The cluster secret: at least 32 bytes known only to the cluster's hosts.
     #[serde(default, deserialize_with = "absolute_if_any")]

@@ -15,26 +15,26 @@ pub struct StatusReply {
     pub instances: ::prost::alloc::vec::Vec<Instance>,
     #[prost(message, repeated, tag = "4")]
     pub held: ::prost::alloc::vec::Vec<Held>,
-    /// One line each, about what a person should look at; empty when all is well.
+    /// Problems that need an operator's attention, one line each. Empty if the cluster is healthy.
     #[prost(string, repeated, tag = "5")]
     pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The VMs whose instances haven't all taken their newest declaration.
+    /// The VMs whose instances do not all run their newest declaration.
     #[prost(message, repeated, tag = "6")]
     pub rollouts: ::prost::alloc::vec::Vec<Rollout>,
-    /// Absent where no host is to reboot.
+    /// Absent if there is no rolling reboot.
     #[prost(message, optional, tag = "7")]
     pub reboots: ::core::option::Option<Reboots>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Reboots {
-    /// The node that is being emptied, or whose host reboots; empty between two.
+    /// The node that is being drained or rebooted. Empty between two nodes.
     #[prost(string, tag = "1")]
     pub now: ::prost::alloc::string::String,
-    /// The nodes whose turn is yet to come.
+    /// The nodes that have yet to reboot.
     #[prost(string, repeated, tag = "2")]
     pub left: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Why the next one doesn't have its turn yet, or why they have halted; empty while one is on its way.
+    /// Why the next node is waiting, or why the rolling reboot has halted. Empty while a node is in progress.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
     #[prost(bool, tag = "4")]
@@ -50,13 +50,13 @@ pub struct Rollout {
     pub state: ::prost::alloc::string::String,
     #[prost(uint32, tag = "3")]
     pub replicas: u32,
-    /// How many of them run as the rollout wants it, and are ready.
+    /// Number of replicas that run the rollout's target and are ready.
     #[prost(uint32, tag = "4")]
     pub ready: u32,
-    /// Unix time in milliseconds.
+    /// Start of the rollout, as Unix time in milliseconds.
     #[prost(uint64, tag = "5")]
     pub since: u64,
-    /// Why it has halted or goes back; empty where nothing is wrong.
+    /// Why the rollout has halted or is rolling back. Empty if there is no problem.
     #[prost(string, tag = "6")]
     pub reason: ::prost::alloc::string::String,
 }
@@ -65,7 +65,7 @@ pub struct Rollout {
 pub struct Cluster {
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
-    /// Name of the leader; empty when this node knows none.
+    /// Name of the leader. Empty if this node knows no leader.
     #[prost(string, tag = "2")]
     pub leader: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
@@ -76,55 +76,55 @@ pub struct Cluster {
     pub servers: u32,
     #[prost(uint64, tag = "6")]
     pub applied: u64,
-    /// Name of the node that answers.
+    /// Name of the responding node.
     #[prost(string, tag = "7")]
     pub answered_by: ::prost::alloc::string::String,
-    /// A quorum has confirmed that nothing newer was acknowledged before this was asked for.
+    /// Whether a quorum has confirmed that the status includes everything acknowledged before the request.
     #[prost(bool, tag = "8")]
     pub confirmed: bool,
-    /// The feature level, which decides what the servers do with each command; raised once every node's agent understands
-    /// the next one.
+    /// The feature level, which determines how servers apply each command. Raised once every node's agent supports the
+    /// next level.
     #[prost(uint64, tag = "9")]
     pub feature_level: u64,
-    /// Log entry after which the servers' states were last compared, and how many were equal to most others; 0 before.
+    /// Log index of the last consistency check, and how many servers matched the majority. 0 before the first check.
     #[prost(uint64, tag = "10")]
     pub checked_at: u64,
     #[prost(uint32, tag = "11")]
     pub checked_equal: u32,
-    /// How often the cluster has begun: 1, unless it was recovered or restored.
+    /// The cluster epoch. Starts at 1 and increases with each recovery or restore.
     #[prost(uint64, tag = "12")]
     pub epoch: u64,
-    /// recovered or restored; empty in the first epoch.
+    /// recovered or restored. Empty in the first epoch.
     #[prost(string, tag = "13")]
     pub renewal: ::prost::alloc::string::String,
-    /// Unix time in milliseconds since when it is in a later one.
+    /// Time of the last recovery or restore, as Unix time in milliseconds.
     #[prost(uint64, tag = "14")]
     pub renewed_at: u64,
-    /// The cluster and its authority, by which a host with a key of its own knows the cluster: CLUSTER:KEY, the hash of
-    /// the authority's key.
+    /// The trust anchor by which a host with a declared key authenticates the cluster: CLUSTER:KEY, where KEY is the hash
+    /// of the CA's key.
     #[prost(string, tag = "15")]
     pub authority: ::prost::alloc::string::String,
-    /// Unix time in milliseconds when the certificate expires that the node which answers shows.
+    /// Expiry of the responding node's certificate, as Unix time in milliseconds.
     #[prost(uint64, tag = "16")]
     pub certificate_expires: u64,
-    /// Whether instances of nodes that do not answer start elsewhere: free, frozen, or resumed by a person.
+    /// The state of automatic failover: free, frozen, or resumed (by an operator).
     #[prost(string, tag = "17")]
     pub takeover: ::prost::alloc::string::String,
-    /// Absent where no agent understands a later feature level than this one.
+    /// Absent if no agent supports a higher feature level than the current one.
     #[prost(message, optional, tag = "18")]
     pub upgrade: ::core::option::Option<Upgrade>,
 }
-/// The feature level that the cluster comes to.
+/// A pending feature level upgrade.
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Upgrade {
     #[prost(uint64, tag = "1")]
     pub level: u64,
-    /// The nodes whose agents have to be upgraded for it first.
+    /// The nodes whose agents must be upgraded first.
     #[prost(string, repeated, tag = "2")]
     pub waits_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Unix time in milliseconds when it is reached at the latest, and agents that don't understand it can't come back; 0 while
-    /// it waits.
+    /// Latest time of the upgrade, as Unix time in milliseconds. Agents that do not support the level cannot return after
+    /// it. 0 while the upgrade waits.
     #[prost(uint64, tag = "3")]
     pub rises_at: u64,
 }
@@ -145,33 +145,33 @@ pub struct Node {
     pub id: u64,
     #[prost(string, tag = "3")]
     pub address: ::prost::alloc::string::String,
-    /// leader, follower or learner; absent where it was a member before this epoch and hasn't rejoined.
+    /// leader, follower, learner, worker, or absent (a member of an earlier epoch that has not rejoined).
     #[prost(string, tag = "4")]
     pub role: ::prost::alloc::string::String,
     #[prost(bool, tag = "5")]
     pub alive: bool,
-    /// Unix time in milliseconds since when it is alive, or isn't.
+    /// Time of the last change of `alive`, as Unix time in milliseconds.
     #[prost(uint64, tag = "6")]
     pub since: u64,
     /// Absent until the node has registered.
     #[prost(message, optional, tag = "7")]
     pub worker: ::core::option::Option<Worker>,
-    /// It is being removed.
+    /// Whether the node is being removed.
     #[prost(bool, tag = "8")]
     pub leaving: bool,
     /// active, cordoned, draining or rebooting.
     #[prost(string, tag = "9")]
     pub availability: ::prost::alloc::string::String,
-    /// How many instances and tasks are on it that aren't over.
+    /// Number of unfinished instances and tasks on the node.
     #[prost(uint32, tag = "10")]
     pub held: u32,
-    /// none (it has no fence), unarmed, armed, fenced, or dead by a person's word.
+    /// none (the node has no fence), unarmed, armed, fenced, or dead (confirmed by an operator).
     #[prost(string, tag = "11")]
     pub lease: ::prost::alloc::string::String,
-    /// How often it has armed.
+    /// The node epoch: how often the node has armed its fence.
     #[prost(uint64, tag = "12")]
     pub epoch: u64,
-    /// It is a server whose copy of the state differs from the majority's, or that doesn't follow the leader.
+    /// Whether the node is a server whose state differs from the majority's, or that does not respond to the leader.
     #[prost(bool, tag = "13")]
     pub out_of_sync: bool,
 }
@@ -197,10 +197,10 @@ pub struct Worker {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// Why its fence can't be armed; empty where it can.
+    /// Why the host's fence cannot be armed. Empty if it can.
     #[prost(string, tag = "8")]
     pub no_fence: ::prost::alloc::string::String,
-    /// CPUs before overcommit, which are the most vCPUs of one instance or task.
+    /// CPUs before overcommit, which is the vCPU limit for one instance or task.
     #[prost(uint32, tag = "9")]
     pub max_vcpus: u32,
 }
@@ -214,18 +214,18 @@ pub struct Instance {
     #[prost(uint32, tag = "3")]
     #[serde(skip)]
     pub replica: u32,
-    /// pending, starting, running, stopping, stopped, failed or unknown.
+    /// pending, starting, unready, running, paused, stopping, stopped, failed or unknown.
     #[prost(string, tag = "4")]
     pub state: ::prost::alloc::string::String,
-    /// Name of the node; empty while it is nowhere.
+    /// Name of the node. Empty while the instance is not placed.
     #[prost(string, tag = "5")]
     pub node: ::prost::alloc::string::String,
-    /// Unix time in milliseconds since when it is in this state; 0 when it was never placed.
+    /// When the instance entered this state, as Unix time in milliseconds. May be 0 while it is not placed.
     #[prost(uint64, tag = "6")]
     pub since: u64,
     #[prost(uint32, tag = "7")]
     pub restarts: u32,
-    /// Why it isn't running, or still runs where it is; empty when there is nothing to say.
+    /// Why the instance is not running, or why it still runs on its node. May be empty.
     #[prost(string, tag = "8")]
     pub reason: ::prost::alloc::string::String,
     #[prost(uint64, tag = "9")]
@@ -240,22 +240,22 @@ pub struct Instance {
     pub memory_mib: u64,
     #[prost(uint64, tag = "13")]
     pub disk_mib: u64,
-    /// manifest or cli; empty while it is being removed.
+    /// manifest or cli. Empty while the instance is being removed.
     #[prost(string, tag = "14")]
     #[serde(skip)]
     pub owner: ::prost::alloc::string::String,
-    /// automatic or manual: as what it is placed, or would be.
+    /// automatic or manual: the failover mode with which the instance is placed, or would be.
     #[prost(string, tag = "15")]
     #[serde(skip)]
     pub failover: ::prost::alloc::string::String,
-    /// Of the VM; those of the highest are placed first.
+    /// The VM's priority. Higher priorities are placed first.
     #[prost(uint32, tag = "16")]
     #[serde(skip)]
     pub priority: u32,
-    /// The IP addresses that the cluster has given to it, in the order of its interfaces.
+    /// The IP addresses that the cluster has allocated to the instance, in interface order.
     #[prost(string, repeated, tag = "17")]
     pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// How its last run ended, such as shutdown or kernel-panic; empty if that is not known.
+    /// How the last run ended, such as shutdown or kernel-panic. Empty if unknown.
     #[prost(string, tag = "18")]
     #[serde(skip)]
     pub last_exit: ::prost::alloc::string::String,
@@ -273,10 +273,10 @@ pub struct Held {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ManifestRequest {
-    /// The file as it is.
+    /// The unmodified content of the manifest file.
     #[prost(bytes = "vec", tag = "1")]
     pub json: ::prost::alloc::vec::Vec<u8>,
-    /// The person or host that applies it, for the history.
+    /// The user or host that applies the manifest, recorded in the history.
     #[prost(string, tag = "2")]
     pub from: ::prost::alloc::string::String,
 }
@@ -286,7 +286,7 @@ pub struct PlanReply {
     pub planned: ::prost::alloc::vec::Vec<Planned>,
     #[prost(uint32, tag = "2")]
     pub unchanged: u32,
-    /// Changes in the declaration of the cluster and its hosts, a line each.
+    /// Changes to the cluster and host settings, one line each.
     #[prost(string, repeated, tag = "3")]
     pub settings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -304,10 +304,10 @@ pub struct Planned {
 pub struct ApplyReply {
     #[prost(string, tag = "1")]
     pub hash: ::prost::alloc::string::String,
-    /// equal, applied or held.
+    /// equal, applied, or held (the manifest is pending).
     #[prost(string, tag = "2")]
     pub result: ::prost::alloc::string::String,
-    /// The log entry that did it.
+    /// Log index of the change.
     #[prost(uint64, tag = "3")]
     pub index: u64,
 }
@@ -318,7 +318,7 @@ pub struct ListManifestsRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListManifestsReply {
-    /// Oldest first; the last one is the head.
+    /// Oldest first. The last is the current manifest.
     #[prost(message, repeated, tag = "1")]
     pub heads: ::prost::alloc::vec::Vec<Head>,
     #[prost(message, repeated, tag = "2")]
@@ -337,7 +337,7 @@ pub struct Head {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AcceptManifestRequest {
-    /// Name of the host whose manifest it is; empty where only one is held.
+    /// Name of the host that declares the manifest. May be empty if only one manifest is pending.
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
 }
@@ -348,7 +348,7 @@ pub struct RollBackManifestRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExplainRequest {
-    /// A VM, or one instance of it.
+    /// A VM or one of its instances.
     #[prost(string, tag = "1")]
     pub vm: ::prost::alloc::string::String,
     #[prost(enumeration = "Freshness", tag = "2")]
@@ -364,10 +364,10 @@ pub struct ExplainReply {
 pub struct Explained {
     #[prost(message, optional, tag = "1")]
     pub instance: ::core::option::Option<Instance>,
-    /// The obstacle on each node; empty where there is none.
+    /// For each other node, why the instance does not fit there. The obstacle is empty if it fits.
     #[prost(message, repeated, tag = "2")]
     pub verdicts: ::prost::alloc::vec::Vec<Verdict>,
-    /// The kind of failover, in words: what happens when its node is lost, and why.
+    /// Describes what happens to the instance when its node is lost, and why.
     #[prost(string, tag = "3")]
     pub failover: ::prost::alloc::string::String,
 }
@@ -381,20 +381,20 @@ pub struct Verdict {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EventsRequest {
-    /// Number of the event behind which to begin; 0 for the oldest that is kept.
+    /// Start after the event with this number. 0 for the oldest retained event.
     #[prost(uint64, tag = "1")]
     pub after: u64,
     #[prost(bool, tag = "2")]
     pub follow: bool,
-    /// Only what is about this VM, or this instance of one; empty for all.
+    /// Only events about this VM or instance. Empty for all.
     #[prost(string, tag = "3")]
     pub vm: ::prost::alloc::string::String,
-    /// Only what is about the node of this name; empty for all.
+    /// Only events about the node with this name. Empty for all.
     #[prost(string, tag = "4")]
     pub node: ::prost::alloc::string::String,
     #[prost(enumeration = "Freshness", tag = "5")]
     pub freshness: i32,
-    /// Begin no earlier than so many events before the end, whatever they are about; 0 for no such limit.
+    /// Start at most this many events before the end, counted before filtering. 0 for no limit.
     #[prost(uint32, tag = "6")]
     pub newest: u32,
 }
@@ -402,38 +402,38 @@ pub struct EventsRequest {
 pub struct EventsReply {
     #[prost(message, repeated, tag = "1")]
     pub events: ::prost::alloc::vec::Vec<Event>,
-    /// Number of the last event that was looked at, whether or not it is among them: from where to go on.
+    /// Number of the last event scanned, even if it was filtered out. Pass it as `after` to continue.
     #[prost(uint64, tag = "2")]
     pub until: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Event {
-    /// Grows by one from event to event, in the whole cluster.
+    /// Cluster-wide sequence number, increasing by one per event.
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// The log entry that did it; 0 where none did, since the cluster began anew.
+    /// Log index of the change. 0 if the event comes from a recovery or restore, which has no log entry.
     #[prost(uint64, tag = "2")]
     pub index: u64,
-    /// Unix time in milliseconds, by the clock of the leader.
+    /// Unix time in milliseconds, by the leader's clock.
     #[prost(uint64, tag = "3")]
     pub at: u64,
     /// One word; see docs/formats.md.
     #[prost(string, tag = "4")]
     pub kind: ::prost::alloc::string::String,
-    /// Such as web-0; empty where it is about none.
+    /// The instance, such as web-0. Empty if the event is not about an instance.
     #[prost(string, tag = "5")]
     pub instance: ::prost::alloc::string::String,
-    /// A node's name; empty where it is about none.
+    /// The node's name. Empty if the event is not about a node.
     #[prost(string, tag = "6")]
     pub node: ::prost::alloc::string::String,
-    /// Why, or with what; may be empty.
+    /// The cause or other details. May be empty.
     #[prost(string, tag = "7")]
     pub reason: ::prost::alloc::string::String,
-    /// The name of a VM; empty where it is about one instance or none.
+    /// The VM's name. Empty unless the event is about a VM as a whole.
     #[prost(string, tag = "8")]
     pub vm: ::prost::alloc::string::String,
-    /// The person who has given the order, in an event of the kind asked.
+    /// The user who requested the action, in an event of kind asked.
     #[prost(string, tag = "9")]
     pub person: ::prost::alloc::string::String,
 }
@@ -441,7 +441,7 @@ pub struct Event {
 pub struct PutVmRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// The VM as it would be in a manifest.
+    /// The VM in manifest format.
     #[prost(bytes = "vec", tag = "2")]
     pub json: ::prost::alloc::vec::Vec<u8>,
     #[prost(bool, tag = "3")]
@@ -451,7 +451,7 @@ pub struct PutVmRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutVmReply {
-    /// The log entry that did it.
+    /// Log index of the change.
     #[prost(uint64, tag = "1")]
     pub index: u64,
 }
@@ -471,13 +471,13 @@ pub struct RestartInstanceRequest {
 pub struct RestartInstanceReply {
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// Of the instance before: it runs again once it has a later one.
+    /// The generation before the restart. The instance has restarted once its generation is higher.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BeginRebootsRequest {
-    /// Names of nodes; all, if there are none.
+    /// Node names. Empty for all nodes.
     #[prost(string, repeated, tag = "1")]
     pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -507,7 +507,7 @@ pub struct SteerRolloutReply {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetVmRunningReply {
-    /// The log entry that did it.
+    /// Log index of the change.
     #[prost(uint64, tag = "1")]
     pub index: u64,
 }
@@ -518,7 +518,7 @@ pub struct RemoveVmRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveVmReply {
-    /// The log entry that did it.
+    /// Log index of the change.
     #[prost(uint64, tag = "1")]
     pub index: u64,
 }
@@ -526,34 +526,34 @@ pub struct RemoveVmReply {
 pub struct RemoveNodeRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// It is gone for good, and nothing runs on it any more; nobody checks that.
+    /// Asserts that the host is permanently gone and runs nothing. This is not verified.
     #[prost(bool, tag = "2")]
     pub dead: bool,
-    /// Give up the volumes that it has.
+    /// Abandon the volumes on the node.
     #[prost(bool, tag = "3")]
     pub abandon_volumes: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNodeReply {
-    /// The log entry that did it.
+    /// Log index of the change.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// The node's id, which no other will have.
+    /// The node's id, which is never reused.
     #[prost(uint64, tag = "2")]
     pub node: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmDeadRequest {
-    /// Of the node.
+    /// Name of the node.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Give up the volumes that it has.
+    /// Abandon the volumes on the node.
     #[prost(bool, tag = "2")]
     pub abandon_volumes: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfirmDeadReply {
-    /// The log entry that did it.
+    /// Log index of the change.
     #[prost(uint64, tag = "1")]
     pub index: u64,
 }
@@ -561,7 +561,7 @@ pub struct ConfirmDeadReply {
 pub struct ResumeTakeoverRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResumeTakeoverReply {
-    /// The log entry that did it.
+    /// Log index of the change.
     #[prost(uint64, tag = "1")]
     pub index: u64,
 }
@@ -569,13 +569,13 @@ pub struct ResumeTakeoverReply {
 pub struct CreateTokenRequest {
     #[prost(uint64, tag = "1")]
     pub ttl_ms: u64,
-    /// The role of a host that joins with it: auto, server or worker; empty for the role that the host is configured with.
+    /// The role of the joining host: auto, server or worker. Empty to use the host's configured role.
     #[prost(string, tag = "2")]
     pub role: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateTokenReply {
-    /// The token, which nobody can be told again.
+    /// The token. It cannot be retrieved again.
     #[prost(string, tag = "1")]
     pub token: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -583,7 +583,7 @@ pub struct CreateTokenReply {
     /// Unix time in milliseconds.
     #[prost(uint64, tag = "3")]
     pub expires: u64,
-    /// The log entry that did it.
+    /// Log index of the change.
     #[prost(uint64, tag = "4")]
     pub index: u64,
 }
@@ -600,22 +600,22 @@ pub struct ListVolumesReply {
 /// A directory with the volumes of an instance.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Volumes {
-    /// Name of the node that has it.
+    /// Name of the node that stores the directory.
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
-    /// Its name below vms/ in the node's data directory.
+    /// The directory's name below vms/ in the node's data directory.
     #[prost(string, tag = "2")]
     pub directory: ::prost::alloc::string::String,
     /// Name of the instance.
     #[prost(string, tag = "3")]
     pub instance: ::prost::alloc::string::String,
-    /// used, kept for an instance that isn't declared or has no volumes now, unused, or given-up.
+    /// used, kept (for an instance that is not declared or currently has no volumes), unused, or given-up.
     #[prost(string, tag = "4")]
     pub state: ::prost::alloc::string::String,
-    /// Unix time in milliseconds of the last backup; 0 before the first one.
+    /// Time of the last backup, as Unix time in milliseconds. 0 before the first backup.
     #[prost(uint64, tag = "5")]
     pub backed_up: u64,
-    /// Unix time in milliseconds from which the next backup is late; 0 where none is planned.
+    /// Time after which the next backup is overdue, as Unix time in milliseconds. 0 if none is scheduled.
     #[prost(uint64, tag = "6")]
     pub backup_due: u64,
 }
@@ -636,7 +636,7 @@ pub struct Token {
     /// unused, used or revoked.
     #[prost(string, tag = "2")]
     pub state: ::prost::alloc::string::String,
-    /// Name of the node that has joined with it; empty while none has.
+    /// Name of the node that joined with the token. Empty if it is unused.
     #[prost(string, tag = "3")]
     pub node: ::prost::alloc::string::String,
     /// Unix time in milliseconds.
@@ -644,7 +644,7 @@ pub struct Token {
     pub created: u64,
     #[prost(uint64, tag = "5")]
     pub expires: u64,
-    /// The role of a host that joins with it; empty for the role that the host is configured with.
+    /// The role of the joining host. Empty to use the host's configured role.
     #[prost(string, tag = "6")]
     pub role: ::prost::alloc::string::String,
 }
@@ -655,7 +655,7 @@ pub struct RevokeTokenRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeTokenReply {
-    /// The log entry that did it.
+    /// Log index of the change.
     #[prost(uint64, tag = "1")]
     pub index: u64,
 }
@@ -663,7 +663,7 @@ pub struct RevokeTokenReply {
 pub struct RotateSecretRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RotateSecretReply {
-    /// The log entry that did it.
+    /// Log index of the change.
     #[prost(uint64, tag = "1")]
     pub index: u64,
 }
@@ -679,13 +679,13 @@ pub struct BackupPiece {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferLeaderRequest {
-    /// Name of the node that is to lead; empty for the one that lacks least.
+    /// Name of the new leader. Empty for the most up-to-date server.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferLeaderReply {
-    /// Name of the node that leads now.
+    /// Name of the current leader.
     #[prost(string, tag = "1")]
     pub leader: ::prost::alloc::string::String,
 }
@@ -697,34 +697,34 @@ pub struct RunTaskRequest {
     pub cpus: u32,
     #[prost(uint64, tag = "3")]
     pub memory_mib: u64,
-    /// A name that a person gives it; may be empty.
+    /// A user-defined name. May be empty.
     #[prost(string, tag = "4")]
     pub title: ::prost::alloc::string::String,
-    /// Labels that its host must have.
+    /// Labels that the host must have.
     #[prost(map = "string, string", tag = "5")]
     pub requires: ::std::collections::HashMap<
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// The longest time that it may run; 0 for any.
+    /// Maximum run time. 0 for no limit.
     #[prost(uint32, tag = "6")]
     pub timeout_seconds: u32,
-    /// How often it is run again if it fails.
+    /// How often the task is retried after a failure.
     #[prost(uint32, tag = "7")]
     pub retries: u32,
-    /// Its occasion, where a schedule submits it.
+    /// The scheduled occurrence, if a schedule submits the task.
     #[prost(message, optional, tag = "8")]
     pub due: ::core::option::Option<Due>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Due {
-    /// Unix time in milliseconds. A task is refused for an occasion that isn't behind the last one.
+    /// Unix time in milliseconds. The task is refused unless this is later than the previous occurrence.
     #[prost(uint64, tag = "1")]
     pub at: u64,
-    /// It waits for the run before it. Otherwise it is left out if that still goes on.
+    /// Whether to wait for the previous run. Otherwise the task is skipped if that run is still active.
     #[prost(bool, tag = "2")]
     pub waits: bool,
-    /// The last occasion that the caller knows of, or 0. If there was another one since, the task is refused.
+    /// The last occurrence known to the caller, or 0. The task is refused if there has been another since.
     #[prost(uint64, tag = "3")]
     pub last: u64,
 }
@@ -732,7 +732,7 @@ pub struct Due {
 pub struct RunTaskReply {
     #[prost(string, tag = "1")]
     pub task: ::prost::alloc::string::String,
-    /// The log entry that did it.
+    /// Log index of the change.
     #[prost(uint64, tag = "2")]
     pub index: u64,
 }
@@ -760,10 +760,10 @@ pub struct RemoveTaskReply {
 pub struct ListTasksRequest {
     #[prost(enumeration = "Freshness", tag = "1")]
     pub freshness: i32,
-    /// Only the task with this ID, or the newest with this title; empty for all.
+    /// Only the task with this ID, or the newest with this title. Empty for all.
     #[prost(string, tag = "2")]
     pub task: ::prost::alloc::string::String,
-    /// At most so many, the newest; 0 for all.
+    /// Return at most this many tasks, the newest. 0 for all.
     #[prost(uint32, tag = "3")]
     pub newest: u32,
 }
@@ -771,7 +771,7 @@ pub struct ListTasksRequest {
 pub struct ListTasksReply {
     #[prost(message, repeated, tag = "1")]
     pub tasks: ::prost::alloc::vec::Vec<Task>,
-    /// Of each schedule the last occasion on which its task was submitted: Unix time in milliseconds, by title.
+    /// The last submitted occurrence of each schedule, as Unix time in milliseconds, by title.
     #[prost(map = "string, uint64", tag = "2")]
     pub occasions: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
 }
@@ -788,10 +788,10 @@ pub struct Task {
     pub node: ::prost::alloc::string::String,
     #[prost(uint64, tag = "5")]
     pub since: u64,
-    /// How it ended; empty while it hasn't.
+    /// How the task ended. Empty until then.
     #[prost(string, tag = "6")]
     pub exit: ::prost::alloc::string::String,
-    /// Its exit status; absent unless it ended by itself.
+    /// The exit status. Absent unless the process exited by itself.
     #[prost(int32, optional, tag = "7")]
     pub status: ::core::option::Option<i32>,
     #[prost(string, tag = "8")]
@@ -800,16 +800,16 @@ pub struct Task {
     pub cpus: u32,
     #[prost(uint64, tag = "10")]
     pub memory_mib: u64,
-    /// The name that a person has given it; may be empty.
+    /// The user-defined name. May be empty.
     #[prost(string, tag = "11")]
     pub title: ::prost::alloc::string::String,
-    /// The task that tries again what this one has failed at; empty if there is none.
+    /// The task that retries this failed one. Empty if there is none.
     #[prost(string, tag = "12")]
     pub again: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RotateAuthorityRequest {
-    /// The authority, PEM; nothing where a new one is to be made.
+    /// The CA to use, as PEM. Absent to generate a new one.
     #[prost(message, optional, tag = "1")]
     pub given: ::core::option::Option<GivenAuthority>,
 }
@@ -822,24 +822,24 @@ pub struct GivenAuthority {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RotateAuthorityReply {
-    /// Log entry with which the rotation began.
+    /// Log index at which the rotation began.
     #[prost(uint64, tag = "1")]
     pub index: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetAvailabilityRequest {
-    /// Of the node.
+    /// Name of the node.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     #[prost(enumeration = "Availability", tag = "2")]
     pub availability: i32,
-    /// Give up the volumes that it has.
+    /// Abandon the volumes on the node.
     #[prost(bool, tag = "3")]
     pub abandon_volumes: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetAvailabilityReply {
-    /// Log entry that has changed it.
+    /// Log index of the change.
     #[prost(uint64, tag = "1")]
     pub index: u64,
 }
@@ -847,36 +847,36 @@ pub struct SetAvailabilityReply {
 pub struct MoveRequest {
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
-    /// Name of the node.
+    /// Name of the target node.
     #[prost(string, tag = "2")]
     pub to: ::prost::alloc::string::String,
-    /// Give up its volumes, if it has any.
+    /// Abandon the instance's volumes, if it has any.
     #[prost(bool, tag = "3")]
     pub abandon_volumes: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveReply {
-    /// Log entry with which it is being stopped.
+    /// Log index of the entry that stops the instance.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// Its newest generation before it is placed there.
+    /// The instance's last generation before it is placed on the target node.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MeasureRequest {
-    /// Every question that the host of an instance answers begins with this field.
+    /// Every request that is routed to an instance's host starts with this field.
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
 }
-/// As that host's systemd measures them; absent where it doesn't.
+/// Usage as measured by the host's systemd. A field is absent if systemd does not measure it.
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MeasureReply {
-    /// In use now.
+    /// Current usage.
     #[prost(uint64, optional, tag = "1")]
     pub memory_bytes: ::core::option::Option<u64>,
-    /// Taken since the instance was started there.
+    /// CPU time since the instance started on this host.
     #[prost(uint64, optional, tag = "2")]
     pub processor_ns: ::core::option::Option<u64>,
 }
@@ -888,13 +888,13 @@ pub struct LogsRequest {
     /// Such as web-0.
     #[prost(string, repeated, tag = "2")]
     pub instances: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Unix time in microseconds of the oldest line, by that host's clock.
+    /// Start time, as Unix time in microseconds by that host's clock.
     #[prost(uint64, tag = "3")]
     pub since: u64,
-    /// At most so many lines, the newest; absent for all.
+    /// Return at most this many lines, the newest. Absent for all.
     #[prost(uint32, optional, tag = "4")]
     pub newest: ::core::option::Option<u32>,
-    /// Also the lines that are written from then on.
+    /// Also stream new lines as they are written.
     #[prost(bool, tag = "5")]
     pub follow: bool,
     /// Such as task-7.
@@ -915,10 +915,10 @@ pub struct LogLine {
     /// The instance or task.
     #[prost(string, tag = "2")]
     pub instance: ::prost::alloc::string::String,
-    /// As the guest has written it: it may have control characters.
+    /// The guest's raw output, which may contain control characters.
     #[prost(string, tag = "3")]
     pub text: ::prost::alloc::string::String,
-    /// systemd says it of the unit.
+    /// Whether the line is a message from systemd about the unit.
     #[prost(bool, tag = "4")]
     pub by_systemd: bool,
 }
@@ -928,7 +928,7 @@ pub struct MeasureHostRequest {
     #[prost(string, tag = "1")]
     pub host: ::prost::alloc::string::String,
 }
-/// Times and traffic are counted from some moment on, so two answers tell how much there was in between.
+/// Times and traffic are cumulative counters with an arbitrary origin. Subtract two replies to get a rate.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MeasureHostReply {
     /// The host's clock, in nanoseconds since its boot.
@@ -936,14 +936,14 @@ pub struct MeasureHostReply {
     pub at_ns: u64,
     #[prost(uint32, tag = "2")]
     pub cpus: u32,
-    /// Processor time that was used, of all processors.
+    /// CPU time used, summed over all CPUs.
     #[prost(uint64, tag = "3")]
     pub busy_ns: u64,
     #[prost(uint64, tag = "4")]
     pub memory_bytes: u64,
     #[prost(uint64, tag = "5")]
     pub free_memory_bytes: u64,
-    /// Of the file system with the volumes.
+    /// Size of the file system that contains the volumes.
     #[prost(uint64, tag = "6")]
     pub disk_bytes: u64,
     #[prost(uint64, tag = "7")]
@@ -955,7 +955,7 @@ pub struct MeasureHostReply {
     #[prost(message, repeated, tag = "10")]
     pub instances: ::prost::alloc::vec::Vec<InstanceUse>,
 }
-/// Absent is what the host doesn't measure.
+/// A field is absent if the host does not measure it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InstanceUse {
     #[prost(string, tag = "1")]
@@ -964,15 +964,15 @@ pub struct InstanceUse {
     pub memory_bytes: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "3")]
     pub processor_ns: ::core::option::Option<u64>,
-    /// By its guest.
+    /// Network traffic, from the guest's point of view.
     #[prost(uint64, optional, tag = "4")]
     pub received_bytes: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "5")]
     pub sent_bytes: ::core::option::Option<u64>,
-    /// Taken by its volumes on the disk of its host.
+    /// Space that the instance's volumes occupy on the host's disk.
     #[prost(uint64, optional, tag = "6")]
     pub disk_bytes: ::core::option::Option<u64>,
-    /// From and to the disks of its host.
+    /// IO on the host's disks.
     #[prost(uint64, optional, tag = "7")]
     pub read_bytes: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "8")]
@@ -998,7 +998,7 @@ pub struct ReadStoreRequest {
     #[prost(string, repeated, tag = "3")]
     pub paths: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// A part of the paths' archives, which come one behind the other in the format of `nix-store --dump`.
+/// A chunk of the paths' concatenated archives, in the format of `nix-store --dump`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadStoreReply {
     #[prost(bytes = "vec", tag = "1")]
@@ -1006,7 +1006,7 @@ pub struct ReadStoreReply {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BringRunnerRequest {
-    /// The name of that host.
+    /// The name of the host.
     #[prost(string, tag = "1")]
     pub host: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -1022,23 +1022,23 @@ pub struct LoginKeyRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LoginKeyReply {
-    /// In PEM; the guest takes it until its VM starts anew.
+    /// PEM. The guest accepts the key until its VM restarts.
     #[prost(string, tag = "1")]
     pub private_key: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AttachRequest {
-    /// Such as web-0; in the first message alone.
+    /// Such as web-0. Only in the first message.
     #[prost(string, tag = "1")]
     pub instance: ::prost::alloc::string::String,
-    /// Keys for the console, or bytes for the port.
+    /// Input for the console or the port.
     #[prost(bytes = "vec", tag = "2")]
     pub data: ::prost::alloc::vec::Vec<u8>,
-    /// The guest's TCP port, or 0 for its console; in the first message alone.
+    /// The guest's TCP port, or 0 for its console. Only in the first message.
     #[prost(uint32, tag = "3")]
     pub port: u32,
 }
-/// The first one comes at once, and is empty.
+/// The first reply is sent immediately and is empty.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AttachReply {
     #[prost(bytes = "vec", tag = "1")]
@@ -1096,7 +1096,7 @@ pub struct IdentifyRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForeseeLossRequest {
-    /// A node's name; empty for each node, one at a time.
+    /// A node's name. Empty to evaluate each node separately.
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
 }
@@ -1113,13 +1113,13 @@ pub struct Loss {
     /// The instances that would start elsewhere.
     #[prost(string, repeated, tag = "2")]
     pub moved: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Those for which no other node would do.
+    /// The instances that would fit on no other node.
     #[prost(string, repeated, tag = "3")]
     pub stranded: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Those that would wait for the node, or for a person.
+    /// The instances that would wait for the node or for an operator.
     #[prost(string, repeated, tag = "4")]
     pub waiting: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// No majority of the servers would be left: nothing would start elsewhere, and all automatic instances would stop.
+    /// Whether the quorum would be lost. Nothing would then start elsewhere, and all automatic instances would stop.
     #[prost(bool, tag = "5")]
     pub ends_quorum: bool,
 }
@@ -1131,56 +1131,56 @@ pub struct ExamineRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Examination {
-    /// Unix time in milliseconds by the host's clock, when it was asked and when it answered.
+    /// When the host received the request and when it responded, as Unix time in milliseconds by its clock.
     #[prost(uint64, tag = "1")]
     pub asked_at: u64,
     #[prost(uint64, tag = "2")]
     pub answered_at: u64,
     #[prost(string, tag = "3")]
     pub version: ::prost::alloc::string::String,
-    /// The newest feature level that its agent understands, and its fence; 0 without a fence.
+    /// The highest feature levels that the agent and the fence support. 0 without a fence.
     #[prost(uint64, tag = "4")]
     pub agent_level: u64,
     #[prost(uint64, tag = "5")]
     pub fence_level: u64,
-    /// Whether a watchdog device is configured, and the identities of the devices that count.
+    /// Whether a watchdog device is configured, and the identities of the eligible devices.
     #[prost(bool, tag = "6")]
     pub wants_watchdog: bool,
     #[prost(string, repeated, tag = "7")]
     pub watchdogs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "8")]
     pub kvm: bool,
-    /// The bridge of its configuration, and those of VMs that it has.
+    /// The configured bridge, and the bridges of the host's VMs.
     #[prost(message, repeated, tag = "9")]
     pub bridges: ::prost::alloc::vec::Vec<Bridge>,
-    /// Times of small writes with fdatasync in its data directory, in microseconds; or why they failed.
+    /// Latencies of small writes with fdatasync in the data directory, in microseconds, or why the writes failed.
     #[prost(uint64, repeated, tag = "10")]
     pub fsync_us: ::prost::alloc::vec::Vec<u64>,
     #[prost(string, tag = "11")]
     pub fsync_fault: ::prost::alloc::string::String,
-    /// Of the file system with its data directory.
+    /// Size of the file system that contains the data directory.
     #[prost(uint64, tag = "12")]
     pub disk_bytes: u64,
     #[prost(uint64, tag = "13")]
     pub free_disk_bytes: u64,
-    /// The servers that it can't reach, by name, with the reason.
+    /// The servers that the host cannot reach, by name, with the reason.
     #[prost(message, repeated, tag = "14")]
     pub unreached: ::prost::alloc::vec::Vec<Verdict>,
-    /// The reasons why its ports for the page and for metrics don't work, each with what to do.
+    /// Why the web UI port or the metrics port does not work, each with a hint.
     #[prost(string, repeated, tag = "15")]
     pub port_faults: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Unix time in milliseconds when its certificate expires, and the one that it was given for browsers; 0 for none.
+    /// Expiry of the node certificate and of the configured web certificate, as Unix time in milliseconds. 0 for none.
     #[prost(uint64, tag = "16")]
     pub certificate_expires: u64,
     #[prost(uint64, tag = "17")]
     pub web_certificate_expires: u64,
-    /// Why its certificate can't be renewed; empty where nothing is wrong.
+    /// Why the node certificate cannot be renewed. Empty if there is no problem.
     #[prost(string, tag = "18")]
     pub certificate_fault: ::prost::alloc::string::String,
-    /// Absent where it has had no lease lately.
+    /// Absent if the host has had no lease recently.
     #[prost(message, optional, tag = "19")]
     pub lease: ::core::option::Option<LeaseMargin>,
-    /// The instances that have a live unit there, and aren't placed there.
+    /// The instances that have an active unit on the host but are not placed there.
     #[prost(string, repeated, tag = "20")]
     pub orphans: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Absent if the agent is too old to report it.
@@ -1189,7 +1189,7 @@ pub struct Examination {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HostNetwork {
-    /// Why the host's nftables rules cannot be read; empty if they can.
+    /// Why the host's nftables rules cannot be read. Empty if they can.
     #[prost(string, tag = "1")]
     pub ruleset_fault: ::prost::alloc::string::String,
     /// The taps that need anti-spoofing rules and for which none were found.
@@ -1209,16 +1209,16 @@ pub struct Bridge {
     pub up: bool,
     #[prost(uint32, tag = "4")]
     pub mtu: u32,
-    /// Its ports that aren't taps, with their MTUs.
+    /// The bridge ports other than taps, with their MTUs.
     #[prost(map = "string, uint32", tag = "5")]
     pub uplinks: ::std::collections::HashMap<::prost::alloc::string::String, u32>,
-    /// Its taps, with their MTUs.
+    /// The bridge's taps, with their MTUs.
     #[prost(map = "string, uint32", tag = "6")]
     pub taps: ::std::collections::HashMap<::prost::alloc::string::String, u32>,
-    /// Whether br_netfilter passes its traffic through the host's firewall.
+    /// Whether br_netfilter passes the bridge's traffic through the host's firewall.
     #[prost(bool, tag = "7")]
     pub netfilter: bool,
-    /// The nftables tables that then drop its traffic by a forward policy, or by a reverse-path filter.
+    /// The nftables tables that then drop that traffic through a forward policy or a reverse-path filter.
     #[prost(string, repeated, tag = "8")]
     pub forward_filters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(string, repeated, tag = "9")]
@@ -1226,19 +1226,19 @@ pub struct Bridge {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseMargin {
-    /// The least time that was left of the lease lately, and the time that is left when a renewal is on time.
+    /// The lowest remaining lease time seen recently, and the remaining time when a renewal is on schedule.
     #[prost(uint64, tag = "1")]
     pub least_ms: u64,
     #[prost(uint64, tag = "2")]
     pub usual_ms: u64,
 }
-/// How much a reader wants to wait for.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Freshness {
-    /// Everything that was acknowledged before: a quorum has to confirm that.
+    /// Reflects every previously acknowledged change. Requires confirmation by a quorum.
     Linearizable = 0,
-    /// The knowledge of the node that answers, at once.
+    /// Returns the responding node's local state immediately.
     Stale = 1,
 }
 impl Freshness {
@@ -1261,7 +1261,7 @@ impl Freshness {
         }
     }
 }
-/// Whether a VM of that name has to be there already.
+/// Whether a VM with that name must already exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Presence {
@@ -1295,11 +1295,11 @@ impl Presence {
 #[repr(i32)]
 pub enum Availability {
     Active = 0,
-    /// Nothing is placed on it; what it runs runs on.
+    /// Nothing new is placed on the node. Its instances keep running.
     Cordoned = 1,
-    /// Nor does anything stay on it.
+    /// Like CORDONED, and the node's instances are moved away.
     Draining = 2,
-    /// As draining, until its host has booted.
+    /// Like DRAINING, until the host has rebooted.
     Rebooting = 3,
 }
 impl Availability {
@@ -1417,8 +1417,8 @@ pub mod api_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// The whole picture. Without a quorum it is what this node knows, and `confirmed` is false. Where there are many
-        /// instances, the further ones may be newer than `applied` says.
+        /// Returns the cluster's status. Without a quorum it is this node's local view, and `confirmed` is false. With many
+        /// instances, the later ones may be newer than `applied`.
         pub async fn status(
             &mut self,
             request: impl tonic::IntoRequest<super::StatusRequest>,
@@ -1439,7 +1439,7 @@ pub mod api_client {
             req.extensions_mut().insert(GrpcMethod::new("blixard.api.v1.Api", "Status"));
             self.inner.unary(req, path, codec).await
         }
-        /// The same, and again whenever this node learns of a change.
+        /// Like Status, and sends an update whenever this node learns of a change.
         pub async fn watch_status(
             &mut self,
             request: impl tonic::IntoRequest<super::StatusRequest>,
@@ -1464,7 +1464,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "WatchStatus"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// The changes that applying this manifest would make.
+        /// Returns the changes that applying this manifest would make.
         pub async fn plan(
             &mut self,
             request: impl tonic::IntoRequest<super::ManifestRequest>,
@@ -1567,7 +1567,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "RollBackManifest"));
             self.inner.unary(req, path, codec).await
         }
-        /// Why a VM's instances are where they are, or nowhere.
+        /// Explains the placement of a VM's instances, or why they are not placed.
         pub async fn explain(
             &mut self,
             request: impl tonic::IntoRequest<super::ExplainRequest>,
@@ -1589,8 +1589,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "Explain"));
             self.inner.unary(req, path, codec).await
         }
-        /// The events, oldest first; with `follow` also those that happen from then on. It fails rather than leave an event
-        /// out.
+        /// Streams events, oldest first, and with `follow` also future events. Fails rather than skip an event.
         pub async fn events(
             &mut self,
             request: impl tonic::IntoRequest<super::EventsRequest>,
@@ -1614,8 +1613,7 @@ pub mod api_client {
             req.extensions_mut().insert(GrpcMethod::new("blixard.api.v1.Api", "Events"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Makes a VM that the command line owns, or replaces one. A VM that a manifest declares is refused here, and in the
-        /// next two calls.
+        /// Creates or replaces a VM owned by the CLI. Refused for a VM that a manifest declares.
         pub async fn put_vm(
             &mut self,
             request: impl tonic::IntoRequest<super::PutVmRequest>,
@@ -1634,7 +1632,7 @@ pub mod api_client {
             req.extensions_mut().insert(GrpcMethod::new("blixard.api.v1.Api", "PutVm"));
             self.inner.unary(req, path, codec).await
         }
-        /// Starts or stops a VM that the command line owns.
+        /// Starts or stops a VM. A VM that a manifest declares requires feature level 3.
         pub async fn set_vm_running(
             &mut self,
             request: impl tonic::IntoRequest<super::SetVmRunningRequest>,
@@ -1659,7 +1657,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "SetVmRunning"));
             self.inner.unary(req, path, codec).await
         }
-        /// Stops an instance, and starts it again on the same node.
+        /// Restarts an instance on the same node.
         pub async fn restart_instance(
             &mut self,
             request: impl tonic::IntoRequest<super::RestartInstanceRequest>,
@@ -1684,7 +1682,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "RestartInstance"));
             self.inner.unary(req, path, codec).await
         }
-        /// Has hosts reboot, one after the other.
+        /// Starts a rolling reboot of hosts.
         pub async fn begin_reboots(
             &mut self,
             request: impl tonic::IntoRequest<super::BeginRebootsRequest>,
@@ -1709,7 +1707,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "BeginReboots"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lets no other host reboot.
+        /// Cancels the rolling reboot, so that no further host reboots.
         pub async fn end_reboots(
             &mut self,
             request: impl tonic::IntoRequest<super::EndRebootsRequest>,
@@ -1734,7 +1732,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "EndReboots"));
             self.inner.unary(req, path, codec).await
         }
-        /// Has a VM take its newest declaration, or go back to the earlier one.
+        /// Updates a VM to its newest declaration, or rolls it back to the previous one.
         pub async fn steer_rollout(
             &mut self,
             request: impl tonic::IntoRequest<super::SteerRolloutRequest>,
@@ -1759,7 +1757,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "SteerRollout"));
             self.inner.unary(req, path, codec).await
         }
-        /// Stops a VM that the command line owns, and forgets it.
+        /// Stops and deletes a VM owned by the CLI. Refused for a VM that a manifest declares.
         pub async fn remove_vm(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveVmRequest>,
@@ -1781,7 +1779,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "RemoveVm"));
             self.inner.unary(req, path, codec).await
         }
-        /// Removes a node from the cluster: its VMs go first, then its vote, then the node is forgotten.
+        /// Removes a node from the cluster: first its VMs, then its vote, then its record.
         pub async fn remove_node(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveNodeRequest>,
@@ -1806,7 +1804,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "RemoveNode"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sets whether instances may be placed on a node, and whether those that are there stay.
+        /// Sets whether instances may be placed on a node, and whether existing ones stay.
         pub async fn set_availability(
             &mut self,
             request: impl tonic::IntoRequest<super::SetAvailabilityRequest>,
@@ -1831,7 +1829,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "SetAvailability"));
             self.inner.unary(req, path, codec).await
         }
-        /// Moves an instance to this node. It is stopped first where it runs.
+        /// Moves an instance to the given node. The instance is stopped on its current node first.
         pub async fn r#move(
             &mut self,
             request: impl tonic::IntoRequest<super::MoveRequest>,
@@ -1850,7 +1848,7 @@ pub mod api_client {
             req.extensions_mut().insert(GrpcMethod::new("blixard.api.v1.Api", "Move"));
             self.inner.unary(req, path, codec).await
         }
-        /// Takes a person's word that nothing runs on a node that does not answer: its instances start elsewhere.
+        /// Records the operator's confirmation that nothing runs on an unreachable node. Its instances start elsewhere.
         pub async fn confirm_dead(
             &mut self,
             request: impl tonic::IntoRequest<super::ConfirmDeadRequest>,
@@ -1875,7 +1873,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "ConfirmDead"));
             self.inner.unary(req, path, codec).await
         }
-        /// Ends a freeze of takeover: instances of nodes that do not answer start elsewhere, though there are many such nodes.
+        /// Resumes frozen failover: instances of unreachable nodes start elsewhere, although many nodes are unreachable.
         pub async fn resume_takeover(
             &mut self,
             request: impl tonic::IntoRequest<super::ResumeTakeoverRequest>,
@@ -1900,7 +1898,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "ResumeTakeover"));
             self.inner.unary(req, path, codec).await
         }
-        /// Makes a token with which one host can join.
+        /// Creates a token with which one host can join.
         pub async fn create_token(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateTokenRequest>,
@@ -1949,7 +1947,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "ListTokens"));
             self.inner.unary(req, path, codec).await
         }
-        /// Revokes a token, so that no host joins with it any more. A token that was used is refused.
+        /// Revokes a token, so that no host can join with it. Refused if the token was already used.
         pub async fn revoke_token(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeTokenRequest>,
@@ -1974,7 +1972,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "RevokeToken"));
             self.inner.unary(req, path, codec).await
         }
-        /// Replaces the cluster secret with the next one. The node that answers has to have both.
+        /// Replaces the cluster secret with the next one. The responding node must have both.
         pub async fn rotate_secret(
             &mut self,
             request: impl tonic::IntoRequest<super::RotateSecretRequest>,
@@ -1999,7 +1997,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "RotateSecret"));
             self.inner.unary(req, path, codec).await
         }
-        /// A backup of all that the node which answers has applied, piece by piece.
+        /// Streams a backup of the state that the responding node has applied.
         pub async fn backup(
             &mut self,
             request: impl tonic::IntoRequest<super::BackupRequest>,
@@ -2023,7 +2021,7 @@ pub mod api_client {
             req.extensions_mut().insert(GrpcMethod::new("blixard.api.v1.Api", "Backup"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Has another server lead; answers once it does.
+        /// Transfers leadership to another server. Returns once that server leads.
         pub async fn transfer_leader(
             &mut self,
             request: impl tonic::IntoRequest<super::TransferLeaderRequest>,
@@ -2048,8 +2046,8 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "TransferLeader"));
             self.inner.unary(req, path, codec).await
         }
-        /// Replaces the cluster's certificate authority, one step after the other; answers at once. Needs the cluster secret
-        /// on the host that is asked.
+        /// Starts a stepwise rotation of the cluster's certificate authority and returns immediately. The responding host
+        /// must have the cluster secret.
         pub async fn rotate_authority(
             &mut self,
             request: impl tonic::IntoRequest<super::RotateAuthorityRequest>,
@@ -2116,7 +2114,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "ListTasks"));
             self.inner.unary(req, path, codec).await
         }
-        /// Ends a task, or has one that waits never run.
+        /// Cancels a running or queued task.
         pub async fn cancel_task(
             &mut self,
             request: impl tonic::IntoRequest<super::CancelTaskRequest>,
@@ -2141,7 +2139,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "CancelTask"));
             self.inner.unary(req, path, codec).await
         }
-        /// Forgets a task that is over.
+        /// Deletes a finished task.
         pub async fn remove_task(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveTaskRequest>,
@@ -2166,7 +2164,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "RemoveTask"));
             self.inner.unary(req, path, codec).await
         }
-        /// Memory and processor time of an instance. Its host answers, whichever is asked.
+        /// Returns an instance's memory usage and CPU time. Routed to the instance's host.
         pub async fn measure(
             &mut self,
             request: impl tonic::IntoRequest<super::MeasureRequest>,
@@ -2188,7 +2186,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "Measure"));
             self.inner.unary(req, path, codec).await
         }
-        /// Resources that one host and its instances use.
+        /// Returns the resource usage of a host and its instances.
         pub async fn measure_host(
             &mut self,
             request: impl tonic::IntoRequest<super::MeasureHostRequest>,
@@ -2237,7 +2235,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "ListVolumes"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lines that instances have written to the journal of one host, oldest first. That host answers, whichever is asked.
+        /// Streams instance logs from one host's journal, oldest first. Routed to that host.
         pub async fn logs(
             &mut self,
             request: impl tonic::IntoRequest<super::LogsRequest>,
@@ -2259,7 +2257,7 @@ pub mod api_client {
             req.extensions_mut().insert(GrpcMethod::new("blixard.api.v1.Api", "Logs"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Halts an instance where it runs, or has it go on.
+        /// Pauses or resumes an instance.
         pub async fn set_instance_paused(
             &mut self,
             request: impl tonic::IntoRequest<super::SetInstancePausedRequest>,
@@ -2284,7 +2282,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "SetInstancePaused"));
             self.inner.unary(req, path, codec).await
         }
-        /// Store paths that a runner needs, as one host has them. That host answers, whichever is asked.
+        /// Streams store paths that a runner needs from one host's store. Routed to that host.
         pub async fn read_store(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadStoreRequest>,
@@ -2309,7 +2307,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "ReadStore"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Has one host bring a runner into its store. The answer comes once it is there.
+        /// Fetches a runner into one host's store. Responds once the runner is there.
         pub async fn bring_runner(
             &mut self,
             request: impl tonic::IntoRequest<super::BringRunnerRequest>,
@@ -2334,7 +2332,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "BringRunner"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// The key by which the guest of an instance lets the cluster log in.
+        /// Returns the key with which the cluster logs in to an instance's guest.
         pub async fn login_key(
             &mut self,
             request: impl tonic::IntoRequest<super::LoginKeyRequest>,
@@ -2356,7 +2354,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "LoginKey"));
             self.inner.unary(req, path, codec).await
         }
-        /// A way into an instance, by the host that runs it: its console, or a TCP port of its guest. Ends with the instance.
+        /// Connects to an instance's console or to a TCP port of its guest, through its host. Ends when the instance stops.
         pub async fn attach(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::AttachRequest>,
@@ -2446,7 +2444,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "RemoveUser"));
             self.inner.unary(req, path, codec).await
         }
-        /// The user with a certificate or a password. A host asks this for each call that comes over the network.
+        /// Looks up a user by certificate or password. A host calls this for each request that arrives over the network.
         pub async fn identify(
             &mut self,
             request: impl tonic::IntoRequest<super::IdentifyRequest>,
@@ -2468,7 +2466,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "Identify"));
             self.inner.unary(req, path, codec).await
         }
-        /// The fate of a node's instances if that node were lost now.
+        /// Predicts what would happen to a node's instances if the node were lost now.
         pub async fn foresee_loss(
             &mut self,
             request: impl tonic::IntoRequest<super::ForeseeLossRequest>,
@@ -2493,7 +2491,7 @@ pub mod api_client {
                 .insert(GrpcMethod::new("blixard.api.v1.Api", "ForeseeLoss"));
             self.inner.unary(req, path, codec).await
         }
-        /// Facts about one host, for `blixard doctor`. That host answers, whichever is asked, with one message.
+        /// Returns diagnostics of one host for `blixard doctor`, in a single message. Routed to that host.
         pub async fn examine(
             &mut self,
             request: impl tonic::IntoRequest<super::ExamineRequest>,
@@ -2533,8 +2531,8 @@ pub mod api_server {
     /// Generated trait containing gRPC methods that should be implemented for use with ApiServer.
     #[async_trait]
     pub trait Api: std::marker::Send + std::marker::Sync + 'static {
-        /// The whole picture. Without a quorum it is what this node knows, and `confirmed` is false. Where there are many
-        /// instances, the further ones may be newer than `applied` says.
+        /// Returns the cluster's status. Without a quorum it is this node's local view, and `confirmed` is false. With many
+        /// instances, the later ones may be newer than `applied`.
         async fn status(
             &self,
             request: tonic::Request<super::StatusRequest>,
@@ -2545,7 +2543,7 @@ pub mod api_server {
             >
             + std::marker::Send
             + 'static;
-        /// The same, and again whenever this node learns of a change.
+        /// Like Status, and sends an update whenever this node learns of a change.
         async fn watch_status(
             &self,
             request: tonic::Request<super::StatusRequest>,
@@ -2553,7 +2551,7 @@ pub mod api_server {
             tonic::Response<Self::WatchStatusStream>,
             tonic::Status,
         >;
-        /// The changes that applying this manifest would make.
+        /// Returns the changes that applying this manifest would make.
         async fn plan(
             &self,
             request: tonic::Request<super::ManifestRequest>,
@@ -2577,7 +2575,7 @@ pub mod api_server {
             &self,
             request: tonic::Request<super::RollBackManifestRequest>,
         ) -> std::result::Result<tonic::Response<super::ApplyReply>, tonic::Status>;
-        /// Why a VM's instances are where they are, or nowhere.
+        /// Explains the placement of a VM's instances, or why they are not placed.
         async fn explain(
             &self,
             request: tonic::Request<super::ExplainRequest>,
@@ -2588,19 +2586,17 @@ pub mod api_server {
             >
             + std::marker::Send
             + 'static;
-        /// The events, oldest first; with `follow` also those that happen from then on. It fails rather than leave an event
-        /// out.
+        /// Streams events, oldest first, and with `follow` also future events. Fails rather than skip an event.
         async fn events(
             &self,
             request: tonic::Request<super::EventsRequest>,
         ) -> std::result::Result<tonic::Response<Self::EventsStream>, tonic::Status>;
-        /// Makes a VM that the command line owns, or replaces one. A VM that a manifest declares is refused here, and in the
-        /// next two calls.
+        /// Creates or replaces a VM owned by the CLI. Refused for a VM that a manifest declares.
         async fn put_vm(
             &self,
             request: tonic::Request<super::PutVmRequest>,
         ) -> std::result::Result<tonic::Response<super::PutVmReply>, tonic::Status>;
-        /// Starts or stops a VM that the command line owns.
+        /// Starts or stops a VM. A VM that a manifest declares requires feature level 3.
         async fn set_vm_running(
             &self,
             request: tonic::Request<super::SetVmRunningRequest>,
@@ -2608,7 +2604,7 @@ pub mod api_server {
             tonic::Response<super::SetVmRunningReply>,
             tonic::Status,
         >;
-        /// Stops an instance, and starts it again on the same node.
+        /// Restarts an instance on the same node.
         async fn restart_instance(
             &self,
             request: tonic::Request<super::RestartInstanceRequest>,
@@ -2616,7 +2612,7 @@ pub mod api_server {
             tonic::Response<super::RestartInstanceReply>,
             tonic::Status,
         >;
-        /// Has hosts reboot, one after the other.
+        /// Starts a rolling reboot of hosts.
         async fn begin_reboots(
             &self,
             request: tonic::Request<super::BeginRebootsRequest>,
@@ -2624,12 +2620,12 @@ pub mod api_server {
             tonic::Response<super::BeginRebootsReply>,
             tonic::Status,
         >;
-        /// Lets no other host reboot.
+        /// Cancels the rolling reboot, so that no further host reboots.
         async fn end_reboots(
             &self,
             request: tonic::Request<super::EndRebootsRequest>,
         ) -> std::result::Result<tonic::Response<super::EndRebootsReply>, tonic::Status>;
-        /// Has a VM take its newest declaration, or go back to the earlier one.
+        /// Updates a VM to its newest declaration, or rolls it back to the previous one.
         async fn steer_rollout(
             &self,
             request: tonic::Request<super::SteerRolloutRequest>,
@@ -2637,17 +2633,17 @@ pub mod api_server {
             tonic::Response<super::SteerRolloutReply>,
             tonic::Status,
         >;
-        /// Stops a VM that the command line owns, and forgets it.
+        /// Stops and deletes a VM owned by the CLI. Refused for a VM that a manifest declares.
         async fn remove_vm(
             &self,
             request: tonic::Request<super::RemoveVmRequest>,
         ) -> std::result::Result<tonic::Response<super::RemoveVmReply>, tonic::Status>;
-        /// Removes a node from the cluster: its VMs go first, then its vote, then the node is forgotten.
+        /// Removes a node from the cluster: first its VMs, then its vote, then its record.
         async fn remove_node(
             &self,
             request: tonic::Request<super::RemoveNodeRequest>,
         ) -> std::result::Result<tonic::Response<super::RemoveNodeReply>, tonic::Status>;
-        /// Sets whether instances may be placed on a node, and whether those that are there stay.
+        /// Sets whether instances may be placed on a node, and whether existing ones stay.
         async fn set_availability(
             &self,
             request: tonic::Request<super::SetAvailabilityRequest>,
@@ -2655,12 +2651,12 @@ pub mod api_server {
             tonic::Response<super::SetAvailabilityReply>,
             tonic::Status,
         >;
-        /// Moves an instance to this node. It is stopped first where it runs.
+        /// Moves an instance to the given node. The instance is stopped on its current node first.
         async fn r#move(
             &self,
             request: tonic::Request<super::MoveRequest>,
         ) -> std::result::Result<tonic::Response<super::MoveReply>, tonic::Status>;
-        /// Takes a person's word that nothing runs on a node that does not answer: its instances start elsewhere.
+        /// Records the operator's confirmation that nothing runs on an unreachable node. Its instances start elsewhere.
         async fn confirm_dead(
             &self,
             request: tonic::Request<super::ConfirmDeadRequest>,
@@ -2668,7 +2664,7 @@ pub mod api_server {
             tonic::Response<super::ConfirmDeadReply>,
             tonic::Status,
         >;
-        /// Ends a freeze of takeover: instances of nodes that do not answer start elsewhere, though there are many such nodes.
+        /// Resumes frozen failover: instances of unreachable nodes start elsewhere, although many nodes are unreachable.
         async fn resume_takeover(
             &self,
             request: tonic::Request<super::ResumeTakeoverRequest>,
@@ -2676,7 +2672,7 @@ pub mod api_server {
             tonic::Response<super::ResumeTakeoverReply>,
             tonic::Status,
         >;
-        /// Makes a token with which one host can join.
+        /// Creates a token with which one host can join.
         async fn create_token(
             &self,
             request: tonic::Request<super::CreateTokenRequest>,
@@ -2688,7 +2684,7 @@ pub mod api_server {
             &self,
             request: tonic::Request<super::ListTokensRequest>,
         ) -> std::result::Result<tonic::Response<super::ListTokensReply>, tonic::Status>;
-        /// Revokes a token, so that no host joins with it any more. A token that was used is refused.
+        /// Revokes a token, so that no host can join with it. Refused if the token was already used.
         async fn revoke_token(
             &self,
             request: tonic::Request<super::RevokeTokenRequest>,
@@ -2696,7 +2692,7 @@ pub mod api_server {
             tonic::Response<super::RevokeTokenReply>,
             tonic::Status,
         >;
-        /// Replaces the cluster secret with the next one. The node that answers has to have both.
+        /// Replaces the cluster secret with the next one. The responding node must have both.
         async fn rotate_secret(
             &self,
             request: tonic::Request<super::RotateSecretRequest>,
@@ -2710,12 +2706,12 @@ pub mod api_server {
             >
             + std::marker::Send
             + 'static;
-        /// A backup of all that the node which answers has applied, piece by piece.
+        /// Streams a backup of the state that the responding node has applied.
         async fn backup(
             &self,
             request: tonic::Request<super::BackupRequest>,
         ) -> std::result::Result<tonic::Response<Self::BackupStream>, tonic::Status>;
-        /// Has another server lead; answers once it does.
+        /// Transfers leadership to another server. Returns once that server leads.
         async fn transfer_leader(
             &self,
             request: tonic::Request<super::TransferLeaderRequest>,
@@ -2723,8 +2719,8 @@ pub mod api_server {
             tonic::Response<super::TransferLeaderReply>,
             tonic::Status,
         >;
-        /// Replaces the cluster's certificate authority, one step after the other; answers at once. Needs the cluster secret
-        /// on the host that is asked.
+        /// Starts a stepwise rotation of the cluster's certificate authority and returns immediately. The responding host
+        /// must have the cluster secret.
         async fn rotate_authority(
             &self,
             request: tonic::Request<super::RotateAuthorityRequest>,
@@ -2740,22 +2736,22 @@ pub mod api_server {
             &self,
             request: tonic::Request<super::ListTasksRequest>,
         ) -> std::result::Result<tonic::Response<super::ListTasksReply>, tonic::Status>;
-        /// Ends a task, or has one that waits never run.
+        /// Cancels a running or queued task.
         async fn cancel_task(
             &self,
             request: tonic::Request<super::CancelTaskRequest>,
         ) -> std::result::Result<tonic::Response<super::CancelTaskReply>, tonic::Status>;
-        /// Forgets a task that is over.
+        /// Deletes a finished task.
         async fn remove_task(
             &self,
             request: tonic::Request<super::RemoveTaskRequest>,
         ) -> std::result::Result<tonic::Response<super::RemoveTaskReply>, tonic::Status>;
-        /// Memory and processor time of an instance. Its host answers, whichever is asked.
+        /// Returns an instance's memory usage and CPU time. Routed to the instance's host.
         async fn measure(
             &self,
             request: tonic::Request<super::MeasureRequest>,
         ) -> std::result::Result<tonic::Response<super::MeasureReply>, tonic::Status>;
-        /// Resources that one host and its instances use.
+        /// Returns the resource usage of a host and its instances.
         async fn measure_host(
             &self,
             request: tonic::Request<super::MeasureHostRequest>,
@@ -2776,12 +2772,12 @@ pub mod api_server {
             >
             + std::marker::Send
             + 'static;
-        /// Lines that instances have written to the journal of one host, oldest first. That host answers, whichever is asked.
+        /// Streams instance logs from one host's journal, oldest first. Routed to that host.
         async fn logs(
             &self,
             request: tonic::Request<super::LogsRequest>,
         ) -> std::result::Result<tonic::Response<Self::LogsStream>, tonic::Status>;
-        /// Halts an instance where it runs, or has it go on.
+        /// Pauses or resumes an instance.
         async fn set_instance_paused(
             &self,
             request: tonic::Request<super::SetInstancePausedRequest>,
@@ -2795,7 +2791,7 @@ pub mod api_server {
             >
             + std::marker::Send
             + 'static;
-        /// Store paths that a runner needs, as one host has them. That host answers, whichever is asked.
+        /// Streams store paths that a runner needs from one host's store. Routed to that host.
         async fn read_store(
             &self,
             request: tonic::Request<super::ReadStoreRequest>,
@@ -2806,7 +2802,7 @@ pub mod api_server {
             >
             + std::marker::Send
             + 'static;
-        /// Has one host bring a runner into its store. The answer comes once it is there.
+        /// Fetches a runner into one host's store. Responds once the runner is there.
         async fn bring_runner(
             &self,
             request: tonic::Request<super::BringRunnerRequest>,
@@ -2814,7 +2810,7 @@ pub mod api_server {
             tonic::Response<Self::BringRunnerStream>,
             tonic::Status,
         >;
-        /// The key by which the guest of an instance lets the cluster log in.
+        /// Returns the key with which the cluster logs in to an instance's guest.
         async fn login_key(
             &self,
             request: tonic::Request<super::LoginKeyRequest>,
@@ -2825,7 +2821,7 @@ pub mod api_server {
             >
             + std::marker::Send
             + 'static;
-        /// A way into an instance, by the host that runs it: its console, or a TCP port of its guest. Ends with the instance.
+        /// Connects to an instance's console or to a TCP port of its guest, through its host. Ends when the instance stops.
         async fn attach(
             &self,
             request: tonic::Request<tonic::Streaming<super::AttachRequest>>,
@@ -2842,12 +2838,12 @@ pub mod api_server {
             &self,
             request: tonic::Request<super::RemoveUserRequest>,
         ) -> std::result::Result<tonic::Response<super::RemoveUserReply>, tonic::Status>;
-        /// The user with a certificate or a password. A host asks this for each call that comes over the network.
+        /// Looks up a user by certificate or password. A host calls this for each request that arrives over the network.
         async fn identify(
             &self,
             request: tonic::Request<super::IdentifyRequest>,
         ) -> std::result::Result<tonic::Response<super::User>, tonic::Status>;
-        /// The fate of a node's instances if that node were lost now.
+        /// Predicts what would happen to a node's instances if the node were lost now.
         async fn foresee_loss(
             &self,
             request: tonic::Request<super::ForeseeLossRequest>,
@@ -2861,7 +2857,7 @@ pub mod api_server {
             >
             + std::marker::Send
             + 'static;
-        /// Facts about one host, for `blixard doctor`. That host answers, whichever is asked, with one message.
+        /// Returns diagnostics of one host for `blixard doctor`, in a single message. Routed to that host.
         async fn examine(
             &self,
             request: tonic::Request<super::ExamineRequest>,

@@ -3,35 +3,35 @@
 pub struct RaftFrame {
     #[prost(string, tag = "1")]
     pub cluster: ::prost::alloc::string::String,
-    /// The node that sends: the one in its certificate.
+    /// The sending node, which must match its certificate.
     #[prost(uint64, tag = "2")]
     pub sender: u64,
-    /// Each an encoded eraftpb.Message.
+    /// Each is an encoded eraftpb.Message.
     #[prost(bytes = "vec", repeated, tag = "3")]
     pub messages: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    /// Of the node that sends, in the first frame of a stream, which has no messages: the receiver may have been away when it
-    /// joined, or became a server.
+    /// Describes the sender, because the receiver may have been down when the sender joined or was promoted. Only in the
+    /// first frame of a stream, which has no messages.
     #[prost(message, optional, tag = "4")]
     pub introduction: ::core::option::Option<Member>,
-    /// In the first frame of a stream: drawn by the process that sends, at its start.
+    /// Only in the first frame: a random number that the sending process generated at startup.
     #[prost(fixed64, tag = "5")]
     pub incarnation: u64,
-    /// In the first frame of a stream: what the receiver has asked for last, or 0.
+    /// Only in the first frame: the token from the receiver's last challenge, or 0.
     #[prost(fixed64, tag = "6")]
     pub token: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaftEnd {
-    /// The caller is no member any more.
+    /// The caller was removed from the cluster.
     #[prost(bool, tag = "1")]
     pub removed: bool,
-    /// The caller is no server any more by the raft id that it has introduced itself with.
+    /// The caller was demoted: the Raft id in its introduction is no longer a server's.
     #[prost(bool, tag = "2")]
     pub dismissed: bool,
-    /// Another process speaks for the caller's node. If the caller lives, it is to say this in its next stream's first frame.
+    /// A challenge: another process is current for the caller's node. The caller must send this token in its next stream.
     #[prost(fixed64, tag = "3")]
     pub prove: u64,
-    /// Another process has begun to speak for the caller's node since the caller did, and both run.
+    /// A later process has replaced the caller for its node, and both are running.
     #[prost(bool, tag = "4")]
     pub superseded: bool,
 }
@@ -46,36 +46,36 @@ pub struct FollowReply {
 pub mod follow_reply {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Told {
-        /// As the core encodes it.
+        /// Encoded by blixard-core.
         #[prost(bytes, tag = "1")]
         Assignment(::prost::alloc::vec::Vec<u8>),
-        /// The caller is no member any more, and is told nothing else.
+        /// The caller was removed from the cluster. Nothing else follows.
         #[prost(bool, tag = "2")]
         Removed(bool),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BeatRequest {
-    /// The caller's.
+    /// The caller's agent.
     #[prost(message, optional, tag = "1")]
     pub agent: ::core::option::Option<Agent>,
 }
-/// An agent as it describes itself to the leader. One of the first feature level doesn't.
+/// Information about an agent, for the leader. Agents of the first feature level do not send it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Agent {
-    /// The newest feature level that it understands.
+    /// The highest feature level that the agent supports.
     #[prost(uint64, tag = "1")]
     pub understands: u64,
-    /// The feature level that its host's manifest waits for; 0 where it waits for none.
+    /// The feature level that the host's manifest requires and waits for, or 0.
     #[prost(uint64, tag = "2")]
     pub awaits: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BeatReply {
-    /// The node that leads; 0 if the receiver knows none.
+    /// The leader's node id, or 0 if the receiver knows no leader.
     #[prost(uint64, tag = "1")]
     pub leader: u64,
-    /// The servers, as of this log entry.
+    /// The servers as of log index `applied`.
     #[prost(message, repeated, tag = "2")]
     pub servers: ::prost::alloc::vec::Vec<Member>,
     #[prost(uint64, tag = "3")]
@@ -83,10 +83,10 @@ pub struct BeatReply {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseRequest {
-    /// How often the caller has armed its fence.
+    /// The node epoch: how often the caller has armed its fence.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
-    /// The caller's.
+    /// The caller's agent.
     #[prost(message, optional, tag = "2")]
     pub agent: ::core::option::Option<Agent>,
 }
@@ -99,20 +99,20 @@ pub struct LeaseReply {
 pub mod lease_reply {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Result {
-        /// A quorum has confirmed, after the request came in, who leads.
+        /// A quorum confirmed the leader after the request arrived.
         #[prost(message, tag = "1")]
         Granted(super::Granted),
-        /// The receiver doesn't lead, and nobody who does has answered it.
+        /// The receiver is not the leader and got no response from one.
         #[prost(message, tag = "2")]
         NotLeader(super::NotLeader),
-        /// The epoch is over, or about to be; the text says why.
+        /// The node epoch has ended or is about to. Contains the reason.
         #[prost(string, tag = "3")]
         Denied(::prost::alloc::string::String),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Granted {
-    /// The node that leads.
+    /// The leader's node id.
     #[prost(uint64, tag = "1")]
     pub leader: u64,
 }
@@ -125,7 +125,7 @@ pub struct HeartbeatsRequest {
 pub struct Heartbeat {
     #[prost(uint64, tag = "1")]
     pub node: u64,
-    /// How often it has armed its fence, if it wants its lease renewed.
+    /// The node epoch, if the node requests a lease renewal.
     #[prost(uint64, optional, tag = "2")]
     pub epoch: ::core::option::Option<u64>,
     #[prost(message, optional, tag = "3")]
@@ -133,42 +133,42 @@ pub struct Heartbeat {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatsReply {
-    /// Then nothing was taken.
+    /// If set, no heartbeat was processed.
     #[prost(message, optional, tag = "1")]
     pub not_leader: ::core::option::Option<NotLeader>,
-    /// For each heartbeat, in order, why its lease isn't renewed; empty where it is, or wasn't to be.
+    /// For each heartbeat, in order, why its lease was not renewed. Empty if it was, or if no renewal was requested.
     #[prost(string, repeated, tag = "2")]
     pub denials: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Absent where no agent understands a later feature level than the cluster has.
+    /// Absent if no agent supports a higher feature level than the cluster's.
     #[prost(message, optional, tag = "3")]
     pub outlook: ::core::option::Option<Outlook>,
-    /// The servers that don't follow the leader.
+    /// The lagging servers: those that the leader has not heard from recently.
     #[prost(uint64, repeated, tag = "4")]
     pub straying: ::prost::alloc::vec::Vec<u64>,
 }
-/// A later feature level than the cluster has, and how far it is.
+/// The progress of a pending feature level upgrade.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Outlook {
     #[prost(uint64, tag = "1")]
     pub level: u64,
-    /// The nodes whose agents don't understand it, as far as the leader knows; the first hundred.
+    /// The first 100 nodes whose agents do not support the level, as far as the leader knows.
     #[prost(uint64, repeated, tag = "2")]
     pub lacking: ::prost::alloc::vec::Vec<u64>,
-    /// The nodes whose manifests wait for it; the first hundred.
+    /// The first 100 nodes whose manifests wait for the level.
     #[prost(uint64, repeated, tag = "3")]
     pub awaited_by: ::prost::alloc::vec::Vec<u64>,
-    /// In hundredths of a second: when the cluster has it at the latest. Absent while agents lack it.
+    /// Maximum time until the upgrade, in hundredths of a second. Absent while some agents do not support the level.
     #[prost(uint64, optional, tag = "4")]
     pub rises_in_ticks: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotRequest {
-    /// The last log entry that is in it.
+    /// The last log entry that the snapshot includes.
     #[prost(uint64, tag = "1")]
     pub index: u64,
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// Where a stream that broke off is gone on with; empty for the beginning.
+    /// Continuation token to resume an interrupted transfer. Empty to start at the beginning.
     #[prost(bytes = "vec", tag = "3")]
     pub after: ::prost::alloc::vec::Vec<u8>,
 }
@@ -181,7 +181,7 @@ pub struct SnapshotChunk {
 pub struct ForwardRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub command: ::prost::alloc::vec::Vec<u8>,
-    /// How long the sender waits, from when it sent this.
+    /// How long the sender waits, counted from sending this request.
     #[prost(uint64, tag = "2")]
     pub timeout_ms: u64,
 }
@@ -194,7 +194,7 @@ pub struct ForwardReply {
 pub mod forward_reply {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Result {
-        /// The answer of `apply` to the command.
+        /// The result of `apply` for the command.
         #[prost(bytes, tag = "1")]
         Outcome(::prost::alloc::vec::Vec<u8>),
         #[prost(message, tag = "2")]
@@ -202,14 +202,14 @@ pub mod forward_reply {
         /// The command may or may not be applied, now or later.
         #[prost(message, tag = "3")]
         Unknown(super::Unknown),
-        /// The command was not and will not be applied; the text says why.
+        /// The command was not and will not be applied. Contains the reason.
         #[prost(string, tag = "4")]
         Refused(::prost::alloc::string::String),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NotLeader {
-    /// 0 if the sender knows none.
+    /// The leader's node id, or 0 if unknown.
     #[prost(uint64, tag = "1")]
     pub leader: u64,
 }
@@ -225,18 +225,18 @@ pub struct HelloRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HelloReply {
-    /// 32 random bytes, good for one Admit on this connection.
+    /// 32 random bytes, valid for one Admit on this connection.
     #[prost(bytes = "vec", tag = "1")]
     pub nonce: ::prost::alloc::vec::Vec<u8>,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// Empty: the server is of no cluster.
+    /// Empty if the server is in no cluster.
     #[prost(string, tag = "3")]
     pub cluster: ::prost::alloc::string::String,
-    /// SHA-256, in hexadecimal, of the names in the server's own cluster.servers.
+    /// SHA-256, in hexadecimal, of the names in the server's cluster.servers.
     #[prost(string, tag = "4")]
     pub servers: ::prost::alloc::string::String,
-    /// HMAC over all of the above, both nonces and the server's certificate; by each secret that it has.
+    /// One HMAC per secret that the server has, over the fields above, both nonces and the server's certificate.
     #[prost(bytes = "vec", repeated, tag = "5")]
     pub proofs: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
@@ -249,19 +249,19 @@ pub struct AdmitRequest {
     /// PKCS#10, DER.
     #[prost(bytes = "vec", tag = "3")]
     pub request: ::prost::alloc::vec::Vec<u8>,
-    /// Over all of the above, both nonces and the server's certificate: HMAC by a secret that the server has proved, or a
-    /// signature by `declared`.
+    /// An HMAC with a secret that the server has proved, or a signature by `declared`. Covers the fields above, both
+    /// nonces and the server's certificate.
     #[prost(bytes = "vec", tag = "4")]
     pub proof: ::prost::alloc::vec::Vec<u8>,
-    /// The newest feature level that the joiner's agent understands.
+    /// The highest feature level that the joiner's agent supports.
     #[prost(uint64, tag = "5")]
     pub understands: u64,
-    /// The epoch of the cluster in which the joiner was a member, if it was one.
+    /// The cluster epoch in which the joiner was a member before, if any.
     #[prost(string, optional, tag = "6")]
     pub was_in: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(enumeration = "Role", tag = "7")]
     pub role: i32,
-    /// The key by which the joiner is declared, if that is what it has instead of the secret.
+    /// The joiner's declared key, if it authenticates with a key instead of the secret.
     #[prost(string, optional, tag = "8")]
     pub declared: ::core::option::Option<::prost::alloc::string::String>,
 }
@@ -271,7 +271,7 @@ pub struct RedeemRequest {
     pub token: u64,
     #[prost(bytes = "vec", tag = "2")]
     pub secret: ::prost::alloc::vec::Vec<u8>,
-    /// Unix time in milliseconds, as the token says it.
+    /// The token's expiry, as Unix time in milliseconds.
     #[prost(uint64, tag = "3")]
     pub expires: u64,
     #[prost(string, tag = "4")]
@@ -281,7 +281,7 @@ pub struct RedeemRequest {
     /// PKCS#10, DER.
     #[prost(bytes = "vec", tag = "6")]
     pub request: ::prost::alloc::vec::Vec<u8>,
-    /// The newest feature level that the joiner's agent understands.
+    /// The highest feature level that the joiner's agent supports.
     #[prost(uint64, tag = "7")]
     pub understands: u64,
     /// As in AdmitRequest.
@@ -295,17 +295,17 @@ pub struct RenewRequest {
     /// PKCS#10, DER.
     #[prost(bytes = "vec", tag = "1")]
     pub request: ::prost::alloc::vec::Vec<u8>,
-    /// SHA-256 of the certificate of the authority that is to issue it, if it can.
+    /// SHA-256 of the certificate of the preferred issuing CA.
     #[prost(bytes = "vec", tag = "2")]
     pub issuer: ::prost::alloc::vec::Vec<u8>,
-    /// The node that its certificate names.
+    /// The node named in the caller's certificate.
     #[prost(uint64, tag = "3")]
     pub node: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewReply {
-    /// The node that answers, if the one that asks was removed from the cluster. A host whose certificate doesn't hold can't
-    /// hear it on a stream.
+    /// The responding node, if the caller was removed from the cluster. A host with an invalid certificate cannot learn
+    /// this through a stream.
     #[prost(uint64, tag = "3")]
     pub removed_by: u64,
     #[prost(oneof = "renew_reply::Result", tags = "1, 2")]
@@ -322,10 +322,10 @@ pub mod renew_reply {
         Refused(::prost::alloc::string::String),
     }
 }
-/// The certificates that a member shows and trusts: X.509, DER.
+/// The certificates that a member presents and trusts: X.509, DER.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Issued {
-    /// First the one that has issued the certificate.
+    /// The trusted CAs, the issuer first.
     #[prost(bytes = "vec", repeated, tag = "1")]
     pub authorities: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     #[prost(bytes = "vec", tag = "2")]
@@ -354,12 +354,12 @@ pub struct Admitted {
     pub issued: ::core::option::Option<Issued>,
     #[prost(uint64, tag = "3")]
     pub node: u64,
-    /// 0 if it is to be no server for now.
+    /// 0 if the host does not become a server for now.
     #[prost(uint64, tag = "4")]
     pub raft: u64,
     #[prost(message, repeated, tag = "5")]
     pub members: ::prost::alloc::vec::Vec<Member>,
-    /// Of the cluster, as its certificates name it.
+    /// The cluster epoch, as named in certificates.
     #[prost(string, tag = "6")]
     pub epoch: ::prost::alloc::string::String,
 }
@@ -371,11 +371,11 @@ pub struct Member {
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub address: ::prost::alloc::string::String,
-    /// 0 if it is no server.
+    /// 0 for a worker.
     #[prost(uint64, tag = "4")]
     pub raft: u64,
 }
-/// The role that the joiner may take, as it is configured.
+/// The joiner's configured role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Role {
@@ -416,7 +416,7 @@ pub mod peer_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Between members: every call needs a client certificate of the cluster.
+    /// RPCs between members. Every call requires a client certificate issued by the cluster.
     #[derive(Debug, Clone)]
     pub struct PeerClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -497,7 +497,7 @@ pub mod peer_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Raft's messages, one stream from each node to each other; ends only when one side closes it.
+        /// Carries Raft messages, one stream from each server to each other. Ends only when one side closes it.
         pub async fn raft(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::RaftFrame>,
@@ -518,7 +518,7 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("blixard.peer.v1.Peer", "Raft"));
             self.inner.client_streaming(req, path, codec).await
         }
-        /// A command that the receiver is to propose, if it leads.
+        /// Forwards a command for the receiver to propose, if it is the leader.
         pub async fn forward(
             &mut self,
             request: impl tonic::IntoRequest<super::ForwardRequest>,
@@ -540,7 +540,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("blixard.peer.v1.Peer", "Forward"));
             self.inner.unary(req, path, codec).await
         }
-        /// The rows of a snapshot that the receiver has announced to the caller by Raft.
+        /// Streams the rows of a snapshot that the receiver has announced to the caller through Raft.
         pub async fn snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::SnapshotRequest>,
@@ -565,7 +565,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("blixard.peer.v1.Peer", "Snapshot"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// The assignments of the caller, which is no server: whole, as of no earlier than the call, and again whenever they
+        /// Streams the complete assignment of the calling worker: first one that is no older than the call, then one per
         /// change.
         pub async fn follow(
             &mut self,
@@ -591,7 +591,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("blixard.peer.v1.Peer", "Follow"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// The caller is there, and wants to know who leads.
+        /// Reports that the caller is alive, and returns the leader.
         pub async fn beat(
             &mut self,
             request: impl tonic::IntoRequest<super::BeatRequest>,
@@ -612,7 +612,7 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("blixard.peer.v1.Peer", "Beat"));
             self.inner.unary(req, path, codec).await
         }
-        /// The caller is there, and its lease is to be renewed, with each request. They are answered in order.
+        /// Each request reports that the caller is alive and renews its lease. Responses are in request order.
         pub async fn lease(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::LeaseRequest>,
@@ -637,8 +637,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("blixard.peer.v1.Peer", "Lease"));
             self.inner.streaming(req, path, codec).await
         }
-        /// From one server to another: what nodes have said to the caller by Beat and Lease, if the receiver leads. It goes no
-        /// further.
+        /// Relays the Beat and Lease requests that a server has received to the leader. They are not relayed further.
         pub async fn heartbeats(
             &mut self,
             request: impl tonic::IntoRequest<super::HeartbeatsRequest>,
@@ -678,12 +677,12 @@ pub mod peer_server {
     /// Generated trait containing gRPC methods that should be implemented for use with PeerServer.
     #[async_trait]
     pub trait Peer: std::marker::Send + std::marker::Sync + 'static {
-        /// Raft's messages, one stream from each node to each other; ends only when one side closes it.
+        /// Carries Raft messages, one stream from each server to each other. Ends only when one side closes it.
         async fn raft(
             &self,
             request: tonic::Request<tonic::Streaming<super::RaftFrame>>,
         ) -> std::result::Result<tonic::Response<super::RaftEnd>, tonic::Status>;
-        /// A command that the receiver is to propose, if it leads.
+        /// Forwards a command for the receiver to propose, if it is the leader.
         async fn forward(
             &self,
             request: tonic::Request<super::ForwardRequest>,
@@ -694,7 +693,7 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// The rows of a snapshot that the receiver has announced to the caller by Raft.
+        /// Streams the rows of a snapshot that the receiver has announced to the caller through Raft.
         async fn snapshot(
             &self,
             request: tonic::Request<super::SnapshotRequest>,
@@ -705,13 +704,13 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// The assignments of the caller, which is no server: whole, as of no earlier than the call, and again whenever they
+        /// Streams the complete assignment of the calling worker: first one that is no older than the call, then one per
         /// change.
         async fn follow(
             &self,
             request: tonic::Request<super::FollowRequest>,
         ) -> std::result::Result<tonic::Response<Self::FollowStream>, tonic::Status>;
-        /// The caller is there, and wants to know who leads.
+        /// Reports that the caller is alive, and returns the leader.
         async fn beat(
             &self,
             request: tonic::Request<super::BeatRequest>,
@@ -722,19 +721,18 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// The caller is there, and its lease is to be renewed, with each request. They are answered in order.
+        /// Each request reports that the caller is alive and renews its lease. Responses are in request order.
         async fn lease(
             &self,
             request: tonic::Request<tonic::Streaming<super::LeaseRequest>>,
         ) -> std::result::Result<tonic::Response<Self::LeaseStream>, tonic::Status>;
-        /// From one server to another: what nodes have said to the caller by Beat and Lease, if the receiver leads. It goes no
-        /// further.
+        /// Relays the Beat and Lease requests that a server has received to the leader. They are not relayed further.
         async fn heartbeats(
             &self,
             request: tonic::Request<super::HeartbeatsRequest>,
         ) -> std::result::Result<tonic::Response<super::HeartbeatsReply>, tonic::Status>;
     }
-    /// Between members: every call needs a client certificate of the cluster.
+    /// RPCs between members. Every call requires a client certificate issued by the cluster.
     #[derive(Debug)]
     pub struct PeerServer<T> {
         inner: Arc<T>,
@@ -1172,9 +1170,9 @@ pub mod join_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// For a host without an identity: TLS without a client certificate. Either both sides prove the cluster secret, bound to
-    /// this TLS connection by the certificate that the server showed in it; or the host has checked that certificate by what
-    /// it was told of the cluster's authority, and shows its token, or signs with the key by which it is declared.
+    /// RPCs for hosts without an identity, over TLS without a client certificate. Either both sides prove the cluster
+    /// secret, bound to the connection by the server's certificate, or the host verifies that certificate against a pinned
+    /// CA and then presents its token or signs with its declared key.
     #[derive(Debug, Clone)]
     pub struct JoinClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1276,7 +1274,7 @@ pub mod join_client {
                 .insert(GrpcMethod::new("blixard.peer.v1.Join", "Hello"));
             self.inner.unary(req, path, codec).await
         }
-        /// Once after each Hello, on the same connection.
+        /// Allowed once after each Hello, on the same connection.
         pub async fn admit(
             &mut self,
             request: impl tonic::IntoRequest<super::AdmitRequest>,
@@ -1319,7 +1317,7 @@ pub mod join_client {
                 .insert(GrpcMethod::new("blixard.peer.v1.Join", "Redeem"));
             self.inner.unary(req, path, codec).await
         }
-        /// For a member: a certificate for its key, which is of use to nobody else. Its own may have expired.
+        /// Issues a member a certificate for its key, which is useless to anyone else. Its current one may have expired.
         pub async fn renew(
             &mut self,
             request: impl tonic::IntoRequest<super::RenewRequest>,
@@ -1360,7 +1358,7 @@ pub mod join_server {
             &self,
             request: tonic::Request<super::HelloRequest>,
         ) -> std::result::Result<tonic::Response<super::HelloReply>, tonic::Status>;
-        /// Once after each Hello, on the same connection.
+        /// Allowed once after each Hello, on the same connection.
         async fn admit(
             &self,
             request: tonic::Request<super::AdmitRequest>,
@@ -1369,15 +1367,15 @@ pub mod join_server {
             &self,
             request: tonic::Request<super::RedeemRequest>,
         ) -> std::result::Result<tonic::Response<super::AdmitReply>, tonic::Status>;
-        /// For a member: a certificate for its key, which is of use to nobody else. Its own may have expired.
+        /// Issues a member a certificate for its key, which is useless to anyone else. Its current one may have expired.
         async fn renew(
             &self,
             request: tonic::Request<super::RenewRequest>,
         ) -> std::result::Result<tonic::Response<super::RenewReply>, tonic::Status>;
     }
-    /// For a host without an identity: TLS without a client certificate. Either both sides prove the cluster secret, bound to
-    /// this TLS connection by the certificate that the server showed in it; or the host has checked that certificate by what
-    /// it was told of the cluster's authority, and shows its token, or signs with the key by which it is declared.
+    /// RPCs for hosts without an identity, over TLS without a client certificate. Either both sides prove the cluster
+    /// secret, bound to the connection by the server's certificate, or the host verifies that certificate against a pinned
+    /// CA and then presents its token or signs with its declared key.
     #[derive(Debug)]
     pub struct JoinServer<T> {
         inner: Arc<T>,

@@ -6,9 +6,9 @@ use crate::client::{Client, connect};
 use crate::error::CliError;
 use crate::options::ReadOptions;
 
-pub async fn get_status(reading: &ReadOptions) -> Result<proto::StatusReply, CliError> {
-    let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
-    let request = proto::StatusRequest { freshness: reading.freshness().into() };
+pub async fn get_status(options: &ReadOptions) -> Result<proto::StatusReply, CliError> {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::StatusRequest { freshness: options.freshness().into() };
     let reply = client.status(request).await.map_err(CliError::Rpc)?;
     Ok(reply.into_inner())
 }

@@ -25,7 +25,7 @@ pub async fn watch(
     progress: impl Fn(&proto::StatusReply) -> WaitState,
     mut client: Client,
     socket: &Path,
-    answer: OutputFormat,
+    output: OutputFormat,
     done: impl Fn(&proto::StatusReply) -> String,
 ) -> CliResult {
     let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
@@ -37,11 +37,11 @@ pub async fn watch(
     {
         let status = reply.map_err(CliError::Rpc)?;
         let now = match progress(&status) {
-            WaitState::Done => return answer.print_message(&done(&status)),
+            WaitState::Done => return output.print_message(&done(&status)),
             WaitState::Failed(why) => return Err(CliError::Aborted(why)),
             WaitState::Pending(now) => now,
         };
-        if now != last_message && !answer.print_progress(&format!("{now}\n"))? {
+        if now != last_message && !output.print_progress(&format!("{now}\n"))? {
             return Ok(ExitCode::SUCCESS);
         }
         last_message = now;

@@ -26,7 +26,7 @@ pub struct BackupArgs {
     /// Name of the file; no file is overwritten
     file: PathBuf,
     #[command(flatten)]
-    reading: ReadOptions,
+    options: ReadOptions,
 }
 
 #[derive(Args, Debug)]
@@ -44,13 +44,13 @@ pub struct RestoreArgs {
 }
 
 pub async fn backup(args: &BackupArgs) -> CliResult {
-    let BackupArgs { file, reading } = args;
+    let BackupArgs { file, options } = args;
     let failed = |source| CliError::Backup(BackupError::Write { path: file.clone(), source });
     if file.exists() {
         return Err(CliError::Backup(BackupError::Exists { path: file.clone() }));
     }
-    let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
-    let request = proto::BackupRequest { freshness: reading.freshness().into() };
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::BackupRequest { freshness: options.freshness().into() };
     let mut pieces = client.backup(request).await.map_err(CliError::Rpc)?.into_inner();
     let unfinished = PartialFile::next_to(file).map_err(failed)?;
     let mut out = &unfinished.file;
@@ -61,7 +61,7 @@ pub async fn backup(args: &BackupArgs) -> CliResult {
     let head = recovery::verify(&unfinished.path).map_err(|error| CliError::Backup(BackupError::Verify(error)))?;
     let bytes = unfinished.file.metadata().map_err(failed)?.len();
     unfinished.persist(file).map_err(failed)?;
-    reading.answer.print_message(&format!(
+    options.output.print_message(&format!(
         "{}: all up to log entry {}, {bytes} bytes, read back and whole",
         file.display(),
         head.position.index
@@ -106,12 +106,12 @@ pub fn restore(args: &RestoreArgs) -> CliResult {
         return Err(CliError::Recovery(RecoveryError::Begin(BeginEpochError::NameTaken { name, address })));
     }
     let cluster = restorable.cluster();
-    let answer = args.offline.answer;
-    answer.print_progress(&warning(&restorable))?;
-    confirm(cluster, args.confirm.as_deref(), answer)?;
+    let output = args.offline.output;
+    output.print_progress(&warning(&restorable))?;
+    confirm(cluster, args.confirm.as_deref(), output)?;
     let epoch = restorable.restore(args.replace).map_err(CliError::Recovery)?;
     let (cluster, epoch) = (short_id(cluster), epoch.number);
-    answer.print_message(&format!(
+    output.print_message(&format!(
         "cluster {cluster} is in epoch {epoch}: start the agent, with `systemctl start blixard`"
     ))
 }

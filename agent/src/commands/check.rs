@@ -12,13 +12,13 @@ use crate::manifest_file::read_manifest;
 use crate::options::OutputFormat;
 use crate::output::text;
 
-pub fn check_config(file: &Path, answer: OutputFormat) -> Result<ExitCode, CliError> {
+pub fn check_config(file: &Path, output: OutputFormat) -> Result<ExitCode, CliError> {
     let config = Config::check(file).map_err(CliError::Config)?;
     let servers = text::count(config.servers().len(), "server");
-    answer.print_message(&format!("{}: configures {}, one of {servers}", file.display(), config.name()))
+    output.print_message(&format!("{}: configures {}, one of {servers}", file.display(), config.name()))
 }
 
-pub fn check_manifest(file: &Path, answer: OutputFormat) -> Result<ExitCode, CliError> {
+pub fn check_manifest(file: &Path, output: OutputFormat) -> Result<ExitCode, CliError> {
     let (_, manifest) = read_manifest(file)?;
     for (vm, spec) in &manifest.vms {
         for (replica, runner) in spec.runners.iter().enumerate() {
@@ -29,7 +29,7 @@ pub fn check_manifest(file: &Path, answer: OutputFormat) -> Result<ExitCode, Cli
             }
         }
     }
-    answer.print_message(&format!(
+    output.print_message(&format!(
         "{}: {}, {}, {}",
         file.display(),
         text::count(manifest.vms.len(), "VM"),

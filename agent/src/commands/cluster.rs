@@ -33,7 +33,7 @@ Examples:
         /// Name of the server; without it, the most up-to-date one
         name: Option<NodeName>,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// Resume failover that is frozen because many hosts fell silent
     ///
@@ -55,7 +55,7 @@ Examples:
         #[arg(long)]
         pem: bool,
         #[command(flatten)]
-        reading: ReadOptions,
+        options: ReadOptions,
     },
     /// Replace the cluster secret by the next one
     ///
@@ -82,7 +82,7 @@ Examples:
         #[arg(long, value_name = "FILE", requires = "certificate")]
         key: Option<PathBuf>,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// Start the cluster anew on this host, after most servers are lost for good
     ///
@@ -126,7 +126,7 @@ pub struct OfflineArgs {
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
     #[command(flatten)]
-    pub answer: OutputFormat,
+    pub output: OutputFormat,
 }
 
 impl OfflineArgs {
@@ -141,41 +141,41 @@ impl OfflineArgs {
 
 pub async fn run(command: &ClusterCommand) -> CliResult {
     match command {
-        ClusterCommand::Authority { pem: true, reading } => print_certificates(reading).await,
-        ClusterCommand::Authority { pem: false, reading } => {
-            let authority = get_status(reading).await?.cluster.unwrap_or_default().authority;
+        ClusterCommand::Authority { pem: true, options } => print_certificates(options).await,
+        ClusterCommand::Authority { pem: false, options } => {
+            let authority = get_status(options).await?.cluster.unwrap_or_default().authority;
             if authority.is_empty() {
                 return Err(CliError::Rpc(Status::unavailable("the cluster is being founded: try again")));
             }
-            reading.answer.print_result(&authority, || serde_json::json!({ "authority": authority }))
+            options.output.print_result(&authority, || serde_json::json!({ "authority": authority }))
         }
-        ClusterCommand::Resume(changing) => {
-            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+        ClusterCommand::Resume(options) => {
+            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             client.resume_takeover(proto::ResumeTakeoverRequest {}).await.map_err(CliError::Rpc)?;
-            changing.answer.print_message("failover is resumed")
+            options.output.print_message("failover is resumed")
         }
-        ClusterCommand::TransferLeader { name, changing } => {
-            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+        ClusterCommand::TransferLeader { name, options } => {
+            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             let name = name.as_ref().map(ToString::to_string).unwrap_or_default();
             let request = proto::TransferLeaderRequest { name };
             let leader = client.transfer_leader(request).await.map_err(CliError::Rpc)?.into_inner().leader;
-            changing.answer.print_result(&format!("{leader} is the leader"), || serde_json::json!({ "leader": leader }))
+            options.output.print_result(&format!("{leader} is the leader"), || serde_json::json!({ "leader": leader }))
         }
-        ClusterCommand::RotateCa { certificate, key, changing } => {
+        ClusterCommand::RotateCa { certificate, key, options } => {
             let given = certificate.as_ref().zip(key.as_ref()).map(|(certificate, key)| {
                 Ok(proto::GivenAuthority { certificate: read(certificate)?, key: read(key)? })
             });
             let given = given.transpose()?;
-            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             client.rotate_authority(proto::RotateAuthorityRequest { given }).await.map_err(CliError::Rpc)?;
             let message =
                 "the certificate authority is being rotated: `blixard status` names the hosts that it waits for";
-            changing.answer.print_message(message)
+            options.output.print_message(message)
         }
-        ClusterCommand::RotateSecret(changing) => {
-            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+        ClusterCommand::RotateSecret(options) => {
+            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             client.rotate_secret(proto::RotateSecretRequest {}).await.map_err(CliError::Rpc)?;
-            changing.answer.print_message(
+            options.output.print_message(
                 "the next secret is in force: name it in cluster.secret_file on every host, and leave cluster.next_secret_file \
                  out; `blixard status` names the hosts that are left",
             )
@@ -189,10 +189,10 @@ fn read(path: &Path) -> Result<String, CliError> {
     std::fs::read_to_string(path).map_err(|source| CliError::ReadAuthority { path: path.to_owned(), source })
 }
 
-async fn print_certificates(reading: &ReadOptions) -> CliResult {
+async fn print_certificates(options: &ReadOptions) -> CliResult {
     const MAX_BYTES: usize = 1 << 20;
     let failed = |reason: &str| CliError::Rpc(Status::unavailable(format!("cannot get the CA certificate: {reason}")));
-    let agent = connection(reading.path()).await.map_err(CliError::Connect)?;
+    let agent = connection(options.path()).await.map_err(CliError::Connect)?;
     let request = http::Request::get(CA_PATH).body(tonic::body::Body::empty()).expect("the path is valid");
     let response = agent.oneshot(request).await.map_err(|error| failed(&error.to_string()))?;
     let status = response.status();
@@ -205,17 +205,17 @@ async fn print_certificates(reading: &ReadOptions) -> CliResult {
     if !status.is_success() {
         return Err(failed(&text));
     }
-    reading.answer.print_result(text.trim_end(), || serde_json::json!({ "pem": text }))
+    options.output.print_result(text.trim_end(), || serde_json::json!({ "pem": text }))
 }
 
 fn recover(args: &RecoverArgs) -> CliResult {
     let survivor = recovery::load_survivor(args.offline.config()?, Level::NEWEST).map_err(CliError::Recovery)?;
     let cluster = survivor.cluster();
-    let answer = args.offline.answer;
-    answer.print_progress(&warning(&survivor))?;
-    confirm(cluster, args.confirm.as_deref(), answer)?;
+    let output = args.offline.output;
+    output.print_progress(&warning(&survivor))?;
+    confirm(cluster, args.confirm.as_deref(), output)?;
     let epoch = survivor.recover().map_err(CliError::Recovery)?;
-    answer.print_message(&format!(
+    output.print_message(&format!(
         "cluster {} is in epoch {}: start the agent, with `systemctl start blixard`",
         short_id(cluster),
         epoch.number
@@ -224,7 +224,7 @@ fn recover(args: &RecoverArgs) -> CliResult {
 
 fn rejoin(offline: &OfflineArgs) -> CliResult {
     let kept = recovery::rejoin(&offline.config()?).map_err(CliError::Recovery)?;
-    offline.answer.print_message(&format!(
+    offline.output.print_message(&format!(
         "what this host had of the cluster is in {}: start the agent, with `systemctl start blixard`, and it rejoins",
         kept.display()
     ))
@@ -268,11 +268,11 @@ pub fn absent_hosts_warning(state: &State, is_other: impl Fn(NodeId, &Node) -> b
 }
 
 /// Requires the user to confirm by giving the cluster id.
-pub fn confirm(cluster: ClusterId, given: Option<&str>, answer: OutputFormat) -> Result<(), CliError> {
+pub fn confirm(cluster: ClusterId, given: Option<&str>, output: OutputFormat) -> Result<(), CliError> {
     let short = short_id(cluster);
     let mut named = given.unwrap_or_default().to_owned();
     if given.is_none() {
-        answer.print_progress(&format!("\nType {short}, the cluster's name, to go on: "))?;
+        output.print_progress(&format!("\nType {short}, the cluster's name, to go on: "))?;
         std::io::stdin().lock().read_line(&mut named).map_err(CliError::Confirm)?;
     }
     if named.trim().len() >= SHORT_ID_LEN && cluster.to_string().starts_with(named.trim()) {

@@ -30,11 +30,11 @@ pub struct DoctorArgs {
     #[arg(value_name = "HOST")]
     hosts: Vec<NodeName>,
     #[command(flatten)]
-    changing: WriteOptions,
+    options: WriteOptions,
 }
 
-pub async fn doctor(DoctorArgs { hosts, changing }: &DoctorArgs) -> CliResult {
-    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+pub async fn doctor(DoctorArgs { hosts, options }: &DoctorArgs) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let freshness = proto::Freshness::Stale.into();
     let status = client.status(proto::StatusRequest { freshness }).await.map_err(CliError::Rpc)?.into_inner();
     if let Some(name) = hosts.iter().find(|name| status.nodes.iter().all(|node| node.name != name.as_str())) {
@@ -51,7 +51,7 @@ pub async fn doctor(DoctorArgs { hosts, changing }: &DoctorArgs) -> CliResult {
     if !status.problems.is_empty() {
         let _ = write!(text, "; `blixard status` lists {}", count(status.problems.len(), "problem"));
     }
-    changing.answer.print_result(&text, || serde_json::json!({ "healthy": is_healthy, "findings": findings }))?;
+    options.output.print_result(&text, || serde_json::json!({ "healthy": is_healthy, "findings": findings }))?;
     Ok(if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

@@ -35,7 +35,7 @@ pub struct EventsArgs {
     #[arg(long, value_name = "NUMBER", default_value_t = 0, hide_default_value = true)]
     after: u64,
     #[command(flatten)]
-    reading: ReadOptions,
+    options: ReadOptions,
 }
 
 /// The JSON format of an event. It is stable: fields are added, never renamed or removed.
@@ -55,7 +55,7 @@ struct Event<'a> {
 /// Prints events. With `--follow --vm`, exits when the VM is removed.
 pub async fn events(args: &EventsArgs) -> CliResult {
     let Some(vm) = args.vm.as_ref().filter(|_| args.follow) else { return print(args).await };
-    let mut client = connect(args.reading.path()).await.map_err(CliError::Connect)?;
+    let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
     let has_existed = exists(&mut client, vm).await;
     let removed = async {
         wait_for_removal(client, vm, has_existed).await?;
@@ -80,7 +80,7 @@ async fn print(args: &EventsArgs) -> CliResult {
         };
         match last_contact {
             Some(last_contact) if last_contact.elapsed() < RECONNECT_TIMEOUT => {
-                tokio::time::sleep(RECONNECT_INTERVAL).await
+                tokio::time::sleep(RECONNECT_INTERVAL).await;
             }
             _ => return Err(error),
         }
@@ -89,15 +89,15 @@ async fn print(args: &EventsArgs) -> CliResult {
 
 /// Prints the events after number `after` until the stream ends, and advances `after`.
 async fn read(args: &EventsArgs, after: &mut u64, last_contact: &mut Option<Instant>) -> CliResult {
-    let EventsArgs { follow, vm, node, reading, .. } = args;
-    let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
+    let EventsArgs { follow, vm, node, options, .. } = args;
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::EventsRequest {
         after: *after,
         follow: *follow,
         newest: 0,
         vm: vm.clone().unwrap_or_default(),
         node: node.as_ref().map(ToString::to_string).unwrap_or_default(),
-        freshness: reading.freshness().into(),
+        freshness: options.freshness().into(),
     };
     let mut replies = client.events(request).await.map_err(CliError::Rpc)?.into_inner();
     *last_contact = Some(Instant::now());
@@ -108,7 +108,7 @@ async fn read(args: &EventsArgs, after: &mut u64, last_contact: &mut Option<Inst
         *last_contact = Some(Instant::now());
         let Some(reply) = reply.map_err(CliError::Rpc)? else { break };
         let lines: String =
-            reply.events.iter().map(|event| line(event, args.reading.answer.json, wants_colour())).collect();
+            reply.events.iter().map(|event| line(event, args.options.output.json, wants_colour())).collect();
         (*after, is_any) = (reply.until, is_any || !lines.is_empty());
         if write_out(&lines)?.is_break() {
             return Ok(ExitCode::SUCCESS);
@@ -117,7 +117,7 @@ async fn read(args: &EventsArgs, after: &mut u64, last_contact: &mut Option<Inst
     if !follow && !is_any && (vm.is_some() || node.is_some()) {
         eprintln!("no event is kept of that name: `blixard vm ls` and `blixard node ls` list those that there are");
     }
-    if *follow { Err(CliError::AgentStopped { path: reading.path().to_owned() }) } else { Ok(ExitCode::SUCCESS) }
+    if *follow { Err(CliError::AgentStopped { path: options.path().to_owned() }) } else { Ok(ExitCode::SUCCESS) }
 }
 
 fn line(event: &proto::Event, as_json: bool, coloured: bool) -> String {

@@ -25,7 +25,7 @@ Examples:
   blixard manifest ls --json | jq '.held'")]
     Ls {
         #[command(flatten)]
-        reading: ReadOptions,
+        options: ReadOptions,
     },
     /// Apply a manifest that is held
     #[command(after_long_help = "\
@@ -37,7 +37,7 @@ Examples:
         #[arg(value_name = "HOST")]
         node: Option<String>,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// Apply the manifest that was the head before this one
     #[command(after_long_help = "\
@@ -45,54 +45,54 @@ Examples:
   blixard manifest rollback")]
     Rollback {
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
 }
 
 pub async fn run(command: ManifestCommand) -> CliResult {
     match command {
-        ManifestCommand::Ls { reading } => {
-            let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
-            let request = proto::ListManifestsRequest { freshness: reading.freshness().into() };
+        ManifestCommand::Ls { options } => {
+            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+            let request = proto::ListManifestsRequest { freshness: options.freshness().into() };
             let reply = client.list_manifests(request).await.map_err(CliError::Rpc)?.into_inner();
-            print(&if reading.answer.json { json::manifests(reply) } else { text::manifests(&reply, current_style()) })
+            print(&if options.output.json { json::manifests(reply) } else { text::manifests(&reply, current_style()) })
         }
-        ManifestCommand::Accept { node, changing } => {
-            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+        ManifestCommand::Accept { node, options } => {
+            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             let request = proto::AcceptManifestRequest { node: node.unwrap_or_default() };
             let reply = client.accept_manifest(request).await.map_err(CliError::Rpc)?;
-            print_applied(changing.answer, reply.get_ref())
+            print_applied(options.output, reply.get_ref())
         }
-        ManifestCommand::Rollback { changing } => {
-            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+        ManifestCommand::Rollback { options } => {
+            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             let request = proto::RollBackManifestRequest { from: requester() };
             let reply = client.roll_back_manifest(request).await.map_err(CliError::Rpc)?;
-            print_applied(changing.answer, reply.get_ref())
+            print_applied(options.output, reply.get_ref())
         }
     }
 }
 
-pub async fn apply(changing: &WriteOptions, file: &Path) -> CliResult {
+pub async fn apply(options: &WriteOptions, file: &Path) -> CliResult {
     let (json, _) = read_manifest(file)?;
-    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ManifestRequest { json, from: requester() };
     let reply = client.apply(request).await.map_err(CliError::Rpc)?;
-    print_applied(changing.answer, reply.get_ref())
+    print_applied(options.output, reply.get_ref())
 }
 
-pub async fn plan(changing: &WriteOptions, file: &Path) -> CliResult {
+pub async fn plan(options: &WriteOptions, file: &Path) -> CliResult {
     let (json, _) = read_manifest(file)?;
-    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ManifestRequest { json, from: requester() };
     let reply = client.plan(request).await.map_err(CliError::Rpc)?.into_inner();
-    print(&if changing.answer.json { json::plan(reply) } else { text::plan(&reply, current_style()) })
+    print(&if options.output.json { json::plan(reply) } else { text::plan(&reply, current_style()) })
 }
 
-fn print_applied(answer: OutputFormat, reply: &proto::ApplyReply) -> CliResult {
+fn print_applied(output: OutputFormat, reply: &proto::ApplyReply) -> CliResult {
     let short = reply.hash.get(..12).unwrap_or(&reply.hash);
     let was_current = reply.result == "equal";
     let text = format!("manifest {short} {}", if was_current { "was the head already" } else { "is the head now" });
-    answer.print_result(&text, || serde_json::json!({ "hash": reply.hash, "changed": !was_current }))
+    output.print_result(&text, || serde_json::json!({ "hash": reply.hash, "changed": !was_current }))
 }
 
 /// Returns `USER at HOST` for the manifest history.

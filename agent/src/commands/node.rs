@@ -32,7 +32,7 @@ Examples:
   blixard node ls --json | jq -r '.nodes[].address'")]
     Ls {
         #[command(flatten)]
-        reading: ReadOptions,
+        options: ReadOptions,
     },
     /// Show a host, its labels and its VMs
     #[command(after_long_help = "\
@@ -42,7 +42,7 @@ Examples:
         /// Name of the host
         name: String,
         #[command(flatten)]
-        reading: ReadOptions,
+        options: ReadOptions,
     },
     /// Place nothing more on a host; its VMs run on
     #[command(after_long_help = "\
@@ -53,7 +53,7 @@ Examples:
         /// Name of the host
         name: NodeName,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// Use a host again that was cordoned or drained
     ///
@@ -65,7 +65,7 @@ Examples:
         /// Name of the host
         name: NodeName,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// Take the VMs off a host, and wait until it is empty
     ///
@@ -123,7 +123,7 @@ pub struct DrainArgs {
     #[arg(long, conflicts_with = "timeout")]
     no_wait: bool,
     #[command(flatten)]
-    changing: WriteOptions,
+    options: WriteOptions,
 }
 
 #[derive(Args, Debug)]
@@ -134,7 +134,7 @@ pub struct ConfirmDeadArgs {
     #[arg(long)]
     abandon_volumes: bool,
     #[command(flatten)]
-    changing: WriteOptions,
+    options: WriteOptions,
 }
 
 #[derive(Args, Debug)]
@@ -153,7 +153,7 @@ pub struct RemoveArgs {
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
-    changing: WriteOptions,
+    options: WriteOptions,
 }
 
 #[derive(Args, Debug)]
@@ -164,25 +164,25 @@ pub struct ReplaceArgs {
     #[arg(long)]
     abandon_volumes: bool,
     #[command(flatten)]
-    changing: WriteOptions,
+    options: WriteOptions,
 }
 
 pub async fn run(command: NodeCommand) -> CliResult {
     match command {
-        NodeCommand::Ls { reading } => {
-            let nodes = get_status(&reading).await?.nodes;
-            print(&if reading.answer.json { json::nodes(nodes) } else { text::nodes(&nodes, current_style()) })
+        NodeCommand::Ls { options } => {
+            let nodes = get_status(&options).await?.nodes;
+            print(&if options.output.json { json::nodes(nodes) } else { text::nodes(&nodes, current_style()) })
         }
-        NodeCommand::Show { name, reading } => show_one(&reading, &name).await,
-        NodeCommand::Cordon { name, changing } => {
-            set_availability(&name, changing.path(), proto::Availability::Cordoned, false).await?;
-            changing
-                .answer
+        NodeCommand::Show { name, options } => show_one(&options, &name).await,
+        NodeCommand::Cordon { name, options } => {
+            set_availability(&name, options.path(), proto::Availability::Cordoned, false).await?;
+            options
+                .output
                 .print_message(&format!("{name} is cordoned: nothing more is placed there, and its VMs run on"))
         }
-        NodeCommand::Uncordon { name, changing } => {
-            set_availability(&name, changing.path(), proto::Availability::Active, false).await?;
-            changing.answer.print_message(&format!("{name} is used again"))
+        NodeCommand::Uncordon { name, options } => {
+            set_availability(&name, options.path(), proto::Availability::Active, false).await?;
+            options.output.print_message(&format!("{name} is used again"))
         }
         NodeCommand::Drain(args) => drain(&args).await,
         NodeCommand::ConfirmDead(args) => confirm_dead(&args).await,
@@ -191,11 +191,11 @@ pub async fn run(command: NodeCommand) -> CliResult {
     }
 }
 
-async fn show_one(reading: &ReadOptions, name: &str) -> CliResult {
-    let reply = get_status(reading).await?;
+async fn show_one(options: &ReadOptions, name: &str) -> CliResult {
+    let reply = get_status(options).await?;
     let node = reply.nodes.iter().find(|node| node.name == name);
     let node = node.ok_or_else(|| CliError::Unknown { kind: "node", name: name.to_owned() })?;
-    if reading.answer.json {
+    if options.output.json {
         let here = reply.instances.iter().filter(|instance| instance.node == name).cloned().collect();
         return print(&json::node(node.clone(), here));
     }
@@ -216,17 +216,17 @@ async fn set_availability(
 }
 
 async fn drain(args: &DrainArgs) -> CliResult {
-    let DrainArgs { name, abandon_volumes, until_boot, timeout, no_wait, changing } = args;
+    let DrainArgs { name, abandon_volumes, until_boot, timeout, no_wait, options } = args;
     let wanted = if *until_boot { proto::Availability::Rebooting } else { proto::Availability::Draining };
-    let client = set_availability(name, changing.path(), wanted, *abandon_volumes).await?;
+    let client = set_availability(name, options.path(), wanted, *abandon_volumes).await?;
     if *no_wait {
-        return changing.answer.print_message(&format!("{name} is being drained"));
+        return options.output.print_message(&format!("{name} is being drained"));
     }
     let watched = watch(
         |status| drain_progress(name, status),
         client,
-        changing.path(),
-        changing.answer,
+        options.path(),
+        options.output,
         |status| drain_summary(name, status),
     );
     let Some(limit) = timeout else { return watched.await };
@@ -297,22 +297,22 @@ fn remaining_workloads(member: &proto::Node, status: &proto::StatusReply) -> Opt
 }
 
 async fn confirm_dead(args: &ConfirmDeadArgs) -> CliResult {
-    let ConfirmDeadArgs { name, abandon_volumes, changing } = args;
-    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+    let ConfirmDeadArgs { name, abandon_volumes, options } = args;
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ConfirmDeadRequest { name: name.to_string(), abandon_volumes: *abandon_volumes };
     client.confirm_dead(request).await.map_err(CliError::Rpc)?;
     let but =
         if *abandon_volumes { "" } else { ", except those with volumes there and those that are to run there alone" };
-    changing.answer.print_message(&format!("{name} is confirmed dead: its VMs start elsewhere{but}"))
+    options.output.print_message(&format!("{name} is confirmed dead: its VMs start elsewhere{but}"))
 }
 
 async fn remove(args: &RemoveArgs) -> CliResult {
-    let RemoveArgs { name, dead, abandon_volumes, no_wait, changing } = args;
-    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+    let RemoveArgs { name, dead, abandon_volumes, no_wait, options } = args;
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::RemoveNodeRequest { name: name.to_string(), dead: *dead, abandon_volumes: *abandon_volumes };
     let node = client.remove_node(request).await.map_err(CliError::Rpc)?.into_inner().node;
     if *no_wait {
-        return changing.answer.print_message(&format!("{name} is being removed"));
+        return options.output.print_message(&format!("{name} is being removed"));
     }
     let progress = |status: &proto::StatusReply| {
         let Some(member) = status.nodes.iter().find(|member| member.id == node) else { return WaitState::Done };
@@ -320,12 +320,12 @@ async fn remove(args: &RemoveArgs) -> CliResult {
             remaining_workloads(member, status).unwrap_or_else(|| format!("{name} is empty, and is about to leave")),
         )
     };
-    watch(progress, client, changing.path(), changing.answer, |_| format!("{name} is removed")).await
+    watch(progress, client, options.path(), options.output, |_| format!("{name} is removed")).await
 }
 
 async fn replace(args: &ReplaceArgs) -> CliResult {
-    let ReplaceArgs { name, abandon_volumes, changing } = args;
-    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+    let ReplaceArgs { name, abandon_volumes, options } = args;
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::RemoveNodeRequest { name: name.to_string(), dead: true, abandon_volumes: *abandon_volumes };
     let old = client.remove_node(request).await.map_err(CliError::Rpc)?.into_inner().node;
     let progress = |status: &proto::StatusReply| {
@@ -336,7 +336,7 @@ async fn replace(args: &ReplaceArgs) -> CliResult {
             Some(Some(_)) => WaitState::Done,
         }
     };
-    watch(progress, client, changing.path(), changing.answer, |_| format!("{name} is replaced")).await
+    watch(progress, client, options.path(), options.output, |_| format!("{name} is replaced")).await
 }
 
 #[cfg(test)]

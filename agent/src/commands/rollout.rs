@@ -23,7 +23,7 @@ Examples:
         #[arg(value_name = "HOST")]
         hosts: Vec<String>,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// Let no other host reboot
     ///
@@ -33,28 +33,28 @@ Examples:
   blixard rollout end")]
     End {
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
 }
 
 pub async fn run(command: RolloutCommand) -> CliResult {
     match command {
-        RolloutCommand::Reboot { hosts, changing } => {
-            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+        RolloutCommand::Reboot { hosts, options } => {
+            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             let which = if hosts.is_empty() {
                 "all hosts reboot".to_owned()
             } else {
                 format!("to reboot: {}", hosts.join(", "))
             };
             client.begin_reboots(proto::BeginRebootsRequest { nodes: hosts }).await.map_err(CliError::Rpc)?;
-            changing
-                .answer
+            options
+                .output
                 .print_message(&format!("{which}, one after the other: `blixard status` shows how far they are"))
         }
-        RolloutCommand::End { changing } => {
-            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+        RolloutCommand::End { options } => {
+            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             client.end_reboots(proto::EndRebootsRequest {}).await.map_err(CliError::Rpc)?;
-            changing.answer.print_message("no other host reboots")
+            options.output.print_message("no other host reboots")
         }
     }
 }

@@ -13,10 +13,10 @@ use crate::output::stdout::{print, write_out};
 use crate::output::text::current_style;
 use crate::output::{json, table, text};
 
-pub async fn status(reading: &ReadOptions, watch: bool) -> CliResult {
-    let as_json = reading.answer.json;
-    let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
-    let request = proto::StatusRequest { freshness: reading.freshness().into() };
+pub async fn status(options: &ReadOptions, watch: bool) -> CliResult {
+    let as_json = options.output.json;
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::StatusRequest { freshness: options.freshness().into() };
     if !watch {
         let reply = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
         let code = exit_code(&reply);
@@ -33,7 +33,7 @@ pub async fn status(reading: &ReadOptions, watch: bool) -> CliResult {
             return Ok(code);
         }
     }
-    Err(CliError::AgentStopped { path: reading.path().to_owned() })
+    Err(CliError::AgentStopped { path: options.path().to_owned() })
 }
 
 fn status_text(reply: proto::StatusReply, as_json: bool) -> String {
@@ -49,9 +49,9 @@ fn exit_code(reply: &proto::StatusReply) -> ExitCode {
     if reply.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) }
 }
 
-pub async fn explain(reading: &ReadOptions, vm: &str) -> CliResult {
-    let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
-    let request = proto::ExplainRequest { vm: vm.to_owned(), freshness: reading.freshness().into() };
+pub async fn explain(options: &ReadOptions, vm: &str) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::ExplainRequest { vm: vm.to_owned(), freshness: options.freshness().into() };
     let reply = client.explain(request).await.map_err(CliError::Rpc)?.into_inner();
-    print(&if reading.answer.json { json::explained(reply) } else { text::explained(&reply, current_style()) })
+    print(&if options.output.json { json::explained(reply) } else { text::explained(&reply, current_style()) })
 }

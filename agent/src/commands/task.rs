@@ -49,7 +49,7 @@ Examples:
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// List tasks, and how they ended
     #[command(after_long_help = "\
@@ -61,7 +61,7 @@ Examples:
         #[arg(long)]
         all: bool,
         #[command(flatten)]
-        reading: ReadOptions,
+        options: ReadOptions,
     },
     /// Print what a task has written, whichever host runs it
     #[command(after_long_help = "\
@@ -93,7 +93,7 @@ pub struct OneTask {
     /// ID of the task, such as task-7, or its name, for the newest of that name
     task: String,
     #[command(flatten)]
-    changing: WriteOptions,
+    options: WriteOptions,
 }
 
 /// A task, and its terms.
@@ -137,56 +137,56 @@ impl TaskArgs {
 
 pub async fn run(command: TaskCommand) -> CliResult {
     let socket = match &command {
-        TaskCommand::Run { changing, .. } => changing.path().to_owned(),
-        TaskCommand::Ls { reading, .. } => reading.path().to_owned(),
+        TaskCommand::Run { options, .. } => options.path().to_owned(),
+        TaskCommand::Ls { options, .. } => options.path().to_owned(),
         TaskCommand::Logs(one) | TaskCommand::Wait(one) | TaskCommand::Cancel(one) | TaskCommand::Rm(one) => {
-            one.changing.path().to_owned()
+            one.options.path().to_owned()
         }
     };
     let mut client = connect(&socket).await.map_err(CliError::Connect)?;
     match command {
-        TaskCommand::Run { name, task, wait, changing: WriteOptions { answer, .. } } => {
+        TaskCommand::Run { name, task, wait, options: WriteOptions { output, .. } } => {
             let request = task.request(name.map(String::from).unwrap_or_default(), None);
             let name = client.run_task(request).await.map_err(CliError::Rpc)?.into_inner().task;
             if !wait {
-                return answer.print_result(&name, || serde_json::json!({ "task": name }));
+                return output.print_result(&name, || serde_json::json!({ "task": name }));
             }
             let Some(finished) = until_stdout_closed(wait_for_exit(&mut client, &name)).await.transpose()? else {
                 return Ok(ExitCode::from(BROKEN_PIPE));
             };
-            if answer.json {
-                return finish(finished, answer);
+            if output.json {
+                return finish(finished, output);
             }
             tokio::time::sleep(JOURNAL_DELAY).await;
-            print_output(&mut client, &finished, answer).await?;
+            print_output(&mut client, &finished, output).await?;
             Ok(status_of(&finished))
         }
-        TaskCommand::Ls { all, reading } => {
+        TaskCommand::Ls { all, options } => {
             let newest = if all { 0 } else { DEFAULT_LIST_LIMIT };
             let request =
-                proto::ListTasksRequest { freshness: reading.freshness().into(), newest, ..Default::default() };
+                proto::ListTasksRequest { freshness: options.freshness().into(), newest, ..Default::default() };
             let reply = client.list_tasks(request).await.map_err(CliError::Rpc)?.into_inner();
-            print(&if reading.answer.json { json::tasks(reply.tasks) } else { text::tasks(&reply, current_style()) })
+            print(&if options.output.json { json::tasks(reply.tasks) } else { text::tasks(&reply, current_style()) })
         }
-        TaskCommand::Logs(OneTask { task, changing }) => {
+        TaskCommand::Logs(OneTask { task, options }) => {
             let known = find(&mut client, &task).await?;
-            run_until_stdout_closed(print_output(&mut client, &known, changing.answer)).await
+            run_until_stdout_closed(print_output(&mut client, &known, options.output)).await
         }
-        TaskCommand::Wait(OneTask { task, changing }) => {
+        TaskCommand::Wait(OneTask { task, options }) => {
             match until_stdout_closed(wait_for_exit(&mut client, &task)).await {
-                Some(finished) => finish(finished?, changing.answer),
+                Some(finished) => finish(finished?, options.output),
                 None => Ok(ExitCode::from(BROKEN_PIPE)),
             }
         }
-        TaskCommand::Cancel(OneTask { task, changing }) => {
+        TaskCommand::Cancel(OneTask { task, options }) => {
             let task = find(&mut client, &task).await?.name;
             client.cancel_task(proto::CancelTaskRequest { task: task.clone() }).await.map_err(CliError::Rpc)?;
-            changing.answer.print_message(&format!("{task} is cancelled"))
+            options.output.print_message(&format!("{task} is cancelled"))
         }
-        TaskCommand::Rm(OneTask { task, changing }) => {
+        TaskCommand::Rm(OneTask { task, options }) => {
             let task = find(&mut client, &task).await?.name;
             client.remove_task(proto::RemoveTaskRequest { task: task.clone() }).await.map_err(CliError::Rpc)?;
-            changing.answer.print_message(&format!("{task} is removed"))
+            options.output.print_message(&format!("{task} is removed"))
         }
     }
 }
@@ -225,9 +225,9 @@ async fn wait_for_exit(client: &mut Client, wanted: &str) -> Result<proto::Task,
 }
 
 /// Returns the task's exit status, and with `--json` also prints the task.
-fn finish(task: proto::Task, answer: OutputFormat) -> CliResult {
+fn finish(task: proto::Task, output: OutputFormat) -> CliResult {
     let status = status_of(&task);
-    if answer.json {
+    if output.json {
         print(&json::tasks(vec![task]))?;
     }
     Ok(status)
@@ -242,7 +242,7 @@ fn status_of(task: &proto::Task) -> ExitCode {
     ExitCode::from(NO_STATUS)
 }
 
-async fn print_output(client: &mut Client, task: &proto::Task, answer: OutputFormat) -> CliResult {
+async fn print_output(client: &mut Client, task: &proto::Task, output: OutputFormat) -> CliResult {
     if task.node.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }
@@ -251,7 +251,7 @@ async fn print_output(client: &mut Client, task: &proto::Task, answer: OutputFor
     let mut replies = client.logs(request).await.map_err(CliError::Rpc)?.into_inner();
     let is_terminal = std::io::stdout().is_terminal();
     let shown = |line: &proto::LogLine| match () {
-        () if answer.json => json::task_log_line(task, line),
+        () if output.json => json::task_log_line(task, line),
         () if is_terminal => plain(&line.text),
         () => line.text.clone(),
     };

@@ -32,7 +32,7 @@ Examples:
         #[arg(long, value_parser = one_of::<NodeRole>(["auto", "server", "worker"]))]
         role: Option<NodeRole>,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// List tokens, and which host has joined with each
     #[command(after_long_help = "\
@@ -40,7 +40,7 @@ Examples:
   blixard token ls")]
     Ls {
         #[command(flatten)]
-        reading: ReadOptions,
+        options: ReadOptions,
     },
     /// Revoke a token, so that no host can join with it
     #[command(after_long_help = "\
@@ -51,31 +51,31 @@ Examples:
         /// ID of the token, as `blixard token ls` shows it
         id: TokenId,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
 }
 
 pub async fn run(command: TokenCommand) -> CliResult {
     match command {
-        TokenCommand::Create { ttl, role, changing } => {
-            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+        TokenCommand::Create { ttl, role, options } => {
+            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
             let request =
                 proto::CreateTokenRequest { ttl_ms, role: role.map_or_else(String::new, |role| role.to_string()) };
             let reply = client.create_token(request).await.map_err(CliError::Rpc)?.into_inner();
-            changing.answer.print_result(&reply.token, || serde_json::json!({ "token": reply.token }))
+            options.output.print_result(&reply.token, || serde_json::json!({ "token": reply.token }))
         }
-        TokenCommand::Ls { reading } => {
-            let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
-            let request = proto::ListTokensRequest { freshness: reading.freshness().into() };
+        TokenCommand::Ls { options } => {
+            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+            let request = proto::ListTokensRequest { freshness: options.freshness().into() };
             let reply = client.list_tokens(request).await.map_err(CliError::Rpc)?.into_inner();
-            print(&if reading.answer.json { json::tokens(reply.tokens) } else { text::tokens(&reply, current_style()) })
+            print(&if options.output.json { json::tokens(reply.tokens) } else { text::tokens(&reply, current_style()) })
         }
-        TokenCommand::Revoke { id, changing } => {
-            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+        TokenCommand::Revoke { id, options } => {
+            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             let request = proto::RevokeTokenRequest { id: id.to_string() };
             client.revoke_token(request).await.map_err(CliError::Rpc)?;
-            changing.answer.print_message(&format!("{id} is revoked: no host can join with it"))
+            options.output.print_message(&format!("{id} is revoked: no host can join with it"))
         }
     }
 }

@@ -42,7 +42,7 @@ Examples:
   blixard user ls")]
     Ls {
         #[command(flatten)]
-        reading: ReadOptions,
+        options: ReadOptions,
     },
     /// Remove a user; open pages and consoles of the user end
     #[command(after_long_help = "\
@@ -52,7 +52,7 @@ Examples:
         /// Name of the user
         name: UserName,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
 }
 
@@ -70,23 +70,23 @@ pub struct AddArgs {
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     #[command(flatten)]
-    changing: WriteOptions,
+    options: WriteOptions,
 }
 
 pub async fn run(command: UserCommand) -> CliResult {
     match command {
         UserCommand::Add(args) => add(args).await,
-        UserCommand::Ls { reading } => list(&reading).await,
-        UserCommand::Rm { name, changing } => {
-            let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+        UserCommand::Ls { options } => list(&options).await,
+        UserCommand::Rm { name, options } => {
+            let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
             client.remove_user(proto::RemoveUserRequest { name: name.to_string() }).await.map_err(CliError::Rpc)?;
-            changing.answer.print_message(&format!("{name} is removed"))
+            options.output.print_message(&format!("{name} is removed"))
         }
     }
 }
 
-async fn add(AddArgs { name, role, ttl, out, changing }: AddArgs) -> CliResult {
-    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+async fn add(AddArgs { name, role, ttl, out, options }: AddArgs) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let status = client.status(proto::StatusRequest::default()).await.map_err(CliError::Rpc)?.into_inner();
     let cluster = status.cluster.unwrap_or_default().authority.parse();
     let cluster = cluster.map_err(|_| CliError::Rpc(Status::unavailable("the cluster is being founded: try again")))?;
@@ -121,12 +121,12 @@ async fn add(AddArgs { name, role, ttl, out, changing }: AddArgs) -> CliResult {
          page:          https://HOST:7421, with the password in the file",
         format_time(expires)
     );
-    changing.answer.print_result(&text, || json!({ "name": name, "role": role, "expires": expires, "file": file }))
+    options.output.print_result(&text, || json!({ "name": name, "role": role, "expires": expires, "file": file }))
 }
 
-async fn list(reading: &ReadOptions) -> CliResult {
-    let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
-    let request = proto::ListUsersRequest { freshness: reading.freshness().into() };
+async fn list(options: &ReadOptions) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::ListUsersRequest { freshness: options.freshness().into() };
     let (users, style) = (client.list_users(request).await.map_err(CliError::Rpc)?.into_inner().users, current_style());
     let row = |user: &proto::User| {
         let left =
@@ -135,7 +135,7 @@ async fn list(reading: &ReadOptions) -> CliResult {
     };
     let table = render(&["USER", "ROLE", "EXPIRES IN"], &users.iter().map(row).collect::<Vec<_>>(), style.coloured);
     let shape = |user: &proto::User| json!({ "name": user.name, "role": user.role, "expires": user.expires });
-    reading.answer.print_result(table.trim_end(), || json!({ "users": users.iter().map(shape).collect::<Vec<_>>() }))
+    options.output.print_result(table.trim_end(), || json!({ "users": users.iter().map(shape).collect::<Vec<_>>() }))
 }
 
 fn ttl(text: &str) -> Result<Duration, String> {

@@ -1,6 +1,6 @@
 //! `blixard vm`, including the creation of VMs that no manifest declares.
 
-mod migrate;
+mod move_instance;
 mod restart;
 use std::num::NonZeroU16;
 use std::process::ExitCode;
@@ -12,7 +12,7 @@ use blixard_core::types::{
 };
 use blixard_proto::api as proto;
 use clap::{Args, Subcommand};
-use migrate::{MoveArgs, move_one};
+use move_instance::{MoveArgs, move_one};
 
 use super::volume::adopt::{AdoptArgs, adopt};
 use crate::client::lookup::{find, get_status, named};
@@ -37,7 +37,7 @@ Examples:
   blixard vm ls --json | jq -r '.vms[].instance'")]
     Ls {
         #[command(flatten)]
-        reading: ReadOptions,
+        options: ReadOptions,
     },
     /// Show a VM, and how much memory and processor time it uses
     #[command(after_long_help = "\
@@ -48,7 +48,7 @@ Examples:
         /// Name of a VM, or of one instance of it, such as web-0
         name: String,
         #[command(flatten)]
-        reading: ReadOptions,
+        options: ReadOptions,
     },
     /// List the volumes of VMs, and the host that has each
     ///
@@ -60,7 +60,7 @@ Examples:
   ssh alpha rm -r /var/lib/blixard/vms/db-0.given-up-1")]
     Volumes {
         #[command(flatten)]
-        reading: ReadOptions,
+        options: ReadOptions,
     },
     /// Take a VM of microvm.nix' host module over, with its volumes
     ///
@@ -88,7 +88,7 @@ Examples:
         /// Name of the VM
         name: VmName,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// Stop a VM until `blixard vm start`
     ///
@@ -101,7 +101,7 @@ Examples:
         /// Name of the VM
         name: VmName,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// Stop an instance and start it again on the same host, and wait until it runs
     ///
@@ -123,7 +123,7 @@ Examples:
         /// Name of a VM, or of one instance of it, such as web-0
         name: String,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// Have a paused VM go on
     #[command(after_long_help = "\
@@ -133,7 +133,7 @@ Examples:
         /// Name of a VM, or of one instance of it, such as web-0
         name: String,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// Have a VM take its newest declaration
     ///
@@ -146,7 +146,7 @@ Examples:
         /// Name of the VM
         name: VmName,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// Have a VM go back to its earlier declaration
     ///
@@ -159,7 +159,7 @@ Examples:
         /// Name of the VM
         name: VmName,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
     /// Move an instance to another host, and wait until it runs there
     ///
@@ -178,7 +178,7 @@ Examples:
         /// Name of the VM
         name: VmName,
         #[command(flatten)]
-        changing: WriteOptions,
+        options: WriteOptions,
     },
 }
 
@@ -255,7 +255,7 @@ pub struct CreateArgs {
     #[arg(long)]
     stopped: bool,
     #[command(flatten)]
-    changing: WriteOptions,
+    options: WriteOptions,
 }
 
 fn timeout_seconds(text: &str) -> Result<NonZeroU16, String> {
@@ -294,41 +294,41 @@ impl CreateArgs {
 
 pub async fn run(command: VmCommand) -> CliResult {
     match command {
-        VmCommand::Ls { reading } => list(&reading).await,
-        VmCommand::Show { name, reading } => show(&reading, &name).await,
-        VmCommand::Volumes { reading } => volumes(&reading).await,
+        VmCommand::Ls { options } => list(&options).await,
+        VmCommand::Show { name, options } => show(&options, &name).await,
+        VmCommand::Volumes { options } => volumes(&options).await,
         VmCommand::Adopt(args) => adopt(&args).await,
         VmCommand::Create(args) => create(&args).await,
-        VmCommand::Start { name, changing } => set_running(&changing, &name, true).await,
-        VmCommand::Stop { name, changing } => set_running(&changing, &name, false).await,
+        VmCommand::Start { name, options } => set_running(&options, &name, true).await,
+        VmCommand::Stop { name, options } => set_running(&options, &name, false).await,
         VmCommand::Restart(args) => restart::restart(&args).await,
-        VmCommand::Pause { name, changing } => pause(&changing, &name, true).await,
-        VmCommand::Resume { name, changing } => pause(&changing, &name, false).await,
-        VmCommand::Update { name, changing } => update_or_roll_back(&changing, &name, false).await,
-        VmCommand::Rollback { name, changing } => update_or_roll_back(&changing, &name, true).await,
+        VmCommand::Pause { name, options } => pause(&options, &name, true).await,
+        VmCommand::Resume { name, options } => pause(&options, &name, false).await,
+        VmCommand::Update { name, options } => update_or_roll_back(&options, &name, false).await,
+        VmCommand::Rollback { name, options } => update_or_roll_back(&options, &name, true).await,
         VmCommand::Move(args) => move_one(&args).await,
-        VmCommand::Rm { name, changing } => remove(&changing, &name).await,
+        VmCommand::Rm { name, options } => remove(&options, &name).await,
     }
 }
 
-async fn list(reading: &ReadOptions) -> CliResult {
-    let instances = get_status(reading).await?.instances;
-    print(&if reading.answer.json { json::instances(instances) } else { text::instances(&instances, current_style()) })
+async fn list(options: &ReadOptions) -> CliResult {
+    let instances = get_status(options).await?.instances;
+    print(&if options.output.json { json::instances(instances) } else { text::instances(&instances, current_style()) })
 }
 
-async fn show(reading: &ReadOptions, name: &str) -> CliResult {
-    let named = named(get_status(reading).await?.instances, name)?;
-    let usage = measure(reading, &named).await?;
-    print(&if reading.answer.json { json::vms(named, usage) } else { text::vm(&named, &usage, current_style()) })
+async fn show(options: &ReadOptions, name: &str) -> CliResult {
+    let named = named(get_status(options).await?.instances, name)?;
+    let usage = measure(options, &named).await?;
+    print(&if options.output.json { json::vms(named, usage) } else { text::vm(&named, &usage, current_style()) })
 }
 
 /// Queries the usage of all instances concurrently.
-async fn measure(reading: &ReadOptions, named: &[proto::Instance]) -> Result<Vec<InstanceUsage>, CliError> {
+async fn measure(options: &ReadOptions, named: &[proto::Instance]) -> Result<Vec<InstanceUsage>, CliError> {
     let runs = |vm: &proto::Instance| !vm.node.is_empty() && !matches!(vm.state.as_str(), "stopped" | "failed");
-    if reading.stale || !named.iter().any(runs) {
+    if options.stale || !named.iter().any(runs) {
         return Ok(vec![None; named.len()]);
     }
-    let client = connect(reading.path()).await.map_err(CliError::Connect)?;
+    let client = connect(options.path()).await.map_err(CliError::Connect)?;
     let pending = named.iter().map(|vm| runs(vm).then(|| tokio::spawn(measure_one(client.clone(), vm.name.clone()))));
     let pending: Vec<_> = pending.collect();
     let mut usage = Vec::new();
@@ -352,52 +352,52 @@ async fn measure_one(mut client: Client, instance: String) -> Result<proto::Meas
     }
 }
 
-async fn volumes(reading: &ReadOptions) -> CliResult {
-    let mut client = connect(reading.path()).await.map_err(CliError::Connect)?;
-    let request = proto::ListVolumesRequest { freshness: reading.freshness().into() };
+async fn volumes(options: &ReadOptions) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
+    let request = proto::ListVolumesRequest { freshness: options.freshness().into() };
     let volumes = client.list_volumes(request).await.map_err(CliError::Rpc)?.into_inner().volumes;
-    print(&if reading.answer.json { json::volumes(volumes) } else { text::volumes(&volumes, current_style()) })
+    print(&if options.output.json { json::volumes(volumes) } else { text::volumes(&volumes, current_style()) })
 }
 
 async fn create(args: &CreateArgs) -> CliResult {
     let json = serde_json::to_vec(&args.spec()?).expect("a VM has only text and numbers");
-    let mut client = connect(args.changing.path()).await.map_err(CliError::Connect)?;
+    let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
     let must = proto::Presence::Absent.into();
     let request = proto::PutVmRequest { name: args.name.to_string(), json, running: !args.stopped, must };
     client.put_vm(request).await.map_err(CliError::Rpc)?;
     let but = if args.stopped { ", and is stopped" } else { "" };
-    args.changing.answer.print_message(&format!("{} is created{but}", args.name))
+    args.options.output.print_message(&format!("{} is created{but}", args.name))
 }
 
-async fn set_running(changing: &WriteOptions, name: &VmName, running: bool) -> CliResult {
-    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+async fn set_running(options: &WriteOptions, name: &VmName, running: bool) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::SetVmRunningRequest { name: name.to_string(), running };
     client.set_vm_running(request).await.map_err(CliError::Rpc)?;
-    changing.answer.print_message(&format!("{name} is being {}", if running { "started" } else { "stopped" }))
+    options.output.print_message(&format!("{name} is being {}", if running { "started" } else { "stopped" }))
 }
 
 /// Sends one request per instance, because each host handles only its own instances.
-async fn pause(changing: &WriteOptions, name: &str, paused: bool) -> CliResult {
-    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+async fn pause(options: &WriteOptions, name: &str, paused: bool) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     for proto::Instance { name: instance, .. } in find(&mut client, name, proto::Freshness::Linearizable).await? {
         let request = proto::SetInstancePausedRequest { instance: instance.clone(), paused };
         client.set_instance_paused(request).await.map_err(CliError::Rpc)?;
-        changing.answer.print_message(&format!("{instance} {}", if paused { "is paused" } else { "goes on" }))?;
+        options.output.print_message(&format!("{instance} {}", if paused { "is paused" } else { "goes on" }))?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn update_or_roll_back(changing: &WriteOptions, vm: &VmName, back: bool) -> CliResult {
-    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+async fn update_or_roll_back(options: &WriteOptions, vm: &VmName, back: bool) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     client.steer_rollout(proto::SteerRolloutRequest { vm: vm.to_string(), back }).await.map_err(CliError::Rpc)?;
     let to = if back { "goes back to its earlier declaration" } else { "takes its newest declaration" };
-    changing
-        .answer
+    options
+        .output
         .print_message(&format!("{vm} {to}, one instance after the other: `blixard status` shows how far it is"))
 }
 
-async fn remove(changing: &WriteOptions, name: &VmName) -> CliResult {
-    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+async fn remove(options: &WriteOptions, name: &VmName) -> CliResult {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     client.remove_vm(proto::RemoveVmRequest { name: name.to_string() }).await.map_err(CliError::Rpc)?;
-    changing.answer.print_message(&format!("{name} is removed; what runs of it is being stopped"))
+    options.output.print_message(&format!("{name} is removed; what runs of it is being stopped"))
 }

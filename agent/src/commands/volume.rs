@@ -41,7 +41,7 @@ Examples:
 Examples:
   blixard volume backup --to /mnt/backup             # all VMs with volumes on this host
   blixard volume backup db --to /mnt/backup --keep 7")]
-    Backup(backup::BackupArgs),
+    Backup(backup::VolumeBackupArgs),
     /// Give a stopped VM the volumes of a backup
     ///
     /// The present volumes are set aside, and stay on the disk. Run this on the host that has them.
@@ -49,7 +49,7 @@ Examples:
 Examples:
   blixard vm stop db && blixard volume restore db --from /mnt/backup && blixard vm start db
   blixard volume restore db-0 --from /mnt/backup --at 2026-12-21T02-00-05Z")]
-    Restore(restore::RestoreArgs),
+    Restore(restore::VolumeRestoreArgs),
 }
 
 pub async fn run(command: VolumeCommand) -> CliResult {
@@ -61,8 +61,8 @@ pub async fn run(command: VolumeCommand) -> CliResult {
 }
 
 /// Returns the cluster's volumes, except abandoned ones.
-async fn list_volumes(changing: &WriteOptions, freshness: proto::Freshness) -> Result<Vec<proto::Volumes>, CliError> {
-    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+async fn list_volumes(options: &WriteOptions, freshness: proto::Freshness) -> Result<Vec<proto::Volumes>, CliError> {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ListVolumesRequest { freshness: freshness.into() };
     let mut known = client.list_volumes(request).await.map_err(CliError::Rpc)?.into_inner().volumes;
     known.retain(|volumes| volumes.state != "given-up");
@@ -70,8 +70,8 @@ async fn list_volumes(changing: &WriteOptions, freshness: proto::Freshness) -> R
 }
 
 /// Returns the cluster's records of an instance's volumes.
-async fn volumes_of(changing: &WriteOptions, instance: &InstanceId) -> Result<Vec<proto::Volumes>, CliError> {
-    let (mut known, name) = (list_volumes(changing, proto::Freshness::Linearizable).await?, instance.to_string());
+async fn volumes_of(options: &WriteOptions, instance: &InstanceId) -> Result<Vec<proto::Volumes>, CliError> {
+    let (mut known, name) = (list_volumes(options, proto::Freshness::Linearizable).await?, instance.to_string());
     known.retain(|volumes| volumes.instance == name);
     Ok(known)
 }
@@ -79,12 +79,12 @@ async fn volumes_of(changing: &WriteOptions, instance: &InstanceId) -> Result<Ve
 /// Returns the instances that match `names` (of VMs or instances) and have their volumes on this host. If `names` is
 /// empty, returns all instances that use volumes here.
 async fn local_instances(
-    changing: &WriteOptions,
+    options: &WriteOptions,
     own: &NodeName,
     names: &[String],
     freshness: proto::Freshness,
 ) -> Result<Vec<InstanceId>, CliError> {
-    let known = list_volumes(changing, freshness).await?;
+    let known = list_volumes(options, freshness).await?;
     let is_here = |volumes: &&proto::Volumes| volumes.node == own.as_str();
     let id = |volumes: &proto::Volumes| volumes.instance.parse::<InstanceId>().ok();
     if names.is_empty() {
@@ -112,10 +112,10 @@ async fn local_instances(
 }
 
 /// Waits for the agent to report an instance's volumes on this host. Returns `false` after `REPORT_TIMEOUT`.
-async fn wait_until_reported(changing: &WriteOptions, instance: &InstanceId, own: &NodeName) -> Result<bool, CliError> {
-    changing.answer.print_progress("waiting until the cluster knows the volume\n")?;
+async fn wait_until_reported(options: &WriteOptions, instance: &InstanceId, own: &NodeName) -> Result<bool, CliError> {
+    options.output.print_progress("waiting until the cluster knows the volume\n")?;
     let begun = Instant::now();
-    while !volumes_of(changing, instance).await?.iter().any(|volumes| volumes.node == own.as_str()) {
+    while !volumes_of(options, instance).await?.iter().any(|volumes| volumes.node == own.as_str()) {
         if begun.elapsed() > REPORT_TIMEOUT {
             return Ok(false);
         }

@@ -35,7 +35,7 @@ pub struct WebArgs {
     #[arg(long)]
     port: Option<u16>,
     #[command(flatten)]
-    changing: WriteOptions,
+    options: WriteOptions,
 }
 
 /// The hash of the only valid key.
@@ -52,11 +52,11 @@ struct ProxyState {
 }
 
 /// Serves the web UI until the process is terminated.
-pub async fn web(WebArgs { port, changing }: &WebArgs) -> CliResult {
-    let agent = connection(changing.path()).await.map_err(CliError::Connect)?;
+pub async fn web(WebArgs { port, options }: &WebArgs) -> CliResult {
+    let agent = connection(options.path()).await.map_err(CliError::Connect)?;
     let page = forward(agent.clone(), Request::default()).await;
     if !page.headers().contains_key(header::CONTENT_SECURITY_POLICY) {
-        return Err(CliError::NoWebUi { agent: Route::describe(changing.path()) });
+        return Err(CliError::NoWebUi { agent: Route::describe(options.path()) });
     }
     let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, port.unwrap_or(DEFAULT_PORT))).await {
         Err(_) if port.is_none() => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await,
@@ -65,7 +65,7 @@ pub async fn web(WebArgs { port, changing }: &WebArgs) -> CliResult {
     let listener = listener.map_err(CliError::Listen)?;
     let (address, link_key) = (listener.local_addr().map_err(CliError::Listen)?, generate_password());
     let link = format!("http://{address}/#link={link_key}");
-    changing.answer.print_result(&link, || serde_json::json!({ "link": link }))?;
+    options.output.print_result(&link, || serde_json::json!({ "link": link }))?;
     eprintln!(
         "Open this link within 10 minutes; it works once. The page is served until you press Ctrl-C.\n\
          From another machine, forward the port first: ssh -L {}:{address} THIS-HOST",

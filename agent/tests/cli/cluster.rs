@@ -6,7 +6,7 @@ use std::process::Stdio;
 use blixard_core::types::TrustAnchor;
 use blixard_testkit::agents::Host;
 
-use super::ask::Fixture;
+use super::agent_commands::Fixture;
 use super::{blixard, decode_output, expect_error, run};
 
 #[tokio::test(flavor = "multi_thread")]

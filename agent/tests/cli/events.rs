@@ -6,7 +6,7 @@ use std::process::Stdio;
 use blixard_proto::api::StatusReply;
 use serde_json::Value;
 
-use super::ask::Fixture;
+use super::agent_commands::Fixture;
 use super::decode_output;
 
 fn events(json: &str) -> Vec<Value> {

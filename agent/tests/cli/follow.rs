@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use blixard_testkit::agents::{runner, wait_for};
 
-use super::ask::Fixture;
+use super::agent_commands::Fixture;
 use super::decode_output;
 
 pub fn spawn(mut command: Command) -> Child {

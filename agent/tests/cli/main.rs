@@ -1,17 +1,17 @@
 //! End-to-end tests of the `blixard` binary: standard output, standard error and exit status.
 
-mod ask;
+mod activation;
+mod agent_commands;
 mod check;
 mod cluster;
 mod events;
 mod examples;
 mod follow;
-mod going_down;
 mod json;
 mod manual;
 mod page;
 mod promise;
-mod switching;
+mod shutdown_drain;
 mod users;
 mod vm;
 

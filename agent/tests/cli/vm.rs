@@ -6,7 +6,7 @@ use blixard_proto::api::StatusReply;
 use blixard_testkit::agents::{Host, runner};
 use serde_json::{Value, json};
 
-use super::ask::{Fixture, row};
+use super::agent_commands::{Fixture, row};
 use super::run;
 
 /// Returns the arguments of `vm create` for `name`, followed by `more`.

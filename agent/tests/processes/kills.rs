@@ -9,7 +9,7 @@ use blixard_testkit::client;
 use blixard_testkit::member::{MAX_WAIT, Member, POLL};
 use blixard_testkit::random::Random;
 
-use crate::agreement::wait_for_convergence;
+use crate::convergence::wait_for_convergence;
 use crate::start;
 use crate::writer::Writers;
 

@@ -1,8 +1,8 @@
 //! Tests that run agents as separate processes, because signals and file size limits cannot be applied to the test's
 //! own process.
 
-mod agreement;
-mod full;
+mod convergence;
+mod disk_errors;
 mod kills;
 mod relay;
 mod writer;

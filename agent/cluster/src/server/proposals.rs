@@ -118,6 +118,9 @@ impl Handle {
     }
 
     /// Makes a single attempt on this node, which fails unless the node is the leader.
+    ///
+    /// # Errors
+    /// No leader accepted the command in time, or its outcome is unknown.
     pub async fn propose_on_leader(
         &self,
         command: Command,

@@ -1,7 +1,7 @@
 //! Transport tests with real endpoints and real TLS on the loopback interface.
 
-mod copies;
 mod declared;
+mod incarnations;
 mod joining;
 mod limits;
 mod members;

@@ -1,10 +1,10 @@
 //! Tests of the store on a real file, including that it never gets ahead of the WAL.
 
 mod backup;
-mod failing;
-mod overtaken;
-mod pages;
-mod together;
+mod disk_errors;
+mod faulty_dir;
+mod power_cut;
+mod snapshot_install;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

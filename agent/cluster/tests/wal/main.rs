@@ -1,6 +1,6 @@
 //! Tests of the WAL on a real directory and on a simulated disk that loses power.
 
-mod anything;
+mod arbitrary_contents;
 
 use std::fs;
 use std::path::{Path, PathBuf};

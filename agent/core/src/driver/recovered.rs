@@ -58,12 +58,12 @@ pub enum StartError {
     NoMembership { id: RaftId },
     #[error(
         "cannot start server {id}: its store has applied up to {applied}, but its log knows of commits only up to {commit}; \
-         one of the two is from another time: put back the one that was moved, or {anew}", anew = REPLACE_NODE_HINT
+         one of the two is from another time: put back the one that was moved, or {hint}", hint = REPLACE_NODE_HINT
     )]
     AppliedAheadOfLog { id: RaftId, applied: u64, commit: u64 },
     #[error(
         "cannot start server {id}: its log begins behind {base}, but its store has applied only up to {applied}; \
-         one of the two is from another time: put back the one that was moved, or {anew}", anew = REPLACE_NODE_HINT
+         one of the two is from another time: put back the one that was moved, or {hint}", hint = REPLACE_NODE_HINT
     )]
     LogStartsAfterApplied { id: RaftId, base: u64, applied: u64 },
     #[error(

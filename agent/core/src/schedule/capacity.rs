@@ -23,7 +23,7 @@ pub enum PlacementChange {
 
 /// The properties that a node must have, apart from capacity.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Needs<'a> {
+pub(super) enum Demand<'a> {
     OfInstance(&'a Constraints, Failover),
     OfTask(&'a Labels),
 }
@@ -81,8 +81,8 @@ impl Capacity {
         let suits = if constraints == placement.constraints { Ok(()) } else { check_constraints(node, &constraints) };
         let free = self.free.get(&placement.node).copied().unwrap_or_default();
         Some(match suits.and_then(|()| check_capacity(worker, request.cpus, growth, free)) {
-            Err(unfit) if placement.request.disk_mib > 0 => PlacementChange::Blocked(unfit),
-            Err(unfit) => PlacementChange::Move(unfit),
+            Err(reason) if placement.request.disk_mib > 0 => PlacementChange::Blocked(reason),
+            Err(reason) => PlacementChange::Move(reason),
             Ok(()) if unit.runner != placement.unit.runner => PlacementChange::Restart,
             Ok(()) => PlacementChange::InPlace,
         })
@@ -92,7 +92,7 @@ impl Capacity {
     #[must_use]
     pub fn explain(&self, state: &State, id: &InstanceId, spec: &VmSpec) -> Vec<(NodeId, Option<UnfitReason>)> {
         let mut verdicts =
-            self.check_all(state, Needs::OfInstance(&spec.constraints(), state.failover(spec)), state.request(spec));
+            self.check_all(state, Demand::OfInstance(&spec.constraints(), state.failover(spec)), state.request(spec));
         if let Some((home, member)) = state.volumes_on(id).and_then(|home| Some((home, state.nodes().get(&home)?))) {
             for (_, unfit) in verdicts.iter_mut().filter(|(node, _)| *node != home) {
                 *unfit = Some(UnfitReason::Volumes { on: member.name.clone() });
@@ -122,7 +122,7 @@ impl Capacity {
     /// Like [`Self::explain`], for a task.
     #[must_use]
     pub fn explain_task(&self, state: &State, spec: &TaskSpec) -> Vec<(NodeId, Option<UnfitReason>)> {
-        self.check_all(state, Needs::OfTask(&spec.terms.requires), spec.request)
+        self.check_all(state, Demand::OfTask(&spec.terms.requires), spec.request)
     }
 
     /// Returns why an instance of `spec` cannot be placed on `node` now, ignoring the location of its volumes. Returns
@@ -131,11 +131,11 @@ impl Capacity {
     pub fn unfit_reason(&self, state: &State, node: NodeId, spec: &VmSpec) -> Option<UnfitReason> {
         let member = state.nodes().get(&node)?;
         let constraints = spec.constraints();
-        let needs = Needs::OfInstance(&constraints, state.failover(spec));
+        let needs = Demand::OfInstance(&constraints, state.failover(spec));
         self.check_fit(state, node, member, needs, state.request(spec)).err()
     }
 
-    fn check_all(&self, state: &State, needs: Needs<'_>, request: Resources) -> Vec<(NodeId, Option<UnfitReason>)> {
+    fn check_all(&self, state: &State, needs: Demand<'_>, request: Resources) -> Vec<(NodeId, Option<UnfitReason>)> {
         let verdict = |(id, node): (&NodeId, &Node)| (*id, self.check_fit(state, *id, node, needs, request).err());
         state.nodes().iter().map(verdict).collect()
     }
@@ -158,7 +158,7 @@ impl Capacity {
         state: &State,
         id: NodeId,
         node: &Node,
-        needs: Needs<'_>,
+        needs: Demand<'_>,
         request: Resources,
     ) -> Result<(), UnfitReason> {
         let worker = node.info.as_ref().ok_or(UnfitReason::NotRegistered)?;
@@ -171,8 +171,8 @@ impl Capacity {
             None => return Err(UnfitReason::NotRegistered),
         }
         match needs {
-            Needs::OfTask(labels) => check_labels(worker, labels)?,
-            Needs::OfInstance(constraints, failover) => {
+            Demand::OfTask(labels) => check_labels(worker, labels)?,
+            Demand::OfInstance(constraints, failover) => {
                 check_constraints(node, constraints)?;
                 if failover == Failover::Automatic && node.lease.arming().is_none() {
                     let no_fence = worker.no_fence.clone().map(|why| UnfitReason::NoFence { why });

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use super::capacity::{Capacity, Needs};
+use super::capacity::{Capacity, Demand};
 use crate::state::State;
 use crate::types::{Failover, InstanceId, NodeId};
 
@@ -50,7 +50,7 @@ impl LossEstimator {
                 continue;
             }
             let (constraints, request) = (spec.constraints(), state.request(&spec));
-            let needs = Needs::OfInstance(&constraints, state.failover(&spec));
+            let needs = Demand::OfInstance(&constraints, state.failover(&spec));
             let fits = |node: NodeId| {
                 let member = state.nodes().get(&node).filter(|_| node != gone);
                 member.is_some_and(|member| self.capacity.check_fit(state, node, member, needs, request).is_ok())

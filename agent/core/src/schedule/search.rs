@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::capacity::{Capacity, Needs};
+use super::capacity::{Capacity, Demand};
 use super::unfit::unschedulable_reason;
 use crate::command::TaskSpec;
 use crate::manifest::{Constraints, VmSpec};
@@ -81,12 +81,12 @@ impl<'a> Search<'a> {
         if self.infeasible_tasks.iter().any(|(other, least)| least.fits_in(request) && other == requires) {
             return None;
         }
-        let (found, examined) = self.first(Needs::OfTask(requires), request, |_| 0, 0);
+        let (found, examined) = self.first(Demand::OfTask(requires), request, |_| 0, 0);
         self.examined += examined;
         match found {
             Some(node) => self.take(node, request),
             None if self.infeasible_tasks.len() < MAX_INFEASIBLE => {
-                self.infeasible_tasks.push((requires.clone(), request))
+                self.infeasible_tasks.push((requires.clone(), request));
             }
             None => {}
         }
@@ -144,7 +144,7 @@ impl<'a> Search<'a> {
             let member = state.nodes().get(node);
             member.is_some_and(|member| {
                 self.capacity
-                    .check_fit(state, *node, member, Needs::OfInstance(&constraints, failover), request)
+                    .check_fit(state, *node, member, Demand::OfInstance(&constraints, failover), request)
                     .is_ok()
             })
         };
@@ -164,7 +164,7 @@ impl<'a> Search<'a> {
         let least = spread.nodes.keys().next().copied().unwrap_or_default();
         // The node on which the instance has failed is the last resort.
         let replicas = |node| if Some(node) == avoided { u32::MAX } else { spread.on(node) };
-        let (found, examined) = self.first(Needs::OfInstance(&constraints, failover), request, replicas, least);
+        let (found, examined) = self.first(Demand::OfInstance(&constraints, failover), request, replicas, least);
         if found == avoided && state.instances().get(id).is_some_and(Instance::should_move_for_crash_loop) {
             return None;
         }
@@ -179,7 +179,7 @@ impl<'a> Search<'a> {
     /// examined. `least` is a lower bound on the replica count of any node.
     fn first(
         &self,
-        needs: Needs<'_>,
+        needs: Demand<'_>,
         request: Resources,
         replicas: impl Fn(NodeId) -> u32,
         least: u32,

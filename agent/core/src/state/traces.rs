@@ -88,8 +88,8 @@ mod tests {
 
     /// Applies `command` as a user action and returns the kinds of the resulting events.
     fn apply_user_action(fixture: &mut Fixture, command: Command) -> Vec<&'static str> {
-        let deed = Some(Box::new(AuditAction { user: "oncall".to_owned(), ..AuditAction::default() }));
-        let request = Some(Request { action: deed, trace: Some(PARENT), ..Request::new(ClientId(1), 1, 1, 1000) });
+        let action = Some(Box::new(AuditAction { user: "oncall".to_owned(), ..AuditAction::default() }));
+        let request = Some(Request { action, trace: Some(PARENT), ..Request::new(ClientId(1), 1, 1, 1000) });
         let before = fixture.state.newest_event();
         fixture.index += 1;
         let entry = Entry { at: Timestamp(0), decided_in: None, request, command };

@@ -352,10 +352,10 @@ impl World {
                 self.agent_event(id, event);
             }
             Event::FenceResponse { asker: Caller::Launcher { name, run }, reply, .. } => {
-                self.handle_launcher_response(id, &name, run, &reply)
+                self.handle_launcher_response(id, &name, run, &reply);
             }
             Event::FenceResponse { asker: caller, request, reply } => {
-                self.handle_agent_response(id, &caller, &request, &reply)
+                self.handle_agent_response(id, &caller, &request, &reply);
             }
             _ => self.unit_event(id, event),
         }

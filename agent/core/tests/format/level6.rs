@@ -15,7 +15,7 @@ fn log() -> Vec<Entry> {
         let user = User { role, certificate, password, expires: Timestamp(9) };
         Command::AddUser { name: role.as_str().parse().expect("a name"), user }
     };
-    let deed = AuditAction {
+    let action = AuditAction {
         user: "root@node1".to_owned(),
         description: "do it".to_owned(),
         instance: "web-0".parse().ok(),
@@ -23,7 +23,7 @@ fn log() -> Vec<Entry> {
         node: "node1".parse().ok(),
     };
     let trace = Some(TraceParent { trace: [1; 16], span: [2; 8] });
-    let request = Some(Request { action: Some(Box::new(deed)), trace, ..Request::new(ClientId(3), 1, 1, 40) });
+    let request = Some(Request { action: Some(Box::new(action)), trace, ..Request::new(ClientId(3), 1, 1, 40) });
     let ordered = Entry { request, ..entry(offer(Manifest::parse(MANIFEST.as_bytes()).expect("it is valid"))) };
     let mut faulty = samples().swap_remove(1);
     let Command::RegisterNode { understands, worker, .. } = &mut faulty.command else { panic!("{faulty:?}") };

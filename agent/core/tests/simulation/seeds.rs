@@ -43,8 +43,8 @@ fn run_shard(part: u64) {
         counts.jumps += world.facts.jumps;
         counts.snapshots += world.facts.snapshots;
         counts.changes += world.facts.changes;
-        for (deed, count) in world.facts.actions {
-            *counts.actions.entry(deed).or_default() += count;
+        for (action, count) in world.facts.actions {
+            *counts.actions.entry(action).or_default() += count;
         }
         counts.reads += world.facts.reads;
         counts.superseded += world.facts.superseded;
@@ -64,9 +64,9 @@ fn run_shard(part: u64) {
         .map(|failed| counts.failed.get(&failed).copied().unwrap_or_default());
     let enough = log >= seeds / 4 && checkpoint >= seeds / 2 && install >= seeds / 50;
     assert!(enough, "too little failed: {counts:?}");
-    for deed in Action::ALL {
-        let count = counts.actions.get(&deed).copied().unwrap_or_default();
-        assert!(count >= seeds / 20, "too little {deed:?}: {counts:?}");
+    for action in Action::ALL {
+        let count = counts.actions.get(&action).copied().unwrap_or_default();
+        assert!(count >= seeds / 20, "too little {action:?}: {counts:?}");
     }
     assert!(counts.superseded >= seeds / 40, "too few were superseded: {counts:?}");
     let lost = counts.failed.get(&Failed::LostLog).copied().unwrap_or_default();

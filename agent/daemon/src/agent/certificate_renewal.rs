@@ -85,7 +85,7 @@ impl Renewer {
             };
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}
-                changed = changes.changed() => if changed.is_err() { return },
+                result = changes.changed() => if result.is_err() { return },
             }
         }
     }

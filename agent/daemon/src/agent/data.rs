@@ -135,7 +135,7 @@ impl Data {
         let store = loop {
             match Store::open(&path) {
                 Err(StoreError::Locked { .. }) if since.elapsed() < LOCK_TIMEOUT => {
-                    tokio::time::sleep(LOCK_POLL_INTERVAL).await
+                    tokio::time::sleep(LOCK_POLL_INTERVAL).await;
                 }
                 store => break store.map_err(AgentError::OpenStore)?,
             }

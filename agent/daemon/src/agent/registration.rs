@@ -17,7 +17,7 @@ use super::AgentError;
 use super::boot::boot;
 use super::file_access::{self, Readable};
 use super::peer_store::has_departed;
-use super::role::Host;
+use super::role::HostContext;
 use crate::api::PortStatus;
 use crate::reconciler;
 use crate::reconciler::lease::HeldLease;
@@ -29,7 +29,7 @@ const NEEDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 pub fn start_reconciler<U: Units, F>(
-    Host { config, secrets, api, .. }: &Host<U, F>,
+    HostContext { config, secrets, api, .. }: &HostContext<U, F>,
     handle: &Handle,
     (units, (mut held, registered)): (Arc<U>, (watch::Receiver<HeldLease>, watch::Sender<bool>)),
     tasks: &mut JoinSet<()>,

@@ -39,7 +39,7 @@ use crate::reconciler::lease::{self, HeldLease};
 use crate::reconciler::manifest_offer::OfferTrigger;
 
 /// The parts of an agent that persist across role changes.
-pub struct Host<U, F> {
+pub struct HostContext<U, F> {
     pub config: Config,
     pub options: AgentOptions,
     /// `None` on a host that joins without the cluster secret.
@@ -54,7 +54,7 @@ pub struct Host<U, F> {
     pub watchdog: watch::Sender<Option<Handle>>,
 }
 
-impl<U, F, C> Host<U, F>
+impl<U, F, C> HostContext<U, F>
 where
     U: Units,
     F: Fn(Config) -> C,

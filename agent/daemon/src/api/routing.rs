@@ -163,11 +163,11 @@ pub async fn forward_to_server(handle: &Handle, request: ReplayRequest) -> Resul
         match response {
             Ok(response) => return Ok(response),
             Err(error @ (ProxyError::NotSent { .. } | ProxyError::Unimplemented { .. })) => {
-                reasons.push(error.to_string())
+                reasons.push(error.to_string());
             }
             // The RPC is safe to retry.
             Err(error @ ProxyError::NoResponse { .. }) if is_rpc_in(IDEMPOTENT_RPCS, &request) => {
-                reasons.push(error.to_string())
+                reasons.push(error.to_string());
             }
             Err(error @ ProxyError::NoResponse { .. }) => {
                 let unknown = "the outcome is unknown, so check it before you try again";

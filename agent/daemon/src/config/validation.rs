@@ -2,7 +2,7 @@
 
 use blixard_core::types::{Address, NodeRole};
 
-use super::{Cluster, Config};
+use super::{ClusterConfig, Config};
 
 /// A validation error: byte offset, key and reason.
 pub type Fault = (usize, &'static str, String);
@@ -66,7 +66,7 @@ impl Config {
 
     /// Returns the error in this host's join credential settings, if any.
     fn credential_error(&self) -> Option<&'static str> {
-        let Cluster { secret_file, next_secret_file, token_file, authority, .. } = &self.cluster;
+        let ClusterConfig { secret_file, next_secret_file, token_file, authority, .. } = &self.cluster;
         let key_file = &self.node.key_file;
         match [secret_file, token_file, key_file].into_iter().flatten().count() {
             0 => Some("none of secret_file, token_file and node.key_file is set, and a host joins by one of them"),

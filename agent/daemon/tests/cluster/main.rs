@@ -1,20 +1,19 @@
 //! In-process cluster tests with real TLS, WALs and stores. Only the systemd units are faked.
 
 mod backup;
+mod bootstrap;
 mod certificates;
-mod copies;
-mod damage;
+mod cloned_data;
+mod consistency;
+mod corruption;
 mod dead;
-mod declared;
+mod declared_keys;
 mod drain;
-mod equality;
 mod events;
-mod forming;
 mod levels;
 mod manifests;
-mod newer;
-mod ports;
-mod questions;
+mod metrics_port;
+mod newer_data;
 mod quorum;
 mod recovery;
 mod refusals;
@@ -22,6 +21,7 @@ mod released;
 mod removal;
 mod restarts;
 mod roles;
+mod routing;
 mod secrets;
 mod tokens;
 mod units;

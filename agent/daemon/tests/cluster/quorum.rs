@@ -9,7 +9,7 @@ use blixard_testkit::agents::{Agent, Host, manifest, wait_for};
 use tokio::task::JoinHandle;
 use tonic::Code;
 
-use super::damage::wal_segment;
+use super::corruption::wal_segment;
 use super::{
     REQUEST_TIMEOUT, apply, assert_no_vm_runs_twice, cluster, instance, leader, start, wait_for_all_servers,
     wait_for_running,

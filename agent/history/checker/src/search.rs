@@ -10,7 +10,7 @@ use porcupine_rs::{CheckResult, Model, Operation as Event, check_operations_time
 use crate::replay::Violation;
 
 /// Timeout for the search of one register.
-const PATIENCE: Duration = Duration::from_secs(10);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of operations shown with a violation.
 const MAX_SHOWN: usize = 12;
 
@@ -68,7 +68,7 @@ pub fn check(operations: &[Operation]) -> Verdict {
 /// Checks a register's history up to time `end`. Operations that return later count as pending.
 fn search(register: &str, operations: &[&Operation], end: u64) -> CheckResult {
     let events: Vec<_> = operations.iter().filter_map(|operation| event(register, operation, end)).collect();
-    check_operations_timeout::<Register>(&events, PATIENCE)
+    check_operations_timeout::<Register>(&events, SEARCH_TIMEOUT)
 }
 
 fn event(register: &str, operation: &Operation, end: u64) -> Option<Event<Register>> {

@@ -207,8 +207,8 @@ fn nonces_are_unique() {
 fn only_a_process_in_the_unit_may_request_its_start() {
     let mut host = Host::running();
     let start = FenceRequest::Start { instance: web(), generation: GENERATION };
-    let stranger = Pid::from_raw(1).unwrap();
-    assert_eq!(host.process.handle(at(0), &start, stranger), FenceReply::Refused(FenceRefusal::Outside));
+    let outsider = Pid::from_raw(1).unwrap();
+    assert_eq!(host.process.handle(at(0), &start, outsider), FenceReply::Refused(FenceRefusal::Outside));
     host.groups.run(&[]);
     assert_eq!(host.start(0), FenceReply::Refused(FenceRefusal::Outside));
 }

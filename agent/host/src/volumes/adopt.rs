@@ -47,11 +47,16 @@ pub enum AdoptError {
     NotReported,
 }
 
+/// # Errors
+/// `systemctl` cannot be run, or reports a failure.
 pub fn change_unit(verb: &'static str, unit: &str) -> Result<(), AdoptError> {
     systemctl(verb, unit)?.then_some(()).ok_or_else(|| AdoptError::Unit { unit: unit.to_owned(), verb })
 }
 
 /// Runs `systemctl` on a unit, and returns whether it exited successfully.
+///
+/// # Errors
+/// `systemctl` cannot be run.
 pub fn systemctl(verb: &str, unit: &str) -> Result<bool, AdoptError> {
     Command::new("systemctl")
         .args(["--quiet", verb, unit])

@@ -73,6 +73,8 @@ pub struct Backup {
 }
 
 impl Backup {
+    /// # Errors
+    /// The backup failed or was interrupted.
     pub async fn run(self: &Arc<Self>, instance: &InstanceId) -> Result<PathBuf, VolumeBackupError> {
         let (host, of) = (Arc::clone(self), instance.clone());
         let mut copying = tokio::task::spawn_blocking(move || host.back_up(&of));

@@ -47,6 +47,9 @@ pub enum ImportError {
 }
 
 /// Copies the disk into an unnamed file, which disappears if this process exits. Returns the file and its size.
+///
+/// # Errors
+/// The target exists, the source is unusable, or the copy fails or differs from the source.
 pub fn copy_disk(
     path: &Path,
     partition: Option<usize>,
@@ -85,6 +88,9 @@ fn ignore_not_empty(error: io::Error) -> io::Result<()> {
 }
 
 /// Links the unnamed copy to `target`.
+///
+/// # Errors
+/// The file cannot be linked, given to the VM user, or synced.
 pub fn persist(copied: &File, target: &Path, ids: &AccountIds) -> Result<(), ImportError> {
     let directory = target.parent().expect("it is in a directory");
     let own = PathBuf::from(format!("/proc/self/fd/{}", copied.as_raw_fd()));

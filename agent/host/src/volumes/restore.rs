@@ -40,6 +40,8 @@ pub enum RestoreError {
     NotReported { instance: InstanceId },
 }
 
+/// # Errors
+/// No backup matches, the choice is ambiguous, or the directory cannot be read.
 pub fn choose(
     backups: &Backups,
     from: &Path,
@@ -75,6 +77,9 @@ pub struct Restore<'a> {
 
 impl Restore<'_> {
     /// Copies a backup into a staging directory, and returns that directory.
+    ///
+    /// # Errors
+    /// The backup is unreadable or incomplete, the volumes are locked, or the copy fails.
     pub fn stage(&self, backups: &Backups, backup: &str) -> Result<PathBuf, RestoreError> {
         let from = backups.path(backup);
         let unread = |source| RestoreError::Read { path: from.clone(), source };

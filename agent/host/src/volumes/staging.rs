@@ -23,6 +23,9 @@ pub enum StagingError {
 }
 
 /// Copies `images` from `from` into a staging directory next to the volume directories, which the agent ignores.
+///
+/// # Errors
+/// The owner is unknown, or an image cannot be read or written.
 pub fn stage_images<'a>(
     volumes: &VolumeDir,
     owner: &Account,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use blixard_proto::api as proto;
 use clap::Args;
 
-use super::migrate::move_progress;
+use super::move_instance::move_progress;
 use crate::client::lookup::find;
 use crate::client::wait::watch;
 use crate::client::{Client, connect};
@@ -22,11 +22,11 @@ pub struct RestartArgs {
     /// Name of a VM, or of one instance of it, such as web-0
     name: String,
     #[command(flatten)]
-    changing: WriteOptions,
+    options: WriteOptions,
 }
 
 pub async fn restart(args: &RestartArgs) -> CliResult {
-    let mut client = connect(args.changing.path()).await.map_err(CliError::Connect)?;
+    let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
     let named = find(&mut client, &args.name, proto::Freshness::Linearizable).await?;
     if let Some(stopped) = named.iter().find(|instance| instance.state == "stopped" && instance.node.is_empty()) {
         return Err(CliError::Aborted(format!(
@@ -36,8 +36,8 @@ pub async fn restart(args: &RestartArgs) -> CliResult {
     }
     for (place, proto::Instance { name: instance, .. }) in named.iter().enumerate() {
         if place > 0 {
-            args.changing
-                .answer
+            args.options
+                .output
                 .print_progress(&format!("{instance} is next, in {} s\n", RESTART_INTERVAL.as_secs()))?;
             tokio::time::sleep(RESTART_INTERVAL).await;
         }
@@ -53,5 +53,5 @@ async fn restart_one(mut client: Client, args: &RestartArgs, instance: &str) -> 
         let node = status.instances.iter().find(|shown| shown.name == instance).map(|shown| shown.node.clone());
         move_progress(instance, &node.unwrap_or_default(), generation, status)
     };
-    watch(progress, client, args.changing.path(), args.changing.answer, |_| format!("{instance} runs again")).await
+    watch(progress, client, args.options.path(), args.options.output, |_| format!("{instance} runs again")).await
 }

@@ -34,27 +34,27 @@ pub struct AdoptArgs {
     #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
     config: PathBuf,
     #[command(flatten)]
-    changing: WriteOptions,
+    options: WriteOptions,
 }
 
 pub async fn adopt(args: &AdoptArgs) -> CliResult {
-    let AdoptArgs { vm: old, name, yes, from, config, changing } = args;
+    let AdoptArgs { vm: old, name, yes, from, config, options } = args;
     let config = Config::load(config).map_err(CliError::Config)?;
     let source = Source::read(from, old).map_err(CliError::Adopt)?;
     let vm = name.clone().map_or_else(|| old.in_cluster(), Ok).map_err(CliError::Adopt)?;
     let instance = InstanceId { vm: vm.clone(), replica: 0 };
-    ensure_unused(changing, &instance, config.name().as_str()).await?;
+    ensure_unused(options, &instance, config.name().as_str()).await?;
     let declaration = declaration(&source, &vm, config.name());
     if !yes {
         let to = VolumeDir::new(&config.node.data_dir).path(&instance.to_string());
-        return changing.answer.print_message(&plan(&source, name.as_ref(), &to, &declaration));
+        return options.output.print_message(&plan(&source, name.as_ref(), &to, &declaration));
     }
     let unit = source.unit();
     let was_active = systemctl("is-active", &unit).map_err(CliError::Adopt)?;
     change_unit("stop", &unit).map_err(CliError::Adopt)?;
     let adopted = copy_images(args, &config, &instance).await;
     if adopted.is_err() && was_active {
-        changing.answer.print_progress(&format!("{unit} is started again\n"))?;
+        options.output.print_progress(&format!("{unit} is started again\n"))?;
         change_unit("start", &unit).map_err(CliError::Adopt)?;
     }
     let copied = match adopted?.as_slice() {
@@ -62,7 +62,7 @@ pub async fn adopt(args: &AdoptArgs) -> CliResult {
         images => format!("its volumes are copied ({})", images.join(", ").escape_debug()),
     };
     let (old, declaration) = (old.as_str(), declaration.trim_end());
-    changing.answer.print_message(&format!(
+    options.output.print_message(&format!(
         "{old} has stopped, and {copied}. Declare it now, and switch this host:\n\n{declaration}"
     ))
 }
@@ -74,7 +74,7 @@ async fn copy_images(args: &AdoptArgs, config: &Config, instance: &InstanceId) -
     if source.images.is_empty() {
         return Ok(Vec::new());
     }
-    let (volumes, changing) = (VolumeDir::new(&config.node.data_dir), &args.changing);
+    let (volumes, options) = (VolumeDir::new(&config.node.data_dir), &args.options);
     let staged = stage_images(
         &volumes,
         &config.vm_account(),
@@ -85,10 +85,10 @@ async fn copy_images(args: &AdoptArgs, config: &Config, instance: &InstanceId) -
     );
     let staged = staged.map_err(|error| CliError::Adopt(AdoptError::Staging(error)))?;
     // The VM may have been declared in the meantime.
-    ensure_unused(changing, instance, config.name().as_str()).await?;
+    ensure_unused(options, instance, config.name().as_str()).await?;
     let replaced = volumes.replace(&instance.to_string(), &staged);
     replaced.map_err(|error| CliError::Adopt(AdoptError::Volumes(error)))?;
-    let is_reported = wait_until_reported(changing, instance, config.name()).await?;
+    let is_reported = wait_until_reported(options, instance, config.name()).await?;
     is_reported.then(|| source.images.into_keys().collect()).ok_or(CliError::Adopt(AdoptError::NotReported))
 }
 

@@ -21,7 +21,7 @@ use crate::options::WriteOptions;
 use crate::values::duration;
 
 #[derive(Args, Debug)]
-pub struct BackupArgs {
+pub struct VolumeBackupArgs {
     /// VMs or instances; all that have volumes on this host, if none is named
     names: Vec<String>,
     /// Directory that gets the backups, such as a mounted network share
@@ -37,14 +37,14 @@ pub struct BackupArgs {
     #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
     config: PathBuf,
     #[command(flatten)]
-    changing: WriteOptions,
+    options: WriteOptions,
 }
 
-pub async fn back_up(args: BackupArgs) -> CliResult {
+pub async fn back_up(args: VolumeBackupArgs) -> CliResult {
     let config = Config::load(&args.config).map_err(CliError::Config)?;
-    let answer = args.changing.answer;
+    let output = args.options.output;
     // Use a stale read, so that backups also work without a quorum.
-    let instances = local_instances(&args.changing, config.name(), &args.names, proto::Freshness::Stale).await?;
+    let instances = local_instances(&args.options, config.name(), &args.names, proto::Freshness::Stale).await?;
     let host = Arc::new(Backup {
         volumes: VolumeDir::new(&config.node.data_dir),
         run_dir: RunDir::new(&config.node.run_dir),
@@ -59,7 +59,7 @@ pub async fn back_up(args: BackupArgs) -> CliResult {
     for instance in instances {
         match host.run(&instance).await {
             Ok(path) => {
-                answer.print_progress(&format!("{instance} is backed up in {}\n", path.display()))?;
+                output.print_progress(&format!("{instance} is backed up in {}\n", path.display()))?;
                 made.push(path);
             }
             // Continue with the other instances.
@@ -72,6 +72,6 @@ pub async fn back_up(args: BackupArgs) -> CliResult {
     }
     let sentence = format!("{} of {} instances are backed up", made.len(), made.len() + failed.len());
     let is_complete = failed.is_empty();
-    answer.print_result(&sentence, || serde_json::json!({ "backups": made, "failed": failed }))?;
+    output.print_result(&sentence, || serde_json::json!({ "backups": made, "failed": failed }))?;
     Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

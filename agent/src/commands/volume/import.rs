@@ -34,15 +34,15 @@ pub struct ImportArgs {
     #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
     config: PathBuf,
     #[command(flatten)]
-    changing: WriteOptions,
+    options: WriteOptions,
 }
 
 pub async fn import(args: &ImportArgs) -> CliResult {
-    let ImportArgs { vm, source, image, partition, replica, config, changing } = args;
+    let ImportArgs { vm, source, image, partition, replica, config, options } = args;
     let instance = InstanceId { vm: vm.clone(), replica: *replica };
     let config = Config::load(config).map_err(CliError::Config)?;
     let own = config.name().to_string();
-    ensure_unused(changing, &instance, &own).await?;
+    ensure_unused(options, &instance, &own).await?;
     let volumes = VolumeDir::new(&config.node.data_dir);
     let target = volumes.path(&instance.to_string()).join(image);
     let ids = AccountIds::lookup(&config.vm_account(), None)
@@ -50,26 +50,26 @@ pub async fn import(args: &ImportArgs) -> CliResult {
     let (copied, bytes) =
         copy_disk(source, *partition, image, &target, &ids, progress_reporter).map_err(CliError::Import)?;
     // The VM may have been declared in the meantime, and may be running or expect its volumes elsewhere.
-    ensure_unused(changing, &instance, &own).await?;
+    ensure_unused(options, &instance, &own).await?;
     persist(&copied, &target, &ids).map_err(CliError::Import)?;
-    if !wait_until_reported(changing, &instance, config.name()).await? {
+    if !wait_until_reported(options, &instance, config.name()).await? {
         return Err(CliError::Import(ImportError::NotReported(target)));
     }
-    ensure_unused(changing, &instance, &own).await?;
+    ensure_unused(options, &instance, &own).await?;
     let size = bytes.div_ceil(1 << 20);
-    changing
-        .answer
+    options
+        .output
         .print_message(&format!("{instance} has {image} of {size} MiB on {own}: declare {vm} now, and it starts there"))
 }
 
 /// Checks that an instance has never run and has no volumes on another host.
-pub async fn ensure_unused(changing: &WriteOptions, instance: &InstanceId, own: &str) -> Result<(), CliError> {
+pub async fn ensure_unused(options: &WriteOptions, instance: &InstanceId, own: &str) -> Result<(), CliError> {
     let taken = |node: String| Err(CliError::Import(ImportError::Taken { instance: instance.to_string(), node }));
     let is_other = |volumes: &proto::Volumes| volumes.node != own || volumes.state != "kept";
-    if let Some(other) = volumes_of(changing, instance).await?.into_iter().find(is_other) {
+    if let Some(other) = volumes_of(options, instance).await?.into_iter().find(is_other) {
         return taken(other.node);
     }
-    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };
     let status = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
     if status.cluster.is_some_and(|cluster| cluster.feature_level < 2) {

@@ -21,7 +21,7 @@ use crate::options::WriteOptions;
 const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Args, Debug)]
-pub struct RestoreArgs {
+pub struct VolumeRestoreArgs {
     /// VM, or one instance of it
     name: String,
     /// Directory with the backups
@@ -34,14 +34,14 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "FILE", default_value = "/etc/blixard/config.toml")]
     config: PathBuf,
     #[command(flatten)]
-    changing: WriteOptions,
+    options: WriteOptions,
 }
 
-pub async fn restore(args: &RestoreArgs) -> CliResult {
-    let RestoreArgs { name, from, at, config, changing } = args;
+pub async fn restore(args: &VolumeRestoreArgs) -> CliResult {
+    let VolumeRestoreArgs { name, from, at, config, options } = args;
     let config = Config::load(config).map_err(CliError::Config)?;
-    let instance = resolve_instance(changing, config.name(), name, from).await?;
-    ensure_stopped(changing, &instance).await?;
+    let instance = resolve_instance(options, config.name(), name, from).await?;
+    ensure_stopped(options, &instance).await?;
     let host = Restore {
         volumes: VolumeDir::new(&config.node.data_dir),
         owner: config.vm_account(),
@@ -52,25 +52,25 @@ pub async fn restore(args: &RestoreArgs) -> CliResult {
     let backup = choose(&backups, from, &instance, at.as_ref()).map_err(CliError::Restore)?;
     let restored = host.stage(&backups, &backup).map_err(CliError::Restore)?;
     // The instance may have been started in the meantime.
-    ensure_stopped(changing, &instance).await?;
+    ensure_stopped(options, &instance).await?;
     let aside = host.volumes.replace(&instance.to_string(), &restored);
     let aside = aside.map_err(|error| CliError::Restore(RestoreError::Volumes(error)))?;
-    if !wait_until_reported(changing, &instance, config.name()).await? {
+    if !wait_until_reported(options, &instance, config.name()).await? {
         return Err(CliError::Restore(RestoreError::NotReported { instance }));
     }
     let before = aside
         .map_or(String::new(), |aside| format!("; the earlier ones are in {}", host.volumes.path(&aside).display()));
-    changing.answer.print_message(&format!("{instance} has the volumes of {backup}{before}"))
+    options.output.print_message(&format!("{instance} has the volumes of {backup}{before}"))
 }
 
 /// Resolves `name` to exactly one instance, whose volumes are on this host or on no host.
 async fn resolve_instance(
-    changing: &WriteOptions,
+    options: &WriteOptions,
     own: &NodeName,
     name: &str,
     from: &Path,
 ) -> Result<InstanceId, CliError> {
-    let found = match local_instances(changing, own, &[name.to_owned()], proto::Freshness::Linearizable).await {
+    let found = match local_instances(options, own, &[name.to_owned()], proto::Freshness::Linearizable).await {
         Err(CliError::NotLocal(NotLocal::NotFound { .. })) => {
             let has_backups = |id: &InstanceId| Backups::new(from, id).names().is_ok_and(|names| !names.is_empty());
             let meant = [name.to_owned(), format!("{name}-0")].into_iter().filter_map(|name| name.parse().ok());
@@ -92,8 +92,8 @@ async fn resolve_instance(
 }
 
 /// Checks that an instance is neither running nor about to run. Waits if it is stopping.
-async fn ensure_stopped(changing: &WriteOptions, instance: &InstanceId) -> Result<(), CliError> {
-    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+async fn ensure_stopped(options: &WriteOptions, instance: &InstanceId) -> Result<(), CliError> {
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let (name, begun) = (instance.to_string(), Instant::now());
     loop {
         let request = proto::StatusRequest { freshness: proto::Freshness::Linearizable.into() };

@@ -20,11 +20,11 @@ mod vm;
 #[derive(Parser)]
 struct Options {
     #[command(subcommand)]
-    verb: Verb,
+    tool: Tool,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum Tool {
     /// Change and read registers, by many clients at once
     Load(load::Options),
     /// Once all is well again: read every register on every agent, and remove them
@@ -32,9 +32,9 @@ enum Verb {
 }
 
 fn main() -> ExitCode {
-    let done = match Options::parse().verb {
-        Verb::Load(options) => block_on(load::run(&options)),
-        Verb::Close(options) => block_on(load::close(&options)),
+    let done = match Options::parse().tool {
+        Tool::Load(options) => block_on(load::run(&options)),
+        Tool::Close(options) => block_on(load::close(&options)),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

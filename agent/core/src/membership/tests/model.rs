@@ -170,7 +170,7 @@ impl Model {
                 self.leader = heir;
             }
             Some(MembershipStep::AddServer(node)) => {
-                assert_eq!(self.fixture.decide(Command::AddServer { node }), Reply::Done)
+                assert_eq!(self.fixture.decide(Command::AddServer { node }), Reply::Done);
             }
         }
         true

@@ -33,8 +33,8 @@ pub struct ConsistencyCheck {
 #[error(
     "after log entry {at} the state of this server was {own}, and that of {others} other server(s) was {other}: equal \
      logs make equal states, so a disk, a memory or the agent has a fault; keep a copy of the data directory for the \
-     report; {anew}",
-    anew = REPLACE_NODE_HINT,
+     report; {hint}",
+    hint = REPLACE_NODE_HINT,
     own = .own.short(),
     other = .other.short()
 )]

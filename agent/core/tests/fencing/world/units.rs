@@ -28,7 +28,7 @@ impl World {
         match event {
             Event::StartFence => self.start_fence(id),
             Event::FenceRequest { life, asker: caller, request } => {
-                self.handle_fence_request(id, life, caller, request)
+                self.handle_fence_request(id, life, caller, request);
             }
             Event::FenceWakes { life } => {
                 let process = self.hosts[&id].fence.as_ref();

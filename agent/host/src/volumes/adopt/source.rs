@@ -32,6 +32,9 @@ impl SourceName {
     }
 
     /// Returns the same name for the cluster, or an error that suggests a valid one.
+    ///
+    /// # Errors
+    /// The name is not a valid VM name.
     pub fn in_cluster(&self) -> Result<VmName, AdoptError> {
         self.0.parse().map_err(|_| {
             let label = self.0.to_ascii_lowercase().replace(['_', '.', ':'], "-");
@@ -74,6 +77,8 @@ pub struct Source {
 }
 
 impl Source {
+    /// # Errors
+    /// The directory has no VM, or its runner or an image cannot be read or adopted.
     pub fn read(state_dir: &Path, name: &SourceName) -> Result<Self, AdoptError> {
         let directory = state_dir.join(name.as_str());
         let directory =

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use blixard_proto::api::StatusReply;
 
-use super::ask::{Fixture, row};
+use super::agent_commands::{Fixture, row};
 use super::{blixard, decode_output, write};
 
 /// Runs `blixard going-down` with a fake `systemctl` that reports the state `system` and the queued `job`.

@@ -13,7 +13,7 @@ use blixard_testkit::faulty_disk::{Fault, FaultyDisk};
 use blixard_testkit::random::Random;
 use raft::eraftpb::{Entry, HardState};
 
-use super::pages::FaultyStoreDir as Home;
+use super::faulty_dir::FaultyStoreDir as Home;
 use super::{Loaded, Rows, TestDir, at, committed, copied, put, record, row, seeds, snapshot_of};
 
 /// Returns a closed store with an installed snapshot, and its expected contents.

@@ -13,7 +13,7 @@ use blixard_core::types::{ClusterId, Hash, Hypervisor, Level, RaftId, Term, Time
 use blixard_testkit::faulty_disk::FaultyDisk;
 use blixard_testkit::random::Random;
 
-use super::pages::FaultyStoreDir;
+use super::faulty_dir::FaultyStoreDir;
 use super::seeds;
 
 const SERVER: RaftId = RaftId(1);

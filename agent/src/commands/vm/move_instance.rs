@@ -29,12 +29,12 @@ pub struct MoveArgs {
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
-    changing: WriteOptions,
+    options: WriteOptions,
 }
 
 pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
-    let MoveArgs { instance, to, abandon_volumes, no_wait, changing } = args;
-    let mut client = connect(changing.path()).await.map_err(CliError::Connect)?;
+    let MoveArgs { instance, to, abandon_volumes, no_wait, options } = args;
+    let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let found = only_instance(&mut client, instance).await?;
     let (name, abandon_volumes) = (found.name.clone(), *abandon_volumes);
     if !no_wait {
@@ -43,10 +43,10 @@ pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
     let request = proto::MoveRequest { instance: name.clone(), to: to.to_string(), abandon_volumes };
     let generation = client.r#move(request).await.map_err(CliError::Rpc)?.into_inner().generation;
     if *no_wait {
-        return changing.answer.print_message(&format!("{name} is being moved to {to}"));
+        return options.output.print_message(&format!("{name} is being moved to {to}"));
     }
     let progress = |status: &proto::StatusReply| move_progress(&name, to.as_str(), generation, status);
-    watch(progress, client, changing.path(), changing.answer, |_| format!("{name} runs on {to}")).await
+    watch(progress, client, options.path(), options.output, |_| format!("{name} runs on {to}")).await
 }
 
 /// Prefetches the runner on the target host, because the instance is down from the move until it has booted there.

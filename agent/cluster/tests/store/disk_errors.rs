@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use blixard_testkit::faulty_disk::Fault;
 use blixard_testkit::random::Random;
 
-use super::together::{Acknowledged, Machine, STATES, Server, bootstrapped, rows};
+use super::power_cut::{Acknowledged, Machine, STATES, Server, bootstrapped, rows};
 
 /// Errors for a full disk, an I/O failure, a read-only file system, an exceeded quota and an oversized file.
 const ERRORS: [i32; 5] = [libc::ENOSPC, libc::EIO, libc::EROFS, libc::EDQUOT, libc::EFBIG];

@@ -2,7 +2,7 @@
 
 use blixard_core::manifest::Manifest;
 
-use super::ask::Fixture;
+use super::agent_commands::Fixture;
 use super::{blixard, decode_output};
 
 #[tokio::test(flavor = "multi_thread")]

@@ -14,7 +14,7 @@ use blixard_testkit::process::Process;
 use blixard_testkit::wrapper::wrap;
 use rustix::process::{Resource, Rlimit, WaitId, WaitIdOptions, geteuid, prlimit, waitid};
 
-use crate::agreement::wait_for_convergence;
+use crate::convergence::wait_for_convergence;
 use crate::start;
 use crate::writer::Writers;
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use blixard_testkit::agents::Host;
 use redb::{Database, TableDefinition};
 
-use super::copies::copy_of;
+use super::cloned_data::copy_of;
 
 /// Modifies the data in a directory to look as if a newer agent had written it.
 type Change = fn(&Path);
