@@ -44,11 +44,9 @@ pub mod view;
 pub use auth::{AuthenticatedApi, Credential};
 use blixard_proto::api as proto;
 pub use caller::Caller;
-use instance::HOST_SCOPED_RPCS;
 pub use instance::{GuestStream, HostFuture, Instances};
 pub use local_facts::{MemberStatus, PortStatus};
 pub use routing::ApiRouter;
-use routing::is_rpc_in;
 use status::status;
 
 /// Maximum request size: the largest manifest plus framing.
@@ -138,7 +136,7 @@ impl Service {
 
     /// Handles a request from another host. Rejects it if this host is a worker and would have to forward it.
     pub async fn handle_peer_request(&self, mut request: ApiRequest) -> ApiResponse {
-        let is_host_scoped = is_rpc_in(HOST_SCOPED_RPCS, &request);
+        let is_host_scoped = routing::routing_of(&request).is_host_scoped();
         if is_host_scoped && unmark_for_host(&mut request) {
             return self.handle_locally(request).await;
         }

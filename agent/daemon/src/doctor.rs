@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use blixard_proto::api as proto;
+use blixard_proto::compat::is_outdated_agent;
+use blixard_proto::state::{MemberRole, VolumeState};
 use blixard_sys::duration::age;
 use serde::Serialize;
 use tonic::{Code, Status};
@@ -126,7 +128,7 @@ impl Cluster {
                         }
                     }
                 }
-                Err((node, refusal)) if is_too_old(refusal) => {
+                Err((node, refusal)) if is_outdated_agent(refusal) => {
                     add(
                         node,
                         "versions",
@@ -154,11 +156,6 @@ impl Cluster {
         }
         findings
     }
-}
-
-/// Matches on the message, because a worker returns the same code for every reason that no server responded.
-fn is_too_old(refusal: &Status) -> bool {
-    refusal.code() == Code::Unimplemented || refusal.message().contains("runs an older Blixard")
 }
 
 const UPGRADE: &str = "run `nixos-rebuild switch` there, with the same Blixard as on the other hosts";
@@ -303,7 +300,7 @@ fn fsync(host: &Host, _: &Cluster) -> Vec<Verdict> {
     let (usual, worst) = (median(fsync_us.clone()), fsync_us.iter().max().copied().unwrap_or_default());
     let found = format!("a write to its disk takes {} ms, and took {} ms at most", tenths(usual), tenths(worst));
     let fix = "put its data directory on a faster disk, or set services.blixard.settings.node.role to \"worker\"";
-    graded(if host.node.role == "worker" { 0 } else { usual }, FSYNC_US, found, fix)
+    graded(if host.node.role() == Some(MemberRole::Worker) { 0 } else { usual }, FSYNC_US, found, fix)
 }
 
 fn disk(host: &Host, _: &Cluster) -> Vec<Verdict> {
@@ -387,7 +384,10 @@ fn orphans(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
             ),
         )
     });
-    let left = cluster.volumes.iter().filter(|volumes| volumes.node == host.node.name && volumes.state != "used");
+    let left = cluster
+        .volumes
+        .iter()
+        .filter(|volumes| volumes.node == host.node.name && volumes.state() != Some(VolumeState::Used));
     let volumes = left.map(|proto::Volumes { directory, state, .. }| {
         let directory = directory.escape_debug();
         warning(

@@ -259,6 +259,10 @@ pub struct Instance {
     #[prost(string, tag = "18")]
     #[serde(skip)]
     pub last_exit: ::prost::alloc::string::String,
+    /// Whether the instance only waits for the leader's next scheduling decision. Older agents omit it.
+    #[prost(bool, optional, tag = "19")]
+    #[serde(skip)]
+    pub about_to_be_placed: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Held {
@@ -806,6 +810,9 @@ pub struct Task {
     /// The task that retries this failed one. Empty if there is none.
     #[prost(string, tag = "12")]
     pub again: ::prost::alloc::string::String,
+    /// Whether the task only waits for the leader's next scheduling decision. Older agents omit it.
+    #[prost(bool, optional, tag = "13")]
+    pub about_to_be_placed: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RotateAuthorityRequest {

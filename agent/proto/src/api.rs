@@ -7,19 +7,10 @@ mod generated {
 
 pub use generated::*;
 
-/// The reason shown for an instance that only waits for the leader's next scheduling decision.
-pub const ABOUT_TO_BE_PLACED: &str = "about to be placed";
 /// The header in which the CLI, running as root, names the user who invoked sudo.
 pub const SUDO_USER: &str = "blixard-sudo-user";
 /// Maximum response size that clients accept. The status of a large cluster exceeds tonic's default of 4 MiB.
 pub const MAX_REPLY_BYTES: usize = 64 << 20;
-
-impl Instance {
-    /// Returns whether the instance should be running but is not.
-    pub fn is_down(&self) -> bool {
-        !matches!(self.state.as_str(), "running" | "stopped" | "paused")
-    }
-}
 
 impl Worker {
     /// Returns the host's CPUs before overcommit. Agents without overcommit send no `max_vcpus`.

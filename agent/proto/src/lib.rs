@@ -1,6 +1,9 @@
 //! The gRPC protocols of Blixard. The generated code is committed, so a build needs no protobuf compiler.
 
 pub mod api;
+pub mod compat;
+pub mod rpc;
+pub mod state;
 pub mod unix;
 
 /// The protocol between hosts, generated from `peer.proto`.

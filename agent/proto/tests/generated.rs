@@ -23,7 +23,8 @@ const SHOWN: [&str; 14] = [
 ];
 
 /// Fields that the web UI does not show. They would make up a quarter of its initial status.
-const UNSHOWN: [&str; 7] = [
+const UNSHOWN: [&str; 8] = [
+    "Instance.about_to_be_placed",
     "Instance.failover",
     "Instance.generation",
     "Instance.last_exit",
@@ -33,11 +34,51 @@ const UNSHOWN: [&str; 7] = [
     "Worker.hypervisors",
 ];
 
+/// Returns the source of the `Rpc` enum, given each RPC's name and whether it streams requests.
+fn rpc_enum(rpcs: &[(&str, bool)]) -> String {
+    let lines = |line: fn(&str) -> String| rpcs.iter().map(|(name, _)| line(name)).collect::<String>();
+    let variants = lines(|name| format!("    {name},\n"));
+    let all = lines(|name| format!("        Self::{name},\n"));
+    let names = lines(|name| format!("            Self::{name} => {name:?},\n"));
+    let streaming = rpcs.iter().filter(|(_, streams)| *streams).map(|(name, _)| format!("Self::{name}"));
+    let streaming = streaming.collect::<Vec<_>>().join(" | ");
+    format!(
+        "// This file is @generated from api.proto by tests/generated.rs.
+
+/// An RPC of the API.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Rpc {{
+{variants}}}
+
+impl Rpc {{
+    /// Every RPC, in the order of `api.proto`.
+    pub const ALL: &[Self] = &[
+{all}    ];
+
+    /// Returns the RPC's name in `api.proto`.
+    pub const fn name(self) -> &'static str {{
+        match self {{
+{names}        }}
+    }}
+
+    /// Returns whether the client sends a stream of requests.
+    pub const fn streams_requests(self) -> bool {{
+        matches!(self, {streaming})
+    }}
+}}
+"
+    )
+}
+
 #[test]
 fn generated_code_matches_the_proto_files() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
     let fresh = tempfile::tempdir().unwrap();
     let compiled = protox::compile([folder.join("api.proto"), folder.join("peer.proto")], [&folder]).unwrap();
+    let services = compiled.file.iter().flat_map(|file| &file.service);
+    let methods = services.filter(|service| service.name() == "Api").flat_map(|service| &service.method);
+    let rpcs: Vec<_> = methods.map(|method| (method.name(), method.client_streaming())).collect();
+    std::fs::write(fresh.path().join("rpc.rs"), rpc_enum(&rpcs)).unwrap();
     let builder = SHOWN.iter().fold(tonic_prost_build::configure(), |builder, message| {
         builder.message_attribute(format!(".blixard.api.v1.{message}"), "#[derive(serde::Serialize)]")
     });
@@ -48,7 +89,7 @@ fn generated_code_matches_the_proto_files() {
 
     let mut names: Vec<_> = std::fs::read_dir(fresh.path()).unwrap().map(|file| file.unwrap().file_name()).collect();
     names.sort();
-    assert_eq!(names, ["blixard.api.v1.rs", "blixard.peer.v1.rs"]);
+    assert_eq!(names, ["blixard.api.v1.rs", "blixard.peer.v1.rs", "rpc.rs"]);
     for name in names {
         let text = std::fs::read_to_string(fresh.path().join(&name)).unwrap();
         let committed = folder.join("generated").join(&name);

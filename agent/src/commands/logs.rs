@@ -184,12 +184,12 @@ async fn read_host(mut client: Client, mut request: proto::LogsRequest, updates:
     let mut last_reason = String::new();
     loop {
         let why = match read_once(&mut client, &mut request, &updates).await {
+            Ok(()) if !request.follow => return,
             Ok(()) => "its answer has ended".to_owned(),
             Err(status) if is_revoked(&status) => return drop(updates.send(LogUpdate::Revoked(status)).await),
             Err(status) => status.message().to_owned(),
         };
-        let ended = !request.follow && why == "its answer has ended";
-        if !ended && why != last_reason {
+        if why != last_reason {
             last_reason.clone_from(&why);
             if updates.send(LogUpdate::Missing { host: request.host.clone(), why }).await.is_err() {
                 return;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use blixard_core::types::NodeName;
 use blixard_proto::api as proto;
+use blixard_proto::state::{Availability, InstanceState};
 use clap::{Args, Subcommand};
 
 use crate::client::lookup::get_status;
@@ -263,8 +264,9 @@ async fn wait_for_quorum(socket: &Path) -> Result<(), CliError> {
 
 /// Returns the final message of a drain, preceded by all pending instances, whichever host they were on.
 fn drain_summary(name: &NodeName, status: &proto::StatusReply) -> String {
-    let waits =
-        |instance: &&proto::Instance| instance.state == "pending" && instance.reason != proto::ABOUT_TO_BE_PLACED;
+    let waits = |instance: &&proto::Instance| {
+        instance.state() == Some(InstanceState::Pending) && !instance.is_about_to_be_placed()
+    };
     let waiting = status.instances.iter().filter(waits);
     let lines = waiting.map(|instance| format!("{} runs nowhere: {}\n", instance.name, instance.reason));
     lines.chain([format!("{name} is empty")]).collect()
@@ -275,7 +277,7 @@ fn drain_progress(name: &NodeName, status: &proto::StatusReply) -> WaitState {
     let Some(member) = status.nodes.iter().find(|member| member.name == name.as_str()) else {
         return WaitState::Failed(format!("{name} is not in the cluster any more"));
     };
-    if !matches!(&*member.availability, "draining" | "rebooting") {
+    if !member.availability().is_some_and(Availability::is_draining) {
         return WaitState::Failed(format!(
             "{name} isn't being drained any more: a person has made it {}",
             member.availability

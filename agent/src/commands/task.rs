@@ -215,7 +215,7 @@ async fn wait_for_exit(client: &mut Client, wanted: &str) -> Result<proto::Task,
         if !task.exit.is_empty() {
             return Ok(task);
         }
-        let is_about_to_run = task.reason.is_empty() || task.reason == proto::ABOUT_TO_BE_PLACED;
+        let is_about_to_run = task.reason.is_empty() || task.is_about_to_be_placed();
         if !is_about_to_run && task.reason != last_reason {
             eprintln!("{name} waits: {}", task.reason);
             last_reason = task.reason;

@@ -11,6 +11,7 @@ use blixard_core::types::{
     Failover, HealthCheck, Hypervisor, Labels, NodeName, Priority, RestartPolicy, StorePath, VmName,
 };
 use blixard_proto::api as proto;
+use blixard_proto::state::InstanceState;
 use clap::{Args, Subcommand};
 use move_instance::{MoveArgs, move_one};
 
@@ -324,7 +325,7 @@ async fn show(options: &ReadOptions, name: &str) -> CliResult {
 
 /// Queries the usage of all instances concurrently.
 async fn measure(options: &ReadOptions, named: &[proto::Instance]) -> Result<Vec<InstanceUsage>, CliError> {
-    let runs = |vm: &proto::Instance| !vm.node.is_empty() && !matches!(vm.state.as_str(), "stopped" | "failed");
+    let runs = |vm: &proto::Instance| !vm.node.is_empty() && !vm.state().is_some_and(InstanceState::has_exited);
     if options.stale || !named.iter().any(runs) {
         return Ok(vec![None; named.len()]);
     }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use blixard_core::types::{InstanceId, NodeName};
 use blixard_proto::api as proto;
+use blixard_proto::state::VolumeState;
 use clap::Subcommand;
 
 use crate::client::connect;
@@ -65,7 +66,7 @@ async fn list_volumes(options: &WriteOptions, freshness: proto::Freshness) -> Re
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::ListVolumesRequest { freshness: freshness.into() };
     let mut known = client.list_volumes(request).await.map_err(CliError::Rpc)?.into_inner().volumes;
-    known.retain(|volumes| volumes.state != "given-up");
+    known.retain(|volumes| volumes.state() != Some(VolumeState::Abandoned));
     Ok(known)
 }
 
@@ -88,7 +89,12 @@ async fn local_instances(
     let is_here = |volumes: &&proto::Volumes| volumes.node == own.as_str();
     let id = |volumes: &proto::Volumes| volumes.instance.parse::<InstanceId>().ok();
     if names.is_empty() {
-        return Ok(known.iter().filter(is_here).filter(|volumes| volumes.state == "used").filter_map(id).collect());
+        return Ok(known
+            .iter()
+            .filter(is_here)
+            .filter(|volumes| volumes.state() == Some(VolumeState::Used))
+            .filter_map(id)
+            .collect());
     }
     let mut found = BTreeSet::new();
     for name in names {
@@ -96,7 +102,7 @@ async fn local_instances(
         let is_meant = |volumes: &&proto::Volumes| {
             let is_named =
                 volumes.instance == *name || id(volumes).is_some_and(|instance| instance.vm.as_str() == name);
-            is_named && volumes.state != "unused"
+            is_named && volumes.state() != Some(VolumeState::Unused)
         };
         let before = found.len();
         found.extend(known.iter().filter(is_meant).filter(is_here).filter_map(id));

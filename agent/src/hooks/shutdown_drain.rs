@@ -9,6 +9,7 @@ use blixard_daemon::agent::boot;
 use blixard_daemon::config::Config;
 use blixard_host::run_dir;
 use blixard_proto::api as proto;
+use blixard_proto::state::Availability;
 use clap::Args;
 
 use crate::client::connect;
@@ -97,12 +98,12 @@ async fn await_turn(name: &NodeName, socket: &Path) {
 /// Describes the servers that this one must wait for, if any: those that are down or about to reboot. With `by_id`, a
 /// server that is about to reboot goes first only if its id is lower.
 fn blocking_servers(name: &str, by_id: bool, status: &proto::StatusReply) -> Option<String> {
-    let is_server = |node: &&proto::Node| matches!(&*node.role, "leader" | "follower");
-    let servers: Vec<_> = status.nodes.iter().filter(is_server).collect();
+    let servers: Vec<_> = status.nodes.iter().filter(|node| node.is_voter()).collect();
     let own = servers.iter().find(|node| node.name == name)?;
     let goes_first = |node: &&&proto::Node| {
         let is_other = node.id != own.id;
-        is_other && (!node.alive || (node.availability == "rebooting" && !(by_id && node.id > own.id)))
+        is_other
+            && (!node.alive || (node.availability() == Some(Availability::Rebooting) && !(by_id && node.id > own.id)))
     };
     let first: Vec<_> = servers.iter().filter(goes_first).map(|node| &*node.name).collect();
     let may_be_away = servers.len().saturating_sub(1) / 2;

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use blixard_proto::api as proto;
+use blixard_proto::state::{Availability, InstanceState, LeaseState, RolloutPhase, TaskState, TokenState, VolumeState};
 use blixard_sys::duration::age;
 use blixard_sys::wall_clock::now;
 
@@ -79,15 +80,19 @@ fn reboots(reboots: &proto::Reboots) -> String {
 }
 
 fn rollout(rollout: &proto::Rollout) -> String {
-    let proto::Rollout { vm, state, replicas, ready, .. } = rollout;
+    let proto::Rollout { vm, replicas, ready, .. } = rollout;
     let so_far = format!("{ready} of {replicas} ready");
-    match state.as_str() {
-        "waiting" => format!("its newest declaration waits for `blixard vm update {vm}`"),
-        "on-restart" => format!("its instances take the newest declaration when they are started anew ({so_far})"),
-        "halted" => format!("halted, {so_far}"),
-        "returning" => format!("goes back to its earlier declaration, {so_far}"),
-        "returned" => format!("runs by its earlier declaration; `blixard vm update {vm}` tries the newest one"),
-        _ => format!("takes its newest declaration, {so_far}"),
+    match rollout.state() {
+        Some(RolloutPhase::Waiting) => format!("its newest declaration waits for `blixard vm update {vm}`"),
+        Some(RolloutPhase::OnRestart) => {
+            format!("its instances take the newest declaration when they are started anew ({so_far})")
+        }
+        Some(RolloutPhase::Halted) => format!("halted, {so_far}"),
+        Some(RolloutPhase::RollingBack) => format!("goes back to its earlier declaration, {so_far}"),
+        Some(RolloutPhase::RolledBack) => {
+            format!("runs by its earlier declaration; `blixard vm update {vm}` tries the newest one")
+        }
+        Some(RolloutPhase::Progressing) | None => format!("takes its newest declaration, {so_far}"),
     }
 }
 
@@ -120,18 +125,21 @@ fn node_row(node: &proto::Node, style: Style) -> Vec<Cell> {
         Some(amount) if node.alive => format!("{}/{}{unit}", amount.free, amount.total),
         _ => "-".to_owned(),
     };
-    let state = match node.availability.as_str() {
+    let state = match node.availability() {
         _ if !node.alive => Cell::new("silent", Colour::Bad),
         _ if node.leaving => Cell::new("leaving", Colour::Bad),
-        "draining" if node.held == 0 => Cell::new("drained", Colour::Waiting),
-        closed @ ("cordoned" | "draining" | "rebooting") => Cell::new(closed, Colour::Waiting),
-        _ => Cell::new("alive", Colour::Good),
+        Some(Availability::Draining) if node.held == 0 => Cell::new("drained", Colour::Waiting),
+        Some(Availability::Cordoned | Availability::Draining | Availability::Rebooting) => {
+            Cell::new(&node.availability, Colour::Waiting)
+        }
+        Some(Availability::Active) | None => Cell::new("alive", Colour::Good),
     };
-    let lease = match node.lease.as_str() {
-        "none" | "" => Cell::new("-", Colour::Plain),
-        "armed" => Cell::new(format!("armed, epoch {}", node.epoch), Colour::Good),
-        lease @ ("fenced" | "dead") => Cell::new(lease, Colour::Bad),
-        lease => Cell::new(lease, Colour::Waiting),
+    let lease = match node.lease() {
+        _ if node.lease.is_empty() => Cell::new("-", Colour::Plain),
+        Some(LeaseState::NoFence) => Cell::new("-", Colour::Plain),
+        Some(LeaseState::Armed) => Cell::new(format!("armed, epoch {}", node.epoch), Colour::Good),
+        Some(LeaseState::Fenced | LeaseState::Dead) => Cell::new(&node.lease, Colour::Bad),
+        Some(LeaseState::Unarmed) | None => Cell::new(&node.lease, Colour::Waiting),
     };
     vec![
         node.name.as_str().into(),
@@ -151,7 +159,7 @@ pub fn instances(instances: &[proto::Instance], style: Style) -> String {
     let row = |instance: &proto::Instance| -> Vec<Cell> {
         let mut row = vec![
             instance.name.as_str().into(),
-            Cell::new(instance.state.as_str(), colour_of(&instance.state)),
+            Cell::new(instance.state.as_str(), instance_colour(instance.state())),
             or_dash(&instance.node).into(),
             style.since(instance.since).into(),
             instance.restarts.to_string().into(),
@@ -172,12 +180,22 @@ fn or_dash(text: &str) -> &str {
     if text.is_empty() { "-" } else { text }
 }
 
-fn colour_of(state: &str) -> Colour {
+fn instance_colour(state: Option<InstanceState>) -> Colour {
+    use InstanceState::{Failed, Paused, Pending, Running, Starting, Stopped, Stopping, Unknown, Unready};
     match state {
-        "running" | "done" => Colour::Good,
-        "failed" | "unready" | "unknown" => Colour::Bad,
-        "stopped" | "cancelled" => Colour::Faint,
-        _ => Colour::Waiting,
+        Some(Running) => Colour::Good,
+        Some(Failed | Unready | Unknown) => Colour::Bad,
+        Some(Stopped) => Colour::Faint,
+        Some(Pending | Starting | Paused | Stopping) | None => Colour::Waiting,
+    }
+}
+
+fn task_colour(state: Option<TaskState>) -> Colour {
+    match state {
+        Some(TaskState::Running | TaskState::Done) => Colour::Good,
+        Some(TaskState::Failed) => Colour::Bad,
+        Some(TaskState::Cancelled) => Colour::Faint,
+        Some(TaskState::Pending | TaskState::Placed | TaskState::Skipped) | None => Colour::Waiting,
     }
 }
 
@@ -251,7 +269,7 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
     let mut text = String::new();
     for explained in &reply.instances {
         let instance = explained.instance.clone().unwrap_or_default();
-        let state = paint(&instance.state, colour_of(&instance.state), style.coloured);
+        let state = paint(&instance.state, instance_colour(instance.state()), style.coloured);
         let place = if instance.node.is_empty() { String::new() } else { format!(" on {}", instance.node) };
         let since =
             if instance.since == 0 { String::new() } else { format!(", since {} ago", style.since(instance.since)) };
@@ -270,7 +288,7 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
             let _ = writeln!(text, "  {}", explained.failover);
         }
         if instance.node.is_empty() {
-            if instance.state == "stopped" {
+            if instance.state() == Some(InstanceState::Stopped) {
                 let _ = writeln!(text, "  {}", instance.reason);
             }
             for verdict in &explained.verdicts {
@@ -358,10 +376,10 @@ pub fn manifests(reply: &proto::ListManifestsReply, style: Style) -> String {
 pub fn tokens(reply: &proto::ListTokensReply, style: Style) -> String {
     let row = |token: &proto::Token| -> Vec<Cell> {
         let left = token.expires.saturating_sub(style.now);
-        let (state, colour) = match token.state.as_str() {
-            "unused" if left > 0 => ("unused", Colour::Good),
-            "unused" => ("expired", Colour::Faint),
-            state => (state, Colour::Faint),
+        let (state, colour) = match token.state() {
+            Some(TokenState::Unused) if left > 0 => (token.state.as_str(), Colour::Good),
+            Some(TokenState::Unused) => ("expired", Colour::Faint),
+            Some(TokenState::Used | TokenState::Revoked) | None => (token.state.as_str(), Colour::Faint),
         };
         let until = if left > 0 { age(left) } else { "-".to_owned() };
         vec![
@@ -379,7 +397,7 @@ pub fn tokens(reply: &proto::ListTokensReply, style: Style) -> String {
 
 pub fn volumes(volumes: &[proto::Volumes], style: Style) -> String {
     let row = |volumes: &proto::Volumes| -> Vec<Cell> {
-        let colour = if volumes.state == "used" { Colour::Good } else { Colour::Faint };
+        let colour = if volumes.state() == Some(VolumeState::Used) { Colour::Good } else { Colour::Faint };
         vec![
             volumes.directory.as_str().into(),
             volumes.node.as_str().into(),
@@ -398,7 +416,7 @@ pub fn tasks(reply: &proto::ListTasksReply, style: Style) -> String {
         let again = if task.again.is_empty() { String::new() } else { format!(", run again as {}", task.again) };
         let mut row = vec![
             task.name.as_str().into(),
-            Cell::new(task.state.as_str(), colour_of(&task.state)),
+            Cell::new(task.state.as_str(), task_colour(task.state())),
             or_dash(&task.node).into(),
             style.since(task.since).into(),
             format!("{result}{again}").into(),

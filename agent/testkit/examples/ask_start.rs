@@ -14,6 +14,7 @@ use std::time::Duration;
 use blixard_core::types::{Failover, InstanceId};
 use blixard_host::systemd::vm_unit;
 use blixard_proto::api as proto;
+use blixard_proto::state::InstanceState;
 use blixard_testkit::client;
 use blixard_testkit::client::Client;
 use futures_util::StreamExt;
@@ -81,9 +82,9 @@ impl Backend {
         match self {
             Self::Blixard(client) => {
                 // Until the cluster has learned of the last start, its status still reflects the previous stop.
-                await_state(client, instance, "running").await?;
+                await_state(client, instance, InstanceState::Running).await?;
                 set_running(client, instance, false).await?;
-                await_state(client, instance, "stopped").await
+                await_state(client, instance, InstanceState::Stopped).await
             }
             Self::Etcd(_) => systemctl("stop", unit),
         }
@@ -95,11 +96,11 @@ async fn set_running(client: &mut Client, instance: &InstanceId, running: bool) 
     Ok(())
 }
 
-async fn await_state(client: &mut Client, instance: &InstanceId, state: &str) -> AnyResult {
+async fn await_state(client: &mut Client, instance: &InstanceId, state: InstanceState) -> AnyResult {
     let name = instance.to_string();
     let mut statuses = client.watch_status(proto::StatusRequest::default()).await?.into_inner();
     while let Some(status) = statuses.message().await? {
-        if status.instances.iter().any(|seen| seen.name == name && seen.state == state) {
+        if status.instances.iter().any(|seen| seen.name == name && seen.state() == Some(state)) {
             return Ok(());
         }
     }

@@ -19,6 +19,7 @@ use blixard_core::types::{Generation, Hash, Hypervisor, Labels, Level, NodeId, N
 use blixard_daemon::enrollment::Enrollment;
 use blixard_proto::api::{Freshness, Instance, StatusRequest};
 use blixard_proto::peer as proto;
+use blixard_proto::state::InstanceState;
 use blixard_testkit::channel::{call, connect, connect_from};
 use rustls::ClientConfig;
 use serde::Deserialize;
@@ -201,9 +202,9 @@ async fn send_heartbeats(channels: Vec<Channel>, nodes: watch::Receiver<Vec<Node
 
 /// Returns the report that completes an instance's start or stop, if one is in progress.
 fn report(instance: &Instance) -> Option<VmReport> {
-    let phase = match instance.state.as_str() {
-        "starting" => InstancePhase::Running,
-        "stopping" => InstancePhase::Stopped,
+    let phase = match instance.state()? {
+        InstanceState::Starting => InstancePhase::Running,
+        InstanceState::Stopping => InstancePhase::Stopped,
         _ => return None,
     };
     let (generation, instance) = (Generation(instance.generation), instance.name.parse().ok()?);

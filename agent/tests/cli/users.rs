@@ -12,6 +12,7 @@ use blixard_core::types::{Level, UserRole};
 use blixard_daemon::api::permissions;
 use blixard_proto::api as proto;
 use blixard_proto::api::api_client::ApiClient;
+use blixard_proto::rpc::Rpc;
 use blixard_testkit::agents::{Agent, Host, free_address, runner, wait_for};
 use hyper_util::rt::TokioIo;
 use prost::Message as _;
@@ -108,9 +109,7 @@ async fn probe_rpc(channel: &Channel, call: &str) -> Code {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_rpc_is_denied_to_insufficient_roles_and_unauthenticated_clients() {
     let [alpha] = start(Host::uninitialised(["alpha"])).await;
-    let proto = include_str!("../../proto/api.proto").lines();
-    let calls: Vec<_> =
-        proto.filter_map(|line| line.trim().strip_prefix("rpc ")?.split('(').next()).chain(["Later"]).collect();
+    let calls: Vec<_> = Rpc::ALL.iter().map(|rpc| rpc.name()).chain(["Later"]).collect();
     for role in UserRole::ALL {
         let channel = channel(alpha.port, user::client(Path::new(&alpha.add_user(role.as_str()))).unwrap());
         for call in &calls {

@@ -2,6 +2,7 @@
 //! host of an instance.
 
 use blixard_core::types::NodeId;
+use blixard_proto::compat::RUNS_OLDER_AGENT;
 use blixard_sys::error_chain;
 use tonic::body::Body;
 use tonic::transport::Channel;
@@ -35,7 +36,7 @@ pub enum ProxyError {
     NotSent { to: NodeId, reason: String },
     #[error("node {to} was asked, and has not answered: {reason}")]
     NoResponse { to: NodeId, reason: String },
-    #[error("node {to} runs an older Blixard, which doesn't know this question: upgrade it")]
+    #[error("node {to} {RUNS_OLDER_AGENT}, which doesn't know this question: upgrade it")]
     Unimplemented { to: NodeId },
 }
 

@@ -71,6 +71,7 @@ fn abandons_volumes(command: &Command) -> bool {
 }
 
 /// Returns the audit record for `command`, without the user. Returns `None` for commands that users do not issue.
+#[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
     let of_vm =
         |verb: &str, vm: &VmName| AuditAction { vm: Some(vm.clone()), ..cluster_action(format!("{verb} {vm}")) };
@@ -93,7 +94,9 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         },
         Command::SetAvailability { node, availability: Availability::Active, .. } => of_node("uncordon", node),
         Command::SetAvailability { node, availability: Availability::Cordoned, .. } => of_node("cordon", node),
-        Command::SetAvailability { node, .. } => of_node("drain", node),
+        Command::SetAvailability { node, availability: Availability::Draining | Availability::Rebooting, .. } => {
+            of_node("drain", node)
+        }
         Command::RemoveNode { node, dead, .. } => of_node(if *dead { "remove the dead host" } else { "remove" }, node),
         Command::ConfirmDead { node, .. } => of_node("confirm the death of", node),
         Command::ResumeFailover => cluster_action("resume failover"),
@@ -115,7 +118,36 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         Command::RemoveTask { task } => cluster_action(format!("remove {task}")),
         Command::AddUser { name, user } => cluster_action(format!("add the user {name} as {}", user.role)),
         Command::RemoveUser { name } => cluster_action(format!("remove the user {name}")),
-        _ => return None,
+        Command::Bootstrap { .. }
+        | Command::Admit(_)
+        | Command::RegisterNode { .. }
+        | Command::Report { .. }
+        | Command::SetNodeAlive { .. }
+        | Command::Place { .. }
+        | Command::Unplace { .. }
+        | Command::PlaceTask { .. }
+        | Command::RaiseLevel { .. }
+        | Command::CheckState
+        | Command::StateHash { .. }
+        | Command::ForgetNode { .. }
+        | Command::Rejoin { .. }
+        | Command::ReturnNode { .. }
+        | Command::RedeemToken { .. }
+        | Command::AddServer { .. }
+        | Command::AdmitDeclared { .. }
+        | Command::ReportRotation { .. }
+        | Command::Arm { .. }
+        | Command::Fence { .. }
+        | Command::SetFailoverFrozen { .. }
+        | Command::ReportVolumes { .. }
+        | Command::StepRollout { .. }
+        | Command::RebootNode { .. }
+        | Command::ExpireTask { .. }
+        | Command::SaveFiles { .. }
+        | Command::RecordAction
+        | Command::RunTask(_) => return None,
+        #[cfg(feature = "next-level")]
+        Command::UpgradeProbe { .. } => return None,
     };
     if abandons_volumes(command) {
         record.description.push_str(", and give up its volumes");

@@ -12,6 +12,7 @@ use blixard_core::state::CredentialHash;
 use blixard_core::types::{NodeName, UserRole};
 use blixard_proto::api::api_client::ApiClient;
 use blixard_proto::api::{Freshness, IdentifyRequest, MAX_REPLY_BYTES};
+use blixard_proto::rpc::Policy;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Bytes, Frame};
@@ -24,7 +25,7 @@ use tonic::{Code, Status};
 use super::caller::Caller;
 use super::concurrency::RequestLimiter;
 use super::routing::buffer_request;
-use super::{ApiRouter, Service, parse, permissions};
+use super::{ApiRouter, Service, parse};
 use crate::telemetry::traces::{self, Span};
 
 /// Interval between user lookups on an open stream. Bounds how long a stream outlives its user.
@@ -90,7 +91,7 @@ impl AuthenticatedApi {
 
     async fn authorise(self, request: ApiRequest) -> Result<ApiResponse, Status> {
         let mut caller = self.caller(Freshness::Stale).await?;
-        let least = permissions::minimum_role(rpc_name(&request));
+        let least = Policy::of(rpc_name(&request)).role;
         let is_read_only = least == Some(UserRole::Viewer);
         let (mut request, permit) = if let Credential::User(_) = self.credential {
             caller.require_role(least, format_args!("the call {}", rpc_name(&request)))?;

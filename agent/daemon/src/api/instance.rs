@@ -17,28 +17,17 @@ use blixard_core::types::{InstanceId, NodeId, NodeName, StorePath};
 use blixard_core::unit::{HostUsage, Usage, VmUnit};
 pub use blixard_host::guest::exec::GuestStream;
 use blixard_proto::api as proto;
+use blixard_proto::compat::{RUNS_OLDER_AGENT, mark_outdated_agent};
+use blixard_proto::rpc::Routing;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
 use tonic::Status;
 
-use super::routing::{forward_to_server, is_rpc_in};
+use super::routing::{forward_to_server, routing_of};
 use super::{Api, Service, parse, to_status};
 
-/// RPCs that a single host handles. The first field of each request names the host or one of its instances.
-pub const HOST_SCOPED_RPCS: &[&str] = &[
-    "Attach",
-    "BringRunner",
-    "Examine",
-    "LoginKey",
-    "Logs",
-    "Measure",
-    "MeasureHost",
-    "ReadStore",
-    "SetInstancePaused",
-];
-const NAMED_HOST_RPCS: &[&str] = &["BringRunner", "Examine", "Logs", "MeasureHost", "ReadStore"];
 /// Timeouts for the start of a response: from a server, and from the target host.
 pub const SERVER_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 const HOST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -101,7 +90,7 @@ impl Target {
         let message = request.body().message();
         // These message types have only the first field, so they can decode the other requests too.
         let unreadable = |error: prost::DecodeError| Status::invalid_argument(error.to_string());
-        if is_rpc_in(NAMED_HOST_RPCS, request) {
+        if routing_of(request) == Routing::NamedHost {
             let host = proto::MeasureHostRequest::decode(message).map_err(unreadable)?.host;
             return parse(&host).map(Self::Host);
         }
@@ -155,9 +144,9 @@ impl Service {
         let prefix = target.prefix(&name);
         forward_with_timeout(handle, node, request, HOST_RESPONSE_TIMEOUT).await.map_err(|error| match error {
             // Not `Unimplemented`: a host that forwarded the request would conclude that this host is outdated.
-            ProxyError::Unimplemented { .. } => Status::failed_precondition(format!(
-                "{prefix} runs an older Blixard that doesn't know this question: upgrade {name}"
-            )),
+            ProxyError::Unimplemented { .. } => mark_outdated_agent(Status::failed_precondition(format!(
+                "{prefix} {RUNS_OLDER_AGENT} that doesn't know this question: upgrade {name}"
+            ))),
             ProxyError::NotSent { reason, .. } | ProxyError::NoResponse { reason, .. } => Status::unavailable(format!(
                 "{prefix} can't be asked: {reason}; see `systemctl status blixard` on {name}"
             )),

@@ -8,6 +8,8 @@ use std::task::{Context, Poll};
 use blixard_cluster::server::{Handle, PROPOSAL_TIMEOUT};
 use blixard_cluster::transport::{ApiRequest, ApiResponse, NOT_HERE, ProxyError, ReplayBody, ReplayRequest};
 use blixard_proto::api::api_server::ApiServer;
+use blixard_proto::compat::mark_outdated_agent;
+use blixard_proto::rpc::{Policy, Retry, Routing, Rpc};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use http_body_util::{BodyExt as _, Limited};
 use tokio::sync::watch;
@@ -15,60 +17,17 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::server::NamedService;
 
-use super::instance::{HOST_SCOPED_RPCS, SERVER_RESPONSE_TIMEOUT, forward_with_timeout};
+use super::instance::{SERVER_RESPONSE_TIMEOUT, forward_with_timeout};
 use super::{Api, MAX_REQUEST_BYTES, Service, Stage};
 
-/// RPCs that only propose a command. The node handle does that from any host, exactly once even if a connection
-/// breaks.
-const PROPOSAL_RPCS: &[&str] = &[
-    "AddUser",
-    "Apply",
-    "CreateToken",
-    "PutVm",
-    "RemoveVm",
-    "ResumeTakeover",
-    "RevokeToken",
-    "RollBackManifest",
-    "RotateAuthority",
-    "RunTask",
-    "SetVmRunning",
-    "CancelTask",
-    "EndReboots",
-    "RemoveTask",
-    "SteerRollout",
-];
-/// RPCs that are read-only or idempotent, and therefore safe to retry.
-const IDEMPOTENT_RPCS: &[&str] = &[
-    "Backup",
-    "BringRunner",
-    "Events",
-    "Examine",
-    "Explain",
-    "ForeseeLoss",
-    "Identify",
-    "ListManifests",
-    "ListTasks",
-    "ListTokens",
-    "ListUsers",
-    "ListVolumes",
-    "LoginKey",
-    "Logs",
-    "Measure",
-    "MeasureHost",
-    "Plan",
-    "ReadStore",
-    "SetInstancePaused",
-    "Status",
-    "WatchStatus",
-];
+/// Returns the last segment of the path, which is the RPC's name whether or not the request is marked for a host.
+fn method<B>(request: &http::Request<B>) -> &str {
+    request.uri().path().rsplit('/').next().unwrap_or_default()
+}
 
-/// RPCs that stream in both directions.
-const BIDIRECTIONAL_RPCS: &[&str] = &["Attach"];
-/// RPCs that only the leader handles.
-const LEADER_RPCS: &[&str] = &["TransferLeader"];
-
-pub fn is_rpc_in<B>(rpcs: &[&str], request: &http::Request<B>) -> bool {
-    request.uri().path().rsplit('/').next().is_some_and(|rpc| rpcs.contains(&rpc))
+/// Returns which host handles `request`.
+pub fn routing_of<B>(request: &http::Request<B>) -> Routing {
+    Policy::of(method(request)).routing
 }
 
 /// The API with request routing. Used after authentication, and directly for the agent's own requests.
@@ -113,17 +72,21 @@ impl ApiRouter {
         loop {
             let stage = self.stage.borrow_and_update().clone();
             let request = buffered.clone();
-            let response = match &stage {
-                Stage::Member(handle) | Stage::Worker(handle) if is_rpc_in(HOST_SCOPED_RPCS, &request) => {
+            let response = match (&stage, routing_of(&request)) {
+                (Stage::Member(handle) | Stage::Worker(handle), Routing::NamedHost | Routing::InstanceHost) => {
                     self.local.handle_host_scoped(handle, request).await
                 }
-                Stage::Worker(handle) if !is_rpc_in(PROPOSAL_RPCS, &request) => {
+                (Stage::Worker(handle), Routing::Server | Routing::Leader) => {
                     forward_to_server(handle, request).await?
                 }
-                Stage::Member(handle) if is_rpc_in(LEADER_RPCS, &request) && !handle.is_leader() => {
+                (Stage::Member(handle), Routing::Leader) if !handle.is_leader() => {
                     forward_to_server(handle, request).await?
                 }
-                _ => self.local.handle_buffered(request).await,
+                (Stage::Member(_), Routing::AnyHost | Routing::Server | Routing::Leader)
+                | (Stage::Worker(_), Routing::AnyHost)
+                | (Stage::Starting | Stage::Waiting(_) | Stage::ChangingRole | Stage::Failed(_), _) => {
+                    self.local.handle_buffered(request).await
+                }
             };
             let may_change = !matches!(stage, Stage::Waiting(_) | Stage::Failed(_));
             if !may_change || !response.headers().contains_key(NOT_HERE) {
@@ -140,7 +103,7 @@ impl ApiRouter {
 
 /// Buffers a request so that it can be retried: the whole body, or the start of a bidirectional stream.
 pub async fn buffer_request(request: ApiRequest) -> Result<ReplayRequest, Status> {
-    let is_bidirectional = is_rpc_in(BIDIRECTIONAL_RPCS, &request);
+    let is_bidirectional = Rpc::from_name(method(&request)).is_some_and(Rpc::streams_requests);
     let (head, body) = request.into_parts();
     let request = if is_bidirectional {
         ReplayBody::buffer_first_message(body, MAX_REQUEST_BYTES).await?
@@ -153,30 +116,30 @@ pub async fn buffer_request(request: ApiRequest) -> Result<ReplayRequest, Status
 
 /// Forwards a request to each server in turn and returns the first response.
 pub async fn forward_to_server(handle: &Handle, request: ReplayRequest) -> Result<ApiResponse, Status> {
-    let mut reasons = Vec::new();
+    let policy = Policy::of(method(&request));
+    let mut errors = Vec::new();
     for server in handle.servers() {
-        let response = if is_rpc_in(HOST_SCOPED_RPCS, &request) {
+        let response = if policy.routing.is_host_scoped() {
             forward_with_timeout(handle, server, request.clone(), SERVER_RESPONSE_TIMEOUT).await
         } else {
             handle.proxy(server, request.clone()).await
         };
         match response {
             Ok(response) => return Ok(response),
-            Err(error @ (ProxyError::NotSent { .. } | ProxyError::Unimplemented { .. })) => {
-                reasons.push(error.to_string());
-            }
-            // The RPC is safe to retry.
-            Err(error @ ProxyError::NoResponse { .. }) if is_rpc_in(IDEMPOTENT_RPCS, &request) => {
-                reasons.push(error.to_string());
-            }
+            Err(error @ (ProxyError::NotSent { .. } | ProxyError::Unimplemented { .. })) => errors.push(error),
+            Err(error @ ProxyError::NoResponse { .. }) if policy.retry == Retry::Safe => errors.push(error),
             Err(error @ ProxyError::NoResponse { .. }) => {
                 let unknown = "the outcome is unknown, so check it before you try again";
                 return Err(Status::deadline_exceeded(format!("{error}: {unknown}")));
             }
         }
     }
+    let reasons: Vec<_> = errors.iter().map(ToString::to_string).collect();
     let reasons = if reasons.is_empty() { "it knows no server".to_owned() } else { reasons.join("; ") };
-    Err(Status::unavailable(format!("this host can't answer that itself, and no server has answered: {reasons}")))
+    let status =
+        Status::unavailable(format!("this host can't answer that itself, and no server has answered: {reasons}"));
+    let is_outdated = errors.iter().any(|error| matches!(error, ProxyError::Unimplemented { .. }));
+    Err(if is_outdated { mark_outdated_agent(status) } else { status })
 }
 
 /// Returns the status for a request that this host cannot handle but another host may.
@@ -184,31 +147,4 @@ pub fn not_here(reason: String) -> Status {
     let mut status = Status::unavailable(reason);
     status.metadata_mut().insert(NOT_HERE, tonic::metadata::MetadataValue::from_static("1"));
     status
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_rpc_is_classified_for_retries() {
-        let rpcs = crate::api::permissions::tests::calls();
-        // The remaining RPCs perform a lookup and then propose a command.
-        let known = [PROPOSAL_RPCS, IDEMPOTENT_RPCS, BIDIRECTIONAL_RPCS, LEADER_RPCS].concat();
-        let others: Vec<_> = rpcs.filter(|rpc| !known.contains(rpc)).collect();
-        assert_eq!(
-            others,
-            [
-                "AcceptManifest",
-                "RestartInstance",
-                "BeginReboots",
-                "RemoveNode",
-                "SetAvailability",
-                "Move",
-                "ConfirmDead",
-                "RotateSecret",
-                "RemoveUser"
-            ]
-        );
-    }
 }

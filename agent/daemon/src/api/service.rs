@@ -8,6 +8,7 @@ use blixard_core::manifest::{Manifest, VmSpec};
 use blixard_core::types::{InstanceId, VmName};
 use blixard_core::unit::Usage;
 use blixard_proto::api as proto;
+use blixard_proto::rpc::Rpc;
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -247,7 +248,7 @@ impl proto::api_server::Api for Api {
     async fn backup(&self, request: Request<proto::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
         self.await_fresh(request.into_inner().freshness()).await?;
         let chunks = self.handle()?.backup().await.map_err(|error| to_status(&error))?;
-        self.record_action(audit::cluster_action("back up the cluster"));
+        self.record_action(audit::cluster_action(const { Rpc::Backup.audit_text() }));
         let chunks = ReceiverStream::new(chunks)
             .map(|chunk| chunk.map(|bytes| proto::BackupPiece { bytes }).map_err(Status::internal));
         Ok(Response::new(Box::pin(chunks)))
@@ -274,7 +275,7 @@ impl proto::api_server::Api for Api {
         }
         let node = handle.transfer_leadership(to).await.map_err(Status::failed_precondition)?;
         let leader = self.read(|state, _| state.nodes().get(&node).map(|member| member.name.to_string()))?;
-        self.record_action(audit::cluster_action("change the leader"));
+        self.record_action(audit::cluster_action(const { Rpc::TransferLeader.audit_text() }));
         Ok(Response::new(proto::TransferLeaderReply { leader: leader.unwrap_or_default() }))
     }
 
@@ -360,7 +361,7 @@ impl proto::api_server::Api for Api {
     ) -> Result<Response<proto::LoginKeyReply>, Status> {
         let unit = self.local_unit(&request.into_inner().instance)?;
         let private_key = self.instances()?.login(&unit.instance).map_err(Status::failed_precondition)?;
-        self.record_action(audit::instance_action("take the key to log in to", &unit.instance));
+        self.record_action(audit::instance_action(const { Rpc::LoginKey.audit_text() }, &unit.instance));
         Ok(Response::new(proto::LoginKeyReply { private_key }))
     }
 

@@ -7,6 +7,8 @@ use blixard_core::schedule::UnfitReason;
 use blixard_core::state::{EpochOrigin, State, Token, TokenUse};
 use blixard_core::types::{NodeId, TokenId};
 use blixard_proto::api as proto;
+use blixard_proto::compat::ABOUT_TO_BE_PLACED;
+use blixard_proto::state::TokenState;
 
 mod addresses;
 mod failover;
@@ -89,13 +91,18 @@ fn absent_names(state: &State) -> Option<String> {
     (!names.is_empty()).then(|| names.join(", "))
 }
 
+/// Returns whether a workload with these verdicts only waits for the leader's next scheduling decision.
+fn is_about_to_be_placed(state: &State, verdicts: &[(NodeId, Option<UnfitReason>)]) -> bool {
+    state.absent().is_empty() && verdicts.iter().any(|(_, obstacle)| obstacle.is_none())
+}
+
 /// Summarises why no node was chosen, with a short reason per node.
 fn pending_reason(state: &State, verdicts: &[(NodeId, Option<UnfitReason>)]) -> String {
     if let Some(names) = absent_names(state) {
         return format!("it may still run on {names}: `blixard status` says what to do about that");
     }
-    if verdicts.iter().any(|(_, obstacle)| obstacle.is_none()) {
-        return proto::ABOUT_TO_BE_PLACED.to_owned();
+    if is_about_to_be_placed(state, verdicts) {
+        return ABOUT_TO_BE_PLACED.to_owned();
     }
     if verdicts.is_empty() {
         return "the cluster has no node".to_owned();
@@ -130,13 +137,13 @@ pub fn manifest_history(state: &State) -> Vec<proto::Head> {
 pub fn tokens(state: &State) -> Vec<proto::Token> {
     let shown = |(id, token): (&TokenId, &Token)| {
         let (shown, node) = match token.used {
-            TokenUse::Unused => ("unused", None),
-            TokenUse::By(node) => ("used", Some(node)),
-            TokenUse::Revoked => ("revoked", None),
+            TokenUse::Unused => (TokenState::Unused, None),
+            TokenUse::By(node) => (TokenState::Used, Some(node)),
+            TokenUse::Revoked => (TokenState::Revoked, None),
         };
         proto::Token {
             id: id.to_string(),
-            state: shown.to_owned(),
+            state: shown.to_string(),
             node: node.map(|node| state.name_of(node)).unwrap_or_default(),
             created: token.created_at.0,
             expires: token.expires.0,

@@ -1,6 +1,7 @@
 //! Cluster-wide metrics, which only the leader exports. They mirror `blixard status`.
 
 use blixard_proto::api::{self as proto, Amount, Worker};
+use blixard_proto::state::{Availability, VolumeState};
 
 use super::scrape::{Scrape, host_labels, instance_labels, number};
 
@@ -37,7 +38,7 @@ impl ClusterMetrics {
             .rows(&self.status.nodes, |node| host_labels(&node.name))
             .add("blixard_host_up", "Whether it answers.", |node| number(node.alive))
             .add("blixard_host_open", "Whether VMs may be placed on it.", |node| {
-                number(node.availability == "active" && !node.leaving)
+                number(node.availability() == Some(Availability::Active) && !node.leaving)
             })
             .add("blixard_host_out_of_sync", "Whether its copy of the state is wrong or stuck.", |node| {
                 number(node.out_of_sync)
@@ -76,7 +77,7 @@ impl ClusterMetrics {
             .add("blixard_vm_memory_promised_bytes", "Memory that it is promised.", |vm| number(vm.memory_mib) * MIB);
         let seconds = |at: u64| (at > 0).then(|| number(at) / 1e3);
         scrape
-            .rows(self.volumes.iter().filter(|volumes| volumes.state == "used"), |volumes| {
+            .rows(self.volumes.iter().filter(|volumes| volumes.state() == Some(VolumeState::Used)), |volumes| {
                 [instance_labels(&volumes.instance), host_labels(&volumes.node)].concat()
             })
             .add("blixard_vm_backup_timestamp_seconds", "Its last backup.", |volumes| seconds(volumes.backed_up))
@@ -88,8 +89,7 @@ impl ClusterMetrics {
 
 /// Returns the number of healthy voters beyond a majority.
 fn spare_servers(voters: u32, nodes: &[proto::Node]) -> usize {
-    let working =
-        nodes.iter().filter(|node| node.alive && !node.out_of_sync && matches!(&*node.role, "leader" | "follower"));
+    let working = nodes.iter().filter(|node| node.alive && !node.out_of_sync && node.is_voter());
     working.count().saturating_sub(voters as usize / 2 + 1)
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use blixard_core::types::NodeName;
 use blixard_proto::api as proto;
+use blixard_proto::state::InstanceState;
 use clap::Args;
 
 use crate::client::lookup::only_instance;
@@ -51,8 +52,9 @@ pub(super) async fn move_one(args: &MoveArgs) -> CliResult {
 
 /// Prefetches the runner on the target host, because the instance is down from the move until it has booted there.
 async fn prefetch_runner(client: &mut Client, moved: proto::Instance, to: &NodeName) -> Result<(), CliError> {
-    let proto::Instance { name: instance, state, node, runner, .. } = moved;
-    if state != "running" || node == to.as_str() {
+    let state = moved.state();
+    let proto::Instance { name: instance, node, runner, .. } = moved;
+    if state != Some(InstanceState::Running) || node == to.as_str() {
         return Ok(());
     }
     // If the host is unreachable or too old, leave any error to the move itself.
@@ -76,20 +78,24 @@ async fn prefetch_runner(client: &mut Client, moved: proto::Instance, to: &NodeN
 /// Returns the progress of a move to `to` that was requested while the instance had `generation`.
 pub(super) fn move_progress(name: &str, to: &str, generation: u64, status: &proto::StatusReply) -> WaitState {
     let shown = status.instances.iter().find(|shown| shown.name == name);
-    let Some(shown) = shown.filter(|shown| shown.state != "stopped" || !shown.node.is_empty()) else {
+    let Some(shown) = shown.filter(|shown| shown.state() != Some(InstanceState::Stopped) || !shown.node.is_empty())
+    else {
         return WaitState::Failed(format!("{name} is not to run any more"));
     };
     let proto::Instance { node, state, reason, .. } = shown;
     let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
     let still = WaitState::Pending(format!("{name} is {state}{why}"));
-    match state.as_str() {
+    match shown.state() {
         // The generation also changes if the instance is placed again before the move takes effect.
-        "stopping" | "pending" => still,
+        Some(InstanceState::Stopping | InstanceState::Pending) => still,
         _ if shown.generation <= generation => still,
         _ if node != to => WaitState::Failed(format!("{to} won't do any more for {name}, which is on {node} now")),
-        "running" => WaitState::Done,
-        "stopped" | "failed" => WaitState::Failed(format!("{name} is on {to}, and is {state} there{why}")),
-        _ => still,
+        Some(InstanceState::Running) => WaitState::Done,
+        Some(InstanceState::Stopped | InstanceState::Failed) => {
+            WaitState::Failed(format!("{name} is on {to}, and is {state} there{why}"))
+        }
+        Some(InstanceState::Starting | InstanceState::Unready | InstanceState::Paused | InstanceState::Unknown)
+        | None => still,
     }
 }
 

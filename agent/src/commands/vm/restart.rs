@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use blixard_proto::api as proto;
+use blixard_proto::state::InstanceState;
 use clap::Args;
 
 use super::move_instance::move_progress;
@@ -28,7 +29,9 @@ pub struct RestartArgs {
 pub async fn restart(args: &RestartArgs) -> CliResult {
     let mut client = connect(args.options.path()).await.map_err(CliError::Connect)?;
     let named = find(&mut client, &args.name, proto::Freshness::Linearizable).await?;
-    if let Some(stopped) = named.iter().find(|instance| instance.state == "stopped" && instance.node.is_empty()) {
+    if let Some(stopped) =
+        named.iter().find(|instance| instance.state() == Some(InstanceState::Stopped) && instance.node.is_empty())
+    {
         return Err(CliError::Aborted(format!(
             "{} is stopped: `blixard vm start {}` starts it",
             stopped.name, stopped.vm

@@ -8,6 +8,7 @@ use blixard_host::launcher::account::AccountIds;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::import::{ImportError, copy_disk, persist};
 use blixard_proto::api as proto;
+use blixard_proto::state::VolumeState;
 use clap::Args;
 
 use super::{progress_reporter, volumes_of, wait_until_reported};
@@ -65,7 +66,7 @@ pub async fn import(args: &ImportArgs) -> CliResult {
 /// Checks that an instance has never run and has no volumes on another host.
 pub async fn ensure_unused(options: &WriteOptions, instance: &InstanceId, own: &str) -> Result<(), CliError> {
     let taken = |node: String| Err(CliError::Import(ImportError::Taken { instance: instance.to_string(), node }));
-    let is_other = |volumes: &proto::Volumes| volumes.node != own || volumes.state != "kept";
+    let is_other = |volumes: &proto::Volumes| volumes.node != own || volumes.state() != Some(VolumeState::Kept);
     if let Some(other) = volumes_of(options, instance).await?.into_iter().find(is_other) {
         return taken(other.node);
     }

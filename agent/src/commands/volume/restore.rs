@@ -10,6 +10,7 @@ use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup_store::Backups;
 use blixard_host::volumes::restore::{Restore, RestoreError, choose};
 use blixard_proto::api as proto;
+use blixard_proto::state::{InstanceState, Label as _};
 use clap::Args;
 
 use super::{POLL_INTERVAL, local_instances, progress_reporter, wait_until_reported};
@@ -100,12 +101,12 @@ async fn ensure_stopped(options: &WriteOptions, instance: &InstanceId) -> Result
         let status = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
         let shown = status.instances.into_iter().find(|shown| shown.name == name);
         let state = match shown {
-            Some(shown) if shown.state != "stopped" => shown.state,
-            Some(shown) if !shown.node.is_empty() => "stopping".to_owned(),
-            _ if !processes_of(instance).is_empty() => "stopping".to_owned(),
+            Some(shown) if shown.state() != Some(InstanceState::Stopped) => shown.state,
+            Some(shown) if !shown.node.is_empty() => InstanceState::Stopping.to_string(),
+            _ if !processes_of(instance).is_empty() => InstanceState::Stopping.to_string(),
             _ => return Ok(()),
         };
-        if state != "stopping" || begun.elapsed() > STOP_TIMEOUT {
+        if InstanceState::from_label(&state) != Some(InstanceState::Stopping) || begun.elapsed() > STOP_TIMEOUT {
             return Err(CliError::Restore(RestoreError::Running { instance: instance.clone(), state }));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use blixard_history::{Answer, Ask, Cell, Change, Presence, Value};
 use blixard_proto::api as proto;
+use blixard_proto::state::InstanceState;
 use blixard_testkit::client;
 use tonic::{Code, Status};
 
@@ -99,7 +100,7 @@ async fn explain(client: &mut blixard_testkit::client::Client, register: &str) -
 /// Converts an instance to a register value. An instance that is being removed counts as absent.
 fn cell(instance: Option<&proto::Instance>) -> Cell {
     let instance = instance.filter(|instance| !instance.owner.is_empty())?;
-    Some(Value { content: instance.disk_mib, running: instance.state != "stopped" })
+    Some(Value { content: instance.disk_mib, running: instance.state() != Some(InstanceState::Stopped) })
 }
 
 /// Classifies a failed change by the API's status code and message. Returns `None` if the outcome is unknown.

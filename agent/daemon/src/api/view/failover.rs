@@ -4,15 +4,16 @@ use blixard_core::manifest::VmSpec;
 use blixard_core::state::{EpochPhase, FailoverState, ManualFailoverReason, Node, Placement, State};
 use blixard_core::types::Failover;
 use blixard_proto::api as proto;
+use blixard_proto::state::LeaseState;
 
-/// Returns the label for a node's lease state.
-pub fn lease(member: &Node) -> &'static str {
+/// Returns the state of a node's lease.
+pub fn lease(member: &Node) -> LeaseState {
     match member.lease.phase {
-        EpochPhase::ConfirmedDead => "dead",
-        EpochPhase::Armed(_) => "armed",
-        EpochPhase::Fenced => "fenced",
-        _ if member.info.as_ref().is_some_and(|worker| worker.no_fence.is_some()) => "none",
-        EpochPhase::Unarmed | EpochPhase::Rebooted(_) => "unarmed",
+        EpochPhase::ConfirmedDead => LeaseState::Dead,
+        EpochPhase::Armed(_) => LeaseState::Armed,
+        EpochPhase::Fenced => LeaseState::Fenced,
+        _ if member.info.as_ref().is_some_and(|worker| worker.no_fence.is_some()) => LeaseState::NoFence,
+        EpochPhase::Unarmed | EpochPhase::Rebooted(_) => LeaseState::Unarmed,
     }
 }
 
@@ -346,15 +347,26 @@ mod tests {
     }
 
     #[test]
+    fn a_pending_instance_is_about_to_be_placed_only_if_a_host_fits() {
+        for (system, fits) in [("x86_64-linux", true), ("aarch64-linux", false)] {
+            let mut cluster = Cluster::of(1, false);
+            cluster.declare(VmSpec { system: system.to_owned(), ..manual() });
+            let shown = crate::api::view::page(&cluster.0, None, |_| true).instances.remove(0);
+            assert_eq!(shown.about_to_be_placed, Some(fits), "{}", shown.reason);
+            assert_eq!(shown.reason == "about to be placed", fits, "released CLIs compare the reason");
+        }
+    }
+
+    #[test]
     fn lease_labels_follow_the_lease_phase() {
         let word = |cluster: &Cluster| lease(&cluster.0.nodes()[&NodeId(1)]);
-        assert_eq!(word(&Cluster::of(1, false)), "none");
+        assert_eq!(word(&Cluster::of(1, false)), LeaseState::NoFence);
         let mut cluster = Cluster::of(3, true);
-        assert_eq!(word(&cluster), "armed");
+        assert_eq!(word(&cluster), LeaseState::Armed);
         cluster.apply(Command::SetNodeAlive { node: NodeId(1), alive: false });
         cluster.apply(Command::Fence { node: NodeId(1), epoch: NodeEpoch(1) });
-        assert_eq!(word(&cluster), "fenced");
+        assert_eq!(word(&cluster), LeaseState::Fenced);
         cluster.apply(Command::ConfirmDead { node: NodeId(1), abandon_volumes: false });
-        assert_eq!(word(&cluster), "dead");
+        assert_eq!(word(&cluster), LeaseState::Dead);
     }
 }

@@ -8,8 +8,9 @@ use blixard_core::schedule::{Capacity, PlacementChange};
 use blixard_core::state::{Instance, Owner, Placement, State, Vm};
 use blixard_core::types::{Exit, InstanceId, NodeId, Timestamp, VmName};
 use blixard_proto::api as proto;
+use blixard_proto::state::InstanceState;
 
-use super::{addresses, failover, nodes, pending_reason};
+use super::{addresses, failover, is_about_to_be_placed, nodes, pending_reason};
 
 /// A page of instances, ordered by name.
 #[derive(Default)]
@@ -91,7 +92,7 @@ fn instance(state: &State, id: &InstanceId, inner: &Instance) -> proto::Instance
         name: id.to_string(),
         vm: id.vm.to_string(),
         replica: id.replica.into(),
-        state: shown.to_owned(),
+        state: shown.to_string(),
         node: placement.map(|placement| state.name_of(placement.node)).unwrap_or_default(),
         since: since.0,
         restarts: placement.map_or(0, |placement| placement.restarts),
@@ -106,11 +107,17 @@ fn instance(state: &State, id: &InstanceId, inner: &Instance) -> proto::Instance
         failover: failover.map(|failover| failover.to_string()).unwrap_or_default(),
         priority: vm.map_or(0, |vm| vm.spec.priority.get().into()),
         last_exit: inner.last_exit().map(Exit::code).unwrap_or_default().to_owned(),
+        about_to_be_placed: Some(false),
     }
 }
 
-/// Returns an instance's state label, the time of its last change, and why it is not running or has not moved.
-fn shown_state(state: &State, id: &InstanceId, inner: &Instance, vm: Option<&Vm>) -> (&'static str, Timestamp, String) {
+/// Returns an instance's state, the time of its last change, and why it is not running or has not moved.
+fn shown_state(
+    state: &State,
+    id: &InstanceId,
+    inner: &Instance,
+    vm: Option<&Vm>,
+) -> (InstanceState, Timestamp, String) {
     let Some(placement) = &inner.placement else {
         if let Some(end) = vm.and_then(|vm| inner.final_exit(id, &vm.spec)) {
             let (shown, reason) = shown_exit(end.exit, String::new());
@@ -119,11 +126,11 @@ fn shown_state(state: &State, id: &InstanceId, inner: &Instance, vm: Option<&Vm>
         let stopped = vm.is_some_and(|vm| !vm.running);
         let how = if stopped { format!("`blixard vm start {}` starts it", id.vm) } else { String::new() };
         let how = inner.last_exit().filter(|_| stopped).map(|exit| format!("{exit}; {how}")).unwrap_or(how);
-        return (if stopped { "stopped" } else { "pending" }, Timestamp(0), how);
+        return (if stopped { InstanceState::Stopped } else { InstanceState::Pending }, Timestamp(0), how);
     };
     let unreachable = state.node_liveness(placement.node).filter(|status| !status.alive);
     if let Some(status) = unreachable.filter(|_| !failover::is_known_stopped(state, placement)) {
-        return ("unknown", status.since, failover::unknown(state, placement));
+        return (InstanceState::Unknown, status.since, failover::unknown(state, placement));
     }
     let (shown, reason) = shown_phase(placement, vm);
     if placement.stopping && inner.target_node() == Some(placement.node) {
@@ -133,39 +140,40 @@ fn shown_state(state: &State, id: &InstanceId, inner: &Instance, vm: Option<&Vm>
     (shown, placement.phase_since, reason)
 }
 
-fn shown_phase(placement: &Placement, vm: Option<&Vm>) -> (&'static str, String) {
+fn shown_phase(placement: &Placement, vm: Option<&Vm>) -> (InstanceState, String) {
     if placement.stopping {
         let why = match vm {
             None => "it is no longer declared",
             Some(vm) if !vm.running => "it is to be stopped",
             Some(_) => "it leaves this node",
         };
-        return ("stopping", why.to_owned());
+        return (InstanceState::Stopping, why.to_owned());
     }
     let message = placement.message.clone();
     match placement.phase {
-        InstancePhase::Running => ("running", String::new()),
-        InstancePhase::Starting => ("starting", message),
-        InstancePhase::Unready => ("unready", message),
-        InstancePhase::Paused => ("paused", "a person has paused it".to_owned()),
-        InstancePhase::Stopped => ("stopped", message),
+        InstancePhase::Running => (InstanceState::Running, String::new()),
+        InstancePhase::Starting => (InstanceState::Starting, message),
+        InstancePhase::Unready => (InstanceState::Unready, message),
+        InstancePhase::Paused => (InstanceState::Paused, "a person has paused it".to_owned()),
+        InstancePhase::Stopped => (InstanceState::Stopped, message),
         InstancePhase::Ended(exit) => shown_exit(exit, message),
     }
 }
 
-fn shown_exit(exit: Exit, message: String) -> (&'static str, String) {
+fn shown_exit(exit: Exit, message: String) -> (InstanceState, String) {
     match exit {
-        Exit::Exited(0) if message.is_empty() => ("stopped", "it ended by itself".to_owned()),
+        Exit::Exited(0) if message.is_empty() => (InstanceState::Stopped, "it ended by itself".to_owned()),
         // Below feature level 7, the message has the cause.
-        Exit::Exited(0) => ("stopped", message),
-        exit if exit.is_success() => ("stopped", exit.to_string()),
-        exit if message.is_empty() => ("failed", exit.to_string()),
-        _ => ("failed", message),
+        Exit::Exited(0) => (InstanceState::Stopped, message),
+        exit if exit.is_success() => (InstanceState::Stopped, exit.to_string()),
+        exit if message.is_empty() => (InstanceState::Failed, exit.to_string()),
+        _ => (InstanceState::Failed, message),
     }
 }
 
-/// Cached pending reasons. All replicas of a VM share one, unless volumes tie them to different nodes.
-type Reasons = BTreeMap<(VmName, Option<NodeId>), String>;
+/// Cached pending reasons, each with whether placement is imminent. All replicas of a VM share one, unless volumes tie
+/// them to different nodes.
+type Reasons = BTreeMap<(VmName, Option<NodeId>), (String, bool)>;
 
 /// Fills in the reason of a pending instance.
 fn explain_pending(
@@ -175,14 +183,16 @@ fn explain_pending(
     instance: &mut proto::Instance,
     reasons: &mut Reasons,
 ) {
-    if instance.state != "pending" {
+    if instance.state() != Some(InstanceState::Pending) {
         return;
     }
     let Some(spec) = state.desired_spec(id) else { return };
-    let reason = reasons
-        .entry((id.vm.clone(), state.volumes_on(id)))
-        .or_insert_with(|| pending_reason(state, &capacity.explain(state, id, &spec)));
+    let (reason, is_imminent) = reasons.entry((id.vm.clone(), state.volumes_on(id))).or_insert_with(|| {
+        let verdicts = capacity.explain(state, id, &spec);
+        (pending_reason(state, &verdicts), is_about_to_be_placed(state, &verdicts))
+    });
     instance.reason.clone_from(reason);
+    instance.about_to_be_placed = Some(*is_imminent);
 }
 
 fn problem_of(instance: &proto::Instance) -> Option<String> {

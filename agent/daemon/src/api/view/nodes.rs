@@ -5,16 +5,17 @@ use blixard_core::schedule::eviction_blocker;
 use blixard_core::state::{Absence, Node, Placement, State};
 use blixard_core::types::{InstanceId, NodeId};
 use blixard_proto::api as proto;
+use blixard_proto::state::{Label as _, MemberRole};
 
 use super::{amount, count, failover};
 
 pub fn node(state: &State, raft_status: &RaftStatus, id: NodeId, member: &Node) -> proto::Node {
     let role = match member.raft {
-        _ if state.absent().get(&id) == Some(&Absence::Away) => "absent",
-        None => "worker",
-        Some(raft) if raft_status.leader == Some(raft) => "leader",
-        Some(raft) if raft_status.voters.contains(&raft) => "follower",
-        Some(_) => "learner",
+        _ if state.absent().get(&id) == Some(&Absence::Away) => MemberRole::Absent,
+        None => MemberRole::Worker,
+        Some(raft) if raft_status.leader == Some(raft) => MemberRole::Leader,
+        Some(raft) if raft_status.voters.contains(&raft) => MemberRole::Follower,
+        Some(_) => MemberRole::Learner,
     };
     let status = state.node_liveness(id);
     let worker = member.info.as_ref().map(|worker| {
@@ -36,14 +37,14 @@ pub fn node(state: &State, raft_status: &RaftStatus, id: NodeId, member: &Node) 
         name: member.name.to_string(),
         id: id.0,
         address: member.address.to_string(),
-        role: role.to_owned(),
+        role: role.to_string(),
         alive: status.is_some_and(|status| status.alive),
         since: status.map_or(0, |status| status.since.0),
         worker,
         leaving: member.leaving,
-        availability: member.availability.to_string(),
+        availability: member.availability.label().to_owned(),
         held: count(state.workload_count(id)),
-        lease: failover::lease(member).to_owned(),
+        lease: failover::lease(member).to_string(),
         epoch: member.lease.epoch.0,
         out_of_sync: state.consistency_check().is_some_and(|check| check.diverged.contains_key(&id)),
     }

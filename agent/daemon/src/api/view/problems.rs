@@ -4,6 +4,7 @@ use blixard_cluster::server::{self, RaftStatus};
 use blixard_core::state::{Divergence, Node, State};
 use blixard_core::types::{Availability, NodeId};
 use blixard_proto::api as proto;
+use blixard_proto::state::LeaseState;
 
 use super::{absent_names, failover, renewal_label, rollouts, secret, volumes};
 
@@ -14,8 +15,8 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
     }
     for node in nodes.iter().filter(|node| !node.alive) {
         let name = &node.name;
-        problems.push(match node.lease.as_str() {
-            "dead" => {
+        problems.push(match node.lease() {
+            Some(LeaseState::Dead) => {
                 format!(
                     "node {name} was confirmed dead: `blixard node remove {name} --dead` removes it from the cluster"
                 )
@@ -33,7 +34,7 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
     for node in nodes.iter().filter(|node| node.leaving) {
         problems.push(format!("node {} is being removed", node.name));
     }
-    for node in nodes.iter().filter(|node| node.availability == Availability::Rebooting.to_string()) {
+    for node in nodes.iter().filter(|node| node.availability() == Some(Availability::Rebooting)) {
         problems.push(format!("node {} has not booted since it was drained for that", node.name));
     }
     for node in nodes.iter().filter(|node| node.worker.is_none()) {

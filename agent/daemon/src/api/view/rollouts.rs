@@ -4,6 +4,7 @@ use blixard_core::schedule::reboots::{missing_server, missing_vm};
 use blixard_core::state::{Instance, ReplicaPhase, Rollout, RolloutPhase, State};
 use blixard_core::types::{InstanceId, VmName};
 use blixard_proto::api as proto;
+use blixard_proto::state::Label as _;
 
 use super::count;
 
@@ -15,7 +16,7 @@ pub fn rollouts(state: &State) -> Vec<proto::Rollout> {
         };
         proto::Rollout {
             vm: vm.to_string(),
-            state: phase_label(rollout.phase).to_owned(),
+            state: rollout.phase.label().to_owned(),
             replicas: count(replicas),
             ready: count(state.instances_of(vm).filter(ready).count()),
             since: rollout.started_at.0,
@@ -35,17 +36,6 @@ pub fn reboots(state: &State) -> Option<proto::Reboots> {
         reason: reboots.halted.clone().or_else(awaits).unwrap_or_default(),
         halted: reboots.halted.is_some(),
     })
-}
-
-fn phase_label(phase: RolloutPhase) -> &'static str {
-    match phase {
-        RolloutPhase::Waiting => "waiting",
-        RolloutPhase::OnRestart => "on-restart",
-        RolloutPhase::Progressing => "going",
-        RolloutPhase::Halted => "halted",
-        RolloutPhase::RollingBack => "returning",
-        RolloutPhase::RolledBack => "returned",
-    }
 }
 
 /// Returns a problem if a rolling reboot has halted.

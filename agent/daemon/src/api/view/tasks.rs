@@ -5,8 +5,9 @@ use blixard_core::schedule::Capacity;
 use blixard_core::state::{State, Task};
 use blixard_core::types::{Exit, Labels, Resources, TaskId, TaskName, Timestamp};
 use blixard_proto::api as proto;
+use blixard_proto::state::TaskState;
 
-use super::pending_reason;
+use super::{is_about_to_be_placed, pending_reason};
 
 /// Returns the tasks that match `request`, ordered by id.
 pub fn tasks(state: &State, request: &proto::ListTasksRequest) -> proto::ListTasksReply {
@@ -29,52 +30,67 @@ pub fn tasks(state: &State, request: &proto::ListTasksRequest) -> proto::ListTas
     proto::ListTasksReply { tasks, occasions }
 }
 
-/// Caches, per set of requirements, the pending reason and whether any host fits. Many tasks share requirements.
-type Reasons = Vec<((Resources, Labels), (String, bool))>;
+/// Why a task is pending.
+#[derive(Clone)]
+struct Pending {
+    reason: String,
+    /// Whether any host can run the task.
+    fits: bool,
+    is_about_to_be_placed: bool,
+}
+
+/// Caches the pending reason per set of requirements. Many tasks share requirements.
+type Reasons = Vec<((Resources, Labels), Pending)>;
 /// Maximum distinct sets of requirements to evaluate. Each requires a scan of all hosts.
 const MAX_REASONS: usize = 100;
 
-fn reason(state: &State, capacity: &Capacity, reasons: &mut Reasons, spec: &TaskSpec) -> (String, bool) {
+fn reason(state: &State, capacity: &Capacity, reasons: &mut Reasons, spec: &TaskSpec) -> Pending {
     let kind = (spec.request, spec.terms.requires.clone());
     if let Some((_, known)) = reasons.iter().find(|(known, _)| *known == kind) {
         return known.clone();
     }
     if reasons.len() >= MAX_REASONS {
-        return ("waits, as others before it".to_owned(), false);
+        return Pending { reason: "waits, as others before it".to_owned(), fits: false, is_about_to_be_placed: false };
     }
     let verdicts = capacity.explain_task(state, spec);
-    let reason = (pending_reason(state, &verdicts), verdicts.iter().any(|(_, obstacle)| obstacle.is_none()));
+    let reason = Pending {
+        reason: pending_reason(state, &verdicts),
+        fits: verdicts.iter().any(|(_, obstacle)| obstacle.is_none()),
+        is_about_to_be_placed: is_about_to_be_placed(state, &verdicts),
+    };
     reasons.push((kind, reason.clone()));
     reason
 }
 
 fn task(state: &State, capacity: &Capacity, reasons: &mut Reasons, id: TaskId, task: &Task) -> proto::Task {
     let (shown, exit) = match (task.node, task.phase) {
-        (_, Some(TaskPhase::Ended(exit @ Exit::Cancelled))) => ("cancelled", Some(exit)),
-        (_, Some(TaskPhase::Ended(exit @ Exit::Skipped))) => ("skipped", Some(exit)),
-        (None, _) => ("pending", None),
-        (Some(_), None) => ("placed", None),
-        (Some(_), Some(TaskPhase::Running)) => ("running", None),
-        (Some(_), Some(TaskPhase::Ended(exit))) if exit.is_success() => ("done", Some(exit)),
-        (Some(_), Some(TaskPhase::Ended(exit))) => ("failed", Some(exit)),
+        (_, Some(TaskPhase::Ended(exit @ Exit::Cancelled))) => (TaskState::Cancelled, Some(exit)),
+        (_, Some(TaskPhase::Ended(exit @ Exit::Skipped))) => (TaskState::Skipped, Some(exit)),
+        (None, _) => (TaskState::Pending, None),
+        (Some(_), None) => (TaskState::Placed, None),
+        (Some(_), Some(TaskPhase::Running)) => (TaskState::Running, None),
+        (Some(_), Some(TaskPhase::Ended(exit))) if exit.is_success() => (TaskState::Done, Some(exit)),
+        (Some(_), Some(TaskPhase::Ended(exit))) => (TaskState::Failed, Some(exit)),
     };
     let turn = task.ordering;
     let again = turn.retry.map(|again| again.to_string()).unwrap_or_default();
     let before = turn.after.filter(|before| state.tasks().get(before).is_some_and(|before| !before.is_finished()));
-    let reason = if shown != "pending" {
-        task.message.clone()
+    let (reason, is_imminent) = if shown != TaskState::Pending {
+        (task.message.clone(), false)
     } else if let Some(before) = before {
-        format!("waits for {before}, the run before it")
+        (format!("waits for {before}, the run before it"), false)
     } else {
         match reason(state, capacity, reasons, &task.spec) {
-            (_, true) if turn.not_before > Timestamp(0) => "waits, since the attempt before it has failed".to_owned(),
-            (reason, _) => reason,
+            Pending { fits: true, .. } if turn.not_before > Timestamp(0) => {
+                ("waits, since the attempt before it has failed".to_owned(), false)
+            }
+            pending => (pending.reason, pending.is_about_to_be_placed),
         }
     };
     proto::Task {
         name: id.to_string(),
         command: task.spec.command.clone(),
-        state: shown.to_owned(),
+        state: shown.to_string(),
         node: task.node.map(|node| state.name_of(node)).unwrap_or_default(),
         since: task.phase_since.0,
         exit: exit.map(|exit| exit.to_string()).unwrap_or_default(),
@@ -84,5 +100,6 @@ fn task(state: &State, capacity: &Capacity, reasons: &mut Reasons, id: TaskId, t
         memory_mib: task.spec.request.memory_mib,
         title: task.spec.terms.name.as_ref().map(ToString::to_string).unwrap_or_default(),
         again,
+        about_to_be_placed: Some(is_imminent),
     }
 }

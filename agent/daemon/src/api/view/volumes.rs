@@ -4,13 +4,14 @@ use blixard_core::command::{MAX_SAVED_BYTES, VolumeDirectory};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId, Timestamp};
 use blixard_proto::api as proto;
+use blixard_proto::state::VolumeState;
 
 pub fn volumes(state: &State) -> Vec<proto::Volumes> {
     let shown = state.directories().map(|(node, directory)| proto::Volumes {
         node: state.name_of(node),
         directory: directory.name.clone(),
         instance: instance(&directory.name).to_owned(),
-        state: state_label(state, node, directory).to_owned(),
+        state: volume_state(state, node, directory).to_string(),
         backed_up: directory.backed_up.0,
         backup_due: directory.backup_due.0,
     });
@@ -24,7 +25,7 @@ pub fn late_backups(state: &State, now: Timestamp) -> impl Iterator<Item = Strin
     let is_late = move |(node, directory): &(NodeId, &VolumeDirectory)| {
         directory.backup_due > Timestamp(0)
             && directory.backup_due < now
-            && state_label(state, *node, directory) == "used"
+            && volume_state(state, *node, directory) == VolumeState::Used
     };
     state.directories().filter(is_late).map(|(node, VolumeDirectory { name, backed_up, .. })| {
         let last = if *backed_up == Timestamp(0) { "has no backup" } else { "has no new backup" };
@@ -51,13 +52,13 @@ fn instance(directory: &str) -> &str {
     directory.split('.').next().unwrap_or_default()
 }
 
-fn state_label(state: &State, node: NodeId, directory: &VolumeDirectory) -> &'static str {
-    let Ok(id) = directory.name.parse::<InstanceId>() else { return "given-up" };
+fn volume_state(state: &State, node: NodeId, directory: &VolumeDirectory) -> VolumeState {
+    let Ok(id) = directory.name.parse::<InstanceId>() else { return VolumeState::Abandoned };
     let is_own = state.instances().get(&id).is_some_and(|instance| instance.volumes_on() == Some(node));
     match state.retained_volumes(&id) {
-        _ if directory.abandoned => "given-up",
-        _ if is_own => "used",
-        Some(home) if home.node == node => "kept",
-        _ => "unused",
+        _ if directory.abandoned => VolumeState::Abandoned,
+        _ if is_own => VolumeState::Used,
+        Some(home) if home.node == node => VolumeState::Kept,
+        _ => VolumeState::Unused,
     }
 }

@@ -1,0 +1,77 @@
+//! Facts that agents of feature level 6 and below convey only by the wording of a message.
+//!
+//! Current agents send a typed value, and the functions here fall back to the wording if the value is missing. Released
+//! CLIs compare the wording, so agents must keep sending it unchanged. No other code may branch on a message's text.
+
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Status};
+
+use crate::api::{Instance, Task};
+
+/// The reason shown for an instance or task that only waits for the leader's next scheduling decision.
+pub const ABOUT_TO_BE_PLACED: &str = "about to be placed";
+/// Part of the message of every error that [`mark_outdated_agent`] marks.
+pub const RUNS_OLDER_AGENT: &str = "runs an older Blixard";
+/// The status metadata that [`mark_outdated_agent`] sets.
+const OUTDATED_AGENT: &str = "blixard-outdated-agent";
+
+impl Instance {
+    /// Returns whether the instance only waits for the leader's next scheduling decision.
+    pub fn is_about_to_be_placed(&self) -> bool {
+        is_about_to_be_placed(self.about_to_be_placed, &self.reason)
+    }
+}
+
+impl Task {
+    /// Returns whether the task only waits for the leader's next scheduling decision.
+    pub fn is_about_to_be_placed(&self) -> bool {
+        is_about_to_be_placed(self.about_to_be_placed, &self.reason)
+    }
+}
+
+fn is_about_to_be_placed(field: Option<bool>, reason: &str) -> bool {
+    field.unwrap_or(reason == ABOUT_TO_BE_PLACED)
+}
+
+/// Marks the error of a request that was forwarded to an agent that does not implement the RPC.
+///
+/// The code `Unimplemented` cannot be used for this, because it would refer to the forwarding agent.
+pub fn mark_outdated_agent(mut status: Status) -> Status {
+    status.metadata_mut().insert(OUTDATED_AGENT, MetadataValue::from_static("1"));
+    status
+}
+
+/// Returns whether a request failed because an agent on its route does not implement the RPC.
+pub fn is_outdated_agent(status: &Status) -> bool {
+    status.code() == Code::Unimplemented
+        || status.metadata().contains_key(OUTDATED_AGENT)
+        || status.message().contains(RUNS_OLDER_AGENT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_placement_field_takes_precedence_over_the_released_wording() {
+        for (about_to_be_placed, reason, expected) in [
+            (Some(true), "reworded", true),
+            (Some(false), "about to be placed", false),
+            (None, "about to be placed", true),
+            (None, "no host fits", false),
+        ] {
+            let instance = Instance { about_to_be_placed, reason: reason.to_owned(), ..Instance::default() };
+            let task = Task { about_to_be_placed, reason: reason.to_owned(), ..Task::default() };
+            assert_eq!([instance.is_about_to_be_placed(), task.is_about_to_be_placed()], [expected; 2], "{reason}");
+        }
+    }
+
+    #[test]
+    fn an_outdated_agent_is_recognised_by_metadata_code_or_released_wording() {
+        let sent = mark_outdated_agent(Status::unavailable("reworded")).into_http::<()>();
+        assert!(is_outdated_agent(&Status::from_header_map(sent.headers()).unwrap()));
+        assert!(is_outdated_agent(&Status::unimplemented("")));
+        assert!(is_outdated_agent(&Status::failed_precondition("gamma runs an older Blixard")));
+        assert!(!is_outdated_agent(&Status::unavailable("connection refused")));
+    }
+}

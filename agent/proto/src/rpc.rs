@@ -1,0 +1,151 @@
+//! The table of RPCs: who may call each one, and how it is routed, retried and audited.
+//!
+//! [`Rpc`] is generated from `api.proto`, so a new RPC does not compile until it has a row in [`Rpc::policy`]. Streaming
+//! is also generated; see [`Rpc::streams_requests`]. All RPCs of a user share one concurrency limit.
+
+use blixard_core::types::UserRole;
+
+include!("../generated/rpc.rs");
+
+/// One row of the table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Policy {
+    /// The minimum role of the caller. `None` if no user may call the RPC; hosts may call every RPC.
+    pub role: Option<UserRole>,
+    pub routing: Routing,
+    pub retry: Retry,
+    pub audit: Audit,
+}
+
+/// The host that handles an RPC.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Routing {
+    /// The host that receives the request. For RPCs that only propose a command, which any host can do exactly once,
+    /// even if a connection breaks.
+    AnyHost,
+    /// Any server. A worker forwards the request.
+    Server,
+    Leader,
+    /// The host that field 1 of the request names.
+    NamedHost,
+    /// The host of the instance that field 1 of the request names.
+    InstanceHost,
+}
+
+/// Whether a forwarded request may be sent to another server after the first one did not respond.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Retry {
+    /// The RPC is read-only or idempotent.
+    Safe,
+    Unsafe,
+}
+
+/// How a user's call appears in the event log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Audit {
+    NotAudited,
+    /// The RPC proposes a command, which has its own audit text.
+    ByCommand,
+    /// The RPC's implementation records this text, followed by the instance's name if the request has one.
+    Text(&'static str),
+    /// The RPC's implementation records a text that depends on the request.
+    ByRequest,
+}
+
+impl Policy {
+    /// The policy for a name that is not an [`Rpc`]. A newer server may implement it, so workers forward it.
+    pub const UNKNOWN: Self =
+        Self { role: None, routing: Routing::Server, retry: Retry::Unsafe, audit: Audit::NotAudited };
+
+    /// Returns the policy for the RPC with this name.
+    pub fn of(name: &str) -> Self {
+        Rpc::from_name(name).map_or(Self::UNKNOWN, Rpc::policy)
+    }
+}
+
+impl Routing {
+    /// Returns whether the request names the one host that can handle it.
+    pub fn is_host_scoped(self) -> bool {
+        match self {
+            Self::NamedHost | Self::InstanceHost => true,
+            Self::AnyHost | Self::Server | Self::Leader => false,
+        }
+    }
+}
+
+impl Rpc {
+    /// Returns the RPC with this name in `api.proto`.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|rpc| rpc.name() == name)
+    }
+
+    /// Returns this RPC's row of the table.
+    #[allow(clippy::match_same_arms, reason = "one row per RPC")]
+    #[deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
+    pub const fn policy(self) -> Policy {
+        use Audit::{ByCommand, ByRequest, NotAudited, Text};
+        use Retry::{Safe, Unsafe};
+        use Routing::{AnyHost, InstanceHost, Leader, NamedHost, Server};
+        use UserRole::{Admin, Operator, Viewer};
+
+        let (role, routing, retry, audit) = match self {
+            Self::Status => (Some(Viewer), Server, Safe, NotAudited),
+            Self::WatchStatus => (Some(Viewer), Server, Safe, NotAudited),
+            Self::Plan => (Some(Operator), Server, Safe, NotAudited),
+            Self::Apply => (Some(Admin), AnyHost, Unsafe, ByCommand),
+            Self::ListManifests => (Some(Viewer), Server, Safe, NotAudited),
+            Self::AcceptManifest => (Some(Admin), Server, Unsafe, ByCommand),
+            Self::RollBackManifest => (Some(Admin), AnyHost, Unsafe, ByCommand),
+            Self::Explain => (Some(Viewer), Server, Safe, NotAudited),
+            Self::Events => (Some(Viewer), Server, Safe, NotAudited),
+            Self::PutVm => (Some(Admin), AnyHost, Unsafe, ByCommand),
+            Self::SetVmRunning => (Some(Operator), AnyHost, Unsafe, ByCommand),
+            Self::RestartInstance => (Some(Operator), Server, Unsafe, ByCommand),
+            Self::BeginReboots => (Some(Operator), Server, Unsafe, ByCommand),
+            Self::EndReboots => (Some(Operator), AnyHost, Unsafe, ByCommand),
+            Self::SteerRollout => (Some(Operator), AnyHost, Unsafe, ByCommand),
+            Self::RemoveVm => (Some(Admin), AnyHost, Unsafe, ByCommand),
+            Self::RemoveNode => (Some(Admin), Server, Unsafe, ByCommand),
+            Self::SetAvailability => (Some(Operator), Server, Unsafe, ByCommand),
+            Self::Move => (Some(Operator), Server, Unsafe, ByCommand),
+            Self::ConfirmDead => (Some(Admin), Server, Unsafe, ByCommand),
+            Self::ResumeTakeover => (Some(Operator), AnyHost, Unsafe, ByCommand),
+            Self::CreateToken => (Some(Admin), AnyHost, Unsafe, ByCommand),
+            Self::ListTokens => (Some(Admin), Server, Safe, NotAudited),
+            Self::RevokeToken => (Some(Admin), AnyHost, Unsafe, ByCommand),
+            Self::RotateSecret => (Some(Admin), Server, Unsafe, ByCommand),
+            Self::Backup => (Some(Admin), Server, Safe, Text("back up the cluster")),
+            Self::TransferLeader => (Some(Operator), Leader, Unsafe, Text("change the leader")),
+            Self::RotateAuthority => (Some(Admin), AnyHost, Unsafe, ByCommand),
+            Self::RunTask => (Some(Admin), AnyHost, Unsafe, ByCommand),
+            Self::ListTasks => (Some(Viewer), Server, Safe, NotAudited),
+            Self::CancelTask => (Some(Operator), AnyHost, Unsafe, ByCommand),
+            Self::RemoveTask => (Some(Operator), AnyHost, Unsafe, ByCommand),
+            Self::Measure => (Some(Viewer), InstanceHost, Safe, NotAudited),
+            Self::MeasureHost => (Some(Viewer), NamedHost, Safe, NotAudited),
+            Self::ListVolumes => (Some(Viewer), Server, Safe, NotAudited),
+            Self::Logs => (Some(Viewer), NamedHost, Safe, NotAudited),
+            Self::SetInstancePaused => (Some(Operator), InstanceHost, Safe, ByRequest),
+            Self::ReadStore => (None, NamedHost, Safe, NotAudited),
+            Self::BringRunner => (Some(Operator), NamedHost, Safe, NotAudited),
+            Self::LoginKey => (Some(Admin), InstanceHost, Safe, Text("take the key to log in to")),
+            Self::Attach => (Some(Operator), InstanceHost, Unsafe, ByRequest),
+            Self::AddUser => (Some(Admin), AnyHost, Unsafe, ByCommand),
+            Self::ListUsers => (Some(Admin), Server, Safe, NotAudited),
+            Self::RemoveUser => (Some(Admin), Server, Unsafe, ByCommand),
+            Self::Identify => (None, Server, Safe, NotAudited),
+            Self::ForeseeLoss => (Some(Viewer), Server, Safe, NotAudited),
+            Self::Examine => (Some(Viewer), NamedHost, Safe, NotAudited),
+        };
+        Policy { role, routing, retry, audit }
+    }
+
+    /// Returns the text of an RPC whose row has [`Audit::Text`].
+    ///
+    /// # Panics
+    /// Panics for any other RPC. Call it in a `const` block, which makes that a compile error.
+    pub const fn audit_text(self) -> &'static str {
+        let Audit::Text(text) = self.policy().audit else { panic!("the RPC has no audit text") };
+        text
+    }
+}
