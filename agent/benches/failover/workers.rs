@@ -225,10 +225,9 @@ impl Commands<'_> {
         let (started, command) = (Instant::now(), encode(request, command));
         loop {
             match forward(link.current(), command.clone()).await {
-                Ok(Ok(CommandResponse { reply: Reply::Refused(why), .. }) | Err(why)) => {
-                    panic!("a host is refused: {why}")
-                }
+                Ok(Err(why)) => panic!("a host is refused: {why}"),
                 Ok(Ok(CommandResponse { index, reply })) => {
+                    assert_eq!(reply.refusal(), None, "a host is refused");
                     self.applied.fetch_max(index, Ordering::Relaxed);
                     return reply;
                 }

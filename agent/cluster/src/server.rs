@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{Command, CommandResponse, Reply};
+use blixard_core::command::{Command, CommandResponse};
 use blixard_core::driver::{self, Driver, Install, Message, Proposals, RefusedMessage, Role, SoftState};
 use blixard_core::format;
 use blixard_core::lease::{Grants, Liveness};
@@ -403,8 +403,8 @@ impl Server {
             // A new leader may not know yet which node epoch this command would end. The caller retries.
             return waiting.fail(AttemptError::NotLeader(None));
         }
-        if let Some(reason) = self.rejection_reason(&command) {
-            return waiting.answer(CommandResponse { index: NO_ENTRY_INDEX, reply: Reply::Refused(reason) });
+        if let Some(reply) = self.rejection(&command) {
+            return waiting.answer(CommandResponse { index: NO_ENTRY_INDEX, reply });
         }
         if let Err(response) = self.ensure_level(format::level_of_entry(&entry)) {
             // The caller may have dropped the receiver.

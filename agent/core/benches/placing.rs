@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo, Reply};
+use blixard_core::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo};
 use blixard_core::manifest::{Manifest, VmSpec};
 use blixard_core::schedule::{Pass, SLICE_BUDGET};
 use blixard_core::state::State;
@@ -28,7 +28,7 @@ impl Log {
         let decided_in = command.is_decision().then_some(TERM);
         let entry = Entry { at: Timestamp(self.index), decided_in, request: None, command };
         let reply = self.state.apply(self.index, TERM, &entry).answer.reply;
-        assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
+        assert!(reply.refusal().is_none(), "{reply:?}");
     }
 
     fn of_nodes(count: u64) -> Self {

@@ -21,6 +21,7 @@
 //! | a stored field | `#[serde(default, with = "format::since_2")]`: older levels omit it and use the default |
 //! | a command | its arm in [`Command::since`](crate::command::Command::since), which the compiler requires |
 //! | a table | its arm in [`Table::since`](crate::state::Table::since), likewise |
+//! | a refusal | its `MinLevel`: see [`refusal`](crate::refusal) |
 //! | a variant of any other enum | nothing: append it, and let `apply` write it only from its level on |
 //!
 //! The level is an attribute of the field. A copy of a struct per level would require copies of all types that contain
@@ -232,6 +233,24 @@ since!(since_8, 8);
 pub trait MinLevel {
     /// Returns the oldest level that can express this value.
     fn since(&self) -> Level;
+}
+
+/// Serializes the content of an enum variant, and marks the enclosing row or entry with the level that it requires.
+/// An older agent then reports the row as too new instead of damaged.
+///
+/// # Errors
+/// Returns the serializer's error.
+pub fn serialize_with_min_level<T: MinLevel + Serialize, S: Serializer>(value: &T, to: S) -> Result<S::Ok, S::Error> {
+    if let Some(pass) = CONTEXT.get() {
+        CONTEXT.set(Some(CodecContext { needs: pass.needs.max(value.since()), ..pass }));
+    }
+    value.serialize(to)
+}
+
+impl<T: MinLevel> MinLevel for Box<T> {
+    fn since(&self) -> Level {
+        T::since(self)
+    }
 }
 
 impl MinLevel for Option<HealthCheck> {

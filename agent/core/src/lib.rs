@@ -9,6 +9,7 @@ pub mod manifest;
 pub mod membership;
 pub mod plan;
 pub mod reconcile;
+pub mod refusal;
 pub mod schedule;
 pub mod state;
 pub mod types;

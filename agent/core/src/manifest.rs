@@ -176,6 +176,12 @@ impl ManifestError {
             _ => self.to_string(),
         }
     }
+
+    /// Returns the path and the reason of an error from [`Manifest::validate`].
+    pub(crate) fn into_violation(self) -> (String, String) {
+        let Self::Invalid { path, reason } = self else { unreachable!("only parsing checks the size and the version") };
+        (path, reason)
+    }
 }
 
 impl Manifest {

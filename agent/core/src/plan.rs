@@ -4,8 +4,9 @@ use std::fmt;
 
 use crate::command::InstancePhase;
 use crate::manifest::{Manifest, Networks, UpdatePolicy, VmSpec};
+use crate::refusal::Refusal;
 use crate::schedule::{Capacity, PlacementChange};
-use crate::state::{Conflict, Owner, Placement, State};
+use crate::state::{Owner, Placement, State};
 use crate::types::{InstanceId, NodeId, StorePath};
 
 /// The planned change of one instance.
@@ -57,7 +58,7 @@ impl fmt::Display for PlannedChange {
 ///
 /// # Errors
 /// Returns why the manifest would be rejected.
-pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Conflict> {
+pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Refusal> {
     state.check_owners(manifest)?;
     let capacity = Capacity::new(state);
     let mut planned = Vec::new();
@@ -155,7 +156,7 @@ pub fn lines(state: &State, manifest: &Manifest) -> Vec<String> {
             let settings = state.settings_diff(manifest).into_iter();
             settings.chain(planned.iter().map(ToString::to_string)).collect()
         }
-        Err(conflict) => vec![conflict.to_string()],
+        Err(conflict) => vec![conflict.one_line()],
     }
 }
 

@@ -13,6 +13,7 @@ use sessions::SessionLookup;
 use crate::command::{Command, CommandResponse, Entry, NewNode, NodeInfo, Reply, SavedFiles, User, VolumeDirectory};
 use crate::format;
 use crate::manifest::{ClusterSettings, DeclaredNode, VmSpec};
+use crate::refusal::Refusal;
 use crate::types::{
     Address, Availability, ClusterEpoch, ClusterId, Generation, Hash, InstanceId, Level, NodeId, NodeName, NodeRole,
     RaftId, Resources, RotationStep, SecretIds, TaskId, TaskName, Term, Timestamp, TokenId, UserName, VmName,
@@ -52,7 +53,7 @@ pub use workload::manifests::{ManifestRecord, PendingManifest};
 pub use workload::placement::Placement;
 pub use workload::rollouts::{ReplicaPhase, Rollout, RolloutPhase, UpdateStart};
 pub use workload::tasks::{MAX_TASKS, Task, TaskOrdering};
-pub use workload::vms::{Conflict, MAX_VMS};
+pub use workload::vms::MAX_VMS;
 
 /// The cluster state, identical on all servers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -233,28 +234,24 @@ impl State {
     }
 
     fn execute(&mut self, index: u64, term: Term, entry: &Entry) -> Reply {
+        self.try_execute(index, term, entry).unwrap_or_else(|refusal| refusal.into_stored_reply(self.level()))
+    }
+
+    fn try_execute(&mut self, index: u64, term: Term, entry: &Entry) -> Result<Reply, Refusal> {
         match entry.decided_in {
-            Some(decided) if decided != term => {
-                Reply::Refused(format!("decided in term {decided}, committed in term {term}: its leader was deposed"))
-            }
-            None if entry.command.is_decision() => {
-                Reply::Refused("a decision without the term of the leader that made it".to_owned())
-            }
-            _ => {
-                let is_bootstrapped = self.cluster.is_some() || matches!(entry.command, Command::Bootstrap { .. });
-                let reply = if is_bootstrapped {
-                    self.dispatch(index, entry.at, &entry.command)
-                } else {
-                    refuse("there is no cluster yet")
-                };
-                if reply.is_ok() {
-                    self.update_traces(entry);
-                    self.record_audit_event(entry);
-                }
-                self.commit_events(index, entry.at);
-                reply.unwrap_or_else(|Refusal(reason)| Reply::Refused(reason))
-            }
+            Some(decided) if decided != term => return Err(Refusal::StaleDecision { decided, committed: term }),
+            None if entry.command.is_decision() => return Err(Refusal::DecisionWithoutTerm),
+            _ => {}
         }
+        let is_bootstrapped = self.cluster.is_some() || matches!(entry.command, Command::Bootstrap { .. });
+        let reply =
+            if is_bootstrapped { self.dispatch(index, entry.at, &entry.command) } else { Err(Refusal::NoCluster) };
+        if reply.is_ok() {
+            self.update_traces(entry);
+            self.record_audit_event(entry);
+        }
+        self.commit_events(index, entry.at);
+        reply
     }
 
     fn dispatch(&mut self, index: u64, at: Timestamp, command: &Command) -> Result<Reply, Refusal> {
@@ -335,7 +332,7 @@ impl State {
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         if let Some(cluster) = &self.cluster {
-            return refuse(format!("this is cluster {} already", cluster.id));
+            return Err(Refusal::AlreadyBootstrapped { cluster: cluster.id });
         }
         self.cluster = Some(Cluster {
             id,
@@ -431,13 +428,6 @@ impl State {
     fn sizing_level(&self) -> Level {
         self.level().filter(|level| *level > Level::OLDEST).unwrap_or_default()
     }
-}
-
-/// The reason why a command was refused.
-struct Refusal(String);
-
-fn refuse<T>(reason: impl Into<String>) -> Result<T, Refusal> {
-    Err(Refusal(reason.into()))
 }
 
 #[cfg(test)]

@@ -11,12 +11,14 @@ use blixard_cluster::server::{Handle, ProposeError, RaftStatus};
 use blixard_cluster::transport::{ApiRequest, ApiResponse, NOT_HERE, ReplayRequest, unmark_for_host};
 use blixard_core::command::{Command, CommandResponse, Reply};
 use blixard_core::manifest;
+use blixard_core::refusal::RefusalReason;
 use blixard_core::state::State;
 use blixard_core::types::{InvalidValue, NodeId, NodeName};
 use tokio::net::UnixListener;
 use tokio::sync::{Semaphore, watch};
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::Status;
+use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 
 mod attach;
@@ -276,6 +278,15 @@ impl Api {
 /// Parses a name or id from a request.
 fn parse<T: FromStr<Err = InvalidValue>>(text: &str) -> Result<T, Status> {
     text.parse().map_err(|error: InvalidValue| Status::invalid_argument(error.to_string()))
+}
+
+/// Converts a refusal to a status, with the refusal's code in the metadata if it has one.
+fn refusal_status(reason: RefusalReason<'_>) -> Status {
+    let mut status = Status::failed_precondition(reason.to_string());
+    if let Some(code) = reason.code() {
+        status.metadata_mut().insert(blixard_proto::api::ERROR_CODE, MetadataValue::from_static(code));
+    }
+    status
 }
 
 /// Maps a proposal error to its gRPC status. This is the only such mapping.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use blixard_cluster::server::{Handle, ProposeError, now};
-use blixard_core::command::{Command, InstancePhase, Reply, TraceParent, VmReport, VolumeDirectory};
+use blixard_core::command::{Command, InstancePhase, TraceParent, VmReport, VolumeDirectory};
 use blixard_core::reconcile::{self, UnitChange};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
@@ -56,10 +56,12 @@ pub async fn register(handle: &Handle, command: impl Fn() -> Command) -> Command
         let _ = handle.barrier().await;
         let sent = command();
         match handle.propose(sent.clone()).await.map(|response| response.reply) {
-            Ok(Reply::Refused(why)) => tracing::warn!(error = why, "this host could not register as a worker"),
-            Ok(_) => {
-                tracing::info!(node = %handle.node(), "registered as a worker");
-                return sent;
+            Ok(reply) => {
+                let Some(reason) = reply.refusal() else {
+                    tracing::info!(node = %handle.node(), "registered as a worker");
+                    return sent;
+                };
+                tracing::warn!(error = reason.one_line(), "this host could not register as a worker");
             }
             Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "this host has not registered yet"),
         }

@@ -184,6 +184,9 @@ pub struct ForwardRequest {
     /// How long the sender waits, counted from sending this request.
     #[prost(uint64, tag = "2")]
     pub timeout_ms: u64,
+    /// The newest feature level that the sender can decode in `outcome`. Agents up to level 6 send none.
+    #[prost(uint64, tag = "3")]
+    pub supported_level: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForwardReply {

@@ -158,16 +158,15 @@ impl Servers {
     /// Proposes `command` until it is applied. The commands of this program are idempotent.
     async fn propose(&mut self, command: Command) -> Reply {
         let entry = Entry { at: Timestamp(0), decided_in: None, request: None, command };
-        let request = proto::ForwardRequest { command: entry.encode(), timeout_ms: 5000 };
+        let request = proto::ForwardRequest { command: entry.encode(), timeout_ms: 5000, supported_level: 0 };
         let outcome = |reply: proto::ForwardReply| match reply.result {
             Some(proto::forward_reply::Result::Outcome(outcome)) => Some(outcome),
             _ => None,
         };
         let outcome = self.call("/blixard.peer.v1.Peer/Forward", request, outcome).await;
-        match postcard::from_bytes::<CommandResponse>(&outcome).expect("the server is of this build").reply {
-            Reply::Refused(why) => panic!("{:?} was refused: {why}", entry.command),
-            reply => reply,
-        }
+        let reply = postcard::from_bytes::<CommandResponse>(&outcome).expect("the server is of this build").reply;
+        assert_eq!(reply.refusal(), None, "{:?} was refused", entry.command);
+        reply
     }
 
     /// Calls one server after another until `accept` takes a reply. The test that started this program has the timeout.

@@ -194,7 +194,7 @@ pub fn encode(request: Request, command: Change) -> Vec<u8> {
 /// Forwards a command. The inner error means that it was rejected and will never take effect. The outer error means
 /// that the server is not the leader or gave no definite response.
 pub async fn forward(channel: &Channel, command: Vec<u8>) -> Result<Result<CommandResponse, String>, String> {
-    let request = proto::ForwardRequest { command, timeout_ms: 5000 };
+    let request = proto::ForwardRequest { command, timeout_ms: 5000, supported_level: 0 };
     let reply: proto::ForwardReply = call(channel, "/blixard.peer.v1.Peer/Forward", request).await?;
     match reply.result {
         Some(proto::forward_reply::Result::Outcome(outcome)) => {

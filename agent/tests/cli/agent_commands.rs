@@ -276,8 +276,10 @@ async fn plan_predicts_apply_and_explain_gives_the_reasons() {
     let why = fixture.ok(&["explain", "web"]);
     assert!(why.starts_with("web-0 is running on alpha"), "{why}");
     assert!(why.contains("\n  manual failover, since there are fewer than 3 servers (1): "), "{why}");
-    assert!(fixture.fails(&["node", "confirm-dead", "alpha"]).contains("alpha answers, so it isn't dead"));
-    assert!(fixture.fails(&["cluster", "resume"]).contains("takeover is not frozen"));
+    assert!(
+        fixture.fails(&["node", "confirm-dead", "alpha"]).contains("alpha is reachable, so it cannot be declared dead")
+    );
+    assert!(fixture.fails(&["cluster", "resume"]).contains("failover is not frozen"));
     let why = fixture.ok(&["explain", "wide-0"]);
     assert!(why.starts_with("wide-0 is pending\n") && why.contains("alpha: ") && why.contains("zone"), "{why}");
 }

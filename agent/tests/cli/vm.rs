@@ -145,7 +145,7 @@ async fn invalid_operations_on_declared_or_unknown_vms_fail_with_a_hint() {
     let fixture = Fixture::start().await;
     fixture.ok(&["apply", &fixture.manifest(&[("web", "")])]);
     fixture.ok(&create("scratch", &runner("scratch-0"), &[]));
-    assert!(fixture.fails(&["vm", "rm", "web"]).contains("the manifest alone decides"));
+    assert!(fixture.fails(&["vm", "rm", "web"]).contains("only the manifest can change it"));
     for subcommand in ["start", "stop", "rm"] {
         assert!(
             fixture.fails(&["vm", subcommand, "nope"]).contains("there is no VM nope: see `blixard vm ls`"),
@@ -155,14 +155,14 @@ async fn invalid_operations_on_declared_or_unknown_vms_fail_with_a_hint() {
         assert!(message.contains("web-0 is an instance of the VM web: name the VM"), "{message}");
     }
     for (name, runner, message) in [
-        ("web", runner("web-1"), "the manifest alone decides"),
+        ("web", runner("web-1"), "only the manifest can change it"),
         ("scratch", runner("scratch-1"), "there is a VM scratch already"),
         ("other", runner("web-0"), "is the runner of web"),
     ] {
         assert!(fixture.fails(&create(name, &runner, &[])).contains(message), "{message}");
     }
     let none = fixture.fails(&["vm", "create", "none", "--runner", &runner("n"), "--vcpus", "0", "--memory", "1"]);
-    assert!(none.contains("the VM is wrong at vms.none.vcpus: 0 vCPUs"), "{none}");
+    assert!(none.contains("invalid VM: vms.none.vcpus: 0 vCPUs"), "{none}");
     let stuck = fixture.fails(&create("stuck", &runner("stuck-0"), &["--min-available", "1"]));
     assert!(stuck.contains("vms.stuck.minAvailable: 1 of 1 replicas: at most 0"), "{stuck}");
 
@@ -240,7 +240,7 @@ async fn cordon_drain_and_uncordon_report_the_resulting_state() {
     assert_eq!(row(&fixture.ok(&["node", "ls"]), "alpha")[2], "cordoned");
     assert!(fixture.ok(&["status"]).contains("healthy"), "a person wants it so");
     let message = fixture.fails(&["vm", "move", "web-0", "--to", "alpha"]);
-    assert!(message.contains("web-0 is on alpha already"), "{message}");
+    assert!(message.contains("web-0 is already on host alpha"), "{message}");
 
     let message = fixture.ok(&["node", "drain", "alpha"]);
     let waits = "\nweb-0 runs nowhere: no node will do: alpha: is drained\nalpha is empty\n";

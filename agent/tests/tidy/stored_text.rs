@@ -1,5 +1,7 @@
 //! Every sentence that `apply` can store has a line in the golden files of the core's `texts` test.
 //!
+//! This includes the frozen sentences of refusals below feature level 7, and any prose that is put into a `Refusal`.
+//!
 //! That test finds a changed text, but not a new one for which nobody wrote a case. This rule reads the source instead.
 
 use std::ops::Range;
@@ -11,14 +13,16 @@ const GOLDEN: &str = "/texts/golden/";
 /// The type of a refusal, and the start of a block with the methods of the state.
 const REFUSAL: &str = "Refusal";
 const STATE: &str = "impl State {";
-/// Functions and enums whose text `apply` stores, although their signatures do not show it.
-const STORED: &[&str] = &["validate", "differences", "Conflict"];
+/// Functions whose text `apply` stores, although their signatures do not show it.
+const STORED: &[&str] = &["validate", "differences", "legacy_text"];
+/// Code that `apply` never runs, although it returns a refusal or has a function that is named in [`STORED`].
+const OUTSIDE_APPLY: &[&str] = &["agent/core/src/plan.rs", "agent/core/src/driver/"];
 /// Text in those functions that only `blixard plan` shows.
 const NOT_STORED: &[&str] = &["another runner"];
 /// The text of a panic is not stored.
 const PANICS: &[&str] = &["expect(", "unreachable!(", "panic!("];
 
-/// A function or an enum of the core.
+/// A function of the core.
 struct Item<'a> {
     source: &'a Source,
     name: &'a str,
@@ -82,8 +86,11 @@ fn unknown_names(items: &[Item]) -> Vec<String> {
 fn items_of_apply(sources: &[Source]) -> Vec<Item<'_>> {
     let mut all = Vec::new();
     for source in sources.iter().filter(|source| source.below(CORE).is_some() && source.has_extension("rs")) {
+        if OUTSIDE_APPLY.iter().any(|path| source.path.starts_with(path)) {
+            continue;
+        }
         let code: Vec<_> = source.code.lines().collect();
-        for (line, name, length) in [items(source, "fn"), items(source, "enum")].concat() {
+        for (line, name, length) in items(source, "fn") {
             let text = code[line - 1..][..length].join("\n");
             let (signature, body) = text.split_once('{').expect("an item has a body");
             if !source.is_test(line) {
@@ -135,7 +142,7 @@ fn fills(text: &str, literal: &str) -> bool {
 
 #[test]
 fn a_stored_sentence_without_a_golden_line_is_found() {
-    let known = "fn validate() {}\nfn differences() {}\nenum Conflict {}\nimpl State {\n\
+    let known = "fn validate() {}\nfn differences() {}\nfn legacy_text() {}\nimpl State {\n\
                  fn stop(&self) -> Result<(), Refusal> { refuse(format!(\"{id} is \\\n   not running\")) }\n";
     let found = |code: &str| {
         let golden = Source::new("agent/core/tests/texts/golden/6.txt", "stop: web-0 is not running");
@@ -146,5 +153,6 @@ fn a_stored_sentence_without_a_golden_line_is_found() {
     assert_eq!(found("fn start(&self) -> Result<(), Refusal> { refuse(\"it is running\") }"), 1);
     assert_eq!(found("fn end(&mut self) { self.end_task(\"it was lost\"); }"), 1);
     assert_eq!(found("fn end(&mut self) { self.end_task(why()); }\nfn why() -> String { \"it was lost\".into() }"), 1);
+    assert_eq!(found("fn legacy_text(&self) -> String { \"it is reworded\".into() }"), 1);
     assert_eq!(without_golden_line(&[]).len(), STORED.len() + 2, "the names are gone");
 }

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_core::command::{Command, CommandResponse, Entry};
+use blixard_core::command::{Command, CommandResponse, Entry, Reply};
 use blixard_core::driver::{Role, Status};
+use blixard_core::refusal::Refusal;
 use blixard_core::schedule::{Pass, SLICE_BUDGET, reboots};
 use blixard_core::types::{NodeId, RaftId, Term};
 use blixard_core::{membership, state};
@@ -228,7 +229,7 @@ impl Server {
 
     /// Returns why the leader rejects `command` now, if it does. Which nodes are reachable and which leases were
     /// granted is known only in the leader's memory.
-    pub(super) fn rejection_reason(&mut self, command: &Command) -> Option<String> {
+    pub(super) fn rejection(&mut self, command: &Command) -> Option<Reply> {
         if !self.is_leader() {
             return None;
         }
@@ -236,17 +237,18 @@ impl Server {
         let is_reachable =
             |node| node == self.node_id || self.liveness.is_reachable(node, self.ticks, UNREACHABLE_TICKS);
         // The replicated state learns of reachability slightly later.
-        let lives = |node| is_reachable(node).then(|| view.state.not_dead_message(node));
+        let not_dead = |node| Reply::Refusal(Box::new(Refusal::NodeNotDead { node: view.state.node_ref(node) }));
+        let lives = |node| is_reachable(node).then(|| not_dead(node));
         let objection = match *command {
             Command::ConfirmDead { node, .. } => lives(node),
             Command::RemoveNode { node, dead, .. } => {
                 let of_servers = membership::check_removal(&view.state, node, &view.status.voters, is_reachable);
-                of_servers.or_else(|| lives(node).filter(|_| dead))
+                of_servers.map(Reply::Refused).or_else(|| lives(node).filter(|_| dead))
             }
             _ => None,
         };
         // This check must be last: once it passes, the node's lease is no longer renewed.
-        objection.or_else(|| self.grants.rejection_reason(&view.state, command, boot_time::now()))
+        objection.or_else(|| self.grants.rejection_reason(&view.state, command, boot_time::now()).map(Reply::Refused))
     }
 
     /// Returns whether entries were applied since the last consistency check, other than the check's own.

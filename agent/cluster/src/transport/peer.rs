@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use blixard_core::command::CommandResponse;
 use blixard_core::driver::Position;
-use blixard_core::types::{ClusterId, NodeId, RaftId};
+use blixard_core::format;
+use blixard_core::types::{ClusterId, Level, NodeId, RaftId};
 use blixard_proto::peer as proto;
 use blixard_proto::peer::follow_reply::Told;
 use blixard_proto::peer::forward_reply::Result as Reply;
@@ -239,14 +241,14 @@ impl Peer for PeerService {
     async fn forward(&self, request: Request<ForwardRequest>) -> Result<Response<ForwardReply>, Status> {
         let (peer, own, _) = self.authenticate(&request)?;
         self.shared.directory.borrow().member(peer).map_err(|refused| status_of(&refused))?;
-        let ForwardRequest { command, timeout_ms } = request.into_inner();
+        let ForwardRequest { command, timeout_ms, supported_level } = request.into_inner();
         let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(MAX_FORWARD_TIMEOUT);
         let result = if command.len() > MAX_COMMAND_BYTES {
             Reply::Refused(too_large(command.len()))
         } else {
             let forwarded = self.shared.inbound.forward(peer, command, deadline);
             match tokio::time::timeout_at(deadline, forwarded).await {
-                Ok(Ok(outcome)) => Reply::Outcome(outcome),
+                Ok(Ok(outcome)) => Reply::Outcome(readable_at(outcome, Level(supported_level))),
                 Ok(Err(ForwardError::NotLeader { leader, .. })) => {
                     Reply::NotLeader(NotLeader { leader: leader.map_or(0, |leader| leader.0) })
                 }
@@ -259,6 +261,17 @@ impl Peer for PeerService {
         };
         Ok(Response::new(ForwardReply { result: Some(result) }))
     }
+}
+
+/// Returns an encoded response in a form that an agent which supports only `level` can decode.
+///
+/// The cluster's level is no guarantee: the sender may have been downgraded since the level was raised.
+fn readable_at(outcome: Vec<u8>, level: Level) -> Vec<u8> {
+    if format::level_of_row(&outcome) <= level.max(Level::OLDEST) {
+        return outcome;
+    }
+    let CommandResponse { index, reply } = format::decode_row(&outcome).expect("this agent encoded the response");
+    format::encode_row(&CommandResponse { index, reply: reply.readable_at(level) })
 }
 
 fn end_of(verdict: IncarnationVerdict) -> Option<RaftEnd> {
@@ -305,7 +318,7 @@ pub async fn call_forward(
     let mut client = PeerClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES);
     let left = deadline.saturating_duration_since(Instant::now());
     let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-    let call = client.forward(ForwardRequest { command, timeout_ms });
+    let call = client.forward(ForwardRequest { command, timeout_ms, supported_level: Level::NEWEST.0 });
     let unknown = ForwardError::OutcomeUnknown { to };
     let reply = match tokio::time::timeout_at(deadline, call).await {
         Ok(Ok(reply)) => reply.into_inner(),

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use blixard_cluster::store::Store;
 use blixard_cluster::wal::Wal;
-use blixard_core::command::{Command, Entry, NewNode, Reply};
+use blixard_core::command::{Command, Entry, NewNode};
 use blixard_core::driver::{Checkpoint, Content, Driver, Membership, Position, Recovered, Settings, Write};
 use blixard_core::manifest::VmSpec;
 use blixard_core::state::{RowChange, State, StateLoader, Table};
@@ -101,7 +101,7 @@ impl Server {
                     if let Content::Command(bytes) = &entry.content {
                         let entry_of = Entry::decode(bytes).unwrap();
                         let outcome = self.state.apply(entry.position.index, Term(entry.position.term), &entry_of);
-                        assert!(!matches!(outcome.answer.reply, Reply::Refused(_)), "{:?}", outcome.answer);
+                        assert!(outcome.answer.reply.refusal().is_none(), "{:?}", outcome.answer);
                         self.pending.extend(outcome.changes);
                     }
                     self.applied = entry.position;

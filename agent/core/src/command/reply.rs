@@ -2,9 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Hash, NodeId, RaftId, TaskId, Timestamp};
+use crate::format::{self, MinLevel};
+use crate::refusal::{Refusal, RefusalReason};
+use crate::types::{Hash, Level, NodeId, RaftId, TaskId, Timestamp};
 
-/// The result of applying a command.
+/// The result of applying a command. Append new variants at the end: the position is part of the encoding.
+///
+/// A refusal has two forms. Use [`Reply::refusal`] instead of matching either.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Reply {
     Done,
@@ -19,13 +23,35 @@ pub enum Reply {
         hash: Hash,
     },
     Task(TaskId),
-    /// Nothing was changed. The text gives the reason and a remedy.
+    /// Nothing was changed, and only text gives the reason. `apply` stores this form below feature level 7.
     Refused(String),
     /// The request arrived too late: the state no longer records whether it was already applied.
     Expired,
     Token {
         expires: Timestamp,
     },
+    /// Nothing was changed. `apply` stores this form from feature level 7 on.
+    Refusal(#[serde(serialize_with = "format::serialize_with_min_level")] Box<Refusal>),
+}
+
+impl Reply {
+    /// Returns the reason if the command was refused.
+    pub fn refusal(&self) -> Option<RefusalReason<'_>> {
+        match self {
+            Self::Refused(text) => Some(RefusalReason::Text(text)),
+            Self::Refusal(refusal) => Some(RefusalReason::Typed(refusal)),
+            _ => None,
+        }
+    }
+
+    /// Returns this reply in a form that an agent which supports only `level` can decode.
+    #[must_use]
+    pub fn readable_at(self, level: Level) -> Self {
+        match self {
+            Self::Refusal(refusal) if level < refusal.since() => Self::Refused(refusal.one_line()),
+            reply => reply,
+        }
+    }
 }
 
 /// The reply to a command, with the index of its log entry.

@@ -37,8 +37,8 @@ fn a_plan_ignores_cli_managed_vms_and_is_rejected_when_applying_would_be() {
     let lines = plan(&fixture.state, &manifest(&[])).unwrap();
     assert_eq!(lines.iter().map(ToString::to_string).collect::<Vec<_>>(), ["stop web-0: it is no longer declared"]);
     for vms in [[("db", vm("x", 1))], [("x", vm("db", 1))]] {
-        let conflict = plan(&fixture.state, &manifest(&vms)).unwrap_err().to_string();
-        assert_eq!(fixture.declare(&vms), Reply::Refused(conflict));
+        let conflict = plan(&fixture.state, &manifest(&vms)).unwrap_err();
+        assert_eq!(fixture.declare(&vms), Reply::Refusal(Box::new(conflict)));
     }
 }
 

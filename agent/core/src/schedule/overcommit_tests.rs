@@ -27,7 +27,7 @@ fn reasons(fixture: &Fixture, id: &str) -> Vec<String> {
 }
 
 fn is_refused_for_vcpus(reply: &Reply) -> bool {
-    matches!(reply, Reply::Refused(why) if why.contains("3 vCPUs") && why.contains("only 2 CPUs"))
+    reply.refusal().is_some_and(|why| why.to_string().contains("3 vCPUs") && why.to_string().contains("only 2 CPUs"))
 }
 
 #[test]

@@ -237,7 +237,7 @@ fn a_vm_with_a_volume_that_was_stopped_starts_where_its_volume_is_or_waits() {
     assert_eq!(fixture.node_of("web-0"), None);
     assert_eq!(unfit_reasons(&fixture, "web-0"), ["1: 2 of 4 CPUs free, needs 3", "2: its volumes are on node1"]);
     let elsewhere = Command::Place { instance: id("web-0"), node: NodeId(2), generation: Generation(2) };
-    assert!(matches!(fixture.decide(elsewhere), crate::command::Reply::Refused(why) if why.contains("volumes")));
+    assert!(fixture.decide(elsewhere).refusal().is_some_and(|why| why.to_string().contains("volumes")));
     fixture.declare(&[]);
     fixture.report("db-0", crate::command::InstancePhase::Stopped);
     fixture.settle();

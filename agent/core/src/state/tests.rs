@@ -19,8 +19,8 @@ fn a_decision_that_commits_in_another_term_is_refused() {
     let mut fixture = Fixture::of_nodes(1);
     fixture.declare(&[("web", vm("web", 1))]);
     let place = Command::Place { instance: id("web-0"), node: NodeId(1), generation: Generation(1) };
-    assert!(matches!(fixture.apply(Some(Term(0)), place.clone()), Reply::Refused(_)));
-    assert!(matches!(fixture.apply(None, place.clone()), Reply::Refused(_)));
+    assert!(fixture.apply(Some(Term(0)), place.clone()).refusal().is_some());
+    assert!(fixture.apply(None, place.clone()).refusal().is_some());
     assert_eq!(fixture.decide(place), Reply::Done);
 }
 
@@ -32,7 +32,7 @@ fn a_placement_of_a_stale_generation_is_refused() {
     let node = fixture.placement("web-0").unwrap().node;
     for generation in [0, 1, 3] {
         let place = Command::Place { instance: id("web-0"), node, generation: Generation(generation) };
-        assert!(matches!(fixture.decide(place), Reply::Refused(_)), "{generation}");
+        assert!(fixture.decide(place).refusal().is_some(), "{generation}");
     }
 }
 
@@ -43,9 +43,9 @@ fn an_instance_that_may_still_run_elsewhere_is_not_placed() {
     fixture.settle();
     assert_eq!(fixture.node_of("web-0"), Some(1));
     let elsewhere = Command::Place { instance: id("web-0"), node: NodeId(2), generation: Generation(2) };
-    assert!(matches!(fixture.decide(elsewhere.clone()), Reply::Refused(_)));
+    assert!(fixture.decide(elsewhere.clone()).refusal().is_some());
     fixture.decide(Command::Unplace { instance: id("web-0"), generation: Generation(1) });
-    assert!(matches!(fixture.decide(elsewhere.clone()), Reply::Refused(_)), "it is stopping, not stopped");
+    assert!(fixture.decide(elsewhere.clone()).refusal().is_some(), "it is stopping, not stopped");
     fixture.report("web-0", InstancePhase::Stopped);
     assert_eq!(fixture.decide(elsewhere), Reply::Done);
 }
@@ -219,7 +219,7 @@ fn a_pending_manifest_is_cleared_when_the_host_offers_the_current_one() {
 fn a_rollback_restores_the_previous_manifest() {
     let mut fixture = Fixture::of_nodes(1);
     let back = Command::RollBackManifest { from: "test".to_owned() };
-    assert!(matches!(fixture.propose(back.clone()), Reply::Refused(_)));
+    assert!(fixture.propose(back.clone()).refusal().is_some());
     fixture.declare(&[("web", vm("web", 1))]);
     fixture.declare(&[("web", vm("web", 2))]);
     assert_eq!(result_of(&fixture.propose(back)), Some(ManifestReply::Applied));

@@ -18,6 +18,7 @@ mod level6;
 mod level7;
 mod level7_exits;
 mod level7_needs;
+mod level7_refusals;
 #[cfg(feature = "next-level")]
 mod next_level;
 
@@ -47,7 +48,7 @@ fn assert_golden_encoding(file: &str, level: Level, tables: usize, entries: &[En
     let mut state = State::default();
     for (index, entry) in (1..).zip(entries) {
         let reply = state.apply(index, TERM, entry).answer.reply;
-        assert!(!format!("{reply:?}").contains("Refused"), "{reply:?}");
+        assert_eq!(reply.refusal(), None);
     }
     let now: Vec<_> = entries.iter().map(|entry| vec![hex(&entry.encode()), name(&entry.command)]).collect();
     let rows = rows_of(&state);

@@ -3,8 +3,9 @@
 use std::fmt::Debug;
 use std::str::FromStr;
 
-use blixard_core::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo, Reply, Request};
+use blixard_core::command::{Command, Entry, ManifestOrigin, NewNode, NodeInfo, Request};
 use blixard_core::manifest::VmSpec;
+use blixard_core::refusal::RefusalReason;
 use blixard_core::state::{EpochOrigin, InitialNode, RowChange, State, Table};
 use blixard_core::types::{
     ClientId, ClusterId, Generation, Hash, Level, NodeId, NodeRole, Nonce, Resources, SecretId, SecretIds, Term,
@@ -18,6 +19,11 @@ pub const GAMMA: NodeId = NodeId(3);
 pub const TERM: Term = Term(1);
 /// The authority's key, sealed with the cluster secret whose id it begins with.
 pub const SEALED_KEY: [u8; 9] = [2; 9];
+
+fn is_stored(bytes: &[u8], rows: &[RowChange]) -> bool {
+    let mut values = rows.iter().filter_map(|row| row.value.as_deref());
+    values.any(|value| value.windows(bytes.len()).any(|window| window == bytes))
+}
 
 pub struct Cluster {
     pub state: State,
@@ -57,7 +63,7 @@ impl Cluster {
         let entry = self.entry(command);
         self.index += 1;
         let reply = self.state.apply(self.index, TERM, &entry).answer.reply;
-        assert!(!matches!(reply, Reply::Refused(_)), "{:?}: {reply:?}", entry.command);
+        assert!(reply.refusal().is_none(), "{:?}: {reply:?}", entry.command);
     }
 
     /// Records the refusal of a command, or nothing if this level accepts it. The state stays as it is.
@@ -68,8 +74,15 @@ impl Cluster {
     pub fn refusal_of_entry(&mut self, case: &str, entry: Entry) {
         let request = Some(Request::new(ClientId(1), 1, 1, u64::MAX));
         let mut state = self.state.clone();
-        if let Reply::Refused(text) = state.apply(self.index + 1, TERM, &Entry { request, ..entry }).answer.reply {
-            self.record(case, &text, &[state.sessions_row()]);
+        let reply = state.apply(self.index + 1, TERM, &Entry { request, ..entry }).answer.reply;
+        match reply.refusal() {
+            Some(RefusalReason::Text(text)) => self.record(case, text, &[state.sessions_row()]),
+            Some(RefusalReason::Typed(refusal)) => {
+                let encoded = postcard::to_extend(refusal, Vec::new()).expect("a refusal is plain data");
+                assert!(is_stored(&encoded, &[state.sessions_row()]), "{case}: no row has {refusal:?}");
+                self.texts.push((case.to_owned(), format!("{refusal:?}")));
+            }
+            None => {}
         }
     }
 
@@ -79,9 +92,7 @@ impl Cluster {
     }
 
     fn record(&mut self, case: &str, text: &str, rows: &[RowChange]) {
-        let mut values = rows.iter().filter_map(|row| row.value.as_deref());
-        let is_stored = values.any(|value| value.windows(text.len()).any(|bytes| bytes == text.as_bytes()));
-        assert!(is_stored, "{case}: no row has {text:?}");
+        assert!(is_stored(text.as_bytes(), rows), "{case}: no row has {text:?}");
         self.texts.push((case.to_owned(), text.to_owned()));
     }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 use blixard_cluster::pki::{Clock, IdentityError, Issued, NodeIdentity};
 use blixard_cluster::server::{Handle, ProposeError};
 use blixard_cluster::transport::Transport;
-use blixard_core::command::{Command, Reply};
+use blixard_core::command::Command;
 use blixard_core::types::{Hash, RotationStep};
 
 use super::data;
@@ -182,10 +182,8 @@ impl Renewer {
 
     async fn report_step(&self, step: RotationStep) -> Result<(), String> {
         let response = self.handle.propose(Command::ReportRotation { node: self.handle.node(), step }).await;
-        match response.map_err(|error| blixard_sys::error_chain(&error))?.reply {
-            Reply::Refused(reason) => Err(reason),
-            _ => Ok(()),
-        }
+        let reply = response.map_err(|error| blixard_sys::error_chain(&error))?.reply;
+        reply.refusal().map_or(Ok(()), |reason| Err(reason.one_line()))
     }
 
     fn persist(&self, identity: &NodeIdentity) -> io::Result<()> {

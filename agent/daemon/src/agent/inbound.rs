@@ -115,7 +115,7 @@ impl InboundHandler {
                 (Some(_), Credential::Key(key)) => state.check_key(&name, key),
                 _ => Ok(()),
             });
-            known.map_err(|error| text(&error))??;
+            known.map_err(|error| text(&error))?.map_err(|refusal| refusal.one_line())?;
         }
         let command = match (credential, was_in) {
             (Credential::Secret(_), None) => Command::Admit(new),
@@ -126,9 +126,11 @@ impl InboundHandler {
             }
         };
         let response = handle.propose(command).await.map_err(|error| text(&error))?;
+        if let Some(reason) = response.reply.refusal() {
+            return Err(reason.one_line());
+        }
         let (node, raft) = match response.reply {
             Reply::Admitted { node, raft } => (node, raft),
-            Reply::Refused(why) => return Err(why),
             reply => return Err(format!("unexpected answer: {reply:?}")),
         };
         // Read after admission: a CA rotation waits for every node admitted before its last step.

@@ -1,12 +1,12 @@
 //! Audit records: user actions as they appear in the event log.
 
-use blixard_core::command::{AuditAction, Command, CommandResponse, Reply};
+use blixard_core::command::{AuditAction, Command, CommandResponse};
 use blixard_core::state::State;
 use blixard_core::types::{Availability, InstanceId, NodeId, VmName};
 use tonic::Status;
 
 use super::caller::Caller;
-use super::{Api, permissions, to_status};
+use super::{Api, permissions, refusal_status, to_status};
 use crate::telemetry::traces::Span;
 
 impl Api {
@@ -25,10 +25,10 @@ impl Api {
             trace = caller.trace.filter(|_| record.is_some());
         }
         let _span = trace.and_then(|_| Span::begin("commit", trace));
-        match handle.propose_for(command, record, trace).await {
-            Ok(CommandResponse { reply: Reply::Refused(why), .. }) => Err(Status::failed_precondition(why)),
-            Ok(response) => Ok(response),
-            Err(error) => Err(to_status(&error)),
+        let response = handle.propose_for(command, record, trace).await.map_err(|error| to_status(&error))?;
+        match response.reply.refusal() {
+            Some(reason) => Err(refusal_status(reason)),
+            None => Ok(response),
         }
     }
 

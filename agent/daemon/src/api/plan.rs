@@ -4,17 +4,18 @@ use std::path::Path;
 
 use blixard_core::manifest::Manifest;
 use blixard_core::plan::{self, PlannedAction, PlannedChange};
+use blixard_core::refusal::RefusalReason;
 use blixard_host::guest::live_update;
 use blixard_proto::api as proto;
 use tonic::Status;
 
-use super::Api;
+use super::{Api, refusal_status};
 
 impl Api {
     pub(super) async fn plan_manifest(&self, manifest: &Manifest) -> Result<proto::PlanReply, Status> {
         self.await_fresh(proto::Freshness::Linearizable).await?;
         let (planned, settings) = self.read(|state, _| (plan::plan(state, manifest), state.settings_diff(manifest)))?;
-        let planned = planned.map_err(|conflict| Status::failed_precondition(conflict.to_string()))?;
+        let planned = planned.map_err(|conflict| refusal_status(RefusalReason::Typed(&conflict)))?;
         let stopped = planned.iter().filter(|planned| planned.action == PlannedAction::Stop).count();
         let unchanged = u32::try_from(manifest.instances().count() + stopped - planned.len()).unwrap_or(u32::MAX);
         let planned = tokio::task::spawn_blocking(move || planned.into_iter().map(resolve).collect()).await;

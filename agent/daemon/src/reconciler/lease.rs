@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use blixard_cluster::server::Handle;
-use blixard_core::command::{Command, Reply};
+use blixard_core::command::Command;
 use blixard_core::fence::{self, FenceRequest, FenceStatus, Stage};
 use blixard_core::lease::renewal::{RenewalStep, next_step};
 use blixard_core::types::{BootTime, Hash, LeaseTerms, Level, NodeEpoch};
@@ -126,8 +126,8 @@ impl LeaseRenewer {
                 let arm = Command::Arm { node: own, expected, nonce, machine: self.machine };
                 let response = self.handle.propose(arm).await;
                 let reply = response.map_err(|error| StepError::Arm(blixard_sys::error_chain(&error)))?.reply;
-                if let Reply::Refused(why) = reply {
-                    return Err(StepError::Arm(why));
+                if let Some(reason) = reply.refusal() {
+                    return Err(StepError::Arm(reason.one_line()));
                 }
                 // The response may arrive before this node's state has the new epoch.
                 let _ = tokio::time::timeout(IDLE_INTERVAL, changes.changed()).await;

@@ -59,11 +59,11 @@ pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger:
                 tracing::warn!(manifest = hash.short(), "the manifest is held: see `blixard manifest ls`");
                 break 0;
             }
-            Ok(CommandResponse { reply: Reply::Refused(why), .. }) => {
-                tracing::error!(manifest = hash.short(), error = why, "the manifest was refused");
-                break 0;
-            }
             Ok(CommandResponse { index, reply }) => {
+                if let Some(reason) = reply.refusal() {
+                    tracing::error!(manifest = hash.short(), error = reason.one_line(), "the manifest was refused");
+                    break 0;
+                }
                 tracing::info!(manifest = hash.short(), ?reply, "the manifest was offered");
                 break index;
             }

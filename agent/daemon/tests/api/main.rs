@@ -143,6 +143,7 @@ async fn missing_objects_are_not_found_and_failed_preconditions_give_a_reason() 
     let refused = client.roll_back_manifest(back).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(refused.message().contains("no earlier manifest"), "{refused}");
+    assert_eq!(refused.metadata().get(proto::ERROR_CODE).unwrap(), "no-earlier-manifest");
 
     let empty = proto::RunTaskRequest { command: vec![], cpus: 1, memory_mib: 1, ..Default::default() };
     assert_eq!(client.run_task(empty).await.unwrap_err().code(), Code::FailedPrecondition);

@@ -1,6 +1,6 @@
 //! A node that an operator confirms dead, and that later returns.
 
-use blixard_proto::api::{ConfirmDeadRequest, ResumeTakeoverRequest, StatusReply};
+use blixard_proto::api::{ConfirmDeadRequest, ERROR_CODE, ResumeTakeoverRequest, StatusReply};
 use blixard_testkit::agents::{Api, FakeUnits, Host, manifest};
 use tonic::Code;
 
@@ -22,10 +22,17 @@ async fn instances_of_a_node_confirmed_dead_start_elsewhere_and_stay_there_when_
     let (lost, name) = ((at + 1) % 3, hosts[(at + 1) % 3].name);
     let api = agents[at].take().unwrap();
     let alive_error = confirm_dead(&api, name).await.unwrap_err();
-    assert!(alive_error.message().contains(&format!("{name} answers, so it isn't dead")), "{alive_error}");
+    assert!(
+        alive_error.message().contains(&format!("{name} is reachable, so it cannot be declared dead")),
+        "{alive_error}"
+    );
     assert_eq!(confirm_dead(&api, "delta").await.unwrap_err().code(), Code::NotFound);
     let free = api.client().await.resume_takeover(ResumeTakeoverRequest {}).await.unwrap_err();
-    assert!(free.message().contains("takeover is not frozen"), "{free}");
+    assert!(free.message().contains("failover is not frozen"), "{free}");
+
+    let follower = agents[lost].as_ref().unwrap();
+    let forwarded = follower.client().await.resume_takeover(ResumeTakeoverRequest {}).await.unwrap_err();
+    assert_eq!(forwarded.metadata().get(ERROR_CODE).unwrap(), "failover-not-frozen");
 
     // Simulate a power-off.
     agents[lost].take().unwrap().stop().await;

@@ -71,7 +71,7 @@ async fn a_host_with_an_undeclared_key_reports_what_to_declare_and_then_joins() 
     wait_for_join_error(&agent, &["alpha@", "no key for beta", &format!("nodes.beta.publicKey to {}", key.public)])
         .await;
     declare(&alpha, Some(&Key::generate())).await;
-    wait_for_join_error(&agent, &["another key for beta", &key.public, "node.key_file"]).await;
+    wait_for_join_error(&agent, &["a different key for beta", &key.public, "node.key_file"]).await;
     assert_eq!(node_names(&alpha).await, ["alpha"]);
     declare(&alpha, Some(&key)).await;
     wait_for_running(&agent, 1).await;
@@ -105,9 +105,9 @@ async fn a_host_with_a_declared_key_cannot_join_by_any_other_method() {
     let [blank] = Host::uninitialised(["beta"]);
     let by_secret = Host { servers: by_key.servers.clone(), ..blank };
     for (host, words) in [
-        (by_secret, ["a key for beta", "is let in by that alone"]),
-        (by_token, ["a key for beta", "is let in by that alone"]),
-        (by_key, ["another key for beta", "node.key_file"]),
+        (by_secret, ["a key for beta", "can join only with that key"]),
+        (by_token, ["a key for beta", "can join only with that key"]),
+        (by_key, ["a different key for beta", "node.key_file"]),
     ] {
         let agent = host.start();
         wait_for_join_error(&agent, &words).await;

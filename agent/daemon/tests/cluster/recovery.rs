@@ -133,7 +133,8 @@ async fn a_node_of_an_earlier_epoch_rejoins_after_each_recovery() {
     let mut client = gamma.client().await;
     wait_for("the reason", async || {
         let report = client.status(blixard_proto::api::StatusRequest::default()).await.unwrap_err();
-        let is_reported = report.message().contains("this very epoch") && report.message().contains("node replace");
+        let is_reported =
+            report.message().contains("the current cluster epoch") && report.message().contains("node replace");
         if is_reported { Ok(()) } else { Err(report.message().to_owned()) }
     })
     .await;

@@ -63,11 +63,7 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
             _ => wait_for_problems(agent, [&["can be rotated, by `blixard cluster rotate-secret`"]]).await,
         }
         if at < 2 {
-            assert_rotation_refused(
-                agent,
-                &["not every server has said that it has this next cluster secret", "gamma"],
-            )
-            .await;
+            assert_rotation_refused(agent, &["servers have not reported the next cluster secret", "gamma"]).await;
         }
     }
 

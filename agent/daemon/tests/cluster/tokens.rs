@@ -58,7 +58,7 @@ async fn a_token_admits_one_of_two_hosts_and_the_error_names_that_host() {
     let agents = hosts.each_ref().map(Host::start);
     let status = wait_for_servers(&alpha, 1, 2).await;
     let joined = hosts.iter().position(|host| status.nodes.iter().any(|node| node.name == host.name)).unwrap();
-    wait_for_join_error(&agents[1 - joined], &["was used already, by", hosts[joined].name, "blixard token create"])
+    wait_for_join_error(&agents[1 - joined], &["was already used by host", hosts[joined].name, "blixard token create"])
         .await;
     assert_eq!(wait_for_servers(&agents[joined], 1, 2).await.nodes.len(), 2);
     // With its own token, the host joins without a restart, because it rereads the file.
@@ -87,7 +87,7 @@ async fn an_invalid_token_is_refused_with_the_reason() {
     for (token, words) in [
         (revoked.token, [&revoked.id, "was revoked"]),
         (expired.to_string(), ["has expired", "blixard token create"]),
-        (guessed.to_string(), ["knows no token", "blixard token create"]),
+        (guessed.to_string(), ["is unknown to this cluster", "blixard token create"]),
         (good[..good.len() - 1].to_owned(), ["/token", "no valid join token"]),
         (foreign, [&id, "cluster.token_file"]),
     ] {

@@ -108,9 +108,7 @@ fn outcome(ask: &Ask, status: &Status) -> Option<Answer> {
     let Ask::Change { change, .. } = ask else { return None };
     let by_the_agent = std::error::Error::source(status).is_none();
     match status.code() {
-        Code::FailedPrecondition if status.message().contains(vm::refusal(*change)) => {
-            Some(Answer::Refused { index: None })
-        }
+        Code::FailedPrecondition if vm::is_refused_by_value(*change, status) => Some(Answer::Refused { index: None }),
         Code::FailedPrecondition | Code::ResourceExhausted if by_the_agent => Some(Answer::Nothing),
         Code::Unavailable if by_the_agent && vm::says_nothing_was_changed(status.message()) => Some(Answer::Nothing),
         _ => None,

@@ -114,7 +114,7 @@ impl Client {
             request: Some(self.request.clone()),
             command: command_of(register, change),
         };
-        let request = proto::ForwardRequest { command: entry.encode(), timeout_ms: 5000 };
+        let request = proto::ForwardRequest { command: entry.encode(), timeout_ms: 5000, supported_level: 0 };
         let Ok(Ok(reply)) = timeout(attempt_timeout, call(channel, request)).await else {
             self.channels.remove(&address);
             return Attempt::Unknown;
@@ -176,7 +176,7 @@ fn command_of(register: &str, change: Change) -> Command {
 fn convert_answer(answer: &command::CommandResponse) -> Option<Answer> {
     match &answer.reply {
         Reply::Done => Some(Answer::Done { index: answer.index }),
-        Reply::Refused(_) => Some(Answer::Refused { index: Some(answer.index) }),
+        reply if reply.refusal().is_some() => Some(Answer::Refused { index: Some(answer.index) }),
         _ => None,
     }
 }

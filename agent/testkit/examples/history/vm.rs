@@ -3,6 +3,8 @@
 use blixard_core::manifest::VmSpec;
 use blixard_core::types::Hypervisor;
 use blixard_history::{Change, Presence};
+use blixard_proto::api::ERROR_CODE;
+use tonic::Status;
 
 /// Returns a VM whose disk size is the written value. It fits on no host, so it never runs.
 pub fn spec(register: &str, content: u64) -> VmSpec {
@@ -17,11 +19,17 @@ pub fn spec(register: &str, content: u64) -> VmSpec {
 /// Smallest value written. Larger than the disk of any host.
 pub const MIN_CONTENT: u64 = 1 << 40;
 
-/// Returns the text with which the state rejects this change because of the register's value.
-pub fn refusal(change: Change) -> &'static str {
-    match change {
-        Change::Put { must: Some(Presence::Absent), .. } => "there is a VM",
-        _ => "there is no VM",
+/// Returns whether the state rejected this change because of the register's value.
+///
+/// Below feature level 7 a refusal has no code, but its text is frozen.
+pub fn is_refused_by_value(change: Change, status: &Status) -> bool {
+    let (code, legacy_text) = match change {
+        Change::Put { must: Some(Presence::Absent), .. } => ("vm-exists", "there is a VM"),
+        _ => ("vm-not-found", "there is no VM"),
+    };
+    match status.metadata().get(ERROR_CODE) {
+        Some(found) => found == code,
+        None => status.message().contains(legacy_text),
     }
 }
 

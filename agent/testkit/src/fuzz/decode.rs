@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::command::{Command, Entry, Reply};
+use blixard_core::command::{Command, Entry};
 use blixard_core::manifest::Manifest;
 use blixard_core::state::{RowChange, State, Table};
 use blixard_core::types::{Failover, Generation, Level, NodeId};
@@ -68,7 +68,7 @@ fn apply_and_check_rejection(state: &mut State, index: u64, entry: &Entry) -> Ve
     let before = state.clone();
     let outcome = state.apply(index, TERM, entry);
     // A rejection of a client request is stored for retries.
-    if entry.request.is_none() && matches!(outcome.answer.reply, Reply::Refused(_)) {
+    if entry.request.is_none() && outcome.answer.reply.refusal().is_some() {
         assert!(*state == before && outcome.changes.is_empty(), "{entry:?}");
     }
     outcome.changes

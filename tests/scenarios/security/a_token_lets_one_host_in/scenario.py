@@ -53,7 +53,7 @@ with subtest("two hosts with one token: one joins, and the other is told which")
     both = wait_for("one of them to be a member", members, lambda seen: len(seen) == 2)
     [joined] = [host for host in [beta, gamma] if host.name in both]
     [other] = [host for host in [beta, gamma] if host is not joined]
-    wait_until_told(other, f"was used already, by {joined.name}", "each is good for once")
+    wait_until_told(other, f"was already used by host {joined.name}", "tokens are single-use")
 
 with subtest("with a token of its own the other joins, too, and a token is asked for no more"):
     give(other, token(joined, "1h"))

@@ -5,10 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use blixard_core::command::{CommandResponse, Reply};
 use blixard_core::driver::wire;
+use blixard_core::format;
+use blixard_core::refusal::Refusal;
 use blixard_core::types::NodeId;
 use blixard_proto::peer::peer_client::PeerClient;
-use blixard_proto::peer::{BeatRequest, FollowRequest, ForwardRequest, RaftFrame, follow_reply};
+use blixard_proto::peer::{BeatRequest, FollowRequest, ForwardRequest, RaftFrame, follow_reply, forward_reply};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use tokio_stream::StreamExt as _;
@@ -81,14 +84,16 @@ async fn without_a_certificate_there_are_no_messages_and_no_commands() {
     let mut client = PeerClient::new(channel(cluster.nodes[0].address(), unverified_client()).await.unwrap());
     let status = stream(&mut client, frame(&cluster, 1, &[heartbeat(1, 0, 1)])).await;
     assert_eq!(status.code(), Code::Unauthenticated, "{status}");
-    let status = client.forward(ForwardRequest { command: vec![1], timeout_ms: 1000 }).await.unwrap_err();
+    let status =
+        client.forward(ForwardRequest { command: vec![1], timeout_ms: 1000, supported_level: 0 }).await.unwrap_err();
     assert_eq!(status.code(), Code::Unauthenticated, "{status}");
     assert!(cluster.nodes[0].steps.try_recv().is_err());
     assert_eq!(cluster.nodes[0].recorder.forwards.load(Ordering::Relaxed), 0);
 
     let uninitialised = Node::uninitialised(2, secret(1)).await;
     let mut client = PeerClient::new(channel(uninitialised.address(), unverified_client()).await.unwrap());
-    let status = client.forward(ForwardRequest { command: vec![1], timeout_ms: 1000 }).await.unwrap_err();
+    let status =
+        client.forward(ForwardRequest { command: vec![1], timeout_ms: 1000, supported_level: 0 }).await.unwrap_err();
     assert_eq!(status.code(), Code::Unauthenticated, "{status}");
 }
 
@@ -144,7 +149,8 @@ async fn a_node_missing_from_the_directory_is_refused() {
     let mut client = PeerClient::new(cluster.call(1, 0).await);
     let status = stream(&mut client, frame(&cluster, 1, &[heartbeat(1, 0, 1)])).await;
     assert_eq!(status.code(), Code::PermissionDenied, "{status}");
-    let status = client.forward(ForwardRequest { command: vec![1], timeout_ms: 1000 }).await.unwrap_err();
+    let status =
+        client.forward(ForwardRequest { command: vec![1], timeout_ms: 1000, supported_level: 0 }).await.unwrap_err();
     assert_eq!(status.code(), Code::PermissionDenied, "{status}");
     assert!(status.message().contains("node 2 is not in the directory"), "{status}");
 }
@@ -275,7 +281,8 @@ async fn a_removed_node_is_notified_and_its_calls_are_refused() {
     let recorder = &cluster.nodes[1].recorder;
     wait_for("its link to hear it", || {}, || recorder.removals.load(Ordering::Relaxed) > 0).await;
     let mut client = PeerClient::new(cluster.call(1, 0).await);
-    let refused = client.forward(ForwardRequest { command: vec![1], timeout_ms: 1000 }).await.unwrap_err();
+    let refused =
+        client.forward(ForwardRequest { command: vec![1], timeout_ms: 1000, supported_level: 0 }).await.unwrap_err();
     assert!(refused.message().contains("node 2 was removed from this cluster"), "{refused}");
     // Refused even though an assignment is available.
     *cluster.nodes[0].recorder.assignments.lock().unwrap() = Some(vec![vec![1]]);
@@ -422,6 +429,21 @@ async fn a_member_that_moves_is_reached_at_its_new_address() {
 }
 
 #[tokio::test]
+async fn a_sender_below_level_7_gets_a_refusal_as_text() {
+    let cluster = Cluster::start(2).await;
+    let encode = |reply| format::encode_row(&CommandResponse { index: 9, reply });
+    let typed = encode(Reply::Refusal(Box::new(Refusal::TaskWithoutCommand)));
+    let text = encode(Reply::Refused("the task has no command".to_owned()));
+    // The recorder returns the command as its outcome. Released agents send no level.
+    let mut client = PeerClient::new(cluster.call(0, 1).await);
+    for (supported_level, expected) in [(0, &text), (6, &text), (7, &typed)] {
+        let request = ForwardRequest { command: typed.clone(), timeout_ms: 5000, supported_level };
+        let result = client.forward(request).await.unwrap().into_inner().result;
+        assert_eq!(result, Some(forward_reply::Result::Outcome(expected.clone())), "level {supported_level}");
+    }
+}
+
+#[tokio::test]
 async fn shutdown_cancels_every_task_even_with_a_command_in_flight() {
     let cluster = Cluster::start(2).await;
     let before = cluster.nodes[1].transport.shared.tasks.0.receiver_count();
@@ -429,7 +451,7 @@ async fn shutdown_cancels_every_task_even_with_a_command_in_flight() {
     *cluster.nodes[1].recorder.forward_behaviour.lock().unwrap() = ForwardBehaviour::Never;
     let mut client = PeerClient::new(cluster.call(0, 1).await);
     let call = tokio::spawn(async move {
-        client.forward(ForwardRequest { command: vec![1], timeout_ms: 100_000 }).await.map(drop)
+        client.forward(ForwardRequest { command: vec![1], timeout_ms: 100_000, supported_level: 0 }).await.map(drop)
     });
     let recorder = cluster.nodes[1].recorder.clone();
     wait_for("the command", || (), || recorder.forwards.load(Ordering::Relaxed) == 1).await;

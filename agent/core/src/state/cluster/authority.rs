@@ -19,8 +19,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::command::Reply;
+use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{Cluster, Refusal, State, refuse};
+use crate::state::{Cluster, State};
 use crate::types::{Hash, NodeId, RotationStep, SecretId};
 
 /// A CA rotation in progress.
@@ -82,13 +83,13 @@ impl State {
     ) -> Result<Reply, Refusal> {
         let cluster = self.cluster.as_mut().expect("nothing else is carried out before there is one");
         if cluster.rotation.is_some() {
-            return refuse("the cluster's authority is being rotated: `blixard status` says for whom that waits");
+            return Err(Refusal::RotationInProgress);
         }
         if cluster.ca_certificate == certificate {
-            return refuse("this is the cluster's authority already");
+            return Err(Refusal::CaUnchanged);
         }
         if SecretId::of_sealed(sealed_key) != cluster.secret() {
-            return refuse("the cluster secret was rotated meanwhile: try again");
+            return Err(Refusal::SecretChanged);
         }
         let (certificate, sealed_key) = (certificate.to_vec(), sealed_key.to_vec());
         cluster.rotation = Some(CaRotation { began: index, other: OtherCa::Incoming { certificate, sealed_key } });
@@ -207,9 +208,9 @@ mod tests {
     #[test]
     fn a_concurrent_rotation_or_one_to_the_current_ca_is_refused() {
         let mut fixture = Fixture::of_nodes(1);
-        assert!(matches!(rotate(&mut fixture, OLD), Reply::Refused(why) if why.contains("already")));
+        assert!(rotate(&mut fixture, OLD).refusal().is_some_and(|why| why.to_string().contains("already")));
         rotate(&mut fixture, NEW);
-        let Reply::Refused(why) = rotate(&mut fixture, b"newer") else { panic!("two at once") };
+        let why = rotate(&mut fixture, b"newer").refusal().expect("two at once").to_string();
         assert!(why.contains("being rotated") && why.contains("blixard status"), "{why}");
     }
 
@@ -241,7 +242,7 @@ mod tests {
         fixture.propose(Command::RemoveNode { node: NodeId(3), dead: true, abandon_volumes: false });
         assert_eq!((cluster(&fixture).authorities(), waits_for(&fixture)), (vec![NEW, OLD], vec![1, 2]));
         let late = fixture.propose(Command::ReportRotation { node: NodeId(3), step });
-        assert!(matches!(late, Reply::Refused(why) if why.contains("not a member")));
+        assert!(late.refusal().is_some_and(|why| why.to_string().contains("not a member")));
         fixture.propose(Command::Admit(new_node(4)));
         assert_eq!(waits_for(&fixture), [1, 2, 4]);
     }

@@ -13,8 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::REPLACE_NODE_HINT;
 use crate::command::Reply;
+use crate::refusal::Refusal;
+use crate::state::State;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{Refusal, State, refuse};
 use crate::types::{Hash, NodeId};
 
 /// One round of comparing the servers' state hashes.
@@ -97,7 +98,7 @@ impl State {
             return Err(not_a_member(node));
         }
         let Some(check) = self.consistency_check.as_mut().filter(|check| check.at == at) else {
-            return refuse(format!("the states after entry {at} are no longer compared"));
+            return Err(Refusal::StaleStateHash { index: at });
         };
         check.hashes.insert(node, hash);
         let differences = check.hashes.keys().filter_map(|node| Some((*node, check.difference(*node)?)));
@@ -170,6 +171,6 @@ mod tests {
         let at = fixture.index;
         fixture.decide(Command::CheckState);
         let late = Command::StateHash { node: NodeId(1), at, hash: Hash::of(b"") };
-        assert!(matches!(fixture.propose(late), Reply::Refused(_)));
+        assert!(fixture.propose(late).refusal().is_some());
     }
 }

@@ -5,7 +5,8 @@
 //! have voted, so it gets new ids. `apply` refuses any other credential for the name before it checks membership.
 
 use crate::command::{NewNode, Reply};
-use crate::state::{Refusal, State, refuse};
+use crate::refusal::Refusal;
+use crate::state::State;
 use crate::types::{ClusterEpoch, NodeName, PublicKey, Timestamp};
 
 impl State {
@@ -16,7 +17,7 @@ impl State {
         previous_epoch: Option<ClusterEpoch>,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        self.check_key(&host.name, key).map_err(Refusal)?;
+        self.check_key(&host.name, key)?;
         match previous_epoch {
             Some(previous_epoch) => self.rejoin(host, previous_epoch, |bound| bound),
             None => self.admit(host, at),
@@ -27,26 +28,18 @@ impl State {
     ///
     /// # Errors
     /// Returns the reason why the host cannot join.
-    pub fn check_key(&self, name: &NodeName, key: &PublicKey) -> Result<(), String> {
+    pub fn check_key(&self, name: &NodeName, key: &PublicKey) -> Result<(), Refusal> {
         match self.declared_nodes().get(name) {
             Some(declared) if declared.public_key == *key => Ok(()),
-            Some(_) => Err(format!(
-                "the manifest declares another key for {name} than {key}, which this host has: correct node.key_file on it, \
-                 or nodes.{name}.publicKey in the manifest"
-            )),
-            None => Err(format!(
-                "the manifest declares no key for {name}: set nodes.{name}.publicKey to {key} in it, and apply it"
-            )),
+            Some(_) => Err(Refusal::KeyMismatch { node: name.clone(), key: *key }),
+            None => Err(Refusal::KeyNotDeclared { node: name.clone(), key: *key }),
         }
     }
 
     /// Refuses a host that joins with another credential although it has a declared key.
     pub(in crate::state) fn check_undeclared(&self, name: &NodeName) -> Result<(), Refusal> {
         match self.declared_nodes().get(name) {
-            Some(_) => refuse(format!(
-                "the manifest declares a key for {name}, which is let in by that alone: set node.key_file on it, and no other \
-                 credential, or remove nodes.{name} from the manifest"
-            )),
+            Some(_) => Err(Refusal::DeclaredKeyRequired { node: name.clone() }),
             None => Ok(()),
         }
     }
@@ -86,8 +79,8 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_refused(reply: Reply, about: &[&str]) {
-        let Reply::Refused(why) = reply else { panic!("it was done: {reply:?}") };
+    fn assert_refused(reply: &Reply, about: &[&str]) {
+        let why = reply.refusal().unwrap_or_else(|| panic!("it was done: {reply:?}")).to_string();
         assert!(about.iter().all(|part| why.contains(part)), "{why}");
     }
 
@@ -104,15 +97,15 @@ mod tests {
     fn a_host_with_a_key_that_is_not_declared_for_its_name_is_refused() {
         let mut fixture = Fixture::of_nodes(1);
         assert_refused(
-            fixture.propose(by_key(KEY, new_node(2))),
+            &fixture.propose(by_key(KEY, new_node(2))),
             &["no key for node2", &format!("publicKey to {KEY}")],
         );
         declare(&mut fixture, &[(2, KEY), (3, OTHER)]);
         assert_refused(
-            fixture.propose(by_key(OTHER, new_node(2))),
-            &["another key for node2", &OTHER.to_string(), "node.key_file"],
+            &fixture.propose(by_key(OTHER, new_node(2))),
+            &["a different key for node2", &OTHER.to_string(), "node.key_file"],
         );
-        assert_refused(fixture.propose(by_key(KEY, new_node(4))), &["no key for node4"]);
+        assert_refused(&fixture.propose(by_key(KEY, new_node(4))), &["no key for node4"]);
         assert_eq!(fixture.state.nodes().len(), 1);
     }
 
@@ -128,17 +121,20 @@ mod tests {
         assert_eq!(fixture.propose(redeem(new_node(3), None)), admitted(3));
         declare(&mut fixture, &[(2, KEY), (3, OTHER), (4, PublicKey::from_bytes([3; 32]))]);
         for node in [2, 4] {
-            assert_refused(fixture.propose(Command::Admit(new_node(node))), &[&format!("node{node}"), "by that alone"]);
+            assert_refused(
+                &fixture.propose(Command::Admit(new_node(node))),
+                &[&format!("node{node}"), "can join only with that key"],
+            );
         }
-        assert_refused(fixture.propose(redeem(new_node(3), None)), &["node3", "by that alone"]);
+        assert_refused(&fixture.propose(redeem(new_node(3), None)), &["node3", "can join only with that key"]);
         assert_eq!(fixture.propose(by_key(KEY, new_node(2))), admitted(2), "by its key it is the member that it was");
         let first = ClusterEpoch::FIRST;
         fixture.begin_epoch(InitialNode::Survivor(NodeId(1))).unwrap();
         assert_refused(
-            fixture.propose(Command::Rejoin { host: new_node(2), was_in: first }),
-            &["node2", "by that alone"],
+            &fixture.propose(Command::Rejoin { host: new_node(2), was_in: first }),
+            &["node2", "can join only with that key"],
         );
-        assert_refused(fixture.propose(redeem(new_node(3), Some(first))), &["node3", "by that alone"]);
+        assert_refused(&fixture.propose(redeem(new_node(3), Some(first))), &["node3", "can join only with that key"]);
     }
 
     #[test]
@@ -149,7 +145,7 @@ mod tests {
         declare(&mut fixture, &[(2, KEY)]);
         let expires = fixture.state.tokens()[&token].expires;
         let redeem = |node| Command::RedeemToken { token, secret, expires, host: new_node(node), was_in: None };
-        assert_refused(fixture.propose(redeem(2)), &["node2", "by that alone"]);
+        assert_refused(&fixture.propose(redeem(2)), &["node2", "can join only with that key"]);
         assert!(matches!(fixture.propose(redeem(3)), Reply::Admitted { node: NodeId(2), .. }));
     }
 
@@ -158,7 +154,10 @@ mod tests {
         let mut fixture = Fixture::of_nodes(1);
         declare(&mut fixture, &[(2, KEY)]);
         fixture.propose(by_key(KEY, new_node(2)));
-        assert_refused(fixture.propose(by_key(KEY, reinstalled(2))), &["node2 is taken", "blixard node replace node2"]);
+        assert_refused(
+            &fixture.propose(by_key(KEY, reinstalled(2))),
+            &["node2 is taken", "blixard node replace node2"],
+        );
         fixture.decide(Command::SetNodeAlive { node: NodeId(2), alive: false });
         fixture.propose(Command::RemoveNode { node: NodeId(2), dead: true, abandon_volumes: false });
         let reply = fixture.propose(by_key(KEY, reinstalled(2)));
@@ -172,10 +171,10 @@ mod tests {
         fixture.propose(by_key(KEY, new_node(2)));
         declare(&mut fixture, &[(2, OTHER), (3, KEY)]);
         assert!(fixture.state.nodes().contains_key(&NodeId(2)));
-        assert_refused(fixture.propose(by_key(KEY, new_node(2))), &["another key for node2"]);
+        assert_refused(&fixture.propose(by_key(KEY, new_node(2))), &["a different key for node2"]);
         assert_eq!(fixture.propose(by_key(KEY, new_node(3))), admitted(3));
         fixture.propose(Command::RollBackManifest { from: "test".to_owned() });
-        assert_refused(fixture.propose(by_key(OTHER, new_node(2))), &["another key for node2"]);
+        assert_refused(&fixture.propose(by_key(OTHER, new_node(2))), &["a different key for node2"]);
         let head = fixture.state.current_manifest().unwrap();
         assert_eq!(head.diff, ["remove the key of node3", "change the key of node2"]);
     }
@@ -187,8 +186,8 @@ mod tests {
         fixture.propose(by_key(KEY, new_node(2)));
         fixture.begin_epoch(InitialNode::Survivor(NodeId(1))).unwrap();
         let rejoin = |key, host| Command::AdmitDeclared { key, host, was_in: Some(ClusterEpoch::FIRST) };
-        assert_refused(fixture.propose(rejoin(OTHER, new_node(2))), &["another key for node2"]);
-        assert_refused(fixture.propose(rejoin(KEY, reinstalled(2))), &["node2", "is no member"]);
+        assert_refused(&fixture.propose(rejoin(OTHER, new_node(2))), &["a different key for node2"]);
+        assert_refused(&fixture.propose(rejoin(KEY, reinstalled(2))), &["node2", "is no longer a member"]);
         let reply = fixture.propose(rejoin(KEY, new_node(2)));
         assert!(matches!(reply, Reply::Admitted { node: NodeId(2), raft } if raft > Some(RaftId(2))), "{reply:?}");
     }

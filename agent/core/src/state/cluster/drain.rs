@@ -1,8 +1,9 @@
 //! Cordoning, draining and rebooting nodes, and moving or restarting instances on request.
 
 use crate::command::Reply;
+use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{EpochPhase, NodeEvent, Refusal, State, StopReason, refuse};
+use crate::state::{EpochPhase, NodeEvent, State, StopReason};
 use crate::types::{Availability, Failover, Hash, InstanceId, NodeId, Timestamp};
 
 impl State {
@@ -24,7 +25,7 @@ impl State {
     ) -> Result<Reply, Refusal> {
         let member = self.nodes.get_mut(&node).ok_or_else(|| not_a_member(node))?;
         if member.leaving {
-            return refuse(format!("{} is being removed: it is emptied for good", member.name));
+            return Err(Refusal::AvailabilityOfLeavingNode { node: member.name.clone() });
         }
         // A reboot must not uncordon a node that an operator cordoned or drained.
         let availability = match (availability, member.availability) {
@@ -74,23 +75,22 @@ impl State {
         abandon_volumes: bool,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let Some(spec) = self.desired_spec(id) else { return refuse(format!("{id} is not to run")) };
+        let Some(spec) = self.desired_spec(id) else {
+            return Err(Refusal::InstanceNotDesired { instance: id.clone() });
+        };
         self.check_none_absent()?;
         let instance = self.instances.get(id).expect("what is declared has an instance");
         let Some(placement) = &instance.placement else {
-            return refuse(format!("{id} is nowhere, so it can't be moved: `blixard explain {}` says why", id.vm));
+            return Err(Refusal::MoveNotPlaced { instance: id.clone() });
         };
         let from = placement.node;
         // Abandoning the volumes recreates the instance, which is useful even on the same node.
         let recreates = abandon_volumes && self.tracks_volumes() && self.volumes_on(id).is_some();
         if from == to && !recreates {
-            return refuse(format!("{id} is on {} already", self.name_of(to)));
+            return Err(Refusal::MoveToSameNode { instance: id.clone(), node: self.node_ref(to) });
         }
         if self.volumes_on(id).is_some() && !abandon_volumes {
-            return refuse(format!(
-                "the volumes of {id} are on {}, and don't move with it: to give them up, say so with --abandon-volumes",
-                self.name_of(from)
-            ));
+            return Err(Refusal::MoveLosesVolumes { instance: id.clone(), node: self.node_ref(from) });
         }
         self.check_schedulable(to)?;
         if from != to {
@@ -98,9 +98,7 @@ impl State {
         }
         if self.failover(&spec) == Failover::Automatic && self.nodes[&to].lease.arming().is_none() {
             let name = &self.nodes[&to].name;
-            return refuse(format!(
-                "node {name} has no lease now, and {id} needs one: `blixard status` says when it has"
-            ));
+            return Err(Refusal::MoveWithoutLease { instance: id.clone(), node: name.clone() });
         }
         if abandon_volumes || !self.tracks_volumes() {
             self.abandon_instance_volumes(id);
@@ -117,11 +115,11 @@ impl State {
     pub(in crate::state) fn restart(&mut self, id: &InstanceId, at: Timestamp) -> Result<Reply, Refusal> {
         self.check_none_absent()?;
         if self.desired_spec(id).is_none() {
-            return refuse(format!("{id} is not to run: see `blixard vm ls`"));
+            return Err(Refusal::RestartNotDesired { instance: id.clone() });
         }
         let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
         let Some(node) = placement.filter(|placement| !placement.stopping).map(|placement| placement.node) else {
-            return refuse(format!("{id} doesn't run, so it can't be restarted: `blixard explain {id}` says why"));
+            return Err(Refusal::RestartNotRunning { instance: id.clone() });
         };
         // The instance could not start again on an unschedulable node.
         self.check_schedulable(node)?;
@@ -135,10 +133,9 @@ impl State {
     /// Refuses a node that is cordoned, draining or rebooting.
     pub(in crate::state) fn check_schedulable(&self, node: NodeId) -> Result<(), Refusal> {
         match self.nodes.get(&node).ok_or_else(|| not_a_member(node))? {
-            node if node.availability != Availability::Active => refuse(format!(
-                "node {} is {}: `blixard node uncordon {}` opens it",
-                node.name, node.availability, node.name
-            )),
+            node if node.availability != Availability::Active => {
+                Err(Refusal::NodeUnschedulable { node: node.name.clone(), availability: node.availability })
+            }
             _ => Ok(()),
         }
     }
@@ -378,7 +375,7 @@ mod tests {
         fixture.run();
         let home = fixture.node_of("web-0").unwrap();
         fixture.begin_epoch(InitialNode::Survivor(NodeId(home))).unwrap();
-        assert_refused(&move_to(&mut fixture, "web-0", 2, false), &["what node 2 runs is not known"]);
+        assert_refused(&move_to(&mut fixture, "web-0", 2, false), &["the VMs on host node2 are unknown"]);
         assert_eq!(set(&mut fixture, home, Availability::Draining), Reply::Done);
         fixture.settle();
         assert_eq!(stopping(&fixture), [""; 0]);
@@ -400,10 +397,10 @@ mod tests {
     fn an_invalid_move_is_refused_and_changes_nothing() {
         let mut fixture = running(&[("db", VmSpec { disk_mib: 10, ..vm("db", 1) }), ("web", vm("web", 1))]);
         assert_eq!(["db-0", "web-0"].map(|id| fixture.node_of(id)), [1, 2].map(Some));
-        assert_refused(&move_to(&mut fixture, "db-0", 1, false), &["db-0 is on node1 already"]);
+        assert_refused(&move_to(&mut fixture, "db-0", 1, false), &["db-0 is already on host node1"]);
         assert_refused(&move_to(&mut fixture, "db-0", 2, false), &["volumes of db-0", "--abandon-volumes"]);
         assert_refused(&move_to(&mut fixture, "web-0", 9, false), &["not a member"]);
-        assert_refused(&move_to(&mut fixture, "web-9", 1, false), &["web-9 is not to run"]);
+        assert_refused(&move_to(&mut fixture, "web-9", 1, false), &["web-9 is stopped or not declared"]);
         set(&mut fixture, 1, Availability::Cordoned);
         assert_refused(
             &move_to(&mut fixture, "web-0", 1, false),

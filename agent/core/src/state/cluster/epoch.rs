@@ -20,11 +20,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::REPLACE_NODE_HINT;
 use crate::command::{NewNode, Reply};
+use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
 use crate::state::rows::Dirty;
-use crate::state::{ClusterEvent, EpochPhase, FailoverState, NodeEvent, NodeLiveness, Refusal, State, refuse};
+use crate::state::{ClusterEvent, EpochPhase, FailoverState, NodeEvent, NodeLiveness, State};
 use crate::types::{Address, ClusterEpoch, Generation, NodeId, NodeName, NodeRole, RaftId, Timestamp};
 
 /// How an epoch other than the first began.
@@ -68,7 +68,7 @@ pub enum BeginEpochError {
     )]
     NameTaken { name: NodeName, address: Address },
     #[error("{0}")]
-    Refused(String),
+    Refused(Refusal),
 }
 
 impl State {
@@ -109,7 +109,7 @@ impl State {
                 match self.admit(host, at) {
                     Ok(Reply::Admitted { node, .. }) => node,
                     Ok(reply) => unreachable!("a newcomer is admitted or refused: {reply:?}"),
-                    Err(Refusal(why)) => return Err(BeginEpochError::Refused(why)),
+                    Err(refusal) => return Err(BeginEpochError::Refused(refusal)),
                 }
             }
         };
@@ -172,18 +172,14 @@ impl State {
         let cluster = self.cluster.as_ref().expect("nothing else is carried out before there is one");
         let name = &host.name;
         let Some((node, _)) = self.node_named(name).filter(|(_, known)| known.key == host.key) else {
-            return refuse(format!(
-                "{name}, with the key of this host, is no member of the cluster any more: {REPLACE_NODE_HINT}"
-            ));
+            return Err(Refusal::RejoinNotMember { node: name.clone() });
         };
         // The host may already have voted in this epoch, and has lost the record of its vote.
         if previous_epoch == cluster.epoch {
-            return refuse(format!(
-                "{name} gave up what it had of this very epoch of the cluster, {previous_epoch}: {REPLACE_NODE_HINT}"
-            ));
+            return Err(Refusal::RejoinSameEpoch { node: name.clone(), epoch: previous_epoch });
         }
         let Some(absence) = cluster.absent.get(&node).copied() else {
-            return refuse(format!("{name} has rejoined the cluster already: {REPLACE_NODE_HINT}"));
+            return Err(Refusal::AlreadyRejoined { node: name.clone() });
         };
         let member = self.node_mut(node)?;
         member.address.clone_from(&host.address);
@@ -204,7 +200,7 @@ impl State {
             return Err(not_a_member(node));
         }
         if self.absent().get(&node) == Some(&Absence::Away) {
-            return refuse(format!("node {node} has not rejoined the cluster"));
+            return Err(Refusal::NotRejoined { node: self.node_ref(node) });
         }
         self.set_absence(node, None);
         Ok(Reply::Done)
@@ -222,7 +218,7 @@ impl State {
     /// Refuses to start anything while an absent member may be running it.
     pub(in crate::state) fn check_none_absent(&self) -> Result<(), Refusal> {
         match self.absent().keys().next() {
-            Some(node) => refuse(format!("what node {node} runs is not known since the cluster began anew")),
+            Some(node) => Err(Refusal::NodeAbsent { node: self.node_ref(*node) }),
             None => Ok(()),
         }
     }
@@ -303,8 +299,8 @@ mod tests {
     fn nothing_starts_while_an_absent_member_may_run_it() {
         let mut fixture = recovered();
         let place = Command::Place { instance: id("web-2"), node: HERE, generation: Generation(1) };
-        assert_refused(&fixture.decide(place), &["what node 2 runs is not known"]);
-        assert_refused(&fixture.decide(Command::PlaceTask { task: TaskId(1), node: HERE }), &["what node 2 runs"]);
+        assert_refused(&fixture.decide(place), &["the VMs on host node2 are unknown"]);
+        assert_refused(&fixture.decide(Command::PlaceTask { task: TaskId(1), node: HERE }), &["the VMs on host node2"]);
         assert_eq!((schedule(&fixture.state, fixture.later()), starts(&fixture)), (vec![], 0));
         assert_eq!(fixture.propose(remove_dead(2)), Reply::Done);
         assert_eq!((schedule(&fixture.state, fixture.later()), starts(&fixture)), (vec![], 0), "the third may run it");
@@ -354,7 +350,7 @@ mod tests {
         assert_eq!(fixture.state.absent().keys().collect::<Vec<_>>(), [&NodeId(3)]);
         assert_eq!(fixture.node_of("web-1"), Some(2), "what is placed on it stays there");
         assert_eq!(fixture.propose(Command::ReturnNode { node: NodeId(2) }), Reply::Done, "it is said again");
-        assert_refused(&fixture.propose(rejoin(2, FIRST)), &["node2 has rejoined the cluster already"]);
+        assert_refused(&fixture.propose(rejoin(2, FIRST)), &["node2 has already rejoined the cluster"]);
     }
 
     #[test]
@@ -371,7 +367,7 @@ mod tests {
     #[test]
     fn rejoin_is_refused_for_the_current_epoch_another_key_or_a_non_member() {
         let mut fixture = recovered();
-        assert_refused(&fixture.propose(rejoin(2, FIRST.next(TAG))), &["this very epoch"]);
+        assert_refused(&fixture.propose(rejoin(2, FIRST.next(TAG))), &["the current cluster epoch"]);
         let elsewhere = fixture.clone().propose(rejoin(2, FIRST.next(TAG + 1)));
         assert_eq!(
             elsewhere,
@@ -379,9 +375,9 @@ mod tests {
             "it began anew on another host"
         );
         let host = NewNode { key: Hash::of(b"another key"), ..new_node(2) };
-        assert_refused(&fixture.propose(Command::Rejoin { host, was_in: FIRST }), &["is no member"]);
+        assert_refused(&fixture.propose(Command::Rejoin { host, was_in: FIRST }), &["is no longer a member"]);
         fixture.propose(remove_dead(2));
-        assert_refused(&fixture.propose(rejoin(2, FIRST)), &["is no member"]);
+        assert_refused(&fixture.propose(rejoin(2, FIRST)), &["is no longer a member"]);
     }
 
     #[test]
@@ -420,6 +416,6 @@ mod tests {
         assert_eq!(nobody, Err(BeginEpochError::NotAMember { node: NodeId(2) }));
         let host = NewNode { understands: crate::types::Level(0), ..new_node(3) };
         let old = fixture.begin_epoch(InitialNode::Newcomer { host: &host, replaces: false });
-        assert!(matches!(old, Err(BeginEpochError::Refused(why)) if why.contains("too old")));
+        assert!(matches!(old, Err(BeginEpochError::Refused(Refusal::AgentTooOld { .. }))));
     }
 }

@@ -28,8 +28,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{InstancePhase, Reply};
 use crate::manifest::VmSpec;
+use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{ClusterEvent, FinalExit, InstanceEvent, LostReason, NodeEvent, Placement, Refusal, State, refuse};
+use crate::state::{ClusterEvent, FinalExit, InstanceEvent, LostReason, NodeEvent, Placement, State};
 use crate::types::{Failover, Hash, InstanceId, LeaseTerms, NodeEpoch, NodeId, Nonce, Timestamp};
 
 #[cfg(test)]
@@ -160,7 +161,7 @@ impl State {
             return Ok(Reply::Done);
         }
         if expected != epoch {
-            return refuse(format!("{} is at epoch {epoch}, so arming it after {expected} is stale", member.name));
+            return Err(Refusal::StaleArm { node: member.name.clone(), epoch, expected });
         }
         member.lease = Lease { epoch: epoch.next(), phase: EpochPhase::Armed(Arming { nonce, machine, terms }) };
         self.dirty.leases.insert(node);
@@ -172,11 +173,11 @@ impl State {
     /// Ends a node's epoch. The leader has waited until the fence must have stopped all automatic instances.
     pub(in crate::state) fn fence(&mut self, node: NodeId, epoch: NodeEpoch) -> Result<Reply, Refusal> {
         if let FailoverState::Frozen { .. } = self.failover_state() {
-            return refuse("takeover is frozen: `blixard cluster resume` lets it go on");
+            return Err(Refusal::FailoverFrozen);
         }
         let member = self.nodes.get_mut(&node).ok_or_else(|| not_a_member(node))?;
         if member.lease.epoch != epoch || member.lease.live_arming().is_none() {
-            return refuse(format!("{} is not armed at epoch {epoch} any more", member.name));
+            return Err(Refusal::StaleFence { node: member.name.clone(), epoch });
         }
         member.lease.phase = EpochPhase::Fenced;
         self.dirty.leases.insert(node);
@@ -194,14 +195,10 @@ impl State {
     ) -> Result<Reply, Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
         if self.is_alive(node) {
-            return refuse(self.not_dead_message(node));
+            return Err(Refusal::NodeNotDead { node: self.node_ref(node) });
         }
         if self.absent().contains_key(&node) {
-            return refuse(format!(
-                "what {0} runs is not known since the cluster began anew: if it is gone for good, remove it: \
-                 `blixard node remove {0} --dead`",
-                member.name
-            ));
+            return Err(Refusal::ConfirmAbsentAsDead { node: member.name.clone() });
         }
         let lease = &mut self.nodes.get_mut(&node).expect("it was there just now").lease;
         if lease.phase != EpochPhase::ConfirmedDead {
@@ -215,11 +212,6 @@ impl State {
         self.release_placements(node, LostReason::ConfirmedDead, |_| true);
         self.end_tasks(node, "a person has said that its node is dead", at);
         Ok(Reply::Done)
-    }
-
-    /// Returns the refusal message for declaring a reachable node dead.
-    pub fn not_dead_message(&self, node: NodeId) -> String {
-        format!("{} answers, so it isn't dead: shut it down first", self.name_of(node))
     }
 
     pub fn failover_state(&self) -> FailoverState {
@@ -242,7 +234,7 @@ impl State {
         match self.failover_state() {
             FailoverState::Frozen { .. } => self.set_failover_state(FailoverState::Resumed),
             FailoverState::Resumed => {}
-            FailoverState::Enabled => return refuse("takeover is not frozen: there is nothing to resume"),
+            FailoverState::Enabled => return Err(Refusal::FailoverNotFrozen),
         }
         Ok(Reply::Done)
     }

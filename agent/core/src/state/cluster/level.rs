@@ -2,7 +2,8 @@
 //! [`upgrade`](crate::upgrade).
 
 use crate::command::Reply;
-use crate::state::{ClusterEvent, Refusal, State, refuse};
+use crate::refusal::Refusal;
+use crate::state::{ClusterEvent, State};
 use crate::types::{Level, NodeName};
 
 impl State {
@@ -13,7 +14,7 @@ impl State {
 
     pub(in crate::state) fn raise_level(&mut self, level: Level) -> Result<Reply, Refusal> {
         let Some(cluster) = self.cluster.as_mut().filter(|cluster| cluster.level < level) else {
-            return refuse(format!("the cluster is at level {level} or a newer one already"));
+            return Err(Refusal::LevelAlreadyReached { level });
         };
         cluster.level = level;
         self.dirty.cluster = true;
@@ -24,10 +25,9 @@ impl State {
     /// Refuses a node whose agent is too old to apply entries at the current feature level.
     pub(in crate::state) fn check_level(&self, name: &NodeName, supported_level: Level) -> Result<(), Refusal> {
         match self.level() {
-            Some(level) if supported_level < level => refuse(format!(
-                "the agent of {name} is too old: the cluster is at feature level {level}, and it understands \
-                 {supported_level} at most: upgrade it"
-            )),
+            Some(level) if supported_level < level => {
+                Err(Refusal::AgentTooOld { node: name.clone(), level, supported: supported_level })
+            }
             _ => Ok(()),
         }
     }
@@ -55,7 +55,7 @@ mod tests {
     }
 
     fn is_refused(reply: &Reply, about: &str) -> bool {
-        matches!(reply, Reply::Refused(why) if why.contains(about))
+        reply.refusal().is_some_and(|why| why.to_string().contains(about))
     }
 
     #[test]

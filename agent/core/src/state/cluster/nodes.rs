@@ -1,7 +1,8 @@
 //! Cluster members: admission, registration and reachability.
 
 use crate::command::{NewNode, NodeInfo, Reply};
-use crate::state::{Lease, Node, NodeEvent, NodeLiveness, Refusal, State, refuse};
+use crate::refusal::{NodeRef, Refusal};
+use crate::state::{Lease, Node, NodeEvent, NodeLiveness, State};
 use crate::types::{Address, Availability, Level, NodeId, NodeRole, Timestamp};
 
 /// Maximum number of members, so that joining hosts cannot exhaust memory.
@@ -18,14 +19,10 @@ impl State {
                 }
                 return Ok(reply);
             }
-            return refuse(format!(
-                "the name {} is taken by another host, at {}: give this one another name, or, if it is that host made \
-                 anew, let it take the place of the old one: `blixard node replace {}`",
-                new.name, known.address, new.name
-            ));
+            return Err(Refusal::NodeNameTaken { node: new.name.clone(), address: known.address.clone() });
         }
         if self.nodes.len() >= MAX_NODES {
-            return refuse(format!("the cluster has {MAX_NODES} nodes, which is the most"));
+            return Err(Refusal::TooManyNodes { max: MAX_NODES });
         }
         let raft = self.needs_server(new.role).then(|| self.allocate_raft_id());
         self.counters.node.0 += 1;
@@ -104,6 +101,11 @@ impl State {
         self.nodes.get(&node).map_or_else(|| format!("node {node}"), |member| member.name.to_string())
     }
 
+    /// Returns `node` as a refusal refers to it.
+    pub fn node_ref(&self, node: NodeId) -> NodeRef {
+        NodeRef { id: node, name: self.nodes.get(&node).map(|member| member.name.clone()) }
+    }
+
     /// Formats node names for display: the first three, and a count of the rest.
     pub fn names_of(&self, nodes: &[NodeId]) -> String {
         let named: Vec<_> = nodes.iter().take(3).map(|node| self.name_of(*node)).collect();
@@ -121,7 +123,7 @@ impl State {
 }
 
 pub(in crate::state) fn not_a_member(node: NodeId) -> Refusal {
-    Refusal(format!("node {node} is not a member of this cluster"))
+    Refusal::NotAMember { node }
 }
 
 #[cfg(test)]
@@ -137,7 +139,7 @@ mod tests {
         let same = fixture.propose(Command::Admit(new_node(2)));
         assert_eq!(same, Reply::Admitted { node: NodeId(2), raft: Some(RaftId(2)) }, "the same host asks again");
         let other = NewNode { key: Hash::of(b"another key"), ..new_node(2) };
-        let Reply::Refused(why) = fixture.propose(Command::Admit(other)) else { panic!("it was admitted") };
+        let why = fixture.propose(Command::Admit(other)).refusal().expect("it was admitted").to_string();
         assert!(why.contains("node2") && why.contains("taken"), "{why}");
     }
 

@@ -14,8 +14,9 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::command::Reply;
+use crate::refusal::Refusal;
+use crate::state::State;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{Refusal, State, refuse};
 use crate::types::{Availability, NodeId, Timestamp};
 
 /// Maximum length of the reason for a halt.
@@ -66,7 +67,7 @@ impl State {
     /// Stops the rolling reboot. With a reason, the leader has halted it and an operator can resume it. Without one, it
     /// is cancelled.
     pub(in crate::state) fn halt_reboots(&mut self, reason: Option<&str>) -> Result<Reply, Refusal> {
-        let Some(reboots) = self.rolling_reboot.clone() else { return refuse("no host is to reboot") };
+        let Some(reboots) = self.rolling_reboot.clone() else { return Err(Refusal::NoRollingReboot) };
         if let Some(reason) = reason {
             let halted = Some(reason.chars().take(MAX_REASON_CHARS).collect());
             self.set_rolling_reboot(Some(RollingReboot { halted, ..reboots }));
@@ -90,7 +91,7 @@ impl State {
     pub(in crate::state) fn reboot_node(&mut self, node: NodeId, at: Timestamp) -> Result<Reply, Refusal> {
         let is_next = |reboots: &RollingReboot| reboots.current.is_none() && reboots.pending.contains(&node);
         if !self.rolling_reboot.as_ref().is_some_and(is_next) {
-            return refuse(format!("node {node} isn't the next to reboot"));
+            return Err(Refusal::RebootOutOfOrder { node: self.node_ref(node) });
         }
         self.set_availability(node, Availability::Rebooting, false)?;
         let mut reboots = self.rolling_reboot.take().expect("it was there just now");
@@ -201,13 +202,16 @@ mod tests {
         fixture.declare(&[("web", vm("web", 2))]);
         fixture.run();
         let halt = Command::HaltReboots { why: None };
-        assert_refused(&fixture.propose(halt.clone()), &["no host is to reboot"]);
+        assert_refused(&fixture.propose(halt.clone()), &["no rolling reboot is in progress"]);
         fixture.propose(Command::BeginReboots { nodes: BTreeSet::new() });
         assert_eq!(reboot_next(&mut fixture), Some(2));
         assert_eq!(fixture.propose(halt), Reply::Done);
         fixture.run();
         assert_eq!((fixture.state.rolling_reboot(), fixture.node_of("web-1")), (None, Some(2)), "{}", id("web-1"));
-        assert_refused(&fixture.decide(Command::RebootNode { node: NodeId(2) }), &["isn't the next to reboot"]);
+        assert_refused(
+            &fixture.decide(Command::RebootNode { node: NodeId(2) }),
+            &["is not next in the rolling reboot"],
+        );
         assert_refused(
             &fixture.propose(Command::BeginReboots { nodes: BTreeSet::from([NodeId(9)]) }),
             &["not a member"],

@@ -9,12 +9,10 @@
 use std::collections::BTreeSet;
 
 use crate::command::Reply;
+use crate::refusal::{InstanceList, Refusal};
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{InstanceEvent, LostReason, NodeEvent, Refusal, State, refuse};
+use crate::state::{InstanceEvent, LostReason, NodeEvent, State};
 use crate::types::{Exit, InstanceId, NodeId, Timestamp};
-
-/// Maximum number of instances named in a refusal.
-const MAX_LISTED_NAMES: usize = 3;
 
 impl State {
     /// Returns whether `node` is a former member.
@@ -52,37 +50,25 @@ impl State {
         let leaving = self.nodes.iter().find(|(id, other)| other.leaving && **id != node).map(|(_, other)| other);
         // Removing a dead node is immediate, and another removal may be blocked until the dead node is gone.
         if let Some(other) = leaving.filter(|_| !dead) {
-            return refuse(format!("{} is being removed: wait until it is gone, one node goes at a time", other.name));
+            return Err(Refusal::RemovalInProgress { node: other.name.clone() });
         }
         if self.nodes.iter().all(|(id, other)| *id == node || other.leaving) {
-            return refuse(format!("{name} is the only node: a cluster without one would be none"));
+            return Err(Refusal::LastNode { node: name });
         }
         let is_alive = self.is_alive(node);
         if dead && is_alive {
-            return refuse(format!(
-                "{name} answers, so it isn't dead: shut it down first, or leave out --dead, and what it runs is moved"
-            ));
+            return Err(Refusal::RemoveReachableAsDead { node: name });
         }
         if !dead && self.absent().contains_key(&node) {
-            return refuse(format!(
-                "what {name} runs is not known since the cluster began anew: let it rejoin first, or, if it is gone for \
-                 good, and nothing runs on it, say so with --dead"
-            ));
+            return Err(Refusal::RemoveAbsent { node: name });
         }
         if !dead && !is_alive && !self.is_empty(node) {
-            return refuse(format!(
-                "{name} does not answer, and may still run {}: if it is gone for good, and nothing runs on it, say so \
-                 with --dead",
-                format_names(self.placed_on(node).map(InstanceId::to_string), "a task")
-            ));
+            return Err(Refusal::RemoveUnreachable { node: name, instances: InstanceList::new(self.placed_on(node)) });
         }
         let with_volumes: BTreeSet<_> =
             self.instances_with_volumes_on(node).chain(self.retained_volumes_on(node).cloned()).collect();
         if !with_volumes.is_empty() && !abandon_volumes {
-            return refuse(format!(
-                "the volumes of {} are on {name}, and are lost with it: to give them up, say so with --abandon-volumes",
-                format_names(with_volumes.iter().map(InstanceId::to_string), "")
-            ));
+            return Err(Refusal::RemovalLosesVolumes { node: name, instances: InstanceList::new(&with_volumes) });
         }
         for id in &with_volumes {
             self.abandon_instance_volumes(id);
@@ -115,10 +101,10 @@ impl State {
     pub(in crate::state) fn forget_node(&mut self, node: NodeId) -> Result<Reply, Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
         if !member.leaving {
-            return refuse(format!("{} is not being removed", member.name));
+            return Err(Refusal::NodeNotLeaving { node: member.name.clone() });
         }
         if !self.is_empty(node) {
-            return refuse(format!("{} still has something to run", member.name));
+            return Err(Refusal::NodeNotEmpty { node: member.name.clone() });
         }
         self.drop_node(node);
         Ok(Reply::Done)
@@ -157,16 +143,6 @@ impl State {
         self.forget_directories(node);
         self.set_absence(node, None);
         self.advance_rotation();
-    }
-}
-
-/// Formats the first few names and a count of the rest, or returns `fallback` if there are none.
-fn format_names(mut names: impl Iterator<Item = String>, fallback: &str) -> String {
-    let shown: Vec<String> = names.by_ref().take(MAX_LISTED_NAMES).collect();
-    match (shown.is_empty(), names.count()) {
-        (true, _) => fallback.to_owned(),
-        (false, 0) => shown.join(", "),
-        (false, more) => format!("{} and {more} more", shown.join(", ")),
     }
 }
 
@@ -210,7 +186,7 @@ mod tests {
             "it is confirmed to have stopped before it runs elsewhere"
         );
         assert_eq!(fixture.state.removable_nodes().next(), None);
-        assert_refused(&fixture.decide(Command::ForgetNode { node: NodeId(1) }), &["node1", "still has something"]);
+        assert_refused(&fixture.decide(Command::ForgetNode { node: NodeId(1) }), &["node1", "still has VMs or tasks"]);
         fixture.report("web-0", InstancePhase::Stopped);
         fixture.settle();
         assert_eq!(fixture.node_of("web-0"), Some(2));
@@ -236,7 +212,7 @@ mod tests {
         let request = Resources { cpus: 1, memory_mib: 1, disk_mib: 0 };
         fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
         fixture.decide(Command::PlaceTask { task: TaskId(1), node: NodeId(1) });
-        assert_refused(&fixture.propose(remove_dead(1)), &["node1 answers", "--dead"]);
+        assert_refused(&fixture.propose(remove_dead(1)), &["node1 is reachable", "--dead"]);
         mark_unreachable(&mut fixture, 1);
         assert_refused(&fixture.propose(remove(1)), &["node1 does not answer", "web-0", "--dead"]);
         fixture.settle();
@@ -274,7 +250,7 @@ mod tests {
         );
         assert!(fixture.state.is_removed(NodeId(2)) && fixture.state.nodes()[&NodeId(3)].leaving);
         mark_unreachable(&mut fixture, 1);
-        assert_refused(&fixture.propose(remove_dead(1)), &["node1 is the only node"]);
+        assert_refused(&fixture.propose(remove_dead(1)), &["node1 is the only host"]);
     }
 
     #[test]
@@ -287,7 +263,7 @@ mod tests {
         assert_refused(&fixture.propose(remove(3)), &["not a member"]);
         assert_eq!(fixture.propose(remove(2)), Reply::Done);
         fixture.decide(Command::ForgetNode { node: NodeId(2) });
-        assert_refused(&fixture.propose(remove(1)), &["the only node"]);
+        assert_refused(&fixture.propose(remove(1)), &["the only host"]);
         assert_refused(&fixture.decide(Command::ForgetNode { node: NodeId(1) }), &["not being removed"]);
     }
 

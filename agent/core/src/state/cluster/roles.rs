@@ -2,8 +2,9 @@
 
 use crate::command::Reply;
 use crate::manifest::MAX_SERVERS;
+use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{Node, NodeEvent, Refusal, State, refuse};
+use crate::state::{Node, NodeEvent, State};
 use crate::types::{NodeId, NodeRole, RaftId};
 
 impl State {
@@ -59,10 +60,10 @@ impl State {
     pub(in crate::state) fn add_server(&mut self, node: NodeId) -> Result<Reply, Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
         if member.raft.is_some() {
-            return refuse(format!("{} is a server already", member.name));
+            return Err(Refusal::AlreadyServer { node: member.name.clone() });
         }
         if member.role == NodeRole::Worker {
-            return refuse(format!("{} is declared a worker", member.name));
+            return Err(Refusal::NodeIsWorker { node: member.name.clone() });
         }
         let raft = self.allocate_raft_id();
         self.node_mut(node)?.raft = Some(raft);
@@ -127,7 +128,7 @@ mod tests {
         assert!(!fixture.state.is_demoted(node, RaftId(3)), "one of which this state hasn't heard yet");
         assert_eq!(fixture.decide(Command::AddServer { node }), Reply::Done);
         assert_eq!(fixture.state.nodes()[&node].raft, Some(RaftId(3)));
-        assert!(matches!(fixture.decide(Command::AddServer { node }), Reply::Refused(_)));
+        assert!(fixture.decide(Command::AddServer { node }).refusal().is_some());
         assert!(fixture.state.is_demoted(node, first), "the first never comes back");
     }
 
@@ -135,6 +136,6 @@ mod tests {
     fn a_declared_worker_never_becomes_a_server() {
         let mut fixture = Fixture::of_nodes(1);
         fixture.join(2, NodeRole::Worker);
-        assert!(matches!(fixture.decide(Command::AddServer { node: NodeId(2) }), Reply::Refused(_)));
+        assert!(fixture.decide(Command::AddServer { node: NodeId(2) }).refusal().is_some());
     }
 }

@@ -8,7 +8,8 @@
 //! with the current secret in a single entry, provided that every signing server has the next secret.
 
 use crate::command::{Reply, ResealedKey};
-use crate::state::{Cluster, Node, OtherCa, Refusal, State, refuse};
+use crate::refusal::Refusal;
+use crate::state::{Cluster, Node, OtherCa, State};
 use crate::types::{Hash, NodeId, SecretId, SecretIds};
 
 impl Cluster {
@@ -48,12 +49,12 @@ impl State {
         let cluster = self.cluster.as_ref().expect("nothing else is carried out before there is one");
         let was: Vec<Hash> = cluster.sealed_keys().into_iter().map(Hash::of).collect();
         if !was.iter().eq(keys.iter().map(|key| &key.was)) {
-            return refuse("the key of the cluster's authority has changed meanwhile: try again");
+            return Err(Refusal::CaKeyChanged);
         }
         let next = keys.first().and_then(|key| SecretId::of_sealed(&key.sealed));
         let Some(next) = next.filter(|next| keys.iter().all(|key| SecretId::of_sealed(&key.sealed) == Some(*next)))
         else {
-            return refuse("the key of the cluster's authority is not sealed with one cluster secret");
+            return Err(Refusal::InvalidSeal);
         };
         let current = cluster.secret();
         let lacks = |member: &Node| match member.secrets {
@@ -62,14 +63,9 @@ impl State {
             None => member.info.is_none(),
         };
         let lacking: Vec<_> =
-            self.servers().filter(|(_, member)| lacks(member)).map(|(_, member)| member.name.to_string()).collect();
+            self.servers().filter(|(_, member)| lacks(member)).map(|(_, member)| member.name.clone()).collect();
         if !lacking.is_empty() {
-            return refuse(format!(
-                "not every server has said that it has this next cluster secret: {}. Set cluster.next_secret_file \
-                 (services.blixard.nextClusterSecretFile) there, to the same secret as here; a server that is lost is no \
-                 server any more once another has taken its place",
-                lacking.join(", ")
-            ));
+            return Err(Refusal::NextSecretMissing { servers: lacking });
         }
         let cluster = self.cluster.as_mut().expect("it was there just now");
         for (key, ResealedKey { sealed, .. }) in cluster.sealed_keys_mut().zip(keys) {
@@ -107,8 +103,8 @@ mod tests {
         fixture.propose(Command::RegisterNode { node, address, understands, role, worker, secrets, boot: BOOT });
     }
 
-    fn assert_refused(reply: Reply, about: &str) {
-        let Reply::Refused(why) = reply else { panic!("it was done: {reply:?}") };
+    fn assert_refused(reply: &Reply, about: &str) {
+        let why = reply.refusal().unwrap_or_else(|| panic!("it was done: {reply:?}")).to_string();
         assert!(why.contains(about), "{why}");
     }
 
@@ -129,10 +125,10 @@ mod tests {
     fn reseal_succeeds_once_every_signing_server_has_the_next_secret() {
         let mut fixture = fixture(3);
         report_secrets(&mut fixture, 1, Some((OLD, Some(NEW))));
-        assert_refused(reseal(&mut fixture, NEW), "node2, node3. Set cluster.next_secret_file");
+        assert_refused(&reseal(&mut fixture, NEW), "node2, node3\nhint: set cluster.next_secret_file");
         report_secrets(&mut fixture, 2, Some((OLD, Some(SecretId([4; 8])))));
         report_secrets(&mut fixture, 3, Some((NEW, Some(OLD))));
-        assert_refused(reseal(&mut fixture, NEW), ": node2. ");
+        assert_refused(&reseal(&mut fixture, NEW), ": node2\n");
         report_secrets(&mut fixture, 2, Some((OLD, Some(NEW))));
         assert_eq!(secret(&fixture), OLD);
         assert_eq!(reseal(&mut fixture, NEW), Reply::Done);
@@ -147,7 +143,7 @@ mod tests {
         // This server lacks the current secret, so it cannot sign either.
         report_secrets(&mut fixture, 3, Some((SecretId([4; 8]), None)));
         fixture.propose(Command::Admit(new_node(4)));
-        assert_refused(reseal(&mut fixture, NEW), ": node4. ");
+        assert_refused(&reseal(&mut fixture, NEW), ": node4\n");
         report_secrets(&mut fixture, 4, Some((OLD, None)));
         fixture.remove_server(RaftId(4));
         assert_eq!(reseal(&mut fixture, NEW), Reply::Done);
@@ -164,17 +160,17 @@ mod tests {
             vec![ResealedKey { was: Hash::of(b"another"), sealed: sealed(NEW) }],
             vec![ResealedKey { was, sealed: sealed(NEW) }, ResealedKey { was, sealed: sealed(NEW) }],
         ] {
-            assert_refused(fixture.propose(reseal(keys)), "has changed meanwhile: try again");
+            assert_refused(&fixture.propose(reseal(keys)), "changed during the request\nhint: try again");
         }
         assert_refused(
-            fixture.propose(reseal(vec![ResealedKey { was, sealed: vec![3] }])),
-            "not sealed with one cluster secret",
+            &fixture.propose(reseal(vec![ResealedKey { was, sealed: vec![3] }])),
+            "not sealed with a single cluster secret",
         );
         assert_eq!(secret(&fixture), OLD);
         // Two operators reseal concurrently; the second is refused.
         let key = || ResealedKey { was, sealed: sealed(NEW) };
         assert_eq!(fixture.propose(reseal(vec![key()])), Reply::Done);
-        assert_refused(fixture.propose(reseal(vec![key()])), "has changed meanwhile");
+        assert_refused(&fixture.propose(reseal(vec![key()])), "the CA key changed");
     }
 
     #[test]
@@ -185,13 +181,13 @@ mod tests {
             certificate: b"new".to_vec(),
             sealed_key: [&with.0[..], b"other"].concat(),
         };
-        assert_refused(fixture.propose(rotate(NEW)), "the cluster secret was rotated meanwhile");
+        assert_refused(&fixture.propose(rotate(NEW)), "the cluster secret was rotated during the request");
         assert_eq!(fixture.propose(rotate(OLD)), Reply::Done);
-        assert_refused(reseal(&mut fixture, NEW), "has changed meanwhile");
+        assert_refused(&reseal(&mut fixture, NEW), "the CA key changed");
         let keys = fixture.state.cluster().unwrap().sealed_keys().into_iter();
         let keys: Vec<_> = keys.map(|key| ResealedKey { was: Hash::of(key), sealed: sealed(NEW) }).collect();
         let mixed = vec![keys[0].clone(), ResealedKey { sealed: sealed(OLD), ..keys[1].clone() }];
-        assert_refused(fixture.propose(Command::Reseal { keys: mixed }), "not sealed with one cluster secret");
+        assert_refused(&fixture.propose(Command::Reseal { keys: mixed }), "not sealed with a single cluster secret");
         assert_eq!(fixture.propose(Command::Reseal { keys }), Reply::Done);
         assert_eq!(fixture.state.cluster().unwrap().sealed_keys(), [sealed(NEW), sealed(NEW)]);
     }

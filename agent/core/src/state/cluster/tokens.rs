@@ -6,7 +6,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::command::{NewNode, Reply};
-use crate::state::{Refusal, State, refuse};
+use crate::refusal::Refusal;
+use crate::state::State;
 use crate::types::{ClusterEpoch, Hash, NodeId, NodeRole, Timestamp, TokenId};
 
 /// Maximum number of stored tokens.
@@ -45,20 +46,18 @@ impl State {
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         if !(MIN_TTL_MS..=MAX_TTL_MS).contains(&ttl_ms) {
-            return refuse("a token is good for a minute at least, and for 30 days at most: choose another --ttl");
+            return Err(Refusal::InvalidTokenTtl);
         }
         let is_unexpired = |token: &Token| at < token.expires;
         if self.tokens.get(&id).is_some_and(is_unexpired) {
-            return refuse(format!("there is a token {id} already"));
+            return Err(Refusal::TokenExists { token: id });
         }
         let expired_id = |(id, token): (&TokenId, &Token)| (!is_unexpired(token)).then_some(*id);
         let mut pruned: Vec<TokenId> = self.tokens.iter().filter_map(expired_id).collect();
         if self.tokens.len() - pruned.len() >= MAX_TOKENS {
             let spent = self.tokens.iter().filter(|(_, token)| is_unexpired(token) && token.used != TokenUse::Unused);
             let Some((first, _)) = spent.min_by_key(|(_, token)| token.expires) else {
-                return refuse(format!(
-                    "there are {MAX_TOKENS} unused tokens, which is the most: revoke one with `blixard token revoke ID`"
-                ));
+                return Err(Refusal::TooManyTokens { max: MAX_TOKENS });
             };
             pruned.push(*first);
         }
@@ -74,13 +73,10 @@ impl State {
 
     pub(in crate::state) fn revoke_token(&mut self, id: TokenId, at: Timestamp) -> Result<Reply, Refusal> {
         let Some(token) = self.tokens.get(&id).filter(|token| at < token.expires) else {
-            return refuse(format!("there is no token {id} (any more): see `blixard token ls`"));
+            return Err(Refusal::TokenNotFound { token: id });
         };
         if let TokenUse::By(node) = token.used {
-            return refuse(format!(
-                "the token {id} was used: {} has joined with it; to take that out, see `blixard node remove`",
-                self.name_of(node)
-            ));
+            return Err(Refusal::TokenNotRevocable { token: id, node: self.node_ref(node) });
         }
         self.use_token(id, TokenUse::Revoked);
         Ok(Reply::Done)
@@ -93,7 +89,7 @@ impl State {
         (host, previous_epoch): (&NewNode, Option<ClusterEpoch>),
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let token = self.find_token(id, &secret, expires, at).map_err(Refusal)?;
+        let token = self.find_token(id, &secret, expires, at)?;
         let role = token.role;
         let host = &NewNode { role: role.unwrap_or(host.role), ..host.clone() };
         let enter = |state: &mut Self| {
@@ -113,13 +109,10 @@ impl State {
                 return enter(self);
             }
             TokenUse::By(node) => {
-                let by = self.name_of(node);
-                return refuse(format!(
-                    "the token {id} was used already, by {by}, and each is good for once: {NEW_TOKEN_HINT}"
-                ));
+                return Err(Refusal::TokenUsed { token: id, node: self.node_ref(node) });
             }
-            TokenUse::Revoked => return refuse(format!("the token {id} was revoked: {NEW_TOKEN_HINT}")),
-            TokenUse::Unused if token.expires <= at => return refuse(expired_message(id)),
+            TokenUse::Revoked => return Err(Refusal::TokenRevoked { token: id }),
+            TokenUse::Unused if token.expires <= at => return Err(Refusal::TokenExpired { token: id }),
             TokenUse::Unused => {}
         }
         let reply = enter(self)?;
@@ -133,15 +126,13 @@ impl State {
     ///
     /// # Errors
     /// Fails if the token is unknown or the secret does not match.
-    pub fn find_token(&self, id: TokenId, secret: &Hash, expires: Timestamp, at: Timestamp) -> Result<&Token, String> {
+    pub fn find_token(&self, id: TokenId, secret: &Hash, expires: Timestamp, at: Timestamp) -> Result<&Token, Refusal> {
         match self.tokens.get(&id) {
             Some(token) if token.secret.constant_time_eq(secret) => Ok(token),
-            Some(_) => {
-                Err(format!("the secret in the token {id} is not the one that it was made with: {NEW_TOKEN_HINT}"))
-            }
+            Some(_) => Err(Refusal::TokenSecretMismatch { token: id }),
             // The token may have been pruned, so rely on the expiry that the host presents.
-            None if expires <= at => Err(expired_message(id)),
-            None => Err(format!("this cluster knows no token {id}: {NEW_TOKEN_HINT}")),
+            None if expires <= at => Err(Refusal::TokenExpired { token: id }),
+            None => Err(Refusal::TokenUnknown { token: id }),
         }
     }
 
@@ -149,13 +140,6 @@ impl State {
         self.tokens.get_mut(&id).expect("it was there just now").used = used;
         self.dirty.tokens.insert(id);
     }
-}
-
-/// The hint appended to errors about an unusable token.
-const NEW_TOKEN_HINT: &str = "make another with `blixard token create`, and put it into cluster.token_file";
-
-fn expired_message(id: TokenId) -> String {
-    format!("the token {id} has expired: {NEW_TOKEN_HINT}")
 }
 
 fn is_same_host(member: &crate::state::Node, host: &NewNode) -> bool {
@@ -183,8 +167,8 @@ mod tests {
         fixture.propose(Command::RedeemToken { token: id, secret, expires, host: node, was_in: None })
     }
 
-    fn assert_refused(reply: Reply, about: &str) {
-        let Reply::Refused(why) = reply else { panic!("it was done: {reply:?}") };
+    fn assert_refused(reply: &Reply, about: &str) {
+        let why = reply.refusal().unwrap_or_else(|| panic!("it was done: {reply:?}")).to_string();
         assert!(why.contains(about), "{why}");
     }
 
@@ -200,10 +184,10 @@ mod tests {
             NewNode { key: new_node(3).key, ..new_node(2) },
             NewNode { key: new_node(2).key, ..new_node(3) },
         ] {
-            assert_refused(redeem(&mut fixture, ID, other), "was used already, by node2");
+            assert_refused(&redeem(&mut fixture, ID, other), "was already used by host node2");
         }
         assert_eq!(fixture.state.nodes().len(), 2);
-        assert_refused(fixture.propose(Command::RevokeToken { token: ID }), "node2 has joined with it");
+        assert_refused(&fixture.propose(Command::RevokeToken { token: ID }), "node2 has joined with it");
     }
 
     #[test]
@@ -214,14 +198,14 @@ mod tests {
         fixture.decide(Command::SetNodeAlive { node: NodeId(2), alive: false });
         fixture.propose(Command::RemoveNode { node: NodeId(2), dead: true, abandon_volumes: false });
         assert!(!fixture.state.nodes().contains_key(&NodeId(2)));
-        assert_refused(redeem(&mut fixture, ID, new_node(2)), "was used already, by node 2");
+        assert_refused(&redeem(&mut fixture, ID, new_node(2)), "was already used by host ID 2");
     }
 
     #[test]
     fn a_refused_host_does_not_consume_its_token() {
         let mut fixture = Fixture::of_nodes(2);
         create(&mut fixture, ID, HOUR);
-        assert_refused(redeem(&mut fixture, ID, NewNode { key: new_node(3).key, ..new_node(2) }), "node2 is taken");
+        assert_refused(&redeem(&mut fixture, ID, NewNode { key: new_node(3).key, ..new_node(2) }), "node2 is taken");
         assert_eq!(redeem(&mut fixture, ID, new_node(3)), Reply::Admitted { node: NodeId(3), raft: Some(RaftId(3)) });
     }
 
@@ -235,7 +219,7 @@ mod tests {
             let previous_epoch = Some(previous_epoch);
             Command::RedeemToken { token: ID, secret, expires: Timestamp(0), host: new_node(2), was_in: previous_epoch }
         };
-        assert_refused(fixture.propose(rejoin(ClusterEpoch::FIRST.next(TAG))), "this very epoch");
+        assert_refused(&fixture.propose(rejoin(ClusterEpoch::FIRST.next(TAG))), "the current cluster epoch");
         let previous_epoch = ClusterEpoch::FIRST;
         let Reply::Admitted { node: NodeId(2), raft } = fixture.propose(rejoin(previous_epoch)) else {
             panic!("it was refused")
@@ -251,21 +235,21 @@ mod tests {
         create(&mut fixture, ID, MIN_TTL_MS);
         let (secret, expires) = (Hash::of(b"guessed"), Timestamp(u64::MAX));
         let guess = Command::RedeemToken { token: ID, secret, expires, host: new_node(2), was_in: None };
-        assert_refused(fixture.propose(guess), "is not the one that it was made with");
-        assert_refused(redeem(&mut fixture, TokenId(8), new_node(2)), "knows no token 0000000000000008");
+        assert_refused(&fixture.propose(guess), "has the wrong secret");
+        assert_refused(&redeem(&mut fixture, TokenId(8), new_node(2)), "token 0000000000000008 is unknown");
         create(&mut fixture, TokenId(9), HOUR);
         assert_eq!(fixture.propose(Command::RevokeToken { token: TokenId(9) }), Reply::Done);
-        assert_refused(redeem(&mut fixture, TokenId(9), new_node(2)), "was revoked");
+        assert_refused(&redeem(&mut fixture, TokenId(9), new_node(2)), "was revoked");
         fixture.index += MIN_TTL_MS / 1000;
-        assert_refused(redeem(&mut fixture, ID, new_node(2)), "has expired");
+        assert_refused(&redeem(&mut fixture, ID, new_node(2)), "has expired");
         let expires = fixture.state.tokens()[&ID].expires;
         create(&mut fixture, TokenId(10), HOUR);
         assert_eq!(fixture.state.tokens().len(), 2, "what has expired is forgotten");
         assert_refused(
-            fixture.propose(Command::RedeemToken { token: ID, secret, expires, host: new_node(2), was_in: None }),
+            &fixture.propose(Command::RedeemToken { token: ID, secret, expires, host: new_node(2), was_in: None }),
             "has expired",
         );
-        assert_refused(fixture.propose(Command::RevokeToken { token: ID }), "no token");
+        assert_refused(&fixture.propose(Command::RevokeToken { token: ID }), "no token");
         assert_eq!(fixture.state.nodes().len(), 1);
     }
 
@@ -273,17 +257,17 @@ mod tests {
     fn tokens_are_bounded_in_number_and_time() {
         let mut fixture = Fixture::of_nodes(1);
         for ttl_ms in [0, MIN_TTL_MS - 1, MAX_TTL_MS + 1, u64::MAX] {
-            assert_refused(create(&mut fixture, ID, ttl_ms), "a minute at least");
+            assert_refused(&create(&mut fixture, ID, ttl_ms), "between 1 minute and 30 days");
         }
         for id in 0..MAX_TOKENS as u64 {
             assert!(matches!(create(&mut fixture, TokenId(id), MAX_TTL_MS), Reply::Token { .. }));
         }
-        assert_refused(create(&mut fixture, ID, HOUR), "there is a token");
-        assert_refused(create(&mut fixture, TokenId(1000), HOUR), "100 unused tokens");
+        assert_refused(&create(&mut fixture, ID, HOUR), "already exists");
+        assert_refused(&create(&mut fixture, TokenId(1000), HOUR), "100 unused tokens");
         fixture.propose(Command::RevokeToken { token: TokenId(50) });
         assert!(matches!(create(&mut fixture, TokenId(1000), HOUR), Reply::Token { .. }));
         assert_eq!(fixture.state.tokens().len(), MAX_TOKENS);
-        assert_refused(redeem(&mut fixture, TokenId(50), new_node(2)), "knows no token");
+        assert_refused(&redeem(&mut fixture, TokenId(50), new_node(2)), "is unknown to this cluster");
     }
 
     #[test]

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use crate::command::Reply;
+use crate::refusal::Refusal;
+use crate::state::State;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{Refusal, State};
 use crate::types::NodeId;
 
 pub(in crate::state) type UpgradeProbes = BTreeMap<NodeId, String>;

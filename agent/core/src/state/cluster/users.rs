@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::command::{Reply, User};
-use crate::state::{Refusal, State, refuse};
+use crate::refusal::Refusal;
+use crate::state::State;
 use crate::types::{Hash, UserName};
 
 /// Maximum number of users. Every remote call scans them.
@@ -32,16 +33,14 @@ impl State {
 
     pub(in crate::state) fn add_user(&mut self, name: &UserName, user: &User) -> Result<Reply, Refusal> {
         if self.users.contains_key(name) {
-            return refuse(format!(
-                "there is a user {name} already: for another role or new secrets, run `blixard user rm {name}` first"
-            ));
+            return Err(Refusal::UserExists { user: name.clone() });
         }
         if self.users.len() >= MAX_USERS {
-            return refuse(format!("a cluster has {MAX_USERS} users at most: remove one by `blixard user rm`"));
+            return Err(Refusal::TooManyUsers { max: MAX_USERS });
         }
         let credentials = [CredentialHash::Certificate(user.certificate), CredentialHash::Password(user.password)];
         if let Some((other, _)) = credentials.into_iter().find_map(|credential| self.user_by_credential(credential)) {
-            return refuse(format!("{other} has the same certificate or password"));
+            return Err(Refusal::CredentialInUse { user: other.clone() });
         }
         self.users.insert(name.clone(), user.clone());
         self.dirty.users.insert(name.clone());
@@ -50,7 +49,7 @@ impl State {
 
     pub(in crate::state) fn remove_user(&mut self, name: &UserName) -> Result<Reply, Refusal> {
         if self.users.remove(name).is_none() {
-            return refuse(format!("there is no user {name}: see `blixard user ls`"));
+            return Err(Refusal::UserNotFound { user: name.clone() });
         }
         self.dirty.users.insert(name.clone());
         Ok(Reply::Done)

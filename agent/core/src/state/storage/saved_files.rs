@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::command::{MAX_SAVED_BYTES, Reply, SavedFiles};
-use crate::state::{Refusal, State, refuse};
+use crate::refusal::Refusal;
+use crate::state::State;
 use crate::types::{InstanceId, NodeId};
 
 impl State {
@@ -19,14 +20,18 @@ impl State {
     ) -> Result<Reply, Refusal> {
         let placement = self.instances.get(id).and_then(|instance| instance.placement.as_ref());
         if placement.is_none_or(|placement| placement.node != node) {
-            return refuse(format!("{id} is on another node, whose files count"));
+            return Err(Refusal::SavedFilesFromOtherNode { instance: id.clone() });
         }
         if new.archive.len() > MAX_SAVED_BYTES {
-            return refuse(format!("{id} saves {} bytes, and may save {MAX_SAVED_BYTES}", new.archive.len()));
+            return Err(Refusal::SavedFilesTooLarge {
+                instance: id.clone(),
+                bytes: new.archive.len(),
+                max: MAX_SAVED_BYTES,
+            });
         }
         let known = self.saved_files.entry(id.clone()).or_default();
         if new.number <= known.number {
-            return refuse(format!("{id} has saved newer files"));
+            return Err(Refusal::SavedFilesOutdated { instance: id.clone() });
         }
         let archive = if new.refused_bytes > 0 { std::mem::take(&mut known.archive) } else { new.archive.clone() };
         *known = SavedFiles { archive, ..*new };

@@ -21,8 +21,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{Reply, VolumeDirectory};
 use crate::manifest::VmSpec;
+use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{Instance, Placement, Refusal, State, refuse};
+use crate::state::{Instance, Placement, State};
 use crate::types::{Generation, InstanceId, Level, NodeId};
 
 /// The feature level from which volumes are tracked.
@@ -178,7 +179,7 @@ impl State {
             return Err(not_a_member(node));
         }
         if reported.len() > MAX_DIRECTORIES {
-            return refuse(format!("a node reports at most {MAX_DIRECTORIES} directories with volumes"));
+            return Err(Refusal::TooManyVolumeDirectories { max: MAX_DIRECTORIES });
         }
         let before = self.directories.remove(&node).unwrap_or_default();
         let known: BTreeMap<_, _> = before.iter().map(|directory| (&directory.name, directory)).collect();

@@ -106,7 +106,7 @@ impl Fixture {
         let entry = Entry { at, decided_in, request: None, command };
         let before = self.state.clone();
         let outcome = self.state.apply(self.index, TERM, &entry);
-        if matches!(outcome.answer.reply, Reply::Refused(_)) {
+        if outcome.answer.reply.refusal().is_some() {
             assert_eq!(self.state, before, "what is refused leaves the state as it was: {entry:?}");
             assert!(outcome.changes.is_empty(), "{entry:?}");
         }
@@ -235,7 +235,7 @@ impl Fixture {
 
 /// Asserts that `reply` is a refusal that contains all of `words`.
 pub fn assert_refused(reply: &Reply, words: &[&str]) {
-    let Reply::Refused(why) = reply else { panic!("{reply:?}") };
+    let why = reply.refusal().unwrap_or_else(|| panic!("{reply:?}")).to_string();
     assert!(words.iter().all(|word| why.contains(word)), "{why}");
 }
 

@@ -79,9 +79,8 @@ fn remove(name: &str) -> Command {
 }
 
 /// Returns the reason for a refusal. The fixture has already checked that the refusal changed nothing.
-fn refusal(reply: &Reply) -> &str {
-    let Reply::Refused(why) = reply else { panic!("it was not refused: {reply:?}") };
-    why
+fn refusal(reply: &Reply) -> String {
+    reply.refusal().unwrap_or_else(|| panic!("it was not refused: {reply:?}")).to_string()
 }
 
 #[test]
@@ -108,7 +107,7 @@ fn a_manifest_that_conflicts_with_a_cli_owned_vm_is_refused_with_a_hint() {
     let refused = fixture.declare(&[("db", vm("db", 1)), ("wiki", vm("other", 1))]);
     assert!(refusal(&refused).contains("blixard vm rm wiki"), "{refused:?}");
     let refused = fixture.declare(&[("db", vm("wiki", 1))]);
-    assert!(refusal(&refused).contains("wiki-0, which wiki has"), "{refused:?}");
+    assert!(refusal(&refused).contains("wiki-0, which is the runner of wiki"), "{refused:?}");
     let refused = fixture.propose(Command::RollBackManifest { from: "test".to_owned() });
     assert!(refusal(&refused).contains("blixard vm rm wiki"), "{refused:?}");
     // A host may offer such a manifest. Accepting it is refused, and it stays pending.
@@ -158,7 +157,7 @@ fn presence_preconditions_are_enforced() {
     }
     assert_eq!(fixture.propose(put("web", vm("web", 1), Some(Presence::Absent))), Reply::Done);
     let refused = fixture.propose(put("web", vm("other", 1), Some(Presence::Absent)));
-    assert!(refusal(&refused).contains("there is a VM web already"), "{refused:?}");
+    assert!(refusal(&refused).contains("VM web already exists"), "{refused:?}");
     assert_eq!(fixture.propose(put("web", vm("other", 1), Some(Presence::Present))), Reply::Done);
     assert_eq!(fixture.propose(put("web", vm("web", 1), None)), Reply::Done);
 }
@@ -168,10 +167,10 @@ fn an_invalid_spec_is_refused_with_the_field_name() {
     let mut fixture = Fixture::of_nodes(1);
     let twice = [vm("web", 1).runners, vm("web", 1).runners].concat();
     for (spec, expected) in [
-        (VmSpec { vcpus: 0, ..vm("web", 1) }, "wrong at vms.web.vcpus: 0 vCPUs"),
-        (vm("web", 0), "wrong at vms.web.runners"),
-        (VmSpec { runners: twice, ..vm("web", 1) }, "wrong at vms.web.runners[1]"),
-        (VmSpec { memory_mib: u64::MAX, ..vm("web", 1) }, "wrong at vms.web.memoryMiB"),
+        (VmSpec { vcpus: 0, ..vm("web", 1) }, "invalid VM: vms.web.vcpus: 0 vCPUs"),
+        (vm("web", 0), "invalid VM: vms.web.runners"),
+        (VmSpec { runners: twice, ..vm("web", 1) }, "invalid VM: vms.web.runners[1]"),
+        (VmSpec { memory_mib: u64::MAX, ..vm("web", 1) }, "invalid VM: vms.web.memoryMiB"),
     ] {
         let refused = fixture.propose(put("web", spec, None));
         assert!(refusal(&refused).contains(expected), "{refused:?}");
@@ -196,7 +195,7 @@ fn a_stopped_vm_is_placed_nowhere_until_it_is_started_again() {
     assert_eq!((fixture.node_of("web-0"), fixture.state.used(NodeId(1)).cpus), (None, 0));
     assert_eq!(schedule(&fixture.state, fixture.later()), []);
     let place = Command::Place { instance: id("web-0"), node: NodeId(1), generation: Generation(2) };
-    assert!(refusal(&fixture.decide(place)).contains("not to run"));
+    assert!(refusal(&fixture.decide(place)).contains("is stopped or not declared"));
     fixture.propose(run("web", true));
     fixture.settle();
     assert_eq!(fixture.placement("web-0").unwrap().unit.generation, Generation(2));
@@ -259,8 +258,8 @@ fn at_the_vm_limit_creation_is_refused_and_replacement_is_allowed() {
         let name = format!("vm{number}");
         assert_eq!(propose(put(&name, vm(&name, 1), None)), Reply::Done);
     }
-    let Reply::Refused(why) = propose(put("more", vm("more", 1), None)) else { panic!("one more than the most") };
-    assert!(why.contains("which is the most"), "{why}");
+    let why = propose(put("more", vm("more", 1), None)).refusal().expect("one more than the most").to_string();
+    assert!(why.contains("reached the limit of 200000 VMs"), "{why}");
     assert_eq!(propose(put("vm7", VmSpec { vcpus: 3, ..vm("vm7", 1) }, None)), Reply::Done);
 }
 

@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::manifest::{Networks, VmSpec};
-use crate::state::{Instance, Refusal, State};
+use crate::refusal::Refusal;
+use crate::state::{Instance, State};
 use crate::types::{InstanceId, Level, NodeId};
 use crate::unit::{UnitAddresses, VmUnit};
 
@@ -117,7 +118,7 @@ impl State {
         unit: VmUnit,
     ) -> Result<(Vec<AssignedAddresses>, VmUnit), Refusal> {
         let id = &unit.instance;
-        let none = |network| Refusal(format!("the network {network} has no address left for {id}"));
+        let none = |network: &str| Refusal::NoFreeAddress { instance: id.clone(), network: network.to_owned() };
         let assigned = self.addresses_for(id, spec).map_err(none)?;
         let addresses = self.unit_addresses(&assigned);
         Ok((assigned, VmUnit { addresses, ..unit }))

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{ManifestOrigin, ManifestReply, Reply};
-use crate::manifest::{AdoptionPolicy, Manifest, differences, nodes};
+use crate::manifest::{AdoptionPolicy, Manifest, ManifestError, differences, nodes};
+use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{ClusterEvent, NodeEvent, Owner, Refusal, State, Vm, refuse};
+use crate::state::{ClusterEvent, NodeEvent, Owner, State, Vm};
 use crate::types::{Hash, NodeId, Timestamp};
 
 /// Maximum number of history records, which are used to recognise a manifest that a host offers again.
@@ -47,7 +48,10 @@ impl State {
         from: &ManifestOrigin,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        manifest.validate().map_err(|error| Refusal(error.to_string()))?;
+        manifest
+            .validate()
+            .map_err(ManifestError::into_violation)
+            .map_err(|(path, reason)| Refusal::InvalidManifest { path, reason })?;
         let hash = manifest.hash();
         let host = match from {
             ManifestOrigin::Host { node, .. } if !self.nodes.contains_key(node) => return Err(not_a_member(*node)),
@@ -112,7 +116,7 @@ impl State {
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
         let Some(pending) = self.pending_manifests.get(&node).cloned() else {
-            return refuse(format!("nothing is held for node {node}"));
+            return Err(Refusal::NoPendingManifest { node: self.node_ref(node) });
         };
         let from = ManifestOrigin::Host { node, activated: true, authority: false, carried: 0 };
         self.set_current_manifest(index, (&pending.manifest, pending.manifest.hash()), from, at)
@@ -127,7 +131,7 @@ impl State {
         let current = self.current_manifest().map(|current| current.hash);
         let earlier = self.manifests.values().rev().find(|record| Some(record.hash) != current);
         let Some((manifest, hash)) = earlier.and_then(|record| Some((record.manifest.clone()?, record.hash))) else {
-            return refuse("there is no earlier manifest to go back to");
+            return Err(Refusal::NoEarlierManifest);
         };
         self.set_current_manifest(index, (&manifest, hash), ManifestOrigin::User(from.to_owned()), at)
     }
@@ -156,7 +160,7 @@ impl State {
         from: ManifestOrigin,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        self.check_owners(manifest).map_err(|conflict| Refusal(conflict.to_string()))?;
+        self.check_owners(manifest)?;
         let before = self.manifest_vms().map(|(name, vm)| (name.clone(), vm.value().spec)).collect();
         let settings = self.settings_diff(manifest).into_iter();
         let diff = settings.chain(differences(&before, &manifest.vms)).take(MAX_DIFF_LINES).collect();

@@ -6,10 +6,9 @@
 
 use crate::command::{InstancePhase, MAX_MESSAGE_CHARS, Reply, TaskReport, VmReport};
 use crate::manifest::UpdatePolicy;
+use crate::refusal::Refusal;
 use crate::state::cluster::nodes::not_a_member;
-use crate::state::{
-    CrashLoopRecord, Instance, InstanceEvent, Placement, PlacementReason, Refusal, State, StopReason, refuse,
-};
+use crate::state::{CrashLoopRecord, Instance, InstanceEvent, Placement, PlacementReason, State, StopReason};
 use crate::types::{Exit, Failover, Generation, InstanceId, NodeEpoch, NodeId, Resources, Timestamp};
 
 impl State {
@@ -20,20 +19,26 @@ impl State {
         generation: Generation,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        let Some(spec) = self.desired_spec(id) else { return refuse(format!("{id} is not to run")) };
+        let Some(spec) = self.desired_spec(id) else {
+            return Err(Refusal::InstanceNotDesired { instance: id.clone() });
+        };
         self.check_none_absent()?;
         let instance = self.instances.get(id).cloned().expect("what is declared has an instance");
         if generation.0 != instance.generation.0 + 1 {
-            return refuse(format!("{id} is at generation {}, so {generation} is stale", instance.generation));
+            return Err(Refusal::StaleGeneration {
+                instance: id.clone(),
+                current: instance.generation,
+                requested: generation,
+            });
         }
         let (replica_phase, crash_loop, last_exit) =
             (instance.replica_phase(), instance.crash_loop().cloned(), kept_exit(&instance));
         let before = instance.placement;
         if let Some(before) = before.as_ref().filter(|before| before.stopping || before.node != node) {
-            return refuse(format!("{id} may still run on node {}: it has to stop there first", before.node));
+            return Err(Refusal::InstanceStillPlaced { instance: id.clone(), node: self.node_ref(before.node) });
         }
         if let Some(location) = self.volumes_on(id).filter(|location| *location != node) {
-            return refuse(format!("the volumes of {id} are on node {location}"));
+            return Err(Refusal::VolumesElsewhere { instance: id.clone(), node: self.node_ref(location) });
         }
         let failover = before.as_ref().map_or_else(|| self.failover(&spec), |before| before.unit.failover);
         let epoch = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?.lease.epoch;
@@ -109,10 +114,12 @@ impl State {
                 }
                 Ok(Reply::Done)
             }
-            Some(placement) => {
-                refuse(format!("{id} is at generation {}, so {generation} is stale", placement.unit.generation))
-            }
-            None => refuse(format!("{id} is placed nowhere")),
+            Some(placement) => Err(Refusal::StaleGeneration {
+                instance: id.clone(),
+                current: placement.unit.generation,
+                requested: generation,
+            }),
+            None => Err(Refusal::InstanceNotPlaced { instance: id.clone() }),
         }
     }
 
@@ -237,23 +244,27 @@ impl State {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
         match member.lease.arming() {
             Some(_) if member.lease.epoch == epoch => Ok(()),
-            Some(_) => refuse(format!("{} is armed at epoch {}, and not at {epoch}", member.name, member.lease.epoch)),
-            None => refuse(format!("the fence of {} is not armed", member.name)),
+            Some(_) => Err(Refusal::NodeEpochMismatch {
+                node: member.name.clone(),
+                epoch: member.lease.epoch,
+                expected: epoch,
+            }),
+            None => Err(Refusal::NodeNotArmed { node: member.name.clone() }),
         }
     }
 
     /// Refuses a node that is unknown, unregistered, leaving or unreachable, or has less than `growth` free.
     pub(in crate::state) fn check_capacity(&self, node: NodeId, growth: Resources) -> Result<(), Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
-        let Some(worker) = &member.info else { return refuse(format!("node {} has not registered", member.name)) };
+        let Some(worker) = &member.info else { return Err(Refusal::NodeNotRegistered { node: member.name.clone() }) };
         if member.leaving {
-            return refuse(format!("node {} is being removed", member.name));
+            return Err(Refusal::NodeLeaving { node: member.name.clone() });
         }
         if !self.is_alive(node) {
-            return refuse(format!("node {} does not answer", member.name));
+            return Err(Refusal::NodeUnreachable { node: member.name.clone() });
         }
         if !growth.fits_in(worker.resources.saturating_sub(self.used(node))) {
-            return refuse(format!("node {} has no room for it", member.name));
+            return Err(Refusal::InsufficientCapacity { node: member.name.clone() });
         }
         self.check_vcpus(node, growth.cpus)
     }
@@ -262,9 +273,7 @@ impl State {
     /// level 7.
     fn check_vcpus(&self, node: NodeId, vcpus: u32) -> Result<(), Refusal> {
         match self.nodes.get(&node).and_then(|member| member.info.as_ref()?.exceeded_cpus(vcpus)) {
-            Some(cpus) => {
-                refuse(format!("cannot run {vcpus} vCPUs on {}: it has only {cpus} CPUs", self.name_of(node)))
-            }
+            Some(cpus) => Err(Refusal::TooManyVcpus { node: self.node_ref(node), vcpus, cpus }),
             None => Ok(()),
         }
     }

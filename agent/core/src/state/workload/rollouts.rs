@@ -19,9 +19,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{Reply, RolloutStep};
 use crate::manifest::{UpdatePolicy, VmSpec};
+use crate::refusal::Refusal;
 use crate::state::packed::Packed;
 use crate::state::workload::vms::unknown;
-use crate::state::{EventKind, Instance, Placement, Refusal, RolloutEvent, State, Vm, refuse};
+use crate::state::{EventKind, Instance, Placement, RolloutEvent, State, Vm};
 use crate::types::{InstanceId, Level, Timestamp, VmName};
 
 /// The feature level from which changes are rolled out and a restart resets `Placement::phase_since`.
@@ -222,7 +223,7 @@ impl State {
         let Some(rollout) =
             self.rollouts.get(name).filter(|known| known.started_at == began && !known.is_idle()).cloned()
         else {
-            return refuse(format!("this rollout of {name} is over"));
+            return Err(Refusal::RolloutFinished { vm: name.clone() });
         };
         match step {
             RolloutStep::Update(replica) => self.begin_replica_update(&instance(name, *replica), at),
@@ -270,7 +271,7 @@ impl State {
     fn resume_rollout(&mut self, name: &VmName, at: Timestamp) -> Result<Reply, Refusal> {
         let vm = self.vm(name).ok_or_else(|| unknown(name))?;
         let Some(known) = self.rollouts.get(name).filter(|known| known.is_idle()).cloned() else {
-            return refuse(format!("{name} has no update that waits: `blixard explain {name}` shows how it runs"));
+            return Err(Refusal::NoPendingUpdate { vm: name.clone() });
         };
         if known.phase != RolloutPhase::Halted {
             let has_volumes = vm.spec.disk_mib > 0 || known.last_good.disk_mib > 0;
@@ -294,13 +295,11 @@ impl State {
         let vm = self.vm(name).ok_or_else(|| unknown(name))?;
         let known = self.rollouts.get(name).cloned();
         if known.as_ref().is_some_and(|known| known.target(&vm.spec) == &known.last_good) {
-            return refuse(format!("{name} goes back already, or has: see `blixard status`"));
+            return Err(Refusal::AlreadyRolledBack { vm: name.clone() });
         }
         let last_good = known.map(|known| known.last_good).or_else(|| self.previous_specs.get(name).map(Packed::value));
         let Some(last_good) = last_good.filter(|_| vm.running) else {
-            return refuse(format!(
-                "there is no earlier declaration of {name} to go back to, or it is stopped: declare it as it was before"
-            ));
+            return Err(Refusal::NoRollbackTarget { vm: name.clone() });
         };
         self.begin_rollback(
             name,

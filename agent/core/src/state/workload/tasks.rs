@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{MAX_MESSAGE_CHARS, Reply, ScheduledRun, TaskPhase, TaskReport, TaskSpec};
 use crate::format;
-use crate::state::{Refusal, State, refuse};
+use crate::refusal::Refusal;
+use crate::state::State;
 use crate::types::{Exit, Level, NodeId, TaskId, TaskName, Timestamp};
 
 /// Maximum number of stored tasks, including finished ones. The oldest finished task is evicted first.
@@ -109,10 +110,10 @@ impl State {
         if let Some((name, due)) = occurrence {
             let last = self.last_scheduled.get(name).copied().unwrap_or_default();
             if due.last != last || due.at <= last {
-                return refuse(format!("{name} was submitted already for this occasion"));
+                return Err(Refusal::TaskAlreadySubmitted { name: name.clone() });
             }
             if due.at.0 > at.0.saturating_add(MAX_CLOCK_SKEW_MS) {
-                return refuse(format!("{name} isn't due yet: the clock of the host that submits it is ahead"));
+                return Err(Refusal::TaskNotDue { name: name.clone() });
             }
         }
         self.evict_tasks(bytes(spec))?;
@@ -150,9 +151,7 @@ impl State {
             evicted.push(*id);
         }
         if is_too_much(count, bytes) {
-            return refuse(
-                "too many tasks wait or run, or their command lines are too long: try again when one has ended",
-            );
+            return Err(Refusal::TaskQueueFull);
         }
         for id in evicted {
             self.tasks.remove(&id);
@@ -167,9 +166,7 @@ impl State {
         }
         let finished = self.tasks.iter().find(|(_, task)| task.is_finished()).map(|(id, _)| *id);
         let Some(finished) = finished else {
-            return refuse(format!(
-                "{LEGACY_MAX_TASKS} tasks wait or run, which is the most: try again when one has ended"
-            ));
+            return Err(Refusal::TooManyTasks { max: LEGACY_MAX_TASKS });
         };
         self.tasks.remove(&finished);
         self.dirty.tasks.insert(finished);
@@ -221,9 +218,9 @@ impl State {
     }
 
     pub(in crate::state) fn place_task(&mut self, id: TaskId, node: NodeId, at: Timestamp) -> Result<Reply, Refusal> {
-        let Some(task) = self.tasks.get(&id) else { return refuse(format!("there is no {id}")) };
+        let Some(task) = self.tasks.get(&id) else { return Err(Refusal::PlaceUnknownTask { task: id }) };
         if task.node.is_some() || (task.is_finished() && self.level() >= Some(SINCE)) {
-            return refuse(format!("{id} is placed already"));
+            return Err(Refusal::TaskAlreadyPlaced { task: id });
         }
         self.check_none_absent()?;
         self.check_schedulable(node)?;
@@ -239,7 +236,7 @@ impl State {
     pub(in crate::state) fn cancel_task(&mut self, id: TaskId, at: Timestamp) -> Result<Reply, Refusal> {
         let task = self.tasks.get(&id).ok_or_else(|| unknown(id))?;
         if let Some(TaskPhase::Ended(exit)) = task.phase {
-            return refuse(format!("{id} is over already: {exit}"));
+            return Err(Refusal::TaskFinished { task: id, exit });
         }
         let message = task.message.clone();
         self.end_task(id, Exit::Cancelled, &message, at);
@@ -250,7 +247,7 @@ impl State {
     pub(in crate::state) fn expire_task(&mut self, id: TaskId, at: Timestamp) -> Result<Reply, Refusal> {
         let task = self.tasks.get(&id).ok_or_else(|| unknown(id))?;
         if task.phase != Some(TaskPhase::Running) || task.due_at().is_none_or(|due| due > at) {
-            return refuse(format!("{id} may still go on"));
+            return Err(Refusal::TaskNotTimedOut { task: id });
         }
         let reason = format!("it ran for more than {} s", task.spec.terms.timeout_seconds);
         self.end_task(id, Exit::TimedOut, &reason, at);
@@ -259,7 +256,7 @@ impl State {
 
     pub(in crate::state) fn remove_task(&mut self, id: TaskId) -> Result<Reply, Refusal> {
         if !self.tasks.get(&id).ok_or_else(|| unknown(id))?.is_finished() {
-            return refuse(format!("{id} isn't over: end it first with `blixard task cancel {id}`"));
+            return Err(Refusal::TaskNotFinished { task: id });
         }
         self.tasks.remove(&id);
         self.dirty.tasks.insert(id);
@@ -284,22 +281,22 @@ impl State {
 
 fn validate_spec(spec: &TaskSpec) -> Result<(), Refusal> {
     if spec.command.first().is_none_or(String::is_empty) {
-        return refuse("the task has no command");
+        return Err(Refusal::TaskWithoutCommand);
     }
     if spec.command.iter().map(String::len).sum::<usize>() > MAX_COMMAND_BYTES {
-        return refuse(format!("the task's command line has more than {MAX_COMMAND_BYTES} bytes"));
+        return Err(Refusal::TaskCommandTooLong { max: MAX_COMMAND_BYTES });
     }
     if spec.command.iter().any(|argument| argument.contains('\0')) {
-        return refuse("the task's command line has a zero byte in it");
+        return Err(Refusal::TaskCommandContainsNul);
     }
     if spec.request.cpus == 0 || spec.request.memory_mib == 0 {
-        return refuse("the task asks for no CPU or no memory: it needs at least 1 CPU and 1 MiB");
+        return Err(Refusal::TaskWithoutResources);
     }
     if spec.terms.retries > MAX_RETRIES {
-        return refuse(format!("a task is tried again {MAX_RETRIES} times at most"));
+        return Err(Refusal::TooManyRetries { max: MAX_RETRIES });
     }
     if bytes(spec) > 2 * MAX_COMMAND_BYTES {
-        return refuse(format!("the task's labels have more than {MAX_COMMAND_BYTES} bytes"));
+        return Err(Refusal::TaskLabelsTooLong { max: MAX_COMMAND_BYTES });
     }
     Ok(())
 }
@@ -310,7 +307,7 @@ fn bytes(spec: &TaskSpec) -> usize {
 }
 
 fn unknown(id: TaskId) -> Refusal {
-    Refusal(format!("there is no {id}: see `blixard task ls`"))
+    Refusal::TaskNotFound { task: id }
 }
 
 #[cfg(test)]
@@ -332,11 +329,11 @@ mod tests {
         let cancel = |fixture: &mut Fixture, task| fixture.propose(Command::CancelTask { task });
         assert_refused(
             &fixture.propose(Command::RemoveTask { task: runs }),
-            &["task-1 isn't over", "blixard task cancel task-1"],
+            &["task-1 has not finished", "blixard task cancel task-1"],
         );
         assert_eq!(cancel(&mut fixture, waits), Reply::Done);
         assert_eq!(cancel(&mut fixture, runs), Reply::Done);
-        assert_refused(&cancel(&mut fixture, runs), &["task-1 is over already: a person has cancelled it"]);
+        assert_refused(&cancel(&mut fixture, runs), &["task-1 has already finished: a person has cancelled it"]);
         fixture.settle();
         assert_eq!((fixture.state.workload_count(NodeId(1)), fixture.state.tasks()[&waits].node), (0, None));
         assert_eq!(fixture.propose(Command::RemoveTask { task: runs }), Reply::Done);
@@ -389,7 +386,7 @@ mod tests {
         let report = TaskReport { task: TaskId(1), phase: TaskPhase::Running, message: String::new() };
         fixture.propose(Command::Report { node: NodeId(1), vms: vec![], tasks: vec![report] });
         fixture.run_after(30);
-        assert_refused(&fixture.decide(Command::ExpireTask { task: TaskId(1) }), &["may still go on"]);
+        assert_refused(&fixture.decide(Command::ExpireTask { task: TaskId(1) }), &["has not exceeded its timeout"]);
         fixture.run_after(90);
         assert_eq!(fixture.state.tasks()[&TaskId(1)].phase, Some(TaskPhase::Ended(Exit::TimedOut)));
         fixture.run_after(6 * 24 * 3600);
@@ -407,7 +404,7 @@ mod tests {
             ..TaskOptions::default()
         };
         assert_eq!(run(&mut fixture, due(0, 10, false)), Reply::Task(TaskId(1)));
-        assert_refused(&run(&mut fixture, due(0, 10, false)), &["backup was submitted already for this occasion"]);
+        assert_refused(&run(&mut fixture, due(0, 10, false)), &["run of backup was already submitted"]);
         fixture.settle();
         assert_eq!(run(&mut fixture, due(10, 20, false)), Reply::Task(TaskId(2)));
         assert_eq!(fixture.state.tasks()[&TaskId(2)].phase, Some(TaskPhase::Ended(Exit::Skipped)));

@@ -3,31 +3,17 @@
 use serde::Deserialize;
 
 use crate::command::{Presence, Reply};
-use crate::manifest::{Manifest, VmSpec};
+use crate::manifest::{Manifest, ManifestError, VmSpec};
+use crate::refusal::Refusal;
 use crate::state::packed::Packed;
-use crate::state::{Instance, Owner, Refusal, State, Vm, refuse};
-use crate::types::{Generation, Hash, InstanceId, Level, StorePath, Timestamp, VmName};
+use crate::state::{Instance, Owner, State, Vm};
+use crate::types::{Generation, Hash, InstanceId, Level, Timestamp, VmName};
 
 /// Maximum number of VMs, so that clients cannot exhaust memory.
 pub const MAX_VMS: usize = 200_000;
 
 /// The feature level from which a user can stop a manifest-owned VM.
 const STOP_MANIFEST_VM_SINCE: Level = Level(3);
-
-/// A conflict between a manifest and a CLI-owned VM, which prevents applying the manifest.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Conflict {
-    #[error(
-        "the manifest declares {name}, which was made with the command line and is left alone: \
-         remove it with `blixard vm rm {name}`, or declare the VM under another name"
-    )]
-    Name { name: VmName },
-    #[error(
-        "the manifest declares {name} with {runner}, which {owner} has, made with the command line: a runner has one \
-         name, tap and socket; remove {owner} with `blixard vm rm {owner}`, or give {name} a runner of its own"
-    )]
-    Runner { name: VmName, runner: StorePath, owner: VmName },
-}
 
 /// Half of the SHA-256 of a runner's path.
 pub(in crate::state) type RunnerKey = u128;
@@ -71,15 +57,19 @@ impl State {
     ///
     /// # Errors
     /// Returns the first conflict.
-    pub fn check_owners(&self, manifest: &Manifest) -> Result<(), Conflict> {
+    pub fn check_owners(&self, manifest: &Manifest) -> Result<(), Refusal> {
         let is_cli_owned = |name: &VmName| self.vm_header(name).is_some_and(|vm| vm.owner == Owner::Cli);
         for (name, spec) in &manifest.vms {
             if is_cli_owned(name) {
-                return Err(Conflict::Name { name: name.clone() });
+                return Err(Refusal::ManifestNameConflict { vm: name.clone() });
             }
             for runner in &spec.runners {
                 if let Some(owner) = self.runners.get(&key_of(runner.as_str())).filter(|owner| is_cli_owned(owner)) {
-                    return Err(Conflict::Runner { name: name.clone(), runner: runner.clone(), owner: owner.clone() });
+                    return Err(Refusal::ManifestRunnerConflict {
+                        vm: name.clone(),
+                        runner: runner.clone(),
+                        owner: owner.clone(),
+                    });
                 }
             }
         }
@@ -94,18 +84,17 @@ impl State {
         must: Option<Presence>,
         at: Timestamp,
     ) -> Result<Reply, Refusal> {
-        Manifest::new([(name.clone(), spec.clone())].into()).map_err(|error| Refusal(error.single_vm_message()))?;
+        Manifest::new([(name.clone(), spec.clone())].into())
+            .map_err(ManifestError::into_violation)
+            .map_err(|(path, reason)| Refusal::InvalidVm { path, reason })?;
         match (self.vm_header(name), must) {
             (Some(vm), _) if vm.owner == Owner::Manifest => return Err(manifest_owned_refusal(name)),
             (Some(_), Some(Presence::Absent)) => {
-                return refuse(format!(
-                    "there is a VM {name} already: see `blixard vm show {name}`, and take another name, \
-                     or remove that one first with `blixard vm rm {name}`"
-                ));
+                return Err(Refusal::VmExists { vm: name.clone() });
             }
             (None, Some(Presence::Present)) => return Err(unknown(name)),
             (None, _) if self.vms.len() >= MAX_VMS => {
-                return refuse(format!("there are {MAX_VMS} VMs, which is the most: remove one first"));
+                return Err(Refusal::TooManyVms { max: MAX_VMS });
             }
             _ => {}
         }
@@ -114,9 +103,7 @@ impl State {
             Some((runner, owner))
         });
         if let Some((runner, owner)) = taken {
-            return refuse(format!(
-                "{runner} is the runner of {owner}: a runner has one name, tap and socket, so {name} needs its own"
-            ));
+            return Err(Refusal::RunnerInUse { vm: name.clone(), runner: runner.clone(), owner: owner.clone() });
         }
         self.set_vm(name, Some(&Vm { owner: Owner::Cli, running, spec: spec.clone() }), at);
         Ok(Reply::Done)
@@ -214,12 +201,9 @@ fn key_of(runner: &str) -> RunnerKey {
 }
 
 pub(in crate::state) fn unknown(name: &VmName) -> Refusal {
-    Refusal(format!("there is no VM {name}: see `blixard vm ls`"))
+    Refusal::VmNotFound { vm: name.clone() }
 }
 
 fn manifest_owned_refusal(name: &VmName) -> Refusal {
-    Refusal(format!(
-        "the manifest declares {name}, so the manifest alone decides about it: change it there and apply that, \
-         or take another name"
-    ))
+    Refusal::VmOwnedByManifest { vm: name.clone() }
 }

@@ -140,7 +140,7 @@ fn manual_reason(why: ManualFailoverReason) -> String {
 
 #[cfg(test)]
 mod tests {
-    use blixard_core::command::{Command, Entry, InstancePhase, NewNode, NodeInfo, Reply, VmReport};
+    use blixard_core::command::{Command, Entry, InstancePhase, NewNode, NodeInfo, VmReport};
     use blixard_core::types::{
         ClusterId, Exit, Generation, Hash, Hypervisor, Level, NodeEpoch, NodeId, NodeRole, Nonce, Resources,
         RestartPolicy, Term, Timestamp,
@@ -197,7 +197,7 @@ mod tests {
             let decided_in = command.is_decision().then_some(Term(1));
             let entry = Entry { at: Timestamp(self.1), decided_in, request: None, command };
             let reply = self.0.apply(self.1, Term(1), &entry).answer.reply;
-            assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
+            assert!(reply.refusal().is_none(), "{reply:?}");
         }
 
         fn declare(&mut self, spec: VmSpec) {

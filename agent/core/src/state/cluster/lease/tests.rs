@@ -214,7 +214,7 @@ fn confirming_an_unreachable_node_dead_releases_all_its_workloads() {
     fixture.propose(Command::RunTask(TaskSpec::new(vec!["true".to_owned()], request)));
     fixture.settle();
     let lost = fixture.node_of("a-0").unwrap();
-    assert_refused(&confirm_dead(&mut fixture, lost), &["node1 answers"]);
+    assert_refused(&confirm_dead(&mut fixture, lost), &["node1 is reachable"]);
     assert_refused(&confirm_dead(&mut fixture, 9), &["not a member"]);
     for node in [lost, fixture.node_of("c-0").unwrap()] {
         mark_unreachable(&mut fixture, node);
@@ -304,7 +304,7 @@ fn a_finished_instance_of_an_ended_epoch_is_stopped_moved_and_updated_without_a_
             fixture.settle();
             assert_eq!(fixture.placement("a-0").unwrap().unit.generation.0, 1, "it isn't run again");
             let reply = done(&mut fixture);
-            assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
+            assert!(reply.refusal().is_none(), "{reply:?}");
             fixture.settle();
             assert_eq!(fixture.node_of("a-0"), is_at);
             assert_eq!(fixture.state.workload_count(NodeId(1)), usize::from(is_at == Some(1)));

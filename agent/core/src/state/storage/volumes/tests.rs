@@ -109,7 +109,7 @@ fn abandoning_volumes_recreates_an_instance_on_the_same_node() {
     let (mut fixture, home) = running();
     let first = since(&fixture);
     let go = |abandon_volumes| Command::Move { instance: id("db-0"), to: NodeId(home), abandon_volumes };
-    assert_refused(&fixture.propose(go(false)), &["is on"]);
+    assert_refused(&fixture.propose(go(false)), &["is already on"]);
     assert_eq!(fixture.propose(go(true)), Reply::Done);
     fixture.report("db-0", InstancePhase::Stopped);
     fixture.run();

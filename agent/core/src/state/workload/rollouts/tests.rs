@@ -196,7 +196,7 @@ fn manual_and_on_restart_policies_wait_for_a_user() {
     assert_eq!(steer(&mut fixture, false), Reply::Done);
     (0..3).for_each(|_| fixture.run());
     assert_eq!((versions(&fixture), phase(&fixture)), (vec!["b".to_owned(); 2], None));
-    assert_refused(&steer(&mut fixture, false), &["no update that waits"]);
+    assert_refused(&steer(&mut fixture, false), &["no pending update"]);
     fixture.declare(&[("web", of("c", UpdatePolicy::OnRestart))]);
     for expected in [["c", "b"], ["c", "c"]] {
         let next = format!("web-{}", expected.iter().rposition(|version| *version == "c").unwrap());
@@ -212,14 +212,14 @@ fn manual_and_on_restart_policies_wait_for_a_user() {
 #[test]
 fn a_user_can_roll_back_a_completed_rollout() {
     let mut fixture = running(&version("a", 2));
-    assert_refused(&steer(&mut fixture, true), &["no earlier declaration of web"]);
+    assert_refused(&steer(&mut fixture, true), &["cannot roll back web"]);
     fixture.declare(&[("web", version("b", 2))]);
     (0..3).for_each(|_| fixture.run());
     fixture.declare(&[("web", version("broken", 2))]);
     fixture.declare(&[("web", version("b", 2))]);
     assert_eq!((versions(&fixture), phase(&fixture)), (vec!["b".to_owned(); 2], None));
     assert_eq!(steer(&mut fixture, true), Reply::Done);
-    assert_refused(&steer(&mut fixture, true), &["goes back already"]);
+    assert_refused(&steer(&mut fixture, true), &["already in progress or complete"]);
     (0..3).for_each(|_| fixture.run());
     assert_eq!((versions(&fixture), phase(&fixture)), (vec!["a".to_owned(); 2], Some(RolloutPhase::RolledBack)));
 }
