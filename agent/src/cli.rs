@@ -14,6 +14,7 @@ use crate::commands::{
 };
 use crate::hooks::{activation, fence, scheduled_task, shutdown_drain};
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
+use crate::output::error::ErrorReport;
 use crate::{client, error, help, trace};
 
 /// Run the microVMs that a Nix flake declares on a cluster of NixOS hosts, each exactly once
@@ -33,6 +34,9 @@ pub struct Cli {
     /// The command without its arguments, such as `blixard vm move`.
     #[arg(skip)]
     name: String,
+    /// Whether the command was given `--json`, which also selects the format of errors.
+    #[arg(skip)]
+    json: bool,
 }
 
 /// Returns the whole command line, with the commands grouped in its help.
@@ -43,24 +47,33 @@ pub fn command() -> clap::Command {
 impl Cli {
     /// Parses this process's arguments. Exits on a usage error or a request for help.
     pub fn read() -> Self {
-        let matches = command().try_get_matches().unwrap_or_else(|error| {
-            if let Some(subcommand) = help::ungrouped_command(&Cli::command(), &error) {
-                eprintln!(
-                    "error: there is no command `{subcommand}`: did you mean {}?",
-                    help::full_commands(&Cli::command(), &subcommand).join(" or ")
-                );
-                std::process::exit(2);
-            }
-            if let Some(option) = help::misplaced_option(&error) {
-                eprintln!("error: {option} stands before the command: blixard {option} … COMMAND");
-                std::process::exit(2);
-            }
-            error.exit()
-        });
+        let matches = command().try_get_matches().unwrap_or_else(|error| exit_with_usage(&error));
         let subcommands = std::iter::successors(Some(("blixard", &matches)), |(_, matches)| matches.subcommand());
+        let json = subcommands.clone().any(|(_, matches)| matches!(matches.try_get_one("json"), Ok(Some(&true))));
         let name = subcommands.map(|(subcommand, _)| subcommand).collect::<Vec<_>>().join(" ");
-        Self { name, ..Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()) }
+        Self { name, json, ..Self::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_usage(&error)) }
     }
+}
+
+/// Prints a usage error, or the help or version that was requested, and exits.
+fn exit_with_usage(error: &clap::Error) -> ! {
+    // Parsing has failed, so `--json` is found in the raw arguments.
+    let json = std::env::args_os().take_while(|argument| argument != "--").any(|argument| argument == "--json");
+    let report = if let Some(name) = help::ungrouped_command(&Cli::command(), error) {
+        let commands = help::full_commands(&Cli::command(), &name).join(" or ");
+        ErrorReport::usage(format!("unknown command `{name}`"), format!("did you mean {commands}?"))
+    } else if let Some(option) = help::misplaced_option(error) {
+        ErrorReport::usage(
+            format!("{option} must come before the command"),
+            format!("write blixard {option} … COMMAND"),
+        )
+    } else if json && error.use_stderr() {
+        ErrorReport::from(error)
+    } else {
+        error.exit()
+    };
+    report.print(OutputFormat { json });
+    std::process::exit(2)
 }
 
 /// In the order of `help::GROUPS`.
@@ -295,6 +308,7 @@ impl Command {
 pub fn run(cli: Cli) -> ExitCode {
     // The activation script may have inherited BLIXARD_HOST from the user.
     let remote = cli.remote.remote().filter(|_| !matches!(cli.command, Command::Switching(_)));
+    let finish = |result| finish(result, OutputFormat { json: cli.json });
     match cli.command {
         subcommand if remote.is_some() && subcommand.is_local_only() => finish(Err(error::CliError::LocalOnly)),
         Command::Agent { config } => agent::run(&config, AgentOptions::for_this_machine(), agent::systemd),
@@ -353,9 +367,9 @@ async fn dispatch(subcommand: Command) -> Result<ExitCode, error::CliError> {
 }
 
 /// Prints an error once, with its causes.
-fn finish(result: Result<ExitCode, error::CliError>) -> ExitCode {
+fn finish(result: Result<ExitCode, error::CliError>, output: OutputFormat) -> ExitCode {
     result.unwrap_or_else(|error| {
-        eprintln!("error: {}", blixard_sys::error_chain(&error));
+        ErrorReport::from(&error).print(output);
         error.exit_code()
     })
 }

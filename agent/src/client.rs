@@ -24,14 +24,15 @@ use crate::options::SOCKET;
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error(
-        "no agent answers at {path}: see why with `journalctl -u blixard`, start it with `systemctl start blixard`, or name its socket with --socket"
+        "cannot connect to the agent at {path}\n\
+         hint: see `journalctl -u blixard`, start the agent with `systemctl start blixard`, or specify its socket with --socket"
     )]
     Absent { path: PathBuf, source: std::io::Error },
-    #[error("the agent's socket {path} is not open to you: be root, or a member of the group blixard")]
+    #[error("cannot access the agent's socket {path}\nhint: run as root, or as a member of the group blixard")]
     Denied { path: PathBuf, source: std::io::Error },
-    #[error("cannot talk to the agent at {path}")]
+    #[error("cannot communicate with the agent at {path}")]
     Transport { path: PathBuf, source: tonic::transport::Error },
-    #[error("--socket names one agent, and --host or BLIXARD_HOST another: leave one of them out")]
+    #[error("--socket cannot be combined with --host or BLIXARD_HOST\nhint: omit one of them")]
     TwoAgents,
     #[error(transparent)]
     Remote(RemoteError),

@@ -1,5 +1,7 @@
 //! The errors of CLI commands, and their exit status.
 
+pub mod code;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -23,28 +25,28 @@ pub enum CliError {
     Config(ConfigError),
     #[error("cannot read the manifest {path}")]
     ReadManifest { path: PathBuf, source: std::io::Error },
-    #[error("cannot read {path}, a file of the certificate authority")]
+    #[error("cannot read the CA file {path}")]
     ReadAuthority { path: PathBuf, source: std::io::Error },
     #[error("{path}")]
     Manifest { path: PathBuf, source: ManifestError },
     #[error("{}", rpc_message(.0))]
     Rpc(tonic::Status),
     #[error(
-        "the agent at {} has stopped: see `journalctl -u blixard`, or start it with `systemctl start blixard`",
+        "the agent at {} has stopped\nhint: see `journalctl -u blixard`, or start it with `systemctl start blixard`",
         Route::describe(path)
     )]
     AgentStopped { path: PathBuf },
-    #[error("there is no {kind} {name:?}: see `blixard {kind} ls`")]
+    #[error("there is no {kind} {name:?}\nhint: see `blixard {kind} ls`")]
     Unknown { kind: &'static str, name: String },
     #[error("{name} was removed")]
     Removed { name: String },
-    #[error("cannot start ssh: is it in the PATH?")]
+    #[error("cannot start ssh\nhint: check that ssh is in PATH")]
     Ssh(#[source] std::io::Error),
-    #[error("cannot find out when the task is due next: is systemd-analyze in the PATH?")]
+    #[error("cannot compute the task's next run\nhint: check that systemd-analyze is in PATH")]
     Calendar(#[source] std::io::Error),
-    #[error("{vm} has several instances: name one of {names}")]
+    #[error("{vm} has several instances\nhint: specify one of {names}")]
     AmbiguousInstance { vm: String, names: String },
-    #[error("--label {key} is given twice: a host has one value for each label")]
+    #[error("--label {key} is given twice\nhint: specify one value for each label")]
     DuplicateLabel { key: String },
     #[error(transparent)]
     Backup(BackupError),
@@ -64,26 +66,27 @@ pub enum CliError {
     EndFence(fence::FenceClientError),
     #[error(transparent)]
     User(UserError),
-    #[error("cannot write {path}, so no user was added: name a new file with --out")]
+    #[error("cannot write {path}, so no user was added\nhint: specify a new file with --out")]
     WriteIdentity { path: PathBuf, source: std::io::Error },
     #[error(
-        "this command works on the files of the host that it runs on: run it there, without --host or BLIXARD_HOST"
+        "this command uses local files and cannot run remotely\nhint: run it on the host, without --host or BLIXARD_HOST"
     )]
     LocalOnly,
-    #[error("the agent at {agent} serves no page: it is of an earlier release, or has stopped; see `blixard status`")]
+    #[error("the agent at {agent} does not serve the web UI: it is too old or has stopped\nhint: see `blixard status`")]
     NoWebUi { agent: String },
-    #[error("cannot listen for the browser: choose another --port")]
+    #[error("cannot listen for the browser\nhint: choose another --port")]
     Listen(#[source] std::io::Error),
-    #[error("cannot read what was typed")]
+    #[error("cannot read the confirmation")]
     Confirm(#[source] std::io::Error),
-    #[error("nothing was changed: to go on, type {cluster} when asked, or add --confirm {cluster}")]
+    #[error("not confirmed, so nothing was changed\nhint: type {cluster} at the prompt, or add --confirm {cluster}")]
     NotConfirmed { cluster: String },
     #[error(
-        "{name} is not empty after {seconds} s, and the drain goes on: wait again with `blixard node drain {name}`, or end it with \
+        "{name} is not empty after {seconds} s; the drain continues\n\
+         hint: wait again with `blixard node drain {name}`, or cancel it with \
          `blixard node uncordon {name}`"
     )]
     NotDrained { name: String, seconds: u64 },
-    #[error("cannot ask systemd whether this host is going down: is systemctl in the PATH?")]
+    #[error("cannot determine whether this host is shutting down\nhint: check that systemctl is in PATH")]
     Systemctl(#[source] std::io::Error),
     #[error("{0}")]
     Aborted(String),
@@ -118,10 +121,10 @@ fn is_transport_error(status: &tonic::Status) -> bool {
 
 fn rpc_message(status: &tonic::Status) -> &str {
     if is_transport_error(status) {
-        return "the agent ended before it answered, so it is unknown whether anything was changed: see `blixard status` first";
+        return "the connection to the agent was lost, so the outcome is unknown\nhint: check `blixard status` before you retry";
     }
     if status.code() == tonic::Code::Unimplemented && status.message().is_empty() {
-        return "the agent is of an earlier release, and doesn't know this command: upgrade it";
+        return "the agent is too old to support this command\nhint: upgrade the agent";
     }
     status.message()
 }
@@ -129,19 +132,19 @@ fn rpc_message(status: &tonic::Status) -> &str {
 /// An error from `blixard backup`. No backup file was created.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("{path} is there already, and no file is overwritten: name another one")]
+    #[error("{path} already exists\nhint: specify a new file")]
     Exists { path: PathBuf },
-    #[error("cannot write the backup {path}: check that its directory exists and has room")]
+    #[error("cannot write the backup {path}\nhint: check that its directory exists and has free space")]
     Write { path: PathBuf, source: std::io::Error },
-    #[error("the backup can't be read back as it was written, and is not kept: try another disk")]
+    #[error("the backup failed verification and was discarded\nhint: try another disk")]
     Verify(#[source] RecoveryError),
 }
 
 /// Why an instance has no volumes on this host.
 #[derive(Debug, thiserror::Error)]
 pub enum NotLocal {
-    #[error("the volumes of {name} are on {node}: run this there")]
+    #[error("the volumes of {name} are on {node}\nhint: run this command on {node}")]
     Elsewhere { name: String, node: String },
-    #[error("{name} has no volumes: `blixard vm volumes` lists all")]
+    #[error("{name} has no volumes\nhint: `blixard vm volumes` lists all volumes")]
     NotFound { name: String },
 }

@@ -1,5 +1,6 @@
 //! Output formats: text, JSON and tables.
 
+pub mod error;
 pub mod json;
 pub mod stdout;
 pub mod table;

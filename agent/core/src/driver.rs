@@ -98,7 +98,7 @@ impl Driver {
     /// # Errors
     /// Fails if the WAL and the store are inconsistent. Raft itself would panic in most of these cases.
     pub fn new(settings: Settings, recovered: Recovered) -> Result<Self, StartError> {
-        recovered.validate(&settings)?;
+        recovered.check(&settings)?;
         let (written, commit_on_disk) = (recovered.hard_state.clone(), recovered.commit());
         let acknowledged = lost_log::Acknowledged::recovered(&written);
         let config = settings.raft_config(recovered.applied);
@@ -150,7 +150,7 @@ impl Driver {
     /// # Errors
     /// Fails, without changing any state, if the message could crash raft or corrupt its state.
     pub fn step(&mut self, message: Message) -> Result<(), RefusedMessage> {
-        message::validate(&message, &self.raw.raft)?;
+        message::check(&message, &self.raw.raft)?;
         if message.term >= self.term() {
             self.acknowledged.check(&message, self.raw.raft.raft_log.last_index())?;
         }

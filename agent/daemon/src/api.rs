@@ -14,6 +14,7 @@ use blixard_core::manifest;
 use blixard_core::refusal::RefusalReason;
 use blixard_core::state::State;
 use blixard_core::types::{InvalidValue, NodeId, NodeName};
+use blixard_proto::problem::{ProblemCode, Subject};
 use tokio::net::UnixListener;
 use tokio::sync::{Semaphore, watch};
 use tokio_stream::wrappers::UnixListenerStream;
@@ -252,9 +253,12 @@ impl Api {
             has_quorum = cluster.quorum;
         }
         if !expected && has_quorum {
-            reply
-                .problems
-                .push("no quorum has confirmed this status in time: it is only what this node knows".to_owned());
+            reply.add_problems([proto::Problem::new(
+                ProblemCode::StatusUnconfirmed,
+                Subject::Cluster,
+                "no quorum confirmed this status in time, so it may be out of date",
+                "try again; if this persists, check the network and the disks of the servers",
+            )]);
         }
         Ok(reply)
     }

@@ -1,7 +1,7 @@
 // The first view: problems, work in progress, the hosts with their VMs, and the newest events.
 
 import { cluster, condition, hostLink, instanceLink, isUnwell, linked, story, unwellFirst } from "./cluster.js";
-import { bar, count, h, lines, panel, update } from "./dom.js";
+import { badge, bar, count, h, lines, panel, update } from "./dom.js";
 import { chips, drawn } from "./map.js";
 
 const FEW = 5;
@@ -60,15 +60,17 @@ export function allProblems({ root }) {
   return (matches) => {
     const { status } = cluster;
     if (!status) return;
-    const [shown, work] = [status.problems.filter((problem) => matches(problem)), progress(status)];
-    const unsent = status.problem_count - status.problems.length;
+    const shown = status.problems.filter(({ code, severity, subject, message }) =>
+      matches(code, severity, subject?.name ?? "", message),
+    );
+    const [unsent, work] = [status.problem_count - status.problems.filter(isError).length, progress(status)];
     update(
       root,
       h("h1", "", "Problems and progress"),
       panel(
         "Problems",
         "",
-        shown.length ? lines(shown.map(linked)) : "None.",
+        shown.length ? lines(shown.map(problemRow)) : "None.",
         unsent > 0 && linked(`${unsent} more: \`blixard status\` lists all`),
       ),
       work.length > 0 && panel("In progress", "busy", lines(work)),
@@ -81,13 +83,32 @@ function news(status) {
   /** @param {number} all */
   const more = (all) => all > FEW && h("a", { href: "#/problems" }, `${all - FEW} more`);
   const [{ problems, problem_count }, work] = [status, progress(status)];
+  const [errors, notices] = [problems.filter(isError), problems.filter((problem) => !isError(problem))];
   // It is always there, so that the hosts behind it keep their elements.
   return h(
     "div",
-    { class: "stack", hidden: problem_count || work.length ? "" : "hidden" },
-    problem_count > 0 && panel("Problems", "bad", lines(problems.slice(0, FEW).map(linked)), more(problem_count)),
+    { class: "stack", hidden: problems.length || work.length ? "" : "hidden" },
+    problem_count > 0 && panel("Problems", "bad", lines(errors.slice(0, FEW).map(problemRow)), more(problem_count)),
+    notices.length > 0 && panel("Notices", "", lines(notices.map(problemRow))),
     work.length > 0 && panel("In progress", "busy", lines(work.slice(0, FEW)), more(work.length)),
   );
+}
+
+/** @param {Problem} problem */
+const isError = (problem) => problem.severity !== "notice";
+
+/** A problem with its severity, code, subject and hint. @param {Problem} problem */
+function problemRow(problem) {
+  const { code, severity, subject, message, hint } = problem;
+  /** @param {string} text */
+  const withCommands = (text) => text.split("`").map((part, place) => (place % 2 ? h("code", "", part) : part));
+  const name = subject?.name ?? "";
+  const link = subject?.kind === "host" ? hostLink(name) : subject?.kind === "instance" ? instanceLink(name) : name;
+  return [
+    h("div", "", badge(isError(problem) ? "bad" : "busy", severity), " ", h("code", "", code), " ", link),
+    h("div", "", withCommands(message)),
+    hint && h("div", "faint", "hint: ", withCommands(hint)),
+  ];
 }
 
 /** Rollouts, reboots and drains, a line each. @param {Status} status */

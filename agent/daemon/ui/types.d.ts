@@ -51,13 +51,22 @@ type Happening = {
   person: string;
 };
 type LogLine = { at: number; text: string; by_systemd: boolean };
+type Problem = {
+  code: string;
+  severity: string;
+  subject: { kind: string; name: string } | null;
+  message: string;
+  hint: string;
+};
 type Difference<Row> = { changed: Row[]; gone: string[] };
 
 interface Status {
   now: number;
   next_ms: number;
   cluster: { leader: string; quorum: boolean; servers: number; answered_by: string };
-  problems: string[];
+  /** The first problems, errors before notices. */
+  problems: Problem[];
+  /** The number of errors, including those that are not sent. */
   problem_count: number;
   rollouts: { vm: string; state: string; replicas: number; ready: number; reason: string }[];
   reboots: { now: string; left: string[]; reason: string; halted: boolean } | null;

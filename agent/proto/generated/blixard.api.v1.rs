@@ -15,7 +15,7 @@ pub struct StatusReply {
     pub instances: ::prost::alloc::vec::Vec<Instance>,
     #[prost(message, repeated, tag = "4")]
     pub held: ::prost::alloc::vec::Vec<Held>,
-    /// Problems that need an operator's attention, one line each. Empty if the cluster is healthy.
+    /// The message and hint of each error in `problem_details`, one line each. Empty if the cluster is healthy.
     #[prost(string, repeated, tag = "5")]
     pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The VMs whose instances do not all run their newest declaration.
@@ -24,6 +24,37 @@ pub struct StatusReply {
     /// Absent if there is no rolling reboot.
     #[prost(message, optional, tag = "7")]
     pub reboots: ::core::option::Option<Reboots>,
+    /// All problems, errors before notices. Agents of feature level 6 or lower send only `problems`.
+    #[prost(message, repeated, tag = "8")]
+    pub problem_details: ::prost::alloc::vec::Vec<Problem>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Problem {
+    /// A stable code, such as host-unreachable. docs/failures.md lists them.
+    #[prost(string, tag = "1")]
+    pub code: ::prost::alloc::string::String,
+    /// error or notice. Only errors make the cluster unhealthy.
+    #[prost(string, tag = "2")]
+    pub severity: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub subject: ::core::option::Option<ProblemSubject>,
+    /// What is wrong. The wording may change in any release.
+    #[prost(string, tag = "4")]
+    pub message: ::prost::alloc::string::String,
+    /// What to do. May be empty.
+    #[prost(string, tag = "5")]
+    pub hint: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProblemSubject {
+    /// cluster, host, vm or instance.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// Empty for the cluster.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

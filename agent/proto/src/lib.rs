@@ -2,6 +2,7 @@
 
 pub mod api;
 pub mod compat;
+pub mod problem;
 pub mod rpc;
 pub mod state;
 pub mod unix;

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 /// The messages that the web UI receives as JSON.
-const SHOWN: [&str; 14] = [
+const SHOWN: [&str; 16] = [
     "Amount",
     "Cluster",
     "Event",
@@ -15,6 +15,8 @@ const SHOWN: [&str; 14] = [
     "Loss",
     "MeasureReply",
     "Node",
+    "Problem",
+    "ProblemSubject",
     "Reboots",
     "Rollout",
     "Upgrade",

@@ -46,22 +46,23 @@ pub struct Remote {
 pub enum RemoteError {
     #[error(transparent)]
     Identity(UserError),
-    #[error("cannot reach {address}: the host has to be up, with services.blixard.web enabled and its port open")]
+    #[error(
+        "cannot reach {address}\nhint: check that the host is up, services.blixard.web is enabled and its port is open"
+    )]
     Unreachable { address: Address, source: io::Error },
-    #[error("{address} doesn't answer as the port for users of a member does: see `blixard status` there")]
+    #[error("the TLS handshake with {address} failed\nhint: check the port, and run `blixard status` on that host")]
     Handshake { address: Address, source: io::Error },
-    #[error("{address} is a host of another cluster than {identity} is for: name the right file with --identity")]
+    #[error("{address} belongs to a different cluster than {identity}\nhint: specify the correct file with --identity")]
     OtherCluster { address: Address, identity: PathBuf },
     #[error(
-        "{address} has no certificate of the authority in {identity}: if the cluster has replaced that, write what \
-         `blixard cluster authority` prints on a host behind `Cluster:` in the file"
+        "the certificate of {address} was not issued by the CA in {identity}\n\
+         hint: if the CA was rotated, run `blixard cluster authority` on a host and write its output after `Cluster:` in \
+         the file"
     )]
     OtherAuthority { address: Address, identity: PathBuf },
     #[error("cannot trust {address}")]
     Untrusted { address: Address, source: PeerError },
-    #[error(
-        "{address} has ended the connection: the port for users is {PORT} by default, and not the one between hosts"
-    )]
+    #[error("{address} closed the connection\nhint: use the user port ({PORT} by default), not the cluster port")]
     Transport { address: Address, source: tonic::transport::Error },
 }
 
@@ -130,7 +131,7 @@ fn address(text: &str) -> Result<Address, String> {
     let spellings = [host.to_owned(), format!("{host}:{PORT}"), format!("[{host}]:{PORT}")];
     let address = spellings.iter().find_map(|spelling| spelling.parse().ok());
     address.ok_or_else(|| {
-        format!("write a host's name or address, and its port unless that is {PORT}: alpha, or 10.0.0.1:8443")
+        format!("expected HOST or HOST:PORT, such as alpha or 10.0.0.1:8443; the default port is {PORT}")
     })
 }
 

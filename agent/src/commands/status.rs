@@ -46,7 +46,7 @@ fn status_text(reply: proto::StatusReply, as_json: bool) -> String {
 }
 
 fn exit_code(reply: &proto::StatusReply) -> ExitCode {
-    if reply.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) }
+    if reply.is_healthy() { ExitCode::SUCCESS } else { ExitCode::from(1) }
 }
 
 pub async fn explain(options: &ReadOptions, vm: &str) -> CliResult {

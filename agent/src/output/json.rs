@@ -10,10 +10,12 @@ use crate::output::usage::InstanceUsage;
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Status {
-    /// Whether `problems` is empty.
+    /// Whether no problem is an error.
     healthy: bool,
-    /// One line per problem.
+    /// One line per error.
     problems: Vec<String>,
+    /// All problems, errors before notices.
+    problem_details: Vec<Problem>,
     cluster: Cluster,
     nodes: Vec<Node>,
     vms: Vec<Vm>,
@@ -22,6 +24,29 @@ pub struct Status {
     updates: Vec<Update>,
     /// The rolling reboot; null if none is in progress.
     reboots: Option<Reboots>,
+}
+
+#[derive(Serialize)]
+struct Problem {
+    code: String,
+    severity: String,
+    subject: ProblemSubject,
+    message: String,
+    hint: Option<String>,
+}
+
+#[derive(Serialize)]
+struct ProblemSubject {
+    kind: String,
+    /// Null for the cluster.
+    name: Option<String>,
+}
+
+impl From<proto::Problem> for Problem {
+    fn from(proto::Problem { code, severity, subject, message, hint }: proto::Problem) -> Self {
+        let proto::ProblemSubject { kind, name } = subject.unwrap_or_default();
+        Self { code, severity, subject: ProblemSubject { kind, name: some(name) }, message, hint: some(hint) }
+    }
 }
 
 #[derive(Serialize)]
@@ -270,10 +295,12 @@ struct PendingManifest {
 
 impl From<proto::StatusReply> for Status {
     fn from(reply: proto::StatusReply) -> Self {
+        let (healthy, problem_details) = (reply.is_healthy(), reply.all_problems());
         let cluster = reply.cluster.unwrap_or_default();
         Self {
-            healthy: reply.problems.is_empty(),
+            healthy,
             problems: reply.problems,
+            problem_details: problem_details.into_iter().map(Problem::from).collect(),
             cluster: Cluster {
                 id: cluster.id,
                 leader: some(cluster.leader),

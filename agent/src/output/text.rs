@@ -27,7 +27,7 @@ impl Style {
 pub fn status(reply: &proto::StatusReply, style: Style) -> String {
     let cluster = reply.cluster.clone().unwrap_or_default();
     let mut text = String::new();
-    let (word, colour) = if reply.problems.is_empty() { ("healthy", Colour::Good) } else { ("degraded", Colour::Bad) };
+    let (word, colour) = if reply.is_healthy() { ("healthy", Colour::Good) } else { ("degraded", Colour::Bad) };
     let leader = if cluster.leader.is_empty() { "no leader".to_owned() } else { format!("leader {}", cluster.leader) };
     let quorum = if cluster.quorum { "quorum" } else { "no quorum" };
     let renewed = match cluster.renewal.as_str() {
@@ -58,10 +58,21 @@ pub fn status(reply: &proto::StatusReply, style: Style) -> String {
     if let Some(reboots) = &reply.reboots {
         let _ = writeln!(text, "\n{}\n  {}", paint("reboots", Colour::Waiting, style.coloured), self::reboots(reboots));
     }
-    if !reply.problems.is_empty() {
-        let _ = writeln!(text, "\n{}", paint("problems", Colour::Bad, style.coloured));
-        for problem in &reply.problems {
-            let _ = writeln!(text, "  {problem}");
+    text + &problems(reply, style)
+}
+
+fn problems(reply: &proto::StatusReply, style: Style) -> String {
+    let (problems, mut text) = (reply.all_problems(), String::new());
+    if !problems.is_empty() {
+        let (title, colour) = if reply.is_healthy() { ("notices", Colour::Waiting) } else { ("problems", Colour::Bad) };
+        let _ = writeln!(text, "\n{}", paint(title, colour, style.coloured));
+    }
+    for problem in problems {
+        let colour = if problem.is_error() { Colour::Bad } else { Colour::Waiting };
+        let severity = paint(&problem.severity, colour, style.coloured);
+        let _ = writeln!(text, "  {severity} {}: {}", problem.code, problem.message);
+        if !problem.hint.is_empty() {
+            let _ = writeln!(text, "    hint: {}", problem.hint);
         }
     }
     text

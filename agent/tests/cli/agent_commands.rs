@@ -8,7 +8,7 @@ use std::process::Stdio;
 use blixard_core::types::Exit;
 use blixard_testkit::agents::{Agent, Host, manifest, runner, wait_for};
 
-use super::{blixard, decode_output, expect_error, run, write};
+use super::{blixard, decode_output, expect_error, is_one_error, run, write};
 
 /// An in-process single-node cluster. The CLI runs as a separate process.
 pub struct Fixture {
@@ -59,7 +59,7 @@ impl Fixture {
     pub fn fails(&self, arguments: &[&str]) -> String {
         let (code, out, err) = self.run(arguments);
         assert_eq!((code, &*out), (1, ""), "{arguments:?}: {err}");
-        assert!(err.starts_with("error: ") && err.lines().count() == 1, "{err}");
+        assert!(is_one_error(&err), "{err}");
         err
     }
 
@@ -83,7 +83,6 @@ fn without_an_agent_every_command_exits_with_2_and_a_one_line_hint() {
     for socket in ["/nowhere/api.sock", stale.to_str().unwrap()] {
         for subcommand in [
             &["status"] as &[_],
-            &["status", "--json"],
             &["status", "--watch"],
             &["events"],
             &["events", "--follow"],
@@ -108,7 +107,7 @@ fn without_an_agent_every_command_exits_with_2_and_a_one_line_hint() {
             &["task", "ls"],
         ] {
             let message = expect_error(&[subcommand, &["--socket", socket]].concat(), 2);
-            assert_eq!(message.lines().count(), 1, "{message}");
+            assert!(is_one_error(&message), "{message}");
             assert!(message.contains(socket) && message.contains("systemctl start blixard"), "{message}");
         }
     }
@@ -127,7 +126,7 @@ fn the_outcome_is_reported_as_unknown_if_the_agent_exits_before_responding() {
     let (code, out, err) = run(&["vm", "rm", "web", "--socket", socket.to_str().unwrap()]);
     ends.join().unwrap();
     assert_eq!((code, &*out), (2, ""), "{err}");
-    assert!(err.contains("ended before it answered") && err.contains("unknown"), "{err}");
+    assert!(err.contains("connection to the agent was lost") && err.contains("unknown"), "{err}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -169,7 +168,7 @@ fn permission_denied_on_the_socket_names_the_required_group() {
     let output = command.arg("status").arg("--socket").arg(&socket).output().unwrap();
     let (code, out, err) = decode_output(&output);
     assert_eq!((code, &*out), (2, ""), "{err}");
-    assert!(err.contains("be root, or a member of the group blixard") && err.lines().count() == 1, "{err}");
+    assert!(err.contains("hint: run as root, or as a member of the group blixard") && is_one_error(&err), "{err}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -207,8 +206,8 @@ async fn nodes_and_vms_are_listed_and_shown_and_unknown_ones_refused() {
         assert!(vm.contains(&runner("web-0")) && vm.contains("1 CPU, 229 MiB memory, 7 MiB disk"), "{vm}");
     }
     for (subcommand, hint) in [
-        (["node", "show", "beta"], "there is no node \"beta\": see `blixard node ls`"),
-        (["vm", "show", "web-1"], "there is no vm \"web-1\": see `blixard vm ls`"),
+        (["node", "show", "beta"], "there is no node \"beta\"\nhint: see `blixard node ls`"),
+        (["vm", "show", "web-1"], "there is no vm \"web-1\"\nhint: see `blixard vm ls`"),
     ] {
         let message = fixture.fails(&subcommand);
         assert!(message.contains(hint), "{message}");

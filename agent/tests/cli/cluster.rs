@@ -74,7 +74,7 @@ async fn backup_never_overwrites_or_leaves_partial_files_and_restore_requires_th
     let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&file).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o600);
     let taken = fixture.fails(&["backup", &file]);
-    assert!(taken.contains("is there already"), "{taken}");
+    assert!(taken.contains("already exists"), "{taken}");
     let nowhere = fixture.fails(&["backup", &dir.path().join("no/backup").display().to_string()]);
     assert!(nowhere.contains("check that its directory exists"), "{nowhere}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing unfinished is left");

@@ -49,6 +49,8 @@ async fn status_as_json_has_the_shape_of_the_committed_example() {
     let owners = ["/vms/0/owner", "/vms/1/owner", "/vms/2/owner"];
     for pointer in [
         "/healthy",
+        "/problemDetails/0/code",
+        "/problemDetails/0/subject",
         "/cluster/leader",
         "/cluster/quorum",
         "/nodes/0/role",

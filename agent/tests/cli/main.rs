@@ -4,6 +4,7 @@ mod activation;
 mod agent_commands;
 mod check;
 mod cluster;
+mod codes;
 mod events;
 mod examples;
 mod follow;
@@ -43,6 +44,15 @@ fn expect_error(arguments: &[&str], status: i32) -> String {
     assert_eq!((code, &*out), (status, ""), "{arguments:?}: {err}");
     assert!(err.starts_with("error: "), "{arguments:?}: {err}");
     err
+}
+
+/// Returns whether `stderr` is one line of error, followed by at most one line of hint.
+fn is_one_error(stderr: &str) -> bool {
+    match stderr.lines().collect::<Vec<_>>()[..] {
+        [error] => error.starts_with("error: "),
+        [error, hint] => error.starts_with("error: ") && hint.starts_with("hint: "),
+        _ => false,
+    }
 }
 
 fn write(dir: &Path, name: &str, content: impl AsRef<[u8]>) -> String {

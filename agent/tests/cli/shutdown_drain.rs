@@ -34,7 +34,7 @@ async fn a_host_is_drained_only_when_it_shuts_down() {
     assert!(out.ends_with("alpha is empty\n"), "{out}");
     assert_eq!(row(&fixture.ok(&["node", "ls"]), "alpha")[2], "rebooting");
     let (code, out, _) = fixture.run(&["status"]);
-    assert!(code == 1 && out.contains("node alpha has not booted since it was drained for that"), "{out}");
+    assert!(code == 1 && out.contains("host alpha was drained for a reboot and has not rebooted yet"), "{out}");
     assert!(fixture.ok(&["explain", "web"]).contains("alpha: is drained until its host has booted"));
 
     let fixture = fixture.restart(|_| {}).await;

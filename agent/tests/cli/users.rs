@@ -145,7 +145,7 @@ async fn a_worker_forwards_a_request_with_the_users_name_and_role() {
         "viewer has the role viewer, and the call SetAvailability takes the role operator",
     );
     beta.assert_fails(&operator, "node drain beta --abandon-volumes", "giving up volumes takes the role admin");
-    beta.assert_fails(&operator, "volume backup --to /nowhere", "run it there");
+    beta.assert_fails(&operator, "volume backup --to /nowhere", "run it on the host");
     assert_eq!(beta.run_as(&operator, "node cordon beta").0, 0);
 
     let mut client = ApiClient::new(channel(beta.port, user::client(Path::new(&operator)).unwrap()));
@@ -263,14 +263,14 @@ async fn a_users_certificate_opens_no_other_port_and_trusts_no_other_authority()
     assert!(std::error::Error::source(&refused).is_some(), "the connection itself is refused: {refused:?}");
     assert!(
         expect_error(&["--host", &alpha.host.address.to_string(), "--identity", &admin, "status"], 2)
-            .contains("not the one between hosts")
+            .contains("not the cluster port")
     );
-    other.assert_fails(&admin, "status", "is a host of another cluster");
+    other.assert_fails(&admin, "status", "belongs to a different cluster");
 
     let before = alpha.run_local("cluster authority");
     alpha.run_local("cluster rotate-ca");
     alpha.agent.wait_until_healthy().await;
-    alpha.assert_fails(&admin, "status", "behind `Cluster:` in the file");
+    alpha.assert_fails(&admin, "status", "after `Cluster:` in the file");
     std::fs::write(
         &admin,
         std::fs::read_to_string(&admin).unwrap().replace(&before, &alpha.run_local("cluster authority")),
@@ -291,7 +291,7 @@ async fn user_add_never_overwrites_a_file_and_leaves_none_on_failure() {
     );
     assert!(!Path::new(&format!("{admin}.2")).exists());
     assert_eq!(std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&admin).unwrap()) & 0o777, 0o600);
-    alpha.assert_fails(&admin, "status --socket /run/other.sock", "leave one of them out");
+    alpha.assert_fails(&admin, "status --socket /run/other.sock", "omit one of them");
     assert!(
         expect_error(&["--identity", &admin, "status"], 2).contains("--host"),
         "root would ask in the user's place"

@@ -61,8 +61,9 @@ fn recovery_hint(state: &State, status: &RaftStatus, faults: &BTreeMap<NodeId, S
         .map(|(node, member)| format!("{} ({})", member.name, reason(*node).map_or("unknown", String::as_str)))
         .collect();
     Some(format!(
-        "of {} servers {} answers, and these don't: {}; if they are lost for good, stop the agent on a server that is \
-         left, and run `blixard cluster recover` there",
+        "no majority of the {} servers is reachable; connected: {}; unreachable: {}\n\
+         hint: if these servers are permanently lost, stop the agent on a remaining server and run \
+         `blixard cluster recover` there",
         status.voters.len(),
         if names.is_empty() { "none".to_owned() } else { names.join(", ") },
         lost.join(", ")
@@ -114,8 +115,11 @@ mod tests {
         let (state, status) = three();
         let lost = BTreeMap::from([1, 3].map(|node| (NodeId(node), format!("refused {node}"))));
         let hint = recovery_hint(&state, &status, &lost).unwrap();
-        assert!(hint.contains("of 3 servers beta answers"), "{hint}");
-        assert!(hint.contains("alpha (refused 1), gamma (refused 3); if they are lost for good"), "{hint}");
+        assert!(hint.contains("3 servers is reachable; connected: beta;"), "{hint}");
+        assert!(
+            hint.contains("alpha (refused 1), gamma (refused 3)\nhint: if these servers are permanently lost"),
+            "{hint}"
+        );
         assert!(hint.contains("blixard cluster recover"), "{hint}");
     }
 

@@ -128,7 +128,7 @@ impl Recovered {
         self.entries.last().map_or(self.base, Position::of)
     }
 
-    pub(super) fn validate(&self, settings: &Settings) -> Result<(), StartError> {
+    pub(super) fn check(&self, settings: &Settings) -> Result<(), StartError> {
         let id = settings.id;
         let (base, commit, applied) = (self.base.index, self.hard_state.commit, self.applied);
         if self.membership.voters.is_empty() {

@@ -66,8 +66,7 @@ impl PortServer {
     async fn listen(&self, key: &'static str, address: SocketAddr) -> TcpListener {
         loop {
             let bound = transport::bind(address).await;
-            let fault =
-                |error| format!("{} can't listen on {address}: {error}; free the port, or change {key}", self.host);
+            let fault = |error| format!("{} cannot listen on {address} ({key}): {error}", self.host);
             self.set_fault(key, bound.as_ref().err().map(fault));
             if let Ok(listener) = bound {
                 return listener;
@@ -81,7 +80,7 @@ impl PortServer {
         loop {
             let read = user_port::from_pem_files(&certificate, &key);
             let fault = |error| {
-                format!("{} can't use its certificate for browsers: {}", self.host, blixard_sys::error_chain(error))
+                format!("{} cannot load its web UI certificate: {}", self.host, blixard_sys::error_chain(error))
             };
             self.set_fault("web.certificate_file", read.as_ref().err().map(|error| fault(error)));
             if let Ok((tls, expires)) = read {

@@ -5,7 +5,8 @@ use blixard_cluster::transport::CertificateStatus;
 use blixard_core::command::{Command, CommandResponse, Reply, ResealedKey};
 use blixard_core::state::State;
 use blixard_core::types::{Hash, NodeRole, TokenId};
-use blixard_proto::api as proto;
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
 use tonic::Status;
 
 use super::Api;
@@ -23,8 +24,15 @@ pub(super) fn show_certificate(
         hours => format!("expires in {} days", hours / 24),
     };
     let name = &cluster.answered_by;
-    let line = |fault| format!("the certificate of {name} {until}, and can't be renewed: {fault}");
-    status.problems.extend(fault.map(line));
+    let problem = fault.map(|fault| {
+        Problem::new(
+            ProblemCode::CertificateRenewalFailed,
+            Subject::Host(name),
+            format!("the certificate of {name} {until} and cannot be renewed: {fault}"),
+            "start a host that has the cluster secret, and check the clocks",
+        )
+    });
+    status.add_problems(problem);
 }
 
 impl Api {

@@ -29,7 +29,7 @@ pub(super) const MAX_EXAMINATIONS: usize = 4;
 /// The status of the user and metrics ports. Their faults never stop the agent, because its lease would expire.
 #[derive(Clone, Debug, Default)]
 pub struct PortStatus {
-    /// The fault and remedy for each failing setting.
+    /// The fault of each failing setting.
     pub faults: BTreeMap<&'static str, String>,
     /// The expiry of the configured browser certificate.
     pub certificate_expires: Option<Timestamp>,

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use blixard_cluster::server::{Handle, now};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId};
-use blixard_proto::api as proto;
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
+use blixard_sys::ErrorText;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -25,7 +27,10 @@ pub(super) async fn status(handle: &Handle, ports: &watch::Receiver<PortStatus>)
     let first = handle.read(|state, raft_status| (view::overview(state, raft_status), page_after(state, None)));
     let (mut reply, mut page) = first.map_err(|error| to_status(&error))?;
     if reply.cluster.as_ref().is_some_and(|cluster| !cluster.quorum) {
-        reply.problems.extend(handle.recovery_hint());
+        reply.add_problems(handle.recovery_hint().map(|text| {
+            let ErrorText { message, hint } = ErrorText::parse(&text);
+            Problem::new(ProblemCode::QuorumLost, Subject::Cluster, message, hint.unwrap_or_default())
+        }));
     }
     if let Some(outlook) = handle.outlook() {
         let shown = handle
@@ -34,7 +39,7 @@ pub(super) async fn status(handle: &Handle, ports: &watch::Receiver<PortStatus>)
         if let Some(cluster) = &mut reply.cluster {
             cluster.upgrade = Some(upgrade);
         }
-        reply.problems.extend(problem);
+        reply.add_problems(problem);
     }
     let lagging = handle.lagging();
     if !lagging.is_empty() {
@@ -42,15 +47,16 @@ pub(super) async fn status(handle: &Handle, ports: &watch::Receiver<PortStatus>)
             node.out_of_sync |= lagging.contains(&NodeId(node.id));
         }
         let problems = handle.read(|state, _| view::lagging(state, &lagging));
-        reply.problems.extend(problems.map_err(|error| to_status(&error))?);
+        reply.add_problems(problems.map_err(|error| to_status(&error))?);
     }
     if let Some(certificate) = handle.certificate() {
         credentials::show_certificate(&mut reply, certificate);
     }
-    reply.problems.extend(ports.borrow().faults.values().cloned());
+    let host = reply.cluster.as_ref().map(|cluster| cluster.answered_by.clone()).unwrap_or_default();
+    reply.add_problems(ports.borrow().faults.values().map(|fault| view::port_fault(&host, fault)));
     loop {
         reply.instances.extend(page.instances);
-        reply.problems.extend(page.problems);
+        reply.add_problems(page.problems);
         let Some(last) = page.last else { return Ok(reply) };
         tokio::task::yield_now().await;
         let next = handle.read(|state, _| page_after(state, Some(&last)));

@@ -15,6 +15,7 @@ mod failover;
 mod instances;
 mod nodes;
 mod problems;
+mod redundancy;
 mod rollouts;
 mod secret;
 mod tasks;
@@ -23,8 +24,8 @@ mod volumes;
 
 pub use instances::{Page, explain, page};
 use nodes::node;
-pub use problems::lagging;
 use problems::problems;
+pub use problems::{lagging, port_fault};
 pub use tasks::tasks;
 pub use volumes::volumes;
 
@@ -34,15 +35,17 @@ const MAX_NAMED_NODES: usize = 10;
 /// Returns the status without the instances, which are paged separately.
 pub fn overview(state: &State, raft_status: &RaftStatus) -> proto::StatusReply {
     let nodes: Vec<_> = state.nodes().iter().map(|(id, member)| node(state, raft_status, *id, member)).collect();
-    proto::StatusReply {
-        problems: problems(state, raft_status, &nodes),
+    let problems = problems(state, raft_status, &nodes);
+    let mut reply = proto::StatusReply {
         cluster: Some(cluster(state, raft_status)),
         nodes,
-        instances: Vec::new(),
         held: pending_manifests(state),
         rollouts: rollouts::rollouts(state),
         reboots: rollouts::reboots(state),
-    }
+        ..proto::StatusReply::default()
+    };
+    reply.add_problems(problems);
+    reply
 }
 
 fn cluster(state: &State, raft_status: &RaftStatus) -> proto::Cluster {

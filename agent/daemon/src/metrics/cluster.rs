@@ -1,6 +1,7 @@
 //! Cluster-wide metrics, which only the leader exports. They mirror `blixard status`.
 
 use blixard_proto::api::{self as proto, Amount, Worker};
+use blixard_proto::problem::ProblemCode;
 use blixard_proto::state::{Availability, VolumeState};
 
 use super::scrape::{Scrape, host_labels, instance_labels, number};
@@ -19,15 +20,30 @@ impl ClusterMetrics {
         let status = &self.status;
         scrape
             .rows(&status.cluster, |_| Vec::new())
-            .add("blixard_cluster_problems", "Problems in the status.", |_| number(status.problems.len()))
+            .add("blixard_cluster_problems", "Errors in the status.", |_| number(status.problems.len()))
             .add("blixard_cluster_servers", "Servers that vote.", |cluster| number(cluster.servers))
             .add("blixard_cluster_spare_servers", "Servers that may still be lost.", |cluster| {
                 number(spare_servers(cluster.servers, &status.nodes))
             })
             .add("blixard_cluster_term", "Grows with each election.", |cluster| number(cluster.term))
             .add("blixard_cluster_feature_level", "Feature level.", |cluster| number(cluster.feature_level));
+        self.record_problems(scrape);
         self.record_hosts(scrape);
         self.record_vms(scrape);
+    }
+
+    /// Records a sample for every code, so that a series exists before its first problem.
+    fn record_problems(&self, scrape: &mut Scrape) {
+        let problems = self.status.all_problems();
+        // Without a status, a count of zero would be false.
+        let codes = ProblemCode::ALL.iter().filter(|_| self.status.cluster.is_some());
+        scrape
+            .rows(codes, |code| {
+                vec![("code", code.as_str().to_owned()), ("severity", code.severity().as_str().to_owned())]
+            })
+            .add("blixard_cluster_problems_by_code", "Errors and notices in the status.", |code| {
+                number(problems.iter().filter(|problem| problem.code == code.as_str()).count())
+            });
     }
 
     fn record_hosts(&self, scrape: &mut Scrape) {
@@ -95,7 +111,27 @@ fn spare_servers(voters: u32, nodes: &[proto::Node]) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use blixard_proto::problem::Subject;
+
     use super::*;
+
+    #[test]
+    fn problems_are_counted_by_code_and_the_total_counts_only_errors() {
+        let mut status = proto::StatusReply { cluster: Some(proto::Cluster::default()), ..Default::default() };
+        let codes = [ProblemCode::HostDead, ProblemCode::HostDead, ProblemCode::NoRedundancy];
+        status.add_problems(codes.map(|code| proto::Problem::new(code, Subject::Cluster, "message", "hint")));
+        let mut scrape = Scrape::default();
+        ClusterMetrics { status, ..ClusterMetrics::default() }.record(&mut scrape);
+        let text = scrape.encode();
+        for sample in [
+            "blixard_cluster_problems 2.0",
+            r#"blixard_cluster_problems_by_code{code="host-dead",severity="error"} 2.0"#,
+            r#"blixard_cluster_problems_by_code{code="no-redundancy",severity="notice"} 1.0"#,
+            r#"blixard_cluster_problems_by_code{code="no-leader",severity="error"} 0.0"#,
+        ] {
+            assert!(text.lines().any(|line| line == sample), "{sample} is not in {text}");
+        }
+    }
 
     #[test]
     fn a_server_that_is_out_of_sync_is_no_spare_and_only_used_volumes_have_backups() {

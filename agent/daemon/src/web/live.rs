@@ -41,7 +41,9 @@ struct StatusUpdate<'a> {
     /// The maximum time until the next status read. The web UI warns if no update arrives.
     next_ms: u128,
     cluster: &'a Option<proto::Cluster>,
-    problems: &'a [String],
+    /// The first problems, errors before notices.
+    problems: &'a [proto::Problem],
+    /// The number of errors, including those that are not sent.
     problem_count: usize,
     rollouts: &'a [proto::Rollout],
     reboots: &'a Option<proto::Reboots>,
@@ -91,7 +93,11 @@ async fn next(
     }
     let request = proto::StatusRequest { freshness: Freshness::Stale.into() };
     let (before, mut status) = (before.unwrap_or_default(), api.client().status(request).await?.into_inner());
-    status.problems.iter_mut().for_each(shorten);
+    let mut problems = status.all_problems();
+    problems.truncate(MAX_PROBLEMS);
+    for problem in &mut problems {
+        shorten(&mut problem.message);
+    }
     for instance in &mut status.instances {
         shorten(&mut instance.reason);
         // Store hashes compress badly, and only the detail view shows them.
@@ -101,7 +107,7 @@ async fn next(
         now: now().0,
         next_ms: (poll_delay(&status) + IDLE_INTERVAL).as_millis(),
         cluster: &status.cluster,
-        problems: &status.problems[..status.problems.len().min(MAX_PROBLEMS)],
+        problems: &problems,
         problem_count: status.problems.len(),
         rollouts: &status.rollouts,
         reboots: &status.reboots,

@@ -152,7 +152,7 @@ async fn the_authority_is_rotated_without_disruption() {
     // The rotation waits for a host that is down, which would otherwise trust no other host afterwards.
     beta.stop().await;
     rotate(&alpha, None).await.unwrap();
-    let waits = "waits for beta to trust the new one";
+    let waits = "waiting for beta to trust the new CA";
     let is_reported = |status: &proto::StatusReply| status.problems.iter().any(|problem| problem.contains(waits));
     gamma.wait_for_status("for whom it waits", is_reported).await;
     let error = rotate(&alpha, None).await.unwrap_err();
@@ -185,7 +185,7 @@ async fn a_certificate_that_expired_while_the_authority_was_being_rotated_is_ren
     let [alpha, beta, gamma] = start(&hosts).await;
     gamma.stop().await;
     rotate(&alpha, None).await.unwrap();
-    let waits = "waits for gamma to trust the new one";
+    let waits = "waiting for gamma to trust the new CA";
     let is_reported = |status: &proto::StatusReply| status.problems.iter().any(|problem| problem.contains(waits));
     for agent in [&alpha, &beta] {
         agent.wait_for_status("that only gamma is waited for", is_reported).await;

@@ -47,7 +47,7 @@ async fn instances_of_a_node_confirmed_dead_start_elsewhere_and_stay_there_when_
     assert_ne!(instance(&status, &instance_name).unwrap().node, name);
     assert_eq!(node(&status, name).lease, "dead");
     assert!(status.problems.contains(&format!(
-        "node {name} was confirmed dead: `blixard node remove {name} --dead` removes it from the cluster"
+        "host {name} was confirmed dead; hint: remove it from the cluster with `blixard node remove {name} --dead`"
     )));
 
     let back = hosts[lost].start();

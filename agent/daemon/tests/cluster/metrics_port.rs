@@ -15,7 +15,7 @@ fn occupy_metrics_port(host: &mut Host) -> TcpListener {
 }
 
 fn reports_beta_conflict(status: &StatusReply) -> bool {
-    matches!(&status.problems[..], [problem] if problem.starts_with("beta can't listen on"))
+    matches!(&status.problems[..], [problem] if problem.starts_with("beta cannot listen on"))
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -37,7 +37,7 @@ async fn without_a_quorum_proposals_and_reads_fail_clearly_and_status_reports_it
     // After a while, the status names the unreachable servers, and explains how to recover without them.
     let has_recovery_hint = |text: &str| {
         let lost = ["beta (", "gamma ("].iter().all(|name| text.contains(name));
-        lost && text.contains("of 3 servers alpha answers") && text.contains("`blixard cluster recover`")
+        lost && text.contains("3 servers is reachable; connected: alpha;") && text.contains("`blixard cluster recover`")
     };
     alpha
         .wait_for_status("the way out", |status| status.problems.iter().any(|problem| has_recovery_hint(problem)))

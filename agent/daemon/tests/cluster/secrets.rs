@@ -58,9 +58,12 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
         switch(&hosts[at], &mut agents[at]).await;
         let agent = agents[at].as_ref().unwrap();
         match at {
-            0 => wait_for_problems(agent, [&["can't be rotated yet: alpha has", "beta", "gamma", " lacks it"]]).await,
-            1 => wait_for_problems(agent, [&["can't be rotated yet", "and gamma lacks it"]]).await,
-            _ => wait_for_problems(agent, [&["can be rotated, by `blixard cluster rotate-secret`"]]).await,
+            0 => {
+                wait_for_problems(agent, [&["cannot be rotated yet", "is set on alpha, but not on ", "beta", "gamma"]])
+                    .await;
+            }
+            1 => wait_for_problems(agent, [&["cannot be rotated yet", "but not on gamma;"]]).await,
+            _ => wait_for_problems(agent, [&["can be rotated", "hint: run `blixard cluster rotate-secret`"]]).await,
         }
         if at < 2 {
             assert_rotation_refused(agent, &["servers have not reported the next cluster secret", "gamma"]).await;
@@ -73,13 +76,13 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
     let mut workers = [Some(delta.start()), Some(epsilon.start()), None];
     wait_for_problems(
         alpha(),
-        [&["epsilon can't sign"], &["can be rotated", "delta lacks it, and can't sign from then on"]],
+        [&["epsilon cannot sign"], &["can be rotated", "without it, delta will be unable to sign"]],
     )
     .await;
     rotate(alpha()).await.unwrap();
     wait_for_problems(
         alpha(),
-        [&["delta can't sign", "cluster.secret_file"], &["was rotated", "alpha", "beta", "gamma"]],
+        [&["delta cannot sign", "cluster.secret_file"], &["was rotated", "alpha", "beta", "gamma"]],
     )
     .await;
     assert_rotation_refused(alpha(), &["that is done", "make it the current one"]).await;
@@ -88,7 +91,7 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
     alpha().client().await.rotate_authority(request).await.unwrap();
     wait_for_problems(
         alpha(),
-        [&["delta can't sign", "cluster.secret_file"], &["was rotated", "alpha", "beta", "gamma"]],
+        [&["delta cannot sign", "cluster.secret_file"], &["was rotated", "alpha", "beta", "gamma"]],
     )
     .await;
 
@@ -103,9 +106,9 @@ async fn a_secret_is_rotated_host_by_host_and_hosts_join_at_each_stage() {
         switch(&hosts[at], &mut agents[at]).await;
         let agent = agents[at].as_ref().unwrap();
         match at {
-            0 => wait_for_problems(agent, [&["delta can't sign"], &["was rotated", "beta", "gamma"]]).await,
-            1 => wait_for_problems(agent, [&["delta can't sign"], &["was rotated", "on gamma"]]).await,
-            _ => wait_for_problems(agent, [&["delta can't sign"]]).await,
+            0 => wait_for_problems(agent, [&["delta cannot sign"], &["was rotated", "beta", "gamma"]]).await,
+            1 => wait_for_problems(agent, [&["delta cannot sign"], &["was rotated", "on gamma"]]).await,
+            _ => wait_for_problems(agent, [&["delta cannot sign"]]).await,
         }
         // Joining works while only some servers have switched.
         if at == 0 {
@@ -151,6 +154,6 @@ async fn recovery_and_restore_require_the_secret_that_sealed_the_data() {
     (beta.secret, beta.next_secret) = (old, Some(NEW));
     restore(&beta, &file, false).unwrap();
     let agent = beta.start();
-    wait_for_problems(&agent, [&["node alpha does not answer"], &["may still run on alpha"], &["can be rotated"]])
+    wait_for_problems(&agent, [&["host alpha does not answer"], &["may still run on alpha"], &["can be rotated"]])
         .await;
 }

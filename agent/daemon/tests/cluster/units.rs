@@ -40,7 +40,11 @@ async fn a_vm_that_exits_without_a_restart_policy_shows_its_exit_and_stays_stopp
     let status = agent.wait_for_status("both ended", ended).await;
     assert_eq!(instance(&status, "bad-0").unwrap().reason, "exit status 3");
     assert_eq!(instance(&status, "good-0").unwrap().reason, "it ended by itself");
-    assert_eq!(status.problems, ["bad-0 is failed: exit status 3"], "one that ended well is no problem");
+    assert_eq!(
+        status.problems,
+        ["bad-0 is failed: exit status 3; hint: see `blixard logs bad-0`"],
+        "one that ended well is no problem"
+    );
 
     // An agent restart does not start them either.
     agent.stop().await;

@@ -13,11 +13,14 @@ use blixard_host::run_dir::RunDir;
 use blixard_host::volumes::VolumeDir;
 use blixard_host::volumes::backup::Backup;
 use blixard_proto::api as proto;
+use blixard_sys::ErrorText;
 use clap::Args;
 
 use super::{local_instances, progress_reporter};
+use crate::error::code::ErrorCode;
 use crate::error::{CliError, CliResult};
 use crate::options::WriteOptions;
+use crate::output::error::ErrorReport;
 use crate::values::duration;
 
 #[derive(Args, Debug)]
@@ -64,9 +67,10 @@ pub async fn back_up(args: VolumeBackupArgs) -> CliResult {
             }
             // Continue with the other instances.
             Err(error) => {
-                let text = blixard_sys::error_chain(&error);
-                eprintln!("blixard: {instance} isn't backed up: {text}");
-                failed.insert(instance.to_string(), text);
+                let cause = ErrorText::of(&error);
+                failed.insert(instance.to_string(), cause.to_string());
+                let text = ErrorText { message: format!("cannot back up {instance}: {}", cause.message), ..cause };
+                ErrorReport::new(ErrorCode::BackupFailed, text).print(output);
             }
         }
     }

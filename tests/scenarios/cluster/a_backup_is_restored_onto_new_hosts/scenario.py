@@ -13,7 +13,7 @@ with subtest("three hosts with a VM each, and a backup that a follower makes whi
     said = follower.succeed("blixard backup /root/backup")
     assert "read back and whole" in said, said
     said = follower.fail("blixard backup /root/backup 2>&1")
-    assert "is there already" in said, said
+    assert "already exists" in said, said
     backup = follower.succeed("base64 -w 0 /root/backup").strip()
 
 with subtest("every host is lost with its disk"):

@@ -40,7 +40,7 @@ with subtest("nobody can reach a server that reaches all others, and status says
     wait_for(
         f"{deaf.name} to be a problem",
         lambda: status(gamma)["problems"],
-        lambda seen: any(f"{deaf.name} is a server, and doesn't follow the leader" in problem for problem in seen),
+        lambda seen: any(f"server {deaf.name} is not following the leader" in problem for problem in seen),
     )
     deaf.succeed("cp /run/config.toml /etc/blixard/config.toml", "systemctl restart blixard.service")
     wait_for_health(alpha)

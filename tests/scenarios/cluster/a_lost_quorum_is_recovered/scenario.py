@@ -20,7 +20,7 @@ with subtest("one is lost with its disk, and one can't be reached: the third say
         "the way out",
         lambda: status(gamma)["problems"],
         lambda seen: any(
-            all(part in problem for part in ["gamma answers", "alpha (", "beta (", "blixard cluster recover"])
+            all(part in problem for part in ["connected: gamma;", "alpha (", "beta (", "blixard cluster recover"])
             for problem in seen
         ),
     )

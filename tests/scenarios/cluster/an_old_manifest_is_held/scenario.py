@@ -53,7 +53,7 @@ with subtest("a host that carried the earlier one all the time is held at a relo
     assert not seen["healthy"]
     assert any(late.name in problem for problem in seen["problems"]), seen["problems"]
     code, text = alpha.execute("blixard status")
-    assert code == 1 and f"{late.name} carries an earlier manifest" in text, (code, text)
+    assert code == 1 and f"{late.name} declares an earlier manifest" in text, (code, text)
 
 with subtest("its diff is shown"):
     text = alpha.succeed("blixard manifest ls")

@@ -40,4 +40,4 @@ with subtest("another host has it, too"):
 with subtest("files that are too large aren't saved, which is said"):
     too_much = "head -c 200000 /dev/urandom > /keys/large; sh /bin/saved-files save /keys"
     alpha.fail(f"blixard ssh db '{too_much}'", timeout=MAX_WAIT)
-    wait_for("the problem", lambda: " ".join(status(alpha)["problems"]), lambda said: "saves no files any more" in said)
+    wait_for("the problem", lambda: " ".join(status(alpha)["problems"]), lambda said: "are no longer saved" in said)

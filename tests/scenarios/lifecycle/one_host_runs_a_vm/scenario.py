@@ -31,7 +31,7 @@ with subtest("while the bridge is away, status says that nobody reaches the VM")
     wait_for(
         "web-0 to be a problem",
         lambda: status(alpha)["problems"],
-        lambda seen: any("web-0 is off the network" in problem and "br0" in problem for problem in seen),
+        lambda seen: any("web-0 is disconnected from the network" in problem and "br0" in problem for problem in seen),
     )
 
 with subtest("the VM is on the bridge again once that was made anew, whether or not the agent runs"):

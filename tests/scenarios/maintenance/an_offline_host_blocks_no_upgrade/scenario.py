@@ -53,7 +53,7 @@ with subtest("a host carries what only the later level has: that waits, and stat
             "the reason",
             lambda: status(host)["problems"],
             lambda seen: any(
-                f"the manifest of {rest[0].name} waits for feature level {LEVEL + 1}: upgrade Blixard on {off.name}" in problem
+                f"the manifest of {rest[0].name} requires feature level {LEVEL + 1}; hint: upgrade Blixard on {off.name}" in problem
                 for problem in seen
             ),
         )

@@ -36,15 +36,15 @@ with subtest("a certificate for browsers that is missing or short is found, and 
     leader = named(hosts, wait_for_cluster(hosts)["leader"])
     [one, other] = [host for host in hosts if host is not leader]
     assert "/etc/blixard/web.crt" in wait_for_findings(*[(host, "ports") for host in hosts])[0]["found"]
-    assert "can't use its certificate for browsers" in leader.fail("blixard status")
-    wait_for_problems("can't use its certificate for browsers", hosts)
+    assert "cannot load its web UI certificate" in leader.fail("blixard status")
+    wait_for_problems("cannot load its web UI certificate", hosts)
     for host in hosts:
         host.succeed(f"{CERTIFY} {3 if host is one else 90}")
     assert "expires in 2d" in wait_for_findings((one, "certificates"))[0]["found"]
     one.succeed(f"{CERTIFY} 90")
     wait_for_findings()
     assert one.succeed("curl --silent --cacert /etc/blixard/web.crt https://localhost:7421/health") == "ok\n"
-    wait_for_problems("can't use its certificate for browsers", [])
+    wait_for_problems("cannot load its web UI certificate", [])
 
 with subtest("a browser that comes without TLS is told so"):
     assert "begin the address with https://" in one.fail("curl --silent --fail-with-body localhost:7421/health")
@@ -85,8 +85,8 @@ with subtest("a host whose agent is away; then a port that is taken, a bridge th
     one.wait_until_succeeds("ss -tln | grep 7421")
     upgrade(one)
     rest = [(one, "bridge"), *[(host, "versions") for host in hosts]]
-    assert "can't listen on [::]:7421" in row(wait_for_findings((one, "ports"), *rest), "check", "ports")["found"]
-    wait_for_problems("can't listen on", [one])
+    assert "cannot listen on [::]:7421" in row(wait_for_findings((one, "ports"), *rest), "check", "ports")["found"]
+    wait_for_problems("cannot listen on", [one])
     one.succeed("systemctl stop taker")
     wait_for_findings(*rest)
-    wait_for_problems("can't listen on", [])
+    wait_for_problems("cannot listen on", [])

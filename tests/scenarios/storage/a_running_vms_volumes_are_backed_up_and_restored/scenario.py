@@ -42,7 +42,7 @@ with subtest("a running VM's volumes are backed up as they are at one moment"):
     assert len(backups()) == 3 and backups()[-1] == "mine", backups()
 
 with subtest("a backup that is late is a problem"):
-    late = "disks-0 has no new backup: see `journalctl -u blixard-backup` on alpha"
+    late = "disks-0 has no recent backup\n    hint: see `journalctl -u blixard-backup` on alpha"
     assert late not in said_by_status()
     alpha.succeed("blixard volume backup disks --to /srv/backup --next-within 1s")
     wait_for("the problem", said_by_status, lambda said: late in said)

@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use blixard_core::state::{Instance, Reservation, ReservedAddresses, State};
 use blixard_core::types::InstanceId;
+use blixard_proto::api::Problem;
+use blixard_proto::problem::{ProblemCode, Subject};
 
 /// Returns the addresses that the cluster has assigned to an instance, in the order of its interfaces.
 pub fn of(instance: &Instance) -> impl Iterator<Item = IpAddr> {
@@ -11,7 +13,12 @@ pub fn of(instance: &Instance) -> impl Iterator<Item = IpAddr> {
 }
 
 /// Returns a problem for each reserved address that a placed instance has.
-pub fn conflicts(state: &State, reserved: &ReservedAddresses<'_>, id: &InstanceId, instance: &Instance) -> Vec<String> {
+pub fn conflicts(
+    state: &State,
+    reserved: &ReservedAddresses<'_>,
+    id: &InstanceId,
+    instance: &Instance,
+) -> Vec<Problem> {
     let given = instance.addresses().iter().filter(|_| instance.placement.is_some());
     let addresses = given.flat_map(|given| given.ips.iter().map(move |ip| (&given.network, ip)));
     let problem = |(network, ip): (&String, &IpAddr)| {
@@ -21,8 +28,11 @@ pub fn conflicts(state: &State, reserved: &ReservedAddresses<'_>, id: &InstanceI
             Reservation::Host(node) => format!("also an address of host {}", state.name_of(node)),
         };
         let first = if state.skips_reserved_addresses() { "" } else { "exclude the address from the range, then " };
-        Some(format!(
-            "{id} has the address {ip}, which is {owner}: {first}run `blixard vm restart {id}` to assign another"
+        Some(Problem::new(
+            ProblemCode::AddressConflict,
+            Subject::Instance(&id.to_string()),
+            format!("{id} has the address {ip}, which is {owner}"),
+            format!("{first}run `blixard vm restart {id}` to assign another address"),
         ))
     };
     addresses.filter_map(problem).collect()

@@ -3,7 +3,8 @@
 use blixard_core::manifest::VmSpec;
 use blixard_core::state::{EpochPhase, FailoverState, ManualFailoverReason, Node, Placement, State};
 use blixard_core::types::Failover;
-use blixard_proto::api as proto;
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::LeaseState;
 
 /// Returns the state of a node's lease.
@@ -27,21 +28,30 @@ pub fn status_label(state: &State) -> &'static str {
 }
 
 /// Returns a problem, with the remedy, if failover is frozen.
-pub fn frozen(state: &State) -> Option<String> {
+pub fn frozen(state: &State) -> Option<Problem> {
     matches!(state.failover_state(), FailoverState::Frozen { .. }).then(|| {
-        "takeover is frozen, since many nodes fell silent at once: their VMs start elsewhere once enough of them are \
-         back, or at once after `blixard cluster resume`"
-            .to_owned()
+        Problem::new(
+            ProblemCode::FailoverFrozen,
+            Subject::Cluster,
+            "failover is frozen, because many hosts became unreachable at once",
+            "check the network; failover resumes when enough hosts return, or immediately after `blixard cluster resume`",
+        )
     })
 }
 
 /// Returns a problem for each reachable node that cannot arm its fence. If no node can, the cluster uses only manual
 /// failover and there is no problem.
-pub fn unfenced(state: &State, nodes: &[proto::Node]) -> impl Iterator<Item = String> {
+pub fn unfenced(state: &State, nodes: &[proto::Node]) -> impl Iterator<Item = Problem> {
     let why = |node: &proto::Node| Some(node.worker.as_ref()?.no_fence.clone()).filter(|why| !why.is_empty());
     let answering = nodes.iter().filter(|node| node.alive && state.has_fence());
     answering.filter_map(move |node| {
-        Some(format!("node {} has no fence, so no automatic VM is placed on it: {}", node.name, why(node)?))
+        let name = &node.name;
+        Some(Problem::new(
+            ProblemCode::FenceUnavailable,
+            Subject::Host(name),
+            format!("host {name} has no fence, so it cannot run VMs with automatic failover: {}", why(node)?),
+            format!("see `journalctl -u blixard-fence` on {name}"),
+        ))
     })
 }
 
@@ -313,7 +323,7 @@ mod tests {
         assert_eq!((status_label(&cluster.0), frozen(&cluster.0)), ("free", None));
         cluster.apply(Command::SetFailoverFrozen { is_frozen: true });
         assert!(cluster.shown().1.ends_with("and takeover is frozen"));
-        let problem = frozen(&cluster.0).unwrap();
+        let problem = frozen(&cluster.0).unwrap().line();
         assert!(status_label(&cluster.0) == "frozen" && problem.contains("`blixard cluster resume`"), "{problem}");
         cluster.apply(Command::ResumeFailover);
         assert_eq!((status_label(&cluster.0), frozen(&cluster.0)), ("resumed", None));
@@ -343,7 +353,7 @@ mod tests {
         let problems = |fence, why| unfenced(&Cluster::of(3, fence).0, &[shown(why)]).collect::<Vec<_>>();
         assert!(problems(false, "it is a VM").is_empty() && problems(true, "").is_empty());
         let [problem] = problems(true, "it is a VM").try_into().unwrap();
-        assert!(problem.starts_with("node node3 ") && problem.ends_with(": it is a VM"), "{problem}");
+        assert!(problem.message.starts_with("host node3 ") && problem.message.ends_with(": it is a VM"), "{problem:?}");
     }
 
     #[test]

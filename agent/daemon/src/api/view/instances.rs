@@ -7,8 +7,10 @@ use blixard_core::command::InstancePhase;
 use blixard_core::schedule::{Capacity, PlacementChange};
 use blixard_core::state::{Instance, Owner, Placement, State, Vm};
 use blixard_core::types::{Exit, InstanceId, NodeId, Timestamp, VmName};
-use blixard_proto::api as proto;
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::InstanceState;
+use blixard_sys::ErrorText;
 
 use super::{addresses, failover, is_about_to_be_placed, nodes, pending_reason};
 
@@ -16,8 +18,7 @@ use super::{addresses, failover, is_about_to_be_placed, nodes, pending_reason};
 #[derive(Default)]
 pub struct Page {
     pub instances: Vec<proto::Instance>,
-    /// Problems that need an operator's attention, one line each.
-    pub problems: Vec<String>,
+    pub problems: Vec<Problem>,
     /// The last instance of this page, if more may follow.
     pub last: Option<InstanceId>,
 }
@@ -195,37 +196,61 @@ fn explain_pending(
     instance.about_to_be_placed = Some(*is_imminent);
 }
 
-fn problem_of(instance: &proto::Instance) -> Option<String> {
+/// Returns a problem if an instance should be running but is not. A hint in its reason replaces the general hint.
+fn problem_of(instance: &proto::Instance) -> Option<Problem> {
     let proto::Instance { name, state, reason, .. } = instance;
-    match state.as_str() {
-        _ if !instance.is_down() => None,
-        state if reason.is_empty() => Some(format!("{name} is {state}")),
-        state => Some(format!("{name} is {state}: {reason}")),
-    }
+    let (code, command) = match instance.state() {
+        Some(InstanceState::Running | InstanceState::Paused | InstanceState::Stopped) => return None,
+        Some(InstanceState::Pending) => (ProblemCode::InstancePending, "explain"),
+        Some(InstanceState::Unknown) => (ProblemCode::InstanceUnknown, "explain"),
+        Some(InstanceState::Failed) => (ProblemCode::InstanceFailed, "logs"),
+        Some(InstanceState::Unready) => (ProblemCode::InstanceUnready, "logs"),
+        Some(InstanceState::Starting | InstanceState::Stopping) | None => (ProblemCode::InstanceDown, "logs"),
+    };
+    let ErrorText { message: cause, hint } = ErrorText::parse(reason);
+    let message = if cause.is_empty() { format!("{name} is {state}") } else { format!("{name} is {state}: {cause}") };
+    let hint = hint.unwrap_or_else(|| format!("see `blixard {command} {name}`"));
+    Some(Problem::new(code, Subject::Instance(name), message, hint))
 }
 
 /// Returns a problem if an instance still runs its previous declaration, because the new one cannot be placed.
-fn outdated_problem(state: &State, capacity: &Capacity, id: &InstanceId, inner: &Instance) -> Option<String> {
+fn outdated_problem(state: &State, capacity: &Capacity, id: &InstanceId, inner: &Instance) -> Option<Problem> {
     let placement = inner.placement.as_ref().filter(|_| state.is_outdated(id))?;
     let spec = state.desired_spec(id)?;
+    let blocked = |why: String| {
+        Problem::new(
+            ProblemCode::UpdateBlocked,
+            Subject::Instance(&id.to_string()),
+            format!("{id} still runs its previous configuration: {why}"),
+            format!("change the configuration or the hosts; `blixard explain {id}` shows each host's reason"),
+        )
+    };
     let obstacle = match capacity.change(state, id, placement, &spec)? {
         PlacementChange::Blocked(obstacle) => obstacle,
         PlacementChange::Move(obstacle) if !obstacle.evicts() => {
             let why = pending_reason(state, &capacity.explain_if_infeasible(state, id, &spec)?);
-            return Some(format!("{id} still runs as it was declared before: {why}"));
+            return Some(blocked(why));
         }
         _ => return None,
     };
     let node = state.name_of(placement.node);
     let volumes = if placement.request.disk_mib > 0 { ", where its volumes are" } else { "" };
-    Some(format!("{id} still runs as it was declared before: {node}{volumes}: {obstacle}"))
+    Some(blocked(format!("{node}{volumes}: {obstacle}")))
 }
 
 /// Returns a problem if an instance is running but disconnected from the network.
-fn network_problem(state: &State, id: &InstanceId, inner: &Instance) -> Option<String> {
+fn network_problem(state: &State, id: &InstanceId, inner: &Instance) -> Option<Problem> {
     let placement = inner.placement.as_ref()?;
     let is_off = placement.phase == InstancePhase::Running && !placement.message.is_empty();
-    is_off.then(|| format!("{id} is off the network of {}: {}", state.name_of(placement.node), placement.message))
+    is_off.then(|| {
+        let (host, ErrorText { message, hint }) = (state.name_of(placement.node), ErrorText::parse(&placement.message));
+        Problem::new(
+            ProblemCode::InstanceDisconnected,
+            Subject::Instance(&id.to_string()),
+            format!("{id} is disconnected from the network on {host}: {message}"),
+            hint.unwrap_or_else(|| format!("restore the bridge on {host}; the VM is then reattached automatically")),
+        )
+    })
 }
 
 #[cfg(test)]

@@ -1,45 +1,24 @@
-//! Cluster problems that need an operator's attention, one line each. Instance problems are in `instances`.
+//! The problems of the cluster and its hosts. Instance problems are in `instances`.
 
 use blixard_cluster::server::{self, RaftStatus};
-use blixard_core::state::{Divergence, Node, State};
+use blixard_core::state::{Divergence, EpochPhase, Node, State};
 use blixard_core::types::{Availability, NodeId};
-use blixard_proto::api as proto;
-use blixard_proto::state::LeaseState;
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
 
+use super::redundancy::{self, Servers};
 use super::{absent_names, failover, renewal_label, rollouts, secret, volumes};
 
-pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) -> Vec<String> {
+pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) -> Vec<Problem> {
     let mut problems = Vec::new();
     if !raft_status.has_quorum() {
-        problems.push("there is no leader: a majority of the servers has to be up and reach each other".to_owned());
+        let hint = "start a majority of the servers, and check the network between them";
+        problems.push(Problem::new(ProblemCode::NoLeader, Subject::Cluster, "the cluster has no leader", hint));
     }
-    for node in nodes.iter().filter(|node| !node.alive) {
-        let name = &node.name;
-        problems.push(match node.lease() {
-            Some(LeaseState::Dead) => {
-                format!(
-                    "node {name} was confirmed dead: `blixard node remove {name} --dead` removes it from the cluster"
-                )
-            }
-            _ => format!("node {name} does not answer: start it, or remove it if it is gone for good (`blixard node remove {name} --dead`)"),
-        });
-    }
-    if raft_status.voters.len() == 2 && state.cluster().is_some_and(|cluster| cluster.listed_servers > 2) {
-        problems.push(
-            "the loss of either of the 2 servers would stop the cluster: let another host join it, or make one of them a worker"
-                .to_owned(),
-        );
-    }
+    problems.extend(nodes.iter().filter(|node| !node.alive).map(|node| unreachable_host(state, node)));
+    problems.extend(redundancy::problem(servers(state, raft_status)));
     problems.extend(failover::frozen(state));
-    for node in nodes.iter().filter(|node| node.leaving) {
-        problems.push(format!("node {} is being removed", node.name));
-    }
-    for node in nodes.iter().filter(|node| node.availability() == Some(Availability::Rebooting)) {
-        problems.push(format!("node {} has not booted since it was drained for that", node.name));
-    }
-    for node in nodes.iter().filter(|node| node.worker.is_none()) {
-        problems.push(format!("node {} has not registered yet", node.name));
-    }
+    problems.extend(nodes.iter().flat_map(pending_transitions));
     problems.extend(failover::unfenced(state, nodes));
     problems.extend(port_faults(state, raft_status.node));
     problems.extend(diverged(state));
@@ -50,78 +29,146 @@ pub fn problems(state: &State, raft_status: &RaftStatus, nodes: &[proto::Node]) 
     problems.extend(rollouts::halted_reboots(state));
     problems.extend(volumes::late_backups(state, server::now()));
     problems.extend(volumes::unsaved_files(state));
-    for (node, held) in state.pending_manifests() {
-        let (node, hash) = (state.name_of(*node), held.manifest.hash());
-        problems.push(if state.was_applied(hash) {
-            format!(
-                "{node} carries an earlier manifest, which is held: see `blixard manifest ls`, then accept it or switch {node}"
-            )
-        } else {
-            format!(
-                "{node} carries a new manifest, which waits until most hosts do ({} of {}): switch them, or accept it: \
-                 `blixard manifest accept {node}`",
-                state.hosts_offering(hash).count(),
-                state.nodes().len()
-            )
-        });
-    }
+    problems.extend(pending_manifests(state));
     problems
 }
 
+fn servers(state: &State, raft_status: &RaftStatus) -> Servers {
+    let members = raft_status.voters.iter().filter_map(|raft| state.node_of_raft(*raft));
+    let voting = raft_status.voters.len();
+    Servers {
+        voting,
+        reachable: voting - members.filter(|(node, _)| !state.is_alive(*node)).count(),
+        listed: state.cluster().map_or(0, |cluster| cluster.listed_servers),
+    }
+}
+
+fn unreachable_host(state: &State, node: &proto::Node) -> Problem {
+    let name = &node.name;
+    let remove = format!("`blixard node remove {name} --dead`");
+    let phase = state.nodes().get(&NodeId(node.id)).map(|member| member.lease.phase);
+    let (code, what, hint) = if matches!(phase, Some(EpochPhase::ConfirmedDead)) {
+        (ProblemCode::HostDead, "was confirmed dead", format!("remove it from the cluster with {remove}"))
+    } else {
+        (
+            ProblemCode::HostUnreachable,
+            "does not answer",
+            format!("start it, or run {remove} if it is permanently lost"),
+        )
+    };
+    Problem::new(code, Subject::Host(name), format!("host {name} {what}"), hint)
+}
+
+/// Returns a problem for each of removal, reboot and registration that `node` has yet to complete.
+fn pending_transitions(node: &proto::Node) -> impl Iterator<Item = Problem> {
+    let name = &node.name;
+    let problem = |code, what, hint| Problem::new(code, Subject::Host(name), format!("host {name} {what}"), hint);
+    let removal = node.leaving.then(|| {
+        let hint = format!("wait for its VMs to move; `blixard node show {name}` lists them");
+        problem(ProblemCode::HostRemovalPending, "is being removed", hint)
+    });
+    let reboot = (node.availability() == Some(Availability::Rebooting)).then(|| {
+        let hint = format!("reboot it, or run `blixard node uncordon {name}`");
+        problem(ProblemCode::HostRebootPending, "was drained for a reboot and has not rebooted yet", hint)
+    });
+    let registration = node.worker.is_none().then(|| {
+        let hint = format!("if this persists, see `journalctl -u blixard` on {name}");
+        problem(ProblemCode::HostUnregistered, "has not registered yet", hint)
+    });
+    [removal, reboot, registration].into_iter().flatten()
+}
+
+/// Returns a problem for each host whose manifest has not been applied.
+fn pending_manifests(state: &State) -> impl Iterator<Item = Problem> {
+    state.pending_manifests().iter().map(|(node, pending)| {
+        let (name, hash) = (state.name_of(*node), pending.manifest.hash());
+        let accept = format!("`blixard manifest accept {name}`");
+        if state.was_applied(hash) {
+            return Problem::new(
+                ProblemCode::ManifestOutdated,
+                Subject::Host(&name),
+                format!("{name} declares an earlier manifest, which was not applied"),
+                format!("review it with `blixard manifest ls`, then switch {name} to the current configuration or run {accept}"),
+            );
+        }
+        let (declaring, all) = (state.hosts_offering(hash).count(), state.nodes().len());
+        Problem::new(
+            ProblemCode::ManifestPending,
+            Subject::Host(&name),
+            format!("{name} declares a new manifest, which is pending until most hosts declare it ({declaring} of {all})"),
+            format!("switch the other hosts, or run {accept}"),
+        )
+    })
+}
+
 /// Returns a problem for each server that is reachable but not following the leader.
-pub fn lagging(state: &State, nodes: &[NodeId]) -> Vec<String> {
+pub fn lagging(state: &State, nodes: &[NodeId]) -> Vec<Problem> {
     let members = nodes.iter().filter(|node| state.is_alive(**node)).filter_map(|node| state.nodes().get(node));
-    let problem = |member: &Node| {
-        format!(
-            "{0} is a server, and doesn't follow the leader, which looks for it at {1}: if it has another address, \
-             restart its agent; `journalctl -u blixard` on {0} says more",
-            member.name, member.address
+    let problem = |Node { name, address, .. }: &Node| {
+        Problem::new(
+            ProblemCode::ServerLagging,
+            Subject::Host(name.as_str()),
+            format!("server {name} is not following the leader, which connects to it at {address}"),
+            format!("if its address has changed, restart its agent; otherwise see `journalctl -u blixard` on {name}"),
         )
     };
     members.map(problem).collect()
 }
 
+/// Returns the problem for a port fault, as `host` has reported it.
+pub fn port_fault(host: &str, fault: &str) -> Problem {
+    let hint = "free the port, or fix the setting or file; the agent retries automatically";
+    Problem::new(ProblemCode::PortFault, Subject::Host(host), fault, hint)
+}
+
 /// Returns the port faults of other reachable hosts. Local faults are added directly, regardless of quorum or level.
-fn port_faults(state: &State, own: NodeId) -> impl Iterator<Item = String> {
+fn port_faults(state: &State, own: NodeId) -> impl Iterator<Item = Problem> {
     let others = state.nodes().iter().filter(move |(node, _)| **node != own && state.is_alive(**node));
-    others.filter_map(|(_, member)| member.info.as_ref()).flat_map(|worker| worker.port_faults.clone())
+    others.flat_map(|(_, member)| {
+        member.info.iter().flat_map(|info| &info.port_faults).map(|fault| port_fault(member.name.as_str(), fault))
+    })
 }
 
 /// Returns a problem if a CA rotation is waiting for nodes.
-fn rotating(state: &State) -> Option<String> {
+fn rotating(state: &State) -> Option<Problem> {
     let step = state.cluster()?.rotation_step()?;
-    let what = if step.is_reissued { "show a certificate of" } else { "trust" };
+    let what = if step.is_reissued { "present a certificate from" } else { "trust" };
     let mut waits_for = state.nodes_pending_rotation().map(|node| state.name_of(node));
     let first = waits_for.next()?;
     let more = match waits_for.count() {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    Some(format!("the certificate authority is being rotated, and waits for {first}{more} to {what} the new one"))
+    Some(Problem::new(
+        ProblemCode::CaRotationPending,
+        Subject::Cluster,
+        format!("the CA rotation is waiting for {first}{more} to {what} the new CA"),
+        "start or remove any host that is down",
+    ))
 }
 
 /// Returns a problem for each server whose state diverged from the majority's.
-fn diverged(state: &State) -> Vec<String> {
-    let diverged = state.consistency_check().into_iter().flat_map(|check| &check.diverged).map(|(node, diverged)| {
+fn diverged(state: &State) -> impl Iterator<Item = Problem> {
+    state.consistency_check().into_iter().flat_map(|check| &check.diverged).map(|(node, diverged)| {
         let Divergence { at, own, other, .. } = diverged;
-        format!(
-            "{node} has stopped: its state after log entry {at} was {own}, and that of the majority was {other}; its \
-             disk, its memory or its agent has a fault",
-            node = state.name_of(*node),
-            own = own.short(),
-            other = other.short()
+        let (name, own, other) = (state.name_of(*node), own.short(), other.short());
+        Problem::new(
+            ProblemCode::ServerDiverged,
+            Subject::Host(&name),
+            format!("{name} has stopped: its state after log entry {at} was {own}, but the majority's was {other}"),
+            format!("keep a copy of the data directory of {name} for a bug report, and check its disk and memory"),
         )
-    });
-    diverged.collect()
+    })
 }
 
 /// Returns a problem if members have not rejoined since the current cluster epoch began.
-fn absent(state: &State) -> Option<String> {
+fn absent(state: &State) -> Option<Problem> {
     let (how, _) = state.cluster()?.epoch_origin?;
-    let names = absent_names(state)?;
-    Some(format!(
-        "the cluster was {}, and VMs may still run on {names}: nothing is started until each of these hosts has \
-         rejoined (run `blixard cluster rejoin` on it) or is removed as dead (`blixard node remove NAME --dead`)",
-        renewal_label(how)
+    let (how, names) = (renewal_label(how), absent_names(state)?);
+    Some(Problem::new(
+        ProblemCode::RejoinPending,
+        Subject::Cluster,
+        format!("no VM is started, because the cluster was {how} and VMs may still run on {names}"),
+        "run `blixard cluster rejoin` on each of these hosts, or remove it with `blixard node remove NAME --dead`",
     ))
 }

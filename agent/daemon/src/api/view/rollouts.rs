@@ -3,7 +3,8 @@
 use blixard_core::schedule::reboots::{missing_server, missing_vm};
 use blixard_core::state::{Instance, ReplicaPhase, Rollout, RolloutPhase, State};
 use blixard_core::types::{InstanceId, VmName};
-use blixard_proto::api as proto;
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::Label as _;
 
 use super::count;
@@ -39,26 +40,28 @@ pub fn reboots(state: &State) -> Option<proto::Reboots> {
 }
 
 /// Returns a problem if a rolling reboot has halted.
-pub fn halted_reboots(state: &State) -> Option<String> {
+pub fn halted_reboots(state: &State) -> Option<Problem> {
     let why = state.rolling_reboot()?.halted.as_ref()?;
-    Some(format!(
-        "no other host reboots, since {why}: `blixard rollout reboot` goes on with those that are left, and \
-         `blixard rollout end` forgets them"
+    Some(Problem::new(
+        ProblemCode::RollingRebootHalted,
+        Subject::Cluster,
+        format!("the rolling reboot has halted: {why}"),
+        "resume it with `blixard rollout reboot`, or cancel it with `blixard rollout end`",
     ))
 }
 
 /// Returns a problem for each VM whose latest declaration failed to roll out.
-pub fn problems(state: &State) -> impl Iterator<Item = String> {
-    state.rollouts().filter(|(_, rollout)| !rollout.reason.is_empty()).map(
-        |(vm, Rollout { phase, reason: why, .. })| match phase {
-            RolloutPhase::Halted => format!(
-                "the update of {vm} has halted, since {why}: mend its declaration, or take it back with \
-             `blixard vm rollback {vm}`, which starts the earlier one on the same volumes"
+pub fn problems(state: &State) -> impl Iterator<Item = Problem> {
+    state.rollouts().filter(|(_, rollout)| !rollout.reason.is_empty()).map(|(vm, Rollout { phase, reason, .. })| {
+        let (code, what, hint) = match phase {
+            RolloutPhase::Halted => (
+                ProblemCode::UpdateHalted,
+                "has halted",
+                format!("run `blixard vm rollback {vm}` to start the previous one on the same volumes"),
             ),
-            _ => format!(
-                "{vm} runs by its earlier declaration, since {why}: mend the new one, or try it again with \
-             `blixard vm update {vm}`"
-            ),
-        },
-    )
+            _ => (ProblemCode::UpdateRolledBack, "was rolled back", format!("retry with `blixard vm update {vm}`")),
+        };
+        let message = format!("the update of {vm} {what}: {reason}");
+        Problem::new(code, Subject::Vm(vm.as_str()), message, format!("fix its configuration, or {hint}"))
+    })
 }

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 
 use blixard_core::state::{Cluster, Node, State};
 use blixard_core::types::{SecretId, SecretIds};
+use blixard_proto::api::Problem;
+use blixard_proto::problem::{ProblemCode, Subject};
 
-/// Returns the actions that an operator must take for the cluster secret, one line each.
-pub fn problems(state: &State) -> Vec<String> {
+/// Returns a problem for each action that an operator must take for the cluster secret.
+pub fn problems(state: &State) -> Vec<Problem> {
     let Some(secret) = state.cluster().and_then(Cluster::secret) else { return Vec::new() };
     let names = |of: &dyn Fn(&Node, SecretIds) -> bool| {
         let of = |node: &&Node| node.secrets.is_some_and(|secrets| of(node, secrets));
@@ -14,14 +16,21 @@ pub fn problems(state: &State) -> Vec<String> {
         (!names.is_empty()).then(|| names.join(", "))
     };
     let other = names(&|_, secrets| !secrets.contains(secret)).map(|names| {
-        format!(
-            "{names} can't sign: cluster.secret_file there doesn't hold the cluster's current secret; put that into it"
+        Problem::new(
+            ProblemCode::SecretMismatch,
+            Subject::Cluster,
+            format!(
+                "{names} cannot sign certificates: cluster.secret_file does not contain the current cluster secret"
+            ),
+            format!("write the current secret to that file on {names}"),
         )
     });
     let behind = names(&|_, secrets| secrets.next == Some(secret)).map(|names| {
-        format!(
-            "the cluster secret was rotated: make the next one (cluster.next_secret_file) the current one \
-             (cluster.secret_file) on {names}"
+        Problem::new(
+            ProblemCode::SecretRotationIncomplete,
+            Subject::Cluster,
+            format!("the cluster secret was rotated, but the old secret is still configured on {names}"),
+            "move the secret from cluster.next_secret_file to cluster.secret_file on these hosts",
         )
     });
     other.into_iter().chain(behind).chain(preparation(state, secret, names)).collect()
@@ -32,29 +41,33 @@ fn preparation(
     state: &State,
     secret: SecretId,
     names: impl Fn(&dyn Fn(&Node, SecretIds) -> bool) -> Option<String>,
-) -> Option<String> {
+) -> Option<Problem> {
     let next_of = |secrets: SecretIds| secrets.next.filter(|_| secrets.current == secret);
     let next: BTreeSet<_> = state.nodes().values().filter_map(|node| next_of(node.secrets?)).collect();
     let with = names(&|_, secrets| next_of(secrets).is_some())?;
+    let blocked = |why: String, hint: String| {
+        let message = format!("the cluster secret cannot be rotated yet: {why}");
+        Some(Problem::new(ProblemCode::SecretRotationBlocked, Subject::Cluster, message, hint))
+    };
     if next.len() > 1 {
-        return Some(format!(
-            "the cluster secret can't be rotated: {with} have different next secrets; cluster.next_secret_file has to \
-             hold the same one on each"
-        ));
+        let hint = "write the same secret to cluster.next_secret_file on each host".to_owned();
+        return blocked(format!("{with} have different next secrets"), hint);
     }
     let lacks = |secrets: SecretIds| secrets.current == secret && secrets.next.is_none();
-    let set = "set cluster.next_secret_file (services.blixard.nextClusterSecretFile) there, too";
+    let set = |names: &str| format!("set cluster.next_secret_file (services.blixard.nextClusterSecretFile) on {names}");
     if let Some(lacking) = names(&|node, secrets| node.raft.is_some() && lacks(secrets)) {
-        return Some(format!(
-            "the cluster secret can't be rotated yet: {with} has the next one, and {lacking} lacks it: {set}"
-        ));
+        return blocked(format!("the next secret is set on {with}, but not on {lacking}"), set(&lacking));
     }
-    let lacking = names(&|_, secrets| lacks(secrets));
-    let lacking = lacking.map(|names| format!("; {names} lacks it, and can't sign from then on: {set}"));
-    Some(format!(
-        "the cluster secret can be rotated, by `blixard cluster rotate-secret`: every server has the next one{}",
-        lacking.unwrap_or_default()
-    ))
+    let ready = "the cluster secret can be rotated: every server has the next secret";
+    let rotate = "run `blixard cluster rotate-secret`";
+    let (message, hint) = match names(&|_, secrets| lacks(secrets)) {
+        Some(lacking) => (
+            format!("{ready}; without it, {lacking} will be unable to sign certificates"),
+            format!("{}, then {rotate}", set(&lacking)),
+        ),
+        None => (ready.to_owned(), rotate.to_owned()),
+    };
+    Some(Problem::new(ProblemCode::SecretRotationReady, Subject::Cluster, message, hint))
 }
 
 #[cfg(test)]
@@ -102,15 +115,14 @@ mod tests {
                 Command::RegisterNode { node, address, understands, role, worker, secrets, boot: Hash::of(b"a boot") },
             );
         }
-        problems(&state).join("\n")
+        problems(&state).iter().map(Problem::line).collect::<Vec<_>>().join("\n")
     }
 
     #[test]
     fn secret_problems_name_each_host_and_its_required_action() {
         assert_eq!(problems_text([(OLD, None); 3]), "");
         assert!(
-            problems_text([(OLD, Some(NEW)), (OLD, None), (OLD, None)])
-                .contains("alpha has the next one, and beta lacks it")
+            problems_text([(OLD, Some(NEW)), (OLD, None), (OLD, None)]).contains("is set on alpha, but not on beta")
         );
         assert!(problems_text([(OLD, Some(NEW)); 3]).contains("`blixard cluster rotate-secret`"));
         assert!(
@@ -118,11 +130,14 @@ mod tests {
                 .contains("alpha, beta have different next secrets")
         );
         let ready = problems_text([(OLD, Some(NEW)), (OLD, Some(NEW)), (OLD, None)]);
-        assert!(ready.contains("rotate-secret`: every server has") && ready.contains("; gamma lacks it"), "{ready}");
+        assert!(
+            ready.contains("can be rotated: every server has") && ready.contains("; without it, gamma will"),
+            "{ready}"
+        );
         // After the rotation, the current secret of each host is the former next one.
         let done = problems_text([(NEW, Some(OLD)), (OLD, None), (WRONG, None)]);
-        assert!(done.contains("make the next one") && done.contains("on alpha"), "{done}");
-        assert!(done.starts_with("gamma can't sign: cluster.secret_file there"), "{done}");
+        assert!(done.contains("move the secret from") && done.contains("on alpha"), "{done}");
+        assert!(done.starts_with("gamma cannot sign certificates: cluster.secret_file"), "{done}");
         assert_eq!(done.lines().count(), 2);
     }
 }

@@ -4,7 +4,8 @@ use blixard_cluster::server::TICK;
 use blixard_core::state::State;
 use blixard_core::types::Timestamp;
 use blixard_core::upgrade::PendingUpgrade;
-use blixard_proto::api as proto;
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
 
 /// Returns the progress towards the next feature level, as of `now`.
 pub fn upgrade(state: &State, outlook: &PendingUpgrade, now: Timestamp) -> proto::Upgrade {
@@ -17,14 +18,16 @@ pub fn upgrade(state: &State, outlook: &PendingUpgrade, now: Timestamp) -> proto
 }
 
 /// Returns a problem if manifests are waiting for agent upgrades.
-pub fn problem(state: &State, outlook: &PendingUpgrade) -> Option<String> {
+pub fn problem(state: &State, outlook: &PendingUpgrade) -> Option<Problem> {
     let PendingUpgrade { level, lacking, awaited_by, .. } = outlook;
     if awaited_by.is_empty() || lacking.is_empty() {
         return None;
     }
     let (waiting, lacking) = (state.names_of(awaited_by), state.names_of(lacking));
-    Some(format!(
-        "the manifest of {waiting} waits for feature level {level}: upgrade Blixard on {lacking} (a host that is off has to \
-         start, or to be removed from the cluster)"
+    Some(Problem::new(
+        ProblemCode::UpgradeRequired,
+        Subject::Cluster,
+        format!("the manifest of {waiting} requires feature level {level}"),
+        format!("upgrade Blixard on {lacking}; start or remove any host that is down"),
     ))
 }

@@ -3,7 +3,8 @@
 use blixard_core::command::{MAX_SAVED_BYTES, VolumeDirectory};
 use blixard_core::state::State;
 use blixard_core::types::{InstanceId, NodeId, Timestamp};
-use blixard_proto::api as proto;
+use blixard_proto::api::{self as proto, Problem};
+use blixard_proto::problem::{ProblemCode, Subject};
 use blixard_proto::state::VolumeState;
 
 pub fn volumes(state: &State) -> Vec<proto::Volumes> {
@@ -21,28 +22,35 @@ pub fn volumes(state: &State) -> Vec<proto::Volumes> {
 }
 
 /// Returns a problem for each VM whose backup is overdue.
-pub fn late_backups(state: &State, now: Timestamp) -> impl Iterator<Item = String> {
+pub fn late_backups(state: &State, now: Timestamp) -> impl Iterator<Item = Problem> {
     let is_late = move |(node, directory): &(NodeId, &VolumeDirectory)| {
         directory.backup_due > Timestamp(0)
             && directory.backup_due < now
             && volume_state(state, *node, directory) == VolumeState::Used
     };
     state.directories().filter(is_late).map(|(node, VolumeDirectory { name, backed_up, .. })| {
-        let last = if *backed_up == Timestamp(0) { "has no backup" } else { "has no new backup" };
-        format!(
-            "{name} {last}: see `journalctl -u blixard-backup` on {node}, or make one there by `blixard volume backup {name} --to DIR`",
-            node = state.name_of(node)
+        let last = if *backed_up == Timestamp(0) { "has no backup" } else { "has no recent backup" };
+        let node = state.name_of(node);
+        Problem::new(
+            ProblemCode::BackupOverdue,
+            Subject::Instance(name),
+            format!("{name} {last}"),
+            format!(
+                "see `journalctl -u blixard-backup` on {node}, or run `blixard volume backup {name} --to DIR` there"
+            ),
         )
     })
 }
 
 /// Returns a problem for each guest whose saved files exceed the size limit.
-pub fn unsaved_files(state: &State) -> impl Iterator<Item = String> {
+pub fn unsaved_files(state: &State) -> impl Iterator<Item = Problem> {
     state.saved_files().iter().filter(|(_, saved)| saved.refused_bytes > 0).map(|(id, saved)| {
-        format!(
-            "{id} saves no files any more: they have {} KiB when packed, and may have {}; list fewer in savedFiles, or use a volume",
-            saved.refused_bytes.div_ceil(1024),
-            MAX_SAVED_BYTES / 1024
+        let (size_kib, limit_kib) = (saved.refused_bytes.div_ceil(1024), MAX_SAVED_BYTES / 1024);
+        Problem::new(
+            ProblemCode::SavedFilesTooLarge,
+            Subject::Instance(&id.to_string()),
+            format!("the files of {id} are no longer saved: their archive is {size_kib} KiB, and the limit is {limit_kib} KiB"),
+            "list fewer files in savedFiles, or use a volume",
         )
     })
 }

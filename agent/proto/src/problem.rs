@@ -1,0 +1,197 @@
+//! The codes of the problems in a status, and their conversion to and from the plain lines that older clients read.
+
+use crate::api::{Problem, ProblemSubject, StatusReply};
+
+/// Whether a problem makes the cluster unhealthy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// Something is broken or requires an operator.
+    Error,
+    /// The cluster works as configured, with a limitation that an operator should know.
+    Notice,
+}
+
+impl Severity {
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Error => "error",
+            Self::Notice => "notice",
+        }
+    }
+}
+
+macro_rules! problem_codes {
+    ($($variant:ident = $code:literal, $severity:ident;)*) => {
+        /// The kind of a problem. A released code is never renamed or reused. `docs/failures.md` explains each.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum ProblemCode {
+            $($variant,)*
+        }
+
+        impl ProblemCode {
+            pub const ALL: &[Self] = &[$(Self::$variant,)*];
+
+            #[must_use]
+            pub fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $code,)*
+                }
+            }
+
+            #[must_use]
+            pub fn severity(self) -> Severity {
+                match self {
+                    $(Self::$variant => Severity::$severity,)*
+                }
+            }
+        }
+    };
+}
+
+problem_codes! {
+    NoLeader = "no-leader", Error;
+    QuorumLost = "quorum-lost", Error;
+    StatusUnconfirmed = "status-unconfirmed", Error;
+    RedundancyLost = "redundancy-lost", Error;
+    NoRedundancy = "no-redundancy", Notice;
+    FailoverFrozen = "failover-frozen", Error;
+    RejoinPending = "rejoin-pending", Error;
+    ServerLagging = "server-lagging", Error;
+    ServerDiverged = "server-diverged", Error;
+    HostUnreachable = "host-unreachable", Error;
+    HostDead = "host-dead", Error;
+    HostRemovalPending = "host-removal-pending", Error;
+    HostRebootPending = "host-reboot-pending", Error;
+    HostUnregistered = "host-unregistered", Error;
+    FenceUnavailable = "fence-unavailable", Error;
+    PortFault = "port-fault", Error;
+    RollingRebootHalted = "rolling-reboot-halted", Error;
+    ManifestOutdated = "manifest-outdated", Error;
+    ManifestPending = "manifest-pending", Error;
+    UpgradeRequired = "upgrade-required", Error;
+    CertificateRenewalFailed = "certificate-renewal-failed", Error;
+    CaRotationPending = "ca-rotation-pending", Error;
+    SecretMismatch = "secret-mismatch", Error;
+    SecretRotationBlocked = "secret-rotation-blocked", Error;
+    SecretRotationReady = "secret-rotation-ready", Error;
+    SecretRotationIncomplete = "secret-rotation-incomplete", Error;
+    UpdateHalted = "update-halted", Error;
+    UpdateRolledBack = "update-rolled-back", Error;
+    UpdateBlocked = "update-blocked", Error;
+    InstancePending = "instance-pending", Error;
+    InstanceFailed = "instance-failed", Error;
+    InstanceUnready = "instance-unready", Error;
+    InstanceUnknown = "instance-unknown", Error;
+    InstanceDown = "instance-down", Error;
+    InstanceDisconnected = "instance-disconnected", Error;
+    AddressConflict = "address-conflict", Error;
+    BackupOverdue = "backup-overdue", Error;
+    SavedFilesTooLarge = "saved-files-too-large", Error;
+    Unclassified = "unclassified", Error;
+}
+
+/// What a problem is about. A problem of several hosts is about the cluster.
+#[derive(Clone, Copy, Debug)]
+pub enum Subject<'a> {
+    Cluster,
+    Host(&'a str),
+    Vm(&'a str),
+    Instance(&'a str),
+}
+
+impl From<Subject<'_>> for ProblemSubject {
+    fn from(subject: Subject<'_>) -> Self {
+        let (kind, name) = match subject {
+            Subject::Cluster => ("cluster", ""),
+            Subject::Host(name) => ("host", name),
+            Subject::Vm(name) => ("vm", name),
+            Subject::Instance(name) => ("instance", name),
+        };
+        Self { kind: kind.to_owned(), name: name.to_owned() }
+    }
+}
+
+impl Problem {
+    /// Creates a problem with the severity of `code`. `message` says what is wrong, and `hint` what to do.
+    pub fn new(code: ProblemCode, subject: Subject<'_>, message: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self {
+            code: code.as_str().to_owned(),
+            severity: code.severity().as_str().to_owned(),
+            subject: Some(subject.into()),
+            message: message.into(),
+            hint: hint.into(),
+        }
+    }
+
+    /// Returns whether the problem makes the cluster unhealthy. A severity from a newer agent counts as an error.
+    #[must_use]
+    pub fn is_error(&self) -> bool {
+        self.severity != Severity::Notice.as_str()
+    }
+
+    /// Returns the message and the hint on one line.
+    #[must_use]
+    pub fn line(&self) -> String {
+        if self.hint.is_empty() { self.message.clone() } else { format!("{}; hint: {}", self.message, self.hint) }
+    }
+}
+
+impl StatusReply {
+    /// Adds problems to both lists, keeping errors before notices.
+    ///
+    /// A notice gets no line, because older clients treat every line as an error.
+    pub fn add_problems(&mut self, problems: impl IntoIterator<Item = Problem>) {
+        for problem in problems {
+            if problem.is_error() {
+                self.problems.push(problem.line());
+                let errors = self.problem_details.partition_point(Problem::is_error);
+                self.problem_details.insert(errors, problem);
+            } else {
+                self.problem_details.push(problem);
+            }
+        }
+    }
+
+    /// Returns all problems, errors first. The lines of an agent that sends no codes become unclassified errors.
+    #[must_use]
+    pub fn all_problems(&self) -> Vec<Problem> {
+        if !self.problem_details.is_empty() {
+            return self.problem_details.clone();
+        }
+        self.problems.iter().map(|line| Problem::new(ProblemCode::Unclassified, Subject::Cluster, line, "")).collect()
+    }
+
+    /// Returns whether no problem is an error.
+    #[must_use]
+    pub fn is_healthy(&self) -> bool {
+        self.problems.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_get_a_line_and_make_the_cluster_unhealthy() {
+        let notice = Problem::new(ProblemCode::NoRedundancy, Subject::Cluster, "one server", "add two");
+        let error = Problem::new(ProblemCode::HostDead, Subject::Host("beta"), "beta is dead", "remove it");
+        let mut status = StatusReply::default();
+        status.add_problems([notice.clone()]);
+        assert!(status.is_healthy() && status.problems.is_empty());
+        status.add_problems([error.clone()]);
+        assert!(!status.is_healthy());
+        assert_eq!(status.problems, ["beta is dead; hint: remove it"]);
+        assert_eq!(status.all_problems(), [error, notice]);
+    }
+
+    #[test]
+    fn lines_of_an_older_agent_are_unclassified_errors() {
+        let status = StatusReply { problems: vec!["node beta does not answer".to_owned()], ..StatusReply::default() };
+        let [problem] = status.all_problems().try_into().unwrap();
+        assert_eq!((&*problem.code, &*problem.severity), ("unclassified", "error"));
+        assert_eq!(problem.line(), "node beta does not answer");
+        assert!(!status.is_healthy());
+    }
+}

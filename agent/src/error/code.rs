@@ -1,0 +1,149 @@
+//! The stable codes of CLI errors.
+
+use tonic::Code;
+
+use super::{BackupError, CliError, NotLocal, is_transport_error};
+use crate::client::ConnectError;
+use crate::client::remote::RemoteError;
+
+macro_rules! error_codes {
+    ($($variant:ident = $code:literal,)*) => {
+        /// The kind of a CLI error. A released code is never renamed or reused. `docs/formats.md` explains each.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum ErrorCode {
+            $($variant,)*
+        }
+
+        impl ErrorCode {
+            #[cfg(test)]
+            const ALL: &[Self] = &[$(Self::$variant,)*];
+
+            pub fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $code,)*
+                }
+            }
+        }
+    };
+}
+
+error_codes! {
+    Usage = "usage",
+    AgentUnreachable = "agent-unreachable",
+    AgentUntrusted = "agent-untrusted",
+    ConnectionLost = "connection-lost",
+    Unavailable = "unavailable",
+    Timeout = "timeout",
+    Unauthenticated = "unauthenticated",
+    PermissionDenied = "permission-denied",
+    InvalidArgument = "invalid-argument",
+    InvalidConfig = "invalid-config",
+    InvalidManifest = "invalid-manifest",
+    IdentityFailed = "identity-failed",
+    NotFound = "not-found",
+    AlreadyExists = "already-exists",
+    FailedPrecondition = "failed-precondition",
+    ResourceExhausted = "resource-exhausted",
+    Unsupported = "unsupported",
+    WrongHost = "wrong-host",
+    NotConfirmed = "not-confirmed",
+    Aborted = "aborted",
+    BackupFailed = "backup-failed",
+    RestoreFailed = "restore-failed",
+    RecoveryFailed = "recovery-failed",
+    ImportFailed = "import-failed",
+    FenceFailed = "fence-failed",
+    Io = "io",
+    Internal = "internal",
+}
+
+impl CliError {
+    /// Returns the code that the agent sent with a refusal, which is more specific than [`Self::code`].
+    pub fn refusal_code(&self) -> Option<&str> {
+        let Self::Rpc(status) = self else { return None };
+        status.metadata().get(blixard_proto::api::ERROR_CODE)?.to_str().ok().filter(|code| !code.is_empty())
+    }
+
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::Connect(error) => connect_code(error),
+            Self::Rpc(status) if is_transport_error(status) => ErrorCode::ConnectionLost,
+            Self::Rpc(status) => rpc_code(status.code()),
+            Self::AgentStopped { .. } => ErrorCode::ConnectionLost,
+            Self::Config(_) => ErrorCode::InvalidConfig,
+            Self::Manifest { .. } => ErrorCode::InvalidManifest,
+            Self::Unknown { .. } | Self::Removed { .. } | Self::NotLocal(NotLocal::NotFound { .. }) => {
+                ErrorCode::NotFound
+            }
+            Self::AmbiguousInstance { .. } | Self::DuplicateLabel { .. } => ErrorCode::InvalidArgument,
+            Self::LocalOnly | Self::NotLocal(NotLocal::Elsewhere { .. }) => ErrorCode::WrongHost,
+            Self::Backup(BackupError::Exists { .. }) => ErrorCode::AlreadyExists,
+            Self::Backup(_) => ErrorCode::BackupFailed,
+            Self::Adopt(_) | Self::Import(_) => ErrorCode::ImportFailed,
+            Self::Restore(_) => ErrorCode::RestoreFailed,
+            Self::Recovery(_) => ErrorCode::RecoveryFailed,
+            Self::Fence(_) | Self::EndFence(_) => ErrorCode::FenceFailed,
+            Self::User(_) => ErrorCode::IdentityFailed,
+            Self::NoWebUi { .. } => ErrorCode::Unsupported,
+            Self::NotConfirmed { .. } => ErrorCode::NotConfirmed,
+            Self::NotDrained { .. } => ErrorCode::Timeout,
+            Self::Aborted(_) => ErrorCode::Aborted,
+            Self::ReadManifest { .. }
+            | Self::ReadAuthority { .. }
+            | Self::WriteIdentity { .. }
+            | Self::Ssh(_)
+            | Self::Calendar(_)
+            | Self::Systemctl(_)
+            | Self::Listen(_)
+            | Self::Confirm(_)
+            | Self::Manual { .. }
+            | Self::Print(_) => ErrorCode::Io,
+        }
+    }
+}
+
+fn connect_code(error: &ConnectError) -> ErrorCode {
+    match error {
+        ConnectError::TwoAgents => ErrorCode::Usage,
+        ConnectError::Denied { .. } => ErrorCode::PermissionDenied,
+        ConnectError::Remote(RemoteError::Identity(_)) => ErrorCode::IdentityFailed,
+        ConnectError::Remote(
+            RemoteError::OtherCluster { .. } | RemoteError::OtherAuthority { .. } | RemoteError::Untrusted { .. },
+        ) => ErrorCode::AgentUntrusted,
+        ConnectError::Absent { .. }
+        | ConnectError::Transport { .. }
+        | ConnectError::Remote(
+            RemoteError::Unreachable { .. } | RemoteError::Handshake { .. } | RemoteError::Transport { .. },
+        ) => ErrorCode::AgentUnreachable,
+    }
+}
+
+fn rpc_code(code: Code) -> ErrorCode {
+    match code {
+        Code::InvalidArgument | Code::OutOfRange => ErrorCode::InvalidArgument,
+        Code::DeadlineExceeded => ErrorCode::Timeout,
+        Code::NotFound => ErrorCode::NotFound,
+        Code::AlreadyExists => ErrorCode::AlreadyExists,
+        Code::PermissionDenied => ErrorCode::PermissionDenied,
+        Code::Unauthenticated => ErrorCode::Unauthenticated,
+        Code::ResourceExhausted => ErrorCode::ResourceExhausted,
+        Code::FailedPrecondition => ErrorCode::FailedPrecondition,
+        Code::Aborted | Code::Cancelled => ErrorCode::Aborted,
+        Code::Unimplemented => ErrorCode::Unsupported,
+        Code::Unavailable => ErrorCode::Unavailable,
+        Code::Ok | Code::Unknown | Code::Internal | Code::DataLoss => ErrorCode::Internal,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_docs_list_exactly_the_error_codes() {
+        let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/formats.md")).unwrap();
+        let (_, table) = page.split_once("| error code | meaning |\n| --- | --- |\n").unwrap();
+        let rows = table.lines().map_while(|line| line.strip_prefix("| `")?.split('`').next());
+        assert_eq!(rows.collect::<Vec<_>>(), ErrorCode::ALL.iter().map(|code| code.as_str()).collect::<Vec<_>>());
+    }
+}
