@@ -150,7 +150,7 @@ impl Driver {
     /// # Errors
     /// Fails, without changing any state, if the message could crash raft or corrupt its state.
     pub fn step(&mut self, message: Message) -> Result<(), RefusedMessage> {
-        message::check(&message, &self.raw.raft)?;
+        message::check_message(&message, &self.raw.raft)?;
         if message.term >= self.term() {
             self.acknowledged.check(&message, self.raw.raft.raft_log.last_index())?;
         }

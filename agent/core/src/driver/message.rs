@@ -72,7 +72,7 @@ impl RefusedMessage {
 type CheckResult = Result<(), &'static str>;
 
 /// Checks that raft can safely process the message.
-pub(super) fn check<S: Storage>(message: &Message, raft: &Raft<S>) -> Result<(), RefusedMessage> {
+pub(super) fn check_message<S: Storage>(message: &Message, raft: &Raft<S>) -> Result<(), RefusedMessage> {
     let (from, kind) = (message.from, kind(message)?);
     check_format(kind, message).map_err(|reason| RefusedMessage::Malformed { from, kind, reason })?;
     let fetched = check(kind != MessageType::MsgSnapshot, "its snapshot was not fetched");
