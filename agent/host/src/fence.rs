@@ -70,7 +70,7 @@ pub struct FenceSettings {
 /// A fatal error of the fence.
 #[derive(Debug, thiserror::Error)]
 pub enum FenceError {
-    #[error("cannot listen on {}: does the directory exist, and may this process write there?", path.display())]
+    #[error("cannot listen on {}\nhint: check that the directory exists and is writable", path.display())]
     Listen { path: PathBuf, source: io::Error },
     #[error("cannot wait for requests")]
     Wait { source: io::Error },
@@ -89,7 +89,7 @@ pub fn run(settings: FenceSettings) -> Result<(), FenceError> {
     let FenceSettings { socket, control_groups, watchdog, hypervisor } = settings;
     let mut systemd = Notifier::from_env();
     if let Err(error) = priority::raise() {
-        systemd.warn(format!("runs without real-time priority: {error}"));
+        systemd.warn(format!("running without real-time priority: {error}"));
     }
     let slice = Slice::new(control_groups);
     let unable = slice.unusable().or_else(|| hypervisor.map(|hypervisor| Unable::Virtual { hypervisor }));
@@ -99,7 +99,7 @@ pub fn run(settings: FenceSettings) -> Result<(), FenceError> {
     };
     let listener = Listener::bind(&socket).map_err(|source| FenceError::Listen { path: socket, source })?;
     if let Err(error) = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE) {
-        systemd.warn(format!("runs with memory that isn't locked: {error}"));
+        systemd.warn(format!("running without locked memory: {error}"));
     }
     serve(FenceProcess::new(slice, watchdog, systemd, unable), &listener).map_err(|source| FenceError::Wait { source })
 }

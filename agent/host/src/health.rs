@@ -37,15 +37,15 @@ const BROKEN: i32 = 78;
 /// Why a check failed.
 #[derive(Debug, thiserror::Error)]
 enum CheckError {
-    #[error("{0} doesn't answer: {1}")]
+    #[error("{0} is unreachable: {1}")]
     Unreachable(HealthCheck, #[source] io::Error),
-    #[error("{0} doesn't answer as HTTP does: {1}")]
+    #[error("{0} returned an invalid HTTP response: {1}")]
     NotHttp(HealthCheck, #[source] hyper::Error),
-    #[error("{0} answers with {1}")]
+    #[error("{0} returned {1}")]
     HttpStatus(HealthCheck, hyper::StatusCode),
-    #[error("{0} did not respond within {seconds} s", seconds = RESPONSE_TIMEOUT.as_secs())]
+    #[error("{0} timed out after {seconds} s", seconds = RESPONSE_TIMEOUT.as_secs())]
     TimedOut(HealthCheck),
-    #[error("{0} ends with {1}")]
+    #[error("{0} failed with {1}")]
     Failed(HealthCheck, #[source] ExecError),
     #[error("{0} failed: {1}")]
     NotRun(HealthCheck, #[source] ExecError),
@@ -203,7 +203,7 @@ async fn get(check: &HealthCheck, stream: TcpStream, at: SocketAddr, path: &str)
         .header(hyper::header::HOST, SocketAddr::new(at.ip(), at.port()).to_string())
         .header(hyper::header::USER_AGENT, "blixard")
         .body(Empty::<Bytes>::new())
-        .expect("a check has a path that can be asked for");
+        .expect("the path of a check is a valid URI");
     // The connection must be polled while the response is awaited. It closes when this function returns.
     let response = sender.send_request(request);
     tokio::pin!(response, connection);
@@ -256,9 +256,9 @@ mod tests {
         for (response, expected) in [
             ("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok", "ready"),
             ("HTTP/1.0 302 Found\r\nlocation: /login\r\n\r\n", "ready"),
-            ("HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n", "answers with 503 Service Unavailable"),
-            ("SSH-2.0-OpenSSH\r\n", "doesn't answer as HTTP does"),
-            ("", "doesn't answer as HTTP does"),
+            ("HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n", "returned 503 Service Unavailable"),
+            ("SSH-2.0-OpenSSH\r\n", "returned an invalid HTTP response"),
+            ("", "returned an invalid HTTP response"),
         ] {
             let (at, request) = guest(response).await;
             let outcome = outcome(&format!("http://{at}/health?a=b")).await;
@@ -278,7 +278,7 @@ mod tests {
         let silent = tokio::net::TcpSocket::new_v4().unwrap();
         silent.bind(OWN_ADDRESS.parse().unwrap()).unwrap();
         let at = silent.local_addr().unwrap();
-        assert!(outcome(&format!("tcp://{at}")).await.contains("doesn't answer: "));
+        assert!(outcome(&format!("tcp://{at}")).await.contains("is unreachable: "));
         let known = Mutex::new(vec![vec!["10.0.0.9:0".parse().unwrap()], Vec::new()]);
         let find: FindGuest =
             Arc::new(move |_| GuestAccess { addresses: known.lock().unwrap().remove(0), ..GuestAccess::default() });
@@ -286,7 +286,7 @@ mod tests {
         assert_eq!(find(), find(), "the bridge has forgotten it");
         for check in ["tcp://:80", "exec:true"] {
             let message = outcome(check).await;
-            assert!(message.contains("its address isn't known on its host"), "{message}");
+            assert!(message.contains("the guest's address is not known to its host"), "{message}");
         }
     }
 
@@ -321,6 +321,6 @@ mod tests {
         assert_eq!(checks.unready(), BTreeMap::new(), "the agent has only started again");
         changes.changed().await.unwrap();
         let unready = checks.unready();
-        assert!(unready[&id].was_ready && unready[&id].why.contains("doesn't answer"), "{unready:?}");
+        assert!(unready[&id].was_ready && unready[&id].why.contains("is unreachable"), "{unready:?}");
     }
 }

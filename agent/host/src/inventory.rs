@@ -49,13 +49,13 @@ pub struct Machine {
 /// An error while reading a property of this machine.
 #[derive(Debug, thiserror::Error)]
 pub enum InventoryError {
-    #[error("cannot read {}: is /proc mounted?", path.display())]
+    #[error("cannot read {}\nhint: check that /proc is mounted", path.display())]
     Read { path: PathBuf, source: io::Error },
-    #[error("cannot find MemTotal in /proc/meminfo; set resources.memory_mib")]
+    #[error("cannot find MemTotal in /proc/meminfo\nhint: set resources.memory_mib")]
     Memory,
-    #[error("cannot count this machine's CPUs; set resources.cpus")]
+    #[error("cannot count this host's CPUs\nhint: set resources.cpus")]
     Cpus { source: io::Error },
-    #[error("cannot size the file system of {}: does the directory exist?", path.display())]
+    #[error("cannot get the size of the file system at {}\nhint: check that the directory exists", path.display())]
     Disk { path: PathBuf, source: io::Error },
 }
 
@@ -106,7 +106,7 @@ fn hypervisor_of(cpuinfo: &str, vendor: &str, compatible: &str) -> Option<String
     };
     match flags.next() {
         Some((_, flags)) if flags.split_whitespace().any(|flag| flag == "hypervisor") => {
-            non_empty(vendor).or_else(|| Some("of an unknown kind".to_owned()))
+            non_empty(vendor).or_else(|| Some("unknown hypervisor".to_owned()))
         }
         Some(_) => None,
         None => non_empty(compatible)
@@ -215,7 +215,7 @@ mod tests {
         let x86 =
             |flags: &str, vendor: &str| hypervisor_of(&format!("processor\t: 0\nflags\t\t: {flags}\n"), vendor, "");
         assert_eq!(x86("fpu vme de hypervisor lm", "QEMU Standard PC").as_deref(), Some("QEMU Standard PC"));
-        assert_eq!(x86("fpu hypervisor", " ").as_deref(), Some("of an unknown kind"));
+        assert_eq!(x86("fpu hypervisor", " ").as_deref(), Some("unknown hypervisor"));
         assert_eq!(x86("fpu vme de lm", "Amazon EC2 m7i.metal"), None, "the bit knows better");
         let arm =
             |vendor: &str, compatible: &str| hypervisor_of("processor\t: 0\nFeatures\t: fp\n", vendor, compatible);

@@ -54,7 +54,7 @@ use crate::run_dir;
 use crate::run_dir::{FileError, InstalledVm, RunDir};
 use crate::volumes::VolumeDir;
 
-/// `blixard gate`: for units only.
+/// Arguments of the launcher (`blixard gate`), which only systemd units run.
 #[derive(Debug, clap::Args)]
 pub struct LauncherArgs {
     /// The agent's `node.run_dir`
@@ -64,40 +64,40 @@ pub struct LauncherArgs {
     command: LauncherCommand,
 }
 
-/// The orders that a unit gives to the gate; each name is the unit's `%i`.
+/// The launcher commands that units run. Each `name` is the unit's `%i`.
 #[derive(Debug, clap::Subcommand)]
 pub enum LauncherCommand {
-    /// Start a VM that no fence stops (`ExecStart=`)
+    /// Start a VM with manual failover (`ExecStart=`)
     Vm { name: String },
-    /// Start a VM if the fence lets it (`ExecStart=`)
+    /// Start a VM with automatic failover, if the fence allows it (`ExecStart=`)
     Auto { name: String },
-    /// Ask a VM's guest to stop, and wait for it (`ExecStop=`)
+    /// Shut down a VM's guest and wait for it to exit (`ExecStop=`)
     Stop { name: String },
-    /// Ask a VM's guest to stop, and wait for it, where the unit itself would die at once: an automatic one, or one that starts
+    /// Shut down a VM's guest before stopping a unit that systemd would kill at once (automatic failover, or starting)
     Ask { name: String },
-    /// Tidy up after a VM, and record how it ended (`ExecStopPost=`)
+    /// Clean up after a VM and record its exit (`ExecStopPost=`)
     Clean { name: String },
-    /// Tell systemd when a VM has booted, for its runner; beside it in its unit
+    /// Forward the runner's boot notification to systemd (runs in the VM's unit)
     Relay {
-        /// Report the VM as started after this time at the latest
+        /// Report the VM as started after at most this many seconds
         #[arg(long, value_name = "N")]
         wait_seconds: Option<u64>,
     },
-    /// Keep the vsock socket of cloud-hypervisor accessible to the agent; beside it in its unit
+    /// Keep cloud-hypervisor's vsock socket accessible to the agent (runs in the VM's unit)
     Vsock { work_dir: PathBuf },
     /// Pause a VM's guest
     Pause { name: String },
     /// Resume a VM's guest
     Resume { name: String },
-    /// Keep the taps of all running VMs on their bridges, for as long as this runs
+    /// Run the tap service, which keeps the taps of running VMs attached to their bridges
     Taps {
-        /// Tell the machines in the networks of this host's bridges the names of VMs
+        /// Publish VM names over mDNS on this host's bridges
         #[arg(long)]
         names: bool,
     },
-    /// Serve the serial consoles of all VMs, for as long as this runs
+    /// Run the console service, which serves the serial consoles of all VMs
     Consoles,
-    /// Check which secrets the VM user can read, for the agent
+    /// Serve the agent's checks of which secrets the VM user can read
     Access,
     /// Delete everything except the volumes of a VM that has left this host
     Purge {
@@ -107,7 +107,7 @@ pub enum LauncherCommand {
     },
     /// Start a task (`ExecStart=`)
     Task { name: String },
-    /// Record how a task ended (`ExecStopPost=`)
+    /// Record a task's exit (`ExecStopPost=`)
     CleanTask { name: String },
 }
 
@@ -285,7 +285,7 @@ fn prepare_vm(run_dir: &RunDir, installed: &InstalledVm) -> Result<(), LauncherE
         .map_err(file_error(&name()))?;
     // The guest can run without a login key.
     if let Err(error) = login::install(&installed.work_dir, login) {
-        eprintln!("blixard gate: {} gets no key for `blixard ssh`: {error}", name());
+        eprintln!("blixard gate: cannot install the `blixard ssh` key for {}: {error}", name());
     }
     Ok(())
 }

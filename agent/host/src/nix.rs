@@ -72,18 +72,18 @@ pub trait NixStore: Send + Sync + 'static {
 /// An error from the Nix store.
 #[derive(Debug, thiserror::Error)]
 pub enum NixError {
-    #[error("cannot run nix-store: is Nix in the agent's PATH?")]
+    #[error("cannot run nix-store\nhint: check that Nix is in the agent's PATH")]
     Start { source: io::Error },
     #[error(
-        "cannot realise {path}: {complaint}\n  \
-         try: nix copy --to ssh://THIS-HOST {path}, or add a substituter that has it to this host"
+        "cannot realise {path}: {complaint}\n\
+         hint: run `nix copy --to ssh://THIS-HOST {path}`, or configure a substituter that has the path on this host"
     )]
     Realise { path: StorePath, complaint: String },
-    #[error("cannot realise {path}: not done within {seconds} s; is its substituter reachable?")]
+    #[error("cannot realise {path}: timed out after {seconds} s\nhint: check that the substituter is reachable")]
     TimedOut { path: StorePath, seconds: u64 },
-    #[error("it has no such runner")]
+    #[error("the host does not have this runner")]
     Absent,
-    #[error("cannot add the GC root {}: may this process write there?", path.display())]
+    #[error("cannot add the GC root {}\nhint: check that the directory is writable", path.display())]
     AddRoot { path: PathBuf, source: io::Error },
     #[error("cannot remove the GC root {}", path.display())]
     RemoveRoot { path: PathBuf, source: io::Error },
@@ -122,7 +122,7 @@ impl NixCommand {
         let copies = self.copies.as_ref().filter(|_| !is_complete(Path::new(path.as_str())))?;
         let fetched = copies.fetch(&self.program, &self.roots, path, self.download_timeout).await;
         if let Err(reason) = &fetched {
-            tracing::warn!(%path, reason, "no other host has sent a store path");
+            tracing::warn!(%path, reason, "cannot fetch store path from other hosts");
         }
         Some(fetched)
     }
@@ -137,7 +137,7 @@ impl NixStore for NixCommand {
         let Err(complaint) = realised.map_err(late)?? else { return Ok(()) };
         let complaint = match copied {
             Some(Err(reason)) => {
-                format!("no other host has sent it ({reason}), and no substituter has it: {complaint}")
+                format!("no other host provided the path ({reason}), and no substituter has it: {complaint}")
             }
             _ => complaint,
         };
@@ -378,10 +378,10 @@ mod tests {
             assert_eq!(copy_from(&hosts).await, (String::new(), taken.to_owned()));
         }
         let (error, taken) = copy_from(&[short, long]).await;
-        assert!(error.contains("short: its copy of "), "{error}");
-        assert!(error.contains("long: its copy is larger"), "{error}");
+        assert!(error.contains("short: the received copy of "), "{error}");
+        assert!(error.contains("long: the received copy is larger"), "{error}");
         assert_eq!(taken, "");
-        assert!(copy_from(&[]).await.0.contains("there is no other host"));
+        assert!(copy_from(&[]).await.0.contains("no other host is available"));
     }
 
     #[tokio::test]

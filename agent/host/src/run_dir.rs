@@ -48,11 +48,14 @@ pub struct Account {
 /// An error accessing a file in the run directory.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    #[error("cannot read {}: does the run directory belong to another user?", path.display())]
+    #[error("cannot read {}; hint: check the owner of the run directory", path.display())]
     Read { path: PathBuf, source: io::Error },
-    #[error("cannot understand {}: it was written by another version; remove it, and the agent writes it anew", path.display())]
+    #[error(
+        "cannot parse {} (written by another version); hint: remove the file, and the agent will recreate it",
+        path.display()
+    )]
     Decode { path: PathBuf, source: serde_json::Error },
-    #[error("cannot write {}: is there room, and may this process write there?", path.display())]
+    #[error("cannot write {}; hint: check free space and write permission", path.display())]
     Write { path: PathBuf, source: io::Error },
     #[error("cannot remove {}", path.display())]
     Remove { path: PathBuf, source: io::Error },

@@ -401,7 +401,7 @@ impl<N: NixStore> Units for Systemd<N> {
     async fn directories(&self) -> Result<Vec<VolumeDirectory>, UnitsError> {
         let volumes = self.volumes.clone();
         let found = tokio::task::spawn_blocking(move || volumes.find()).await;
-        found.expect("looking doesn't panic").map_err(UnitsError::Volumes)
+        found.expect("the volume scan does not panic").map_err(UnitsError::Volumes)
     }
 
     fn directories_changed_at(&self) -> Option<SystemTime> {
@@ -437,7 +437,7 @@ impl<N: NixStore> Units for Systemd<N> {
 pub async fn call_fence(run_dir: &Path, request: FenceRequest) -> Result<FenceReply, fence::FenceClientError> {
     let socket = fence::socket_path(run_dir);
     let result = tokio::task::spawn_blocking(move || fence::send_request(&socket, &request)).await;
-    result.expect("asking doesn't panic")
+    result.expect("the fence request does not panic")
 }
 
 /// Returns the name of an instance's unit.

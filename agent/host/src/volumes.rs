@@ -43,15 +43,16 @@ const BLOCK: u64 = 512;
 #[derive(Debug, thiserror::Error)]
 pub enum VolumesError {
     #[error(
-        "{instance} waits for its volumes: {what} in {}; put them back, or give them up: \
-         `blixard vm move {instance} --to HOST --abandon-volumes`", path.display()
+        "{instance} is waiting for its volumes: {what} in {}\n\
+         hint: put the volumes back, or abandon them with `blixard vm move {instance} --to HOST --abandon-volumes`",
+        path.display()
     )]
     Missing { instance: String, what: String, path: PathBuf },
-    #[error("cannot look for volumes in {}", path.display())]
+    #[error("cannot scan for volumes in {}", path.display())]
     Read { path: PathBuf, source: io::Error },
-    #[error("cannot note the volumes of {instance} in {}", path.display())]
+    #[error("cannot record the volumes of {instance} in {}", path.display())]
     Note { instance: String, path: PathBuf, source: io::Error },
-    #[error("cannot set aside {}, whose volumes were given up", path.display())]
+    #[error("cannot move the abandoned volumes in {} aside", path.display())]
     SetAside { path: PathBuf, source: io::Error },
 }
 
@@ -130,7 +131,7 @@ impl VolumeDir {
         let images = self.images(&name)?;
         let is_empty = images.as_ref().is_some_and(BTreeSet::is_empty);
         if exist && is_empty {
-            return Err(self.missing(&name, "there is no image".to_owned()));
+            return Err(self.missing(&name, "no image found".to_owned()));
         }
         let noted = note.unwrap_or_default();
         self.check(&name, &noted, images.as_ref(), runner)?;
@@ -165,7 +166,7 @@ impl VolumeDir {
         let script = String::from_utf8_lossy(&script);
         let all_gone = gone.len() == note.images.len();
         match gone.into_iter().find(|image| all_gone || script.contains(image.as_str())) {
-            Some(image) => Err(self.missing(name, format!("{image} isn't"))),
+            Some(image) => Err(self.missing(name, format!("{image} not found"))),
             None => Ok(()),
         }
     }
@@ -277,7 +278,7 @@ impl VolumeDir {
     /// Returns the next free name for an instance's set-aside volumes.
     fn next_aside_name(&self, name: &str) -> String {
         let mut names = (1_u32..).map(|number| format!("{name}{GIVEN_UP}{number}"));
-        names.find(|aside| !self.path(aside).exists()).expect("a directory has an end")
+        names.find(|aside| !self.path(aside).exists()).expect("a directory has finitely many entries")
     }
 
     /// Returns the bytes allocated to an instance's files, excluding holes, or `None` if they cannot be read.
@@ -420,12 +421,12 @@ mod tests {
         assert_eq!(host.found(), [("db-0".to_owned(), NOW.0)]);
         host.begin(NOW.0, true).unwrap();
         host.remove("db-0/other.img");
-        host.begin(NOW.0, true).expect("the runner doesn't name it any more");
+        host.begin(NOW.0, true).expect("the runner no longer uses the image");
         for missing in ["db-0/data.img", "db-0"] {
             host.remove(missing);
             for exist in [true, false] {
                 let error = host.begin(NOW.0, exist).unwrap_err().to_string();
-                assert!(error.contains("db-0 waits") && error.contains("--abandon-volumes"), "{error}");
+                assert!(error.contains("db-0 is waiting") && error.contains("--abandon-volumes"), "{error}");
             }
             host.volumes.verify(&"db-0".parse().unwrap(), &host.runner).unwrap_err();
         }
@@ -433,7 +434,7 @@ mod tests {
         host.begin(NOW.0, true).unwrap();
         host.remove(".volumes");
         host.remove("db-0");
-        host.begin(NOW.0, true).expect_err("the whole disk isn't there");
+        host.begin(NOW.0, true).expect_err("the entire disk is missing");
     }
 
     #[test]

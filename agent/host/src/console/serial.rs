@@ -19,7 +19,7 @@ const MAX_UNREAD_BYTES: usize = 256 << 10;
 const MAX_DRAIN_BYTES: usize = 256 << 10;
 /// Maximum number of concurrent viewers.
 const MAX_VIEWERS: usize = 16;
-const OVERFLOW_NOTICE: &[u8] = b"\r\n[output was left out: it came faster than it was read]\r\n";
+const OVERFLOW_NOTICE: &[u8] = b"\r\n[output was left out: the viewer read too slowly]\r\n";
 /// Maximum length of a journal line, equal to journald's limit. Longer lines are split.
 const MAX_LINE_BYTES: usize = 48 << 10;
 /// Maximum number of journal lines per interval, equal to journald's rate limit for a unit.
@@ -104,7 +104,7 @@ impl Console {
         scan: &mut impl FnMut(&[u8]),
         log: &mut impl FnMut(&[u8]),
     ) -> bool {
-        let (terminal, viewers) = events.split_first().expect("the terminal is always waited for");
+        let (terminal, viewers) = events.split_first().expect("the terminal is always polled");
         let is_open = terminal.difference(PollFlags::OUT).is_empty() || self.read(scan, log).is_some();
         let (mut viewers, input) = (viewers.iter(), &mut self.input);
         self.viewers.retain_mut(|viewer| {
@@ -237,7 +237,7 @@ impl JournalRateLimiter {
     fn reset(&mut self, log: &mut impl FnMut(&[u8])) {
         let left_out = self.lines.saturating_sub(RATE_LIMIT_LINES);
         if left_out > 0 {
-            log(format!("[{left_out} lines of this console were left out: there were too many]").as_bytes());
+            log(format!("[{left_out} lines of this console were left out: rate limit exceeded]").as_bytes());
         }
         *self = Self::new(Instant::now());
     }

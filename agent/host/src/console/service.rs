@@ -83,7 +83,7 @@ pub(crate) fn run(run_dir: &RunDir) -> io::Result<()> {
 
 /// Returns the terminals in systemd's file descriptor store, each with the name of its VM's unit.
 fn stored_terminals() -> io::Result<Vec<(String, OwnedFd)>> {
-    #[allow(unsafe_code, reason = "systemd has opened these files for this process, and nothing else here uses them")]
+    #[allow(unsafe_code, reason = "systemd passed these descriptors to this process, and nothing else uses them")]
     let own = |(file, unit)| (unit, unsafe { OwnedFd::from_raw_fd(file) });
     Ok(sd_notify::listen_fds_with_names()?.map(own).collect())
 }
@@ -115,8 +115,8 @@ impl VmConsole {
         if !is_open {
             self.finish();
         } else if let Some(cause) = monitor.as_mut().and_then(|monitor| monitor.check_stopped(now)) {
-            log(unit, format!("[the guest has stopped ({cause}), so its hypervisor is killed]").as_bytes());
-            monitor.take().expect("it has just been used").kill(cause);
+            log(unit, format!("[the guest has stopped ({cause}); killing its hypervisor]").as_bytes());
+            monitor.take().expect("the monitor was checked above").kill(cause);
         }
         is_open
     }
@@ -174,7 +174,7 @@ impl ConsoleService {
             if events.is_empty() {
                 self.pending.push(connection);
             } else if let Err(error) = self.handle_request(connection, log) {
-                eprintln!("blixard gate: a request for a console has failed: {error}");
+                eprintln!("blixard gate: console request failed: {error}");
             }
         }
         if own[0].contains(PollFlags::IN)
@@ -224,7 +224,7 @@ impl ConsoleService {
                     served.console.attach(connection, input);
                 }
             }
-            _ => return Err(io::Error::other(format!("it is {line:?}"))),
+            _ => return Err(io::Error::other(format!("invalid request {line:?}"))),
         }
         Ok(())
     }

@@ -47,7 +47,7 @@ impl FenceProcess {
             Action::Wait => {}
             Action::Kill => {
                 if let Err(error) = self.slice.kill() {
-                    self.systemd.warn(format!("cannot kill what is in {}: {error}", self.slice));
+                    self.systemd.warn(format!("cannot kill the processes in {}: {error}", self.slice));
                 }
             }
             Action::GenerateNonce => {
@@ -63,7 +63,7 @@ impl FenceProcess {
         if step.pet
             && let Err(error) = self.watchdog.pet()
         {
-            self.systemd.warn(format!("cannot keep the watchdog device from resetting this host: {error}"));
+            self.systemd.warn(format!("cannot prevent the watchdog device from resetting this host: {error}"));
         }
         self.systemd.keep_alive(now, self.fence.stage().to_string());
         Some(step.wake)
@@ -76,7 +76,7 @@ impl FenceProcess {
         }
         self.watchdog.open()?;
         let mut nonce = [0; 16];
-        getrandom(&mut nonce, GetRandomFlags::empty()).expect("so few bytes can always be had");
+        getrandom(&mut nonce, GetRandomFlags::empty()).expect("getrandom does not fail for 16 bytes");
         Ok(Nonce(nonce))
     }
 

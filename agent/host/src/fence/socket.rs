@@ -29,11 +29,14 @@ const MAX_REPLY_BYTES: usize = 256 * 1024;
 /// An error from a call to the fence.
 #[derive(Debug, thiserror::Error)]
 pub enum FenceClientError {
-    #[error("cannot reach this host's fence at {}: does blixard-fence.service run?", path.display())]
+    #[error(
+        "cannot connect to this host's fence at {}\nhint: check that blixard-fence.service is running",
+        path.display()
+    )]
     Connect { path: PathBuf, source: io::Error },
-    #[error("this host's fence does not answer; see: journalctl -u blixard-fence")]
+    #[error("no response from this host's fence\nhint: see `journalctl -u blixard-fence`")]
     NoResponse { source: io::Error },
-    #[error("cannot understand this host's fence: it is of another version; drain the node, and reboot it")]
+    #[error("cannot decode the fence's response (version mismatch)\nhint: drain this host and reboot it")]
     Decode { source: postcard::Error },
 }
 
@@ -137,7 +140,7 @@ impl Client {
 
     /// Sends the reply, ignoring errors: a lost reply is the client's problem.
     pub fn reply(self, reply: &FenceReply) {
-        let packet = postcard::to_stdvec(reply).expect("what a fence says can be encoded");
+        let packet = postcard::to_stdvec(reply).expect("a fence reply is always serializable");
         let _ = send(&self.socket, &packet, SendFlags::NOSIGNAL);
     }
 }

@@ -76,7 +76,7 @@ impl Device {
             if self.open.iter().any(|(open, _)| *open == path) {
                 continue;
             }
-            let flags = i32::try_from(OFlags::NONBLOCK.bits()).expect("flags are small");
+            let flags = i32::try_from(OFlags::NONBLOCK.bits()).expect("the flag fits in an i32");
             match fs::OpenOptions::new().write(true).custom_flags(flags).open(&path) {
                 Ok(file) => {
                     self.open.push((path, file));
@@ -85,7 +85,7 @@ impl Device {
                 Err(error) => _ = first.get_or_insert(unable(&path, &error)),
             }
         }
-        Err(first.unwrap_or_else(|| unable(&self.path, &"there is no other one")))
+        Err(first.unwrap_or_else(|| unable(&self.path, &"no other device is available")))
     }
 }
 
@@ -114,13 +114,13 @@ fn set_timeout(path: &Path, file: &File, seconds: u32) -> Result<(), Unable> {
     let mut granted = seconds;
     // SAFETY: WDIOC_SETTIMEOUT reads and writes an int.
     let set = unsafe { ioctl(file, Updater::<WDIOC_SETTIMEOUT, u32>::new(&mut granted)) };
-    set.map_err(|error| unable(path, &format_args!("it can't be set to {seconds} s: {error}")))?;
+    set.map_err(|error| unable(path, &format_args!("cannot set the timeout to {seconds} s: {error}")))?;
     // Drivers round the timeout. A much shorter timeout would reset a host whose fence is healthy, and a longer one
     // would reset the host only after its instances have started elsewhere.
     if (seconds.div_ceil(2)..=seconds).contains(&granted) {
         Ok(())
     } else {
-        Err(unable(path, &format_args!("set to {seconds} s, it counts to {granted} s")))
+        Err(unable(path, &format_args!("requested a timeout of {seconds} s, but the device set {granted} s")))
     }
 }
 
@@ -134,7 +134,7 @@ impl Watchdog for Device {
         let mut first = match self.open.last().map(set) {
             Some(Ok(())) => return Ok(()),
             Some(Err(error)) => error,
-            None => return Err(unable(&self.path, &"it isn't open")),
+            None => return Err(unable(&self.path, &"the device is not open")),
         };
         while self.open_next().is_ok() {
             match self.open.last().map(set) {
@@ -147,7 +147,7 @@ impl Watchdog for Device {
         if let Unable::Watchdog { reason, .. } = &mut first
             && self.open.len() > 1
         {
-            reason.push_str(", and no other device does better");
+            reason.push_str(", and no other device supports the timeout");
         }
         Err(first)
     }
@@ -212,6 +212,6 @@ mod tests {
         let error = device.open().unwrap_err().to_string();
         assert!(error.contains("/nowhere/watchdog") && error.contains("No such file"), "{error}");
         let error = device.set_timeout(2).unwrap_err().to_string();
-        assert!(error.contains("isn't open"), "{error}");
+        assert!(error.contains("is not open"), "{error}");
     }
 }

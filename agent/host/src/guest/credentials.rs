@@ -36,11 +36,15 @@ const MAX_BYTES: usize = 700 << 10;
 /// An error providing credentials, which prevents the VM from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
-    #[error("cannot read the credential {name}: does this host have {path}, and may the user of its VMs read it?", path = path.display())]
+    #[error(
+        "cannot read the credential {name} from {path}\n\
+         hint: check that the file exists on this host and that the VM user can read it",
+        path = path.display()
+    )]
     Read { name: String, path: PathBuf, source: io::Error },
-    #[error("the credentials are larger than 700 KiB together")]
+    #[error("the total size of the credentials exceeds 700 KiB")]
     TooLarge,
-    #[error("cannot give the credentials to the guest")]
+    #[error("cannot pass the credentials to the guest")]
     Install(#[source] io::Error),
 }
 

@@ -31,7 +31,7 @@ const NO_CONNECTION: &str = "ssh: connect to host";
 const MAX_OUTPUT_BYTES: usize = 4096;
 const MAX_LINE_CHARS: usize = 300;
 /// The error message for a guest without a known address.
-const UNKNOWN: &str = "its address isn't known on its host";
+const UNKNOWN: &str = "the guest's address is not known to its host";
 /// How much longer the host waits than the guest's own timeout, in case a process keeps the connection open.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 /// Timeout for connecting and logging in. A guest keeps working on an abandoned handshake, so retrying early only makes
@@ -43,7 +43,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// An error running a command in a guest.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {
-    #[error("this host has no ssh: {0}")]
+    #[error("cannot run ssh on this host: {0}")]
     NoSsh(#[source] io::Error),
     #[error("{UNKNOWN}")]
     NoAddress,
@@ -138,7 +138,7 @@ pub async fn connect(addresses: &[SocketAddr], port: u16, timeout: Duration) -> 
 
 async fn execute(ssh: &mut Command, timeout: Duration) -> Result<(), ExecError> {
     let mut child = ssh.spawn().map_err(ExecError::NoSsh)?;
-    let (stdout, stderr) = (child.stdout.take().expect("it is piped"), child.stderr.take().expect("it is piped"));
+    let (stdout, stderr) = (child.stdout.take().expect("stdout is piped"), child.stderr.take().expect("stderr is piped"));
     let (status, stdout, stderr) =
         tokio::try_join!(child.wait(), tail(stdout), tail(stderr)).map_err(ExecError::NoSsh)?;
     let (has_started, line) = (!stdout.is_empty(), last_line(&stderr));

@@ -16,24 +16,24 @@ const SYSTEM_PARAMETERS: [&str; 2] = ["init=/nix/store/", "regInfo=/nix/store/"]
 const BOOT_ONLY: [(&str, &str); 7] = [
     // See modules/guest/addresses.nix.
     ("etc/blixard", "the gateway or DNS servers"),
-    ("etc/machine-id", "the machine id"),
-    ("etc/modprobe.d", "the options of kernel modules"),
+    ("etc/machine-id", "the machine ID"),
+    ("etc/modprobe.d", "the kernel module options"),
     ("kernel-modules", "the kernel modules"),
     ("kernel-params", "the kernel parameters"),
-    ("init-interface-version", "the interface of systemd"),
+    ("init-interface-version", "the systemd interface version"),
     ("switch-inhibitors", "a component in `system.switch.inhibitors`"),
 ];
 
 /// The reason why an update requires a restart.
 #[derive(Debug, thiserror::Error)]
 pub enum NeedsRestart {
-    #[error("its runner can't be read: {0}")]
+    #[error("cannot read the runner: {0}")]
     Read(#[from] io::Error),
-    #[error("the guest doesn't share its host's store")]
+    #[error("the guest does not share the host's Nix store")]
     OwnStore,
-    #[error("`system.switch.enable` is off in the guest")]
+    #[error("`system.switch.enable` is disabled in the guest")]
     NoSwitch,
-    #[error("its hypervisor, its kernel or their settings have changed")]
+    #[error("the hypervisor, the kernel or their settings have changed")]
     MachineChanged,
     #[error("a change of {0} takes effect only at boot")]
     BootOnly(&'static str),
@@ -114,7 +114,7 @@ fn strip_system_paths(script: &str) -> (String, Option<String>) {
     for parameter in SYSTEM_PARAMETERS {
         let mut from = 0;
         while let Some(found) = text[from..].find(parameter) {
-            let start = from + found + parameter.find('/').expect("it has one");
+            let start = from + found + parameter.find('/').expect("the parameter contains a slash");
             let is_end = |letter: char| letter.is_whitespace() || matches!(letter, '\'' | '"' | '\\');
             let end = text[start..].find(is_end).map_or(text.len(), |length| start + length);
             let value = text[start..end].to_owned();
@@ -162,7 +162,7 @@ mod tests {
         assert_eq!(verdict(&[]), "live");
         for (file, expected) in [
             ("system/etc/blixard/network-0", "the gateway or DNS servers"),
-            ("system/etc/modprobe.d/nixos.conf", "the options of kernel modules"),
+            ("system/etc/modprobe.d/nixos.conf", "the kernel module options"),
             ("system/kernel-modules/extra.ko", "the kernel modules"),
             ("system/switch-inhibitors", "inhibitors"),
             ("runner/bin/blixard-credentials", "their settings"),

@@ -21,7 +21,7 @@ pub fn generate_key(run_dir: &RunDir, instance: &InstanceId, program: &Path) -> 
     if !String::from_utf8_lossy(&fs::read(program)?).contains(PUBLIC_KEY_FILE) {
         return run_dir::remove(&path).map(|()| None).map_err(io::Error::other);
     }
-    let key = LoginKey::generate().map_err(|_| io::Error::other("there are no random numbers"))?;
+    let key = LoginKey::generate().map_err(|_| io::Error::other("the random number generator failed"))?;
     run_dir::write_bytes(&path, key.private.as_bytes()).map_err(io::Error::other)?;
     Ok(Some(key.public))
 }

@@ -34,7 +34,7 @@ impl LoginKey {
         let private = format!("-----BEGIN PRIVATE KEY-----\n{}\n-----END PRIVATE KEY-----\n", lines.join("\n"));
         let parts = [KEY_TYPE.as_bytes(), CURVE.as_bytes(), key.public_key().as_ref()];
         let wire = parts.iter().flat_map(|part| {
-            let length = u32::try_from(part.len()).expect("a part has some bytes").to_be_bytes();
+            let length = u32::try_from(part.len()).expect("a key part is shorter than 4 GiB").to_be_bytes();
             length.into_iter().chain(part.iter().copied())
         });
         let public = format!("{KEY_TYPE} {} blixard\n", BASE64.encode(&wire.collect::<Vec<_>>()));

@@ -12,8 +12,9 @@ pub const SOCKET_DIR: &str = "/run/blixard-shares";
 /// The error for a share that this host does not serve.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "this host does not share {} with it; switch this host to the configuration that declares the VM, with its name as \
-     the VM's `host`", source_dir.display()
+    "this host does not share {} with the VM\n\
+     hint: set the VM's `host` to this host, and switch this host to that configuration",
+    source_dir.display()
 )]
 pub struct UnservedShare {
     source_dir: PathBuf,
@@ -60,7 +61,7 @@ mod tests {
         fs::create_dir(&work_dir).unwrap();
         fs::write(work_dir.join("store.sock"), "").unwrap();
         let error = check_served(&runner, &work_dir).unwrap_err().to_string();
-        assert!(error.contains("does not share /persist/git data with it"), "{error}");
+        assert!(error.contains("does not share /persist/git data with the VM"), "{error}");
         fs::write(socket, "").unwrap();
         assert!(check_served(&runner, &work_dir).is_ok());
     }

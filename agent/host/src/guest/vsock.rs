@@ -54,7 +54,7 @@ pub fn grant_root_access(runner: &Path, work_dir: &Path) {
         Ok(())
     };
     if let Err(error) = attempt() {
-        eprintln!("blixard gate: the guest isn't reached over vsock: {error}");
+        eprintln!("blixard gate: cannot give the agent vsock access to the guest: {error}");
     }
 }
 

@@ -23,14 +23,14 @@ pub async fn connect(runner: &Path, work_dir: &Path, port: u16) -> Option<GuestS
         match vsock {
             VsockEndpoint::Kernel(guest) => {
                 let dialled = tokio::task::spawn_blocking(move || connect_kernel(&SockAddr::vsock(guest, port.into())));
-                dialled.await.expect("a connection doesn't panic")
+                dialled.await.expect("connecting does not panic")
             }
             VsockEndpoint::Socket(path) => connect_unix(&path, port).await,
         }
     };
     let connected =
         tokio::time::timeout(CONNECT_TIMEOUT, connected).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    let connected = connected.inspect_err(|error| tracing::info!(%error, port, "a guest isn't reached over vsock"));
+    let connected = connected.inspect_err(|error| tracing::info!(%error, port, "cannot connect to guest over vsock"));
     Some(Box::new(connected.ok()?))
 }
 

@@ -127,7 +127,7 @@ mod tests {
             assert_eq!(guest.shown(), None);
             guest.fail(exit(1, ""), 0);
         }
-        assert_eq!(guest.shown(), Some(("exec:check ends with exit status 1", true)));
+        assert_eq!(guest.shown(), Some(("exec:check failed with exit status 1", true)));
         let mut guest = Checked::new(true);
         guest.fail(ExecError::TimedOut(MAX_FAILING), MAX_FAILING.as_secs());
         assert_eq!(guest.shown(), Some(("exec:check failed: timed out after 30 s", true)));

@@ -27,13 +27,13 @@ pub struct AccountIds {
 pub enum AccountError {
     #[error("cannot read {path}")]
     Read { path: &'static str, source: io::Error },
-    #[error("cannot run anything as user {user:?}: /etc/passwd has no such user; declare it, or set vms.user")]
+    #[error("cannot run as user {user:?}: no such user in /etc/passwd\nhint: declare the user, or set vms.user")]
     NoUser { user: String },
-    #[error("cannot run anything as user {user:?}: it is root")]
+    #[error("cannot run as user {user:?}: root is not allowed")]
     Root { user: String },
-    #[error("cannot run anything in group {group:?}: /etc/group has no such group; declare it, or set vms.group")]
+    #[error("cannot run as group {group:?}: no such group in /etc/group\nhint: declare the group, or set vms.group")]
     NoGroup { group: String },
-    #[error("cannot change to uid {uid} and gid {gid}: is this process root?")]
+    #[error("cannot switch to uid {uid} and gid {gid}\nhint: check that this process runs as root")]
     Drop { uid: u32, gid: u32, source: io::Error },
 }
 

@@ -21,24 +21,28 @@ use crate::volumes::VolumesError;
 /// The reason why the launcher refuses to start an instance or task.
 #[derive(Debug, thiserror::Error)]
 pub enum RefusedStart {
-    #[error("refuses the name {name:?}")]
+    #[error("invalid name {name:?}")]
     Name { name: String, source: InvalidValue },
     #[error(
-        "refuses {name}: the cluster hasn't placed it on this node ({} doesn't exist); declare it, and the cluster \
-         starts it on the right node", path.display()
+        "cannot start {name}: the cluster has not placed it on this host ({} does not exist)\n\
+         hint: declare it, and the cluster will choose a host and start it there",
+        path.display()
     )]
     NotPlaced { name: String, path: PathBuf },
-    #[error("refuses {name} in this unit: it is placed as {failover}, so its unit is {}@{name}.service", unit_template(*.failover))]
+    #[error(
+        "cannot start {name} in this unit: its failover mode is {failover}, so its unit is {}@{name}.service",
+        unit_template(*.failover)
+    )]
     WrongUnit { name: String, failover: Failover },
-    #[error("does not start {name}: the fence refuses it")]
+    #[error("cannot start {name}: refused by the fence")]
     Fenced { name: String, source: fence::FenceRefusal },
-    #[error("does not start {name}: the fence can't be asked")]
+    #[error("cannot start {name}: the fence is unreachable")]
     FenceUnreachable { name: String, source: FenceClientError },
-    #[error("does not start {name} again: its last run ended with {}, and its policy is {policy:?}", last.exit)]
+    #[error("not restarting {name}: its last run ended with {}, and its restart policy is {policy:?}", last.exit)]
     Finished { name: String, last: ExitRecord, policy: RestartPolicy },
-    #[error("does not start {name} yet: it has ended {ends} times in a row, and waits for {seconds} s")]
+    #[error("not restarting {name} yet: crash loop: exited {ends} times, next restart in {seconds} s")]
     BackingOff { name: String, ends: u32, seconds: u64 },
-    #[error("does not start {task} again: it has run ({}), and a task runs once", last.exit)]
+    #[error("cannot start {task}: the task has already run ({}), and tasks run only once", last.exit)]
     AlreadyRan { task: TaskId, last: ExitRecord },
 }
 
@@ -47,33 +51,36 @@ pub enum RefusedStart {
 pub enum LauncherError {
     #[error(transparent)]
     Refused(#[from] RefusedStart),
-    #[error("cannot use the files of {name}")]
+    #[error("cannot access the files of {name}")]
     Files { name: String, source: FileError },
-    #[error("cannot use the account of {name}")]
+    #[error("cannot use the user account for {name}")]
     Account { name: String, source: AccountError },
     #[error(transparent)]
     Volumes(VolumesError),
-    #[error("does not start {name}")]
+    #[error("cannot start {name}")]
     Credentials { name: String, source: CredentialsError },
-    #[error("does not start {name}")]
+    #[error("cannot start {name}")]
     Shares { name: String, source: shares::UnservedShare },
-    #[error("cannot use the taps of {name}")]
+    #[error("cannot configure the taps of {name}")]
     Taps { name: String, source: TapError },
     #[error("cannot configure the devices of {name}")]
     Devices { name: String, source: DeviceError },
-    #[error("cannot make the working directory {}", path.display())]
+    #[error("cannot create the working directory {}", path.display())]
     WorkDir { path: PathBuf, source: io::Error },
-    #[error("cannot tell systemd that {name} has started")]
+    #[error("cannot notify systemd that {name} has started")]
     Notify { name: String, source: io::Error },
-    #[error("cannot hear when the VM has booted")]
+    #[error("cannot relay the VM's boot notification")]
     Relay(#[source] io::Error),
     #[error("cannot serve access checks")]
     Access(#[source] io::Error),
     #[error("cannot clean up the VM's working directory")]
     Purge(#[source] io::Error),
-    #[error("cannot serve the consoles of VMs")]
+    #[error("cannot serve VM consoles")]
     Consoles(#[source] io::Error),
-    #[error("cannot start the runner: {} isn't there; is the store path a microVM's runner?", program.display())]
+    #[error(
+        "cannot find the runner program {}\nhint: check that the store path is a microVM runner",
+        program.display()
+    )]
     NoRunner { program: PathBuf, source: io::Error },
     #[error(transparent)]
     TapService(bridge::TapServiceError),

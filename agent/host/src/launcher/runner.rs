@@ -23,7 +23,7 @@ pub fn unsupported_reason(runner: &Path, spec: &VmSpec) -> Option<String> {
     let is_pinned = spec.host.is_some();
     // The NixOS module lists host requirements only for a VM that it builds from `config`.
     if (has("pci-devices") || has("usb-devices")) && (!is_pinned || spec.uses.is_empty()) {
-        return Some("it passes through a host device: declare the VM with `config` and `host`".to_owned());
+        return Some("the runner passes through a host device; declare the VM with `config` and `host`".to_owned());
     }
     let is_served = |share: &shares::Share| {
         let is_store_share = share.source == Path::new("/nix/store") && store_share::is_requested(runner);
@@ -31,8 +31,8 @@ pub fn unsupported_reason(runner: &Path, spec: &VmSpec) -> Option<String> {
     };
     if let Some(share) = shares::from_runner(runner).into_iter().find(|share| !is_served(share)) {
         return Some(format!(
-            "no host serves its virtiofs share of {}: declare the VM with `config`, and set `host` unless it shares only \
-             /nix/store",
+            "no host serves the runner's virtiofs share of {}; declare the VM with `config`, and set `host` unless \
+             the VM shares only /nix/store",
             share.source.display()
         ));
     }
@@ -40,7 +40,7 @@ pub fn unsupported_reason(runner: &Path, spec: &VmSpec) -> Option<String> {
         && !text(&runner.join("bin/microvm-run")).contains("--disable-sandbox")
     {
         let fix = "set microvm.crosvm.extraArgs = [ \"--disable-sandbox\" ]";
-        return Some(format!("its unit lets crosvm make no namespaces: {fix}"));
+        return Some(format!("the VM's unit does not allow crosvm to create namespaces; {fix}"));
     }
     let macvtaps = match macvtap::from_runner(runner) {
         Ok(macvtaps) => macvtaps,
@@ -55,7 +55,7 @@ pub fn unsupported_reason(runner: &Path, spec: &VmSpec) -> Option<String> {
     };
     macvtaps.iter().find(|macvtap| !has_link(macvtap)).map(|macvtap| {
         format!(
-            "its macvtap {} requires the host interface {}: declare the VM with `config`, and set `host` for passthru mode",
+            "macvtap {} requires the host interface {}; declare the VM with `config`, and set `host` for passthru mode",
             macvtap.name, macvtap.link
         )
     })

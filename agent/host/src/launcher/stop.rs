@@ -109,7 +109,7 @@ fn shut_down(installed: &InstalledVm, pid: Pid, main: &OwnedFd, deadline: Instan
     // A paused guest would not see the request.
     let _ = pause::signal(&processes_of(id), Signal::CONT);
     if let Some(Err(error)) = pause::control(installed, &processes_of(id)).map(|control| control.set_paused(false)) {
-        eprintln!("blixard gate: cannot make sure that {id} is not paused: {error}");
+        eprintln!("blixard gate: cannot ensure that {id} is resumed before shutdown: {error}");
     }
     // Adopt the processes that microvm-shutdown orphans, so that they can be reaped.
     set_child_subreaper(Some(rustix::process::getpid())).map_err(|error| wait_error(pid)(error.into()))?;

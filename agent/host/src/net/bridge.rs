@@ -32,15 +32,15 @@ pub type TapFaults = BTreeMap<InstanceId, String>;
 /// A fatal error of the taps service.
 #[derive(Debug, thiserror::Error)]
 pub enum TapServiceError {
-    #[error("cannot hear of changes of this host's links")]
+    #[error("cannot watch this host's network links")]
     Events(#[source] io::Error),
     #[error("cannot list the instances in {path}")]
     List { path: String, source: io::Error },
-    #[error("cannot tell the agent which VMs are off the network")]
+    #[error("cannot report disconnected VMs to the agent")]
     WriteFaults(#[source] FileError),
-    #[error("cannot tell systemd that the taps are kept")]
+    #[error("cannot notify systemd that the tap service is ready")]
     Notify(#[source] io::Error),
-    #[error("cannot begin to tell others the names of VMs")]
+    #[error("cannot start the mDNS responder for VM names")]
     Mdns(#[source] mdns_sd::Error),
 }
 
@@ -59,19 +59,19 @@ pub fn run(run_dir: &RunDir, enable_mdns: bool) -> Result<(), TapServiceError> {
     loop {
         let (faults, units, attached) = attach_all(run_dir)?;
         if let Err(error) = mtus.sync(&attached) {
-            eprintln!("blixard gate: large packets may be lost: {}", blixard_sys::error_chain(&error));
+            eprintln!("blixard gate: cannot synchronize MTUs, so large packets may be lost: {}", blixard_sys::error_chain(&error));
         }
         if let Err(error) = host_addresses::publish(run_dir) {
             eprintln!("blixard gate: cannot publish the host's addresses: {}", blixard_sys::error_chain(&error));
         }
         if let Err(error) = antispoof.sync(&units) {
-            eprintln!("blixard gate: VMs here can take each other's addresses: {error}");
+            eprintln!("blixard gate: cannot apply the anti-spoofing rules, so VMs can use each other's addresses: {error}");
         }
         if let Err(error) = announcer.sync(&units) {
-            eprintln!("blixard gate: others may look for VMs where they were before, for some minutes: {error}");
+            eprintln!("blixard gate: cannot announce VM addresses, so peers may use stale entries for a few minutes: {error}");
         }
         if let Some(Err(error)) = mdns.as_mut().map(|mdns| mdns.sync(&units)) {
-            eprintln!("blixard gate: others may not find all VMs by their names: {error}");
+            eprintln!("blixard gate: cannot publish VM names over mDNS, so some may not resolve: {error}");
         }
         if reported.as_ref() != Some(&faults) {
             run_dir::write(&run_dir.taps(), &faults).map_err(TapServiceError::WriteFaults)?;
@@ -81,7 +81,7 @@ pub fn run(run_dir: &RunDir, enable_mdns: bool) -> Result<(), TapServiceError> {
                 .and_then(|()| sd_notify::notify(&[NotifyState::Ready]))
                 .map_err(TapServiceError::Notify)?;
             for (instance, why) in &faults {
-                eprintln!("blixard gate: {instance} is off the network: {why}");
+                eprintln!("blixard gate: {instance} is disconnected from the network: {why}");
             }
             reported = Some(faults);
         }

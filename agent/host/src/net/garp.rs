@@ -3,7 +3,7 @@
 //! The host sends the announcement on the guest's behalf. Switches then forward the guest's frames to this host, and
 //! neighbours update stale ARP entries. IPv6 needs no announcement, because guests transmit once their link is up.
 
-#![allow(unsafe_code, reason = "rustix has no address of a packet socket")]
+#![allow(unsafe_code, reason = "rustix has no address type for packet sockets")]
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -118,7 +118,7 @@ impl SockaddrLl {
 // SAFETY: the pointer refers to a complete `sockaddr_ll` and is valid for the duration of `call`.
 unsafe impl SocketAddrArg for SockaddrLl {
     unsafe fn with_sockaddr<R>(&self, call: impl FnOnce(*const SocketAddrOpaque, SocketAddrLen) -> R) -> R {
-        let length = size_of::<Self>().try_into().expect("it has 20 bytes");
+        let length = size_of::<Self>().try_into().expect("the address is 20 bytes long");
         call((&raw const *self).cast(), length)
     }
 }

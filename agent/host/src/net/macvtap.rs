@@ -40,11 +40,12 @@ pub enum MacvtapError {
     #[error("cannot create macvtap {name}: this host has no interface {link}")]
     NoLink { name: String, link: String },
     #[error(
-        "cannot create macvtap {name}: passthru mode takes over {link}, and this host's configuration does not allow \
-         that; set the VM's `host`, and switch that host"
+        "cannot create macvtap {name}: passthru mode requires exclusive use of {link}, which this host's \
+         configuration does not allow\n\
+         hint: set the VM's `host`, and switch that host"
     )]
     Passthru { name: String, link: String },
-    #[error("cannot create macvtap {name}: another link has that name; change the id of the VM's interface")]
+    #[error("cannot create macvtap {name}: another link has that name\nhint: change the id of the VM's interface")]
     NameTaken { name: String },
     #[error("cannot {action} macvtap {name}")]
     Configure { action: &'static str, name: String, source: io::Error },

@@ -61,24 +61,33 @@ pub struct Taps {
 /// An error creating or removing a tap.
 #[derive(Debug, thiserror::Error)]
 pub enum TapError {
-    #[error("cannot read {path}: is the runner whole? Try nix-store --verify-path on it")]
+    #[error("cannot read {path}\nhint: check the runner with `nix-store --verify-path`")]
     Read { path: String, source: io::Error },
-    #[error("cannot make tap {name:?}: a link's name has 1 to {MAX_NAME} of a-z, A-Z, 0-9, '-', '_' and '.'")]
+    #[error(
+        "cannot create tap {name:?}: a link name must have 1 to {MAX_NAME} characters from a-z, A-Z, 0-9, '-', '_' \
+         and '.'"
+    )]
     Name { name: String },
-    #[error("cannot make taps with the flag {flag:?}: this gate knows vnet_hdr and multi_queue")]
+    #[error("cannot create taps with the flag {flag:?}: the launcher supports only vnet_hdr and multi_queue")]
     Flag { flag: String },
     #[error(
-        "cannot make tap {name}: a link of that name is here and isn't a tap of uid {uid}; \
-         rename the VM's interface, or remove it with: ip link del {name}"
+        "cannot create tap {name}: a link with that name exists and is not a tap owned by uid {uid}\n\
+         hint: rename the VM's interface, or remove the link with `ip link del {name}`"
     )]
     Foreign { name: String, uid: u32 },
-    #[error("cannot make tap {name}: it is in use; does another VM have an interface of the same name?")]
+    #[error(
+        "cannot create tap {name}: the tap is in use\n\
+         hint: check whether another VM has an interface with the same name"
+    )]
     InUse { name: String },
     #[error("cannot {attempt} tap {name}")]
     Configure { attempt: &'static str, name: String, source: io::Error },
-    #[error("cannot attach tap {name} to bridge {bridge}: this host has no such bridge; make it, or set vms.bridge")]
+    #[error(
+        "cannot attach tap {name} to bridge {bridge}: this host has no such bridge\n\
+         hint: create the bridge, or set vms.bridge"
+    )]
     NoBridge { name: String, bridge: String, source: io::Error },
-    #[error("cannot attach tap {name} to bridge {bridge}: is it a bridge?")]
+    #[error("cannot attach tap {name} to bridge {bridge}\nhint: check that {bridge} is a bridge")]
     Attach { name: String, bridge: String, source: io::Error },
 }
 

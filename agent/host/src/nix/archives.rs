@@ -43,7 +43,7 @@ async fn check(nix: &Program, runner: &StorePath, paths: &[String]) -> Result<()
     let needed = nix.requisites(runner.as_str()).await?;
     let needed: BTreeSet<_> = needed.lines().collect();
     match paths.iter().find(|path| !needed.contains(path.as_str())) {
-        Some(foreign) => Err(format!("its {runner} doesn't need {foreign}")),
+        Some(foreign) => Err(format!("{foreign} is not in the closure of {runner}")),
         None => Ok(()),
     }
 }

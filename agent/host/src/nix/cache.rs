@@ -51,7 +51,7 @@ impl Cache {
             let (mut file, mut left) = (BufWriter::with_capacity(BUFFER, file), listed.size);
             while left > 0 {
                 if chunk.is_empty() {
-                    let ended = || FetchError::Mismatch(format!("its copy of {} is another one", listed.path));
+                    let ended = || FetchError::Mismatch(format!("the received copy of {} does not match", listed.path));
                     chunk = next(&mut archives).await?.ok_or_else(ended)?;
                 }
                 let taken = chunk.len().min(usize::try_from(left).unwrap_or(usize::MAX));
@@ -65,7 +65,7 @@ impl Cache {
         }
         if !chunk.is_empty() || next(&mut archives).await?.is_some() {
             return Err(FetchError::Mismatch(
-                "its copy is larger than the one that this host's configuration lists".to_owned(),
+                "the received copy is larger than this host's configuration specifies".to_owned(),
             ));
         }
         Ok(())
@@ -85,6 +85,6 @@ impl Drop for Cache {
 
 async fn next(archives: &mut Archives) -> Result<Option<Vec<u8>>, FetchError> {
     let next = tokio::time::timeout(IDLE_TIMEOUT, archives.next()).await;
-    let next = next.map_err(|_| FetchError::Transient(format!("nothing came for {} s", IDLE_TIMEOUT.as_secs())))?;
+    let next = next.map_err(|_| FetchError::Transient(format!("timed out: no data for {} s", IDLE_TIMEOUT.as_secs())))?;
     next.transpose().map_err(FetchError::Transient)
 }

@@ -28,7 +28,7 @@ impl Contents {
     pub fn parse(text: &str) -> Result<Self, String> {
         let (mut lines, mut contents) = (text.lines(), BTreeMap::new());
         while let Some(path) = lines.find(|line| !line.is_empty()) {
-            let info = PathInfo::parse(path, &mut lines).ok_or_else(|| format!("what it says of {path:?} is wrong"))?;
+            let info = PathInfo::parse(path, &mut lines).ok_or_else(|| format!("invalid entry for {path:?}"))?;
             contents.insert(info.path.clone(), info);
         }
         Ok(Self(contents))

@@ -85,21 +85,22 @@ impl PeerFetcher {
         runner: &StorePath,
         timeout: Duration,
     ) -> Result<TempRoots, String> {
-        let Some(peers) = self.peers.get() else { return Err("this host isn't a member yet".to_owned()) };
+        let Some(peers) = self.peers.get() else { return Err("this host is not a cluster member yet".to_owned()) };
         let list = self.list.display();
         let text = fs::read_to_string(&self.list).await.map_err(|error| format!("cannot read {list}: {error}"))?;
         let contents = Contents::parse(&text).map_err(|wrong| format!("cannot use {list}: {wrong}"))?;
         let closure = contents
             .closure(runner)
-            .ok_or("this host's configuration lists no such runner: switch it to the one that the other hosts have")?;
+            .ok_or("this host's configuration does not list the runner; switch this host to the same configuration \
+                 as the other hosts")?;
         let history = self.lock_history(&text).await;
         // Paths that are already present need a root too.
         let kept = TempRoots::create(roots, closure.iter().map(|listed| listed.path.as_str()));
-        let kept = kept.map_err(|error| format!("cannot keep what comes from a collector: {error}"))?;
+        let kept = kept.map_err(|error| format!("cannot add temporary GC roots: {error}"))?;
         let fetched = self.try_peers(nix, peers.as_ref(), runner, &closure, history);
         match tokio::time::timeout(timeout, fetched).await {
             Ok(fetched) => fetched.map(|()| kept),
-            Err(_) => Err(format!("not done within {} s", timeout.as_secs())),
+            Err(_) => Err(format!("timed out after {} s", timeout.as_secs())),
         }
     }
 
@@ -149,7 +150,7 @@ impl PeerFetcher {
             reasons.push(format!("{}: {reason}", of.0));
         }
         history.failures += 1;
-        Err(if reasons.is_empty() { "there is no other host".to_owned() } else { reasons.join("; ") })
+        Err(if reasons.is_empty() { "no other host is available".to_owned() } else { reasons.join("; ") })
     }
 
     async fn copy(
@@ -202,7 +203,7 @@ fn check_free_space(at: &Path, paths: &[&PathInfo]) -> Result<(), FetchError> {
     }
     let at = at.display();
     Err(FetchError::Local(format!(
-        "its copy takes {} MiB, and {at} has {} MiB free: make room there",
+        "the copy requires {} MiB, but {at} has only {} MiB free; free up space there",
         mib(needed),
         mib(free)
     )))

@@ -43,13 +43,16 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// An error from a call to systemd.
 #[derive(Debug, thiserror::Error)]
 pub enum BusError {
-    #[error("cannot reach systemd on the system bus: is dbus running?")]
+    #[error("cannot connect to systemd on the system bus; hint: check that dbus is running")]
     Connect(#[source] Box<zbus::Error>),
-    #[error("cannot reach systemd: the system bus has gone away; the agent connects again by itself")]
+    #[error("cannot reach systemd: the system bus connection was lost; the agent reconnects automatically")]
     Disconnected,
-    #[error("cannot {method} through systemd")]
+    #[error("systemd call {method} failed")]
     Call { method: &'static str, source: Box<zbus::Error> },
-    #[error("cannot tell how a job ended: the bus went away, or it took more than {} s", JOB_TIMEOUT.as_secs())]
+    #[error(
+        "cannot get the result of a systemd job: the bus disconnected, or the job timed out after {} s",
+        JOB_TIMEOUT.as_secs()
+    )]
     JobResultUnknown,
 }
 
@@ -189,7 +192,7 @@ impl Bus {
         R: DeserializeOwned + zbus::Type,
     {
         let connection = self.connection.borrow().clone().ok_or(BusError::Disconnected)?;
-        let _permit = self.calls.acquire().await.expect("nobody closes the semaphore");
+        let _permit = self.calls.acquire().await.expect("the semaphore is never closed");
         let reply = connection.call_method(Some(SYSTEMD), path, Some(interface), method, body).await;
         reply
             .and_then(|reply| reply.body().deserialize())
@@ -212,7 +215,7 @@ impl Drop for UnitRef {
             if let Err(error) =
                 connection.call_method(Some(SYSTEMD), PATH, Some(MANAGER), "UnrefUnit", &(&*unit,)).await
             {
-                tracing::debug!(%error, unit, "a unit may stay loaded");
+                tracing::debug!(%error, unit, "cannot release unit; it may stay loaded");
             }
         });
     }
@@ -283,12 +286,12 @@ impl ConnectionTask {
             let _ = self.jobs.send(JobEvent::ConnectionLost);
             match open().await {
                 Ok((connection, mut signals)) => {
-                    tracing::info!("connected to the system bus again");
+                    tracing::info!("reconnected to the system bus");
                     self.connection.send_replace(Some(connection.clone()));
                     self.changes.send_modify(|count| *count += 1);
                     self.drain(&connection, &mut signals).await;
                 }
-                Err(error) => tracing::warn!(%error, "the system bus is away"),
+                Err(error) => tracing::warn!(%error, "cannot reconnect to the system bus"),
             }
             tokio::time::sleep(RECONNECT_INTERVAL).await;
         }
@@ -300,7 +303,7 @@ impl ConnectionTask {
             tokio::select! {
                 signal = signals.next() => match signal {
                     Some(Ok(signal)) => self.handle_signal(&signal),
-                    Some(Err(error)) => tracing::debug!(%error, "a signal that can't be read"),
+                    Some(Err(error)) => tracing::debug!(%error, "cannot decode D-Bus signal"),
                     None => return,
                 },
                 () = connection.closed() => return,

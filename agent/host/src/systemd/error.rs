@@ -22,30 +22,33 @@ pub enum UnitsError {
     Volumes(VolumesError),
     #[error("cannot connect to systemd")]
     Connect { source: BusError },
-    #[error("cannot list the units of instances")]
+    #[error("cannot list instance units")]
     List { source: BusError },
     #[error("cannot read the directory {}", path.display())]
     ReadDir { path: PathBuf, source: io::Error },
-    #[error("cannot use the GC roots of instances")]
+    #[error("cannot access the GC roots of instances")]
     Roots { source: NixError },
-    #[error("cannot bring the runner of {instance} into the store")]
+    #[error("cannot fetch the runner of {instance}")]
     Realise { instance: InstanceId, source: NixError },
     #[error(
-        "{instance} has no console now ({cause}). If it doesn't run, see `blixard logs {instance}`. If it runs, it was \
-         started without blixard-consoles.service, and `blixard vm restart {instance}` gives it one"
+        "{instance} has no console ({cause})\n\
+         hint: if the instance is not running, see `blixard logs {instance}`; if it is running, it was started \
+         without blixard-consoles.service, so run `blixard vm restart {instance}`"
     )]
     Console { instance: InstanceId, cause: io::Error },
-    #[error("cannot start {instance}: {runner} has no bin/microvm-run; is it a microVM's runner?")]
+    #[error(
+        "cannot start {instance}: {runner} has no bin/microvm-run\nhint: check that the store path is a microVM runner"
+    )]
     NotARunner { instance: InstanceId, runner: StorePath },
-    #[error("cannot use the files of {unit}")]
+    #[error("cannot access the files of {unit}")]
     Files { unit: String, source: FileError },
-    #[error("cannot set the limits of {unit}: does this host have the template?")]
+    #[error("cannot set the limits of {unit}\nhint: check that this host has the unit template")]
     SetLimits { unit: String, source: BusError },
-    #[error("cannot remove the run-time limits of {unit} in {}", path.display())]
+    #[error("cannot remove the runtime limits of {unit} in {}", path.display())]
     RemoveLimits { unit: String, path: PathBuf, source: io::Error },
-    #[error("cannot ask the fence about {unit}")]
+    #[error("fence request for {unit} failed")]
     FenceCall { unit: String, source: fence::FenceClientError },
-    #[error("the fence refuses {unit}")]
+    #[error("the fence refused {unit}")]
     Refused {
         unit: String,
         #[source]
@@ -53,33 +56,35 @@ pub enum UnitsError {
     },
     #[error("cannot start {unit}")]
     Start { unit: String, source: BusError },
-    #[error("cannot start {unit}: its job ended as {result:?}; see: journalctl -u {unit}")]
+    #[error("cannot start {unit}: the job result is {result:?}\nhint: see `journalctl -u {unit}`")]
     StartFailed { unit: String, result: String },
-    #[error("cannot have systemd reboot this host")]
+    #[error("cannot reboot this host through systemd")]
     Reboot { source: BusError },
-    #[error("cannot ask systemd how much {unit} uses")]
+    #[error("cannot read the resource usage of {unit}")]
     Measure { unit: String, source: BusError },
     #[error(
-        "the address of {instance} isn't known on its host: declare where its guest answers, with `ready` or `live`, or ask the \
-         guest something from there first"
+        "the address of {instance} is not known to its host\n\
+         hint: declare the guest's address in `ready` or `live`, or first connect to the guest from its host"
     )]
     NoAddress { instance: InstanceId },
     #[error(
-        "cannot reach {instance} from its host: it has no interface of type \"tap\" or \"bridge\". Add one, set \
-         `microvm.vsock.cid`, or use `blixard console {instance}`"
+        "cannot reach {instance} from its host: the VM has no interface of type \"tap\" or \"bridge\"\n\
+         hint: add such an interface, set `microvm.vsock.cid`, or use `blixard console {instance}`"
     )]
     NoTap { instance: InstanceId },
-    #[error("{instance} doesn't answer at {at}")]
+    #[error("cannot connect to {instance} at {at}")]
     NoPort { instance: InstanceId, at: SocketAddr, source: io::Error },
     /// The VM keeps running unchanged and must be restarted.
-    #[error("the guest of {instance} can't take its new system while it runs")]
+    #[error("cannot switch {instance} to its new system without a restart")]
     LiveSwitch { instance: InstanceId, source: LiveSwitchError },
     #[error("cannot send a signal to {unit}")]
     Signal { unit: String, source: BusError },
-    #[error("cannot {action} {instance}: see `journalctl -u {unit}` on its host")]
+    #[error("cannot {action} {instance}\nhint: see `journalctl -u {unit}` on its host")]
     Pause { action: &'static str, instance: InstanceId, unit: String },
     #[error("cannot stop {unit}")]
     Stop { unit: String, source: BusError },
-    #[error("cannot stop {unit}: after its job ended as {result:?} it is {phase:?}; see: journalctl -u {unit}")]
+    #[error(
+        "cannot stop {unit}: the job result is {result:?} and the unit is {phase:?}\nhint: see `journalctl -u {unit}`"
+    )]
     StopFailed { unit: String, result: String, phase: UnitPhase },
 }

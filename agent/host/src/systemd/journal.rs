@@ -22,13 +22,13 @@ const MACHINE_ID: &str = "/etc/machine-id";
 /// An error while reading the journal.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
-    #[error("cannot start journalctl: is it in the PATH of blixard.service?")]
+    #[error("cannot start journalctl\nhint: check that journalctl is in the PATH of blixard.service")]
     Start(#[source] io::Error),
-    #[error("cannot read {MACHINE_ID}, which tells this host's lines from others")]
+    #[error("cannot read {MACHINE_ID}, which identifies this host's journal entries")]
     Machine(#[source] io::Error),
-    #[error("cannot hear what journalctl says")]
+    #[error("cannot read the output of journalctl")]
     Read(#[source] io::Error),
-    #[error("journalctl has failed: {complaint}")]
+    #[error("journalctl failed: {complaint}")]
     Failed { complaint: String },
 }
 
@@ -128,7 +128,7 @@ async fn forward_lines(
     query: &LogQuery,
     to: &mpsc::Sender<Result<Line, JournalError>>,
 ) -> Result<(), JournalError> {
-    let mut entries = BufReader::new(child.stdout.take().expect("it is a pipe")).lines();
+    let mut entries = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
     // With both a limit and a start time, the newest lines are known only after all have been read.
     let limit = query.newest.filter(|_| query.since > 0 && !query.follow).map(|lines| lines as usize);
     let mut newest = VecDeque::new();
@@ -150,7 +150,7 @@ async fn forward_lines(
     if status.success() {
         return Ok(());
     }
-    let complaint = String::from_utf8_lossy(&stderr).lines().next().unwrap_or("it says nothing").to_owned();
+    let complaint = String::from_utf8_lossy(&stderr).lines().next().unwrap_or("no error message").to_owned();
     Err(JournalError::Failed { complaint })
 }
 

@@ -53,7 +53,7 @@ pub async fn observe(bus: &Bus, run_dir: &RunDir, nix: &impl NixStore) -> Result
         } else if let Some(task) = instance_of::<TaskId>(&name, TASK_PREFIX) {
             observed.tasks.insert(task, ObservedTask { phase, ..unloaded_task() });
         } else {
-            tracing::debug!(unit = name, "a unit of a name that the gate refuses");
+            tracing::debug!(unit = name, "ignoring unit with an invalid name");
         }
     }
     let restarts = try_join_all(vms.iter().map(|(_, _, object)| restarts(bus, object))).await?;
@@ -225,7 +225,7 @@ fn exited_recently(exit: &Path) -> bool {
 /// Reads a run directory file. An unusable file counts as missing, so that the reconciler rewrites it.
 fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
     run_dir::read(path).unwrap_or_else(|error| {
-        tracing::warn!(%error, cause = std::error::Error::source(&error), "a unit's file can't be used");
+        tracing::warn!(%error, cause = std::error::Error::source(&error), "ignoring unreadable unit state file");
         None
     })
 }

@@ -75,7 +75,7 @@ impl<N: NixStore> Runners<N> {
         while self.nix.is_collecting() {
             if let Err(error) = self.confirm(vm).await {
                 let error = blixard_sys::error_chain(&error);
-                tracing::warn!(instance = %vm.instance, error, "a collector has taken a runner: it is brought again");
+                tracing::warn!(instance = %vm.instance, error, "runner was garbage-collected; fetching it again");
             }
             tokio::time::sleep(self.retry_interval).await;
         }
@@ -83,14 +83,14 @@ impl<N: NixStore> Runners<N> {
     }
 
     async fn confirm(&self, vm: &VmUnit) -> Result<(), UnitsError> {
-        let _permit = self.confirm_permits.acquire().await.expect("nobody closes it");
+        let _permit = self.confirm_permits.acquire().await.expect("the semaphore is never closed");
         let mut realised = std::pin::pin!(self.realise(vm));
         match tokio::time::timeout(CONFIRM_TIMEOUT, &mut realised).await {
             Ok(Ok(())) => Ok(()),
             // The store reports a path as missing only once it is deleted, so the store itself is at fault here.
             result if is_present(vm) => {
                 let error = result.ok().and_then(Result::err).map(|error| blixard_sys::error_chain(&error));
-                tracing::warn!(instance = %vm.instance, error, "the Nix store doesn't confirm a runner: is its daemon well?");
+                tracing::warn!(instance = %vm.instance, error, "cannot verify runner in the Nix store; check the Nix daemon");
                 Ok(())
             }
             Ok(gone) => gone,
@@ -122,7 +122,7 @@ impl<N: NixStore> Runners<N> {
             Err(error) => Err(error),
         };
         if let Err(error) = kept {
-            tracing::warn!(task = %task.task, error = blixard_sys::error_chain(&error), "the program of a task isn't in the store");
+            tracing::warn!(task = %task.task, error = blixard_sys::error_chain(&error), "task program is not in the Nix store");
         }
     }
 

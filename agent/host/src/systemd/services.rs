@@ -90,7 +90,7 @@ impl Services {
         match self.bus.job("StartUnit", &(&*stop_unit, "replace")).await {
             Ok(result) if result == "done" => Ok(()),
             Ok(result) => {
-                tracing::warn!(unit, result, "a guest was not asked to stop, so its unit ends it");
+                tracing::warn!(unit, result, "guest shutdown request failed; stopping the unit");
                 Ok(())
             }
             Err(source) => Err(failed(source)),

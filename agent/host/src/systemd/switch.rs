@@ -85,7 +85,7 @@ impl<N: NixStore> Systemd<N> {
         self.runners.add_booted_root(&vm.instance, &booted).await?;
         self.runners.add_root(vm).await?;
         if !own_addresses(before).eq(own_addresses(vm)) {
-            return Err(restart(NeedsRestart::BootOnly("its addresses").into()));
+            return Err(restart(NeedsRestart::BootOnly("the IP addresses").into()));
         }
         let switch = live_update::compare(Path::new(booted.as_str()), Path::new(vm.runner.as_str()));
         let command = command(&switch.map_err(|why| restart(why.into()))?);

@@ -16,9 +16,11 @@ use super::staging::StagingError;
 /// Why a VM was not adopted. It keeps running as before, unless the error says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum AdoptError {
-    #[error("{0} has no VM of microvm.nix: is it on this host, and is its directory another one (--from)?")]
+    #[error(
+        "no microvm.nix VM found in {0}\nhint: check that the VM is on this host, or specify its directory with --from"
+    )]
     NoVm(PathBuf),
-    #[error("cannot read {path}: is this root?")]
+    #[error("cannot read {path}\nhint: check that you are running as root")]
     Read { path: PathBuf, source: io::Error },
     #[error(
         "cannot adopt {name}: a VM name in the cluster has at most {MAX_VM_NAME} lowercase letters, digits and inner hyphens\n\
@@ -34,15 +36,15 @@ pub enum AdoptError {
     ForeignLink(PathBuf),
     #[error("cannot run systemctl")]
     Systemctl(#[source] io::Error),
-    #[error("{unit} doesn't {verb}: see `journalctl -u {unit}`")]
+    #[error("cannot {verb} {unit}\nhint: see `journalctl -u {unit}`")]
     Unit { unit: String, verb: &'static str },
     #[error(transparent)]
     Staging(StagingError),
     #[error(transparent)]
     Volumes(VolumesError),
     #[error(
-        "this host's agent hasn't told the cluster of the volumes within a minute: see `journalctl -u blixard`, and switch only once \
-         `blixard vm volumes` lists them"
+        "timed out after one minute waiting for this host's agent to report the volumes to the cluster\n\
+         hint: see `journalctl -u blixard`, and switch only after `blixard vm volumes` lists the volumes"
     )]
     NotReported,
 }

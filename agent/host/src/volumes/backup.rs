@@ -25,24 +25,24 @@ use crate::run_dir::{self, InstalledVm, RunDir};
 /// An error from a volume backup. Earlier backups are unaffected.
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeBackupError {
-    #[error("there is no directory {0}: is its disk mounted?")]
+    #[error("directory {0} does not exist\nhint: check that its disk is mounted")]
     NoDirectory(PathBuf),
-    #[error("its volumes take {needed} MiB, and {path} has {free} MiB free")]
+    #[error("the volumes require {needed} MiB, but {path} has only {free} MiB free")]
     NoSpace { path: PathBuf, needed: u64, free: u64 },
-    #[error("another backup or restore of it is under way")]
+    #[error("another backup or restore of this instance is in progress")]
     Busy,
     #[error(
-        "it runs under {hypervisor}, and only QEMU copies the disks of a running VM: pause it meanwhile, by `blixard vm pause {instance}` \
-         and `blixard vm resume {instance}`"
+        "the VM runs under {hypervisor}, and only QEMU supports backups of a running VM\n\
+         hint: run `blixard vm pause {instance}` before the backup and `blixard vm resume {instance}` afterwards"
     )]
     Hypervisor { instance: InstanceId, hypervisor: String },
-    #[error("it was started or written to meanwhile: back it up again")]
+    #[error("the VM was started or its volumes were modified during the backup\nhint: run the backup again")]
     Changed,
     #[error("cannot read {path}")]
     Read { path: PathBuf, source: io::Error },
     #[error("cannot write to {path}")]
     Write { path: PathBuf, source: io::Error },
-    #[error("it isn't begun")]
+    #[error("the backup was not started")]
     Cancelled(#[source] io::Error),
     #[error(transparent)]
     Snapshot(SnapshotError),
@@ -79,13 +79,13 @@ impl Backup {
         let (host, of) = (Arc::clone(self), instance.clone());
         let mut copying = tokio::task::spawn_blocking(move || host.back_up(&of));
         let [mut interrupted, mut terminated] =
-            [SignalKind::interrupt(), SignalKind::terminate()].map(|kind| signal(kind).expect("it can be caught"));
+            [SignalKind::interrupt(), SignalKind::terminate()].map(|kind| signal(kind).expect("SIGINT and SIGTERM can be handled"));
         let done = tokio::select! {
             done = &mut copying => done,
             _ = interrupted.recv() => self.cancel(copying).await,
             _ = terminated.recv() => self.cancel(copying).await,
         };
-        done.expect("copying doesn't panic")
+        done.expect("copying does not panic")
     }
 
     async fn cancel<T>(&self, copying: JoinHandle<T>) -> Result<T, JoinError> {
@@ -94,7 +94,7 @@ impl Backup {
     }
 
     fn check_cancelled(&self) -> io::Result<()> {
-        if self.cancelled.load(Ordering::Relaxed) { Err(io::Error::other("it was told to end")) } else { Ok(()) }
+        if self.cancelled.load(Ordering::Relaxed) { Err(io::Error::other("interrupted by a signal")) } else { Ok(()) }
     }
 
     /// Returns the directory of the new backup.

@@ -149,7 +149,7 @@ impl PartialBackup<'_> {
         File::open(&self.path)?.sync_all()?;
         // Two backups may be made within one second.
         let mut names = (0..).map(|later| name_of(Timestamp(at.0 + later * 1000)));
-        let name = names.find(|name| !self.backups.path(name).exists()).expect("times don't end");
+        let name = names.find(|name| !self.backups.path(name).exists()).expect("the sequence of names is infinite");
         fs::rename(&self.path, self.backups.path(&name))?;
         File::open(&self.backups.0)?.sync_all()?;
         Ok(name)

@@ -16,32 +16,33 @@ use crate::launcher::account::{AccountError, AccountIds};
 /// An error from a disk import. Nothing is left behind, unless the error says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    #[error("{0:?} is no name of an image: write it as the declaration does, with an ending such as .img")]
+    #[error("invalid image name {0:?}\nhint: use the name from the VM's declaration, with an extension such as .img")]
     Image(String),
     #[error(
-        "{instance} has run already, or has volumes on {node}: a disk is brought in before its VM is declared. To begin anew, remove \
-         the VM from the declaration, and on {node} its directory vms/{instance} below the agent's data directory"
+        "cannot import a disk: {instance} has already run, or has volumes on {node}\n\
+         hint: import disks before declaring the VM; to start over, remove the VM from the configuration, and remove \
+         vms/{instance} from the agent's data directory on {node}"
     )]
     Taken { instance: String, node: String },
     #[error(
-        "the cluster's feature level is 1, and it doesn't remember volumes yet: upgrade Blixard on all hosts first"
+        "the cluster is at feature level 1, which does not track volumes\nhint: upgrade Blixard on all hosts first"
     )]
     FeatureLevelTooLow,
-    #[error("{0} is there already: name another image by --image")]
+    #[error("{0} already exists\nhint: choose another image name with --image")]
     Exists(PathBuf),
     #[error(transparent)]
     Disk(DiskError),
     #[error("cannot read {path}")]
     Read { path: PathBuf, source: io::Error },
-    #[error("cannot write {path}: is there room, and is this root?")]
+    #[error("cannot write {path}\nhint: check free space, and that you are running as root")]
     Write { path: PathBuf, source: io::Error },
-    #[error("the copy of {0} differs from it: does something still write to it?")]
+    #[error("the copy of {0} differs from the original\nhint: check that nothing is still writing to the original")]
     Differs(PathBuf),
     #[error(transparent)]
     Account(AccountError),
     #[error(
-        "{0} is there, and this host's agent hasn't told the cluster within a minute: see `journalctl -u blixard`, and declare the VM \
-         only once `blixard vm volumes` lists it"
+        "{0} was imported, but this host's agent did not report it to the cluster within one minute\n\
+         hint: see `journalctl -u blixard`, and declare the VM only after `blixard vm volumes` lists the volume"
     )]
     NotReported(PathBuf),
 }
@@ -58,12 +59,12 @@ pub fn copy_disk(
     ids: &AccountIds,
     progress: Progress,
 ) -> Result<(File, u64), ImportError> {
-    let directory = target.parent().expect("it is in a directory");
+    let directory = target.parent().expect("the target has a parent directory");
     if target.exists() {
         return Err(ImportError::Exists(target.to_owned()));
     }
     let failed = |source| ImportError::Write { path: target.to_owned(), source };
-    let create_temp = || anonymous_file(directory.parent().expect("it is below the data directory"));
+    let create_temp = || anonymous_file(directory.parent().expect("the directory is inside the data directory"));
     // Create the parent directory but not the instance's, because an empty one could be mistaken for its volumes.
     ids.make_dir(directory).and_then(|()| fs::remove_dir(directory)).or_else(ignore_not_empty).map_err(failed)?;
     let Disk { file, from, bytes } = Disk::find(path, partition, &create_temp).map_err(ImportError::Disk)?;
@@ -92,7 +93,7 @@ fn ignore_not_empty(error: io::Error) -> io::Result<()> {
 /// # Errors
 /// The file cannot be linked, given to the VM user, or synced.
 pub fn persist(copied: &File, target: &Path, ids: &AccountIds) -> Result<(), ImportError> {
-    let directory = target.parent().expect("it is in a directory");
+    let directory = target.parent().expect("the target has a parent directory");
     let own = PathBuf::from(format!("/proc/self/fd/{}", copied.as_raw_fd()));
     let keep = || -> io::Result<()> {
         ids.make_dir(directory)?;
@@ -100,7 +101,7 @@ pub fn persist(copied: &File, target: &Path, ids: &AccountIds) -> Result<(), Imp
         ids.chown(target)?;
         File::open(directory)?.sync_all()?;
         // The agent watches only this mtime, which is unchanged if the instance's directory already existed.
-        File::open(directory.parent().expect("it is below that of all volumes"))?.set_modified(SystemTime::now())
+        File::open(directory.parent().expect("the directory is inside the volumes directory"))?.set_modified(SystemTime::now())
     };
     keep().map_err(|source| ImportError::Write { path: target.to_owned(), source })
 }

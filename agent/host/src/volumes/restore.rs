@@ -17,15 +17,15 @@ use crate::run_dir::Account;
 pub enum RestoreError {
     #[error("{from} has no backup of {name}{}", list(.known))]
     NoBackup { from: PathBuf, name: String, known: Vec<String> },
-    #[error("several hosts have made backups of it: name one by --at. Their last ones are {last}")]
+    #[error("backups from several hosts exist; the latest from each host: {last}\nhint: select a backup with --at")]
     Ambiguous { last: String },
-    #[error("{instance} is {state}: stop it first, by `blixard vm stop {vm}`", vm = .instance.vm)]
+    #[error("{instance} is {state}\nhint: stop the VM first with `blixard vm stop {vm}`", vm = .instance.vm)]
     Running { instance: InstanceId, state: String },
-    #[error("cannot read the backup in {path}: is this root?")]
+    #[error("cannot read the backup in {path}\nhint: check that you are running as root")]
     Read { path: PathBuf, source: io::Error },
-    #[error("the backup in {path} isn't whole: {image} has {bytes} bytes, and had {noted}")]
+    #[error("the backup in {path} is corrupt: {image} has {bytes} bytes, expected {noted}")]
     Size { path: PathBuf, image: String, bytes: u64, noted: u64 },
-    #[error("the backup in {path} names {image:?}, which is no volume")]
+    #[error("the backup in {path} lists {image:?}, which is not a valid volume name")]
     Image { path: PathBuf, image: String },
     #[error(transparent)]
     Busy(VolumeBackupError),
@@ -34,8 +34,9 @@ pub enum RestoreError {
     #[error(transparent)]
     Volumes(VolumesError),
     #[error(
-        "{instance} has its volumes again, and this host's agent hasn't told the cluster within a minute: see `journalctl -u blixard`, \
-         and start the VM only once `blixard vm volumes` lists them"
+        "the volumes of {instance} were restored, but this host's agent did not report them to the cluster within \
+         one minute\n\
+         hint: see `journalctl -u blixard`, and start the VM only after `blixard vm volumes` lists the volumes"
     )]
     NotReported { instance: InstanceId },
 }
@@ -64,7 +65,7 @@ pub fn choose(
 }
 
 fn list(known: &[String]) -> String {
-    if known.is_empty() { String::new() } else { format!(", and these: {}", known.join(", ")) }
+    if known.is_empty() { String::new() } else { format!("; available backups: {}", known.join(", ")) }
 }
 
 /// The restore of one instance's volumes.

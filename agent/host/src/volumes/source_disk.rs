@@ -25,23 +25,26 @@ pub enum DiskError {
     Read { path: PathBuf, source: io::Error },
     #[error("{0} is empty")]
     Empty(PathBuf),
-    #[error("{0} is in a format that isn't brought in: convert it first, with `qemu-img convert -O raw`")]
+    #[error("{0} has an unsupported image format\nhint: convert the image first with `qemu-img convert -O raw`")]
     Format(PathBuf),
-    #[error("{0} is compressed: unpack it first")]
+    #[error("{0} is compressed\nhint: decompress the file first")]
     Compressed(PathBuf),
-    #[error("{0} is a backup of Proxmox: unpack it with `vma extract` on a Proxmox host, and bring in the disks")]
+    #[error("{0} is a Proxmox backup\nhint: extract it with `vma extract` on a Proxmox host, and import the disks")]
     Backup(PathBuf),
-    #[error("{path} needs another file, {other:?}: make it whole first, with `qemu-img convert`")]
+    #[error("{path} depends on another file, {other:?}\nhint: flatten the image first with `qemu-img convert`")]
     BackingFile { path: PathBuf, other: String },
-    #[error("cannot run {0}: is it in the PATH? Nix has it: nix shell nixpkgs#{1}")]
+    #[error("cannot run {0}\nhint: check that {0} is in the PATH, or get it with `nix shell nixpkgs#{1}`")]
     Program(&'static str, &'static str, #[source] io::Error),
-    #[error("qemu-img can't read {path}: {words}")]
+    #[error("qemu-img cannot read {path}: {words}")]
     Convert { path: PathBuf, words: String },
-    #[error("{path} has partitions, and a volume has none: name the one with the data by --partition N\n{list}")]
+    #[error(
+        "{path} has partitions, but a volume cannot have any:\n{list}\n\
+         hint: select the data partition with --partition N"
+    )]
     Partitions { path: PathBuf, list: String },
     #[error("{path} has no partition {number}: {list}")]
     NoPartition { path: PathBuf, number: usize, list: String },
-    #[error("{path} holds {kind}, and no file system: {way_on}")]
+    #[error("{path} contains {kind} and no file system\nhint: {way_on}")]
     NoFileSystem { path: PathBuf, kind: String, way_on: &'static str },
 }
 
@@ -174,7 +177,7 @@ fn byte_range(path: &Path, file: &File, size: u64, wanted: Option<usize>) -> Res
         Some(number) => {
             let found = partitions.iter().find(|one| one.number(&disk) == Some(number));
             let list =
-                if list.is_empty() { "it has none, so leave --partition out".to_owned() } else { format!("\n{list}") };
+                if list.is_empty() { "the disk is not partitioned\nhint: omit --partition".to_owned() } else { format!("\n{list}") };
             let none = || DiskError::NoPartition { path: path.to_owned(), number, list };
             let one = found.ok_or_else(none)?;
             Ok((one.start.saturating_mul(sector), one.size.saturating_mul(sector)))
@@ -192,9 +195,9 @@ fn has_file_system(path: &Path, file: &File, from: u64, bytes: u64) -> Result<()
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
     let field = |key: &str| output.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().to_owned();
     let way_on = match field("USAGE=").as_str() {
-        "raid" if field("TYPE=") == "LVM2_member" => "activate its volume group, and bring in its volumes one by one",
-        "raid" => "assemble it, and bring in the device that it makes",
-        "crypto" => "open it, and bring in the device behind it",
+        "raid" if field("TYPE=") == "LVM2_member" => "activate the volume group, and import each logical volume",
+        "raid" => "assemble the array, and import the resulting device",
+        "crypto" => "unlock the container, and import the decrypted device",
         _ => return Ok(()),
     };
     Err(DiskError::NoFileSystem { path: path.to_owned(), kind: field("TYPE="), way_on })

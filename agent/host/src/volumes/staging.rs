@@ -16,7 +16,7 @@ use crate::volumes::copy::{CopyError, copy};
 pub enum StagingError {
     #[error("cannot read {path}")]
     Read { path: PathBuf, source: io::Error },
-    #[error("cannot write {path}: is there room, and is this root?")]
+    #[error("cannot write {path}\nhint: check free space, and that you are running as root")]
     Write { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Account(AccountError),

@@ -38,7 +38,7 @@ impl Export {
         stream.write_all(&option)?;
         let mut export = [0; 10];
         stream.read_exact(&mut export)?;
-        let bytes = u64::from_be_bytes(*export.first_chunk().expect("it is longer"));
+        let bytes = u64::from_be_bytes(*export.first_chunk().expect("the reply has at least 8 bytes"));
         Ok(Self { stream, bytes })
     }
 
@@ -55,7 +55,7 @@ impl Export {
         self.stream.write_all(&request)?;
         let mut reply = [0; 16];
         self.stream.read_exact(&mut reply)?;
-        let [magic, error] = [0, 4].map(|at| u32::from_be_bytes(reply[at..at + 4].try_into().expect("four bytes")));
+        let [magic, error] = [0, 4].map(|at| u32::from_be_bytes(reply[at..at + 4].try_into().expect("the slice has four bytes")));
         match error.cast_signed() {
             _ if magic != REPLY => Err(io::ErrorKind::InvalidData.into()),
             0 => self.stream.read_exact(chunk),

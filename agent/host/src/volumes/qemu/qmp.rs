@@ -19,9 +19,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub enum MonitorError {
-    #[error("QEMU doesn't answer at {path}: has the VM ended?")]
+    #[error("cannot reach QEMU at {path}\nhint: check whether the VM has exited")]
     Unreachable { path: PathBuf, source: io::Error },
-    #[error("QEMU refuses {command}: {reason}")]
+    #[error("QEMU rejected {command}: {reason}")]
     Refused { command: String, reason: String },
 }
 
@@ -84,7 +84,7 @@ impl Monitor {
         loop {
             let response = self.read()?;
             if let Some(error) = response.get("error") {
-                let reason = error["desc"].as_str().unwrap_or("it doesn't say why").to_owned();
+                let reason = error["desc"].as_str().unwrap_or("no reason given").to_owned();
                 return Err(MonitorError::Refused { command: command.to_owned(), reason });
             }
             if let Some(response) = response.get("return") {
@@ -144,7 +144,7 @@ mod tests {
     fn a_refusal_is_distinguished_from_a_disconnect() {
         let refused =
             response_to("{\"error\": {\"class\": \"GenericError\", \"desc\": \"no such job\"}}\n").unwrap_err();
-        assert_eq!(refused.to_string(), "QEMU refuses query-jobs: no such job");
+        assert_eq!(refused.to_string(), "QEMU rejected query-jobs: no such job");
         assert!(matches!(response_to("").unwrap_err(), MonitorError::Unreachable { .. }));
         assert!(matches!(response_to("{\"ret").unwrap_err(), MonitorError::Unreachable { .. }));
     }

@@ -27,13 +27,13 @@ const JOB_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub enum SnapshotError {
     #[error(transparent)]
     Monitor(#[from] MonitorError),
-    #[error("QEMU says what this release doesn't understand")]
+    #[error("cannot parse the response from QEMU")]
     Response(#[from] serde_json::Error),
-    #[error("cannot make a file beside the volumes")]
+    #[error("cannot create a temporary file next to the volumes")]
     Overlay(#[source] io::Error),
-    #[error("QEMU can't save what the guest changes: {0}")]
+    #[error("QEMU cannot preserve the blocks that the guest overwrites: {0}")]
     Save(String),
-    #[error("cannot read the disk from QEMU: has the VM ended?")]
+    #[error("cannot read the disk from QEMU\nhint: check whether the VM has exited")]
     Read(#[source] io::Error),
 }
 
