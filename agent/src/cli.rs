@@ -15,6 +15,7 @@ use crate::commands::{
 use crate::hooks::{activation, fence, scheduled_task, shutdown_drain};
 use crate::options::{OutputFormat, ReadOptions, WriteOptions};
 use crate::output::error::ErrorReport;
+use crate::output::format::{self, Layout};
 use crate::{client, error, help, trace};
 
 /// Run the microVMs that a Nix flake declares on a cluster of NixOS hosts, each exactly once
@@ -37,11 +38,13 @@ pub struct Cli {
     /// Whether the command was given `--json`, which also selects the format of errors.
     #[arg(skip)]
     json: bool,
+    #[arg(skip)]
+    layout: Layout,
 }
 
 /// Returns the whole command line, with the commands grouped in its help.
 pub fn command() -> clap::Command {
-    help::with_overview(Cli::command())
+    help::with_overview(format::with_output_option(Cli::command()))
 }
 
 impl Cli {
@@ -50,15 +53,16 @@ impl Cli {
         let matches = command().try_get_matches().unwrap_or_else(|error| exit_with_usage(&error));
         let subcommands = std::iter::successors(Some(("blixard", &matches)), |(_, matches)| matches.subcommand());
         let json = subcommands.clone().any(|(_, matches)| matches!(matches.try_get_one("json"), Ok(Some(&true))));
+        let layout = subcommands.clone().last().map(|(_, matches)| Layout::of(matches)).unwrap_or_default();
         let name = subcommands.map(|(subcommand, _)| subcommand).collect::<Vec<_>>().join(" ");
-        Self { name, json, ..Self::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_usage(&error)) }
+        Self { name, json, layout, ..Self::from_arg_matches(&matches).unwrap_or_else(|error| exit_with_usage(&error)) }
     }
 }
 
 /// Prints a usage error, or the help or version that was requested, and exits.
 fn exit_with_usage(error: &clap::Error) -> ! {
     // Parsing has failed, so `--json` is found in the raw arguments.
-    let json = std::env::args_os().take_while(|argument| argument != "--").any(|argument| argument == "--json");
+    let json = format::requests_json(std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()));
     let report = if let Some(name) = help::ungrouped_command(&Cli::command(), error) {
         let commands = help::full_commands(&Cli::command(), &name).join(" or ");
         ErrorReport::usage(format!("unknown command `{name}`"), format!("did you mean {commands}?"))
@@ -323,15 +327,15 @@ pub fn run(cli: Cli) -> ExitCode {
             let runtime = runtime.expect("a runtime of one thread needs nothing that could be missing");
             finish(runtime.block_on(trace::run(&cli.name, async |trace| {
                 client::Route { remote, trace }.install();
-                dispatch(subcommand).await
+                dispatch(subcommand, cli.layout).await
             })))
         }
     }
 }
 
-async fn dispatch(subcommand: Command) -> Result<ExitCode, error::CliError> {
+async fn dispatch(subcommand: Command, layout: Layout) -> Result<ExitCode, error::CliError> {
     match subcommand {
-        Command::Status { watch, options } => status::status(&options, watch).await,
+        Command::Status { watch, options } => status::status(&options, watch, layout).await,
         Command::Backup(args) => backup::backup(&args).await,
         Command::Node(subcommand) => node::run(subcommand).await,
         Command::GoingDown(args) => shutdown_drain::run(&args).await,

@@ -11,35 +11,35 @@ use crate::output::stdout::{print, write_out};
 
 pub const SOCKET: &str = "/run/blixard/api.sock";
 
-/// Where the agent of this host listens.
+/// The socket of the local agent.
 #[derive(Args, Debug, Clone)]
 pub struct Socket {
-    /// Socket of this host's agent
+    /// Path of the local agent's socket
     #[arg(long, value_name = "PATH", default_value = SOCKET)]
     pub socket: PathBuf,
 }
 
-/// The form of the answer.
+/// The output format.
 #[derive(Args, Debug, Clone, Copy)]
 pub struct OutputFormat {
-    /// Print JSON, in the stable format that docs/formats.md describes
+    /// Print JSON (stable format; see docs/formats.md)
     #[arg(long)]
     pub json: bool,
 }
 
-/// The source, the freshness and the form of a read.
+/// The options of a command that reads the cluster state.
 #[derive(Args, Debug, Clone)]
 pub struct ReadOptions {
     #[command(flatten)]
     pub output: OutputFormat,
-    /// Take what this host's agent knows, without asking the other servers: it may be out of date
+    /// Read the local agent's state without contacting the leader; it may be out of date
     #[arg(long)]
     pub stale: bool,
     #[command(flatten)]
     pub socket: Socket,
 }
 
-/// The agent that has the cluster change something, and the form of its answer.
+/// The options of a command that changes the cluster state.
 #[derive(Args, Debug, Clone)]
 pub struct WriteOptions {
     #[command(flatten)]

@@ -1,8 +1,11 @@
 //! Output formats: text, JSON and tables.
 
 pub mod error;
+pub mod format;
 pub mod json;
+pub mod status;
 pub mod stdout;
 pub mod table;
 pub mod text;
 pub mod usage;
+mod wrap;

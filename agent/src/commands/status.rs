@@ -9,18 +9,19 @@ use crate::client::connect;
 use crate::client::follow::stdout_closed;
 use crate::error::{CliError, CliResult};
 use crate::options::ReadOptions;
+use crate::output::format::Layout;
 use crate::output::stdout::{print, write_out};
 use crate::output::text::current_style;
-use crate::output::{json, table, text};
+use crate::output::{json, status, table, text};
 
-pub async fn status(options: &ReadOptions, watch: bool) -> CliResult {
+pub async fn status(options: &ReadOptions, watch: bool, layout: Layout) -> CliResult {
     let as_json = options.output.json;
     let mut client = connect(options.path()).await.map_err(CliError::Connect)?;
     let request = proto::StatusRequest { freshness: options.freshness().into() };
     if !watch {
         let reply = client.status(request).await.map_err(CliError::Rpc)?.into_inner();
         let code = exit_code(&reply);
-        print(&status_text(reply, as_json))?;
+        print(&status_text(reply, as_json, layout))?;
         return Ok(code);
     }
     let mut replies = client.watch_status(request).await.map_err(CliError::Rpc)?.into_inner();
@@ -29,19 +30,20 @@ pub async fn status(options: &ReadOptions, watch: bool) -> CliResult {
         let reply = reply.map_err(CliError::Rpc)?;
         code = exit_code(&reply);
         let clear = if !as_json && table::wants_colour() { "\u{1b}[2J\u{1b}[H" } else { "" };
-        if write_out(&format!("{clear}{}", status_text(reply, as_json)))?.is_break() {
+        if write_out(&format!("{clear}{}", status_text(reply, as_json, layout)))?.is_break() {
             return Ok(code);
         }
     }
     Err(CliError::AgentStopped { path: options.path().to_owned() })
 }
 
-fn status_text(reply: proto::StatusReply, as_json: bool) -> String {
+fn status_text(reply: proto::StatusReply, as_json: bool, layout: Layout) -> String {
     if as_json {
-        let json = serde_json::to_string(&json::Status::from(reply)).expect("a status has only text and numbers");
+        let json =
+            serde_json::to_string(&json::Status::from(reply)).expect("a status contains only strings and numbers");
         json + "\n"
     } else {
-        text::status(&reply, current_style())
+        status::status(&reply, current_style(), layout)
     }
 }
 

@@ -2,6 +2,9 @@
 
 use std::io::IsTerminal as _;
 
+/// The spaces between two columns.
+const GAP: usize = 2;
+
 /// The colour of a cell. It is used only on a terminal.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Colour {
@@ -48,24 +51,69 @@ pub fn paint(text: &str, colour: Colour, coloured: bool) -> String {
 
 /// Renders rows under a header. Each column is as wide as its widest cell, and trailing spaces are trimmed.
 pub fn render(header: &[&str], rows: &[Vec<Cell>], coloured: bool) -> String {
+    lines(header, rows, coloured).concat()
+}
+
+/// Returns the header's line and one line for each row, each with its newline.
+fn lines(header: &[&str], rows: &[Vec<Cell>], coloured: bool) -> Vec<String> {
+    let widths = widths(header, rows);
+    let head: Vec<Cell> = header.iter().map(|name| Cell::new(*name, Colour::Faint)).collect();
+    let line = |row: &Vec<Cell>| {
+        let mut line = String::new();
+        for (cell, width) in row.iter().zip(&widths) {
+            line.push_str(&paint(&cell.text, cell.colour, coloured));
+            line.push_str(&" ".repeat(width - cell.text.chars().count() + GAP));
+        }
+        format!("{}\n", line.trim_end())
+    };
+    std::iter::once(&head).chain(rows).map(line).collect()
+}
+
+fn widths(header: &[&str], rows: &[Vec<Cell>]) -> Vec<usize> {
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.text.chars().count());
         cells.chain([header[column].chars().count()]).max().unwrap_or_default()
     };
-    let widths: Vec<usize> = (0..header.len()).map(width).collect();
-    let mut text = String::new();
-    let head: Vec<Cell> = header.iter().map(|name| Cell::new(*name, Colour::Faint)).collect();
-    for row in std::iter::once(&head).chain(rows) {
-        let mut line = String::new();
-        for (cell, width) in row.iter().zip(&widths) {
-            let padding = " ".repeat(width - cell.text.chars().count() + 2);
-            line.push_str(&paint(&cell.text, cell.colour, coloured));
-            line.push_str(&padding);
-        }
-        text.push_str(line.trim_end());
-        text.push('\n');
+    (0..header.len()).map(width).collect()
+}
+
+/// A table whose columns can be removed before it is rendered. Every row has a cell for each column.
+pub struct Table {
+    pub header: Vec<&'static str>,
+    pub rows: Vec<Vec<Cell>>,
+}
+
+impl Table {
+    pub fn render(&self, coloured: bool) -> String {
+        render(&self.header, &self.rows, coloured)
     }
-    text
+
+    /// Returns the header's line and one line for each row, each with its newline.
+    pub fn lines(&self, coloured: bool) -> Vec<String> {
+        lines(&self.header, &self.rows, coloured)
+    }
+
+    /// Removes a column. Returns whether the table had it.
+    pub fn remove_column(&mut self, name: &str) -> bool {
+        let Some(column) = self.header.iter().position(|header| *header == name) else { return false };
+        self.header.remove(column);
+        for row in &mut self.rows {
+            row.remove(column);
+        }
+        true
+    }
+
+    /// Removes the `optional` columns in order until the table is at most `width` wide. Returns the removed ones.
+    pub fn fit<'a>(&mut self, width: usize, optional: &[&'a str]) -> Vec<&'a str> {
+        let mut removed = Vec::new();
+        for name in optional {
+            let padded: usize = widths(&self.header, &self.rows).iter().map(|column| column + GAP).sum();
+            if padded > width + GAP && self.remove_column(name) {
+                removed.push(*name);
+            }
+        }
+        removed
+    }
 }
 
 #[cfg(test)]

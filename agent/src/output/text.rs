@@ -3,11 +3,11 @@
 use std::fmt::Write as _;
 
 use blixard_proto::api as proto;
-use blixard_proto::state::{Availability, InstanceState, LeaseState, RolloutPhase, TaskState, TokenState, VolumeState};
+use blixard_proto::state::{Availability, InstanceState, LeaseState, TaskState, TokenState, VolumeState};
 use blixard_sys::duration::age;
 use blixard_sys::wall_clock::now;
 
-use super::table::{Cell, Colour, paint, render, wants_colour};
+use super::table::{Cell, Colour, Table, paint, render, wants_colour};
 use crate::output::usage::InstanceUsage;
 
 /// The inputs to rendering other than the reply.
@@ -19,114 +19,20 @@ pub struct Style {
 }
 
 impl Style {
-    fn since(self, since: u64) -> String {
+    pub(super) fn since(self, since: u64) -> String {
         if since == 0 { "-".to_owned() } else { age(self.now.saturating_sub(since)) }
     }
 }
 
-pub fn status(reply: &proto::StatusReply, style: Style) -> String {
-    let cluster = reply.cluster.clone().unwrap_or_default();
-    let mut text = String::new();
-    let (word, colour) = if reply.is_healthy() { ("healthy", Colour::Good) } else { ("degraded", Colour::Bad) };
-    let leader = if cluster.leader.is_empty() { "no leader".to_owned() } else { format!("leader {}", cluster.leader) };
-    let quorum = if cluster.quorum { "quorum" } else { "no quorum" };
-    let renewed = match cluster.renewal.as_str() {
-        "" => String::new(),
-        how => format!(", epoch {} ({how} {} ago)", cluster.epoch, style.since(cluster.renewed_at)),
-    };
-    let _ = writeln!(
-        text,
-        "cluster {}  {}  {leader}, term {}, {} servers, {quorum}{renewed}",
-        cluster.id.get(..8).unwrap_or("?"),
-        paint(word, colour, style.coloured),
-        cluster.term,
-        cluster.servers,
-    );
-    if let Some(upgrade) = &cluster.upgrade {
-        let _ = writeln!(text, "{}", self::upgrade(upgrade, cluster.feature_level, style));
-    }
-    let _ = write!(text, "\n{}", nodes(&reply.nodes, style));
-    if !reply.instances.is_empty() {
-        let _ = write!(text, "\n{}", instances(&reply.instances, style));
-    }
-    if !reply.rollouts.is_empty() {
-        let _ = writeln!(text, "\n{}", paint("updates", Colour::Waiting, style.coloured));
-        for rollout in &reply.rollouts {
-            let _ = writeln!(text, "  {}: {}", rollout.vm, self::rollout(rollout));
-        }
-    }
-    if let Some(reboots) = &reply.reboots {
-        let _ = writeln!(text, "\n{}\n  {}", paint("reboots", Colour::Waiting, style.coloured), self::reboots(reboots));
-    }
-    text + &problems(reply, style)
-}
-
-fn problems(reply: &proto::StatusReply, style: Style) -> String {
-    let (problems, mut text) = (reply.all_problems(), String::new());
-    if !problems.is_empty() {
-        let (title, colour) = if reply.is_healthy() { ("notices", Colour::Waiting) } else { ("problems", Colour::Bad) };
-        let _ = writeln!(text, "\n{}", paint(title, colour, style.coloured));
-    }
-    for problem in problems {
-        let colour = if problem.is_error() { Colour::Bad } else { Colour::Waiting };
-        let severity = paint(&problem.severity, colour, style.coloured);
-        let _ = writeln!(text, "  {severity} {}: {}", problem.code, problem.message);
-        if !problem.hint.is_empty() {
-            let _ = writeln!(text, "    hint: {}", problem.hint);
-        }
-    }
-    text
-}
-
-fn reboots(reboots: &proto::Reboots) -> String {
-    let proto::Reboots { now, left, reason, halted } = reboots;
-    let now = match (now.as_str(), reason.as_str()) {
-        _ if *halted => "halted".to_owned(),
-        ("", "") => "the next host has its turn in a moment".to_owned(),
-        ("", reason) => format!("the next host waits: {reason}"),
-        (now, _) => format!("{now} is emptied, and reboots"),
-    };
-    let left = if left.is_empty() { String::new() } else { format!("; then {}", left.join(", ")) };
-    now + &left
-}
-
-fn rollout(rollout: &proto::Rollout) -> String {
-    let proto::Rollout { vm, replicas, ready, .. } = rollout;
-    let so_far = format!("{ready} of {replicas} ready");
-    match rollout.state() {
-        Some(RolloutPhase::Waiting) => format!("its newest declaration waits for `blixard vm update {vm}`"),
-        Some(RolloutPhase::OnRestart) => {
-            format!("its instances take the newest declaration when they are started anew ({so_far})")
-        }
-        Some(RolloutPhase::Halted) => format!("halted, {so_far}"),
-        Some(RolloutPhase::RollingBack) => format!("goes back to its earlier declaration, {so_far}"),
-        Some(RolloutPhase::RolledBack) => {
-            format!("runs by its earlier declaration; `blixard vm update {vm}` tries the newest one")
-        }
-        Some(RolloutPhase::Progressing) | None => format!("takes its newest declaration, {so_far}"),
-    }
-}
-
-fn upgrade(upgrade: &proto::Upgrade, now: u64, style: Style) -> String {
-    let proto::Upgrade { level, waits_for, rises_at } = upgrade;
-    if waits_for.is_empty() {
-        let left = age(rises_at.saturating_sub(style.now));
-        return format!(
-            "feature level {now}, {level} within {left}: until then hosts can go back to the release before"
-        );
-    }
-    let (shown, more) = waits_for.split_at(waits_for.len().min(3));
-    let more = if more.is_empty() { "" } else { " and others" };
-    format!("feature level {now}, {level} once Blixard is upgraded on {}{more}", shown.join(", "))
-}
-
 pub fn nodes(nodes: &[proto::Node], style: Style) -> String {
-    let rows: Vec<Vec<Cell>> = nodes.iter().map(|node| node_row(node, style)).collect();
-    render(
-        &["NODE", "ROLE", "STATE", "FOR", "LEASE", "CPUS FREE", "MEMORY FREE", "DISK FREE", "ADDRESS"],
-        &rows,
-        style.coloured,
-    )
+    node_table(nodes, style).render(style.coloured)
+}
+
+pub(super) fn node_table(nodes: &[proto::Node], style: Style) -> Table {
+    Table {
+        header: vec!["HOST", "ROLE", "STATE", "AGE", "LEASE", "CPUS FREE", "MEMORY FREE", "DISK FREE", "ADDRESS"],
+        rows: nodes.iter().map(|node| node_row(node, style)).collect(),
+    }
 }
 
 fn node_row(node: &proto::Node, style: Style) -> Vec<Cell> {
@@ -137,7 +43,7 @@ fn node_row(node: &proto::Node, style: Style) -> Vec<Cell> {
         _ => "-".to_owned(),
     };
     let state = match node.availability() {
-        _ if !node.alive => Cell::new("silent", Colour::Bad),
+        _ if !node.alive => Cell::new("unreachable", Colour::Bad),
         _ if node.leaving => Cell::new("leaving", Colour::Bad),
         Some(Availability::Draining) if node.held == 0 => Cell::new("drained", Colour::Waiting),
         Some(Availability::Cordoned | Availability::Draining | Availability::Rebooting) => {
@@ -166,25 +72,30 @@ fn node_row(node: &proto::Node, style: Style) -> Vec<Cell> {
 }
 
 pub fn instances(instances: &[proto::Instance], style: Style) -> String {
-    let has_addresses = instances.iter().any(|instance| !instance.addresses.is_empty());
+    instance_table(instances, style).render(style.coloured)
+}
+
+pub(super) fn instance_table(instances: &[proto::Instance], style: Style) -> Table {
     let row = |instance: &proto::Instance| -> Vec<Cell> {
-        let mut row = vec![
+        vec![
             instance.name.as_str().into(),
             Cell::new(instance.state.as_str(), instance_colour(instance.state())),
             or_dash(&instance.node).into(),
             style.since(instance.since).into(),
             instance.restarts.to_string().into(),
             or_dash(&instance.owner).into(),
-        ];
-        row.extend(has_addresses.then(|| or_dash(&instance.addresses.join(",")).into()));
-        row.push(instance.reason.as_str().into());
-        row
+            or_dash(&instance.addresses.join(",")).into(),
+            instance.reason.as_str().into(),
+        ]
     };
-    let rows: Vec<Vec<Cell>> = instances.iter().map(row).collect();
-    let mut header = vec!["VM", "STATE", "NODE", "FOR", "RESTARTS", "OWNER"];
-    header.extend(has_addresses.then_some("ADDRESSES"));
-    header.push("REASON");
-    render(&header, &rows, style.coloured)
+    let mut table = Table {
+        header: vec!["VM", "STATE", "HOST", "AGE", "RESTARTS", "OWNER", "ADDRESSES", "REASON"],
+        rows: instances.iter().map(row).collect(),
+    };
+    if instances.iter().all(|instance| instance.addresses.is_empty()) {
+        table.remove_column("ADDRESSES");
+    }
+    table
 }
 
 fn or_dash(text: &str) -> &str {
@@ -243,10 +154,10 @@ pub fn vm(named: &[proto::Instance], usage: &[InstanceUsage], style: Style) -> S
     let mut text = instances(named, style);
     for (instance, usage) in named.iter().zip(usage) {
         let usage =
-            usage.as_ref().map_or_else(String::new, |usage| format!("\n  uses        {}", self::usage_summary(usage)));
+            usage.as_ref().map_or_else(String::new, |usage| format!("\n  usage       {}", self::usage_summary(usage)));
         let _ = writeln!(
             text,
-            "\n{}\n  runner      {}\n  takes       {}, {} MiB memory, {} MiB disk{usage}\n  generation  {}\n  owner       {}\n  \
+            "\n{}\n  runner      {}\n  reserved    {}, {} MiB memory, {} MiB disk{usage}\n  generation  {}\n  owner       {}\n  \
              failover    {}\n  priority    {}\n  addresses   {}",
             instance.name,
             instance.runner,
@@ -266,12 +177,12 @@ pub fn vm(named: &[proto::Instance], usage: &[InstanceUsage], style: Style) -> S
 fn usage_summary(usage: &Result<proto::MeasureReply, String>) -> String {
     let (memory, time) = match usage {
         Ok(proto::MeasureReply { memory_bytes, processor_ns }) => (memory_bytes, processor_ns),
-        Err(why) => return format!("not known: {why}"),
+        Err(why) => return format!("unknown: {why}"),
     };
     let memory = memory.map_or_else(|| "memory not measured".to_owned(), |bytes| format!("{} MiB memory", bytes >> 20));
     let time = time.map_or_else(
-        || "processor time not measured".to_owned(),
-        |time| format!("{} processor time since its start", age(time / 1_000_000)),
+        || "CPU time not measured".to_owned(),
+        |time| format!("{} CPU time since start", age(time / 1_000_000)),
     );
     format!("{memory}, {time}")
 }
@@ -282,18 +193,17 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
         let instance = explained.instance.clone().unwrap_or_default();
         let state = paint(&instance.state, instance_colour(instance.state()), style.coloured);
         let place = if instance.node.is_empty() { String::new() } else { format!(" on {}", instance.node) };
-        let since =
-            if instance.since == 0 { String::new() } else { format!(", since {} ago", style.since(instance.since)) };
+        let since = if instance.since == 0 { String::new() } else { format!(" (for {})", style.since(instance.since)) };
         let _ = writeln!(text, "{} is {state}{place}{since}", instance.name);
         let _ = writeln!(
             text,
-            "  it takes {}, {} MiB memory with its hypervisor's, {} MiB disk",
+            "  requires {}, {} MiB memory including hypervisor overhead, {} MiB disk",
             count(instance.vcpus as usize, "CPU"),
             instance.memory_mib,
             instance.disk_mib
         );
         if instance.restarts > 0 {
-            let _ = writeln!(text, "  it was started again {} there", count(instance.restarts as usize, "time"));
+            let _ = writeln!(text, "  restarted {} on this host", count(instance.restarts as usize, "time"));
         }
         if !explained.failover.is_empty() {
             let _ = writeln!(text, "  {}", explained.failover);
@@ -303,7 +213,7 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
                 let _ = writeln!(text, "  {}", instance.reason);
             }
             for verdict in &explained.verdicts {
-                let obstacle = if verdict.obstacle.is_empty() { "will do" } else { verdict.obstacle.as_str() };
+                let obstacle = if verdict.obstacle.is_empty() { "eligible" } else { verdict.obstacle.as_str() };
                 let _ = writeln!(text, "  {}: {obstacle}", verdict.node);
             }
             continue;
@@ -313,12 +223,12 @@ pub fn explained(reply: &proto::ExplainReply, style: Style) -> String {
         }
         let _ = writeln!(
             text,
-            "  it was placed there (generation {}) by a person or by this rule: of the hosts with room, the one with the \
-             fewest replicas of {}, then the one with the most room; it stays while that host can run it",
+            "  placement generation {}: unless an operator chose the host, the scheduler picked the eligible host with the \
+             fewest replicas of {}, then with the most free capacity; the instance stays while that host can run it",
             instance.generation, instance.vm
         );
         for verdict in &explained.verdicts {
-            let obstacle = if verdict.obstacle.is_empty() { "could run it, too" } else { verdict.obstacle.as_str() };
+            let obstacle = if verdict.obstacle.is_empty() { "also eligible" } else { verdict.obstacle.as_str() };
             let _ = writeln!(text, "  {}: {obstacle}", verdict.node);
         }
     }
@@ -337,12 +247,12 @@ pub fn plan(reply: &proto::PlanReply, style: Style) -> String {
     let rows: Vec<Vec<Cell>> = reply.planned.iter().map(row).collect();
     let mut text = String::new();
     if !rows.is_empty() {
-        text = render(&["ACTION", "VM", "WHY"], &rows, style.coloured);
+        text = render(&["ACTION", "VM", "REASON"], &rows, style.coloured);
     }
     for line in &reply.settings {
         let _ = writeln!(text, "{line}");
     }
-    let _ = writeln!(text, "{} changed, {} as they are", rows.len(), reply.unchanged);
+    let _ = writeln!(text, "{} changed, {} unchanged", rows.len(), reply.unchanged);
     text
 }
 
@@ -354,8 +264,11 @@ pub fn manifests(reply: &proto::ListManifestsReply, style: Style) -> String {
         .iter()
         .enumerate()
         .map(|(position, head)| {
-            let state =
-                if position == last { Cell::new("head", Colour::Good) } else { Cell::new("was head", Colour::Faint) };
+            let state = if position == last {
+                Cell::new("current", Colour::Good)
+            } else {
+                Cell::new("previous", Colour::Faint)
+            };
             vec![
                 short(&head.hash).into(),
                 state,
@@ -367,7 +280,7 @@ pub fn manifests(reply: &proto::ListManifestsReply, style: Style) -> String {
         .chain(reply.held.iter().map(|held| {
             vec![
                 short(&held.hash).into(),
-                Cell::new("held", Colour::Waiting),
+                Cell::new("pending", Colour::Waiting),
                 style.since(held.since).into(),
                 held.node.as_str().into(),
                 held.diff.len().to_string().into(),
@@ -376,7 +289,7 @@ pub fn manifests(reply: &proto::ListManifestsReply, style: Style) -> String {
         .collect();
     let mut text = render(&["MANIFEST", "STATE", "AGE", "FROM", "CHANGES"], &rows, style.coloured);
     for held in &reply.held {
-        let _ = writeln!(text, "\n{} carries {}; accepting it would change:", held.node, short(&held.hash));
+        let _ = writeln!(text, "\n{} declares {}; accepting it would change:", held.node, short(&held.hash));
         for line in &held.diff {
             let _ = writeln!(text, "  {line}");
         }
@@ -403,7 +316,7 @@ pub fn tokens(reply: &proto::ListTokensReply, style: Style) -> String {
         ]
     };
     let rows: Vec<Vec<Cell>> = reply.tokens.iter().map(row).collect();
-    render(&["TOKEN", "STATE", "AGE", "EXPIRES IN", "ROLE", "NODE"], &rows, style.coloured)
+    render(&["TOKEN", "STATE", "AGE", "EXPIRES IN", "ROLE", "HOST"], &rows, style.coloured)
 }
 
 pub fn volumes(volumes: &[proto::Volumes], style: Style) -> String {
@@ -417,14 +330,14 @@ pub fn volumes(volumes: &[proto::Volumes], style: Style) -> String {
         ]
     };
     let rows: Vec<Vec<Cell>> = volumes.iter().map(row).collect();
-    render(&["DIRECTORY", "NODE", "STATE", "LAST BACKUP"], &rows, style.coloured)
+    render(&["DIRECTORY", "HOST", "STATE", "LAST BACKUP"], &rows, style.coloured)
 }
 
 pub fn tasks(reply: &proto::ListTasksReply, style: Style) -> String {
     let has_titles = reply.tasks.iter().any(|task| !task.title.is_empty());
     let row = |task: &proto::Task| -> Vec<Cell> {
         let result = if task.exit.is_empty() { &task.reason } else { &task.exit };
-        let again = if task.again.is_empty() { String::new() } else { format!(", run again as {}", task.again) };
+        let again = if task.again.is_empty() { String::new() } else { format!(", retried as {}", task.again) };
         let mut row = vec![
             task.name.as_str().into(),
             Cell::new(task.state.as_str(), task_colour(task.state())),
@@ -438,7 +351,7 @@ pub fn tasks(reply: &proto::ListTasksReply, style: Style) -> String {
         }
         row
     };
-    let mut head = vec!["TASK", "STATE", "NODE", "FOR", "RESULT", "COMMAND"];
+    let mut head = vec!["TASK", "STATE", "HOST", "AGE", "RESULT", "COMMAND"];
     if has_titles {
         head.insert(1, "NAME");
     }

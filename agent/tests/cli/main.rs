@@ -10,6 +10,7 @@ mod examples;
 mod follow;
 mod json;
 mod manual;
+mod output_format;
 mod page;
 mod promise;
 mod shutdown_drain;

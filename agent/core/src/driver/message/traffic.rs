@@ -78,7 +78,8 @@ impl Group {
                 let message = wire::decode_message(&wire::encode_message(&message)).unwrap();
                 self.seen.insert(message.msg_type);
                 if self.isolated.is_none_or(|away| away != from && away != to) {
-                    super::check_message(&message, &self.nodes[to].raft).unwrap_or_else(|error| panic!("{error}: {message:?}"));
+                    super::check_message(&message, &self.nodes[to].raft)
+                        .unwrap_or_else(|error| panic!("{error}: {message:?}"));
                     let _ = self.nodes[to].step(message);
                 }
             }
