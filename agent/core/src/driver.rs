@@ -247,7 +247,7 @@ impl Driver {
     /// Becomes leader without waiting for the election timeout if this server is the only voter and its log is on disk.
     pub fn campaign_if_sole_voter(&mut self) {
         if self.is_sole_voter() && !self.is_writing() {
-            self.raw.campaign().expect("a local message is always taken");
+            self.raw.campaign().expect("raft always accepts a local message");
             self.pin_election_timeout();
         }
     }
@@ -275,7 +275,7 @@ impl Driver {
     /// Panics if the change is not the next committed membership change.
     pub fn apply_membership(&mut self, index: u64, change: MembershipChange) -> Result<Membership, RefusedChange> {
         let next = self.unapplied_changes.pop_front();
-        assert_eq!(next, Some(index), "membership changes are applied in the order in which they were handed out");
+        assert_eq!(next, Some(index), "membership changes are applied in the order in which they were returned");
         // Raft panics or stalls the group if the leader is not a member. An earlier leader may have proposed the entry.
         if change == MembershipChange::Remove(self.settings.id) && self.soft_state().role == Role::Leader {
             let term = self.raw.raft.term;

@@ -95,51 +95,52 @@ pub enum FenceReply {
 /// Why a fence refuses a request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum FenceRefusal {
-    #[error("this host's fence isn't armed: the node has no lease; `blixard status` says why")]
+    #[error("this host's fence is not armed: the host has no lease; run `blixard status` for the cause")]
     NotArmed,
-    #[error("the nonce isn't the last one that this host's fence has drawn: arm the fence with the one in its status")]
+    #[error("the nonce is stale: arm this host's fence with the nonce from its current status")]
     Nonce,
     #[error("this host's fence is armed with epoch {armed}, not {asked}")]
     Epoch { armed: NodeEpoch, asked: NodeEpoch },
-    #[error("the renewal was sent so long ago that the lease is over")]
+    #[error("the renewal arrived too late: the lease has already expired")]
     Late,
-    #[error("the renewal's time is in the future: it was sent in another boot")]
+    #[error("the renewal's timestamp is in the future: it was sent during another boot")]
     Future,
-    #[error("the node's lease ends within a second: the instance starts once the lease is renewed")]
+    #[error("the host's lease expires within a second: the instance starts when the lease is renewed")]
     Ending,
-    #[error("generation {asked} isn't placed on this node{}", now_allowed(*allowed))]
+    #[error("generation {asked} is not placed on this host{}", now_allowed(*allowed))]
     NotAllowed { asked: Generation, allowed: Option<Generation> },
-    #[error("generation {stopped} was stopped for good: it may run elsewhere")]
+    #[error("generation {stopped} was stopped permanently: the instance may be running on another host")]
     IsStopped { stopped: Generation },
-    #[error("only the instance's unit may start it: `systemctl start blixard-auto@NAME`")]
+    #[error("an instance can be started only by its unit; run `systemctl start blixard-auto@NAME`")]
     Outside,
-    #[error("processes of the instance still run")]
+    #[error("processes of the instance are still running")]
     Runs,
     #[error(
-        "this host's fence remembers as many instances as it can: drain the node, and restart blixard-fence.service"
+        "this host's fence has reached its limit of tracked instances; drain the host and restart \
+         blixard-fence.service"
     )]
     Full,
-    #[error("this host's fence doesn't know that request: it is older than the agent; drain the node, and reboot it")]
+    #[error("this host's fence is older than the agent and does not support the request; drain and reboot the host")]
     Unknown,
     #[error(transparent)]
     Unable(#[from] Unable),
 }
 
 fn now_allowed(allowed: Option<Generation>) -> String {
-    allowed.map_or_else(String::new, |generation| format!(", and generation {generation} is"))
+    allowed.map_or_else(String::new, |generation| format!(" (the placed generation is {generation})"))
 }
 
 /// Why a fence cannot be armed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum Unable {
     #[error(
-        "this host is a virtual machine ({hypervisor}), and may be paused without its clock showing it; set \
-         fence.allow_virtual_hosts if that can't happen"
+        "this host is a virtual machine ({hypervisor}), and its clock may not advance while it is paused; set \
+         fence.allow_virtual_hosts if it is never paused"
     )]
     Virtual { hypervisor: String },
-    #[error("cannot use the watchdog device {device} ({reason}); set fence.watchdog to another one, or to \"none\"")]
+    #[error("cannot use the watchdog device {device}: {reason}; set fence.watchdog to another device or to \"none\"")]
     Watchdog { device: String, reason: String },
-    #[error("cannot kill by control group ({reason}): it needs cgroup v2, with Linux 5.14 or newer")]
+    #[error("cannot kill processes by cgroup: {reason}; cgroup v2 and Linux 5.14 or newer are required")]
     ControlGroups { reason: String },
 }
 
@@ -168,10 +169,10 @@ pub enum Stage {
 impl fmt::Display for Stage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Clearing => f.write_str("kills what is left"),
-            Self::Unable(unable) => write!(f, "can't be armed: {unable}"),
-            Self::Idle { .. } => f.write_str("isn't armed"),
-            Self::Armed { epoch, terms, .. } => write!(f, "is armed with epoch {epoch} ({terms})"),
+            Self::Clearing => f.write_str("killing remaining processes"),
+            Self::Unable(unable) => write!(f, "cannot be armed: {unable}"),
+            Self::Idle { .. } => f.write_str("not armed"),
+            Self::Armed { epoch, terms, .. } => write!(f, "armed with epoch {epoch} ({terms})"),
         }
     }
 }
@@ -306,7 +307,7 @@ impl Fence {
     /// when the watchdogs reject the terms that the fence was armed with.
     pub fn ready(&mut self, generated: Result<Nonce, Unable>) {
         let has_run = matches!(&self.phase, Phase::Armed(armed) if armed.deadline.is_some());
-        assert!(!has_run, "a fence that may have let something start clears first");
+        assert!(!has_run, "a fence that may have allowed a start must be cleared first");
         self.phase = match generated {
             Ok(nonce) => Phase::Idle { nonce },
             Err(unable) => Phase::Unable(unable),

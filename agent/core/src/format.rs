@@ -47,9 +47,12 @@ const _: () = assert!(Level::NEWEST.0 < LEVEL_MARKER as u64, "a level has seven 
 /// Why bytes cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Unreadable {
-    #[error("it is of feature level {0}, and this agent understands {newest} at most: {NEWER_AGENT_HINT}", newest = Level::NEWEST)]
+    #[error(
+        "the data has feature level {0}, but this agent supports at most {newest}: it was {NEWER_AGENT_HINT}",
+        newest = Level::NEWEST
+    )]
     Newer(Level),
-    #[error("no feature level that this agent understands can read it: it is damaged, or was {NEWER_AGENT_HINT}")]
+    #[error("the data is not valid at any supported feature level: it is corrupt, or was {NEWER_AGENT_HINT}")]
     Damaged,
 }
 
@@ -115,13 +118,13 @@ fn split(row: &[u8]) -> (Level, &[u8]) {
 }
 
 fn byte(level: Level) -> u8 {
-    u8::try_from(level.0).expect("levels are counted one by one")
+    u8::try_from(level.0).expect("feature levels fit in a byte")
 }
 
 fn encode<T: Serialize>(value: &T, since: Level, mark: impl Fn(Level) -> Vec<u8>) -> Vec<u8> {
     let write = |level| {
         let (bytes, needs) = with_level(level, || postcard::to_extend(value, mark(level)));
-        (bytes.expect("nothing that is kept has a part that postcard refuses"), needs)
+        (bytes.expect("postcard can encode every stored type"), needs)
     };
     let (bytes, needs) = write(since);
     if needs > since { write(needs).0 } else { bytes }
@@ -157,7 +160,7 @@ thread_local! {
 fn with_level<T>(level: Level, call: impl FnOnce() -> T) -> (T, Level) {
     let outer = CONTEXT.replace(Some(CodecContext { level, needs: Level::OLDEST }));
     let result = call();
-    let pass = CONTEXT.replace(outer).expect("it was put there, and nobody takes it away");
+    let pass = CONTEXT.replace(outer).expect("the context was set above, and nested calls restore it");
     (result, pass.needs)
 }
 
@@ -169,7 +172,9 @@ fn serialize_since<T: Serialize + Default + PartialEq, S: Serializer>(
     if to.is_human_readable() {
         return value.serialize(to);
     }
-    let pass = CONTEXT.get().ok_or_else(|| serde::ser::Error::custom("only `format` writes what has a level"))?;
+    let pass = CONTEXT
+        .get()
+        .ok_or_else(|| serde::ser::Error::custom("values with a feature level are encoded only through `format`"))?;
     if pass.level >= since {
         return value.serialize(to);
     }
@@ -187,7 +192,9 @@ fn deserialize_since<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
     if from.is_human_readable() {
         return T::deserialize(from);
     }
-    let pass = CONTEXT.get().ok_or_else(|| serde::de::Error::custom("only `format` reads what has a level"))?;
+    let pass = CONTEXT
+        .get()
+        .ok_or_else(|| serde::de::Error::custom("values with a feature level are decoded only through `format`"))?;
     if pass.level >= since { T::deserialize(from) } else { Ok(T::default()) }
 }
 

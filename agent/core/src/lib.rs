@@ -18,8 +18,9 @@ pub mod upgrade;
 
 /// Hint for a server whose data is unusable. Restoring an old copy is unsafe, because the copy lacks what this host has
 /// acknowledged to its peers since.
-pub const REPLACE_NODE_HINT: &str = "move raft/ in the data directory away, start the agent, and give it the old one's place with `blixard node replace \
-                        NAME` on another host: it joins as a new node";
+pub const REPLACE_NODE_HINT: &str = "move raft/ out of the data directory, start the agent, and run \
+                                     `blixard node replace NAME` on another host, so that this host joins as a new \
+                                     member";
 
 /// Hint for intact data that this agent cannot read because a newer agent wrote it.
-pub const NEWER_AGENT_HINT: &str = "written by a newer agent; upgrade this one, and keep the data";
+pub const NEWER_AGENT_HINT: &str = "written by a newer agent; upgrade this agent and keep the data";

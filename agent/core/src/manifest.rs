@@ -160,11 +160,17 @@ pub struct Constraints {
 /// Why a file is not a valid manifest.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
-    #[error("the manifest has {bytes} bytes; at most {MAX_BYTES} are accepted: split the VMs over more clusters")]
+    #[error(
+        "the manifest is too large: {bytes} bytes, and the limit is {MAX_BYTES}; split the VMs across several \
+         clusters"
+    )]
     TooLarge { bytes: usize },
-    #[error("the manifest has version {found}; this agent reads version {VERSION}: upgrade the agent or the module")]
+    #[error(
+        "the manifest has version {found}, but this agent reads version {VERSION}; upgrade the agent or the NixOS \
+         module"
+    )]
     Version { found: u64 },
-    #[error("the manifest is wrong at {path}: {reason}")]
+    #[error("invalid manifest: {path}: {reason}")]
     Invalid { path: String, reason: String },
 }
 
@@ -172,7 +178,7 @@ impl ManifestError {
     /// Returns the error message for a single VM that was submitted without a manifest.
     pub fn single_vm_message(&self) -> String {
         match self {
-            Self::Invalid { path, reason } => format!("the VM is wrong at {path}: {reason}"),
+            Self::Invalid { path, reason } => format!("invalid VM: {path}: {reason}"),
             _ => self.to_string(),
         }
     }
@@ -372,7 +378,7 @@ impl VmSpec {
         let mut parts = Vec::new();
         match replica.map(usize::from) {
             Some(replica) if self.runners.get(replica) != after.runners.get(replica) => {
-                parts.push("another runner".to_owned());
+                parts.push("new runner".to_owned());
             }
             None if self.runners.len() != after.runners.len() => {
                 parts.push(format!("replicas {} → {}", self.runners.len(), after.runners.len()));

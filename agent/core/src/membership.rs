@@ -82,7 +82,7 @@ fn choose(state: &State, servers: &Membership, is_lost: impl Fn(NodeId) -> bool)
 
 /// A node that is eligible as a server. Candidates that sort first are chosen.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[allow(clippy::struct_excessive_bools, reason = "each is a step of the order")]
+#[allow(clippy::struct_excessive_bools, reason = "each field is one criterion of the sort order")]
 struct Candidate {
     /// The node is lost, is leaving, or is unreachable and not yet a server.
     is_unfit: bool,
@@ -191,17 +191,18 @@ pub fn transfer_target(state: &State, to: Option<NodeId>, status: &Status) -> Re
     let voters = || status.peers.iter().filter(|peer| status.membership.voters.contains(&peer.id));
     let Some(node) = to else {
         return successor(voters())
-            .ok_or_else(|| "no other voting server answers, so none can take the lead".to_owned());
+            .ok_or_else(|| "no other voting server is reachable to become the leader".to_owned());
     };
-    let member = state.nodes().get(&node).ok_or_else(|| format!("node {node} is not a member of this cluster"))?;
+    let member = state.nodes().get(&node).ok_or_else(|| format!("host ID {node} is not a member of this cluster"))?;
     let name = &member.name;
     let raft = member.raft.filter(|raft| status.membership.voters.contains(raft));
-    let raft = raft
-        .ok_or_else(|| format!("{name} has no vote, so it can't lead: `blixard node ls` shows which servers vote"))?;
+    let raft = raft.ok_or_else(|| {
+        format!("{name} cannot become the leader: it is not a voting server; run `blixard node ls` to list the voters")
+    })?;
     match voters().find(|peer| peer.id == raft) {
         Some(peer) if peer.recently_active => Ok(raft),
-        Some(_) => Err(format!("{name} does not answer, so it can't lead")),
-        None => Err(format!("{name} leads already")),
+        Some(_) => Err(format!("{name} cannot become the leader: it is unreachable")),
+        None => Err(format!("{name} is already the leader")),
     }
 }
 
@@ -220,13 +221,15 @@ pub fn check_removal(
     let all = voters.len() - 1;
     if all == 0 {
         let mut others = state.nodes().iter().filter(|(id, other)| **id != node && other.role != NodeRole::Worker);
-        let why = format!("{name} is the only server, and no other host that answers may become one: add a host first");
+        let why =
+            format!("{name} is the only server, and no other reachable host can become a server; add a host first");
         return others.all(|(id, _)| !answers(*id)).then_some(why);
     }
     let unreachable: Vec<_> = unreachable.into_iter().map(|(_, other)| other.name.as_str()).collect();
     (reachable.len() <= all / 2).then(|| {
         format!(
-            "without {name} only {} of {all} servers would answer, which is no quorum: bring {} back first",
+            "without {name}, only {} of {all} servers would be reachable, which is not a quorum; bring {} back online \
+             first",
             reachable.len(),
             unreachable.join(", ")
         )

@@ -5,7 +5,7 @@ use std::fmt;
 use crate::command::InstancePhase;
 use crate::manifest::{Manifest, Networks, UpdatePolicy, VmSpec};
 use crate::refusal::Refusal;
-use crate::schedule::{Capacity, PlacementChange};
+use crate::schedule::{Capacity, PlacementChange, UnfitReason};
 use crate::state::{Owner, Placement, State};
 use crate::types::{InstanceId, NodeId, StorePath};
 
@@ -72,23 +72,23 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
         let Some(placement) = placement else {
             match state.desired_spec(&id) {
                 None if state.declaring_vm(&id).is_some() => {}
-                None => add(&id, PlannedAction::Start, "it is new".to_owned()),
+                None => add(&id, PlannedAction::Start, "new instance".to_owned()),
                 Some(before) if before == *spec => {}
                 Some(_) => {
-                    add(&id, PlannedAction::Start, "it waits for a node, and its declaration changes".to_owned());
+                    add(&id, PlannedAction::Start, "not placed yet, and its declaration changed".to_owned());
                 }
             }
             continue;
         };
         if placement.stopping {
             if state.desired_spec(&id).is_none() {
-                add(&id, PlannedAction::Start, "it is being stopped, and is declared again".to_owned());
+                add(&id, PlannedAction::Start, "declared again while stopping".to_owned());
             }
             continue;
         }
         let differences = || match state.desired_spec(&id).map(|before| before.differences(spec, Some(id.replica))) {
-            None => "it is declared again".to_owned(),
-            Some(parts) if parts.is_empty() => "its node doesn't run it as declared yet".to_owned(),
+            None => "declared again".to_owned(),
+            Some(parts) if parts.is_empty() => "an earlier change has not been applied yet".to_owned(),
             Some(parts) => parts.join(", "),
         };
         match capacity.change(state, &id, placement, spec) {
@@ -99,8 +99,10 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
                 if !unfit.evicts() && capacity.explain_if_infeasible(state, &id, spec).is_some() =>
             {
                 let node = name_of(state, placement.node);
-                let why =
-                    format!("{}; no node will do for that, so it runs on as it is; {node}: {unfit}", differences());
+                let why = format!(
+                    "{}; no host can run the new declaration, so the instance keeps running unchanged; {node}: {unfit}",
+                    differences()
+                );
                 add(&id, PlannedAction::Hold, why);
             }
             Some(PlacementChange::Move(unfit)) => {
@@ -112,7 +114,8 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
             }
             Some(PlacementChange::Blocked(unfit)) => {
                 let node = name_of(state, placement.node);
-                let why = format!("{}; {node}, where its volumes are: {unfit}", differences());
+                let volumes = if unfit == UnfitReason::OldFence { "" } else { " (has the instance's volumes)" };
+                let why = format!("{}; {node}{volumes}: {unfit}", differences());
                 add(&id, PlannedAction::Hold, why);
             }
         }
@@ -120,7 +123,7 @@ pub fn plan(state: &State, manifest: &Manifest) -> Result<Vec<PlannedChange>, Re
     for id in state.instances().keys() {
         let declared = manifest.vms.get(&id.vm).is_some_and(|spec| usize::from(id.replica) < spec.runners.len());
         if !declared && state.declaring_vm(id).is_some_and(|vm| vm.owner == Owner::Manifest) {
-            add(id, PlannedAction::Stop, "it is no longer declared".to_owned());
+            add(id, PlannedAction::Stop, "no longer declared".to_owned());
         }
     }
     planned.sort_by(|a, b| a.instance.cmp(&b.instance));
@@ -161,7 +164,7 @@ pub fn lines(state: &State, manifest: &Manifest) -> Vec<String> {
 }
 
 fn name_of(state: &State, node: NodeId) -> &str {
-    state.nodes().get(&node).map_or("its node", |node| node.name.as_str())
+    state.nodes().get(&node).map_or("its host", |node| node.name.as_str())
 }
 
 #[cfg(test)]

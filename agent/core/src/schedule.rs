@@ -130,7 +130,7 @@ impl Pass {
                 }
                 Cursor::Tasks(after) => match state.pending_tasks(*after).next() {
                     Some(task) => {
-                        let known = state.tasks().get(&task).expect("a task that waits is there");
+                        let known = state.tasks().get(&task).expect("a queued task exists");
                         let node =
                             state.is_task_eligible(known, self.now).then(|| search.for_task(&known.spec)).flatten();
                         decisions.extend(node.map(|node| Command::PlaceTask { task, node }));

@@ -54,49 +54,54 @@ pub const MAX_LABEL: usize = 63;
 /// Why a string cannot be parsed as the expected value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidValue {
-    #[error("{kind} {text:?} is not a DNS label: use 1 to {max} of a-z, 0-9 and '-', not beginning or ending with '-'")]
+    #[error(
+        "{kind} {text:?} is not a DNS label: expected 1 to {max} characters from a-z, 0-9 and '-', with no '-' at the \
+         start or end"
+    )]
     Label { kind: &'static str, text: String, max: usize },
-    #[error("{text:?} is not an instance: write VM-REPLICA, like web-0")]
+    #[error("{text:?} is not an instance name: expected VM-REPLICA, such as web-0")]
     Instance { text: String },
-    #[error("{text:?} is not a task: write a number, like 7, or task-7")]
+    #[error("{text:?} is not a task ID: expected a number or task-NUMBER, such as 7 or task-7")]
     Task { text: String },
-    #[error("{text:?} is not a name for a task: that is a number, or looks like the ID of one")]
+    #[error("{text:?} is not a valid task name: it looks like a task ID")]
     TaskName { text: String },
-    #[error("{text:?} is not a store path: it must look like /nix/store/HASH-NAME, with nothing behind the name")]
+    #[error("{text:?} is not a store path: expected /nix/store/HASH-NAME, with nothing after the name")]
     StorePath { text: String },
-    #[error("{text:?} is a derivation, not what it builds: name its output path")]
+    #[error("{text:?} is a derivation: expected its output path")]
     Derivation { text: String },
-    #[error("{text:?} is not a hash: write 64 hexadecimal digits")]
+    #[error("{text:?} is not a hash: expected 64 hexadecimal digits")]
     Hash { text: String },
     #[error(
-        "{text:?} is not an Ed25519 public key: write the line that `openssl pkey -pubout` prints between BEGIN and END, like \
-         MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE="
+        "{text:?} is not an Ed25519 public key: expected the line that `openssl pkey -pubout` prints between BEGIN \
+         and END, such as MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE="
     )]
     PublicKey { text: String },
-    #[error("{text:?} is not a token's id: write 16 hexadecimal digits, as `blixard token ls` shows them")]
+    #[error("{text:?} is not a token ID: expected 16 hexadecimal digits, as shown by `blixard token ls`")]
     Token { text: String },
-    #[error("{text:?} is not a cluster and its authority: write what `blixard cluster authority` prints on a member")]
+    #[error(
+        "{text:?} is not a cluster authority: expected the output of `blixard cluster authority` on a cluster member"
+    )]
     TrustAnchor { text: String },
-    #[error("{text:?} is not a cluster's id: write 32 hexadecimal digits")]
+    #[error("{text:?} is not a cluster ID: expected 32 hexadecimal digits")]
     Cluster { text: String },
-    #[error("{text:?} is not an epoch of a cluster: it looks like 2-1f3a9c04")]
+    #[error("{text:?} is not a cluster epoch: expected a value such as 2-1f3a9c04")]
     Epoch { text: String },
-    #[error("{text:?} is not an address: write HOST:PORT, like 192.168.1.1:7420 or [fd00::1]:7420")]
+    #[error("{text:?} is not an address: expected HOST:PORT, such as 192.168.1.1:7420 or [fd00::1]:7420")]
     Address { text: String },
     #[error(
-        "{text:?} is not a check: write tcp://ADDRESS:PORT or http://ADDRESS:PORT/PATH, with the guest's IP address or none, like \
-         http://192.168.1.21/health or tcp://:22; or exec:COMMAND"
+        "{text:?} is not a health check: expected tcp://ADDRESS:PORT, http://ADDRESS:PORT/PATH or exec:COMMAND, where \
+         ADDRESS is the guest's IP address or empty, such as http://192.168.1.21/health or tcp://:22"
     )]
     Check { text: String },
-    #[error("{text:?} is not a thing that a host can have: write bridge:NAME, link:NAME or file:/PATH")]
+    #[error("{text:?} is not a host requirement: expected bridge:NAME, link:NAME or file:/PATH")]
     Need { text: String },
-    #[error("{text:?} is not a range of addresses in one network: write 10.0.0.100-10.0.0.199/24")]
+    #[error("{text:?} is not a range of addresses in one network: expected a value such as 10.0.0.100-10.0.0.199/24")]
     Range { text: String },
-    #[error("{text:?} is not a role: write auto, server or worker")]
+    #[error("{text:?} is not a host role: expected auto, server or worker")]
     Role { text: String },
-    #[error("{text:?} is not a user's role: write viewer, operator or admin")]
+    #[error("{text:?} is not a user role: expected viewer, operator or admin")]
     UserRole { text: String },
-    #[error("{text:?} is not a server: write NAME@HOST:PORT, like alpha@192.168.1.1:7420")]
+    #[error("{text:?} is not a server: expected NAME@HOST:PORT, such as alpha@192.168.1.1:7420")]
     Server { text: String },
 }
 
@@ -200,7 +205,7 @@ pub struct NodeName(String);
 impl FromStr for NodeName {
     type Err = InvalidValue;
     fn from_str(text: &str) -> Result<Self, InvalidValue> {
-        label("node name", text, MAX_LABEL).map(Self)
+        label("host name", text, MAX_LABEL).map(Self)
     }
 }
 impl fmt::Display for NodeName {

@@ -13,7 +13,7 @@ const CASES: u64 = 3_000;
 /// Maximum size of a case.
 const MAX_BYTES: u64 = 1_000;
 
-#[expect(clippy::disallowed_methods, reason = "how long a test takes is for whoever runs it to say")]
+#[expect(clippy::disallowed_methods, reason = "the number of cases is configurable through the environment")]
 fn number_in(variable: &str) -> Option<u64> {
     std::env::var(variable).ok().map(|text| text.parse().expect("it is a number"))
 }
@@ -30,7 +30,7 @@ fn generate_input(case: u64) -> Vec<u8> {
     (0..length).map(|_| draw().to_le_bytes()[1]).collect()
 }
 
-#[expect(clippy::disallowed_macros, reason = "a case that failed is of no use where nobody sees it")]
+#[expect(clippy::disallowed_macros, reason = "prints the failing case")]
 fn try_all(mut run: impl FnMut(&[u8])) {
     let only = number_in("BLIXARD_CASE").map(|case| case..case + 1);
     for case in only.unwrap_or(0..number_in("BLIXARD_CASES").unwrap_or(CASES)) {

@@ -80,7 +80,7 @@ impl EntryCache {
     /// Evicts the oldest entries while the cache exceeds `keep` bytes, but none after index `limit`.
     pub(super) fn compact(&mut self, keep: u64, limit: u64) {
         while self.bytes > keep && self.entries.front().is_some_and(|entry| entry.index <= limit) {
-            let entry = self.entries.pop_front().expect("it was there just now");
+            let entry = self.entries.pop_front().expect("the cache is not empty");
             self.bytes -= size_of_entry(&entry);
             self.base = Position::of(&entry);
         }
@@ -91,7 +91,7 @@ impl EntryCache {
     }
 
     fn offset(&self, index: u64) -> usize {
-        usize::try_from(index - self.base.index - 1).expect("as many entries as fit in memory")
+        usize::try_from(index - self.base.index - 1).expect("the number of cached entries fits in a usize")
     }
 
     fn last(&self) -> u64 {

@@ -22,8 +22,9 @@ use crate::REPLACE_NODE_HINT;
 /// term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this server has acknowledged its log up to {acknowledged} to server {leader}, and the log here ends at {last}: \
-     its disk was replaced, or put back to an earlier time, and the promises to the other servers are lost; {anew}", anew = REPLACE_NODE_HINT
+    "this server acknowledged log entries up to {acknowledged} to server {leader}, but its log ends at {last}: its \
+     disk was replaced or rolled back, and acknowledged entries are lost; {hint}",
+    hint = REPLACE_NODE_HINT
 )]
 pub struct LostLog {
     pub leader: u64,

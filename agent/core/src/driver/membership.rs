@@ -65,7 +65,7 @@ impl fmt::Display for MembershipChange {
 
 /// A committed change that is invalid for the current membership, such as the removal of the last voter.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {change}: it does not fit the servers as they are now")]
+#[error("cannot {change}: the change is invalid for the current membership")]
 pub struct RefusedChange {
     pub(super) change: MembershipChange,
     #[source]
@@ -74,7 +74,7 @@ pub struct RefusedChange {
 
 /// An entry that this version of the agent cannot have written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("log entry {index} is not one that this agent can read: it was written by a newer agent, or it is damaged")]
+#[error("cannot read log entry {index}: it is corrupt or was written by a newer agent")]
 pub struct UnreadableEntry {
     pub index: u64,
 }

@@ -25,7 +25,7 @@ const MAX_CONTEXT_BYTES: usize = 1024;
 /// Why a message from another server was dropped.
 #[derive(Debug, thiserror::Error)]
 pub enum RefusedMessage {
-    #[error("dropped a message of type {kind} from server {from}: servers do not send it to each other")]
+    #[error("dropped a message of type {kind} from server {from}: servers do not exchange this message type")]
     Kind { from: u64, kind: i32 },
     #[error("dropped a {kind:?} from server {from}: {reason}")]
     Malformed { from: u64, kind: MessageType, reason: &'static str },
@@ -33,7 +33,7 @@ pub enum RefusedMessage {
     Inconsistent { from: u64, kind: MessageType, reason: &'static str },
     #[error(transparent)]
     LostLog(#[from] LostLog),
-    #[error("dropped a message from server {from}: it carries an entry that this agent cannot read")]
+    #[error("dropped a message from server {from}: it contains an entry that this agent cannot read")]
     Entry {
         from: u64,
         #[source]
@@ -75,7 +75,7 @@ type CheckResult = Result<(), &'static str>;
 pub(super) fn check_message<S: Storage>(message: &Message, raft: &Raft<S>) -> Result<(), RefusedMessage> {
     let (from, kind) = (message.from, kind(message)?);
     check_format(kind, message).map_err(|reason| RefusedMessage::Malformed { from, kind, reason })?;
-    let fetched = check(kind != MessageType::MsgSnapshot, "its snapshot was not fetched");
+    let fetched = check(kind != MessageType::MsgSnapshot, "the snapshot was not fetched");
     let fits = fetched.and_then(|()| check_consistency(kind, message, raft));
     fits.map_err(|reason| RefusedMessage::Inconsistent { from, kind, reason })?;
     for entry in &message.entries {
@@ -87,7 +87,7 @@ pub(super) fn check_message<S: Storage>(message: &Message, raft: &Raft<S>) -> Re
 /// Checks that raft can safely process a snapshot announcement.
 pub(super) fn validate_snapshot<S: Storage>(message: &Message, raft: &Raft<S>) -> Result<(), RefusedMessage> {
     let (from, kind) = (message.from, kind(message)?);
-    let announces = check(kind == MessageType::MsgSnapshot, "it announces no snapshot");
+    let announces = check(kind == MessageType::MsgSnapshot, "the message is not a snapshot announcement");
     let shaped = announces.and_then(|()| check_format(kind, message));
     shaped.map_err(|reason| RefusedMessage::Malformed { from, kind, reason })?;
     check_consistency(kind, message, raft).map_err(|reason| RefusedMessage::Inconsistent { from, kind, reason })
@@ -120,35 +120,37 @@ fn kind(message: &Message) -> Result<MessageType, RefusedMessage> {
 fn check_format(kind: MessageType, message: &Message) -> CheckResult {
     let Message { term, log_term, index, commit, commit_term, reject_hint, .. } = *message;
     let numbers = [term, log_term, index, commit, commit_term, reject_hint];
-    check(numbers.iter().all(|number| *number <= MAX_NUMBER), "a term or an index is impossibly high")?;
-    check(message.context.len() <= MAX_CONTEXT_BYTES, "its context is too long")?;
-    check(message.request_snapshot == INVALID_INDEX, "servers do not ask each other for snapshots by raft")?;
+    check(numbers.iter().all(|number| *number <= MAX_NUMBER), "a term or an index is out of range")?;
+    check(message.context.len() <= MAX_CONTEXT_BYTES, "the context is too long")?;
+    check(message.request_snapshot == INVALID_INDEX, "snapshot requests over Raft are not supported")?;
     let announces = message.snapshot.is_some() == (kind == MessageType::MsgSnapshot);
-    check(announces, "a snapshot is announced by a message of its own")?;
+    check(announces, "the snapshot field does not match the message type")?;
     // Raft treats a message without a term as local. Only a forwarded read is sent without a term.
-    check(term > 0 || kind == MessageType::MsgReadIndex, "it has no term")?;
-    check(term == 0 || kind != MessageType::MsgReadIndex, "it has a term")?;
+    check(term > 0 || kind == MessageType::MsgReadIndex, "the term is missing")?;
+    check(term == 0 || kind != MessageType::MsgReadIndex, "a read request must not have a term")?;
     match kind {
         MessageType::MsgAppend => check_append_format(message),
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => check_read_format(message),
-        MessageType::MsgSnapshot => {
-            check(message.entries.is_empty(), "it carries entries").and(check_snapshot_format(message))
-        }
-        _ => check(message.entries.is_empty(), "it carries entries"),
+        MessageType::MsgSnapshot => check(message.entries.is_empty(), "this message type must not contain entries")
+            .and(check_snapshot_format(message)),
+        _ => check(message.entries.is_empty(), "this message type must not contain entries"),
     }
 }
 
 /// Checks that an append's entries are contiguous from its index, and that their terms neither decrease nor exceed the
 /// message's term.
 fn check_append_format(message: &Message) -> CheckResult {
-    check(message.entries.len() <= MAX_ENTRIES, "it has too many entries")?;
-    check(message.log_term <= message.term, "its log term is above its term")?;
+    check(message.entries.len() <= MAX_ENTRIES, "the message has too many entries")?;
+    check(message.log_term <= message.term, "the log term is greater than the message term")?;
     // Raft reports term 0 before the first entry of the log, but also past its end.
-    check((message.index == 0) == (message.log_term == 0), "only what is before the first entry has term 0")?;
+    check(
+        (message.index == 0) == (message.log_term == 0),
+        "the index and the log term must be both zero or both non-zero",
+    )?;
     let mut term = message.log_term.max(1);
     for (index, entry) in (message.index + 1..).zip(&message.entries) {
-        check(entry.index == index, "its entries leave a gap")?;
-        check(entry.term >= term && entry.term <= message.term, "its entries' terms are out of order")?;
+        check(entry.index == index, "the entries are not contiguous")?;
+        check(entry.term >= term && entry.term <= message.term, "the entry terms are out of order")?;
         term = entry.term;
     }
     Ok(())
@@ -156,49 +158,49 @@ fn check_append_format(message: &Message) -> CheckResult {
 
 /// Checks that a read carries exactly one entry, whose data is the read's context.
 fn check_read_format(message: &Message) -> CheckResult {
-    let [read] = message.entries.as_slice() else { return Err("it does not carry one read") };
-    check(!read.data.is_empty(), "its read has no context")?;
-    check(read.data.len() <= MAX_CONTEXT_BYTES, "its read's context is too long")
+    let [read] = message.entries.as_slice() else { return Err("the message must contain exactly one read") };
+    check(!read.data.is_empty(), "the read has no context")?;
+    check(read.data.len() <= MAX_CONTEXT_BYTES, "the read context is too long")
 }
 
 /// Checks a snapshot announcement, which holds the position and membership. The rows are transferred separately.
 fn check_snapshot_format(message: &Message) -> CheckResult {
-    let snapshot = message.snapshot.as_ref().ok_or("it has no snapshot")?;
-    let metadata = snapshot.metadata.as_ref().ok_or("its snapshot does not say what it is")?;
-    check(snapshot.data.is_empty(), "it carries rows")?;
+    let snapshot = message.snapshot.as_ref().ok_or("the snapshot is missing")?;
+    let metadata = snapshot.metadata.as_ref().ok_or("the snapshot has no metadata")?;
+    check(snapshot.data.is_empty(), "a snapshot announcement must not contain rows")?;
     let indexes = 1..=MAX_NUMBER;
     let terms = 1..=message.term;
     let stands = indexes.contains(&metadata.index) && terms.contains(&metadata.term);
-    check(stands, "its snapshot's term or index is out of all bounds")?;
-    let servers = metadata.conf_state.as_ref().ok_or("its snapshot names no servers")?;
-    check(!servers.voters.is_empty(), "its snapshot has no voters")?;
+    check(stands, "the snapshot term or index is out of range")?;
+    let servers = metadata.conf_state.as_ref().ok_or("the snapshot has no membership")?;
+    check(!servers.voters.is_empty(), "the snapshot has no voters")?;
     let joint = !servers.voters_outgoing.is_empty() || !servers.learners_next.is_empty() || servers.auto_leave;
-    check(!joint, "its snapshot is between two memberships")?;
-    check(servers.voters.len() + servers.learners.len() <= MAX_SERVERS, "its snapshot names too many servers")?;
+    check(!joint, "the snapshot has a joint membership")?;
+    check(servers.voters.len() + servers.learners.len() <= MAX_SERVERS, "the snapshot lists too many servers")?;
     let mut ids: Vec<u64> = servers.voters.iter().chain(&servers.learners).copied().collect();
     ids.sort_unstable();
-    check(ids[0] != INVALID_ID, "its snapshot names a server 0")?;
-    check(ids.windows(2).all(|pair| pair[0] != pair[1]), "its snapshot names a server twice")
+    check(ids[0] != INVALID_ID, "the snapshot lists the invalid server ID 0")?;
+    check(ids.windows(2).all(|pair| pair[0] != pair[1]), "the snapshot lists a server twice")
 }
 
 /// Checks that a correct sender could have sent the message to this server in its current state.
 fn check_consistency<S: Storage>(kind: MessageType, message: &Message, raft: &Raft<S>) -> CheckResult {
     use MessageType as T;
-    check(message.to == raft.id, "it is meant for another server")?;
-    check(message.from != INVALID_ID && message.from != raft.id, "it says that it comes from this server")?;
-    check(message.term <= raft.term.saturating_add(MAX_TERM_INCREASE), "its term is out of all bounds")?;
+    check(message.to == raft.id, "the message is addressed to another server")?;
+    check(message.from != INVALID_ID && message.from != raft.id, "the sender ID is zero or the ID of this server")?;
+    check(message.term <= raft.term.saturating_add(MAX_TERM_INCREASE), "the term is too far ahead")?;
     let is_old = message.term < raft.term;
     let follows = |leader: u64| message.term == raft.term && raft.leader_id == leader;
     match kind {
         // Raft does not check these against its log, and this server no longer takes part in earlier terms.
         T::MsgSnapshot => {
-            check(!is_old, "it is of an earlier term")?;
+            check(!is_old, "the term is stale")?;
             // Raft would not report which of the two snapshots it accepted.
-            check(raft.raft_log.unstable_snapshot().is_none(), "another snapshot is about to be installed")?;
+            check(raft.raft_log.unstable_snapshot().is_none(), "another snapshot is waiting to be installed")?;
         }
         T::MsgReadIndex => {
             // Raft would forward the read with the original sender's id, which the leader refuses from this server.
-            return check(raft.state == StateRole::Leader, "this server does not lead");
+            return check(raft.state == StateRole::Leader, "this server is not the leader");
         }
         _ if is_old => return Ok(()),
         _ => {}
@@ -206,23 +208,23 @@ fn check_consistency<S: Storage>(kind: MessageType, message: &Message, raft: &Ra
     match kind {
         T::MsgAppend | T::MsgHeartbeat | T::MsgSnapshot => {
             let may_lead = message.term > raft.term || follows(INVALID_ID) || follows(message.from);
-            check(may_lead, "another server leads its term")?;
+            check(may_lead, "another server is the leader of this term")?;
             check_against_log(kind, message, raft)
         }
-        T::MsgReadIndexResp => check(follows(message.from), "its sender does not lead"),
+        T::MsgReadIndexResp => check(follows(message.from), "the sender is not the leader"),
         T::MsgTimeoutNow => {
-            check(follows(message.from), "its sender does not lead")?;
+            check(follows(message.from), "the sender is not the leader")?;
             // A correct leader sends this only to a server that has acknowledged its whole log.
-            check(is_persisted(raft), "this server is still writing, and can't lead")
+            check(is_persisted(raft), "this server cannot become leader before its log is persisted")
         }
         T::MsgRequestVoteResponse | T::MsgRequestPreVoteResponse => {
             // Raft requests votes once its log is on disk, and panics if it wins earlier.
             let stands = matches!(raft.state, StateRole::PreCandidate | StateRole::Candidate);
-            check(!stands || is_persisted(raft), "this server has not asked for a vote yet")
+            check(!stands || is_persisted(raft), "this server has not requested votes yet")
         }
         T::MsgAppendResponse => {
             let is_known = message.index <= raft.raft_log.last_index() || message.reject;
-            check(is_known || message.term != raft.term, "it acknowledges what was never sent")
+            check(is_known || message.term != raft.term, "the message acknowledges entries that were never sent")
         }
         _ => Ok(()),
     }
@@ -238,16 +240,16 @@ fn check_against_log<S: Storage>(kind: MessageType, message: &Message, raft: &Ra
         MessageType::MsgAppend => {
             let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
             let mut positions = entries.chain([(message.index, message.log_term)]);
-            check(positions.all(|(index, term)| agrees(index, term)), "it contradicts what is committed here")
+            check(positions.all(|(index, term)| agrees(index, term)), "the message conflicts with committed entries")
         }
         MessageType::MsgHeartbeat => Ok(()),
         _ => {
             let metadata = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
-            let metadata = metadata.expect("its shape was checked");
-            let servers = metadata.conf_state.as_ref().expect("its shape was checked");
+            let metadata = metadata.expect("the message format was validated");
+            let servers = metadata.conf_state.as_ref().expect("the message format was validated");
             let includes_self = servers.voters.contains(&raft.id) || servers.learners.contains(&raft.id);
-            check(includes_self, "its snapshot does not know this server")?;
-            check(agrees(metadata.index, metadata.term), "it contradicts what is committed here")
+            check(includes_self, "the snapshot does not list this server")?;
+            check(agrees(metadata.index, metadata.term), "the message conflicts with committed entries")
         }
     }
 }

@@ -17,19 +17,22 @@ pub struct Proposals<T> {
 /// Why a proposal was refused. Nothing was appended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    #[error("cannot propose here: the leader is {}", match leader { Some(id) => format!("server {id}"), None => "not known yet".to_owned() })]
+    #[error(
+        "cannot propose on this server: the leader is {}",
+        match leader { Some(id) => format!("server {id}"), None => "not known yet".to_owned() }
+    )]
     NotLeader { leader: Option<RaftId> },
-    #[error("cannot propose: leadership is being handed over, or too much waits for a quorum; try again")]
+    #[error("cannot propose: a leadership transfer is in progress, or too many entries are uncommitted; try again")]
     Busy,
     #[error("cannot propose an empty command")]
     Empty,
-    #[error("cannot propose a command of {bytes} bytes: at most {max} fit in one log entry")]
+    #[error("cannot propose a command of {bytes} bytes: the limit for a log entry is {max} bytes")]
     TooLong { bytes: usize, max: usize },
-    #[error("cannot change the servers: another change is not applied yet; try again")]
+    #[error("cannot change the membership: another change is in progress; try again")]
     ChangePending,
-    #[error("cannot remove server {id}: it leads; hand leadership over first and let the next leader remove it")]
+    #[error("cannot remove server {id}: it is the leader; transfer leadership first")]
     RemovesLeader { id: RaftId },
-    #[error("cannot promote server {id}: it is not a learner that keeps up with the log; try again once it does")]
+    #[error("cannot promote server {id}: it is not an up-to-date learner; try again when it has caught up")]
     NotCaughtUp { id: RaftId },
 }
 

@@ -8,7 +8,7 @@ use super::{Checkpoint, Driver, Position, ReadId, Recovered, SoftState};
 
 /// One batch of work from raft.
 #[derive(Debug, Default)]
-#[must_use = "it is handed out once"]
+#[must_use = "a batch is returned only once"]
 pub struct ReadyBatch {
     /// The role and the leader, if either has changed.
     pub soft: Option<SoftState>,
@@ -25,7 +25,7 @@ pub struct ReadyBatch {
 
 /// Entries and hard state that must be in the WAL before dependent messages are sent. Writes must be done in order.
 #[derive(Debug, Default)]
-#[must_use = "raft waits until it is written"]
+#[must_use = "raft is blocked until the write completes"]
 pub struct Write {
     /// The sequence number of this write.
     sequence: u64,
@@ -43,7 +43,7 @@ pub struct Write {
 
 /// Proof that writes succeeded, to be passed to [`Driver::persisted`].
 #[derive(Debug)]
-#[must_use = "raft waits until it hears of it"]
+#[must_use = "raft is blocked until the completed write is reported"]
 pub struct Durable {
     first: u64,
     last: u64,
@@ -56,7 +56,7 @@ pub struct Durable {
 
 /// A snapshot from the leader. Its rows were spooled before raft received the announcement.
 #[derive(Debug)]
-#[must_use = "raft waits until it is installed"]
+#[must_use = "raft is blocked until the snapshot is installed"]
 pub struct Install {
     pub checkpoint: Checkpoint,
     write: Write,
@@ -83,7 +83,7 @@ impl Install {
     /// # Panics
     /// Panics if `persisted` is not the snapshot's checkpoint.
     pub fn installed(self, persisted: &Checkpoint) -> Write {
-        assert_eq!(*persisted, self.checkpoint, "the store holds another state than the snapshot's");
+        assert_eq!(*persisted, self.checkpoint, "the store's checkpoint differs from the snapshot's");
         self.write
     }
 }
@@ -187,7 +187,7 @@ impl Driver {
     /// # Panics
     /// Panics if an earlier write was skipped. That write failed, and the node must stop.
     pub fn persisted(&mut self, durable: Durable) -> Vec<Message> {
-        assert_eq!(durable.first, self.written_up_to + 1, "a write was left out: the node must stop");
+        assert_eq!(durable.first, self.written_up_to + 1, "a write was skipped: the node must stop");
         self.written_up_to = durable.last;
         self.persisted = durable.ready;
         self.commit_on_disk = self.commit_on_disk.max(durable.commit());
@@ -232,7 +232,7 @@ impl Driver {
         let metadata = ready.snapshot().metadata.as_ref().filter(|metadata| metadata.index > 0)?;
         let position = Position { index: metadata.index, term: metadata.term };
         let membership =
-            Membership::from_raft(metadata.conf_state.as_ref().expect("the check of its message has seen to it"));
+            Membership::from_raft(metadata.conf_state.as_ref().expect("the snapshot message was validated"));
         self.raw.mut_store().restart(position);
         self.unapplied_changes.clear();
         self.installing = Some(position.index);
@@ -322,12 +322,11 @@ impl Committed {
     fn of(entry: Entry) -> Self {
         let position = Position::of(&entry);
         // Check the type first: an encoded membership change may be zero bytes long.
-        let content =
-            match membership::decode_change(&entry).expect("every entry was checked as it came, or at the start") {
-                Some((change, context)) => Content::Membership { change, context },
-                None if entry.data.is_empty() => Content::Empty,
-                None => Content::Command(entry.data),
-            };
+        let content = match membership::decode_change(&entry).expect("entries are validated on receipt or at startup") {
+            Some((change, context)) => Content::Membership { change, context },
+            None if entry.data.is_empty() => Content::Empty,
+            None => Content::Command(entry.data),
+        };
         Self { position, content }
     }
 }

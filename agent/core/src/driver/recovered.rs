@@ -54,29 +54,27 @@ pub fn hard_state_after_snapshot(
 /// Why a server cannot start from its recovered state.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("cannot start server {id}: it has no servers to start from")]
+    #[error("cannot start server {id}: no membership is stored")]
     NoMembership { id: RaftId },
     #[error(
-        "cannot start server {id}: its store has applied up to {applied}, but its log knows of commits only up to {commit}; \
-         one of the two is from another time: put back the one that was moved, or {hint}", hint = REPLACE_NODE_HINT
+        "cannot start server {id}: the store has applied entries up to {applied}, but the log is committed only up to \
+         {commit}; the store and the log are from different points in time: put back whichever was moved, or {hint}",
+        hint = REPLACE_NODE_HINT
     )]
     AppliedAheadOfLog { id: RaftId, applied: u64, commit: u64 },
     #[error(
-        "cannot start server {id}: its log begins behind {base}, but its store has applied only up to {applied}; \
-         one of the two is from another time: put back the one that was moved, or {hint}", hint = REPLACE_NODE_HINT
+        "cannot start server {id}: the log starts after entry {base}, but the store has applied entries only up to \
+         {applied}; the store and the log are from different points in time: put back whichever was moved, or {hint}",
+        hint = REPLACE_NODE_HINT
     )]
     LogStartsAfterApplied { id: RaftId, base: u64, applied: u64 },
-    #[error(
-        "cannot start server {id}: commit index {commit} is not in its log, which ends at {last}: the log is damaged"
-    )]
+    #[error("cannot start server {id}: the log is corrupt: it ends at {last}, before the commit index {commit}")]
     CommitBeyondLog { id: RaftId, commit: u64, last: u64 },
-    #[error(
-        "cannot start server {id}: its log has index {index}, term {term} where something else must stand: it is damaged"
-    )]
+    #[error("cannot start server {id}: the log is corrupt: index {index}, term {term} is out of sequence")]
     BrokenSequence { id: RaftId, index: u64, term: u64 },
-    #[error("cannot start server {id}: its log says {number} where a term or an index must stand: it is damaged")]
+    #[error("cannot start server {id}: the log is corrupt: {number} is not a valid term or index")]
     ImpossibleNumber { id: RaftId, number: u64 },
-    #[error("cannot start server {id}: it holds an entry that it cannot read")]
+    #[error("cannot start server {id}: the log contains an unreadable entry")]
     ReadEntry {
         id: RaftId,
         #[source]

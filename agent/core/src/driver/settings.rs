@@ -82,7 +82,7 @@ impl Settings {
     pub(super) fn election_timeout(&self, term: u64) -> usize {
         let mixed = mix(mix(self.seed ^ mix(self.id.0)) ^ term);
         let spread = u64::from((self.election_ticks / 2).max(ELECTION_JITTER_TICKS).min(self.election_ticks));
-        usize::from(self.election_ticks) + usize::try_from(mixed % spread).expect("less than a u16")
+        usize::from(self.election_ticks) + usize::try_from(mixed % spread).expect("the remainder fits in a u16")
     }
 }
 

@@ -83,7 +83,7 @@ impl Driver {
     }
 
     fn peer(&self, id: u64) -> Peer {
-        let progress = self.raw.raft.prs().get(id).expect("it was listed");
+        let progress = self.raw.raft.prs().get(id).expect("raft tracks every listed peer");
         let lag = self.raw.raft.raft_log.last_index().saturating_sub(progress.matched);
         let recently_active = self.is_recently_active(id);
         Peer {

@@ -7,13 +7,13 @@ use raft_prost::Message as _;
 /// Bytes that cannot be decoded as the expected type.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    #[error("cannot decode {what}: it is damaged, or written by a newer agent")]
+    #[error("cannot decode {what}: it is corrupt or was written by a newer agent")]
     Decode {
         what: &'static str,
         #[source]
         source: raft_prost::DecodeError,
     },
-    #[error("cannot decode a record of an unknown kind: it was written by a newer agent; start that one")]
+    #[error("cannot decode a record of an unknown kind: it was written by a newer agent; run that version")]
     UnknownKind,
 }
 
@@ -34,7 +34,7 @@ pub fn decode_message(bytes: &[u8]) -> Result<Message, DecodeError> {
 
 /// Appends the encoded entry to `to`.
 pub fn encode_entry(entry: &Entry, to: &mut Vec<u8>) {
-    entry.encode(to).expect("a vector takes any length");
+    entry.encode(to).expect("encoding into a vector cannot fail");
 }
 
 /// # Errors
@@ -45,7 +45,7 @@ pub fn decode_entry(bytes: &[u8]) -> Result<Entry, DecodeError> {
 
 /// Appends the encoded hard state to `to`.
 pub fn encode_hard_state(hard_state: &HardState, to: &mut Vec<u8>) {
-    hard_state.encode(to).expect("a vector takes any length");
+    hard_state.encode(to).expect("encoding into a vector cannot fail");
 }
 
 /// # Errors

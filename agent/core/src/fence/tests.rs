@@ -175,7 +175,7 @@ fn watchdogs_that_reject_the_terms_undo_the_arming() {
 }
 
 #[test]
-#[should_panic(expected = "clears first")]
+#[should_panic(expected = "must be cleared first")]
 fn a_fence_that_may_have_allowed_a_start_accepts_no_new_nonce() {
     Host::leased().fence.ready(Ok(SECOND));
 }

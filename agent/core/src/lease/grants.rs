@@ -39,13 +39,13 @@ struct Grant {
 /// Why a lease is not renewed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RenewalError {
-    #[error("node {0} is not a member of this cluster")]
+    #[error("host ID {0} is not a member of this cluster")]
     NotAMember(NodeId),
-    #[error("node {node} is at epoch {current}, and not at {epoch} any more")]
+    #[error("host ID {node} is at epoch {current}, so epoch {epoch} is stale")]
     OtherEpoch { node: NodeId, epoch: NodeEpoch, current: NodeEpoch },
-    #[error("epoch {epoch} of node {node} has ended")]
+    #[error("epoch {epoch} of host ID {node} has ended")]
     Ended { node: NodeId, epoch: NodeEpoch },
-    #[error("epoch {epoch} of node {node} is about to end: it was not renewed in time")]
+    #[error("epoch {epoch} of host ID {node} is expiring: the lease was not renewed in time")]
     Expiring { node: NodeId, epoch: NodeEpoch },
 }
 
@@ -144,7 +144,7 @@ impl Grants {
                 return None;
             }
             if expected != epoch {
-                return Some(format!("{name} is at epoch {epoch}, so arming it after {expected} is stale"));
+                return Some(format!("{name} is at epoch {epoch}, so the request to arm it after {expected} is stale"));
             }
             // A fence on the same machine has stopped everything that ran there. A fence on another machine, booted
             // from a copy of the disk, has not.
@@ -157,9 +157,7 @@ impl Grants {
         let left = now.until(at.after(arming.terms.wait()));
         if left > Duration::ZERO {
             let seconds = left.as_millis().div_ceil(1000);
-            return Some(format!(
-                "{name} may still have a lease, and run what is placed on it: try again in {seconds} s"
-            ));
+            return Some(format!("{name} may still hold a lease and run its instances; try again in {seconds} s"));
         }
         self.by_node.insert(node, Grant { epoch, at, marked: true });
         None

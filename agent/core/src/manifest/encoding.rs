@@ -2,7 +2,7 @@
 
 /// The error for a file that is encoded as UTF-16.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the file is UTF-16: save it as UTF-8")]
+#[error("the file is UTF-16; save it as UTF-8")]
 pub struct Utf16;
 
 /// Returns the contents of a UTF-8 file without its byte-order mark, if any.

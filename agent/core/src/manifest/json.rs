@@ -12,13 +12,16 @@ use super::{ManifestError, invalid};
 /// Adds an upgrade hint to serde's "unknown field" errors, because a newer NixOS module may have written the file.
 pub fn with_upgrade_hint(error: String) -> String {
     if error.contains("unknown field") {
-        return format!("{}: correct it, or, if a later release has it, upgrade this agent", error.trim_end());
+        return format!(
+            "{}; correct the field, or upgrade this agent if a newer version supports it",
+            error.trim_end()
+        );
     }
     error
 }
 
 /// The path of the manifest's outermost object.
-pub(super) const ROOT_PATH: &str = "its top level";
+pub(super) const ROOT_PATH: &str = "top level";
 
 pub(super) fn from_json<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, ManifestError> {
     let mut deserializer = serde_json::Deserializer::from_slice(json);
@@ -55,7 +58,7 @@ where
             let mut map = BTreeMap::new();
             while let Some(key) = access.next_key::<K>()? {
                 if map.contains_key(&key) {
-                    return Err(A::Error::custom(format!("{key} is named twice")));
+                    return Err(A::Error::custom(format!("duplicate key {key}")));
                 }
                 map.insert(key, access.next_value()?);
             }

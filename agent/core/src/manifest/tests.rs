@@ -72,7 +72,7 @@ fn a_vm_that_is_named_twice_is_refused() {
         \"system\": \"x86_64-linux\", \"hypervisor\": \"qemu\", \"vcpus\": 1, \"memoryMiB\": 96},",
     );
     let error = refusal(&twice);
-    assert!(error.contains("web is named twice"), "{error}");
+    assert!(error.contains("duplicate key web"), "{error}");
 }
 
 #[test]

@@ -247,12 +247,19 @@ fn a_requested_transfer_targets_only_a_reachable_voter() {
     let given = |node: u64| transfer_target(&state, Some(NodeId(node)), &all);
     assert_eq!(given(3), Ok(RaftId(3)));
     assert_eq!(transfer_target(&state, None, &all), Ok(RaftId(3)));
-    for (node, why) in
-        [(1, "node1 leads already"), (2, "node2 does not answer"), (4, "node4 has no vote"), (9, "node 9")]
-    {
+    for (node, why) in [
+        (1, "node1 is already the leader"),
+        (2, "node2 cannot become the leader: it is unreachable"),
+        (4, "node4 cannot become the leader: it is not a voting server"),
+        (9, "host ID 9"),
+    ] {
         assert!(given(node).unwrap_err().contains(why), "{node}: {:?}", given(node));
     }
-    assert!(transfer_target(&state, None, &silent(all, &[2, 3])).unwrap_err().contains("none can take the lead"));
+    assert!(
+        transfer_target(&state, None, &silent(all, &[2, 3]))
+            .unwrap_err()
+            .contains("no other voting server is reachable")
+    );
 }
 
 #[test]
@@ -274,7 +281,7 @@ fn a_removal_that_would_lose_quorum_is_rejected_and_names_the_hosts() {
     assert_eq!(objection_with(3, 3), None);
     assert_eq!(objection_with(3, 9), None);
     let why = objection_with(3, 2).unwrap();
-    assert!(why.contains("without node3 only 1 of 2") && why.contains("bring node2 back"), "{why}");
+    assert!(why.contains("without node3, only 1 of 2") && why.contains("bring node2 back"), "{why}");
     assert_eq!(check_removal(&state, NodeId(3), &BTreeSet::from([1, 2].map(RaftId)), |_| false), None, "no voter");
     let sole = BTreeSet::from([RaftId(1)]);
     assert_eq!(check_removal(&state, NodeId(1), &sole, |id| id == NodeId(2)), None, "another one can take its place");

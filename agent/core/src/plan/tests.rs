@@ -14,9 +14,9 @@ fn a_plan_matches_the_effect_of_applying_the_manifest() {
     assert_eq!(
         lines,
         [
-            "restart db-0: another runner",
-            "start new-0: it is new",
-            "stop old-0: it is no longer declared",
+            "restart db-0: new runner",
+            "start new-0: new instance",
+            "stop old-0: no longer declared",
             "update web-0: memory 1024 → 1028 MiB",
             "update web-1: memory 1024 → 1028 MiB",
         ]
@@ -35,7 +35,7 @@ fn a_plan_ignores_cli_managed_vms_and_is_rejected_when_applying_would_be() {
     assert_eq!(fixture.propose(put), Reply::Done);
     fixture.settle();
     let lines = plan(&fixture.state, &manifest(&[])).unwrap();
-    assert_eq!(lines.iter().map(ToString::to_string).collect::<Vec<_>>(), ["stop web-0: it is no longer declared"]);
+    assert_eq!(lines.iter().map(ToString::to_string).collect::<Vec<_>>(), ["stop web-0: no longer declared"]);
     for vms in [[("db", vm("x", 1))], [("x", vm("db", 1))]] {
         let conflict = plan(&fixture.state, &manifest(&vms)).unwrap_err();
         assert_eq!(fixture.declare(&vms), Reply::Refusal(Box::new(conflict)));
@@ -50,7 +50,7 @@ fn a_change_that_fits_on_no_node_leaves_the_instance_unchanged() {
     let large = VmSpec { memory_mib: 100_000, ..vm("web", 1) };
     let planned = plan(&fixture.state, &manifest(&[("web", large)])).unwrap();
     let [PlannedChange { action: PlannedAction::Hold, why, .. }] = &planned[..] else { panic!("{planned:?}") };
-    assert!(why.contains("no node will do for that, so it runs on as it is"), "{why}");
+    assert!(why.contains("no host can run the new declaration, so the instance keeps running unchanged"), "{why}");
 }
 
 #[test]

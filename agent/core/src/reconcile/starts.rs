@@ -56,12 +56,12 @@ pub(super) fn reason(id: &InstanceId, placement: &Placement, observed: &Observed
     let unready = observed.unready.get(id).map(|unready| unready.why.clone());
     let updated = || {
         if vm.is_some_and(|vm| updates_live(id, placement, vm, observed, attempts)) {
-            Some("its guest takes the new system while it runs".to_owned())
+            Some("live update in progress".to_owned())
         } else if attempts.fetching.contains(&id.to_string()) {
-            Some("its runner is being brought to this host".to_owned())
+            Some("fetching the runner".to_owned())
         } else {
             let why = attempts.restarts(id, placement.unit.generation);
-            why.map(|why| format!("it is restarted for its update: {why}"))
+            why.map(|why| format!("restarting for an update: {why}"))
         }
     };
     let reason = if observed.slow.contains(id) {
@@ -97,11 +97,10 @@ fn last_exit_message(
     let ended = match last.exit {
         exit if waits.is_some() => {
             let times = waits.map_or(0, |failing| failing.exits);
-            format!("it has ended {times} times in a row, at last with {exit}, and waits longer each time")
+            format!("crash loop: exited {times} times in a row, last with {exit}; the restart delay is increasing")
         }
-        Exit::NotStarted => "its last start failed".to_owned(),
-        Exit::Cause(cause) => format!("last exit: {cause}"),
-        exit => format!("its last run ended with {exit}"),
+        Exit::NotStarted => "last start failed".to_owned(),
+        exit => format!("last exit: {exit}"),
     };
-    Some(format!("{ended}: see `blixard logs {id}`"))
+    Some(format!("{ended}; see `blixard logs {id}`"))
 }

@@ -111,7 +111,7 @@ fn a_live_update_switches_the_guests_system_without_a_restart() {
         let actions = reconcile(HERE, &fixture.state, units, &attempts).into_iter().map(|action| action.change);
         (actions.collect::<Vec<_>>(), vms.into_iter().map(|vm| vm.message).collect::<Vec<_>>())
     };
-    let why = "it is restarted for its update: another kernel".to_owned();
+    let why = "restarting for an update: another kernel".to_owned();
     assert_eq!(after(&units, unit.generation), (restart.to_vec(), vec![why]));
     assert_eq!(after(&units, Generation(1)).0.len(), 1, "that was an earlier one");
     units.paused.insert(id("web-0"));
@@ -193,10 +193,10 @@ fn a_restarting_vm_reports_its_last_exit() {
         let (vms, _) = report(HERE, &fixture.state, &units, &KnownAttempts::default());
         vms.into_iter().map(|report| report.message).collect::<String>()
     };
-    let there = ": see `blixard logs web-0`";
+    let there = "; see `blixard logs web-0`";
     let exit = Exit::Exited(1);
-    assert_eq!(told(UnitPhase::Starting, generation, exit), format!("its last run ended with exit status 1{there}"));
-    assert_eq!(told(UnitPhase::Starting, generation, Exit::NotStarted), format!("its last start failed{there}"));
+    assert_eq!(told(UnitPhase::Starting, generation, exit), format!("last exit: exit status 1{there}"));
+    assert_eq!(told(UnitPhase::Starting, generation, Exit::NotStarted), format!("last start failed{there}"));
     assert_eq!(told(UnitPhase::Running, generation, exit), "");
     assert_eq!(told(UnitPhase::Starting, Generation(0), exit), "", "it ran as it was declared before");
 }
@@ -221,7 +221,7 @@ fn a_start_reports_that_it_is_waiting_for_its_runner() {
         vms.into_iter().map(|vm| vm.message).collect::<String>()
     };
     assert_eq!(told(BTreeSet::new()), "");
-    assert_eq!(told(names()), "its runner is being brought to this host");
+    assert_eq!(told(names()), "fetching the runner");
 }
 
 #[test]

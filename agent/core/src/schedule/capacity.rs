@@ -51,7 +51,7 @@ impl Capacity {
 
     pub(super) fn release(&mut self, node: NodeId, taken: Resources) {
         if let Some(free) = self.free.get_mut(&node) {
-            *free = free.checked_add(taken).expect("it was taken from there");
+            *free = free.checked_add(taken).expect("these resources were subtracted earlier");
         }
     }
 

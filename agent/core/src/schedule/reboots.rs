@@ -19,8 +19,9 @@ pub fn next(state: &State, leader: NodeId, is_caught_up: impl Fn(NodeId) -> bool
     let reboots = state.rolling_reboot().filter(|reboots| reboots.halted.is_none())?;
     let since = now.0.saturating_sub(reboots.since.0);
     if let Some(node) = reboots.current {
-        let why =
-            || format!("{} hasn't booted {} minutes after its turn", state.name_of(node), REBOOT_TIMEOUT_MS / 60_000);
+        let why = || {
+            format!("{} did not finish rebooting within {} minutes", state.name_of(node), REBOOT_TIMEOUT_MS / 60_000)
+        };
         return (since >= REBOOT_TIMEOUT_MS).then(|| Command::HaltReboots { why: Some(why()) });
     }
     if missing_server(state, is_caught_up).is_some() || (since < VM_START_TIMEOUT_MS && missing_vm(state).is_some()) {
@@ -34,8 +35,8 @@ pub fn next(state: &State, leader: NodeId, is_caught_up: impl Fn(NodeId) -> bool
 #[must_use]
 pub fn missing_server(state: &State, is_caught_up: impl Fn(NodeId) -> bool) -> Option<String> {
     let (server, node) = state.servers().find(|(id, _)| !state.is_alive(**id) || !is_caught_up(**id))?;
-    let what = if state.is_alive(*server) { "isn't up to date yet" } else { "doesn't answer" };
-    Some(format!("{}, a server, {what}", node.name))
+    let what = if state.is_alive(*server) { "has not caught up yet" } else { "is unreachable" };
+    Some(format!("server {} {what}", node.name))
 }
 
 /// Returns why the next reboot is delayed, if a VM is not running yet.
@@ -43,5 +44,5 @@ pub fn missing_server(state: &State, is_caught_up: impl Fn(NodeId) -> bool) -> O
 pub fn missing_vm(state: &State) -> Option<String> {
     let is_missed =
         |(id, instance): &(&InstanceId, &Instance)| is_unavailable(state, id, instance) && state.is_desired(id);
-    state.instances().iter().find(is_missed).map(|(id, _)| format!("{id} doesn't run yet"))
+    state.instances().iter().find(is_missed).map(|(id, _)| format!("{id} is not running yet"))
 }

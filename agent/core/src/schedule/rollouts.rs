@@ -20,7 +20,7 @@ const PLACEMENT_TIMEOUT_MS: u64 = 5 * 60 * 1000;
 /// An instance that is unready for this long during its update fails the rollout.
 const UNREADY_TIMEOUT_MS: u64 = 30 * 1000;
 
-const NO_HOST: &str = "finds no host with room for it";
+const NO_HOST: &str = "does not fit on any host";
 
 /// Decides the rollout steps of one slice.
 pub(super) struct Rollouts<'a> {
@@ -141,11 +141,11 @@ impl<'a> Rollouts<'a> {
             let ended = placement.restarts.saturating_sub(ended_before);
             match placement.phase {
                 InstancePhase::Ended(exit) if placement.is_finished() && !exit.is_success() => {
-                    return Some(format!("has ended with {exit}"));
+                    return Some(format!("failed: {exit}"));
                 }
-                _ if ended >= MAX_EXITS => return Some(format!("has ended {ended} times")),
+                _ if ended >= MAX_EXITS => return Some(format!("exited {ended} times")),
                 InstancePhase::Unready if self.is_unready_for_long(placement, take) => {
-                    return Some(format!("is unready: {}", placement.message));
+                    return Some(format!("is not ready: {}", placement.message));
                 }
                 _ => {}
             }
@@ -165,6 +165,6 @@ impl<'a> Rollouts<'a> {
             take.is_some_and(|take| self.is_late(take, timeout_ms)) && !self.is_ready(capacity, id, instance, target);
         let message = &placement.message;
         let colon = if message.is_empty() { "" } else { ": " };
-        is_late.then(|| format!("wasn't ready after {} minutes{colon}{message}", timeout_ms / 60_000))
+        is_late.then(|| format!("was not ready after {} minutes{colon}{message}", timeout_ms / 60_000))
     }
 }

@@ -191,7 +191,7 @@ impl<'a> Search<'a> {
             if best.is_some_and(|(fewest, _)| fewest <= count) {
                 continue;
             }
-            let member = self.state.nodes().get(node).expect("an open node is there");
+            let member = self.state.nodes().get(node).expect("a schedulable node is a member");
             if self.capacity.check_fit(self.state, *node, member, needs, request).is_ok() {
                 best = Some((count, *node));
                 if count <= least {

@@ -112,11 +112,11 @@ fn each_unfit_reason_names_what_is_available_and_what_is_needed() {
         unfit_reasons(&fixture, "web-0"),
         [
             "1: is aarch64-linux, needs x86_64-linux",
-            "2: has no /dev/kvm, needed unless kvm = false",
-            "3: does not run qemu",
+            "2: has no /dev/kvm, which is required unless kvm = false",
+            "3: does not support qemu",
             "4: label zone is \"b\", needs \"a\"",
             "5: has no label zone, needs \"a\"",
-            "6: does not answer",
+            "6: is unreachable",
             "7: 9 of 9 MiB disk free, needs 10 MiB",
         ]
     );
@@ -235,7 +235,10 @@ fn a_vm_with_a_volume_that_was_stopped_starts_where_its_volume_is_or_waits() {
     fixture.propose(run(true));
     fixture.settle();
     assert_eq!(fixture.node_of("web-0"), None);
-    assert_eq!(unfit_reasons(&fixture, "web-0"), ["1: 2 of 4 CPUs free, needs 3", "2: its volumes are on node1"]);
+    assert_eq!(
+        unfit_reasons(&fixture, "web-0"),
+        ["1: 2 of 4 CPUs free, needs 3", "2: the instance's volumes are on node1"]
+    );
     let elsewhere = Command::Place { instance: id("web-0"), node: NodeId(2), generation: Generation(2) };
     assert!(fixture.decide(elsewhere).refusal().is_some_and(|why| why.to_string().contains("volumes")));
     fixture.declare(&[]);
@@ -261,7 +264,7 @@ fn a_pinned_instance_runs_only_on_its_node() {
     fixture.declare(&[("web", on(4))]);
     fixture.settle();
     assert!(!fixture.placement("web-0").unwrap().stopping, "there is no such node yet, so it runs on");
-    assert_eq!(unfit_reasons(&fixture, "web-0")[0], "1: isn't node4, where alone it is to run");
+    assert_eq!(unfit_reasons(&fixture, "web-0")[0], "1: the VM is pinned to node4");
 }
 
 #[test]

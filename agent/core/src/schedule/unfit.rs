@@ -93,23 +93,23 @@ impl fmt::Display for UnfitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotRegistered => write!(f, "has not registered yet"),
-            Self::NoFence { why } => write!(f, "has no fence, which an automatic instance needs: {why}"),
+            Self::NoFence { why } => write!(f, "has no fence, which automatic failover requires: {why}"),
             Self::NotArmed => write!(f, "has no lease"),
-            Self::OldFence => write!(f, "has a fence that is too old for this VM: drain the host, and reboot it"),
+            Self::OldFence => write!(f, "has a fence that is too old for this VM; drain and reboot the host"),
             Self::Leaving => write!(f, "is being removed"),
             Self::Cordoned => write!(f, "is cordoned"),
             Self::Draining => write!(f, "is drained"),
-            Self::Rebooting => write!(f, "is drained until its host has booted"),
-            Self::NotAlive { .. } => write!(f, "does not answer"),
+            Self::Rebooting => write!(f, "is drained for a reboot"),
+            Self::NotAlive { .. } => write!(f, "is unreachable"),
             Self::System { has, needs } => write!(f, "is {has}, needs {needs}"),
-            Self::Pinned { on } => write!(f, "isn't {on}, where alone it is to run"),
-            Self::NoKvm => write!(f, "has no /dev/kvm, needed unless kvm = false"),
-            Self::Hypervisor { needs } => write!(f, "does not run {needs}"),
+            Self::Pinned { on } => write!(f, "the VM is pinned to {on}"),
+            Self::NoKvm => write!(f, "has no /dev/kvm, which is required unless kvm = false"),
+            Self::Hypervisor { needs } => write!(f, "does not support {needs}"),
             Self::Label { key, has: Some(has), needs } => write!(f, "label {key} is {has:?}, needs {needs:?}"),
             Self::Label { key, has: None, needs } => write!(f, "has no label {key}, needs {needs:?}"),
             Self::Lacks(Need::Bridge(name)) => write!(f, "has no bridge {name}"),
             Self::Lacks(Need::Link(name)) => write!(f, "has no network interface {name}"),
-            Self::Lacks(Need::File(path)) => write!(f, "has no file {path} that its VMs may read"),
+            Self::Lacks(Need::File(path)) => write!(f, "has no file {path} that VMs can read"),
             Self::Cpus { needs, free, total } => write!(f, "{free} of {total} CPUs free, needs {needs}"),
             Self::OvercommittedCpus { needs, free, total, cpus } => {
                 write!(f, "{free} of {total} vCPUs free ({cpus} CPUs, overcommitted), needs {needs}")
@@ -117,8 +117,8 @@ impl fmt::Display for UnfitReason {
             Self::TooManyVcpus { needs, cpus } => write!(f, "has only {cpus} CPUs, needs {needs} for one instance"),
             Self::Memory { needs, free, total } => write!(f, "{free} of {total} MiB memory free, needs {needs} MiB"),
             Self::Disk { needs, free, total } => write!(f, "{free} of {total} MiB disk free, needs {needs} MiB"),
-            Self::NoAddress { network } => write!(f, "the network {network} has no address left: widen its range"),
-            Self::Volumes { on } => write!(f, "its volumes are on {on}"),
+            Self::NoAddress { network } => write!(f, "network {network} has no free address; extend its address range"),
+            Self::Volumes { on } => write!(f, "the instance's volumes are on {on}"),
         }
     }
 }

@@ -28,11 +28,11 @@ pub struct Assignment {
 /// The reason why an assignment was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum AssignmentError {
-    #[error("an assignment can't be read")]
+    #[error("cannot decode the assignment")]
     Unreadable(#[source] Unreadable),
-    #[error("an assignment makes no sense")]
+    #[error("the assignment contains an invalid row")]
     Row(#[source] RowError),
-    #[error("an assignment is as of entry {found}, and one as of entry {known} is known")]
+    #[error("the assignment is stale: it is from log entry {found}, and this host already has entry {known}")]
     Stale { found: u64, known: u64 },
 }
 

@@ -63,7 +63,8 @@ impl EventLog {
         let number = self.retained.last_key_value().map_or(0, |(last, _)| *last).saturating_add(1);
         track_departure(&mut self.departures, number, &event.what);
         self.retained.insert(number, Packed::of(event));
-        let oldest = (self.retained.len() > MAX_EVENTS).then(|| self.retained.pop_first().expect("there are many"));
+        let oldest =
+            (self.retained.len() > MAX_EVENTS).then(|| self.retained.pop_first().expect("the history is not empty"));
         let dropped = oldest.map(|(oldest, event)| {
             if let EventKind::Instance { instance, .. } = event.value().what
                 && self.departures.get(&instance) == Some(&oldest)

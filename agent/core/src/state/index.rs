@@ -132,7 +132,7 @@ impl<K: Ord + Clone> ResourceLedger<K> {
             return;
         }
         if let Some((node, reserved)) = before {
-            let account = self.nodes.get_mut(&node).expect("it was entered there");
+            let account = self.nodes.get_mut(&node).expect("the node has an index entry");
             account.used = account.used.saturating_sub(reserved);
             account.holders.remove(holder);
             if account.holders.is_empty() {
@@ -142,7 +142,7 @@ impl<K: Ord + Clone> ResourceLedger<K> {
         if let Some((node, reserved)) = holds {
             let empty = || NodeAccount { holders: BTreeSet::new(), used: Resources::default() };
             let account = self.nodes.entry(node).or_insert_with(empty);
-            account.used = account.used.checked_add(reserved).expect("placements fit in a node");
+            account.used = account.used.checked_add(reserved).expect("the resources placed on a node do not overflow");
             account.holders.insert(holder.clone());
         }
     }
@@ -164,7 +164,7 @@ impl State {
     /// Returns the resources reserved on `node` by instances and tasks, including instances that are stopping.
     pub fn used(&self, node: NodeId) -> Resources {
         let tasks = self.index.tasks.used(node);
-        self.index.instances.used(node).checked_add(tasks).expect("placements fit in a node")
+        self.index.instances.used(node).checked_add(tasks).expect("the resources placed on a node do not overflow")
     }
 
     /// Returns the instances placed on `node`, including those that are stopping.

@@ -31,12 +31,12 @@ impl<T: Serialize + DeserializeOwned> Packed<T> {
     }
 
     pub(super) fn value(&self) -> T {
-        format::decode_row(&self.bytes).expect("it was read or written as one")
+        format::decode_row(&self.bytes).expect("the row was encoded from this type or validated when loaded")
     }
 
     /// Decodes only the leading fields of the value.
     pub(super) fn header<'a, H: Deserialize<'a>>(&'a self) -> H {
-        format::first_fields(&self.bytes).expect("a value has its first fields")
+        format::first_fields(&self.bytes).expect("a valid row starts with these fields")
     }
 
     /// Returns the oldest feature level that can encode the value.

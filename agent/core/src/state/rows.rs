@@ -26,7 +26,7 @@ pub struct RowChange {
 
 /// The rows that an entry has modified.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "each stands for a table of one row")]
+#[expect(clippy::struct_excessive_bools, reason = "one flag for each single-row table")]
 pub(super) struct Dirty {
     pub cluster: bool,
     pub counters: bool,
@@ -59,7 +59,7 @@ pub(super) struct Dirty {
 
 /// A row that cannot be decoded.
 #[derive(Debug, thiserror::Error)]
-#[error("the row {key:02x?} of table {table} can't be read", table = .table.name())]
+#[error("cannot read row {key:02x?} of table {table}", table = .table.name())]
 pub struct RowError {
     pub table: Table,
     pub key: Vec<u8>,

@@ -76,7 +76,7 @@ impl Sessions {
         session.responses.insert(request.sequence, CommandResponse { index, reply });
         session.responses = session.responses.split_off(&session.acknowledged);
         while session.responses.len() > MAX_RESPONSES {
-            let (dropped, _) = session.responses.pop_first().expect("there are many");
+            let (dropped, _) = session.responses.pop_first().expect("the session has stored responses");
             session.acknowledged = dropped + 1;
         }
         self.evict(index);

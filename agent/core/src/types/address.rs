@@ -50,17 +50,20 @@ impl Address {
     /// Returns why no other host could reach this address on any network. Previously accepted addresses may fail this
     /// check, so apply it only to new ones.
     pub fn fault(&self) -> Option<&'static str> {
-        let (host, _) = self.0.rsplit_once(':').expect("it was parsed");
+        let (host, _) = self.0.rsplit_once(':').expect("a parsed address has a port");
         match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             Some(ip) => fault_of_ip(ip.parse().ok()?),
             // No top-level domain is numeric, so a host that ends in a number was meant as an IPv4 address.
             None if host.rsplit('.').next().is_some_and(|last| last.parse::<u32>().is_ok()) => {
-                host.parse().map_or(Some("it is no IPv4 address: write four numbers up to 255"), fault_of_ip)
+                host.parse().map_or(Some("invalid IPv4 address: expected four numbers from 0 to 255"), fault_of_ip)
             }
             None => {
                 let is_label = |part: &str| label("host", &part.to_ascii_lowercase(), MAX_LABEL).is_ok();
                 let is_name = host.strip_suffix('.').unwrap_or(host).split('.').all(is_label);
-                (!is_name).then_some("it is no host name: each of its parts has 1 to 63 letters, and '-' only within")
+                (!is_name).then_some(
+                    "invalid host name: each label must have 1 to 63 letters, digits or '-', with no '-' at the start \
+                     or end",
+                )
             }
         }
     }
@@ -69,11 +72,11 @@ impl Address {
 fn fault_of_ip(ip: IpAddr) -> Option<&'static str> {
     let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     match ip {
-        _ if ip.is_unspecified() => {
-            Some("it stands for all addresses of a host: write the one at which others reach it")
+        _ if ip.is_unspecified() => Some("this is a wildcard address; use an address that other hosts can reach"),
+        _ if ip.is_multicast() || ip == IpAddr::V4(Ipv4Addr::BROADCAST) => {
+            Some("this is a multicast or broadcast address")
         }
-        _ if ip.is_multicast() || ip == IpAddr::V4(Ipv4Addr::BROADCAST) => Some("it is no single host's"),
-        _ if is_link_local => Some("it holds on one cable only: write a global or a unique local one"),
+        _ if is_link_local => Some("this is a link-local address; use a global or unique local address"),
         _ => None,
     }
 }
@@ -112,17 +115,17 @@ mod tests {
             assert_eq!(fault(fine), None, "{fine}");
         }
         for (address, why) in [
-            ("0.0.0.0:1", "all addresses"),
-            ("[::]:1", "all addresses"),
-            ("255.255.255.255:1", "no single"),
-            ("224.0.0.1:1", "no single"),
-            ("[ff02::1]:1", "no single"),
-            ("[fe80::1]:1", "one cable"),
-            ("10.0.0.300:1", "no IPv4"),
-            ("10.0.1:1", "no IPv4"),
-            ("a..b:1", "no host name"),
-            ("-:1", "no host name"),
-            (".:1", "no host name"),
+            ("0.0.0.0:1", "wildcard"),
+            ("[::]:1", "wildcard"),
+            ("255.255.255.255:1", "multicast or broadcast"),
+            ("224.0.0.1:1", "multicast or broadcast"),
+            ("[ff02::1]:1", "multicast or broadcast"),
+            ("[fe80::1]:1", "link-local"),
+            ("10.0.0.300:1", "invalid IPv4"),
+            ("10.0.1:1", "invalid IPv4"),
+            ("a..b:1", "invalid host name"),
+            ("-:1", "invalid host name"),
+            (".:1", "invalid host name"),
         ] {
             assert!(fault(address).is_some_and(|fault| fault.contains(why)), "{address}: {:?}", fault(address));
         }

@@ -145,10 +145,10 @@ impl fmt::Display for Exit {
             Self::Exited(status) => write!(f, "exit status {status}"),
             Self::Killed(signal) => write!(f, "killed by signal {signal}"),
             Self::NotStarted => write!(f, "could not be started"),
-            Self::HostRestarted => write!(f, "its host restarted"),
-            Self::Cancelled => write!(f, "a person has cancelled it"),
-            Self::TimedOut => write!(f, "it took too long"),
-            Self::Skipped => write!(f, "the run before it still went on"),
+            Self::HostRestarted => write!(f, "the host restarted"),
+            Self::Cancelled => write!(f, "cancelled by a user"),
+            Self::TimedOut => write!(f, "timed out"),
+            Self::Skipped => write!(f, "the previous run was still in progress"),
             Self::Cause(cause) => cause.fmt(f),
         }
     }

@@ -29,7 +29,7 @@ impl Hash {
     }
     /// Returns the first 128 bits, which are still enough to avoid collisions.
     pub fn half(&self) -> u128 {
-        u128::from_be_bytes(*self.0.first_chunk().expect("it is longer"))
+        u128::from_be_bytes(*self.0.first_chunk().expect("a hash has at least 16 bytes"))
     }
     /// Returns the first 12 hexadecimal digits, for display.
     pub fn short(&self) -> String {

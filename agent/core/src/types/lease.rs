@@ -95,22 +95,25 @@ pub struct LeaseTerms {
 /// Why lease parameters are inconsistent. All values are in milliseconds.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InvalidLease {
-    #[error("a lease of {lease} ms is too long for a failover: at most {MAX_LEASE_MS} ms")]
+    #[error("a lease of {lease} ms is too long for failover: the maximum is {MAX_LEASE_MS} ms")]
     Lease { lease: u32 },
     #[error(
-        "a renewal every {renew} ms is too rare: a lease of {lease} ms has to outlast a lost message or two, so at \
-         most every {max} ms"
+        "a renewal interval of {renew} ms is too long: a lease of {lease} ms must tolerate lost messages, so the \
+         maximum is {max} ms"
     )]
     Renew { renew: u32, lease: u32, max: u32 },
     #[error(
-        "a lease of {lease} ms ends before a new leader can renew it: with this renewal it takes more than {min} ms"
+        "a lease of {lease} ms expires before a new leader can renew it: with this renewal interval it must be longer \
+         than {min} ms"
     )]
     Election { lease: u32, min: u32 },
-    #[error("{kill} ms are too few for a fence to stop everything: at least {MIN_KILL_MS} ms")]
+    #[error(
+        "a kill time of {kill} ms is too short for the fence to stop all instances: the minimum is {MIN_KILL_MS} ms"
+    )]
     Kill { kill: u32 },
     #[error(
-        "after {wait} ms an instance could start elsewhere while it still runs: a lease of {lease} ms and {kill} ms \
-         to stop everything take up to {min} ms on clocks that differ"
+        "a wait of {wait} ms could start an instance on another host while it is still running: a lease of {lease} ms \
+         and a kill time of {kill} ms take up to {min} ms with clock drift"
     )]
     Wait { wait: u32, lease: u32, kill: u32, min: u32 },
 }
@@ -259,7 +262,7 @@ impl<'de> Visitor<'de> for ProfileOrTimes {
 fn min_wait_ms(lease: u32, kill: u32) -> u32 {
     let (fast, slow) = (1000 + CLOCK_ERROR_PER_MILLE, 1000 - CLOCK_ERROR_PER_MILLE);
     let min = (fast * u64::from(lease)).div_ceil(slow) + (fast * u64::from(kill)).div_ceil(1000);
-    u32::try_from(min).expect("both are at most ten minutes")
+    u32::try_from(min).expect("both durations are at most ten minutes")
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ pub struct Priority(u16);
 
 /// The error for a value that is not a valid priority.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{0} is no priority: it is a number from 0 to {max}", max = Priority::MAX)]
+#[error("{0} is not a valid priority: expected a number from 0 to {max}", max = Priority::MAX)]
 pub struct InvalidPriority(String);
 
 impl Priority {

@@ -40,7 +40,7 @@ impl FromStr for TaskName {
         if text.parse::<TaskId>().is_ok() {
             return Err(InvalidValue::TaskName { text: excerpt(text) });
         }
-        label("name of a task", text, MAX_VM_NAME).map(|name| Self(name.into()))
+        label("task name", text, MAX_VM_NAME).map(|name| Self(name.into()))
     }
 }
 impl fmt::Display for TaskName {

@@ -9,7 +9,7 @@ use super::mutations::Mutation;
 /// Default number of seeds, across all shards.
 const SEEDS: u64 = 100;
 
-#[expect(clippy::disallowed_macros, reason = "a seed that failed is of no use where nobody sees it")]
+#[expect(clippy::disallowed_macros, reason = "prints the failing seed")]
 fn run_shard(part: u64) {
     let mut all = Checker::new(part);
     let lived = run_seeds(part, SEEDS, |seed| simulate(seed, Mutation::None), |world| all.add(&world.facts));

@@ -30,7 +30,7 @@ struct Counts {
     overtaken: AfterInstall,
 }
 
-#[expect(clippy::disallowed_macros, reason = "a seed that failed is of no use where nobody sees it")]
+#[expect(clippy::disallowed_macros, reason = "prints the failing seed")]
 fn run_shard(part: u64) {
     let mut counts = Counts::default();
     let count = |world: World| {

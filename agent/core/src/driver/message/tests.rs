@@ -177,29 +177,29 @@ fn local_and_unknown_message_types_are_refused() {
 fn a_refusal_names_the_sender_the_message_and_the_reason() {
     let text = |message| follower().step(message).unwrap_err().to_string();
     let local = text(message(MessageType::MsgPropose));
-    assert_eq!(local, "dropped a message of type 2 from server 12: servers do not send it to each other");
+    assert_eq!(local, "dropped a message of type 2 from server 12: servers do not exchange this message type");
     let gap = text(Message { entries: vec![entry(9, 5)], ..append() });
-    assert_eq!(gap, "dropped a MsgAppend from server 12: its entries leave a gap");
+    assert_eq!(gap, "dropped a MsgAppend from server 12: the entries are not contiguous");
     let other = text(Message { to: 13, ..append() });
-    assert_eq!(other, "dropped a MsgAppend from server 12: it is meant for another server");
+    assert_eq!(other, "dropped a MsgAppend from server 12: the message is addressed to another server");
     let unreadable = text(Message { entries: vec![Entry { entry_type: 7, ..entry(8, 5) }], ..append() });
-    assert!(unreadable.starts_with("dropped a message from server 12: it carries an entry"), "{unreadable}");
+    assert!(unreadable.starts_with("dropped a message from server 12: it contains an entry"), "{unreadable}");
 }
 
 #[test]
 fn an_append_with_a_gap_or_impossible_terms_is_refused() {
     let with = |entries: Vec<Entry>| Message { entries, ..append() };
-    assert_eq!(malformed(&with(vec![entry(9, 5)])), "its entries leave a gap");
-    assert_eq!(malformed(&with(vec![entry(8, 5), entry(10, 5)])), "its entries leave a gap");
-    assert_eq!(malformed(&with(vec![entry(8, 5), entry(8, 5)])), "its entries leave a gap");
-    let out_of_order = "its entries' terms are out of order";
+    assert_eq!(malformed(&with(vec![entry(9, 5)])), "the entries are not contiguous");
+    assert_eq!(malformed(&with(vec![entry(8, 5), entry(10, 5)])), "the entries are not contiguous");
+    assert_eq!(malformed(&with(vec![entry(8, 5), entry(8, 5)])), "the entries are not contiguous");
+    let out_of_order = "the entry terms are out of order";
     assert_eq!(malformed(&with(vec![entry(8, 5), entry(9, 4)])), out_of_order);
     assert_eq!(malformed(&with(vec![entry(8, 6)])), out_of_order);
     assert_eq!(malformed(&with(vec![entry(8, 3)])), out_of_order);
     assert_eq!(malformed(&Message { index: 0, log_term: 0, ..with(vec![entry(1, 0)]) }), out_of_order);
-    assert_eq!(malformed(&Message { log_term: 6, ..append() }), "its log term is above its term");
+    assert_eq!(malformed(&Message { log_term: 6, ..append() }), "the log term is greater than the message term");
     let many = (0..=MAX_ENTRIES as u64).map(|n| entry(8 + n, 5)).collect();
-    assert_eq!(malformed(&with(many)), "it has too many entries");
+    assert_eq!(malformed(&with(many)), "the message has too many entries");
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn an_entry_that_could_not_be_applied_is_refused() {
 fn append_with_inconsistent_zero_log_term_is_refused() {
     // Raft also reports term 0 past the end of its log, and would append there.
     let far = |entries| Message { index: 1000, log_term: 0, commit: 1000, entries, ..message(MessageType::MsgAppend) };
-    let no_term = "only what is before the first entry has term 0";
+    let no_term = "the index and the log term must be both zero or both non-zero";
     assert_eq!(malformed(&far(vec![])), no_term);
     assert_eq!(malformed(&far(vec![entry(1001, 5)])), no_term);
     assert_eq!(malformed(&Message { index: 0, log_term: 1, ..message(MessageType::MsgAppend) }), no_term);
@@ -245,19 +245,19 @@ fn numbers_that_would_overflow_are_refused() {
             Message { reject_hint: number, ..message(MessageType::MsgAppendResponse) },
             Message { index: number, ..message(MessageType::MsgAppendResponse) },
         ] {
-            assert_eq!(malformed(&message), "a term or an index is impossibly high");
+            assert_eq!(malformed(&message), "a term or an index is out of range");
         }
     }
     let leap = Message { term: 6 + MAX_TERM_INCREASE, ..message(MessageType::MsgHeartbeat) };
-    assert_eq!(inconsistent(&mut follower(), leap), "its term is out of all bounds");
+    assert_eq!(inconsistent(&mut follower(), leap), "the term is too far ahead");
 }
 
 #[test]
 fn a_message_without_a_term_is_refused_unless_it_is_a_read() {
     for kind in [MessageType::MsgHeartbeat, MessageType::MsgAppend, MessageType::MsgRequestVote] {
-        assert_eq!(malformed(&Message { term: 0, ..message(kind) }), "it has no term");
+        assert_eq!(malformed(&Message { term: 0, ..message(kind) }), "the term is missing");
     }
-    assert_eq!(malformed(&Message { term: 5, ..read() }), "it has a term");
+    assert_eq!(malformed(&Message { term: 5, ..read() }), "a read request must not have a term");
 }
 
 #[test]
@@ -265,28 +265,31 @@ fn a_read_carries_exactly_one_context() {
     for kind in [MessageType::MsgReadIndex, MessageType::MsgReadIndexResp] {
         let term = if kind == MessageType::MsgReadIndex { 0 } else { 5 };
         let with = |entries| Message { term, msg_type: kind.into(), entries, ..read() };
-        assert_eq!(malformed(&with(vec![])), "it does not carry one read");
-        assert_eq!(malformed(&with(vec![entry(0, 0), entry(0, 0)])), "it does not carry one read");
-        assert_eq!(malformed(&with(vec![Entry::default()])), "its read has no context");
+        assert_eq!(malformed(&with(vec![])), "the message must contain exactly one read");
+        assert_eq!(malformed(&with(vec![entry(0, 0), entry(0, 0)])), "the message must contain exactly one read");
+        assert_eq!(malformed(&with(vec![Entry::default()])), "the read has no context");
         let long = Entry { data: vec![0; MAX_CONTEXT_BYTES + 1], ..Entry::default() };
-        assert_eq!(malformed(&with(vec![long])), "its read's context is too long");
+        assert_eq!(malformed(&with(vec![long])), "the read context is too long");
     }
 }
 
 #[test]
 fn stray_snapshots_entries_and_long_contexts_are_refused() {
-    let of_its_own = "a snapshot is announced by a message of its own";
+    let of_its_own = "the snapshot field does not match the message type";
     assert_eq!(malformed(&Message { snapshot: Some(Snapshot::default()), ..append() }), of_its_own);
     assert_eq!(malformed(&message(MessageType::MsgSnapshot)), of_its_own);
     let request = Message { request_snapshot: 1, ..message(MessageType::MsgAppendResponse) };
-    assert_eq!(malformed(&request), "servers do not ask each other for snapshots by raft");
+    assert_eq!(malformed(&request), "snapshot requests over Raft are not supported");
     for kind in [MessageType::MsgHeartbeat, MessageType::MsgRequestVote, MessageType::MsgAppendResponse] {
         let stray = Message { entries: vec![entry(1, 1)], ..message(kind) };
-        assert_eq!(malformed(&stray), "it carries entries");
+        assert_eq!(malformed(&stray), "this message type must not contain entries");
     }
-    assert_eq!(malformed(&Message { entries: vec![entry(1, 1)], ..snapshot_announcement() }), "it carries entries");
+    assert_eq!(
+        malformed(&Message { entries: vec![entry(1, 1)], ..snapshot_announcement() }),
+        "this message type must not contain entries"
+    );
     let long = Message { context: vec![0; MAX_CONTEXT_BYTES + 1], ..message(MessageType::MsgHeartbeat) };
-    assert_eq!(malformed(&long), "its context is too long");
+    assert_eq!(malformed(&long), "the context is too long");
 }
 
 #[test]
@@ -296,36 +299,36 @@ fn a_malformed_announcement_of_a_snapshot_is_refused() {
         change(message.snapshot.as_mut().unwrap());
         malformed(&message)
     };
-    assert_eq!(snapshot(|snapshot| snapshot.data.push(1)), "it carries rows");
-    assert_eq!(snapshot(|snapshot| snapshot.metadata = None), "its snapshot does not say what it is");
+    assert_eq!(snapshot(|snapshot| snapshot.data.push(1)), "a snapshot announcement must not contain rows");
+    assert_eq!(snapshot(|snapshot| snapshot.metadata = None), "the snapshot has no metadata");
     let metadata = |change: fn(&mut SnapshotMetadata)| {
         let mut message = snapshot_announcement();
         change(message.snapshot.as_mut().unwrap().metadata.as_mut().unwrap());
         malformed(&message)
     };
-    let bounds = "its snapshot's term or index is out of all bounds";
+    let bounds = "the snapshot term or index is out of range";
     assert_eq!(metadata(|metadata| metadata.index = 0), bounds);
     assert_eq!(metadata(|metadata| metadata.index = MAX_NUMBER + 1), bounds);
     assert_eq!(metadata(|metadata| metadata.term = 0), bounds);
     assert_eq!(metadata(|metadata| metadata.term = 6), bounds);
-    assert_eq!(metadata(|metadata| metadata.conf_state = None), "its snapshot names no servers");
+    assert_eq!(metadata(|metadata| metadata.conf_state = None), "the snapshot has no membership");
     let servers = |change: fn(&mut ConfState)| {
         let mut message = snapshot_announcement();
         let metadata = message.snapshot.as_mut().unwrap().metadata.as_mut().unwrap();
         change(metadata.conf_state.as_mut().unwrap());
         malformed(&message)
     };
-    assert_eq!(servers(|servers| servers.voters.clear()), "its snapshot has no voters");
-    let joint = "its snapshot is between two memberships";
+    assert_eq!(servers(|servers| servers.voters.clear()), "the snapshot has no voters");
+    let joint = "the snapshot has a joint membership";
     assert_eq!(servers(|servers| servers.voters_outgoing.push(11)), joint);
     assert_eq!(servers(|servers| servers.learners_next.push(11)), joint);
     assert_eq!(servers(|servers| servers.auto_leave = true), joint);
-    assert_eq!(servers(|servers| servers.voters.push(0)), "its snapshot names a server 0");
-    assert_eq!(servers(|servers| servers.learners.push(0)), "its snapshot names a server 0");
-    let twice = "its snapshot names a server twice";
+    assert_eq!(servers(|servers| servers.voters.push(0)), "the snapshot lists the invalid server ID 0");
+    assert_eq!(servers(|servers| servers.learners.push(0)), "the snapshot lists the invalid server ID 0");
+    let twice = "the snapshot lists a server twice";
     assert_eq!(servers(|servers| servers.learners.push(11)), twice);
     assert_eq!(servers(|servers| servers.voters.push(12)), twice);
-    let many = "its snapshot names too many servers";
+    let many = "the snapshot lists too many servers";
     assert_eq!(servers(|servers| servers.learners.extend(20..20 + MAX_SERVERS as u64)), many);
 }
 
@@ -337,10 +340,10 @@ fn inconsistent_snapshot_is_refused() {
         message
     };
     let without_self = with(|metadata| metadata.conf_state.as_mut().unwrap().voters = vec![12]);
-    assert_eq!(inconsistent(&mut follower(), without_self), "its snapshot does not know this server");
+    assert_eq!(inconsistent(&mut follower(), without_self), "the snapshot does not list this server");
     let other = with(|metadata| (metadata.index, metadata.term) = (7, 5));
-    assert_eq!(inconsistent(&mut follower(), other), "it contradicts what is committed here");
-    assert_eq!(inconsistent(&mut leader(), snapshot_announcement()), "it is of an earlier term");
+    assert_eq!(inconsistent(&mut follower(), other), "the message conflicts with committed entries");
+    assert_eq!(inconsistent(&mut leader(), snapshot_announcement()), "the term is stale");
     assert!(follower().check_snapshot(&snapshot_announcement()).is_ok());
     assert!(leader().check_snapshot(&snapshot_announcement()).is_err());
     let mut driver = follower();
@@ -356,7 +359,7 @@ fn first_of_two_concurrent_snapshots_is_installed() {
     let mut other = snapshot_announcement();
     let metadata = other.snapshot.as_mut().unwrap().metadata.as_mut().unwrap();
     metadata.conf_state.as_mut().unwrap().learners.clear();
-    assert_eq!(inconsistent(&mut driver, other.clone()), "another snapshot is about to be installed");
+    assert_eq!(inconsistent(&mut driver, other.clone()), "another snapshot is waiting to be installed");
     let installed = driver.next_batch().unwrap().install.unwrap().checkpoint;
     assert_eq!(Some(installed), announced_checkpoint(&snapshot_announcement()));
     driver.step_snapshot(other).unwrap();
@@ -364,15 +367,18 @@ fn first_of_two_concurrent_snapshots_is_installed() {
 
 #[test]
 fn wrong_sender_or_recipient_is_refused() {
-    let own = "it says that it comes from this server";
+    let own = "the sender ID is zero or the ID of this server";
     assert_eq!(inconsistent(&mut follower(), Message { from: 11, ..append() }), own);
     assert_eq!(inconsistent(&mut follower(), Message { from: 0, ..append() }), own);
-    assert_eq!(inconsistent(&mut follower(), Message { to: 13, ..append() }), "it is meant for another server");
+    assert_eq!(
+        inconsistent(&mut follower(), Message { to: 13, ..append() }),
+        "the message is addressed to another server"
+    );
 }
 
 #[test]
 fn conflict_with_committed_entries_is_refused_in_current_and_later_terms() {
-    let contradicts = "it contradicts what is committed here";
+    let contradicts = "the message conflicts with committed entries";
     let other = Message { index: 6, log_term: 3, entries: vec![entry(7, 5)], ..append() };
     for (index, log_term) in [(7, 3), (7, 5), (6, 2), (5, 2)] {
         let before = Message { index, log_term, entries: vec![], ..append() };
@@ -410,7 +416,7 @@ fn only_a_leader_sends_heartbeats_on_request() {
 #[test]
 fn leader_refuses_acknowledgement_beyond_its_log() {
     let beyond = Message { term: 6, index: 11, ..message(MessageType::MsgAppendResponse) };
-    assert_eq!(inconsistent(&mut leader(), beyond.clone()), "it acknowledges what was never sent");
+    assert_eq!(inconsistent(&mut leader(), beyond.clone()), "the message acknowledges entries that were never sent");
     leader().step(Message { reject: true, ..beyond }).unwrap();
 }
 
@@ -419,13 +425,16 @@ fn second_leader_in_a_term_is_refused() {
     let mut driver = follower();
     driver.step(append()).unwrap();
     for other in [Message { from: 13, ..append() }, Message { from: 13, ..message(MessageType::MsgHeartbeat) }] {
-        assert_eq!(inconsistent(&mut driver, other), "another server leads its term");
+        assert_eq!(inconsistent(&mut driver, other), "another server is the leader of this term");
     }
     assert_eq!(
         inconsistent(&mut driver, Message { from: 13, ..snapshot_announcement() }),
-        "another server leads its term"
+        "another server is the leader of this term"
     );
-    assert_eq!(inconsistent(&mut leader(), Message { term: 6, ..append() }), "another server leads its term");
+    assert_eq!(
+        inconsistent(&mut leader(), Message { term: 6, ..append() }),
+        "another server is the leader of this term"
+    );
     driver.step(Message { from: 13, term: 6, ..append() }).unwrap();
     assert_eq!(driver.soft_state().leader, Some(RaftId(13)));
 }
@@ -434,11 +443,11 @@ fn second_leader_in_a_term_is_refused() {
 fn only_the_leader_answers_reads_and_transfers_leadership() {
     let response = Message { term: 5, msg_type: MessageType::MsgReadIndexResp.into(), ..read() };
     for message in [response, message(MessageType::MsgTimeoutNow)] {
-        assert_eq!(inconsistent(&mut follower(), message.clone()), "its sender does not lead");
+        assert_eq!(inconsistent(&mut follower(), message.clone()), "the sender is not the leader");
         let mut led = follower();
         led.step(append()).unwrap();
-        assert_eq!(inconsistent(&mut led, Message { from: 13, ..message.clone() }), "its sender does not lead");
-        assert_eq!(inconsistent(&mut led, Message { term: 6, ..message.clone() }), "its sender does not lead");
+        assert_eq!(inconsistent(&mut led, Message { from: 13, ..message.clone() }), "the sender is not the leader");
+        assert_eq!(inconsistent(&mut led, Message { term: 6, ..message.clone() }), "the sender is not the leader");
         led.step(message).unwrap();
     }
 }
@@ -447,8 +456,8 @@ fn only_the_leader_answers_reads_and_transfers_leadership() {
 fn follower_does_not_forward_reads_of_other_servers() {
     let mut led = follower();
     led.step(append()).unwrap();
-    assert_eq!(inconsistent(&mut led, Message { from: 13, ..read() }), "this server does not lead");
-    assert_eq!(inconsistent(&mut follower(), read()), "this server does not lead");
+    assert_eq!(inconsistent(&mut led, Message { from: 13, ..read() }), "this server is not the leader");
+    assert_eq!(inconsistent(&mut follower(), read()), "this server is not the leader");
 }
 
 #[test]

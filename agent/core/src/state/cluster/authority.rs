@@ -81,7 +81,7 @@ impl State {
         certificate: &[u8],
         sealed_key: &[u8],
     ) -> Result<Reply, Refusal> {
-        let cluster = self.cluster.as_mut().expect("nothing else is carried out before there is one");
+        let cluster = self.cluster.as_mut().expect("this command is applied only after the bootstrap");
         if cluster.rotation.is_some() {
             return Err(Refusal::RotationInProgress);
         }
@@ -117,7 +117,7 @@ impl State {
         if self.nodes_pending_rotation().next().is_some() {
             return;
         }
-        let cluster = self.cluster.as_mut().expect("nothing else is carried out before there is one");
+        let cluster = self.cluster.as_mut().expect("this command is applied only after the bootstrap");
         let Some(CaRotation { began, other }) = cluster.rotation.take() else { return };
         if let OtherCa::Incoming { certificate, sealed_key } = other {
             let certificate = std::mem::replace(&mut cluster.ca_certificate, certificate);

@@ -32,9 +32,9 @@ pub struct ConsistencyCheck {
 /// A mismatch between a server's state hash and that of other servers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[error(
-    "after log entry {at} the state of this server was {own}, and that of {others} other server(s) was {other}: equal \
-     logs make equal states, so a disk, a memory or the agent has a fault; keep a copy of the data directory for the \
-     report; {hint}",
+    "state diverged after log entry {at}: this server has hash {own}, and {others} other server(s) have {other}; the \
+     cause is a faulty disk, faulty memory or a bug in the agent; keep a copy of the data directory for a bug report; \
+     {hint}",
     hint = REPLACE_NODE_HINT,
     own = .own.short(),
     other = .other.short()

@@ -79,7 +79,7 @@ impl State {
             return Err(Refusal::InstanceNotDesired { instance: id.clone() });
         };
         self.check_none_absent()?;
-        let instance = self.instances.get(id).expect("what is declared has an instance");
+        let instance = self.instances.get(id).expect("every declared replica has an instance");
         let Some(placement) = &instance.placement else {
             return Err(Refusal::MoveNotPlaced { instance: id.clone() });
         };
@@ -103,7 +103,7 @@ impl State {
         if abandon_volumes || !self.tracks_volumes() {
             self.abandon_instance_volumes(id);
         }
-        let instance = self.instances.get_mut(id).expect("it was there just now");
+        let instance = self.instances.get_mut(id).expect("the instance was looked up above");
         instance.update_extras(|extras| extras.target_node = Some(to));
         self.dirty.instances.insert(id.clone());
         let name = self.nodes[&to].name.clone();
@@ -123,7 +123,7 @@ impl State {
         };
         // The instance could not start again on an unschedulable node.
         self.check_schedulable(node)?;
-        let instance = self.instances.get_mut(id).expect("it was there just now");
+        let instance = self.instances.get_mut(id).expect("the instance was looked up above");
         instance.update_extras(|extras| extras.target_node = Some(node));
         self.dirty.instances.insert(id.clone());
         self.begin_stop(id, StopReason::Restart, at);

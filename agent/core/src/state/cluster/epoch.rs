@@ -58,13 +58,13 @@ pub enum InitialNode<'a> {
 /// The reason why a new epoch cannot begin.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BeginEpochError {
-    #[error("there is no cluster in this data")]
+    #[error("the data contains no cluster")]
     NoCluster,
-    #[error("node {node} is not a member of the cluster any more")]
+    #[error("host ID {node} is no longer a member of the cluster")]
     NotAMember { node: NodeId },
     #[error(
-        "the name {name} is taken by a member at {address}: if nothing of that one runs any more, and this host is to take its \
-         place, say so with --replace"
+        "the name {name} is taken by a member at {address}; if nothing runs on that host any more, use --replace to \
+         replace it with this host"
     )]
     NameTaken { name: NodeName, address: Address },
     #[error("{0}")]
@@ -108,7 +108,7 @@ impl State {
                 }
                 match self.admit(host, at) {
                     Ok(Reply::Admitted { node, .. }) => node,
-                    Ok(reply) => unreachable!("a newcomer is admitted or refused: {reply:?}"),
+                    Ok(reply) => unreachable!("a new node is either admitted or refused: {reply:?}"),
                     Err(refusal) => return Err(BeginEpochError::Refused(refusal)),
                 }
             }
@@ -130,7 +130,7 @@ impl State {
         self.advance_generations(at);
         let raft = self.assign_raft_id(first);
         self.consistency_check = None;
-        let cluster = self.cluster.as_mut().expect("it was there just now");
+        let cluster = self.cluster.as_mut().expect("the cluster was checked above");
         cluster.epoch = cluster.epoch.next(tag);
         cluster.epoch_origin = Some((how, at));
         cluster.absent = absent;
@@ -169,7 +169,7 @@ impl State {
         bound: impl FnOnce(Option<NodeRole>) -> Option<NodeRole>,
     ) -> Result<Reply, Refusal> {
         self.check_level(&host.name, host.understands)?;
-        let cluster = self.cluster.as_ref().expect("nothing else is carried out before there is one");
+        let cluster = self.cluster.as_ref().expect("this command is applied only after the bootstrap");
         let name = &host.name;
         let Some((node, _)) = self.node_named(name).filter(|(_, known)| known.key == host.key) else {
             return Err(Refusal::RejoinNotMember { node: name.clone() });
@@ -207,7 +207,7 @@ impl State {
     }
 
     pub(in crate::state) fn set_absence(&mut self, node: NodeId, absence: Option<Absence>) {
-        let cluster = self.cluster.as_mut().expect("nothing else is carried out before there is one");
+        let cluster = self.cluster.as_mut().expect("this command is applied only after the bootstrap");
         let before = match absence {
             Some(absence) => cluster.absent.insert(node, absence),
             None => cluster.absent.remove(&node),
@@ -237,7 +237,7 @@ impl State {
     fn assign_raft_id(&mut self, node: NodeId) -> RaftId {
         let raft = self.allocate_raft_id();
         self.dirty.nodes.insert(node);
-        self.nodes.get_mut(&node).expect("only a member is given one").raft = Some(raft);
+        self.nodes.get_mut(&node).expect("only members are assigned a raft id").raft = Some(raft);
         raft
     }
 }

@@ -200,7 +200,7 @@ impl State {
         if self.absent().contains_key(&node) {
             return Err(Refusal::ConfirmAbsentAsDead { node: member.name.clone() });
         }
-        let lease = &mut self.nodes.get_mut(&node).expect("it was there just now").lease;
+        let lease = &mut self.nodes.get_mut(&node).expect("the node was looked up above").lease;
         if lease.phase != EpochPhase::ConfirmedDead {
             lease.phase = EpochPhase::ConfirmedDead;
             self.dirty.leases.insert(node);
@@ -240,7 +240,7 @@ impl State {
     }
 
     fn set_failover_state(&mut self, failover_state: FailoverState) {
-        let cluster = self.cluster.as_mut().expect("nothing else is carried out before there is one");
+        let cluster = self.cluster.as_mut().expect("this command is applied only after the bootstrap");
         if cluster.failover_state != failover_state {
             cluster.failover_state = failover_state;
             self.dirty.cluster = true;
@@ -283,7 +283,7 @@ impl State {
     /// Releases the placement of an instance that is known to have stopped, and records the event `what`.
     pub(in crate::state) fn release_placement(&mut self, id: &InstanceId, what: InstanceEvent) {
         let is_recorded = self.tracks_volumes() && self.is_desired(id);
-        let instance = self.instances.get_mut(id).expect("what is placed is there");
+        let instance = self.instances.get_mut(id).expect("a placed instance exists");
         if let Some(placement) = instance.placement.take() {
             // An instance that a user moves should run again on the target.
             let stays_finished = is_recorded && instance.target_node().is_none() && placement.is_finished();

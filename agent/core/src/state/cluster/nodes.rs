@@ -67,7 +67,7 @@ impl State {
     ) -> Result<Reply, Refusal> {
         let member = self.nodes.get(&node).ok_or_else(|| not_a_member(node))?;
         self.check_level(&member.name, supported_level)?;
-        let member = self.nodes.get_mut(&node).expect("it was there just now");
+        let member = self.nodes.get_mut(&node).expect("the node was looked up above");
         let role = member.token_role.unwrap_or(role);
         if (&member.address, member.supported_level, member.role) != (address, supported_level, role) {
             member.address.clone_from(address);

@@ -94,7 +94,7 @@ impl State {
             return Err(Refusal::RebootOutOfOrder { node: self.node_ref(node) });
         }
         self.set_availability(node, Availability::Rebooting, false)?;
-        let mut reboots = self.rolling_reboot.take().expect("it was there just now");
+        let mut reboots = self.rolling_reboot.take().expect("the rolling reboot was checked above");
         reboots.pending.remove(&node);
         (reboots.current, reboots.since) = (Some(node), at);
         self.set_rolling_reboot(Some(reboots));
@@ -191,7 +191,9 @@ mod tests {
         fixture.start_agent(2, NEXT_BOOT);
         fixture.arm(2);
         assert_eq!(reboot_next(&mut fixture), None);
-        assert!(fixture.state.rolling_reboot().unwrap().halted.as_ref().unwrap().contains("node2 hasn't booted"));
+        assert!(
+            fixture.state.rolling_reboot().unwrap().halted.as_ref().unwrap().contains("node2 did not finish rebooting")
+        );
         fixture.propose(Command::BeginReboots { nodes: BTreeSet::from([NodeId(3)]) });
         assert_eq!(reboot_next(&mut fixture), Some(3));
     }

@@ -76,7 +76,7 @@ impl State {
         if dead {
             self.release_dead_node(node, at);
         } else {
-            let member = self.nodes.get_mut(&node).expect("it was there just now");
+            let member = self.nodes.get_mut(&node).expect("the node was looked up above");
             let was_leaving = std::mem::replace(&mut member.leaving, true);
             self.dirty.nodes.insert(node);
             if !was_leaving {

@@ -74,7 +74,7 @@ impl State {
     /// Clears a Raft id from the member that has it, if any, after the Raft group has removed that server.
     pub(in crate::state) fn demote(&mut self, raft: RaftId) {
         if let Some(node) = self.node_of_raft(raft).map(|(node, _)| node) {
-            self.nodes.get_mut(&node).expect("it was found there").raft = None;
+            self.nodes.get_mut(&node).expect("the node was looked up above").raft = None;
             self.dirty.nodes.insert(node);
         }
     }

@@ -46,7 +46,7 @@ impl State {
 
     /// Replaces the sealed keys with the same keys sealed under another secret, at an operator's request.
     pub(in crate::state) fn reseal(&mut self, keys: &[ResealedKey]) -> Result<Reply, Refusal> {
-        let cluster = self.cluster.as_ref().expect("nothing else is carried out before there is one");
+        let cluster = self.cluster.as_ref().expect("this command is applied only after the bootstrap");
         let was: Vec<Hash> = cluster.sealed_keys().into_iter().map(Hash::of).collect();
         if !was.iter().eq(keys.iter().map(|key| &key.was)) {
             return Err(Refusal::CaKeyChanged);
@@ -67,7 +67,7 @@ impl State {
         if !lacking.is_empty() {
             return Err(Refusal::NextSecretMissing { servers: lacking });
         }
-        let cluster = self.cluster.as_mut().expect("it was there just now");
+        let cluster = self.cluster.as_mut().expect("the cluster was checked above");
         for (key, ResealedKey { sealed, .. }) in cluster.sealed_keys_mut().zip(keys) {
             key.clone_from(sealed);
         }

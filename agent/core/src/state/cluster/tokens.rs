@@ -137,7 +137,7 @@ impl State {
     }
 
     fn use_token(&mut self, id: TokenId, used: TokenUse) {
-        self.tokens.get_mut(&id).expect("it was there just now").used = used;
+        self.tokens.get_mut(&id).expect("the token was looked up above").used = used;
         self.dirty.tokens.insert(id);
     }
 }

@@ -276,15 +276,15 @@ impl InstanceEvent {
             Self::Placed { generation, failover, because } => {
                 format!("{because} (generation {generation}, {failover} failover)")
             }
-            Self::Restarted { times: 1 } => "it ended, and was started again".to_owned(),
-            Self::Restarted { times } => format!("it ended, and was started again: {times} times by now"),
+            Self::Restarted { times: 1 } => "exited and was restarted".to_owned(),
+            Self::Restarted { times } => format!("exited and was restarted {times} times"),
             Self::RestartedAfter { times, exit } => format!("{exit} (restart {times})"),
             Self::Exited(exit) | Self::StoppedAfter(exit) => exit.to_string(),
             Self::Killed(cause) => cause.to_string(),
             Self::Stopping(because) => because.to_string(),
             Self::Lost(because) => because.to_string(),
-            Self::Unready => "its readiness check or its live update failed".to_owned(),
-            Self::Ready => "its guest answers again".to_owned(),
+            Self::Unready => "readiness check or live update failed".to_owned(),
+            Self::Ready => "the guest is ready again".to_owned(),
             Self::Started | Self::Stopped => String::new(),
         }
     }
@@ -293,10 +293,10 @@ impl InstanceEvent {
 impl fmt::Display for PlacementReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unplaced => f.write_str("it was nowhere"),
-            Self::SpecChanged => f.write_str("its declaration has changed"),
-            Self::Stopped { on } => write!(f, "it has stopped on {on}"),
-            Self::Lost { from } => write!(f, "it was lost on {from}"),
+            Self::Unplaced => f.write_str("first placement"),
+            Self::SpecChanged => f.write_str("declaration changed"),
+            Self::Stopped { on } => write!(f, "previously stopped on {on}"),
+            Self::Lost { from } => write!(f, "previously lost on {from}"),
         }
     }
 }
@@ -304,14 +304,14 @@ impl fmt::Display for PlacementReason {
 impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Undeclared => f.write_str("it is no longer declared"),
-            Self::Requested => f.write_str("a person has stopped its VM"),
-            Self::Moved { to } => write!(f, "it is to move to {to}"),
-            Self::Draining => f.write_str("its node is being drained"),
-            Self::Leaving => f.write_str("its node is being removed"),
-            Self::Unsuitable => f.write_str("its node can't run it as it is declared now"),
-            Self::Restart => f.write_str("a person has it start again"),
-            Self::CrashLoop => f.write_str("it ends again and again there, so another node is to try"),
+            Self::Undeclared => f.write_str("no longer declared"),
+            Self::Requested => f.write_str("VM stopped by a user"),
+            Self::Moved { to } => write!(f, "moving to {to}"),
+            Self::Draining => f.write_str("the host is being drained"),
+            Self::Leaving => f.write_str("the host is being removed"),
+            Self::Unsuitable => f.write_str("the host cannot run the current declaration"),
+            Self::Restart => f.write_str("restart requested by a user"),
+            Self::CrashLoop => f.write_str("crash loop; moving to another host"),
         }
     }
 }
@@ -319,10 +319,10 @@ impl fmt::Display for StopReason {
 impl fmt::Display for LostReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Fenced => "the lease of its node has ended",
-            Self::Armed => "its node's fence was armed anew, so the instance doesn't run there any more",
-            Self::ConfirmedDead => "a person has confirmed that its node is dead",
-            Self::Removed => "its node was removed as dead",
+            Self::Fenced => "the host's lease expired",
+            Self::Armed => "the host's fence was re-armed, so the instance no longer runs there",
+            Self::ConfirmedDead => "an operator confirmed that the host is dead",
+            Self::Removed => "the host was removed as dead",
         })
     }
 }
@@ -330,13 +330,15 @@ impl fmt::Display for LostReason {
 impl NodeEvent {
     fn reason(&self) -> String {
         match self {
-            Self::Unreachable => "it does not answer".to_owned(),
-            Self::Reachable => "it answers again".to_owned(),
-            Self::Armed { epoch } => format!("its lease is of epoch {epoch}"),
-            Self::Fenced { epoch } => format!("its lease of epoch {epoch} has ended"),
-            Self::ConfirmedDead => "a person has confirmed it".to_owned(),
-            Self::ServerAdded => "it is to be a server".to_owned(),
-            Self::ManifestPending { manifest } => format!("it carries {}, an earlier manifest", manifest.short()),
+            Self::Unreachable => "the host is unreachable".to_owned(),
+            Self::Reachable => "the host is reachable again".to_owned(),
+            Self::Armed { epoch } => format!("lease acquired (epoch {epoch})"),
+            Self::Fenced { epoch } => format!("lease expired (epoch {epoch})"),
+            Self::ConfirmedDead => "confirmed by an operator".to_owned(),
+            Self::ServerAdded => "selected to become a server".to_owned(),
+            Self::ManifestPending { manifest } => {
+                format!("the host declares manifest {}, which is pending", manifest.short())
+            }
             Self::Joined | Self::Rejoined | Self::Availability(_) | Self::Leaving | Self::Removed | Self::Booted => {
                 String::new()
             }
@@ -347,11 +349,11 @@ impl NodeEvent {
 impl RolloutEvent {
     fn reason(&self) -> &str {
         match self {
-            Self::Started => "its replicas take the new declaration one after the other",
-            Self::Completed => "all replicas run by the new declaration",
-            Self::RollingBack { why } if why.is_empty() => "a person has taken the update back",
+            Self::Started => "updating the replicas one after another",
+            Self::Completed => "all replicas run the new declaration",
+            Self::RollingBack { why } if why.is_empty() => "rollback requested by a user",
             Self::Halted { why } | Self::RollingBack { why } => why,
-            Self::RolledBack => "all replicas run by the earlier declaration",
+            Self::RolledBack => "all replicas run the previous declaration",
         }
     }
 }
@@ -359,14 +361,14 @@ impl RolloutEvent {
 impl ClusterEvent {
     fn reason(&self) -> String {
         match self {
-            Self::ManifestApplied { manifest, from } => format!("manifest {} of {from}", manifest.short()),
-            Self::FailoverFrozen => "many nodes fell silent at once: nothing starts elsewhere".to_owned(),
-            Self::FailoverResumed => "a person lets instances start elsewhere".to_owned(),
-            Self::FailoverUnfrozen => "enough nodes answer again".to_owned(),
-            Self::LevelRaised(level) => format!("the feature level is {level}"),
-            Self::EpochStarted { how: EpochOrigin::Recovered, epoch } => format!("recovered: epoch {epoch} begins"),
+            Self::ManifestApplied { manifest, from } => format!("manifest {} from {from}", manifest.short()),
+            Self::FailoverFrozen => "too many hosts became unreachable at once; failover is frozen".to_owned(),
+            Self::FailoverResumed => "failover resumed by an operator".to_owned(),
+            Self::FailoverUnfrozen => "enough hosts are reachable again".to_owned(),
+            Self::LevelRaised(level) => format!("feature level raised to {level}"),
+            Self::EpochStarted { how: EpochOrigin::Recovered, epoch } => format!("recovered: epoch {epoch} started"),
             Self::EpochStarted { how: EpochOrigin::Restored, epoch } => {
-                format!("restored from a backup: epoch {epoch} begins")
+                format!("restored from a backup: epoch {epoch} started")
             }
         }
     }

@@ -102,8 +102,8 @@ fn failover_events_name_the_lost_node_and_the_proof_of_loss() {
     assert_eq!(
         started,
         [
-            &*format!("head manifest {hash} of test"),
-            "placed web-0 node1 it was nowhere (generation 1, automatic failover)",
+            &*format!("head manifest {hash} from test"),
+            "placed web-0 node1 first placement (generation 1, automatic failover)",
             "started web-0 node1",
         ]
     );
@@ -117,10 +117,10 @@ fn failover_events_name_the_lost_node_and_the_proof_of_loss() {
     assert_eq!(
         failed_over,
         [
-            "silent node1 it does not answer",
-            "fenced node1 its lease of epoch 1 has ended",
-            "lost web-0 node1 the lease of its node has ended",
-            "placed web-0 node2 it was lost on node1 (generation 2, automatic failover)",
+            "silent node1 the host is unreachable",
+            "fenced node1 lease expired (epoch 1)",
+            "lost web-0 node1 the host's lease expired",
+            "placed web-0 node2 previously lost on node1 (generation 2, automatic failover)",
             "started web-0 node2",
         ]
     );
@@ -128,7 +128,7 @@ fn failover_events_name_the_lost_node_and_the_proof_of_loss() {
         fixture.decide(Command::SetNodeAlive { node: NodeId(1), alive: true });
         fixture.arm(1);
     });
-    assert_eq!(back, ["back node1 it answers again", "armed node1 its lease is of epoch 2"]);
+    assert_eq!(back, ["back node1 the host is reachable again", "armed node1 lease acquired (epoch 2)"]);
 }
 
 #[test]
@@ -140,8 +140,8 @@ fn each_lost_instance_event_has_a_reason() {
     let armed = events_from(&mut fixture, |fixture| {
         fixture.arm(2);
     });
-    let lost = "lost x-0 node2 its node's fence was armed anew, so the instance doesn't run there any more";
-    assert_eq!(armed, ["armed node2 its lease is of epoch 2", lost]);
+    let lost = "lost x-0 node2 the host's fence was re-armed, so the instance no longer runs there";
+    assert_eq!(armed, ["armed node2 lease acquired (epoch 2)", lost]);
     let dead = events_from(&mut fixture, |fixture| {
         mark_unreachable(fixture, 1);
         for _ in 0..2 {
@@ -150,14 +150,14 @@ fn each_lost_instance_event_has_a_reason() {
     });
     assert_eq!(
         dead[1..],
-        ["dead node1 a person has confirmed it", "lost web-0 node1 a person has confirmed that its node is dead"]
+        ["dead node1 confirmed by an operator", "lost web-0 node1 an operator confirmed that the host is dead"]
     );
     fixture.settle();
     let removed = events_from(&mut fixture, |fixture| {
         mark_unreachable(fixture, 2);
         fixture.propose(Command::RemoveNode { node: NodeId(2), dead: true, abandon_volumes: false });
     });
-    assert!(removed.contains(&"lost web-0 node2 its node was removed as dead".to_owned()), "{removed:?}");
+    assert!(removed.contains(&"lost web-0 node2 the host was removed as dead".to_owned()), "{removed:?}");
     assert_eq!(removed.last().unwrap(), "removed node2");
 }
 
@@ -175,7 +175,7 @@ fn stopped(fixture: &mut Fixture, action: impl FnOnce(&mut Fixture)) -> String {
     let [("stopping", stopping), ("stopped", node), ("placed", placed)] = of_it.collect::<Vec<_>>()[..] else {
         panic!("{lines:?}")
     };
-    assert!(placed.contains(&format!(" it has stopped on {node} (generation ")), "{placed}");
+    assert!(placed.contains(&format!(" previously stopped on {node} (generation ")), "{placed}");
     stopping.to_owned()
 }
 
@@ -189,29 +189,29 @@ fn each_stop_records_its_reason_and_then_its_completion() {
     let asked = stopped(&mut fixture, |fixture| {
         fixture.propose(Command::SetVmRunning { name: name(), running: false });
     });
-    assert_eq!(asked, "node1 a person has stopped its VM");
+    assert_eq!(asked, "node1 VM stopped by a user");
     let moved = stopped(&mut fixture, |fixture| {
         for _ in 0..2 {
             fixture.propose(Command::Move { instance: id("web-0"), to: NodeId(3), abandon_volumes: false });
         }
     });
-    assert_eq!(moved, "node1 it is to move to node3");
+    assert_eq!(moved, "node1 moving to node3");
     let drained = stopped(&mut fixture, |fixture| {
         let (node, availability) = (NodeId(3), Availability::Draining);
         fixture.propose(Command::SetAvailability { node, availability, abandon_volumes: false });
     });
-    assert_eq!(drained, "node3 its node is being drained");
+    assert_eq!(drained, "node3 the host is being drained");
     let unsuitable = stopped(&mut fixture, |fixture| {
         let labels: Labels = [("zone".to_owned(), "a".to_owned())].into_iter().collect();
         fixture.propose(register(2, NodeInfo { labels: labels.clone(), ..worker() }));
         fixture.propose(put(VmSpec { requires: labels, ..vm("web", 1) }));
     });
-    assert_eq!(unsuitable, "node1 its node can't run it as it is declared now");
+    assert_eq!(unsuitable, "node1 the host cannot run the current declaration");
     fixture.propose(put(vm("web", 1)));
     let leaving = stopped(&mut fixture, |fixture| {
         fixture.propose(Command::RemoveNode { node: NodeId(2), dead: false, abandon_volumes: false });
     });
-    assert_eq!(leaving, "node2 its node is being removed");
+    assert_eq!(leaving, "node2 the host is being removed");
     let goes_down = stopped(&mut fixture, |fixture| {
         let (node, availability) = (NodeId(1), Availability::Rebooting);
         fixture.propose(Command::SetAvailability {
@@ -221,12 +221,12 @@ fn each_stop_records_its_reason_and_then_its_completion() {
         });
         fixture.propose(Command::SetAvailability { node, availability, abandon_volumes: false });
     });
-    assert_eq!(goes_down, "node1 its node is being drained");
+    assert_eq!(goes_down, "node1 the host is being drained");
     let removed = events_from(&mut fixture, |fixture| {
         fixture.propose(Command::RemoveVm { name: name() });
         fixture.report("web-0", InstancePhase::Stopped);
     });
-    assert_eq!(removed, ["stopping web-0 node3 it is no longer declared", "stopped web-0 node3"]);
+    assert_eq!(removed, ["stopping web-0 node3 no longer declared", "stopped web-0 node3"]);
 }
 
 #[test]
@@ -238,9 +238,9 @@ fn a_changed_spec_records_a_new_placement_on_the_same_node() {
         fixture.declare(&[("web", vm("other", 1))]);
         fixture.settle();
     });
-    let placed = "placed web-0 node1 its declaration has changed (generation 2, manual failover)";
+    let placed = "placed web-0 node1 declaration changed (generation 2, manual failover)";
     assert_eq!(changed[2..], [placed]);
-    assert_eq!(changed[0], "updating its replicas take the new declaration one after the other");
+    assert_eq!(changed[0], "updating updating the replicas one after another");
 }
 
 #[test]
@@ -254,8 +254,8 @@ fn restart_events_of_a_crash_loop_become_exponentially_rarer() {
         }
         fixture.report("web-0", InstancePhase::Ended(Exit::Killed(9)));
     });
-    let again = "restarted web-0 node1 it ended, and was started again";
-    let times = |times: u32| format!("{again}: {times} times by now");
+    let again = "restarted web-0 node1 exited and was restarted";
+    let times = |times: u32| format!("{again} {times} times");
     let [first, all @ .., second, ended] = &lines[..] else { panic!("{lines:?}") };
     assert_eq!((&**first, &*all[0], &**second), ("started web-0 node1", again, again));
     assert_eq!(all[1..], [2, 4, 8, 16, 32, 200].map(times));
@@ -268,7 +268,12 @@ fn membership_and_availability_changes_are_recorded() {
     let bootstrapped = events_from(&mut fixture, |fixture| *fixture = Fixture::of_nodes(2));
     assert_eq!(
         bootstrapped,
-        ["joined node1", "armed node1 its lease is of epoch 1", "joined node2", "armed node2 its lease is of epoch 1"]
+        [
+            "joined node1",
+            "armed node1 lease acquired (epoch 1)",
+            "joined node2",
+            "armed node2 lease acquired (epoch 1)"
+        ]
     );
     let set = |availability| Command::SetAvailability { node: NodeId(2), availability, abandon_volumes: false };
     let used = events_from(&mut fixture, |fixture| {
@@ -316,7 +321,7 @@ fn a_new_epoch_keeps_the_history_and_records_an_event() {
     let epoch = fixture.state.cluster().unwrap().epoch;
     assert_eq!(
         after[before.len()..],
-        [format!("renewed recovered: epoch {epoch} begins"), "rejoined node2".to_owned()]
+        [format!("renewed recovered: epoch {epoch} started"), "rejoined node2".to_owned()]
     );
     let events: Vec<_> = fixture.state.events_after(0).collect();
     assert_eq!(events[before.len()].1.index, 0);

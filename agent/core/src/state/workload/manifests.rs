@@ -197,12 +197,12 @@ impl State {
 
     fn trim_history(&mut self) {
         while self.manifests.len() > MAX_HISTORY {
-            let (oldest, _) = self.manifests.pop_first().expect("it is longer than that");
+            let (oldest, _) = self.manifests.pop_first().expect("the history is not empty");
             self.dirty.manifests.insert(oldest);
         }
         let full = self.manifests.iter().rev().filter(|(_, record)| record.manifest.is_some());
         for index in full.skip(MAX_FULL_MANIFESTS).map(|(index, _)| *index).collect::<Vec<_>>() {
-            self.manifests.get_mut(&index).expect("it was found there").manifest = None;
+            self.manifests.get_mut(&index).expect("the record was listed above").manifest = None;
             self.dirty.manifests.insert(index);
         }
     }

@@ -23,7 +23,7 @@ impl State {
             return Err(Refusal::InstanceNotDesired { instance: id.clone() });
         };
         self.check_none_absent()?;
-        let instance = self.instances.get(id).cloned().expect("what is declared has an instance");
+        let instance = self.instances.get(id).cloned().expect("every declared replica has an instance");
         if generation.0 != instance.generation.0 + 1 {
             return Err(Refusal::StaleGeneration {
                 instance: id.clone(),
@@ -55,7 +55,7 @@ impl State {
         self.check_capacity(node, reserved.saturating_sub(already_reserved))?;
         self.check_vcpus(node, request.cpus)?;
         let reason = if before.is_some() { PlacementReason::SpecChanged } else { self.placement_reason(id) };
-        let unit = spec.unit(id, generation, failover, sizing_level).expect("it is declared, so it has a runner");
+        let unit = spec.unit(id, generation, failover, sizing_level).expect("every declared replica has a runner");
         let (assigned, unit) = self.with_addresses(&spec, unit)?;
         let placement = Placement {
             node,
@@ -216,7 +216,7 @@ impl State {
             return self.release_placement(id, InstanceEvent::Stopped);
         }
         let placement = self.instances.get_mut(id).and_then(|instance| instance.placement.as_mut());
-        let placement = placement.expect("it was there just now");
+        let placement = placement.expect("the placement was checked above");
         placement.stopping = true;
         placement.phase_since = at;
         let node = placement.node;

@@ -186,7 +186,7 @@ impl State {
 
     /// Records the end of a task, and queues a retry if it failed and has retries left.
     pub(in crate::state) fn end_task(&mut self, id: TaskId, exit: Exit, reason: &str, at: Timestamp) {
-        let task = self.tasks.get_mut(&id).expect("whoever ends a task knows it");
+        let task = self.tasks.get_mut(&id).expect("the caller checked that the task exists");
         (task.phase, task.phase_since) = (Some(TaskPhase::Ended(exit)), at);
         task.message = reason.chars().take(MAX_MESSAGE_CHARS).collect();
         self.dirty.tasks.insert(id);
@@ -211,7 +211,7 @@ impl State {
         if self.tasks[&retry].spec.terms.due.is_some() {
             let waiting = self.tasks.iter().filter(|(_, task)| task.ordering.after == Some(id)).map(|(id, _)| *id);
             for waiting in waiting.collect::<Vec<_>>() {
-                self.tasks.get_mut(&waiting).expect("it was there just now").ordering.after = Some(retry);
+                self.tasks.get_mut(&waiting).expect("the task was looked up above").ordering.after = Some(retry);
                 self.dirty.tasks.insert(waiting);
             }
         }
@@ -225,7 +225,7 @@ impl State {
         self.check_none_absent()?;
         self.check_schedulable(node)?;
         self.check_capacity(node, task.spec.request)?;
-        let task = self.tasks.get_mut(&id).expect("it was there just now");
+        let task = self.tasks.get_mut(&id).expect("the task was looked up above");
         task.node = Some(node);
         task.phase_since = at;
         self.dirty.tasks.insert(id);
@@ -333,7 +333,7 @@ mod tests {
         );
         assert_eq!(cancel(&mut fixture, waits), Reply::Done);
         assert_eq!(cancel(&mut fixture, runs), Reply::Done);
-        assert_refused(&cancel(&mut fixture, runs), &["task-1 has already finished: a person has cancelled it"]);
+        assert_refused(&cancel(&mut fixture, runs), &["task-1 has already finished: cancelled by a user"]);
         fixture.settle();
         assert_eq!((fixture.state.workload_count(NodeId(1)), fixture.state.tasks()[&waits].node), (0, None));
         assert_eq!(fixture.propose(Command::RemoveTask { task: runs }), Reply::Done);

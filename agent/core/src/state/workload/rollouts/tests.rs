@@ -89,7 +89,7 @@ fn a_crash_looping_update_is_rolled_back_and_not_retried_until_it_changes() {
     assert_eq!(versions(&fixture), ["a", "a", "a"]);
     fixture.run();
     assert_eq!(phase(&fixture), Some(RolloutPhase::RolledBack));
-    assert_eq!(fixture.state.rollouts.get(&name()).unwrap().reason, "web-0 has ended 3 times");
+    assert_eq!(fixture.state.rollouts.get(&name()).unwrap().reason, "web-0 exited 3 times");
     fixture.declare(&[("web", version("b", 3)), ("db", vm("db", 1))]);
     fixture.run();
     assert_eq!(versions(&fixture), ["a", "a", "a"], "another manifest with the same declaration");
@@ -111,7 +111,7 @@ fn an_updated_replica_that_stays_unready_fails_the_update() {
     fixture.run_after(10);
     assert_eq!(phase_and_reason(&fixture), (RolloutPhase::Progressing, ""), "it may still recover");
     fixture.run_after(30);
-    assert_eq!(phase_and_reason(&fixture), (RolloutPhase::RollingBack, "web-0 is unready: caddy.service failed"));
+    assert_eq!(phase_and_reason(&fixture), (RolloutPhase::RollingBack, "web-0 is not ready: caddy.service failed"));
     fixture.settle();
     assert_eq!(versions(&fixture), ["a", "a", "a"]);
 }
@@ -301,7 +301,7 @@ fn an_update_that_fits_on_no_host_is_rolled_back() {
     }
     fixture.run();
     assert_eq!(versions(&fixture), ["a", "a"]);
-    assert!(fixture.state.rollouts.get(&name()).unwrap().reason.contains("no host with room"));
+    assert!(fixture.state.rollouts.get(&name()).unwrap().reason.contains("does not fit on any host"));
 }
 
 #[test]
