@@ -68,40 +68,42 @@ const RUNNER_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(1800);
 /// A fatal agent error.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    #[error("cannot start")]
+    #[error("cannot start the agent")]
     Config(#[source] ConfigError),
-    #[error("cannot start")]
+    #[error("cannot start the agent")]
     Secret(#[source] SecretError),
     #[error(
-        "cannot use the directory {path}: let root write to it, see that its disk works and has room, or set another in the configuration"
+        "cannot use the directory {path}\n\
+         hint: check that root can write to it and that its disk is healthy and has free space, or configure another \
+         directory"
     )]
     MakeDir { path: PathBuf, source: std::io::Error },
-    #[error("cannot open the log")]
+    #[error("cannot open the Raft log")]
     OpenWal(#[source] WalError),
     #[error("cannot open the store")]
     OpenStore(#[source] StoreError),
     #[error("cannot use this host's data")]
     Machine(#[source] MachineError),
     #[error(
-        "the store {path} is missing, though the raft log beside it is there: put the store back if it was moved, or \
-         {anew}", anew = REPLACE_NODE_HINT
+        "the store {path} is missing, but its Raft log exists\n\
+         hint: if the store was moved, move it back; otherwise {REPLACE_NODE_HINT}"
     )]
     StoreMissing { path: PathBuf },
     #[error("cannot load the state from {path}")]
     Load { path: PathBuf, source: RowError },
-    #[error("cannot go on from the data in {path}")]
+    #[error("cannot resume from the data in {path}")]
     Resume { path: PathBuf, source: StartError },
-    #[error("cannot become a member of the cluster")]
+    #[error("cannot join the cluster")]
     Enrollment(#[source] EnrollmentError),
-    #[error("cannot find out this machine's CPUs, memory and disk")]
+    #[error("cannot detect this machine's CPUs, memory and disk")]
     Inventory(#[source] InventoryError),
-    #[error("cannot read or write the id of this boot")]
+    #[error("cannot read or write the boot ID")]
     Boot(#[source] FileError),
-    #[error("cannot use this host's systemd")]
+    #[error("cannot use systemd on this host")]
     Units(#[source] UnitsError),
-    #[error("cannot serve the other nodes")]
+    #[error("cannot serve connections from other hosts")]
     Transport(#[source] TransportError),
-    #[error("cannot serve the command line")]
+    #[error("cannot serve the API")]
     Api(#[source] ApiError),
     #[error(transparent)]
     Node(NodeError),
@@ -140,12 +142,12 @@ where
     // Abort on any panic: a node with a broken invariant must not keep running on its remaining threads.
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        tracing::error!(error = %panic, "a broken invariant stops this agent");
+        tracing::error!(error = %panic, "the agent is exiting because of a broken invariant");
         print(panic);
         std::process::abort();
     }));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime = runtime.expect("the system has threads to spare at start");
+    let runtime = runtime.expect("threads can be spawned at startup");
     runtime.block_on(run_service(config, options, connect))
 }
 
@@ -212,7 +214,7 @@ where
         .traces
         .as_ref()
         .map_or(Ok(()), |to| traces::start(to.endpoint.as_str(), "blixard-agent", config.name().as_str()));
-    let warn = |error| tracing::warn!(error = blixard_sys::error_chain(&error), "traces are lost");
+    let warn = |error| tracing::warn!(error = blixard_sys::error_chain(&error), "cannot export traces");
     traced.unwrap_or_else(warn);
     let served = serve(config, options, connect, &mut control).await;
     traces::flush().await.unwrap_or_else(warn);
@@ -227,7 +229,7 @@ where
 /// Logs a fatal error and returns its exit status.
 fn log_fatal(error: &AgentError) -> ExitCode {
     // The error is part of the message: `journalctl` hides fields by default, and operators look for this line.
-    tracing::error!("the agent ends: {}", blixard_sys::error_chain(error));
+    tracing::error!("the agent is exiting: {}", blixard_sys::error_chain(error));
     if error.is_disk_error() { ExitCode::from(EXIT_DISK) } else { ExitCode::FAILURE }
 }
 
@@ -274,7 +276,7 @@ pub async fn systemd(config: Config) -> Result<Systemd<NixCommand>, UnitsError> 
     let list = config.manifest.as_ref().and_then(|manifest| manifest.store_paths.clone());
     let incoming = config.node.data_dir.join("incoming");
     if let Err(error) = nix::remove_partial_copies(&incoming) {
-        tracing::warn!(%error, "cannot remove the rest of a copy, in {}", incoming.display());
+        tracing::warn!(%error, path = %incoming.display(), "cannot remove a partial copy");
     }
     let copies = list.map(|list| PeerFetcher::new(list, incoming));
     Systemd::connect(settings, NixCommand::new(nix::ROOTS, RUNNER_DOWNLOAD_TIMEOUT, copies)).await
@@ -348,9 +350,9 @@ fn offer(config: &Config, handle: &Handle, occasion: OfferTrigger, offering: &mu
 
 async fn stop(handle: &Handle, ended: &mut server::LoopExitReceiver) -> Result<LoopExit, AgentError> {
     notify(&[NotifyState::Stopping]);
-    tracing::info!("the agent stops; VMs run on");
+    tracing::info!("stopping the agent; VMs keep running");
     handle.stop().await;
-    ended.await.expect("the loop says how it ended").map_err(AgentError::Node)
+    ended.await.expect("the event loop reports its exit").map_err(AgentError::Node)
 }
 
 fn make_dir(path: &Path, mode: u32) -> Result<(), AgentError> {
@@ -361,7 +363,7 @@ fn make_dir(path: &Path, mode: u32) -> Result<(), AgentError> {
 /// Sends a notification to systemd, if the agent runs under it.
 fn notify(message: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(message) {
-        tracing::warn!(%error, "cannot tell systemd the agent's state");
+        tracing::warn!(%error, "cannot notify systemd of the agent's state");
     }
 }
 

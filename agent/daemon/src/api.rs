@@ -58,13 +58,13 @@ const MAX_REQUEST_BYTES: usize = manifest::MAX_BYTES + (64 << 10);
 /// Why the API cannot be served.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
-    #[error("cannot take over the API socket {path}: is another agent running?")]
+    #[error("cannot take over the API socket {path}\nhint: check whether another agent is running")]
     Remove { path: PathBuf, source: std::io::Error },
-    #[error("cannot listen on the API socket {path}: its directory has to exist and be writable")]
+    #[error("cannot listen on the API socket {path}\nhint: check that its directory exists and is writable")]
     Listen { path: PathBuf, source: std::io::Error },
-    #[error("cannot give the API socket {path} to root and its group")]
+    #[error("cannot restrict the API socket {path} to root and its group")]
     Permit { path: PathBuf, source: std::io::Error },
-    #[error("the API stopped")]
+    #[error("the API server stopped")]
     Serve(#[source] tonic::transport::Error),
 }
 
@@ -145,7 +145,7 @@ impl Service {
         }
         let stage = self.stage.borrow().clone();
         match stage {
-            Stage::Worker(_) => routing::not_here("this host is no server".to_owned()).into_http(),
+            Stage::Worker(_) => routing::not_here("this host is not a server".to_owned()).into_http(),
             Stage::Member(handle) if is_host_scoped => match routing::buffer_request(request).await {
                 Ok(request) => self.handle_host_scoped(&handle, request).await,
                 Err(status) => status.into_http(),
@@ -176,7 +176,7 @@ impl Service {
 
 /// Returns the response for a request that was interrupted by agent shutdown.
 pub fn shutdown_response() -> ApiResponse {
-    Status::cancelled("the agent stops").into_http()
+    Status::cancelled("the agent is stopping").into_http()
 }
 
 /// The agent's lifecycle stage, with the node handle that the API uses.
@@ -202,7 +202,7 @@ impl Stage {
             Self::Member(handle) | Self::Worker(handle) => return Ok(handle.clone()),
             Self::Starting => "this host is not a member yet: the agent is starting".to_owned(),
             Self::Waiting(reason) => format!("this host is not a member yet: {reason}"),
-            Self::ChangingRole => "this host is becoming a server, or ceases to be one".to_owned(),
+            Self::ChangingRole => "this host is changing its role between server and worker".to_owned(),
             Self::Failed(reason) => format!("this host's agent has stopped: {reason}"),
         };
         Err(routing::not_here(reason))
@@ -241,7 +241,10 @@ impl Api {
         let confirmed = match self.await_fresh(freshness).await {
             Ok(()) => freshness == proto::Freshness::Linearizable,
             Err(error) => {
-                tracing::debug!(error = error.message(), "status is of this node alone");
+                tracing::debug!(
+                    error = error.message(),
+                    "no quorum confirmed the status; using this host's local state"
+                );
                 false
             }
         };
@@ -267,14 +270,16 @@ impl Api {
         let name: NodeName = name.parse().map_err(|error| Status::invalid_argument(format!("{error}")))?;
         self.await_fresh(proto::Freshness::Linearizable).await?;
         let node = self.read(|state, _| state.node_named(&name).map(|(node, _)| node))?;
-        node.ok_or_else(|| Status::not_found(format!("there is no node {name}: see `blixard node ls`")))
+        node.ok_or_else(|| {
+            Status::not_found(format!("host {name} not found; hint: run `blixard node ls` to list the hosts"))
+        })
     }
 
     async fn change(&self, command: Command) -> Result<u64, Status> {
         let CommandResponse { index, reply } = self.propose(command).await?;
         match reply {
             Reply::Done => Ok(index),
-            reply => Err(Status::internal(format!("unexpected answer: {reply:?}"))),
+            reply => Err(Status::internal(format!("unexpected response: {reply:?}"))),
         }
     }
 }

@@ -154,9 +154,9 @@ pub struct ManifestFile {
 pub enum ConfigError {
     #[error("cannot read the configuration {path}")]
     Read { path: PathBuf, source: std::io::Error },
-    #[error("the configuration {path} is wrong: {reason}")]
+    #[error("invalid configuration {path}: {reason}")]
     Parse { path: PathBuf, reason: String },
-    #[error("the configuration {path} is wrong at line {line}, {key}: {reason}")]
+    #[error("invalid configuration {path} at line {line}, {key}: {reason}")]
     Invalid { path: PathBuf, line: usize, key: &'static str, reason: String },
 }
 
@@ -205,7 +205,7 @@ impl Config {
         let declared =
             |address: &Spanned<Address>| Server { name: self.name().clone(), address: address.get_ref().clone() };
         let own = self.listed().cloned().or_else(|| self.node.address.as_ref().map(declared));
-        own.expect("validate() has found one of the two")
+        own.expect("validate() requires a listed or a declared address")
     }
 
     /// Returns the directory of this host's cluster data. VM volumes are stored next to it.
@@ -294,7 +294,9 @@ fn device<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PathBuf>,
     match text.as_str() {
         "none" => Ok(None),
         path if path.starts_with("/dev/") => Ok(Some(PathBuf::from(path))),
-        _ => Err(D::Error::custom(format!("{text:?} is no device: write one like \"/dev/watchdog\", or \"none\""))),
+        _ => Err(D::Error::custom(format!(
+            "invalid device {text:?}: expected a path such as \"/dev/watchdog\", or \"none\""
+        ))),
     }
 }
 
@@ -305,7 +307,7 @@ fn interface<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String
     if valid {
         Ok(Some(name))
     } else {
-        Err(D::Error::custom(format!("{name:?} is not an interface's name: 1 to 15 bytes")))
+        Err(D::Error::custom(format!("invalid interface name {name:?}: expected 1 to 15 bytes")))
     }
 }
 
@@ -421,7 +423,8 @@ secret_file = "/run/secret"
         assert!(Config::load(file.path()).is_ok());
         std::fs::write(file.path(), GOOD.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
         let error = Config::load(file.path()).unwrap_err().to_string();
-        assert!(error.ends_with("is wrong: the file is UTF-16: save it as UTF-8"), "{error}");
+        let path = file.path().display();
+        assert_eq!(error, format!("invalid configuration {path}: the file is UTF-16; save it as UTF-8"));
     }
 
     #[test]
@@ -431,9 +434,13 @@ secret_file = "/run/secret"
             (
                 "beta@[fd00::2]:7420",
                 "beta@0.0.0.0:7420",
-                "line 6, cluster.servers: nobody reaches a host at 0.0.0.0:7420",
+                "line 6, cluster.servers: other hosts cannot connect to 0.0.0.0:7420",
             ),
-            ("name = \"alpha\"", "name = \"delta\"\naddress = \"10.0.0.300:7420\"", "line 4, node.address: nobody"),
+            (
+                "name = \"alpha\"",
+                "name = \"delta\"\naddress = \"10.0.0.300:7420\"",
+                "line 4, node.address: other hosts cannot connect",
+            ),
         ] {
             std::fs::write(file.path(), GOOD.replace(from, to)).unwrap();
             assert!(Config::load(file.path()).is_ok(), "{to}");
@@ -466,7 +473,7 @@ secret_file = "/run/secret"
                 "secret_file = \"/run/secret\"",
                 "token_file = \"/t\"\nnext_secret_file = \"/s\"",
                 "line 6",
-                "without the secret_file",
+                "without secret_file",
             ),
             ("secret_file = \"/run/secret\"", "token_file = \"token\"", "line 7", "token is not an absolute path"),
             ("[cluster]", "data_dir = \"x\"\n[cluster]", "line 5", "x is not an absolute path"),

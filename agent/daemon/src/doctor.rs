@@ -14,20 +14,20 @@ mod network;
 /// Each check's name, its message when all hosts pass, and its per-host function.
 pub const CHECKS: [(&str, &str, Check); 15] = [
     ("clock", "the clocks are within a second of each other", clock),
-    ("watchdog", "each fence has a watchdog device", watchdog),
-    ("kvm", "each host can use KVM", kvm),
-    ("bridge", "the bridges are up, and lead to a network", bridge),
-    ("mtu", "the MTUs of the bridges and their ports agree", mtu),
+    ("watchdog", "every fence has a watchdog device", watchdog),
+    ("kvm", "every host can use KVM", kvm),
+    ("bridge", "all bridges are up and have an uplink", bridge),
+    ("mtu", "the MTUs of the bridges and their ports match", mtu),
     ("firewall", "no firewall rule was found that drops bridged traffic", network::firewall),
     ("antispoofing", "no tap lacks its anti-spoofing rules", network::antispoofing),
     ("macvtap", "no macvtap has IPv6 enabled on its host", network::macvtap),
-    ("fsync", "the disks write fast enough", fsync),
-    ("disk", "the disks have room", disk),
-    ("ports", "each host reaches each server, and is reached", ports),
+    ("fsync", "disk write latency is low enough", fsync),
+    ("disk", "all disks have enough free space", disk),
+    ("ports", "all hosts are reachable and can reach every server", ports),
     ("certificates", "no certificate is about to expire", certificates),
-    ("versions", "all agents and fences are of one release", versions),
-    ("lease", "no lease has come close to its end", lease),
-    ("orphans", "no unit and no volume is left over", orphans),
+    ("versions", "all agents and fences run the same version", versions),
+    ("lease", "no lease has come close to expiring", lease),
+    ("orphans", "no orphaned units or volumes", orphans),
 ];
 type Check = fn(&Host, &Cluster) -> Vec<Verdict>;
 
@@ -132,7 +132,10 @@ impl Cluster {
                     add(
                         node,
                         "versions",
-                        warning("it wasn't examined: its agent, or one on the way, is too old", UPGRADE),
+                        warning(
+                            "not checked: the agent on this host, or an agent that forwards the request, is too old",
+                            UPGRADE,
+                        ),
                     );
                 }
                 Err((node, refusal)) if matches!(refusal.code(), Code::ResourceExhausted | Code::DeadlineExceeded) => {
@@ -140,8 +143,8 @@ impl Cluster {
                         node,
                         "fsync",
                         fault(
-                            format!("it wasn't examined: {}", refusal.message()),
-                            "ask again, and see `journalctl -k` there",
+                            format!("not checked: {}", refusal.message()),
+                            "try again, and see `journalctl -k` on the host",
                         ),
                     );
                 }
@@ -150,7 +153,7 @@ impl Cluster {
                         "start the host and its agent, and open {} to the other hosts (services.blixard.openFirewall)",
                         node.address
                     );
-                    add(node, "ports", fault(format!("it wasn't examined: {}", refusal.message()), fix));
+                    add(node, "ports", fault(format!("not checked: {}", refusal.message()), fix));
                 }
             }
         }
@@ -158,7 +161,7 @@ impl Cluster {
     }
 }
 
-const UPGRADE: &str = "run `nixos-rebuild switch` there, with the same Blixard as on the other hosts";
+const UPGRADE: &str = "run `nixos-rebuild switch` on the host, with the same Blixard version as the other hosts";
 
 fn median<T: Ord + Copy + Default>(mut all: Vec<T>) -> T {
     all.sort_unstable();
@@ -206,64 +209,68 @@ fn clock(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
     );
     let skew = u64::try_from(ahead.max(behind)).unwrap_or_default();
     let found = match (skew, ahead > 0) {
-        (..100, _) => "its clock agrees with those of the other hosts".to_owned(),
-        (_, true) => format!("its clock is {} s ahead of the other hosts", tenths(skew)),
-        (_, false) => format!("its clock is {} s behind the other hosts", tenths(skew)),
+        (..100, _) => "the clock is in sync with the other hosts".to_owned(),
+        (_, true) => format!("the clock is {} s ahead of the other hosts", tenths(skew)),
+        (_, false) => format!("the clock is {} s behind the other hosts", tenths(skew)),
     };
-    graded(skew, SKEW_MS, found, "set services.timesyncd.enable, and see `timedatectl timesync-status` there")
+    graded(skew, SKEW_MS, found, "set services.timesyncd.enable, and see `timedatectl timesync-status` on the host")
 }
 
 fn watchdog(host: &Host, _: &Cluster) -> Vec<Verdict> {
     let no_fence = host.node.worker.as_ref().map(|worker| &worker.no_fence).filter(|why| !why.is_empty());
     vec![match (no_fence, host.facts.watchdogs.as_slice()) {
         (Some(why), _) => warning(
-            format!("it has no fence, so no VM with automatic failover runs there: {why}"),
-            "see `journalctl -u blixard-fence` there, and the options below services.blixard.settings.fence",
+            format!("the host has no fence, so it cannot run VMs with automatic failover: {why}"),
+            "see `journalctl -u blixard-fence` on the host, and the options under services.blixard.settings.fence",
         ),
         _ if !host.facts.wants_watchdog => warning(
-            "it has no watchdog, so nothing resets it if its fence and systemd both hang",
-            "set services.blixard.settings.fence.watchdog to \"/dev/watchdog\", and reboot it",
+            "no watchdog is configured, so nothing resets the host if both its fence and systemd hang",
+            "set services.blixard.settings.fence.watchdog to \"/dev/watchdog\", and reboot the host",
         ),
         (_, []) => warning(
-            "its kernel shows no watchdog that counts",
-            "see `journalctl -u blixard-fence` there; a changed setting takes a reboot",
+            "the kernel reports no active watchdog",
+            "see `journalctl -u blixard-fence` on the host; changing the setting requires a reboot",
         ),
         (_, [only]) if only == SOFTDOG => warning(
-            "its watchdog is the kernel's own software, which fails with the kernel",
-            "enable the watchdog in its firmware, and add the driver to \
-                 boot.kernelModules: iTCO_wdt, sp5100_tco or ipmi_watchdog",
+            "the only watchdog is the kernel's software watchdog, which fails if the kernel does",
+            "enable the hardware watchdog in the firmware, and add its driver to boot.kernelModules: iTCO_wdt, \
+             sp5100_tco or ipmi_watchdog",
         ),
-        (_, all) => ok(format!("its watchdog is {}", all.join(", "))),
+        (_, all) => ok(format!("the watchdog is {}", all.join(", "))),
     }]
 }
 
 fn kvm(host: &Host, _: &Cluster) -> Vec<Verdict> {
-    let fix = "enable virtualization in its firmware, and add kvm-intel or kvm-amd to boot.kernelModules";
+    let fix = "enable virtualization in the firmware, and add kvm-intel or kvm-amd to boot.kernelModules";
     vec![match (host.facts.kvm, host.node.worker.as_ref().map_or(host.facts.kvm, |worker| worker.kvm)) {
-        (true, true) => ok("it can use KVM"),
+        (true, true) => ok("KVM is available"),
         (true, false) => warning(
-            "KVM came after its agent had started, so the cluster doesn't use it",
-            "run `systemctl restart blixard` there",
+            "KVM became available after the agent started, so the cluster does not use it",
+            "run `systemctl restart blixard` on the host",
         ),
-        (false, true) => fault("/dev/kvm has gone, and VMs that need it are still placed there", fix),
-        (false, false) => warning("it can't open /dev/kvm, so only emulated VMs run there", fix),
+        (false, true) => {
+            fault("/dev/kvm is no longer available, but VMs that require it are still placed on the host", fix)
+        }
+        (false, false) => warning("cannot open /dev/kvm, so the host can run only emulated VMs", fix),
     }]
 }
 
 fn bridge(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
     let judge = |proto::Bridge { name, exists, up, uplinks, .. }: &proto::Bridge| match (exists, up) {
         (false, _) => fault(
-            format!("it has no bridge {name}, so no VM with a tap starts there"),
+            format!("bridge {name} does not exist, so VMs with a tap cannot start on the host"),
             format!("declare networking.bridges.{name}, or change services.blixard.settings.vms.bridge"),
         ),
-        (_, false) => fault(format!("its bridge {name} is down"), format!("run `ip link set {name} up` there")),
+        (_, false) => fault(format!("bridge {name} is down"), format!("run `ip link set {name} up` on the host")),
         _ if uplinks.is_empty() && cluster.hosts.len() > 1 => warning(
-            format!("its bridge {name} leads to no network, so a VM that moves there is out of reach"),
-            format!("add its interface to networking.bridges.{name}.interfaces, unless the host routes for its VMs"),
+            format!("bridge {name} has no uplink, so a VM that moves to the host is unreachable"),
+            format!(
+                "add the host's interface to networking.bridges.{name}.interfaces, unless the host routes for its VMs"
+            ),
         ),
-        _ => ok(format!("its bridge {name} is up")),
+        _ => ok(format!("bridge {name} is up")),
     };
-    or_ok(host.facts.bridges.iter().map(judge), "it is configured with no bridge")
+    or_ok(host.facts.bridges.iter().map(judge), "no bridge is configured")
 }
 
 fn mtu(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
@@ -275,11 +282,13 @@ fn mtu(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
         }
         match uplinks.iter().filter(|(_, own)| *own < mtu).min() {
             Some((port, own)) => fault(
-                format!("{name} has MTU {mtu} and its port {port} only {own}, so large packets are lost"),
-                format!("set networking.interfaces.{port}.mtu = {mtu}, or lower that of {name}"),
+                format!("{name} has MTU {mtu}, but its port {port} has only {own}, so large packets are dropped"),
+                format!("set networking.interfaces.{port}.mtu = {mtu}, or lower the MTU of {name}"),
             ),
             None if *mtu != usual => fault(
-                format!("{name} has MTU {mtu}, and {usual} on other hosts, so large packets between them are lost"),
+                format!(
+                    "{name} has MTU {mtu}, but {usual} on other hosts, so large packets between the hosts are dropped"
+                ),
                 format!("give {name} and its ports the same MTU on all hosts (networking.interfaces.NAME.mtu)"),
             ),
             None => ok(format!("{name} has MTU {mtu}")),
@@ -293,25 +302,25 @@ fn fsync(host: &Host, _: &Cluster) -> Vec<Verdict> {
     let proto::Examination { fsync_us, fsync_fault, .. } = &host.facts;
     if !fsync_fault.is_empty() {
         return vec![fault(
-            format!("it can't write to its data directory: {fsync_fault}"),
-            "see `df` and `journalctl -k` there",
+            format!("cannot write to the data directory: {fsync_fault}"),
+            "see `df` and `journalctl -k` on the host",
         )];
     }
     let (usual, worst) = (median(fsync_us.clone()), fsync_us.iter().max().copied().unwrap_or_default());
-    let found = format!("a write to its disk takes {} ms, and took {} ms at most", tenths(usual), tenths(worst));
-    let fix = "put its data directory on a faster disk, or set services.blixard.settings.node.role to \"worker\"";
+    let found = format!("disk write latency is {} ms (median), {} ms (maximum)", tenths(usual), tenths(worst));
+    let fix = "move the data directory to a faster disk, or set services.blixard.settings.node.role to \"worker\"";
     graded(if host.node.role() == Some(MemberRole::Worker) { 0 } else { usual }, FSYNC_US, found, fix)
 }
 
 fn disk(host: &Host, _: &Cluster) -> Vec<Verdict> {
     let proto::Examination { disk_bytes, free_disk_bytes, .. } = host.facts;
     let percent = disk_bytes.saturating_sub(free_disk_bytes).saturating_mul(100) / disk_bytes.max(1);
-    let found = format!("the disk of its data directory is {percent} % full, with {} MiB free", free_disk_bytes >> 20);
+    let found = format!("the disk of the data directory is {percent} % full, with {} MiB free", free_disk_bytes >> 20);
     graded(
         percent,
         DISK_PERCENT,
         found,
-        "run `nix-collect-garbage` there, or delete volumes that are given up (`blixard vm volumes`)",
+        "run `nix-collect-garbage` on the host, or delete abandoned volumes (`blixard vm volumes`)",
     )
 }
 
@@ -320,14 +329,17 @@ fn ports(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
     let unreached = host.facts.unreached.iter().filter_map(|proto::Verdict { node, obstacle }| {
         let address = &cluster.hosts.iter().flatten().find(|other| other.node.name == *node)?.node.address;
         Some(fault(
-            format!("it doesn't reach the server {node}: {obstacle}"),
-            format!("open {address} to it, in the firewall of {node} (services.blixard.openFirewall) and on the way"),
+            format!("cannot reach the server {node}: {obstacle}"),
+            format!(
+                "open {address} to this host, in the firewall of {node} (services.blixard.openFirewall) and in any \
+                 firewall between them"
+            ),
         ))
     });
     let own = host.facts.port_faults.iter().map(|why| {
-        fault(why, "correct services.blixard.web or services.blixard.metrics; `ss -tlnp` names the program on a port")
+        fault(why, "fix services.blixard.web or services.blixard.metrics; `ss -tlnp` shows which program uses a port")
     });
-    or_ok(unreached.chain(own), "it reaches all servers that answer")
+    or_ok(unreached.chain(own), "the host can reach all servers that are up")
 }
 
 fn certificates(host: &Host, _: &Cluster) -> Vec<Verdict> {
@@ -335,28 +347,28 @@ fn certificates(host: &Host, _: &Cluster) -> Vec<Verdict> {
     let judge = |name: &str, expires: u64, fix: &str| match expires.checked_sub(facts.answered_at) {
         None => fault(format!("{name} has expired"), fix),
         Some(left @ ..CERTIFICATE_MS) => warning(format!("{name} expires in {}", age(left)), fix),
-        Some(left) => ok(format!("{name} holds for {}", age(left))),
+        Some(left) => ok(format!("{name} is valid for {}", age(left))),
     };
-    let fix = "start a host that has the cluster secret, and see `journalctl -u blixard` on this one";
+    let fix = "start a host that has the cluster secret, and see `journalctl -u blixard` on this host";
     let own = match facts.certificate_fault.as_str() {
-        "" => judge("its certificate", facts.certificate_expires, fix),
-        why => fault(format!("its certificate can't be renewed: {why}"), fix),
+        "" => judge("the host certificate", facts.certificate_expires, fix),
+        why => fault(format!("cannot renew the host certificate: {why}"), fix),
     };
     let given = Some(facts.web_certificate_expires).filter(|expires| *expires > 0);
-    let given = given
-        .map(|expires| judge("its certificate for browsers", expires, "renew services.blixard.web.certificateFile"));
+    let given =
+        given.map(|expires| judge("the web UI certificate", expires, "renew services.blixard.web.certificateFile"));
     std::iter::once(own).chain(given).collect()
 }
 
 fn versions(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
     let proto::Examination { version, agent_level, fence_level, .. } = &host.facts;
-    let found = format!("it runs Blixard {version}, of feature level {agent_level}");
+    let found = format!("the host runs Blixard {version} (feature level {agent_level})");
     vec![if host.release() < cluster.newest {
-        warning(format!("{found}, and other hosts run a later one"), UPGRADE)
+        warning(format!("{found}, but other hosts run a newer version"), UPGRADE)
     } else if (1..*agent_level).contains(fence_level) {
         warning(
-            format!("{found}, and its fence is still of level {fence_level}"),
-            "reboot it when it suits you: `blixard rollout reboot`",
+            format!("{found}, but its fence is still at feature level {fence_level}"),
+            "reboot the host when convenient, with `blixard rollout reboot`",
         )
     } else {
         ok(found)
@@ -365,22 +377,24 @@ fn versions(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
 
 fn lease(host: &Host, _: &Cluster) -> Vec<Verdict> {
     let judge = |proto::LeaseMargin { least_ms, usual_ms }| {
-        let found =
-            format!("its lease had {} s left at the least, of the usual {} s", tenths(least_ms), tenths(usual_ms));
-        let fix = "look for stalls of its network and its leader in the last two hours, or \
-             lengthen services.blixard.cluster.lease";
+        let found = format!(
+            "the lease margin dropped to {} s at its lowest; {} s is normal",
+            tenths(least_ms),
+            tenths(usual_ms)
+        );
+        let fix = "look for network or leader stalls in the last two hours, or increase services.blixard.cluster.lease";
         if least_ms < usual_ms / 2 { warning(found, fix) } else { ok(found) }
     };
-    vec![host.facts.lease.map_or_else(|| ok("it holds no lease"), judge)]
+    vec![host.facts.lease.map_or_else(|| ok("the host holds no lease"), judge)]
 }
 
 fn orphans(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
     let units = host.facts.orphans.iter().map(|instance| {
         fault(
-            format!("{instance} has a live unit there, and isn't placed there"),
+            format!("{instance} has an active unit on the host, but is not placed there"),
             format!(
-                "`journalctl -u blixard` there says why it isn't stopped; `systemctl stop \
-             'blixard-*@{instance}.service'` stops it"
+                "see `journalctl -u blixard` on the host for why the unit was not stopped; to stop it, run \
+                 `systemctl stop 'blixard-*@{instance}.service'`"
             ),
         )
     });
@@ -392,10 +406,10 @@ fn orphans(host: &Host, cluster: &Cluster) -> Vec<Verdict> {
         let directory = directory.escape_debug();
         warning(
             format!("no VM uses the volumes in {directory} ({state})"),
-            format!("if nobody needs their data, delete vms/{directory} in its data directory"),
+            format!("if the data is no longer needed, delete vms/{directory} in the host's data directory"),
         )
     });
-    or_ok(units.chain(volumes), "nothing is left over")
+    or_ok(units.chain(volumes), "no orphaned units or volumes")
 }
 
 #[cfg(test)]

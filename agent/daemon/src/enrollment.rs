@@ -49,18 +49,18 @@ pub enum EnrollmentError {
     Identity(#[source] IdentityError),
     #[error("cannot store this host's identity")]
     Persist(#[source] StoreError),
-    #[error("cannot make the cluster's authority")]
+    #[error("cannot create the cluster's certificate authority")]
     Bootstrap(#[source] AuthorityError),
     #[error(transparent)]
     TwoClusters(TwoClusters),
     #[error(
-        "the data in {path} belongs to cluster {own}, but {other} is in cluster {found}: correct cluster.servers, or, \
-         to give up this host's data of {own}, move that directory away"
+        "the data in {path} belongs to cluster {own}, but {other} is in cluster {found}\n\
+         hint: fix cluster.servers, or move that directory away to discard this host's data of {own}"
     )]
     OtherCluster { path: PathBuf, own: ClusterId, other: String, found: ClusterId },
     #[error(
-        "the data in {path} is of a host named {kept}: set node.name to that, or, to have it join as a new \
-         host, move that directory away"
+        "the data in {path} belongs to a host named {kept}\n\
+         hint: set node.name to that name, or move that directory away to join as a new host"
     )]
     OtherName { path: PathBuf, kept: String },
 }
@@ -242,7 +242,7 @@ impl Enrollment {
         let responses = probe_servers(config.servers(), secrets, config.name()).await;
         let servers = match decide(&responses).map_err(EnrollmentError::TwoClusters)? {
             BootstrapDecision::Bootstrap if join_request.previous_epoch.is_some() => {
-                let reason = "this host rejoins its cluster, and no server that answers is in a cluster";
+                let reason = "this host is rejoining its cluster, but no reachable server belongs to a cluster";
                 return Ok(ControlFlow::Continue(reason.to_owned()));
             }
             BootstrapDecision::Bootstrap => {
@@ -280,7 +280,8 @@ impl Enrollment {
         }
         if failures.is_empty() {
             failures.push(
-                "a host without the cluster secret joins by way of a member: list one in cluster.servers".to_owned(),
+                "a host without the cluster secret must join through a member; list a member in cluster.servers"
+                    .to_owned(),
             );
         }
         ControlFlow::Continue(failures.join("; "))
@@ -302,7 +303,7 @@ impl Enrollment {
         };
         let raft = Some(raft);
         let member = Member { name: own.name.clone(), address: own.address.clone(), raft };
-        tracing::info!(%cluster, "this host founds the cluster");
+        tracing::info!(%cluster, "bootstrapping the cluster");
         Ok(Self {
             identity: identity.map_err(EnrollmentError::Identity)?,
             raft,
@@ -336,7 +337,7 @@ impl Enrollment {
                     });
                 }
                 ProbeResult::Failed(error) => {
-                    tracing::debug!(peer = %server, error = blixard_sys::error_chain(&error), "a server could not be asked");
+                    tracing::debug!(peer = %server, error = blixard_sys::error_chain(&error), "cannot query a server");
                 }
                 _ => {}
             }
@@ -399,5 +400,5 @@ impl EnrollmentRecord {
 }
 
 fn encode(stored: &StoredEnrollment) -> Vec<u8> {
-    postcard::to_stdvec(stored).expect("a seat has no part that postcard refuses")
+    postcard::to_stdvec(stored).expect("an enrollment is always serializable")
 }

@@ -47,8 +47,10 @@ pub fn routes(api: Service, host: NodeName) -> Router {
 pub fn health(api: Service) -> Router {
     let handler = async |State(api): State<Service>| match api.member_status() {
         Ok(own) if own.raft_status.has_quorum() => (StatusCode::OK, "ok\n"),
-        Ok(_) => (StatusCode::SERVICE_UNAVAILABLE, "this host knows no leader: see `blixard status`\n"),
-        Err(_) => (StatusCode::SERVICE_UNAVAILABLE, "this host is no member now: see `blixard status`\n"),
+        Ok(_) => (StatusCode::SERVICE_UNAVAILABLE, "this host has no leader; see `blixard status`\n"),
+        Err(_) => {
+            (StatusCode::SERVICE_UNAVAILABLE, "this host is not currently a cluster member; see `blixard status`\n")
+        }
     };
     Router::new().route("/health", get(handler)).with_state(api)
 }
@@ -78,8 +80,8 @@ async fn scrape(State(scraped): State<Arc<ScrapeState>>) -> Response {
 async fn with_timeout<T>(part: impl Future<Output = Result<T, Status>>) -> Option<T> {
     let part = tokio::time::timeout(COLLECT_TIMEOUT, part)
         .await
-        .unwrap_or_else(|_| Err(Status::deadline_exceeded("it took too long")));
-    part.inspect_err(|error| tracing::warn!(error = error.message(), "a part of the metrics is left out")).ok()
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
+    part.inspect_err(|error| tracing::warn!(error = error.message(), "some metrics are left out of the scrape")).ok()
 }
 
 async fn cluster_metrics(mut client: ApiClient<ApiRouter>) -> Result<cluster::ClusterMetrics, Status> {

@@ -58,12 +58,14 @@ pub async fn register(handle: &Handle, command: impl Fn() -> Command) -> Command
         match handle.propose(sent.clone()).await.map(|response| response.reply) {
             Ok(reply) => {
                 let Some(reason) = reply.refusal() else {
-                    tracing::info!(node = %handle.node(), "registered as a worker");
+                    tracing::info!(node = %handle.node(), "registered this host");
                     return sent;
                 };
-                tracing::warn!(error = reason.one_line(), "this host could not register as a worker");
+                tracing::warn!(error = reason.one_line(), "the cluster refused this host's registration");
             }
-            Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "this host has not registered yet"),
+            Err(error) => {
+                tracing::warn!(error = blixard_sys::error_chain(&error), "cannot register this host; retrying");
+            }
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -86,12 +88,12 @@ pub async fn run<U: Units>(
             Err(ProposeError::Stopped) => return,
             Err(error) => {
                 let error = blixard_sys::error_chain(&error);
-                tracing::warn!(error, "units are left as they are until the cluster answers");
+                tracing::warn!(error, "leaving units unchanged until the cluster responds");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
-    tracing::info!("this node is up to date: its units follow its placements from now on");
+    tracing::info!("this host is up to date; reconciling units with placements");
     let guests = Arc::clone(&units);
     let checks = HealthChecks::new(Arc::new(move |instance| guests.guest_access(instance)));
     let mut worker = Reconciler {
@@ -136,7 +138,7 @@ pub async fn stop_all<U: Units>(own: NodeId, units: &Arc<U>) {
             Err(error) => {
                 tracing::warn!(
                     error = blixard_sys::error_chain(&error),
-                    "cannot list this host's VMs and tasks, so they aren't stopped yet"
+                    "cannot list this host's VMs and tasks to stop them; retrying"
                 );
             }
         }
@@ -228,7 +230,7 @@ impl<U: Units> Reconciler<U> {
                     self.step(&observed, &mut changing, &mut reporting);
                     if std::mem::take(&mut is_first) {
                         let running = observed.vms.values().filter(|vm| vm.phase == UnitPhase::Running).count();
-                        tracing::info!(running, "the units of this host are known");
+                        tracing::info!(running, "listed this host's units");
                     }
                     let tasks = observed.tasks.values().map(|task| task.phase);
                     let mut phases = observed.vms.values().map(|vm| vm.phase).chain(tasks);
@@ -240,7 +242,10 @@ impl<U: Units> Reconciler<U> {
                     waits.min().map_or(again, |left| again.min(Duration::from_secs(left)))
                 }
                 Err(error) => {
-                    tracing::warn!(error = blixard_sys::error_chain(&error), "units are left as they are for now");
+                    tracing::warn!(
+                        error = blixard_sys::error_chain(&error),
+                        "cannot list units; leaving them unchanged"
+                    );
                     RETRY_DELAY
                 }
             };
@@ -251,7 +256,7 @@ impl<U: Units> Reconciler<U> {
             let wake = if had_event { wake.min(self.next_volume_scan) } else { wake };
             had_event = true;
             tokio::select! {
-                Some(tried) = changing.join_next() => self.attempts.record(tried.expect("a change doesn't panic")),
+                Some(tried) = changing.join_next() => self.attempts.record(tried.expect("changes do not panic")),
                 () = self.cleanup.drive() => {}
                 Some(_) = reporting.join_next() => {}
                 changed = self.changes.changed() => if changed.is_err() { return },
@@ -270,12 +275,12 @@ impl<U: Units> Reconciler<U> {
         self.killed.retain(|id, _| !runs(id) || observed.unready.contains_key(id));
         for (id, why) in self.checks.liveness.take_dead() {
             let Some(unit) = observed.vms.get(&id).and_then(|vm| vm.installed.clone()) else { continue };
-            tracing::warn!(instance = %id, why, "a VM is started anew, since its guest doesn't live any more");
-            self.killed.insert(id, format!("it was restarted, since its guest was silent: {why}"));
+            tracing::warn!(instance = %id, why, "restarting a VM that failed its liveness check");
+            self.killed.insert(id, format!("the VM was restarted after a failed liveness check: {why}"));
             let units = Arc::clone(&self.units);
             tokio::spawn(async move {
                 if let Err(error) = units.kill(&unit).await {
-                    tracing::error!(error = blixard_sys::error_chain(&error), "a VM isn't started anew");
+                    tracing::error!(error = blixard_sys::error_chain(&error), "cannot restart a VM");
                 }
             });
         }
@@ -288,11 +293,11 @@ impl<U: Units> Reconciler<U> {
             return;
         }
         self.reboot_requested_at = Some(Instant::now());
-        tracing::warn!("this host reboots now: it is its turn, and nothing runs on it any more");
+        tracing::warn!("rebooting this drained host for the rolling reboot");
         let units = Arc::clone(&self.units);
         tokio::spawn(async move {
             if let Err(error) = units.reboot().await {
-                tracing::error!(error = blixard_sys::error_chain(&error), "this host doesn't reboot");
+                tracing::error!(error = blixard_sys::error_chain(&error), "cannot reboot this host");
             }
         });
     }
@@ -305,7 +310,7 @@ impl<U: Units> Reconciler<U> {
         self.next_volume_scan = now + VOLUME_SCAN_INTERVAL;
         match self.units.directories().await {
             Ok(found) => self.volumes = Some(found),
-            Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "this host's volumes are not known"),
+            Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "cannot list this host's volumes"),
         }
     }
 
@@ -377,7 +382,7 @@ async fn report<U: Units>(handle: Handle, units: Arc<U>, update: Option<Command>
     if let Some(update) = update
         && let Err(error) = handle.propose(update).await
     {
-        tracing::warn!(error = blixard_sys::error_chain(&error), "the cluster has not heard this host's report");
+        tracing::warn!(error = blixard_sys::error_chain(&error), "cannot send this host's report to the cluster");
         tokio::time::sleep(RETRY_DELAY).await;
     }
     saved_files::upload(&handle, units.as_ref(), &unsaved).await;

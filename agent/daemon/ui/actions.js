@@ -1,4 +1,4 @@
-// The buttons that change something. Each asks first, and is there only for a visitor who may make its call.
+// Action buttons. Each requires confirmation, and is shown only if the user's role allows its RPC.
 
 import { Refusal, ask } from "./agent.js";
 import { cluster, linked } from "./cluster.js";
@@ -10,31 +10,31 @@ const ACTIONS = {
     title: "Cordon",
     call: "SetAvailability",
     of: "host",
-    effect: "No new VM is placed there. Its VMs run on.",
+    effect: "No new VMs will be placed on this host. Its VMs keep running.",
   },
   drain: {
     title: "Drain",
     call: "SetAvailability",
     of: "host",
-    effect: "Its VMs stop one after the other, and boot on other hosts.",
+    effect: "The VMs on this host will stop one at a time and start on other hosts.",
   },
   uncordon: {
     title: "Uncordon",
     call: "SetAvailability",
     of: "host",
-    effect: "VMs may be placed there again, and a drain ends.",
+    effect: "VMs can be placed on this host again. Any drain is cancelled.",
   },
   restart: {
     title: "Restart",
     call: "RestartInstance",
     of: "instance",
-    effect: "It stops, and boots again on the same host.",
+    effect: "The instance will stop and start again on the same host.",
   },
   move: {
     title: "Move",
     call: "Move",
     of: "instance",
-    effect: "It stops once the other host has its runner, and boots there.",
+    effect: "The instance will stop once the target host has fetched its runner, then start there.",
   },
 };
 
@@ -44,7 +44,7 @@ export function buttons(name, actions) {
   return allowed.map((action) => h("button", { "data-action": action, "data-name": name }, ACTIONS[action].title));
 }
 
-// Buttons are drawn anew all the time, so they have no listeners of their own.
+// Buttons are re-rendered frequently, so clicks are delegated to the document.
 document.addEventListener("click", ({ target }) => {
   const { action, name } = target instanceof HTMLElement ? target.dataset : {};
   if (action && name) confirm(action, name);
@@ -60,14 +60,14 @@ function confirm(action, name) {
     "",
     h("h2", "", `${title} ${name}?`),
     h("p", "", effect),
-    action === "move" && h("label", "stack", "To", to),
+    action === "move" && h("label", "stack", "Target host", to),
     refusal,
     h("div", "row", cancel, proceed),
   );
   const dialog = h("dialog", { "aria-label": `${title} ${name}` }, form);
   /** @param {unknown} error */
   const refuse = (error) => {
-    const unknown = "The agent doesn't answer: look at the events before you try again.";
+    const unknown = "The agent is unreachable. Check the events before you try again.";
     update(refusal, linked(error instanceof Refusal ? error.message : unknown));
     proceed.disabled = cancel.disabled = false;
   };
@@ -89,7 +89,7 @@ function confirm(action, name) {
   dialog.showModal();
 }
 
-/** The other hosts; those that won't do come last, with the reason. @param {string} instance */
+/** Returns an option for each other host. Ineligible hosts come last, with the reason. @param {string} instance */
 async function targets(instance) {
   /** @type {InstanceDetails} */
   const { explained } = await (await ask(`instances/${instance}`)).json();
@@ -98,17 +98,17 @@ async function targets(instance) {
   );
   if (verdicts.every(({ obstacle }) => obstacle)) {
     const reasons = verdicts.slice(0, 5).map(({ node, obstacle }) => `${node}: ${obstacle}.`);
-    throw new Refusal(0, ["No other host will do.", ...reasons].join(" "));
+    throw new Refusal(0, ["No other host is eligible.", ...reasons].join(" "));
   }
   return verdicts.map(({ node, obstacle }) =>
     h("option", { value: node, disabled: obstacle && "disabled" }, node, obstacle && `: ${obstacle}`),
   );
 }
 
-/** Throws a warning if the VMs of a host don't all fit elsewhere. @param {string} host */
+/** Throws a warning if some VMs of a host do not fit on other hosts. @param {string} host */
 async function checkRoom(host) {
   /** @type {HostDetails} */
   const { loss } = await (await ask(`hosts/${host}`)).json();
   if (loss?.stranded.length)
-    throw new Refusal(0, `No other host will do for ${loss.stranded.join(", ")}: a drain may leave VMs stopped.`);
+    throw new Refusal(0, `No other host can run ${loss.stranded.join(", ")}. Draining may leave VMs stopped.`);
 }

@@ -1,4 +1,4 @@
-// Requests to the agent, and the key that they carry: a user's password, or one that `blixard web` has taken for its link.
+// Requests to the agent, and their bearer key: a user's password, or a key exchanged for a `blixard web` link.
 
 const KEY = "blixard-key";
 const ASK_AGAIN_MS = 1000;
@@ -6,7 +6,7 @@ const ASK_AGAIN_MS = 1000;
 /** @type {{shown: string, drawn: string} | null} */
 let redeeming = null;
 
-/** An answer that says no. */
+/** An error response from the agent. */
 export class Refusal extends Error {
   /** @param {number} status @param {string} message */
   constructor(status, message) {
@@ -29,9 +29,9 @@ export function keepKey(typed, outlivesTab) {
 }
 
 /** @param {unknown} error */
-export const explain = (error) => (error instanceof Refusal ? error.message : "the agent doesn't answer");
+export const explain = (error) => (error instanceof Refusal ? error.message : "the agent is unreachable");
 
-/** Has the next request show the key of a link, with a new one that is to take its place. @param {string} shown */
+/** Makes the next request exchange a link's key for a new random key. @param {string} shown */
 export function redeem(shown) {
   const drawn = [...crypto.getRandomValues(new Uint32Array(6))].map((number) => number.toString(16)).join("");
   redeeming = { shown, drawn };
@@ -45,21 +45,21 @@ export async function ask(path, options = {}) {
   if (link) {
     redeeming = null;
     if (answer.status !== 401) keepKey(link.drawn, true);
-    // This browser itself may have used the link before.
+    // This browser may have redeemed the link already.
     else if (key() !== null) return ask(path, options);
   }
   if (!answer.ok) throw new Refusal(answer.status, await answer.text());
   return answer;
 }
 
-/** The text of an answer, as it comes. @param {Response} answer */
+/** Streams the text of a response. @param {Response} answer */
 export async function* pieces(answer) {
   const reader = answer.body?.pipeThrough(new TextDecoderStream()).getReader();
   for (let piece = await reader?.read(); piece && !piece.done; piece = await reader?.read()) yield piece.value;
 }
 
 /**
- * The objects of an answer that has one a line.
+ * Streams the objects of a JSON Lines response.
  * @param {string} path @param {AbortSignal} signal @returns {AsyncGenerator<any>}
  */
 export async function* objects(path, signal) {
@@ -78,9 +78,10 @@ export async function* objects(path, signal) {
 export const pause = (ms) => new Promise((resume) => setTimeout(resume, ms));
 
 /**
- * Does something again whenever it has ended, until the signal comes. It rests while the tab is hidden: over HTTP/1.1, a
- * browser has six connections for all its tabs.
- * @param {AbortSignal} signal @param {(signal: AbortSignal) => Promise<unknown>} work @param {(error: unknown) => void} failed
+ * Restarts `work` whenever it finishes, until `signal` aborts. Pauses while the tab is hidden, because over HTTP/1.1 a
+ * browser shares six connections among all its tabs.
+ * @param {AbortSignal} signal @param {(signal: AbortSignal) => Promise<unknown>} work
+ * @param {(error: unknown) => void} failed
  */
 export async function again(signal, work, failed) {
   while (!signal.aborted) {

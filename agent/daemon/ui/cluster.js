@@ -1,12 +1,12 @@
-// The cluster as the agent has told it last, and the small pieces by which all views show it.
+// The latest cluster state from the agent, and the components that all views share.
 
 import { ask, explain } from "./agent.js";
 import { badge, bar, duration, h, lines, moment, size } from "./dom.js";
 
 const MAX_EVENTS = 500;
-/** A host counts as full from this part of its scarcest resource on. */
+/** A host is full when this fraction of any resource is allocated. */
 const FULL = 0.9;
-/** Details are read anew when their subject has changed, and otherwise so often. */
+/** Details are refetched when their subject changes, and otherwise at this interval. */
 const DETAILS_EVERY_MS = 15000;
 
 export const cluster = {
@@ -14,7 +14,7 @@ export const cluster = {
   status: /** @type {Status | null} */ (null),
   hosts: /** @type {Map<string, Host>} */ (new Map()),
   instances: /** @type {Map<string, Instance>} */ (new Map()),
-  /** The newest comes last. */
+  /** Ordered from oldest to newest. */
   events: /** @type {Happening[]} */ ([]),
 };
 
@@ -26,7 +26,7 @@ export function takeStatus(status, isWhole) {
 }
 
 /**
- * The rows in the order of their names, with web-2 before web-10.
+ * Applies a difference, and returns the rows in natural name order (web-2 before web-10).
  * @template {{name: string}} Row @param {Map<string, Row>} rows @param {Difference<Row>} difference
  */
 function merged(rows, { changed, gone }) {
@@ -41,14 +41,14 @@ function merged(rows, { changed, gone }) {
   return new Map(keyed.sort((one, other) => (one.key < other.key ? -1 : 1)).map(({ row }) => [row.name, row]));
 }
 
-/** A connection that is made anew repeats some events. @param {Happening[]} events */
+/** Appends events, replacing those that a reconnect repeats. @param {Happening[]} events */
 export function takeEvents(events) {
   const earlier = cluster.events.filter((event) => event.number < (events[0]?.number ?? Infinity));
   cluster.events = [...earlier, ...events].slice(-MAX_EVENTS);
 }
 
 /**
- * A function that returns the details at a path, and has them read anew when they may be out of date.
+ * Returns a getter for the details at `path`, which refetches them when they may be stale.
  * @template Details @param {string} path @param {Place} place
  * @returns {(subject: unknown) => {details: Details | null, fault: string}}
  */
@@ -62,7 +62,7 @@ export function detailsAt(path, { name, signal, redraw }) {
     [readFor, isReading] = [wanted, true];
     ask(path, { signal })
       .then(async (answer) => Object.assign(known, { details: await answer.json(), fault: "" }))
-      .catch((error) => (known.fault = `The details are missing or out of date: ${explain(error)}`))
+      .catch((error) => (known.fault = `Cannot load the latest details: ${explain(error)}`))
       .finally(() => {
         isReading = false;
         redraw();
@@ -81,7 +81,7 @@ for (const [tone, words] of Object.entries({
   for (const word of words.split(" ")) TONES[word] = tone;
 }
 
-/** The tone of an instance's state, or of an event's kind. @param {string} word */
+/** Returns the tone (colour class) of an instance state or event kind. @param {string} word */
 export const toneOf = (word) => TONES[word] ?? "idle";
 
 /** @param {Instance} instance */
@@ -107,9 +107,9 @@ export const fullness = ({ worker }) =>
 /** @param {number} part */
 const fillBar = (part) => bar(part, part >= FULL ? "full" : "");
 
-/** The one word for a host, and its tone. @param {Host} host */
+/** Returns a host's status label and tone. @param {Host} host */
 export function condition(host) {
-  if (!host.alive) return { word: host.lease === "dead" ? "dead" : "silent", tone: "bad silent" };
+  if (!host.alive) return { word: host.lease === "dead" ? "dead" : "unreachable", tone: "bad silent" };
   if (host.out_of_sync) return { word: "out of sync", tone: "bad" };
   if (host.leaving) return { word: "leaving", tone: "busy" };
   if (host.availability === "draining" && !host.held) return { word: "drained", tone: "busy" };
@@ -120,7 +120,7 @@ export function condition(host) {
 /** @param {Host} host */
 export const hostBadge = (host) => badge(condition(host).tone, condition(host).word);
 
-/** The resources of a host that are promised to VMs. @param {Host} host */
+/** Returns the resources of a host that are allocated to VMs. @param {Host} host */
 export function promised({ worker }) {
   /** @param {string} name @param {Amount} amount @param {(number: number) => string} unit */
   const of = (name, amount, unit) => ({
@@ -150,7 +150,7 @@ export const hostLink = (name) => name && h("a", { href: `#/hosts/${name}` }, na
 /** @param {string} name */
 export const instanceLink = (name) => h("a", { href: `#/vms/${name}` }, name);
 
-/** A sentence of the agent, with its commands as code and its names as links. @param {string} text */
+/** Renders a message from the agent, with commands as code and names as links. @param {string} text */
 export function linked(text) {
   /** @param {string} word */
   const link = (word) =>
@@ -172,7 +172,7 @@ export function subject({ instance, vm, node }) {
   );
 }
 
-/** Events as a list, the newest first. @param {Happening[]} events */
+/** Renders events as a list, newest first. @param {Happening[]} events */
 export function story(events) {
   /** @param {Happening} event */
   const told = (event) => [
@@ -187,5 +187,5 @@ export function story(events) {
     ),
     !event.person && h("div", "faint", event.reason),
   ];
-  return events.length ? h("div", "events", lines(events.toReversed().map(told))) : h("p", "faint", "None.");
+  return events.length ? h("div", "events", lines(events.toReversed().map(told))) : h("p", "faint", "No events.");
 }

@@ -1,10 +1,10 @@
-// The serial console of an instance. It opens only when a person asks, since that is among the events.
+// The serial console of an instance. It opens only on request, because opening it records an audit event.
 
 import { ask, explain, pieces } from "./agent.js";
 import { h, keepingEnd, panel, update } from "./dom.js";
 import { Terminal } from "./terminal.js";
 
-/** Most characters in one request. */
+/** Maximum number of characters per request. */
 const AT_ONCE = 4096;
 
 /** @type {Record<string, string>} */
@@ -32,7 +32,7 @@ export function consolePanel(instance, signal) {
     h("pre", ""),
   ];
   const input = h("textarea", {
-    "aria-label": `Keys for ${instance}`,
+    "aria-label": `Console input for ${instance}`,
     autocapitalize: "off",
     autocorrect: "off",
     spellcheck: "false",
@@ -43,9 +43,9 @@ export function consolePanel(instance, signal) {
   /** @param {AbortSignal} open */
   async function show(open) {
     const answer = await ask(`instances/${instance}/console`, { signal: open });
-    const failed = (/** @type {unknown} */ error) => (remark.textContent = `Keys were lost: ${explain(error)}`);
+    const failed = (/** @type {unknown} */ error) => (remark.textContent = `Cannot send input: ${explain(error)}`);
     takeKeys(input, inOrder(`consoles/${answer.headers.get("blixard-console")}`, failed), open);
-    remark.textContent = "Keys go to the guest. Shift-Tab leaves.";
+    remark.textContent = "Keyboard input is sent to the guest. Press Shift-Tab to leave.";
     box.hidden = false;
     box.scrollIntoView({ block: "nearest" });
     input.focus();
@@ -68,7 +68,7 @@ export function consolePanel(instance, signal) {
     if (open) return open.abort();
     const own = (open = new AbortController());
     button.textContent = "Close console";
-    const ended = show(AbortSignal.any([signal, own.signal])).then(() => "The console has ended with its VM.");
+    const ended = show(AbortSignal.any([signal, own.signal])).then(() => "The console closed because the VM stopped.");
     remark.textContent = await ended.catch((error) =>
       own.signal.aborted ? "" : `The console is closed: ${explain(error)}`,
     );
@@ -102,7 +102,10 @@ function takeKeys(input, send, signal) {
   input.addEventListener("compositionend", typed, { signal });
 }
 
-/** A function that sends keys, one request at a time. @param {string} path @param {(error: unknown) => void} failed */
+/**
+ * Returns a function that sends input, one request at a time.
+ * @param {string} path @param {(error: unknown) => void} failed
+ */
 function inOrder(path, failed) {
   let [waiting, isSending] = [/** @type {string[]} */ ([]), false];
   return async (/** @type {string} */ keys) => {
@@ -112,7 +115,7 @@ function inOrder(path, failed) {
     try {
       while (waiting.length) await ask(path, { method: "POST", body: waiting.splice(0, AT_ONCE).join("") });
     } catch (error) {
-      // The rest of a command without its beginning could be another command.
+      // Drop the queued input: without its beginning, it could form a different command.
       waiting = [];
       failed(error);
     }

@@ -1,10 +1,10 @@
-// Elements, and the words for times and sizes. A string only ever becomes a text node, never markup.
+// DOM helpers, and formatting of times and sizes. Strings always become text nodes, never markup.
 
 /** @typedef {Node | string | number | false | null | undefined} Leaf */
 /** @typedef {Leaf | (Leaf | Leaf[])[]} Child */
 
 /**
- * An element. Children that are false, null or empty are left out.
+ * Creates an element. Children that are false, null or empty are omitted.
  * @template {keyof HTMLElementTagNameMap} Tag
  * @param {Tag} tag
  * @param {string | Record<string, string>} attributes its classes, or all its attributes
@@ -23,13 +23,13 @@ export function h(tag, attributes, ...children) {
 
 /** @param {HTMLElement} element @param {string} name @param {string} value */
 function setAttribute(element, name, value) {
-  // The page's security policy allows a style only by this way.
+  // The Content Security Policy blocks style attributes, but allows the CSSOM.
   if (name === "style") element.style.cssText = value;
   else element.setAttribute(name, value);
 }
 
 /**
- * Gives an element these children, and touches only what differs: focus, selection and a screen reader's place stay.
+ * Sets an element's children, changing only what differs, to preserve focus, selection and screen reader position.
  * @param {HTMLElement} element @param {Child[]} children
  */
 export function update(element, ...children) {
@@ -52,7 +52,10 @@ function adopt(shown, wanted) {
   });
 }
 
-/** Changes a box that scrolls, and stays at its end if it was there. @param {HTMLElement} box @param {() => void} change */
+/**
+ * Runs `change`, and keeps `box` scrolled to the bottom if it was before.
+ * @param {HTMLElement} box @param {() => void} change
+ */
 export function keepingEnd(box, change) {
   const isAtEnd = box.scrollTop + box.clientHeight >= box.scrollHeight - 8;
   change();
@@ -78,7 +81,7 @@ export const lines = (items) =>
 export const bar = (part, tone = "") =>
   h("span", { class: `bar ${tone}`, style: `--part: ${Math.round(part * 100)}%;` });
 
-/** Terms and their values; a term without a value is left out. @param {Record<string, Child>} all */
+/** Renders a description list, omitting terms without a value. @param {Record<string, Child>} all */
 export function facts(all) {
   const given = Object.entries(all).filter(([, value]) => value || value === 0);
   return h(
@@ -102,7 +105,7 @@ export function duration(ms) {
   return seconds < 172800 ? `${Math.floor(seconds / 3600)} h` : `${Math.floor(seconds / 86400)} days`;
 }
 
-/** A Unix time in milliseconds, in the browser's zone; with its day unless that is today. @param {number} at */
+/** Renders a Unix time in milliseconds as local time, with the date unless it is today. @param {number} at */
 export function moment(at) {
   const date = new Date(at);
   const day = date.toDateString() === new Date().toDateString() ? "" : date.toDateString().slice(4, 11);

@@ -1,4 +1,4 @@
-// One host: its VMs, what its loss would mean, and its history.
+// The host view: its VMs, the impact of losing it, and its history.
 
 import { buttons } from "./actions.js";
 import { cluster, detailsAt, hostBadge, linked, meters, since, story } from "./cluster.js";
@@ -14,7 +14,7 @@ export function oneHost(place) {
     const shown = cluster.hosts.get(name);
     const { details, fault } = read(shown);
     const history = details && panel("History", "", story(details.history));
-    if (!shown) return update(root, h("h1", "", name), h("p", "", "The cluster has no host of this name."), history);
+    if (!shown) return update(root, h("h1", "", name), h("p", "", "Host not found."), history);
     const offered = { active: ["cordon", "drain"], cordoned: ["uncordon", "drain"] }[shown.availability] ?? [
       "uncordon",
     ];
@@ -27,7 +27,7 @@ export function oneHost(place) {
         h(
           "div",
           "stack",
-          panel("Promised to VMs", "", meters(shown)),
+          panel("Allocated to VMs", "", meters(shown)),
           instanceTable([...cluster.instances.values()].filter((instance) => instance.node === name)),
           details?.loss && loss(shown, details.loss),
           fault && h("p", "bad words", fault),
@@ -40,12 +40,12 @@ export function oneHost(place) {
 
 /** @param {Host} shown @param {NonNullable<HostDetails["loss"]>} foreseen */
 function loss(shown, { moved, stranded, waiting, ends_quorum }) {
-  const title = shown.alive ? "If this host is lost" : "If this host stays away";
+  const title = shown.alive ? "If this host is lost" : "If this host stays unreachable";
   if (ends_quorum) {
     return panel(
       title,
       "bad",
-      "No majority of the servers is left. Nothing starts elsewhere, and all VMs with automatic failover stop.",
+      "The cluster loses quorum. No VM starts elsewhere, and all VMs with automatic failover stop.",
     );
   }
   if (moved.length + stranded.length + waiting.length === 0) return null;
@@ -56,8 +56,8 @@ function loss(shown, { moved, stranded, waiting, ends_quorum }) {
     stranded.length ? "bad" : "",
     facts({
       "Start elsewhere": list(moved),
-      "Find no other host": list(stranded),
-      "Wait for it, or for a person": list(waiting),
+      "No eligible host": list(stranded),
+      "Wait for the host or an operator": list(waiting),
     }),
   );
 }
@@ -71,10 +71,10 @@ function cpus({ cpus: { total }, max_vcpus }) {
 function aboutHost(shown) {
   const { worker } = shown;
   return panel(
-    "About",
+    "Details",
     "",
     facts({
-      [shown.alive ? "Up for" : "Silent for"]: since(shown.since),
+      [shown.alive ? "Up for" : "Unreachable for"]: since(shown.since),
       Role: shown.role,
       Address: shown.address,
       Lease: worker?.no_fence ? `none: ${worker.no_fence}` : shown.lease,

@@ -1,4 +1,4 @@
-// One instance: its state and the reason for it, its log, its console and its history.
+// The instance view: its state and the reason for it, its log, its console and its history.
 
 import { buttons } from "./actions.js";
 import { cluster, detailsAt, hasCrashed, hostLink, instanceTone, linked, since, story } from "./cluster.js";
@@ -6,15 +6,15 @@ import { consolePanel } from "./console.js";
 import { badge, count, duration, facts, h, lines, panel, size, update } from "./dom.js";
 import { Log } from "./log.js";
 
-/** Most obstacles that are listed, and most hosts that are named beside one. */
+/** Maximum number of reasons listed, and of hosts named per reason. */
 const MAX_NAMED = 8;
 
 /** @type {Record<string, string>} */
 const HEALTH = {
-  running: "it runs, and no check fails",
-  starting: "it isn't ready yet",
-  unready: "it runs, and its guest doesn't answer",
-  unknown: "not known, since its host is silent",
+  running: "running, no failing checks",
+  starting: "not ready yet",
+  unready: "running, but the guest is not responding",
+  unknown: "unknown, because the host is unreachable",
 };
 
 /** @type {View} */
@@ -41,7 +41,7 @@ export function oneInstance(place) {
           h("div", "row last", buttons(name, ["restart", "move"])),
         ],
       ),
-      !shown && h("p", "", "The cluster has no instance of this name now."),
+      !shown && h("p", "", "Instance not found."),
       shown?.reason &&
         panel("Reason", tone, (shown.state === "pending" && obstacles(details)) || h("p", "", linked(shown.reason))),
     );
@@ -55,7 +55,10 @@ export function oneInstance(place) {
   };
 }
 
-/** The hosts by the reason why they won't do; nothing if one would. @param {InstanceDetails | null} details */
+/**
+ * Groups the hosts by why they are ineligible. Returns null if any host is eligible.
+ * @param {InstanceDetails | null} details
+ */
 function obstacles(details) {
   const hosts = Map.groupBy(details?.explained?.verdicts ?? [], (verdict) => verdict.obstacle);
   if (!hosts.size || hosts.has("")) return null;
@@ -66,22 +69,22 @@ function obstacles(details) {
       const names = all.map(({ node }) => node).sort();
       return `${names.slice(0, MAX_NAMED).join(", ")}${more}: ${obstacle}`;
     });
-  const rest = told.length > MAX_NAMED ? ["`blixard explain` has the other hosts."] : [];
-  return lines(["No host will do.", ...told.slice(0, MAX_NAMED), ...rest].map(linked));
+  const rest = told.length > MAX_NAMED ? ["Run `blixard explain` to see the other hosts."] : [];
+  return lines(["No eligible host.", ...told.slice(0, MAX_NAMED), ...rest].map(linked));
 }
 
 /** @param {Instance} shown @param {InstanceDetails | null} details */
 function about(shown, details) {
   const { memory_bytes: memory, processor_ns: processor } = details?.uses ?? {};
   return panel(
-    "About",
+    "Details",
     "",
     facts({
-      Health: hasCrashed(shown) ? "it has ended, and is started again" : HEALTH[shown.state],
+      Health: hasCrashed(shown) ? "exited, restarting" : HEALTH[shown.state],
       Restarts: shown.restarts,
       Addresses: shown.addresses.length > 0 && shown.addresses.join(", "),
-      Processor: count(shown.vcpus, "CPU") + (processor ? `, used for ${duration(processor / 1e6)}` : ""),
-      Memory: (memory ? `${size(memory / 2 ** 20)} in use, of ` : "") + size(shown.memory_mib),
+      CPU: count(shown.vcpus, "vCPU") + (processor ? `, ${duration(processor / 1e6)} of CPU time` : ""),
+      Memory: (memory ? `${size(memory / 2 ** 20)} used of ` : "") + size(shown.memory_mib),
       Volumes: shown.disk_mib > 0 && size(shown.disk_mib),
       Failover: details?.explained && linked(details.explained.failover),
       Runner: details?.explained?.instance.runner,

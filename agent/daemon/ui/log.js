@@ -1,4 +1,4 @@
-// The log of an instance: the lines of its host as they come, and those of the hosts where it was before.
+// The log of an instance: streamed from its current host, and fetched from its previous hosts.
 
 import { again, explain, objects } from "./agent.js";
 import { h, keepingEnd, moment, panel, update } from "./dom.js";
@@ -7,12 +7,15 @@ const MAX_LINES = 1000;
 const EARLIER_HOSTS = 3;
 
 export class Log {
-  #box = h("div", { class: "screen", role: "log", "aria-label": "Lines", "aria-live": "off", tabindex: "0" });
+  #box = h("div", { class: "screen", role: "log", "aria-label": "Log lines", "aria-live": "off", tabindex: "0" });
   #remarks = h("div", "faint");
   panel = panel("Log", "", this.#box, this.#remarks);
-  /** The lines that are shown, in the order of their times. @type {{at: number, element: HTMLElement}[]} */
+  /** The displayed lines, ordered by time. @type {{at: number, element: HTMLElement}[]} */
   #lines = [];
-  /** Of each host that was asked: the time of its last line, and why its lines are missing. @type {Map<string, {last: number, fault: string}>} */
+  /**
+   * For each queried host, the time of its last line and its latest error.
+   * @type {Map<string, {last: number, fault: string}>}
+   */
   #hosts = new Map();
   #followed = { host: "", end: new AbortController() };
 
@@ -22,11 +25,11 @@ export class Log {
     this.signal = signal;
   }
 
-  /** @param {string} host empty while the instance is nowhere @param {string[]} earlier the oldest first */
+  /** @param {string} host empty if the instance is not placed @param {string[]} earlier previous hosts, oldest first */
   read(host, earlier) {
     if (host !== this.#followed.host) {
       this.#followed.end.abort();
-      // Its last words there may not have come yet.
+      // The last lines from the previous host may not have arrived yet.
       if (this.#followed.host) this.#readOnce(this.#followed.host);
       this.#followed = { host, end: new AbortController() };
       const signal = AbortSignal.any([this.signal, this.#followed.end.signal]);
@@ -58,7 +61,11 @@ export class Log {
     for await (const news of objects(`instances/${this.instance}/log?host=${host}&follow=${follow}`, signal)) {
       const lines = /** @type {LogLine[]} */ (news.lines).filter((line) => line.at > shownUntil);
       if (mayHaveGap && lines.length && lines.length === news.lines.length) {
-        lines.unshift({ at: lines[0].at, text: "[lines are left out here: `blixard logs` has all]", by_systemd: true });
+        lines.unshift({
+          at: lines[0].at,
+          text: "[lines left out; run `blixard logs` for the full log]",
+          by_systemd: true,
+        });
       }
       mayHaveGap &&= !news.lines.length;
       Object.assign(known, { last: lines.at(-1)?.at ?? known.last, fault: "" });
@@ -78,12 +85,12 @@ export class Log {
 
   /** @param {string} host @param {unknown} error */
   #failed(host, error) {
-    Object.assign(this.#hosts.get(host) ?? {}, { fault: `The lines of ${host} are missing: ${explain(error)}` });
+    Object.assign(this.#hosts.get(host) ?? {}, { fault: `Cannot load the log from ${host}: ${explain(error)}` });
     this.#remark();
   }
 
   #remark() {
     const faults = [...this.#hosts.values()].map(({ fault }) => fault && h("p", "bad words", fault));
-    update(this.#remarks, !this.#lines.length && "No lines yet.", faults);
+    update(this.#remarks, !this.#lines.length && "No log lines yet.", faults);
   }
 }

@@ -1,4 +1,4 @@
-// The frame of the page: signing in, the connection to the agent, and the choice of a view.
+// The web UI's entry point: sign-in, the connection to the agent, and routing.
 
 import { Refusal, again, explain, forgetKey, keepKey, key, objects, redeem } from "./agent.js";
 import { cluster, linked, takeEvents, takeStatus } from "./cluster.js";
@@ -8,11 +8,11 @@ import { oneInstance } from "./instance.js";
 import { allProblems, overview } from "./overview.js";
 import { allEvents, allHosts, allInstances } from "./tables.js";
 
-/** A status that is so much later than the agent has announced means that the connection is dead. */
+/** The connection is considered dead when a status is overdue by this much. */
 const LATE_MS = 5000;
 const THEME = "blixard-theme";
 
-/** The views by their paths. @type {Record<string, View>} */
+/** The views, keyed by path. @type {Record<string, View>} */
 const VIEWS = {
   "": overview,
   problems: allProblems,
@@ -25,12 +25,12 @@ const VIEWS = {
 
 /** @param {string} id */
 const part = (id) => /** @type {HTMLInputElement} */ (document.getElementById(id));
-/** The port for users has TLS, and `blixard web` has none. */
+/** The user port serves TLS; `blixard web` does not. */
 const takesPassword = location.protocol === "https:";
 
 /** @type {{draw: ReturnType<View>, end: AbortController} | null} */
 let view = null;
-/** The reason why the picture is out of date; empty while it isn't. */
+/** Why the displayed state is stale, or empty if it is current. */
 let fault = "";
 let frame = 0;
 
@@ -46,30 +46,24 @@ function redraw() {
 function drawFrame() {
   const { status, visitor } = cluster;
   const noLeader =
-    status &&
-    !status.cluster.quorum &&
-    `${status.cluster.answered_by} knows no leader, so this picture may be out of date.`;
+    status && !status.cluster.quorum && `${status.cluster.answered_by} has no leader, so this view may be out of date.`;
   const notice = fault
     ? [
         `Not connected: ${fault}. `,
-        status && ["This is the cluster as of ", moment(status.now).textContent, ". "],
+        status && ["Showing the cluster as of ", moment(status.now).textContent, ". "],
         takesPassword
-          ? "Trying again; other hosts may serve this page."
-          : "Trying again; is blixard web still running?",
+          ? "Retrying. Other hosts may also serve the web UI."
+          : "Retrying. Check that blixard web is still running.",
       ]
     : noLeader;
   part("notice").hidden = !notice;
   update(part("notice"), notice);
   document.body.classList.toggle("stale", Boolean(fault));
   if (!status) return;
-  const verdict = fault
-    ? "Not connected"
-    : status.problem_count
-      ? count(status.problem_count, "problem")
-      : "All is well";
+  const verdict = fault ? "Not connected" : status.problem_count ? count(status.problem_count, "problem") : "Healthy";
   part("verdict").className = `badge ${fault || status.problem_count ? "bad" : "good"}`;
   update(part("verdict"), verdict);
-  update(part("visitor"), `${visitor.name} (${visitor.role}), answered by ${status.cluster.answered_by}`);
+  update(part("visitor"), `${visitor.name} (${visitor.role}), served by ${status.cluster.answered_by}`);
 }
 
 function route() {
@@ -90,12 +84,12 @@ function route() {
   redraw();
 }
 
-/** Follows the cluster over one connection. @param {AbortSignal} signal */
+/** Streams cluster updates over one connection. @param {AbortSignal} signal */
 async function follow(signal) {
   const late = new AbortController();
   if (cluster.status) {
     // The tab was hidden, perhaps for hours.
-    fault ||= "the page has rested";
+    fault ||= "updates were paused while the tab was hidden";
     redraw();
   }
   let [timer, isWhole] = [setTimeout(() => late.abort(), 3 * LATE_MS), true];
@@ -161,7 +155,7 @@ function start() {
   const [, link] = /^#link=([\w-]+)/.exec(location.hash) ?? [];
   if (link) redeem(link);
   if (link || key() !== null) connect();
-  else showSignIn(takesPassword ? "" : "open the link that `blixard web` has printed");
+  else showSignIn(takesPassword ? "" : "open the link that `blixard web` printed");
   if (location.hash.startsWith("#link=")) history.replaceState(null, "", "#/");
 }
 

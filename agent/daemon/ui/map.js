@@ -1,13 +1,13 @@
-// The hosts, drawn with the VMs that run on them.
+// The host map: each host with the VMs that run on it.
 
 import { condition, fullness, hostBadge, hostLink, instanceTone, isUnwell, meters, since } from "./cluster.js";
 import { h } from "./dom.js";
 
-/** With more hosts than this, each is a small tile, and only some that need a look have a card, too. */
+/** Above this number, hosts are shown as tiles, and only a few that need attention also get a card. */
 const MAX_CARDS = 24;
 const MAX_NOTABLE = 6;
 const MAX_CHIPS = 30;
-/** A tile has the number of its VMs, or the sign of its tone. @type {Record<string, string>} */
+/** Symbols that replace a tile's VM count, by tone. @type {Record<string, string>} */
 const SIGNS = { "bad silent": "×", bad: "!", busy: "↓" };
 
 /** @param {Host[]} hosts @param {Map<string, Instance[]>} placed */
@@ -20,14 +20,14 @@ export function drawn(hosts, placed) {
     ? notable.sort((one, other) => Number(one.alive) - Number(other.alive)).slice(0, MAX_NOTABLE)
     : hosts;
   const tally = [...Map.groupBy(hosts, (host) => condition(host).word)].map(([word, all]) =>
-    h("span", `badge ${condition(all[0]).tone}`, `${all.length} ${word === "up" ? "with room" : word}`),
+    h("span", `badge ${condition(all[0]).tone}`, `${all.length} ${word === "up" ? "with free capacity" : word}`),
   );
-  const legend = isCrowd ? "A square is a host, as full as its VMs make it" : "Bars: promised to VMs";
+  const legend = isCrowd ? "Each square is a host; its fill shows allocation" : "Bars show resources allocated to VMs";
   const tiles = isCrowd && hosts.map((host) => tile(host, on(host)));
   const cards = large.map((host) => card(host, on(host)));
   return [
-    h("div", "row", h("h2", "", "Hosts"), tally, h("span", "faint last", hosts.length ? legend : "None matches.")),
-    // The table of hosts is the way for keyboards and screen readers.
+    h("div", "row", h("h2", "", "Hosts"), tally, h("span", "faint last", hosts.length ? legend : "No matching hosts.")),
+    // Keyboard and screen reader users have the hosts table instead.
     tiles && h("div", { class: "tiles", "aria-hidden": "true" }, tiles),
     h("div", "cards", cards),
   ];

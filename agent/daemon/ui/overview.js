@@ -1,4 +1,4 @@
-// The first view: problems, work in progress, the hosts with their VMs, and the newest events.
+// The overview: problems, operations in progress, the hosts with their VMs, and the latest events.
 
 import { cluster, condition, hostLink, instanceLink, isUnwell, linked, story, unwellFirst } from "./cluster.js";
 import { badge, bar, count, h, lines, panel, update } from "./dom.js";
@@ -9,12 +9,12 @@ const EVENTS = 12;
 
 /** @type {Record<string, string>} */
 const ROLLOUTS = {
-  waiting: "has an update that waits for a person",
-  "on-restart": "takes its update at its next start",
+  waiting: "has an update waiting for an operator",
+  "on-restart": "will be updated at its next start",
   going: "is being updated",
-  halted: "has an update that has halted",
-  returning: "goes back to its earlier declaration",
-  returned: "has gone back to its earlier declaration",
+  halted: "has a halted update",
+  returning: "is being rolled back",
+  returned: "was rolled back",
 };
 
 /** @type {View} */
@@ -32,8 +32,8 @@ export function overview({ root }) {
     const nowhere = placed.get("")?.filter(isWanted) ?? [];
     const summary = [
       `${instances.filter((instance) => instance.state === "running").length} of ${count(instances.length, "VM")} running`,
-      `${hosts.filter((host) => host.alive).length} of ${count(hosts.length, "host")} answering`,
-      status.cluster.quorum ? `${status.cluster.leader} leads` : "no leader",
+      `${hosts.filter((host) => host.alive).length} of ${count(hosts.length, "host")} reachable`,
+      status.cluster.quorum ? `leader: ${status.cluster.leader}` : "no leader",
     ];
     const events = cluster.events.filter((event) => matches(event.kind, event.instance, event.node, event.reason));
     update(
@@ -47,7 +47,7 @@ export function overview({ root }) {
           "stack",
           news(status),
           h("section", { class: "stack", "aria-label": "Hosts" }, drawn(shown, placed)),
-          nowhere.length > 0 && panel("On no host", "", chips(nowhere)),
+          nowhere.length > 0 && panel("Not placed", "", chips(nowhere)),
         ),
         panel("Events", "", story(events.slice(-EVENTS))),
       ),
@@ -55,7 +55,7 @@ export function overview({ root }) {
   };
 }
 
-/** All problems and all work in progress, of which the overview has only the first. @type {View} */
+/** Lists all problems and operations in progress; the overview shows only the first few. @type {View} */
 export function allProblems({ root }) {
   return (matches) => {
     const { status } = cluster;
@@ -70,21 +70,21 @@ export function allProblems({ root }) {
       panel(
         "Problems",
         "",
-        shown.length ? lines(shown.map(problemRow)) : "None.",
-        unsent > 0 && linked(`${unsent} more: \`blixard status\` lists all`),
+        shown.length ? lines(shown.map(problemRow)) : "No problems.",
+        unsent > 0 && linked(`${unsent} more; run \`blixard status\` to list all`),
       ),
       work.length > 0 && panel("In progress", "busy", lines(work)),
     );
   };
 }
 
-/** The first problems, and the first work in progress. @param {Status} status */
+/** Renders the first few problems and operations in progress. @param {Status} status */
 function news(status) {
   /** @param {number} all */
   const more = (all) => all > FEW && h("a", { href: "#/problems" }, `${all - FEW} more`);
   const [{ problems, problem_count }, work] = [status, progress(status)];
   const [errors, notices] = [problems.filter(isError), problems.filter((problem) => !isError(problem))];
-  // It is always there, so that the hosts behind it keep their elements.
+  // Always render the container, so that the hosts after it keep their DOM elements.
   return h(
     "div",
     { class: "stack", hidden: problems.length || work.length ? "" : "hidden" },
@@ -97,7 +97,7 @@ function news(status) {
 /** @param {Problem} problem */
 const isError = (problem) => problem.severity !== "notice";
 
-/** A problem with its severity, code, subject and hint. @param {Problem} problem */
+/** Renders a problem with its severity, code, subject and hint. @param {Problem} problem */
 function problemRow(problem) {
   const { code, severity, subject, message, hint } = problem;
   /** @param {string} text */
@@ -111,7 +111,7 @@ function problemRow(problem) {
   ];
 }
 
-/** Rollouts, reboots and drains, a line each. @param {Status} status */
+/** Renders one line for each rollout, rolling reboot and drain. @param {Status} status */
 function progress({ rollouts, reboots }) {
   /** @param {string} reason */
   const why = (reason) => reason && h("div", "faint", linked(reason));
@@ -136,13 +136,13 @@ function progress({ rollouts, reboots }) {
   );
   const drains = emptied.map((host) => [
     hostLink(host.name),
-    ` is being drained: ${host.held} to go`,
+    ` is being drained: ${host.held} remaining`,
     states(all.filter((instance) => instance.node === host.name)),
   ]);
   const turns = reboots && [
-    reboots.halted ? "The reboots have halted: " : "Hosts reboot in turn: ",
-    reboots.now && [hostLink(reboots.now), " now, "],
-    `${reboots.left.length} to come`,
+    reboots.halted ? "Rolling reboot halted: " : "Rolling reboot: ",
+    reboots.now && [hostLink(reboots.now), " in progress, "],
+    `${reboots.left.length} remaining`,
     why(reboots.reason),
   ];
   return [...(turns ? [turns] : []), ...drains, ...updates];

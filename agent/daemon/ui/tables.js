@@ -1,4 +1,4 @@
-// Plain tables of VMs, hosts and events. They have all that the overview draws, for screen readers too.
+// Plain tables of VMs, hosts and events. They make everything in the overview accessible to screen readers.
 
 import {
   cluster,
@@ -20,7 +20,7 @@ const MAX_ROWS = 500;
 
 /**
  * @template Row @param {string} name @param {Row[]} rows
- * @param {Record<string, (row: Row) => import("./dom.js").Child>} columns the first one names the row
+ * @param {Record<string, (row: Row) => import("./dom.js").Child>} columns the first column is the row header
  */
 function table(name, rows, columns) {
   const cells = Object.values(columns);
@@ -48,7 +48,8 @@ function table(name, rows, columns) {
       ),
       h("tbody", "", rows.slice(0, MAX_ROWS).map(line)),
     ),
-    rows.length > MAX_ROWS && h("p", "faint", `These are ${MAX_ROWS} of ${rows.length}: the filter finds the others.`),
+    rows.length > MAX_ROWS &&
+      h("p", "faint", `Showing ${MAX_ROWS} of ${rows.length}. Use the filter to find the others.`),
     !rows.length && h("p", "faint", "None."),
   );
 }
@@ -62,7 +63,7 @@ export function instanceTable(instances) {
     ...(instances.some(({ addresses }) => addresses.length > 0) && {
       Addresses: (/** @type {Instance} */ instance) => instance.addresses.join(", "),
     }),
-    For: (instance) => since(instance.since),
+    "Time in state": (instance) => since(instance.since),
     Restarts: (instance) => instance.restarts,
     CPUs: (instance) => instance.vcpus,
     Memory: (instance) => size(instance.memory_mib),
@@ -103,9 +104,9 @@ export const allHosts =
         State: hostBadge,
         Role: (host) => host.role,
         "VMs and tasks": (host) => host.held,
-        "CPUs promised": (host) => promised(host)[0]?.text,
-        "Memory promised": (host) => promised(host)[1]?.text,
-        "Disk promised": (host) => promised(host)[2]?.text,
+        "CPUs allocated": (host) => promised(host)[0]?.text,
+        "Memory allocated": (host) => promised(host)[1]?.text,
+        "Disk allocated": (host) => promised(host)[2]?.text,
         Labels: labels,
       }),
     );
@@ -120,11 +121,16 @@ export const allEvents =
     );
     update(
       root,
-      h("div", "row", h("h1", "", "Events"), h("span", "faint", linked("The newest; `blixard events` has all."))),
+      h(
+        "div",
+        "row",
+        h("h1", "", "Events"),
+        h("span", "faint", linked("Latest events. Run `blixard events` to list all.")),
+      ),
       table("Events", shown.reverse(), {
         Time: (event) => moment(event.at),
         Event: (event) => badge(toneOf(event.kind), event.kind),
-        About: subject,
+        Subject: subject,
         Details: (event) => event.reason,
       }),
     );

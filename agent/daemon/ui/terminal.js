@@ -1,11 +1,11 @@
-// The screen of a serial console: 80 by 24 characters, with the controls of ECMA-48 that shells, pagers and editors use.
-// It has no colours, and never answers the guest. Any other sequence is read and dropped.
+// An 80x24 terminal emulator for serial consoles, with the ECMA-48 controls that shells, pagers and editors use.
+// It has no colours, and never responds to queries from the guest. Other sequences are parsed and ignored.
 
 const [COLUMNS, ROWS] = [80, 24];
 const SCROLLBACK = 1000;
-/** A sequence that is longer is given up. */
+/** Longer escape sequences are discarded. */
 const MAX_SEQUENCE = 1024;
-/** The text behind ESC of a sequence that isn't whole yet: CSI, a control string, or any other. */
+/** Matches the text after ESC in an incomplete sequence: CSI, a control string, or any other escape. */
 const UNFINISHED = /^(\[[ -?]*|[\]PX^_][^\x07]*|[ -/]+)$/;
 
 const blank = () => Array(COLUMNS).fill(" ");
@@ -18,10 +18,10 @@ export class Terminal {
   /** @type {string[]} */
   #earlier = [];
   #row = 0;
-  /** It is COLUMNS once the last column is written: the next character then begins a row. */
+  /** Equals COLUMNS after the last column is written; the next character then wraps. */
   #column = 0;
   #saved = [0, 0];
-  /** The first and the last row that scroll. */
+  /** The first and last rows of the scrolling region. */
   #top = 0;
   #bottom = ROWS - 1;
   /** @type {string | null} */
@@ -40,7 +40,7 @@ export class Terminal {
     }
   }
 
-  /** All text before the cursor, the character under it, and all behind it. */
+  /** Returns the text before the cursor, the character under it, and the text after it. */
   text() {
     const [rows, column] = [this.#rows.map((row) => row.join("").trimEnd()), below(this.#column, COLUMNS)];
     const own = this.#rows[this.#row];
@@ -83,7 +83,10 @@ export class Terminal {
     this.#scroll(this.#top, this.#bottom, 1);
   }
 
-  /** Drops a row, and puts a blank one elsewhere. @param {number} dropped @param {number} added @param {number} times */
+  /**
+   * Removes one row and inserts a blank row, `times` times.
+   * @param {number} dropped @param {number} added @param {number} times
+   */
   #scroll(dropped, added, times) {
     for (let left = Math.min(times, ROWS); left > 0; left--) {
       this.#rows.splice(dropped, 1);

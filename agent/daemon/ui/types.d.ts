@@ -1,4 +1,4 @@
-// The things that the agent sends: the messages of proto/api.proto, as far as the page reads them.
+// Types of the agent's responses: the parts of proto/api.proto that the web UI reads.
 
 type Amount = { free: number; total: number };
 
@@ -85,7 +85,7 @@ interface HostDetails {
   loss: { moved: string[]; stranded: string[]; waiting: string[]; ends_quorum: boolean } | null;
 }
 
-/** The place of a view. Its signal comes when the person goes elsewhere. */
+/** The context of a view. Its signal aborts when the user navigates away. */
 type Place = { root: HTMLElement; name: string; signal: AbortSignal; redraw: () => void };
-/** A view returns the function that draws it, with only the rows that match the filter. */
+/** A view returns its render function, which shows only the rows that match the filter. */
 type View = (place: Place) => (matches: (...words: string[]) => boolean) => void;

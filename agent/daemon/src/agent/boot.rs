@@ -27,7 +27,7 @@ pub fn boot(run_dir: &Path) -> Result<Hash, FileError> {
         return Ok(id);
     }
     let mut id = [0; 32];
-    getrandom(&mut id, GetRandomFlags::empty()).expect("so few bytes can always be had");
+    getrandom(&mut id, GetRandomFlags::empty()).expect("getrandom does not fail for 32 bytes");
     let id = Hash::from_bytes(id);
     run_dir::write(&path, &id)?;
     Ok(id)

@@ -39,7 +39,7 @@ pub fn load_identity(dir: &Path, joined: &NodeIdentity) -> NodeIdentity {
         Err(_) => None,
     };
     stored.filter(|stored| stored.is_same_node(joined)).unwrap_or_else(|| {
-        tracing::warn!(path = %path.display(), "the renewed certificate can't be used: this node asks for another");
+        tracing::warn!(path = %path.display(), "cannot use the renewed certificate; requesting a new one");
         joined.clone()
     })
 }
@@ -76,7 +76,7 @@ impl Renewer {
                 }
                 Err(reason) => {
                     if reason != reported {
-                        tracing::error!(reason, "cannot renew this node's certificate, which may expire");
+                        tracing::error!(reason, "cannot renew this host's certificate, which may expire");
                         reported.clone_from(&reason);
                     }
                     self.transport.set_certificate_fault(Some(reason));
@@ -118,12 +118,12 @@ impl Renewer {
         };
         if let Some(next) = next {
             self.transport.set_identity(&next).map_err(|error| text(&error))?;
-            tracing::info!(node = %next.node, "this node shows another certificate, or trusts another authority");
+            tracing::info!(node = %next.node, "this host's certificate or trusted CAs changed");
             *identity = next;
         }
         if *stored != *identity {
             self.persist(identity)
-                .map_err(|error| format!("it can't be written to {}: {error}", self.dir.display()))?;
+                .map_err(|error| format!("cannot write the certificate to {}: {error}", self.dir.display()))?;
             stored.clone_from(identity);
         }
         match (barrier_error, wanted.and_then(|wanted| wanted.step)) {
@@ -175,7 +175,9 @@ impl Renewer {
             Ok(next) => Ok(next),
             Err(own) => {
                 let renewed = self.transport.renew(identity, &request, issuer, accept).await;
-                renewed.map_err(|others| format!("this host can't issue it: {own}; other hosts can't: {others}"))
+                renewed.map_err(|others| {
+                    format!("this host cannot issue the certificate: {own}; other hosts cannot either: {others}")
+                })
             }
         }
     }
@@ -187,7 +189,7 @@ impl Renewer {
     }
 
     fn persist(&self, identity: &NodeIdentity) -> io::Result<()> {
-        let bytes = postcard::to_stdvec(identity).expect("it is plain data");
+        let bytes = postcard::to_stdvec(identity).expect("an identity is always serializable");
         data::write_atomic(&self.dir, FILE, &bytes)
     }
 }

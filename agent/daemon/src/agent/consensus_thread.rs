@@ -15,17 +15,17 @@ pub struct ConsensusThread {
 impl ConsensusThread {
     pub fn start() -> Self {
         let runtime = Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.expect("the system has descriptors to spare at start");
+        let runtime = runtime.expect("file descriptors are available at startup");
         let (running, dropped) = oneshot::channel::<()>();
         let handle = runtime.handle().clone();
         let run = move || _ = runtime.block_on(dropped);
         let thread = std::thread::Builder::new().name("servers".to_owned()).spawn(run);
-        thread.expect("the system has a thread to spare at start");
+        thread.expect("threads can be spawned at startup");
         Self { runtime: handle, _running: running }
     }
 
     /// Runs `work` on the consensus thread and returns its result.
     pub async fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {
-        self.runtime.spawn(work).await.expect("it doesn't panic, and nobody ends it")
+        self.runtime.spawn(work).await.expect("the task does not panic and is never aborted")
     }
 }

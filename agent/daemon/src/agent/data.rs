@@ -90,7 +90,7 @@ impl Data {
         let (opened, stored) = std::thread::scope(|scope| {
             let opened = scope.spawn(|| Wal::open_on(locked, wal::SEGMENT_BYTES));
             let stored = store.map(read).transpose();
-            (opened.join().expect("it doesn't panic"), stored)
+            (opened.join().expect("opening the WAL does not panic"), stored)
         });
         let (mut log, mut replay) = opened.map_err(AgentError::OpenWal)?;
         let (store, loaded) = match stored.map_err(AgentError::OpenStore)? {

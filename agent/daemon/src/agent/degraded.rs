@@ -43,7 +43,7 @@ pub async fn run(run_dir: &Path, dir: &Path, reason: String, control: &mut mpsc:
         if let Err(error) = served {
             tracing::warn!(
                 error = blixard_sys::error_chain(&error),
-                "cannot answer requests with the reason why this agent has stopped"
+                "cannot serve the API to report why the agent has stopped"
             );
         }
         std::future::pending::<()>().await;
@@ -51,7 +51,7 @@ pub async fn run(run_dir: &Path, dir: &Path, reason: String, control: &mut mpsc:
     tokio::select! {
         () = wait_for_stop(control) => {}
         () = tokio::time::sleep(DEGRADED_TIMEOUT) => {}
-        () = wait_for_space(dir) => tracing::info!("the disk has room again: the agent ends, and systemd starts it again"),
+        () = wait_for_space(dir) => tracing::info!("disk space is available again; exiting for a restart"),
         () = serving => {}
     }
 }

@@ -41,7 +41,7 @@ impl InboundHandler {
         let secrets = self
             .secrets
             .as_ref()
-            .ok_or("this host has no cluster secret, so it can't sign certificates: ask a host that has it")?;
+            .ok_or("this host cannot sign certificates without the cluster secret; use a host that has the secret")?;
         let authority = Authority::unseal(sealed_key, secrets);
         Ok(authority.map_err(|error| blixard_sys::error_chain(&error))?.with_clock(self.clock))
     }
@@ -51,8 +51,8 @@ impl InboundHandler {
         let next = self.secrets.as_ref().and_then(Secrets::next).map(ClusterSecret::id);
         if next.is_some() && cluster.secret() == next && next != Some(proved) {
             return Err(
-                "the cluster secret was rotated, and this host still has the old one: put the current secret into its \
-                 cluster.secret_file"
+                "the cluster secret was rotated, but this host still has the old secret; write the current secret to \
+                 its cluster.secret_file"
                     .to_owned(),
             );
         }
@@ -62,31 +62,31 @@ impl InboundHandler {
     /// Issues a certificate for the member that owns the key in `request`; see [`Inbound::renew`].
     pub fn reissue(&self, request: &[u8], issuer: Hash) -> Result<Vec<u8>, String> {
         let text = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
-        let (handle, _) = self.node.get().ok_or("this host is starting: try again")?;
+        let (handle, _) = self.node.get().ok_or("this host is starting; try again")?;
         let key = Authority::key_of(request).map_err(|error| text(&error))?;
         let read = handle.read(|state, _| {
             let member = state.nodes().iter().find(|(_, node)| node.key == key).map(|(node, _)| *node);
             (state.cluster().cloned(), member)
         });
         let (cluster, member) = read.map_err(|error| text(&error))?;
-        let cluster = cluster.ok_or("the cluster is being founded: try again")?;
+        let cluster = cluster.ok_or("the cluster is being bootstrapped; try again")?;
         let member =
-            member.ok_or("this key belongs to no member of the cluster: its host was removed, or has not joined")?;
+            member.ok_or("this key does not belong to a cluster member: its host was removed or has not joined")?;
         let authority = self.unseal(cluster.sealed_key_of(issuer).unwrap_or(&cluster.sealed_ca_key))?;
         authority.issue(request, cluster.epoch, member).map_err(|error| text(&error))
     }
 
     /// Starts dispatching peer requests to `handle`.
     pub fn open(&self, handle: Handle, cluster: ClusterId) {
-        assert!(self.node.set((handle, cluster)).is_ok(), "an agent becomes a member once");
+        assert!(self.node.set((handle, cluster)).is_ok(), "an agent joins the cluster only once");
     }
 
     async fn issue(&self, candidate: Candidate) -> Result<Admission, String> {
         let text = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
-        let (handle, _) = self.node.get().ok_or("this host is starting: try again")?;
+        let (handle, _) = self.node.get().ok_or("this host is starting; try again")?;
         // Check before proposing: a join that cannot get a certificate must not consume a token.
         let cluster = handle.read(|state, _| state.cluster().cloned()).map_err(|error| text(&error))?;
-        let cluster = cluster.ok_or("the cluster is being founded: try again")?;
+        let cluster = cluster.ok_or("the cluster is being bootstrapped; try again")?;
         self.unseal(&cluster.sealed_ca_key)?;
         if let Credential::Secret(proved) = candidate.credential {
             self.check_secret(&cluster, proved)?;
@@ -131,12 +131,12 @@ impl InboundHandler {
         }
         let (node, raft) = match response.reply {
             Reply::Admitted { node, raft } => (node, raft),
-            reply => return Err(format!("unexpected answer: {reply:?}")),
+            reply => return Err(format!("unexpected response: {reply:?}")),
         };
         // Read after admission: a CA rotation waits for every node admitted before its last step.
         let read = handle.read(|state, _| (state.cluster().cloned(), directory_of(state)));
         let (cluster, members) = read.map_err(|error| text(&error))?;
-        let cluster = cluster.expect("a cluster never ceases to be one");
+        let cluster = cluster.expect("a bootstrapped cluster stays bootstrapped");
         let issued = self.unseal(&cluster.sealed_ca_key)?.issue(&request, cluster.epoch, node);
         let certificate = issued.map_err(|error| text(&error))?;
         let issued =
@@ -192,7 +192,7 @@ impl Inbound for InboundHandler {
     }
 
     async fn follow(&self, from: NodeId) -> Result<AssignmentStream, PeerRefusal> {
-        let (handle, _) = self.node.get().ok_or_else(|| PeerRefusal("this host is starting: try again".to_owned()))?;
+        let (handle, _) = self.node.get().ok_or_else(|| PeerRefusal("this host is starting; try again".to_owned()))?;
         let assignments = handle.assignments_of(from, &self.runtime).await;
         assignments.map_err(|error| PeerRefusal(blixard_sys::error_chain(&error)))
     }
@@ -264,10 +264,10 @@ async fn propose(handle: &Handle, from: NodeId, entry: &[u8], deadline: Instant)
     let refused = |reason: String| ForwardError::Refused { to: handle.node(), reason };
     let entry = Entry::decode(entry).map_err(|error| refused(error.to_string()))?;
     if entry.command.is_decision() {
-        return Err(refused("a leader's decision is never forwarded".to_owned()));
+        return Err(refused("a leader's decision cannot be forwarded".to_owned()));
     }
     if entry.command.required_sender().is_some_and(|speaker| speaker != from) {
-        return Err(refused(format!("node {from} speaks for another node")));
+        return Err(refused(format!("host {from} cannot send a command on behalf of another host")));
     }
     let response = handle.propose_on_leader(entry.command, entry.request, deadline).await?;
     Ok(format::encode_row(&response))

@@ -50,7 +50,7 @@ impl<U: Units> Instances for LocalInstances<U> {
 
     fn login(&self, instance: &InstanceId) -> Result<String, String> {
         let path = self.units.guest_access(instance).login;
-        std::fs::read_to_string(&path).map_err(|error| format!("{instance} has no key to log in with: {error}"))
+        std::fs::read_to_string(&path).map_err(|error| format!("cannot read the login key of {instance}: {error}"))
     }
 
     fn archives(&self, runner: &StorePath, paths: Vec<String>) -> Result<Archives, String> {
@@ -75,7 +75,7 @@ impl<U: Units> Instances for LocalInstances<U> {
         Box::pin(async move {
             let fence_level = lease::level(&config.node.run_dir).await.map_or(0, |level| level.0);
             let machine = tokio::task::spawn_blocking(move || examine(&config, bridges)).await;
-            Ok(proto::Examination { fence_level, ..machine.map_err(|_| "the agent stops")?? })
+            Ok(proto::Examination { fence_level, ..machine.map_err(|_| "the agent is stopping")?? })
         })
     }
 

@@ -35,28 +35,33 @@ pub enum QuarantineReason {
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
     #[error(
-        "the data in {dir} belongs to machine {made_on}, and this is machine {this}: if it is a copy, move that \
-         directory away, and this host joins as a new node; if the disk was moved here, and the other machine is off \
-         for good, remove {file}"
+        "the data in {dir} belongs to machine {made_on}, but this is machine {this}\n\
+         hint: if the data is a copy, move that directory away to join as a new host; if the disk was moved here and \
+         the other machine is permanently off, remove {file}"
     )]
     WrongMachine { dir: PathBuf, file: PathBuf, made_on: String, this: MachineId },
     #[error(
-        "two hosts have run an agent with the data in {dir}: on one of them, move that directory away, and it joins as \
-         a new node; on the other, remove {file}, and it goes on as before"
+        "two hosts have run an agent with the data in {dir}\n\
+         hint: on one host, move that directory away to join as a new host; on the other, remove {file} to continue \
+         as before"
     )]
     Copied { dir: PathBuf, file: PathBuf },
     #[error(
-        "the data in {dir} is older than what this server has acknowledged: its disk was replaced, or put back to an earlier \
-         time; {REPLACE_NODE_HINT}"
+        "the data in {dir} is older than what this server has acknowledged: its disk was replaced or restored to an \
+         earlier time\n\
+         hint: {REPLACE_NODE_HINT}"
     )]
     Outdated { dir: PathBuf },
     #[error(
-        "{file} forbids the use of the data beside it, for a reason that this agent doesn't know: it was {NEWER_AGENT_HINT}"
+        "{file} blocks the use of this data for a reason that this agent does not recognise: the file was \
+         {NEWER_AGENT_HINT}"
     )]
     Unknown { file: PathBuf },
-    #[error("cannot read {path}, which names the machine that the data beside it belongs to: see that its disk works")]
+    #[error(
+        "cannot read {path}, which identifies the machine that owns the data\nhint: check that the disk is healthy"
+    )]
     Read { path: PathBuf, source: io::Error },
-    #[error("cannot write {path}: see that its disk works and has room")]
+    #[error("cannot write {path}\nhint: check that the disk is healthy and has free space")]
     Write { path: PathBuf, source: io::Error },
 }
 

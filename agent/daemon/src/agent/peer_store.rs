@@ -36,7 +36,7 @@ impl RunnerFetcher for PeerStore {
         async move {
             let fetched = async { api.bring_runner(request).await?.into_inner().message().await };
             if let Err(error) = fetched.await {
-                tracing::warn!(%host, error = error_message(&error), "a runner isn't brought ahead of its instance");
+                tracing::warn!(%host, error = error_message(&error), "cannot prefetch a runner");
             }
         }
         .boxed()

@@ -95,7 +95,7 @@ impl PortServer {
     fn set_fault(&self, key: &'static str, fault: Option<String>) {
         self.api.ports().send_modify(|ports| match fault {
             Some(error) if ports.faults.get(key) != Some(&error) => {
-                tracing::error!(error, "a port isn't served as it is configured");
+                tracing::error!(error, "cannot serve a port as configured");
                 ports.faults.insert(key, error);
             }
             Some(_) => {}
@@ -108,7 +108,8 @@ impl PortServer {
         let Ok(Ok(1)) = timeout_at(deadline, tcp.peek(&mut first)).await else { return };
         // HTTP starts with a method name, TLS with byte 22. Browsers try plain HTTP when `HOST:PORT` is typed.
         if first[0].is_ascii_uppercase() {
-            let refusal = (StatusCode::BAD_REQUEST, "This port speaks only TLS: begin the address with https://\n");
+            let refusal =
+                (StatusCode::BAD_REQUEST, "This port requires TLS. Use an address that starts with https://\n");
             return http_listener::serve_connection(tcp, Router::new().fallback(refusal), http::Extensions::new())
                 .await;
         }

@@ -31,32 +31,37 @@ use crate::enrollment::{Enrollment, EnrollmentError};
 /// Why a recovery or restore failed. The host's data is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    #[error("there is no cluster's data in {path}: check node.data_dir, and run this on a server of the cluster")]
+    #[error(
+        "no cluster data found in {path}\nhint: check node.data_dir, and run this command on a server of the cluster"
+    )]
     Uninitialised { path: PathBuf },
-    #[error("this host is no server, so it has no copy of the cluster's state: run this on a server")]
+    #[error("this host is not a server, so it has no copy of the cluster state\nhint: run this command on a server")]
     NotAServer,
     #[error(transparent)]
     Open(AgentError),
-    #[error("cannot read the cluster secret: name a file that has it with --secret-file")]
+    #[error("cannot read the cluster secret\nhint: pass a file that contains the secret with --secret-file")]
     Secret(#[source] SecretError),
     #[error("cannot read this host's identity")]
     Enrollment(#[source] EnrollmentError),
-    #[error("this host is configured without the cluster secret: name a file that has it with --secret-file")]
+    #[error(
+        "this host is configured without the cluster secret\n\
+         hint: pass a file that contains the secret with --secret-file"
+    )]
     NoSecret,
     #[error("cannot issue this host's certificate with the cluster secret")]
     Issue(#[source] AuthorityError),
-    #[error("cannot make this host's identity")]
+    #[error("cannot create this host's identity")]
     Identity(#[source] IdentityError),
     #[error("cannot read log entry {index}")]
     Decode { index: u64, source: Unreadable },
     #[error(
-        "{path} has data of a cluster, and a backup is restored on a host that is in none: move that directory away, \
-         or restore on another host"
+        "cannot restore a backup on this host: {path} already contains cluster data\n\
+         hint: move that directory away, or restore on another host"
     )]
     AlreadyInitialised { path: PathBuf },
     #[error(
-        "this host is configured as a worker, and a restored cluster begins with this host as its only server: restore \
-         on another host, or set node.role to auto"
+        "cannot restore a backup on a worker: this host would be the only server of the restored cluster\n\
+         hint: restore on another host, or set node.role to auto"
     )]
     Worker,
     #[error("cannot use the backup {path}")]
@@ -68,17 +73,21 @@ pub enum RecoveryError {
     #[error(transparent)]
     Begin(BeginEpochError),
     #[error(
-        "{path} is there already: it has this host's data of an earlier epoch, or was left by a try that was cut \
-         short; move it away"
+        "{path} already exists: it contains this host's data from an earlier epoch, or was left by an interrupted \
+         attempt\n\
+         hint: move it away"
     )]
     ArchiveExists { path: PathBuf },
-    #[error("cannot write the new log")]
+    #[error("cannot write the new Raft log")]
     WriteWal(#[source] WalError),
     #[error("cannot write the new store")]
     WriteStore(#[source] StoreError),
-    #[error("cannot make the new data in {path}: see that its disk works and has room")]
+    #[error("cannot create the new data in {path}\nhint: check that the disk is healthy and has free space")]
     Write { path: PathBuf, source: io::Error },
-    #[error("cannot put {path} in the place of the old data: its file system must be able to exchange two directories")]
+    #[error(
+        "cannot replace the old data with {path}\n\
+         hint: the file system must support exchanging two directories atomically"
+    )]
     Exchange { path: PathBuf, source: io::Error },
 }
 
@@ -328,7 +337,7 @@ fn first_enrollment(
     key: &NodeKey,
     (node, raft): (NodeId, RaftId),
 ) -> Result<Enrollment, RecoveryError> {
-    let epoch = state.cluster().expect("it has begun anew").epoch;
+    let epoch = state.cluster().expect("the new epoch has begun").epoch;
     let request = key.request().map_err(RecoveryError::Identity)?;
     let issued = authority.issue_with_own_ca(&request, epoch, node).map_err(RecoveryError::Issue)?;
     let identity = key.identify(authority.cluster(), epoch, node, issued).map_err(RecoveryError::Identity)?;

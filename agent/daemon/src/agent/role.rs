@@ -144,7 +144,7 @@ where
         };
         inbound.open(handle.clone(), enrollment.identity.cluster);
         self.watchdog.send_replace(Some(handle.clone()));
-        tracing::info!(node = %enrollment.identity.node, cluster = %enrollment.identity.cluster, raft = ?enrollment.raft, "this host is a member");
+        tracing::info!(node = %enrollment.identity.node, cluster = %enrollment.identity.cluster, raft = ?enrollment.raft, "this host is a cluster member");
 
         let mut renewing = JoinSet::new();
         if self.config.web.is_some() {
@@ -171,7 +171,7 @@ where
         common: CommonParts,
     ) -> Result<ServerParts, AgentError> {
         let Data { dir, store, replica, .. } = data;
-        let Replica { wal: log, recovered, state } = replica.expect("a server's data has one");
+        let Replica { wal: log, recovered, state } = replica.expect("a server's data includes a replica");
         if state.cluster().is_some() {
             common.directory.send_replace(Arc::new(server::directory_of(&state)));
         }
@@ -217,7 +217,7 @@ where
         let (mut checked, mut is_member, mut is_reconciling) = (false, false, false);
         let result = loop {
             tokio::select! {
-                result = &mut ended => break result.expect("the loop says how it ended").map_err(AgentError::Node),
+                result = &mut ended => break result.expect("the event loop reports its exit").map_err(AgentError::Node),
                 same = &mut same_cluster, if !checked => match same {
                     Ok(()) => checked = true,
                     Err(error) => break stop(&handle, &mut ended).await.and(Err(AgentError::Enrollment(error))),
@@ -247,7 +247,7 @@ where
                 }
                 changed = directories.changed(), if store.is_some() => if changed.is_ok() {
                     enrollment.members = directories.borrow_and_update().as_ref().clone();
-                    let store = store.as_mut().expect("it is there, or this isn't waited for");
+                    let store = store.as_mut().expect("this branch is enabled only with a store");
                     if let Err(error) = enrollment.persist(&config, store) {
                         break stop(&handle, &mut ended).await.and(Err(AgentError::Enrollment(error)));
                     }

@@ -18,10 +18,10 @@ impl Api {
         &self,
         mut request: Streaming<proto::AttachRequest>,
     ) -> Result<impl Stream<Item = Result<proto::AttachReply, Status>> + use<>, Status> {
-        let none = || Status::invalid_argument("the first message has to name an instance");
+        let none = || Status::invalid_argument("the first message must specify an instance");
         let proto::AttachRequest { instance, data, port } = request.message().await?.ok_or_else(none)?;
         let unit = self.local_unit(&instance)?;
-        let port = u16::try_from(port).map_err(|_| Status::invalid_argument(format!("there is no port {port}")))?;
+        let port = u16::try_from(port).map_err(|_| Status::invalid_argument(format!("invalid port {port}")))?;
         let verb = if port == 0 { "open the console of".to_owned() } else { format!("connect to port {port} of") };
         let record = audit::instance_action(&verb, &unit.instance);
         let guest_stream = match port {

@@ -16,7 +16,7 @@ impl Api {
         let (mut record, mut trace) = (None, None);
         if let Some(caller) = caller {
             if abandons_volumes(&command) {
-                caller.require_role(Some(permissions::ABANDON_VOLUMES), "giving up volumes")?;
+                caller.require_role(Some(permissions::ABANDON_VOLUMES), "abandoning volumes")?;
             }
             // An audit record alone must not raise the feature level, which would prevent downgrades.
             let may_record = |state: &State| state.level().max(Some(command.since())) >= Some(AuditAction::SINCE);
@@ -43,7 +43,7 @@ impl Api {
                 tracing::info!(
                     person = record.user,
                     order = record.description,
-                    "the events may lack a person's order"
+                    "a user's action may be missing from the audit events"
                 );
             }
         });
@@ -82,7 +82,7 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
     let mut record = match command {
         Command::OfferManifest { .. } => cluster_action("apply a manifest"),
         Command::AcceptManifest { node } => of_node("accept the manifest of", node),
-        Command::RollBackManifest { .. } => cluster_action("roll the manifest back"),
+        Command::RollBackManifest { .. } => cluster_action("roll back the manifest"),
         Command::PutVm { name, .. } => of_vm("declare", name),
         Command::SetVmRunning { name, running } => of_vm(if *running { "start" } else { "stop" }, name),
         Command::RemoveVm { name } => of_vm("remove", name),
@@ -104,10 +104,10 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         Command::BeginReboots { nodes } => {
             cluster_action(format!("reboot {}", state.names_of(&Vec::from_iter(nodes.clone()))))
         }
-        Command::HaltReboots { .. } => cluster_action("end the reboots"),
+        Command::HaltReboots { .. } => cluster_action("cancel the rolling reboot"),
         Command::CreateToken { token, .. } => cluster_action(format!("create the token {token}")),
         Command::RevokeToken { token } => cluster_action(format!("revoke the token {token}")),
-        Command::RotateAuthority { .. } => cluster_action("replace the certificate authority"),
+        Command::RotateAuthority { .. } => cluster_action("rotate the certificate authority"),
         Command::Reseal { .. } => cluster_action("rotate the cluster secret"),
         // Scheduled tasks are not user actions. Arguments may be long and are omitted; `blixard task ls` shows them.
         Command::RunTask(task) if task.terms.due.is_none() => {
@@ -150,7 +150,7 @@ fn command_action(state: &State, command: &Command) -> Option<AuditAction> {
         Command::UpgradeProbe { .. } => return None,
     };
     if abandons_volumes(command) {
-        record.description.push_str(", and give up its volumes");
+        record.description.push_str(", and abandon its volumes");
     }
     Some(record)
 }

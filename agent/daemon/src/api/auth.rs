@@ -79,7 +79,11 @@ impl AuthenticatedApi {
         let request = IdentifyRequest { freshness: freshness.into(), hash: hash.to_string(), is_password };
         let user = timeout(IDENTIFY_TIMEOUT, ApiClient::new(self.router.clone()).identify(request)).await;
         let user = user
-            .map_err(|_| Status::unavailable("no server has said in time who you are: try another host"))??
+            .map_err(|_| {
+                Status::unavailable(
+                    "cannot authenticate the user: timed out waiting for a server; hint: try another host",
+                )
+            })??
             .into_inner();
         Ok(Caller { role: parse(&user.role)?, person: user.name, trace: None })
     }
@@ -99,7 +103,7 @@ impl AuthenticatedApi {
             let buffered =
                 timeout(REQUEST_BODY_TIMEOUT, buffer_request(request.map(|body| self.until_revoked(body, Err)))).await;
             let buffered = buffered
-                .map_err(|_| Status::deadline_exceeded("the call wasn't sent in time, so nothing was changed"))??;
+                .map_err(|_| Status::deadline_exceeded("timed out receiving the request; nothing was changed"))??;
             // Check after reading the body: a request could otherwise be completed after its user's removal.
             if !is_read_only {
                 self.caller(Freshness::Linearizable).await?;

@@ -45,15 +45,17 @@ impl Caller {
         match least {
             Some(least) if least <= *role => Ok(()),
             Some(least) => Err(Status::permission_denied(format!(
-                "{person} has the role {role}, and {wanted} takes the role {least}: ask an admin"
+                "{wanted} requires the role {least}, but {person} has the role {role}; hint: contact an admin"
             ))),
-            None => Err(Status::permission_denied(format!("{wanted} is for hosts only, or is newer than this agent"))),
+            None => {
+                Err(Status::permission_denied(format!("{wanted} is restricted to hosts, or is newer than this agent")))
+            }
         }
     }
 
     /// Overwrites any identity headers sent by the client, and removes the password so that it is never forwarded.
     pub(super) fn write(&self, headers: &mut HeaderMap) {
-        let value = |text: &str| HeaderValue::from_str(text).expect("names are plain");
+        let value = |text: &str| HeaderValue::from_str(text).expect("names contain only valid header characters");
         headers.remove(http::header::AUTHORIZATION);
         headers.insert(USER_HEADER, value(&self.person));
         headers.insert(ROLE_HEADER, HeaderValue::from_static(self.role.as_str()));

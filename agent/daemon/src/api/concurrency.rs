@@ -28,13 +28,16 @@ impl RequestLimiter {
         let mut changes = self.0.subscribe();
         let taken = async {
             while !self.0.send_if_modified(|open| try_acquire(open, user)) {
-                changes.changed().await.expect("this has the sender");
+                changes.changed().await.expect("the limiter owns the sender");
             }
             Permit { limiter: self.clone(), user: user.to_owned() }
         };
         let (all, own) = MAX_CALLS;
         let refusal = |_| {
-            format!("this host takes {own} open calls of one user, and {all} of all: close pages, logs or consoles")
+            format!(
+                "too many open calls: this host allows {own} per user and {all} in total; hint: close web UI tabs, \
+                 log streams or consoles"
+            )
         };
         tokio::time::timeout(ACQUIRE_TIMEOUT, taken).await.map_err(refusal).map_err(Status::resource_exhausted)
     }
@@ -63,7 +66,7 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         self.limiter.0.send_modify(|open| {
-            *open.get_mut(&self.user).expect("it was counted") -= 1;
+            *open.get_mut(&self.user).expect("the permit was counted when it was acquired") -= 1;
             open.retain(|_, calls| *calls > 0);
         });
     }

@@ -41,7 +41,7 @@ impl Api {
         request: proto::CreateTokenRequest,
     ) -> Result<proto::CreateTokenReply, Status> {
         let anchor = self.read(|state, _| state.cluster().and_then(anchor_of))?;
-        let anchor = anchor.ok_or_else(|| Status::unavailable("the cluster is being founded"))?;
+        let anchor = anchor.ok_or_else(|| Status::unavailable("the cluster is being bootstrapped"))?;
         let (id, secret) = (TokenId(u64::from_be_bytes(pki::random())), TokenSecret::generate());
         let proto::CreateTokenRequest { ttl_ms, role } = request;
         let role = Some(role).filter(|role| !role.is_empty()).map(|role| role.parse::<NodeRole>());
@@ -49,7 +49,7 @@ impl Api {
         let CommandResponse { index, reply } =
             self.propose(Command::CreateToken { token: id, secret: secret.hash(), ttl_ms, role }).await?;
         let Reply::Token { expires } = reply else {
-            return Err(Status::internal(format!("unexpected answer: {reply:?}")));
+            return Err(Status::internal(format!("unexpected response: {reply:?}")));
         };
         let token = JoinToken { anchor, id, secret, expires }.to_string();
         Ok(proto::CreateTokenReply { token, id: id.to_string(), expires: expires.0, index })
@@ -61,10 +61,11 @@ impl Api {
     ) -> Result<proto::RotateAuthorityReply, Status> {
         let secrets = self.secrets()?;
         let cluster = self.read(|state, _| state.cluster().map(|known| (known.id, known.secret())))?;
-        let (cluster, secret) = cluster.ok_or_else(|| Status::unavailable("the cluster is being founded"))?;
+        let (cluster, secret) = cluster.ok_or_else(|| Status::unavailable("the cluster is being bootstrapped"))?;
         let secret = secrets.find(|known| secret == Some(known.id())).ok_or_else(|| {
             Status::failed_precondition(
-                "cluster.secret_file on this host doesn't hold the cluster's secret: ask on a host that has it",
+                "cluster.secret_file on this host does not contain the current cluster secret; hint: run the command \
+                 on a host that has the secret",
             )
         })?;
         let authority = match request.given {
@@ -82,7 +83,8 @@ impl Api {
     pub(super) fn secrets(&self) -> Result<&Secrets, Status> {
         self.secrets.as_ref().ok_or_else(|| {
             Status::failed_precondition(
-                "this host has no cluster secret, which opens the authority's key: ask on a host that has it",
+                "this host has no cluster secret, which is required to decrypt the CA key; hint: run the command on \
+                 a host that has the secret",
             )
         })
     }
@@ -91,19 +93,20 @@ impl Api {
     pub(super) fn reseal(&self) -> Result<Command, Status> {
         let read = |state: &State, node| (state.cluster().cloned(), state.name_of(node));
         let (cluster, own) = self.read(|state, raft_status| read(state, raft_status.node))?;
-        let cluster = cluster.ok_or_else(|| Status::unavailable("the cluster is being founded"))?;
+        let cluster = cluster.ok_or_else(|| Status::unavailable("the cluster is being bootstrapped"))?;
         let secrets = self.secrets()?;
         let is_done = |secret: &ClusterSecret| cluster.secret() == Some(secret.id());
         let Some(next) = secrets.next() else {
             return Err(Status::failed_precondition(format!(
-                "{own} has no next cluster secret: set cluster.next_secret_file (services.blixard.nextClusterSecretFile) on \
-                 every host that has the secret, to a file with a new one"
+                "{own} has no next cluster secret; hint: on every host that has the secret, set \
+                 cluster.next_secret_file (services.blixard.nextClusterSecretFile) to a file that contains a new \
+                 secret"
             )));
         };
         if is_done(next) {
             return Err(Status::failed_precondition(
-                "that is done: the next secret is the cluster's secret already; make it the current one \
-                 (cluster.secret_file)",
+                "the cluster secret was already rotated to the next secret; hint: move the next secret to \
+                 cluster.secret_file",
             ));
         }
         let key = |sealed: &[u8]| {

@@ -50,7 +50,7 @@ impl Api {
             matches!(obstacle, UnfitReason::Cordoned | UnfitReason::Draining | UnfitReason::Rebooting)
         };
         if let Some(obstacle) = obstacle.filter(|obstacle| !suits(obstacle)) {
-            return Err(Status::failed_precondition(format!("{} can't run {instance}: {obstacle}", request.to)));
+            return Err(Status::failed_precondition(format!("{} cannot run {instance}: {obstacle}", request.to)));
         }
         let abandon_volumes = request.abandon_volumes;
         let index = self.change(Command::Move { instance, to, abandon_volumes }).await?;
@@ -59,5 +59,5 @@ impl Api {
 }
 
 fn unknown(instance: &InstanceId) -> Status {
-    Status::not_found(format!("there is no instance {instance}: see `blixard vm ls`"))
+    Status::not_found(format!("instance {instance} not found; hint: run `blixard vm ls` to list the instances"))
 }

@@ -92,7 +92,7 @@ impl EventFilter {
 fn page(state: &State, after: u64, filter: &EventFilter) -> Result<proto::EventsReply, Status> {
     if let Some(oldest) = state.oldest_event().filter(|oldest| (1..oldest - 1).contains(&after)) {
         return Err(Status::out_of_range(format!(
-            "the events {} to {} are no longer kept: ask for those after {}",
+            "events {} to {} are no longer retained; hint: request the events after {}",
             after + 1,
             oldest - 1,
             oldest - 1
@@ -160,7 +160,7 @@ mod tests {
         }
         assert_eq!(numbers, (1..=1200).collect::<Vec<_>>());
         let nobody = page(&state, 0, &EventFilter { node: "beta".to_owned(), ..ALL }).unwrap();
-        assert_eq!((nobody.events.len(), nobody.until), (0, PAGE_SIZE as u64), "it has looked that far");
+        assert_eq!((nobody.events.len(), nobody.until), (0, PAGE_SIZE as u64), "the whole page was scanned");
     }
 
     #[test]
@@ -170,6 +170,9 @@ mod tests {
         assert_eq!(page(&state, 10, &ALL).unwrap().events[0].number, 11);
         let missed = page(&state, 9, &ALL).unwrap_err();
         assert_eq!(missed.code(), tonic::Code::OutOfRange);
-        assert!(missed.message().contains("10 to 10 are no longer kept: ask for those after 10"), "{missed}");
+        assert!(
+            missed.message().contains("10 to 10 are no longer retained; hint: request the events after 10"),
+            "{missed}"
+        );
     }
 }

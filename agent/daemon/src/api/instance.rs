@@ -75,7 +75,7 @@ pub async fn forward_with_timeout(
     request: ReplayRequest,
     limit: Duration,
 ) -> Result<ApiResponse, ProxyError> {
-    let late = |_| Err(ProxyError::NoResponse { to, reason: format!("nothing came within {} s", limit.as_secs_f32()) });
+    let late = |_| Err(ProxyError::NoResponse { to, reason: format!("timed out after {} s", limit.as_secs_f32()) });
     tokio::time::timeout(limit, handle.proxy(to, request)).await.unwrap_or_else(late)
 }
 
@@ -108,9 +108,9 @@ impl Target {
 
     fn unknown(&self) -> Status {
         match self {
-            Self::Host(name) => Status::not_found(format!("{name} is no host of this cluster any more")),
+            Self::Host(name) => Status::not_found(format!("host {name} is no longer in this cluster")),
             Self::Instance(instance) => Status::failed_precondition(format!(
-                "{instance} is on no host: see why with `blixard explain {instance}`"
+                "{instance} is not placed on any host; hint: run `blixard explain {instance}` to see why"
             )),
         }
     }
@@ -145,10 +145,10 @@ impl Service {
         forward_with_timeout(handle, node, request, HOST_RESPONSE_TIMEOUT).await.map_err(|error| match error {
             // Not `Unimplemented`: a host that forwarded the request would conclude that this host is outdated.
             ProxyError::Unimplemented { .. } => mark_outdated_agent(Status::failed_precondition(format!(
-                "{prefix} {RUNS_OLDER_AGENT} that doesn't know this question: upgrade {name}"
+                "{prefix} {RUNS_OLDER_AGENT} that does not support this request; hint: upgrade {name}"
             ))),
             ProxyError::NotSent { reason, .. } | ProxyError::NoResponse { reason, .. } => Status::unavailable(format!(
-                "{prefix} can't be asked: {reason}; see `systemctl status blixard` on {name}"
+                "{prefix} is unreachable: {reason}; hint: see `systemctl status blixard` on {name}"
             )),
         })
     }
@@ -232,13 +232,15 @@ impl Api {
         let unit = self.read(|state, raft_status| {
             let placement = state.instances().get(&instance).and_then(|known| known.placement.as_ref());
             let unit = placement.filter(|placement| placement.node == raft_status.node).map(|here| here.unit.clone());
-            unit.ok_or_else(|| format!("{instance} is not on {} any more: ask again", state.name_of(raft_status.node)))
+            unit.ok_or_else(|| {
+                format!("{instance} is no longer on {}; hint: try again", state.name_of(raft_status.node))
+            })
         })?;
         unit.map_err(Status::failed_precondition)
     }
 
     pub(super) fn instances(&self) -> Result<&dyn Instances, Status> {
-        let not_yet = || Status::unavailable("this host's agent has not reached systemd yet: ask again");
+        let not_yet = || Status::unavailable("this host's agent has not connected to systemd yet; hint: try again");
         self.instances.get().map(AsRef::as_ref).ok_or_else(not_yet)
     }
 }

@@ -76,7 +76,7 @@ impl Api {
         let (machine, live) = (self.instances()?.examine(bridges), self.instances()?.active());
         let permit = self.examining.clone().try_acquire_owned();
         let permit = permit.map_err(|_| {
-            Status::resource_exhausted("earlier examinations of this host still go on: its disk may hang")
+            Status::resource_exhausted("earlier checks of this host are still running; its disk may be unresponsive")
         })?;
         let examined = async move {
             let _turn = permit;
@@ -105,7 +105,9 @@ impl Api {
         };
         // Spawn, because a request from another host is otherwise handled on the consensus thread.
         let examined = self.runtime.spawn(examined);
-        Ok(examined.map(|ended| ended.unwrap_or_else(|_| Err(Status::cancelled("the agent stops")))).into_stream())
+        Ok(examined
+            .map(|ended| ended.unwrap_or_else(|_| Err(Status::cancelled("the agent is stopping"))))
+            .into_stream())
     }
 }
 
@@ -129,7 +131,7 @@ async fn unreachable_servers(handle: &Handle) -> Vec<proto::Verdict> {
         // No agent implements this RPC, so a rejection proves that the server is reachable.
         let request =
             http::Request::post(format!("{API}Nothing")).body(ReplayBody::complete(hyper::body::Bytes::new()));
-        match forward_with_timeout(handle, server, request.expect("the path is one"), PROBE_TIMEOUT).await {
+        match forward_with_timeout(handle, server, request.expect("the path is a valid URI"), PROBE_TIMEOUT).await {
             Ok(_) | Err(ProxyError::Unimplemented { .. }) => None,
             Err(ProxyError::NotSent { reason, .. } | ProxyError::NoResponse { reason, .. }) => {
                 Some(proto::Verdict { node: handle.read(|state, _| state.name_of(server)).ok()?, obstacle: reason })

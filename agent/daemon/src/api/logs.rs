@@ -22,7 +22,7 @@ impl Api {
         let proto::LogsRequest { instances, tasks, since, newest, follow, .. } = request;
         // Without a unit, journalctl would read the whole journal.
         if !(1..=MAX_SOURCES).contains(&(instances.len() + tasks.len())) {
-            return Err(Status::invalid_argument(format!("name 1 to {MAX_SOURCES} instances or tasks")));
+            return Err(Status::invalid_argument(format!("specify 1 to {MAX_SOURCES} instances or tasks")));
         }
         let (role, many) = permissions::MANY_LINES;
         if let Some(caller) = Caller::current().filter(|_| newest > Some(many)) {

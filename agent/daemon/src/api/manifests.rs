@@ -12,7 +12,7 @@ impl Api {
         let CommandResponse { index, reply } = self.propose(command).await?;
         let (result, hash) = match reply {
             Reply::Manifest { result, hash } => (result, hash.to_string()),
-            reply => return Err(Status::internal(format!("unexpected answer: {reply:?}"))),
+            reply => return Err(Status::internal(format!("unexpected response: {reply:?}"))),
         };
         let result = match result {
             ManifestReply::Equal => "equal",
@@ -36,10 +36,12 @@ impl Api {
             (Some((node, _)), None) => Ok(*node),
             (Some(_), Some(_)) => {
                 let names = pending.iter().map(|(_, name)| name.as_str()).collect::<Vec<_>>().join(", ");
-                Err(Status::failed_precondition(format!("manifests of {names} are held: name one host")))
+                Err(Status::failed_precondition(format!(
+                    "several hosts have pending manifests: {names}; hint: specify one host"
+                )))
             }
-            (None, _) if name.is_empty() => Err(Status::failed_precondition("no manifest is held")),
-            (None, _) => Err(Status::failed_precondition(format!("no manifest of {name} is held"))),
+            (None, _) if name.is_empty() => Err(Status::failed_precondition("no manifest is pending")),
+            (None, _) => Err(Status::failed_precondition(format!("{name} has no pending manifest"))),
         }
     }
 }

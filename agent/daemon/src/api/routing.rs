@@ -129,15 +129,14 @@ pub async fn forward_to_server(handle: &Handle, request: ReplayRequest) -> Resul
             Err(error @ (ProxyError::NotSent { .. } | ProxyError::Unimplemented { .. })) => errors.push(error),
             Err(error @ ProxyError::NoResponse { .. }) if policy.retry == Retry::Safe => errors.push(error),
             Err(error @ ProxyError::NoResponse { .. }) => {
-                let unknown = "the outcome is unknown, so check it before you try again";
+                let unknown = "the outcome is unknown; hint: check whether the change was applied before you try again";
                 return Err(Status::deadline_exceeded(format!("{error}: {unknown}")));
             }
         }
     }
     let reasons: Vec<_> = errors.iter().map(ToString::to_string).collect();
-    let reasons = if reasons.is_empty() { "it knows no server".to_owned() } else { reasons.join("; ") };
-    let status =
-        Status::unavailable(format!("this host can't answer that itself, and no server has answered: {reasons}"));
+    let reasons = if reasons.is_empty() { "no servers are known".to_owned() } else { reasons.join("; ") };
+    let status = Status::unavailable(format!("this request requires a server, and no server responded: {reasons}"));
     let is_outdated = errors.iter().any(|error| matches!(error, ProxyError::Unimplemented { .. }));
     Err(if is_outdated { mark_outdated_agent(status) } else { status })
 }

@@ -35,7 +35,7 @@ impl proto::api_server::Api for Api {
         let replies = changes.then(move |_| {
             let (handle, ports) = (handle.clone(), ports.clone());
             let replied = runtime.spawn(async move { status(&handle, &ports).await });
-            async { replied.await.unwrap_or_else(|_| Err(Status::cancelled("the agent stops"))) }
+            async { replied.await.unwrap_or_else(|_| Err(Status::cancelled("the agent is stopping"))) }
         });
         Ok(Response::new(Box::pin(tokio_stream::once(Ok(first)).chain(replies))))
     }
@@ -88,7 +88,7 @@ impl proto::api_server::Api for Api {
             tokio::task::yield_now().await;
         }
         if instances.is_empty() {
-            return Err(Status::not_found(format!("there is no VM {name:?}: see `blixard vm ls`")));
+            return Err(Status::not_found(format!("VM {name:?} not found; hint: run `blixard vm ls` to list the VMs")));
         }
         Ok(Response::new(proto::ExplainReply { instances }))
     }
@@ -271,7 +271,7 @@ impl proto::api_server::Api for Api {
         let handle = self.handle()?;
         let to = if name.is_empty() { None } else { Some(self.find_node(&name).await?) };
         if !handle.is_leader() {
-            return Err(routing::not_here("this host does not lead".to_owned()));
+            return Err(routing::not_here("this host is not the leader".to_owned()));
         }
         let node = handle.transfer_leadership(to).await.map_err(Status::failed_precondition)?;
         let leader = self.read(|state, _| state.nodes().get(&node).map(|member| member.name.to_string()))?;
@@ -291,7 +291,7 @@ impl proto::api_server::Api for Api {
         let CommandResponse { index, reply } = self.propose(Command::RunTask(spec)).await?;
         match reply {
             Reply::Task(id) => Ok(Response::new(proto::RunTaskReply { task: id.to_string(), index })),
-            reply => Err(Status::internal(format!("unexpected answer: {reply:?}"))),
+            reply => Err(Status::internal(format!("unexpected response: {reply:?}"))),
         }
     }
 
@@ -441,7 +441,7 @@ impl Api {
         let Some(instance) = name.as_str().parse::<InstanceId>().ok().filter(|_| is_refused) else { return changed };
         match self.read(|state, _| state.vm(name).is_none() && state.vm(&instance.vm).is_some()) {
             Ok(true) => Err(Status::failed_precondition(format!(
-                "{name} is an instance of the VM {}: name the VM",
+                "{name} is an instance, not a VM; hint: specify the VM {}",
                 instance.vm
             ))),
             _ => changed,

@@ -45,12 +45,12 @@ impl Api {
         match self.read(|state, _| state.user_by_credential(proof).map(user_view))? {
             Some(user) if user.expires > now().0 => Ok(user),
             Some(proto::User { name, role, .. }) => Err(Status::unauthenticated(format!(
-                "the user {name} has expired: an admin runs `blixard user rm {name}`, and \
-                     `blixard user add {name} --role {role}`"
+                "the user {name} has expired; hint: an admin must run `blixard user rm {name}`, then `blixard user \
+                 add {name} --role {role}`"
             ))),
             None => Err(Status::unauthenticated(format!(
-                "no user of this cluster has this {secret}: the user was removed or never existed; an admin can add one with \
-                 `blixard user add`"
+                "no user of this cluster has this {secret}: the user was removed or never existed; hint: an admin \
+                 can add a user with `blixard user add`"
             ))),
         }
     }

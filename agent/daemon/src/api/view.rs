@@ -77,7 +77,7 @@ fn count(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-#[allow(clippy::unnecessary_wraps, reason = "a message's field is an Option")]
+#[allow(clippy::unnecessary_wraps, reason = "the protobuf field is an Option")]
 fn amount(free: u64, total: u64) -> Option<proto::Amount> {
     Some(proto::Amount { free, total })
 }
@@ -102,19 +102,19 @@ fn is_about_to_be_placed(state: &State, verdicts: &[(NodeId, Option<UnfitReason>
 /// Summarises why no node was chosen, with a short reason per node.
 fn pending_reason(state: &State, verdicts: &[(NodeId, Option<UnfitReason>)]) -> String {
     if let Some(names) = absent_names(state) {
-        return format!("it may still run on {names}: `blixard status` says what to do about that");
+        return format!("may still be running on {names}; see `blixard status` for what to do");
     }
     if is_about_to_be_placed(state, verdicts) {
         return ABOUT_TO_BE_PLACED.to_owned();
     }
     if verdicts.is_empty() {
-        return "the cluster has no node".to_owned();
+        return "the cluster has no hosts".to_owned();
     }
     let each = verdicts
         .iter()
         .filter_map(|(node, obstacle)| Some(format!("{}: {}", state.name_of(*node), obstacle.as_ref()?)));
     let more = (verdicts.len() > MAX_NAMED_NODES).then(|| format!("and {} more", verdicts.len() - MAX_NAMED_NODES));
-    format!("no node will do: {}", each.take(MAX_NAMED_NODES).chain(more).collect::<Vec<_>>().join(" · "))
+    format!("no eligible host: {}", each.take(MAX_NAMED_NODES).chain(more).collect::<Vec<_>>().join(" · "))
 }
 
 pub fn pending_manifests(state: &State) -> Vec<proto::Held> {

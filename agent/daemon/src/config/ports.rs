@@ -53,8 +53,8 @@ impl TryFrom<String> for Collector {
         match text.strip_prefix("http://").map(|rest| Address::from_str(rest.trim_end_matches('/'))) {
             Some(Ok(_)) => Ok(Self(text)),
             _ => Err(format!(
-                "{text:?} is not a collector's port for OTLP over gRPC, without TLS: write \
-                     it like \"http://127.0.0.1:4317\""
+                "invalid collector endpoint {text:?}: expected OTLP over gRPC without TLS, such as \
+                 \"http://127.0.0.1:4317\""
             )),
         }
     }
@@ -66,7 +66,7 @@ impl Config {
             return Err((
                 web.listen.span().start,
                 "web",
-                "set both of certificate_file and key_file, or neither".to_owned(),
+                "set both certificate_file and key_file, or neither".to_owned(),
             ));
         }
         let web = self.web.as_ref().map(|web| ("web.listen", &web.listen));
@@ -78,7 +78,7 @@ impl Config {
                 return Err((
                     listen.span().start,
                     key,
-                    format!("{other} has the port {port}, too: choose another one"),
+                    format!("{other} already uses port {port}; hint: choose another port"),
                 ));
             }
             taken.push((key, port));
@@ -103,8 +103,8 @@ mod tests {
         parse("[web]\nlisten = '[::]:7421'\n[metrics]\nlisten = '[::]:7422'\n[traces]\nendpoint = 'http://otel:4317/'")
             .unwrap();
         for (more, expected) in [
-            ("[web]\nlisten = '0.0.0.0:7420'", "line 7, web.listen: node.listen has the port 7420"),
-            ("[web]\nlisten = '[::]:1'\n[metrics]\nlisten = '[::]:1'", "metrics.listen: web.listen has"),
+            ("[web]\nlisten = '0.0.0.0:7420'", "line 7, web.listen: node.listen already uses port 7420"),
+            ("[web]\nlisten = '[::]:1'\n[metrics]\nlisten = '[::]:1'", "metrics.listen: web.listen already uses"),
             ("[web]\nlisten = '[::]:1'\nkey_file = '/k'", "set both"),
             ("[traces]\nendpoint = 'https://otel:4317'", "without TLS"),
             ("[traces]\nendpoint = 'http://otel:4318/v1/traces'", "OTLP over gRPC"),

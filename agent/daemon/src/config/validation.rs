@@ -10,7 +10,7 @@ pub type Fault = (usize, &'static str, String);
 impl Config {
     /// Returns the first configured address that other hosts cannot connect to.
     pub(super) fn unusable_address(&self) -> Option<Fault> {
-        let of = |address: &Address| Some(format!("nobody reaches a host at {address}: {}", address.fault()?));
+        let of = |address: &Address| Some(format!("other hosts cannot connect to {address}: {}", address.fault()?));
         let span = self.cluster.servers.span().start;
         let listed = self.servers().iter().find_map(|server| Some((span, "cluster.servers", of(&server.address)?)));
         let own =
@@ -24,7 +24,7 @@ impl Config {
         for (position, server) in servers.iter().enumerate() {
             let earlier = &servers[..position];
             if earlier.iter().any(|other| other.name == server.name) {
-                return Err((span, "cluster.servers", format!("{} is named twice", server.name)));
+                return Err((span, "cluster.servers", format!("{} is listed twice", server.name)));
             }
             if earlier.iter().any(|other| other.address == server.address) {
                 return Err((span, "cluster.servers", format!("{} is the address of two hosts", server.address)));
@@ -36,27 +36,29 @@ impl Config {
         match (self.listed(), &self.node.address) {
             (None, None) => {
                 let reason = format!(
-                    "{} is not among cluster.servers, so the other hosts don't know its address: set node.address, or \
-                     add it to cluster.servers on every host",
+                    "{} is not in cluster.servers, so its address is unknown; hint: set node.address, or add this \
+                     host to cluster.servers on every host",
                     self.name()
                 );
                 return Err((self.node.name.span().start, "node.name", reason));
             }
             (Some(listed), Some(address)) if listed.address != *address.get_ref() => {
-                let reason =
-                    format!("cluster.servers gives this host the address {}: remove node.address", listed.address);
+                let reason = format!(
+                    "cluster.servers already sets this host's address to {}; hint: remove node.address",
+                    listed.address
+                );
                 return Err((address.span().start, "node.address", reason));
             }
             _ => {}
         }
         if self.role() == NodeRole::Worker && servers.first().is_some_and(|first| first.name == *self.name()) {
             let reason =
-                format!("{} is first in cluster.servers, and so founds the cluster: it can't be a worker", self.name());
+                format!("{} cannot be a worker: the first host in cluster.servers bootstraps the cluster", self.name());
             return Err((self.node.role.span().start, "node.role", reason));
         }
         if self.tasks.user.get_ref() == &self.vms.user {
             let reason = format!(
-                "{} runs the VMs, and a task of the same user could signal them: choose another user",
+                "{} also runs the VMs, so a task could send signals to them; hint: choose another user",
                 self.vms.user
             );
             return Err((self.tasks.user.span().start, "tasks.user", reason));
@@ -69,21 +71,24 @@ impl Config {
         let ClusterConfig { secret_file, next_secret_file, token_file, authority, .. } = &self.cluster;
         let key_file = &self.node.key_file;
         match [secret_file, token_file, key_file].into_iter().flatten().count() {
-            0 => Some("none of secret_file, token_file and node.key_file is set, and a host joins by one of them"),
+            0 => Some(
+                "none of secret_file, token_file and node.key_file is set; hint: set exactly one of them to join the \
+                 cluster",
+            ),
             1 if secret_file.is_none() && next_secret_file.is_some() => {
-                Some("next_secret_file is set without the secret_file whose place it is to take")
+                Some("next_secret_file is set without secret_file, which it replaces")
             }
             1 if key_file.is_some() && authority.is_none() => Some(
-                "authority isn't set, and a host with node.key_file knows the cluster by it: `blixard cluster \
-                 authority` prints it",
+                "node.key_file requires authority, which identifies the cluster; hint: run `blixard cluster \
+                 authority` to print its value",
             ),
             1 if key_file.is_none() && authority.is_some() => {
-                Some("authority is set without node.key_file: only a host with a key of its own needs it")
+                Some("authority is set without node.key_file; hint: only a host with its own key needs authority")
             }
             1 => None,
-            _ => Some(
-                "more than one of secret_file, token_file and node.key_file is set, and a host joins by one of them",
-            ),
+            _ => {
+                Some("more than one of secret_file, token_file and node.key_file is set; hint: set exactly one of them")
+            }
         }
     }
 }

@@ -6,7 +6,7 @@ use blixard_proto::api as proto;
 
 use super::{Cluster, Host, Verdict, fault, or_ok, warning};
 
-const START_TAPS: &str = "run `systemctl restart blixard-taps` there, and see `journalctl -u blixard-taps`";
+const START_TAPS: &str = "run `systemctl restart blixard-taps` on the host, and see `journalctl -u blixard-taps`";
 const ALLOW_BRIDGED: &str = "set services.blixard.firewall.allowBridged = true, and list the bridge in \
                              services.blixard.firewall.bridges";
 
@@ -48,7 +48,7 @@ pub fn macvtap(host: &Host, _: &Cluster) -> Vec<Verdict> {
     let findings = network.ipv6_macvtaps.iter().map(|name| {
         warning(
             format!("macvtap {name} has IPv6 enabled on the host, so the host takes its guest's IPv6 addresses"),
-            format!("run `sysctl net/ipv6/conf/{name}/disable_ipv6=1` there, or restart its VM"),
+            format!("run `sysctl net/ipv6/conf/{name}/disable_ipv6=1` on the host, or restart the VM"),
         )
     });
     or_ok(findings, "no macvtap has IPv6 enabled on the host")
@@ -62,10 +62,10 @@ pub fn tap_mtu(bridge: &proto::Bridge, usual: u32) -> Option<Verdict> {
     let (tap, own) = taps.iter().min_by_key(|(tap, own)| (**own, *tap))?;
     let uplink = uplinks.values().copied().min().unwrap_or(*mtu);
     let (found, wanted) = if *own < MAX_TAP_MTU.min(*mtu) {
-        (format!("{name} has MTU {mtu} and its tap {tap} only {own}, so large packets are lost"), *mtu)
+        (format!("{name} has MTU {mtu}, but its tap {tap} has only {own}, so large packets are dropped"), *mtu)
     } else if own == mtu && *mtu < uplink.min(usual) {
-        let cause = format!("tap {tap} holds it down, unless that MTU is configured for {name}");
-        (format!("{name} has MTU {mtu}, and {usual} on other hosts: {cause}"), uplink)
+        let cause = format!("tap {tap} limits the MTU, unless that value is configured for {name}");
+        (format!("{name} has MTU {mtu}, but {usual} on other hosts: {cause}"), uplink)
     } else {
         return None;
     };

@@ -20,13 +20,21 @@ impl ClusterMetrics {
         let status = &self.status;
         scrape
             .rows(&status.cluster, |_| Vec::new())
-            .add("blixard_cluster_problems", "Errors in the status.", |_| number(status.problems.len()))
-            .add("blixard_cluster_servers", "Servers that vote.", |cluster| number(cluster.servers))
-            .add("blixard_cluster_spare_servers", "Servers that may still be lost.", |cluster| {
-                number(spare_servers(cluster.servers, &status.nodes))
+            .add("blixard_cluster_problems", "Number of problems of severity error in the cluster status.", |_| {
+                number(status.problems.len())
             })
-            .add("blixard_cluster_term", "Grows with each election.", |cluster| number(cluster.term))
-            .add("blixard_cluster_feature_level", "Feature level.", |cluster| number(cluster.feature_level));
+            .add("blixard_cluster_servers", "Number of voting servers.", |cluster| number(cluster.servers))
+            .add(
+                "blixard_cluster_spare_servers",
+                "Number of servers that can fail without loss of quorum.",
+                |cluster| number(spare_servers(cluster.servers, &status.nodes)),
+            )
+            .add("blixard_cluster_term", "Current Raft term, which increases with each election.", |cluster| {
+                number(cluster.term)
+            })
+            .add("blixard_cluster_feature_level", "Feature level of the cluster.", |cluster| {
+                number(cluster.feature_level)
+            });
         self.record_problems(scrape);
         self.record_hosts(scrape);
         self.record_vms(scrape);
@@ -41,9 +49,11 @@ impl ClusterMetrics {
             .rows(codes, |code| {
                 vec![("code", code.as_str().to_owned()), ("severity", code.severity().as_str().to_owned())]
             })
-            .add("blixard_cluster_problems_by_code", "Errors and notices in the status.", |code| {
-                number(problems.iter().filter(|problem| problem.code == code.as_str()).count())
-            });
+            .add(
+                "blixard_cluster_problems_by_code",
+                "Number of errors and notices in the cluster status, by code.",
+                |code| number(problems.iter().filter(|problem| problem.code == code.as_str()).count()),
+            );
     }
 
     fn record_hosts(&self, scrape: &mut Scrape) {
@@ -52,30 +62,32 @@ impl ClusterMetrics {
             (|node| amount(node, |worker| worker.cpus), |node| amount(node, |worker| worker.memory_mib));
         scrape
             .rows(&self.status.nodes, |node| host_labels(&node.name))
-            .add("blixard_host_up", "Whether it answers.", |node| number(node.alive))
-            .add("blixard_host_open", "Whether VMs may be placed on it.", |node| {
+            .add("blixard_host_up", "Whether the host is reachable.", |node| number(node.alive))
+            .add("blixard_host_open", "Whether VMs can be placed on the host.", |node| {
                 number(node.availability() == Some(Availability::Active) && !node.leaving)
             })
-            .add("blixard_host_out_of_sync", "Whether its copy of the state is wrong or stuck.", |node| {
+            .add("blixard_host_out_of_sync", "Whether the host's copy of the state has diverged or stalled.", |node| {
                 number(node.out_of_sync)
             })
-            .add("blixard_host_cpus", "vCPUs that it offers, after overcommit.", |node| Some(number(cpus(node)?.total)))
-            .add("blixard_host_max_vcpus", "CPUs before overcommit: the most vCPUs of one VM.", |node| {
+            .add("blixard_host_cpus", "Allocatable vCPUs, after overcommit.", |node| Some(number(cpus(node)?.total)))
+            .add("blixard_host_max_vcpus", "CPUs before overcommit, which is the vCPU limit of one VM.", |node| {
                 Some(number(node.worker.as_ref()?.cpus_before_overcommit()))
             })
-            .add("blixard_host_cpus_free", "vCPUs that are not allocated.", |node| Some(number(cpus(node)?.free)))
-            .add("blixard_host_memory_bytes", "Memory that it offers.", |node| Some(number(memory(node)?.total) * MIB))
-            .add("blixard_host_memory_free_bytes", "Memory that isn't promised.", |node| {
+            .add("blixard_host_cpus_free", "Unallocated vCPUs.", |node| Some(number(cpus(node)?.free)))
+            .add("blixard_host_memory_bytes", "Allocatable memory.", |node| Some(number(memory(node)?.total) * MIB))
+            .add("blixard_host_memory_free_bytes", "Unallocated memory.", |node| {
                 Some(number(memory(node)?.free) * MIB)
             });
         scrape
             .rows(&self.losses, |loss| host_labels(&loss.node))
-            .add("blixard_host_loss_stranded_vms", "VMs that would find no other host.", |loss| {
+            .add("blixard_host_loss_stranded_vms", "VMs with no eligible host if this host is lost.", |loss| {
                 number(loss.stranded.len())
             })
-            .add("blixard_host_loss_waiting_vms", "VMs that would wait for it, or for a person.", |loss| {
-                number(loss.waiting.len())
-            });
+            .add(
+                "blixard_host_loss_waiting_vms",
+                "VMs that would wait for this host or an operator if it is lost.",
+                |loss| number(loss.waiting.len()),
+            );
     }
 
     fn record_vms(&self, scrape: &mut Scrape) {
@@ -84,22 +96,28 @@ impl ClusterMetrics {
             .rows(instances, |vm| {
                 [instance_labels(&vm.name), host_labels(&vm.node), vec![("state", vm.state.clone())]].concat()
             })
-            .add("blixard_vm_state", "Always 1.", |_| 1.0);
+            .add("blixard_vm_state", "State of the instance, as a label. Always 1.", |_| 1.0);
         scrape
             .rows(instances, |vm| instance_labels(&vm.name))
-            .add("blixard_vm_down", "Whether it is to run, and doesn't.", |vm| number(vm.is_down()))
-            .add("blixard_vm_restarts_total", "Restarts by systemd.", |vm| number(vm.restarts))
-            .add("blixard_vm_cpus", "CPUs that it is promised.", |vm| number(vm.vcpus))
-            .add("blixard_vm_memory_promised_bytes", "Memory that it is promised.", |vm| number(vm.memory_mib) * MIB);
+            .add("blixard_vm_down", "Whether the instance should be running but is not.", |vm| number(vm.is_down()))
+            .add("blixard_vm_restarts_total", "Restarts of the instance by systemd.", |vm| number(vm.restarts))
+            .add("blixard_vm_cpus", "vCPUs allocated to the instance.", |vm| number(vm.vcpus))
+            .add("blixard_vm_memory_promised_bytes", "Memory allocated to the instance.", |vm| {
+                number(vm.memory_mib) * MIB
+            });
         let seconds = |at: u64| (at > 0).then(|| number(at) / 1e3);
         scrape
             .rows(self.volumes.iter().filter(|volumes| volumes.state() == Some(VolumeState::Used)), |volumes| {
                 [instance_labels(&volumes.instance), host_labels(&volumes.node)].concat()
             })
-            .add("blixard_vm_backup_timestamp_seconds", "Its last backup.", |volumes| seconds(volumes.backed_up))
-            .add("blixard_vm_backup_due_timestamp_seconds", "Its next backup is late from then on.", |volumes| {
-                seconds(volumes.backup_due)
-            });
+            .add("blixard_vm_backup_timestamp_seconds", "Time of the last backup.", |volumes| {
+                seconds(volumes.backed_up)
+            })
+            .add(
+                "blixard_vm_backup_due_timestamp_seconds",
+                "Time after which the next backup is overdue.",
+                |volumes| seconds(volumes.backup_due),
+            );
     }
 }
 

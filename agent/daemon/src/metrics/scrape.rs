@@ -34,7 +34,7 @@ impl Scrape {
     pub fn encode(self) -> String {
         let (mut registry, mut text) = (Registry::default(), String::new());
         registry.register_collector(Box::new(self));
-        text::encode(&mut text, &registry).expect("a string takes any text");
+        text::encode(&mut text, &registry).expect("writing to a String cannot fail");
         text
     }
 }
@@ -71,7 +71,7 @@ impl Collector for Scrape {
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "Prometheus keeps no more digits")]
+#[expect(clippy::cast_precision_loss, reason = "Prometheus stores samples as f64")]
 pub fn number(count: impl TryInto<u64>) -> f64 {
     count.try_into().unwrap_or(u64::MAX) as f64
 }

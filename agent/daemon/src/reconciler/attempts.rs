@@ -233,7 +233,7 @@ async fn perform<U: Units>(
     for action in actions {
         let is_last = started(std::slice::from_ref(&action)).is_some();
         let UnitAction { change, reason } = action;
-        tracing::info!(unit = name, change = change.verb(), ?reason, "a unit is changed");
+        tracing::info!(unit = name, change = change.verb(), ?reason, "changing a unit");
         let performed = tokio::select! {
             biased;
             _ = &mut dropped, if is_last => return Outcome::Changed,
@@ -243,11 +243,7 @@ async fn perform<U: Units>(
             (Ok(()), _) => {}
             (Err(UnitsError::LiveSwitch { instance, source }), UnitChange::UpdateVm(unit, _)) => {
                 let why = source.to_string();
-                tracing::info!(
-                    unit = name,
-                    why,
-                    "a VM restarts, since its guest can't take its new system while it runs"
-                );
+                tracing::info!(unit = name, why, "restarting a VM because its guest cannot be updated live");
                 return Outcome::RestartRequired(instance, unit.generation, why);
             }
             (Err(error), change) => return failed(name, change, &error),
@@ -274,7 +270,7 @@ async fn traced(
 
 fn failed(name: &str, change: UnitChange, error: &UnitsError) -> Outcome {
     let message = blixard_sys::error_chain(error);
-    tracing::error!(unit = name, change = change.verb(), error = message, "a unit could not be changed");
+    tracing::error!(unit = name, change = change.verb(), error = message, "cannot change a unit");
     Outcome::Failed(Box::new(change), message)
 }
 
@@ -366,7 +362,9 @@ mod tests {
     fn nothing_is_stopped_for_a_runner_that_is_not_in_the_store() {
         let mut attempts = Attempts::default();
         let chosen = choose(&mut attempts, vec![stop("web-0"), start("new")]);
-        let [Attempt { work: Work::Prepare(unit, ..), .. }] = &chosen[..] else { panic!("it is to be prepared first") };
+        let [Attempt { work: Work::Prepare(unit, ..), .. }] = &chosen[..] else {
+            panic!("expected a prepare step first")
+        };
         assert_eq!(attempts.known().fetching, attempts.known().in_progress);
         attempts.record(("web-0".to_owned(), Outcome::Prepared(unit.runner.clone())));
         let chosen = choose(&mut attempts, vec![stop("web-0"), start("new")]);
@@ -378,7 +376,7 @@ mod tests {
         let is_there = |unit: &VmUnit| unit.runner.as_str().ends_with("there");
         for (runner, at_once) in [("there", true), ("away", false)] {
             let chosen = Attempts::default().choose(vec![stop("web-0"), start(runner)], &Observed::default(), is_there);
-            let [Attempt { work, .. }] = &chosen[..] else { panic!("one attempt is to be made") };
+            let [Attempt { work, .. }] = &chosen[..] else { panic!("expected exactly one attempt") };
             assert_eq!(matches!(work, Work::Change(actions, _) if actions.len() == 2), at_once, "{runner}");
         }
     }
@@ -387,12 +385,12 @@ mod tests {
     fn an_obsolete_download_is_cancelled() {
         let mut attempts = Attempts::default();
         let mut chosen = choose(&mut attempts, vec![start("old")]);
-        let Work::Prepare(.., mut dropped) = chosen.remove(0).work else { panic!("it is to be prepared first") };
+        let Work::Prepare(.., mut dropped) = chosen.remove(0).work else { panic!("expected a prepare step first") };
         assert!(dropped.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Empty));
         assert_eq!(choose(&mut attempts, vec![start("new")]).len(), 1);
         assert!(dropped.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Closed));
         attempts.record(("web-0".to_owned(), Outcome::Cancelled));
-        assert!(attempts.known().in_progress.contains("web-0"), "the other one goes on");
+        assert!(attempts.known().in_progress.contains("web-0"), "the other attempt continues");
     }
 
     #[test]
@@ -403,16 +401,18 @@ mod tests {
         let is_waited_for = |wanted: Vec<UnitAction>, observed: &Observed, is_there: bool| {
             let mut attempts = Attempts::default();
             let mut chosen = attempts.choose(vec![stop("web-0"), start("old")], observed, |_| true);
-            let Work::Change(_, mut dropped) = chosen.remove(0).work else { panic!("its runner is there") };
-            assert!(attempts.choose(wanted, observed, |_| is_there).is_empty(), "that hasn't ended");
+            let Work::Change(_, mut dropped) = chosen.remove(0).work else {
+                panic!("expected a change, because the runner is present")
+            };
+            assert!(attempts.choose(wanted, observed, |_| is_there).is_empty(), "the earlier attempt is still running");
             dropped.try_recv().is_err_and(|error| error == oneshot::error::TryRecvError::Empty)
         };
         let replaced = || vec![stop("web-0"), start("new")];
         for wanted in [vec![stop("web-0"), start("old")], vec![start("old")], vec![]] {
             assert!(is_waited_for(wanted, &begun, true));
         }
-        assert!(is_waited_for(replaced(), &Observed::default(), false), "nothing is stopped for what isn't there");
-        assert!(!is_waited_for(replaced(), &begun, false), "that is brought meanwhile");
+        assert!(is_waited_for(replaced(), &Observed::default(), false), "nothing is stopped for a missing runner");
+        assert!(!is_waited_for(replaced(), &begun, false), "the runner is fetched in the meantime");
         for wanted in [replaced(), vec![stop("web-0")]] {
             assert!(!is_waited_for(wanted, &Observed::default(), true));
         }

@@ -79,7 +79,7 @@ impl LeaseRenewer {
                     if self.held.borrow().epoch.is_none() {
                         throttle.warn(&reason);
                     } else {
-                        tracing::debug!(error = reason, "this node's lease is not looked after for now");
+                        tracing::debug!(error = reason, "lease renewal failed; retrying");
                     }
                     if matches!(error, StepError::FenceRequest(_) | StepError::Unable(_)) {
                         FENCE_POLL_INTERVAL
@@ -135,7 +135,7 @@ impl LeaseRenewer {
             }
             RenewalStep::ArmFence { nonce, epoch, terms } => {
                 self.send_to_fence(FenceRequest::Arm { nonce, epoch, terms }).await?;
-                tracing::info!(%epoch, "this node's fence is armed");
+                tracing::info!(%epoch, "armed this host's fence");
                 Ok(Duration::ZERO)
             }
             RenewalStep::Renew { epoch, terms } => {
@@ -178,17 +178,17 @@ impl LeaseRenewer {
 /// Why a lease step failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StepError {
-    #[error("cannot keep this node's lease")]
+    #[error("cannot maintain this host's lease")]
     FenceRequest(#[source] FenceClientError),
-    #[error("this host's fence can't be armed")]
+    #[error("cannot arm this host's fence")]
     Unable(#[source] fence::Unable),
-    #[error("this host's fence refuses the lease that the cluster has granted")]
+    #[error("this host's fence refused the lease that the cluster granted")]
     Refused(#[source] fence::FenceRefusal),
-    #[error("the cluster does not let this node arm its fence: {0}")]
+    #[error("the cluster refused to let this host arm its fence: {0}")]
     Arm(String),
-    #[error("this node's lease isn't renewed: {0}")]
+    #[error("cannot renew this host's lease: {0}")]
     Renew(String),
-    #[error("this agent is about to end")]
+    #[error("the agent is exiting")]
     Stopped,
 }
 
@@ -199,7 +199,7 @@ struct LogThrottle(Option<String>);
 impl LogThrottle {
     fn warn(&mut self, error: &str) {
         if self.0.as_deref() != Some(error) {
-            tracing::warn!(error, "no automatic VM can start on this node for now");
+            tracing::warn!(error, "VMs with automatic failover cannot currently start on this host");
             self.0 = Some(error.to_owned());
         }
     }
@@ -214,7 +214,7 @@ async fn status(run_dir: &Path) -> Result<FenceStatus, StepError> {
         fence::FenceReply::Status(status) => Ok(status),
         fence::FenceReply::Refused(refusal) => Err(StepError::Refused(refusal)),
         fence::FenceReply::Done | fence::FenceReply::Level(_) => {
-            unreachable!("a fence that is asked for its status says it, or refuses")
+            unreachable!("a fence responds to a status request with its status or a refusal")
         }
     }
 }
@@ -255,8 +255,8 @@ mod tests {
 
     #[test]
     fn a_lease_that_is_renewed_in_time_is_held_however_short_it_is() {
-        let shortest = LeaseTerms::new(1003, 1, 2000, 3024).expect("they fit");
-        let longest_renewal = LeaseTerms::new(4000, 1000, 2000, 7000).expect("they fit");
+        let shortest = LeaseTerms::new(1003, 1, 2000, 3024).expect("the terms are valid");
+        let longest_renewal = LeaseTerms::new(4000, 1000, 2000, 7000).expect("the terms are valid");
         for terms in [shortest, longest_renewal, LeaseTerms::FAST, LeaseTerms::DEFAULT, LeaseTerms::RELAXED] {
             let sent = BootTime(9_000_000_000);
             let armed = |deadline| Stage::Armed { epoch: NodeEpoch(3), terms, deadline };
@@ -267,10 +267,10 @@ mod tests {
             assert_eq!(
                 epoch(Some(deadline), sent.after(terms.renew() * 2)),
                 Some(NodeEpoch(3)),
-                "{terms}: one was late"
+                "{terms}: one renewal was late"
             );
-            assert_eq!(epoch(Some(deadline), sent.after(late)), None, "{terms}: it is about to end");
-            assert_eq!(epoch(None, sent), None, "{terms}: it was never renewed");
+            assert_eq!(epoch(Some(deadline), sent.after(late)), None, "{terms}: the lease is about to expire");
+            assert_eq!(epoch(None, sent), None, "{terms}: the lease was never renewed");
         }
     }
 }

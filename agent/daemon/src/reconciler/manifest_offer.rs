@@ -18,7 +18,7 @@ pub enum OfferError {
     Read { path: PathBuf, source: std::io::Error },
     #[error("cannot use the manifest {path}")]
     Parse { path: PathBuf, source: ManifestError },
-    #[error("cannot note in {path} which manifest this boot has offered")]
+    #[error("cannot record the manifest submitted during this boot in {path}")]
     Mark { path: PathBuf, source: std::io::Error },
 }
 
@@ -49,14 +49,14 @@ pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger:
     handle.set_awaited_level(None);
     let declared = match read(file, marker, trigger) {
         Ok(read) => read,
-        Err(error) => return tracing::error!(error = blixard_sys::error_chain(&error), "the manifest is not offered"),
+        Err(error) => return tracing::error!(error = blixard_sys::error_chain(&error), "cannot submit the manifest"),
     };
     let hash = declared.hash;
     handle.await_level(format::level_of(&declared.manifest)).await;
     let current_index = loop {
         match propose(handle, file, &declared).await {
             Ok(CommandResponse { reply: Reply::Manifest { result: ManifestReply::Held, .. }, .. }) => {
-                tracing::warn!(manifest = hash.short(), "the manifest is held: see `blixard manifest ls`");
+                tracing::warn!(manifest = hash.short(), "the manifest is pending; see `blixard manifest ls`");
                 break 0;
             }
             Ok(CommandResponse { index, reply }) => {
@@ -64,11 +64,11 @@ pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger:
                     tracing::error!(manifest = hash.short(), error = reason.one_line(), "the manifest was refused");
                     break 0;
                 }
-                tracing::info!(manifest = hash.short(), ?reply, "the manifest was offered");
+                tracing::info!(manifest = hash.short(), ?reply, "submitted the manifest");
                 break index;
             }
             Err(error) => {
-                tracing::warn!(error = blixard_sys::error_chain(&error), "the manifest has not been offered yet");
+                tracing::warn!(error = blixard_sys::error_chain(&error), "cannot submit the manifest; retrying");
                 tokio::time::sleep(super::RETRY_DELAY).await;
             }
         }
@@ -76,7 +76,7 @@ pub async fn offer(handle: &Handle, file: &ManifestFile, marker: &Path, trigger:
     let noted = std::fs::write(index_file(marker), current_index.to_string());
     if let Err(source) = noted.and_then(|()| std::fs::write(marker, hash.to_string())) {
         let error = OfferError::Mark { path: marker.to_owned(), source };
-        tracing::warn!(error = blixard_sys::error_chain(&error), "the next start looks like a boot");
+        tracing::warn!(error = blixard_sys::error_chain(&error), "the next agent start will be treated as a boot");
     }
 }
 

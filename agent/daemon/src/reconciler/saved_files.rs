@@ -44,9 +44,11 @@ pub async fn upload<U: Units>(handle: &Handle, units: &U, guests: &[InstanceId])
         let Some(saved) = newer_save(handle, units, id) else { continue };
         let bytes = saved.archive.len();
         match handle.propose(Command::SaveFiles { node: handle.node(), instance: id.clone(), saved }).await {
-            Ok(response) => tracing::info!(instance = %id, bytes, reply = ?response.reply, "a guest has saved files"),
+            Ok(response) => {
+                tracing::info!(instance = %id, bytes, reply = ?response.reply, "submitted the saved files of a guest");
+            }
             Err(error) => {
-                tracing::warn!(error = blixard_sys::error_chain(&error), instance = %id, "the files of a guest aren't saved yet");
+                tracing::warn!(error = blixard_sys::error_chain(&error), instance = %id, "cannot store the saved files of a guest yet");
             }
         }
     }

@@ -16,5 +16,5 @@ pub async fn run(handle: &Handle) {
     let greetings = handle.read(|state, _| state.upgrade_probes().len()).unwrap_or_default();
     let greeted = handle.propose(Command::UpgradeProbe { node: handle.node(), words: "hello".to_owned() }).await;
     let reply = greeted.map(|answer| answer.reply).map_err(|error| blixard_sys::error_chain(&error));
-    tracing::info!(greetings, ?reply, "this agent has greeted the others");
+    tracing::info!(greetings, ?reply, "sent an upgrade probe");
 }

@@ -28,7 +28,7 @@ static PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
 pub enum TraceError {
     #[error("cannot send traces to {endpoint}")]
     Start { endpoint: String, source: ExporterBuildError },
-    #[error("the collector has not taken the last spans: does it listen for OTLP over gRPC?")]
+    #[error("cannot flush the last spans to the collector\nhint: check that the collector listens for OTLP over gRPC")]
     Flush(#[source] OTelSdkError),
 }
 
@@ -55,7 +55,7 @@ pub async fn flush() -> Result<(), TraceError> {
     let Some(provider) = PROVIDER.get() else { return Ok(()) };
     // The collector connection runs on this runtime, so the flush must not block it.
     let flushed = tokio::task::spawn_blocking(|| provider.force_flush()).await;
-    flushed.expect("sending doesn't panic").map_err(TraceError::Flush)
+    flushed.expect("flushing spans does not panic").map_err(TraceError::Flush)
 }
 
 /// A span, which ends when it is dropped.

@@ -26,7 +26,7 @@ pub(super) struct Consoles(Arc<Mutex<HashMap<Hash, mpsc::WeakSender<AttachReques
 
 impl Consoles {
     fn open(&self) -> MutexGuard<'_, HashMap<Hash, mpsc::WeakSender<AttachRequest>>> {
-        let mut all = self.0.lock().expect("nothing panics while it holds this lock");
+        let mut all = self.0.lock().expect("nothing panics while holding this lock");
         all.retain(|_, keys| keys.strong_count() > 0);
         all
     }

@@ -47,7 +47,7 @@ pub(super) async fn explain(api: &AuthenticatedApi, instance: &str) -> Result<pr
     let request = proto::ExplainRequest { vm: instance.to_owned(), freshness: Freshness::Stale.into() };
     let mut all = api.client().explain(request).await?.into_inner().instances.into_iter();
     let own = all.find(|explained| explained.instance.as_ref().is_some_and(|shown| shown.name == instance));
-    own.ok_or_else(|| Status::not_found(format!("there is no instance {instance}")))
+    own.ok_or_else(|| Status::not_found(format!("instance {instance} not found")))
 }
 
 async fn history(

@@ -54,14 +54,14 @@ static PAGE: LazyLock<Page> = LazyLock::new(|| {
          base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
     );
     let mut packer = GzEncoder::new(Vec::new(), Compression::default());
-    let gzip = packer.write_all(html.as_bytes()).and_then(|()| packer.finish()).expect("memory takes any bytes");
+    let gzip = packer.write_all(html.as_bytes()).and_then(|()| packer.finish()).expect("writing to a Vec cannot fail");
     Page { html, gzip, policy }
 });
 
 fn without_imports(modules: &str) -> String {
     let mut parts = modules.split("\nimport {");
     let first = parts.next().into_iter();
-    first.chain(parts.map(|part| part.split_once(';').expect("an import ends with one").1)).collect()
+    first.chain(parts.map(|part| part.split_once(';').expect("an import ends with a semicolon").1)).collect()
 }
 
 pub async fn page(request: HeaderMap) -> Response {

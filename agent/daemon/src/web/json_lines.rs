@@ -18,7 +18,7 @@ pub const UNBUFFERED: (&str, &str) = ("x-accel-buffering", "no");
 pub type Lines = BoxStream<'static, Result<Vec<u8>, Status>>;
 
 pub fn line(value: &impl Serialize) -> Vec<u8> {
-    let mut line = serde_json::to_vec(value).expect("it has only text and numbers");
+    let mut line = serde_json::to_vec(value).expect("the value contains only strings and numbers");
     line.push(b'\n');
     line
 }
@@ -42,7 +42,7 @@ pub fn response(request: &HeaderMap, lines: Lines) -> Response {
         if let Some(encoder) = &mut encoder {
             let written =
                 encoder.write_all(&chunk).and_then(|()| if is_last { encoder.try_finish() } else { encoder.flush() });
-            written.expect("memory takes any bytes");
+            written.expect("writing to a Vec cannot fail");
             chunk = std::mem::take(encoder.get_mut());
         }
         Some((Ok::<_, Infallible>(chunk), (!is_last).then_some((lines, encoder))))

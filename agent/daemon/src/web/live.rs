@@ -72,8 +72,7 @@ pub(super) async fn follow(
         wake.notify_one();
         Ok(line(&json!({ "events": reply?.events })))
     });
-    let events =
-        events.chain(stream::iter([Err(Status::unavailable("the agent has stopped, or has another role now"))]));
+    let events = events.chain(stream::iter([Err(Status::unavailable("the agent has stopped or changed its role"))]));
     let statuses = stream::try_unfold(None, move |before| next(api.clone(), happened.clone(), before));
     Ok(json_lines::response(
         &headers,

@@ -68,13 +68,13 @@ pub fn is_known_stopped(state: &State, placement: &Placement) -> bool {
 /// Returns the reason for the `unknown` state: the node is unreachable, and what the instance is waiting for.
 pub fn unknown(state: &State, placement: &Placement) -> String {
     let node = state.name_of(placement.node);
-    let may_run = format!("{node} does not answer, so it may still run there");
+    let may_run = format!("{node} is unreachable, so the instance may still be running there");
     match (placement.unit.failover, state.failover_state()) {
         (Failover::Manual, _) => {
-            format!("{may_run}: if {node} is dead, say so with `blixard node confirm-dead {node}`")
+            format!("{may_run}; if {node} is dead, run `blixard node confirm-dead {node}`")
         }
-        (Failover::Automatic, FailoverState::Frozen { .. }) => format!("{may_run}, and takeover is frozen"),
-        (Failover::Automatic, _) => format!("{may_run}, until its lease there has ended"),
+        (Failover::Automatic, FailoverState::Frozen { .. }) => format!("{may_run}; failover is frozen"),
+        (Failover::Automatic, _) => format!("{may_run} until its lease expires"),
     }
 }
 
@@ -90,24 +90,26 @@ pub fn explained(state: &State, placement: Option<&Placement>, spec: Option<&VmS
     match failover(state, placement, spec) {
         None => String::new(),
         Some(Failover::Manual) if manual_cause == Some(ManualFailoverReason::Pinned) => {
-            format!("no failover, {}: if that is lost, the instance starts nowhere else", pinned(spec))
+            format!("no failover, {}: if that host is lost, the instance does not start elsewhere", pinned(spec))
         }
         Some(Failover::Automatic) => {
             let armed = node.and_then(|node| node.lease.arming()).map(|arming| arming.terms);
             let terms = armed.unwrap_or(state.settings().lease);
             let (lease, wait) = (terms.lease().as_secs_f64(), terms.wait().as_secs_f64());
-            let later = manual_cause
-                .map(|manual_cause| format!("; manual from its next placement on, {}", manual_reason(manual_cause)));
+            let later = manual_cause.map(|manual_cause| {
+                format!("; failover becomes manual at its next placement, {}", manual_reason(manual_cause))
+            });
             if manual_cause == Some(ManualFailoverReason::Pinned) {
                 return format!(
-                    "no failover, {}: if that is silent for {lease} s, the instance is stopped there, and waits{}",
+                    "no failover, {}: if that host is unreachable for {lease} s, the instance is stopped and waits \
+                     for the host{}",
                     pinned(spec),
                     later.unwrap_or_default()
                 );
             }
             format!(
-                "automatic failover: if its node is silent for {lease} s, the instance is stopped there, and starts \
-                 elsewhere after {wait} s{}",
+                "automatic failover: if its host is unreachable for {lease} s, the instance is stopped there and \
+                 starts elsewhere after {wait} s{}",
                 later.unwrap_or_default()
             )
         }
@@ -115,14 +117,14 @@ pub fn explained(state: &State, placement: Option<&Placement>, spec: Option<&VmS
             let why = match (placement, manual_cause) {
                 (_, Some(manual_cause)) => manual_reason(manual_cause),
                 (Some(_), None) if spec.is_some() => {
-                    "until its next placement, which `blixard vm move` brings about".to_owned()
+                    "until its next placement, which `blixard vm move` triggers".to_owned()
                 }
-                _ => "as it was placed".to_owned(),
+                _ => "as set at placement".to_owned(),
             };
             let name = node.map_or("NODE", |node| node.name.as_str());
             format!(
-                "manual failover, {why}: if its node is silent, the instance runs on, and starts elsewhere only once a \
-                 person has confirmed that the node is dead (`blixard node confirm-dead {name}`)"
+                "manual failover, {why}: if its host is unreachable, the instance keeps running and starts elsewhere \
+                 only after an operator confirms that the host is dead (`blixard node confirm-dead {name}`)"
             )
         }
     }
@@ -131,20 +133,23 @@ pub fn explained(state: &State, placement: Option<&Placement>, spec: Option<&VmS
 /// Explains why an instance is pinned, listing the host resources that tie it to its node.
 fn pinned(spec: Option<&VmSpec>) -> String {
     match spec.map(|spec| spec.uses.join(", ")) {
-        Some(used) if !used.is_empty() => format!("since it uses things of one node ({used})"),
+        Some(used) if !used.is_empty() => format!("because it uses resources of one host ({used})"),
         _ => manual_reason(ManualFailoverReason::Pinned),
     }
 }
 
 fn manual_reason(why: ManualFailoverReason) -> String {
     match why {
-        ManualFailoverReason::Declared => "as it is declared".to_owned(),
-        ManualFailoverReason::LocalState => "since its volumes are on one node".to_owned(),
-        ManualFailoverReason::Pinned => "since it is to run on one node alone".to_owned(),
+        ManualFailoverReason::Declared => "as declared".to_owned(),
+        ManualFailoverReason::LocalState => "because its volumes are on one host".to_owned(),
+        ManualFailoverReason::Pinned => "because it is pinned to one host".to_owned(),
         ManualFailoverReason::FewServers { servers } => {
-            format!("since there are fewer than 3 servers ({servers}): the loss of one would stop it everywhere")
+            format!(
+                "because there are fewer than 3 servers ({servers}), so the loss of one server would stop it on \
+                 every host"
+            )
         }
-        ManualFailoverReason::NoFence => "since no node has a fence (`blixard node show NODE` says why)".to_owned(),
+        ManualFailoverReason::NoFence => "because no host has a fence (`blixard node show NODE` shows why)".to_owned(),
     }
 }
 
@@ -260,11 +265,11 @@ mod tests {
     fn explain_describes_the_failover_mode_and_its_cause() {
         let mut cluster = Cluster::of(3, true);
         cluster.declare(spec());
-        let automatic = "automatic failover: if its node is silent for 10 s, the instance is stopped there, and starts \
-                         elsewhere after 16 s";
+        let automatic = "automatic failover: if its host is unreachable for 10 s, the instance is stopped there and \
+             starts elsewhere after 16 s";
         assert_eq!(cluster.explained(), automatic);
         for (spec, why) in
-            [(manual(), "as it is declared"), (VmSpec { disk_mib: 1, ..spec() }, "since its volumes are on one node")]
+            [(manual(), "as declared"), (VmSpec { disk_mib: 1, ..spec() }, "because its volumes are on one host")]
         {
             cluster.declare(spec);
             let told = cluster.explained();
@@ -272,21 +277,27 @@ mod tests {
             assert!(told.ends_with("(`blixard node confirm-dead NODE`)"), "{told}");
         }
         cluster.declare(VmSpec { host: Some("node2".parse().unwrap()), ..spec() });
-        assert!(cluster.explained().starts_with("no failover, since it is to run on one node alone"));
+        assert!(cluster.explained().starts_with("no failover, because it is pinned to one host"));
         let uses = ["/persist/git", "the interface eth0"].map(str::to_owned).into();
         cluster.declare(VmSpec { host: Some("node2".parse().unwrap()), uses, ..spec() });
         let told = cluster.explained();
-        assert!(told.contains("since it uses things of one node (/persist/git, the interface eth0): if"), "{told}");
+        assert!(
+            told.contains("because it uses resources of one host (/persist/git, the interface eth0): if"),
+            "{told}"
+        );
         cluster.running(spec(), 2);
         assert_eq!(cluster.explained(), automatic);
         cluster.declare(manual());
-        assert_eq!(cluster.explained(), format!("{automatic}; manual from its next placement on, as it is declared"));
+        assert_eq!(
+            cluster.explained(),
+            format!("{automatic}; failover becomes manual at its next placement, as declared")
+        );
         for (mut cluster, why) in [
             (
                 Cluster::of(1, true),
-                "since there are fewer than 3 servers (1): the loss of one would stop it everywhere",
+                "because there are fewer than 3 servers (1), so the loss of one server would stop it on every host",
             ),
-            (Cluster::of(3, false), "since no node has a fence (`blixard node show NODE` says why)"),
+            (Cluster::of(3, false), "because no host has a fence (`blixard node show NODE` shows why)"),
         ] {
             cluster.running(spec(), 1);
             let told = cluster.explained();
@@ -298,11 +309,11 @@ mod tests {
         cluster.declare(spec());
         let told = cluster.explained();
         assert!(
-            told.starts_with("manual failover, until its next placement, which `blixard vm move` brings about: "),
+            told.starts_with("manual failover, until its next placement, which `blixard vm move` triggers: "),
             "{told}"
         );
         cluster.apply(Command::RemoveVm { name: "web".parse().unwrap() });
-        assert!(cluster.explained().starts_with("manual failover, as it was placed: "));
+        assert!(cluster.explained().starts_with("manual failover, as set at placement: "));
     }
 
     #[test]
@@ -313,16 +324,16 @@ mod tests {
         cluster.apply(mark_unreachable.clone());
         let (state, reason) = cluster.shown();
         assert_eq!(state, "unknown");
-        assert!(reason.ends_with("if node1 is dead, say so with `blixard node confirm-dead node1`"), "{reason}");
+        assert!(reason.ends_with("if node1 is dead, run `blixard node confirm-dead node1`"), "{reason}");
 
         let mut cluster = Cluster::of(3, true);
         cluster.running(spec(), 1);
         cluster.apply(mark_unreachable);
         let (state, reason) = cluster.shown();
-        assert!(state == "unknown" && reason.ends_with("until its lease there has ended"), "{reason}");
+        assert!(state == "unknown" && reason.ends_with("until its lease expires"), "{reason}");
         assert_eq!((status_label(&cluster.0), frozen(&cluster.0)), ("free", None));
         cluster.apply(Command::SetFailoverFrozen { is_frozen: true });
-        assert!(cluster.shown().1.ends_with("and takeover is frozen"));
+        assert!(cluster.shown().1.ends_with("; failover is frozen"));
         let problem = frozen(&cluster.0).unwrap().line();
         assert!(status_label(&cluster.0) == "frozen" && problem.contains("`blixard cluster resume`"), "{problem}");
         cluster.apply(Command::ResumeFailover);

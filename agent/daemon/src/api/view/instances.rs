@@ -125,7 +125,7 @@ fn shown_state(
             return (shown, end.at, reason);
         }
         let stopped = vm.is_some_and(|vm| !vm.running);
-        let how = if stopped { format!("`blixard vm start {}` starts it", id.vm) } else { String::new() };
+        let how = if stopped { format!("run `blixard vm start {}` to start it", id.vm) } else { String::new() };
         let how = inner.last_exit().filter(|_| stopped).map(|exit| format!("{exit}; {how}")).unwrap_or(how);
         return (if stopped { InstanceState::Stopped } else { InstanceState::Pending }, Timestamp(0), how);
     };
@@ -135,7 +135,7 @@ fn shown_state(
     }
     let (shown, reason) = shown_phase(placement, vm);
     if placement.stopping && inner.target_node() == Some(placement.node) {
-        return (shown, placement.phase_since, "it starts again there".to_owned());
+        return (shown, placement.phase_since, "restarting on the same host".to_owned());
     }
     let reason = if reason.is_empty() { nodes::drain_reason(state, id, placement).unwrap_or_default() } else { reason };
     (shown, placement.phase_since, reason)
@@ -144,9 +144,9 @@ fn shown_state(
 fn shown_phase(placement: &Placement, vm: Option<&Vm>) -> (InstanceState, String) {
     if placement.stopping {
         let why = match vm {
-            None => "it is no longer declared",
-            Some(vm) if !vm.running => "it is to be stopped",
-            Some(_) => "it leaves this node",
+            None => "no longer declared",
+            Some(vm) if !vm.running => "stop requested",
+            Some(_) => "moving off this host",
         };
         return (InstanceState::Stopping, why.to_owned());
     }
@@ -155,7 +155,7 @@ fn shown_phase(placement: &Placement, vm: Option<&Vm>) -> (InstanceState, String
         InstancePhase::Running => (InstanceState::Running, String::new()),
         InstancePhase::Starting => (InstanceState::Starting, message),
         InstancePhase::Unready => (InstanceState::Unready, message),
-        InstancePhase::Paused => (InstanceState::Paused, "a person has paused it".to_owned()),
+        InstancePhase::Paused => (InstanceState::Paused, "paused by a user".to_owned()),
         InstancePhase::Stopped => (InstanceState::Stopped, message),
         InstancePhase::Ended(exit) => shown_exit(exit, message),
     }
@@ -163,7 +163,7 @@ fn shown_phase(placement: &Placement, vm: Option<&Vm>) -> (InstanceState, String
 
 fn shown_exit(exit: Exit, message: String) -> (InstanceState, String) {
     match exit {
-        Exit::Exited(0) if message.is_empty() => (InstanceState::Stopped, "it ended by itself".to_owned()),
+        Exit::Exited(0) if message.is_empty() => (InstanceState::Stopped, "exited on its own".to_owned()),
         // Below feature level 7, the message has the cause.
         Exit::Exited(0) => (InstanceState::Stopped, message),
         exit if exit.is_success() => (InstanceState::Stopped, exit.to_string()),
@@ -301,7 +301,7 @@ pub mod tests {
         let (mut paged, mut after) = (Page::default(), None);
         loop {
             let one = page(&state, after.as_ref(), |count| count < 2);
-            assert!(one.instances.len() <= 2, "it was told to stop");
+            assert!(one.instances.len() <= 2, "the page respects its limit");
             paged.instances.extend(one.instances);
             paged.problems.extend(one.problems);
             let Some(last) = one.last else { break };

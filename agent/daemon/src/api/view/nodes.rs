@@ -54,5 +54,5 @@ pub fn node(state: &State, raft_status: &RaftStatus, id: NodeId, member: &Node) 
 pub fn drain_reason(state: &State, id: &InstanceId, placement: &Placement) -> Option<String> {
     // Check the node first, because few of the instances are on a draining node.
     let other = state.is_evacuating(placement.node).then(|| eviction_blocker(state, id))??;
-    Some(format!("it leaves {} once {other} runs", state.name_of(placement.node)))
+    Some(format!("will move off {} once {other} is running", state.name_of(placement.node)))
 }

@@ -50,11 +50,7 @@ fn unreachable_host(state: &State, node: &proto::Node) -> Problem {
     let (code, what, hint) = if matches!(phase, Some(EpochPhase::ConfirmedDead)) {
         (ProblemCode::HostDead, "was confirmed dead", format!("remove it from the cluster with {remove}"))
     } else {
-        (
-            ProblemCode::HostUnreachable,
-            "does not answer",
-            format!("start it, or run {remove} if it is permanently lost"),
-        )
+        (ProblemCode::HostUnreachable, "is unreachable", format!("start it, or run {remove} if it is permanently lost"))
     };
     Problem::new(code, Subject::Host(name), format!("host {name} {what}"), hint)
 }

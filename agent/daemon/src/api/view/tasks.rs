@@ -50,7 +50,7 @@ fn reason(state: &State, capacity: &Capacity, reasons: &mut Reasons, spec: &Task
         return known.clone();
     }
     if reasons.len() >= MAX_REASONS {
-        return Pending { reason: "waits, as others before it".to_owned(), fits: false, is_about_to_be_placed: false };
+        return Pending { reason: "queued behind other tasks".to_owned(), fits: false, is_about_to_be_placed: false };
     }
     let verdicts = capacity.explain_task(state, spec);
     let reason = Pending {
@@ -78,11 +78,11 @@ fn task(state: &State, capacity: &Capacity, reasons: &mut Reasons, id: TaskId, t
     let (reason, is_imminent) = if shown != TaskState::Pending {
         (task.message.clone(), false)
     } else if let Some(before) = before {
-        (format!("waits for {before}, the run before it"), false)
+        (format!("waiting for the previous run, {before}"), false)
     } else {
         match reason(state, capacity, reasons, &task.spec) {
             Pending { fits: true, .. } if turn.not_before > Timestamp(0) => {
-                ("waits, since the attempt before it has failed".to_owned(), false)
+                ("waiting to retry after a failed attempt".to_owned(), false)
             }
             pending => (pending.reason, pending.is_about_to_be_placed),
         }

@@ -9,7 +9,7 @@ use blixard_proto::problem::{ProblemCode, Subject};
 
 /// Returns the progress towards the next feature level, as of `now`.
 pub fn upgrade(state: &State, outlook: &PendingUpgrade, now: Timestamp) -> proto::Upgrade {
-    let tick_ms = u64::try_from(TICK.as_millis()).expect("a tick is short");
+    let tick_ms = u64::try_from(TICK.as_millis()).expect("a tick in milliseconds fits in u64");
     proto::Upgrade {
         level: outlook.level.0,
         waits_for: outlook.lacking.iter().map(|node| state.name_of(*node)).collect(),
