@@ -78,7 +78,7 @@ impl Row {
         println!("    {:<10} {ratio:>10.2} [{low:.2} to {high:.2}]{verdict}", "ratio");
         if let Some(limit) = self.worst {
             let worst = bounds(&one.1).1;
-            let verdict = if worst <= limit { "reaches the goal" } else { "misses the goal" };
+            let verdict = if worst <= limit { "meets the goal" } else { "misses the goal" };
             println!("    {:<10} {:>10}   goal ≤ {limit}: {verdict}", "worst", show(worst));
         }
         self.target.is_none_or(|target| target.verdict(ratio).0)

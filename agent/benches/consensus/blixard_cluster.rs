@@ -63,7 +63,7 @@ impl Cluster for Blixard {
                     Err(refusal) => refusals.push(refusal),
                 }
             }
-            assert!(started.elapsed() < MAX_WAIT, "nobody takes a write: {refusals:?}");
+            assert!(started.elapsed() < MAX_WAIT, "no member accepts a write: {refusals:?}");
         }
     }
 
@@ -88,11 +88,12 @@ impl Cluster for Blixard {
         // Use separate names, because client commands may not modify a VM that the manifest owns.
         let name = |key| format!("declared{key:05}").parse::<VmName>().expect("a label");
         let vms: BTreeMap<_, _> = (0..count).map(|key| (name(key), spec(&format!("{key:05}-{revision}")))).collect();
-        let json = serde_json::to_vec(&Manifest::new(vms).expect("it is valid")).expect("it is plain data");
+        let json = serde_json::to_vec(&Manifest::new(vms).expect("the manifest is valid"))
+            .expect("plain data always serializes");
         let started = Instant::now();
         let request = ManifestRequest { json, from: "the bench".to_owned() };
         let applied = clients[0].local.apply(request).await.expect("a manifest can be applied").into_inner();
-        assert_eq!(applied.result, "applied", "it is another one each time");
+        assert_eq!(applied.result, "applied", "each manifest is different");
         started.elapsed()
     }
 
@@ -109,7 +110,8 @@ impl Cluster for Blixard {
 
 fn start(member: &mut Member, Setup { slow, timers }: Setup) {
     if let Some(Timers { election, heartbeat }) = timers {
-        let ticks = |time: Duration| u16::try_from(time.as_millis() / TICK.as_millis()).expect("a timer takes seconds");
+        let ticks =
+            |time: Duration| u16::try_from(time.as_millis() / TICK.as_millis()).expect("the timer duration is small");
         member.traits = AgentOptions {
             election_ticks: ticks(election),
             heartbeat_ticks: ticks(heartbeat),

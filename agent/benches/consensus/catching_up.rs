@@ -19,17 +19,17 @@ pub struct Joins {
 }
 
 impl Joins {
-    const IDLE: &str = "a blank fourth member: from its start until it has the last VM";
-    const LOADED: &str = "a blank fifth one, while 16 clients write";
+    const IDLE: &str = "new fourth member: time from start until it has the last VM";
+    const LOADED: &str = "new fifth member, while 16 clients write";
     /// Median and 99th percentile write latency, before the member starts and while it catches up.
-    const BEFORE: [&str; 2] = ["p50 before it starts", "p99 before it starts"];
-    const DURING: [&str; 2] = ["p50 while it catches up", "p99 while it catches up"];
-    const MEMORY: &str = "the leader's memory meanwhile, more than before";
+    const BEFORE: [&str; 2] = ["p50 before catch-up", "p99 before catch-up"];
+    const DURING: [&str; 2] = ["p50 during catch-up", "p99 during catch-up"];
+    const MEMORY: &str = "increase in the leader's memory during catch-up";
 }
 
 impl Part for Joins {
     fn title(&self) -> String {
-        format!("blank members of a cluster of {} VMs", self.vms)
+        format!("new members in a cluster with {} VMs", self.vms)
     }
 
     fn rows(&self) -> Vec<Row> {
@@ -80,12 +80,12 @@ pub struct Restarts {
 }
 
 impl Restarts {
-    const TOOK: &str = "a killed follower: from its start until it has what was written meanwhile";
+    const TOOK: &str = "killed follower: time from restart until caught up";
 }
 
 impl Part for Restarts {
     fn title(&self) -> String {
-        format!("{} kills of a follower a round, with {} VMs", self.kills, self.vms)
+        format!("{} follower kills per round, with {} VMs", self.kills, self.vms)
     }
 
     fn rows(&self) -> Vec<Row> {
@@ -123,14 +123,14 @@ const MARGIN: u32 = 100;
 impl Part for Growth {
     fn title(&self) -> String {
         let (few, many) = self.numbers();
-        format!("{} kills of a follower a round, with {few} and with {many} VMs", self.kills)
+        format!("{} follower kills per round, with {few} and {many} VMs", self.kills)
     }
 
     fn rows(&self) -> Vec<Row> {
         let sides = [("many", Self::MANY), ("few", Self::FEW)];
         vec![
-            Row::within("until a killed follower has caught up", "ms", System::Blixard, sides).at_most(5.0, 2.0),
-            Row::within("until a killed follower has caught up", "ms", System::Etcd, sides),
+            Row::within("catch-up time of a killed follower", "ms", System::Blixard, sides).at_most(5.0, 2.0),
+            Row::within("catch-up time of a killed follower", "ms", System::Etcd, sides),
         ]
     }
 

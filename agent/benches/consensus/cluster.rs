@@ -58,7 +58,7 @@ pub trait Cluster: Sized {
 
     /// Returns one client of a member.
     fn client(&self, member: usize) -> Self::Client {
-        self.clients(member, 1, 1).pop().expect("it was asked for")
+        self.clients(member, 1, 1).pop().expect("one client was requested")
     }
 
     /// Returns `clients` clients of the leader, sharing `connections` connections.
@@ -81,17 +81,17 @@ pub trait Cluster: Sized {
             if matches!(seen, Ok(Ok(true))) {
                 return;
             }
-            assert!(started.elapsed() < MAX_WAIT, "member {member} has no VM {key}; last answer: {seen:?}");
+            assert!(started.elapsed() < MAX_WAIT, "member {member} has no VM {key}; last response: {seen:?}");
             pause(RETRY_INTERVAL).await;
         }
     }
 
     fn process(&mut self, member: usize) -> &mut Option<Process> {
-        self.processes().nth(member).expect("it is one of them")
+        self.processes().nth(member).expect("the member exists")
     }
 
     fn pid(&mut self, member: usize) -> Pid {
-        self.process(member).as_ref().expect("it runs").pid()
+        self.process(member).as_ref().expect("the member is running").pid()
     }
 
     fn kill(&mut self, member: usize) {
@@ -99,7 +99,7 @@ pub trait Cluster: Sized {
     }
 
     fn stop(&mut self, member: usize) {
-        self.process(member).take().expect("it runs").stop();
+        self.process(member).take().expect("the member is running").stop();
     }
 }
 

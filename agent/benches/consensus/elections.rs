@@ -23,19 +23,22 @@ pub struct Elections {
 }
 
 impl Elections {
-    const CHANGES: &str = "changes of the term";
-    const WRITES: &str = "writes meanwhile";
+    const CHANGES: &str = "term changes";
+    const WRITES: &str = "concurrent writes";
 }
 
 impl Part for Elections {
     fn title(&self) -> String {
-        format!("{:?} with {HOGS} hogs a processor, every fsync {SLOW:?} slower, each system's defaults", self.duration)
+        format!(
+            "{:?} with {HOGS} busy loops per CPU, every fsync delayed by {SLOW:?}, each system's defaults",
+            self.duration
+        )
     }
 
     fn rows(&self) -> Vec<Row> {
         vec![
-            Row::versus_etcd(Self::CHANGES, "in all").at_most(1.0, 0.0).worst(0.0),
-            Row::versus_etcd(Self::WRITES, "a second"),
+            Row::versus_etcd(Self::CHANGES, "total").at_most(1.0, 0.0).worst(0.0),
+            Row::versus_etcd(Self::WRITES, "per second"),
         ]
     }
 
@@ -63,7 +66,7 @@ struct Hogs(Arc<AtomicBool>);
 impl Hogs {
     fn start() -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let processors = std::thread::available_parallelism().expect("the system knows its processors").get();
+        let processors = std::thread::available_parallelism().expect("the CPU count is available").get();
         for _ in 0..HOGS * processors {
             let stop = stop.clone();
             std::thread::spawn(move || while !stop.load(Ordering::Relaxed) {});

@@ -88,7 +88,7 @@ impl Cluster for Etcd {
         (0..FIRST).for_each(|member| cluster.start_member(member));
         let (started, mut polls) = (Instant::now(), tokio::time::interval(POLL));
         while cluster.agreed().await.1.len() < FIRST {
-            assert!(started.elapsed() < MAX_WAIT, "a member of etcd does not come up");
+            assert!(started.elapsed() < MAX_WAIT, "an etcd member did not start");
             polls.tick().await;
         }
         cluster
@@ -143,7 +143,7 @@ impl Cluster for Etcd {
         let add = || call::<_, MemberAddResponse>(&leader.channel, "/etcdserverpb.Cluster/MemberAdd", request.clone());
         // etcd refuses until the members have been connected for a while.
         while let Err(refusal) = add().await {
-            assert!(requested.elapsed() < MAX_WAIT, "no member can be added: {refusal}");
+            assert!(requested.elapsed() < MAX_WAIT, "cannot add a member: {refusal}");
             polls.tick().await;
         }
         let started = Instant::now();
@@ -194,7 +194,7 @@ impl Credentials {
         for (file, text) in
             [("authority", certificate.pem()), ("certificate", leaf.pem()), ("key", key.serialize_pem())]
         {
-            std::fs::write(dir.join(file), text).expect("the bench's folder can be written");
+            std::fs::write(dir.join(file), text).expect("the benchmark directory is writable");
         }
         Self { authority: certificate.der().clone(), certificate: leaf.der().clone(), key: key.serialize_der() }
     }
@@ -205,8 +205,9 @@ impl Credentials {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(self.key.clone()));
         let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let config = config.expect("rustls has what it needs").with_root_certificates(roots);
-        let mut config = config.with_client_auth_cert(vec![self.certificate.clone()], key).expect("a pair");
+        let config = config.expect("the TLS configuration is complete").with_root_certificates(roots);
+        let mut config =
+            config.with_client_auth_cert(vec![self.certificate.clone()], key).expect("the key matches the certificate");
         config.alpn_protocols = vec![b"h2".to_vec()];
         config
     }

@@ -23,7 +23,7 @@ pub struct Kills {
 }
 
 impl Kills {
-    const TOOK: &str = "the leader is killed: first write after that";
+    const TOOK: &str = "leader killed: time to the first write";
 }
 
 impl Part for Kills {
@@ -32,7 +32,7 @@ impl Part for Kills {
             None => "each system's defaults".to_owned(),
             Some(Timers { election, heartbeat }) => format!("timers of {election:?} and {heartbeat:?}"),
         };
-        format!("{} kills of the leader a round, {timers}", self.kills)
+        format!("{} leader kills per round, {timers}", self.kills)
     }
 
     fn rows(&self) -> Vec<Row> {
@@ -66,12 +66,12 @@ pub struct Stops {
 }
 
 impl Stops {
-    const GAP: &str = "the leader is stopped: longest time without a write";
+    const GAP: &str = "leader stopped: longest gap between writes";
 }
 
 impl Part for Stops {
     fn title(&self) -> String {
-        format!("{} stops of the leader a round", self.stops)
+        format!("{} leader stops per round", self.stops)
     }
 
     fn rows(&self) -> Vec<Row> {
@@ -99,12 +99,12 @@ pub struct Crashes {
 }
 
 impl Crashes {
-    const TOOK: &str = "all members were killed and are started: first write";
+    const TOOK: &str = "all members killed and restarted: time to the first write";
 }
 
 impl Part for Crashes {
     fn title(&self) -> String {
-        format!("{} crashes of all members a round, with {} VMs", self.kills, self.vms)
+        format!("{} crashes of all members per round, with {} VMs", self.kills, self.vms)
     }
 
     fn rows(&self) -> Vec<Row> {

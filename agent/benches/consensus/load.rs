@@ -42,7 +42,7 @@ impl Sample {
     pub fn between(completed: &[Completion], begin: Instant, end: Instant) -> Self {
         let counts = completed.iter().filter(|one| one.started >= begin && one.at <= end);
         let mut latencies: Vec<_> = counts.map(|one| one.at - one.started).collect();
-        assert!(!latencies.is_empty(), "nothing was answered within {:?}", end - begin);
+        assert!(!latencies.is_empty(), "no response within {:?}", end - begin);
         latencies.sort_unstable();
         Self {
             per_second: latencies.len() as f64 / (end - begin).as_secs_f64(),
@@ -176,7 +176,7 @@ impl RetryingClients {
 
     async fn next(&mut self) -> Completion {
         let completed = tokio::time::timeout(MAX_WAIT, self.completions.recv()).await;
-        completed.expect("a write is answered again").expect("the clients go on")
+        completed.expect("writes succeed again").expect("the clients are running")
     }
 
     /// Returns the number of writes completed since the previous call.

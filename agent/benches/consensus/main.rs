@@ -9,7 +9,7 @@
 //! A write is acknowledged once it is durable on a quorum and applied. Every round starts a new cluster of each system,
 //! one after the other. The result is the median, over the rounds, of the ratio of their medians. The exit status is 1
 //! if a threshold is missed.
-#![allow(clippy::cast_precision_loss, reason = "what is measured is far from exact to 52 bits")]
+#![allow(clippy::cast_precision_loss, reason = "measurements are far less precise than 52 bits")]
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -125,13 +125,13 @@ fn main() -> ExitCode {
     }
     let options = Options::parse();
     let Some(version) = Etcd::version() else {
-        eprintln!("error: there is no etcd in the PATH to compare with: install etcd-server");
+        eprintln!("error: cannot find etcd in PATH\nhint: install etcd-server");
         return ExitCode::from(2);
     };
     println!("3 members each, on loopback, with TLS; writes of {} bytes; etcd {version}", load::BYTES);
-    println!("{} rounds; medians, and [least to most]", options.rounds);
+    println!("{} rounds; medians with ranges", options.rounds);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime = runtime.expect("the system has threads to spare");
+    let runtime = runtime.expect("the runtime can be created");
     let mut passed = true;
     for part in &options.parts {
         passed &= runtime.block_on(options.measure(*part));
@@ -187,7 +187,7 @@ async fn alternate<P: Part>(part: &P, rounds: usize) -> bool {
 
 async fn run<C: Cluster, P: Part>(part: &P) -> (Samples, Conditions) {
     let watch = LoadMonitor::begin();
-    let dir = tempfile::tempdir().expect("a temporary folder can be made");
+    let dir = tempfile::tempdir().expect("a temporary directory can be created");
     let mut cluster = C::start(dir.path(), part.setup()).await;
     let samples = part.run(&mut cluster).await;
     drop(cluster);

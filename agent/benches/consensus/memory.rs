@@ -19,12 +19,12 @@ pub struct Memory {
 }
 
 impl Memory {
-    const IDLE: &str = "a member that has nothing to do";
-    const PEAK: &str = "the leader with all VMs, at its peak";
-    const FULL: &str = "the leader with all VMs, settled";
-    const AGAIN: &str = "the same after a restart";
-    const PER_VM: &str = "of the leader, a VM";
-    const RECORD: &str = "of a record";
+    const IDLE: &str = "idle member";
+    const PEAK: &str = "leader with all VMs, peak";
+    const FULL: &str = "leader with all VMs, steady state";
+    const AGAIN: &str = "leader with all VMs, after a restart";
+    const PER_VM: &str = "leader memory per VM";
+    const RECORD: &str = "record size";
 }
 
 impl Part for Memory {
@@ -38,9 +38,19 @@ impl Part for Memory {
             Row::versus_etcd(Self::PEAK, "MB").at_most(0.6, 0.30),
             Row::versus_etcd(Self::FULL, "MB"),
             Row::versus_etcd(Self::AGAIN, "MB").at_most(0.6, 0.40),
-            Row::within("more than idle", "bytes", System::Blixard, [("a VM", Self::PER_VM), ("record", Self::RECORD)])
-                .at_most(3.0, 1.5),
-            Row::within("more than idle", "bytes", System::Etcd, [("a key", Self::PER_VM), ("record", Self::RECORD)]),
+            Row::within(
+                "increase over idle",
+                "bytes",
+                System::Blixard,
+                [("per VM", Self::PER_VM), ("record", Self::RECORD)],
+            )
+            .at_most(3.0, 1.5),
+            Row::within(
+                "increase over idle",
+                "bytes",
+                System::Etcd,
+                [("per key", Self::PER_VM), ("record", Self::RECORD)],
+            ),
         ]
     }
 
@@ -79,7 +89,7 @@ pub struct Resident {
 pub fn memory_of(process: Pid) -> Resident {
     let status = read(process, "status");
     let field = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("the kernel says so");
+        let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("the kernel reports this field");
         let kib = line.trim_start_matches(':').trim().trim_end_matches(" kB").parse::<f64>();
         kib.expect("a number") * 1024.0 / 1e6
     };
@@ -88,5 +98,5 @@ pub fn memory_of(process: Pid) -> Resident {
 
 /// Resets the peak to the current usage.
 pub fn reset_peak(process: Pid) {
-    std::fs::write(format!("/proc/{process}/clear_refs"), "5").expect("a child's peak can be forgotten");
+    std::fs::write(format!("/proc/{process}/clear_refs"), "5").expect("a child's peak memory can be reset");
 }

@@ -15,7 +15,7 @@ pub struct OneManifest {
 }
 
 impl OneManifest {
-    const TOOK: &str = "1,000 VMs, one manifest beside 1,000 puts of 64 clients";
+    const TOOK: &str = "1,000 VMs: one manifest versus 1,000 puts from 64 clients";
 }
 
 impl Part for OneManifest {
@@ -33,7 +33,7 @@ impl Part for OneManifest {
             let mut clients = cluster.writers(64, 8).await;
             for client in &mut clients {
                 // Establish the connection before measuring.
-                client.read(0).await.expect("a member answers");
+                client.read(0).await.expect("a member responds");
             }
             samples.add(Self::TOOK, millis(cluster.declare(clients, DECLARED, revision).await));
         }
@@ -47,13 +47,13 @@ pub struct Reads {
 }
 
 impl Reads {
-    const P50: &str = "one VM, as the member that is asked knows it: p50";
-    const P99: &str = "the same: p99";
+    const P50: &str = "local read of one VM: p50";
+    const P99: &str = "local read of one VM: p99";
 }
 
 impl Part for Reads {
     fn title(&self) -> String {
-        format!("reads that may be stale, of {} VMs", self.vms)
+        format!("stale reads, with {} VMs", self.vms)
     }
 
     fn rows(&self) -> Vec<Row> {

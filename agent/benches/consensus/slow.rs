@@ -46,8 +46,8 @@ struct SlowSync {
 impl SlowSync {
     /// Rewrites `command` to start the benchmark binary, which then executes the original command.
     fn wrap(command: &mut Command, delay: Duration) -> Self {
-        let (socket, theirs) = UnixStream::pair().expect("the system has a socket to spare");
-        let mut bench = Command::new(std::env::current_exe().expect("the bench knows its own path"));
+        let (socket, theirs) = UnixStream::pair().expect("a socket pair can be created");
+        let mut bench = Command::new(std::env::current_exe().expect("the executable's path is available"));
         bench.arg(SUBCOMMAND).stdin(Stdio::from(OwnedFd::from(theirs)));
         *command = wrap(bench, command);
         Self { socket, delay }
@@ -65,10 +65,10 @@ impl SlowSync {
 
 /// Runs in the child: installs the filter, sends the listener to the parent and executes `program`.
 pub fn exec_with_filter(program: &str, arguments: &[String]) -> ! {
-    rustix::thread::set_no_new_privs(true).expect("a program may give privileges up");
+    rustix::thread::set_no_new_privs(true).expect("no_new_privs can be set");
     send(&install());
     let error = Command::new(program).args(arguments).stdin(Stdio::null()).exec();
-    panic!("cannot become {program}: {error}");
+    panic!("cannot execute {program}: {error}");
 }
 
 fn install() -> OwnedFd {
@@ -80,16 +80,16 @@ fn install() -> OwnedFd {
     // The syscall number is the first field of `seccomp_data`.
     let mut filter = vec![statement(load, 0, 0)];
     for call in SYNCS {
-        filter.push(statement(jump | libc::BPF_K, 1, u32::try_from(call).expect("calls have small numbers")));
+        filter.push(statement(jump | libc::BPF_K, 1, u32::try_from(call).expect("system call numbers are small")));
         filter.push(statement(end | libc::BPF_K, 0, libc::SECCOMP_RET_USER_NOTIF));
     }
     filter.push(statement(end | libc::BPF_K, 0, libc::SECCOMP_RET_ALLOW));
-    let len = u16::try_from(filter.len()).expect("it is short");
+    let len = u16::try_from(filter.len()).expect("the filter is short");
     let program = libc::sock_fprog { len, filter: filter.as_mut_ptr() };
     let (mode, flags) = (libc::SECCOMP_SET_MODE_FILTER, libc::SECCOMP_FILTER_FLAG_NEW_LISTENER);
     // SAFETY: the program and its filter live until the call returns, which copies them.
     let listener = unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) };
-    assert!(listener >= 0, "seccomp refuses the filter: {}", std::io::Error::last_os_error());
+    assert!(listener >= 0, "seccomp rejected the filter: {}", std::io::Error::last_os_error());
     // SAFETY: the kernel has just opened the descriptor, and nothing else owns it.
     unsafe { OwnedFd::from_raw_fd(i32::try_from(listener).expect("descriptors are small")) }
 }
@@ -98,8 +98,9 @@ fn send(listener: &OwnedFd) {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     let descriptors = [listener.as_fd()];
-    assert!(ancillary.push(SendAncillaryMessage::ScmRights(&descriptors)), "it has room for one");
-    sendmsg(std::io::stdin(), &[IoSlice::new(&[0])], &mut ancillary, SendFlags::empty()).expect("the bench listens");
+    assert!(ancillary.push(SendAncillaryMessage::ScmRights(&descriptors)), "the buffer fits one descriptor");
+    sendmsg(std::io::stdin(), &[IoSlice::new(&[0])], &mut ancillary, SendFlags::empty())
+        .expect("the benchmark is listening");
 }
 
 fn receive(socket: &UnixStream) -> OwnedFd {
@@ -107,12 +108,12 @@ fn receive(socket: &UnixStream) -> OwnedFd {
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     let mut byte = [0];
     let received = recvmsg(socket, &mut [IoSliceMut::new(&mut byte)], &mut ancillary, RecvFlags::empty());
-    received.expect("the program hands its listener over");
+    received.expect("the program sends its listener");
     let descriptors = ancillary.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
         _ => None,
     });
-    descriptors.expect("the program could not install its filter: its log says why")
+    descriptors.expect("the program could not install its filter; see its log")
 }
 
 /// Resumes each sync call after `delay`. Returns when the program has exited.
@@ -134,7 +135,7 @@ fn delay_syncs(listener: &OwnedFd, delay: Duration) {
             continue;
         }
         std::thread::sleep(delay);
-        let resume = u32::try_from(libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE).expect("it is one bit");
+        let resume = u32::try_from(libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE).expect("the flag is a single bit");
         let response = libc::seccomp_notif_resp { id: request.id, val: 0, error: 0, flags: resume };
         // SAFETY: the kernel reads one `seccomp_notif_resp` from the pointer. A failure means the caller has exited.
         unsafe { libc::ioctl(listener.as_raw_fd(), SEND, &raw const response) };

@@ -34,16 +34,16 @@ impl Measure {
             Self::PerSecond => "writes",
             Self::P50 => "p50",
             Self::P99 => "p99",
-            Self::Cpu => "processor time of all members",
+            Self::Cpu => "CPU time of all members",
         };
         format!("{clients} clients: {name}")
     }
 
     fn unit(self) -> &'static str {
         match self {
-            Self::PerSecond => "a second",
+            Self::PerSecond => "per second",
             Self::P50 | Self::P99 => "µs",
-            Self::Cpu => "µs a write",
+            Self::Cpu => "µs per write",
         }
     }
 }
@@ -51,8 +51,8 @@ impl Measure {
 impl Part for Writes {
     fn title(&self) -> String {
         match self.slow {
-            None => "writes, the disk as it is".to_owned(),
-            Some(delay) => format!("writes, every fsync {delay:?} slower"),
+            None => "writes, no added disk latency".to_owned(),
+            Some(delay) => format!("writes, every fsync delayed by {delay:?}"),
         }
     }
 

@@ -24,31 +24,31 @@ pub struct Heartbeats {
 }
 
 impl Heartbeats {
-    const IDLE: &str = "the leader without hosts";
-    const BUSY: &str = "the leader with them";
-    const COST: &str = "what they cost it";
-    const OTHER: &str = "what they cost each of the others";
-    const CALL: &str = "what they cost all servers, a renewal";
-    const GRANTED: &str = "renewals that are granted, of those that are due";
-    const FAILED: &str = "renewals that are refused, or not answered";
-    const ENTRIES: &str = "log entries that were added";
+    const IDLE: &str = "leader CPU without hosts";
+    const BUSY: &str = "leader CPU with hosts";
+    const COST: &str = "heartbeat cost on the leader";
+    const OTHER: &str = "heartbeat cost on each follower";
+    const CALL: &str = "cost per renewal on all servers";
+    const GRANTED: &str = "due renewals that were granted";
+    const FAILED: &str = "renewals denied or timed out";
+    const ENTRIES: &str = "log entries added";
 }
 
 impl Part for Heartbeats {
     fn title(&self) -> String {
-        format!("heartbeats of {} hosts, every {:?}", self.hosts, LeaseTerms::FAST.renew())
+        format!("heartbeats from {} hosts, every {:?}", self.hosts, LeaseTerms::FAST.renew())
     }
 
     fn rows(&self) -> Vec<Row> {
         vec![
-            Row::new(Self::IDLE, "% of a processor"),
-            Row::new(Self::BUSY, "% of a processor"),
-            Row::new(Self::COST, "% of a processor").median_at_most(15.0, 5.0),
-            Row::new(Self::OTHER, "% of a processor"),
+            Row::new(Self::IDLE, "% of one CPU"),
+            Row::new(Self::BUSY, "% of one CPU"),
+            Row::new(Self::COST, "% of one CPU").median_at_most(15.0, 5.0),
+            Row::new(Self::OTHER, "% of one CPU"),
             Row::new(Self::CALL, "µs"),
             Row::new(Self::GRANTED, "%").each_at_least(99.0, 99.9),
-            Row::new(Self::FAILED, "a round").each_at_most(0.0, 0.0),
-            Row::new(Self::ENTRIES, "a round").each_at_most(0.0, 0.0),
+            Row::new(Self::FAILED, "per round").each_at_most(0.0, 0.0),
+            Row::new(Self::ENTRIES, "per round").each_at_most(0.0, 0.0),
         ]
     }
 
@@ -107,6 +107,6 @@ impl Heartbeats {
 
 /// Returns the leader's applied index.
 async fn applied(leader: &Member) -> u64 {
-    let status: StatusReply = leader.status().await.expect("it leads");
+    let status: StatusReply = leader.status().await.expect("the leader responds");
     status.cluster.map_or(0, |cluster| cluster.applied)
 }

@@ -75,13 +75,13 @@ impl Host {
         let written = made
             .and_then(|()| fs::write(group.join("cgroup.kill"), ""))
             .and_then(|()| fs::write(dir.join("config.toml"), config));
-        written.expect("the folder can be written");
+        written.expect("the directory is writable");
         Self { dir, running: None }
     }
 
     pub fn start(&mut self) {
         self.running = Some([FENCE, AGENT].map(|role| {
-            let mut command = Command::new(std::env::current_exe().expect("a program knows its own path"));
+            let mut command = Command::new(std::env::current_exe().expect("the executable's path is available"));
             command.env(role, &self.dir).env_remove("JOURNAL_STREAM").env_remove("NOTIFY_SOCKET").stdin(Stdio::null());
             Process::start(command, &self.dir.join("log"))
         }));
@@ -142,19 +142,23 @@ impl FakeUnits {
     async fn allow(&self, vm: &VmUnit, epoch: NodeEpoch) {
         let (instance, generation) = (vm.instance.clone(), vm.generation);
         let allowed = call_fence(&self.dir.join("run"), FenceRequest::Allow { epoch, instance, generation }).await;
-        assert!(matches!(allowed, Ok(FenceReply::Done)), "the fence doesn't let {} start: {allowed:?}", vm.instance);
+        assert!(
+            matches!(allowed, Ok(FenceReply::Done)),
+            "the fence does not allow {} to start: {allowed:?}",
+            vm.instance
+        );
     }
 
     fn record_start(&self, vm: &VmUnit) {
         let line = format!("{} {}\n", vm.instance, boot_time::now().0);
         let noted = File::options().create(true).append(true).open(self.dir.join("starts"));
-        noted.and_then(|mut file| file.write_all(line.as_bytes())).expect("the folder can be written");
+        noted.and_then(|mut file| file.write_all(line.as_bytes())).expect("the directory is writable");
     }
 }
 
 impl Units for FakeUnits {
     async fn observe(&self) -> Result<Observed, UnitsError> {
-        Ok(self.observed.lock().expect("nothing panics while it holds this lock").clone())
+        Ok(self.observed.lock().expect("the lock is not poisoned").clone())
     }
 
     fn is_prepared(&self, _unit: &VmUnit) -> bool {
@@ -169,7 +173,7 @@ impl Units for FakeUnits {
         if let UnitChange::StartVm(vm, epoch, _) | UnitChange::UpdateVm(vm, epoch) = change {
             self.allow(vm, *epoch).await;
         }
-        let vms = &mut self.observed.lock().expect("nothing panics while it holds this lock").vms;
+        let vms = &mut self.observed.lock().expect("the lock is not poisoned").vms;
         match change {
             UnitChange::StartVm(vm, ..) | UnitChange::UpdateVm(vm, _) => {
                 self.record_start(vm);

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Every round starts a new cluster of three servers. The exit status is 1 if a threshold is missed.
-#![allow(clippy::cast_precision_loss, reason = "what is measured is far from exact to 52 bits")]
+#![allow(clippy::cast_precision_loss, reason = "measurements are far less precise than 52 bits")]
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -75,9 +75,9 @@ fn main() -> ExitCode {
         return exit_code;
     }
     let options = Options::parse();
-    println!("3 servers on loopback, with TLS; {} rounds; medians, and [least to most]", options.rounds);
+    println!("3 servers on loopback, with TLS; {} rounds; medians with ranges", options.rounds);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime = runtime.expect("the system has threads to spare");
+    let runtime = runtime.expect("the runtime can be created");
     let mut passed = true;
     for part in &options.parts {
         passed &= runtime.block_on(options.measure(*part));
@@ -106,7 +106,7 @@ async fn repeat<P: Part>(part: &P, rounds: usize) -> bool {
     for round in 1..=rounds {
         eprintln!("{}: round {round} of {rounds}", part.title());
         let watch = LoadMonitor::begin();
-        let dir = tempfile::tempdir().expect("a temporary folder can be made");
+        let dir = tempfile::tempdir().expect("a temporary directory can be created");
         let samples = part.run(dir.path()).await;
         measured.push(Round { samples, conditions: watch.end() });
     }

@@ -24,11 +24,11 @@ pub struct Large {
 }
 
 impl Large {
-    const LATE: &str = "the latest tick of Raft's clock";
-    const WORK: &str = "work of the same thread between two ticks, at most";
-    const ANSWERED: &str = "until the manifest is the head";
-    const ALL: &str = "until all VMs are placed";
-    const TERMS: &str = "changes of the leader";
+    const LATE: &str = "longest Raft tick delay";
+    const WORK: &str = "longest work between two ticks on the Raft thread";
+    const ANSWERED: &str = "time until the manifest is current";
+    const ALL: &str = "time until all VMs are placed";
+    const TERMS: &str = "leader changes";
 }
 
 impl Part for Large {
@@ -38,11 +38,11 @@ impl Part for Large {
 
     fn rows(&self) -> Vec<Row> {
         vec![
-            Row::new(Self::LATE, "ms, each server"),
-            Row::new(Self::WORK, "ms, each server").each_at_most(20.0, 20.0),
+            Row::new(Self::LATE, "ms, per server"),
+            Row::new(Self::WORK, "ms, per server").each_at_most(20.0, 20.0),
             Row::new(Self::ANSWERED, "ms"),
             Row::new(Self::ALL, "ms"),
-            Row::new(Self::TERMS, "a round").each_at_most(0.0, 0.0),
+            Row::new(Self::TERMS, "per round").each_at_most(0.0, 0.0),
         ]
     }
 
@@ -59,7 +59,7 @@ impl Part for Large {
         servers.declare(&manifest).await;
         samples.add(Self::ANSWERED, begun.elapsed().as_secs_f64() * 1e3);
         while log(leader).matches("decision=Place").count() < self.vms as usize {
-            assert!(begun.elapsed() < MAX_WAIT, "VMs wait");
+            assert!(begun.elapsed() < MAX_WAIT, "VMs are still not placed");
             pause(Duration::from_millis(100)).await;
         }
         samples.add(Self::ALL, begun.elapsed().as_secs_f64() * 1e3);
@@ -89,17 +89,17 @@ impl Large {
 }
 
 async fn term(member: &Member) -> u64 {
-    let status: StatusReply = member.status().await.expect("it runs");
+    let status: StatusReply = member.status().await.expect("the member is running");
     status.cluster.map_or(0, |cluster| cluster.term)
 }
 
 fn log(member: &Member) -> String {
-    std::fs::read_to_string(member.log()).expect("it has a log")
+    std::fs::read_to_string(member.log()).expect("the member has a log")
 }
 
 /// Returns the maximum of `field` in the log messages about late ticks.
 fn most(log: &str, field: &str) -> f64 {
-    let late = log.lines().filter(|line| line.contains("raft's clock stood still"));
+    let late = log.lines().filter(|line| line.contains("Raft tick was delayed"));
     let numbers = late.filter_map(|line| line.split(field).nth(1)?.split(' ').next()?.parse::<f64>().ok());
     numbers.fold(0.0, f64::max)
 }

@@ -37,7 +37,7 @@ impl Servers {
         let client = client::connect(&self.members[0].dir.join("run/api.sock")).await;
         let request = ManifestRequest { json: manifest.into(), from: "the bench".to_owned() };
         let applied = client.expect("a server listens").apply(request).await.expect("a manifest can be applied");
-        assert_eq!(applied.into_inner().result, "applied", "it is another one each time");
+        assert_eq!(applied.into_inner().result, "applied", "each manifest is different");
     }
 
     /// Waits for a leader and returns its index.
@@ -46,10 +46,10 @@ impl Servers {
         let has_leader = |status: &StatusReply| leads(status).is_some_and(|leader| !leader.is_empty());
         let leader = leads(&self.members[0].wait_for_status("a leader", has_leader).await);
         let is_leader = |member: &Member| Some(member.name) == leader.as_deref();
-        self.members.iter().position(is_leader).expect("a server leads")
+        self.members.iter().position(is_leader).expect("a server is the leader")
     }
 }
 
 pub fn pid(member: &Member) -> Pid {
-    member.process.as_ref().expect("it runs").pid()
+    member.process.as_ref().expect("the server is running").pid()
 }

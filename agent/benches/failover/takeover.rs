@@ -23,14 +23,14 @@ pub struct Failover {
 }
 
 impl Failover {
-    const ONE: &str = "its only VM is started elsewhere, after the end of its lease";
-    const FIRST: &str = "the first of 200 VMs is started elsewhere";
-    const LAST: &str = "the last of 200 VMs is, on one of 20 hosts";
+    const ONE: &str = "only VM: time from lease expiry to start on another host";
+    const FIRST: &str = "first of 200 VMs started on another host";
+    const LAST: &str = "last of 200 VMs started, across 20 hosts";
 }
 
 impl Part for Failover {
     fn title(&self) -> String {
-        format!("{} losses of a host with one VM a round, and one of a host with {VMS}", self.losses)
+        format!("per round: {} failures of a host with one VM, and one failure of a host with {VMS}", self.losses)
     }
 
     fn rows(&self) -> Vec<Row> {
@@ -44,8 +44,8 @@ impl Part for Failover {
     async fn run(&self, dir: &Path) -> Samples {
         let mut samples = Samples::default();
         let [lease, renew, kill, wait] = TERMS;
-        let terms = LeaseTerms::new(lease, renew, kill, wait).expect("they fit together");
-        let profile = serde_json::to_string(&terms).expect("it is plain data");
+        let terms = LeaseTerms::new(lease, renew, kill, wait).expect("the lease terms are consistent");
+        let profile = serde_json::to_string(&terms).expect("plain data always serializes");
         let servers = Servers::start(dir, &profile).await;
 
         // This host gets all VMs, because no other host has joined yet.
@@ -64,8 +64,8 @@ impl Part for Failover {
         let over = full.lose(terms).await;
         let starts = || hosts.iter().flat_map(Host::starts).map(|(_, at)| at).collect::<Vec<_>>();
         let starts = until("all VMs elsewhere", || Some(starts()).filter(|all| all.len() == VMS as usize)).await;
-        samples.add(Self::FIRST, late(over, *starts.iter().min().expect("there are some")));
-        samples.add(Self::LAST, late(over, *starts.iter().max().expect("there are some")));
+        samples.add(Self::FIRST, late(over, *starts.iter().min().expect("at least one VM started")));
+        samples.add(Self::LAST, late(over, *starts.iter().max().expect("at least one VM started")));
 
         servers.declare(&manifest(&profile, &[ONE.to_owned()])).await;
         for _ in 0..self.losses {

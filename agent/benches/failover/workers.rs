@@ -100,13 +100,13 @@ impl Worker {
     /// Admits a new host through `by`, registers it and arms its fence.
     async fn join(servers: &Servers, mut by: Link, applied: &AtomicU64, number: u32) -> Self {
         let mut commands = Commands { client: ClientId(u128::from_be_bytes(random())), sequence: 0, applied };
-        let key = NodeKey::generate().expect("a key can be made");
-        let request = key.request().expect("a key can be shown");
-        let reached: Address = format!("{}:7000", address(number)).parse().expect("it is an address");
+        let key = NodeKey::generate().expect("a key can be generated");
+        let request = key.request().expect("a certificate request can be created");
+        let reached: Address = format!("{}:7000", address(number)).parse().expect("the address is valid");
         let new = NewNode {
-            name: format!("host{number:05}").parse().expect("it is a name"),
+            name: format!("host{number:05}").parse().expect("the name is valid"),
             address: reached.clone(),
-            key: Authority::key_of(&request).expect("it was made just now"),
+            key: Authority::key_of(&request).expect("the request was just created"),
             understands: Level::NEWEST,
             role: NodeRole::Worker,
         };
@@ -119,7 +119,7 @@ impl Worker {
         commands.forward(&mut link, register(node, reached)).await;
         let nonce = Nonce(random());
         commands.forward(&mut link, Command::Arm { node, expected: NodeEpoch(0), nonce, machine: None }).await;
-        link.at = usize::try_from(node.0).expect("it is small") % servers.members.len();
+        link.at = usize::try_from(node.0).expect("the host ID is small") % servers.members.len();
         let followed = link.current().clone();
         // Close unused connections, as real hosts do.
         link = Link { servers: servers.members.iter().map(channel).collect(), ..link };
@@ -127,7 +127,7 @@ impl Worker {
         // Renew through a follower, as real hosts do once the leader has been stable for two minutes.
         if link.at == by.at {
             let others = servers.members.len() - 1;
-            let turns = usize::try_from(node.0).expect("it is small") / servers.members.len() % others;
+            let turns = usize::try_from(node.0).expect("the host ID is small") / servers.members.len() % others;
             (0..=turns).for_each(|_| link.advance());
         }
         Self { followed, link, epoch: NodeEpoch(1) }
@@ -169,7 +169,7 @@ impl Worker {
         let request = LeaseRequest { epoch: self.epoch.0, agent: None };
         requests.send(request).await.map_err(|error| error.to_string())?;
         let reply = replies.message().await.map_err(|status| status.to_string())?;
-        let result = reply.and_then(|reply| reply.result).ok_or("no answer")?;
+        let result = reply.and_then(|reply| reply.result).ok_or("no response")?;
         Ok(((requests, replies), result))
     }
 
@@ -189,7 +189,7 @@ async fn follow(server: Channel) -> Streaming<FollowReply> {
     loop {
         match open_follow_stream(&server).await {
             Ok(assignments) => return assignments,
-            Err(error) => assert!(started.elapsed() < MAX_WAIT, "no server tells a host what to do: {error}"),
+            Err(error) => assert!(started.elapsed() < MAX_WAIT, "no server sends the host an assignment: {error}"),
         }
         pause(POLL).await;
     }
@@ -204,7 +204,7 @@ async fn open_follow_stream(server: &Channel) -> Result<Streaming<FollowReply>, 
 
 /// Drains the assignment stream, which never carries a change.
 async fn drain(mut assignments: Streaming<FollowReply>) {
-    while assignments.message().await.expect("a server goes on").is_some() {}
+    while assignments.message().await.expect("the stream stays open").is_some() {}
 }
 
 /// Sends one host's commands to the cluster in sequence.
@@ -225,13 +225,15 @@ impl Commands<'_> {
         let (started, command) = (Instant::now(), encode(request, command));
         loop {
             match forward(link.current(), command.clone()).await {
-                Ok(Err(why)) => panic!("a host is refused: {why}"),
+                Ok(Err(why)) => panic!("a host was rejected: {why}"),
                 Ok(Ok(CommandResponse { index, reply })) => {
-                    assert_eq!(reply.refusal(), None, "a host is refused");
+                    assert_eq!(reply.refusal(), None, "a host was rejected");
                     self.applied.fetch_max(index, Ordering::Relaxed);
                     return reply;
                 }
-                Err(error) => assert!(started.elapsed() < MAX_WAIT, "the leader takes nothing of a host: {error}"),
+                Err(error) => {
+                    assert!(started.elapsed() < MAX_WAIT, "the leader accepts no command from a host: {error}")
+                }
             }
             pause(POLL).await;
             link.advance();
@@ -243,11 +245,11 @@ impl Commands<'_> {
 async fn identity(member: &NodeIdentity, by: &Channel, key: &NodeKey, node: NodeId, request: Vec<u8>) -> NodeIdentity {
     let request = RenewRequest { request, issuer: vec![0; 32], node: 0 };
     let reply: Result<RenewReply, _> = call(by, "/blixard.peer.v1.Join/Renew", request).await;
-    let Some(renew_reply::Result::Certificate(certificate)) = reply.expect("a server answers").result else {
-        panic!("node {node} gets no certificate");
+    let Some(renew_reply::Result::Certificate(certificate)) = reply.expect("a server responds").result else {
+        panic!("host {node} received no certificate");
     };
     let issued = blixard_cluster::pki::Issued { certificate, ..member.issued.clone() };
-    key.identify(member.cluster, member.epoch, node, issued).expect("it was issued for this node")
+    key.identify(member.cluster, member.epoch, node, issued).expect("the certificate was issued for this host")
 }
 
 fn register(node: NodeId, address: Address) -> Command {

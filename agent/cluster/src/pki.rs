@@ -41,15 +41,15 @@ pub use token::{JoinToken, TokenError, TokenSecret};
 /// An error while creating or reading a node's identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("cannot make a key for this node")]
+    #[error("cannot generate a key for this host")]
     MakeKey(#[source] rcgen::Error),
-    #[error("cannot read this node's key: its data directory is damaged")]
+    #[error("cannot read this host's key: the data directory is corrupt")]
     ReadKey(#[source] rcgen::Error),
-    #[error("the certificate that the cluster issued was not accepted: join again")]
+    #[error("cannot verify the certificate that the cluster issued\nhint: join the cluster again")]
     Issued(#[source] PeerError),
-    #[error("the cluster issued a certificate for another key than this node's: join again")]
+    #[error("the certificate that the cluster issued does not match this host's key\nhint: join the cluster again")]
     ForeignKey,
-    #[error("the certificate lacks the API's DNS name: upgrade a host that has the cluster secret")]
+    #[error("the certificate lacks the API's DNS name; upgrade a host that has the cluster secret")]
     NoApiName,
 }
 
@@ -279,12 +279,12 @@ mod tests {
             own.reissued(Issued { authorities, certificate }, clock).map_err(|_| "refused")
         };
         let old_one = first.issued.certificate.clone();
-        assert!(first.renewed(by(&new, &first), clock).is_err(), "it doesn't trust that one yet");
+        assert!(first.renewed(by(&new, &first), clock).is_err(), "the new CA is not trusted yet");
         let both = reissued(&first, vec![of(&old), of(&new)], old_one.clone()).unwrap();
         assert_eq!(reissued(&both, vec![of(&new), of(&old)], old_one.clone()), Err("refused"));
         let next_one = by(&new, &both);
         let next = reissued(&both, vec![of(&new), of(&old)], next_one.clone()).unwrap();
-        assert_eq!(both.renewed(next_one.clone(), clock).unwrap(), next, "the issuer is the first");
+        assert_eq!(both.renewed(next_one.clone(), clock).unwrap(), next, "the issuer is listed first");
         let last = reissued(&next, vec![of(&new)], next_one.clone()).unwrap();
         for (own, trusted) in [(&first, [true, false]), (&both, [true; 2]), (&next, [true; 2]), (&last, [false, true])]
         {

@@ -356,9 +356,9 @@ impl Server {
             }
             let (late, error) = (error.may_be_stale(), blixard_sys::error_chain(&error));
             if late {
-                tracing::debug!(peer = %from, error, "a message came too late");
+                tracing::debug!(peer = %from, error, "ignored a stale Raft message");
             } else {
-                tracing::warn!(peer = %from, error, "a message was refused");
+                tracing::warn!(peer = %from, error, "rejected a Raft message");
             }
             return Ok(());
         }
@@ -463,7 +463,7 @@ impl Server {
     fn on_soft_state(&mut self, soft: SoftState) {
         let term = self.driver.term();
         if *self.notifications.leader.borrow() != soft.leader {
-            tracing::info!(term, leader = soft.leader.map_or(0, |leader| leader.0), "the leader has changed");
+            tracing::info!(term, leader = soft.leader.map_or(0, |leader| leader.0), "leader changed");
             self.notifications.leader.send_replace(soft.leader);
         }
         if soft.role == Role::Leader {
@@ -490,7 +490,7 @@ impl Server {
                 if !self.lead.transferring {
                     self.lead.transferring = true;
                     let handed = self.driver.transfer_leader(peer);
-                    tracing::info!(peer = %peer, ok = handed.is_ok(), "leadership is handed over");
+                    tracing::info!(peer = %peer, ok = handed.is_ok(), "transferring leadership");
                 }
                 false
             }

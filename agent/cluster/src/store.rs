@@ -62,32 +62,51 @@ pub struct Loaded<R> {
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    #[error("cannot create the store {}: it is there already; move it away if this server shall begin anew", path.display())]
+    #[error(
+        "cannot create the store {}: the file already exists\nhint: to reinitialise this server, move the file away",
+        path.display()
+    )]
     CreateOverExisting { path: PathBuf },
-    #[error("cannot create the store {}: see that the agent's user may write to its directory, and that the disk works and has room", path.display())]
+    #[error(
+        "cannot create the store {}\nhint: check that the agent's user can write to the directory, and that the \
+         disk is healthy and has free space",
+        path.display()
+    )]
     Create {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("cannot open the store {}: see that the agent's user may read and write it, and that the disk works and has room", path.display())]
+    #[error(
+        "cannot open the store {}\nhint: check that the agent's user can read and write the file, and that the disk \
+         is healthy and has free space",
+        path.display()
+    )]
     Open {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("cannot open the store {}: another agent has it open; stop that one first", path.display())]
+    #[error(
+        "cannot open the store {}: the file is in use by another agent\nhint: stop the other agent first",
+        path.display()
+    )]
     Locked { path: PathBuf },
     #[error(
-        "{} is no store of blixard, or is damaged at its beginning: see whether node.data_dir is right; if it is, \
-         {anew}", path.display(), anew = REPLACE_NODE_HINT
+        "{} is not a Blixard store, or its header is corrupt\nhint: check node.data_dir; if the setting is correct, \
+         {anew}",
+        path.display(), anew = REPLACE_NODE_HINT
     )]
     ForeignFile { path: PathBuf },
-    #[error("{} has store format {version}, and this agent reads only {FORMAT}: it was {NEWER_AGENT_HINT}", path.display())]
+    #[error(
+        "{} has store format {version}, but this agent supports only format {FORMAT}: the file was {NEWER_AGENT_HINT}",
+        path.display()
+    )]
     OtherFormat { path: PathBuf, version: u32 },
     #[error(
-        "the store {} is damaged: {anew}; don't put an old copy in its place, since it lacks promises that this host \
-         has made to the others", path.display(), anew = REPLACE_NODE_HINT
+        "the store {} is corrupt\nhint: {anew}; do not replace the store with an old copy, which lacks votes and \
+         writes that this host has acknowledged",
+        path.display(), anew = REPLACE_NODE_HINT
     )]
     Damaged {
         path: PathBuf,
@@ -95,7 +114,7 @@ pub enum StoreError {
         source: Box<redb::Error>,
     },
     #[error(
-        "the store {} is damaged: its row {row:?} is missing; {anew}", path.display(), anew = REPLACE_NODE_HINT
+        "the store {} is corrupt: row {row:?} is missing\nhint: {anew}", path.display(), anew = REPLACE_NODE_HINT
     )]
     DamagedRow { path: PathBuf, row: &'static str },
     #[error("cannot read the store {}", path.display())]
@@ -104,27 +123,34 @@ pub enum StoreError {
         #[source]
         source: Box<redb::Error>,
     },
-    #[error("cannot write to the store {}: see that the disk works, is writable and has room, then start the agent again", path.display())]
+    #[error(
+        "cannot write to the store {}\nhint: check that the disk is healthy, is writable and has free space, then \
+         restart the agent",
+        path.display()
+    )]
     Write {
         path: PathBuf,
         #[source]
         source: Box<redb::Error>,
     },
-    #[error("cannot remove {}: see that the agent's user may write to its directory, and that the disk works", path.display())]
+    #[error(
+        "cannot remove {}\nhint: check that the agent's user can write to the directory, and that the disk is healthy",
+        path.display()
+    )]
     Remove {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("cannot read {}: it was {NEWER_AGENT_HINT}", path.display())]
+    #[error("cannot read {}: the file was {NEWER_AGENT_HINT}", path.display())]
     Newer { path: PathBuf },
     #[error(
-        "the snapshot {} is there, but the store that it belongs to is missing: put the store back if it was moved, or \
-         {anew}", path.display(), anew = REPLACE_NODE_HINT
+        "the snapshot {} exists, but its store is missing\nhint: put the store back if it was moved, or {anew}",
+        path.display(), anew = REPLACE_NODE_HINT
     )]
     SnapshotAlone { path: PathBuf },
     #[error(
-        "cannot make the store durable up to {applied}: the raft log holds commits only up to {commit}; record them first"
+        "cannot checkpoint the store at index {applied}: the Raft log has recorded commits only up to index {commit}"
     )]
     AheadOfLog { applied: u64, commit: u64 },
 }

@@ -153,9 +153,9 @@ pub trait SnapshotRows: Send + Sync + 'static {
 /// An error while fetching the rows of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    #[error("node {from} does not offer this snapshot (any more)")]
+    #[error("host {from} does not offer this snapshot, or no longer does")]
     Gone { from: NodeId },
-    #[error("the snapshot of node {from} broke off: {reason}")]
+    #[error("the snapshot transfer from host {from} was interrupted: {reason}")]
     Broken { from: NodeId, reason: String },
 }
 
@@ -212,13 +212,16 @@ pub struct PeerRefusal(pub String);
 /// An error while forwarding a command to another node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ForwardError {
-    #[error("node {to} is not the leader{}", leader.map_or(String::new(), |leader| format!(", node {leader} is")))]
+    #[error(
+        "host {to} is not the leader{}",
+        leader.map_or(String::new(), |leader| format!("; the leader is host {leader}"))
+    )]
     NotLeader { to: NodeId, leader: Option<NodeId> },
-    #[error("no answer of node {to} before the deadline: whether the command was applied is unknown")]
+    #[error("the request to host {to} timed out: the command may or may not have been applied")]
     OutcomeUnknown { to: NodeId },
-    #[error("node {to} refused the command: {reason}")]
+    #[error("host {to} rejected the command: {reason}")]
     Refused { to: NodeId, reason: String },
-    #[error("cannot reach node {to}, so the command was not sent: {reason}")]
+    #[error("cannot reach host {to}, so the command was not sent: {reason}")]
     Unreachable { to: NodeId, reason: String },
 }
 
@@ -238,7 +241,7 @@ pub struct Settings {
 /// An error while starting the transport or setting its identity.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
-    #[error("cannot listen on {address}: check node.listen, and whether another program has the port")]
+    #[error("cannot listen on {address}\nhint: check node.listen, and that no other program is using the port")]
     Listen { address: SocketAddr, source: std::io::Error },
     #[error("cannot set up TLS")]
     Tls(#[source] TlsError),
@@ -374,7 +377,7 @@ impl Transport {
     /// # Errors
     /// `Tls` if the identity is corrupt. Nothing has changed in that case.
     pub fn become_member(&self, identity: &NodeIdentity, raft: Option<RaftId>) -> Result<(), TransportError> {
-        self.shared.raft.set(raft).expect("a transport becomes a member once");
+        self.shared.raft.set(raft).expect("a transport becomes a member only once");
         self.set_identity(identity)
     }
 
@@ -446,7 +449,7 @@ impl Transport {
     /// After `OutcomeUnknown` the command may have been applied, or may be later. After any other error it never is.
     pub async fn forward(&self, to: NodeId, command: Vec<u8>, deadline: Instant) -> Result<Vec<u8>, ForwardError> {
         let Some(channel) = self.shared.links.channel(to) else {
-            return Err(ForwardError::Unreachable { to, reason: "it is not in the directory of members".to_owned() });
+            return Err(ForwardError::Unreachable { to, reason: "the host is not in the member directory".to_owned() });
         };
         peer::call_forward(channel, to, command, deadline).await
     }
@@ -465,7 +468,7 @@ impl Transport {
     /// `Gone` if a retry cannot succeed.
     pub async fn snapshot(&self, from: NodeId, at: Position, after: Vec<u8>) -> Result<Chunks, SnapshotError> {
         let Some(channel) = self.shared.links.channel(from) else {
-            return Err(SnapshotError::Broken { from, reason: "it is not in the directory of members".to_owned() });
+            return Err(SnapshotError::Broken { from, reason: "the host is not in the member directory".to_owned() });
         };
         snapshot::call(channel, from, at, after).await
     }

@@ -60,48 +60,66 @@ pub struct Replay {
 
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    #[error("cannot use the raft log in {}: see that the agent's user may write there, and that the disk works and has room", path.display())]
+    #[error(
+        "cannot use the Raft log in {}\nhint: check that the agent's user can write to the directory, and that the \
+         disk is healthy and has free space",
+        path.display()
+    )]
     OpenDirectory {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("cannot use the raft log in {}: another agent has it open; stop that one first", path.display())]
+    #[error(
+        "cannot use the Raft log in {}: the log is in use by another agent\nhint: stop the other agent first",
+        path.display()
+    )]
     Locked { path: PathBuf },
-    #[error("cannot read the raft log file {}", path.display())]
+    #[error("cannot read the Raft log file {}", path.display())]
     ReadSegment {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("cannot write the raft log file {}: see that the disk works, is writable and has room, then start the agent again", path.display())]
+    #[error(
+        "cannot write the Raft log file {}\nhint: check that the disk is healthy, is writable and has free space, \
+         then restart the agent",
+        path.display()
+    )]
     WriteSegment {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
     #[error(
-        "cannot write to the raft log: an earlier write to it failed; start the agent again once the disk works and has room"
+        "cannot write to the Raft log: an earlier write failed\nhint: check that the disk is healthy and has free \
+         space, then restart the agent"
     )]
     WriteAfterFailure,
     #[error(
-        "{} is no raft log file of blixard, or is damaged at its beginning: see whether node.data_dir is right; if it is, \
-         {anew}", path.display(), anew = REPLACE_NODE_HINT
+        "{} is not a Blixard Raft log file, or its header is corrupt\nhint: check node.data_dir; if the setting is \
+         correct, {anew}",
+        path.display(), anew = REPLACE_NODE_HINT
     )]
     ForeignFile { path: PathBuf },
-    #[error("{} has log format {version}, and this agent reads up to {}: it was {NEWER_AGENT_HINT}", path.display(), segment::FORMAT)]
+    #[error(
+        "{} has log format {version}, but this agent supports at most format {}: the file was {NEWER_AGENT_HINT}",
+        path.display(), segment::FORMAT
+    )]
     NewerFormat { path: PathBuf, version: u32 },
     #[error(
-        "the raft log file {} is damaged at byte {offset}, and not by a last write that was cut short: {anew}; don't \
-         put an old copy in its place, since it lacks promises that this host has made to the others", path.display(), anew = REPLACE_NODE_HINT
+        "the Raft log file {} is corrupt at byte {offset}, and the cause is not an interrupted final write\nhint: \
+         {anew}; do not replace the file with an old copy, which lacks votes and writes that this host has \
+         acknowledged",
+        path.display(), anew = REPLACE_NODE_HINT
     )]
     Damaged { path: PathBuf, offset: u64 },
     #[error(
-        "the raft log file {} is missing, and later ones are there: put it back if it was moved, or \
-         {anew}", path.display(), anew = REPLACE_NODE_HINT
+        "the Raft log file {} is missing, but later files exist\nhint: put the file back if it was moved, or {anew}",
+        path.display(), anew = REPLACE_NODE_HINT
     )]
     MissingSegment { path: PathBuf },
-    #[error("cannot read the record at byte {offset} of {}: it was {NEWER_AGENT_HINT}", path.display())]
+    #[error("cannot read the record at byte {offset} of {}: the file was {NEWER_AGENT_HINT}", path.display())]
     DecodeRecord {
         path: PathBuf,
         offset: u64,

@@ -62,7 +62,7 @@ pub fn follow(common: CommonParts, spent: RaftId) -> (Handle, LoopExitReceiver) 
         let result = tokio::select! {
             result = worker.follow() => result,
             result = worker.serve(&mut inputs) => result,
-            () = worker.send_heartbeats() => unreachable!("it goes on for ever"),
+            () = worker.send_heartbeats() => unreachable!("the heartbeat loop never returns"),
         };
         input::close_and_reject(&mut inputs).await;
         view.write().has_exited = true;
@@ -103,11 +103,11 @@ impl Worker {
                     }
                     Err(error) => blixard_sys::error_chain(&error),
                 };
-                tracing::debug!(peer = %server, reason, "another server is asked what there is to do");
+                tracing::debug!(peer = %server, reason, "requesting the assignment from another server");
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        unreachable!("there are more turns than time")
+        unreachable!("the loop never runs out of attempts")
     }
 
     async fn receive_assignments(&self, server: NodeId, assignments: &mut Assignments) -> Result<StreamEnd, NodeError> {
@@ -125,12 +125,12 @@ impl Worker {
                 Ok(decoded) => decoded,
                 Err(error) => {
                     let error = blixard_sys::error_chain(&error);
-                    tracing::warn!(peer = %server, error, "cannot use the assignment of a server");
+                    tracing::warn!(peer = %server, error, "cannot use the assignment from a server");
                     return Ok(StreamEnd::Broken(error));
                 }
             };
             if is_first {
-                tracing::info!(peer = %server, applied, "this node follows a server");
+                tracing::info!(peer = %server, applied, "following a server");
                 self.notifications.followed.send_replace(Some(server));
                 is_first = false;
             }
@@ -344,9 +344,9 @@ mod tests {
             (&mut resting).now_or_never().is_none()
         };
         for leader in [1, 2].map(|leader| Some(NodeId(leader))) {
-            assert!(rests(leader) && *leaders.borrow() == leader, "the leader has renewed it");
+            assert!(rests(leader) && *leaders.borrow() == leader, "the leader has renewed the lease");
         }
-        assert!(!rests(None), "nobody has that leads");
+        assert!(!rests(None), "no leader has renewed the lease");
         wait_for_heartbeat_due(renewed.subscribe(), Duration::from_millis(1), meet).await;
     }
 
@@ -368,10 +368,15 @@ mod tests {
             last_relay: Some(node(8)),
             ..RenewalHistory::default()
         });
-        wait_for("another than who renewed its lease", || (), || handle.renewals.borrow().leader.is_none()).await;
+        wait_for(
+            "a leader other than the one that renewed the lease",
+            || (),
+            || handle.renewals.borrow().leader.is_none(),
+        )
+        .await;
         *server.recorder.assignments.lock().unwrap() = Some(vec![assignment()]);
         let has_assignment = || handle.read(|state, _| state.cluster().is_some()).unwrap();
-        wait_for("what it has to do", || (), has_assignment).await;
-        wait_for("the list to be forgotten", || (), || directories.borrow().get(node(8)).is_none()).await;
+        wait_for("the assignment", || (), has_assignment).await;
+        wait_for("the list to be cleared", || (), || directories.borrow().get(node(8)).is_none()).await;
     }
 }

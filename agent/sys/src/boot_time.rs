@@ -8,6 +8,6 @@ use rustix::time::{ClockId, clock_gettime};
 pub fn now() -> BootTime {
     let time = clock_gettime(ClockId::Boottime);
     let (seconds, nanos) = (u64::try_from(time.tv_sec), u64::try_from(time.tv_nsec));
-    let since_boot = seconds.ok().zip(nanos.ok()).expect("it begins at 0");
+    let since_boot = seconds.ok().zip(nanos.ok()).expect("the boot clock is never negative");
     BootTime(since_boot.0 * 1_000_000_000 + since_boot.1)
 }

@@ -11,7 +11,7 @@ pub fn free_address() -> SocketAddr {
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     loop {
         let port = NEXT.fetch_add(1, Ordering::Relaxed);
-        assert!(port < 32_000, "this machine has a loopback network with free ports");
+        assert!(port < 32_000, "no free loopback port is left");
         let address = SocketAddr::from((Ipv4Addr::new(127, high, middle, low), port));
         if TcpListener::bind(address).is_ok() {
             return address;

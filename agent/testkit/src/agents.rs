@@ -165,8 +165,8 @@ impl Agent {
     /// Waits until the agent has exited and released its files, and returns its result.
     pub async fn wait_for_exit(self) -> Result<(), String> {
         let Self { running, data, .. } = self;
-        let ended = tokio::time::timeout(MAX_WAIT, running).await.expect("the agent ends in time");
-        let ended = ended.expect("the agent doesn't panic");
+        let ended = tokio::time::timeout(MAX_WAIT, running).await.expect("the agent exits in time");
+        let ended = ended.expect("the agent does not panic");
         let has_files = !matches!(
             ended,
             Err(AgentError::OpenWal(WalError::Locked { .. }) | AgentError::OpenStore(StoreError::Locked { .. }))
@@ -174,7 +174,7 @@ impl Agent {
         if has_files {
             // After a fatal error, a thread may still be writing. A real process exit would stop it.
             let are_free = || ["log/lock", "state.redb"].iter().try_for_each(|name| is_free(&data.join(name)));
-            wait_for("its files to be free", async || are_free()).await;
+            wait_for("the agent's files to be unlocked", async || are_free()).await;
         }
         ended.map_err(|error| blixard_sys::error_chain(&error))
     }
@@ -186,7 +186,7 @@ impl Agent {
     }
 
     pub async fn stop(self) {
-        self.shut_down().await.expect("an agent that is told to stops without an error");
+        self.shut_down().await.expect("the agent shuts down without an error");
     }
 }
 

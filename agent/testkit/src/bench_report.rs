@@ -30,33 +30,30 @@ pub enum Target {
 impl Target {
     /// Returns whether `number` meets the threshold, and a description of the result.
     pub fn verdict(self, number: f64) -> (bool, String) {
-        let (sign, gate, goal, passes, reaches) = match self {
-            Self::AtMost { threshold: gate, goal } => ("≤", gate, goal, number <= gate, number <= goal),
-            Self::AtLeast { threshold: gate, goal } => ("≥", gate, goal, number >= gate, number >= goal),
+        let (sign, threshold, goal, passes, reaches) = match self {
+            Self::AtMost { threshold, goal } => ("≤", threshold, goal, number <= threshold, number <= goal),
+            Self::AtLeast { threshold, goal } => ("≥", threshold, goal, number >= threshold, number >= goal),
         };
         let verdict = match (passes, reaches) {
-            (false, _) => "MISSES THE GATE",
-            (true, false) => "holds",
-            (true, true) => "reaches the goal",
+            (false, _) => "MISSES THE THRESHOLD",
+            (true, false) => "meets the threshold",
+            (true, true) => "meets the goal",
         };
-        (passes, format!("   gate {sign} {gate:.2}, goal {sign} {goal:.2}: {verdict}"))
+        (passes, format!("   threshold {sign} {threshold:.2}, goal {sign} {goal:.2}: {verdict}"))
     }
 }
 
 /// Prints the median, range and count of `numbers`.
 pub fn print_numbers(shown: &str, numbers: &[f64]) {
     let (low, high) = bounds(numbers);
-    println!("    {shown:<10} {:>10} [{} to {}] of {}", show(median(numbers)), show(low), show(high), numbers.len());
+    println!("    {shown:<10} {:>10} [{} to {}] n = {}", show(median(numbers)), show(low), show(high), numbers.len());
 }
 
 /// Prints the machine conditions during the measurements.
 pub fn print_conditions<'a>(all: impl Iterator<Item = &'a Conditions> + Clone) {
     let fdatasync: Vec<_> = all.clone().map(|conditions| micros(conditions.fdatasync)).collect();
     let foreign = all.map(|conditions| conditions.foreign).fold(0.0, f64::max);
-    println!(
-        "fdatasync of 4 KiB {:.0} µs; at most {foreign:.2} processors busy with something else",
-        median(&fdatasync)
-    );
+    println!("fdatasync of 4 KiB: {:.0} µs; peak load from other processes: {foreign:.2} CPUs", median(&fdatasync));
 }
 
 pub fn median(values: &[f64]) -> f64 {

@@ -106,8 +106,8 @@ impl FakeUnits {
     /// Simulates a VM process that exits and is not restarted by systemd.
     pub fn exit_vm(&self, name: &str, exit: Exit) {
         self.change(|state| {
-            let vm = state.observed.vms.get_mut(&name.parse().unwrap()).expect("it runs");
-            let generation = vm.installed.as_ref().expect("it was installed").generation;
+            let vm = state.observed.vms.get_mut(&name.parse().unwrap()).expect("the unit is running");
+            let generation = vm.installed.as_ref().expect("the unit was installed").generation;
             vm.phase = UnitPhase::Inactive;
             vm.last_exit = Some(ExitRecord { generation, exit });
         });
@@ -122,7 +122,7 @@ impl FakeUnits {
         })
         .await;
         self.change(|state| {
-            let task = state.observed.tasks.get_mut(&id).expect("nothing else ends it");
+            let task = state.observed.tasks.get_mut(&id).expect("nothing else removes the task");
             task.phase = UnitPhase::Inactive;
             task.last_exit = Some(ExitRecord { generation: Generation(0), exit });
         });

@@ -55,7 +55,7 @@ impl Image {
         match &mut self.next_fault {
             None => Ok(()),
             Some((0, fault)) => Err(match *fault {
-                Fault::PowerCut => io::Error::other("the power is gone"),
+                Fault::PowerCut => io::Error::other("simulated power failure"),
                 Fault::Permanent(error) => io::Error::from_raw_os_error(error),
                 Fault::Once(error) => {
                     self.next_fault = None;
@@ -81,11 +81,11 @@ fn apply(names: &mut BTreeMap<String, usize>, op: &DirOp) {
             names.insert(name.clone(), *content);
         }
         DirOp::Rename(from, to) => {
-            let content = names.remove(from).expect("it is there");
+            let content = names.remove(from).expect("the file exists");
             names.insert(to.clone(), content);
         }
         DirOp::Remove(name) => {
-            names.remove(name).expect("it is there");
+            names.remove(name).expect("the file exists");
         }
     }
 }

@@ -46,15 +46,15 @@ impl LoadMonitor {
 /// Returns the median time to append and sync 4 KiB.
 fn fdatasync(dir: &Path) -> Duration {
     let path = dir.join(format!("probe-{}", std::process::id()));
-    let mut file = File::create(&path).expect("the bench's folder can be written");
+    let mut file = File::create(&path).expect("the benchmark directory is writable");
     let mut times: Vec<_> = (0..WRITES)
         .map(|_| {
             let begun = Instant::now();
-            file.write_all(&[7; 4096]).and_then(|()| file.sync_data()).expect("the bench's folder can be written");
+            file.write_all(&[7; 4096]).and_then(|()| file.sync_data()).expect("the benchmark directory is writable");
             begun.elapsed()
         })
         .collect();
-    std::fs::remove_file(&path).expect("it was made just now");
+    std::fs::remove_file(&path).expect("the file was just created");
     times.sort_unstable();
     percentile(&times, 50)
 }
@@ -62,7 +62,7 @@ fn fdatasync(dir: &Path) -> Duration {
 /// Returns the machine's total busy CPU time, excluding the benchmark and its exited children.
 fn foreign_cpu() -> Duration {
     let stat = std::fs::read_to_string("/proc/stat").expect("this is Linux");
-    let line = stat.lines().next().expect("the first line is about all processors");
+    let line = stat.lines().next().expect("the first line has the totals of all CPUs");
     let ticks: Vec<u64> = line.split_whitespace().skip(1).map(|ticks| ticks.parse().expect("ticks")).collect();
     let (idle, waiting) = (3, 4);
     // Skip the guest fields, which are already included in user time.
@@ -86,7 +86,8 @@ pub fn cpu_of(process: Pid) -> Duration {
 /// Sums the first `fields` of `utime`, `stime`, `cutime` and `cstime`.
 fn ticks_of(process: Pid, fields: usize) -> u64 {
     let stat = read(process, "stat");
-    let all: Vec<&str> = stat.rsplit_once(')').expect("its name is in brackets").1.split_whitespace().collect();
+    let all: Vec<&str> =
+        stat.rsplit_once(')').expect("the process name is in parentheses").1.split_whitespace().collect();
     all[11..11 + fields].iter().map(|ticks| ticks.parse::<u64>().expect("a number of ticks")).sum()
 }
 
@@ -97,7 +98,7 @@ fn ticks_to_duration(ticks: u64) -> Duration {
 /// Reads a file in `/proc/PID`.
 pub fn read(process: Pid, file: &str) -> String {
     let text = std::fs::read_to_string(format!("/proc/{process}/{file}"));
-    text.unwrap_or_else(|error| panic!("process {process} has ended: {error}"))
+    text.unwrap_or_else(|error| panic!("process {process} has exited: {error}"))
 }
 
 /// Returns a percentile of a sorted, non-empty list.

@@ -79,8 +79,8 @@ impl Units for NoUnits {
 pub fn be_member() -> Option<ExitCode> {
     let config = std::env::var_os(CONFIG)?;
     let [election_ticks, heartbeat_ticks] = TICKS.map(|variable| {
-        let ticks = std::env::var(variable).expect("whoever starts it says so");
-        ticks.parse().expect("it is a number")
+        let ticks = std::env::var(variable).expect("the parent process sets the variable");
+        ticks.parse().expect("the value is a number")
     });
     let traits = AgentOptions { election_ticks, heartbeat_ticks, ..AgentOptions::default() };
     Some(blixard_daemon::agent::run(config.as_ref(), traits, async |_| Ok(NoUnits::default())))
@@ -112,7 +112,7 @@ impl Member {
         let written = std::fs::create_dir_all(dir)
             .and_then(|()| std::fs::write(dir.join("config.toml"), config))
             .and_then(|()| std::fs::write(dir.join("secret"), "what all servers of a test know, and nobody else"));
-        written.expect("the folder can be written");
+        written.expect("the directory is writable");
     }
 
     /// Bootstraps a cluster of `members` using `start`, and returns an identity for its clients.
@@ -129,19 +129,19 @@ impl Member {
         }
         // Clients use the last member's identity. Stop that member so that its store can be read.
         let last = members.last_mut().expect("a cluster has servers");
-        let ended = last.process.take().expect("it was started just now").stop();
+        let ended = last.process.take().expect("the process was just started").stop();
         assert!(ended.success(), "{}: {ended}", last.name);
         let identity = last.identity();
         start(last);
         for member in &*members {
-            member.wait_for_status("a whole and healthy cluster", is_complete).await;
+            member.wait_for_status("a complete and healthy cluster", is_complete).await;
         }
         identity
     }
 
     /// Returns a command that runs the current program as this server.
     pub fn command(&self) -> Command {
-        let mut command = Command::new(std::env::current_exe().expect("a program knows its own path"));
+        let mut command = Command::new(std::env::current_exe().expect("the executable's path is available"));
         command.args(MEMBER_ARGUMENTS).env(CONFIG, self.dir.join("config.toml"));
         let AgentOptions { election_ticks, heartbeat_ticks, .. } = self.traits;
         command.envs(TICKS.into_iter().zip([election_ticks, heartbeat_ticks].map(|ticks| ticks.to_string())));
@@ -175,15 +175,19 @@ impl Member {
     }
 
     fn identity(&self) -> NodeIdentity {
-        let store = Store::open(&self.dir.join("data/raft/state.redb")).expect("it is a store");
-        let kept = store.expect("it was made").identity().expect("it can be read").expect("it is a member");
-        Enrollment::decode_unchecked(&kept).map(|seat| seat.identity).expect("it is a member")
+        let store = Store::open(&self.dir.join("data/raft/state.redb")).expect("the store can be opened");
+        let kept = store
+            .expect("the store exists")
+            .identity()
+            .expect("the identity can be read")
+            .expect("the store has an identity");
+        Enrollment::decode_unchecked(&kept).map(|seat| seat.identity).expect("the identity can be decoded")
     }
 }
 
 /// Returns the TLS configuration with which a client authenticates as a member.
 pub fn credentials(identity: &NodeIdentity) -> Arc<ClientConfig> {
-    Arc::new(member_client(identity, ExpectedPeer::AnyMember).expect("an identity is one"))
+    Arc::new(member_client(identity, ExpectedPeer::AnyMember).expect("the identity is valid"))
 }
 
 /// Encodes a command for forwarding.

@@ -15,8 +15,8 @@ impl Process {
     /// Starts a program and appends its output to `log`.
     pub fn start(mut command: Command, log: &Path) -> Self {
         let name = format!("{} ({})", command.get_program().display(), log.display());
-        let out = File::options().create(true).append(true).open(log).expect("the log's folder can be written");
-        command.stdout(out.try_clone().expect("a file can be shared")).stderr(out);
+        let out = File::options().create(true).append(true).open(log).expect("the log directory is writable");
+        command.stdout(out.try_clone().expect("the file descriptor can be duplicated")).stderr(out);
         let child = command.spawn().unwrap_or_else(|error| panic!("cannot start {name}: {error}"));
         Self { child }
     }

@@ -83,7 +83,7 @@ fn of_failover() -> Vec<Command> {
 
 /// Returns a user's change to a host's manifest, then the host's repeated offer, which becomes a pending manifest.
 fn of_two_manifests() -> Vec<Command> {
-    let parse = |json: &str| Manifest::parse(json.as_bytes()).expect("it is valid");
+    let parse = |json: &str| Manifest::parse(json.as_bytes()).expect("the manifest is valid");
     let (changed, from) = (MANIFEST.replace("\"vcpus\": 1", "\"vcpus\": 3"), ManifestOrigin::User("me".to_owned()));
     vec![Command::OfferManifest { manifest: parse(&changed), from }, offer(parse(MANIFEST))]
 }
@@ -94,8 +94,8 @@ pub fn samples() -> Vec<Entry> {
     let generation = Generation(1);
     let instance = || "web-0".parse().expect("an instance");
     let name = || "cli".parse().expect("a name");
-    let manifest = Manifest::parse(MANIFEST.as_bytes()).expect("it is valid");
-    let spec = manifest.vms.values().next().expect("it declares two").clone();
+    let manifest = Manifest::parse(MANIFEST.as_bytes()).expect("the manifest is valid");
+    let spec = manifest.vms.values().next().expect("the manifest declares two VMs").clone();
     let resources = Resources { cpus: 4, memory_mib: 4096, disk_mib: 4096 };
     let (kvm, no_fence) = (true, Some("it has none".to_owned()));
     let worker =

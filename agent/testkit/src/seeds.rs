@@ -6,7 +6,7 @@ use std::panic::AssertUnwindSafe;
 const PARTS: u64 = 4;
 
 fn number_in(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok().map(|text| text.parse().expect("it is a number"))
+    std::env::var(variable).ok().map(|text| text.parse().expect("the value is a number"))
 }
 
 /// Runs one share of the seeds and passes each result to `count`. `default` is the total across all shares.
@@ -24,7 +24,7 @@ pub fn run_seeds<W>(part: u64, default: u64, simulate: impl Fn(u64) -> W, mut co
     for seed in (0..seeds).map(|number| number * PARTS + part) {
         let result = std::panic::catch_unwind(AssertUnwindSafe(|| simulate(seed)));
         count(result.unwrap_or_else(|cause| {
-            eprintln!("BLIXARD_SEED={seed} lives through it again");
+            eprintln!("to reproduce, set BLIXARD_SEED={seed}");
             std::panic::resume_unwind(cause)
         }));
     }

@@ -29,13 +29,15 @@ const PURPOSE: &str = "the key of the cluster's certificate authority";
 /// An error from the cluster's CA.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    #[error("cannot make a certificate authority for cluster {cluster}")]
+    #[error("cannot create a certificate authority for cluster {cluster}")]
     Create { cluster: ClusterId, source: rcgen::Error },
-    #[error("cannot issue a certificate for node {node}: its request is not one, or not signed by its own key")]
+    #[error(
+        "cannot issue a certificate for host {node}: the certificate request is malformed or not signed by its own key"
+    )]
     ReadRequest { node: NodeId, source: rcgen::Error },
-    #[error("cannot read a host's request for a certificate: it is not one, or not signed by its own key")]
+    #[error("cannot read a host's certificate request: the request is malformed or not signed by its own key")]
     ReadKeyRequest(#[source] rcgen::Error),
-    #[error("cannot issue a certificate for node {node}")]
+    #[error("cannot issue a certificate for host {node}")]
     Issue { node: NodeId, source: rcgen::Error },
     #[error("cannot unseal the cluster's certificate authority")]
     Unseal(#[source] SecretError),
@@ -43,20 +45,23 @@ pub enum AuthorityError {
     Decode(#[source] postcard::Error),
     #[error("cannot read the key of the cluster's certificate authority")]
     ReadKey(#[source] rcgen::Error),
-    #[error("cannot make the first node's identity")]
+    #[error("cannot create the first host's identity")]
     Identify(#[source] IdentityError),
-    #[error("cannot read the authority's certificate: it has to be X.509, as PEM")]
+    #[error("cannot read the CA certificate: expected an X.509 certificate in PEM format")]
     ReadImportedCertificate,
-    #[error("cannot read the authority's key: it has to be a private key that isn't encrypted, as PEM")]
+    #[error("cannot read the CA key: expected an unencrypted private key in PEM format")]
     ReadImportedKey,
     #[error(
-        "the certificate is not an authority's: it needs CA:TRUE, and its key usage, if it has one, must allow it to \
-         sign certificates"
+        "the certificate is not a CA certificate: it must have CA:TRUE, and its key usage, if present, must allow \
+         certificate signing"
     )]
     NotCa,
-    #[error("the authority's certificate holds for less than 90 days from now: make one that holds longer")]
+    #[error(
+        "the CA certificate is not valid for the next 90 days\nhint: create a certificate with a longer validity \
+         period"
+    )]
     ExpiresTooSoon,
-    #[error("certificates of this authority are not accepted: do its certificate and its key belong together?")]
+    #[error("cannot verify certificates issued by this CA\nhint: check that the CA certificate matches the key")]
     Unusable(#[source] IdentityError),
 }
 
@@ -206,7 +211,7 @@ impl Authority {
             certificate: self.certificate.clone(),
             key: self.issuer.key().serialize_der(),
         };
-        secret.seal(PURPOSE, &postcard::to_stdvec(&sealed).expect("it is plain data"))
+        secret.seal(PURPOSE, &postcard::to_stdvec(&sealed).expect("plain data always serializes"))
     }
 
     /// Decrypts the output of [`Self::seal`].
@@ -300,7 +305,7 @@ mod tests {
         let sealed = Authority::create(generate_cluster_id()).unwrap().seal(secrets(1).current());
         let error = Authority::unseal(&sealed, &secrets(2)).unwrap_err();
         let cause = std::error::Error::source(&error).unwrap().to_string();
-        assert!(cause.contains("another cluster secret") && cause.contains("cluster.secret_file"), "{cause}");
+        assert!(cause.contains("different cluster secret") && cause.contains("cluster.secret_file"), "{cause}");
     }
 
     #[test]
@@ -310,7 +315,7 @@ mod tests {
         let sealed = Authority::reseal(&made.seal(old.current()), old.current(), new.current()).unwrap();
         assert_eq!(Authority::unseal(&sealed, &new).unwrap().certificate(), made.certificate());
         assert!(matches!(Authority::unseal(&sealed, &old), Err(AuthorityError::Unseal(SecretError::Other { .. }))));
-        assert!(Authority::reseal(&sealed, old.current(), new.current()).is_err(), "it is done already");
+        assert!(Authority::reseal(&sealed, old.current(), new.current()).is_err(), "the CA is already resealed");
     }
 
     #[test]
@@ -355,14 +360,14 @@ mod tests {
         let (unfit, unfit_key) = external_ca(|params| params.key_usages = vec![KeyUsagePurpose::DigitalSignature]);
         let (short, short_key) = external_ca(|params| params.not_after = date_time_ymd(2020, 1, 1));
         for (certificate, key, expected) in [
-            ("", key.as_str(), "X.509, as PEM"),
-            (&key, &key, "X.509, as PEM"),
-            (&good, "", "as PEM"),
+            ("", key.as_str(), "X.509 certificate in PEM format"),
+            (&key, &key, "X.509 certificate in PEM format"),
+            (&good, "", "in PEM format"),
             (&good, &good, "private key"),
             (&leaf, &leaf_key.serialize_pem(), "CA:TRUE"),
             (&unfit, &unfit_key.serialize_pem(), "CA:TRUE"),
             (&short, &short_key.serialize_pem(), "90 days"),
-            (&good, &leaf_key.serialize_pem(), "belong together"),
+            (&good, &leaf_key.serialize_pem(), "matches the key"),
         ] {
             let error = refused(certificate, key);
             assert!(error.contains(expected), "{error}");

@@ -17,11 +17,11 @@ const MAX_FILE: u64 = 4096;
 /// An error while reading a host key.
 #[derive(Debug, thiserror::Error)]
 pub enum HostKeyError {
-    #[error("cannot read this host's key {}: check node.key_file, and who may read it", path.display())]
+    #[error("cannot read this host's key {}\nhint: check node.key_file and the file's permissions", path.display())]
     Read { path: PathBuf, source: std::io::Error },
     #[error(
-        "{} holds no Ed25519 private key in PEM: make one with `openssl genpkey -algorithm ed25519`, and declare its \
-         public key, which `openssl pkey -pubout` prints",
+        "{} does not contain an Ed25519 private key in PEM format\nhint: generate a key with `openssl genpkey \
+         -algorithm ed25519`, and declare the public key that `openssl pkey -pubout` prints",
         path.display()
     )]
     Unusable { path: PathBuf },

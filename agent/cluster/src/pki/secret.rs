@@ -19,20 +19,24 @@ const MAX_SECRET: usize = 64 * 1024;
 /// An error while reading a cluster secret or opening data sealed with it.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
-    #[error("cannot read the cluster secret {}: check cluster.secret_file and cluster.next_secret_file, and who may read them", path.display())]
+    #[error(
+        "cannot read the cluster secret {}\nhint: check cluster.secret_file, cluster.next_secret_file and the \
+         files' permissions",
+        path.display()
+    )]
     Read { path: PathBuf, source: std::io::Error },
     #[error(
-        "the cluster secret {} has {length} bytes, and must have {MIN_SECRET} to {MAX_SECRET}: \
-         make one with `openssl rand -hex 32`, the same on every host",
+        "the cluster secret {} has {length} bytes, but must have {MIN_SECRET} to {MAX_SECRET}\nhint: generate a \
+         secret with `openssl rand -hex 32`, and use the same secret on every host",
         path.display()
     )]
     Length { path: PathBuf, length: usize },
     #[error(
-        "cannot open {what}: it was sealed with another cluster secret than this host has: put the cluster's current \
-         secret into cluster.secret_file, or, for an older backup, the secret of that time"
+        "cannot decrypt {what}: it was encrypted with a different cluster secret\nhint: put the current cluster \
+         secret in cluster.secret_file; for an older backup, use the secret from the time of the backup"
     )]
     Other { what: &'static str },
-    #[error("cannot open {what}: it is damaged")]
+    #[error("cannot decrypt {what}: the data is corrupt")]
     Damaged { what: &'static str },
 }
 
@@ -80,7 +84,7 @@ impl ClusterSecret {
 
     /// Returns a public identifier of the secret.
     pub fn id(&self) -> SecretId {
-        SecretId(*self.derive("id").first_chunk().expect("a key is longer"))
+        SecretId(*self.derive("id").first_chunk().expect("a key is longer than the prefix"))
     }
 
     /// Encrypts and authenticates `plain` with a key derived for `purpose`. The result is the secret's id, the nonce
@@ -130,7 +134,7 @@ impl ClusterSecret {
             .extract(&self.0)
             .expand(&info, hkdf::HKDF_SHA256)
             .and_then(|okm| okm.fill(&mut key))
-            .expect("one SHA-256 is a length that HKDF expands to");
+            .expect("HKDF can expand to the length of one SHA-256 hash");
         key
     }
 }
@@ -201,7 +205,7 @@ pub(super) mod tests {
         let (one, other) = (secret(&[1; 32]).unwrap(), secret(&[2; 32]).unwrap());
         let sealed = one.seal("a key", b"plain");
         assert_eq!(one.open("a key", &sealed).unwrap(), b"plain");
-        assert_ne!(sealed, one.seal("a key", b"plain"), "each sealing draws its own nonce");
+        assert_ne!(sealed, one.seal("a key", b"plain"), "each encryption uses a new nonce");
         assert!(matches!(other.open("a key", &sealed), Err(SecretError::Other { .. })));
         assert!(matches!(one.open("another", &sealed), Err(SecretError::Damaged { .. })));
         for length in 0..sealed.len() {

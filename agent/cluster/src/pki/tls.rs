@@ -20,48 +20,46 @@ use super::{Clock, NodeIdentity, authority};
 /// An error while building a TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("cannot make a temporary certificate")]
+    #[error("cannot create a temporary certificate")]
     Temporary(#[source] rcgen::Error),
-    #[error("cannot use the cluster CA's certificate: the data directory is damaged")]
+    #[error("cannot use the cluster's CA certificate: the data directory is corrupt")]
     Root(#[source] rustls::Error),
-    #[error("cannot check clients against the cluster CA's certificate")]
+    #[error("cannot verify clients against the cluster's CA certificate")]
     ClientVerifier(#[source] rustls::server::VerifierBuilderError),
-    #[error("cannot use this node's certificate and key: the data directory is damaged")]
+    #[error("cannot use this host's certificate and key: the data directory is corrupt")]
     Own(#[source] rustls::Error),
 }
 
 /// The reason why a peer's certificate was rejected.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum PeerError {
-    #[error("the certificate cannot be read")]
+    #[error("cannot parse the certificate")]
     Read,
-    #[error("the certificate names no node: a URI blixard://CLUSTER/epoch/EPOCH/node/NUMBER is missing in it")]
+    #[error("the certificate does not identify a host: the URI blixard://CLUSTER/epoch/EPOCH/node/NUMBER is missing")]
     NoNode,
-    #[error("the certificate is of cluster {found}, and this is cluster {own}: check cluster.servers")]
+    #[error("the certificate belongs to cluster {found}, but this is cluster {own}; check cluster.servers")]
     OtherCluster { found: ClusterId, own: ClusterId },
     #[error(
-        "the certificate is of epoch {found} of this cluster, and this host is in epoch {own}: the cluster was \
-         recovered or restored in between; on the host with the earlier epoch, stop the agent and run `blixard cluster \
-         rejoin`"
+        "the certificate belongs to cluster epoch {found}, but this host is in epoch {own}: the cluster was \
+         recovered or restored; on the host with the earlier epoch, stop the agent and run `blixard cluster rejoin`"
     )]
     OtherEpoch { found: ClusterEpoch, own: ClusterEpoch },
     #[error(
-        "the certificate is node {found}'s, and node {expected} was called: check the addresses in cluster.servers"
+        "the certificate belongs to host {found}, but host {expected} was expected; check the addresses in \
+         cluster.servers"
     )]
     OtherNode { found: NodeId, expected: NodeId },
-    #[error(
-        "the certificate was not issued by this cluster's authority, or does not hold yet: check this host's clock"
-    )]
+    #[error("the certificate was not issued by this cluster's CA, or is not valid yet; check this host's clock")]
     Chain(#[source] rustls::Error),
     #[error(
-        "the certificate has expired: if this host's clock is right, the agent that shows it renews it by itself once \
-         it reaches a host with the cluster secret; its journal says why it hasn't"
+        "the certificate has expired; check this host's clock, then the journal of the agent that presented the \
+         certificate (an agent renews its certificate automatically when it reaches a host with the cluster secret)"
     )]
     Expired,
     #[error(
-        "its certificate is not from the authority that this host expects, and the cluster may have rotated its \
-         authority since: make a new token with `blixard token create`, or set cluster.authority to the output of \
-         `blixard cluster authority`"
+        "the peer's certificate was not issued by the expected CA, possibly because the cluster has rotated its CA; \
+         create a new token with `blixard token create`, or set cluster.authority to the output of `blixard cluster \
+         authority`"
     )]
     OtherAuthority,
 }
@@ -395,7 +393,7 @@ mod tests {
         assert_eq!(meet(&two, &renewed, day(91)), Err(PeerError::Expired));
         assert!(PeerError::Expired.to_string().contains("cluster secret"));
         let foreign = two.renewed(renewed.issued.certificate.clone(), day(80));
-        assert!(foreign.is_err(), "it is another node's");
+        assert!(foreign.is_err(), "the certificate belongs to another host");
     }
 
     #[test]

@@ -20,10 +20,10 @@ const MAX_FILE: u64 = 4096;
 /// An error while reading a token.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
-    #[error("cannot read the join token {}: check cluster.token_file, and who may read it", path.display())]
+    #[error("cannot read the join token {}\nhint: check cluster.token_file and the file's permissions", path.display())]
     Read { path: PathBuf, source: std::io::Error },
     #[error(
-        "{} holds no valid join token: copy all that `blixard token create` prints, {PREFIX}…",
+        "{} does not contain a valid join token\nhint: copy the entire output of `blixard token create` ({PREFIX}…)",
         path.display()
     )]
     Malformed { path: PathBuf },
@@ -124,11 +124,11 @@ impl FromStr for JoinToken {
 }
 
 fn check(body: &[u8]) -> [u8; CHECK] {
-    *Hash::of(body).to_bytes().first_chunk().expect("a hash is longer")
+    *Hash::of(body).to_bytes().first_chunk().expect("a hash is longer than the prefix")
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> [u8; N] {
-    let (taken, after) = rest.split_first_chunk().expect("the body has the length of its parts");
+    let (taken, after) = rest.split_first_chunk().expect("the body length was checked");
     *rest = after;
     *taken
 }

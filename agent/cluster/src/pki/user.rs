@@ -27,13 +27,14 @@ const MAX_FILE: u64 = 64 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum UserError {
-    #[error("cannot make a certificate for the user")]
+    #[error("cannot create a certificate for the user")]
     Make(#[source] rcgen::Error),
     #[error(
-        "cannot read your identity {path}: `blixard user add` makes one on a host, and --identity names another file"
+        "cannot read the identity file {path}\nhint: create an identity with `blixard user add` on a host, or \
+         select another file with --identity"
     )]
     Read { path: PathBuf, source: std::io::Error },
-    #[error("{path} is no identity, since {reason}: copy the whole file that `blixard user add` has written")]
+    #[error("{path} is not a valid identity file: {reason}\nhint: copy the entire file that `blixard user add` wrote")]
     Malformed { path: PathBuf, reason: &'static str },
 }
 
@@ -87,19 +88,20 @@ pub fn client(path: &Path) -> Result<ClientConfig, UserError> {
 }
 
 fn client_of(bytes: &[u8]) -> Result<ClientConfig, &'static str> {
-    let text = String::from_utf8_lossy(strip_bom(bytes).map_err(|_| "it is saved as UTF-16, and not as UTF-8")?);
+    let text = String::from_utf8_lossy(strip_bom(bytes).map_err(|_| "the file is encoded as UTF-16 instead of UTF-8")?);
     // Mail clients and password managers may indent lines and change line endings.
     let lines: Vec<_> = text.split(['\r', '\n']).map(str::trim).collect();
     let cluster = lines.iter().find_map(|line| line.strip_prefix(CLUSTER)?.trim().parse().ok());
-    let cluster = cluster.ok_or("it has no valid line `Cluster:`")?;
+    let cluster = cluster.ok_or("the `Cluster:` line is missing or invalid")?;
     let pem = lines.join("\n");
-    let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| "it has no whole certificate")?;
-    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| "it has no whole private key")?;
+    let certificate =
+        CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| "the certificate is missing or incomplete")?;
+    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| "the private key is missing or incomplete")?;
     let mut config = tls::client_builder()
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(ServerVerifier::ByAuthority(cluster)))
         .with_client_auth_cert(vec![certificate], key)
-        .map_err(|_| "its key doesn't belong to its certificate")?;
+        .map_err(|_| "the private key does not match the certificate")?;
     tls::finish_client(&mut config);
     // The user port distinguishes API clients from browsers by SNI.
     config.enable_sni = true;

@@ -21,7 +21,10 @@ pub const API_NAME: &str = "api.blixard.invalid";
 
 #[derive(Debug, thiserror::Error)]
 pub enum WebCertificateError {
-    #[error("cannot read {path} as PEM: the agent reads only files that belong to root or to one of its groups")]
+    #[error(
+        "cannot read {path} as PEM\nhint: the agent can read only files that belong to root or to one of the \
+         agent's groups"
+    )]
     Read { path: PathBuf, source: pem::Error },
     #[error("{certificate} has no certificate for the key in {key}")]
     KeyMismatch { certificate: PathBuf, key: PathBuf, source: rustls::Error },

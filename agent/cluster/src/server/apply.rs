@@ -32,30 +32,30 @@ pub enum NodeError {
     WriteWal(WalError),
     #[error(transparent)]
     WriteStore(StoreError),
-    #[error("cannot keep the leader's snapshot beside the store, and this node can't go on without it")]
+    #[error("cannot save the leader's snapshot, which this host needs to continue")]
     SpoolSnapshot(#[source] StoreError),
-    #[error("cannot go on at log entry {index}: it can't be read")]
+    #[error("cannot decode log entry {index}")]
     Decode { index: u64, source: Unreadable },
-    #[error("cannot go on from the leader's snapshot")]
+    #[error("cannot load the leader's snapshot")]
     Rows(#[source] RowError),
     #[error(
-        "cannot go on: the cluster is at feature level {level}, and this agent understands {understands} at most: its \
-         data was {NEWER_AGENT_HINT}"
+        "cannot continue: the cluster is at feature level {level}, but this agent supports at most level \
+         {understands}: the data was {NEWER_AGENT_HINT}"
     )]
     TooOld { level: Level, understands: Level },
-    #[error("cannot go on")]
+    #[error("cannot continue")]
     Diverged(#[source] Divergence),
-    #[error("cannot go on")]
+    #[error("cannot continue")]
     LostLog(#[source] LostLog),
     #[error(
-        "this host, node {own}, was removed from the cluster, as node {by} says; to let it join again, as a new node, \
-         move raft/ in its data directory away"
+        "this host (ID {own}) was removed from the cluster, as reported by host {by}\nhint: to join again as a new \
+         host, move raft/ out of the data directory"
     )]
     Removed { own: NodeId, by: NodeId },
     #[error(
-        "another agent runs from a copy of the data of this host, node {own}, as node {by} says: move raft/ in \
-         one of the two data directories away, and that host joins as a new node; in the other one remove raft/machine, and it goes \
-         on as before"
+        "another agent is running from a copy of the data of this host (ID {own}), as reported by host {by}\nhint: \
+         on one of the two hosts, move raft/ out of the data directory to join as a new host; on the other, remove \
+         raft/machine to continue as before"
     )]
     Superseded { own: NodeId, by: NodeId },
 }
@@ -272,7 +272,7 @@ impl Server {
             }
             Content::Membership { change, .. } => match self.driver.apply_membership(index, *change) {
                 Ok(_) => {
-                    tracing::info!(index, change = %change, "the servers have changed");
+                    tracing::info!(index, change = %change, "server membership changed");
                     changed.servers = Some(index);
                     if let MembershipChange::Remove(raft) = *change {
                         changed.add_rows(view.state.apply_removal(index, raft).changes);
@@ -312,7 +312,7 @@ impl Server {
 
     /// Initialises the loop from the store's existing checkpoint.
     pub(super) fn init_from_store(&mut self) -> Result<(), NodeError> {
-        let store = self.checkpointer.store().expect("nothing is under way yet");
+        let store = self.checkpointer.store().expect("no checkpoint is in progress yet");
         let reader = store.reader().map_err(NodeError::WriteStore)?;
         if let Some(reader) = reader.filter(|reader| reader.checkpoint().position.index > 0) {
             self.driver.checkpointed(reader.checkpoint().clone());

@@ -43,7 +43,7 @@ impl AssignmentWatchers {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, watch::Sender<u64>>> {
-        self.0.lock().expect("nothing panics while it holds this lock")
+        self.0.lock().expect("the lock is not poisoned")
     }
 }
 
@@ -134,7 +134,7 @@ mod tests {
         one.mark_unchanged();
         other.mark_unchanged();
         workers.notify(&BTreeSet::from([NodeId(1)]));
-        assert!(one.has_changed().unwrap() && again.has_changed().unwrap(), "both streams of one node");
+        assert!(one.has_changed().unwrap() && again.has_changed().unwrap(), "both streams of the host are notified");
         drop((one, again));
         let _ = workers.watch(NodeId(4));
         assert_eq!(workers.lock().keys().copied().collect::<Vec<_>>(), [NodeId(2), NodeId(4)]);
@@ -147,13 +147,13 @@ mod tests {
         let mut patient = Box::pin(wait_leaderless(leaders.subscribe(), long));
         let mut impatient = Box::pin(wait_leaderless(leaders.subscribe(), short));
         let mut is_patient = || (&mut patient).now_or_never().is_none();
-        assert!(is_patient() && (&mut impatient).now_or_never().is_none(), "there is one");
+        assert!(is_patient() && (&mut impatient).now_or_never().is_none(), "a stream is open");
         leaders.send_replace(None);
         assert!(is_patient());
         impatient.await;
         leaders.send_replace(Some(RaftId(2)));
-        assert!(is_patient(), "an election is no loss");
+        assert!(is_patient(), "an election is not a failure");
         drop(leaders);
-        assert!(!is_patient(), "who told of them is gone");
+        assert!(!is_patient(), "the reporting server is gone");
     }
 }

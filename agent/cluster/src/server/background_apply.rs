@@ -101,7 +101,9 @@ impl Server {
         self.apply_queue.is_blocked = true;
         let (view, inbox, own) = (self.view.clone(), self.inbox.clone(), self.node_id);
         tokio::task::spawn_blocking(move || {
-            let Content::Command(bytes) = &entry.content else { unreachable!("others change little") };
+            let Content::Command(bytes) = &entry.content else {
+                unreachable!("only commands are applied in the background")
+            };
             let result = decode(entry.position, bytes).map(|command| {
                 let (mut state, mut changed) = (view.read().state.clone(), BatchEffects::default());
                 let outcome = apply_entry(&mut state, entry.position, &command);

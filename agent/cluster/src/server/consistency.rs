@@ -41,7 +41,7 @@ impl Server {
         tokio::spawn(async move {
             let result = match blocking(move || reader.hash()).await {
                 Ok(hash) => {
-                    tracing::debug!(at, %hash, "the state is hashed");
+                    tracing::debug!(at, %hash, "computed the state hash");
                     handle
                         .propose(Command::StateHash { node, at, hash })
                         .await
@@ -50,7 +50,7 @@ impl Server {
                 Err(error) => Err(blixard_sys::error_chain(&error)),
             };
             if let Err(error) = result {
-                tracing::warn!(at, error, "this server takes no part in a comparison of the servers' states");
+                tracing::warn!(at, error, "this server is skipping a consistency check");
             }
         });
     }

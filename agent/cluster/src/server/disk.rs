@@ -117,7 +117,7 @@ impl WalWriter {
         let is_inline = self.should_write_inline(is_busy);
         let (writes, release_before) = (std::mem::take(&mut self.queue), std::mem::take(&mut self.release_before));
         if !is_inline {
-            self.thread.send(WalJob { wal, writes, release_before }).expect("the log's thread waits for jobs");
+            self.thread.send(WalJob { wal, writes, release_before }).expect("the WAL thread is running");
             return Ok(None);
         }
         let started = Instant::now();
@@ -207,7 +207,7 @@ impl Checkpointer {
 
     /// Cuts a checkpoint of everything added so far. [`Self::begin`] starts writing it.
     pub(super) fn cut(&mut self, checkpoint: Checkpoint) {
-        assert!(self.cut.is_none(), "one cut at a time");
+        assert!(self.cut.is_none(), "only one WAL truncation runs at a time");
         self.cut = Some((checkpoint, std::mem::take(&mut self.pending)));
     }
 
@@ -228,9 +228,9 @@ impl Checkpointer {
     pub(super) fn on_commit_durable(&mut self, commit: CommitOnDisk) {
         let is_covered = |(checkpoint, _): &mut (Checkpoint, _)| checkpoint.position.index <= commit.index();
         if let Some((checkpoint, rows)) = self.next.take_if(is_covered) {
-            let store = self.store.take().expect("one checkpoint at a time");
+            let store = self.store.take().expect("only one checkpoint runs at a time");
             let job = StoreJob { store, rows, checkpoint, commit };
-            self.thread.send(job).expect("the store's thread waits for jobs");
+            self.thread.send(job).expect("the store thread is running");
         }
     }
 
@@ -242,7 +242,7 @@ impl Checkpointer {
         self.store = Some(store);
         drop_in_background(changes);
         result
-            .map(|reader| reader.expect("a commit takes in what has overtaken the store"))
+            .map(|reader| reader.expect("a commit merges any pending snapshot into the store"))
             .map_err(NodeError::WriteStore)
     }
 
@@ -258,4 +258,4 @@ impl Checkpointer {
     }
 }
 
-const SPAWN_SUCCEEDS: &str = "the system has a thread to spare at start";
+const SPAWN_SUCCEEDS: &str = "a thread can be spawned at startup";

@@ -57,7 +57,7 @@ impl Server {
 
     /// Proposes raising the feature level to `level`. Returns whether the proposal was appended.
     fn raise_level(&mut self, level: Level) -> bool {
-        tracing::info!(%level, "the cluster's feature level rises, as every agent understands the later one");
+        tracing::info!(%level, "raising the cluster's feature level: all agents support it");
         let is_raised = self.propose_decision(Command::RaiseLevel { level });
         if is_raised {
             self.levels.raised = level;
@@ -94,8 +94,8 @@ impl Server {
 
 fn unsupported_level_message(state: &State, level: Level, lacking: &[NodeId]) -> String {
     format!(
-        "this needs feature level {level}, and the cluster is at {}: upgrade Blixard on {} first (a host that is off has to \
-         start, or to be removed from the cluster)",
+        "this operation requires feature level {level}, but the cluster is at level {}; upgrade Blixard on {} first \
+         (start or remove any host that is offline)",
         state.level().unwrap_or_default(),
         state.names_of(lacking)
     )
@@ -118,7 +118,7 @@ impl Handle {
         let has = || self.read(|state, _| state.level() >= Some(level)).unwrap_or(true);
         let mut changes = self.changes();
         if !has() {
-            tracing::warn!(%level, "the manifest waits for a later feature level than the cluster has: see `blixard status`");
+            tracing::warn!(%level, "the manifest is waiting for a higher feature level; see `blixard status`");
             self.set_awaited_level(Some(level));
         }
         while !has() && changes.changed().await.is_ok() {}

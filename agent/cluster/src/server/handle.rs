@@ -168,7 +168,7 @@ impl Handle {
     /// Delivers Raft messages from a peer. They are dropped if the inbox is full, because Raft retransmits.
     pub fn step(&self, messages: Vec<Message>) {
         if self.inbox.try_send(Input::Step(messages)).is_err() {
-            tracing::debug!("messages were dropped: the inbox is full");
+            tracing::debug!("dropped messages: the inbox is full");
         }
     }
 
@@ -199,7 +199,7 @@ impl Handle {
 
     /// Handles a peer's report that this node is no longer a server.
     pub fn demoted(&self, by: NodeId) {
-        tracing::info!(peer = %by, "another node says that this one is no server any more");
+        tracing::info!(peer = %by, "a peer reports that this host is no longer a server");
         // The peer repeats the report.
         let _ = self.inbox.try_send(Input::Demoted);
     }
@@ -256,8 +256,8 @@ impl Handle {
         match (leads, node) {
             (Ok(Ok(_)), Some(node)) => Ok(node),
             _ => Err(format!(
-                "the other server hasn't taken the lead within {} s, and may still do so: `blixard status` shows which \
-                 one leads",
+                "the leadership transfer timed out after {} s, but may still complete; hint: run `blixard status` \
+                 to see the current leader",
                 PROPOSAL_TIMEOUT.as_secs()
             )),
         }

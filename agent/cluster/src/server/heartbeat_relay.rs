@@ -185,7 +185,7 @@ mod tests {
         let asked = || leader.recorder.heartbeats.load(Ordering::Relaxed);
         let before = asked();
         let (unanswered, ()) = tokio::join!(handle.relay(renewal(7, UNANSWERED)), async {
-            wait_for("the leader to be asked", || (), || asked() > before).await;
+            wait_for("a request to the leader", || (), || asked() > before).await;
             notifications.leader.send_replace(None);
         });
         assert_eq!(unanswered, Err(LeaseError::NoLeader));
@@ -193,7 +193,7 @@ mod tests {
         assert_eq!(
             handle.on_worker_heartbeat(NodeId(8), AgentInfo::default()).leader,
             None,
-            "nothing has come to it yet"
+            "no response has arrived yet"
         );
         assert_eq!(
             handle.relay(Heartbeat { node: NodeId(7), epoch: None, agent: AgentInfo::default() }).await,

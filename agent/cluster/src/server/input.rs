@@ -129,7 +129,7 @@ mod tests {
         let (answer, answered) = oneshot::channel();
         tokio::join!(close_and_reject(&mut inbox), async { permit.send(Input::Ping(answer)) });
         let waited = tokio::time::timeout(std::time::Duration::from_secs(10), answered).await;
-        assert!(waited.expect("nobody waits for a loop that has ended").is_err());
+        assert!(waited.expect("sending to an exited event loop does not block").is_err());
         assert!(sender.is_closed());
     }
 }

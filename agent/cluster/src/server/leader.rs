@@ -113,7 +113,7 @@ impl Server {
             self.lead.next_liveness_tick = self.ticks + LIVENESS_INTERVAL_TICKS;
             let decisions = self.liveness.decide(&self.view.read().state, self.node_id, self.ticks, UNREACHABLE_TICKS);
             for decision in decisions {
-                tracing::info!(?decision, "a worker's status changes");
+                tracing::info!(?decision, "updating a worker's status");
                 self.propose_decision(decision);
             }
         }
@@ -153,7 +153,7 @@ impl Server {
         }
         for decision in decisions {
             if !self.waits_for_runner(&decision) {
-                tracing::info!(?decision, "the scheduler decides");
+                tracing::info!(?decision, "proposing a scheduling decision");
                 self.propose_decision(decision);
             }
         }
@@ -168,28 +168,28 @@ impl Server {
             let seconds = view.state.settings().replace_servers_after_seconds;
             let is_lost = |node| self.liveness.is_unreachable_for(node, self.ticks, ticks_of(seconds));
             let is_lost = |node| node != self.node_id && is_lost(node);
-            let own = view.status.raft.expect("who leads is a server");
+            let own = view.status.raft.expect("the leader is a server");
             (membership::next_step(&view.state, own, &status, is_lost), gone)
         };
         match step {
             // Raft rejects a change while another is in progress or the learner is lagging. It is retried.
             Some(membership::MembershipStep::Change(change)) => {
                 if let Err(error) = self.driver.propose_membership(change, Vec::new()) {
-                    tracing::debug!(%change, %error, "a change of the servers waits");
+                    tracing::debug!(%change, %error, "membership change deferred");
                 }
             }
             Some(membership::MembershipStep::TransferLeadership(peer)) => {
                 let result = self.driver.transfer_leader(peer);
-                tracing::info!(%peer, ok = result.is_ok(), "this node is to go: leadership is handed over");
+                tracing::info!(%peer, ok = result.is_ok(), "transferring leadership before this server is removed");
             }
             Some(membership::MembershipStep::AddServer(node)) => {
-                tracing::info!(%node, "a node is to be a server");
+                tracing::info!(%node, "promoting a host to server");
                 self.propose_decision(Command::AddServer { node });
             }
             None => {}
         }
         for node in gone {
-            tracing::info!(%node, "a removed node is forgotten");
+            tracing::info!(%node, "deleting the record of a removed host");
             self.propose_decision(Command::ForgetNode { node });
         }
     }
@@ -209,7 +209,7 @@ impl Server {
             reboots::next(&view.state, own, is_healthy, now())
         };
         if let Some(decision) = decision {
-            tracing::info!(?decision, "hosts reboot one after the other");
+            tracing::info!(?decision, "advancing the rolling reboot");
             self.propose_decision(decision);
         }
     }
@@ -218,12 +218,12 @@ impl Server {
     pub(super) fn transfer(&mut self, to: Option<NodeId>) -> Result<RaftId, String> {
         let status = self.driver.status();
         if status.soft.role != Role::Leader {
-            return Err("this node leads no more: try again".to_owned());
+            return Err("this host is no longer the leader; hint: try again".to_owned());
         }
         let peer = membership::transfer_target(&self.view.read().state, to, &status)?;
         let result = self.driver.transfer_leader(peer);
         result.map_err(|error| blixard_sys::error_chain(&error))?;
-        tracing::info!(%peer, "leadership is handed over, as a person wants it");
+        tracing::info!(%peer, "transferring leadership at a user's request");
         Ok(peer)
     }
 
@@ -294,7 +294,7 @@ impl Server {
                 true
             }
             Err((_, error)) => {
-                tracing::debug!(%error, "a decision waits");
+                tracing::debug!(%error, "decision deferred");
                 self.lead.dirty = true;
                 false
             }

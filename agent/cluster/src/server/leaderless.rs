@@ -21,7 +21,7 @@ impl Handle {
         loop {
             wait_leaderless(self.leaders.clone(), OUTAGE_THRESHOLD).await;
             if self.transport.beat_configured().await.is_some_and(|beat| beat.servers.is_retired(raft)) {
-                tracing::info!(%raft, "a configured server says that this node is no server any more");
+                tracing::info!(%raft, "a configured server reports that this host is no longer a server");
                 // If the inbox is full, the next check repeats this.
                 let _ = self.send(Input::Demoted);
             }

@@ -131,7 +131,7 @@ impl Server {
             |node| node != self.node_id && self.liveness.is_unreachable_for(node, self.ticks, UNREACHABLE_TICKS);
         let decisions = self.grants.decide(&self.view.read().state, is_unreachable, boot_time::now());
         for decision in decisions {
-            tracing::warn!(?decision, "the leader decides on a takeover");
+            tracing::warn!(?decision, "proposing a failover decision");
             self.propose_decision(decision);
         }
     }
@@ -175,8 +175,8 @@ mod tests {
         for (words, server) in asked {
             assert_eq!(next(after(1, words)), Some(server), "after {words:?}");
         }
-        assert_eq!(next(after(4, "gu")), Some(4), "who helped last is second");
-        assert_eq!(next(after(9, "gu")), Some(3), "and is no server any more");
+        assert_eq!(next(after(4, "gu")), Some(4), "the last successful server is tried second");
+        assert_eq!(next(after(9, "gu")), Some(3), "a former server is skipped");
         assert_eq!((after(1, "ug").leader, after(1, "gn").leader), (Some(NodeId(9)), None));
         assert_eq!(after(1, "").choose_server(NodeId(7), None, &[]), None);
     }
@@ -195,11 +195,11 @@ mod tests {
                 assert_eq!(next(last), ServerChoice { server: NodeId(to), offloads_leader: true });
                 last = renew(last, leads);
             }
-            assert_eq!(next(renew(last, NodeId(3))).server, leads, "which doesn't lead any more");
+            assert_eq!(next(renew(last, NodeId(3))).server, leads, "the former leader");
             let failed =
                 last.after(next(last), &Err(LeaseError::Unreachable { to: NodeId(to), reason: String::new() }));
             assert_eq!(next(failed), ServerChoice { server: leads, offloads_leader: false });
-            assert_eq!(next(renew(failed, leads)).server, leads, "for as long as at first");
+            assert_eq!(next(renew(failed, leads)).server, leads, "for the same duration as before");
         }
     }
 }

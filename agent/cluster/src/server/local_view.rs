@@ -85,4 +85,4 @@ impl SharedView {
     }
 }
 
-const NO_PANIC: &str = "a panic ends the agent";
+const NO_PANIC: &str = "a panic terminates the agent";

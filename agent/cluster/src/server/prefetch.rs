@@ -76,14 +76,14 @@ impl Server {
         self.prefetcher.prefetches.retain(|id, prefetch| generation_of(id) == Some(prefetch.generation));
         drop(view);
 
-        tracing::info!(%instance, %host, "it leaves its node once that host has its runner");
+        tracing::info!(%instance, %host, "prefetching the runner on the target host before moving the instance");
         let (fetch, handle, (sender, done)) =
             (self.prefetcher.fetcher.fetch(&host, &at.1), self.handle.clone(), oneshot::channel());
         let prefetch = Prefetch { generation: *generation, target: at, tries: tries + 1, done: Some(done) };
         self.prefetcher.prefetches.insert(instance.clone(), prefetch);
         tokio::spawn(async move {
             if tokio::time::timeout(PREFETCH_TIMEOUT, fetch).await.is_err() {
-                tracing::warn!(%host, "a runner isn't brought ahead of its instance in time");
+                tracing::warn!(%host, "runner prefetch timed out");
             }
             let _ = sender.send(());
             // Wake the event loop so that the scheduler runs again.

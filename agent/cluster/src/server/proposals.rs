@@ -22,28 +22,31 @@ pub const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub enum ProposeError {
     #[error(
-        "no leader took it within {seconds} s, so nothing was changed: a majority of the servers has to be up and reach \
-         each other{}",
+        "no leader accepted the request within {seconds} s, so nothing was changed: a majority of the servers must \
+         be running and able to reach each other{}",
         hint_suffix(way_out.as_deref())
     )]
     NoLeader { seconds: u64, way_out: Option<String> },
     #[error(
-        "no answer came within {seconds} s, or before this agent stopped: the outcome is unknown, so check it before \
-         you try again"
+        "no response arrived within {seconds} s or before this agent stopped, so the outcome is unknown\nhint: \
+         check whether the change was applied before you try again"
     )]
     OutcomeUnknown { seconds: u64 },
     #[error(
-        "no quorum confirmed the read within {seconds} s: a majority of the servers has to be up and reach each other{}",
+        "no quorum confirmed the read within {seconds} s: a majority of the servers must be running and able to \
+         reach each other{}",
         hint_suffix(way_out.as_deref())
     )]
     NotConfirmed { seconds: u64, way_out: Option<String> },
-    #[error("the command has {bytes} bytes; at most {max} fit in one log entry", max = command::MAX_BYTES)]
+    #[error("the command is too large: {bytes} bytes, but a log entry is limited to {max}", max = command::MAX_BYTES)]
     TooLarge { bytes: usize },
-    #[error("this agent has too much to do: try again")]
+    #[error("this agent is overloaded; hint: try again")]
     Busy,
-    #[error("this agent is stopping: try again on another host")]
+    #[error("this agent is stopping; hint: try again on another host")]
     Stopped,
-    #[error("this host is no server, so it knows only its own VMs and tasks: ask a server")]
+    #[error(
+        "this host is not a server and has data only about its own VMs and tasks; hint: send the request to a server"
+    )]
     NoServer,
 }
 
@@ -184,7 +187,7 @@ impl Handle {
         let settled = async {
             loop {
                 let answered = self.client.answered.notified();
-                if self.client.open.lock().expect("nothing panics while it holds this lock").waiting.is_empty() {
+                if self.client.open.lock().expect("the lock is not poisoned").waiting.is_empty() {
                     return;
                 }
                 answered.await;
@@ -227,11 +230,11 @@ impl Client {
     }
 
     fn begin_request(&self, applied: u64) -> RequestGuard<'_> {
-        let mut open = self.open.lock().expect("nothing panics while it holds this lock");
+        let mut open = self.open.lock().expect("the lock is not poisoned");
         open.last += 1;
         let sequence = open.last;
         open.waiting.insert(sequence);
-        let answered = *open.waiting.first().expect("it was put there just now");
+        let answered = *open.waiting.first().expect("a request was just inserted");
         RequestGuard {
             client: self,
             request: Request::new(self.id, sequence, answered, applied.saturating_add(SESSION_WINDOW)),
@@ -241,7 +244,7 @@ impl Client {
 
 impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
-        let mut open = self.client.open.lock().expect("nothing panics while it holds this lock");
+        let mut open = self.client.open.lock().expect("the lock is not poisoned");
         open.waiting.remove(&self.request.sequence);
         self.client.answered.notify_waiters();
     }

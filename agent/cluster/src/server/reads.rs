@@ -89,7 +89,7 @@ impl Reads {
             if now_tick.saturating_sub(*started_at) < READ_INDEX_TIMEOUT_TICKS {
                 return;
             }
-            let (_, _, waiting) = self.in_flight.take().expect("it was there just now");
+            let (_, _, waiting) = self.in_flight.take().expect("a round is in flight");
             self.queued.extend(waiting);
         }
         if self.queued.is_empty() {
@@ -165,7 +165,7 @@ mod tests {
         let (mut reads, mut driver) = (Reads::default(), 0);
         reads.heartbeats(heartbeats(1));
         reads.tick(1);
-        assert!(ask(&mut reads, 1, &mut driver).is_none(), "they wait for others");
+        assert!(ask(&mut reads, 1, &mut driver).is_none(), "reads are batched");
         reads.tick(2);
         let first = ask(&mut reads, 1, &mut driver).expect("a round");
         reads.heartbeats(heartbeats(2));
@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(served(&mut reads), [1]);
         let second = ask(&mut reads, 3, &mut driver).expect("another round");
         reads.confirmed(first, 9);
-        assert!(served(&mut reads).is_empty(), "what confirms the first round says nothing of the second");
+        assert!(served(&mut reads).is_empty(), "confirming the first round does not confirm the second");
         reads.confirmed(second, 9);
         assert_eq!(served(&mut reads), [2]);
     }

@@ -86,7 +86,7 @@ impl Server {
             let latest = self.snapshots.latest.clone().filter(|reader| reader.checkpoint().position == position);
             // Raft announces the store's latest checkpoint, which is kept in `latest`.
             let Some(reader) = latest else { continue };
-            tracing::info!(%peer, index = position.index, "a snapshot is offered");
+            tracing::info!(%peer, index = position.index, "offering a snapshot");
             let source = Arc::new(Source { reader, chunks: AtomicU64::new(0) });
             self.snapshots.offers.insert(peer, Offer { source, seen: (0, self.ticks) });
         }
@@ -114,7 +114,7 @@ impl Server {
             }
         }
         for peer in expired {
-            tracing::warn!(%peer, "a snapshot was not fetched");
+            tracing::warn!(%peer, "snapshot offer expired: the peer is not fetching it");
             self.snapshots.offers.remove(&peer);
             self.driver.snapshot_failed(peer);
         }
@@ -127,7 +127,7 @@ impl Server {
     pub(super) fn fetch_snapshot(&mut self, message: Message) -> Result<(), NodeError> {
         let Some(checkpoint) = announced_snapshot(&message) else { return Ok(()) };
         if let Err(error) = self.driver.check_snapshot(&message) {
-            tracing::warn!(error = blixard_sys::error_chain(&error), "a snapshot was refused");
+            tracing::warn!(error = blixard_sys::error_chain(&error), "rejected a snapshot");
             return Ok(());
         }
         let position = checkpoint.position;
@@ -172,13 +172,13 @@ impl Server {
             Ok(_) if self.installing.is_some() => {}
             Ok(fetched) => match self.driver.step_snapshot(message) {
                 Ok(true) => self.snapshots.fetched = Some((position, fetched)),
-                Ok(false) => tracing::debug!(index = position.index, "a snapshot is not needed any more"),
+                Ok(false) => tracing::debug!(index = position.index, "snapshot is no longer needed"),
                 // Keep any earlier snapshot that Raft has accepted.
-                Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "a snapshot was refused"),
+                Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "rejected a snapshot"),
             },
             Err(FetchError::Put(ChunkError::Write(error))) => return Err(NodeError::SpoolSnapshot(error)),
             Err(FetchError::Rows(error)) => return Err(NodeError::Rows(error)),
-            Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "a snapshot could not be fetched"),
+            Err(error) => tracing::warn!(error = blixard_sys::error_chain(&error), "cannot fetch a snapshot"),
         }
         Ok(())
     }
@@ -187,8 +187,8 @@ impl Server {
     pub(super) fn install(&mut self, install: Install) -> Result<(), NodeError> {
         let position = install.checkpoint.position;
         let fetched = self.snapshots.fetched.take().filter(|(at, _)| *at == position);
-        let (_, Fetched { incoming, state }) = fetched.expect("raft was told of it");
-        let store = self.checkpointer.store().expect("no checkpoint is under way");
+        let (_, Fetched { incoming, state }) = fetched.expect("Raft accepts only a snapshot that was fetched");
+        let store = self.checkpointer.store().expect("no checkpoint is in progress");
         store.install(incoming).map_err(NodeError::WriteStore)?;
         let checkpoint = store.checkpoint().clone();
         // The rows are not readable until the next checkpoint, due now, has put them into their tables.
@@ -209,7 +209,7 @@ impl Server {
         self.wal_writer.add(install.installed(&checkpoint));
         let view = self.view.clone();
         self.publish_directory(&view.read().state);
-        tracing::info!(index = position.index, "a snapshot is installed");
+        tracing::info!(index = position.index, "installed a snapshot");
         self.notifications.assignment.send_modify(|revision| *revision += 1);
         self.notify_changed();
         self.validate_state(&self.view.read().state)
@@ -219,11 +219,11 @@ impl Server {
 /// Why a snapshot could not be fetched.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
-    #[error("the leader's stream broke off too often")]
+    #[error("the leader's snapshot stream was interrupted too many times")]
     Stream(#[source] SnapshotError),
-    #[error("cannot keep a part of it")]
+    #[error("cannot save a snapshot chunk")]
     Put(#[source] ChunkError),
-    #[error("cannot load the state from it")]
+    #[error("cannot load the state from the snapshot")]
     Rows(#[source] RowError),
 }
 
@@ -279,7 +279,7 @@ fn load(chunks: &Receiver<Vec<u8>>) -> Result<State, FetchError> {
     loading.finish().map_err(FetchError::Rows)
 }
 
-const TASK_COMPLETES: &str = "it doesn't panic, and nobody ends it";
+const TASK_COMPLETES: &str = "the task neither panics nor is cancelled";
 
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.expect(TASK_COMPLETES)
@@ -367,7 +367,7 @@ mod tests {
         let fetched = fetch(incoming, &cluster.nodes[1].transport, node(0), position).await.unwrap();
         assert_eq!(fetched.state, state);
         let requests = rows.requests.lock().unwrap();
-        assert_eq!(requests[3], requests[2], "it goes on where it broke off");
-        assert_eq!(requests.len(), changes.len() + 1, "nothing else comes twice");
+        assert_eq!(requests[3], requests[2], "the transfer resumes where it was interrupted");
+        assert_eq!(requests.len(), changes.len() + 1, "no other chunk is sent twice");
     }
 }

@@ -70,7 +70,7 @@ impl Ticker {
             let idle = passed.min(ahead - 1);
             return DueTicks { idle, others: passed - idle };
         }
-        tracing::debug!(late_ticks = passed - ahead, work_us = work.as_micros(), "raft's clock stood still");
+        tracing::debug!(late_ticks = passed - ahead, work_us = work.as_micros(), "Raft tick was delayed");
         DueTicks { idle: 0, others: passed.min(self.max_ticks) }
     }
 }
@@ -100,7 +100,7 @@ mod tests {
         while ticks < 3 {
             sender.try_send(()).unwrap();
             let (input, due) = ticker.next(&mut inputs, false, 1).await;
-            assert_eq!((input, due.idle), (Some(()), 0), "what came in is heard first");
+            assert_eq!((input, due.idle), (Some(()), 0), "pending input is handled first");
             ticks += due.others;
             assert!(started.elapsed() < MAX_WAIT, "{ticks} ticks");
         }
@@ -126,9 +126,9 @@ mod tests {
             (idle, others)
         };
         assert_eq!(due(1, 1), (0, 1));
-        assert_eq!(due(1, 1), (0, 0), "each tick is told once");
+        assert_eq!(due(1, 1), (0, 0), "each tick is reported once");
         assert_eq!(due(4, 1), (0, 3));
-        assert_eq!(due(7, 5), (3, 0), "an input came before anything was to be done");
+        assert_eq!(due(7, 5), (3, 0), "an input arrived before any work was due");
         assert_eq!(due(12, 5), (4, 1));
         assert_eq!(due(18, 5), (0, 6), "a pause");
         assert_eq!(due(1000, 5), (0, 6));

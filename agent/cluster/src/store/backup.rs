@@ -35,17 +35,20 @@ pub struct BackupHeader {
 /// Why a backup file cannot be restored.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("cannot read it")]
+    #[error("cannot read the file")]
     Read(#[source] io::Error),
-    #[error("it is no backup of blixard")]
+    #[error("the file is not a Blixard backup")]
     Foreign,
-    #[error("it has format {version}, and this agent reads only {FORMAT}: it was {NEWER_AGENT_HINT}")]
+    #[error(
+        "the backup has format {version}, but this agent supports only format {FORMAT}: the file was \
+         {NEWER_AGENT_HINT}"
+    )]
     OtherFormat { version: u32 },
-    #[error("it is not whole: it was cut short")]
+    #[error("the backup is truncated")]
     Truncated,
-    #[error("it is damaged: the record at byte {offset} is not what was written")]
+    #[error("the backup is corrupt: the record at byte {offset} failed its integrity check")]
     Damaged { offset: u64 },
-    #[error("the record at byte {offset} cannot be read: it was {NEWER_AGENT_HINT}")]
+    #[error("cannot decode the record at byte {offset}: the backup was {NEWER_AGENT_HINT}")]
     Newer { offset: u64 },
 }
 
@@ -97,7 +100,7 @@ pub fn read(
         return Err(BackupError::Foreign);
     }
     let version = file.bytes(size_of_val(&FORMAT))?.ok_or(BackupError::Truncated)?;
-    match u32::from_le_bytes(version.try_into().expect("it has four bytes")) {
+    match u32::from_le_bytes(version.try_into().expect("the slice has four bytes")) {
         FORMAT => {}
         version => return Err(BackupError::OtherFormat { version }),
     }
@@ -142,12 +145,12 @@ impl Digest {
 }
 
 fn encoded(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("it has no part that postcard refuses")
+    postcard::to_stdvec(value).expect("postcard can encode every field")
 }
 
 fn framed(record: &[u8]) -> Vec<u8> {
-    let head =
-        record::encode_header(record).expect("a chunk has one row that is too large at most, and rows are smaller");
+    let head = record::encode_header(record)
+        .expect("a chunk exceeds its size limit by at most one row, so it fits in a record");
     [&head, record].concat()
 }
 
@@ -169,8 +172,8 @@ impl<F: Read> Records<F> {
     fn record(&mut self) -> Result<(u64, Vec<u8>), BackupError> {
         let offset = self.offset;
         let head = self.bytes(record::HEADER_BYTES)?.ok_or(BackupError::Truncated)?;
-        let head =
-            RecordHeader::read(head.try_into().expect("it has so many")).ok_or(BackupError::Damaged { offset })?;
+        let head = RecordHeader::read(head.try_into().expect("the slice has the header's length"))
+            .ok_or(BackupError::Damaged { offset })?;
         let record = self.bytes(head.bytes)?.ok_or(BackupError::Truncated)?;
         if head.matches(&record) { Ok((offset, record)) } else { Err(BackupError::Damaged { offset }) }
     }

@@ -105,7 +105,7 @@ impl ChunkBuilder {
 
 fn append(bytes: &mut Vec<u8>, value: &impl Serialize) {
     let mut encoded = [0; 16];
-    bytes.extend_from_slice(postcard::to_slice(value, &mut encoded).expect("a number has eleven bytes at most"));
+    bytes.extend_from_slice(postcard::to_slice(value, &mut encoded).expect("an encoded number has at most 11 bytes"));
 }
 
 /// Returns the rows of one chunk.
@@ -119,11 +119,11 @@ pub fn rows_of(chunk: &[u8]) -> Result<impl Iterator<Item = (Table, &[u8], &[u8]
 /// Why a chunk cannot be added to an incoming snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum ChunkError {
-    #[error("the snapshot has a part that this agent cannot read: it was {NEWER_AGENT_HINT}")]
+    #[error("cannot decode a snapshot chunk: the snapshot was {NEWER_AGENT_HINT}")]
     Unreadable,
-    #[error("the snapshot has {found} rows where it says {total}: a part was lost on its way")]
+    #[error("the snapshot has {found} rows instead of {total}: a chunk was lost in transit")]
     Incomplete { found: u64, total: u64 },
-    #[error("cannot keep the snapshot")]
+    #[error("cannot save the snapshot")]
     Write(#[source] StoreError),
 }
 

@@ -150,7 +150,7 @@ impl<H: StoreDir> Records<H> {
         let mut records = Self { dir: dir.clone(), file, at: 0, length };
         let head = records.bytes(MAGIC.len() + size_of_val(&FORMAT)).map_err(failed)?;
         let version = head.as_deref().and_then(|head| head.strip_prefix(MAGIC)).ok_or_else(|| damaged(dir))?;
-        match u32::from_le_bytes(version.try_into().expect("it has four bytes")) {
+        match u32::from_le_bytes(version.try_into().expect("the slice has four bytes")) {
             FORMAT => Ok(Some(records)),
             version => Err(StoreError::OtherFormat { path, version }),
         }
@@ -171,7 +171,8 @@ impl<H: StoreDir> Records<H> {
     /// Reads the next record, or returns `None` if it is truncated or corrupt.
     fn record(&mut self) -> io::Result<Option<Vec<u8>>> {
         let head = self.bytes(record::HEADER_BYTES)?;
-        let head = head.and_then(|head| RecordHeader::read(head.try_into().expect("it has so many")));
+        let head =
+            head.and_then(|head| RecordHeader::read(head.try_into().expect("the slice has the header's length")));
         let Some(head) = head else { return Ok(None) };
         Ok(self.bytes(head.bytes)?.filter(|record| head.matches(record)))
     }
@@ -194,7 +195,7 @@ impl<H: StoreDir> Iterator for Records<H> {
 }
 
 fn damaged(dir: &impl StoreDir) -> StoreError {
-    let source = redb::Error::Corrupted("a part of the snapshot is not what was written".to_owned());
+    let source = redb::Error::Corrupted("a snapshot record failed its integrity check".to_owned());
     StoreError::Damaged { path: dir.path(StoreFile::Snapshot), source: Box::new(source) }
 }
 

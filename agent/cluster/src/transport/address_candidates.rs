@@ -33,13 +33,13 @@ impl AddressCandidates {
 
     /// Records the address that a member has advertised. Returns whether it changed.
     pub fn record(&self, node: NodeId, address: &Address) -> bool {
-        let mut advertised = self.advertised.lock().expect("nothing panics while it holds this lock");
+        let mut advertised = self.advertised.lock().expect("the lock is not poisoned");
         advertised.insert(node, address.clone()).as_ref() != Some(address)
     }
 
     /// Returns the addresses to try, without duplicates. The address in the cluster state comes first.
     fn addresses_of(&self, node: NodeId, member: &Member) -> Vec<Address> {
-        let advertised = self.advertised.lock().expect("nothing panics while it holds this lock").get(&node).cloned();
+        let advertised = self.advertised.lock().expect("the lock is not poisoned").get(&node).cloned();
         let others = self.configured.get(&member.name).cloned().into_iter().chain(advertised);
         let mut addresses = vec![member.address.clone()];
         others.for_each(|address| {

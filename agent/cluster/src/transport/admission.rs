@@ -131,7 +131,7 @@ impl JoinService {
     }
 
     fn secrets(&self) -> Result<&Secrets, Status> {
-        let without = || Status::failed_precondition("this host has no cluster secret: ask one that has");
+        let without = || Status::failed_precondition("this host has no cluster secret; use a host that has the secret");
         self.shared.secrets.as_ref().ok_or_else(without)
     }
 
@@ -141,20 +141,20 @@ impl JoinService {
         let reply = self.request_admission(candidate).await;
         match &reply {
             Reply::Admitted(admitted) => info!(%name, node = admitted.node, "admitted a host"),
-            Reply::Refused(reason) => warn!(%name, reason, "refused a host"),
+            Reply::Refused(reason) => warn!(%name, reason, "rejected a join request"),
         }
         reply
     }
 
     async fn request_admission(&self, candidate: Candidate) -> Reply {
         if self.shared.inbound.cluster().is_none() {
-            return Reply::Refused(format!("{} is in no cluster itself, yet", self.shared.own.name));
+            return Reply::Refused(format!("{} is not in a cluster yet", self.shared.own.name));
         }
         match tokio::time::timeout(ADMIT_TIMEOUT, self.shared.inbound.admit(candidate)).await {
             Ok(Ok(admission)) => Reply::Admitted(encode(admission)),
             Ok(Err(refusal)) => Reply::Refused(refusal.0),
             Err(_) => Reply::Refused(format!(
-                "the cluster did not agree on a new member within {} s: has it a quorum?",
+                "the cluster did not commit the new member within {} s; check that the cluster has a quorum",
                 ADMIT_TIMEOUT.as_secs()
             )),
         }
@@ -190,15 +190,15 @@ impl Join for JoinService {
             proofs: proofs.collect(),
         };
         let challenge = Challenge { transcript, since: Instant::now() };
-        *caller.challenge.lock().expect("nothing panics while it holds this lock") = Some(challenge);
+        *caller.challenge.lock().expect("the lock is not poisoned") = Some(challenge);
         Ok(Response::new(reply))
     }
 
     async fn admit(&self, request: Request<AdmitRequest>) -> Result<Response<AdmitReply>, Status> {
         let caller = caller(&request);
-        let challenge = caller.challenge.lock().expect("nothing panics while it holds this lock").take();
+        let challenge = caller.challenge.lock().expect("the lock is not poisoned").take();
         let Some(Challenge { transcript, .. }) = challenge.filter(|c| c.since.elapsed() < CHALLENGE_LIFETIME) else {
-            return Err(Status::failed_precondition("no Hello on this connection waits for an Admit: say Hello first"));
+            return Err(Status::failed_precondition("Admit requires a preceding Hello on the same connection"));
         };
         self.count_attempt(&caller)?;
         let request = request.into_inner();
@@ -217,10 +217,10 @@ impl Join for JoinService {
         let (credential, what) = if let Some(key) = declared {
             let key = key.parse().map_err(|error| invalid(&error))?;
             let proved = transcript.verify_signature(&key, &address, &request, &proof);
-            (proved.then_some(Credential::Key(key)), "that it has the key it names")
+            (proved.then_some(Credential::Key(key)), "possession of the declared key")
         } else {
             let proved = self.secrets()?.find(|secret| transcript.verify_joiner(secret, &address, &request, &proof));
-            let what = "the cluster secret: cluster.secret_file must hold the same on both hosts";
+            let what = "knowledge of the cluster secret; cluster.secret_file must have the same content on both hosts";
             (proved.map(|secret| Credential::Secret(secret.id())), what)
         };
         let Some(credential) = credential.filter(|_| name == transcript.joiner.as_str()) else {
@@ -253,7 +253,7 @@ impl Join for JoinService {
 }
 
 pub(super) fn caller<T>(request: &Request<T>) -> Caller {
-    request.extensions().get::<Caller>().expect("the listener adds it to each request").clone()
+    request.extensions().get::<Caller>().expect("the listener adds the caller to each request").clone()
 }
 
 pub(super) fn role_of(role: proto::Role) -> NodeRole {

@@ -65,16 +65,17 @@ pub fn decide(answers: &[(Server, ProbeResult)]) -> Result<BootstrapDecision, Tw
         Some((_, ProbeResult::Own)) if uninitialised > answers.len() / 2 => BootstrapDecision::Bootstrap,
         Some((first, ProbeResult::Own | ProbeResult::Uninitialised)) if uninitialised > answers.len() / 2 => {
             BootstrapDecision::Wait(format!(
-                "{}, first in cluster.servers, is to found the cluster{missing}",
+                "waiting for {}, first in cluster.servers, to bootstrap the cluster{missing}",
                 first.name
             ))
         }
         Some((first, ProbeResult::Failed(_))) if uninitialised > answers.len() / 2 => BootstrapDecision::Wait(format!(
-            "{} is first in cluster.servers, so only it may found the cluster, and it can't be asked{missing}",
+            "{} is first in cluster.servers and must bootstrap the cluster, but is unavailable{missing}",
             first.name
         )),
         _ => BootstrapDecision::Wait(format!(
-            "{uninitialised} of {} servers are there and new, and a cluster is founded by more than half of them{missing}",
+            "{uninitialised} of {} servers are reachable and uninitialised, but bootstrapping a cluster requires a \
+             majority{missing}",
             answers.len()
         )),
     })

@@ -28,17 +28,17 @@ const WINDOW_BYTES: u32 = 8 << 20;
 /// An error while connecting to an address.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    #[error("cannot use this host's own certificate to connect")]
+    #[error("cannot use this host's certificate to connect")]
     Own(#[source] TlsError),
     #[error("cannot connect to {address}")]
     Reach { address: Address, source: std::io::Error },
-    #[error("cannot connect to {address}: no answer within {} s", CONNECT_TIMEOUT.as_secs())]
+    #[error("cannot connect to {address}: timed out after {} s", CONNECT_TIMEOUT.as_secs())]
     TimedOut { address: Address },
-    #[error("cannot agree on TLS with {address}: is it a Blixard agent's port?")]
+    #[error("cannot complete the TLS handshake with {address} (check that this is a Blixard agent's port)")]
     Handshake { address: Address, source: std::io::Error },
-    #[error("{address} is not the peer that was called")]
+    #[error("{address} is not the expected peer")]
     OtherPeer { address: Address, source: PeerError },
-    #[error("{address} speaks TLS, but not this protocol: is it a Blixard agent's port?")]
+    #[error("{address} accepts TLS, but not the Blixard protocol (check that this is a Blixard agent's port)")]
     OtherProtocol { address: Address },
 }
 
@@ -49,7 +49,7 @@ pub async fn connect(address: &Address, config: Arc<ClientConfig>) -> Result<Tls
         let tcp = TcpStream::connect(address.as_str()).await.map_err(reach)?;
         tcp.set_nodelay(true).map_err(reach)?;
         // The name is ignored: the certificate is verified by its URI, or by a later proof that is bound to it.
-        let name = ServerName::try_from("blixard").expect("it is a DNS name");
+        let name = ServerName::try_from("blixard").expect("the constant is a valid DNS name");
         let tls = TlsConnector::from(config).connect(name, tcp).await.map_err(|source| match refusal(&source) {
             Some(source) => ConnectError::OtherPeer { address: address.clone(), source },
             None => ConnectError::Handshake { address: address.clone(), source },

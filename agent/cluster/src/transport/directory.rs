@@ -161,17 +161,20 @@ mod tests {
             directory.is_removed(NodeId(3)) && !directory.is_removed(NodeId(5)) && !directory.is_removed(NodeId(2))
         );
         let demoted = |node, raft| directory.is_demoted(NodeId(node), RaftId(raft));
-        assert!(demoted(2, 2) && demoted(4, 3), "ids that they had before");
-        assert!(!demoted(2, 5) && !demoted(2, 6), "its own, and one that isn't known here yet");
-        assert!(!demoted(3, 2) && !demoted(9, 2), "who is no member hears that");
+        assert!(demoted(2, 2) && demoted(4, 3), "previous Raft IDs");
+        assert!(!demoted(2, 5) && !demoted(2, 6), "the current ID, and an ID that is not known yet");
+        assert!(!demoted(3, 2) && !demoted(9, 2), "a non-member is not reported as demoted");
         let retired = |raft| directory.is_retired(RaftId(raft));
         assert!(retired(2) && retired(4) && !retired(1) && !retired(5) && !retired(6));
         let mut introduced = directory.clone();
         introduced.insert(NodeId(5), member(9));
-        assert!(!introduced.only_servers().is_retired(RaftId(8)), "of whom nobody has introduced itself yet");
+        assert!(
+            !introduced.only_servers().is_retired(RaftId(8)),
+            "an ID seen only in an introduction retires no other ID"
+        );
         let newer = |node, raft| directory.is_newer(NodeId(node), &member(raft));
         assert!(newer(5, 0) && newer(4, 6) && !newer(4, 3) && !newer(2, 5) && !newer(4, 0));
-        assert!(!newer(5, 1), "nobody comes by a server's id");
+        assert!(!newer(5, 1), "an introduction cannot claim a server's ID");
     }
 
     #[test]
@@ -189,7 +192,7 @@ mod tests {
         let few = directory().servers_and(NodeId(4));
         assert_eq!(few.members().count(), 3);
         assert_eq!(directory().servers_and(NodeId(2)), directory().only_servers());
-        assert!(!few.is_removed(NodeId(3)), "who isn't in it may be a worker");
+        assert!(!few.is_removed(NodeId(3)), "an unlisted host may be a worker");
     }
 
     #[test]

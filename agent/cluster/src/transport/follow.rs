@@ -35,11 +35,11 @@ pub struct Beat {
 /// An error while following a server or sending it a beat.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FollowError {
-    #[error("cannot reach node {to}: {reason}")]
+    #[error("cannot reach host {to}: {reason}")]
     Unreachable { to: NodeId, reason: String },
-    #[error("node {to} refused: {reason}")]
+    #[error("host {to} rejected the request: {reason}")]
     Refused { to: NodeId, reason: String },
-    #[error("node {to} says that this node was removed from the cluster")]
+    #[error("host {to} reports that this host was removed from the cluster")]
     Removed { to: NodeId },
 }
 
@@ -60,8 +60,10 @@ impl Assignments {
         match self.stream.message().await {
             Ok(Some(FollowReply { told: Some(Reply::Assignment(assignment)) })) => Ok(assignment),
             Ok(Some(FollowReply { told: Some(Reply::Removed(true)) })) => Err(FollowError::Removed { to: self.from }),
-            Ok(Some(_)) => Err(FollowError::Refused { to: self.from, reason: "it gave no reason".to_owned() }),
-            Ok(None) => Err(FollowError::Unreachable { to: self.from, reason: "it has ended the stream".to_owned() }),
+            Ok(Some(_)) => Err(FollowError::Refused { to: self.from, reason: "no reason was given".to_owned() }),
+            Ok(None) => {
+                Err(FollowError::Unreachable { to: self.from, reason: "the peer closed the stream".to_owned() })
+            }
             Err(status) => Err(follow_error(self.from, &status)),
         }
     }
@@ -105,7 +107,7 @@ async fn call_beat(channel: Option<Channel>, to: NodeId, agent: AgentInfo) -> Re
     let reply = match tokio::time::timeout(BEAT_TIMEOUT, client.beat(request)).await {
         Ok(Ok(reply)) => reply.into_inner(),
         Ok(Err(status)) => return Err(follow_error(to, &status)),
-        Err(_) => return Err(FollowError::Unreachable { to, reason: "no answer in time".to_owned() }),
+        Err(_) => return Err(FollowError::Unreachable { to, reason: "the request timed out".to_owned() }),
     };
     Beat::try_from(reply).map_err(|error| FollowError::Refused { to, reason: error.to_string() })
 }
@@ -141,7 +143,7 @@ impl From<Beat> for BeatReply {
 }
 
 fn client(channel: Option<Channel>, to: NodeId) -> Result<PeerClient<Channel>, FollowError> {
-    let unknown = || FollowError::Unreachable { to, reason: "it is not in the directory of servers".to_owned() };
+    let unknown = || FollowError::Unreachable { to, reason: "the host is not in the server directory".to_owned() };
     channel.map(PeerClient::new).ok_or_else(unknown)
 }
 

@@ -16,23 +16,23 @@ const MAX_MESSAGES_PER_FRAME: usize = 4096;
 /// The reason why a frame or call from a peer was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    #[error("the frame is of cluster {found:?}, and this is cluster {own}")]
+    #[error("the frame belongs to cluster {found:?}, but this is cluster {own}")]
     Cluster { found: String, own: ClusterId },
-    #[error("the frame says that node {found} sent it, and the certificate is node {peer}'s")]
+    #[error("the frame names host {found} as its sender, but the certificate belongs to host {peer}")]
     Sender { found: u64, peer: NodeId },
-    #[error("node {peer} is not in the directory of members of this node (yet)")]
+    #[error("host {peer} is not in this host's member directory yet")]
     UnknownNode { peer: NodeId },
-    #[error("node {peer} was removed from this cluster")]
+    #[error("host {peer} was removed from this cluster")]
     Removed { peer: NodeId },
-    #[error("node {peer} is no server of this cluster")]
+    #[error("host {peer} is not a server of this cluster")]
     NotServer { peer: NodeId },
-    #[error("the frame has {count} messages, and at most {MAX_MESSAGES_PER_FRAME} are taken")]
+    #[error("the frame has {count} messages, but the limit is {MAX_MESSAGES_PER_FRAME}")]
     TooMany { count: usize },
-    #[error("a Raft message has {size} bytes, and at most {MAX_MESSAGE_BYTES} are taken")]
+    #[error("a Raft message has {size} bytes, but the limit is {MAX_MESSAGE_BYTES}")]
     TooLarge { size: usize },
-    #[error("a Raft message cannot be decoded")]
+    #[error("cannot decode a Raft message")]
     Undecodable,
-    #[error("a Raft message says that it is from {found}, and node {peer} is {expected}")]
+    #[error("a Raft message names {found} as its sender, but host {peer} has Raft ID {expected}")]
     From { found: u64, peer: NodeId, expected: u64 },
 }
 

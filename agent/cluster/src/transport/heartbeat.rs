@@ -40,9 +40,9 @@ pub struct Heartbeat {
 pub enum LeaseError {
     #[error("no leader is known")]
     NoLeader,
-    #[error("cannot reach node {to}: {reason}")]
+    #[error("cannot reach host {to}: {reason}")]
     Unreachable { to: NodeId, reason: String },
-    #[error("the leader doesn't renew it: {0}")]
+    #[error("the leader denied the lease renewal: {0}")]
     Denied(String),
 }
 
@@ -65,7 +65,7 @@ pub(super) struct CachedLeaseStream(Mutex<Option<LeaseRenewalStream>>);
 
 impl CachedLeaseStream {
     fn last(&self) -> MutexGuard<'_, Option<LeaseRenewalStream>> {
-        self.0.lock().expect("nothing panics while it holds this lock")
+        self.0.lock().expect("the lock is not poisoned")
     }
 }
 
@@ -84,7 +84,7 @@ impl LeaseRenewalStream {
     }
 
     async fn request(mut self, request: LeaseRequest) -> Result<(Self, LeaseReply), Status> {
-        let ended = || Status::unavailable("it has ended the stream");
+        let ended = || Status::unavailable("the peer closed the stream");
         self.requests.send(request).await.map_err(|_| ended())?;
         let reply = self.replies.message().await?.ok_or_else(ended)?;
         Ok((self, reply))
@@ -149,9 +149,9 @@ impl Transport {
     ) -> Result<T, LeaseError> {
         let unreachable = |reason: String| LeaseError::Unreachable { to, reason };
         let channel = self.shared.links.channel(to);
-        let channel = channel.ok_or_else(|| unreachable("it is not in the directory of servers".to_owned()))?;
+        let channel = channel.ok_or_else(|| unreachable("the host is not in the server directory".to_owned()))?;
         let reply = tokio::time::timeout(timeout, call(PeerClient::new(channel))).await;
-        let reply = reply.map_err(|_| unreachable("no answer in time".to_owned()))?;
+        let reply = reply.map_err(|_| unreachable("the request timed out".to_owned()))?;
         reply.map_err(|status| unreachable(describe(&status)))
     }
 }
@@ -185,7 +185,7 @@ impl PeerService {
     ) -> Result<Response<HeartbeatsReply>, Status> {
         let (peer, ..) = self.authenticate(&request)?;
         if self.shared.directory.borrow().get(peer).is_none_or(|member| member.raft.is_none()) {
-            return Err(Status::permission_denied(format!("node {peer} is no server")));
+            return Err(Status::permission_denied(format!("host {peer} is not a server")));
         }
         let decode = |proto::Heartbeat { node, epoch, agent }: proto::Heartbeat| Heartbeat {
             node: NodeId(node),

@@ -93,7 +93,7 @@ impl Incarnations {
         let mut nodes = self.0.subscribe();
         let successor =
             nodes.wait_for(|nodes| nodes.get(&node).is_some_and(|known| known.current != incarnation)).await;
-        IncarnationVerdict::Challenge(successor.expect("its sender is this")[&node].token)
+        IncarnationVerdict::Challenge(successor.expect("self owns the sender")[&node].token)
     }
 }
 
@@ -141,7 +141,7 @@ mod tests {
         for incarnation in [1, 2] {
             assert_eq!(connect(&incarnations, incarnation), IncarnationVerdict::Superseded, "{incarnation}");
         }
-        assert_eq!(connect(&incarnations, 3), IncarnationVerdict::Current, "it is as it was");
+        assert_eq!(connect(&incarnations, 3), IncarnationVerdict::Current, "the incarnation is unchanged");
     }
 
     #[test]
@@ -149,7 +149,7 @@ mod tests {
         let incarnations = Incarnations::default();
         let late = |incarnation, token| incarnations.check(NODE, Hello { incarnation, token }, |_| true);
         assert_eq!(connect(&incarnations, 1), IncarnationVerdict::Current);
-        let IncarnationVerdict::Challenge(token) = late(2, 0) else { panic!("it is to prove that it lives") };
+        let IncarnationVerdict::Challenge(token) = late(2, 0) else { panic!("expected a liveness challenge") };
         assert_eq!(connect(&incarnations, 2), IncarnationVerdict::Current);
         // Covers both a previously known process and an unknown one.
         for (incarnation, token) in [(1, 0), (1, token), (9, 0), (9, token)] {
@@ -167,7 +167,7 @@ mod tests {
         });
         let IncarnationVerdict::Challenge(token) = ended else { panic!("{ended:?}") };
         let again = incarnations.check(NODE, Hello { incarnation: 1, token }, |_| true);
-        assert_eq!(again, IncarnationVerdict::Superseded, "it heard what was asked of it, so it lives");
+        assert_eq!(again, IncarnationVerdict::Superseded, "the process answered the challenge, so it is alive");
     }
 
     #[test]

@@ -50,21 +50,21 @@ pub enum ProbeResult {
 pub enum HelloError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    #[error("{server} did not answer within {} s", HELLO_TIMEOUT.as_secs())]
+    #[error("the request to {server} timed out after {} s", HELLO_TIMEOUT.as_secs())]
     TimedOut { server: Server },
-    #[error("{server} refused the question: {reason}")]
+    #[error("{server} rejected the request: {reason}")]
     Call { server: Server, reason: String },
-    #[error("{server} gave an answer that makes no sense: {what}")]
+    #[error("{server} sent an invalid response: {what}")]
     InvalidResponse { server: Server, what: String },
     #[error(
-        "{server} did not prove the cluster secret: cluster.secret_file must hold the same on both hosts, also after \
-         it was rotated (if it does, somebody is between them)"
+        "{server} did not prove knowledge of the cluster secret; cluster.secret_file must have the same content on \
+         both hosts, including after a rotation (if it does, the connection is being intercepted)"
     )]
     Secret { server: Server },
-    #[error("{found} answered at the address of {server}: correct the address in cluster.servers")]
+    #[error("{found} responded at the address of {server}; correct the address in cluster.servers")]
     OtherName { server: Server, found: NodeName },
     #[error(
-        "{server} lists other servers: make the names in cluster.servers the same, in the same order, on all hosts"
+        "{server} has a different server list; cluster.servers must have the same names in the same order on all hosts"
     )]
     OtherList { server: Server },
 }
@@ -72,22 +72,22 @@ pub enum HelloError {
 /// An error while joining a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    #[error("cannot join by way of {server}")]
+    #[error("cannot join through {server}")]
     Hello { server: Server, source: Box<HelloError> },
-    #[error("cannot join by way of {server}: it is in no cluster (any more)")]
+    #[error("cannot join through {server}: the server is not in a cluster")]
     Uninitialised { server: Server },
     #[error(
-        "{key} is of cluster {own}, and {server} is in cluster {found}: use one of the cluster that this host is to \
-         join, or correct cluster.servers"
+        "{key} belongs to cluster {own}, but {server} is in cluster {found}; use a value from the cluster that this \
+         host should join, or correct cluster.servers"
     )]
     OtherCluster { key: &'static str, server: Server, own: ClusterId, found: ClusterId },
     #[error("{server} refused to admit this host: {reason}")]
     Refused { server: Server, reason: String },
-    #[error("no answer of {server} to the request to join; ask again")]
+    #[error("the join request to {server} timed out; try again")]
     TimedOut { server: Server },
-    #[error("cannot use the answer of {server} to the request to join")]
+    #[error("{server} sent an invalid response to the join request")]
     InvalidResponse { server: Server, source: InvalidValue },
-    #[error("cannot use the identity that {server} gave")]
+    #[error("cannot use the identity that {server} issued")]
     Identity { server: Server, source: IdentityError },
 }
 
@@ -198,7 +198,7 @@ impl Joined {
         let admitted = match reply.result {
             Some(Reply::Admitted(admitted)) => admitted,
             Some(Reply::Refused(reason)) => return Err(JoinError::Refused { server: server(), reason }),
-            None => return Err(JoinError::Refused { server: server(), reason: "it gave no reason".to_owned() }),
+            None => return Err(JoinError::Refused { server: server(), reason: "no reason was given".to_owned() }),
         };
         let values = |source| JoinError::InvalidResponse { server: server(), source };
         let members = directory_of(&admitted).map_err(values)?;

@@ -76,11 +76,11 @@ struct Fault(Arc<Mutex<Option<String>>>);
 
 impl Fault {
     fn set(&self, reason: Option<String>) {
-        *self.0.lock().expect("nothing panics while it holds this lock") = reason;
+        *self.0.lock().expect("the lock is not poisoned") = reason;
     }
 
     fn get(&self) -> Option<String> {
-        self.0.lock().expect("nothing panics while it holds this lock").clone()
+        self.0.lock().expect("the lock is not poisoned").clone()
     }
 }
 
@@ -92,12 +92,12 @@ struct Queued {
 impl Links {
     /// Queues each message on the link of its recipient. Returns the recipients whose messages did not fit.
     pub fn enqueue(&self, messages: Vec<Message>) -> BTreeSet<RaftId> {
-        let table = self.0.read().expect("nothing panics while it holds this lock");
+        let table = self.0.read().expect("the lock is not poisoned");
         let mut dropped = BTreeSet::new();
         for message in messages {
             let to = RaftId(message.to);
             let Some(link) = table.nodes.get(&to).and_then(|node| table.links.get(node)) else {
-                debug!(peer = %to, "dropped a message for nobody in the directory");
+                debug!(peer = %to, "dropped a message for a peer that is not in the directory");
                 continue;
             };
             if !link.enqueue(message) {
@@ -109,13 +109,13 @@ impl Links {
 
     /// Returns the channel to a member. It connects on first use.
     pub fn channel(&self, node: NodeId) -> Option<Channel> {
-        let table = self.0.read().expect("nothing panics while it holds this lock");
+        let table = self.0.read().expect("the lock is not poisoned");
         table.links.get(&node).map(|link| link.channel.acquire())
     }
 
     /// Like [`Self::channel`], but also returns a guard that keeps the connection open.
     pub fn channel_with_guard(&self, node: NodeId) -> Option<(Channel, Arc<()>)> {
-        let table = self.0.read().expect("nothing panics while it holds this lock");
+        let table = self.0.read().expect("the lock is not poisoned");
         table.links.get(&node).map(|link| link.channel.acquire_with_guard())
     }
 
@@ -130,20 +130,20 @@ impl Links {
 
     /// Returns the unreachable members, each with the reason.
     pub fn faults(&self) -> BTreeMap<NodeId, String> {
-        let table = self.0.read().expect("nothing panics while it holds this lock");
+        let table = self.0.read().expect("the lock is not poisoned");
         table.links.iter().filter_map(|(node, link)| Some((*node, link.fault.get()?))).collect()
     }
 
     /// Ends the link's backoff early, because its peer has connected to this node.
     pub fn peer_connected(&self, node: NodeId) {
-        let table = self.0.read().expect("nothing panics while it holds this lock");
+        let table = self.0.read().expect("the lock is not poisoned");
         if let Some(link) = table.links.get(&node) {
             link.peer_connected.notify_one();
         }
     }
 
     fn change(&self, change: impl FnOnce(&mut Table)) {
-        change(&mut self.0.write().expect("nothing panics while it holds this lock"));
+        change(&mut self.0.write().expect("the lock is not poisoned"));
     }
 }
 
@@ -151,7 +151,7 @@ impl Link {
     fn enqueue(&self, message: Message) -> bool {
         let bytes = wire::encoded_message_len(&message);
         if bytes > MAX_MESSAGE_BYTES {
-            error!(peer = %self.member.name, bytes, limit = MAX_MESSAGE_BYTES, "dropped a Raft message that is too large to send");
+            error!(peer = %self.member.name, bytes, limit = MAX_MESSAGE_BYTES, "dropped an oversized Raft message");
             return false;
         }
         let waiting = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -215,7 +215,7 @@ impl Table {
 
 fn open_link(node: NodeId, member: Member, own: &Arc<NodeIdentity>, shared: &Arc<Shared>) -> Link {
     let connected = Arc::new(AtomicBool::new(false));
-    let fault = Fault(Arc::new(Mutex::new(Some("not reached yet".to_owned()))));
+    let fault = Fault(Arc::new(Mutex::new(Some("not connected yet".to_owned()))));
     let (alive, mut gone) = watch::channel(());
     let reached = {
         let (name, connected, fault) = (member.name.clone(), connected.clone(), fault.clone());
@@ -275,7 +275,7 @@ pub fn lazy_channel(
         let (member, candidates) = (member.clone(), candidates.clone());
         let (own, reached) = (own.borrow().clone(), reached.clone());
         async move {
-            let own = own.expect("a link is opened by a member");
+            let own = own.expect("only a member opens a link");
             let mut config = member_client(&own, ExpectedPeer::Node(node)).map_err(connect::ConnectError::Own)?;
             config.time_provider = Arc::new(clock);
             let (address, stream) = candidates.connect(node, &member, config).await?;
@@ -341,7 +341,7 @@ impl RaftSender {
                     self.hello.token = token;
                     continue;
                 }
-                RaftStreamEnd::Challenged(_) => "the peer doesn't accept this process's proof of who it is".to_owned(),
+                RaftStreamEnd::Challenged(_) => "the peer rejected this process's proof of identity".to_owned(),
                 RaftStreamEnd::Failed(reason) => reason,
             };
             self.fault.set(Some(reason.clone()));
@@ -396,17 +396,17 @@ impl RaftSender {
         let reason = match ended {
             Ok(RaftEnd { removed: true, .. }) => {
                 self.inbound.removed(self.node);
-                "this node was removed from the cluster".to_owned()
+                "this host was removed from the cluster".to_owned()
             }
             Ok(RaftEnd { dismissed: true, .. }) => {
                 self.inbound.demoted(self.node);
-                "this node is no server any more".to_owned()
+                "this host is no longer a server".to_owned()
             }
             Ok(RaftEnd { superseded: true, .. }) => {
                 self.inbound.superseded(self.node);
-                "another process speaks for this node".to_owned()
+                "another process is using this host's identity".to_owned()
             }
-            Ok(RaftEnd { prove: 0, .. }) => "the peer ended the stream".to_owned(),
+            Ok(RaftEnd { prove: 0, .. }) => "the peer closed the stream".to_owned(),
             Ok(RaftEnd { prove, .. }) => return RaftStreamEnd::Challenged(prove),
             Err(status) => describe(&status),
         };

@@ -125,11 +125,11 @@ impl Listener {
                 let reason = crate::pki::refusal(&error).map_or_else(|| error.to_string(), |e| e.to_string());
                 return self.log_refusal(remote, &reason);
             }
-            Err(_) => return self.log_refusal(remote, "the TLS handshake took too long"),
+            Err(_) => return self.log_refusal(remote, "the TLS handshake timed out"),
         };
         let session = stream.get_ref().1;
         if session.alpn_protocol() != Some(b"h2") {
-            return self.log_refusal(remote, "the client speaks TLS, but not this protocol");
+            return self.log_refusal(remote, "the client uses TLS, but not the Blixard protocol");
         }
         let certificate = session.peer_certificates().and_then(|chain| chain.first());
         let peer = match (certificate, cluster) {
@@ -142,7 +142,7 @@ impl Listener {
         let (_member, _stranger) = if peer.is_some() {
             drop(handshake_permit);
             let Ok(permit) = self.peers.clone().try_acquire_owned() else {
-                return self.log_refusal(remote, "too many connections of members");
+                return self.log_refusal(remote, "too many connections from members");
             };
             (Some(permit), None)
         } else {
@@ -165,12 +165,12 @@ impl Listener {
                     } => {}
                 }
             } else if tokio::time::timeout(UNAUTHENTICATED_TIMEOUT, call_limit_reached.notified()).await.is_ok() {
-                self.log_refusal(remote, "too many calls without a member's certificate");
+                self.log_refusal(remote, "too many requests without a member certificate");
             }
         };
         tokio::select! {
             ended = connection => if let Err(error) = ended {
-                debug!(%remote, %error, "a connection ended");
+                debug!(%remote, %error, "connection closed");
             },
             () = over => {}
         }
@@ -224,7 +224,7 @@ impl Listener {
     }
 
     fn log_refusal(&self, remote: SocketAddr, reason: &str) {
-        self.shared.log_throttle.warn(format_args!("a connection of {remote}: {reason}"));
+        self.shared.log_throttle.warn(format_args!("connection from {remote}: {reason}"));
     }
 }
 
@@ -234,12 +234,12 @@ pub struct LogThrottle(Mutex<Option<Instant>>);
 
 impl LogThrottle {
     pub fn warn(&self, reason: std::fmt::Arguments<'_>) {
-        let mut warned = self.0.lock().expect("nothing panics while it holds this lock");
+        let mut warned = self.0.lock().expect("the lock is not poisoned");
         if warned.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
             *warned = Some(Instant::now());
-            warn!(%reason, "refused what came from the network");
+            warn!(%reason, "rejected incoming traffic");
         } else {
-            debug!(%reason, "refused what came from the network");
+            debug!(%reason, "rejected incoming traffic");
         }
     }
 }

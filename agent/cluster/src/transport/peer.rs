@@ -50,7 +50,7 @@ impl PeerService {
 
     /// Returns the calling member, this node and their cluster.
     pub(super) fn authenticate<T>(&self, request: &Request<T>) -> Result<(NodeId, NodeId, ClusterId), Status> {
-        let caller = request.extensions().get::<Caller>().expect("the listener adds it to each request");
+        let caller = request.extensions().get::<Caller>().expect("the listener adds the caller to each request");
         let identity = self.shared.identity.borrow().clone();
         match (caller.peer, identity) {
             (Some(peer), Some(identity)) => Ok((peer, identity.node, identity.cluster)),
@@ -69,7 +69,7 @@ impl PeerService {
         if known.is_some_and(|known| known != member.address)
             && self.shared.address_candidates.record(peer, &member.address)
         {
-            tracing::info!(%peer, address = %member.address, "a member has another address than the cluster knows");
+            tracing::info!(%peer, address = %member.address, "member address differs from the cluster state");
         }
         if is_newer {
             self.shared.inbound.introduce(peer, member.clone()).await;
@@ -91,7 +91,7 @@ impl PeerService {
         if claimed.is_some_and(|raft| self.shared.directory.borrow().is_retired(raft)) {
             return Ok(Response::new(RaftEnd { dismissed: true, ..RaftEnd::default() }));
         }
-        Err(Status::unavailable(format!("node {own} is no server")))
+        Err(Status::unavailable(format!("host {own} is not a server")))
     }
 
     /// Checks the incarnation in `hello`. Returns the final response if the stream must end.
@@ -99,8 +99,8 @@ impl PeerService {
         let directory = self.shared.directory.borrow().clone();
         let verdict = self.shared.incarnations.check(peer, hello, |node| directory.get(node).is_some());
         if verdict == IncarnationVerdict::Superseded {
-            let reason = "two processes speak for it, and both run: one has a copy of the other's disk";
-            self.shared.log_throttle.warn(format_args!("a stream of node {peer}: {reason}"));
+            let reason = "two running processes use this host identity: one has a copy of the other's disk";
+            self.shared.log_throttle.warn(format_args!("stream from host {peer}: {reason}"));
         }
         end_of(verdict)
     }
@@ -134,7 +134,7 @@ impl Peer for PeerService {
         let removal = self.shared.wait_for_removal(peer);
         tokio::pin!(removal);
         let (mut claimed, mut hello) = (None, None);
-        let refuse = |reason: &str| self.shared.log_throttle.warn(format_args!("a stream of node {peer}: {reason}"));
+        let refuse = |reason: &str| self.shared.log_throttle.warn(format_args!("stream from host {peer}: {reason}"));
         loop {
             let next = tokio::select! {
                 biased;
@@ -231,10 +231,12 @@ impl Peer for PeerService {
         let (peer, own, _) = self.authenticate(&request)?;
         let SnapshotRequest { index, term, after } = request.into_inner();
         let rows = self.shared.inbound.snapshot(peer, Position { index, term }).await;
-        let rows = rows.ok_or_else(|| Status::not_found(format!("node {own} offers node {peer} no such snapshot")))?;
+        let rows =
+            rows.ok_or_else(|| Status::not_found(format!("host {own} does not offer this snapshot to host {peer}")))?;
         let (out, chunks) = mpsc::channel(snapshot::CHUNKS_AHEAD);
         let served = snapshot::serve(rows, after, out);
-        served.map_err(|error| Status::resource_exhausted(format!("node {own} can't read it now: {error}")))?;
+        served
+            .map_err(|error| Status::resource_exhausted(format!("host {own} cannot read the snapshot now: {error}")))?;
         Ok(Response::new(ReceiverStream::new(chunks)))
     }
 
@@ -284,7 +286,7 @@ fn end_of(verdict: IncarnationVerdict) -> Option<RaftEnd> {
 
 /// Returns the status for a caller without a member certificate.
 pub fn no_certificate() -> Status {
-    Status::unauthenticated("this call needs a client certificate of this node's cluster")
+    Status::unauthenticated("this request requires a client certificate from this host's cluster")
 }
 
 /// Maps a [`Refused`] to the gRPC status that the peer receives.
@@ -302,7 +304,7 @@ pub fn status_of(error: &Refused) -> Status {
 }
 
 fn too_large(bytes: usize) -> String {
-    format!("the command has {bytes} bytes, and at most {MAX_COMMAND_BYTES} are taken: make it smaller")
+    format!("the command is too large: {bytes} bytes, but the limit is {MAX_COMMAND_BYTES}")
 }
 
 /// Client side of the `Forward` RPC.

@@ -32,11 +32,11 @@ pub type ReplayRequest = http::Request<ReplayBody>;
 /// An error while proxying a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProxyError {
-    #[error("node {to} can't be asked: {reason}")]
+    #[error("cannot send the request to host {to}: {reason}")]
     NotSent { to: NodeId, reason: String },
-    #[error("node {to} was asked, and has not answered: {reason}")]
+    #[error("host {to} did not respond to the request: {reason}")]
     NoResponse { to: NodeId, reason: String },
-    #[error("node {to} {RUNS_OLDER_AGENT}, which doesn't know this question: upgrade it")]
+    #[error("host {to} {RUNS_OLDER_AGENT}, which does not support this request; upgrade that host")]
     Unimplemented { to: NodeId },
 }
 
@@ -52,7 +52,7 @@ pub fn unmark_for_host(request: &mut ApiRequest) -> bool {
 
 fn replace<B>(request: &mut http::Request<B>, from: &str, to: &str) -> bool {
     let Some(method) = request.uri().path().strip_prefix(from) else { return false };
-    *request.uri_mut() = format!("{to}{method}").parse().expect("a path with another beginning is one, too");
+    *request.uri_mut() = format!("{to}{method}").parse().expect("replacing the prefix keeps the path valid");
     true
 }
 
@@ -63,7 +63,7 @@ pub(super) async fn proxy_request(
     request: ReplayRequest,
 ) -> Result<ApiResponse, ProxyError> {
     let not_sent = |reason: String| ProxyError::NotSent { to, reason };
-    let channel = channel.ok_or_else(|| not_sent("it is not in the directory of servers".to_owned()))?;
+    let channel = channel.ok_or_else(|| not_sent("the host is not in the server directory".to_owned()))?;
     let (head, body) = request.into_parts();
     let (body, commit) = body.attempt();
     match channel.oneshot(http::Request::from_parts(head, body)).await {

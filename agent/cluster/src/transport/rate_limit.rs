@@ -27,13 +27,13 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// The limit that a peer has exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LimitExceeded {
-    #[error("too many TLS handshakes are under way")]
+    #[error("too many TLS handshakes are in progress")]
     Handshakes,
-    #[error("too many connections without a member's certificate")]
+    #[error("too many connections without a member certificate")]
     Unauthenticated,
-    #[error("too many connections of one address within a minute")]
+    #[error("too many connections from one address within a minute")]
     Connections,
-    #[error("too many tries to join have failed within a minute: try again later")]
+    #[error("too many failed join attempts within a minute; try again later")]
     JoinAttempts,
 }
 
@@ -151,7 +151,7 @@ impl RateLimiter {
     }
 
     fn usage(&self) -> MutexGuard<'_, Usage> {
-        self.0.lock().expect("nothing panics while it holds this lock")
+        self.0.lock().expect("the lock is not poisoned")
     }
 }
 
@@ -235,7 +235,11 @@ mod tests {
             assert_eq!((permits.len(), error), (16, LimitExceeded::Handshakes));
             all.extend(permits);
         }
-        assert_eq!(limiter.connect(address(4), now).err(), Some(LimitExceeded::Handshakes), "and all of them no more");
+        assert_eq!(
+            limiter.connect(address(4), now).err(),
+            Some(LimitExceeded::Handshakes),
+            "the total is also limited"
+        );
         all.pop();
         assert!(limiter.connect(address(4), now).is_ok());
     }
@@ -296,9 +300,9 @@ mod tests {
         for number in 0..17_000 {
             drop(limiter.connect(address(number), now));
         }
-        assert_eq!(limiter.usage().by_origin.len(), MAX_ADDRESSES + 1, "and those that are taken for one");
+        assert_eq!(limiter.usage().by_origin.len(), MAX_ADDRESSES + 1, "plus the shared overflow entry");
         assert!(limiter.connect(address(30_000), now + MINUTE).is_ok());
-        assert_eq!(limiter.usage().by_origin.len(), 1, "those of whom nothing counts any more are forgotten");
+        assert_eq!(limiter.usage().by_origin.len(), 1, "expired entries are removed");
     }
 
     #[test]

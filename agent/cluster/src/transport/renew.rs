@@ -24,17 +24,17 @@ const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
 /// An error while requesting a certificate from one member.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewError {
-    #[error("cannot ask for it")]
+    #[error("cannot request a certificate")]
     Own(#[source] TlsError),
     #[error(transparent)]
     Connect(ConnectError),
-    #[error("{address} does not answer within {} s", RENEW_TIMEOUT.as_secs())]
+    #[error("the request to {address} timed out after {} s", RENEW_TIMEOUT.as_secs())]
     TimedOut { address: Address },
-    #[error("{address} refused it: {reason}")]
+    #[error("{address} rejected the certificate request: {reason}")]
     Refused { address: Address, reason: String },
-    #[error("node {by} says that this node was removed from the cluster")]
+    #[error("host {by} reports that this host was removed from the cluster")]
     Removed { by: NodeId },
-    #[error("cannot use the certificate that {address} has issued")]
+    #[error("cannot use the certificate that {address} issued")]
     Issued { address: Address, source: IdentityError },
 }
 
@@ -95,7 +95,7 @@ pub async fn renew(
         RenewReply { result: Some(Reply::Certificate(certificate)), .. } => Ok(certificate),
         RenewReply { removed_by: by, .. } if by != 0 => Err(RenewError::Removed { by: NodeId(by) }),
         RenewReply { result: Some(Reply::Refused(reason)), .. } => Err(refused(reason)),
-        RenewReply { result: None, .. } => Err(refused("it gave no reason".to_owned())),
+        RenewReply { result: None, .. } => Err(refused("no reason was given".to_owned())),
     }
 }
 
@@ -105,7 +105,7 @@ impl JoinService {
         self.count_attempt(&caller)?;
         let RenewRequest { request, issuer, node } = request.get_ref();
         let issuer = issuer.as_slice().try_into().map(Hash::from_bytes);
-        let issuer = issuer.map_err(|_| Status::invalid_argument("the issuer is no SHA-256"))?;
+        let issuer = issuer.map_err(|_| Status::invalid_argument("the issuer is not a SHA-256 hash"))?;
         let result = match self.shared.inbound.renew(request, issuer) {
             Ok(certificate) => {
                 self.refund_attempt(&caller);

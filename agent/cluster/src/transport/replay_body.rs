@@ -42,10 +42,12 @@ impl ReplayBody {
     pub async fn buffer_first_message(mut body: Body, max_bytes: usize) -> Result<Self, Status> {
         let mut buffered = Vec::new();
         while message_in(&buffered).is_none() {
-            let frame = body.frame().await.ok_or_else(|| Status::invalid_argument("the question is empty"))??;
+            let frame = body.frame().await.ok_or_else(|| Status::invalid_argument("the request is empty"))??;
             buffered.extend_from_slice(&frame.into_data().unwrap_or_default());
             if buffered.len() > max_bytes {
-                return Err(Status::out_of_range(format!("the question begins with more than {max_bytes} bytes")));
+                return Err(Status::out_of_range(format!(
+                    "the first message of the request exceeds {max_bytes} bytes"
+                )));
             }
         }
         Ok(Self { buffered: buffered.into(), rest: Some(Arc::new(Mutex::new(Some(body)))) })

@@ -46,6 +46,6 @@ impl SideChannels {
     }
 
     fn channels(&self) -> MutexGuard<'_, BTreeMap<NodeId, SideChannel>> {
-        self.0.lock().expect("nothing panics while it holds this lock")
+        self.0.lock().expect("the lock is not poisoned")
     }
 }

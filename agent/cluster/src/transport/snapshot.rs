@@ -38,7 +38,9 @@ impl Chunks {
         let from = self.from;
         match self.stream.message().await {
             Ok(Some(chunk)) => Ok(chunk.rows),
-            Ok(None) => Err(SnapshotError::Broken { from, reason: "it ended before its last chunk".to_owned() }),
+            Ok(None) => {
+                Err(SnapshotError::Broken { from, reason: "the stream closed before the last chunk".to_owned() })
+            }
             Err(status) => Err(refused(from, &status)),
         }
     }

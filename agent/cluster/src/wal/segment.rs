@@ -111,7 +111,7 @@ impl Header {
             append_item(bytes, HARD_STATE, |bytes| wire::encode_hard_state(hard_state, bytes));
         }
         let body = &bytes[head + FRAME_HEADER_BYTES..];
-        let length = u32::try_from(body.len()).expect("raft bounds what it hands out in one turn").to_le_bytes();
+        let length = u32::try_from(body.len()).expect("Raft limits the size of a batch").to_le_bytes();
         let body_crc = self.crc(offset, body).to_le_bytes();
         let head_crc = self.crc(offset, &[length, body_crc].concat()).to_le_bytes();
         bytes[head..head + FRAME_HEADER_BYTES].copy_from_slice(&[length, body_crc, head_crc].concat());

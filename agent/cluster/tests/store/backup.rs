@@ -38,7 +38,7 @@ fn read(bytes: &[u8]) -> Result<Rows, BackupError> {
 #[test]
 fn a_backup_round_trips() {
     let (rows, chunks) = backed_up();
-    assert!(chunks.len() > 4, "it has several chunks");
+    assert!(chunks.len() > 4, "the backup has several chunks");
     assert_eq!(read(&chunks.concat()).unwrap(), rows);
 }
 
@@ -72,12 +72,9 @@ fn a_corrupt_reordered_or_extended_backup_is_rejected() {
     let mut order: Vec<usize> = (0..=last).collect();
     order.swap(1, 2);
     let swapped = read(&of(&order)).unwrap_err();
-    assert!(
-        matches!(swapped, BackupError::Damaged { .. }),
-        "every piece is whole, and they are in another order: {swapped}"
-    );
+    assert!(matches!(swapped, BackupError::Damaged { .. }), "intact records in the wrong order: {swapped}");
     order.remove(2);
-    assert!(matches!(read(&of(&order)), Err(BackupError::Damaged { .. })), "one is missing");
+    assert!(matches!(read(&of(&order)), Err(BackupError::Damaged { .. })), "a record is missing");
     assert!(matches!(read(&[&intact[..], b"x"].concat()), Err(BackupError::Damaged { .. })));
 }
 

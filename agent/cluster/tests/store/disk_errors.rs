@@ -11,8 +11,8 @@ use super::power_cut::{Acknowledged, Machine, STATES, Server, bootstrapped, rows
 /// Errors for a full disk, an I/O failure, a read-only file system, an exceeded quota and an oversized file.
 const ERRORS: [i32; 5] = [libc::ENOSPC, libc::EIO, libc::EROFS, libc::EDQUOT, libc::EFBIG];
 /// Text expected in a disk error (`FIX`), and text that would wrongly suggest data loss (`LOSS`).
-const FIX: &str = "has room";
-const LOSS: [&str; 3] = ["damaged", "restore", "not a"];
+const FIX: &str = "has free space";
+const LOSS: [&str; 3] = ["is corrupt", "restore", "not a"];
 
 #[derive(Default, Debug)]
 struct Counts {
@@ -34,7 +34,7 @@ fn assert_actionable(message: &str, at: &str) {
 fn start(machine: &Machine, expected: RangeInclusive<u64>, at: &str) -> (Server, u64) {
     let server = machine.start().unwrap_or_else(|error| panic!("{at}: {error}"));
     let found = expected.clone().find(|number| rows(&server.state) == STATES[usize::try_from(*number).unwrap()]);
-    let found = found.unwrap_or_else(|| panic!("{at}: the state isn't that after {expected:?} commands"));
+    let found = found.unwrap_or_else(|| panic!("{at}: the state differs from the state after {expected:?} commands"));
     (server, found)
 }
 

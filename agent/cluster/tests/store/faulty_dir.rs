@@ -50,10 +50,10 @@ fn apply(names: &mut BTreeMap<StoreFile, FaultyStoreFile>, op: DirOp) {
     match op {
         DirOp::Create(name, pages) => _ = names.insert(name, pages),
         DirOp::Rename(from, to) => {
-            let pages = names.remove(&from).expect("it is there");
+            let pages = names.remove(&from).expect("the file exists");
             names.insert(to, pages);
         }
-        DirOp::Remove(name) => _ = names.remove(&name).expect("it is there"),
+        DirOp::Remove(name) => _ = names.remove(&name).expect("the file exists"),
     }
 }
 
@@ -94,7 +94,7 @@ impl StoreDir for FaultyStoreDir {
     }
 
     fn create(&self, name: StoreFile) -> io::Result<FaultyStoreFile> {
-        assert!(self.open(name)?.is_none(), "{name:?} is there already");
+        assert!(self.open(name)?.is_none(), "{name:?} already exists");
         let pages = FaultyStoreFile::new(&self.power);
         self.name(DirOp::Create(name, pages.clone()))?;
         Ok(pages)

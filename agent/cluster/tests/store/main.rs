@@ -23,7 +23,7 @@ use redb::TableDefinition;
 
 /// Returns the number of seeds to run: `BLIXARD_SEEDS`, or the default. Each seed injects a fault at every write.
 fn seeds(default: u32) -> u32 {
-    std::env::var("BLIXARD_SEEDS").map_or(default, |text| text.parse().expect("it is a number"))
+    std::env::var("BLIXARD_SEEDS").map_or(default, |text| text.parse().expect("the value is a number"))
 }
 
 /// Contents of a store as a set of rows.
@@ -111,7 +111,7 @@ fn record(bytes: &[u8]) -> Vec<u8> {
 }
 
 fn open_error(path: &Path) -> StoreError {
-    Store::open(path).err().expect("it is refused")
+    Store::open(path).err().expect("opening fails")
 }
 
 #[test]
@@ -192,17 +192,17 @@ fn a_snapshot_replaces_the_store_atomically_and_keeps_the_identity() {
         store.commit(&[put(Table::Held, 255, 3)], &at(9), committed(9)).unwrap();
         let (incoming, passed) = copied(&source, &to.path(), bytes);
         assert_eq!(passed, expected.rows);
-        assert_eq!(to.killed().checkpoint(), &at(9), "nothing has changed before it is installed");
+        assert_eq!(to.killed().checkpoint(), &at(9), "nothing changes before the snapshot is installed");
         store.install(incoming).unwrap();
         let mut installed = Loaded { identity: Some(b"beta".to_vec()), installed: true, ..expected.clone() };
         assert_eq!(store.load().unwrap(), installed);
-        assert_eq!(to.killed().load().unwrap(), installed, "it is on disk");
-        assert!(store.reader().unwrap().is_none(), "its rows aren't in their tables yet");
+        assert_eq!(to.killed().load().unwrap(), installed, "the snapshot is on disk");
+        assert!(store.reader().unwrap().is_none(), "the snapshot's rows are not in the tables yet");
         store.commit(&[put(Table::Held, 254, 3)], &at(51), committed(51)).unwrap();
         (installed.installed, installed.checkpoint) = (false, at(51));
         installed.rows.0.insert(row(Table::Held, 254));
-        assert_eq!(to.killed().load().unwrap(), installed, "the log has begun anew by now");
-        assert_eq!(copied(&store, &to.path(), bytes).1, installed.rows, "others can have them");
+        assert_eq!(to.killed().load().unwrap(), installed, "the log has been reset");
+        assert_eq!(copied(&store, &to.path(), bytes).1, installed.rows, "the rows can be served to peers");
         assert!(!snapshot_of(&to.path()).exists());
         drop(store);
         fs::remove_file(to.path()).unwrap();
@@ -346,7 +346,7 @@ fn process_ready(driver: &mut Driver, log: &mut Wal) -> Vec<RowChange> {
     let mut rows = Vec::new();
     while let Some(turn) = driver.next_batch() {
         if let Some(durable) = Write::write_all(turn.write.into_iter().collect(), log).unwrap() {
-            assert!(driver.persisted(durable).is_empty(), "there is nobody to send to");
+            assert!(driver.persisted(durable).is_empty(), "there are no peers");
         }
         for entry in turn.committed {
             driver.applied(entry.position.index);

@@ -61,7 +61,7 @@ impl Machine {
     /// Starts the server as the agent does.
     pub fn start(&self) -> Result<Server, String> {
         let (mut log, mut replay) = Wal::open_on(self.power.clone(), SEGMENT).map_err(error_message)?;
-        let store = Store::open_in(self.place.clone()).map_err(error_message)?.expect("it was created");
+        let store = Store::open_in(self.place.clone()).map_err(error_message)?.expect("the store was created");
         let loaded = store.load::<StateLoader>().map_err(error_message)?;
         if loaded.installed {
             log.restart_after_snapshot(&mut replay, loaded.checkpoint.position).map_err(error_message)?;
@@ -117,14 +117,16 @@ impl Server {
     fn propose(&mut self, number: u64) -> Result<(), String> {
         let at = self.driver.propose(command(number).encode()).map_err(error_message)?;
         self.process_ready()?;
-        assert!(self.applied.index >= at.index, "a cluster of one decides at once");
+        assert!(self.applied.index >= at.index, "a single-server cluster commits immediately");
         if self.applied.index >= self.checkpointed + CHECKPOINT_EVERY { self.checkpoint() } else { Ok(()) }
     }
 
     fn checkpoint(&mut self) -> Result<(), String> {
         let checkpoint = Checkpoint { position: self.applied, membership: self.driver.membership() };
         let record = self.driver.record_commit();
-        let durable = Write::write_all(vec![record], &mut self.log).map_err(error_message)?.expect("it is one write");
+        let durable = Write::write_all(vec![record], &mut self.log)
+            .map_err(error_message)?
+            .expect("the checkpoint is a single write");
         let commit = durable.commit();
         let _ = self.driver.persisted(durable);
         let mut changes = std::mem::take(&mut self.pending);
@@ -246,7 +248,8 @@ fn cut(first: usize, step: usize, seed: u64, counts: &mut Counts) {
         let mut server = machine.start().unwrap_or_else(|error| panic!("{at}: {error}"));
         let expected = acknowledged.0..=acknowledged.0 + 1;
         let found = expected.clone().find(|number| rows(&server.state) == STATES[usize::try_from(*number).unwrap()]);
-        let found = found.unwrap_or_else(|| panic!("{at}: the state isn't that after {expected:?} commands"));
+        let found =
+            found.unwrap_or_else(|| panic!("{at}: the state differs from the state after {expected:?} commands"));
         counts.cuts += 1;
         counts.kept_more_than_acknowledged += u32::from(found > acknowledged.0);
         counts.tried_from_a_checkpoint += u32::from(server.checkpointed > 0);

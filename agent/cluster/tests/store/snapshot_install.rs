@@ -101,7 +101,7 @@ fn a_truncated_or_corrupt_snapshot_is_rejected() {
     for bytes in cut.chain(altered) {
         fs::write(&snapshot, bytes).unwrap();
         let loaded = Store::open(&dir.path()).and_then(|store| store.unwrap().load::<Rows>());
-        let error = loaded.expect_err("it is not what was written");
+        let error = loaded.expect_err("the snapshot is corrupt");
         assert!(matches!(error, StoreError::Damaged { .. } | StoreError::OtherFormat { .. }), "{error}");
         assert!(error.to_string().contains("state.redb.snapshot"), "{error}");
     }
@@ -117,7 +117,7 @@ fn a_snapshot_from_a_newer_agent_is_reported_as_newer_not_corrupt() {
     let refusal = |bytes: &[u8]| {
         fs::write(&snapshot, bytes).unwrap();
         let loaded = Store::open(&dir.path()).and_then(|store| store.unwrap().load::<Rows>());
-        loaded.expect_err("it is not of this agent").to_string()
+        loaded.expect_err("the snapshot is from another version").to_string()
     };
     let mut other_format = intact.clone();
     let version = "blixard snapshot\n".len();
@@ -134,7 +134,7 @@ fn a_snapshot_without_its_store_is_rejected() {
     let (dir, expected) = overtaken();
     let away = dir.directory.path().join("away");
     fs::rename(dir.path(), &away).unwrap();
-    let error = Store::open(&dir.path()).err().expect("half of it is missing");
+    let error = Store::open(&dir.path()).err().expect("the store is missing");
     assert!(matches!(error, StoreError::SnapshotAlone { .. }), "{error}");
     assert!(
         error.to_string().contains("state.redb.snapshot") && error.to_string().contains("put the store back"),
@@ -215,7 +215,7 @@ impl Machine {
         let told = |error: &dyn std::error::Error| blixard_sys::error_chain(error);
         Store::remove_unfinished(&self.home).map_err(|error| told(&error))?;
         let (mut log, mut replay) = Wal::open_on(self.power.clone(), 1_500).map_err(|error| told(&error))?;
-        let store = Store::open_in(self.home.clone()).map_err(|error| told(&error))?.expect("it was created");
+        let store = Store::open_in(self.home.clone()).map_err(|error| told(&error))?.expect("the store was created");
         let loaded: Loaded = store.load().map_err(|error| told(&error))?;
         if loaded.installed {
             log.restart_after_snapshot(&mut replay, loaded.checkpoint.position).map_err(|error| told(&error))?;
@@ -325,7 +325,7 @@ fn every_write(fault: fn(usize) -> Fault, seed: u64, found: &mut [u32; 4], failu
         machine.power.fail_after(usize::MAX, Fault::PowerCut);
         let mut follower = machine.start().unwrap_or_else(|error| panic!("{at}: {error}"));
         let step = follower.step(&expected, &at);
-        assert!(step >= reached, "{at}: {reached:?} was on disk, and it is {step:?}");
+        assert!(step >= reached, "{at}: {reached:?} was on disk, but found {step:?}");
         found[step as usize] += 1;
         // The recovered follower must work normally.
         follower.continue_from(step, &source, |_| {}).unwrap_or_else(|error| panic!("{at}: {error}"));
@@ -369,7 +369,7 @@ fn a_store_found_at_startup_survives_a_power_cut() {
             let mut random = Random::new(seed << 20 ^ failing as u64);
             let power = power.after_power_cut(&mut random);
             let again = Store::open_in(home.after_power_cut(&power, &mut random)).unwrap().is_some();
-            assert!(again || !found, "write {failing}, seed {seed}: it was there, and is gone");
+            assert!(again || !found, "write {failing}, seed {seed}: the snapshot existed and was lost");
         }
         failing += 1;
     }

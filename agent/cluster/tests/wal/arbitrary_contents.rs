@@ -19,7 +19,7 @@ fn try_all(run: fn(&mut Random)) {
     for case in 0..CASES {
         let tried = std::panic::catch_unwind(AssertUnwindSafe(|| run(&mut Random::new(case))));
         tried.unwrap_or_else(|cause| {
-            eprintln!("it was case {case}");
+            eprintln!("failed in case {case}");
             std::panic::resume_unwind(cause)
         });
     }
@@ -38,7 +38,7 @@ fn opened(disk: &FaultyDisk) -> Option<(Wal<FaultyDisk>, Replay)> {
         before = Position::of(entry);
     }
     drop(log);
-    let (log, again) = Wal::open_on(disk.clone(), SEGMENT_BYTES).expect("it opened just now");
+    let (log, again) = Wal::open_on(disk.clone(), SEGMENT_BYTES).expect("the log was just opened");
     assert_eq!(replay, again);
     Some((log, replay))
 }
@@ -76,7 +76,10 @@ fn a_corrupt_wal_yields_only_written_entries_or_is_rejected() {
         disk.create(name).unwrap().append(&bytes).unwrap();
         if let Some((mut log, replay)) = opened(&disk) {
             for Entry { index, term, data, .. } in &replay.entries {
-                assert!(written.contains(&(*index, *term, data.clone())), "entry {index} of term {term} is invented");
+                assert!(
+                    written.contains(&(*index, *term, data.clone())),
+                    "entry {index} of term {term} was never written"
+                );
             }
             let next = replay.entries.last().map_or(replay.base.index, |entry| entry.index) + 1;
             log.write(&[entry(next, 99)], None).unwrap();
@@ -161,7 +164,7 @@ fn arbitrary_contents_with_valid_checksums_never_panic() {
             Some(Driver::new(Settings::new(RaftId(1), 0), recovered).ok().map(|mut driver| drop(driver.next_batch())))
         }));
         let opened = tried.unwrap_or_else(|cause| {
-            eprintln!("it was case {case}");
+            eprintln!("failed in case {case}");
             std::panic::resume_unwind(cause)
         });
         opens += u64::from(opened.is_some());

@@ -29,7 +29,7 @@ fn reopened(dir: &Path) -> Replay {
 }
 
 fn open_error(dir: &Path) -> WalError {
-    Wal::open(dir).err().expect("it is refused")
+    Wal::open(dir).err().expect("opening fails")
 }
 
 fn segment(dir: &Path, sequence: u64) -> PathBuf {
@@ -91,7 +91,7 @@ fn the_wal_restarts_after_a_snapshot_installed_in_the_store() {
     log.write(&[], Some(&hard_state(1, 20))).unwrap();
     replay.hard_state = hard_state(1, 20);
     log.restart_after_snapshot(&mut replay, Position { index: 20, term: 1 }).unwrap();
-    assert_eq!(replay.entries, before.entries, "it holds that entry itself");
+    assert_eq!(replay.entries, before.entries, "the log already contains that entry");
     let installed = Position { index: 500, term: 3 };
     log.restart_after_snapshot(&mut replay, installed).unwrap();
     let expected =
@@ -110,7 +110,7 @@ fn releasing_segments_keeps_later_entries_and_the_hard_state() {
     drop(log);
     assert!(!segment(dir.path(), 1).exists() && !segment(dir.path(), 2).exists());
     let replay = reopened(dir.path());
-    assert_eq!(replay.hard_state, hard_state(1, 0), "it was written once, into a segment that is gone");
+    assert_eq!(replay.hard_state, hard_state(1, 0), "the hard state survives the deletion of its segment");
     let first = replay.entries.first().unwrap().index;
     assert!((2..=29).contains(&first));
     assert_eq!(replay.base, Position { index: first - 1, term: 1 });
@@ -149,8 +149,8 @@ fn corruption_before_valid_records_is_reported_with_file_and_offset() {
         let error = open_error(dir.path());
         let within = |offset: u64| usize::try_from(offset).unwrap() <= middle;
         assert!(matches!(&error, WalError::Damaged { path: at, offset } if *at == path && within(*offset)));
-        assert!(error.to_string().contains("move raft/ in the data directory away"), "{error}");
-        assert_eq!(fs::read(&path).unwrap(), bytes, "a refusal changes nothing");
+        assert!(error.to_string().contains("move raft/ out of the data directory"), "{error}");
+        assert_eq!(fs::read(&path).unwrap(), bytes, "a failed open changes nothing");
     }
 }
 
@@ -235,7 +235,7 @@ fn a_full_disk_at_any_write_is_reported_and_loses_nothing() {
         let Some((refused, error)) = refused else { break };
         let message = blixard_sys::error_chain(&error);
         assert!(
-            message.contains("/power/") && message.contains("has room") && message.contains("No space left"),
+            message.contains("/power/") && message.contains("has free space") && message.contains("No space left"),
             "{message}"
         );
         // Opening also fails until there is free space, because it rewrites the last segment.

@@ -80,7 +80,7 @@ async fn read(client: &mut blixard_testkit::client::Client, registers: &[String]
     let status = client.status(proto::StatusRequest::default()).await?.into_inner();
     let cluster = status.cluster.unwrap_or_default();
     if !cluster.confirmed {
-        return Err(Status::deadline_exceeded("it is what that node knows"));
+        return Err(Status::deadline_exceeded("the read was not confirmed by a quorum"));
     }
     let cell = |register: &String| cell(status.instances.iter().find(|instance| instance.vm == *register));
     Ok(Answer::Cells { index: Some(cluster.applied), cells: registers.iter().map(cell).collect() })

@@ -90,7 +90,7 @@ pub async fn run(options: &Options) -> Result<(), String> {
         clients.spawn(client.run_on_members(members));
     }
     while let Some(ended) = clients.join_next().await {
-        ended.map_err(|error| format!("a client ended: {error}"))?;
+        ended.map_err(|error| format!("a client failed: {error}"))?;
     }
     Ok(())
 }
@@ -120,7 +120,8 @@ impl Client {
             }
             let id = self.recorder.draw();
             let ask = if self.rng.u8(..3) == 0 { self.choose_read() } else { self.choose_change(id) };
-            let request_timeout = Duration::from_millis(self.rng.choice(REQUEST_TIMEOUTS_MS).expect("there are some"));
+            let request_timeout =
+                Duration::from_millis(self.rng.choice(REQUEST_TIMEOUTS_MS).expect("the list is not empty"));
             let request_timeout = request_timeout.min(self.left());
             self.recorder.asked(id, self.number, &ask);
             match timeout(request_timeout, agent.send(&ask)).await.ok().flatten() {
@@ -244,7 +245,7 @@ async fn retry_until_response(agent: &mut api::Client, ask: &Ask) -> Result<Answ
             }
         }
         if begun.elapsed() > MAX_WAIT {
-            return Err(format!("no agent has answered {ask:?} within {MAX_WAIT:?}"));
+            return Err(format!("no agent responded to {ask:?} within {MAX_WAIT:?}"));
         }
     }
 }

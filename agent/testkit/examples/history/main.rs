@@ -47,5 +47,5 @@ fn main() -> ExitCode {
 
 fn block_on(done: impl Future<Output = Result<(), String>>) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.expect("the system can poll").block_on(done)
+    runtime.expect("the runtime can be created").block_on(done)
 }

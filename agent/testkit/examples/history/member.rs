@@ -42,12 +42,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 pub fn identity(store: &Path) -> Result<NodeIdentity, String> {
     let failed = |error: &dyn std::error::Error| format!("{}: {}", store.display(), blixard_sys::error_chain(error));
     let opened = Store::open(store).map_err(|error| failed(&error))?;
-    let kept = opened.ok_or_else(|| format!("{} is not there", store.display()))?.identity();
+    let kept = opened.ok_or_else(|| format!("{} does not exist", store.display()))?.identity();
     let identity = kept.map_err(|error| failed(&error))?;
-    let identity = identity.ok_or_else(|| format!("{} is of no member", store.display()))?;
+    let identity = identity.ok_or_else(|| format!("{} does not belong to a cluster member", store.display()))?;
     Enrollment::decode_unchecked(&identity)
         .map(|seat| seat.identity)
-        .ok_or_else(|| format!("{} keeps a damaged identity", store.display()))
+        .ok_or_else(|| format!("{} contains a corrupt identity", store.display()))
 }
 
 pub struct Client {
@@ -71,8 +71,9 @@ impl Client {
     pub fn of(identity: &NodeIdentity, addresses: &[SocketAddr], mut rng: Rng) -> Self {
         let client = ClientId(rng.u128(..));
         let request = Request::new(client, 0, 0, SESSION_WINDOW);
-        let tls =
-            Arc::new(member_client(identity, ExpectedPeer::AnyMember).expect("it was read from a member's store"));
+        let tls = Arc::new(
+            member_client(identity, ExpectedPeer::AnyMember).expect("the identity comes from a member's store"),
+        );
         let mut pauses = interval(RETRY_DELAY);
         pauses.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self { addresses: addresses.to_vec(), tls, channels: BTreeMap::new(), request, pauses, rng }
@@ -158,7 +159,7 @@ async fn call(channel: Channel, request: proto::ForwardRequest) -> Result<proto:
 }
 
 fn command_of(register: &str, change: Change) -> Command {
-    let name = register.parse().expect("registers have names of VMs");
+    let name = register.parse().expect("register names are valid VM names");
     match change {
         Change::Put { value, must } => {
             let must = must.map(|must| match must {

@@ -12,7 +12,7 @@ pub fn spec(register: &str, content: u64) -> VmSpec {
     VmSpec {
         disk_mib: content,
         kvm: false,
-        ..VmSpec::new(vec![runner.parse().expect("it is a store path")], "x86_64-linux", Hypervisor::Qemu, 1, 1)
+        ..VmSpec::new(vec![runner.parse().expect("the store path is valid")], "x86_64-linux", Hypervisor::Qemu, 1, 1)
     }
 }
 
@@ -35,7 +35,8 @@ pub fn is_refused_by_value(change: Change, status: &Status) -> bool {
 
 /// Returns whether an error message guarantees that the change was not applied.
 pub fn says_nothing_was_changed(message: &str) -> bool {
-    ["no leader took it", "this agent is stopping", "this host is not a member yet"]
+    // "no leader took it" is the wording of released agents.
+    ["no leader accepted the request", "no leader took it", "this agent is stopping", "this host is not a member yet"]
         .iter()
         .any(|words| message.starts_with(words))
 }

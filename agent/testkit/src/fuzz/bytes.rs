@@ -47,7 +47,7 @@ impl<'a> Bytes<'a> {
     /// Corrupts `what` by flipping bits and by dropping, repeating or inserting bytes.
     pub fn corrupt(&mut self, what: &mut Vec<u8>) {
         for _ in 0..=self.below(4) {
-            let at = usize::try_from(self.word() >> 32).expect("half a word") % (what.len() + 1);
+            let at = usize::try_from(self.word() >> 32).expect("the value fits in 32 bits") % (what.len() + 1);
             let end = (at + 1 + self.below(16)).min(what.len());
             match self.below(5) {
                 0 => what.truncate(at),

@@ -33,7 +33,7 @@ pub fn entries(bytes: &[u8]) {
             encoded = bytes.take(255).to_vec();
         }
         if let Ok(entry) = Entry::decode(&encoded) {
-            assert_eq!(Entry::decode(&entry.encode()).expect("it was encoded just now"), entry);
+            assert_eq!(Entry::decode(&entry.encode()).expect("the value was just encoded"), entry);
             for RowChange { table, key, value } in apply_and_check_rejection(&mut state, index, &entry) {
                 match value {
                     Some(value) => rows.insert((table, key), value.to_vec()),
@@ -53,8 +53,8 @@ fn check_row_loading(state: &State, rows: BTreeMap<(Table, Vec<u8>), Vec<u8>>, b
     let RowChange { table, key, value } = state.sessions_row();
     let sessions = value.map(|value| (table, key, value.to_vec()));
     let mut rows: Vec<_> = rows.into_iter().map(|((table, key), value)| (table, key, value)).chain(sessions).collect();
-    let read = State::from_rows(rows.clone()).expect("it was written just now");
-    assert!(read == *state, "another state comes back");
+    let read = State::from_rows(rows.clone()).expect("the rows were just written");
+    assert!(read == *state, "the state changed in a round trip");
     for _ in 0..4 {
         let place = bytes.below(rows.len());
         let (_, key, value) = &mut rows[place];
@@ -83,7 +83,7 @@ pub fn manifest(bytes: &[u8]) {
     Bytes::new(bytes).corrupt(&mut damaged);
     for json in [bytes, &damaged] {
         if let Ok(manifest) = Manifest::parse(json) {
-            manifest.validate().expect("it was parsed");
+            manifest.validate().expect("a parsed manifest is valid");
             let has_unit = |id| {
                 manifest
                     .vms
@@ -92,7 +92,7 @@ pub fn manifest(bytes: &[u8]) {
             };
             assert!(manifest.instances().all(has_unit), "{json:?}");
             let entry = Entry { command: offer(manifest), ..entry(Command::AcceptManifest { node: NodeId(1) }) };
-            assert_eq!(Entry::decode(&entry.encode()).expect("it was encoded just now"), entry);
+            assert_eq!(Entry::decode(&entry.encode()).expect("the value was just encoded"), entry);
         }
     }
 }

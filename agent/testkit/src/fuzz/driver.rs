@@ -108,7 +108,7 @@ impl Server {
     fn start(mut disk: Disk, mut facts: Invariants, boots: u64) -> Self {
         let recovered = disk.recovered();
         facts.started(&disk);
-        let mut driver = Driver::new(settings(boots), recovered).expect("it wrote this itself");
+        let mut driver = Driver::new(settings(boots), recovered).expect("the driver wrote this log");
         let applied = disk.checkpoint.position;
         if applied.index > 0 && !disk.installed {
             driver.checkpointed(disk.checkpoint.clone());
@@ -263,7 +263,7 @@ impl Server {
             Invariants::check_committed_is_durable(&committed, &self.disk);
             for entry in committed {
                 let index = entry.position.index;
-                assert_eq!(index, self.applied.index + 1, "an entry was skipped, or came twice");
+                assert_eq!(index, self.applied.index + 1, "an entry was skipped or applied twice");
                 if let Content::Membership { change, .. } = entry.content {
                     // Every server rejects an invalid membership change.
                     drop(self.driver.apply_membership(index, change));
@@ -313,7 +313,7 @@ impl Server {
     }
 
     fn install(&mut self, install: Install) {
-        let checkpoint = self.incoming.take().expect("raft was told of it");
+        let checkpoint = self.incoming.take().expect("Raft accepts only a snapshot that was received");
         assert_eq!(checkpoint, install.checkpoint);
         self.counts.installed += 1;
         self.waiting.push(install.installed(&checkpoint));

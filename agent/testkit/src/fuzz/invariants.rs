@@ -81,7 +81,7 @@ impl Invariants {
         let known = before.first_index.max(self.replaced + 1)..=before.applied;
         for entry in message.entries.iter().filter(|entry| known.contains(&entry.index)) {
             let known = disk.log.term_at(entry.index).unwrap_or(entry.term);
-            assert_eq!(known, entry.term, "entry {} is committed, and not like that: {message:?}", entry.index);
+            assert_eq!(known, entry.term, "entry {} differs from the committed entry: {message:?}", entry.index);
         }
     }
 
@@ -128,7 +128,7 @@ impl Invariants {
             granted.insert(RaftId(OWN));
             self.terms_led += 1;
             let count = voters.intersection(granted).count();
-            assert!(count * 2 > voters.len(), "it leads with {count} votes: {status:?}");
+            assert!(count * 2 > voters.len(), "elected leader with {count} votes: {status:?}");
         }
     }
 
@@ -148,7 +148,7 @@ impl Invariants {
             assert_eq!(
                 term,
                 Some(position.term),
-                "{position:?} is handed out, and the log ends at {}",
+                "{position:?} was delivered, but the log ends at {}",
                 disk.log.last()
             );
         }
@@ -169,23 +169,23 @@ impl Invariants {
             assert_eq!(vote, message.to, "a second vote in term {}", message.term);
             let held = &disk.log.hard_state;
             let is_held = held.term > message.term || (held.term, held.vote) == (message.term, message.to);
-            assert!(is_held, "{held:?} has no vote as in {message:?}");
+            assert!(is_held, "{held:?} lacks the vote in {message:?}");
         }
     }
 
     fn check_snapshot_readable(message: &Message, disk: &Disk) {
         if let Some(checkpoint) = announced_snapshot(message) {
             let known = &disk.checkpoint;
-            assert!(!disk.installed && checkpoint == *known, "{message:?}, and there is {known:?}");
+            assert!(!disk.installed && checkpoint == *known, "{message:?} conflicts with {known:?}");
         }
     }
 
     fn check_message_well_formed(message: &Message) {
-        assert_eq!(message.from, OWN, "it is sent in another's name: {message:?}");
+        assert_eq!(message.from, OWN, "the message has the wrong sender: {message:?}");
         assert_ne!(message.to, OWN, "{message:?}");
-        let message = wire::decode_message(&wire::encode_message(message)).expect("it was encoded just now");
+        let message = wire::decode_message(&wire::encode_message(message)).expect("the value was just encoded");
         let receiver = Settings::new(RaftId(message.to), 0);
-        let mut receiver = Driver::new(receiver, Recovered::uninitialised(RaftId(OWN))).expect("it is blank");
+        let mut receiver = Driver::new(receiver, Recovered::uninitialised(RaftId(OWN))).expect("the storage is empty");
         let taken = match announced_snapshot(&message) {
             Some(_) => receiver.check_snapshot(&message),
             None => receiver.step(message.clone()),

@@ -70,7 +70,7 @@ fn plausible(bytes: &mut Bytes, view: &View) -> Message {
     };
     match kind {
         MessageType::MsgAppend => {
-            let behind = u64::try_from(bytes.below(4)).expect("less than four");
+            let behind = u64::try_from(bytes.below(4)).expect("the value is less than 4");
             message.index = view.disk.log.last().saturating_sub(behind);
             message.log_term = view.disk.log.term_at(message.index).unwrap_or(term);
             message.commit = bytes.one_of(&[commit, last_index, last_index + 2]);

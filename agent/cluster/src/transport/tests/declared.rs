@@ -52,7 +52,7 @@ async fn a_declared_host_gets_a_certificate_and_the_cluster_receives_its_key() {
     let elsewhere = Server { name: "beta".parse().unwrap(), ..server(0, cluster.nodes[0].address()) };
     let own = server(2, "127.0.0.1:7420".parse().unwrap());
     let error = join_declared(&elsewhere, &key, anchor, &join_params(own)).await.unwrap_err();
-    assert!(blixard_sys::error_chain(&error).contains("alpha answered at the address of beta"), "{error}");
+    assert!(blixard_sys::error_chain(&error).contains("alpha responded at the address of beta"), "{error}");
 }
 
 #[tokio::test]
@@ -70,10 +70,10 @@ async fn no_request_is_sent_to_a_server_with_another_ca_another_cluster_or_no_cl
     let error = join_at(impostor, &key, anchor(id, &cluster.authority)).await.unwrap_err();
     let other = blixard_sys::error_chain(&error);
     assert!(other.contains(&PeerError::OtherAuthority.to_string()) && other.contains("cluster.authority"), "{other}");
-    assert!(!accepted.await.unwrap(), "it ended within TLS");
+    assert!(!accepted.await.unwrap(), "the TLS handshake failed");
     let other = generate_cluster_id();
     let error = join_at(address, &key, anchor(other, &cluster.authority)).await.unwrap_err();
-    for word in [other.to_string(), id.to_string(), "alpha@".to_owned(), "cluster.authority is of".to_owned()] {
+    for word in [other.to_string(), id.to_string(), "alpha@".to_owned(), "cluster.authority belongs to".to_owned()] {
         assert!(error.to_string().contains(&word), "{word}: {error}");
     }
     let uninitialised = Node::uninitialised(0, secret(1)).await;

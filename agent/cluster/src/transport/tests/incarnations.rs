@@ -33,10 +33,14 @@ async fn a_process_superseded_by_a_disk_copy_is_notified_and_refused() {
     wait_for_message(&mut cluster, &original, 1).await;
     let copied = copy(&cluster).await;
     wait_for_message(&mut cluster, &copied.transport, 2).await;
-    wait_for("it to hear it", || original.send(vec![heartbeat(1, 0, 3)]), || supersessions(&cluster.nodes[1]) > 1)
-        .await;
+    wait_for(
+        "the superseded notification",
+        || original.send(vec![heartbeat(1, 0, 3)]),
+        || supersessions(&cluster.nodes[1]) > 1,
+    )
+    .await;
     while let Ok(message) = cluster.nodes[0].steps.try_recv() {
-        assert_eq!(message.term, 2, "what it says is refused");
+        assert_eq!(message.term, 2, "messages from the superseded process are rejected");
     }
     assert_eq!(supersessions(&copied), 0);
 }

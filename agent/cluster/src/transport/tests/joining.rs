@@ -138,7 +138,7 @@ async fn a_host_at_the_wrong_address_or_with_another_list_does_not_count() {
     servers[1].address = beta.address().to_string().parse().unwrap();
     let results = probe_servers(&servers, &secret(1), &servers[2].name).await;
     let ProbeResult::Failed(error) = &results[0].1 else { panic!("{results:?}") };
-    assert!(error.to_string().contains("beta answered at the address of alpha"), "{error}");
+    assert!(error.to_string().contains("beta responded at the address of alpha"), "{error}");
     assert!(matches!(results[1].1, ProbeResult::Uninitialised), "{results:?}");
 
     let shorter = [servers[1].clone(), servers[2].clone()];
@@ -221,7 +221,7 @@ async fn joined_by(server_has: (u8, u8), joiner_has: (u8, u8)) -> Result<u8, Joi
     join(&alpha, &secrets(current, next), &join_params(own_server())).await?;
     let Some(Credential::Secret(proved)) = *node.recorder.credential.lock().unwrap() else { panic!("no secret") };
     let is_proved = |byte: &u8| secret(*byte).current().id() == proved;
-    Ok((1..4).find(is_proved).expect("it is one of those"))
+    Ok((1..4).find(is_proved).expect("one of the secrets matches"))
 }
 
 #[tokio::test]
@@ -238,7 +238,7 @@ async fn during_a_rotation_hosts_use_the_newest_secret_that_both_have() {
     }
     for (server_has, joiner_has) in [((1, 1), (2, 2)), ((2, 2), (1, 1)), ((1, 2), (3, 3)), ((2, 2), (1, 3))] {
         let error = blixard_sys::error_chain(&joined_by(server_has, joiner_has).await.unwrap_err());
-        assert!(error.contains("cluster.secret_file must hold the same on both hosts"), "{error}");
+        assert!(error.contains("cluster.secret_file must have the same content on both hosts"), "{error}");
     }
 }
 

@@ -115,7 +115,7 @@ async fn failed_join_attempts_are_rate_limited_with_a_clear_error() {
     let status = redeem(&cluster.nodes[0]).await.unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted);
     assert!(status.message().contains("try again later"), "{status}");
-    assert_eq!(cluster.nodes[0].recorder.admits.load(Ordering::Relaxed), 20, "the cluster isn't asked");
+    assert_eq!(cluster.nodes[0].recorder.admits.load(Ordering::Relaxed), 20, "the request does not reach the cluster");
 }
 
 #[tokio::test]
@@ -163,7 +163,7 @@ async fn fifty_megabytes_are_refused_everywhere_with_a_clear_error() {
     assert_eq!(next("report", &mut cluster.nodes[0].unreachable, |_| true).await, raft(1));
     let error = sender.forward(node(1), vec![0; SIZE], Instant::now() + WAIT_TIMEOUT).await.unwrap_err();
     let ForwardError::Refused { reason, .. } = &error else { panic!("{error}") };
-    assert!(reason.contains("52428800 bytes") && reason.contains("at most 5242880"), "{reason}");
+    assert!(reason.contains("52428800 bytes") && reason.contains("the limit is 5242880"), "{reason}");
     // Refused by the receiver.
     let frame = RaftFrame {
         cluster: cluster.authority.cluster().to_string(),
@@ -201,10 +201,10 @@ async fn a_full_queue_drops_and_reports_and_does_not_block() {
 
     let few = vec![heartbeat(0, 1, 1); 10];
     alone.transport.send(few);
-    assert!(alone.unreachable.try_recv().is_err(), "there is room for some");
+    assert!(alone.unreachable.try_recv().is_err(), "the queue has capacity for some messages");
     let many = vec![heartbeat(0, 1, 1); QUEUE_MESSAGES * 2];
     alone.transport.send(many);
-    assert_eq!(alone.unreachable.try_recv(), Ok(raft(1)), "and it is reported before send returns");
+    assert_eq!(alone.unreachable.try_recv(), Ok(raft(1)), "the drop is reported before send returns");
 }
 
 #[tokio::test]

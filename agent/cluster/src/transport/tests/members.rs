@@ -69,7 +69,7 @@ async fn a_message_whose_sender_differs_from_the_certificate_is_refused() {
     let mut client = PeerClient::new(cluster.call(1, 0).await);
     let status = stream(&mut client, frame(&cluster, 1, &[heartbeat(2, 0, 1)])).await;
     assert_eq!(status.code(), Code::PermissionDenied, "{status}");
-    assert!(status.message().contains("from 13, and node 2 is 12"), "{status}");
+    assert!(status.message().contains("names 13 as its sender, but host 2 has Raft ID 12"), "{status}");
     let status = stream(&mut client, frame(&cluster, 2, &[heartbeat(2, 0, 1)])).await;
     assert_eq!(status.code(), Code::PermissionDenied, "{status}");
     // One invalid message causes the whole frame to be refused.
@@ -122,11 +122,11 @@ async fn a_member_of_another_cluster_is_refused_on_both_sides() {
     let config = member_client(&cluster.identities[1], ExpectedPeer::Node(node(0))).unwrap();
     let error = channel(other.nodes[0].address(), config).await.unwrap_err();
     let (found, own) = (other.authority.cluster(), cluster.authority.cluster());
-    assert!(error.contains(&format!("of cluster {found}, and this is cluster {own}")), "{error}");
+    assert!(error.contains(&format!("belongs to cluster {found}, but this is cluster {own}")), "{error}");
     // A member of this cluster, but not the expected one.
     let config = member_client(&cluster.identities[0], ExpectedPeer::Node(node(2))).unwrap();
     let error = channel(cluster.nodes[1].address(), config).await.unwrap_err();
-    assert!(error.contains("node 2's, and node 3 was called"), "{error}");
+    assert!(error.contains("belongs to host 2, but host 3 was expected"), "{error}");
 }
 
 /// Returns a directory that contains only member `at`.
@@ -152,7 +152,7 @@ async fn a_node_missing_from_the_directory_is_refused() {
     let status =
         client.forward(ForwardRequest { command: vec![1], timeout_ms: 1000, supported_level: 0 }).await.unwrap_err();
     assert_eq!(status.code(), Code::PermissionDenied, "{status}");
-    assert!(status.message().contains("node 2 is not in the directory"), "{status}");
+    assert!(status.message().contains("host 2 is not in this host's member directory"), "{status}");
 }
 
 #[tokio::test]
@@ -205,11 +205,11 @@ async fn a_demoted_server_is_notified_immediately_and_on_every_reconnect() {
     assert_eq!(notified(), 0);
     // The stream is open and idle.
     cluster.nodes[0].directory.send_replace(without_server(&cluster, 1));
-    wait_for("its link to hear it", || (), || notified() > 0).await;
-    wait_for("it to hear it again", || (), || notified() > 1).await;
+    wait_for("the link to be notified", || (), || notified() > 0).await;
+    wait_for("a second notification", || (), || notified() > 1).await;
     let mut client = PeerClient::new(cluster.call(1, 0).await);
     let status = stream(&mut client, frame(&cluster, 1, &[heartbeat(1, 0, 1)])).await;
-    assert!(status.message().contains("node 2 is no server of this cluster"), "{status}");
+    assert!(status.message().contains("host 2 is not a server of this cluster"), "{status}");
     assert_eq!(cluster.nodes[1].recorder.removals.load(Ordering::Relaxed), 0);
 }
 
@@ -277,17 +277,17 @@ async fn a_removed_node_is_notified_and_its_calls_are_refused() {
     let streaming = tokio::spawn(async move { connected.raft(stays_open).await.map(|end| end.into_inner().removed) });
     next("heartbeat", &mut cluster.nodes[0].steps, |_| true).await;
     cluster.nodes[0].directory.send_replace(Arc::new(left(&cluster, 0)));
-    assert!(streaming.await.unwrap().unwrap(), "also on a stream on which nothing comes");
+    assert!(streaming.await.unwrap().unwrap(), "an idle stream is also closed");
     let recorder = &cluster.nodes[1].recorder;
-    wait_for("its link to hear it", || {}, || recorder.removals.load(Ordering::Relaxed) > 0).await;
+    wait_for("the link to be notified", || {}, || recorder.removals.load(Ordering::Relaxed) > 0).await;
     let mut client = PeerClient::new(cluster.call(1, 0).await);
     let refused =
         client.forward(ForwardRequest { command: vec![1], timeout_ms: 1000, supported_level: 0 }).await.unwrap_err();
-    assert!(refused.message().contains("node 2 was removed from this cluster"), "{refused}");
+    assert!(refused.message().contains("host 2 was removed from this cluster"), "{refused}");
     // Refused even though an assignment is available.
     *cluster.nodes[0].recorder.assignments.lock().unwrap() = Some(vec![vec![1]]);
     let refused = client.beat(BeatRequest::default()).await.unwrap_err();
-    assert!(refused.message().contains("node 2 was removed from this cluster"), "{refused}");
+    assert!(refused.message().contains("host 2 was removed from this cluster"), "{refused}");
     let notified = client.follow(FollowRequest {}).await.unwrap().into_inner().message().await.unwrap();
     assert_eq!(notified.unwrap().told, Some(follow_reply::Told::Removed(true)));
 }
@@ -367,12 +367,15 @@ async fn an_incoming_connection_ends_the_backoff() {
         let sender = cluster.nodes[0].transport.clone();
         let send = || sender.send(vec![heartbeat(0, 1, 1)]);
         wait_for("a message", send, || cluster.nodes[1].steps.try_recv().is_ok()).await;
-        assert!(cluster.nodes[0].recorder.calls.load(Ordering::Relaxed) > 0, "who leads is told that it is there");
+        assert!(
+            cluster.nodes[0].recorder.calls.load(Ordering::Relaxed) > 0,
+            "the leader is notified that the peer is reachable"
+        );
         if started.elapsed() < MIN_BACKOFF * 8 {
             return;
         }
     }
-    panic!("it is called when the link has waited");
+    panic!("the peer is only contacted after the link's backoff");
 }
 
 /// Starts a TCP proxy. When `silenced` changes, its existing connections stay open but carry no more data.

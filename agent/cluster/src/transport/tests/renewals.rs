@@ -43,7 +43,7 @@ async fn a_renewed_certificate_is_used_for_new_connections_and_existing_ones_sta
     assert_eq!(stream.get_ref().1.peer_certificates().unwrap()[0].as_ref(), next_one.issued.certificate);
     senders[1].send(vec![heartbeat(1, 0, 1000)]);
     next("a message", &mut cluster.nodes[0].steps, |message| message.term == 1000).await;
-    assert_eq!(cluster.nodes[0].recorder.calls.load(Ordering::Relaxed), opened, "no stream is opened anew");
+    assert_eq!(cluster.nodes[0].recorder.calls.load(Ordering::Relaxed), opened, "no stream is reopened");
 
     // This node accepts only the renewed certificate, because by its clock the first has expired.
     let address = cluster.nodes[0].address();
@@ -92,7 +92,7 @@ async fn connections_close_when_their_ca_is_no_longer_trusted() {
     }
     meet(&mut cluster, 0, 1).await;
     meet(&mut cluster, 1, 0).await;
-    assert_eq!(calls(&cluster), opened, "all is vouched for still");
+    assert_eq!(calls(&cluster), opened, "all certificates are still trusted");
     // The connections in both directions are reopened with certificates from the trusted CA.
     let last = Issued { authorities: authorities(&[&new_root]), certificate: identities[1].issued.certificate.clone() };
     let last = identities[1].reissued(last, Clock::default()).unwrap();

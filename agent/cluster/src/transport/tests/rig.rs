@@ -79,7 +79,7 @@ pub async fn next<T: Debug>(what: &str, channel: &mut mpsc::UnboundedReceiver<T>
             }
             last = Some(item);
         }
-        panic!("nobody can send {what} any more");
+        panic!("all senders of {what} are gone");
     };
     let found = tokio::time::timeout(WAIT_TIMEOUT, found).await.ok();
     found.unwrap_or_else(|| panic!("no {what} within {WAIT_TIMEOUT:?}; last seen: {last:?}"))
@@ -174,7 +174,7 @@ impl Inbound for Recorder {
         Beat { leader: Some(from), servers: self.servers.lock().unwrap().clone(), applied: 7 }
     }
     async fn heartbeat(&self, Heartbeat { node, epoch, .. }: Heartbeat) -> Result<NodeId, LeaseError> {
-        match epoch.expect("a lease is to be renewed") {
+        match epoch.expect("the heartbeat renews a lease") {
             UNANSWERED => std::future::pending().await,
             NodeEpoch(0) => Err(LeaseError::Denied(format!("node {node} has no lease"))),
             NodeEpoch(1) => Err(LeaseError::NoLeader),

@@ -27,9 +27,9 @@ async fn a_worker_closes_an_unused_connection_once_its_streams_end() {
     assert_eq!(
         worker.beat(node(0), AgentInfo::default()).await.unwrap().applied,
         7,
-        "there is another when it is needed"
+        "a new connection is opened on demand"
     );
-    assert!(replies.message().now_or_never().is_none(), "a stream goes on");
+    assert!(replies.message().now_or_never().is_none(), "the stream stays open");
     drop(replies);
     close_unused();
     wait_for("the connections to end", || (), || tasks() == idle).await;
@@ -39,7 +39,7 @@ async fn a_worker_closes_an_unused_connection_once_its_streams_end() {
     let following = tasks();
     close_unused();
     assert_eq!(worker.beat(node(0), AgentInfo::default()).await.unwrap().applied, 7);
-    wait_for("no connection but that one", || (), || tasks() <= following).await;
+    wait_for("only that connection to remain", || (), || tasks() <= following).await;
     drop(assignments);
     close_unused();
     wait_for("the connection to end", || (), || tasks() == idle).await;
@@ -82,8 +82,8 @@ async fn a_lease_renewal_is_granted_or_returns_the_reason() {
     assert_eq!(renew(0, 0).await, Err(LeaseError::Denied("node 2 has no lease".to_owned())));
     assert!(matches!(renew(5, 2).await, Err(LeaseError::Unreachable { .. })));
     let unanswered = renew(0, UNANSWERED.0).await.unwrap_err().to_string();
-    assert!(unanswered.contains("no answer in time"), "{unanswered}");
-    assert_eq!(renew(0, 2).await, Ok(NodeId(9)), "it waits for no answer but its own");
+    assert!(unanswered.contains("the request timed out"), "{unanswered}");
+    assert_eq!(renew(0, 2).await, Ok(NodeId(9)), "a heartbeat waits only for its own response");
 }
 
 #[tokio::test]
@@ -100,7 +100,7 @@ async fn only_servers_may_relay_heartbeats() {
     directory = Directory::of([(node(0), directory.get(node(0)).unwrap().clone()), (node(1), worker)]);
     cluster.nodes[0].directory.send_replace(Arc::new(directory));
     let refused = relay.relay_heartbeats(node(0), &heartbeats).await.unwrap_err();
-    assert!(refused.to_string().contains("node 2 is no server"), "{refused}");
+    assert!(refused.to_string().contains("host 2 is not a server"), "{refused}");
 }
 
 #[tokio::test]
@@ -118,7 +118,7 @@ async fn a_follower_receives_its_assignments_and_the_server_list() {
     assert_eq!((beat.leader, beat.applied), (Some(node(1)), 7));
     assert_eq!(beat.servers, cluster.directory().only_servers());
     let unknown = worker.beat(node(5), AgentInfo::default()).await.unwrap_err();
-    assert!(unknown.to_string().contains("not in the directory"), "{unknown}");
+    assert!(unknown.to_string().contains("not in the server directory"), "{unknown}");
     cluster.nodes[0].transport.shutdown().await;
     assert!(matches!(assignments.next().await, Err(FollowError::Unreachable { .. })));
     assert!(matches!(worker.beat(node(0), AgentInfo::default()).await, Err(FollowError::Unreachable { .. })));
